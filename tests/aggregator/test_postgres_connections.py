@@ -21,7 +21,7 @@ from fleet import Opener
 from mqtt_client import WAIT_S, eventually
 from programs import needs
 from psycopg.types.json import Jsonb
-from sqlalchemy import make_url, text
+from sqlalchemy import event, make_url, text
 from sqlalchemy.exc import OperationalError
 
 from aggregator import ports
@@ -300,6 +300,24 @@ def test_sums_in_the_queue_of_an_earlier_release_are_taken_over(where: str) -> N
         assert exchange.get(second.digest) == b"sum"
         exchange.remove_sum("main/1/east")
         assert (exchange.queued_sums(), exchange.missing([first.digest])) == ({}, {first.digest})
+
+
+def test_a_file_outlives_its_first_sum_while_an_identical_one_is_handed_in(where: str) -> None:
+    first = SumNote("main", "north", 1, sha256(b"sum").hexdigest(), 1, 10, 1.0, classifier_alone=False)
+    with closing(Exchange(where)) as root, closing(Exchange(where)) as leaf:
+        root.prepare()
+        root.hand_in(first, b"sum")
+        removing = Thread(target=root.remove_sum, args=("main/1/north",))
+
+        @event.listens_for(leaf._engine, "before_cursor_execute")
+        def remove_meanwhile(connection, cursor, statement, *rest):
+            if statement.startswith("INSERT INTO bitfleet_sums"):
+                removing.start()
+                removing.join(0.3)
+
+        leaf.hand_in(replace(first, leaf="east"), b"sum")
+        removing.join(WAIT_S)
+        assert (list(root.queued_sums()), root.get(first.digest)) == (["main/1/east"], b"sum")
 
 
 def test_several_servers_are_named_as_libpq_does(where: str, port: int) -> None:
