@@ -4,9 +4,9 @@
     scripts/bench/inference --quick                                    quarter width, 32×32
     scripts/bench/inference --json docs/results/bench/inference.json
 
-The benchmark uses batch 1 and one thread, and measures the CPU time of an otherwise idle process. Models take turns,
-and each result is the median of the ratios within a turn; milliseconds are only for context. Each turn starts with an
-untimed inference to warm the caches, as consecutive camera frames would.
+The benchmark measures the CPU time of an otherwise idle process with one thread, at batch 1 unless a name says
+otherwise. Models take turns, and each result is the median of the ratios within a turn; milliseconds are only for
+context. Each turn starts with an untimed inference to warm the caches, as consecutive camera frames would.
 
 Convolutions run in our own kernels (`protocol/operators`). W8A8 and W1A1 are run a second time in ONNX Runtime's own
 kernels. The baselines are ONNX Runtime with its own `quantize_static` (QDQ, uint8 × int8 per channel, on synthetic
@@ -61,6 +61,8 @@ FP32: Final = "fp32"
 KERNELS: Final = "W1A1"
 STANDARD: Final = "{}, standard operators"
 ONNXRUNTIME: Final = STANDARD.format("W8A8")
+BATCH: Final = 16
+BATCHED: Final = {f"{precision}, batch {BATCH}": precision for precision in ("W8A8", "W4A4")}
 STATIC: Final = "quantize_static"
 OPENVINO: Final = "OpenVINO, {}"
 
@@ -89,13 +91,16 @@ LIMITS: Final = {
     )
 }
 """The required speed-up, by network, subject and the subject that it is compared with."""
-FURTHER: Final = tuple((network, name, "W8A8") for network in (RESNET, RESNET_224) for name in PRECISIONS[network][2:])
+FURTHER: Final = (
+    *((network, name, "W8A8") for network in (RESNET, RESNET_224) for name in PRECISIONS[network][2:]),
+    *((RESNET, name, precision) for name, precision in BATCHED.items()),
+)
 """Ratios without a limit."""
 
 
 @dataclass
 class Subject:
-    """A network at one precision in one runtime, and the CPU milliseconds of its turns."""
+    """A network at one precision in one runtime, and the CPU milliseconds per picture of its turns."""
 
     network: str
     name: str
@@ -118,7 +123,7 @@ def main() -> None:
         for subject in subjects:
             latency_ms = inference_ms(partial(subject.infer, subject.picture))
             if turn >= WARM_UP:
-                subject.latency_ms.append(latency_ms)
+                subject.latency_ms.append(latency_ms / len(subject.picture))
     named = {(each.network, each.name): each for each in subjects}
     figures = limited(_figures(named), arguments)
     finish(arguments, figures, ("numpy", "onnx", "onnxruntime", "openvino"), *_tables(named))
@@ -132,6 +137,9 @@ def _subjects(name: str, network: Architecture) -> Iterator[Subject]:
     for precision in ("W8A8", KERNELS):
         model = models[precision]
         yield Subject(name, STANDARD.format(precision), _onnxruntime(model, standard=True), picture, len(model))
+    for batched, precision in BATCHED.items() if name == RESNET else ():
+        model = models[precision]
+        yield Subject(name, batched, _onnxruntime(model), picture.repeat(BATCH, 0), len(model))
     static = _quantized(models[FP32], network)
     yield Subject(name, STATIC, _onnxruntime(static), picture, len(static))
     for of, model in ((FP32, models[FP32]), (STATIC, static)):
@@ -209,7 +217,7 @@ def _figures(subjects: dict[tuple[str, str], Subject]) -> Iterator[Figure]:
         if subject := subjects.get((network, name)):
             ratios, bound = _ratios(subject, subjects[network, over]), LIMITS.get((network, name, over))
             key = f"{_slug(network)}.{_slug(name)}.{_slug(over)}_over"
-            note = f"median of interleaved turns, CPU time, batch 1, one thread; {median(subject.latency_ms):.2f} ms"
+            note = f"median of interleaved turns, CPU time, one thread; {median(subject.latency_ms):.2f} ms per picture"
             yield typical(key, ratios, "ratio", bound, note)
 
 

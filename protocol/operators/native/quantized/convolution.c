@@ -199,10 +199,11 @@ typedef struct {
     const Layer *layer;
     const uint8_t *x, *shortcut;
     uint8_t *y;
-    uint8_t *recoded; /* buffer for one recoded picture */
+    uint8_t *recoded; /* buffer for the recoded pictures */
     uint8_t *outside; /* a prepared pixel of x_zero */
     uint32_t *totals; /* per row and column of the padded picture: the sum of the activations in one window row */
-    size_t height, width, columns, out_height, out_width, bands, band_rows;
+    size_t height, width, columns, out_width;
+    size_t out_rows, bands, band_rows; /* of the pictures that are computed together */
     Picture picture;
 } Run;
 
@@ -229,20 +230,21 @@ static const uint8_t *recode_row(const Run *run, size_t row)
     return recoded;
 }
 
-/* Prepares one row of the padded picture. */
-static void prepare_row(void *state, size_t row)
+/* Prepares one row of the padded pictures. */
+static void prepare_row(void *state, size_t number)
 {
     const Run *run = state;
     const Layer *layer = run->layer;
     const Picture *picture = &run->picture;
+    const size_t row = number % picture->rows;
     if (row % layer->row_stride >= layer->rows)
         return; /* no window reads it */
-    uint8_t *to = picture->bytes + row * picture->row_bytes;
-    uint32_t *totals = run->totals + row * run->columns;
+    uint8_t *to = picture->bytes + number * picture->row_bytes;
+    uint32_t *totals = run->totals + number * run->columns;
     int inside = row >= layer->top && row - layer->top < run->height;
     fill_outside(run, to, totals, 0, inside ? layer->left : run->columns);
     if (inside) {
-        const uint8_t *x = recode_row(run, row - layer->top);
+        const uint8_t *x = recode_row(run, number / picture->rows * run->height + row - layer->top);
         fill_outside(run, to, totals, layer->left + run->width, run->columns);
         if (layer->columns >= layer->column_stride)
             layer->method->prepare(layer, picture, x, run->width, to + layer->left * picture->pixel_bytes,
@@ -258,10 +260,10 @@ static void prepare_row(void *state, size_t row)
 }
 
 /* Tables sum the activations whose sign is +1. The signed sum is twice that, minus the sum of all activations. */
-static uint32_t less_everything(const Run *run, size_t row, size_t column)
+static uint32_t less_everything(const Run *run, size_t top, size_t column)
 {
     const Layer *layer = run->layer;
-    const uint32_t *total = run->totals + row * layer->row_stride * run->columns + column * layer->column_stride;
+    const uint32_t *total = run->totals + top * run->columns + column * layer->column_stride;
     uint32_t sum = 0;
     for (size_t r = 0; r < layer->rows; r++)
         sum += total[r * run->columns];
@@ -277,22 +279,21 @@ static void compute_band(void *state, size_t number)
     size_t block = number / run->bands, first = block * BLOCK, together = layer->method->pixels;
     size_t outputs = layer->outputs - first < BLOCK ? layer->outputs - first : BLOCK;
     size_t row = number % run->bands * run->band_rows, column = 0, at = row * run->out_width * layer->outputs + first;
-    size_t rows = run->out_height - row < run->band_rows ? run->out_height - row : run->band_rows;
+    size_t rows = run->out_rows - row < run->band_rows ? run->out_rows - row : run->band_rows;
     if (layer->has_tiles &&
         tiles_compute(layer, picture, run->shortcut, run->y, run->out_width, block, row, row + rows))
         return;
     uint32_t sums[TILE][BLOCK] __attribute__((aligned(BLOCK)));
-    for (size_t left = rows * run->out_width, here; left > 0; left -= here) {
+    for (size_t left = rows * run->out_width, top = top_of(layer, picture, row), here; left > 0; left -= here) {
         const uint8_t *window[TILE];
         uint32_t more[TILE];
         here = left < TILE ? left : TILE;
         size_t filled = (here + together - 1) / together * together;
         for (size_t p = 0; p < here; p++) {
-            window[p] = picture->bytes + row * layer->row_stride * picture->row_bytes +
-                        column * layer->column_stride * picture->pixel_bytes;
-            more[p] = layer->planes ? less_everything(run, row, column) : 0;
+            window[p] = picture->bytes + top * picture->row_bytes + column * layer->column_stride * picture->pixel_bytes;
+            more[p] = layer->planes ? less_everything(run, top, column) : 0;
             if (++column == run->out_width)
-                column = 0, row++;
+                column = 0, top = top_of(layer, picture, ++row);
         }
         for (size_t p = here; p < filled; p++) /* their sums are not read */
             window[p] = window[0];
@@ -306,46 +307,55 @@ static void compute_band(void *state, size_t number)
 /* If there may be more threads than blocks, rows are split into bands, as long as each band has enough work. */
 enum { TASKS = 8, LEAST_PRODUCTS = 1 << 22 };
 
-static size_t bands_of(const Layer *layer, size_t pixels)
+static void split_into_bands(Run *run, size_t out_rows)
 {
-    size_t products = pixels * layer->rows * layer->columns * layer->channels * layer->outputs;
+    const Layer *layer = run->layer;
+    size_t products = out_rows * run->out_width * layer->rows * layer->columns * layer->channels * layer->outputs;
     size_t wanted = (TASKS + layer->blocks - 1) / layer->blocks, worth = products / LEAST_PRODUCTS;
-    return worth < 1 ? 1 : worth < wanted ? worth : wanted;
+    size_t bands = worth < 1 ? 1 : worth < wanted ? worth : wanted;
+    run->out_rows = out_rows;
+    run->band_rows = (out_rows + bands - 1) / bands;
+    run->band_rows += run->band_rows % 2; /* a tile has two rows */
+    run->bands = (out_rows + run->band_rows - 1) / run->band_rows;
 }
+
+enum { ENOUGH_WINDOWS = 256 /* to pay for reading the weights; more would push the activations out of the cache */ };
 
 int layer_run(const Layer *layer, const uint8_t *x, const uint8_t *shortcut, uint8_t *y, size_t pictures, size_t height,
               size_t width, ParallelFor parallel, void *context)
 {
-    Run run = {.layer = layer, .x = x, .shortcut = shortcut, .y = y, .height = height, .width = width,
-               .columns = layer->left + width + layer->right, .out_height = layer_height(layer, height),
-               .out_width = layer_width(layer, width)};
-    if (pictures == 0 || run.out_height == 0 || run.out_width == 0)
-        return 0;
-    size_t bands = bands_of(layer, run.out_height * run.out_width), rows = layer->top + height + layer->bottom;
-    run.band_rows = (run.out_height + bands - 1) / bands;
-    run.band_rows += run.band_rows % 2; /* a tile has two rows */
-    run.bands = (run.out_height + run.band_rows - 1) / run.band_rows;
+    Run run = {.layer = layer, .height = height, .width = width,
+               .columns = layer->left + width + layer->right, .out_width = layer_width(layer, width),
+               .picture = {.rows = layer->top + height + layer->bottom, .out_rows = layer_height(layer, height)}};
     Picture *picture = &run.picture;
+    const size_t area = picture->out_rows * run.out_width;
+    if (pictures == 0 || area == 0)
+        return 0;
+    size_t together = layer->planes || area >= ENOUGH_WINDOWS ? 1 : ENOUGH_WINDOWS / area;
+    together = together < pictures ? together : pictures;
     picture->pixel_bytes = layer->pixel * layer->method->bytes;
     picture->row_bytes = run.columns * picture->pixel_bytes;
-    size_t halves = (size_t)layer->halves, bytes = height * width * layer->channels;
-    size_t outputs = run.out_height * run.out_width * layer->outputs;
+    const size_t halves = (size_t)layer->halves, rows = together * picture->rows;
+    const size_t bytes = height * width * layer->channels, outputs = area * layer->outputs;
     uint8_t *zeros = malloc(layer->channels);
     /* The last steps may read beyond a window, and tiles a row and a pixel beyond the picture. */
     picture->bytes = malloc((rows * halves + 1) * picture->row_bytes + picture->pixel_bytes + 2 * GROUP);
     run.outside = malloc(picture->pixel_bytes * halves);
-    run.totals = malloc(rows * run.columns * sizeof *run.totals), run.recoded = malloc(layer->has_recode ? bytes : 1);
+    run.totals = malloc(rows * run.columns * sizeof *run.totals);
+    run.recoded = malloc(layer->has_recode ? together * bytes : 1);
     int failed = !zeros || !picture->bytes || !run.outside || !run.totals || !run.recoded;
     if (!failed) {
         memset(zeros, layer->x_zero, layer->channels);
         picture->half_bytes = picture->pixel_bytes;
         layer->method->prepare(layer, picture, zeros, 1, run.outside, run.totals);
         picture->half_bytes = rows * picture->row_bytes;
-        for (size_t i = 0; i < pictures; i++) {
-            parallel(context, prepare_row, rows, &run);
+        for (size_t first = 0; first < pictures; first += together) {
+            const size_t count = together < pictures - first ? together : pictures - first;
+            run.x = x + first * bytes, run.y = y + first * outputs;
+            run.shortcut = layer->has_shortcut ? shortcut + first * outputs : NULL;
+            split_into_bands(&run, count * picture->out_rows);
+            parallel(context, prepare_row, count * picture->rows, &run);
             parallel(context, compute_band, layer->blocks * run.bands, &run);
-            run.x += bytes, run.y += outputs;
-            run.shortcut += layer->has_shortcut ? outputs : 0;
         }
     }
     free(zeros), free(picture->bytes), free(run.outside), free(run.totals), free(run.recoded);

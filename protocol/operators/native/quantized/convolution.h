@@ -24,8 +24,10 @@
  * Tiles: for 3×3 windows with stride 1, at up to four bits. Two by two windows read 4×4 pixels. Sums and
  * differences of these, and of the weights, give their sums by 16 products instead of 36 (A. Lavin and S. Gray, "Fast
  * Algorithms for Convolutional Neural Networks", CVPR 2016, arXiv 1509.09308). Weights are not halved, so that all
- * numbers are integers, and the sums come out four times as large. Weights are transformed again for each picture,
+ * numbers are integers, and the sums come out four times as large. Weights are transformed again for each call,
  * because stored ones would use more memory and take longer to read.
+ *
+ * Small pictures of a batch are computed together, so that their weights are read and transformed only once.
  */
 
 #ifndef BITFLEET_CONVOLUTION_H
@@ -68,8 +70,9 @@ typedef struct {
     int has_shortcut, shortcut_zero, sum_zero;
 } Definition;
 
-/* A padded picture in the layout that a method reads. */
+/* Padded pictures in the layout that a method reads, one below the other. Their output rows are numbered throughout. */
 typedef struct {
+    size_t rows, out_rows; /* of one picture */
     size_t pixel_bytes, row_bytes;
     size_t half_bytes; /* the offset from the data for the low four bits of activations to that for the high four */
     uint8_t *bytes;
@@ -141,6 +144,12 @@ struct Layer {
     size_t *excess_end; /* by block */
 };
 
+/* The first padded row that an output row reads. */
+static inline size_t top_of(const Layer *layer, const Picture *picture, size_t out_row)
+{
+    return out_row / picture->out_rows * picture->rows + out_row % picture->out_rows * layer->row_stride;
+}
+
 /* The paths that were built, the fastest first, then NULL. */
 extern const Path *const convolution_paths[];
 
@@ -159,8 +168,8 @@ int tiles_fit(const Definition *definition, Layer *layer);
 /* Computes the contribution of `lift` to the sums. Returns 0 if out of memory. */
 int tiles_measure_lift(const Definition *definition, Layer *layer);
 
-/* Computes a block of outputs for rows [row, end) of a picture `width` windows wide. Does nothing and returns 0 if
- * there are too few windows or memory runs out. */
+/* Computes a block of outputs for output rows [row, end), which are `width` windows wide. Does nothing and returns 0
+ * if there are too few windows or memory runs out. */
 int tiles_compute(const Layer *layer, const Picture *picture, const uint8_t *shortcut, uint8_t *y, size_t width,
                   size_t block, size_t row, size_t end);
 

@@ -64,12 +64,13 @@ int tiles_compute(const Layer *layer, const Picture *picture, const uint8_t *sho
         layer->path->tiles_prepare(layer, block, chunk * TILE_CHANNELS, weights + chunk * CHUNK_BYTES);
     uint32_t sums[TILES * TILE_WINDOWS][BLOCK] __attribute__((aligned(BLOCK)));
     const uint8_t *corner[TILES];
-    size_t rows[TILES], columns[TILES], count = 0;
+    size_t rows[TILES], ends[TILES], columns[TILES], count = 0;
     for (size_t column = 0; row < end;) {
-        corner[count] = picture->bytes + row * picture->row_bytes + column * picture->pixel_bytes;
-        rows[count] = row, columns[count++] = column;
+        const size_t next = row + 1 < end && (row + 1) % picture->out_rows ? row + 2 : row + 1;
+        corner[count] = picture->bytes + top_of(layer, picture, row) * picture->row_bytes + column * picture->pixel_bytes;
+        rows[count] = row, ends[count] = next, columns[count++] = column;
         if ((column += 2) >= width)
-            column = 0, row += 2;
+            column = 0, row = next;
         if (count < TILES && row < end)
             continue;
         layer->path->tiles_sum(layer, picture, corner, count, block, weights, is_prepared, outputs,
@@ -77,7 +78,7 @@ int tiles_compute(const Layer *layer, const Picture *picture, const uint8_t *sho
         for (size_t i = 0; i < count * TILE_WINDOWS; i++) {
             size_t r = rows[i / TILE_WINDOWS] + i % TILE_WINDOWS / 2, c = columns[i / TILE_WINDOWS] + i % 2;
             size_t at = (r * width + c) * layer->outputs + first;
-            if (r < end && c < width)
+            if (r < ends[i / TILE_WINDOWS] && c < width)
                 layer->path->finish(layer, first, outputs, sums[i], 0, shortcut != NULL ? shortcut + at : NULL, y + at);
         }
         count = 0;
