@@ -82,8 +82,8 @@ Cache = Annotated[Path, typer.Option(help="Cache folder for Debian's packages an
 Mirror = Annotated[str, typer.Option(help="Debian mirror; default: this machine's.")]
 
 AGENT: Final = "bitfleet[edge]"
-CONTAINER: Final = "dustynv/pytorch:2.6-r36.4.0-cu128-24.04"
-"""From NVIDIA's jetson-containers: PyTorch for JetPack 6 on Ubuntu 24.04, whose Python is new enough."""
+CONTAINER: Final = "python:3.12"
+"""JetPack 6 has only Python 3.10. This image also has a compiler, for a source that is not a wheel."""
 
 
 @app.command()
@@ -215,7 +215,7 @@ def identity(image: Target, who: Identity, network: Network) -> None:
 def jetson(
     who: Identity,
     source: Annotated[str, typer.Option(help="The agent, as a pip requirement.")] = AGENT,
-    container: Annotated[str, typer.Option(help="Container image with PyTorch, for JetPack 6.")] = CONTAINER,
+    container: Annotated[str, typer.Option(help="Container image with Python, for JetPack 6.")] = CONTAINER,
 ) -> None:
     """Print an installer for one Jetson with JetPack 6 or 7. It holds the token: do not keep it.
 
@@ -281,7 +281,7 @@ def _written(image: Path, disk: Path, *, yes: bool) -> Iterator[None]:
 
 
 def installer(file: BootFile, source: str = AGENT, container: str = CONTAINER) -> str:
-    """Return the script for one Jetson. `source` is a pip requirement; `container` provides PyTorch on JetPack 6."""
+    """Return the script for one Jetson. `source` is a pip requirement; `container` provides Python on JetPack 6."""
     for word in (source, container):
         if not re.fullmatch(r"[\w./:@+=\[\],-]+", word):
             raise FlashError(f"{word!r}: expected a name or an address without spaces and quotes")

@@ -3,8 +3,8 @@
 #
 #     ssh jetson sudo bash < install.sh
 #
-# On JetPack 7 the agent runs in a virtual environment. JetPack 6 has only Python 3.10, so it uses a container with
-# NVIDIA's PyTorch. Run the script again to repair or upgrade. Nothing was downloaded before this line.
+# On JetPack 7 the agent runs in a virtual environment. JetPack 6 has only Python 3.10, so it uses a container.
+# Run the script again to repair or upgrade. Nothing was downloaded before this line.
 set -euo pipefail
 
 BOOT_FILE=$(cat <<'IDENTITY'
