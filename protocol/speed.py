@@ -12,6 +12,8 @@ from protocol.precision import Precision
 FLOAT: Final = 1.8
 FLOAT_ON_ARM: Final[Mapping[str, float]] = MappingProxyType({"neon": 1.35, "neon-dot": 3.6})
 """Guesses from other runtimes' published times for ResNet18: ncnn on a Pi 4, and ExecuTorch on a Pi 5."""
+ENGINE_STEP: Final = 0.4
+"""The engine's training step relative to PyTorch's, as measured by `scripts/bench/training` on x86."""
 Times = Mapping[tuple[int, int], float]
 """Relative times by (weight bits, activation bits). Other widths are rounded up."""
 X86: Final[Times] = MappingProxyType(

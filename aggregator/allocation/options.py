@@ -19,7 +19,7 @@ from protocol.boards import board_of
 from protocol.energy import MJ_PER_J, TRAINING_PASSES, inference_energy, model_bytes
 from protocol.messages import Cost, EnergySource
 from protocol.precision import Precision
-from protocol.speed import FLOAT, relative_time
+from protocol.speed import ENGINE_STEP, FLOAT, relative_time
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,6 +106,7 @@ class Member:
         doubts: the reasons why measurements were ignored.
         processor: the board or processor name that it reports.
         kernels: its native kernels for low-bit weights (`Birth.kernels`).
+        has_engine: whether it trains with the engine, and not with PyTorch.
     """
 
     name: str
@@ -122,6 +123,7 @@ class Member:
     doubts: tuple[str, ...] = ()
     processor: str = ""
     kernels: str = ""
+    has_engine: bool = False
 
 
 @dataclass(frozen=True)
@@ -172,11 +174,11 @@ class Common:
         """Training energy per picture and epoch on an unknown device."""
         return self.predicted_training_mj("")
 
-    def predicted_training_mj(self, processor: str) -> float:
+    def predicted_training_mj(self, processor: str, *, has_engine: bool = False) -> float:
         """Predict the training energy per picture and epoch for a device that has never trained."""
         board = board_of(processor)
         seconds = TRAINING_PASSES * self.network.multiply_adds * FLOAT / board.multiply_adds_per_s
-        return seconds * board.core_w * MJ_PER_J
+        return seconds * (ENGINE_STEP if has_engine else 1) * board.core_w * MJ_PER_J
 
 
 @dataclass(frozen=True, slots=True)
@@ -223,7 +225,7 @@ def options_of(common: Common, member: Member) -> list[Option]:
     found = common.inferences(member)
     training_mj = member.training_mj
     if training_mj is None:
-        training_mj = common.predicted_training_mj(member.processor)
+        training_mj = common.predicted_training_mj(member.processor, has_engine=member.has_engine)
     return [
         _option(common, member, precision, way, found[str(precision)], training_mj)
         for precision in member.precisions

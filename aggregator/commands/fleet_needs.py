@@ -196,7 +196,7 @@ def needs_of(fleet: PlannedFleet) -> Needs:
 
 def _training_mj(fleet: PlannedFleet) -> float:
     """Estimate the training energy of one device in one round."""
-    picture_mj = Common(networks.parse(fleet.architecture), {}).predicted_training_mj(BOARD)
+    picture_mj = Common(networks.parse(fleet.architecture), {}).predicted_training_mj(BOARD, has_engine=True)
     return picture_mj * PICTURES * (passes_of(fleet.epochs, PICTURES) if fleet.epochs else 1 / TRAINING_PASSES)
 
 

@@ -24,6 +24,7 @@ from protocol.codec.recipe import Recipe
 from protocol.energy import MJ_PER_J, passes_of
 from protocol.messages import EnergySource
 from protocol.precision import Precision
+from protocol.training_memory import ENGINE
 
 RATED_VERSIONS: Final = 3
 """Accuracy is averaged over this many versions. A single one is noisy, and older ones are less well trained."""
@@ -154,6 +155,7 @@ def _member(session: Session, job: Job, row: Device, precisions: Sequence[Precis
         doubts=believed.doubts,
         processor=row.birth["processor"],
         kernels=row.birth.get("kernels", ""),  # missing before BF-108
+        has_engine=ENGINE in row.birth["codecs"],
     )
 
 

@@ -219,6 +219,14 @@ WAYS = (
 )
 
 
+def test_the_engine_is_predicted_to_train_with_less_energy() -> None:
+    common, in_torch = replace(COMMON, rounds_per_day=10.0), member(None, samples=100, ways=WAYS[:1])
+    engine_j, torch_j = (
+        one(Program(), each, common).option.training_j for each in (replace(in_torch, has_engine=True), in_torch)
+    )
+    assert 0 < engine_j < torch_j / 2
+
+
 def test_bits_and_epochs_are_chosen_with_the_precision() -> None:
     """Sending dear bits or training more must not cost a device its precision where cheap ones do."""
     common = replace(COMMON, rounds_per_day=10.0, uplink_mj=lambda count: 10.0 * count)
