@@ -52,6 +52,9 @@ Activate = Callable[[Layer, Tensor], Tensor]
 Weigh = Callable[[Layer], Tensor]
 """Returns the float32 weight that a layer computes with. The default is `Network.weight`."""
 
+Conv2d = Callable[[Tensor, Tensor, Tensor | None, int, int, int], Tensor]
+"""Convolves an input with a weight and a bias, given the stride, the padding and the number of groups."""
+
 
 class Network:
     """A network at one precision.
@@ -59,6 +62,7 @@ class Network:
     Attributes:
         specs: `architecture.tensors(precision)`.
         values: the tensors of `specs` by name. All except the moments are trained.
+        conv2d: PyTorch's own by default.
     """
 
     def __init__(
@@ -75,6 +79,7 @@ class Network:
         self.architecture, self.precision = architecture, precision
         self.specs = architecture.tensors(precision)
         self.values = {spec.name: trained(spec, tensors) for spec in self.specs}
+        self.conv2d: Conv2d = _conv2d
         self._rows = architecture.at(precision)
         self._last_uses = _last_uses(self._rows)
 
@@ -120,7 +125,7 @@ class Network:
         x = inputs[0]
         match layer.kind:
             case Kind.CONV:
-                x = _convolve(layer, self._padded(layer, x), weigh(layer), self._bias(layer))
+                x = _convolve(layer, self._padded(layer, x), weigh(layer), self._bias(layer), self.conv2d)
                 x = self._normalised(layer, x, normalise) if layer.norm else x
             case Kind.PRELU:
                 x = self._prelu(layer, x)
@@ -257,7 +262,13 @@ def _last_uses(rows: Architecture) -> dict[str, list[str]]:
     return spent
 
 
-def _convolve(layer: Layer, x: Tensor, weight_OIKK: Tensor, bias_O: Tensor | None = None) -> Tensor:
+def _conv2d(x: Tensor, weight_OIKK: Tensor, bias_O: Tensor | None, stride: int, padding: int, groups: int) -> Tensor:
+    return functional.conv2d(x, weight_OIKK, bias_O, stride, padding, groups=groups)
+
+
+def _convolve(
+    layer: Layer, x: Tensor, weight_OIKK: Tensor, bias_O: Tensor | None = None, conv2d: Conv2d = _conv2d
+) -> Tensor:
     """Convolve an input that may already be padded, working around two problems in the library's kernels.
 
     A strided 1×1 convolution subsamples its input first, because oneDNN's gradient kernel overruns its buffer for
@@ -269,7 +280,7 @@ def _convolve(layer: Layer, x: Tensor, weight_OIKK: Tensor, bias_O: Tensor | Non
         x, stride = x[:, :, ::stride, ::stride].contiguous(memory_format=torch.channels_last), 1
     if layer.groups > 1 and padding and min(x.shape[2:]) < layer.kernel:
         x, padding = functional.pad(x, (padding,) * 4), 0
-    return functional.conv2d(x, weight_OIKK, bias_O, stride=stride, padding=padding, groups=layer.groups)
+    return conv2d(x, weight_OIKK, bias_O, stride, padding, layer.groups)
 
 
 class _Flat(Function):

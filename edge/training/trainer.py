@@ -7,7 +7,7 @@ Results are reproducible with one thread. `python -m edge.training.trainer` is a
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
-from functools import cached_property
+from functools import cached_property, partial
 
 import numpy as np
 import numpy.typing as npt
@@ -24,6 +24,7 @@ from edge.training.methods import method_for
 from edge.training.model import Model
 from edge.training.network import Network
 from edge.training.optimizer import Optimizer, optimizer_for
+from edge.training.process import has_engine
 from edge.training.session import LONGEST_GRADIENT, LONGEST_TUNING_GRADIENT, Score, longest_gradient, train_with
 from edge.training.task import Progress, TrainingResult, TrainingTask, Work, serve_tasks
 from protocol import networks
@@ -54,17 +55,30 @@ def train(
     dataset: Dataset,
     progress: Callable[[Progress], None],
     device: str = "cpu",
+    *,
+    engine_gradients: bool = False,
 ) -> TrainingResult:
     """`edge.training.session.train_with` PyTorch. Results are only reproducible everywhere on the `cpu` device."""
-    return train_with(lambda: TorchLearner(task, base, device), task, base, dataset, progress)
+    learner_for = partial(TorchLearner, task, base, device, engine_gradients=engine_gradients)
+    return train_with(learner_for, task, base, dataset, progress)
 
 
 class TorchLearner:
-    """The `edge.training.session.Learner` in PyTorch."""
+    """The `edge.training.session.Learner` in PyTorch.
 
-    def __init__(self, task: TrainingTask, base: Mapping[str, Float32], device: str = "cpu") -> None:
+    With `engine_gradients`, the backward pass of convolutions uses the engine's kernels, if they run on this device.
+    """
+
+    def __init__(
+        self, task: TrainingTask, base: Mapping[str, Float32], device: str = "cpu", *, engine_gradients: bool = False
+    ) -> None:
         method = Method.parse(task.method)
         self.model = Model(networks.parse(task.architecture), parse_several(task.precision), base, device)
+        if engine_gradients and device == "cpu" and has_engine():
+            from edge.training.convolution import conv2d  # noqa: PLC0415 (not built everywhere)
+
+            for network in self.model.networks.values():
+                network.conv2d = conv2d
         self.method = method_for(method, self.model, task.seed)
         self._learning_rate, self._longest = task.learning_rate, longest_gradient(method)
 

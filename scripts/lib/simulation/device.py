@@ -126,4 +126,4 @@ def _train(
         moment_pictures=moment_pictures,
         augment=setup.augment,
     )
-    return train(task, base.tensors, pictures, lambda _: None, device=order.processor)
+    return train(task, base.tensors, pictures, lambda _: None, device=order.processor, engine_gradients=True)
