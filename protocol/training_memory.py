@@ -28,6 +28,8 @@ PIECE_BYTES: Final = 80 << 20
 """If pictures do not influence each other, a batch is trained in pieces whose buffers take at most this much."""
 PIECE_PIXELS: Final = 8 * 224 * 224
 """And a piece has at most this many pixels. Larger pieces are no faster."""
+FROZEN_PIECE_BYTES: Final = 16 << 20
+"""The limit for frozen layers, whose large activations would otherwise set the peak."""
 PROCESS_BYTES: Final = 64 << 20
 """Python, NumPy, Pillow and the kernels' scratch memory."""
 _CACHE_LINE: Final = 64
@@ -82,8 +84,13 @@ def trained_owners(network: Architecture, method: Method) -> frozenset[str]:
 
 
 @lru_cache(maxsize=64)
-def layout(network: Architecture, precision: Precision, trained: frozenset[str] = frozenset()) -> Layout:
-    """Place the buffers of a pass, largest first, each at the lowest free address. By default nothing is trained."""
+def layout(
+    network: Architecture, precision: Precision, trained: frozenset[str] = frozenset(), first: int = 0
+) -> Layout:
+    """Place the buffers of a pass, largest first, each at the lowest free address.
+
+    By default nothing is trained. The pass begins with layer number `first`, and keeps its inputs elsewhere.
+    """
     rows = network.at(precision)
     learning = trained & {spec.owner for spec in network.tensors(precision)}
     backward: set[str] = set()
@@ -91,7 +98,8 @@ def layout(network: Architecture, precision: Precision, trained: frozenset[str] 
         if {layer.name, layer.scale} & learning or backward.intersection(layer.inputs):
             backward.add(layer.name)
     placed: list[tuple[int, int, _Need]] = []
-    for need in sorted(_needs(rows, precision, backward), key=lambda need: -need.size):
+    needs = (need for need in _needs(rows, precision, backward) if need.first >= first)
+    for need in sorted(needs, key=lambda need: -need.size):
         start, size = 0, ceil(need.size / _CACHE_LINE) * _CACHE_LINE
         for begin, end in sorted((begin, end) for begin, end, other in placed if other.overlaps(need)):
             if start + size > begin:
@@ -143,6 +151,8 @@ class Plan:
 
     Attributes:
         trained: see `trained_owners`.
+        frozen: the number of leading layers whose output depends only on the picture, and not on training. They run
+            in a pass that does not train.
         piece: the most pictures in a pass that trains; `measured_piece` is for passes that do not.
         buffer_bytes: the memory for the buffers of any pass.
         keeps_gradients: whether weights' gradients are kept until the end of a step, to be added up or clipped.
@@ -150,6 +160,7 @@ class Plan:
     """
 
     trained: frozenset[str]
+    frozen: int
     piece: int
     measured_piece: int
     buffer_bytes: int
@@ -157,18 +168,23 @@ class Plan:
 
 
 def plan(network: Architecture, precisions: tuple[Precision, ...], method: Method, batch: int) -> Plan:
-    trained = trained_owners(network, method)
-    training = max(layout(network, precision, trained).size for precision in precisions)
+    trained, frozen = trained_owners(network, method), 0
+    independent = method.stored or network.norm is Norm.GROUP
+    if independent and method.base != "qat" and len(precisions) == 1:
+        backward = layout(network, precisions[0], trained).backward
+        frozen = next(number for number, row in enumerate(network.at(precisions[0]).layers) if row.name in backward)
+    training = max(layout(network, precision, trained, frozen).size for precision in precisions)
     measuring = max(layout(network, precision).size for precision in precisions)
     piece, pixels = batch, prod(network.input_shape[1:])
     measured_piece = min(MEASURE_BATCH, max(batch, MEASURE_PIXELS // pixels, 2))
-    if method.stored or network.norm is Norm.GROUP:
+    if independent:
         most = max(1, PIECE_PIXELS // pixels)
         if method.base != "qat":  # its steps follow the extremes of whole batches
             piece = min(batch, most, max(1, PIECE_BYTES // training))
-        measured_piece = min(MEASURE_BATCH, most, max(1, PIECE_BYTES // measuring))
+        measured_piece = max(1, min(MEASURE_BATCH, most, (FROZEN_PIECE_BYTES if frozen else PIECE_BYTES) // measuring))
     keeps_gradients = method.stored or piece < batch or (method.base == "mqat" and len(precisions) > 1)
-    return Plan(trained, piece, measured_piece, max(piece * training, measured_piece * measuring), keeps_gradients)
+    buffer_bytes = max(piece * training, measured_piece * measuring)
+    return Plan(trained, frozen, piece, measured_piece, buffer_bytes, keeps_gradients)
 
 
 @lru_cache(maxsize=64)

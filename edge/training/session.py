@@ -115,10 +115,8 @@ class _Session:
         self._method = Method.parse(task.method)
         if self._method.leaves_classifier:
             self.training_N, self.held_out_N = _without_held_back(dataset)
-            self._augmented = cropped
         else:
             self.training_N, self.held_out_N = split_numbers(dataset, task.held_out, SPLIT_SEED)
-            self._augmented = shifted
         self._rng = np.random.default_rng(task.seed)
         if task.epochs:
             _check_batches(task, networks.parse(task.architecture), len(self.training_N))
@@ -167,7 +165,14 @@ class _Session:
         order = self._rng.permutation(self.training_N)
         for part_N in np.array_split(order, math.ceil(len(order) / self._task.batch)):
             pictures_NCHW, labels_N = self._batch(part_N)
-            yield self._augmented(pictures_NCHW, self._rng) if self._task.augment else pictures_NCHW, labels_N
+            yield self._augmented(pictures_NCHW, part_N) if self._task.augment else pictures_NCHW, labels_N
+
+    def _augmented(self, pictures_NCHW: Pictures, numbers_N: Numbers) -> Pictures:
+        """If only the last stage trains, a picture keeps its crop for the whole task, so that other layers run once."""
+        if not self._method.last:
+            return (cropped if self._method.body else shifted)(pictures_NCHW, self._rng)
+        rngs = (np.random.default_rng([self._task.seed, 2, number]) for number in numbers_N)
+        return np.concatenate([cropped(picture[None], rng) for picture, rng in zip(pictures_NCHW, rngs, strict=True)])
 
     def _batches(self, numbers_N: Numbers) -> Iterator[tuple[Pictures, Labels]]:
         for start in range(0, len(numbers_N), MEASURE_BATCH):

@@ -227,6 +227,8 @@ class Work:
     dataset: Dataset
     model: Path
     threads: int
+    folder: Path | None = None
+    """For temporary files."""
 
 
 Train = Callable[[Work, Callable[[Progress], None]], TrainingResult]
@@ -319,17 +321,17 @@ def _train(request: dict[str, Any], threads: int, send: Send, train: Train) -> N
     from edge.data.source import in_fleet  # noqa: PLC0415
 
     task, source, classes = TrainingTask(**request["task"]), Path(request["data"]), request["classes"]
-    found, fleet = open_source(source), tuple(request["fleet"])
+    found, fleet, result_path = open_source(source), tuple(request["fleet"]), Path(request["result"])
     names = tuple(classes) if isinstance(classes, list) else classes
-    labelled = remembering(in_fleet(found, names, fleet), Path(request["result"]).with_name("pictures.npz"))
+    labelled = remembering(in_fleet(found, names, fleet), result_path.with_name("pictures.npz"))
     dataset = labelled.dataset(networks.parse(task.architecture).input_shape, fleet or names)
     for note in _notes(dataset):
         send({"event": "note", "message": note})
     with Path(request["base"]).open("rb") as base:
-        work = Work(task, StoredTensors(base), dataset, Path(request.get("model", "")), threads)
+        work = Work(task, StoredTensors(base), dataset, Path(request.get("model", "")), threads, result_path.parent)
         result = train(work, progress_sender(send))
     report = replace(result.report, classes=tuple(found.class_names))
-    write_result(Path(request["result"]), replace(result, report=report))
+    write_result(result_path, replace(result, report=report))
 
 
 def _notes(dataset: Dataset) -> Iterator[str]:

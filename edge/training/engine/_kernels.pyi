@@ -21,11 +21,33 @@ _Grid: TypeAlias = tuple[int, float, float, float, float, float]
 
 ROOM: int
 SHARED_ROOM: int
+LARGEST_WINDOW: int
 
 def use(name: str = ..., /) -> str:
     """Use the kernels for these instructions, by default the fastest, and return their name."""
 
+def has_fast_bytes() -> bool:
+    """Whether `convolve_codes` is about as fast as `convolve`, or faster."""
+
 def convolve(room: _Array, window: _Window, x: _Values, weight: _Array, out: _Array, /) -> None: ...
+def convolve_codes(
+    room: _Array,
+    window: _Window,
+    x: _Values,
+    weight: _Array,
+    step_O: _Array,
+    factor_O: _Array,
+    grid: _Grid,
+    scratch: _Array,
+    out: _Array,
+    /,
+) -> None:
+    """Set `out` to factor · Σ (x − zero) · the code of weight/step, where the sum is an exact integer.
+
+    `x` holds codes, whose step is ignored. An output has at most LARGEST_WINDOW weights. `scratch` has the size of
+    `weight`.
+    """
+
 def input_gradient(room: _Array, window: _Window, gradient: _Array, weight: _Array, out: _Array, /) -> None: ...
 def weight_gradient(room: _Array, window: _Window, x: _Values, gradient: _Array, out: _Array, /) -> None: ...
 def pool(room: _Array, window: _Window, x: _Values, out: _Array, chosen: _Array | None, /) -> None:

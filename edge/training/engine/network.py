@@ -1,7 +1,7 @@
 """One pass of some pictures through the layer table, and of their gradient back. It mirrors `edge.training.network`."""
 
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from math import inf
 from typing import Any
 
@@ -14,7 +14,7 @@ from edge.training.engine.activations import Quantizer, Signs, prelu, prelu_back
 from edge.training.engine.model import Profile, filter_shape
 from edge.training.engine.normalisation import Scaling, over_batch, over_groups, sums_of
 from edge.training.engine.weights import Gradients, Weight
-from edge.training.engine.workspace import Buffers, Float64, Values, Workspace
+from edge.training.engine.workspace import Buffers, Float64, Outputs, Values, Window, Workspace
 from edge.training.task import TrainerError
 from protocol.architecture import INPUT, INPUT_STEP, NORM_EPSILON, Kind, Layer, Norm, Role
 from protocol.precision import Float32, step_of
@@ -44,7 +44,7 @@ class Pass:
         self._profile, self._space, self._layout, self._stored, self._watch = profile, space, layout, stored, watch
         self._rows = profile.architecture.at(profile.precision)
         self._buffers: Buffers = {}
-        self._outputs: dict[str, Values] = {}
+        self._outputs: Outputs = {}
         self._weights: dict[str, Weight] = {}
         self._scalings: dict[str, Scaling] = {}
         self._quantizers: dict[str, Quantizer] = {}
@@ -54,14 +54,22 @@ class Pass:
 
     def forward(self, pictures_NCHW: Pictures) -> Float32:
         """Return the logits float32[N, classes]. They are NaN if any activation was, which a code cannot show."""
-        self._count, zero = len(pictures_NCHW), self._rows.zero
-        self._buffers = self._space.buffers(self._layout, self._rows, self._count)
-        pixels = self._buffers[INPUT, Buffer.OUT]
+        return self.forward_from(self.forward_until(pictures_NCHW, 0), 0)
+
+    def forward_until(self, pictures_NCHW: Pictures, end: int) -> Outputs:
+        """Run the layers before number `end`, and return what the others read."""
+        count, zero = len(pictures_NCHW), self._rows.zero
+        pixels = self._space.buffers(self._layout, self._rows, count)[INPUT, Buffer.OUT]
         for channel in range(pixels.shape[2]):
-            pixels[:, :, channel] = pictures_NCHW[:, channel].reshape(self._count, -1)
-        self._outputs[INPUT] = Values(pixels, INPUT_STEP, zero, zero)
-        for layer in self._rows.layers:
-            self._outputs[layer.name] = self._forward(layer, *(self._outputs[name] for name in layer.inputs))
+            pixels[:, :, channel] = pictures_NCHW[:, channel].reshape(count, -1)
+        self._run({INPUT: Values(pixels, INPUT_STEP, zero, zero)}, self._rows.layers[:end])
+        read = {name for layer in self._rows.layers[end:] for name in layer.inputs}
+        outputs = {name: values for name, values in self._outputs.items() if name in read}
+        return {name: values._replace(step=np.nan) for name, values in outputs.items()} if self._has_nan else outputs
+
+    def forward_from(self, outputs: Outputs, first: int) -> Float32:
+        """Continue with layer number `first`, given the result of `forward_until`."""
+        self._run(outputs, self._rows.layers[first:])
         logits_NK = self._outputs[self._rows.layers[-1].name].array[:, 0]
         return np.full_like(logits_NK, np.nan) if self._has_nan else logits_NK.copy()
 
@@ -80,14 +88,19 @@ class Pass:
                 for name in layer.inputs:
                     arriving[name].append(self._own(layer, Buffer.PASSED) if back is None else back)
 
+    def _run(self, given: Outputs, layers: Sequence[Layer]) -> None:
+        self._outputs, self._count = dict(given), len(next(iter(given.values())).array)
+        self._buffers = self._space.buffers(self._layout, self._rows, self._count)
+        for layer in layers:
+            self._outputs[layer.name] = self._forward(layer, *(self._outputs[name] for name in layer.inputs))
+
     def _forward(self, layer: Layer, x: Values, other: Values | None = None) -> Values:
         out, scaling = self._own(layer, Buffer.OUT), None
         match layer.kind:
             case Kind.CONV | Kind.LINEAR:
-                sums = self._own(layer, Buffer.SUMS)
-                sums = out if sums is None else sums
+                sums = self._sums(layer)
                 weight = self._weights[layer.name] = Weight(self._profile, layer, self._space)
-                _kernels.convolve(self._space.room, self._window(layer), x, weight.levels(), sums)
+                weight.convolve(self._window(layer), x, sums)
                 x = Values(sums)
                 scaling = self._scalings[layer.name] = self._scaling(layer, sums)
             case Kind.MAXPOOL:
@@ -100,20 +113,32 @@ class Pass:
         return self._activate(layer, x, other, scaling, out)
 
     def _activate(self, layer: Layer, x: Values, other: Values | None, scaling: Scaling | None, out: Any) -> Values:
-        room, extent, has_nan_N = self._space.room, out.shape, np.empty(self._count, np.uint8)
         gain, offset = (None, None) if scaling is None else scaling.gain_and_offset()
         if self._watch is not None and layer.scale:
-            shown = np.empty(extent, np.float32)
-            _kernels.activate(room, extent, x, other, gain, offset, (1, -inf, inf), shown, None, has_nan_N)
+            shown, unused = np.empty(out.shape, np.float32), np.empty(self._count, np.uint8)
+            _kernels.activate(self._space.room, out.shape, x, other, gain, offset, (1, -inf, inf), shown, None, unused)
             self._watch(layer, shown)
         if takes_signs(layer, self._profile.precision):
             signs = self._signs[layer.name] = Signs(self._profile, layer)
             return signs.take(x, out)
         quantizer = self._quantizers[layer.name] = Quantizer.of(self._profile, layer)
-        limits, trace = (quantizer.step, quantizer.low, quantizer.high), self._own(layer, Buffer.TRACE)
-        _kernels.activate(room, extent, x, other, gain, offset, limits, out, trace, has_nan_N)
-        self._has_nan |= any(has_nan_N.tobytes())
+        self._quantize(layer, quantizer, x, other, gain, offset)
         return quantizer.values(out)
+
+    def _quantize(
+        self,
+        layer: Layer,
+        quantizer: Quantizer,
+        x: Values,
+        other: Values | None,
+        gain: Float32 | None,
+        offset: Float32 | None,
+    ) -> None:
+        """Write x·gain + offset + other as the layer's output."""
+        out, trace = self._own(layer, Buffer.OUT), self._own(layer, Buffer.TRACE)
+        limits, has_nan_N = (quantizer.step, quantizer.low, quantizer.high), np.empty(self._count, np.uint8)
+        _kernels.activate(self._space.room, out.shape, x, other, gain, offset, limits, out, trace, has_nan_N)
+        self._has_nan |= any(has_nan_N.tobytes())
 
     def _scaling(self, layer: Layer, sums: Float32) -> Scaling:
         def value(role: Role) -> Float32:
@@ -186,10 +211,14 @@ class Pass:
             _kernels.weight_gradient(room, window, x, gradient, weight.scratch())
             yield from weight.pass_back(weight.scratch())
 
-    def _window(self, layer: Layer) -> tuple[int, int, int, int, int, int, int, int, int, bool]:
+    def _window(self, layer: Layer) -> Window:
         (channels, height, width), (_, rows, columns) = (*layer.in_shape, 1, 1)[:3], filter_shape(layer)
         outputs, by_channel = layer.out_shape[0], layer.groups > 1 or layer.kind is Kind.MAXPOOL
         return self._count, height, width, channels, outputs, rows, columns, layer.stride, layer.padding, by_channel
+
+    def _sums(self, layer: Layer) -> Any:
+        """Return the buffer for a layer's sums of products. A frozen float layer uses its output's."""
+        return self._buffers.get((layer.name, Buffer.SUMS), self._own(layer, Buffer.OUT))
 
     def _own(self, layer: Layer, kind: Buffer) -> Any:
         """Return a layer's buffer, or None if it needs none of this kind."""

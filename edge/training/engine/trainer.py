@@ -2,6 +2,7 @@
 
 import resource
 from collections.abc import Callable, Mapping
+from pathlib import Path
 
 from edge.data import Dataset
 from edge.data.memory_limit import usable_memory_bytes
@@ -20,9 +21,10 @@ def train(
     dataset: Dataset,
     progress: Callable[[Progress], None],
     threads: int = 1,
+    folder: Path | None = None,
 ) -> TrainingResult:
-    """`edge.training.session.train_with` the engine. The result does not depend on the number of threads."""
-    return train_with(lambda: EngineLearner(task, base, threads), task, base, dataset, progress)
+    """`edge.training.session.train_with` the engine. The result depends on neither `threads` nor `folder`."""
+    return train_with(lambda: EngineLearner(task, base, threads, folder), task, base, dataset, progress)
 
 
 def check_memory(task: TrainingTask, dataset: Dataset) -> None:
@@ -41,7 +43,7 @@ def check_memory(task: TrainingTask, dataset: Dataset) -> None:
 
 def _train_work(work: Work, progress: Callable[[Progress], None]) -> TrainingResult:
     check_memory(work.task, work.dataset)
-    return train(work.task, work.base, work.dataset, progress, work.threads)
+    return train(work.task, work.base, work.dataset, progress, work.threads, work.folder)
 
 
 if __name__ == "__main__":

@@ -11,7 +11,7 @@ import numpy as np
 from edge.training.engine import _kernels
 from edge.training.engine.model import PANEL, Profile, padded
 from edge.training.engine.normalisation import Scaling, sums_of
-from edge.training.engine.workspace import Float64, Workspace
+from edge.training.engine.workspace import Float64, Values, Window, Workspace
 from edge.training.grids import Grid
 from protocol.architecture import Layer, Role
 from protocol.precision import MIN_STEP, Float32, max_code, step_of
@@ -46,15 +46,25 @@ class Weight:
         self._scale_O = step_of(values[self._scale_name]) if self._scale_name else np.ones_like(self._step_O)
         self.unit_O = self._scale_O * self._step_O * np.float32(grid.unit)
 
+    def convolve(self, window: Window, x: Values, out: Float32) -> None:
+        """Write the layer's sums of products. Codes are multiplied as integers, where the processor is good at it."""
+        if self.unit_O is not None and _kernels.has_fast_bytes():
+            self.sum_codes(window, x, self.unit_O, out)
+        else:
+            _kernels.convolve(self._space.room, window, x, self.levels(), out)
+
+    def sum_codes(self, window: Window, x: Values, unit_O: Float32, out: Float32) -> None:
+        """Convolve with the weight's codes times `unit_O`, in integers if the kernel for them takes the layer."""
+        room, is_depthwise = self._space.room, window[-1]
+        if is_depthwise or self.bits > 8 or x.array.itemsize > 1 or self._raw_PXL.shape[1] > _kernels.LARGEST_WINDOW:
+            _kernels.convolve(room, window, x, self._codes_times(unit_O), out)
+        else:
+            step_O, factor_O = padded(self._step_O), padded(unit_O * np.float32(x.step))
+            _kernels.convolve_codes(room, window, x, self._latent(), step_O, factor_O, self._grid, self.scratch(), out)
+
     def levels(self) -> Float32:
-        """Return the weight to compute with. It may be in scratch memory, which the next layer reuses."""
-        latent_PXL = self._latent()
-        if self.unit_O is None:
-            return latent_PXL
-        levels_PXL = self.scratch()
-        step_O, unit_O = padded(self._step_O), padded(self.unit_O)
-        _kernels.round_weights(self._space.room, latent_PXL, step_O, unit_O, self._grid, levels_PXL)
-        return levels_PXL
+        """Return the weight as floats. It may be in scratch memory, which the next layer reuses."""
+        return self._latent() if self.unit_O is None else self._codes_times(self.unit_O)
 
     def scratch(self) -> Float32:
         """Return the memory of the levels, which also holds their gradient once they have been used."""
@@ -85,6 +95,11 @@ class Weight:
             )
             self._standard.pass_back(self._space, gradient_PXL, raw_PXL, sums_P2L)
         yield self.name, gradient_PXL
+
+    def _codes_times(self, unit_O: Float32) -> Float32:
+        levels_PXL, step_O = self.scratch(), padded(self._step_O)
+        _kernels.round_weights(self._space.room, self._latent(), step_O, padded(unit_O), self._grid, levels_PXL)
+        return levels_PXL
 
     def _standardization(self) -> Scaling:
         """A filter of norm 1 has the deviation 1/√size. To the kernels, each panel is a picture of 16 channels."""

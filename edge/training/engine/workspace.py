@@ -13,6 +13,8 @@ from protocol.precision import Float32
 from protocol.training_memory import Buffer, Layout
 
 Float64 = npt.NDArray[np.float64]
+Window = tuple[int, int, int, int, int, int, int, int, int, bool]
+"""The geometry of a convolution or a pooling, as `_kernels.pyi` describes it."""
 Buffers = dict[tuple[str, Buffer], Any]
 """Float or byte arrays, by layer name and kind."""
 
@@ -33,6 +35,10 @@ class Values(NamedTuple):
         real = np.subtract(self.array, self.zero, dtype=np.float32)
         real *= np.float32(self.step)
         return real
+
+
+Outputs = dict[str, Values]
+"""The outputs of layers, by name."""
 
 
 def pages(count: int) -> Float32:

@@ -12,7 +12,7 @@
 #include "engine.h"
 
 static Team one, three;
-static void *held[64];
+static void *held[128];
 static size_t holding;
 
 static void *bytes(size_t count)
@@ -141,6 +141,37 @@ static void check_convolution(Window w)
     }
 }
 
+/* Sums of codes are exact, also with the largest activations and weights. */
+static void check_codes(Window w)
+{
+    size_t pixels = w.pictures * w.out_height * w.out_width, size = w.rows * w.columns * w.channels;
+    size_t panels = parts_of(w.outputs, PANEL), count = panels * PANEL * size;
+    Values x = {0};
+    while (!x.coded)
+        x = any_values(w.pictures * w.height * w.width * w.channels);
+    float *weight = noise(count), *step = noise(panels * PANEL), *factor = noise(panels * PANEL);
+    for (size_t o = 0; o < panels * PANEL; o++)
+        step[o] = (1.01f + step[o]) / LARGEST_CODE;
+    Rounding grid = {panels, size, weight, step, factor, TREAD, LARGEST_CODE, .out = bytes(4 * count)};
+    float *found[2] = {bytes(4 * pixels * w.outputs), bytes(4 * pixels * w.outputs)};
+    KERNELS.convolve_codes(one, &w, x, &grid, found[0]);
+    KERNELS.convolve_codes(three, &w, x, &grid, found[1]);
+    float *codes = bytes(4 * count);
+    for (size_t k = 0; k < count; k++)
+        codes[k] = fminf(fmaxf(rintf(weight[k] / step[k / size / PANEL * PANEL + k % PANEL]), -64), 64);
+    for (size_t i = 0; i < pixels * w.outputs; i++) {
+        size_t o = i % w.outputs;
+        long sum = 0;
+        for (size_t tap = 0; tap < w.rows * w.columns; tap++) {
+            long at = under(&w, i / w.outputs, tap);
+            const float *code = codes + (o / PANEL * size + tap * w.channels) * PANEL + o % PANEL;
+            for (size_t c = 0; c < w.channels; c++)
+                sum += ((at < 0 ? x.border : ((const uint8_t *)x.at)[at + c]) - x.zero) * (long)code[c * PANEL];
+        }
+        expect(found[0][i] == (float)sum * factor[o] && found[1][i] == found[0][i], "a sum of codes");
+    }
+}
+
 static void check_pooling(Window w)
 {
     size_t outputs = w.pictures * w.out_height * w.out_width * w.channels, inputs = w.pictures * w.height * w.width * w.channels;
@@ -251,6 +282,8 @@ int main(int count, char **arguments)
         check_convolution(w);
         if (w.depthwise)
             check_pooling(w);
+        else
+            check_codes(w);
         check_channels();
         check_weights((Form)(number % FORMS));
         check_descent();

@@ -10,6 +10,7 @@ from PIL import Image
 
 from edge.data import Dataset
 from edge.training import step_search
+from edge.training.engine import _kernels
 from edge.training.quantizers import kernel
 from protocol.architecture import Architecture
 from protocol.networks import resnet18
@@ -26,6 +27,13 @@ def each_kernel(request: pytest.FixtureRequest) -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(kernel, "chosen", lambda: kernel.available()[request.param])
         yield
+
+
+@pytest.fixture(params=["", "portable"] if _kernels.use() == "avx2" else [""])
+def instructions(request: pytest.FixtureRequest) -> Iterator[None]:
+    _kernels.use(request.param)
+    yield
+    _kernels.use()
 
 
 @pytest.fixture

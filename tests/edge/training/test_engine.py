@@ -1,7 +1,9 @@
 """Whole tasks in the engine: PyTorch's results for every method, the same bits on any threads, and the same errors."""
 
+import shutil
 from dataclasses import replace
 from itertools import combinations
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -9,6 +11,8 @@ import pytest
 from aggregator.settings.job import EXPORTABLE
 from edge.data import Dataset
 from edge.training import trainer as in_torch
+from edge.training.engine import frozen
+from edge.training.engine.network import Pass
 from edge.training.engine.trainer import train
 from edge.training.process import ENGINE_METHODS
 from edge.training.task import Progress, TrainerError, TrainingTask
@@ -160,3 +164,29 @@ def test_layers_that_do_not_change_keep_nothing() -> None:
     assert all(plan(network, (fp32,), each, 4096).buffer_bytes <= training_memory.PIECE_BYTES for each in (last, body))
     traces = [place for (_, kind), place in places.places.items() if kind is Buffer.TRACE]
     assert all(a + size <= b for (a, size), (b, _) in combinations(sorted(traces), 2))
+
+
+@pytest.mark.parametrize(("precision", "method"), [("fp32", "fp32+stored+last"), ("W4A4", "oqfl+stored+last")])
+def test_layers_that_do_not_change_run_once_per_picture(
+    digits: Dataset, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, precision: str, method: str
+) -> None:
+    task, base = task_for(RESNET, precision, method=method, epochs=3)
+    counts, forward_until = [], Pass.forward_until
+
+    def counted(self, pictures_NCHW, end):
+        counts.append(len(pictures_NCHW) if end else 0)
+        return forward_until(self, pictures_NCHW, end)
+
+    def trained(folder):
+        counts.clear()
+        result = train(task, base, digits.take(np.arange(40)), ignore, folder=folder)
+        return result.tensors, sum(counts) / result.report.samples
+
+    monkeypatch.setattr(Pass, "forward_until", counted)
+    (kept, once), (computed, each_epoch) = trained(tmp_path), trained(tmp_path / "missing")
+    monkeypatch.setattr(frozen, "FREE_FACTOR", shutil.disk_usage(tmp_path).free // 8000)
+    partly, sometimes = trained(tmp_path)
+    assert 1 == once < sometimes < each_epoch == 3
+    assert kept["layer4.1.conv2.weight"].any()
+    assert all(np.array_equal(other[name], value) for other in (computed, partly) for name, value in kept.items())
+    assert not list(tmp_path.iterdir())

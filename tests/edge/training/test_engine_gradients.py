@@ -5,13 +5,11 @@ continues from the engine's activations, once they are known to be close to its 
 """
 
 from collections import defaultdict
-from collections.abc import Iterator
 
 import numpy as np
 import pytest
 import torch
 
-from edge.training.engine import _kernels
 from edge.training.engine.methods import step_search
 from edge.training.engine.model import Model, Profile, unpacked
 from edge.training.engine.network import Pass
@@ -51,13 +49,6 @@ CASES = [
     ("fedzip-cnn:width=0.25,input=1x14x11,classes=10", "fp32", "fp32"),
     ("fedzip-cnn:width=0.4,input=1x14x11,classes=10", "W5A8", "oqfl"),
 ]
-
-
-@pytest.fixture(params=["", "portable"] if _kernels.use() == "avx2" else [""])
-def instructions(request: pytest.FixtureRequest) -> Iterator[None]:
-    _kernels.use(request.param)
-    yield
-    _kernels.use()
 
 
 def lively(network: Architecture, precision: Precision, rng: np.random.Generator) -> Tensors:

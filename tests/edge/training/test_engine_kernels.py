@@ -36,10 +36,16 @@ def test_no_kernel_reads_or_writes_beyond_its_memory(tmp_path: Path) -> None:
     assert said(program, "21", "1") == f"{_kernels.use()}: 21 cases as defined\n"
 
 
-def test_the_devices_processors_compute_what_is_defined(tmp_path: Path) -> None:
-    program = built(tmp_path, "aarch64-linux-gnu-gcc", "baseline", "-static")
-    for seed, processor in enumerate(("cortex-a53", "cortex-a72", "cortex-a76")):
-        assert said(needs("qemu-aarch64"), "-cpu", processor, program, "7", str(seed)) == "neon: 7 cases as defined\n"
+@pytest.mark.parametrize(
+    ("kernels", "name", "processors"), [("baseline", "neon", ("a53", "a72")), ("dot", "neon-dot", ("a76",))]
+)
+def test_the_devices_processors_compute_what_is_defined(
+    tmp_path: Path, kernels: str, name: str, processors: tuple[str, ...]
+) -> None:
+    program = built(tmp_path, "aarch64-linux-gnu-gcc", kernels, "-static")
+    for seed, processor in enumerate(processors):
+        answer = said(needs("qemu-aarch64"), "-cpu", f"cortex-{processor}", program, "7", str(seed))
+        assert answer == f"{name}: 7 cases as defined\n"
 
 
 @pytest.mark.parametrize(

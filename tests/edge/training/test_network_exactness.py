@@ -6,6 +6,9 @@ import torch
 
 from edge.data import Dataset
 from edge.training.calibration import StepSearch
+from edge.training.engine import model as engine
+from edge.training.engine.exported import ExportedPass
+from edge.training.engine.workspace import Workspace
 from edge.training.network import Network
 from edge.training.quantizers import step_of
 from edge.training.trainer import MomentPool
@@ -15,6 +18,7 @@ from protocol.architecture import Architecture, Layer, Norm, Role, Tensors
 from protocol.initial import initial_tensors
 from protocol.networks import binary18, cnn4, fedzip_cnn, mobile, resnet18, vgg_small
 from protocol.precision import Precision
+from protocol.training_memory import layout
 
 pytestmark = pytest.mark.usefixtures("rough_steps")
 
@@ -84,6 +88,21 @@ def test_each_layer_computes_what_the_exported_one_does(table: str, name: str, d
     with torch.no_grad():
         logits = network(torch.from_numpy(pictures), activate=compare).numpy()
     np.testing.assert_allclose(logits, stored[architecture.layers[-1].name], rtol=1e-4, atol=1e-2)
+
+
+@pytest.mark.usefixtures("instructions")
+@pytest.mark.parametrize(("table", "name"), [case for case in HALF[::3] if "group" not in case[0]])
+def test_the_engine_evaluates_with_the_bits_of_the_exported_model(table: str, name: str, digits: Dataset) -> None:
+    architecture, precision = SMALL[table], Precision.parse(name)
+    pictures = digits.pictures_NCHW[:16]
+    tensors = settled(architecture, precision, torch.from_numpy(pictures))
+    for gamma_C in (value for key, value in tensors.items() if key.endswith(".gamma") and len(value) > 4):
+        gamma_C[1], gamma_C[2] = 0, -gamma_C[2]
+    profile = engine.Profile(engine.Model(architecture, (precision,), tensors, frozenset()), precision)
+    space = Workspace(1, len(pictures) * layout(architecture, precision).size, 1 << 20)
+    expected = IntegerNetwork.of(architecture, precision, tensors).logits(pictures)
+    assert len(np.unique(expected, axis=0)) > 1
+    np.testing.assert_array_equal(ExportedPass(profile, space).forward(pictures), expected)
 
 
 @pytest.mark.parametrize("name", ["W8A8", "W1A8", "W4A4", "W1A1"])

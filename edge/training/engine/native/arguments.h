@@ -123,6 +123,18 @@ static int window_from(PyObject *tuple, void *to)
     return 1;
 }
 
+/* A converter for "O&", from the fields of `edge.training.grids.Grid` to those of a Rounding. */
+static int grid_from(PyObject *tuple, void *to)
+{
+    Rounding *job = to;
+    int form;
+    if (!PyArg_Parse(tuple, "(ifffff)", &form, &job->limit, &job->reach, &job->unit, &job->share, &job->lowest))
+        return 0;
+    require(form >= 0 && form < FORMS, "a form of codes");
+    job->form = (Form)form;
+    return !PyErr_Occurred();
+}
+
 static size_t inputs_in(const Window *w)
 {
     return times(w->pictures * w->channels, w->height * w->width);

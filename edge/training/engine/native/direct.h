@@ -76,11 +76,6 @@ static void gather_patches(const Convolution *job, size_t first, size_t pixels, 
     visit_patches(job, first, pixels, from, length, to, true);
 }
 
-static size_t output_pixels(const Window *w)
-{
-    return w->pictures * w->out_height * w->out_width;
-}
-
 static void direct_forward_task(const void *of, size_t number, float *room)
 {
     const Convolution *job = of;

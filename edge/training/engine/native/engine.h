@@ -19,6 +19,9 @@ enum {
     ROOM = 3 << 19,          /* floats of scratch memory for each thread */
     SHARED_ROOM = 1 << 19,   /* and for all threads together */
     MOST_THREADS = 64,
+    MOST_STRIDE = 16,        /* what one output pixel reads must fit into a thread's room */
+    LARGEST_CODE = 64,       /* of a weight: two products with 255 must fit into 16 bits */
+    LARGEST_WINDOW = 65535,  /* weights of an output whose sum of products fits into 32 bits */
 };
 
 /* Threads and their scratch memory: SHARED_ROOM floats, then ROOM floats for each thread. */
@@ -110,7 +113,9 @@ typedef struct {
 typedef struct {
     const char *name;
     bool (*runs_here)(void);
+    bool has_fast_bytes;
     void (*convolve)(Team, const Window *, Values x, const float *weight, float *out);
+    void (*convolve_codes)(Team, const Window *, Values x, const Rounding *, float *out);
     void (*input_gradient)(Team, const Window *, const float *gradient, const float *weight, float *out);
     void (*weight_gradient)(Team, const Window *, Values x, const float *gradient, float *out);
     void (*pool)(Team, const Window *, Values x, void *out, uint8_t *chosen);
@@ -129,6 +134,10 @@ typedef struct {
 #if defined(__x86_64__) && !defined(__clang__)
 #define HAS_AVX2_KERNELS
 extern const Kernels avx2_kernels;
+#endif
+#if defined(__aarch64__) && defined(__linux__) && !defined(__clang__)
+#define HAS_DOT_KERNELS
+extern const Kernels dot_kernels;
 #endif
 extern const Kernels baseline_kernels;
 

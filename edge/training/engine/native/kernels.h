@@ -3,6 +3,7 @@
 #include "channels.h"
 #include "depthwise.h"
 #include "direct.h"
+#include "integers.h"
 #include "pooling.h"
 #include "weights.h"
 #include "winograd.h"
@@ -28,7 +29,9 @@ static void weight_gradient(Team team, const Window *window, Values x, const flo
 const Kernels KERNELS = {
     .name = INSTRUCTIONS,
     .runs_here = runs_here,
+    .has_fast_bytes = HAS_FAST_BYTES,
     .convolve = convolve,
+    .convolve_codes = convolve_codes,
     .input_gradient = input_gradient,
     .weight_gradient = weight_gradient,
     .pool = pool,

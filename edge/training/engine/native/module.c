@@ -10,6 +10,9 @@ static const Kernels *const compiled[] = {
 #ifdef HAS_AVX2_KERNELS
     &avx2_kernels,
 #endif
+#ifdef HAS_DOT_KERNELS
+    &dot_kernels,
+#endif
     &baseline_kernels,
     NULL,
 };
@@ -25,6 +28,12 @@ FUNCTION(use)
         if ((*each)->runs_here() && (!*name || strcmp(name, (*each)->name) == 0))
             return PyUnicode_FromString((kernels = *each)->name);
     return PyErr_Format(PyExc_ValueError, "kernels %s do not run on this processor", name);
+}
+
+FUNCTION(has_fast_bytes)
+{
+    (void)args;
+    return PyBool_FromLong(kernels->has_fast_bytes);
 }
 
 FUNCTION(convolve)
@@ -198,24 +207,47 @@ static void take_weight(Call *call, Rounding *job, PyObject *weight, size_t outp
     job->size = outputs ? call->bytes / sizeof(float) / outputs : 0;
 }
 
+/* Set the arrays of a job that rounds a weight. */
+static void take_rounding(Call *call, Rounding *job, PyObject *weight, PyObject *step, PyObject *factor, PyObject *out)
+{
+    job->step = either_size(call, step, 0, 0, READ);
+    size_t outputs = call->bytes / sizeof(float);
+    take_weight(call, job, weight, outputs);
+    job->factor = floats_of(call, factor, outputs, READ);
+    job->out = floats_of(call, out, outputs * job->size, WRITE);
+}
+
+FUNCTION(convolve_codes)
+{
+    PyObject *room, *x, *weight, *step, *factor, *scratch, *out;
+    Window w;
+    Rounding job = {0};
+    if (!PyArg_ParseTuple(args, "OO&OOOOO&OO", &room, window_from, &w, &x, &weight, &step, &factor, grid_from, &job,
+                          &scratch, &out))
+        return NULL;
+    Call call = {0};
+    Team team = team_of(&call, room);
+    Values inputs = values_from(&call, x, inputs_in(&w), READ);
+    take_rounding(&call, &job, weight, step, factor, scratch);
+    require(job.panels == parts_of(w.outputs, PANEL) && job.panels * PANEL * job.size == weights_in(&w),
+            "the window's weights");
+    require(inputs.coded && !w.depthwise && job.limit <= LARGEST_CODE, "codes, and a window over all channels");
+    require(job.size <= LARGEST_WINDOW && w.stride <= MOST_STRIDE && w.outputs <= MOST_CHANNELS, "a smaller window");
+    float *to = floats_of(&call, out, outputs_in(&w), WRITE);
+    RUN(kernels->convolve_codes(team, &w, inputs, &job, to))
+    return finish(&call);
+}
+
 static PyObject *on_grid(PyObject *args, bool back)
 {
     PyObject *room, *weight, *step, *factor, *out, *sums = Py_None;
-    Rounding job;
-    int form;
-    if (!PyArg_ParseTuple(args, "OOOO(ifffff)O|O", &room, &weight, &step, &factor, &form, &job.limit, &job.reach,
-                          &job.unit, &job.share, &job.lowest, &out, &sums))
+    Rounding job = {0};
+    if (!PyArg_ParseTuple(args, "OOOOO&O|O", &room, &weight, &step, &factor, grid_from, &job, &out, &sums))
         return NULL;
-    require(form >= 0 && form < FORMS, "a form of codes");
-    job.form = (Form)form;
     Call call = {0};
     Team team = team_of(&call, room);
-    job.step = either_size(&call, step, 0, 0, READ);
-    size_t outputs = call.bytes / sizeof(float);
-    take_weight(&call, &job, weight, outputs);
-    job.factor = floats_of(&call, factor, outputs, READ);
-    job.out = floats_of(&call, out, outputs * job.size, WRITE);
-    job.sums = array_of(&call, sums, 2 * outputs, sizeof(double), back ? WRITE : OPTIONAL);
+    take_rounding(&call, &job, weight, step, factor, out);
+    job.sums = array_of(&call, sums, 2 * job.panels * PANEL, sizeof(double), back ? WRITE : OPTIONAL);
     RUN((back ? kernels->pass_weights : kernels->round_weights)(team, &job))
     return finish(&call);
 }
@@ -276,9 +308,10 @@ FUNCTION(powers)
 #define METHOD(name) {#name, name, METH_VARARGS, NULL}
 
 static PyMethodDef methods[] = {
-    METHOD(use),           METHOD(convolve),     METHOD(input_gradient), METHOD(weight_gradient), METHOD(pool),
-    METHOD(unpool),        METHOD(moments),      METHOD(activate),       METHOD(pass_back),       METHOD(mix),
-    METHOD(round_weights), METHOD(pass_weights), METHOD(magnitudes),     METHOD(descend),         METHOD(powers),
+    METHOD(use), METHOD(has_fast_bytes), METHOD(convolve), METHOD(convolve_codes), METHOD(input_gradient),
+    METHOD(weight_gradient), METHOD(pool), METHOD(unpool), METHOD(moments), METHOD(activate),
+    METHOD(pass_back), METHOD(mix), METHOD(round_weights), METHOD(pass_weights), METHOD(magnitudes),
+    METHOD(descend), METHOD(powers),
     {NULL, NULL, 0, NULL},
 };
 
@@ -297,7 +330,8 @@ PyMODINIT_FUNC PyInit__kernels(void)
         if ((*each)->runs_here())
             kernels = *each;
     PyObject *module = PyModule_Create(&definition);
-    if (module && (PyModule_AddIntMacro(module, ROOM) != 0 || PyModule_AddIntMacro(module, SHARED_ROOM) != 0))
+    if (module && (PyModule_AddIntMacro(module, ROOM) != 0 || PyModule_AddIntMacro(module, SHARED_ROOM) != 0 ||
+                   PyModule_AddIntMacro(module, LARGEST_WINDOW) != 0))
         Py_CLEAR(module);
     return module;
 }

@@ -86,9 +86,14 @@ static size_t weight_floats(const Window *w)
     return parts_of(w->outputs, PANEL) * PANEL * weights_per_output(w);
 }
 
+static size_t output_pixels(const Window *w)
+{
+    return w->pictures * w->out_height * w->out_width;
+}
+
 static size_t work_of(const Window *w)
 {
-    return w->pictures * w->out_height * w->out_width * weight_floats(w) / LANES;
+    return output_pixels(w) * weight_floats(w) / LANES;
 }
 
 /* Divide `count` pixels or tiles into blocks of similar size. Returns the number of blocks. */

@@ -19,6 +19,8 @@ enum { WIDE = PANEL / LANES }; /* vectors across a panel */
 
 typedef float V __attribute__((vector_size(4 * LANES)));
 typedef int32_t Whole __attribute__((vector_size(4 * LANES))); /* integers, or the mask that a comparison gives */
+typedef uint32_t Unsigned __attribute__((vector_size(4 * LANES)));
+typedef uint8_t Bytes __attribute__((vector_size(4 * LANES), aligned(1), may_alias));
 typedef float Unaligned __attribute__((vector_size(4 * LANES), aligned(4), may_alias));
 
 INLINED V load(const float *from) { return *(const Unaligned *)from; }
@@ -30,7 +32,10 @@ INLINED V magnitude(V v) { return (V)((Whole)v & INT32_MAX); }
 INLINED V floats(Whole v) { return __builtin_convertvector(v, V); }
 
 /* fused(a, b, c) is a * b + c. `above` and `below` clip v, and keep a NaN. `truncated` gives anything for a NaN.
- * `rounded` rounds half to even. `turn` transposes LANES vectors. */
+ * `rounded` rounds half to even. `turn` transposes LANES vectors.
+ *
+ * `dotted` adds the four products of each lane's bytes to `sum`. The bytes of `x` are activations minus ORIGIN, and those
+ * of `codes` are at most LARGEST_CODE in magnitude. HAS_FAST_BYTES says whether that beats Winograd's method in floats. */
 #if defined(WITH_AVX2)
 
 #include <immintrin.h>
@@ -42,6 +47,13 @@ INLINED V below(V v, V high) { return _mm256_min_ps(high, v); }
 INLINED V rounded(V v) { return _mm256_round_ps(v, _MM_FROUND_TO_NEAREST_INT | _MM_FROUND_NO_EXC); }
 INLINED V floored(V v) { return _mm256_floor_ps(v); }
 INLINED Whole truncated(V v) { return (Whole)_mm256_cvttps_epi32(v); }
+
+enum { ORIGIN = 0, HAS_FAST_BYTES = true };
+
+INLINED Whole dotted(Whole sum, Whole x, Whole codes)
+{
+    return sum + (Whole)_mm256_madd_epi16(_mm256_maddubs_epi16((__m256i)x, (__m256i)codes), _mm256_set1_epi16(1));
+}
 
 INLINED Whole load_bytes(const uint8_t *from)
 {
@@ -75,7 +87,22 @@ INLINED void turn(V v[LANES])
 #elif defined(__aarch64__)
 
 #include <arm_neon.h>
+
+#ifdef __ARM_FEATURE_DOTPROD
+#define INSTRUCTIONS "neon-dot"
+enum { ORIGIN = 128, HAS_FAST_BYTES = true };
+
+INLINED Whole dotted(Whole sum, Whole x, Whole codes) { return vdotq_s32(sum, (int8x16_t)x, (int8x16_t)codes); }
+#else
 #define INSTRUCTIONS "neon"
+enum { ORIGIN = 128, HAS_FAST_BYTES = false };
+
+INLINED Whole dotted(Whole sum, Whole x, Whole codes)
+{
+    int8x16_t a = (int8x16_t)x, b = (int8x16_t)codes;
+    return vpadalq_s16(sum, vpaddq_s16(vmull_s8(vget_low_s8(a), vget_low_s8(b)), vmull_high_s8(a, b)));
+}
+#endif
 
 INLINED V fused(V a, V b, V c) { return vfmaq_f32(c, a, b); }
 INLINED V above(V v, V low) { return vmaxq_f32(v, low); }
@@ -118,6 +145,15 @@ INLINED V rounded(V v) { return (v + 0x1.8p23f) - 0x1.8p23f; } /* for magnitudes
 INLINED V floored(V v) { return rounded(v) - only(rounded(v) > v, all(1)); }
 INLINED Whole truncated(V v) { return __builtin_convertvector(only(v == v, v), Whole); }
 INLINED Whole load_bytes(const uint8_t *from) { return (Whole){from[0], from[1], from[2], from[3]}; }
+
+enum { ORIGIN = 0, HAS_FAST_BYTES = false };
+
+INLINED Whole dotted(Whole sum, Whole x, Whole codes)
+{
+    UNROLL for (int shift = 0; shift < 32; shift += 8)
+        sum += (x >> shift & 255) * ((Whole)((Unsigned)codes << (24 - shift)) >> 24);
+    return sum;
+}
 
 INLINED void store_bytes(uint8_t *to, Whole v)
 {

@@ -1,5 +1,8 @@
 /* The quantizer of weights, its gradient, and the optimizer's update. Codes equal those of `protocol.weights`. */
 
+#ifndef BITFLEET_WEIGHTS_H
+#define BITFLEET_WEIGHTS_H
+
 #include "vectors.h"
 
 enum { PIECE = 1 << 14 }; /* values that are one task, or are summed in float */
@@ -123,3 +126,5 @@ static void powers(size_t count, const float *x, double sums[4])
             sums[power] += total(lanes[power]);
     }
 }
+
+#endif

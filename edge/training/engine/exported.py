@@ -1,0 +1,66 @@
+"""A forward pass with the integer arithmetic of the exported model, which `export.arithmetic` specifies."""
+
+from dataclasses import replace
+from typing import Final
+
+import numpy as np
+
+from edge.training.engine.activations import Quantizer
+from edge.training.engine.model import Profile
+from edge.training.engine.network import Pass
+from edge.training.engine.weights import Weight
+from edge.training.engine.workspace import Float64, Values, Workspace
+from protocol.architecture import NORM_EPSILON, Kind, Layer, Norm, Role
+from protocol.precision import Float32
+from protocol.training_memory import Buffer, layout
+
+MAX_BIAS: Final = 1 << 30
+"""In units of the sums. The exporter treats a channel with a larger bias as a constant."""
+
+
+class ExportedPass(Pass):
+    """Gives the bits of the exported model. Layers with GroupNorm or float activations agree only up to rounding."""
+
+    def __init__(self, profile: Profile, space: Workspace) -> None:
+        super().__init__(profile, space, layout(profile.architecture, profile.precision), stored=True)
+
+    def _forward(self, layer: Layer, x: Values, other: Values | None = None) -> Values:
+        is_integer = max(self._profile.precision.weight_bits, self._profile.precision.activation_bits) <= 8
+        is_folded = layer.weight_shape is not None and not (layer.norm and self._rows.norm is Norm.GROUP)
+        if not is_integer or not (is_folded or layer.kind is Kind.AVGPOOL):
+            return super()._forward(layer, x, other)
+        quantizer, out = Quantizer.of(self._profile, layer), self._own(layer, Buffer.OUT)
+        sums, gain_O, offset_O = (self._convolved if is_folded else _averaged)(layer, x, quantizer.step)
+        self._quantize(layer, replace(quantizer, step=1), Values(sums), None, gain_O, offset_O)
+        return quantizer.values(out)
+
+    @np.errstate(all="ignore")
+    def _convolved(self, layer: Layer, x: Values, out_step: float) -> tuple[Float32, Float32, Float32]:
+        """Return the sums with their bias, and the gain and offset that turn them into multiples of `out_step`."""
+        weight, sums = Weight(self._profile, layer, self._space), self._sums(layer)
+        assert weight.unit_O is not None
+        weight.sum_codes(self._window(layer), x._replace(step=1), np.ones_like(weight.unit_O), sums)
+        gain_O, constant_O = self._folded(layer)
+        scale_O, step = (weight.unit_O * gain_O).astype(np.float32), np.float32(x.step)
+        bias_O = np.rint(constant_O / (step * scale_O.astype(np.float64)))
+        is_constant_O = ~(np.abs(bias_O) <= MAX_BIAS)
+        np.add(sums, np.where(is_constant_O, 0, bias_O), out=sums, casting="same_kind")
+        multiplier_O = np.where(is_constant_O, 0 * scale_O, step * scale_O / np.float32(out_step))
+        return sums, multiplier_O, np.where(is_constant_O, constant_O / out_step, 0).astype(np.float32)
+
+    def _folded(self, layer: Layer) -> tuple[Float64, Float64]:
+        """Return the gain and the constant that follow a layer's sums of products."""
+
+        def value(role: Role) -> Float64:
+            return self._profile.value(layer.name, role).astype(np.float64)
+
+        if not layer.norm:
+            return np.ones(layer.out_shape[0]), value(Role.BIAS)
+        gain_O = value(Role.GAMMA) / np.sqrt(value(Role.VARIANCE) + NORM_EPSILON)
+        return gain_O, value(Role.BETA) - value(Role.MEAN) * gain_O
+
+
+def _averaged(layer: Layer, x: Values, out_step: float) -> tuple[Float32, Float32, Float32]:
+    pixels, channels = x.array.shape[1], layer.out_shape[0]
+    sums = (x.array.sum(1, np.int64, keepdims=True) - x.zero * pixels).astype(np.float32)
+    return sums, np.full(channels, x.step / (pixels * out_step), np.float32), np.zeros(channels, np.float32)

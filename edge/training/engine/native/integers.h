@@ -1,0 +1,154 @@
+/* Convolutions of codes with codes, in exact integers, over the whole batch.
+ *
+ * Four activations and four weights are multiplied at a time. Each row of a window is one run of bytes in a padded copy
+ * of the input rows. Its weights are filled up with zeros to a multiple of four, so a run may be read beyond its end.
+ */
+
+#include "products.h"
+#include "weights.h"
+
+enum {
+    TOGETHER = 4,     /* output pixels whose sums stay in registers */
+    MOST_PIXELS = 96, /* at a time */
+};
+
+typedef struct {
+    Convolution convolution;
+    Rounding rounding; /* `out` receives the codes, as bytes [panels][rows][steps][16][4] */
+    float *totals;     /* of each output's codes */
+} Coding;
+
+static size_t run_of(const Window *w)
+{
+    return w->columns * w->channels;
+}
+
+static size_t steps_of(const Window *w)
+{
+    return parts_of(run_of(w), 4);
+}
+
+static float *codes_of(const Coding *job, size_t panel)
+{
+    const Window *w = &job->convolution.window;
+    return job->rounding.out + panel * w->rows * steps_of(w) * PANEL;
+}
+
+static void code_task(const void *of, size_t panel, float *room)
+{
+    (void)room;
+    const Coding *job = of;
+    const Rounding grid = job->rounding;
+    const size_t run = run_of(&job->convolution.window);
+    const float *weight = grid.weight + panel * grid.size * PANEL, *step = grid.step + panel * PANEL;
+    float *to = codes_of(job, panel);
+    V totals[WIDE] = {0};
+    for (size_t row = 0; row < job->convolution.window.rows; row++, weight += run * PANEL)
+        for (size_t k = 0; k < run; k += 4, to += PANEL)
+            UNROLL for (size_t v = 0; v < WIDE; v++) {
+                Unsigned four = {0};
+                UNROLL for (size_t i = 0; i < 4; i++)
+                    if (k + i < run) {
+                        V code = code_of(load(weight + (k + i) * PANEL + v * LANES) / load(step + v * LANES), &grid);
+                        totals[v] += code;
+                        four |= ((Unsigned)truncated(code) & 255) << 8 * i;
+                    }
+                store(to + v * LANES, (V)four);
+            }
+    UNROLL for (size_t v = 0; v < WIDE; v++) store(job->totals + panel * PANEL + v * LANES, totals[v]);
+}
+
+/* Copy `count` pixels of a padded input row, from column `left` on. Negative numbers have wrapped around. */
+static void copy_padded(const Convolution *job, size_t picture, size_t y, size_t left, size_t count, uint8_t *to)
+{
+    const Window *w = &job->window;
+    const size_t before = y >= w->height ? count : left < w->width ? 0 : least(-left, count);
+    const size_t inside = before < count ? least(count - before, w->width - (left + before)) : 0;
+    memset(to, job->x.border, before * w->channels);
+    if (inside > 0)
+        memcpy(to + before * w->channels,
+               (const uint8_t *)job->x.at + ((picture * w->height + y) * w->width + left + before) * w->channels,
+               inside * w->channels);
+    memset(to + (before + inside) * w->channels, job->x.border, (count - before - inside) * w->channels);
+    for (size_t i = 0; ORIGIN != 0 && i < count * w->channels; i += sizeof(Bytes))
+        *(Bytes *)(to + i) -= ORIGIN;
+}
+
+/* The bytes between the copies for two rows of a window. */
+static size_t copies_apart(const Window *w, size_t pixels)
+{
+    return pixels * (w->columns > w->stride ? w->columns : w->stride) * w->channels + sizeof(Bytes);
+}
+
+/* Copy what some output pixels read, and set where the first row of each one's window begins. */
+static void copy_windows(const Convolution *job, size_t first, size_t pixels, uint8_t *to, const uint8_t **windows)
+{
+    const Window *w = &job->window;
+    for (size_t done = 0, some; done < pixels; done += some) {
+        size_t column = (first + done) % w->out_width, row = (first + done) / w->out_width;
+        some = least(pixels - done, w->out_width - column);
+        size_t count = (some - 1) * w->stride + w->columns;
+        for (size_t i = 0; i < w->rows; i++)
+            copy_padded(job, row / w->out_height, row % w->out_height * w->stride + i - w->padding,
+                        column * w->stride - w->padding, count, to + i * copies_apart(w, job->block));
+        for (size_t i = 0; i < some; i++)
+            windows[done + i] = to + i * w->stride * w->channels;
+        to += count * w->channels;
+    }
+    for (size_t i = pixels; i % TOGETHER; i++) /* their sums are not stored */
+        windows[i] = windows[0];
+}
+
+static void multiply_codes(const Coding *job, const uint8_t *const *windows, size_t pixels, size_t panel, float *out)
+{
+    const Window *w = &job->convolution.window;
+    const size_t rows = w->rows, steps = steps_of(w), apart = copies_apart(w, job->convolution.block);
+    const size_t outputs = w->outputs, rest = outputs - panel * PANEL;
+    Whole start[WIDE];
+    V factor[WIDE];
+    UNROLL for (size_t v = 0; v < WIDE; v++) {
+        V total = load(job->totals + panel * PANEL + v * LANES);
+        start[v] = truncated(only(total == total, total)) * (ORIGIN - job->convolution.x.zero);
+        factor[v] = fused(total, all(0), load(job->rounding.factor + panel * PANEL + v * LANES)); /* keeps a NaN */
+    }
+    for (size_t first = 0; first < pixels; first += TOGETHER, windows += TOGETHER) {
+        const float *codes = codes_of(job, panel);
+        Whole sums[TOGETHER][WIDE];
+        UNROLL for (size_t p = 0; p < TOGETHER; p++)
+            UNROLL for (size_t v = 0; v < WIDE; v++) sums[p][v] = start[v];
+        for (size_t row = 0; row < rows; row++)
+            for (size_t at = row * apart, end = at + 4 * steps; at < end; at += 4, codes += PANEL)
+                UNROLL for (size_t p = 0; p < TOGETHER; p++) {
+                    int32_t four;
+                    memcpy(&four, windows[p] + at, sizeof four);
+                    UNROLL for (size_t v = 0; v < WIDE; v++)
+                        sums[p][v] = dotted(sums[p][v], four + (Whole){0}, (Whole)load(codes + v * LANES));
+                }
+        UNROLL for (size_t p = 0; p < TOGETHER; p++)
+            UNROLL for (size_t v = 0; v < WIDE; v++)
+                if (first + p < pixels && v * LANES < rest)
+                    store_some(out + (first + p) * outputs + v * LANES, floats(sums[p][v]) * factor[v], rest - v * LANES);
+    }
+}
+
+static void codes_task(const void *of, size_t number, float *room)
+{
+    const Coding *job = of;
+    const Convolution *c = &job->convolution;
+    size_t first = number / c->groups * c->block, pixels = least(c->block, c->count - first);
+    size_t group = number % c->groups, end = first_of(group + 1, c->groups, job->rounding.panels);
+    const uint8_t *windows[MOST_PIXELS];
+    copy_windows(c, first, pixels, (uint8_t *)room, windows);
+    for (size_t panel = first_of(group, c->groups, job->rounding.panels); panel < end; panel++)
+        multiply_codes(job, windows, pixels, panel, c->out + first * c->window.outputs + panel * PANEL);
+}
+
+static void convolve_codes(Team team, const Window *w, Values x, const Rounding *rounding, float *out)
+{
+    Coding job = {{.window = *w, .x = x, .out = out}, *rounding, team.room};
+    size_t fitting = ROOM * sizeof(float) / (w->rows * copies_apart(w, 1));
+    size_t blocks = divide(&job.convolution, output_pixels(w), least(MOST_PIXELS, fitting));
+    job.convolution.groups = groups_for(team, blocks, rounding->panels);
+    in_parallel(team, code_task, &job, rounding->panels, weight_floats(w));
+    in_parallel(team, codes_task, &job, blocks * job.convolution.groups, work_of(w) / 2);
+}
