@@ -36,7 +36,7 @@ def _application(session: ClientSession, app: str) -> web.Application:
             raise web.HTTPUnauthorized
         headers = _passed_on(request.headers) | {
             "X-Ingress-Path": PATH,
-            "X-Remote-User-Id": "0123456789abcdef",
+            "X-Remote-User-Id": request.cookies["user"].encode().hex(),
             "X-Remote-User-Name": request.cookies["user"],
             "X-Forwarded-For": f"{request.remote}, 172.30.32.1",
             "X-Forwarded-Host": request.host,

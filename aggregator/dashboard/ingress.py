@@ -6,7 +6,7 @@ See https://developers.home-assistant.io/docs/add-ons/presentation#ingress
 from collections.abc import Callable
 from dataclasses import dataclass
 from http import HTTPStatus
-from typing import Final
+from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
 from starlette.datastructures import MutableHeaders
@@ -21,6 +21,13 @@ NAME_AT_MOST: Final = 40
 _VISIT: Final = "bitfleet.ingress"
 
 
+class User(NamedTuple):
+    """A user of Home Assistant. Both values are empty if the supervisor does not know who is signed in."""
+
+    id: str
+    name: str
+
+
 @dataclass(frozen=True, slots=True)
 class Visit:
     """Who sent a request through Home Assistant, and the URL that devices use instead of the page's."""
@@ -32,20 +39,22 @@ class Visit:
 class Ingress:
     """Accepts requests only from the address `supervisor`, and therefore trusts the user that their headers name."""
 
-    def __init__(self, app: ASGIApp, supervisor: str, role_of: Callable[[str], Role], url_for_devices: str) -> None:
+    def __init__(self, app: ASGIApp, supervisor: str, role_of: Callable[[User], Role], url_for_devices: str) -> None:
         self._app, self._supervisor, self._role_of, self._url = app, supervisor, role_of, url_for_devices
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] == "lifespan":
             await self._app(scope, receive, send)
             return
-        headers = MutableHeaders(scope=scope)
-        user = headers.get("x-remote-user-name", "").encode("latin-1").decode(errors="replace")
-        actor = Actor(f"{user[:NAME_AT_MOST]}@home-assistant", self._role_of(user))
         if scope["client"][0] != self._supervisor:
             await _refuse("This port is for Home Assistant only.", scope, receive, send)
-        elif not actor.may(Role.VIEWER):
-            why = f"{user or 'This user'} has no role in bitfleet. Roles are set in the app's configuration."
+            return
+        headers = MutableHeaders(scope=scope)
+        name = headers.get("x-remote-user-name", "").encode("latin-1").decode(errors="replace")
+        role = self._role_of(User(headers.get("x-remote-user-id", ""), name))
+        actor = Actor(f"{name[:NAME_AT_MOST]}@home-assistant", role)
+        if not actor.may(Role.VIEWER):
+            why = f"{name or 'This user'} has no role in bitfleet. Roles are set in the app's configuration."
             await _refuse(why, scope, receive, send)
         else:
             headers[reverse_proxy.HEADER] = headers.get("x-ingress-path", "")

@@ -20,6 +20,7 @@ from aggregator.service import Service, add_page
 
 OPTIONS: Final = Path("/data/options.json")
 STATE: Final = Path("/data/fleet")
+OWNER: Final = STATE / "home-assistant-owner.json"
 SETTINGS: Final = Path("/config/fleet.toml")
 USER: Final = 1000
 EVERY_ADDRESS: Final = "0.0.0.0"  # noqa: S104 (of the container)
@@ -61,10 +62,11 @@ def _inside_home_assistant(supervisor: Supervisor, options: Options, service: Se
     app = build_app(service.api)
     add_page(app, service.api, STATE)
     from aggregator.dashboard.ingress import Ingress  # noqa: PLC0415 (`add_page` must load NiceGUI)
+    from aggregator.home_assistant_app.people import People  # noqa: PLC0415 (the same)
 
     scheme = service.endpoint.http.partition(":")[0]
     for_devices = f"{scheme}://{_host(supervisor)}:{supervisor.published_port(HTTP_PORT)}"
-    app.add_middleware(Ingress, SUPERVISOR_ADDRESS, options.role_of, for_devices)
+    app.add_middleware(Ingress, SUPERVISOR_ADDRESS, People(options, OWNER).role_of, for_devices)
     with ExitStack() as stack:
         stack.enter_context(serve_http(app, EVERY_ADDRESS, INGRESS_PORT))
         if options.entities:

@@ -16,7 +16,7 @@ class Options:
 
     Attributes:
         entities: whether the fleet and its devices appear as entities.
-        role: the role of people who are not in `users`.
+        role: the role of people who are neither in `users` nor the owner.
         users: roles by user name, in lower case.
     """
 
@@ -36,9 +36,6 @@ class Options:
                 f"options {path} cannot be read ({error}): save the app's configuration in Home Assistant, and start it"
                 " from there"
             ) from error
-
-    def role_of(self, user: str) -> Role:
-        return self.users.get(user.casefold(), self.role)
 
 
 def _role(name: str) -> Role:

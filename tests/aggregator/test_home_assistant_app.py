@@ -17,11 +17,12 @@ from starlette.testclient import TestClient
 
 from aggregator import ports
 from aggregator.config import load
-from aggregator.dashboard.ingress import Ingress, url_for_devices, visit_of
+from aggregator.dashboard.ingress import Ingress, User, url_for_devices, visit_of
 from aggregator.errors import AggregatorError
 from aggregator.home_assistant_app import __main__ as app
 from aggregator.home_assistant_app.entities import Entities
 from aggregator.home_assistant_app.options import Options
+from aggregator.home_assistant_app.people import People
 from aggregator.home_assistant_app.supervisor import Supervisor, SupervisorError
 from aggregator.mqtt.broker import BrokerUrl
 from aggregator.security.roles import GIVEN, Role
@@ -37,7 +38,7 @@ def options_of(folder: Path, **changes) -> Options:
 
 
 def test_the_configuration_describes_the_program(tmp_path: Path):
-    assert options_of(tmp_path) == Options(entities=True, role=Role.OPERATOR, users={})
+    assert options_of(tmp_path) == Options(entities=True, role=Role.ANYONE, users={})
     assert CONFIG["options"] == stand_in.OPTIONS
     assert CONFIG["schema"]["role"] == CONFIG["schema"]["users"][0]["role"] == f"list(none|{'|'.join(GIVEN)})"
     assert CONFIG["ports"] == {f"{port}/tcp": port for port in (app.HTTP_PORT, app.BROKER_PORT)}
@@ -61,16 +62,43 @@ def test_only_the_supervisor_says_who_is_signed_in(tmp_path: Path):
 
     def visit(address: str, user: str):
         client = TestClient(
-            Ingress(Starlette(routes=[Route("/", who)]), "172.30.32.2", options.role_of, "https://a"),
+            Ingress(Starlette(routes=[Route("/", who)]), "172.30.32.2", people.role_of, "https://a"),
             client=(address, 1),
         )
-        return client.get("/", headers={"X-Remote-User-Name": user.encode(), "X-Forwarded-For": "172.30.32.2"})
+        headers = {"X-Remote-User-Name": user.encode(), "X-Remote-User-Id": user.encode().hex()}
+        return client.get("/", headers=headers | {"X-Forwarded-For": "172.30.32.2"})
 
-    options = options_of(tmp_path, role="none", users=[{"name": "Zoë ", "role": "admin"}])
+    people = People(options_of(tmp_path), tmp_path / "owner")
+    assert visit("172.30.33.5", "bob").status_code == 403
     assert visit("172.30.32.2", "zoë").json() == ["zoë@home-assistant", "admin", "https://a"]
     assert visit("172.30.33.5", "zoë").status_code == 403
     refused = visit("172.30.32.2", "bob")
     assert (refused.status_code, refused.text.split(".")[0]) == (403, "bob has no role in bitfleet")
+
+
+def test_the_first_person_stays_the_owner_unless_the_options_say_otherwise(tmp_path: Path):
+    def roles(*users: User, **options) -> list[Role]:
+        return list(map(People(options_of(tmp_path, **options), tmp_path / "owner").role_of, users))
+
+    zoe, bob = User("1", "zoë"), User("2", "bob")
+    assert roles(bob, zoe, users=[{"name": "Zoë ", "role": "admin"}]) == [Role.ANYONE, Role.ADMIN]
+    assert roles(User("", ""), User("3", ""), zoe, bob) == [Role.ANYONE, Role.ANYONE, Role.ADMIN, Role.ANYONE]
+    assert roles(bob, User("4", "zoë"), User("1", "renamed"), role="viewer") == [Role.VIEWER, Role.VIEWER, Role.ADMIN]
+    assert roles(bob, zoe, users=[{"name": "bob", "role": "operator"}]) == [Role.OPERATOR, Role.ADMIN]
+    assert roles(zoe, bob, users=[{"name": "zoë", "role": "none"}]) == [Role.ANYONE, Role.ANYONE]
+    (tmp_path / "owner").write_text("{")
+    with pytest.raises(AggregatorError, match="name an admin under 'users'"):
+        roles(bob)
+    assert roles(bob, zoe, users=[{"name": "zoë", "role": "admin"}]) == [Role.ANYONE, Role.ADMIN]
+
+
+def test_nobody_becomes_the_owner_until_that_can_be_stored(tmp_path: Path):
+    people = People(options_of(tmp_path), tmp_path / "state/owner")
+    (tmp_path / "state").touch()
+    assert people.role_of(User("1", "zoë")) is Role.ANYONE
+    (tmp_path / "state").unlink()
+    (tmp_path / "state").mkdir()
+    assert people.role_of(User("1", "zoë")) is Role.ADMIN
 
 
 def test_the_supervisor_knows_addresses_and_ports():

@@ -220,7 +220,7 @@ def use_the_page(url: str) -> str:
         page.context.add_cookies([{"name": "user", "value": "anna", "url": url}])
         page.goto(url)
         frame = page.frame_locator("iframe")
-        expect(frame.get_by_text("anna@home-assistant, operator")).to_be_visible()
+        expect(frame.get_by_text("anna@home-assistant, admin")).to_be_visible()
         expect(frame.get_by_text(f"bitfleet {NEWER}")).to_be_visible()
         expect(frame.get_by_text(re.compile("Sign (in|out)"))).to_have_count(0)
         for name in ("Rounds", "Models", "Energy", "Agents", "Log", "Devices"):
@@ -236,25 +236,27 @@ def use_the_page(url: str) -> str:
     return join.split()[-1]
 
 
+def status_for(user: str, url: str) -> int:
+    headers = {"Cookie": f"user={user}", "X-Remote-User-Name": "anna"}
+    return httpx.get(f"{url}{PATH}/", headers=headers, trust_env=False).status_code
+
+
 def test_the_app_works_inside_home_assistant(home_assistant: Image, agent: Image, tmp_path: Path):
     stand_in, api = supervisor.StandIn(), Api(tmp_path / "data/fleet")
     stand_in.ports["8700/tcp"] = 9700
-    users = [{"name": "Anna", "role": "operator"}]
-    with stand_in.installing(home_assistant, tmp_path, role="none", users=users) as container:
+    with stand_in.installing(home_assistant, tmp_path) as container:
         with container.started() as server, ingress("http://127.0.0.1:8099", supervisor.ADDRESS) as url:
             until("the missing broker to be named", lambda: "has no MQTT broker" in server.log, server)
             assert (tmp_path / "data/fleet/server-key").stat().st_uid == 1000
             headers = {"X-Remote-User-Name": "anna"}
             assert httpx.get("http://127.0.0.1:8099/", headers=headers, trust_env=False).status_code == 403
             assert (
-                httpx.get(f"{url}{PATH}/", headers=headers | {"Cookie": "user=bob"}, trust_env=False).status_code == 403
-            )
-            assert (
                 httpx.get(f"{fleet.URL}/api/v1/status", headers=headers, verify=False, trust_env=False).status_code
                 == 401
             )
 
             token = use_the_page(url)
+            assert status_for("bob", url) == 403
             login = {"username": "addons", "password": "s3cret/@ word"}
             with (
                 mosquitto_app(tmp_path, login["password"]) as broker,
@@ -275,8 +277,10 @@ def test_the_app_works_inside_home_assistant(home_assistant: Image, agent: Image
         # Home Assistant's backup is a copy of the stopped app's files, and need not keep their owner.
         shutil.move(tmp_path / "data", tmp_path / "lost")
         shutil.copytree(tmp_path / "lost", tmp_path / "data")
-        with container.started() as server:
-            until("the restored app", api.is_ready, server)
+        with container.started() as server, ingress("http://127.0.0.1:8099", supervisor.ADDRESS) as url:
+            until("the restored app", lambda: "the page is in Home Assistant" in server.log, server)
+            until("the restored fleet", api.is_ready, server)
+            assert [status_for(user, url) for user in ("bob", "anna")] == [403, 200]
             restored = api.get("/status")
             assert (restored["server_key"], restored["devices"]) == (trained["server_key"], 1)
             assert restored["model_version"] >= trained["model_version"]

@@ -21,7 +21,7 @@ map:
   - type: app_config
 options:
   entities: true
-  role: operator
+  role: none
   users: []
 schema:
   entities: bool

@@ -19,7 +19,7 @@ from release.programs import run
 ADDRESS: Final = "172.30.32.2"
 """The supervisor's address in every Home Assistant."""
 HOST_ADDRESS: Final = "192.0.2.7"
-OPTIONS: Final = {"entities": True, "role": "operator", "users": []}
+OPTIONS: Final = {"entities": True, "role": "none", "users": []}
 
 
 @dataclass
