@@ -12,6 +12,7 @@ from edge.camera.library import Picture
 from edge.camera.model import Model
 from edge.camera.similarity import distances
 from edge.data.fit import fit_picture
+from edge.data.picture_file import reduce_jpeg
 from protocol.architecture import Shape
 from protocol.feature_sums import FOLDS, fold_of
 from protocol.precision import Float32, UInt8
@@ -77,6 +78,7 @@ def in_fold(picture: Image.Image, input_shape: Shape, fold: int) -> tuple[bytes,
         jpeg = BytesIO()
         picture.save(jpeg, "JPEG", quality=quality, subsampling=subsampling)
         with Image.open(jpeg) as stored:
+            reduce_jpeg(stored, input_shape)
             picture_CHW = fit_picture(stored, input_shape)
         if fold_of(picture_CHW) == fold:
             break

@@ -32,7 +32,10 @@ MAX_PIXELS: Final = 64_000_000
 DECODED_BYTES: Final = 8
 """The most memory per pixel: four bytes, and four more for a copy on an opaque background."""
 LARGE_PIXELS: Final = 2_000_000
-"""A JPEG above this is decoded at a half, a quarter or an eighth of its size, as far as `REDUCED` allows."""
+"""A JPEG above this is decoded at a half, a quarter or an eighth of its size, as far as `REDUCED` allows.
+
+So is a smaller one whose sides are multiples of 8. Other sides are rounded up, which would visibly shift its pixels.
+"""
 REDUCED: Final = 4
 """A reduced JPEG stays at least this many times the network's input size.
 
@@ -103,12 +106,18 @@ def _opened_large(path: Path) -> Image.Image:
         raise DataError(f"{path}: more than 178 million pixels, expected at most {MAX_PIXELS}") from None
 
 
-def _reduce(picture: Image.Image, path: Path, input_shape: Shape) -> None:
-    """Decode a large JPEG at a reduced size, and reject pictures that are still too large."""
+def reduce_jpeg(picture: Image.Image, input_shape: Shape) -> None:
+    """Make a JPEG that has not been decoded yet decode at a reduced size, if `LARGE_PIXELS` and `REDUCED` allow it."""
     width, height = picture.size
-    if width * height > LARGE_PIXELS:
+    if width * height > LARGE_PIXELS or width % 8 == height % 8 == 0:
         side = REDUCED * max(input_shape[1:])  # square, because the picture may be rotated later
         picture.draft(None, (side, side))
+
+
+def _reduce(picture: Image.Image, path: Path, input_shape: Shape) -> None:
+    """Reduce a JPEG, and reject pictures that are still too large."""
+    width, height = picture.size
+    reduce_jpeg(picture, input_shape)
     if not picture.info.get("progressive"):  # a progressive JPEG is held at full size until its last pass
         width, height = picture.size
     if width * height > MAX_PIXELS:

@@ -8,7 +8,9 @@ import pytest
 from picture_kinds import SIDE, Kind, idx_files, kinds, saved, scene, unreadable
 from PIL import Image
 
+from edge.camera.keeping import in_fold
 from edge.data import DataError, load, picture_file
+from edge.data.fit import fit_picture
 from edge.data.load import open_source
 from edge.data.picture_file import read_picture
 from edge.inference.sources import stored
@@ -106,6 +108,18 @@ def test_colours_that_a_network_does_not_read_are_mentioned_once(written: dict[P
     np.savez(tmp_path / "grey.npz", pictures=np.zeros((5, 8, 8), np.uint8), labels=[0, 1, 0, 1, 0])
     (note,) = load(tmp_path / "grey.npz", input_shape=COLOUR).notes
     assert note == "5 pictures in grey for a network that reads colours"
+
+
+@pytest.mark.parametrize(("size", "is_reduced"), [((640, 480), True), ((640, 427), False), ((248, 248), False)])
+def test_a_cameras_jpeg_is_reduced_without_shifting_it(tmp_path: Path, size: tuple[int, int], is_reduced: bool) -> None:
+    coarse = Image.fromarray(np.random.default_rng(0).integers(0, 256, (12, 16, 3), dtype=np.uint8))
+    jpeg, kept_CHW = in_fold(coarse.resize(size, Image.Resampling.BICUBIC), NETWORK.input_shape, 0)
+    (path := tmp_path / "frame.jpg").write_bytes(jpeg)
+    with Image.open(path) as whole:
+        apart_CHW = np.abs(fit_picture(whole, NETWORK.input_shape).astype(int) - kept_CHW)
+    np.testing.assert_array_equal(read_picture(path, NETWORK.input_shape), kept_CHW)
+    assert apart_CHW.any() == is_reduced
+    assert apart_CHW.max() <= 3
 
 
 def test_a_picture_that_would_take_a_small_boards_memory_is_named(
