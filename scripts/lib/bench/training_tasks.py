@@ -33,7 +33,7 @@ SMALL: Final = f"resnet18:width={{}},stem=3x3,input=3x32x32,classes={CLASSES}"
 PHOTOGRAPHS: Final = f"resnet18:width=1,stem=7x7,input=3x224x224,classes={CLASSES},zero=114,crop=95"
 MAX_MB: Final = at_most(250)
 MAX_UPDATE: Final = at_most(0.4)
-TURNS: Final = 3
+TURNS: Final = 5
 
 
 @dataclass(frozen=True)
@@ -57,7 +57,7 @@ class Cost:
 
 MEMORY: Final = {
     "whole": (Case(SMALL.format(1), "W8A8", "oqfl", 80), MAX_MB),
-    "last_stage": (Case(PHOTOGRAPHS, "fp32", "fp32+stored+last", 40), MAX_MB),
+    "last_stage": (Case(PHOTOGRAPHS, "fp32", "fp32+stored+last", 300, epochs=2), MAX_MB),
     "all_layers": (Case(PHOTOGRAPHS, "fp32", "fp32+stored+body", 40), None),
 }
 UPDATE: Final = Case(SMALL.format(0.25), "W8A8", "oqfl", 400, NEW_FLEET["epochs"])
