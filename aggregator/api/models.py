@@ -236,7 +236,7 @@ def undo_fall(context: JobContext, version: int | None, devices: tuple[str, ...]
 
 
 def accept_fall(context: JobContext) -> None:
-    """Stop comparing new versions with those from before the fall."""
+    """Stop comparing new versions with those from before the drop."""
     incident = open_incident(context)
     if incident.kind is Kind.HARMFUL:
         raise CommandRefused(Fault.CONFLICT, "accuracy did not fall, since the harmful updates were left out")

@@ -25,8 +25,8 @@ BudgetArguments = Annotated[
     list[str] | None,
     typer.Argument(
         metavar="[DEVICE]... [JOULES]",
-        help="Ids or names of devices, then joules per day, mains for no limit, or own for the limit in the device's"
-        " settings. For one device or a group, own is the default.",
+        help="Device ids or names, followed by a limit: joules per day, 'mains' (no limit) or 'own' (the limit in the"
+        " device's settings). For one device or a group, the default is 'own'.",
         show_default=False,
     ),
 ]

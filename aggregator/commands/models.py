@@ -112,7 +112,7 @@ def accept(server: Server, job: JobOption = "main") -> None:
     This clears the problem. If versions were held back, the next one is released regardless of its accuracy.
     """
     server.post(query("/accuracy/accept", job=job))
-    say("accepted: new versions are no longer compared with those from before the fall")
+    say("accepted: new versions are no longer compared with those from before the drop")
 
 
 def classes(

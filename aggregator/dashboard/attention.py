@@ -93,12 +93,12 @@ def _problem(context: PageContext, view: View, problem: Problem) -> None:
                     say(problem.command, tag="code")
     with box("row"):
         if problem.leaf:
-            link(f"Go to {problem.leaf}", f"/leaves/{problem.leaf}/", "button")  # its buttons are there
+            link(f"Go to {problem.leaf}", f"/leaves/{problem.leaf}/", "button")  # the fix is on that page
             return
         if len(problem.devices) > NAMED:
             link("Show devices", f"/devices?problem={problem.kind}", "button")
         if problem.job not in {"", context.api.context.name}:
-            link(f"Go to {problem.job}", f"/job/{problem.job}?next=/", "button")  # its buttons are there
+            link(f"Go to {problem.job}", f"/job/{problem.job}?next=/", "button")  # the fix is on that page
             return
         if problem.kind in ELSEWHERE:
             words, target, route = ELSEWHERE[problem.kind]
@@ -114,7 +114,7 @@ def summary(problem: Problem) -> None:
     rest, at = problem.summary, f"/leaves/{problem.leaf}" if problem.leaf else ""
     if problem.leaf:
         say(f"{problem.leaf}: ", "soft")
-    names = problem.devices[:NAMED] if problem.kind != Kind.APPROVAL else ()  # those have no page yet
+    names = problem.devices[:NAMED] if problem.kind != Kind.APPROVAL else ()  # unapproved devices have no page
     for name in names:
         found = re.search(rf"(?<![\w-]){re.escape(name)}(?![\w-])", rest)
         if found:
@@ -167,7 +167,7 @@ def _offer_answers(context: PageContext, incident: Incident) -> None:
     if incident.kind is not Kind.HARMFUL:
         accept = Question(
             "Accept the lower accuracy?",
-            "New versions are no longer compared with those from before the fall, and are released again.",
+            "New versions are no longer compared with those from before the drop, and are released again.",
             "Accept",
             lambda api, _: api.job_command(accept_fall),
             lambda _: "Accepted",

@@ -123,7 +123,7 @@ def _post(http: urllib3.PoolManager, url: str, body: dict[str, str]) -> dict[str
         raise unreachable(url, error) from error
     values = _object(data)
     if answer.status == HTTPStatus.ACCEPTED:
-        raise Pending(f"device {device}: waits for approval at aggregator {url}")
+        raise Pending(f"device {device} is waiting for approval at aggregator {url}")
     if answer.status == HTTPStatus.TEMPORARY_REDIRECT and values.get("aggregator") and values.get("token"):
         raise Redirected(str(values["aggregator"]), str(values["token"]))
     if answer.status not in {HTTPStatus.OK, HTTPStatus.CREATED}:
@@ -191,7 +191,7 @@ def confirmed(config: Config, membership: Membership, key: SigningKey, http: url
 def _other_fleet(membership: Membership, config: Config) -> OtherFleet:
     return OtherFleet(
         f"device {membership.device} is a member of fleet {membership.fleet}, but not of the one whose aggregator is at"
-        f" {config.aggregator}: that is another fleet's, or was set up again"
+        f" {config.aggregator}: that aggregator belongs to another fleet, or was reinstalled"
     )
 
 

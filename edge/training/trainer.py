@@ -58,7 +58,7 @@ def train(
     *,
     engine_gradients: bool = False,
 ) -> TrainingResult:
-    """`edge.training.session.train_with` PyTorch. Results are only reproducible everywhere on the `cpu` device."""
+    """Train with PyTorch (`edge.training.session`). Results are only reproducible on the `cpu` device."""
     learner_for = partial(TorchLearner, task, base, device, engine_gradients=engine_gradients)
     return train_with(learner_for, task, base, dataset, progress)
 

@@ -1,7 +1,7 @@
 """The training engine: kernels in C, and Python that walks the layer table. It does not need PyTorch.
 
-    trainer ── methods ── network ── weights, activations, normalisation ── _kernels (native/)
-                  └── optimizer
+    trainer ── learner ── methods, exported ── network ── weights, activations, normalisation ── _kernels (native/)
+                  └── optimizer, frozen
 
 It computes what `edge.training.trainer` computes, up to the order of sums; that package's docstrings hold the
 mathematics, and tests compare the two. Results have the same bits for any number of threads.

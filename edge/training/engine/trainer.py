@@ -23,7 +23,7 @@ def train(
     threads: int = 1,
     folder: Path | None = None,
 ) -> TrainingResult:
-    """`edge.training.session.train_with` the engine. The result depends on neither `threads` nor `folder`."""
+    """Train with the engine (`edge.training.session`). The result depends on neither `threads` nor `folder`."""
     return train_with(lambda: EngineLearner(task, base, threads, folder), task, base, dataset, progress)
 
 
