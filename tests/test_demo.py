@@ -13,6 +13,7 @@ from pathlib import Path
 import numpy as np
 import psutil
 import pytest
+from photo_demo import described
 from photographs import photographs
 from pictures import handwritten
 
@@ -75,7 +76,15 @@ def test_photographs_start_from_a_pretrained_network(tmp_path: Path) -> None:
     assert held_back["right"] >= 0.8 * held_back["pictures"] > 0
     assert f"{held_back['right']} of {held_back['pictures']} held-back photographs are right" in done.stdout
     assert Path(result["answer"]["picture"]).exists()
+    assert result["answer"]["label"] in Path(result["answer"]["picture"]).parts
+    assert described(result["answer"]) in done.stdout
     assert children_of(tmp_path) == []
+
+
+@pytest.mark.parametrize(("label", "verdict"), [("cat", "right"), ("Cat", "right"), ("dog", "wrong: its label is dog")])
+def test_the_sample_answer_says_whether_it_is_right(label: str, verdict: str) -> None:
+    answer = {"picture": "1.jpg", "class": "cat", "confidence": 0.9, "label": label}
+    assert described(answer) == f"1.jpg: the model says cat (90% sure), which is {verdict}"
 
 
 def test_control_c_leaves_no_process(tmp_path: Path) -> None:

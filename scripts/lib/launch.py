@@ -16,9 +16,12 @@ from protocol.terminal import shown
 
 INFERENCES_PER_DAY: Final = 100_000
 ROUND_TIMEOUT_S: Final = 600.0
-POLL_S: Final = 0.25
+POLL_S: Final = 1.0
+"""Devices report every two seconds, and each request for the status takes processor time from them."""
+JOURNAL_POLLS: Final = 10
+"""Reads of the journal per poll. A device with few pictures trains for less than a second."""
 KILL_FROM_ROUND: Final = 2
-"""In the first round, agents are still waiting for their trainers to import PyTorch."""
+"""In the first round, agents are still waiting for their trainers to start."""
 console: Final = Console(highlight=False)
 
 
@@ -55,7 +58,6 @@ class DemoFleet(ProcessFleet):
                 for live in status["live"]:
                     doing = f"{live['lifecycle']}, round {status['round']} of {status['rounds_planned']}"
                     bars.update(tasks[live["id"]], completed=live["progress"], doing=f"{live['precision']:5} {doing}")
-                self._maybe_kill(status["round"])
                 if status["model_version"] > printed:
                     printed = status["model_version"]
                     self._print_round(printed, time.monotonic() - round_began_s)
@@ -64,19 +66,21 @@ class DemoFleet(ProcessFleet):
                     return
                 if time.monotonic() > round_began_s + ROUND_TIMEOUT_S:
                     raise DemoError(f"round {status['round']} is still {status['state']} after {ROUND_TIMEOUT_S:.0f} s")
-                time.sleep(POLL_S)
+                for _ in range(JOURNAL_POLLS):
+                    self._maybe_kill()
+                    time.sleep(POLL_S / JOURNAL_POLLS)
 
-    def _maybe_kill(self, number: int) -> None:
+    def _maybe_kill(self) -> None:
         """Kill one agent while it trains, and start it again: no update may be lost or counted twice.
 
         This reads the agent's journal, which holds the task during training. Telemetry, every two seconds, may miss it.
         """
-        if self.killed or not KILL_FROM_ROUND <= number <= self.job["rounds"]:
+        if self.killed:
             return
         agent = self.agents[name_of(len(self.agents) // 2)]
         task = read_record(self.folder / agent.name / JOURNAL_FILE).task
-        if task is not None and task.offer.round == number:
-            self.killed = {"device": agent.name, "round": number, "task": task.offer.task, "pid": agent.pid}
+        if task is not None and KILL_FROM_ROUND <= task.offer.round <= self.job["rounds"]:
+            self.killed = {"device": agent.name, "round": task.offer.round, "task": task.offer.task, "pid": agent.pid}
             agent.kill()
             agent.start()
             say(f"killed {agent.name} (SIGKILL, process {self.killed['pid']}) during training and restarted it")

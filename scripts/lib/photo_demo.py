@@ -2,7 +2,7 @@
 
 import time
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import numpy as np
 from launch import DemoError, console, name_of, say
@@ -10,7 +10,11 @@ from photo_fleet import PhotoFleet, Photographs, found_in, infer, link
 from pictures import HELD_OUT, deal
 
 from edge.data import DataError
+from protocol.class_names import same_names
 from protocol.terminal import shown
+
+PRECISION: Final = "W8A8"
+"""Devices without a budget run this one. Quantizing the network at another would take longer than the whole demo."""
 
 
 def photo_demo(data: Path, devices: int, folder: Path, *, broker: str, alpha: float, seed: int) -> dict[str, Any]:
@@ -27,7 +31,7 @@ def photo_demo(data: Path, devices: int, folder: Path, *, broker: str, alpha: fl
     link(folder / "held-back", held_back)
     learned, kept = sum(map(_count, shares)), _count(held_back)
     say(f"{len(shares)} devices share {learned:,} photographs in {len(held_back)} classes; {kept:,} are held back")
-    job = {"min_devices": len(shares), "gather_s": 0}
+    job = {"min_devices": len(shares), "gather_s": 0, "precisions": [PRECISION]}
     with (
         console.status("") as status,
         PhotoFleet(folder, lambda doing: status.update(shown(doing)), job, {"broker": broker}) as fleet,
@@ -35,13 +39,22 @@ def photo_demo(data: Path, devices: int, folder: Path, *, broker: str, alpha: fl
         for index, share in enumerate(shares):
             fleet.join(name_of(index), share)
         version = fleet.settled()
-        *answers, summary = infer(folder / "held-back", "--state", folder / name_of(0))
+        *rows, summary = infer(folder / "held-back", "--state", folder / name_of(0))
+    answers = [row for row in rows if "skipped" not in row]
     accuracy, answer = summary["summary"]["accuracy"], answers[seed % len(answers)]
+    answer["label"] = Path(answer["picture"]).parent.name
     answer["picture"] = str(Path(answer["picture"]).resolve())  # not the link, which is removed
     say(f"every device has the model after {time.monotonic() - began_s:.0f} s")
     say(f"{accuracy['right']:,} of {accuracy['pictures']:,} held-back photographs are right")
-    say(f"{answer['picture']} shows: {answer['class']} ({answer['confidence']:.0%} sure)")
+    say(described(answer))
     return {"evaluation": version["evaluation"], "held_back": accuracy, "answer": answer}
+
+
+def described(answer: dict[str, Any]) -> str:
+    """Say what the model takes a picture for, and whether its label agrees."""
+    is_right = same_names((answer["label"],), (answer["class"],))
+    verdict = "which is right" if is_right else f"which is wrong: its label is {answer['label']}"
+    return f"{answer['picture']}: the model says {answer['class']} ({answer['confidence']:.0%} sure), {verdict}"
 
 
 def _dealt(

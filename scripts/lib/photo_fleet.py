@@ -13,6 +13,8 @@ from edge.data.labelled_files import labelled_files
 
 PATIENCE_S: Final = 900.0
 """The timeout for one version; the first one may have to download the network."""
+POLL_S: Final = 1.0
+"""Each poll is several requests, which take processor time from the fleet."""
 OPEN_TASKS: Final = frozenset({"offered", "uploading"})
 WITHOUT_TORCH: Final = "import sys\nsys.modules['torch'] = None\n"
 
@@ -62,7 +64,7 @@ class PhotoFleet(ProcessFleet):
             self._tell(self.api.get("/api/v1/status")["activity"])
             return condition()
 
-        self.until(is_met, what, within_s)
+        self.until(is_met, what, within_s, POLL_S)
 
     def learned(self, pictures: int) -> Json:
         """Wait for a version solved from this many pictures that all devices run and have evaluated."""
