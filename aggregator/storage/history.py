@@ -5,9 +5,10 @@ does not require summing a million device rows.
 """
 
 from collections.abc import Iterable
+from functools import cache
 from typing import Any, Final
 
-from sqlalchemy import Table, delete
+from sqlalchemy import Insert, Table, delete
 from sqlalchemy.dialects import postgresql, sqlite
 from sqlalchemy.orm import Session
 
@@ -61,10 +62,16 @@ def write(session: Session) -> None:
     """Write what was added in this session."""
     pending = session.info.pop(_PENDING, None)
     for table, length_s in ((HOURS, HOUR_S), (DAYS, DAY_S)) if pending else ():
-        insert = _INSERT[session.connection().dialect.name](table)
-        added = {name: table.c[name] + insert.excluded[name] for name in FIGURES}
-        upsert = insert.on_conflict_do_update(index_elements=list(table.primary_key), set_=added)
-        session.connection().execute(upsert, _rows(pending, length_s))
+        connection = session.connection()
+        connection.execute(_upsert(connection.dialect.name, table), _rows(pending, length_s))
+
+
+@cache
+def _upsert(dialect: str, table: Table) -> Insert:
+    """Build the statement that adds figures to a table's rows. Building it takes longer than running it."""
+    insert = _INSERT[dialect](table)
+    added = {name: table.c[name] + insert.excluded[name] for name in FIGURES}
+    return insert.on_conflict_do_update(index_elements=list(table.primary_key), set_=added)
 
 
 def _rows(pending: dict[tuple[int, str, str], dict[str, float]], length_s: int) -> list[dict[str, Any]]:

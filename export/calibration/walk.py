@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from typing import Final
 
 import numpy as np
-from threadpoolctl import threadpool_limits
 
+from export import blas
 from export.arithmetic import UInt8
 from export.graph import GroupNorm, Prelu
 from export.reference.networks import normalise_groups, prelu
@@ -57,7 +57,7 @@ class Walk:
         centred = pictures_NCHW.astype(np.float32) - np.float32(self.rows.zero)
         values: dict[str, Values] = {INPUT: centred * np.float32(INPUT_STEP)}
         last_reader = {name: layer.name for layer in self.rows.layers for name in layer.inputs}
-        with threadpool_limits(1, user_api="blas"):
+        with blas.one_thread():
             for number, layer in enumerate(self.rows.layers, 1):
                 y = self._computed(layer, *(values[name] for name in layer.inputs))
                 values[layer.name] = self.store(layer, y) if layer.scale else y
