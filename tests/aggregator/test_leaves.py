@@ -179,22 +179,17 @@ def tree(server, tmp_path, monkeypatch):
 
 
 def test_three_leaves_and_a_root_make_the_model_of_one_aggregator(tree):
-    grown = tree("north", "east", "west", devices=6)
-    for name, devices in (("north", "ab"), ("east", "cde"), ("west", "f")):
+    """The root has a device too, and the clocks are hours apart."""
+    grown = tree("north", "east", "west", devices=7)
+    grown.fleets["north"].clock.wall_s += 5 * 3600
+    grown.fleets["east"].clock.wall_s -= 5 * 3600
+    for name, devices in (("north", "ab"), ("east", "cde"), ("west", "f"), (ROOT, "g")):
         grown.fleets[name].connected(*devices)
     grown.until(lambda: grown.have(2))
-    expected = alone("abcdef")
+    expected = alone("abcdefg")
     assert all(fleet.model().to_bytes() == expected for fleet in grown.fleets.values())
     sums = {(row.round, row.leaf): row.updates for row in grown.fleets[ROOT].rows(LeafSum)}
     assert sums == {(number, name): n for number in (1, 2) for name, n in (("north", 2), ("east", 3), ("west", 1))}
-
-
-def test_a_root_may_have_devices_of_its_own(tree):
-    grown = tree("north", devices=3)
-    grown.fleets[ROOT].connected("a", "b")
-    grown.fleets["north"].connected("c")
-    grown.until(lambda: grown.have(2))
-    assert grown.fleets["north"].model().to_bytes() == alone("abc")
 
 
 def test_leaves_and_a_root_solve_the_classifier_of_one_aggregator(tree, open_fleet):
@@ -525,17 +520,6 @@ def test_half_a_sum_is_refused_once_and_named(tree, caplog):
     with root.context.store.reading() as session:
         (problem,) = [each for each in health.current(session, root.shared) if each.kind is Kind.REFUSED_SUM]
     assert problem.summary.startswith("The updates of leaf aggregator north were rejected: round 1, ")
-
-
-def test_clocks_may_be_hours_apart(tree):
-    grown = tree("north", "east", devices=2)
-    _, north, east = grown.fleets.values()
-    north.clock.wall_s += 5 * 3600
-    east.clock.wall_s -= 5 * 3600
-    north.connected("a")
-    east.connected("b")
-    grown.until(lambda: grown.have(2))
-    assert north.model().to_bytes() == alone("ab")
 
 
 def test_postgresql_is_killed_in_every_state(tree, server, monkeypatch):

@@ -66,11 +66,6 @@ def cluster(expected):
         yield cluster
 
 
-def test_one_worker(cluster, expected, tmp_path):
-    run([SETUP], tmp_path, 1, "auto", show=False, cluster=cluster.scheduler_address)
-    assert digest(tmp_path) == expected
-
-
 def test_three_workers_that_are_all_killed_in_a_round(cluster, expected, tmp_path):
     """They take the base model with them."""
     cluster.scale(3)

@@ -189,15 +189,11 @@ def test_the_cpu_build_of_pytorchs_index_is_taken(place: Place) -> None:
     assert "CUDA" not in place.installs("2.13.0+cpu")
 
 
-def test_without_a_cpu_build_the_default_one_is_taken(new: Place) -> None:
+def test_a_new_clone_takes_the_default_build_if_pytorchs_index_is_blocked(new: Place, refusing: str) -> None:
+    new.environment["BITFLEET_TORCH_INDEX"] = refusing
+    new.environment["PIP_EXTRA_INDEX_URL"] = refusing
     said = new.installs("2.13.0")
     assert sys.platform != "linux" or "with CUDA (3 GB to download" in said
-
-
-def test_an_index_that_is_refused_stops_nothing(place: Place, refusing: str) -> None:
-    place.environment["BITFLEET_TORCH_INDEX"] = refusing
-    place.environment["PIP_EXTRA_INDEX_URL"] = refusing
-    place.installs("2.13.0")
 
 
 def test_an_interrupted_installation_is_repaired(place: Place) -> None:

@@ -7,7 +7,6 @@ import sys
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from xml.etree import ElementTree as ET
 
@@ -286,10 +285,14 @@ def test_a_run_that_is_not_planned_is_named(
     assert not list(tmp_path.iterdir())
 
 
-def short(folder: Path, study: str, tier: str, only: str, *more: str) -> str:
-    """Run the short form of some runs in a process of its own; what it printed."""
-    command = [sys.executable, "-m", "reproduce", study, "--quick", "--tier", tier, "--seeds", "0", "--workers", "1"]
-    command += ["--only", only, "--folder", str(folder), *more]
+def short(folder: Path, tier: str, only: str) -> list[str]:
+    """Options for the short form of some runs."""
+    return ["--quick", "--tier", tier, "--seeds", "0", "--workers", "1", "--only", only, "--folder", str(folder)]
+
+
+def in_a_process(folder: Path, *arguments: str) -> str:
+    """Run the command; what it printed."""
+    command = [sys.executable, "-m", "reproduce", *arguments]
     paths = os.pathsep.join(map(str, (ROOT / "scripts" / "lib", ROOT)))
     environment = os.environ | {"PYTHONPATH": paths, "OMP_NUM_THREADS": "1", "COLUMNS": "160"}
     done = subprocess.run(command, env=environment, cwd=folder, capture_output=True, text=True, check=False)
@@ -297,9 +300,11 @@ def short(folder: Path, study: str, tier: str, only: str, *more: str) -> str:
     return done.stdout
 
 
-def test_a_short_study_runs_to_its_report_and_is_not_run_again(tmp_path: Path) -> None:
-    run = partial(short, tmp_path, "fbq", "f1", "fp32,W1A32,fbq W2A32")
-    assert "W1A32" in run()
+def test_a_short_study_runs_to_its_report_and_is_not_run_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    arguments = ["fbq", *short(tmp_path, "f1", "fp32,W1A32,fbq W2A32")]
+    assert "W1A32" in in_a_process(tmp_path, *arguments)
     made = tmp_path / "quick"
     figures = {figure["name"]: figure for figure in json.loads((made / "fbq.json").read_text())["figures"]}
     assert figures["quick.f1.W1A32.levels"]["value"] == 2
@@ -314,7 +319,9 @@ def test_a_short_study_runs_to_its_report_and_is_not_run_again(tmp_path: Path) -
     before = (made / "fbq.md").read_text()
     for path in tmp_path.glob("*.model"):
         path.unlink()
-    assert "not run yet: f1-W2A32-s0" in run("--report")
+    monkeypatch.setattr("sys.argv", [*arguments, "--report"])
+    assert cli.main(STUDIES["fbq"]) == 0
+    assert "not run yet: f1-W2A32-s0" in capsys.readouterr().out
     assert (made / "fbq.md").read_text() == before
 
 
@@ -355,8 +362,9 @@ def test_ratios_are_those_of_real_bytes_and_saved_ones_of_both_ways() -> None:
     assert (target.value, target.spread) == (10.0, [0.0, 20.0])
 
 
-def test_the_study_of_fedzip_counts_twice_and_draws(tmp_path: Path) -> None:
-    short(tmp_path, "fedzip", "z", f"{FLOAT},{FAITHFUL},best")
+def test_the_study_of_fedzip_counts_twice_and_draws(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("sys.argv", ["fedzip", *short(tmp_path, "z", f"{FLOAT},{FAITHFUL},best")])
+    assert cli.main(STUDIES["fedzip"]) == 0
     made = tmp_path / "quick"
     figures = {
         figure["name"].removeprefix("quick."): figure["value"]

@@ -41,6 +41,7 @@ def task_for(network: Architecture, method: str, precision: str, **changes: obje
 
 
 @pytest.mark.parametrize(("method", "precision", "network"), CASES)
+@pytest.mark.usefixtures("rough_steps")
 class TestEveryMethod:
     def test_it_learns_the_digits(self, method: str, precision: str, network: Architecture, digits: Dataset) -> None:
         task = task_for(network, method, precision, epochs=14, held_out=0.25)

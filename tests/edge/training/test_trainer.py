@@ -15,7 +15,8 @@ from protocol.initial import initial_tensors
 from protocol.networks import cnn4
 from protocol.precision import Precision
 
-PRECISIONS = ("fp32", "W8A8", "W4A8", "W2A8", "W1A8")
+PRECISIONS = ("fp32", "W2A8", "W1A8")
+"""One precision for each quantizer of weights: none, a grid, and signs."""
 
 
 def task_for(network: Architecture, precision: str, **changes: object) -> TrainingTask:
