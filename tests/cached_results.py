@@ -1,7 +1,7 @@
 """Compute each result of a few slow, pure functions once per run of the suite.
 
 Hundreds of tests start from the same networks, synthetic pictures and command-line parsers. Workers and preloaded
-processes share the pictures through a temporary folder.
+processes share the pictures and quantized backbones through a temporary folder.
 A test of such a function imports it by name, and so gets the original.
 """
 
@@ -25,7 +25,10 @@ def install() -> None:
     if initial := sys.modules.get("protocol.initial"):
         initial.fitted_step = _in_memory(initial.fitted_step)
     if synthetic := sys.modules.get("export.calibration.synthetic"):
-        synthetic.pictures = _on_disk(folder, synthetic.pictures)
+        synthetic.pictures = _on_disk(folder, synthetic.pictures, _as_text)
+    if backbone := sys.modules.get("aggregator.models.backbone"):
+        backbone.stepped = _on_disk(folder, backbone.stepped, _of_weights)
+        backbone.calibrated = _on_disk(folder, backbone.calibrated, _of_weights)
     if typer := sys.modules.get("typer.main"):
         typer.get_command = import_module("typer.testing")._get_command = cache(typer.get_command)
 
@@ -42,10 +45,19 @@ def _in_memory(fitted_step: Callable[..., Any]) -> Callable[..., Any]:
     return cached
 
 
-def _on_disk(folder: Path, function: Callable[..., Any]) -> Callable[..., Any]:
+def _as_text(*given: Any, **named: Any) -> bytes:
+    return repr((given, named)).encode()
+
+
+def _of_weights(weights: Any, precision: Any, pictures_NCHW: Any) -> bytes:
+    arrays = [*weights.tensors.values(), pictures_NCHW]
+    return _as_text(weights.architecture.spec, precision) + b"".join(each.tobytes() for each in arrays)
+
+
+def _on_disk(folder: Path, function: Callable[..., Any], key: Callable[..., bytes]) -> Callable[..., Any]:
     @wraps(function)
     def cached(*given: Any, **named: Any) -> Any:
-        path = folder / f"{function.__name__}-{sha256(repr((given, named)).encode()).hexdigest()}"
+        path = folder / f"{function.__name__}-{sha256(key(*given, **named)).hexdigest()}"
         if not path.exists():
             with tempfile.NamedTemporaryFile(dir=folder, delete=False) as file:
                 pickle.dump(function(*given, **named), file)

@@ -6,6 +6,10 @@ from contextlib import contextmanager
 from playwright.sync_api import Browser, expect, sync_playwright
 from programs import find, needs
 
+SHORT_LIVED = "--max-optimized-bytecode-size=0 --no-maglev --no-flush-bytecode"
+"""Pages are closed before optimizing their scripts pays off, and the next page needs the same scripts."""
+ARGUMENTS = ("--no-sandbox", "--disable-gpu", "--process-per-site", f"--js-flags={SHORT_LIVED}")
+
 
 @contextmanager
 def chromium(*arguments: str) -> Iterator[Browser]:
@@ -13,8 +17,6 @@ def chromium(*arguments: str) -> Iterator[Browser]:
     program = find("chromium-headless-shell") or needs("chromium")
     expect.set_options(timeout=20_000)
     with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(
-            executable_path=program, args=["--no-sandbox", "--disable-gpu", *arguments]
-        )
+        browser = playwright.chromium.launch(executable_path=program, args=[*ARGUMENTS, *arguments])
         yield browser
         browser.close()

@@ -5,6 +5,8 @@ import gc
 import os
 import subprocess
 from collections.abc import Iterator
+from contextlib import contextmanager
+from multiprocessing import forkserver
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -43,13 +45,21 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     quick.add_option(parser)
 
 
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+@pytest.hookimpl(wrapper=True)
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> Iterator[None]:
+    """Hypothesis parses all our sources now. Workers take turns, so that the later ones find its cache filled."""
+    devices = config.getoption("--devices")
+    items[:] = [item for item in items if (item.get_closest_marker("devices") is not None) == devices]
+    _put_in_order(items)
+    with _alone(Path(__file__)):
+        return (yield)
+
+
+def _put_in_order(items: list[pytest.Item]) -> None:
     """What takes longest begins early, or whoever got it last would keep the other workers waiting.
 
     Not all of it at once: it waits for processes, which leaves processors to other tests.
     """
-    devices = config.getoption("--devices")
-    items[:] = [item for item in items if (item.get_closest_marker("devices") is not None) == devices]
     long = {item.path for item in items if any(item.get_closest_marker(name) for name in LONG)}
     others = {item.path for item in items} - long
     place = {path: BEGUN_BY * number / len(long) for number, path in enumerate(sorted(long))}
@@ -63,9 +73,15 @@ def pytest_make_collect_report(collector: pytest.Collector) -> Iterator[None]:
     """Workers import a module one after the other, so that only the first one compiles it and its imports."""
     if not isinstance(collector, pytest.Module):
         return (yield)
-    with collector.path.open("rb") as file:
-        fcntl.flock(file, fcntl.LOCK_EX)
+    with _alone(collector.path):
         return (yield)
+
+
+@contextmanager
+def _alone(path: Path) -> Iterator[None]:
+    with path.open("rb") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        yield
 
 
 def pytest_collection_finish() -> None:
@@ -73,6 +89,7 @@ def pytest_collection_finish() -> None:
     cached_results.install()
     gc.enable()
     gc.freeze()
+    gc.set_threshold(preloaded.COLLECT_EVERY)
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -99,3 +116,16 @@ def _preloaded(request: pytest.FixtureRequest) -> Iterator[None]:
             preloaded.Popen.preload()  # now, since a port that a test has chosen may be taken meanwhile
             patch.setattr(subprocess, "Popen", preloaded.Popen)
         yield
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _cleaned_up() -> Iterator[None]:
+    """A module leaves nothing to the next one.
+
+    A fork server preloads what its first user asks for, so each child of a later user would import for seconds.
+    Warnings from finalizers are errors, and belong to the module that made the garbage.
+    """
+    yield
+    forkserver._forkserver._stop()
+    gc.collect()
+    gc.freeze()

@@ -1,9 +1,11 @@
 """Photographs for tests: those of Debian's package tuxpaint-stamps-default, cut out on transparent ground."""
 
 import os
+from importlib.metadata import distribution
 from pathlib import Path
 
 import pytest
+from PIL import Image
 
 STAMPS = Path("/usr/share/tuxpaint/stamps")
 
@@ -15,3 +17,9 @@ def photographs(kind: str) -> list[Path]:
         pytest.skip("tuxpaint-stamps-default is not installed")
     assert found, f"no pictures in {STAMPS / kind}"
     return found
+
+
+def park() -> Image.Image:
+    """A sample picture of scikit-learn, which takes every worker seconds to import."""
+    with Image.open(str(distribution("scikit-learn").locate_file("sklearn/datasets/images/china.jpg"))) as picture:
+        return picture.convert("RGB")

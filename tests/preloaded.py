@@ -37,10 +37,13 @@ PACKAGES = (
     "edge.training.engine.trainer",
     "export.cli",
     "anyio._backends._asyncio",
+    "httpcore",
     "jinja2",
     "markdown2",
     "numpy.ma",
     "onnxruntime",
+    "PIL.JpegImagePlugin",
+    "PIL.PngImagePlugin",
     "rich.progress",
     "socketio",
     "uvicorn.protocols.http.h11_impl",
@@ -290,6 +293,7 @@ if __name__ == "__main__":
     cached_results.install()
     for package in ("aggregator.cli", "edge.commands.app", "export.cli"):
         sys.modules["typer.main"].get_command(sys.modules[package].app)
+    sys.modules["sqlalchemy.orm"].configure_mappers()
     gc.collect()
     gc.freeze()  # collections in the forks would copy every page
     gc.set_threshold(COLLECT_EVERY)

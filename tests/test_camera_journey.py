@@ -9,11 +9,9 @@ from cameras.scenes import Scenes
 from chromium import chromium
 from edge_support import broker
 from mqtt_client import MqttClient
-from photographs import photographs
-from PIL import Image
+from photographs import park, photographs
 from playwright.sync_api import expect
 from programs import needs
-from sklearn.datasets import load_sample_image
 
 pytestmark = [pytest.mark.preloaded, pytest.mark.long, pytest.mark.timeout(600)]
 SHARES = {"nobody": 0.3, "badger": 0.35, "bird": 0.35}
@@ -21,8 +19,8 @@ PICTURES = 40
 
 
 def garden(left: int, seed: int) -> Scenes:
-    park = Image.fromarray(load_sample_image("china.jpg"))
-    return Scenes([park.crop((left + at, 260, left + at + 200, 427)) for at in range(0, 60, 3)], seed, (0.2, 0.3))
+    whole = park()
+    return Scenes([whole.crop((left + at, 260, left + at + 200, 427)) for at in range(0, 60, 3)], seed, (0.2, 0.3))
 
 
 def test_a_second_home_without_labels_answers_after_the_next_round(tmp_path: Path) -> None:

@@ -66,9 +66,11 @@ def browser() -> Iterator[Browser]:
 
 
 @pytest.fixture(scope="module")
-def profile(browser: Browser) -> BrowserContext:
-    """One for all tests, so that scripts are loaded once."""
-    return browser.new_context(viewport=DESKTOP, color_scheme="light", timezone_id=ZONE, reduced_motion="reduce")
+def profile(browser: Browser, fleet: Served) -> BrowserContext:
+    """One for all tests. An idle window keeps its process alive, so that scripts are loaded and compiled once."""
+    profile = browser.new_context(viewport=DESKTOP, color_scheme="light", timezone_id=ZONE, reduced_motion="reduce")
+    profile.new_page().goto(f"{fleet.url}/api/v1/problems")
+    return profile
 
 
 @dataclass

@@ -20,11 +20,10 @@ from chromium import chromium
 from edge_command import edge
 from edge_support import broker
 from mqtt_client import MqttClient
-from PIL import Image
+from photographs import park
 from playwright.sync_api import Browser, Page, expect
 from processes import Children
 from programs import needs
-from sklearn.datasets import load_sample_image
 
 from edge.camera import status
 from edge.camera.library import Library
@@ -203,7 +202,7 @@ def test_regions_and_broker_from_the_page_outlast_a_kill(tmp_path: Path, browser
 
 
 def test_answers_go_on_while_the_disk_is_full(tmp_path: Path) -> None:
-    disk, stranger = tmp_path / "disk", Image.fromarray(load_sample_image("china.jpg"))
+    disk, stranger = tmp_path / "disk", park()
     disk.mkdir()
     mount = ["mount", "-t", "tmpfs", "-o", "size=3m", "tmpfs", disk]
     if subprocess.run(mount, capture_output=True, check=False).returncode:

@@ -17,9 +17,9 @@ from cameras.network_camera import NetworkCamera, rtsp_camera
 from cameras.scenes import jpeg
 from edge_support import broker, reply, serving
 from mqtt_client import MqttClient, eventually
+from photographs import park
 from PIL import Image
 from programs import needs
-from sklearn.datasets import load_sample_image
 
 from edge.camera.sources import choose, feed, folder, program, snapshot, stream
 from edge.camera.sources.feed import Feed
@@ -239,7 +239,7 @@ def test_streams_name_the_extra_that_they_need(monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_no_frame_of_a_damaged_stream_is_damaged() -> None:
-    garden, film = load_sample_image("china.jpg"), BytesIO()
+    garden, film = np.asarray(park()), BytesIO()
     with av.open(film, "w", "mpegts") as output:
         video = output.add_stream("h264", 10, {"g": "10", "bf": "0", "threads": "1"}, width=160, height=128)
         frames = [av.VideoFrame.from_ndarray(garden[200:328, 4 * at :][:, :160].copy()) for at in range(100)]

@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 from camera_support import caught_up, fill, learner_in, picture
 from cameras.scenes import Scenes
+from photographs import park
 from PIL import Image
-from sklearn.datasets import load_sample_image
 
 from edge.camera.changes import Changes
 from edge.camera.smoothing import Smoother
@@ -17,7 +17,7 @@ from edge.camera_config import WHOLE
 from edge.data.picture_file import read_picture
 from protocol.feature_sums import fold_of
 
-GARDEN = Image.fromarray(load_sample_image("china.jpg")).resize((128, 96))
+GARDEN = park().resize((128, 96))
 
 
 def test_light_and_noise_are_no_change_but_a_small_visitor_is() -> None:
