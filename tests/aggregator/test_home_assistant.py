@@ -62,7 +62,7 @@ def test_a_device_is_found_followed_and_forgotten(http: httpx.Client) -> None:
             told = home.on(STATE)
             return json.loads(told[-1]) if told and told[-1] else {}
 
-        eventually(lambda: state().get("precision"), "its precision")
+        eventually(lambda: state().get("precision") and state()["state"] == "online", "its precision and state")
         found = json.loads(home.on(CONFIG)[-1])
         assert found["device"]["name"] == "pi-1"
         assert found["state_topic"] == STATE
