@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 from sqlalchemy import Connection, Engine, event, select
 from sqlalchemy.dialects.sqlite.pysqlite import SQLiteDialect_pysqlite
-from strategies import SMALL
+from strategies import SHALLOW, SMALL
 from virtual.agent import BIRTH, PRECISIONS, invented_tensors, key_of, manifest_of
 
 from aggregator import classes, rounds
@@ -52,7 +52,7 @@ from protocol.precision import Precision, parse_several
 from protocol.signing import SigningKey
 from protocol.topics import Topics
 
-JOB = Job(architecture=SMALL.spec, rounds=1, deadline_s=100.0, extension_s=20.0, min_devices=1, recipe="sign")
+JOB = Job(architecture=SHALLOW.spec, rounds=1, deadline_s=100.0, extension_s=20.0, min_devices=1, recipe="sign")
 TOPICS = Topics("test")
 SERVER_KEY = SigningKey(bytes(range(32)))
 COSTS = tuple(

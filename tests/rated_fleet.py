@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 from fleet import JOB, Fleet, Opener
 from pictures import load_digits
-from strategies import SMALL
+from strategies import SHALLOW
 
 from aggregator.context import HoldOut
 from aggregator.merge import PartialSum
@@ -34,15 +34,15 @@ TRAINING = Dataset(PICTURES[1::3], LABELS[1::3], ("0", "1", "2"))
 
 def learned(model: GlobalModel, epochs: int, rate: float) -> Tensors:
     task = TrainingTask(
-        SMALL.spec, str(W8A8), epochs, 30, learning_rate=rate, seed=0, calibrate_steps=not model.profiles
+        SHALLOW.spec, str(W8A8), epochs, 30, learning_rate=rate, seed=0, calibrate_steps=not model.profiles
     )
     return dict(train(task, model.tensors(W8A8), TRAINING, lambda _: None).tensors)
 
 
 @cache
 def _weights() -> bytes:
-    fresh, total = GlobalModel.fresh(SMALL.spec, 0), PartialSum(SMALL.spec)
-    header = Header(SMALL.spec, "fp32", str(W8A8), Content.DELTA, 100)
+    fresh, total = GlobalModel.fresh(SHALLOW.spec, 0), PartialSum(SHALLOW.spec)
+    header = Header(SHALLOW.spec, "fp32", str(W8A8), Content.DELTA, 100)
     total.add(read(encode(header, learned(fresh, 12, 0.05), np.random.default_rng(0))), 1)
     return base_payload(total.finish(fresh), [W8A8], "fp32", seed=0)
 
@@ -68,12 +68,12 @@ def upload(fleet: Fleet, *faulty: str) -> None:
     offers = {name: found[-1] for name, device in fleet.devices.items() if (found := device.take(Offer))}
     newest = max(offers.values(), key=lambda offer: offer.round)
     honest, rng = learned(fleet.model(), newest.epochs, 0.001), np.random.default_rng(newest.round)
-    weights = [spec for spec in SMALL.tensors(W8A8) if spec.role is Role.WEIGHT]
+    weights = [spec for spec in SHALLOW.tensors(W8A8) if spec.role is Role.WEIGHT]
     random = {spec.name: rng.normal(0, len(offers), spec.shape).astype(np.float32) for spec in weights}
     for name, offer in offers.items():
         if offer.round == newest.round:
             content = Content.DELTA if offer.epochs else Content.PROFILES
-            header = Header(SMALL.spec, offer.recipe, offer.precision, content, 100, offer.codec_seed)
+            header = Header(SHALLOW.spec, offer.recipe, offer.precision, content, 100, offer.codec_seed)
             payload = encode(header, honest | random if name in faulty else honest, rng)
             fleet.devices[name].upload(offer, payload, chunk_bytes=DEFAULT_CHUNK_BYTES)
             assert fleet.devices[name].receipt().outcome == "accepted"

@@ -16,7 +16,7 @@ from aggregator.config import Config, load
 from aggregator.security.secret_files import admin_token
 from aggregator.service import Service, open_service
 
-NETWORK = "resnet18:width=0.0625,stem=3x3,input=1x32x32,classes=10"
+NETWORK = "cnn4:width=0.625,input=1x32x32,classes=10"
 
 
 def config_of(folder: Path, **changes: Any) -> Config:

@@ -21,7 +21,7 @@ from protocol.privacy import masked_sums
 INPUTS = 32
 SOLVED = replace(
     JOB,
-    architecture="resnet18:width=0.0625,stem=3x3,input=1x8x8,classes=12",
+    architecture="cnn4:width=0.25,input=1x8x8,classes=12",
     classifier="solved",
     precisions=(backbone.FEATURES,),
     rounds=0,

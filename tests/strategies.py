@@ -8,12 +8,14 @@ from hypothesis import strategies as st
 
 from protocol.architecture import Architecture, Role, Tensors
 from protocol.messages import TYPES
-from protocol.networks import FAMILIES, resnet18
+from protocol.networks import FAMILIES, cnn4, resnet18
 from protocol.precision import Precision
 from protocol.schema import Blob, Choice, Flag, Int, Kind, Real, Record, Sequence, Text
 
 SMALL = resnet18(width=0.0625, input_shape=(1, 8, 8), classes=3)
 """The smallest useful network: 11 k parameters, every kind of layer the 3×3 stem has."""
+SHALLOW = cnn4(width=0.5, input_shape=(1, 8, 8), classes=3)
+"""The network of most fleets in tests. A round takes time for every layer, and this one has only five with weights."""
 
 PRECISIONS = tuple(Precision.parse(name) for name in ("fp32", "W8A8", "W4A8", "W2A8", "W1A8"))
 

@@ -40,7 +40,7 @@ def test_devices_of_all_kinds_learn_together(tmp_path: Path) -> None:
     for name in ("light", "whole"):
         (tmp_path / name).mkdir()
         write_digits(tmp_path / name / "digits.npz")
-    job = {"rounds": 2, "recipe": "ef+sign", "min_devices": 2}
+    job = {"architecture": NETWORK.spec, "rounds": 2, "recipe": "ef+sign", "min_devices": 2}
     with aedes() as url, running(config_of(tmp_path, broker=str(url), tls="off", job=job)) as (service, http):
 
         def arguments(name: str) -> list[str | Path]:

@@ -18,7 +18,7 @@ from protocol.messages import ModelOffer, Telemetry
 from protocol.signing import VerifyKey
 from protocol.topics import TopicKind, Topics
 
-CHUNK_BYTES = 4096
+CHUNK_BYTES = 2048
 """So that a small update has several."""
 
 

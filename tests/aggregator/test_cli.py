@@ -18,7 +18,7 @@ from api_contexts import served
 from bundles import small_bundle
 from fleet import Fleet
 from rich.console import Console
-from strategies import SMALL
+from strategies import SHALLOW
 from typer.testing import CliRunner
 
 from aggregator.api.app import MAX_BODY_BYTES
@@ -238,9 +238,9 @@ def test_a_training_budget_leaves_the_budget_for_inference_as_it_is(state: Path)
 
 def test_bits_are_planned_layer_by_layer(tmp_path: Path) -> None:
     file = tmp_path / "sensitivities.json"
-    layers = [layer.name for layer in SMALL.layers if layer.weight_shape is not None and not layer.pinned]
+    layers = [layer.name for layer in SHALLOW.layers if layer.weight_shape is not None and not layer.pinned]
     loss = {name: {"8": 0.001, "2": 0.1 * number} for number, name in enumerate(layers, 1)}
-    file.write_text(json.dumps({"architecture": SMALL.spec, "loss": loss}))
+    file.write_text(json.dumps({"architecture": SHALLOW.spec, "loss": loss}))
     runner = CliRunner()
     plain = runner.invoke(app, ["mixed", str(file)])
     assert "optimal within the limits" in " ".join(plain.stdout.split())

@@ -11,6 +11,7 @@ import pytest
 from fleet import JOB, TOPICS, Fleet, Opener
 from schema_4 import take_back
 from sqlalchemy import create_engine
+from strategies import SMALL
 
 from aggregator.api.history import HistoryView, Step, history_view
 from aggregator.rounds import energy_ledger
@@ -33,7 +34,7 @@ def seen(fleet: Fleet, **asked: object) -> HistoryView:
 @pytest.fixture
 def trained(open_fleet: Opener) -> Fleet:
     """Two devices have taken part in a round, and one of a second round's in the next hour."""
-    fleet = open_fleet(replace(JOB, rounds=2))
+    fleet = open_fleet(replace(JOB, architecture=SMALL.spec, rounds=2))
     fleet.clock.wall_s = MIDNIGHT + 9 * HOUR_S
     a, b = fleet.connected("a", "b")
     fleet.run()

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 from fleet import TOPICS, Fleet, Opener, offered, refused
-from strategies import SMALL
+from strategies import SHALLOW
 
 from aggregator.api import fleet_commands
 from aggregator.settings.job import Job
@@ -15,7 +15,7 @@ from protocol.messages import Need, Receipt, Status
 from protocol.precision import Precision
 from protocol.signing import SigningKey
 
-FP32_JOB = Job(architecture=SMALL.spec, rounds=1, recipe="fp32", deadline_s=100.0, extension_s=20.0)
+FP32_JOB = Job(architecture=SHALLOW.spec, rounds=1, recipe="fp32", deadline_s=100.0, extension_s=20.0)
 
 
 def test_an_update_is_journalled_with_its_figures_and_receipted(fleet: Fleet) -> None:
@@ -29,7 +29,7 @@ def test_an_update_is_journalled_with_its_figures_and_receipted(fleet: Fleet) ->
     assert fleet.shared.blobs.get(row.digest) == payload
     assert row.digest == receipt.digest.hex()
     assert (row.payload_bytes, row.samples, row.energy_source) == (len(payload), 100, "modelled")
-    values = sum(spec.size for spec in SMALL.tensors(Precision.parse(offer.precision)))
+    values = sum(spec.size for spec in SHALLOW.tensors(Precision.parse(offer.precision)))
     assert 4 * values < row.fp32_bytes < 4 * values + 200
     assert fleet.tasks() == {"a": "accepted"}
 
@@ -68,7 +68,7 @@ def test_a_task_of_another_device_is_unknown(fleet: Fleet) -> None:
 
 def test_a_late_update_is_told_so_and_not_counted(open_fleet: Opener) -> None:
     """BF-023."""
-    fleet = open_fleet(Job(architecture=SMALL.spec, recipe="sign", rounds=2, min_devices=2, quorum=0.5))
+    fleet = open_fleet(Job(architecture=SHALLOW.spec, recipe="sign", rounds=2, min_devices=2, quorum=0.5))
     (a, _), (b, offer) = offered(fleet, "a", "b")
     payload = b.train(offer)
     a.upload(_, a.train(_))
@@ -239,13 +239,13 @@ def test_an_update_beyond_the_norm_limit_is_refused(open_fleet: Opener) -> None:
     ((a, offer),) = offered(fleet)
 
     def explode(tensors: Tensors) -> None:
-        tensors["stem.conv.weight"][:] = 1e5
+        tensors["conv1.weight"][:] = 1e5
 
     a.upload(offer, a.train(offer, explode))
     assert "expected at most 10000" in refused(a, "norm").reason
 
 
-@pytest.mark.parametrize("name", ["stem.conv.mean", "stem.conv.variance"])
+@pytest.mark.parametrize("name", ["conv1.mean", "conv1.variance"])
 def test_moments_that_leave_no_room_in_the_merge_are_refused(open_fleet: Opener, name: str) -> None:
     fleet = open_fleet(FP32_JOB)
     ((a, offer),) = offered(fleet)

@@ -15,7 +15,7 @@ from programs import needs
 from schema_4 import take_back
 from sqlalchemy import create_engine
 from store_contract import StoreContract
-from strategies import SMALL
+from strategies import SHALLOW
 
 from aggregator.api import queries, summaries
 from aggregator.api.history import history_view
@@ -70,7 +70,7 @@ def test_a_fleet_learns_and_is_shown_and_moves_by_a_backup(
     restore(archive, again, lambda *_: None, url)
     assert state_dir.database_of(again) == url
     begun = stored_jobs(again)[MAIN]
-    assert (begun.version, begun.architecture, begun.defaults) == (1, SMALL.spec, dict(NEW_FLEET))
+    assert (begun.version, begun.architecture, begun.defaults) == (1, SHALLOW.spec, dict(NEW_FLEET))
     model = fleet.model().to_bytes()
     fleet.context.store.close()
     fleet.folder, fleet.database = again, url
@@ -117,7 +117,7 @@ def test_migrations_make_the_tables_that_the_store_describes(where: str) -> None
 
 
 def test_a_service_finds_its_database_again(where: str, tmp_path: Path) -> None:
-    job = {"architecture": SMALL.spec}
+    job = {"architecture": SHALLOW.spec}
     common = {"state_dir": tmp_path, "http_port": 0, "broker_port": 0, "broker": "embedded", "page": False, "job": job}
     for database in (where, None):
         with open_service(load(environment={}, overrides={**common, "database": database})) as service:

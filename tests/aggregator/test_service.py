@@ -19,7 +19,7 @@ from fleet import STRAIGHT
 from mqtt_client import MqttClient, eventually
 from plain_job import PLAIN_JOB
 from programs import needs_mosquitto
-from strategies import SMALL
+from strategies import SHALLOW
 from wire_device import WireDevice
 
 from aggregator import coordinator, ports
@@ -51,7 +51,13 @@ BROKERS = [
 
 
 def config_of(folder: Path, kind: str = "embedded", **changes: Any) -> Config:
-    job = PLAIN_JOB | {"architecture": SMALL.spec, "rounds": 1, "recipe": "sign", "min_devices": 2, "deadline_s": 60.0}
+    job = PLAIN_JOB | {
+        "architecture": SHALLOW.spec,
+        "rounds": 1,
+        "recipe": "sign",
+        "min_devices": 2,
+        "deadline_s": 60.0,
+    }
     overrides = {
         "state_dir": folder / "state",
         "fleet": "test",
@@ -329,7 +335,7 @@ def test_a_new_database_does_not_take_the_files_of_another_for_old(tmp_path: Pat
 def test_a_folder_of_another_job_is_named(tmp_path: Path) -> None:
     with open_service(config_of(tmp_path)):
         pass
-    other = SMALL.spec.replace("classes=", "classes=1")
+    other = SHALLOW.spec.replace("classes=", "classes=1")
     with pytest.raises(JobMismatch), open_service(config_of(tmp_path, job={"architecture": other})):
         pass
 

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from fleet import JOB, STRAIGHT, Fleet, Opener
 from sqlalchemy import delete
-from strategies import SMALL, random_tensors
+from strategies import SHALLOW, random_tensors
 
 from aggregator.config import ConfigError, load
 from aggregator.errors import StartError
@@ -25,8 +25,8 @@ W8A8, W4A8 = Precision(8, 8), Precision(4, 8)
 
 def weights_file(folder: Path, *precisions: Precision, content: Content = Content.WEIGHTS) -> Path:
     path = folder / "weights.bf"
-    header = Header(SMALL.spec, "fp32", join(precisions), content, pictures=100)
-    path.write_bytes(encode(header, random_tensors(SMALL, *precisions), np.random.default_rng(0)))
+    header = Header(SHALLOW.spec, "fp32", join(precisions), content, pictures=100)
+    path.write_bytes(encode(header, random_tensors(SHALLOW, *precisions), np.random.default_rng(0)))
     return path
 
 
@@ -45,7 +45,7 @@ def test_version_0_is_the_files_tensors_in_every_bit(open_fleet: Opener, tmp_pat
 def test_training_goes_on_with_the_moments_of_the_file(tmp_path: Path) -> None:
     job = load(environment={}, overrides={"start": weights_file(tmp_path, FP32)}).job
     assert (job.method, job.calibrate_every) == ("oqfl+stored", 0)
-    assert load(environment={}, overrides={"job": {"architecture": SMALL.spec}}).job.method == "oqfl"
+    assert load(environment={}, overrides={"job": {"architecture": SHALLOW.spec}}).job.method == "oqfl"
 
 
 def test_every_profile_of_a_file_is_kept_apart(tmp_path: Path) -> None:
@@ -63,7 +63,7 @@ def test_devices_start_from_it_measure_their_steps_and_move_it(open_fleet: Opene
     fleet.run()
     offer = device.offer()
     base, held = decode(fleet.shared.blobs.get(offer.base.hex())).tensors, decode(path.read_bytes()).tensors
-    shared = [spec for spec in SMALL.tensors(FP32) if spec.role is Role.WEIGHT or spec.role is Role.MEAN]
+    shared = [spec for spec in SHALLOW.tensors(FP32) if spec.role is Role.WEIGHT or spec.role is Role.MEAN]
     assert all(np.array_equal(base[spec.name], held[spec.name]) for spec in shared)
     assert offer.calibrate_steps
     device.upload(offer, device.train(offer))
@@ -71,7 +71,7 @@ def test_devices_start_from_it_measure_their_steps_and_move_it(open_fleet: Opene
     fleet.run()
     assert fleet.states(1) == STRAIGHT
     first, second = (fleet.context.models.read(row.digest) for row in fleet.rows(Model))
-    moved = second.shared["stem.conv.weight"] - first.shared["stem.conv.weight"]
+    moved = second.shared["conv1.weight"] - first.shared["conv1.weight"]
     assert 0 < np.abs(moved).max() < 0.1
     assert set(second.profiles) == {"fp32", offer.precision}
 
@@ -94,7 +94,7 @@ def test_only_the_file_that_a_fleet_began_with_may_be_given_again(
 
 
 def test_a_fleet_that_began_from_nothing_refuses_a_file(open_fleet: Opener, tmp_path: Path) -> None:
-    fleet = open_fleet(replace(JOB, architecture=SMALL.spec))
+    fleet = open_fleet(replace(JOB, architecture=SHALLOW.spec))
     fleet.surroundings["start"] = weights_file(tmp_path, FP32)
     with pytest.raises(JobMismatch, match="began without it"):
         fleet.restart()
@@ -137,9 +137,9 @@ def test_what_is_no_weights_file_is_named(tmp_path: Path) -> None:
 def test_the_architecture_may_be_left_to_the_file(tmp_path: Path) -> None:
     path = weights_file(tmp_path, FP32)
     config = load(environment={}, overrides={"start": path})
-    assert (config.start, config.job.architecture) == (path, SMALL.spec)
+    assert (config.start, config.job.architecture) == (path, SHALLOW.spec)
     (tmp_path / "fleet.toml").write_text(f'start = "{path}"\n[job]\nrounds = 3\n')
-    assert load(tmp_path / "fleet.toml", environment={}).job.network == SMALL
+    assert load(tmp_path / "fleet.toml", environment={}).job.network == SHALLOW
     with pytest.raises(ConfigError, match=r"gone\.bf': No such file"):
         load(environment={}, overrides={"start": tmp_path / "gone.bf"})
 

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from fleet import JOB, SMALL, Fleet, Opener, refused
+from fleet import JOB, SHALLOW, Fleet, Opener, refused
 
 from aggregator.merge.global_model import GlobalModel
 from aggregator.rounds.steps import REACH, announced
@@ -14,11 +14,11 @@ from protocol.errors import LocalProtocolError
 from protocol.messages import Offer
 
 STOSIGN = replace(JOB, recipe="stosign", rounds=0)
-WEIGHTS = [spec.name for spec in SMALL.tensors(JOB.precisions[0]) if spec.role is Role.WEIGHT]
+WEIGHTS = [spec.name for spec in SHALLOW.tensors(JOB.precisions[0]) if spec.role is Role.WEIGHT]
 
 
 def test_a_step_is_four_times_the_last_move_and_none_where_nothing_moved() -> None:
-    before = GlobalModel.fresh(SMALL.spec, 0)
+    before = GlobalModel.fresh(SHALLOW.spec, 0)
     moved = {name: values + np.float32(0.5) for name, values in before.shared.items()}
     assert announced(before, replace(before, shared=moved)) == pytest.approx([0.5 * REACH] * len(WEIGHTS), rel=1e-5)
     assert announced(before, before) == ()
@@ -95,13 +95,13 @@ def test_steps_of_a_recipe_that_may_double_them_bind_nobody(
 
 
 def test_a_calibration_has_no_weights_to_take_steps() -> None:
-    header = Header(SMALL.spec, "stosign", "fp32", Content.PROFILES, 10)
+    header = Header(SHALLOW.spec, "stosign", "fp32", Content.PROFILES, 10)
     tensors = {spec.name: np.zeros(spec.shape, dtype=np.float32) for spec in header.specs}
     assert encode(header, tensors, np.random.default_rng(0), [1.0] * len(WEIGHTS))
 
 
 def test_as_many_steps_as_weights() -> None:
-    header = Header(SMALL.spec, "stosign", "fp32", Content.DELTA, 10)
+    header = Header(SHALLOW.spec, "stosign", "fp32", Content.DELTA, 10)
     tensors = {spec.name: np.zeros(spec.shape, dtype=np.float32) for spec in header.specs}
     with pytest.raises(LocalProtocolError, match=f"1 steps for {len(WEIGHTS)} weights"):
         encode(header, tensors, np.random.default_rng(0), [1.0])

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from fleet import Fleet
-from strategies import SMALL
+from strategies import SHALLOW
 
 from aggregator.config import Config, ConfigError, load
 from aggregator.pretrained.network import DEFAULT_ARCHITECTURE
@@ -48,7 +48,7 @@ def test_what_has_begun_needs_no_architecture_whatever_else_is_given(
 ) -> None:
     assert start(**job).job.architecture == DEFAULT_ARCHITECTURE
     begun(tmp_path)
-    assert start(**job).job == Job(SMALL.spec, **{**defaults.NEW_FLEET, **job})
+    assert start(**job).job == Job(SHALLOW.spec, **{**defaults.NEW_FLEET, **job})
 
 
 def test_jobs_beside_the_main_one_go_on_too(tmp_path: Path, start: Start) -> None:
@@ -58,26 +58,26 @@ def test_jobs_beside_the_main_one_go_on_too(tmp_path: Path, start: Start) -> Non
     with closing(sqlite3.connect(tmp_path / DATABASE)) as database, database:
         copied = "digest, made_at, precisions, backbone, held_out, released, rated_accuracy, rated_pictures"
         database.execute(f"INSERT INTO models SELECT 'night', 7, {copied} FROM models")
-    assert start(night).jobs["night"].job.architecture == SMALL.spec
+    assert start(night).jobs["night"].job.architecture == SHALLOW.spec
     assert stored_jobs(tmp_path)["night"].version == 7
 
 
 def test_a_file_to_start_from_may_go_once_the_fleet_has_begun(tmp_path: Path) -> None:
     begun(tmp_path)
     config = load(environment={}, overrides={"state_dir": tmp_path, "start": tmp_path / "gone.bf"})
-    assert config.job.architecture == SMALL.spec
+    assert config.job.architecture == SHALLOW.spec
 
 
 def test_a_new_fleet_keeps_the_defaults_that_it_began_with(
     tmp_path: Path, start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     new_defaults(monkeypatch, NEW)
-    first = start(architecture=SMALL.spec).job
-    assert first == Job(SMALL.spec, **NEW)
+    first = start(architecture=SHALLOW.spec).job
+    assert first == Job(SHALLOW.spec, **NEW)
     begun(tmp_path)
     new_defaults(monkeypatch, {"learning_rate_decay": 0.5, "epochs": 7})  # as a later release may have them
     assert start().job == first
-    assert start(recipe="sign").job == Job(SMALL.spec, **NEW | {"recipe": "sign"})
+    assert start(recipe="sign").job == Job(SHALLOW.spec, **NEW | {"recipe": "sign"})
 
 
 def test_a_fleet_from_before_the_new_defaults_goes_on_without_them(
@@ -88,23 +88,23 @@ def test_a_fleet_from_before_the_new_defaults_goes_on_without_them(
         session.delete(session.get_one(KeyValue, defaults.fact_name(MAIN)))
     fleet.context.store.close()
     new_defaults(monkeypatch, NEW)
-    assert start().job == start(architecture=SMALL.spec).job == Job(SMALL.spec)
+    assert start().job == start(architecture=SHALLOW.spec).job == Job(SHALLOW.spec)
 
 
 def test_a_preset_counts_before_the_defaults(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
     new_defaults(monkeypatch, NEW)
-    job = start(architecture=SMALL.spec, preset="fedzip").job
+    job = start(architecture=SHALLOW.spec, preset="fedzip").job
     assert (job.recipe, job.learning_rate_decay) == ("fedzip:z=0.2,k=3", 0.9)
 
 
 def test_defaults_give_way_to_what_they_do_not_go_with(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
     new_defaults(monkeypatch, NEW)
-    assert start(architecture=SMALL.spec, merge="median").job == Job(
-        SMALL.spec, learning_rate_decay=0.9, recipe="eden:1", merge="median"
+    assert start(architecture=SHALLOW.spec, merge="median").job == Job(
+        SHALLOW.spec, learning_rate_decay=0.9, recipe="eden:1", merge="median"
     )
-    assert start(architecture=SMALL.spec, vote=True, recipe="sign").job.max_staleness == 0
+    assert start(architecture=SHALLOW.spec, vote=True, recipe="sign").job.max_staleness == 0
     with pytest.raises(ConfigError, match=r"job rounds = -1: expected 0"):
-        start(architecture=SMALL.spec, rounds=-1)
+        start(architecture=SHALLOW.spec, rounds=-1)
 
 
 def test_to_look_makes_nothing(tmp_path: Path) -> None:
@@ -116,7 +116,7 @@ def test_to_look_makes_nothing(tmp_path: Path) -> None:
 def test_an_older_fleet_gets_no_gate_and_its_own_gate_still_turns_calibration_off(
     tmp_path: Path, start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert start(architecture=SMALL.spec, gate_points=5).job.calibrate_every == 4
+    assert start(architecture=SHALLOW.spec, gate_points=5).job.calibrate_every == 4
     with monkeypatch.context() as older:
         new_defaults(older, {"calibrate_every": 4})
         begun(tmp_path)

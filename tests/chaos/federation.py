@@ -22,7 +22,7 @@ from pictures import load_digits
 from plain_job import PLAIN_JOB
 
 HERE = Path(__file__).parent
-NETWORK = "resnet18:width=0.0625,stem=3x3,input=1x8x8,classes=10"
+NETWORK = "cnn4:width=0.5,input=1x8x8,classes=10"
 DEVICES = ("pi-0", "pi-1")
 PICTURES = 24
 ENVIRONMENT = os.environ | {"PYTHONPATH": str(HERE.parent.parent), "OMP_NUM_THREADS": "1"}
@@ -124,8 +124,8 @@ class Federation:
         return {model["version"]: str(model["digest"]) for model in self.get("/models")}
 
     def until(self, state: str, number: int = 1, timeout_s: float = 60) -> None:
-        """Wait for a round to be in a state."""
-        self._until(lambda: self.status().items() >= {"round": number, "state": state}.items(), timeout_s, pause_s=0.03)
+        """Wait for a round to be in a state that lasts."""
+        self._until(lambda: self.status().items() >= {"round": number, "state": state}.items(), timeout_s)
 
     @contextmanager
     def stopped(self) -> Iterator[psutil.Process]:
@@ -155,15 +155,20 @@ class Federation:
     def _over(self, status: dict[str, Any]) -> bool:
         return status["model_version"] == self.rounds and status["state"] == "announced" and not self.unsent()
 
-    def _until(self, condition: Any, timeout_s: float, pause_s: float = 0.2) -> None:
-        give_up_at = time.monotonic() + timeout_s
-        while not condition():
+    def _until(self, condition: Any, timeout_s: float, pause_s: float = 0.5) -> None:
+        """Restart what dies meanwhile. Most conditions take the aggregator's time, so they are checked seldom."""
+        give_up_at, check_at = time.monotonic() + timeout_s, 0.0
+        while True:
+            if time.monotonic() >= check_at:
+                if condition():
+                    return
+                check_at = time.monotonic() + pause_s
             for process in (self.aggregator, *self.agents.values()):
                 process.watch()
             if time.monotonic() > give_up_at:
                 logs = "\n".join(f"--- {log.name}\n{log.read_text()[-2500:]}" for log in self.folder.glob("*.log"))
                 raise AssertionError(f"not within {timeout_s} s: {self.status()}\n{logs}")
-            time.sleep(pause_s)
+            time.sleep(0.03)
 
     def _settings(self) -> dict[str, Any]:
         job = PLAIN_JOB | {

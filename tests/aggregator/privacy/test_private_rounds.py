@@ -8,7 +8,7 @@ import pytest
 from api_contexts import api_context_of, client_of
 from fleet import JOB, Fleet
 from rich.console import Console
-from strategies import SMALL, random_tensors
+from strategies import SHALLOW, random_tensors
 
 from aggregator.api import fleet_commands, summaries
 from aggregator.commands.rounds import privacy_account
@@ -167,22 +167,22 @@ def test_anything_but_votes_is_refused(open_fleet, spoil, refusal):
 def test_the_classifier_alone(open_fleet, tmp_path):
     """Of a network that was trained elsewhere, whatever normalises it; all devices train nothing else."""
     start = tmp_path / "start.bf"
-    header = Header(SMALL.spec, "fp32", "W8A8", Content.WEIGHTS, pictures=100)
-    start.write_bytes(encode(header, random_tensors(SMALL, *header.precisions), np.random.default_rng(0)))
+    header = Header(SHALLOW.spec, "fp32", "W8A8", Content.WEIGHTS, pictures=100)
+    start.write_bytes(encode(header, random_tensors(SHALLOW, *header.precisions), np.random.default_rng(0)))
     budget = replace(BUDGET, layers="classifier")
-    fleet = open_fleet(replace(PRIVATE, architecture=SMALL.spec, private=budget), start=start)
+    fleet = open_fleet(replace(PRIVATE, architecture=SHALLOW.spec, private=budget), start=start)
     devices = fleet.connected(*NAMES, "e", precisions=("W8A8",))  # an odd number, or as many might vote up as down
     fleet.run()
     for device in devices:
         offer = device.offer()
         assert offer.features
-        learned = {spec.name: np.ones(spec.shape, np.float32) for spec in layout_of_head(SMALL.spec).specs}
+        learned = {spec.name: np.ones(spec.shape, np.float32) for spec in layout_of_head(SHALLOW.spec).specs}
         device.upload(offer, vote(offer, learned))
         assert device.receipt().outcome is Outcome.ACCEPTED
     fleet.run()
     before, after = model(fleet, 0), model(fleet, 1)
     changed = {name for name in before.shared if (before.shared[name] != after.shared[name]).any()}
-    assert changed == {spec.name for spec in layout_of_head(SMALL.spec).specs}
+    assert changed == {spec.name for spec in layout_of_head(SHALLOW.spec).specs}
 
 
 def test_the_account_in_words(open_fleet):

@@ -9,7 +9,7 @@ import pytest
 from fleet import JOB, Fleet, Opener
 from pictures import load_digits
 from simulation.attack import Attack
-from strategies import SMALL
+from strategies import SHALLOW
 
 from aggregator import rounds
 from aggregator.merge import PartialSum
@@ -43,7 +43,7 @@ def device_pictures(*devices: int) -> Dataset:
 def learned(base: GlobalModel, pictures: Dataset, epochs: int, seed: int) -> Tensors:
     """What a device really learns."""
     fresh = not base.profiles
-    task = TrainingTask(SMALL.spec, str(W8A8), epochs, 10, learning_rate=0.02, seed=seed, calibrate_steps=fresh)
+    task = TrainingTask(SHALLOW.spec, str(W8A8), epochs, 10, learning_rate=0.02, seed=seed, calibrate_steps=fresh)
     return dict(train(task, base.tensors(W8A8), pictures, lambda _: None).tensors)
 
 
@@ -62,16 +62,18 @@ class Lesson:
 
 @pytest.fixture(scope="module")
 def lesson() -> Lesson:
-    fresh = GlobalModel.fresh(SMALL.spec, JOB.seed)
+    fresh = GlobalModel.fresh(SHALLOW.spec, JOB.seed)
     first = learned(fresh, device_pictures(*range(HONEST)), 4, 0)
-    total = PartialSum(SMALL.spec)
-    header = Header(SMALL.spec, "fp32", str(W8A8), Content.DELTA, PICTURES)
+    total = PartialSum(SHALLOW.spec)
+    header = Header(SHALLOW.spec, "fp32", str(W8A8), Content.DELTA, PICTURES)
     total.add(read(encode(header, first, np.random.default_rng(0))), 1)
     base = total.finish(fresh)
     flip = Attack("label-flip")
     pictures = [device_pictures(index) for index in range(HONEST + LIARS)]
     honest = [learned(base, each, 2, seed) for seed, each in enumerate(pictures)]
-    wrong = [learned(base, flip.pictures(each, SMALL.classes), 2, seed) for seed, each in enumerate(pictures[HONEST:])]
+    wrong = [
+        learned(base, flip.pictures(each, SHALLOW.classes), 2, seed) for seed, each in enumerate(pictures[HONEST:])
+    ]
     return Lesson(base, honest, wrong)
 
 
