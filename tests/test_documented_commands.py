@@ -99,7 +99,14 @@ MEANWHILE = {
 
 
 @pytest.fixture(scope="module")
-def fleet(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def programs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    """The folder of the preloaded commands."""
+    with shell_commands(tmp_path_factory.mktemp("commands") / "bin") as folder:
+        yield folder
+
+
+@pytest.fixture(scope="module")
+def fleet(programs: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Follow the README until both devices run a model, and return the home folder."""
     home = tmp_path_factory.mktemp("readme") / "home"
     take_pictures(home / "pictures")
@@ -109,6 +116,7 @@ def fleet(tmp_path_factory: pytest.TempPathFactory) -> Path:
         follow(reader, "README.md")
         for device in ("kitchen", "cellar"):
             reader.until("runs model version", of=f"--device {device}")
+        reader.programs = programs
         reader.type("bitfleet-aggregator models --download out")
         reader.type("bitfleet-export model --weights out/weights-*.bf --precision fp32,W8A8,W4A8 --out models")
     furnish(home)
@@ -159,7 +167,7 @@ def follow(reader: Reader, page: str) -> None:
 
 @pytest.fixture(scope="module")
 def followed(
-    request: pytest.FixtureRequest, fleet: Path, tmp_path_factory: pytest.TempPathFactory
+    request: pytest.FixtureRequest, fleet: Path, programs: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[dict[str, Future[None]]]:
     """Run the selected pages in the background, two at a time."""
     items = [item for item in request.session.items if isinstance(item, pytest.Function)]
@@ -167,7 +175,7 @@ def followed(
         str(item.callspec.params["page"]) for item in items if item.originalname == "test_the_commands_of_a_page_run"
     ]
 
-    def read(page: str, home: Path, programs: Path, database: str) -> None:
+    def read(page: str, home: Path, database: str) -> None:
         move_in(home, fleet)
         text = "".join(block.text for block in blocks(page))
         if "https://10.0.0.2" in text:  # the page joins a new device, instead of using the README's `kitchen`
@@ -177,15 +185,11 @@ def followed(
             follow(reader, page)
         shutil.rmtree(home)
 
-    with (
-        postgres.running(needs("initdb")) as server,
-        shell_commands(tmp_path_factory.mktemp("commands") / "bin") as programs,
-        ThreadPoolExecutor(2) as pool,
-    ):
+    with postgres.running(needs("initdb")) as server, ThreadPoolExecutor(2) as pool:
         pages = {}
         for page in chosen:
             database = server.new_database() if any("postgresql" in command for command in commands(page)) else ""
-            pages[page] = pool.submit(read, page, tmp_path_factory.mktemp("reader") / "home", programs, database)
+            pages[page] = pool.submit(read, page, tmp_path_factory.mktemp("reader") / "home", database)
         yield pages
 
 

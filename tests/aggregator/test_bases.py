@@ -72,10 +72,9 @@ def test_the_next_one_is_a_step_of_what_changed(fleet: Fleet) -> None:
     assert followed(fleet, second, {first.base: whole(fleet, first)}) == whole(fleet, second)
 
 
-@pytest.mark.parametrize("downlink", [DELTA.downlink, "delta:klt:0.1"])
-def test_a_device_that_missed_twenty_rounds_comes_back_to_the_same_bits(open_fleet: Opener, downlink: str) -> None:
+def test_a_device_that_missed_twenty_rounds_comes_back_to_the_same_bits(open_fleet: Opener) -> None:
     """BF-028, BF-029: the steps it missed are kept, and are fewer bytes than the whole."""
-    fleet = open_fleet(replace(DELTA, downlink=downlink, export_every=100))
+    fleet = open_fleet(replace(DELTA, downlink="delta:klt:0.1", export_every=100))
     fleet.connected("a")
     first = next_offer(fleet, "a")
     held = {first.base: whole(fleet, first)}

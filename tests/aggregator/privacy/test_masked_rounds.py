@@ -301,21 +301,22 @@ def test_a_device_that_began_from_another_model_is_found_out(open_fleet):
     assert refused.value.devices == ("d",)
 
 
-@pytest.mark.parametrize("state", ["collecting", *STATES[3:]])
-def test_a_restart_in_any_state_makes_the_same_model(open_fleet, draws, state):
+@pytest.mark.parametrize("states", [STATES[2::2], STATES[3::2]], ids="+".join)
+def test_a_restart_in_any_state_makes_the_same_model(open_fleet, draws, states):
+    """Not in two states in a row: what one state leaves in memory is there in the next."""
     fleet = open_fleet(MASKED)
     helpers = with_helpers(fleet, *HELPERS)
     devices = fleet.connected(*NAMES)
     fleet.run()
     for device in devices[:2]:
         send_masked(device)
-    if state == "collecting":
+    if "collecting" in states:
         fleet.restart()
     for device in devices[2:]:
         send_masked(device)
     for each in STATES[3:]:
         fleet.until(each)
-        if each == state:
+        if each in states:
             fleet.restart()
             for device in (*devices, *helpers):
                 device.connect()

@@ -44,7 +44,7 @@ def task_for(network: Architecture, method: str, precision: str, **changes: obje
 @pytest.mark.usefixtures("rough_steps")
 class TestEveryMethod:
     def test_it_learns_the_digits(self, method: str, precision: str, network: Architecture, digits: Dataset) -> None:
-        task = task_for(network, method, precision, epochs=14, held_out=0.25)
+        task = task_for(network, method, precision, epochs=7, held_out=0.25)
         result = train(task, base_for(network, precision), digits, lambda _: None)
         assert result.report.accuracy >= 0.7
         assert all(np.isfinite(value).all() for value in result.tensors.values())

@@ -12,7 +12,7 @@ from programs import needs
 HERE = Path(__file__).parent
 BINDINGS = {"module.c", "onnxruntime.c", "operators.c"}
 """To Python and ONNX Runtime; the rest is plain C."""
-SANITIZED = ["-O1", "-g", "-fsanitize=address,undefined", "-fno-sanitize-recover=all"]
+SANITIZED = ["-O0", "-g", "-fsanitize=address,undefined", "-fno-sanitize-recover=all"]
 WHOLE = 60
 """Layers of a run at full speed; a fourth of them are wide."""
 
