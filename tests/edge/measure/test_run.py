@@ -6,13 +6,16 @@ from hashlib import sha256
 from pathlib import Path
 
 import jsonschema
+import numpy as np
 import pytest
 from edge_support import NETWORK, SPEC, export
+from strategies import SHALLOW, random_tensors
 
 from edge.measure.document import SCHEMA, SCHEMA_FILE, DocumentError, Plan, read_document, write_document
 from edge.measure.run import measure, steps_of
 from edge.measure.subject import Kind, MeasureError, ModelFile, TrainingStep
 from edge.meters.base import ModelledMeter
+from export.check import export_model
 from protocol.energy import inference_energy, training_energy_mj
 from protocol.messages import EnergySource
 from protocol.precision import Precision
@@ -62,7 +65,9 @@ def test_models_and_a_training_step_against_one_another(tmp_path: Path) -> None:
 
 
 def test_more_than_a_thousand_calls_have_a_99th_percentile() -> None:
-    found = measure([ModelFile(export(), "w8.onnx", 1)], ModelledMeter(), Plan(windows=3, window_s=0.5, warm_up_s=0.1))
+    w8a8, pictures = Precision(8, 8), np.zeros((1, *SHALLOW.input_shape), np.uint8)
+    fast = export_model(SHALLOW, w8a8, random_tensors(SHALLOW, w8a8), pictures_NCHW=pictures, metadata={}).model
+    found = measure([ModelFile(fast, "w8.onnx", 1)], ModelledMeter(), Plan(windows=3, window_s=0.5, warm_up_s=0.1))
     latency = found.subjects[0].latency
     assert latency is not None
     assert latency.samples > 1000
