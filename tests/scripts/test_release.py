@@ -65,7 +65,7 @@ def test_the_app_has_its_version_and_everything_that_its_dockerfile_copies(tmp_p
     folder = app.assemble(tmp_path / "repository", "0.2.0", [tmp_path / "bitfleet.whl"])
     assert [path.parent for path in folder.parent.rglob("config.*")] == [folder]  # how the supervisor finds apps
     assert yaml.safe_load((folder / "config.yaml").read_text())["version"] == "0.2.0"
-    lines = [line.split() for line in (folder / "Dockerfile").read_text().splitlines()]
+    lines = [line.replace("--chmod=755", "").split() for line in (folder / "Dockerfile").read_text().splitlines()]
     copied = [source for words in lines if words[:1] == ["COPY"] and "--from" not in words[1] for source in words[1:-1]]
     assert "dist" in copied
     assert [source for source in copied if not (folder / source).exists()] == []
