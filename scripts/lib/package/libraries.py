@@ -22,6 +22,11 @@ UNUSED: Final = (
     "onnxruntime/capi/libonnxruntime.so*",
     *(f"**/*.{suffix}" for suffix in ("a", "c", "cc", "h", "pxd", "pyi", "pyx")),
     "nicegui/**/*.map",
+    *(
+        f"nicegui/elements/{name}/dist/*"  # NiceGUI needs the folders
+        for name in ("aggrid", "codemirror", "json_editor", "leaflet", "mermaid", "plotly", "scene", "xterm")
+    ),
+    "hf_xet*",  # the image downloads pretrained networks over plain HTTPS
     "onnx/backend",
     "scipy/io",
     "scipy/signal",
@@ -43,6 +48,13 @@ def install(lock: Path, target: Target, site: Path) -> None:
                 unused.unlink()
 
 
+def _strip(site: Path) -> None:
+    """Remove symbols from extension modules. Files that auditwheel has patched are skipped, as strip can break them."""
+    modules = [path for path in site.rglob("*.so") if path.parent.suffix != ".libs"]
+    unpatched = [path for path in modules if b".libs" not in path.read_bytes()]
+    subprocess.run(["strip", "--strip-unneeded", *unpatched], check=True)  # noqa: S607
+
+
 def _install_own(folder: Path, target: Target, prefix: Path) -> None:
     wheels = sorted(folder.glob(f"bitfleet-*_{target.machine}.whl"))
     if len(wheels) != 1:
@@ -61,6 +73,7 @@ def main() -> None:
         _install_own(source, TARGETS[architecture], prefix)
     else:
         install(source, TARGETS[architecture], prefix / SITE)
+        _strip(prefix / SITE)
     # A container with a read-only root would otherwise compile every module at every start.
     unchecked = PycInvalidationMode.UNCHECKED_HASH
     compileall.compile_dir(prefix / SITE, ddir=f"/usr/local/{SITE}", quiet=2, invalidation_mode=unchecked)
