@@ -44,7 +44,7 @@ def volume(folder: Path) -> Path:
     return folder
 
 
-def _given_to_user(folder: Path) -> Path:
+def given_to_user(folder: Path) -> Path:
     for path in (folder, *folder.rglob("*")):
         os.chown(path, USER, USER)
     return folder
@@ -57,7 +57,7 @@ def configuration(folder: Path) -> Path:
     folder.mkdir(parents=True, exist_ok=True)
     (folder / "start.bf").write_bytes(weights_file(weights))
     (folder / "fleet.toml").write_text(SETTINGS)
-    return _given_to_user(folder)
+    return given_to_user(folder)
 
 
 def aggregator(image: Image, folder: Path) -> Container:
@@ -75,7 +75,7 @@ def agent(image: Image, folder: Path, token: str) -> Container:
             stripes = np.expand_dims(random.integers(256, size=28, dtype=np.uint8), axis).repeat(28, axis)
             Picture.fromarray(stripes).save(folder / "pictures" / label / f"{number}.png")
     (folder / "edge.toml").write_text("max_backoff_s = 2\n")
-    _given_to_user(folder)
+    given_to_user(folder)
     volumes = {"/state": volume(folder / "state"), "/pictures": folder / "pictures", "/edge.toml": folder / "edge.toml"}
     environment = {"BITFLEET_AGGREGATOR": URL, "BITFLEET_JOIN_TOKEN": token, "BITFLEET_EDGE_CONFIG": "/edge.toml"}
     return Container(image, ["--device", "kitchen", "--data", "/pictures"], volumes, environment)
