@@ -36,11 +36,14 @@ class Target:
         return f"{self.machine}-linux-gnu-gcc"
 
     @property
+    def platforms(self) -> list[str]:
+        return [f"--platform=manylinux{glibc}_{self.machine}" for glibc in GLIBCS]
+
+    @property
     def pip(self) -> list[str]:
         """Options for pip to download wheels for this machine only."""
-        platforms = [f"--platform=manylinux{glibc}_{self.machine}" for glibc in GLIBCS]
         abis = [f"--abi={abi}" for abi in (f"cp{PYTHON.replace('.', '')}", "abi3", "none")]
-        return [*platforms, *abis, f"--python-version={PYTHON}", "--only-binary=:all:", "--no-deps"]
+        return [*self.platforms, *abis, f"--python-version={PYTHON}", "--only-binary=:all:", "--no-deps"]
 
     @property
     def markers(self) -> Mapping[str, str]:

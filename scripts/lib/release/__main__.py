@@ -44,17 +44,22 @@ class Release:
     work: Path
     builder: Builder
 
-    def make(self, targets: Sequence[Target]) -> None:
+    def make(self, targets: Sequence[Target], *, trials: bool) -> None:
         wheels = {target: self._wheel(target) for target in targets}
         context = self._app(list(wheels.values()))
+        apps = []
         for target in targets:
             aggregator, agent = (self._image(stage, target, context) for stage in LIMITS_MB)
-            self._try(f"the images for {target.architecture}", aggregator, agent)
-            for stage, path in self._agent_packages(target).items():
-                self._try(path.name, aggregator, self._installed(stage, path, target))
-            installed = [self._installed(f"wheel-{stage}", wheels[target], target) for stage in LIMITS_MB]
-            self._try(wheels[target].name, *installed)
-            self._try_app(target, context, agent)
+            apps.append(self.builder.build("", target, context, context / app.DOCKERFILE))
+            packages = self._agent_packages(target)
+            if trials:
+                self._try(f"the images for {target.architecture}", aggregator, agent)
+                for stage, path in packages.items():
+                    self._try(path.name, aggregator, self._installed(stage, path, target))
+                installed = [self._installed(f"wheel-{stage}", wheels[target], target) for stage in LIMITS_MB]
+                self._try(wheels[target].name, *installed)
+                self._try_app(target, apps[-1], agent)
+        documents.write_sbom(self._app_archive, self.version, *(image.root for image in apps))
 
     def _wheel(self, target: Target) -> Path:
         path = wheel.build(target, self.version, self.folder)
@@ -104,7 +109,9 @@ class Release:
         _say(f"built {path.name} ({path.stat().st_size / 1e6:.1f} MB{more})")
 
     def _installed(self, stage: str, path: Path, target: Target) -> Image:
-        return self.builder.build(stage, target, self.folder, TRIALS, FILE=path.name)
+        return self.builder.build(
+            stage, target, self.folder, TRIALS, FILE=path.name, PLATFORMS=" ".join(target.platforms)
+        )
 
     def _try(self, what: str, aggregator: Image, agent: Image) -> None:
         with TemporaryDirectory(dir=self.work) as name, private_network():
@@ -112,9 +119,7 @@ class Release:
             fleet.train_a_round(server, server.volumes["/state"], agent, Path(name, "agent"), self.version)
         _say(f"trained a round with {what}")
 
-    def _try_app(self, target: Target, context: Path, agent: Image) -> None:
-        image = self.builder.build("", target, context, context / app.DOCKERFILE)
-        documents.write_sbom(self._app_archive, self.version, image.root)
+    def _try_app(self, target: Target, image: Image, agent: Image) -> None:
         with (
             TemporaryDirectory(dir=self.work) as name,
             private_network(),
@@ -125,7 +130,7 @@ class Release:
 
 
 def release(arguments: argparse.Namespace) -> Path:
-    """Return the release's folder, which appears only when everything in it has been tried."""
+    """Return the release's folder, which appears only when it is complete."""
     key, version = read_private(arguments.key), slot.version()
     if not (ROOT / ".git").exists():
         raise PackageError("a release is made from a commit: run this in a clone")
@@ -144,7 +149,7 @@ def release(arguments: argparse.Namespace) -> Path:
     ):
         folder = Path(name, "files")
         folder.mkdir()
-        Release(version, key, folder, Path(name), builder).make(targets)
+        Release(version, key, folder, Path(name), builder).make(targets, trials=arguments.trials)
         (folder / "NOTES.md").write_text(notes, encoding="utf-8")
         documents.sign(folder, key)
         return folder.rename(output)
@@ -164,6 +169,7 @@ def main() -> None:
         "--base", default="", metavar="IMAGE", help="an image of Debian 13; default: made by mmdebstrap"
     )
     parser.add_argument("--output", type=Path, default=slot.OUTPUT, help="folder; default: dist in the checkout")
+    parser.add_argument("--no-trials", dest="trials", action="store_false", help="only build, to reproduce a release")
     try:
         _say(f"released in {release(parser.parse_args())}")
     except PackageError as error:

@@ -17,7 +17,7 @@ from typing import Final
 
 import psutil
 
-from release.images import Image
+from release.images import EMULATED, Image
 from release.programs import run
 
 CLONE_NEWNET: Final = 0x40000000
@@ -80,7 +80,7 @@ class Container:
             if not point.exists():
                 point.mkdir() if source.is_dir() else point.touch()
             line += ["--bind", str(source), place]
-        variables = dict(each.split("=", 1) for each in self.image.config["Env"]) | dict(self.environment)
+        variables = dict(each.split("=", 1) for each in self.image.config["Env"]) | EMULATED | dict(self.environment)
         for name, value in variables.items():
             line += ["--setenv", name, value]
         user, _, group = (self.image.config.get("User") or "0:0").partition(":")

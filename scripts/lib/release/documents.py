@@ -33,11 +33,12 @@ def notes(changelog: str, version: str) -> str:
     return f"# bitfleet {version}\n\n{sections[0][2].strip()}\n"
 
 
-def write_sbom(artifact: Path, version: str, contents: Path) -> None:
+def write_sbom(artifact: Path, version: str, *contents: Path) -> None:
     """List the Python and Debian packages in `contents`, the unpacked artifact, as CycloneDX next to `artifact`."""
     subject = {"type": "file", "name": artifact.name, "version": version}
     subject_hashes = {"hashes": [{"alg": "SHA-256", "content": _sha256(artifact)}]}
-    components = {each["purl"]: each for each in (*_python_packages(contents), *_debian_packages(contents))}
+    packages = (each for root in contents for each in (*_python_packages(root), *_debian_packages(root)))
+    components = {each["purl"]: each for each in packages}
     document = {
         "bomFormat": "CycloneDX",
         "specVersion": "1.6",

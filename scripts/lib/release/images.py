@@ -33,6 +33,8 @@ SLIM: Final = (
     "force-unsafe-io",
 )
 APT_SETTINGS: Final = ("Acquire::Check-Date", "Acquire::Check-Valid-Until", "Acquire::http::Proxy")
+EMULATED: Final = {"QEMU_CPU": "cortex-a53"} if NATIVE.architecture == "amd64" else {}
+"""QEMU imitates a Raspberry Pi 3. Its default processor signs pointers, which is very slow to emulate."""
 PIP_SETTINGS: Final[tuple[str, ...]] = ("index-url", "cert")
 
 
@@ -60,7 +62,7 @@ class Builder:
 
     def build(self, stage: str, target: Target, context: Path, file: Path = CONTAINERFILE, **arguments: str) -> Image:
         """Build a stage of `file`, or its last one if `stage` is empty."""
-        arguments |= {"BASE": self._base(target), "BUILD_BASE": self._base(NATIVE)}
+        arguments |= {"BASE": self._base(target), "BUILD_BASE": self._base(NATIVE)} | EMULATED
         options = [f"--build-arg={name}={value}" for name, value in arguments.items()]
         options += [f"--volume={volume}" for volume in self._network_settings()]
         if self.base or target == NATIVE:
@@ -115,7 +117,8 @@ class Builder:
             options += [f"--aptopt={self._apt_settings()}"]
             of_this_machine = "etc/apt/apt.conf.d/99mmdebstrap etc/hostname etc/resolv.conf"
             options += [f'--customize-hook=cd "$1" && rm -f {of_this_machine}']
-            run("mmdebstrap", *options, RELEASE, archive, env=os.environ | {"SOURCE_DATE_EPOCH": FILE_TIME})
+            environment = os.environ | EMULATED | {"SOURCE_DATE_EPOCH": FILE_TIME}
+            run("mmdebstrap", *options, RELEASE, archive, env=environment)
             container = self._buildah("from", "scratch")
             self._buildah("add", container, archive, "/")
         path = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
