@@ -9,12 +9,14 @@ import re
 import shutil
 import sqlite3
 import subprocess
+import tomllib
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
 from pathlib import Path
 
 import httpx
+import psutil
 import pytest
 from chromium import chromium
 from extension import ROOT, modules
@@ -69,6 +71,12 @@ def home_assistant(builder: Builder, released: Path) -> Image:
     return builder.build("", NATIVE, released, released / app.DOCKERFILE)
 
 
+@pytest.fixture(scope="module")
+def compose(builder: Builder) -> Image:
+    here = Path(__file__).parent
+    return builder.build("", NATIVE, here, here / "Containerfile")
+
+
 @pytest.fixture(autouse=True)
 def _network() -> Iterator[None]:
     with private_network():
@@ -106,6 +114,32 @@ print(scipy.optimize.milp([1], integrality=[1]).success, apprise.Apprise().add("
 """
     python = replace(aggregator, config=aggregator.config | {"Entrypoint": ["python3", "-c"]})
     assert ended(Container(python, [program])) == (0, "True True binary\n")
+    source = "".join(path.read_text() for path in (ROOT / "aggregator/dashboard").rglob("*.py"))
+    scripts = aggregator.root.glob("usr/local/lib/python3*/dist-packages/nicegui/elements/*/dist")
+    used = [folder for folder in scripts if re.search(rf"\bui\.{folder.parent.name}\b", source)]
+    assert used
+    assert [folder for folder in used if not any(folder.iterdir())] == []
+
+
+def test_compose_accepts_our_files(compose: Image):
+    def read(file: str, **variables: str) -> dict:
+        arguments = ["--file", f"/clone/{file}", "--profile", "agent", "config", "--format", "json"]
+        code, said = ended(Container(compose, arguments, {"/clone": ROOT}, {"HOME": "/home/pi", **variables}))
+        assert code == 0, said
+        found = json.loads(said)  # fails if there is a warning
+        for build in (service["build"] for service in found["services"].values() if "build" in service):
+            assert (build["context"], build["dockerfile"]) == ("/clone", "scripts/deploy/Containerfile")
+        return found
+
+    services = read("compose.yaml", VERSION="0.2.0")["services"]
+    assert [each["image"] for each in services.values()] == ["bitfleet-agent:0.2.0", "bitfleet-aggregator:0.2.0"]
+    assert {(each["read_only"], int(each["mem_limit"])) for each in services.values()} == {(True, 2 << 30)}
+    assert services["agent"]["volumes"][1]["source"] == "/home/pi/pictures"
+    leaves = read("scripts/deploy/compose.yaml", HOST="192.0.2.7", PASSWORD="secret")
+    assert leaves["services"]["north"]["environment"] == {
+        "BITFLEET_ROOT": "postgresql://bitfleet:secret@postgres/bitfleet"
+    }
+    assert tomllib.loads(leaves["configs"]["north.toml"]["content"])["advertise_http"] == "https://192.0.2.7:8701"
 
 
 def test_a_round_is_trained_between_containers(aggregator: Image, agent: Image, tmp_path: Path):
@@ -175,6 +209,16 @@ def test_a_device_is_unhealthy_while_it_waits_and_follows_its_memory_limit(agent
     with replace(device, environment={**device.environment, "BITFLEET_JOIN_TOKEN": "a" * 32}).started() as running:
         until("the agent to wait", lambda: "waits for" in running.log, running)
         assert not running.is_healthy()
+        assert running.stop() == 0
+
+
+@pytest.mark.parametrize("engines_init", [[], ["tini", "--"]], ids=["alone", "with --init"])
+def test_a_container_has_one_init(engines_init: list[str], agent: Image, tmp_path: Path):
+    image = replace(agent, config=agent.config | {"Entrypoint": [*engines_init, *agent.config["Entrypoint"]]})
+    with fleet.agent(image, tmp_path, "a" * 32).started() as running:
+        until("the agent to wait", lambda: "waits for" in running.log, running)
+        first = psutil.Process(running.pid)
+        assert [each.name() for each in (first, *first.children())] == ["tini", "bitfleet-edge"]
         assert running.stop() == 0
 
 
