@@ -28,7 +28,7 @@ from protocol.os_errors import describe
 from protocol.signing import SigningKey
 from release import app, documents, fleet, programs, wheel
 from release.containers import private_network
-from release.images import LIMITS_MB, Builder, Image, building
+from release.images import LIMITS_MB, NATIVE, Builder, Image, building
 from release.supervisor import StandIn
 
 TRIALS: Final = Path(__file__).with_name("Containerfile")
@@ -47,18 +47,19 @@ class Release:
     def make(self, targets: Sequence[Target], *, trials: bool) -> None:
         wheels = {target: self._wheel(target) for target in targets}
         context = self._app(list(wheels.values()))
-        apps = []
-        for target in targets:
+        apps, partners = [], None
+        for target in sorted(targets, key=lambda each: each != NATIVE):
             aggregator, agent = (self._image(stage, target, context) for stage in LIMITS_MB)
             apps.append(self.builder.build("", target, context, context / app.DOCKERFILE))
             packages = self._agent_packages(target)
+            partners = partners or (aggregator, agent)  # native if possible, since emulation is slow
             if trials:
                 self._try(f"the images for {target.architecture}", aggregator, agent)
                 for stage, path in packages.items():
-                    self._try(path.name, aggregator, self._installed(stage, path, target))
+                    self._try(path.name, partners[0], self._installed(stage, path, target))
                 installed = [self._installed(f"wheel-{stage}", wheels[target], target) for stage in LIMITS_MB]
                 self._try(wheels[target].name, *installed)
-                self._try_app(target, apps[-1], agent)
+                self._try_app(target, apps[-1], partners[1])
         documents.write_sbom(self._app_archive, self.version, *(image.root for image in apps))
 
     def _wheel(self, target: Target) -> Path:
@@ -109,9 +110,8 @@ class Release:
         _say(f"built {path.name} ({path.stat().st_size / 1e6:.1f} MB{more})")
 
     def _installed(self, stage: str, path: Path, target: Target) -> Image:
-        return self.builder.build(
-            stage, target, self.folder, TRIALS, FILE=path.name, PLATFORMS=" ".join(target.platforms)
-        )
+        for_pip = {"MACHINE": target.machine, "PLATFORMS": " ".join(target.platforms)}
+        return self.builder.build(stage, target, self.folder, TRIALS, FILE=path.name, **for_pip)
 
     def _try(self, what: str, aggregator: Image, agent: Image) -> None:
         with TemporaryDirectory(dir=self.work) as name, private_network():
