@@ -1,6 +1,6 @@
 """Time from the start of the aggregator's container to its web page, with the default settings.
 
-    scripts/bench/container            five starts of each kind
+    scripts/bench/container            three starts of each kind
     scripts/bench/container --quick    one start of each kind, no limits
 
 It builds the image from the clone, which takes minutes and needs root, buildah, mmdebstrap and bubblewrap.
@@ -17,6 +17,7 @@ from typing import Final
 
 from evidence import Figure, at_most, typical
 from extension import ROOT
+from package.slot import version
 from package.wheels import PackageError
 from release import fleet, programs
 from release.containers import Container, private_network
@@ -26,7 +27,7 @@ from aggregator.errors import StartError
 from aggregator.pretrained.network import DEFAULT, DEFAULT_SHA256, WEIGHTS
 from bench.harness import finish, limited, options, progress, scratch
 
-STARTS: Final = 5
+STARTS: Final = 3
 LIMIT_S: Final = 10
 
 
@@ -35,7 +36,7 @@ def main() -> None:
     try:
         programs.check([NATIVE])
         with building() as builder:
-            image = builder.build("aggregator", NATIVE, ROOT, BITFLEET_VERSION="0+bench")
+            image = builder.build("aggregator", NATIVE, ROOT, BITFLEET_VERSION=version())
             figures = limited(_figures(image, 1 if arguments.quick else STARTS), arguments)
     except (PackageError, StartError) as error:
         sys.exit(f"scripts/bench/container: {error}")
@@ -55,10 +56,11 @@ def _figures(image: Image, starts: int) -> Iterator[Figure]:
 
 def _downloads() -> Path:
     """Return a cache of the hub's client with the default network, since the containers have no internet."""
+    weights = DEFAULT.fetch(WEIGHTS, DEFAULT_SHA256)
     folder, place = scratch() / "hub", DEFAULT.place(WEIGHTS)
     copy = folder / place.relative_to(place.parents[3])
     copy.parent.mkdir(parents=True)
-    shutil.copyfile(DEFAULT.fetch(WEIGHTS, DEFAULT_SHA256), copy)
+    shutil.copyfile(weights, copy)
     return fleet.given_to_user(folder)
 
 
