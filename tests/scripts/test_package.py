@@ -77,8 +77,13 @@ def test_a_package_puts_everything_in_its_place(installed: Path):
 
 def test_the_same_commit_gives_the_same_package(own: Path, tmp_path: Path):
     needs("dpkg-deb")
-    first = debian.build(own, ARM, tmp_path).read_bytes()
-    assert debian.build(own, ARM, tmp_path).read_bytes() == first
+    key = VerifyKey(bytes(32))
+    first = debian.build(own, ARM, tmp_path, key).read_bytes()
+    usual = os.umask(0o077)
+    try:
+        assert debian.build(own, ARM, tmp_path, key).read_bytes() == first
+    finally:
+        os.umask(usual)
 
 
 def test_a_bundle_is_a_slot_that_the_release_key_signed(own: Path, tmp_path: Path):

@@ -60,10 +60,10 @@ def _lay_out(tree: Path, slot: Path, release_key: VerifyKey | None) -> None:
     if release_key is not None:
         (tree / RELEASE_KEY).parent.mkdir(parents=True, exist_ok=True)
         (tree / RELEASE_KEY).write_text(f"{release_key.raw.hex()}\n")
+    (tree / "usr/bin").mkdir()
     for path in tree.rglob("*"):
         path.chmod(0o755 if path.is_dir() else 0o644)
     (tree / HOME / "launch").chmod(0o755)
-    (tree / "usr/bin").mkdir()
     (tree / "usr/bin/bitfleet-edge").symlink_to("../lib/bitfleet-edge/launch")
 
 
@@ -72,8 +72,8 @@ def _describe(tree: Path, target: Target) -> None:
     files = sorted(path for path in tree.rglob("*") if path.is_file() and not path.is_symlink())
     control = tree / "DEBIAN"
     shutil.copytree(SYSTEM / "debian", control)
-    for script in control.iterdir():
-        script.chmod(0o755)
+    for path in (control, *control.iterdir()):
+        path.chmod(0o755)
     major, minor = PYTHON.split(".")
     values = {
         "version": version(),
@@ -87,8 +87,10 @@ def _describe(tree: Path, target: Target) -> None:
         f"{md5(path.read_bytes(), usedforsecurity=False).hexdigest()}  {path.relative_to(tree)}\n" for path in files
     )
     (control / "md5sums").write_text("".join(sums))
+    (control / "md5sums").chmod(0o644)
     if (tree / RELEASE_KEY).exists():
         (control / "conffiles").write_text(f"/{RELEASE_KEY}\n")
+        (control / "conffiles").chmod(0o644)
 
 
 def _copy(source: Path, target: Path) -> None:
