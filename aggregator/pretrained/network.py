@@ -121,7 +121,7 @@ class Repository:
 def _client() -> Any:
     """Import the hub's client, which reads its environment variables at import time."""
     os.environ["HF_HUB_DISABLE_TELEMETRY"] = "1"
-    import huggingface_hub  # noqa: PLC0415 (only a new fleet needs it)
+    import huggingface_hub.constants  # noqa: PLC0415 (only a new fleet needs it)
 
     for name in ("huggingface_hub", "httpx", "httpx2"):
         logging.getLogger(name).setLevel(logging.ERROR)
