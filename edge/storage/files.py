@@ -14,6 +14,9 @@ from protocol.os_errors import naming
 CAMERA_FOLDER: Final = "camera"
 NEW_PICTURES: Final = ".new"
 """The folder of unlabelled pictures from a camera, next to the class folders."""
+FORMAT_FILE: Final = "format"
+FORMAT: Final = 1
+"""The format of a state folder without that file. A version whose state older agents cannot use writes a higher one."""
 HELPER_FOLDER: Final = "helper"
 JOURNAL_FILE: Final = "journal"
 MODELS_FOLDER: Final = "models"

@@ -201,6 +201,15 @@ def test_a_second_agent_in_the_same_folder_is_refused(tmp_path: Path, aggregator
     assert agent.wait(20) == 0
 
 
+@pytest.mark.parametrize("command", ["run", "leave"])
+def test_the_state_of_a_newer_version_is_rejected_untouched(tmp_path: Path, command: str) -> None:
+    (tmp_path / "format").write_text("2\n")
+    more = ("--aggregator", "http://127.0.0.1:1", "--token", "secret") if command == "run" else ()
+    (line,) = edge(command, "--state", tmp_path, *more, expect=78).stderr.splitlines()
+    assert "from a newer version of bitfleet" in line
+    assert [path.name for path in tmp_path.iterdir()] == ["format"]
+
+
 def start(state: Path, aggregator: ScriptedAggregator, data: Path | None) -> subprocess.Popen[bytes]:
     """`bitfleet-edge run` in the background."""
     arguments = ["run", "--state", state, "--device", DEVICE, "--aggregator", aggregator.url, "--token", "secret"]
