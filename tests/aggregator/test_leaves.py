@@ -313,15 +313,16 @@ def test_a_sum_of_too_long_ago_is_not_kept(tree):
 
 
 def test_a_new_leaf_takes_the_newest_version_and_takes_part(tree):
-    grown = tree("north", "east", rounds=3)
+    """The round that is open may close before the root has heard of the leaf, so the job has no last round."""
+    grown = tree("north", "east", rounds=0)
     root, north, east = grown.fleets.values()
     grown.stop("east")
     north.connected("a")
-    grown.until(lambda: root.version() == 2)
+    grown.until(lambda: north.version() == 2)
     grown.start("east")
     east.connected("b")
-    grown.until(lambda: grown.have(3))
-    assert ("east", 3) in {(row.leaf, row.round) for row in root.rows(LeafSum)}
+    grown.until(lambda: any(row.leaf == "east" and row.merged == row.round for row in root.rows(LeafSum)))
+    assert min(row.round for row in root.rows(LeafSum) if row.leaf == "east") >= 3
 
 
 def test_rounds_go_on_after_the_database_was_away(tree, server):

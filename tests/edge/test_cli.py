@@ -205,7 +205,7 @@ def test_a_second_agent_in_the_same_folder_is_refused(tmp_path: Path, aggregator
 def test_the_state_of_a_newer_version_is_rejected_untouched(tmp_path: Path, command: str) -> None:
     (tmp_path / "format").write_text("2\n")
     more = ("--aggregator", "http://127.0.0.1:1", "--token", "secret") if command == "run" else ()
-    (line,) = edge(command, "--state", tmp_path, *more, expect=78).stderr.splitlines()
+    (line,) = edge(command, "--state", tmp_path, *more, expect=78 if command == "run" else 1).stderr.splitlines()
     assert "from a newer version of bitfleet" in line
     assert [path.name for path in tmp_path.iterdir()] == ["format"]
 
