@@ -63,13 +63,11 @@ from protocol.architecture import (
     TensorSpec,
 )
 from protocol.grids import Grid, grid_of
-from protocol.precision import Float32, Int8, Precision, step_of
+from protocol.precision import MAX_BIAS, Float32, Int8, Precision, step_of
 from protocol.weights import coded_weight, latent_weight
 
 MAX_LOG_STEP: Final = 25.0
 """Learned steps must be in [e^−25, e^25], or 1.4e−11 to 7.2e10, so that a product of three fits in float32."""
-MAX_BIAS: Final = 1 << 30
-"""This leaves half of int32 for Σ q_x·q_w, enough for 65 000 inputs at 255·64 each. The widest network has 36 864."""
 MIN_CONSTANT: Final = 2.0**-40
 """Smaller constants of dead channels are treated as 0."""
 MIN_UNIT: Final = float(np.finfo(np.float32).tiny)

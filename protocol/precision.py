@@ -155,6 +155,8 @@ def replaced(codes_OX: Int8, table: bytes) -> Int8:
     return np.frombuffer(codes_OX.tobytes().translate(table), np.int8).reshape(codes_OX.shape)
 
 
+MAX_BIAS: Final = 1 << 30
+"""This leaves half of int32 for Σ q_x·q_w, enough for 65 000 inputs at 255·64 each. The widest network has 36 864."""
 MIN_STEP: Final = np.float32(2.0**-24)
 """Smaller steps would be lost in float32 rounding. All-zero channels use this step."""
 

@@ -1,7 +1,7 @@
 """A PyTorch convolution whose gradients come from the engine's kernels, which take less than half of the time."""
 
 from functools import cache
-from typing import Any
+from typing import Any, Final
 
 import torch
 from torch import Tensor
@@ -10,8 +10,9 @@ from torch.nn import functional
 
 from edge.training.engine import _kernels
 from edge.training.engine.model import PANEL
-from edge.training.engine.workspace import Values, pages
-from protocol.precision import Float32
+from edge.training.engine.workspace import Values, room_for
+
+_room: Final = cache(room_for)
 
 
 def conv2d(x: Tensor, weight_OIKK: Tensor, bias_O: Tensor | None, stride: int, padding: int, groups: int) -> Tensor:
@@ -53,8 +54,3 @@ class _Convolution(Function):
 
 def _channels_last(x: Tensor) -> Tensor:
     return x.detach().permute(0, 2, 3, 1).contiguous()
-
-
-@cache
-def _room(threads: int) -> Float32:
-    return pages(_kernels.SHARED_ROOM + threads * _kernels.ROOM)

@@ -1,7 +1,6 @@
 """A forward pass with the integer arithmetic of the exported model, which `export.arithmetic` specifies."""
 
 from dataclasses import replace
-from typing import Final
 
 import numpy as np
 
@@ -11,11 +10,8 @@ from edge.training.engine.network import Pass
 from edge.training.engine.weights import Weight
 from edge.training.engine.workspace import Float64, Values, Workspace
 from protocol.architecture import NORM_EPSILON, Kind, Layer, Norm, Role
-from protocol.precision import Float32
+from protocol.precision import MAX_BIAS, Float32
 from protocol.training_memory import Buffer, layout
-
-MAX_BIAS: Final = 1 << 30
-"""In units of the sums. The exporter treats a channel with a larger bias as a constant."""
 
 
 class ExportedPass(Pass):
@@ -43,7 +39,7 @@ class ExportedPass(Pass):
         gain_O, constant_O = self._folded(layer)
         scale_O, step = (weight.unit_O * gain_O).astype(np.float32), np.float32(x.step)
         bias_O = np.rint(constant_O / (step * scale_O.astype(np.float64)))
-        is_constant_O = ~(np.abs(bias_O) <= MAX_BIAS)
+        is_constant_O = ~(np.abs(bias_O) <= MAX_BIAS)  # the exporter treats such a channel as a constant
         np.add(sums, np.where(is_constant_O, 0, bias_O), out=sums, casting="same_kind")
         multiplier_O = np.where(is_constant_O, 0 * scale_O, step * scale_O / np.float32(out_step))
         return sums, multiplier_O, np.where(is_constant_O, constant_O / out_step, 0).astype(np.float32)

@@ -54,15 +54,11 @@ class Pass:
 
     def forward(self, pictures_NCHW: Pictures) -> Float32:
         """Return the logits float32[N, classes]. They are NaN if any activation was, which a code cannot show."""
-        return self.forward_from(self.forward_until(pictures_NCHW, 0), 0)
+        return self.forward_from(self._input(pictures_NCHW), 0)
 
     def forward_until(self, pictures_NCHW: Pictures, end: int) -> Outputs:
         """Run the layers before number `end`, and return what the others read."""
-        count, zero = len(pictures_NCHW), self._rows.zero
-        pixels = self._space.buffers(self._layout, self._rows, count)[INPUT, Buffer.OUT]
-        for channel in range(pixels.shape[2]):
-            pixels[:, :, channel] = pictures_NCHW[:, channel].reshape(count, -1)
-        self._run({INPUT: Values(pixels, INPUT_STEP, zero, zero)}, self._rows.layers[:end])
+        self._run(self._input(pictures_NCHW), self._rows.layers[:end])
         read = {name for layer in self._rows.layers[end:] for name in layer.inputs}
         outputs = {name: values for name, values in self._outputs.items() if name in read}
         return {name: values._replace(step=np.nan) for name, values in outputs.items()} if self._has_nan else outputs
@@ -87,6 +83,13 @@ class Pass:
                 back = self._own(layer, Buffer.BACK)
                 for name in layer.inputs:
                     arriving[name].append(self._own(layer, Buffer.PASSED) if back is None else back)
+
+    def _input(self, pictures_NCHW: Pictures) -> Outputs:
+        count, zero = len(pictures_NCHW), self._rows.zero
+        pixels = self._space.buffers(self._layout, self._rows, count)[INPUT, Buffer.OUT]
+        for channel in range(pixels.shape[2]):
+            pixels[:, :, channel] = pictures_NCHW[:, channel].reshape(count, -1)
+        return {INPUT: Values(pixels, INPUT_STEP, zero, zero)}
 
     def _run(self, given: Outputs, layers: Sequence[Layer]) -> None:
         self._outputs, self._count = dict(given), len(next(iter(given.values())).array)

@@ -6,7 +6,7 @@ from typing import Final
 import numpy as np
 
 from edge.training.engine import _kernels
-from edge.training.engine.workspace import Values, pages
+from edge.training.engine.workspace import Values, room_for
 
 PICTURES: Final = 4
 SIDE: Final = 16
@@ -16,7 +16,7 @@ TURNS: Final = 3
 
 def probe() -> tuple[str, float]:
     """Return the kernels' instruction set, and the products of a 3×3 convolution per nanosecond of one thread."""
-    instructions, room = _kernels.use(), pages(_kernels.SHARED_ROOM + _kernels.ROOM)
+    instructions, room = _kernels.use(), room_for(1)
     x, out = np.ones((2, PICTURES, SIDE, SIDE, CHANNELS), np.float32)
     weight, times_ns = np.ones(9 * CHANNELS * CHANNELS, np.float32), []
     for _ in range(TURNS):

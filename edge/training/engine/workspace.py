@@ -49,11 +49,16 @@ def pages(count: int) -> Float32:
         raise MemoryError(f"no room for {4 * count >> 20} MB more") from error
 
 
+def room_for(threads: int) -> Float32:
+    """Return the kernels' scratch memory, whose size tells them how many threads to use."""
+    return pages(_kernels.SHARED_ROOM + max(threads, 1) * _kernels.ROOM)
+
+
 class Workspace:
     """Scratch memory for the kernels, the buffers of a pass, and room for one weight in two forms."""
 
     def __init__(self, threads: int, buffer_bytes: int, largest_weight: int) -> None:
-        self.room = pages(_kernels.SHARED_ROOM + max(threads, 1) * _kernels.ROOM)
+        self.room = room_for(threads)
         self._buffers = pages(buffer_bytes // 4).view(np.uint8)
         self._views: dict[tuple[Layout, int], Buffers] = {}
         self._largest_weight = largest_weight

@@ -35,7 +35,8 @@ INLINED V floats(Whole v) { return __builtin_convertvector(v, V); }
  * `rounded` rounds half to even. `turn` transposes LANES vectors.
  *
  * `dotted` adds the four products of each lane's bytes to `sum`. The bytes of `x` are activations minus ORIGIN, and those
- * of `codes` are at most LARGEST_CODE in magnitude. HAS_FAST_BYTES says whether that beats Winograd's method in floats. */
+ * of `codes` are at most LARGEST_CODE in magnitude. HAS_FAST_BYTES says whether that keeps up with Winograd's method in
+ * floats. */
 #if defined(WITH_AVX2)
 
 #include <immintrin.h>
