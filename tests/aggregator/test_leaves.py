@@ -323,6 +323,8 @@ def test_a_new_leaf_takes_the_newest_version_and_takes_part(tree):
     east.connected("b")
     grown.until(lambda: any(row.leaf == "east" and row.merged == row.round for row in root.rows(LeafSum)))
     assert min(row.round for row in root.rows(LeafSum) if row.leaf == "east") >= 3
+    merged = root.version()
+    grown.until(lambda: all(fleet.version() >= merged for fleet in grown.fleets.values()))
 
 
 def test_rounds_go_on_after_the_database_was_away(tree, server):
