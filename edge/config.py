@@ -19,7 +19,7 @@ from edge.meters.choose import AUTO, parse_meter
 from edge.setting_checks import Checks, checked, flag, integer, real
 from edge.setting_checks import ConfigError as ConfigError  # noqa: PLC0414 (callers import it from here)
 from edge.setting_checks import unknown as unknown  # noqa: PLC0414
-from edge.storage.files import CAMERA_FOLDER
+from edge.storage.files import CAMERA_FOLDER, FORMAT, state_format
 from protocol.errors import LocalProtocolError
 from protocol.identity import Identity
 from protocol.text_files import NotText, text_of
@@ -111,10 +111,20 @@ class Config:
 def read_config(path: Path | None = None, overrides: Mapping[str, Any] | None = None) -> Config:
     """Read the settings from `path` and apply the overrides that are not None.
 
-    Raises ConfigError for an invalid file, key or value.
+    Raises ConfigError for an invalid file, key or value, and if a newer version wrote the state folder.
     """
     values = read_toml(path) if path is not None else {}
-    values |= {key: value for key, value in (overrides or {}).items() if value is not None}
+    config = parse_config(values | {key: value for key, value in (overrides or {}).items() if value is not None})
+    if (found := state_format(config.state_dir)) > FORMAT:
+        raise ConfigError(
+            f"{config.state_dir} has format {found}, from a newer version of bitfleet, and this one reads up to"
+            f" {FORMAT}: install the newer version again, or use another state folder"
+        )
+    return config
+
+
+def parse_config(values: Mapping[str, Any]) -> Config:
+    """Check the keys and values of the settings, and fill in the defaults. Raises ConfigError."""
     if "token" in values:
         raise ConfigError("token: expected in a separate file (token_file), so that it can be erased after use")
     defaults: dict[str, Any] = {"device": default_device()}

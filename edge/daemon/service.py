@@ -6,7 +6,7 @@ import signal
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from types import FrameType
@@ -23,16 +23,7 @@ from edge.joining.membership import Membership, device_key, leave_fleet, save_me
 from edge.joining.provisioning import Provisioner
 from edge.machine.memory import MEMORY_LIMIT_ADVICE, limits_memory, release_memory
 from edge.machine.waiting import ALIVE, READY, notify
-from edge.setting_checks import ConfigError
-from edge.storage.files import (
-    FORMAT,
-    FORMAT_FILE,
-    JOURNAL_FILE,
-    act_as_owner,
-    close_to_others,
-    exclusive_lock,
-    write_atomic,
-)
+from edge.storage.files import JOURNAL_FILE, act_as_owner, close_to_others, exclusive_lock, write_atomic
 from edge.storage.journal import Journal, read_record
 from edge.updating.slots import Launch
 from protocol.text import OneLine
@@ -125,7 +116,6 @@ def leave(settings: Config, *, new_key: bool = False) -> Membership | None:
     """Leave the fleet and return the former membership, if any. Raises AlreadyRunning."""
     if not settings.state_dir.exists():
         return None
-    _reject_newer(settings.state_dir)
     with exclusive_lock(settings.state_dir / "lock"):
         return leave_fleet(settings.state_dir, open_journal(settings), settings.token_path, new_key=new_key)
 
@@ -135,7 +125,6 @@ def _member(
     settings: Config, token: str | None, signals: "_Signals", patience_s: float | None = None
 ) -> Iterator[tuple[Journal, Membership | None, urllib3.PoolManager]]:
     """Yield the journal, the membership (None if the program is stopped first) and an HTTP pool."""
-    _reject_newer(settings.state_dir)
     settings.state_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
     _make_private(settings)
     with exclusive_lock(settings.state_dir / "lock"), urllib3.PoolManager(maxsize=DOWNLOADS) as http:
@@ -145,15 +134,6 @@ def _member(
         key = device_key(settings.state_dir)
         provisioner = Provisioner(settings, journal, key, http, signals.wait, patience_s=patience_s)
         yield journal, provisioner.membership(), http
-
-
-def _reject_newer(folder: Path) -> None:
-    with suppress(OSError, ValueError):
-        if (found := int((folder / FORMAT_FILE).read_text(encoding="utf-8"))) > FORMAT:
-            raise ConfigError(
-                f"{folder} has format {found}, from a newer version of bitfleet, and this one reads up to {FORMAT}:"
-                " install the newer version again, or use another state folder"
-            )
 
 
 def _make_private(settings: Config) -> None:

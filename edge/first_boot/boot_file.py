@@ -16,7 +16,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, Self
 
-from edge.config import ConfigError, read_config, unknown
+from edge.config import ConfigError, parse_config, unknown
 from protocol.text_files import NotText, text_of
 
 NAME: Final = "bitfleet.toml"
@@ -35,7 +35,7 @@ class BootFile:
     def __post_init__(self) -> None:
         if len(self.token.split()) != 1 or not self.token.isprintable():
             raise ConfigError("token: expected what 'bitfleet-aggregator token' prints, without spaces or line breaks")
-        read_config(overrides=self.values)
+        parse_config(self.values)
 
     @property
     def values(self) -> dict[str, Any]:

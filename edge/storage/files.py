@@ -16,7 +16,7 @@ NEW_PICTURES: Final = ".new"
 """The folder of unlabelled pictures from a camera, next to the class folders."""
 FORMAT_FILE: Final = "format"
 FORMAT: Final = 1
-"""The format of a state folder without that file. A version whose state older agents cannot use writes a higher one."""
+"""The newest format that this version reads. Only formats above 1 are written to `FORMAT_FILE`."""
 HELPER_FOLDER: Final = "helper"
 JOURNAL_FILE: Final = "journal"
 MODELS_FOLDER: Final = "models"
@@ -27,6 +27,13 @@ FLEET_FOLDERS: Final = ("arriving", "downloads", MODELS_FOLDER, "outbox", "resid
 
 class AlreadyRunning(Exception):
     """Another agent is using the same folder."""
+
+
+def state_format(state_dir: Path) -> int:
+    try:
+        return int((state_dir / FORMAT_FILE).read_text(encoding="utf-8"))
+    except (OSError, ValueError):
+        return 1
 
 
 def write_atomic(path: Path, *pieces: bytes | memoryview, mode: int = 0o600, lasting: bool = True) -> None:

@@ -201,7 +201,7 @@ def test_a_second_agent_in_the_same_folder_is_refused(tmp_path: Path, aggregator
     assert agent.wait(20) == 0
 
 
-@pytest.mark.parametrize("command", ["run", "leave"])
+@pytest.mark.parametrize("command", ["run", "leave", "rollback", "camera", "measure"])
 def test_the_state_of_a_newer_version_is_rejected_untouched(tmp_path: Path, command: str) -> None:
     (tmp_path / "format").write_text("2\n")
     more = ("--aggregator", "http://127.0.0.1:1", "--token", "secret") if command == "run" else ()
