@@ -16,11 +16,13 @@ from typing import Final
 import psutil
 import urllib3
 
+from edge.camera import status
 from edge.config import Config, ConfigError
 from edge.connection.connection_errors import CLOCK, JOIN, UNKNOWN_AUTHORITY, explain
 from edge.connection.mqtt import V5, V311, VERSION_NAMES, Address, Connection, LinkError, VersionRefused
 from edge.connection.trust import AUTHORITY, CERTIFICATE, FLEET, KEY, Trust, TrustError
 from edge.daemon.classes import open_question
+from edge.daemon.pictures import awaits_labels
 from edge.data import DataError
 from edge.data.dataset import NoLabels
 from edge.data.load import open_source
@@ -194,15 +196,15 @@ def check_aggregator(config: Config) -> Finding:
     if not url:
         return failure("no URL", "set aggregator, for example http://10.0.0.2:8700")
     try:
-        status = _health(config).status
+        code = _health(config).status
     except (urllib3.exceptions.HTTPError, TrustError, OSError) as error:
         usual = str(error), "check that it is running, its address, and any firewall"
         meaning, advice = explain(error) or usual
         if meaning == UNKNOWN_AUTHORITY and not Trust(config.state_dir).pinned:
             return warning(f"{url} uses a certificate authority that this device will trust after joining", JOIN)
         return failure(f"{url}: {meaning}", advice)
-    if status != 200:
-        return failure(f"{url}/healthz answered {status}", "look at its log")
+    if code != 200:
+        return failure(f"{url}/healthz answered {code}", "look at its log")
     return passed(f"{url} answers")
 
 
@@ -240,7 +242,8 @@ def check_data(config: Config) -> Finding:
             labelled = in_fleet(found, config.classes, fleet)
             pictures = labelled.counted(fleet or None, progress=progress, input_shape=shape)
     except DataError as error:
-        if isinstance(error, NoLabels) and (config.data / NEW_PICTURES).is_dir():
+        had_camera = isinstance(error, NoLabels) and (config.data / NEW_PICTURES).is_dir()
+        if had_camera or awaits_labels(config, status.read(config.state_dir), error):
             return warning("no picture of the camera has a label yet", "label some on its page: bitfleet-edge open")
         return failure(str(error), "see docs/data.md for the formats")
     counts = dict(zip(pictures.class_names, pictures.counts, strict=True))

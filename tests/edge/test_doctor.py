@@ -11,6 +11,7 @@ from edge_support import HOST, broker, export, reply, serving, slot_of, write_di
 from pi5 import install
 
 from aggregator import ports
+from edge.camera_config import CameraConfig
 from edge.commands import doctor
 from edge.commands.doctor import Finding, Verdict, examine
 from edge.config import Config
@@ -210,3 +211,10 @@ def test_a_helper_s_roster_is_read(member: Config, tmp_path: Path) -> None:
     for text, verdict in ((lines[0], Verdict.FAIL), ("pi-1", Verdict.FAIL), ("\n".join(lines), Verdict.PASS)):
         roster.write_text(text)
         assert found(replace(config, helper_roster=roster))["roster"].verdict is verdict
+
+
+def test_a_camera_that_has_not_stored_a_picture_yet_is_no_failure(member: Config, tmp_path: Path) -> None:
+    config = replace(member, data=tmp_path / "pictures")
+    assert doctor.check_data(config).verdict is Verdict.FAIL
+    finding = doctor.check_data(replace(config, camera=CameraConfig()))
+    assert (finding.verdict, finding.advice) == (Verdict.WARN, "label some on its page: bitfleet-edge open")
