@@ -19,6 +19,8 @@ from protocol.precision import Float32, UInt8
 
 HOUR_S: Final = 3600.0
 """One picture is kept this often in any case, so that the empty scene is known in every light."""
+RETRY_S: Final = 10.0
+"""How soon to try again if a picture could not be stored, so that the warning ends once there is space."""
 ALIKE: Final = 0.015
 """Noise alone moves features about this far. A different animal moves them by 0.04 or more."""
 COMPARED: Final = 500
@@ -37,12 +39,11 @@ class Keeper:
 
     def __init__(self, learner: Learner) -> None:
         self._learner = learner
-        self._kept_at_s = self._active_at_s = _NEVER_S
+        self._kept_at_s = self._active_at_s = self._due_s = _NEVER_S
         self._fold, self._in_visit = random.randrange(FOLDS), 0
 
     def wants(self, features_I: Float32, now_s: float, *, has_changed: bool, is_unsure: bool) -> bool:
-        since_s = now_s - self._kept_at_s
-        if since_s >= HOUR_S or (is_unsure and since_s >= UNSURE_EVERY_S):
+        if now_s >= self._due_s or (is_unsure and now_s - self._kept_at_s >= UNSURE_EVERY_S):
             return True
         if not has_changed:
             return False
@@ -61,9 +62,10 @@ class Keeper:
         if self._in_visit >= VISIT_PICTURES:
             self._fold, self._in_visit = (self._fold + 1) % FOLDS, 0
         jpeg, picture_CHW = in_fold(picture, model.input_shape, self._fold)
+        self._due_s = now_s + RETRY_S
         kept = self._learner.library.add(jpeg, self._learner.least_useful)
         self._learner.features.put(kept, features_I, picture_CHW)
-        self._kept_at_s, self._in_visit = now_s, self._in_visit + 1
+        self._kept_at_s, self._due_s, self._in_visit = now_s, now_s + HOUR_S, self._in_visit + 1
         return kept
 
 

@@ -1,6 +1,7 @@
 """Which frames are kept, and how frames become answers."""
 
 from itertools import pairwise
+from math import inf
 from pathlib import Path
 
 import numpy as np
@@ -11,6 +12,7 @@ from photographs import park
 from PIL import Image
 
 from edge.camera.changes import Changes
+from edge.camera.keeping import RETRY_S
 from edge.camera.smoothing import Smoother
 from edge.camera.watching import Watcher
 from edge.camera_config import WHOLE
@@ -34,6 +36,21 @@ def test_changed_and_hourly_pictures_are_kept_but_no_repeats(tmp_path: Path) -> 
         watcher.see(picture(colour), now_s)
         kept.append(len(learner.library.waiting()))
     assert kept == [1, 1, 2, 2, 2, 2, 3]
+
+
+def test_the_warning_about_a_full_disk_ends_although_the_scene_does_not_change(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    watcher = Watcher(learner_in(tmp_path), WHOLE)
+    watcher.see(picture("red"), 0)
+    with monkeypatch.context() as patch:
+        patch.setattr("edge.camera.library.FREE_BYTES", inf)
+        patch.setattr("edge.camera.library.FREE_SHARE", 1.0)
+        watcher.see(picture("blue"), 1)
+        watcher.see(picture("blue"), 1 + RETRY_S)
+    assert "almost full" in watcher.problem
+    watcher.see(picture("blue"), 1 + 2 * RETRY_S)
+    assert watcher.problem == ""
 
 
 def test_nothing_is_kept_while_the_camera_switches_to_infrared(tmp_path: Path) -> None:
