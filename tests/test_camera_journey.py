@@ -54,7 +54,9 @@ def test_a_second_home_without_labels_answers_after_the_next_round(tmp_path: Pat
             other.show(second.one(name, night=0))
             yard.until(lambda name=name: is_announced(name), f"{name} is announced")
 
-        fleet.api.put("/api/v1/classes", {"names": ["Dachs", "Vogel", "nobody"]})
+        german = {"badger": "Dachs", "bird": "Vogel"}
+        names = fleet.api.get("/api/v1/classes")["names"]  # in the order in which the fleet heard of them
+        fleet.api.put("/api/v1/classes", {"names": [german.get(name, name) for name in names]})
         yard.until(lambda: is_announced("Vogel"), "the fleet's new name is used")
         expect(page.locator("#accuracy")).to_contain_text("'Vogel'")
 
