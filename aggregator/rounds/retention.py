@@ -12,6 +12,7 @@ without a row are removed too. Rows are kept forever, since only files are large
 """
 
 import logging
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
@@ -118,11 +119,13 @@ def _in_use(session: JobSession, context: JobContext | None) -> Files:
     found |= dict.fromkeys(session.scalars(select(QuantizedBackbone.digest)), Kind.MODEL)
     exported = select(Export.version).distinct().order_by(Export.version.desc()).limit(2)
     released = _newest(session, 2, Model.released.is_(True))  # newer versions may all be on trial or rejected
-    for model in [*released, *_newest(session, 2), *_newest(session, 2, Model.version.in_(exported))]:
-        made_by = session.get(Round, model.version)
-        found |= _version(session, model) | ({made_by.memory: Kind.MEMORY} if made_by else {})
+    models = [*released, *_newest(session, 2), *_newest(session, 2, Model.version.in_(exported))]
+    memories = select(Round.memory).where(Round.number.in_({model.version for model in models}))
+    found |= dict.fromkeys(session.scalars(memories), Kind.MEMORY)
     if context is not None and (fall := ratings.released_fall(session, context)):
-        found |= _version(session, session.get_one(Model, fall.before.version))
+        models.append(session.get_one(Model, fall.before.version))
+    for _, files in _with_exports(session, models):
+        found |= files
     current = planning.newest_round(session)
     if current is not None:
         found |= {current.candidate: Kind.MODEL, current.memory: Kind.MEMORY, current.device_set: Kind.UPDATE}
@@ -145,16 +148,18 @@ def _run_by_devices(session: Session) -> Iterable[str]:
     return session.scalars(select(running).where(~Device.revoked, running != "").distinct())
 
 
-def _version(session: Session, model: Model) -> Files:
-    """List a model and its exports, which are only useful together."""
-    made = session.scalars(select(Export.digest).where(Export.version == model.version))
-    return {model.digest: Kind.MODEL, model.held_out: Kind.MODEL, **dict.fromkeys(made, Kind.EXPORT)}
+def _with_exports(session: Session, models: Sequence[Model]) -> Iterator[tuple[float, Files]]:
+    """Yield the time and files of each model. A model and its exports are only useful together."""
+    oldest, exports = min((model.version for model in models), default=0), defaultdict[int, Files](dict)
+    for version, digest in session.execute(select(Export.version, Export.digest).where(Export.version >= oldest)):
+        exports[version][digest] = Kind.EXPORT
+    for model in models:
+        yield model.made_at, {model.digest: Kind.MODEL, model.held_out: Kind.MODEL, **exports[model.version]}
 
 
 def _past(session: Session, rounds: int | None) -> Iterator[tuple[float, Files]]:
     """Yield the time and files of each recent version and rejected candidate."""
-    for model in _newest(session, rounds):
-        yield model.made_at, _version(session, model)
+    yield from _with_exports(session, _newest(session, rounds))
     held_back = select(Round).where(Round.state == RoundState.ROLLED_BACK).order_by(Round.number.desc())
     for row in session.scalars(held_back.limit(rounds)):
         yield row.opened_at, {row.candidate: Kind.MODEL}
