@@ -59,8 +59,8 @@ def _leaves(rng: np.random.Generator, textures: list[Values], channels: int) -> 
     for radius in radii:
         x, y = rng.uniform(-0.1, 1.1, 2) * side
         reach = radius * 1.5
-        left, right = (int(np.clip(edge, 0, side)) for edge in (x - reach, x + reach + 1))
-        top, bottom = (int(np.clip(edge, 0, side)) for edge in (y - reach, y + reach + 1))
+        left, right = (int(min(max(edge, 0), side)) for edge in (x - reach, x + reach + 1))
+        top, bottom = (int(min(max(edge, 0), side)) for edge in (y - reach, y + reach + 1))
         angle, flatness, is_square = rng.uniform(0, np.pi), rng.uniform(0.4, 1), rng.random() < 0.4
         colour = light + rng.normal(0, 45) + rng.normal(0, 30, channels)
         texture, contrast, slope = rng.integers(len(textures)), rng.uniform(2, 25), rng.normal(0, 10)

@@ -25,7 +25,13 @@ def patches(layer: Layer, x: Values, pad: int = 0) -> Values:
     windows = _windows(layer, x, pad)
     count, channels, height, width = windows.shape[:4]
     grouped = windows.reshape(count, layer.groups, channels // layer.groups, height, width, *windows.shape[4:])
-    return grouped.transpose(0, 1, 3, 4, 2, 5, 6).reshape(count, layer.groups, height * width, -1)
+    by_pixel = grouped.transpose(0, 1, 3, 4, 2, 5, 6)
+    if layer.kernel == 1:
+        return by_pixel.reshape(count, layer.groups, height * width, -1)
+    copied = np.empty(by_pixel.shape, x.dtype)
+    for row, column in np.ndindex(layer.kernel, layer.kernel):  # a single copy would loop over only K values at a time
+        copied[..., row, column] = by_pixel[..., row, column]
+    return copied.reshape(count, layer.groups, height * width, -1)
 
 
 def columns(layer: Layer, weight_OX: Values) -> Values:
