@@ -29,6 +29,8 @@ def install() -> None:
     if backbone := sys.modules.get("aggregator.models.backbone"):
         backbone.stepped = _on_disk(folder, backbone.stepped, _of_weights)
         backbone.calibrated = _on_disk(folder, backbone.calibrated, _of_weights)
+    if command := sys.modules.get("export.commands.calibrate"):
+        command.calibrated = _on_disk(folder, command.calibrated, _of_weights)
     if typer := sys.modules.get("typer.main"):
         typer.get_command = import_module("typer.testing")._get_command = cache(typer.get_command)
 
@@ -49,9 +51,11 @@ def _as_text(*given: Any, **named: Any) -> bytes:
     return repr((given, named)).encode()
 
 
-def _of_weights(weights: Any, precision: Any, pictures_NCHW: Any) -> bytes:
+def _of_weights(weights: Any, precision: Any, pictures_NCHW: Any, _progress: Any = None) -> bytes:
     arrays = [*weights.tensors.values(), pictures_NCHW]
-    return _as_text(weights.architecture.spec, precision) + b"".join(each.tobytes() for each in arrays)
+    return _as_text(weights.architecture.spec, weights.precisions, precision) + b"".join(
+        each.tobytes() for each in arrays
+    )
 
 
 def _on_disk(folder: Path, function: Callable[..., Any], key: Callable[..., bytes]) -> Callable[..., Any]:

@@ -16,7 +16,7 @@ from aggregator.mqtt.broker import BrokerUrl
 WAIT_S = 20.0
 
 
-def eventually(condition: Callable[[], Any], what: str, within_s: float = WAIT_S, pause_s: float = 0.2) -> Any:
+def eventually(condition: Callable[[], Any], what: str, within_s: float = WAIT_S, pause_s: float = 0.5) -> Any:
     """Wait until `condition` gives something true, and return it.
 
     It is asked less and less often, at last every `pause_s`: many conditions ask the service that is waited for, and

@@ -189,10 +189,10 @@ def test_the_cpu_build_of_pytorchs_index_is_taken(place: Place) -> None:
     assert "CUDA" not in place.installs("2.13.0+cpu")
 
 
-def test_a_new_clone_takes_the_default_build_if_pytorchs_index_is_blocked(new: Place, refusing: str) -> None:
-    new.environment["BITFLEET_TORCH_INDEX"] = refusing
-    new.environment["PIP_EXTRA_INDEX_URL"] = refusing
-    said = new.installs("2.13.0")
+def test_the_default_build_is_taken_if_pytorchs_index_is_blocked(place: Place, refusing: str) -> None:
+    place.environment["BITFLEET_TORCH_INDEX"] = refusing
+    place.environment["PIP_EXTRA_INDEX_URL"] = refusing
+    said = place.installs("2.13.0")
     assert sys.platform != "linux" or "with CUDA (3 GB to download" in said
 
 
@@ -213,7 +213,7 @@ def test_an_interrupted_installation_is_repaired(place: Place) -> None:
     assert (site / "torch.py").exists()
 
 
-def test_an_environment_whose_python_is_gone_is_made_anew(place: Place) -> None:
+def test_an_environment_whose_python_is_gone_is_created_again(place: Place) -> None:
     for python in place.venv.glob("bin/python*"):
         python.unlink()
     (place.venv / "bin" / "python").symlink_to("/nowhere/python3")

@@ -10,7 +10,7 @@ import zipfile
 from pathlib import Path
 
 import pytest
-from extension import ROOT
+from extension import ROOT, flags
 from package import bundle, debian, slot
 from package.wheels import TARGETS, PackageError, pinned, unpack
 from packaging.requirements import Requirement
@@ -28,10 +28,12 @@ MAX_EXPOSURE = 2.5
 
 @pytest.fixture(scope="module")
 def own(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A slot without libraries."""
+    """A slot without libraries. Its kernels are never run, and optimizing them would take four times as long."""
     needs(ARM.compiler)
     folder = tmp_path_factory.mktemp("slot")
-    slot.build_own(folder, ARM)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("extension.flags", lambda module: [*flags(module), "-O0"])
+        slot.build_own(folder, ARM)
     return folder
 
 
