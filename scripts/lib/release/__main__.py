@@ -35,8 +35,20 @@ TRIALS: Final = Path(__file__).with_name("Containerfile")
 
 
 @dataclass(frozen=True)
+class Build:
+    """What a release builds for one architecture. `packages` has the agent's Debian package and bundle."""
+
+    target: Target
+    wheel: Path
+    aggregator: Image
+    agent: Image
+    app: Image
+    packages: dict[str, Path]
+
+
+@dataclass(frozen=True)
 class Release:
-    """A release in the making. Its files are written to `folder`; `work` is for everything else."""
+    """Builds and tests a release. Its files are written to `folder`, and temporary files to `work`."""
 
     version: str
     key: SigningKey
@@ -47,20 +59,32 @@ class Release:
     def make(self, targets: Sequence[Target], *, trials: bool) -> None:
         wheels = {target: self._wheel(target) for target in targets}
         context = self._app(list(wheels.values()))
-        apps, partners = [], None
-        for target in sorted(targets, key=lambda each: each != NATIVE):
-            aggregator, agent = (self._image(stage, target, context) for stage in LIMITS_MB)
-            apps.append(self.builder.build("", target, context, context / app.DOCKERFILE))
-            packages = self._agent_packages(target)
-            partners = partners or (aggregator, agent)  # native if possible, since emulation is slow
-            if trials:
-                self._try(f"the images for {target.architecture}", aggregator, agent)
-                for stage, path in packages.items():
-                    self._try(path.name, partners[0], self._installed(stage, path, target))
-                installed = [self._installed(f"wheel-{stage}", wheels[target], target) for stage in LIMITS_MB]
-                self._try(wheels[target].name, *installed)
-                self._try_app(target, apps[-1], partners[1])
-        documents.write_sbom(self._app_archive, self.version, *(image.root for image in apps))
+        native_first = sorted(targets, key=lambda target: target != NATIVE)
+        builds = [self._build(target, wheels[target], context) for target in native_first]
+        documents.write_sbom(self._app_archive, self.version, *(build.app.root for build in builds))
+        if trials:
+            for build in builds:
+                self._try_all(build, partner=builds[0])  # native if possible, since emulation is slow
+
+    def _build(self, target: Target, wheel: Path, context: Path) -> Build:
+        return Build(
+            target=target,
+            wheel=wheel,
+            aggregator=self._image("aggregator", target, context),
+            agent=self._image("agent", target, context),
+            app=self.builder.build("", target, context, context / app.DOCKERFILE),
+            packages=self._agent_packages(target),
+        )
+
+    def _try_all(self, build: Build, partner: Build) -> None:
+        """Train a round with each file. `partner` provides the other side for agent packages and for the app."""
+        target = build.target
+        self._try(f"the images for {target.architecture}", build.aggregator, build.agent)
+        for stage, path in build.packages.items():
+            self._try(path.name, partner.aggregator, self._installed(stage, path, target))
+        aggregator, agent = (self._installed(f"wheel-{stage}", build.wheel, target) for stage in LIMITS_MB)
+        self._try(build.wheel.name, aggregator, agent)
+        self._try_app(target, build.app, partner.agent)
 
     def _wheel(self, target: Target) -> Path:
         path = wheel.build(target, self.version, self.folder)
