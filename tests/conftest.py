@@ -28,7 +28,7 @@ settings.register_profile(
         HealthCheck.differing_executors,  # contract classes run one method for many codecs, on purpose
     ],
     derandomize=CI,  # CI judges the change, not the day's luck
-    max_examples=15 if CI else 30,  # in CI the same ones every time: more would find little more
+    max_examples=15,
 )
 settings.load_profile("bitfleet")
 

@@ -302,22 +302,20 @@ class Fleet:
             device.connect()
         return devices
 
-    def deliver(self) -> None:
-        """Carry every row of the outbox to the device it is for."""
+    def deliver(self) -> bool:
+        """Carry every row of the outbox to the device it is for. Returns whether there were any."""
         with self.context.store.of(None).transaction() as session:
-            for row in outbox.pending(session):
+            for row in (rows := outbox.pending(session)):
                 _, _, _, place, name, *_ = row.topic.split("/")
                 if place == "d" and name in self.devices:
                     self.devices[name].inbox.append(outbox.message_of(row))
-                outbox.done(session, row.id)
+            outbox.done(session, *(row.id for row in rows))
+        return bool(rows)
 
     def run(self) -> None:
         """Advance and deliver until nothing moves."""
-        while self.advance():
-            self.deliver()
-        self.deliver()
-        while self.advance():
-            self.deliver()
+        while any([self.advance(), self.deliver()]):
+            pass
 
     def advance(self) -> bool:
         """One step of every job; whether one moved."""

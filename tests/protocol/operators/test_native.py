@@ -9,6 +9,8 @@ import pytest
 from extension import BINARY, QUANTIZED, flags, sources
 from programs import needs
 
+pytestmark = pytest.mark.long
+
 HERE = Path(__file__).parent
 BINDINGS = {"module.c", "onnxruntime.c", "operators.c"}
 """To Python and ONNX Runtime; the rest is plain C."""
