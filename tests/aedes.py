@@ -25,7 +25,7 @@ server.listen(0, "{HOST}", () => console.log(server.address().port))
 
 @contextmanager
 def aedes() -> Iterator[BrokerUrl]:
-    """One that runs as it comes: MQTT 3.1.1, everything in memory."""
+    """Run Aedes with its defaults: MQTT 3.1.1, and everything in memory."""
     node = needs("node")
     if not FOLDER.exists() and os.environ.get("CI") != "true":
         pytest.skip(f"Aedes is not installed: {INSTALL}")

@@ -1,4 +1,4 @@
-"""An `ApiContext` for tests of the HTTP API, whose commands run at once or never, and its server on a real port."""
+"""An `ApiContext` for HTTP API tests, whose commands run immediately or never, and a server for it on a real port."""
 
 import ssl
 from collections.abc import Callable, Iterator
@@ -30,11 +30,14 @@ BODIES = {
     "revoke_devices": {"devices": ["ghost"]},
     "add_user": {"name": "grace", "role": "viewer"},
 }
-"""What routes with a body are sent, by the name of the function that answers."""
+"""A sample request body for each route, by the name of its handler."""
 WITHOUT_TLS = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-"""For clients of HTTP: others read all authorities of this machine first, which takes longer than most requests."""
+"""An SSL context for plain HTTP clients.
+
+The default one loads all system certificates, which is slower than most requests.
+"""
 _IDLE: list[FastAPI] = []
-"""Applications whose server has ended: each new one examines all routes, which takes as long."""
+"""Applications whose server has stopped. They are reused, since building the routes of a new one is slow."""
 
 
 def run_at_once(run: Callable[[], Any], patience_s: float = 0.0) -> Any:
@@ -59,7 +62,7 @@ def api_context_of(fleet: Fleet, **changes: Any) -> ApiContext:
 
 @contextmanager
 def served(api: ApiContext) -> Iterator[str]:
-    """Serve the API on a real port for as long as the block runs; yields its URL."""
+    """Serve the API on a real port during the block, and yield its URL."""
     app = _IDLE.pop() if _IDLE else build_app(api)
     app.state.api = api
     with serve_http(app, "127.0.0.1", 0) as url:
@@ -69,7 +72,7 @@ def served(api: ApiContext) -> Iterator[str]:
 
 @contextmanager
 def client_of(api: ApiContext) -> Iterator[httpx.Client]:
-    """Serve it, and connect to it."""
+    """Serve the API, and connect a client to it."""
     with served(api) as url, httpx.Client(base_url=url, trust_env=False, verify=WITHOUT_TLS, timeout=60.0) as client:
         yield client
 

@@ -1,4 +1,4 @@
-"""Bundles of an agent that hold no more than what the aggregator reads."""
+"""Minimal agent bundles, with only what the aggregator reads."""
 
 import io
 import json
@@ -6,7 +6,7 @@ import tarfile
 
 
 def small_bundle(version: str = "0.2.0", build: str = "arm64-3.13", site: bytes = b"") -> bytes:
-    """As `scripts/package bundle` makes them, with one file in `site`."""
+    """Build a bundle like `scripts/package bundle` does, with one file in `site`."""
     architecture, python = build.split("-")
     said = json.dumps({"version": version, "architecture": architecture, "python": python, "commit": "c0ffee"}).encode()
     data = io.BytesIO()

@@ -1,4 +1,4 @@
-"""Cards as files: partitioned, with a FAT partition that mtools made, as images of Raspberry Pi OS are."""
+"""SD card images like those of Raspberry Pi OS, with a FAT partition made by mtools."""
 
 import struct
 import subprocess
@@ -16,17 +16,17 @@ PI_OS = {
     "network-config": "",
     "meta-data": "instance_id: rpios-image\n",
 }
-"""What matters of the boot partition of Raspberry Pi OS, December 2025."""
+"""The relevant files of the Raspberry Pi OS boot partition, as of December 2025."""
 
 
 def table(*parts: tuple[int, int, int]) -> bytes:
-    """A first sector with partitions of (kind, first sector, sectors)."""
+    """Build a partition table from (kind, first sector, sectors) entries."""
     entries = b"".join(struct.pack("<4xB3xII", *part) for part in parts)
     return bytes(446) + entries.ljust(64, b"\0") + b"\x55\xaa"
 
 
 def card(path: Path, files: dict[str, str], megabytes: int = 8) -> Path:
-    """An image of one FAT partition with `files`, and a small one of Linux behind it."""
+    """Build an image with a FAT partition that holds `files`, followed by a small Linux partition."""
     sectors = (megabytes - 2) * MEGABYTE // 512
     needs("mcopy")
     with path.open("wb") as file:
@@ -39,7 +39,7 @@ def card(path: Path, files: dict[str, str], megabytes: int = 8) -> Path:
 
 
 def package(path: Path, architecture: str = "arm64") -> Path:
-    """A Debian package with nothing in it."""
+    """Build an empty Debian package."""
     needs("dpkg-deb")
     with TemporaryDirectory() as name:
         control = Path(name, "DEBIAN", "control")

@@ -27,14 +27,14 @@ def request_for(key: ec.EllipticCurvePrivateKey, name: str) -> bytes:
 
 @dataclass
 class Pass:
-    """A certificate, and the context of a client that shows it."""
+    """A certificate, and the SSL context of a client that presents it."""
 
     issued: Issued
     context: ssl.SSLContext
 
 
 def pass_for(keyring: Keyring, name: str, folder: Path, *, by: Authority | None = None, age_days: float = 0.0) -> Pass:
-    """A device's certificate that is good for 90 days from `age_days` ago."""
+    """Issue a device certificate that is valid for 90 days, starting `age_days` ago."""
     key = ec.generate_private_key(ec.SECP256R1())
     issued = (by or keyring.authority).device(request_for(key, name), name, time.time() - age_days * DAY_S)
     both = folder / f"{name}-{issued.serial}.pem"
@@ -45,7 +45,7 @@ def pass_for(keyring: Keyring, name: str, folder: Path, *, by: Authority | None 
 
 
 def certificate_rejected(url: BrokerUrl, context: ssl.SSLContext) -> str:
-    """Why a client is turned away, before it has said a word; empty if the broker waits for its CONNECT."""
+    """Return why the broker rejects a client before CONNECT, or an empty string if it does not."""
     try:
         with (
             socket.create_connection((url.host, url.port), 5.0) as plain,

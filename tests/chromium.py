@@ -1,4 +1,4 @@
-"""The system's Chromium; the one without windows takes two thirds of the time."""
+"""Starts the system's Chromium, preferably the headless shell, which takes a third less time."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -13,7 +13,7 @@ ARGUMENTS = ("--no-sandbox", "--disable-gpu", "--process-per-site", f"--js-flags
 
 @contextmanager
 def chromium(*arguments: str) -> Iterator[Browser]:
-    """A browser for as long as the block runs."""
+    """Run a browser for the duration of the block."""
     program = find("chromium-headless-shell") or needs("chromium")
     expect.set_options(timeout=20_000)
     with sync_playwright() as playwright:

@@ -1,4 +1,4 @@
-"""What every tensor codec must do. A new codec inherits all of it by naming itself."""
+"""The tests that every tensor codec must pass. A new codec gets them by subclassing the contract."""
 
 import tracemalloc
 
@@ -16,7 +16,7 @@ from protocol.reader import Reader
 finite = st.floats(-(2.0**99), 2.0**99, width=32)
 tensors = st.integers(1, 70).flatmap(lambda n: arrays(np.float32, n, elements=finite))
 SEED = 0x123456789ABCDEF0
-"""Of what both sides draw alike."""
+"""The seed for random values that encoder and decoder share."""
 
 AWKWARD = {
     "one": np.array([3.5], dtype=np.float32),
@@ -93,7 +93,7 @@ class CodecContract:
             return
 
     def test_neither_way_needs_more_than_a_few_times_the_memory_of_the_tensor(self) -> None:
-        """BF-042: a decoder that would believe a length in the bytes shows here."""
+        """BF-042: this catches a decoder that trusts a length field."""
         values_N = np.random.default_rng(5).normal(size=1 << 18).astype(np.float32)
         tracemalloc.start()
         try:

@@ -1,4 +1,4 @@
-"""What every coder must do: bring codes back, whatever they are."""
+"""The tests that every coder must pass: any codes survive a round trip."""
 
 import math
 import tracemalloc
@@ -24,7 +24,7 @@ streams = alphabets.flatmap(
 
 
 def zipf(count: int, symbols: int, seed: int = 0) -> UInt8:
-    """Codes of which zero is the commonest, and the last is as rare as can be."""
+    """Draw codes in which zero is the most common, and the last is very rare."""
     weights = 1.0 / np.arange(1, symbols + 1) ** 2
     return np.random.default_rng(seed).choice(symbols, count, p=weights / weights.sum()).astype(np.uint8)
 
@@ -101,7 +101,7 @@ class CoderContract:
 
     @given(st.binary(max_size=60))
     def test_lengths_that_lie_are_refused_before_anything_is_allocated(self, data: bytes) -> None:
-        """BF-042: whatever the bytes say, memory goes with the number of codes that was asked for."""
+        """BF-042: memory depends on the requested number of codes, whatever the bytes claim."""
         tracemalloc.start()
         try:
             self.coder.decode(Reader(b"\xff" * 4 + b"\x7f" + data), 1000, 3)
@@ -121,5 +121,5 @@ def entropy_bytes(codes_N: UInt8) -> float:
 
 
 def ratio(coder: Coder, codes_N: UInt8, symbols: int) -> float:
-    """Bytes over the bound."""
+    """The encoded size divided by the bound."""
     return len(coder.encode(codes_N, symbols)) / max(entropy_bytes(codes_N), math.ulp(1.0))

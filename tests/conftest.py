@@ -1,4 +1,4 @@
-"""One place for what every test relies on."""
+"""Settings, test order and fixtures for the whole suite."""
 
 import fcntl
 import gc
@@ -22,20 +22,20 @@ CI = os.environ.get("CI") == "true"
 
 settings.register_profile(
     "bitfleet",
-    deadline=None,  # neighbours on the machine are noisy; a slow example is not a failure
+    deadline=None,  # the machine is noisy, and a slow example is not a failure
     suppress_health_check=[
         HealthCheck.too_slow,  # for the same reason
         HealthCheck.differing_executors,  # contract classes run one method for many codecs, on purpose
     ],
-    derandomize=CI,  # CI judges the change, not the day's luck
+    derandomize=CI,  # CI results must be reproducible
     max_examples=15,
 )
 settings.load_profile("bitfleet")
 
 LONG = ("chaos", "demo", "long")
-"""Markers of modules that take longest."""
+"""Markers of the slowest modules."""
 BEGUN_BY = 0.6
-"""The share of the other modules that have begun when the last of these does."""
+"""The last slow module starts when this fraction of the other modules has started."""
 SHORT = Path(__file__).parent / "protocol"
 """Its modules are short and never wait, so they come last: all workers then finish together."""
 
@@ -56,9 +56,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def _put_in_order(items: list[pytest.Item]) -> None:
-    """What takes longest begins early, or whoever got it last would keep the other workers waiting.
+    """Start the slow modules early, so that no worker is left running one at the end.
 
-    Not all of it at once: it waits for processes, which leaves processors to other tests.
+    They are spread out, because they wait for processes, which leaves CPU time for other tests.
     """
     long = {item.path for item in items if any(item.get_closest_marker(name) for name in LONG)}
     others = {item.path for item in items} - long
@@ -85,7 +85,7 @@ def _alone(path: Path) -> Iterator[None]:
 
 
 def pytest_collection_finish() -> None:
-    """What was loaded stays: looking through it again and again would take a tenth of the time."""
+    """Exclude everything loaded so far from garbage collection, which would otherwise take a tenth of the time."""
     cached_results.install()
     gc.enable()
     gc.freeze()
@@ -101,7 +101,7 @@ def pytest_configure(config: pytest.Config) -> None:
         os.environ[cached_results.FOLDER_VARIABLE] = folder.name
     if config.getoption("--quick"):
         config.pluginmanager.register(quick.Quick())
-        # A test may be interrupted where Python can only report it; it then goes on.
+        # An interruption may land where Python can only report it. The test then continues.
         config.addinivalue_line("filterwarnings", "ignore::pytest.PytestUnraisableExceptionWarning")
     missing = [program for program in PROGRAMS if find(program) is None]
     if CI and missing:
@@ -110,20 +110,20 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.fixture(scope="module", autouse=True)
 def _preloaded(request: pytest.FixtureRequest) -> Iterator[None]:
-    """Our programs start within milliseconds in modules that are marked so."""
+    """In modules marked `preloaded`, our programs start within milliseconds."""
     with pytest.MonkeyPatch.context() as patch:
         if request.node.get_closest_marker("preloaded"):
-            preloaded.Popen.preload()  # now, since a port that a test has chosen may be taken meanwhile
+            preloaded.Popen.preload()  # early, so that a port chosen by a test is not taken during the wait
             patch.setattr(subprocess, "Popen", preloaded.Popen)
         yield
 
 
 @pytest.fixture(scope="module", autouse=True)
 def _cleaned_up() -> Iterator[None]:
-    """A module leaves nothing to the next one.
+    """Clean up after each module.
 
-    A fork server preloads what its first user asks for, so each child of a later user would import for seconds.
-    Warnings from finalizers are errors, and belong to the module that made the garbage.
+    A fork server preloads only what its first user requests, so the children of later users would spend seconds on
+    imports. Warnings from finalizers are errors, and must be raised in the module that created the garbage.
     """
     yield
     forkserver._forkserver._stop()

@@ -1,4 +1,4 @@
-"""A device's folders as the launcher knows them, and slots that only say who they are."""
+"""A device's folders as the launcher expects them, and slots whose agents only print their name."""
 
 import io
 import json
@@ -41,7 +41,7 @@ def write_slot(
 
 
 def bundle(slot: Path) -> bytes:
-    """A slot as one file."""
+    """Pack a slot into one file."""
     data = io.BytesIO()
     with tarfile.open(fileobj=data, mode="w:xz", preset=0) as archive:
         for path in sorted(slot.iterdir()):
@@ -51,7 +51,7 @@ def bundle(slot: Path) -> bytes:
 
 @dataclass
 class Board:
-    """The system's part in `lib`, the device's state in `state`."""
+    """A device with system files in `lib`, and its own state in `state`."""
 
     folder: Path
 
@@ -66,12 +66,12 @@ class Board:
         self.launcher.write_bytes(LAUNCHER.read_bytes())
 
     def link(self, name: str, slot: str) -> None:
-        """As an agent would."""
+        """Point a link at a slot, as the agent does."""
         (self.slots / name).unlink(missing_ok=True)
         (self.slots / name).symlink_to(slot)
 
     def updater(self, role: Role = Role.PROVEN, slot: Path | None = None, url: str = "http://127.0.0.1:9") -> Updater:
-        """Of the agent that the launcher has started, in this process."""
+        """The updater of the agent that the launcher started, in this process."""
         slot = slot or self.lib / "slot"
         os.environ["PYTHONPATH"] = str(slot / "site")
         downloads = Downloads(self.state / "downloads", url, urllib3.PoolManager())
@@ -80,7 +80,7 @@ class Board:
         )
 
     def start(self, *arguments: str, before: str = "") -> subprocess.CompletedProcess[str]:
-        """Run the launcher to its end; `before` may change what it knows."""
+        """Run the launcher until it exits. `before` may change its settings."""
         load = (
             f"import runpy, sys; known = runpy.run_path({str(self.launcher)!r}); main = known['main']; {before}; main()"
         )
@@ -91,7 +91,7 @@ class Board:
         )
 
     def says(self, *arguments: str) -> str:
-        """What runs, and as what."""
+        """Return which slot runs, and in which role."""
         done = self.start(*arguments)
         assert done.returncode == 0, done.stderr
         return done.stdout.strip()

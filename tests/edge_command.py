@@ -1,4 +1,4 @@
-"""`bitfleet-edge` as a process of its own."""
+"""Runs `bitfleet-edge` as a separate process."""
 
 import os
 import subprocess
@@ -13,7 +13,7 @@ ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.sta
 
 
 def edge(*arguments: str | Path, expect: int = 0) -> subprocess.CompletedProcess[str]:
-    """Run it to its end, which must be `expect` and no traceback."""
+    """Run the command. It must exit with code `expect` and print no traceback."""
     done = subprocess.run(
         [*COMMAND, *map(str, arguments)], cwd=ROOT, env=ENVIRONMENT, capture_output=True, text=True, check=False
     )

@@ -1,4 +1,4 @@
-"""What the agent's tests stand on: real HTTP servers and brokers, digits on disk, an aggregator written by hand."""
+"""Support for the agent's tests: real HTTP servers and brokers, digits on disk, and a scripted aggregator."""
 
 import json
 import random
@@ -71,7 +71,7 @@ def serving(answer: Callable[[BaseHTTPRequestHandler], None]) -> Iterator[str]:
 
 
 def reply(request: BaseHTTPRequestHandler, status: int, body: bytes, **headers: str) -> None:
-    """A whole answer."""
+    """Send a complete response."""
     request.send_response(status)
     for name, value in ({"Content-Length": str(len(body))} | headers).items():
         request.send_header(name.replace("_", "-"), value)
@@ -87,7 +87,7 @@ def export(seed: int = 0, precision: str = "W8A8") -> bytes:
 
 
 def slot_of(model: bytes, version: int = 1, precision: str = "W8A8") -> ModelSlot:
-    """What the runtime calls it."""
+    """Describe a model for the runtime."""
     return ModelSlot(sha256(model).hexdigest(), version, SPEC, precision)
 
 
@@ -108,7 +108,7 @@ def broker(kind: str, folder: Path) -> Iterator[BrokerUrl]:
 
 @dataclass
 class ScriptedAggregator:
-    """Speaks the aggregator's side of the wire with real keys and bytes, and does only what a test says."""
+    """The aggregator's side of the protocol, with real keys and bytes. It acts only when a test tells it to."""
 
     mqtt: MqttClient
     blobs: dict[str, bytes] = field(default_factory=dict)
@@ -133,7 +133,7 @@ class ScriptedAggregator:
                 yield aggregator
 
     def answer(self, request: BaseHTTPRequestHandler, broker_url: str) -> None:
-        """Join, and blobs."""
+        """Handle join and blob requests."""
         if request.command == "POST":
             body = json.loads(request.rfile.read(int(request.headers["Content-Length"])))
             self.device_key = bytes.fromhex(body["public_key"])
@@ -169,7 +169,7 @@ class ScriptedAggregator:
                 self.begin(envelope.message)
 
     def wait_for(self, kind: type[Any], holds: Callable[[Any], bool] = lambda _: True) -> Any:
-        """The next message of a kind for which `holds`; earlier ones are passed over."""
+        """Wait for the next message of a kind for which `holds` is true, and skip earlier ones."""
 
         def found() -> Any:
             self.listen()
@@ -182,7 +182,7 @@ class ScriptedAggregator:
         return eventually(found, f"a {kind.__name__}", within_s=120)  # trainers have a low priority
 
     def offer(self, task: str = "task-1", round_: int = 1, **changes: Any) -> Offer:
-        """An offer whose base model is among the blobs, said to the device."""
+        """Send the device an offer, and serve its base model."""
         precision = changes.get("precision", "W8A8")
         tensors = initial_tensors(NETWORK, Precision.parse(precision), 0)
         base = encode(Header(SPEC, "fp32", precision, Content.WEIGHTS, 0), tensors, np.random.default_rng(0))
@@ -208,20 +208,20 @@ class ScriptedAggregator:
         return offer
 
     def offer_classifier(self, model: bytes, task: str = "task-1", **changes: Any) -> Offer:
-        """The same for the classifier alone, of a model that the device may run."""
+        """Send an offer to train only the classifier of a model that the device can run."""
         tensors = initial_tensors(NETWORK, Precision.parse("W8A8"), 0)
         base = encode(Header(SPEC, "fp32", "fp32", Content.HEAD, 0), tensors, np.random.default_rng(0))
         digest, features = self.keep(base), sha256(model).digest()
         return self.offer(task, base=digest, base_bytes=len(base), recipe="half", features=features, **changes)
 
     def keep(self, data: bytes) -> bytes:
-        """Put a blob behind the HTTP API; its digest."""
+        """Serve a blob through the HTTP API, and return its digest."""
         digest = sha256(data).digest()
         self.blobs[digest.hex()] = data
         return digest
 
     def begin(self, manifest: Manifest) -> Assembly:
-        """Gather the chunks of an update from now on."""
+        """Start collecting the chunks of an update."""
         self.assembly = Assembly(manifest.payload_bytes, manifest.chunk_bytes, manifest.digest)
         return self.assembly
 
@@ -230,11 +230,11 @@ class ScriptedAggregator:
         self.say(TOPICS.receipt(DEVICE, manifest.task), Need(manifest.task, missing))
 
     def take_upload(self) -> tuple[Manifest, Payload]:
-        """Let the device upload what it announces; no receipt yet."""
+        """Let the device upload the update that it announces, but send no receipt yet."""
         return self.take_payload(), decode(self.payload)
 
     def take_payload(self) -> Manifest:
-        """The same for an update of any kind, whose bytes are `payload` then."""
+        """Like `take_upload`, for any kind of update. Its bytes are then in `payload`."""
         manifest = self.wait_for(Manifest)
         if not manifest.unasked:
             self.need(manifest, self.begin(manifest).missing)
@@ -249,7 +249,7 @@ class ScriptedAggregator:
         return manifest
 
     def receipt(self, manifest: Manifest, outcome: Outcome = Outcome.ACCEPTED, **changes: Any) -> bytes:
-        """Say the final word."""
+        """Send the receipt."""
         key = changes.pop("key", None)
         fields: dict[str, Any] = {
             "task": manifest.task,
@@ -275,9 +275,9 @@ class ScriptedAggregator:
         return offer
 
     def say_state(self, *, online: bool, telemetry_s: float = 0.0) -> None:
-        """Retained, as the aggregator does on every connect."""
+        """Publish the retained state, as the aggregator does on every connect."""
         self.say(TOPICS.server_state, ServerState(online, "test", telemetry_s=telemetry_s), retain=True)
 
     def say_round(self, round_: int, phase: str, job: str = "") -> None:
-        """Retained."""
+        """Publish the retained state of the round."""
         self.say(TOPICS.round_state(job), RoundState(round_, phase, 0, job), retain=True)

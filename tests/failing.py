@@ -1,4 +1,4 @@
-"""Calls of libraries, sensors and disks that fail once, with an exception that nobody expects of them."""
+"""Makes a call to a library, sensor or disk fail once, with an unexpected exception."""
 
 import pkgutil
 import threading
@@ -11,7 +11,7 @@ import pytest
 
 @contextmanager
 def failing_once(call: str) -> Iterator[threading.Event]:
-    """The first call of a function, named by its path, raises during the block; the event is set then."""
+    """Make the first call of the function at this import path raise during the block, and then set the event."""
     real: Any = pkgutil.resolve_name(call)
     failed = threading.Event()
 

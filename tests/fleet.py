@@ -1,7 +1,6 @@
-"""A whole fleet in one process: the real aggregator on a real disk, and devices written by hand that sign and upload.
+"""A whole fleet in one process: the real aggregator on a real disk, and scripted devices that sign and upload.
 
-Nothing is faked but the broker between them (`Fleet.deliver` carries the outbox's rows to the devices they are for)
-and the clocks.
+Only the clocks and the broker are simulated: `Fleet.deliver` passes the outbox's rows to their devices.
 """
 
 import shutil
@@ -59,11 +58,11 @@ COSTS = tuple(
     Cost(name, latency_ms, 1.0, EnergySource.MODELLED)
     for name, latency_ms in (("W8A8", 8.0), ("W4A8", 4.0), ("W2A8", 2.0), ("W1A8", 1.0))
 )
-"""Of devices that compute fewer bits faster."""
+"""The costs of devices on which fewer bits are faster."""
 STRAIGHT = ["planned", "offered", "collecting", "merging", "validating", "committed", "announced"]
 """The states of a round in which everyone delivers."""
 STATEMENTS: dict[Any, Any] = {}
-"""Compiled SQL, for the databases of all tests: each compiling it anew would take a tenth of their time."""
+"""Compiled SQL that the databases of all tests share. Compiling it for each would take a tenth of their time."""
 SQLiteDialect_pysqlite.__hash__ = lambda _: 0  # type: ignore[assignment, method-assign]
 SQLiteDialect_pysqlite.__eq__ = lambda one, other: type(one) is type(other)  # type: ignore[method-assign]
 
@@ -75,7 +74,7 @@ def _compile_once(connection: Connection) -> None:
 
 @dataclass
 class Clock:
-    """A wall clock that tests may set, and a monotonic one that only passes."""
+    """A wall clock that tests may set, and a monotonic one that only moves forward."""
 
     wall_s: float = 1.8e9
     steady_s: float = 50.0
@@ -93,7 +92,7 @@ class Clock:
 
 @dataclass
 class ScriptedDevice:
-    """A device: keeps its key and counters, does what it is told when a test says so."""
+    """A device with its own key and counters, which acts only when a test tells it to."""
 
     name: str
     fleet: "Fleet"
@@ -104,7 +103,7 @@ class ScriptedDevice:
     session: int = 0
     stamp: Stamp = field(default_factory=lambda: Stamp(1, 0))
     add_up: Callable[[Offer], bytes] | None = None
-    """Makes sums over its pictures (`solved_fleet`)."""
+    """Computes the sums over its pictures (`solved_fleet`)."""
 
     @property
     def key(self) -> SigningKey:
@@ -170,7 +169,7 @@ class ScriptedDevice:
         return newest
 
     def train(self, offer: Offer, spoil: Callable[[Tensors], object] = len, **header: Any) -> bytes:
-        """An update that depends on the offer alone: small random deltas, moments of some pictures."""
+        """Invent an update that depends only on the offer: small random deltas, and plausible moments."""
         base = decode(self.fleet.shared.blobs.get(offer.base.hex()))
         assert base.header.content is (Content.HEAD if offer.features else Content.WEIGHTS)
         content = Content.HEAD if offer.features else Content.DELTA if offer.epochs else Content.PROFILES
@@ -226,7 +225,7 @@ def delta_tensors(*precisions: Precision, seed: int, network: Architecture = SMA
 
 
 class Fleet:
-    """An aggregator without broker and HTTP in a folder, its devices and what happened."""
+    """An aggregator in a folder, without broker or HTTP, together with its devices and a record of its transitions."""
 
     def __init__(
         self,
@@ -274,13 +273,13 @@ class Fleet:
         return self.context.fleet
 
     def restart(self) -> None:
-        """The aggregator dies and comes back: only what is on disk is left, and the monotonic clock starts anew."""
+        """Simulate a crash and restart: only the disk survives, and the monotonic clock is reset."""
         self.context.store.close()
         self.clock.steady_s = 1.0
         self.context = self._open()
 
     def copied(self, folder: Path) -> "Fleet":
-        """A fleet in another folder that goes on from here; this one has ended."""
+        """Close this fleet, and return a copy that continues in another folder."""
         self.context.store.close()
         other = Fleet(Path(shutil.copytree(self.folder, folder)), self.job, self.jobs, **self.surroundings)
         other.devices = {name: replace(device, fleet=other) for name, device in self.devices.items()}
@@ -303,7 +302,7 @@ class Fleet:
         return devices
 
     def deliver(self) -> bool:
-        """Carry every row of the outbox to the device it is for. Returns whether there were any."""
+        """Pass every row of the outbox to its device. Returns whether there were any."""
         with self.context.store.of(None).transaction() as session:
             for row in (rows := outbox.pending(session)):
                 _, _, _, place, name, *_ = row.topic.split("/")
@@ -313,12 +312,12 @@ class Fleet:
         return bool(rows)
 
     def run(self) -> None:
-        """Advance and deliver until nothing moves."""
+        """Advance and deliver until nothing changes."""
         while any([self.advance(), self.deliver()]):
             pass
 
     def advance(self) -> bool:
-        """One step of every job; whether one moved."""
+        """Advance every job by one step, and return whether any did something."""
         moved = [rounds.advance(context) for context in self.shared.jobs.values()]
         return any(moved)
 
@@ -333,7 +332,7 @@ class Fleet:
         raise AssertionError(f"the round is {self.state()}, and does not become {state}")
 
     def complete(self) -> None:
-        """Let every device with an offer deliver, and the round run to its end."""
+        """Let every device with an offer deliver its update, and run the round to its end."""
         self.run()
         for device in self.devices.values():
             if any(isinstance(message, Offer) for message in device.inbox):
@@ -359,7 +358,7 @@ class Fleet:
             return session.get_one(Device, name)
 
     def tasks(self) -> dict[str, str]:
-        """Task states by device; the newest where a device had several."""
+        """Task states by device. If a device had several tasks, the newest counts."""
         return {task.device: task.state.value for task in self.rows(Task)}
 
     def refusals(self) -> dict[tuple[str, str], int]:
@@ -382,7 +381,7 @@ Opener = Callable[..., Fleet]
 
 
 def trained(fleet: Fleet) -> None:
-    """One device takes part, and the only round is over."""
+    """Complete the only round with one device."""
     fleet.connected("a")
     fleet.run()
     fleet.devices["a"].deliver_update()
@@ -400,14 +399,14 @@ def collecting(open_fleet: Opener, *names: str, **job: Any) -> tuple[Fleet, list
 
 
 def offered(fleet: Fleet, *names: str) -> list[tuple[ScriptedDevice, Offer]]:
-    """Devices (by default one, `a`) and the offers of the first round that they took."""
+    """Return devices (by default only `a`) and their offers for the first round."""
     devices = fleet.connected(*(names or ("a",)))
     fleet.run()
     return [(device, device.offer()) for device in devices]
 
 
 def refused(device: ScriptedDevice, code: str) -> Receipt:
-    """The newest receipt, which must refuse with `code`, a reason and a count."""
+    """Return the newest receipt, and check that it is a rejection with `code` and a reason, and was counted."""
     receipt = device.receipt()
     assert (receipt.outcome, receipt.refusal) == ("refused", code), receipt.reason
     assert receipt.reason

@@ -1,4 +1,4 @@
-"""Generated text as no programmer types it, and what tells whether it was shown or obeyed."""
+"""Generates hostile text, and checks that a terminal displays it instead of interpreting it."""
 
 import re
 from typing import Final
@@ -51,21 +51,21 @@ TEXTS: Final = st.lists(
     min_size=1,
     max_size=6,
 ).map(lambda parts: "".join(parts) or "lens")
-"""As it can come over the wire: without lone surrogates."""
+"""Any text that can arrive over the wire, which excludes lone surrogates."""
 
 
 def own_colours_removed(output: str) -> str:
-    """What a terminal was sent, without colours, of which this project uses every one but magenta."""
+    """Strip our own colour codes from terminal output. We use every colour except magenta."""
     return re.sub(r"\x1b\[(?!35m)[\d;]*m", "", output)
 
 
 def is_harmless(output: str) -> bool:
-    """Whether a terminal obeys nothing in `output` but line feeds."""
+    """Whether `output` has no control characters other than line feeds."""
     for written_as_one in ("ی\u200cخ", "👩\u200d💻"):
         output = output.replace(written_as_one, "")
     return all(one == "\n" or category(one) not in {"Cc", "Cf", "Cs", "Zl", "Zp"} for one in output)
 
 
 def is_shown(text: str, output: str) -> bool:
-    """Whether `text` stands in one line of `output`; at its ends spaces may be missing."""
+    """Whether `text` appears in one line of `output`, ignoring spaces at its ends."""
     return any(printable(text).strip() in line for line in output.split("\n"))

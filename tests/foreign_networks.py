@@ -1,4 +1,4 @@
-"""Networks as somebody else might bring them, beside the plain `foreign_resnet.ResNet`."""
+"""Third-party networks other than the plain `foreign_resnet.ResNet`."""
 
 import torch
 from torch import Tensor, nn
@@ -25,7 +25,7 @@ class Bottleneck(nn.Module):
 
 
 def lively(network: nn.Module) -> nn.Module:
-    """Set moments and gains as after training, not 0 and 1."""
+    """Give a network moments and gains like those of a trained one, instead of 0 and 1."""
     generator = torch.Generator().manual_seed(0)
     for module in network.modules():
         if isinstance(module, nn.BatchNorm2d):
@@ -35,6 +35,6 @@ def lively(network: nn.Module) -> nn.Module:
                 (module.running_mean, -0.3, 0.3),
                 (module.running_var, 0.5, 2.0),
             ):
-                assert values is not None  # they are, with statistics of their own
+                assert values is not None  # true for layers that track their statistics
                 values.data = torch.rand(values.shape, generator=generator) * (high - low) + low
     return network.eval()

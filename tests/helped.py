@@ -1,4 +1,4 @@
-"""What a command says of itself, asked in this process: a fresh one for each would spend its time on imports."""
+"""Gets a command's help in this process, since a new process for each would spend most of its time on imports."""
 
 from importlib.metadata import entry_points
 

@@ -1,4 +1,4 @@
-"""What hostile bytes may make a decoder do: raise the protocol's errors, and take memory that goes with the table."""
+"""Given hostile bytes, a decoder may only raise the protocol's errors, and use memory in proportion to the table."""
 
 import tracemalloc
 from collections.abc import Callable
@@ -6,13 +6,13 @@ from collections.abc import Callable
 from protocol.errors import RemoteProtocolError
 
 MULTIPLE = 8
-"""Of the float32 values that the shapes allow: what a decoder may hold at once, its result included."""
+"""A decoder's peak memory, including its result, as a multiple of the float32 values that the shapes allow."""
 SLACK_BYTES = 200_000
-"""For what does not grow with the shapes: headers, tables of 2^14 words, errors."""
+"""Extra memory that does not depend on the shapes: headers, tables of 2^14 words, errors."""
 
 
 def survives(call: Callable[[], object]) -> object:
-    """What a decoder gives, or None if it refuses; anything else that it raises is the test's failure."""
+    """Return a decoder's result, or None if it rejects the input. Any other exception fails the test."""
     try:
         return call()
     except RemoteProtocolError:
@@ -20,7 +20,7 @@ def survives(call: Callable[[], object]) -> object:
 
 
 def peak_bytes(call: Callable[[], object]) -> int:
-    """The most memory a decoder holds while it reads, or refuses."""
+    """Measure a decoder's peak memory, whether it accepts or rejects the input."""
     tracemalloc.start()
     try:
         survives(call)

@@ -1,7 +1,7 @@
-"""A proxy that does to requests what Home Assistant and its supervisor do together, with the library that they use.
+"""A proxy that rewrites requests as Home Assistant and its supervisor do, using the same library.
 
-It serves the app under a path, strips that path, and names it and the signed-in user in headers. The user is whoever
-the cookie `user` names. `/` is Home Assistant's own page, which shows the app in a frame.
+It serves the app under a path, strips that path, and passes the path and the signed-in user in headers. The cookie
+`user` sets the user. `/` is Home Assistant's own page, which shows the app in a frame.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""Helpers of secure aggregation in a fleet of one process (`fleet`), which add up masks when a test says so."""
+"""Secure aggregation helpers for an in-process fleet (`fleet`), which sum masks when a test tells them to."""
 
 from dataclasses import replace
 from hashlib import sha256
@@ -35,7 +35,7 @@ def with_helpers(fleet: Fleet, *names: str, least: int = 3) -> list[ScriptedDevi
 
 
 def add_up(helper: ScriptedDevice, request: MaskRequest) -> bytes:
-    """What an honest helper answers."""
+    """Compute the answer of an honest helper."""
     data = helper.fleet.shared.blobs.get(request.devices.hex())
     assert len(data) == request.devices_bytes
     devices = DeviceSet.from_bytes(data)

@@ -23,7 +23,7 @@ def seeds_of(device: str, helpers: int = 2) -> list[bytes]:
 
 
 def member(device: str, helpers: Sequence[bytes], signer: str = "", **changes: Any) -> Member:
-    """A device that encrypted its seeds for these keys, perhaps for another origin than it is listed for."""
+    """A device that encrypted its seeds for these keys, optionally for the wrong origin."""
     origin = Origin(
         "test", "", 7, ROUND_ID, LANE_BITS, device, f"task-{device}", sha256(device.encode()).digest(), TERMS
     )

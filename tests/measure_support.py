@@ -1,4 +1,4 @@
-"""Documents made by hand, for what real runs show too rarely: noise of a known law, meters, past."""
+"""Synthetic measurement documents, for cases that real runs rarely produce: known noise, meters and history."""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -18,7 +18,7 @@ FACTS = Facts(Kind.INFERENCE, "resnet18:width=0.0625,stem=3x3,input=1x32x32,clas
 def measured(
     p50s_ms: Sequence[float], label: str = "W8A8, batch 1", cpu: Sequence[float] | None = None, **facts: object
 ) -> Measured:
-    """A subject whose windows have these medians; processor time is the same where it is not given."""
+    """Build a subject whose windows have these medians. CPU time defaults to the same values."""
     windows = tuple(
         Window(turn, 100, 1.0, p50_ms, cpu_ms, 50.0, EnergySource.MODELLED, "")
         for turn, (p50_ms, cpu_ms) in enumerate(zip(p50s_ms, p50s_ms if cpu is None else cpu, strict=True))
@@ -29,7 +29,7 @@ def measured(
 
 
 def document(*subjects: Measured, yardstick_ms: Sequence[float] = (), **changes: object) -> Document:
-    """A run of them."""
+    """Build a run from these subjects."""
     made = Document(
         SCHEMA, "2026-01-01T00:00:00+00:00", True, Plan(), CONDITIONS, DESCRIPTION, None, tuple(yardstick_ms), subjects
     )

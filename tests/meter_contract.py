@@ -1,4 +1,4 @@
-"""What every meter must do. A new meter inherits all of it by saying how to break and mend it."""
+"""The tests that every meter must pass. A new meter gets them by defining how to break and repair its device."""
 
 import threading
 from collections.abc import Callable
@@ -13,13 +13,13 @@ from protocol.messages import EnergySource
 
 @dataclass
 class Rig:
-    """A meter with the device under it in a test's hands.
+    """A meter whose hardware the test controls.
 
     Attributes:
-        make: a meter that has not been entered.
-        break_: make the device vanish.
-        mend: bring it back.
-        move: what must go on for the device to be believable, before each reading.
+        make: creates a meter that has not been entered yet.
+        break_: makes the hardware disappear.
+        mend: brings it back.
+        move: runs before each reading, so that the hardware's values stay plausible.
     """
 
     make: Callable[[], Meter]

@@ -1,4 +1,4 @@
-"""A plain MQTT client for tests: real sockets, messages collected in order, every wait bounded."""
+"""A plain MQTT client for tests. It uses real sockets, collects messages in order, and never waits forever."""
 
 import socket
 import ssl
@@ -17,10 +17,10 @@ WAIT_S = 20.0
 
 
 def eventually(condition: Callable[[], Any], what: str, within_s: float = WAIT_S, pause_s: float = 0.5) -> Any:
-    """Wait until `condition` gives something true, and return it.
+    """Wait until `condition` returns a true value, and return that value.
 
-    It is asked less and less often, at last every `pause_s`: many conditions ask the service that is waited for, and
-    keep it from its work.
+    The polling interval grows up to `pause_s`, because many conditions query the very service that the test is waiting
+    for, and slow it down.
     """
     began_at = time.monotonic()
     while not (value := condition()):
@@ -31,7 +31,7 @@ def eventually(condition: Callable[[], Any], what: str, within_s: float = WAIT_S
 
 
 class MqttClient:
-    """Connected as long as the block runs; MQTT 3.1.1, which every broker speaks."""
+    """Stays connected during the block. It uses MQTT 3.1.1, which every broker supports."""
 
     def __init__(
         self,
@@ -92,7 +92,7 @@ class MqttClient:
         return [bytes(message.payload) for message in self.received if message.topic == topic]
 
     def crash(self) -> None:
-        """Vanish without a DISCONNECT packet."""
+        """Drop the connection without a DISCONNECT packet."""
         stream = self.client.socket()
         assert isinstance(stream, socket.socket)
         self.client.on_disconnect = lambda client, *_: client.disconnect()  # no reconnect

@@ -1,4 +1,4 @@
-"""A real nginx before a server of ours, with the settings that docs/web-page.md gives or with others."""
+"""A real nginx in front of one of our servers, with the settings from docs/web-page.md or custom ones."""
 
 import subprocess
 from collections.abc import Iterator
@@ -21,7 +21,7 @@ KINDS = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
 
 @contextmanager
 def proxied(url: str, folder: Path, location: str = DOCUMENTED, keyring: Keyring | None = None) -> Iterator[str]:
-    """Where nginx listens while the block runs; `location` leads from there to the server at `url`."""
+    """Run nginx during the block, and yield its address. `location` forwards to the server at `url`."""
     port, folder = ports.quiet_port("127.0.0.1"), folder / "nginx"
     folder.mkdir()
     listen = f"listen 127.0.0.1:{port}"

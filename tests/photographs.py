@@ -1,4 +1,4 @@
-"""Photographs for tests: those of Debian's package tuxpaint-stamps-default, cut out on transparent ground."""
+"""Test photographs from Debian's tuxpaint-stamps-default package, which are cut out on a transparent background."""
 
 import os
 from importlib.metadata import distribution
@@ -11,7 +11,7 @@ STAMPS = Path("/usr/share/tuxpaint/stamps")
 
 
 def photographs(kind: str) -> list[Path]:
-    """Those of a kind, for example `food/fruit`, or skip; in CI they must be there."""
+    """Return the photographs of a kind, such as `food/fruit`. If they are missing, skip the test, or fail in CI."""
     found = sorted((STAMPS / kind).glob("*.png"))
     if not found and os.environ.get("CI") != "true":
         pytest.skip("tuxpaint-stamps-default is not installed")
@@ -20,6 +20,6 @@ def photographs(kind: str) -> list[Path]:
 
 
 def park() -> Image.Image:
-    """A sample picture of scikit-learn, which takes every worker seconds to import."""
+    """Load one of scikit-learn's sample pictures without importing it, which would take seconds."""
     with Image.open(str(distribution("scikit-learn").locate_file("sklearn/datasets/images/china.jpg"))) as picture:
         return picture.convert("RGB")

@@ -1,10 +1,10 @@
-"""Our programs as processes that need not load their packages first, which takes each of them seconds.
+"""Starts our programs without the seconds that each would spend on importing its packages.
 
     with preloaded.Popen(command, …) as process:
 
-A server process has loaded the packages, and forks for each program. The new process is a child of the one that asked:
-its process id, signals and exit code are real, and so are its environment, folder and files. What it starts is
-preloaded likewise. Tests of starting, loading, installation and memory use `subprocess`, which starts a fresh Python.
+A server process imports the packages once, and forks for each program. The new process becomes a child of the caller.
+Its process id, signals, exit code, environment, folder and files are all real. Any processes that it starts are
+preloaded too. Tests of start-up, imports, installation and memory use `subprocess`, which starts a fresh Python.
 """
 
 import atexit
@@ -48,15 +48,15 @@ PACKAGES = (
     "socketio",
     "uvicorn.protocols.http.h11_impl",
 )
-"""Ours, and libraries that they import on first use. NiceGUI is missing, since it reads its settings when imported."""
+"""Our packages, and libraries that they import lazily. NiceGUI is left out, since it reads its settings on import."""
 PROGRAMS = {f"bitfleet-{name}": f"{name}.cli" for name in ("aggregator", "edge", "export")}
 """Installed commands, and the modules whose `main` they call."""
 PR_SET_CHILD_SUBREAPER = 36
-"""Who has this set becomes the parent of descendants whose own parent ends."""
+"""A process with this flag adopts its orphaned descendants."""
 COLLECT_EVERY = 20_000
 """New objects between two garbage collections. With Python's default of 700, they take 4 % of the time."""
 ROOM = " " * 4096
-"""An argument of the server, in whose place its forks write their own command line."""
+"""A padding argument for the server. Its forks overwrite it with their own command line."""
 
 
 @dataclass(frozen=True)
@@ -69,7 +69,7 @@ class Program:
     new_session: bool = False
 
     def run(self) -> None:
-        """Be that program, to its end."""
+        """Run the program in this process."""
         if Path(self.arguments[0]).name in PROGRAMS:
             sys.argv = self.arguments
             importlib.import_module(PROGRAMS[Path(self.arguments[0]).name]).main()
@@ -78,7 +78,7 @@ class Program:
         if rest[0] == "-m":
             sys.path[:0] = [] if is_safe else [self.folder]
             sys.argv = rest[1:]
-            sys.modules.pop(rest[1], None)  # it runs anew, as __main__
+            sys.modules.pop(rest[1], None)  # so that it runs again, as __main__
             runpy.run_module(rest[1], run_name="__main__", alter_sys=True)
         else:
             sys.path[:0] = [] if is_safe else [str(Path(rest[0]).resolve().parent)]
@@ -87,20 +87,20 @@ class Program:
 
 
 def _without_options(arguments: list[str]) -> tuple[bool, list[str]]:
-    """Whether Python is told to import nothing from beside the program, and the arguments after that."""
+    """Return whether Python was given -P or -I, and the remaining arguments."""
     is_safe = arguments[:1] in (["-P"], ["-I"])
     return is_safe, arguments[is_safe:]
 
 
 def is_ours(arguments: list[str]) -> bool:
-    """Whether a command is an installed one of ours, or Python with a module or a file."""
+    """Whether a command is one of our programs, or Python with a module or a file."""
     _, rest = _without_options(arguments[1:])
     is_python = arguments[0] == sys.executable and bool(rest) and (rest[0] == "-m" or rest[0].endswith(".py"))
     return is_python or Path(arguments[0]).name in PROGRAMS
 
 
 class Server:
-    """The side of a server process that asks it for others."""
+    """A connection to the server, for requesting new processes."""
 
     def __init__(self, stream: socket.socket) -> None:
         self._stream, self._lock = stream, threading.Lock()
@@ -126,14 +126,14 @@ Fresh = subprocess.Popen
 
 
 class Popen(Fresh):  # type: ignore[type-arg]
-    """As `subprocess.Popen`, which still starts what is not ours or needs more than a folder and an environment."""
+    """Like `subprocess.Popen`. Other programs, and those that need special options, are started normally."""
 
     server: Server | None = None
     _first = threading.Lock()
 
     @classmethod
     def preload(cls) -> None:
-        """Start the server and wait until it has loaded the packages, unless there is one."""
+        """Start the server if necessary, and wait until it has imported the packages."""
         with cls._first:
             Popen.server = Popen.server or _fresh_server()
 
@@ -161,18 +161,18 @@ class Popen(Fresh):  # type: ignore[type-arg]
 
 
 def run(command: Sequence[str | Path], **options: Any) -> subprocess.CompletedProcess[str]:
-    """Run it to its end; its output is read as text."""
+    """Run a command until it exits, and capture its output as text."""
     with Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, **options) as process:
         output, errors = process.communicate()
     return subprocess.CompletedProcess(command, process.returncode, output, errors)
 
 
 def _fresh_server() -> Server:
-    """A server as a process of its own; it has one thread, so that nothing is missing in its forks."""
+    """Start a server process. It has a single thread, so it is safe to fork."""
     ours, theirs = socket.socketpair()
     with theirs:
         theirs.set_inheritable(True)
-        os.posix_spawn(  # it ends when this process does, unlike a Popen without complaint
+        os.posix_spawn(  # it exits with this process, and a Popen would warn about that
             sys.executable,
             [sys.executable, __file__, str(theirs.fileno()), ROOM],
             os.environ | {"OMP_NUM_THREADS": "1", "PYTHONPATH": str(Path(__file__).parent.parent)},
@@ -185,7 +185,7 @@ def _fresh_server() -> Server:
 
 
 def serve(requests: socket.socket) -> tuple[Program, list[int]]:
-    """Fork for each request until the other side has ended; returns in the new processes."""
+    """Fork for each request until the client exits. Returns only in the new processes."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     while True:
         length, files, _, _ = socket.recv_fds(requests, 8, 3)
@@ -204,14 +204,17 @@ def serve(requests: socket.socket) -> tuple[Program, list[int]]:
             for file in (told, tell, requests.detach()):
                 os.close(file)
             return program, files
-        os.waitpid(between, 0)  # and so the new process is a child of who asked
+        os.waitpid(between, 0)  # the new process is now a child of the caller
         requests.sendall(os.read(told, 8))
         for file in (told, tell, *files):
             os.close(file)
 
 
 def fork_server(files: list[int]) -> tuple[Program, list[int]] | None:
-    """Make a server for the children of this process, while it has one thread; returns in each of them too."""
+    """Fork a server for this process's children while it still has one thread.
+
+    Also returns in each of those children.
+    """
     ours, theirs = socket.socketpair()
     if os.fork() == 0:
         for file in (ours.detach(), *files):
@@ -223,7 +226,7 @@ def fork_server(files: list[int]) -> tuple[Program, list[int]] | None:
 
 
 def become(program: Program, files: list[int]) -> None:
-    """Take over its session, files, folder, environment and name."""
+    """Adopt the program's session, files, folder, environment and name."""
     if program.new_session:
         os.setsid()
     for number, file in enumerate(files):
@@ -245,11 +248,11 @@ def become(program: Program, files: list[int]) -> None:
 
 
 class Become(BaseException):
-    """This process is to go on as another program of ours."""
+    """Tells this process to continue as another of our programs."""
 
 
 def execute(path: str, arguments: Sequence[str], environment: Mapping[str, str] | None = None) -> NoReturn:
-    """As `os.execve`."""
+    """Replaces `os.execve`."""
     if is_ours(list(arguments)):
         raise Become(Program(list(arguments), dict(environment or os.environ), str(Path.cwd())))
     execve(path, arguments, environment or os.environ)
@@ -259,7 +262,7 @@ execve = os.execve
 
 
 def run_to_end(program: Program) -> NoReturn:
-    """Run it and end as Python does, but without taking apart all that was loaded, which takes a second."""
+    """Run a program and exit as Python does, but skip the teardown of modules, which takes a second."""
     code = 0
     try:
         program.run()
@@ -299,7 +302,7 @@ if __name__ == "__main__":
     gc.set_threshold(COLLECT_EVERY)
     assert len(list(Path("/proc/self/task").iterdir())) == 1
     requests = socket.socket(fileno=int(sys.argv[1]))
-    requests.send(b"1")  # it is ready
+    requests.send(b"1")  # signals that the server is ready
     program, files = serve(requests)
     while deeper := fork_server(files):
         program, files = deeper

@@ -1,4 +1,4 @@
-"""Programs the suite wants: a missing one skips the test by name; in CI the whole run refuses to begin."""
+"""External programs that the suite needs. If one is missing, its tests are skipped; in CI, the run does not start."""
 
 from pathlib import Path
 
@@ -6,7 +6,7 @@ import installed
 import pytest
 
 HEADERS = ("mosquitto.h", "curl/curl.h", "cjson/cJSON.h", "sodium.h", "openssl/evp.h")
-"""Of libraries in C, which are looked for as programs are."""
+"""Headers of C libraries, which are looked up like programs."""
 PROGRAMS = (
     "mosquitto",
     "initdb",
@@ -38,7 +38,7 @@ def find(program: str) -> str | None:
 
 
 def needs(program: str) -> str:
-    """The path of `program`, or skip."""
+    """Return the path of `program`, or skip the test."""
     path = find(program)
     if path is None:
         pytest.skip(f"{program} is not installed")

@@ -1,8 +1,8 @@
-"""`scripts/test --quick`: what one runs between two edits, in less than a minute.
+"""`scripts/test --quick`: a run of less than a minute, for use between edits.
 
-It leaves out what loads torch or starts processes. Of each other file it runs the first tests, each with its first
-parameters, until they have taken `SHARE_S`, and leaves a test that takes longer than `LONGEST_S`. So it needs no list,
-reaches every package, and stays quick however many tests there are.
+It skips files that import torch or start processes. From every other file it runs the first tests, each with its first
+parameters, until they have used `SHARE_S`. It abandons any test that exceeds `LONGEST_S`. So it needs no list, covers
+every package, and stays fast as the suite grows.
 """
 
 import signal
@@ -18,7 +18,7 @@ import pytest
 from hypothesis import settings
 
 SHARE_S, LONGEST_S = 0.06, 0.25
-"""Processor seconds."""
+"""CPU seconds."""
 
 
 def add_option(parser: pytest.Parser) -> None:
@@ -26,7 +26,7 @@ def add_option(parser: pytest.Parser) -> None:
 
 
 class Quick(MetaPathFinder):
-    """The plugin, which also stands before `import torch`."""
+    """The pytest plugin, which also intercepts `import torch`."""
 
     def __init__(self) -> None:
         self._spent_s: Counter[str] = Counter()
@@ -58,7 +58,7 @@ class Quick(MetaPathFinder):
         try:
             return (yield)
         except BaseException:
-            if self._left:  # whatever the test made of being interrupted
+            if self._left:  # regardless of how the test handled the interruption
                 pytest.skip("takes long")
             raise
         finally:
@@ -77,6 +77,6 @@ class Quick(MetaPathFinder):
 
 
 def _starts_processes(names: Iterable[object]) -> bool:
-    """Whether a file, or one that it has a function or class from, knows `subprocess`."""
+    """Whether a file imports `subprocess`, or uses a function or class from a file that does."""
     homes = [sys.modules.get(str(getattr(each, "__module__", ""))) for each in names]
     return any(each is subprocess or getattr(each, "subprocess", None) is subprocess for each in [*names, *homes])

@@ -80,7 +80,7 @@ def upload(fleet: Fleet, *faulty: str) -> None:
 
 
 def install(fleet: Fleet) -> list[float]:
-    """Devices run the models that they were offered; returns the accuracy of each offer."""
+    """Let devices install the models that they were offered, and return the accuracy of each offer."""
     fleet.run()
     rated, found = {row.digest: row.accuracy for row in fleet.rows(Export)}, []
     for device in fleet.devices.values():

@@ -1,4 +1,4 @@
-"""A real service at work in this process, and real agents as processes of their own."""
+"""A real service running in this process, and real agents in separate processes."""
 
 import signal
 import subprocess
@@ -44,7 +44,7 @@ def config_of(folder: Path, **changes: Any) -> Config:
 
 @contextmanager
 def running(config: Config) -> Iterator[tuple[Service, httpx.Client]]:
-    """A service at work, and an administrator at its door."""
+    """Run a service, and yield it with an administrator's HTTP client."""
     with open_service(config) as service:
         thread = threading.Thread(target=service.run)
         thread.start()
@@ -69,7 +69,7 @@ def token_of(http: httpx.Client, **fields: Any) -> str:
 
 @contextmanager
 def agent(folder: Path, *arguments: str | Path, **environment: str) -> Iterator[subprocess.Popen[str]]:
-    """`bitfleet-edge run` as a process, ended with the block."""
+    """Run `bitfleet-edge run` as a process for the duration of the block."""
     log = folder / "agent.log"
     with log.open("w") as output:
         process = subprocess.Popen(

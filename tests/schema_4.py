@@ -1,4 +1,4 @@
-"""The first released schema of the database: a real one of SQLite's, and how to make any of today's one again."""
+"""The first released database schema: a real SQLite file, and a way to downgrade a current database to it."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""Our installed commands for a shell, whose work preloaded processes do."""
+"""Our commands for use in a shell, run by preloaded processes."""
 
 import json
 import os
@@ -30,7 +30,7 @@ sys.exit(stream.recv(1)[0])
 
 @contextmanager
 def shell_commands(folder: Path) -> Iterator[Path]:
-    """Make the folder, which is for the shell's PATH; commands work as long as the block runs."""
+    """Create the folder, which belongs on the shell's PATH. The commands work for the duration of the block."""
     folder.mkdir()
     for name in preloaded.PROGRAMS:
         (folder / name).write_text(COMMAND)
@@ -54,10 +54,10 @@ def _accept(listener: socket.socket) -> None:
 
 
 def _work(stream: socket.socket) -> None:
-    """Start what one command asks for; it gets the command's signals, and dies with it."""
+    """Start the process that a command requests. It receives the command's signals, and dies with it."""
     length, files, _, _ = socket.recv_fds(stream, 8, 3)
     for file in files:
-        os.set_inheritable(file, False)  # else every process that starts now keeps them open
+        os.set_inheritable(file, False)  # otherwise every process started from now on would keep them open
     request = stream.recv(int.from_bytes(length, "big"), socket.MSG_WAITALL)
     arguments, environment, folder = json.loads(request)
     process = preloaded.Popen(arguments, env=environment, cwd=folder, stdin=files[0], stdout=files[1], stderr=files[2])

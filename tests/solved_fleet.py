@@ -1,4 +1,4 @@
-"""Fleets whose classifier is solved, with devices that add up features of pictures which tests make."""
+"""Fleets with a solved classifier, whose devices sum the features of synthetic pictures."""
 
 import time
 from collections.abc import Mapping
@@ -53,7 +53,7 @@ def features(name: str, numbers: range, noise: float = 20.0) -> np.ndarray:
 def sums_of(
     pictures: Mapping[str, range], classes: tuple[str, ...], called: Mapping[str, str], noise: float = 20.0
 ) -> FeatureSums:
-    """What a device sends; `called` has the classes whose folder has a wrong name."""
+    """Compute a device's sums. `called` has the classes whose folders have a wrong name."""
     parts = []
     for name, numbers in pictures.items():
         if called.get(name, name) not in classes:
@@ -90,7 +90,7 @@ def joined(fleet: Fleet, name: str, called: Mapping[str, str] | None = None, **p
 
 
 def round_of(fleet: Fleet) -> None:
-    """One round, in which all who are asked answer."""
+    """Run one round, in which every selected device answers."""
     fleet.clock.pass_(solving.PACE_S + 1)
     fleet.run()
     for device in fleet.devices.values():
@@ -100,7 +100,7 @@ def round_of(fleet: Fleet) -> None:
 
 
 def layer(fleet: Fleet) -> dict[str, bytes]:
-    """What answers each class."""
+    """Return the classifier's parameters for each class."""
     tensors, owner = fleet.model().shared, fleet.model().network.layers[-1].name
     with fleet.context.store.reading() as session:
         names = classes.for_models(session)
@@ -110,7 +110,7 @@ def layer(fleet: Fleet) -> dict[str, bytes]:
 
 
 def right(fleet: Fleet, **pictures: range) -> float:
-    """Which part of some pictures the newest model recognises."""
+    """Return the fraction of these pictures that the newest model classifies correctly."""
     row = fleet.rows(Model)[-1]
     with fleet.context.store.reading() as session:
         names = classes.for_models(session)
@@ -123,6 +123,6 @@ def right(fleet: Fleet, **pictures: range) -> float:
 
 
 def step(fleet: Fleet, row: Model) -> float:
-    """What a code of the features stands for."""
+    """Return the real value of one feature code."""
     with fleet.context.store.reading() as session:
         return backbone.features_step(fleet.context.models, backbone.quantized(session, row.backbone)["W8A8"])

@@ -1,4 +1,4 @@
-"""What the store must do, wherever its tables are: what is committed stays, all of it or nothing."""
+"""The tests that the store must pass on any database: transactions are atomic and durable."""
 
 from pathlib import Path
 
@@ -19,7 +19,7 @@ def filled(where: Path | str) -> None:
 
 
 class StoreContract:
-    """Inherit, and have a fixture `where` that names a database which is not there or empty."""
+    """Inherit, and define a fixture `where` that names a missing or empty database."""
 
     def test_what_was_committed_is_there_after_reopening(self, where: Path | str) -> None:
         filled(where)

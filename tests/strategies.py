@@ -1,4 +1,4 @@
-"""Generated values that more than one test file draws: small networks, their tensors, messages."""
+"""Generated values that several test files use: small networks, their tensors, and messages."""
 
 from dataclasses import fields
 from typing import Any
@@ -21,7 +21,7 @@ PRECISIONS = tuple(Precision.parse(name) for name in ("fp32", "W8A8", "W4A8", "W
 
 
 def usual_stem(family: str) -> str:
-    """What a spec says of the first of a family's stems."""
+    """Return the spec's option for a family's first stem."""
     stem = next(iter(FAMILIES[family].stems), "")
     return f",stem={stem}" if stem else ""
 

@@ -1,4 +1,4 @@
-"""Classes of a real fleet: devices with different folders learn the same ones, and a person is asked about the rest."""
+"""Classes in a real fleet: devices with different folders learn the same classes, and the operator decides the rest."""
 
 import json
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Devices that join, change fleets, leave, are revoked and copied: real aggregators, brokers and agents."""
+"""Devices that join, change fleets, leave, or are revoked or copied, with real aggregators, brokers and agents."""
 
 import shutil
 from pathlib import Path

@@ -40,7 +40,7 @@ def children_of(folder: Path) -> list[str]:
 
 
 def test_the_demo_tells_its_story_and_leaves_no_process(tmp_path: Path) -> None:
-    """With the broker that everybody has; tests/chaos and the service's tests have Mosquitto too."""
+    """Uses the embedded broker; tests/chaos and the service's tests also cover Mosquitto."""
     digits, data = handwritten(), tmp_path / "digits.npz"
     np.savez(data, pictures=digits.pictures_NCHW[:900].repeat(4, 2).repeat(4, 3), labels=digits.labels_N[:900])
     command = demo(tmp_path, "--devices", "3", "--rounds", "2", "--broker", "embedded", "--data", str(data))
@@ -60,7 +60,7 @@ def test_the_demo_tells_its_story_and_leaves_no_process(tmp_path: Path) -> None:
 
 
 def test_photographs_start_from_a_pretrained_network(tmp_path: Path) -> None:
-    """The one that users download, too."""
+    """Uses the same network that users download."""
     for kind in ("animals/birds", "food/fruit", "plants/flowers", "town/roadsigns"):
         (tmp_path / "pictures" / Path(kind).name).mkdir(parents=True)
         for file in photographs(kind):
@@ -122,7 +122,7 @@ def test_a_wrong_option_is_named(
     arguments: list[str],
     complaint: str,
 ) -> None:
-    """The command's own entry point, without a process for each of them."""
+    """Calls the command's entry point directly, to avoid a process for each case."""
     monkeypatch.setattr(sys, "argv", [*demo(tmp_path)[1:], *arguments])
     handler = signal.getsignal(signal.SIGTERM)
     try:

@@ -1,4 +1,4 @@
-"""Names and contents of files are text wherever they are shown, and settings are read back as they were written."""
+"""File names and contents are shown as plain text everywhere, and settings are read back as they were written."""
 
 import io
 import logging
@@ -41,7 +41,7 @@ MARKDOWN = MarkdownIt("commonmark").enable("table")
 
 
 def _file_name(text: str) -> str:
-    """`text` as far as it can be a file's name; one that is cut within a letter ends in a lone surrogate."""
+    """Turn `text` into a file name. If it is cut inside a character, it ends in a lone surrogate."""
     plain = text.replace("/", "").replace("\0", "").encode("utf-8", "surrogateescape")
     return "p" + plain[:120].decode("utf-8", "surrogateescape")
 

@@ -1,6 +1,6 @@
-"""Text of devices, operators and files is shown wherever it goes, and obeyed nowhere.
+"""Text from devices, operators and files is displayed everywhere, and interpreted nowhere.
 
-Fields are taken from the messages and requests themselves, so that a new one is filled as well.
+The fields come from the messages and requests themselves, so new ones are covered automatically.
 """
 
 import json
@@ -45,20 +45,20 @@ from protocol.schema import Text
 from protocol.slot import Contents
 
 EXAMPLES = settings(max_examples=4, derandomize=True, database=None, phases=[Phase.generate])
-"""Each fills every field and reads every place, so that a few go a long way."""
+"""Each example fills every field and reads every output, so a few are enough."""
 SENT = {
     f"{message.__name__}.{item.name}": item.metadata["kind"].limit
     for message in (Birth, Telemetry, Decline)
     for item in fields(message)
     if isinstance(item.metadata["kind"], Text) and item.name != "task"
 }
-"""What a device says in its own words, and how many characters of it; `task` names an offer."""
+"""The free-text fields of devices, and their maximum lengths. `task` refers to an offer."""
 ASKED = {"TokenRequest": "/tokens", "QuarantineRequest": "/devices/pi-0/quarantine"}
-"""Where an operator's words go, by what the API calls them."""
+"""The free-text fields of operators, by their names in the API."""
 LABELS = {"GroupRequest.group", "NameRequest.name", "TokenRequest.group"} | {
     f"ClassesRequest.{name}" for name in ("name", "same_as", "new_name")
 }
-"""Names that are refused with anything that is not shown (`members.labels`, `protocol.class_names`)."""
+"""Names that are rejected if they contain unprintable characters (`members.labels`, `protocol.class_names`)."""
 TYPED = {
     f"{name}.{key}": 200
     for name, model in (vars(device_schemas) | vars(models) | vars(members)).items()
@@ -67,10 +67,10 @@ TYPED = {
     if item.annotation is str and not any(getattr(each, "pattern", None) for each in item.metadata)
     if f"{name}.{key}" not in LABELS
 }
-"""What an operator writes in their own words."""
+"""Free text that an operator enters."""
 COMMIT = "bundle's commit"
 CLASS = "d\u202eog\x1b[2J"
-"""A class of one device, which a person is asked about."""
+"""A class of one device, which the operator is asked about."""
 TABLES = {
     "status": ("Telemetry.lifecycle", "QuarantineRequest.reason"),
     "explain": ("QuarantineRequest.reason",),
@@ -79,16 +79,16 @@ TABLES = {
     "agents list": (COMMIT, "Birth.failure"),
     "agents devices": ("Birth.version", "Birth.failure"),
 }
-"""Whose text the commands of `bitfleet-aggregator` show."""
+"""Which text each `bitfleet-aggregator` command shows."""
 ANSWERS = ("/status", "/devices/pi-0", "/rounds/1", "/tokens", "/audit?newest_first=true", "/agents", "/agents/devices")
-"""Of the API; together they show everything."""
+"""API responses that together show everything."""
 
 PROCESS = {"version", "implementation", "major", "minor", "patchlevel"}
-"""Labels of what the metrics' library tells of Python."""
+"""Labels of the metrics that the Prometheus library adds about Python."""
 
 
 class Log(logging.Handler):
-    """The aggregator's log as people and as programs read it."""
+    """The aggregator's log, as text and as JSON."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -101,7 +101,7 @@ class Log(logging.Handler):
 
 @dataclass(repr=False)
 class Place:
-    """A fleet, and everything that shows what is written in it."""
+    """A fleet, and every output that shows its text."""
 
     fleet: Fleet
     api: ApiContext
@@ -124,7 +124,7 @@ class Place:
         self._try_agent(said[COMMIT], said["Birth.failure"])
 
     def _try_agent(self, commit: str, failure: str) -> None:
-        """A new agent goes to the one device that takes it, and fails there."""
+        """Roll out a new agent to the only device that accepts it, where it fails."""
         shared, number, tester = self.fleet.shared, next(self.number), self.fleet.devices["tester"]
         digest = shared.blobs.put(str(number).encode())
         plan = Plan(shares=(1.0,), tolerance=0.0, soak_s=1.0)
@@ -220,7 +220,7 @@ def test_what_devices_and_operators_write_is_text_everywhere(place: Place, said:
     place.log.lines.clear()
     place.fill(said)
 
-    others = {"logs", "forget"}  # which ask the device itself, and remove it
+    others = {"logs", "forget"}  # these contact the device itself, or remove it
     for name in set(_commands(get_command(aggregator))) - others:
         command = "explain pi-0" if name == "explain" else name
         out = place.printed(command)

@@ -1,4 +1,4 @@
-"""A guarded fleet: real certificates, a real Mosquitto, a real agent that joins, trains and is shut out."""
+"""A fleet with TLS: real certificates, a real Mosquitto, and a real agent that joins, trains and is revoked."""
 
 import json
 from pathlib import Path
@@ -52,7 +52,7 @@ def test_an_agent_joins_by_fingerprint_trains_is_revoked_and_is_cut_off(tmp_path
 
 @pytest.mark.parametrize("kind", ["other fleet", "plain", "no token"])
 def test_a_device_that_is_led_astray_says_nothing_and_says_why(tmp_path: Path, kind: str) -> None:
-    """BF-096: the token goes to nobody but whom its authority certifies."""
+    """BF-096: the token is sent only to a server that the token's authority has certified."""
     with running(config_of(tmp_path)) as (service, http):
         token, url = token_of(http), service.endpoint.http
         wrong = {
@@ -75,7 +75,7 @@ def test_a_device_that_is_led_astray_says_nothing_and_says_why(tmp_path: Path, k
 
 
 def test_what_is_forged_replayed_or_anothers_is_refused_and_counted_for_all_to_see(tmp_path: Path) -> None:
-    """BF-003, BF-011, BF-016, BF-019, over a real broker, with a good certificate: let in is not believed."""
+    """BF-003, BF-011, BF-016, BF-019, over a real broker: a valid certificate does not make messages trusted."""
     key, other = SigningKey(bytes(32)), SigningKey(bytes(range(32)))
     trust = Trust(tmp_path / "device")
     trust.folder.mkdir()
@@ -114,7 +114,7 @@ def test_the_embedded_broker_is_for_loopback_alone(tmp_path: Path) -> None:
 
 
 def test_where_an_operator_approves_a_device_waits_for_it(tmp_path: Path) -> None:
-    """BF-097; and without TLS, as on loopback."""
+    """BF-097. This runs without TLS, as on loopback."""
     asked = {"device": "pi-1", "public_key": SigningKey(bytes(32)).public.raw.hex()}
     with running(config_of(tmp_path, broker="embedded", tls="off", approve="manual")) as (_, http):
         first = http.post("/api/v1/join", json=asked | {"token": token_of(http)})

@@ -1,4 +1,4 @@
-"""The direction of imports, held by import-linter; a broken contract prints its reason."""
+"""import-linter enforces the direction of imports. A broken contract prints its reason."""
 
 import subprocess
 import sys
@@ -52,7 +52,7 @@ def test_imports_that_point_up_are_caught(tmp_path: Path) -> None:
 
 
 def test_a_question_to_a_running_aggregator_loads_no_server_and_no_solver() -> None:
-    """Else every command, `--help` too, would take seconds."""
+    """Otherwise every command, even `--help`, would take seconds."""
     loads = "import sys, aggregator.cli; print(*sys.modules)"
     loaded = subprocess.run([sys.executable, "-c", loads], cwd=ROOT, capture_output=True, text=True, check=True)
     assert {"fastapi", "onnx", "onnxruntime", "scipy", "sqlalchemy"}.isdisjoint(loaded.stdout.split())
@@ -65,14 +65,14 @@ def test_a_service_keeps_no_memory_for_a_solver_that_most_fleets_never_ask() -> 
 
 
 def test_an_agent_keeps_no_memory_for_what_people_ask_of_it() -> None:
-    """Of these it uses none while it waits for work, and it waits most of the time."""
+    """It needs none of these while it is idle, which is most of the time."""
     loads = "import sys, edge.cli; print(*sys.modules)"
     loaded = subprocess.run([sys.executable, "-c", loads], cwd=ROOT, capture_output=True, text=True, check=True)
     assert {"typer", "rich", "PIL", "cryptography.x509", "onnxruntime", "torch"}.isdisjoint(loaded.stdout.split())
 
 
 def test_a_trainer_keeps_no_memory_for_a_compiler() -> None:
-    """torch loads its own as soon as one of its optimizers takes a step."""
+    """torch loads its compiler as soon as one of its optimizers takes a step."""
     step = "step_of('resnet18:width=0.0625,stem=3x3,input=1x8x8,classes=10', 'W4A8', 8)()"
     loads = f"import sys; from edge.training.stepping import step_of; {step}; print(*sys.modules)"
     loaded = subprocess.run([sys.executable, "-c", loads], cwd=ROOT, capture_output=True, text=True, check=True)

@@ -1,6 +1,6 @@
-"""A fleet of all kinds of devices: agents with and without torch, the small client in C, and a virtual device.
+"""A fleet of all kinds of devices: agents with and without torch, the small C client, and a virtual device.
 
-Real rounds of both kinds, over a broker that is not ours.
+It runs real rounds of both kinds, over a third-party broker.
 """
 
 from pathlib import Path
@@ -27,7 +27,7 @@ from protocol.topics import Topics
 pytestmark = pytest.mark.long
 
 WITHOUT_TORCH = "import sys\nsys.modules['torch'] = sys.modules['edge.training.engine._kernels'] = None\n"
-"""As `sitecustomize`, for an agent and all its children: nobody finds PyTorch, or the compiled training engine."""
+"""A `sitecustomize` that hides PyTorch and the compiled training engine from an agent and its children."""
 
 
 def test_devices_of_all_kinds_learn_together(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""Virtual devices that come and go over a real broker: every update is merged once, late, or refused with a reason."""
+"""Virtual devices come and go over a real broker. Every update is merged once, late, or rejected with a reason."""
 
 import sqlite3
 from contextlib import closing
@@ -26,7 +26,7 @@ JOB = {
 
 
 def test_no_update_of_devices_that_come_and_go_is_lost_or_counted_twice(tmp_path: Path) -> None:
-    """BF-021, BF-024, BF-025: and an accountant that finds nothing would find it if there were something."""
+    """BF-021, BF-024, BF-025. Also checks that the accountant detects a planted fault."""
     with LocalFleet(tmp_path, JOB) as fleet:
         fleet.populate(24, processes=2, churn=0.3, absence_s=2.0, training_s=0.5)
         fleet.command("churn")
@@ -48,7 +48,7 @@ def _over(fleet: LocalFleet) -> bool:
 
 
 def _spoil(state: Path) -> None:
-    """An update that the books say was refused, though its device holds a receipt."""
+    """Mark an update as rejected in the database, although its device has a receipt."""
     with closing(sqlite3.connect(state / DATABASE)) as connection, connection:
         connection.execute(
             "UPDATE updates SET accepted = 0 WHERE task = (SELECT task FROM updates WHERE accepted LIMIT 1)"

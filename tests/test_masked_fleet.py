@@ -1,4 +1,4 @@
-"""Secure aggregation in a real fleet of processes, killed on the way: no single vote is anywhere but on its device."""
+"""Secure aggregation in a real fleet whose processes are killed: individual votes never leave their device."""
 
 import json
 import shutil
@@ -53,7 +53,7 @@ KINDS = {"birds": "animals/birds", "flowers": "plants/flowers", "fruit": "food/f
 NETWORK = resnet18(width=0.0625, stem="3x3", input_shape=(3, 32, 32), classes=4)
 SOLVED = {"classes": list(KINDS), "classifier": "solved", "precisions": ["W8A8"]}
 PIECE = 24
-"""Bytes that no two random strings have in common."""
+"""A length at which two random strings never share a substring."""
 
 
 def test_a_killed_fleet_ends_its_round_and_nobody_holds_a_single_vote(tmp_path: Path) -> None:
@@ -98,7 +98,7 @@ def test_a_killed_fleet_ends_its_round_and_nobody_holds_a_single_vote(tmp_path: 
 
 
 def test_a_solved_classifier_is_that_of_all_pictures_on_one_device(tmp_path: Path) -> None:
-    """BF-136: and nobody sees the sums of a single one."""
+    """BF-136. Nobody sees the sums of a single device."""
     pictures = {
         "attic": {"birds": slice(0, 6), "fruit": slice(0, 3)},
         "cellar": {"flowers": slice(0, 9)},
@@ -150,16 +150,16 @@ def identity(folder: Path) -> str:
 
 
 def waits(api: AggregatorApi) -> list[dict]:
-    """The problem of a round that waits for its helper; none while the aggregator starts."""
+    """Return the problem of a round that waits for its helper, or nothing while the aggregator starts."""
     with suppress(HTTPError):
         return [problem for problem in api.get("/api/v1/status")["problems"] if problem["kind"] == "helper"]
     return []
 
 
 def unmasked(state: Path, helper: Path) -> tuple[list[bytes], list[bytes]]:
-    """The single votes of all devices, as they would be stored in any form, and the updates that were sent.
+    """Return each device's votes in every form in which they could be stored, and the updates that were sent.
 
-    Only here, where one person has the helper's key and the aggregator's folder, can anybody compute them.
+    This is only possible because the test has both the helper's key and the aggregator's folder.
     """
     with closing(sqlite3.connect(state / DATABASE)) as connection:
         ((digest,),) = connection.execute("SELECT device_set FROM rounds")
@@ -182,7 +182,7 @@ def unmasked(state: Path, helper: Path) -> tuple[list[bytes], list[bytes]]:
 
 
 def pieces_in(secrets: list[bytes], places: list[bytes]) -> Iterator[bool]:
-    """Whether each of some pieces is in any place."""
+    """For each of some pieces, whether it occurs anywhere."""
     for secret in secrets:
         for at in range(0, len(secret) - 8 * PIECE, max(8 * PIECE, len(secret) // 8)):
             piece = secret[at : at + (PIECE if len(set(secret)) > 2 else 8 * PIECE)]

@@ -1,4 +1,4 @@
-"""A user's files in the current folder hide no module from the processes that the programs start."""
+"""A user's files in the current folder do not shadow modules in the processes that our programs start."""
 
 import os
 import subprocess
@@ -16,7 +16,7 @@ from protocol.precision import Precision
 
 @pytest.fixture(autouse=True)
 def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Where a user works on files of the same names as ours, and as one of Python's."""
+    """A working folder with files named like our modules, and like one of Python's."""
     for name in ("protocol", "aggregator", "edge", "pickle"):
         (tmp_path / f"{name}.py").write_text("raise RuntimeError('the user file was imported')\n")
     monkeypatch.chdir(tmp_path)
@@ -38,7 +38,7 @@ def test_models_are_exported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("PYTHONSAFEPATH", raising=False)
     pictures = np.zeros((1, 1, 8, 8), np.uint8)
     jobs = []
-    for precision in map(Precision.parse, ("W8A8", "W4A8")):  # a single one is made without another process
+    for precision in map(Precision.parse, ("W8A8", "W4A8")):  # a single export needs no other process
         jobs.append(ExportJob(SMALL, precision, random_tensors(SMALL, precision, seed=0), pictures, None, {}))
     outcomes = export_all(jobs)
     assert [type(outcome).__name__ for outcome in outcomes] == ["Export", "Export"], outcomes

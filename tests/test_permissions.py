@@ -1,4 +1,4 @@
-"""docs/permissions.md is what the code grants, and what a real fleet does for everybody who asks."""
+"""docs/permissions.md matches what the code grants, and what a real fleet allows each kind of caller."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -25,7 +25,7 @@ from protocol.signing import SigningKey
 pytestmark = pytest.mark.preloaded
 
 NOTHING = {"name": "ghost", "number": "99", "task": "none", "version": "99", "token": "none", "digest": "0" * 64}
-"""Names that nothing has: whoever may ask is told so, and no request changes what the next one meets."""
+"""Names that do not exist. An authorized caller gets "not found", and no request affects the next."""
 
 
 def test_the_page_is_what_the_code_grants() -> None:
@@ -34,12 +34,12 @@ def test_the_page_is_what_the_code_grants() -> None:
 
 @dataclass
 class Somebody:
-    """Who asks: with a user's token, as a device with its key, or with nothing.
+    """A caller with a user's token, a device's key, or no credentials.
 
     Attributes:
-        headers: of requests.
-        joining: the body with which a device asks the aggregator.
-        trust: keeps a device's certificate, if it has one.
+        headers: the headers of its requests.
+        joining: the body of a device's join request.
+        trust: holds a device's certificate, if it has one.
     """
 
     headers: dict[str, str]
@@ -49,7 +49,7 @@ class Somebody:
 
 @pytest.fixture(scope="module")
 def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[httpx.Client, str, dict[str, Somebody]]]:
-    """A guarded fleet that somebody of every kind knows; its broker."""
+    """A fleet with TLS and a caller of every kind, and its broker."""
     folder = tmp_path_factory.mktemp("permissions")
     with running(config_of(folder, approve="manual")) as (service, admin), urllib3.PoolManager() as plain:
         secret, authority = split_token(token_of(admin, uses=9))
@@ -76,7 +76,7 @@ def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[httpx.Clie
             asks = {"device": name, "public_key": key.public.raw.hex(), "signature": signature}
             people[who] = Somebody(headers, asks, trust)
         del admin.headers["Authorization"]
-        admin.headers["Host"] = "fleet.lan"  # as from another machine: here, nobody may read
+        admin.headers["Host"] = "fleet.lan"  # as if from another machine, since anonymous callers may read on loopback
         yield admin, service.endpoint.broker, people
 
 
@@ -91,7 +91,7 @@ def test_everybody_may_request_what_the_page_says(
 
 
 def _status(http: httpx.Client, somebody: Somebody, route: APIRoute) -> int:
-    """Of a request about something that does not exist."""
+    """Return the status of a request for something that does not exist."""
     (method,) = route.methods
     more: dict[str, object] = {"json": BODIES.get(route.name, {})} if method in {"POST", "PUT"} else {}
     if route.name == "join":
@@ -109,7 +109,7 @@ def _status(http: httpx.Client, somebody: Somebody, route: APIRoute) -> int:
 @needs_mosquitto
 @pytest.mark.parametrize("who", permissions.WHO)
 def test_members_alone_reach_the_broker(fleet: tuple[httpx.Client, str, dict[str, Somebody]], who: str) -> None:
-    """What they may do there is tried in tests/aggregator/test_access.py, topic by topic."""
+    """tests/aggregator/test_access.py checks their rights for each topic."""
     _, broker, people = fleet
     refusal = certificate_rejected(BrokerUrl.parse(broker), people[who].trust.broker(FLEET))
     assert (refusal == "") == (who == "member"), refusal

@@ -1,4 +1,4 @@
-"""Preloaded processes are what `subprocess` would start: children with a folder, files, signals and exit codes."""
+"""Preloaded processes behave like those of `subprocess`: children with a folder, files, signals and exit codes."""
 
 import os
 import signal

@@ -1,4 +1,4 @@
-"""What an operator learns of a device that goes wrong, from a real fleet: the cause, the log, and that it is gone."""
+"""What a real fleet tells an operator about a failing device: the cause, its log, and that it is gone."""
 
 import subprocess
 import sys
@@ -66,7 +66,7 @@ def test_a_misconfigured_agent_and_a_killed_one_are_named(tmp_path: Path) -> Non
 
 
 def test_the_page_shows_the_log_of_an_agent(tmp_path: Path) -> None:
-    """The aggregator is a process, since there can be one web page in each."""
+    """The aggregator runs as a process, since a process can have only one web page."""
     (tmp_path / "broken.npz").write_bytes(b"no archive")
     state, device = tmp_path / "state", tmp_path / "device"
     device.mkdir()

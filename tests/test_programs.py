@@ -1,4 +1,4 @@
-"""What all three programs have: their version, help in its short form, and completion in shells."""
+"""What all three programs share: a version, short help, and shell completion."""
 
 import os
 import subprocess

@@ -1,6 +1,6 @@
-"""What an earlier version stored still opens, and its fleet goes on as it was.
+"""Data stored by an earlier version still opens, and its fleet continues unchanged.
 
-`scripts/lib/stored_fleet.py` says what there is.
+`scripts/lib/stored_fleet.py` describes the data.
 """
 
 import json
@@ -43,7 +43,7 @@ SETTINGS = (
 
 @pytest.fixture(params=SNAPSHOTS, ids=lambda archive: archive.parent.name)
 def stored(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
-    """The folder in which it lies."""
+    """The folder of a stored fleet."""
     with tarfile.open(request.param) as archive:
         archive.extractall(tmp_path, filter="data")
     return tmp_path
@@ -71,7 +71,7 @@ def test_a_fleet_goes_on_with_the_settings_that_it_had(stored: Path) -> None:
         eventually(lambda: every_device("status", "online"), "both devices", within_s=300)
         http.post("/api/v1/rounds/resume")
         eventually(lambda: every_device("model_version", job.last_round), "the last round's model", within_s=600)
-        # Fewer bits take as long on this device. Earlier versions counted them as cheaper, and gave it W4A8 for that.
+        # Fewer bits are no faster on this device. Earlier versions counted them as cheaper, and so gave it W4A8.
         before["pi-2"]["precision"] = "W8A8"
         changed = {
             "broadcast": True,  # both have one model now
@@ -85,7 +85,7 @@ def test_a_fleet_goes_on_with_the_settings_that_it_had(stored: Path) -> None:
 
 
 def use_free_ports(folder: Path) -> None:
-    """Move the fleet to other ports: another program may have its own."""
+    """Move the fleet to free ports, since another program may be using its old ones."""
     endpoint = folder / "aggregator" / "endpoint.json"
     known = json.loads(endpoint.read_text())
     moves = {urlsplit(known[name]).port: ports.quiet_port("127.0.0.1") for name in ("http", "broker")}
@@ -165,7 +165,7 @@ def weights_of(folder: Path) -> Path:
 
 
 def export(*arguments: str | Path) -> dict[str, Any]:
-    """What a command of `bitfleet-export` answers."""
+    """Run a `bitfleet-export` command, and return its result."""
     done = CliRunner().invoke(export_commands, [*map(str, arguments), "--json"])
     assert done.exit_code == 0, done.output
     answer: dict[str, Any] = json.loads(done.stdout)

@@ -1,4 +1,4 @@
-"""Programs written for an earlier version keep working: what it offered in public is still there."""
+"""Programs written for an earlier version keep working, because its public interface still exists."""
 
 import subprocess
 import sys
@@ -11,7 +11,7 @@ from surface import missing
 from protocol.old_names import RENAMED
 
 ROOT = Path(__file__).parent.parent
-pytestmark = [pytest.mark.preloaded, pytest.mark.timeout(600)]  # it imports everything, on whatever machine
+pytestmark = [pytest.mark.preloaded, pytest.mark.timeout(600)]  # it imports everything, which is slow on some machines
 
 SNAPSHOTS = sorted((ROOT / "tests" / "golden" / "compatibility").glob("*/surface.json"))
 EARLIER = {
@@ -24,7 +24,7 @@ EARLIER = {
     "modules": {"edge.config": None, "edge.wings": None},
     "python": {"edge.config": {"WINGS": None, "read_config": ["path", "wings"], "Config": {"__init__": [], "fly": []}}},
 }
-"""What there is, and one thing of each kind that there is not."""
+"""Some existing things, and one missing thing of each kind."""
 MISSING = [
     "command bitfleet-edge fly",
     "command bitfleet-edge run: --wings",
@@ -42,7 +42,7 @@ MISSING = [
 
 @pytest.mark.parametrize("file", SNAPSHOTS, ids=lambda file: file.parent.name)
 def test_nothing_is_missing_that_an_earlier_version_offered(file: Path) -> None:
-    """In a process of its own, since it imports every module."""
+    """Runs in a separate process, since it imports every module."""
     command = [sys.executable, ROOT / "scripts" / "lib" / "surface.py"]
     told = subprocess.run(command, cwd=ROOT, input=file.read_text(), capture_output=True, text=True, check=False)
     assert (told.returncode, told.stdout) == (0, ""), told.stderr

@@ -1,4 +1,4 @@
-"""A token of one kind is not stored or sent where the other belongs, and need not stand on a command line."""
+"""A token is never stored or sent in place of the other kind, and need not appear on a command line."""
 
 from pathlib import Path
 
@@ -21,7 +21,7 @@ app = typer.Typer()
 
 @app.command()
 def show(token: Token = None) -> None:
-    """What `run` and `join` are given."""
+    """Print the token that `run` and `join` receive."""
     print(token)
 
 

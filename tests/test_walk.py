@@ -1,6 +1,6 @@
-"""The way of one update, in one process with real bytes; docs/architecture.md has the same steps.
+"""Follows one update through the system, in one process with real bytes. docs/architecture.md has the same steps.
 
-It follows one tensor, the weight of `layer1.0.conv1`, from the device's training to the model that the device runs.
+It traces one tensor, the weight of `layer1.0.conv1`, from the device's training to the model that the device runs.
 """
 
 from hashlib import sha256
@@ -31,14 +31,14 @@ NETWORK = networks.resnet18(width=0.0625, input_shape=(1, 8, 8), classes=10)
 
 
 def digits() -> Dataset:
-    """Forty real pictures, 8×8 as they come."""
+    """Forty real pictures at their original 8×8."""
     data = load_digits()
     pictures = (data.images[:40, None] * (255 / 16)).astype(np.uint8)
     return Dataset(pictures, data.target[:40].astype(np.int64), tuple(map(str, range(10))), ())
 
 
 def test_a_trained_tensor_reaches_the_model_that_the_device_runs(tmp_path: Path) -> None:
-    """BF-020 to BF-026 in passing: each is tested on its own elsewhere."""
+    """Touches BF-020 to BF-026, each of which has its own test elsewhere."""
     # The tensor's shape follows from the table of layers, protocol/architecture.py.
     spec = next(spec for spec in NETWORK.tensors(Precision.parse("W4A8")) if spec.name == NAME)
     assert spec.shape == (4, 4, 3, 3)
@@ -77,7 +77,7 @@ def test_a_trained_tensor_reaches_the_model_that_the_device_runs(tmp_path: Path)
     (entry,) = outbox.pending()
     assert entry.payload == payload
 
-    # 5. aggregator/uplink/ingest.py: checked, stored, confirmed by a receipt. No broker here, but a function call.
+    # 5. aggregator/uplink/ingest.py: checked, stored, confirmed by a receipt. A function call replaces the broker.
     device.upload(offer, entry.payload, samples=result.report.samples)
     receipt = device.receipt()
     assert (receipt.outcome, receipt.digest) == (Outcome.ACCEPTED, manifest.digest)
@@ -97,12 +97,12 @@ def test_a_trained_tensor_reaches_the_model_that_the_device_runs(tmp_path: Path)
     (member,) = fleet.rows(Device)
     assert (member.precision, "W4A8" in member.reason) == ("W4A8", True)
 
-    # 8. export: integers at that precision, equal to the reference in every bit, or it would not be here.
+    # 8. export: integers at that precision. The file is kept only if it equals the reference in every bit.
     (export,) = fleet.rows(Export)
     (model_offer,) = device.take(ModelOffer)
     assert model_offer.digest.hex() == export.digest
 
-    # 9. edge/inference/runtime.py: verified, tested, installed; and it computes what the weights say.
+    # 9. edge/inference/runtime.py: verified, tested and installed. Its output matches the weights.
     runtime = Runtime(tmp_path / "models")
     slot = ModelSlot(export.digest, export.version, offer.architecture, export.precision)
     runtime.install(fleet.shared.blobs.get(export.digest), slot)

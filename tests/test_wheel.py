@@ -1,4 +1,4 @@
-"""The wheel is one for every Python from 3.11 on."""
+"""One wheel serves every Python from 3.11 on."""
 
 import subprocess
 import sys

@@ -1,4 +1,4 @@
-"""What really goes over a real broker between a real aggregator and real agents, seen by a third party."""
+"""The traffic between a real aggregator and real agents, as an observer on the broker sees it."""
 
 from pathlib import Path
 
@@ -61,7 +61,7 @@ def test_only_small_state_is_retained(heard: tuple[list[MQTTMessage], list[MQTTM
 
 
 def test_chunks_are_never_larger_than_agreed(heard: tuple[list[MQTTMessage], list[MQTTMessage]]) -> None:
-    """BF-031, and BF-002: nothing is said on a topic that is not in the list."""
+    """BF-031, and BF-002: nothing is published on an unlisted topic."""
     said, _ = heard
     chunks = [message for message in said if "/c/" in message.topic]
     assert chunks
@@ -75,7 +75,7 @@ def test_chunks_are_never_larger_than_agreed(heard: tuple[list[MQTTMessage], lis
 
 @pytest.mark.parametrize("time_ms", [0, (1 << 62) - 1])
 def test_a_devices_clock_decides_nothing(tmp_path: Path, time_ms: int) -> None:
-    """BF-018: a Raspberry Pi wakes in 1970, another one is far ahead; both are heard."""
+    """BF-018: one Raspberry Pi boots in 1970 and another is far ahead. Both are accepted."""
     fleet = Fleet(tmp_path)
     (device,) = fleet.join("pi-07")
     device.session = 1

@@ -19,7 +19,7 @@ from protocol.signing import VerifyKey
 from protocol.topics import TopicKind, Topics
 
 CHUNK_BYTES = 2048
-"""So that a small update has several."""
+"""Small enough that even a small update has several chunks."""
 
 
 class WireDevice:
@@ -34,7 +34,7 @@ class WireDevice:
         self.agent, self.http, self.topics = VirtualAgent(name, 0, topics, Ledger()), http, topics
         self.models: list[ModelOffer] = []
         self.pieces: dict[tuple[bytes, int], bytes] = {}
-        """Of broadcasts, by digest and number."""
+        """Chunks of broadcasts, by digest and number."""
         self.chunks_sent, self.hold_back = 0, threading.Event()
         self.context: ssl.SSLContext | None = None
         self._taken = 0

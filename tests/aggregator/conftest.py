@@ -16,7 +16,7 @@ from export.calibration import synthetic
 
 @pytest.fixture(scope="session")
 def empty_database(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A file with every table, which take longer to make than to copy."""
+    """A database file with all tables. Copying it is faster than creating them."""
     path = tmp_path_factory.mktemp("empty") / DATABASE
     Store(path).close()
     return path
@@ -26,7 +26,7 @@ def empty_database(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def open_fleet(tmp_path: Path, empty_database: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Opener]:
     """Opens fleets, each in its own folder, and closes their databases."""
     opened: list[Fleet] = []
-    monkeypatch.setattr(synthetic, "ENOUGH", 2)  # to quantize weights on, which take longer to make than all else
+    monkeypatch.setattr(synthetic, "ENOUGH", 2)  # fewer calibration pictures, since drawing them is the slowest step
 
     def open_(job: Job = JOB, **surroundings: Any) -> Fleet:
         folder = tmp_path / f"fleet{len(opened)}"

@@ -1,4 +1,4 @@
-"""A real Mosquitto that lets devices in by certificate: to their own topics, under their own name, or not at all."""
+"""A real Mosquitto admits devices by certificate, only under their own name and only to their own topics."""
 
 import ssl
 import time
@@ -29,7 +29,7 @@ OWN, OTHER = "pi-1", "pi-2"
 
 @dataclass
 class Guarded:
-    """A broker and the certificates it takes."""
+    """A broker, and the certificates that it accepts."""
 
     url: BrokerUrl
     keyring: Keyring
@@ -37,7 +37,7 @@ class Guarded:
     passes: dict[str, Pass] = field(default_factory=dict)
 
     def client(self, name: str, *, says: str = "", clean: bool = True) -> MqttClient:
-        """A client with the certificate of `name`, which may say it is somebody else."""
+        """A client with the certificate of `name`, which may claim another client id."""
         if name == AGGREGATOR:
             return MqttClient(self.url, AGGREGATOR, context=self.keyring.client_context())
         if name not in self.passes:
@@ -45,7 +45,7 @@ class Guarded:
         return MqttClient(self.url, says or name, context=self.passes[name].context, clean=clean)
 
     def refusal(self, context: ssl.SSLContext) -> str:
-        """Why somebody is not let in."""
+        """Return why the broker rejects a client."""
         said = self.said(context)
         assert said, "the broker took the certificate"
         return said
@@ -67,7 +67,7 @@ def guarded(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Guarded]:
 
 
 def topics_of(device: str) -> dict[str, str]:
-    """Every row of SPEC's table for a device: what it may do there."""
+    """List a device's rights for every topic in SPEC's table."""
     return {
         TOPICS.server_state: "read",
         TOPICS.round_state(): "read",
@@ -110,7 +110,7 @@ def test_a_device_hears_its_own_topics_and_no_other(guarded: Guarded) -> None:
 
 
 def test_the_client_id_is_the_certificates_name_whatever_a_client_says(guarded: Guarded) -> None:
-    """Else a device could take another's session over, with all that waits in it."""
+    """Otherwise a device could take over another's session, including its queued messages."""
     with guarded.client(OTHER, clean=False) as other:
         other.subscribe(TOPICS.device(OTHER, "offer"))
     with guarded.client(AGGREGATOR) as aggregator:
@@ -158,7 +158,7 @@ def test_of_two_lists_in_one_second_the_later_counts(guarded: Guarded, tmp_path:
 
 
 def test_a_devices_certificate_is_no_servers(guarded: Guarded, tmp_path: Path) -> None:
-    """A device that trusts the authority alone asks for no host name: nobody but the aggregator can be a server."""
+    """Devices that trust the authority check no host name, so only the aggregator may have a server certificate."""
     own = pass_for(guarded.keyring, OWN, tmp_path)
     impostor = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     impostor.load_cert_chain(next(tmp_path.glob(f"{OWN}-{own.issued.serial}.pem")))

@@ -1,4 +1,4 @@
-"""What the page and `status` say of a fleet's first minutes."""
+"""What the page and `status` show during a fleet's first minutes."""
 
 from fleet import TOPICS, Opener
 from solved_fleet import SOLVED, joined, ready

@@ -1,4 +1,4 @@
-"""The fleet's authority and its files: what it certifies, for whom, how long; what it renews and what it refuses."""
+"""The fleet's certificate authority and its files: issuing, renewing and rejecting certificates."""
 
 import stat
 import time
@@ -49,7 +49,7 @@ def loaded(pem: str | bytes) -> x509.Certificate:
 
 
 def joined(fleet: Fleet, request: bytes, *, token: str = "", proof: bytes | None = None) -> str:
-    """The certificate that joining gives."""
+    """Join, and return the issued certificate."""
     shown = KEY.sign(proof_bytes("pi-1", request)) if proof is None else proof
     public = KEY.public.raw
     return joining.join(
@@ -85,7 +85,7 @@ def test_a_key_that_others_can_read_is_closed_to_them(tmp_path: Path, authority:
 
 
 def test_a_server_is_certified_for_its_names_since_1970(authority: Authority) -> None:
-    """A Raspberry Pi that wakes in 1970 must be able to talk to somebody."""
+    """A Raspberry Pi whose clock starts in 1970 must still be able to connect."""
     public = ec.generate_private_key(CURVE).public_key()
     made = loaded(authority.server(public, ["fleet.example.org", "10.0.0.2"], NOW))
     names = made.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
@@ -156,7 +156,7 @@ def test_certificates_are_renewed_at_half_time_or_for_a_new_name_and_listeners_t
 
 
 def test_every_list_of_revoked_certificates_is_later_than_the_one_before(tmp_path: Path) -> None:
-    """Whatever the clock does: OpenSSL believes the later of two."""
+    """This must hold even if the clock goes back, since OpenSSL uses the later of two lists."""
     now = [NOW]
     keyring = Keyring(tmp_path, "test", (), lambda: now[0])
     times = []
@@ -184,7 +184,7 @@ def test_a_device_gets_a_certificate_for_a_good_token_and_a_proof(guarded: Fleet
 
 @pytest.mark.parametrize("proof", [b"", bytes(64), OTHER.sign(b"x")])
 def test_who_only_knows_the_public_key_gets_no_certificate(guarded: Fleet, proof: bytes) -> None:
-    """BF-097: else whoever saw a device's public key could be that device at the broker."""
+    """BF-097: otherwise anybody who saw a device's public key could impersonate it at the broker."""
     token = joining.create_token(guarded.shared, 1, 60.0)
     request = request_for(ec.generate_private_key(CURVE), "pi-1")
     joined(guarded, request, token=token)

@@ -1,4 +1,4 @@
-"""A fleet in one file, and back; what is damaged is refused and leaves nothing."""
+"""Backing up a fleet to one file and restoring it. A damaged backup is rejected and leaves nothing behind."""
 
 import subprocess
 import tarfile
@@ -15,7 +15,7 @@ from aggregator.storage.tables import BOOT, KeyValue
 
 
 def nobody(*_: int) -> None:
-    """Nobody watches the progress."""
+    """A progress callback that does nothing."""
 
 
 @pytest.fixture
@@ -54,7 +54,7 @@ def test_a_fleet_goes_on_from_its_backup(trained: Fleet, archive: Path, tmp_path
 
 
 def test_devices_believe_a_restored_aggregator(archive: Path, trained: Fleet, tmp_path: Path) -> None:
-    """What it signs must be newer than all that was signed after the backup."""
+    """Its stamps must be newer than all that it signed after the backup was made."""
     restore(archive, tmp_path / "restored", nobody)
     trained.context.store.close()
     trained.folder = tmp_path / "restored"

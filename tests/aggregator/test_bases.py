@@ -1,4 +1,4 @@
-"""Base models by steps: chains that survive restarts and losses, and devices that come back after a long time."""
+"""Base models sent as steps: chains survive restarts and lost files, and devices can return after a long time."""
 
 from dataclasses import replace
 
@@ -18,7 +18,7 @@ DELTA = replace(JOB, downlink="delta:stc:0.01", rounds=0)
 
 
 def followed(fleet: Fleet, offer: Offer, held: dict[bytes, bytes]) -> bytes:
-    """The base as a device with these states makes it; it must not need the whole."""
+    """Rebuild the base as a device with these states would, without downloading the whole model."""
     steps = cheapest(offer.steps, offer.base, offer.base_bytes, held)
     assert steps
     state = held.get(steps[0].before)
@@ -31,7 +31,7 @@ def followed(fleet: Fleet, offer: Offer, held: dict[bytes, bytes]) -> bytes:
 
 
 def next_offer(fleet: Fleet, name: str) -> Offer:
-    """Play the round that is open, if one is, and take the offer of the next."""
+    """Complete the open round, if there is one, and return the next round's offer."""
     fleet.run()
     offer = fleet.devices[name].offer()
     for device in fleet.devices.values():
@@ -73,7 +73,7 @@ def test_the_next_one_is_a_step_of_what_changed(fleet: Fleet) -> None:
 
 
 def test_a_device_that_missed_twenty_rounds_comes_back_to_the_same_bits(open_fleet: Opener) -> None:
-    """BF-028, BF-029: the steps it missed are kept, and are fewer bytes than the whole."""
+    """BF-028, BF-029: the missed steps are kept, and are smaller than the whole model."""
     fleet = open_fleet(replace(DELTA, downlink="delta:klt:0.1", export_every=100))
     fleet.connected("a")
     first = next_offer(fleet, "a")
@@ -113,7 +113,7 @@ def test_a_restart_goes_on_with_the_chain(fleet: Fleet) -> None:
 
 
 def test_a_lost_state_begins_a_new_chain(fleet: Fleet) -> None:
-    """What is lost costs bytes, not the round."""
+    """A lost file costs extra traffic, but the round still succeeds."""
     fleet.connected("a")
     first = next_offer(fleet, "a")
     fleet.shared.blobs.path(first.base.hex()).unlink()
@@ -124,7 +124,7 @@ def test_a_lost_state_begins_a_new_chain(fleet: Fleet) -> None:
 
 
 def test_a_base_asked_for_again_in_its_round_is_the_same(open_fleet: Opener) -> None:
-    """A round that starved offers the same state to whoever comes later."""
+    """A starved round offers the same state to devices that arrive later."""
     fleet, (a,) = collecting(open_fleet, "a", downlink=DELTA.downlink)
     offer = a.offer()
     a.say_state(Status.OFFLINE)
@@ -139,7 +139,7 @@ def test_a_base_asked_for_again_in_its_round_is_the_same(open_fleet: Opener) -> 
 
 
 def test_the_calibration_round_has_the_model_itself(open_fleet: Opener) -> None:
-    """What is measured must be what is exported; a step only nears it."""
+    """Calibration must measure the model that is exported, and a step only approximates it."""
     fleet = open_fleet(replace(DELTA, rounds=1, calibrate_last=True))
     fleet.connected("a")
     next_offer(fleet, "a")

@@ -1,4 +1,4 @@
-"""Blobs: whole or not there."""
+"""A blob is either complete or missing."""
 
 import subprocess
 import sys

@@ -1,4 +1,4 @@
-"""One publish for all devices of a width: what goes out, when, and to whom."""
+"""One broadcast serves all devices of a precision: what is sent, when, and to whom."""
 
 from dataclasses import replace
 from hashlib import sha256
@@ -66,7 +66,7 @@ def test_a_width_of_one_device_is_not_published(fleet: Fleet, published: Publish
 
 
 def test_an_offer_repeated_later_promises_nothing(fleet: Fleet) -> None:
-    """BF-034: what was published is over by then."""
+    """BF-034: the broadcast is over by then."""
     a, _ = fleet.connected("a", "b")
     fleet.run()
     assert a.offer().broadcast

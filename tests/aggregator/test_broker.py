@@ -1,4 +1,4 @@
-"""One contract for every broker the aggregator starts, against the real programs."""
+"""One contract for every broker that the aggregator can start, tested with the real programs."""
 
 import os
 import signal
@@ -126,7 +126,7 @@ class BrokerContract:
             b.subscribe("d/b/offer")
             b.crash()
         with MqttClient(url, "a") as a:
-            # amqtt looks through its sessions every second, and used to throw this one away.
+            # amqtt checks its sessions every second, and must not discard this one.
             threading.Event().wait(1.5)
             a.publish("d/b/offer", b"task")
         with MqttClient(url, "b", clean=False) as b:

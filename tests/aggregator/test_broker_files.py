@@ -1,4 +1,4 @@
-"""Configurations for brokers of one's own say the same as SPEC's table; Mosquitto's is run and used."""
+"""The configurations for external brokers match SPEC's table. The one for Mosquitto is tested on a real broker."""
 
 import json
 import os
@@ -86,15 +86,15 @@ DEBIAN = """persistence true
 persistence_location {folder}/
 include_dir {folder}/conf.d
 """
-"""What matters of Debian's mosquitto.conf."""
+"""The relevant lines of Debian's mosquitto.conf."""
 
 
 @pytest.fixture(params=["from Debian's configuration", "by itself, as user mosquitto"])
 def outside(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[tuple[BrokerUrl, Keyring]]:
-    """A Mosquitto started with the files that the command wrote, as they say."""
+    """Start Mosquitto with the files that the command wrote, following their instructions."""
     port, state = ports.free_port("127.0.0.1"), tmp_path / "state"
     by_itself, root = request.param.startswith("by itself"), os.geteuid() == 0
-    with TemporaryDirectory() as folder:  # `tmp_path` is closed to user mosquitto
+    with TemporaryDirectory() as folder:  # the user mosquitto cannot read `tmp_path`
         out = Path(folder)
         line = ["broker-config", "mosquitto", "--out", folder, "--state", str(state), "--fleet", "test"]
         ran = CliRunner().invoke(app, [*line, "--port", str(port), "--name", "127.0.0.1"], catch_exceptions=False)

@@ -1,4 +1,4 @@
-"""A broker with passwords: devices get the login that is for them, and nobody else sees one."""
+"""A broker with passwords: devices receive their own login, and nobody else sees one."""
 
 import subprocess
 from collections.abc import Iterator
@@ -23,7 +23,7 @@ AGGREGATOR_PASSWORD, DEVICE_PASSWORD = "for-the-aggregator", "for-devices"
 
 @pytest.fixture
 def port(tmp_path: Path) -> Iterator[int]:
-    """A Mosquitto that lets in nobody without a password."""
+    """A Mosquitto that requires a password."""
     folder = tmp_path / "broker"
     folder.mkdir()
     port, passwords = ports.free_port(HOST), folder / "passwords"

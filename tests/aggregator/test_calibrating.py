@@ -1,4 +1,4 @@
-"""Rounds of calibration between rounds of training, and the first round, which waits for the others."""
+"""Calibration rounds between training rounds, and the first round, which waits for devices to join."""
 
 from dataclasses import replace
 

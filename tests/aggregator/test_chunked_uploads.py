@@ -1,4 +1,4 @@
-"""Uploads in pieces: any order, cut off anywhere, damaged, too many at once."""
+"""Chunked uploads: out of order, interrupted, damaged, and too many at the same time."""
 
 import pytest
 from fleet import TOPICS, Fleet, Opener, offered, refused
@@ -37,7 +37,7 @@ def test_an_upload_cut_off_at_any_chunk_goes_on_from_there(open_fleet: Opener) -
 
 
 def test_one_answer_serves_all_manifests_that_waited_for_it(fleet: Fleet) -> None:
-    """BF-024: a second would bring every chunk twice, when the aggregator has most to do."""
+    """BF-024: a second answer would make every chunk arrive twice, just when the aggregator is busiest."""
     ((a, offer),) = offered(fleet)
     payload = a.train(offer)
     arrived_s = fleet.clock.steady()
@@ -71,7 +71,7 @@ def test_an_upload_cut_off_by_a_restart_is_asked_for_again(fleet: Fleet) -> None
     a.announce(a.manifest(offer, payload))
     a.send_chunk(offer.task, payload, 0)
     fleet.restart()
-    a.send_chunk(offer.task, payload, 1)  # nobody announced it to this process
+    a.send_chunk(offer.task, payload, 1)  # this process has not seen its manifest
     a.announce(a.manifest(offer, payload))
     assert a.missing(payload) == list(range(chunk_count(len(payload), 1024)))
     a.upload(offer, payload)

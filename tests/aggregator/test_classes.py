@@ -1,4 +1,4 @@
-"""The fleet's classes: what devices propose, what a person decides, and that no class moves once it was trained."""
+"""The fleet's classes: devices propose them, an operator decides, and a trained class never changes its position."""
 
 from dataclasses import replace
 from typing import Any

@@ -1,4 +1,4 @@
-"""The command line against a real door: what it prints, for people and for scripts, and how it fails."""
+"""The command line against a real HTTP API: its text and JSON output, and its errors."""
 
 import io
 import json
@@ -81,7 +81,7 @@ def run_at_once(run: Callable[[], Any], patience_s: float = 0.0) -> Any:
 
 @pytest.fixture(scope="module")
 def trained(tmp_path_factory: pytest.TempPathFactory) -> Fleet:
-    """Two devices have trained a round; tests have copies."""
+    """A fleet in which two devices have trained a round. Tests work on copies."""
     fleet = Fleet(tmp_path_factory.mktemp("trained"))
     fleet.connected("pi-1", "pi-2")
     fleet.complete()
@@ -122,12 +122,12 @@ def said(state: Path, *arguments: str) -> str:
 
 
 def told(state: Path, *arguments: str) -> Any:
-    """What a command says to a script."""
+    """Run a command, and return its JSON output."""
     return json.loads(said(state, *arguments, "--json"))
 
 
 def failed(*arguments: str, **environment: str) -> str:
-    """The one line of a command that fails."""
+    """Run a command that fails, and return its one-line error."""
     command = [Path(sys.executable).with_name("bitfleet-aggregator"), *arguments]
     surroundings = {**os.environ, "BITFLEET_URL": "", "BITFLEET_TOKEN": "", **environment}
     result = subprocess.run(command, cwd=ROOT, env=surroundings, capture_output=True, text=True, check=False)
@@ -320,7 +320,7 @@ def test_a_change_is_confirmed_in_a_line(state: Path) -> None:
 
 
 def test_text_of_devices_is_shown_as_it_is(state: Path, fleet: Fleet) -> None:
-    """It ended `status` in a traceback for as long as a device said so."""
+    """Markup in a device's text must not crash `status`."""
     with fleet.context.store.transaction() as session:
         session.get_one(Device, "pi-1").telemetry = {"lifecycle": "[/bold]\x1b[2J"}
     assert r"[/bold]\x1b[2J" in said(state, "status")

@@ -1,4 +1,4 @@
-"""Settings: where they come from, who wins, and what is said of a wrong one."""
+"""Settings: their sources, their precedence, and the messages for invalid ones."""
 
 from contextlib import suppress
 from dataclasses import replace

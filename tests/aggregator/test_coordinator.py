@@ -1,4 +1,4 @@
-"""The thread that writes: commands in order, and trouble that holds a round up and stops nothing."""
+"""The coordinator thread runs commands in order. Errors delay a round, but never stop the thread."""
 
 import errno
 import logging
@@ -37,7 +37,7 @@ from protocol.signing import SigningKey
 
 @contextmanager
 def coordinating(fleet: Fleet, inbox: Queue[Any] | None = None) -> Iterator[Coordinator]:
-    """A coordinator over a room, whose broker is absent; perhaps with something to do already."""
+    """A coordinator without a broker, optionally with events already queued."""
     inbox = Queue() if inbox is None else inbox
     link = Link(
         url=BrokerUrl("127.0.0.1", 1),
@@ -216,7 +216,7 @@ CALLS = (
 
 
 def test_no_call_that_fails_ends_the_coordinator(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nor is a message left without acknowledgement, of which the broker counts how many there are."""
+    """Every message is still acknowledged, since the broker limits the number of unacknowledged ones."""
     monkeypatch.setattr(Link, "connected", True)
     monkeypatch.setattr("aggregator.coordinator.ROLL_OUT_S", 0.0)
     monkeypatch.setattr("aggregator.coordinator.FIRST_PAUSE_S", 0.01)
@@ -246,7 +246,7 @@ def test_only_a_full_disk_is_a_full_disk() -> None:
 def test_of_messages_that_came_together_only_the_broken_one_is_lost(
     fleet: Fleet, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """All of them are undone with it, and then handled one by one."""
+    """The whole batch is rolled back, and its messages are then handled one by one."""
     devices = fleet.join("pi-1", "pi-2", "pi-3")
     said: list[Received] = []
     real = handlers.on_message
@@ -276,7 +276,7 @@ def test_of_messages_that_came_together_only_the_broken_one_is_lost(
 def test_telemetry_waits_for_a_transaction_together_and_none_is_left_out(
     fleet: Fleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Else a forged message would hide the true one before it, and would not be counted."""
+    """Otherwise a forged message would hide the real one before it, and would not be counted."""
     heard: list[bytes] = []
     commits: list[int] = []
     monkeypatch.setattr(handlers, "on_message", lambda _room, _topic, data, _at_s: heard.append(data))

@@ -1,4 +1,4 @@
-"""What an operator does on an ordinary day, each by one command, which says what it did."""
+"""An operator's daily tasks. Each takes one command, which reports what it did."""
 
 import re
 import time
@@ -51,7 +51,7 @@ def test_the_ten_tasks_of_a_day(fleet: Fleet, tmp_path: Path) -> None:
         "pi-1: W8A8 → W2A8 (2-bit weights), accuracy not measured, 64 → 16 J/day."
         " The next better precision, W4A8, needs 32 J/day.\n"
     )
-    # add a device, in a group of any script, and call it what people do
+    # add a device to a group with a non-Latin name, and give it a display name
     token = say("token", "--group", "厨房").strip()
     new = ScriptedDevice("pi-3", fleet)
     joining.join(fleet.shared, device=new.name, public_key=new.key.public.raw, token=token)
@@ -60,7 +60,7 @@ def test_the_ten_tasks_of_a_day(fleet: Fleet, tmp_path: Path) -> None:
     assert "pi-3 (Küche)" in say("explain", "Küche")
     # what a round waits for
     assert "round 3, collecting" in say("status")
-    # end it, and begin the next one at once
+    # abort it, and start the next one immediately
     assert "round 3 is aborted" in (text := say("abort"))
     assert re.search(r"the next round starts at \d\d:\d\d \(in (9 min|599 s)\), or immediately with 'resume'", text)
     assert "the next one starts at" in say("status")

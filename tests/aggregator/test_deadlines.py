@@ -1,4 +1,4 @@
-"""Deadlines: time that passes counts, clocks that jump do not."""
+"""Deadlines follow elapsed time, and ignore jumps of the clock."""
 
 import pytest
 from fleet import Clock

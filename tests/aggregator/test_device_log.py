@@ -1,4 +1,4 @@
-"""A device's last error, and its log, which operators ask it for."""
+"""A device's last error, and its log, which operators can request."""
 
 from concurrent.futures import ThreadPoolExecutor
 
@@ -14,7 +14,7 @@ from protocol.messages import Log, LogRequest, Status, Telemetry
 
 
 def tell(device: ScriptedDevice, error: str, age_s: float) -> tuple[str, float]:
-    """Report an error by telemetry; the one that is kept, and how long ago it was."""
+    """Report an error by telemetry, and return the stored error and its age."""
     telemetry = Telemetry("idle", "", 0.0, 1, 2, 0, 0.0, error=error, error_age_s=age_s)
     device.send(TOPICS.device(device.name, "tele"), telemetry)
     kept = device.fleet.device(device.name).telemetry
@@ -33,7 +33,7 @@ def test_the_last_error_is_kept_until_there_is_another(fleet: Fleet) -> None:
 
 
 def answer(device: ScriptedDevice, *lines: str) -> None:
-    """Answer a request for the log once it has come."""
+    """Wait for a request for the log, and answer it."""
 
     def asked() -> list[LogRequest]:
         device.fleet.deliver()

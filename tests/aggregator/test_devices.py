@@ -1,4 +1,4 @@
-"""What devices say of themselves, and who can be asked to work."""
+"""What devices report about themselves, and which of them can be selected."""
 
 from collections.abc import Callable
 from typing import Any

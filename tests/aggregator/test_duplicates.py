@@ -1,4 +1,4 @@
-"""Two devices with one name and key are told from one that starts again, and from messages that come twice."""
+"""Two devices that share a name and key are distinguished from a restart, and from duplicated messages."""
 
 import pytest
 
@@ -10,7 +10,7 @@ BIRTH = Birth(1, "0", "test", 1, 0, False, (), (), (), 0, 0.0, 0, b"", (), 1024)
 
 
 def births(*said: tuple[int, int, float], device: str = "pi-1") -> list[bool]:
-    """What is found by births of (boot, sequence, seconds on the device's clock)."""
+    """Return the findings for births given as (boot, sequence, seconds on the device's clock)."""
     duplicates = Duplicates()
     return [
         duplicates.found_by(Envelope(device, Stamp(boot, sequence), int(clock_s * 1000), BIRTH), 0.0)

@@ -1,4 +1,4 @@
-"""Which devices rounds ask to train, and that everybody gives the same reason for the others."""
+"""Which devices rounds select for training. All interfaces give the same reason for excluding the others."""
 
 import logging
 from dataclasses import replace
@@ -39,7 +39,7 @@ def detail(fleet: Fleet, name: str) -> DeviceDetail:
 
 
 def asked_by_round(fleet: Fleet) -> dict[int, str]:
-    """The names of those whom each round asked, put together."""
+    """Return the names of the selected devices, concatenated for each round."""
     rounds = {row.number: "" for row in fleet.rows(Round)}
     for task in sorted(fleet.rows(Task), key=lambda task: task.device):
         rounds[task.round] += task.device
@@ -52,7 +52,7 @@ def cost_j(fleet: Fleet, name: str) -> float:
 
 
 def play(fleet: Fleet, rounds: int) -> None:
-    """Let as many rounds run to their end as wanted; the next one is open then. A minute passes in each."""
+    """Complete this many rounds of one minute each, and open the next."""
     for _ in range(rounds):
         fleet.complete()
         fleet.clock.pass_(60.0)

@@ -1,4 +1,4 @@
-"""What the operating system refuses is told with its cause and its cure."""
+"""Operating system errors are reported with their cause and a remedy."""
 
 import errno
 import os

@@ -1,4 +1,4 @@
-"""How good a model is, by what devices report of their own pictures; and nothing where nobody has measured it."""
+"""A model's accuracy comes from devices' reports on their own pictures. Without reports, none is shown."""
 
 from collections.abc import Mapping
 from dataclasses import replace
@@ -51,7 +51,7 @@ def with_versions(open_fleet: Opener) -> Fleet:
 
 
 def judges(device: ScriptedDevice, version: int, answers: Mapping[tuple[str, str], int]) -> None:
-    """Have a device report what it found."""
+    """Make a device report its evaluation."""
     counts = tuple(
         Answers(NAMES.index(label), NAMES.index(answer), count) for (label, answer), count in answers.items()
     )

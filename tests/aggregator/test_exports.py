@@ -1,4 +1,4 @@
-"""ONNX files of a version: agreeing with the reference, rated on the hold-out, made when they are missing."""
+"""A version's ONNX files: they match the reference, are rated on the hold-out, and are recreated if missing."""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -95,7 +95,7 @@ def test_nothing_is_exported_before_anything_was_trained(fleet: Fleet) -> None:
 
 
 def offers(device: ScriptedDevice) -> list[int]:
-    """Versions that a device was offered to run since it was asked last; it runs the newest."""
+    """Return the versions offered to a device since the last call, and let it run the newest."""
     found = device.take(ModelOffer)
     if found:
         device.say_birth(model_digest=found[-1].digest)

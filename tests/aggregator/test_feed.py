@@ -1,4 +1,4 @@
-"""The feed tells every change once it is on disk, in order, to whoever listens; who is too slow is sent away."""
+"""The feed delivers every committed change in order, and disconnects listeners that are too slow."""
 
 import asyncio
 import json
@@ -22,7 +22,7 @@ WITHIN_S = 20.0
 
 @pytest.fixture
 def told(fleet: Fleet) -> list[Change]:
-    """What is told of a fleet from its first day on."""
+    """Collect all changes that a fleet publishes from its start."""
     found: list[Change] = []
     watch_changes(fleet.context.store, found.append)
     return found
@@ -95,7 +95,7 @@ def count(number: int) -> Change:
 
 
 async def heard(feed: Feed, after: str = "") -> list[tuple[str, Any]]:
-    """What a listener hears of a feed that is closed once it listens."""
+    """Return what a listener receives from a feed that closes right after it connects."""
     with feed.listening(after) as listener:
         feed.close()
         return [(item.id, item.change.kind) async for item in listener]

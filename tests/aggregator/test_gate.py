@@ -1,4 +1,4 @@
-"""A round that costs accuracy is rolled back, and an operator can go back to any version."""
+"""A round that loses accuracy is rolled back, and an operator can roll back to any version."""
 
 from dataclasses import replace
 
@@ -16,7 +16,7 @@ from protocol.messages import ModelOffer
 
 
 def rated(open_fleet: Opener, gate_points: float) -> Fleet:
-    """A fleet that has committed version 1, which everybody believes is perfect."""
+    """A fleet that has committed version 1, which is rated as perfect."""
     pictures = noise(networks.parse(JOB.architecture)).pictures_NCHW
     labels = np.arange(len(pictures)) % 10
     fleet = open_fleet(replace(JOB, rounds=3, gate_points=gate_points), hold_out=HoldOut(pictures, labels))
@@ -76,7 +76,7 @@ def test_there_is_no_going_back_to_what_never_was(fleet: Fleet) -> None:
 
 
 def voting(open_fleet: Opener, honest: float, liars: float) -> Fleet:
-    """Version 1 came of updates that told 80 %; after training from it two devices of five lie."""
+    """The updates for version 1 reported 80 %. In the next round, two of five devices lie."""
     fleet = open_fleet(replace(JOB, rounds=0, gate="devices", gate_points=5.0))
     devices = fleet.connected(*"abcde")
     for told in ([0.8] * 5, [honest] * 3 + [liars] * 2):

@@ -1,4 +1,4 @@
-"""Classes of a fleet whose classifier is solved: they come at any time, and keep their places."""
+"""A fleet with a solved classifier accepts new classes at any time, and classes keep their positions."""
 
 from dataclasses import asdict, replace
 from pathlib import Path
@@ -42,7 +42,7 @@ def growing(open_fleet: Opener) -> Fleet:
 
 
 def joined(fleet: Fleet, folders: dict[str, tuple[str, ...]], **birth: Any) -> None:
-    """Devices that connect, and what the aggregator does before a round."""
+    """Connect devices, and run the aggregator's preparations for a round."""
     for name, names in folders.items():
         (device,) = fleet.join(name)
         device.birth = {"classes": names, "class_source": "folders"} | birth
@@ -168,7 +168,7 @@ def test_a_class_keeps_its_place_whoever_comes_and_goes(growing: Fleet) -> None:
 
 
 def test_a_device_with_a_new_class_is_told_its_place_at_once(growing: Fleet) -> None:
-    """Even while a round runs, before which alone the others are told: or it would ask which class that is."""
+    """The others learn of it before the next round. If this device had to wait, it would report an unknown class."""
     joined(growing, {"a": ("fox", "cat"), "b": ("cat",)})
     growing.devices["a"].take(Classes), growing.devices["b"].take(Classes)
     growing.devices["b"].say_birth(classes=("cat", "dog"))

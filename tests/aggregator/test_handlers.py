@@ -1,4 +1,4 @@
-"""What messages and commands do: who is let in, what is ignored, what is counted."""
+"""Handling of messages and commands: what is accepted, ignored and counted."""
 
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,4 +1,4 @@
-"""What devices should run, as files: each precision once, the fleet's own file where there is one, nothing changed."""
+"""Exporting the devices' models as files: one per precision, reusing the fleet's files, without changing its state."""
 
 import json
 import os
@@ -46,7 +46,7 @@ def handed(
 
 
 def populate(fleet: Fleet, count: int, *precisions: str) -> None:
-    """A version 1 with these profiles, and devices given them in turn, which say of themselves what pi-0 does."""
+    """Create version 1 with these profiles, and copies of pi-0 that are assigned the profiles in turn."""
     fleet.connected("pi-0")
     model = fleet.model()
     for name in precisions:
@@ -63,7 +63,7 @@ def populate(fleet: Fleet, count: int, *precisions: str) -> None:
 
 
 def counted(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """Precision of every export that is made."""
+    """Record the precision of every export."""
     made: list[str] = []
     real = ExportJob.make
 
@@ -77,7 +77,7 @@ def counted(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 
 def command(fleet: Fleet, *arguments: object, code: int = 0) -> subprocess.CompletedProcess[str]:
-    """`bitfleet-aggregator export` as a process of its own, on the folder of a fleet."""
+    """Run `bitfleet-aggregator export` on a fleet's folder, as a separate process."""
     line = [
         Path(sys.executable).with_name("bitfleet-aggregator"),
         "export",

@@ -1,4 +1,4 @@
-"""Devices that train the classifier alone, as the aggregator sees them: when they are asked, for what, and why so."""
+"""How the aggregator treats devices that train only the classifier: when it selects them, for what, and why."""
 
 from dataclasses import replace
 
@@ -26,7 +26,7 @@ def light(fleet: Fleet, name: str = "light") -> ScriptedDevice:
 
 
 def told(fleet: Fleet, name: str) -> str:
-    """What the API says of a device."""
+    """Return the API's description of a device."""
     with fleet.context.store.reading() as session:
         view = queries.device_detail(session, fleet.shared, name)
     assert view is not None
@@ -34,7 +34,7 @@ def told(fleet: Fleet, name: str) -> str:
 
 
 def test_a_device_without_torch_trains_the_classifier_of_the_model_it_runs(open_fleet: Opener) -> None:
-    """BF-086: from the round on in which there is a model."""
+    """BF-086: starting with the first round that has a model."""
     fleet = open_fleet(replace(JOB, rounds=2))
     (whole,) = fleet.connected("whole", precisions=("W4A8",))
     device = light(fleet)
@@ -126,7 +126,7 @@ def test_an_update_that_is_more_than_the_classifier_is_refused(open_fleet: Opene
             "the classifier alone: 906 MB of memory is too little",
         ),
         ({"trains_classifier": True}, "everything"),
-        ({"memory_bytes": 906 << 20}, "everything"),  # an agent from before BF-086 has no other way
+        ({"memory_bytes": 906 << 20}, "everything"),  # an agent from before BF-086 cannot do anything else
         ({"trains": False}, "nothing"),
         ({"trains": False, "trains_classifier": True, "samples": 0}, "nothing"),
     ],
@@ -141,7 +141,7 @@ def test_the_aggregator_says_what_a_device_trains_and_why(
 
 @pytest.mark.parametrize("codes", ["", ",norm=group,codes=nested"])
 def test_steps_reach_as_far_as_a_classifier_that_was_trained_without_them(codes: str) -> None:
-    """Otherwise the integers of its file would stay behind its weights, round after round."""
+    """Otherwise the integers in its file would lag behind its weights in every round."""
     precision = Precision(4, 8)
     model = GlobalModel.fresh(JOB.architecture + codes, 0).with_profile(precision)
     weight = np.float32(7) * model.shared["classifier.weight"]

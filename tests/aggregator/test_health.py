@@ -1,4 +1,4 @@
-"""The list of problems: each trouble of a fleet appears once, with its cause and what helps."""
+"""The list of problems: each appears once, with its cause and a remedy."""
 
 from dataclasses import replace
 from typing import Any

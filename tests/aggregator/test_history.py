@@ -1,4 +1,4 @@
-"""The history: what a round adds to it, how it is thinned, and what an older database has of it."""
+"""The history: what a round adds, how it is thinned, and how it is filled in for an older database."""
 
 import sqlite3
 from contextlib import closing
@@ -22,7 +22,7 @@ from aggregator.storage.tables import Energy, History, HistoryDay, Update
 from protocol.messages import EnergySource, Purpose, Spent, Telemetry
 
 MIDNIGHT = datetime(2027, 1, 4, tzinfo=UTC).timestamp()
-"""Of a Monday in winter."""
+"""The start of a Monday in winter."""
 
 
 def seen(fleet: Fleet, **asked: object) -> HistoryView:
@@ -33,7 +33,7 @@ def seen(fleet: Fleet, **asked: object) -> HistoryView:
 
 @pytest.fixture
 def trained(open_fleet: Opener) -> Fleet:
-    """Two devices have taken part in a round, and one of a second round's in the next hour."""
+    """Two devices have taken part in a round, and one of them in a second round an hour later."""
     fleet = open_fleet(replace(JOB, architecture=SMALL.spec, rounds=2))
     fleet.clock.wall_s = MIDNIGHT + 9 * HOUR_S
     a, b = fleet.connected("a", "b")

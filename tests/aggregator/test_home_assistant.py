@@ -1,4 +1,4 @@
-"""Home Assistant finds the devices over a real broker, sees what changes, and loses who is revoked."""
+"""Over a real broker, Home Assistant discovers devices, sees their changes, and drops revoked ones."""
 
 import json
 import threading
@@ -34,7 +34,7 @@ def settings(folder: Path, **changes: Any) -> Any:
 
 @pytest.fixture
 def http(tmp_path: Path) -> Iterator[httpx.Client]:
-    """A service that tells Home Assistant, and its door."""
+    """A service that publishes to Home Assistant, and its HTTP client."""
     config = settings(tmp_path, home_assistant="homeassistant")
     with open_service(config) as service:
         thread = threading.Thread(target=service.run)

@@ -1,4 +1,4 @@
-"""The parts of the Home Assistant app. tests/containers runs the whole of it, with its page in a browser."""
+"""The parts of the Home Assistant app. tests/containers runs the complete app, with its page in a browser."""
 
 import json
 from pathlib import Path

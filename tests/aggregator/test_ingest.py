@@ -1,4 +1,4 @@
-"""Updates on their way in: every check, every stable code, one verdict each."""
+"""Incoming updates: every check, every error code, and exactly one verdict for each update."""
 
 import numpy as np
 import pytest

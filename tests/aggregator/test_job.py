@@ -1,4 +1,4 @@
-"""The job: wrong values stop at the door, and schedules follow from it."""
+"""Job settings: invalid values are rejected early, and schedules are derived from valid ones."""
 
 from dataclasses import replace
 from typing import Any

@@ -1,4 +1,4 @@
-"""Who joins, with what, and into which group."""
+"""Joining: who may join, with which token, and into which group."""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -23,7 +23,7 @@ OTHER = SigningKey(bytes(32))
 
 
 def join(fleet: Fleet, device: str, key: SigningKey, token: str) -> joining.JoinResult:
-    """As an agent of today asks."""
+    """Send a join request like the current agent's."""
     signature = key.sign(join_bytes(device, token))
     return joining.join(fleet.shared, device=device, public_key=key.public.raw, token=token, signature=signature)
 
@@ -115,7 +115,7 @@ def test_a_device_that_lost_its_journal_starts_over_with_a_new_token(fleet: Flee
 @pytest.mark.parametrize("approve", ["auto", "manual"])
 @pytest.mark.parametrize("reflashed", [False, True])
 def test_a_revoked_device_joins_again_with_a_token_made_since(fleet: Fleet, approve: str, reflashed: bool) -> None:
-    """Under its old name, also with another key: a board is replaced, or its card rewritten."""
+    """It keeps its name but may have a new key, as when a board is replaced or its card is rewritten."""
     old = joining.create_token(fleet.shared, uses=9, ttl_s=600.0)
     (a,) = fleet.connected("a")
     fleet_commands.set_budget(fleet.shared, "a", 40.0)
@@ -288,7 +288,7 @@ def test_who_does_not_prove_a_devices_key_learns_and_changes_nothing(fleet: Flee
 
 
 def test_a_proof_is_worth_nothing_with_another_token(fleet: Fleet) -> None:
-    """BF-104: an aggregator that a device joins with one token cannot move it at another one."""
+    """BF-104: an aggregator cannot replay a device's proof with another token at a second aggregator."""
     tokens = [joining.create_token(fleet.shared, uses=1, ttl_s=60.0, group=group) for group in ("kitchen", "cellar")]
     join(fleet, "a", SIGNING, tokens[0])
     signature = SIGNING.sign(join_bytes("a", tokens[0]))
@@ -312,7 +312,7 @@ def test_a_token_is_spent_once_by_a_device_however_often_it_asks(fleet: Fleet, a
 
 
 def test_an_agent_that_cannot_prove_its_key_joins_with_the_token_alone_until_it_has_connected(fleet: Fleet) -> None:
-    """As those of the first release in a fleet without certificates."""
+    """Agents of the first release do this in a fleet without certificates."""
     fleet.shared.approve = "manual"
     token = joining.create_token(fleet.shared, uses=1, ttl_s=60.0)
     device = ScriptedDevice("old", fleet)

@@ -1,4 +1,4 @@
-"""A learning rate that falls to the last round, or by progress where there is none."""
+"""The learning rate decays until the last round or, in an endless job, according to progress."""
 
 from dataclasses import replace
 

@@ -1,4 +1,4 @@
-"""A root aggregator and its leaves on a real PostgreSQL, with devices written by hand."""
+"""A root aggregator and its leaves on a real PostgreSQL, with scripted devices."""
 
 import json
 import os
@@ -75,7 +75,7 @@ def alone(names: str) -> bytes:
 
 
 class Tree:
-    """A root and its leaves. The test makes their steps; their threads run as in the service."""
+    """A root and its leaves. The test advances their rounds, and their threads run as in the service."""
 
     def __init__(
         self, folder: Path, url: str, *names: str, devices: int = 1, rounds: int = 2, job: Job = SHARED
@@ -88,7 +88,7 @@ class Tree:
             self.start(name)
 
     def start(self, name: str) -> None:
-        """Begin to keep in touch with the others."""
+        """Connect to the other aggregators."""
         shared, exchange = self.fleets[name].shared, Exchange(self.url)
         if name == ROOT:
             jobs = {name: partial(leaf_sums.state, context) for name, context in shared.jobs.items()}
@@ -110,7 +110,7 @@ class Tree:
         self.sides[name].start()
 
     def submit(self, run) -> None:
-        """Have the test's thread write, as only the coordinator's does in the service."""
+        """Run a write on the test's thread, which stands in for the coordinator's."""
         done = Future()
         self.commands.put((run, done))
         try:
@@ -129,7 +129,7 @@ class Tree:
             fleet.context.store.close()
 
     def restart(self, name: str) -> None:
-        """Only what is on disk is left."""
+        """Simulate a crash and restart, which only the disk survives."""
         self.stop(name)
         self.fleets[name].restart()
         self.start(name)
@@ -138,7 +138,7 @@ class Tree:
         return all(fleet.version() == version for fleet in self.fleets.values())
 
     def until(self, condition, between=lambda: None) -> None:
-        """Let everyone who is there work until something is so."""
+        """Let all running aggregators work until a condition holds."""
         give_up_at = time.monotonic() + PATIENCE_S
         while not condition():
             assert time.monotonic() < give_up_at, {name: fleet.transitions for name, fleet in self.fleets.items()}
@@ -193,7 +193,7 @@ def test_three_leaves_and_a_root_make_the_model_of_one_aggregator(tree):
 
 
 def test_leaves_and_a_root_solve_the_classifier_of_one_aggregator(tree, open_fleet):
-    """Devices come, change their pictures and are forgotten: the layer is always that of the pictures there are."""
+    """Devices join, change their pictures and are removed. The classifier always matches the current pictures."""
 
     def expect(**pictures: range) -> None:
         other = solved_fleet.ready(open_fleet(solved_fleet.SOLVED))
@@ -245,9 +245,9 @@ def test_devices_without_new_pictures_count_when_the_root_opens_a_round(tree):
 
 @pytest.mark.parametrize("states", [{"offered", "merging", "committed"}, {"collecting", "validating"}])
 def test_nothing_is_lost_or_counted_twice_if_root_and_leaf_restart(tree, states):
-    """Both lose their memory whenever they reach one of these states, as a process that is killed does.
+    """Both restart whenever they reach one of these states.
 
-    Not in two states in a row: what one state leaves in memory is there in the next.
+    Restarts skip every other state, so that stale memory from one state can still affect the next.
     """
     grown = tree("north", "east", devices=3)
     grown.fleets["north"].connected("a", "b")
@@ -328,7 +328,7 @@ def test_a_new_leaf_takes_the_newest_version_and_takes_part(tree):
 
 
 def test_rounds_go_on_after_the_database_was_away(tree, server):
-    """As a restart does it, connections end and none is accepted for a while."""
+    """As during a restart, connections are closed and new ones are rejected for a while."""
     grown = tree("north")
     grown.fleets["north"].connected("a")
     database = make_url(grown.url).database
@@ -382,7 +382,7 @@ def test_leaves_of_one_name_and_other_formats_are_refused(tree, monkeypatch, ser
 
 
 def test_a_root_names_a_leaf_of_another_format_and_goes_on_with_the_others(tree):
-    """As after an upgrade that left one out."""
+    """This happens if an upgrade misses a leaf."""
     grown = tree("north", "east", rounds=1)
     root, _, east = grown.fleets.values()
     grown.until(lambda: len(grown.sides[ROOT].all()) == 2)
@@ -507,7 +507,7 @@ def small_disk(folder: Path) -> Iterator[Path]:
 
 
 def test_half_a_sum_is_refused_once_and_named(tree, caplog):
-    """It comes through PostgreSQL, twice."""
+    """The sum arrives twice through PostgreSQL."""
     grown = tree("north")
     root = grown.fleets[ROOT]
     grown.until(lambda: grown.sides[ROOT].is_ready)

@@ -1,4 +1,4 @@
-"""Joules are booked once, by purpose and source, and sums are sums of entries and nothing else."""
+"""Energy is recorded once, by purpose and source, and every total is the sum of its entries."""
 
 from dataclasses import replace
 from math import fsum
@@ -117,7 +117,7 @@ def test_measured_and_modelled_are_never_one_entry(open_fleet: Opener):
 
 
 def test_the_ledger_closes(open_fleet: Opener):
-    """By purpose, by device, by round and in all: to 1e-9 of the sum of the entries."""
+    """Totals by purpose, device and round, and the grand total, match the entries to within 1e-9."""
     fleet = open_fleet()
     devices = fleet.connected("a", "b", "c")
     fleet.run()

@@ -76,7 +76,7 @@ class LinkContract:
 
     @pytest.fixture
     def link(self, url: BrokerUrl, inbox: Queue[Any]) -> Iterator[Link]:
-        """Connected, and its "online" is retained: who subscribes while that is under way may hear it twice."""
+        """Connect, and wait until "online" is retained. An earlier subscriber might receive it twice."""
         link = make(url, inbox)
         with MqttClient(url, "witness") as witness:
             witness.subscribe(TOPICS.server_state)
@@ -208,7 +208,7 @@ class LinkContract:
             events = [event for event in inbox.queue if isinstance(event, Connection)]
             assert [event.up for event in events] == [True]
             if "MQTT 5" in events[0].detail:
-                assert inbox.qsize() <= UNREAD + 5  # some room for what is no message
+                assert inbox.qsize() <= UNREAD + 5  # allow for events that are not messages
             for topic in topics:
                 event = next_of(inbox, Received)
                 assert event.topic == topic
@@ -248,7 +248,7 @@ class TestOverMosquitto(LinkContract):
     def test_no_more_is_unacknowledged_than_the_broker_accepts_also_after_a_reconnect(
         self, tmp_path: Path, inbox: Queue[Any]
     ) -> None:
-        """Else brokers close the connection (MQTT 5, 3.3.4)."""
+        """Otherwise brokers close the connection (MQTT 5, 3.3.4)."""
         port, settings = ports.free_port(HOST), tmp_path / "mosquitto.conf"
         settings.write_text(f"listener {port} {HOST}\nallow_anonymous true\nmax_inflight_messages 3\n")
         with subprocess.Popen([needs("mosquitto"), "-c", settings], stderr=subprocess.DEVNULL) as program:

@@ -1,4 +1,4 @@
-"""The log tells once of each thing that happens; as JSON with fields."""
+"""Each event is logged once, optionally as JSON with fields."""
 
 import json
 import logging

@@ -1,4 +1,4 @@
-"""Figures for Prometheus agree with the store, keep their labels to short lists, and are on the Grafana board."""
+"""Prometheus metrics agree with the store, have few label values, and appear on the Grafana dashboard."""
 
 from typing import Any
 
@@ -31,7 +31,7 @@ def metrics_of(fleet: Fleet) -> Metrics:
 
 @pytest.fixture
 def samples(fleet: Fleet) -> list[Sample]:
-    """What a scrape of a fleet brings that has trained a round, and has a stranger and a revoked device."""
+    """Scrape a fleet that has trained a round, and has an unknown and a revoked device."""
     metrics = metrics_of(fleet)
     fleet.shared.timed = metrics.timed
     trained(fleet)

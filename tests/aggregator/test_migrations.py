@@ -1,4 +1,4 @@
-"""Databases of earlier schemas: brought to the newest one with all that is in them, or left as they were."""
+"""Databases with earlier schemas are either migrated completely, or left unchanged."""
 
 import os
 import signal

@@ -1,4 +1,4 @@
-"""Steps of the global weights, against the formulas on a few numbers, and in rounds of a real room."""
+"""Server optimizers: checked against their formulas on a few numbers, and in the rounds of a real fleet."""
 
 from dataclasses import replace
 from itertools import pairwise
@@ -55,7 +55,7 @@ def deltas_of(models: list[GlobalModel]) -> list[Float32]:
 
 
 def models_of(open_fleet: Opener, optimizer: str, *, restarts: bool = False) -> list[GlobalModel]:
-    """The models of three rounds in which the device always sends the same."""
+    """Return the models of three rounds in which the device always sends the same update."""
     fleet = open_fleet(replace(JOB, rounds=3, optimizer=optimizer))
     models = [fleet.model()]
     fleet.connected("a")

@@ -1,4 +1,4 @@
-"""The outbox: rows of a transaction, in order, until they are done."""
+"""The outbox keeps the rows of a transaction, in order, until they are acknowledged."""
 
 from collections.abc import Iterator
 from pathlib import Path

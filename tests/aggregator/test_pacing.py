@@ -1,4 +1,4 @@
-"""Rates in the product: decided once a round, kept with it, followed by every device, and the same after a restart."""
+"""Rates are decided once per round, stored with it, followed by every device, and unchanged by a restart."""
 
 from dataclasses import replace
 
@@ -21,7 +21,7 @@ def _paced(rates: str, **changes: object) -> Job:
 
 
 def _play(fleet: Fleet) -> list[str]:
-    """A round: the recipes that devices were offered."""
+    """Run a round, and return the recipes that devices were offered."""
     fleet.run()
     told = []
     for device in fleet.devices.values():

@@ -1,4 +1,4 @@
-"""Lists in pages: every row once, in order, whatever comes in between; and no cursor but ours is taken."""
+"""Paging returns every row once and in order, even if rows are added meanwhile. Foreign cursors are rejected."""
 
 import base64
 import json
@@ -28,7 +28,7 @@ DEVICES, ROUNDS = [f"pi-{number}" for number in range(5)], range(1, 8)
 
 @pytest.fixture
 def http(fleet: Fleet) -> Iterator[httpx.Client]:
-    """The API of a fleet with five devices and seven rounds that never were."""
+    """The API of a fleet with five devices and seven made-up rounds."""
     populate(fleet)
     with client_of(api_context_of(fleet)) as client:
         yield client

@@ -1,4 +1,4 @@
-"""The calculator for fleets: its arithmetic, and that it counts with what was measured."""
+"""The fleet calculator: its arithmetic, and that it uses the measured costs."""
 
 import json
 from dataclasses import replace

@@ -156,7 +156,7 @@ def test_a_measurement_against_ten_times_its_history_is_flagged_until_the_device
 
 
 def test_recipes_and_epochs_are_told_each_device_and_merge_in_one_round(open_fleet: Opener) -> None:
-    """What a small budget leaves buys fewer epochs and fewer bits; updates of both kinds make one model."""
+    """A tight budget leads to fewer epochs and fewer bits. Updates of both kinds are merged into one model."""
     job = replace(JOB, recipe="uniform:8", recipes=("eden:1",), epochs=1, epoch_choices=(3,), rounds_per_day=1e6)
     fleet = open_fleet(job)
     rich, poor = fleet.connected("rich", "poor")
@@ -189,7 +189,7 @@ def test_training_counts_with_what_the_device_last_measured(open_fleet: Opener) 
     fleet.run()
     after = fleet.device("a").decision
     assert (before["training_source"], after["training_source"]) == ("predicted", "measured")
-    # 7 J were two epochs and a forward pass, a third of one, over 100 pictures; ten rounds a day of two epochs each
+    # 7 J covered two epochs and a forward pass (a third of an epoch) over 100 pictures; ten rounds a day of two epochs
     assert after["ways"][0]["training_j"] == pytest.approx(10 * 2 * 7.0 / (2 + 1 / 3))
 
 

@@ -1,6 +1,4 @@
-"""A fleet whose tables are in PostgreSQL: the contract of the store, a round with all that is shown of it, and the way
-there and back by a backup.
-"""
+"""A fleet on PostgreSQL: the store's contract, a round with all its views, and moving there and back by backup."""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -86,7 +84,7 @@ def test_a_fleet_learns_and_is_shown_and_moves_by_a_backup(
 
 
 def shown(fleet: Fleet) -> None:
-    """Everything that the API, the page and Prometheus ask for."""
+    """Run every query that the API, the page and Prometheus use."""
     for device in fleet.devices.values():
         with fleet.context.store.transaction() as session:
             session.get_one(queries.Device, device.name).telemetry = {"sent_bytes": 1 << 40, "received_bytes": 1}

@@ -1,4 +1,4 @@
-"""Connections to PostgreSQL that end, hang or are refused, poolers between, and every way to write a URL."""
+"""PostgreSQL connections that close, hang or are rejected, connection poolers, and all URL formats."""
 
 import os
 import shutil
@@ -63,7 +63,7 @@ def where(server: postgres.Server) -> str:
 
 
 def disconnect_all(server: postgres.Server) -> None:
-    """As a restart does. Returns once the sessions have ended and released their locks."""
+    """Close all sessions as a restart would, and wait until they have released their locks."""
     clients = "datname LIKE 'fleet%'"
     with server.connect() as connection:
         connection.execute(f"SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity WHERE {clients}")
@@ -115,7 +115,7 @@ def test_a_writer_that_the_server_refuses_for_a_while_writes_on(server: postgres
 
 
 def test_a_writer_that_the_server_takes_for_connected_claims_its_database_again(where: str, port: int) -> None:
-    """As after a router that forgot the connection: the server keeps the lock of a client that is gone."""
+    """If a router drops the connection silently, the server keeps the lock of a client that is gone."""
     with Router(port) as router:
         database = Postgres(f"postgresql://postgres@127.0.0.1:{router.port}/{make_url(where).database}", writes=True)
         write(database)
@@ -127,7 +127,7 @@ def test_a_writer_that_the_server_takes_for_connected_claims_its_database_again(
 
 
 class Router:
-    """Forwards connections to `port`; those that it forgets end for the client, and stay open for the server."""
+    """Forwards connections to `port`. Those that it forgets are closed for the client, but stay open for the server."""
 
     def __init__(self, port: int) -> None:
         self._to, self._clients = port, list[socket.socket]()
@@ -184,7 +184,10 @@ def test_both_ends_notice_a_connection_that_died_without_a_word(where: str, port
 
 
 def test_an_aggregator_ends_once_another_has_written(open_fleet: Opener, server: postgres.Server, where: str) -> None:
-    """What it remembers is outdated, even if the other one has ended; whoever restarts it reads the database again."""
+    """Its cached state is outdated even if the other aggregator has exited.
+
+    After a restart it reads the database again.
+    """
     fleet = open_fleet(database=where)
     next_boot(fleet.context.store)
     topics, key = fleet.shared.topics, SigningKey(bytes(32))
@@ -227,7 +230,7 @@ def pooling(where: str, mode: str) -> Iterator[str]:
     program, url = needs("pgbouncer"), make_url(where)
     folder = Path(tempfile.mkdtemp(prefix="bitfleet-pooler-"))
     as_user = ["setpriv", "--pdeathsig=KILL"]
-    if os.geteuid() == 0:  # it refuses to be root's
+    if os.geteuid() == 0:  # it does not run as root
         shutil.chown(folder, "postgres")
         as_user += ["--reuid=postgres", "--regid=postgres", "--clear-groups"]
     settings = folder / "pgbouncer.ini"
@@ -251,7 +254,7 @@ def pooling(where: str, mode: str) -> Iterator[str]:
 
 
 def test_a_database_without_an_encoding_holds_any_name(server: postgres.Server) -> None:
-    """As `initdb` makes them in containers, where no language is set."""
+    """`initdb` creates these in containers without a locale."""
     with server.connect() as connection:
         connection.execute("CREATE DATABASE plain ENCODING 'SQL_ASCII' TEMPLATE template0")
     store = Store(server.url("plain"))

@@ -1,4 +1,4 @@
-"""Online means heard from, and rounds go on without devices that are gone."""
+"""A device is online only if it was heard from recently, and rounds continue without devices that are gone."""
 
 from dataclasses import replace
 

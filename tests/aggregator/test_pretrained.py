@@ -1,4 +1,4 @@
-"""New fleets start from a pretrained network: a folder, or a name on a hub, which is a server of this test."""
+"""New fleets start from a pretrained network in a folder or on a hub. The tests run their own hub."""
 
 import json
 import logging
@@ -52,7 +52,7 @@ CARD = "---\ntags:\n- timm\nlicense: mit\n---\nlicense: none\n"
 
 @pytest.fixture(autouse=True)
 def _offline(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whatever a mistake would ask for, no test reaches the real hub."""
+    """Make sure that no test reaches the real hub, even by mistake."""
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")
 
 
@@ -119,7 +119,7 @@ def test_a_classifier_that_cannot_be_had_is_refused(tmp_path: Path, folder: Path
 def test_a_fleet_knows_the_folder_that_it_began_with(folder: Path, tmp_path: Path, open_fleet: Opener) -> None:
     fleet = open_fleet(Job(ADOPTED, classifier="solved"), start=folder)
     fleet.restart()
-    for other in ("someone/else", "timm/resnet18.a1_in1k"):  # nobody is asked for them
+    for other in ("someone/else", "timm/resnet18.a1_in1k"):  # they need no download
         fleet.surroundings["start"] = Path(other)
         with pytest.raises(JobMismatch, match=f"start = '{other}': this fleet began without it"):
             fleet.restart()
@@ -161,17 +161,17 @@ def test_a_folder_that_is_no_start_is_told_in_a_sentence(
 # --- a hub ---
 
 Answer = Callable[[bytes], tuple[int, bytes]]
-"""From a file's content to a status and what is sent, whatever the headers promise."""
+"""Maps a file's content to the status and body that are sent, which may contradict the headers."""
 
 
 @dataclass
 class Hub:
-    """A server that has files as huggingface.co has them.
+    """A server with the same API for files as huggingface.co.
 
     Attributes:
-        variables: lead programs to it.
-        answer: what it does with a file.
-        heard: requests so far.
+        variables: the environment variables that point programs to it.
+        answer: how it responds to a request for a file.
+        heard: the requests so far.
     """
 
     variables: Mapping[str, str]
@@ -217,7 +217,7 @@ def serve(tmp_path: Path, start: str) -> list[str]:
 
 
 def refusal(tmp_path: Path, hub: Hub, start: str = "") -> str:
-    """The one line of an aggregator that does not start."""
+    """Return the one-line error of an aggregator that fails to start."""
     result = subprocess.run(
         serve(tmp_path, start), env={**os.environ, **hub.variables}, capture_output=True, text=True, check=False
     )

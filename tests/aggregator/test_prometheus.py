@@ -24,7 +24,7 @@ from aggregator.security.authority import AUTHORITY
 from aggregator.security.keyring import Keyring
 
 HOST = "127.0.0.2"
-"""Not in the aggregator's certificate, as the address of a machine on a network."""
+"""An address that is not in the aggregator's certificate, like that of a machine on a LAN."""
 
 
 @contextmanager
@@ -49,7 +49,7 @@ def running(folder: Path) -> Iterator[httpx.Client]:
 
 @pytest.fixture
 def prometheus(open_fleet: Opener, tmp_path: Path) -> Iterator[httpx.Client]:
-    """One that watches a fleet with two jobs, as docs/grafana says."""
+    """A Prometheus that scrapes a fleet with two jobs, set up as in docs/grafana."""
     fleet = open_fleet(jobs={"night": JOB})
     trained(fleet)
     metrics = Metrics(fleet.shared, connected=lambda: True, waiting=lambda: 0, lag_s=lambda: 0.0)

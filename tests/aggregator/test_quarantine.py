@@ -1,4 +1,4 @@
-"""Quarantine: by hand, by what a device did, how it ends, and what a device in it may still do."""
+"""Quarantine: manual and automatic, how it ends, and what a quarantined device may still do."""
 
 from dataclasses import replace
 from typing import Any
@@ -23,7 +23,7 @@ def scaled(tensors: Tensors) -> None:
 
 
 def play(fleet: Fleet, *liars: str) -> None:
-    """A round in which some devices send fifty times what they learned."""
+    """Run a round in which some devices scale their updates by 50."""
     fleet.run()
     fleet.clock.pass_(1.0)
     for name, device in fleet.devices.items():
@@ -40,7 +40,7 @@ def lying(open_fleet: Opener, **job: Any) -> Fleet:
 
 
 def invited(fleet: Fleet) -> set[str]:
-    """Who has an offer in the round that is open now."""
+    """Return the devices that have an offer in the open round."""
     fleet.run()
     return {name for name, device in fleet.devices.items() if any(isinstance(each, Offer) for each in device.inbox)}
 
@@ -71,7 +71,7 @@ def test_nothing_is_quarantined_where_that_is_off(open_fleet: Opener) -> None:
     for _ in range(3):
         play(fleet, "a")
     assert invited(fleet) == set(NAMES)
-    assert len(detail(fleet, "a").quarantine.causes) == 3  # seen all the same
+    assert len(detail(fleet, "a").quarantine.causes) == 3  # it is still marked as seen
 
 
 def test_refused_updates_are_causes_and_a_late_one_is_none(open_fleet: Opener) -> None:
@@ -114,7 +114,7 @@ def test_an_operator_shuts_out_at_once_and_lets_in_with_a_clean_slate(open_fleet
     fleet_commands.release(fleet.shared, "a")
     play(fleet)
     play(fleet, "a")
-    assert "a" in invited(fleet)  # the one before the release counts no more
+    assert "a" in invited(fleet)  # the strike before the release no longer counts
     assert not detail(fleet, "a").quarantine.on_probation
 
 

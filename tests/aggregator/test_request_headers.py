@@ -1,4 +1,4 @@
-"""Request headers of any length: ordinary ones are served, endless ones end the connection at once."""
+"""Request headers of ordinary length are served, and endless ones close the connection immediately."""
 
 import socket
 from collections.abc import Iterator

@@ -1,4 +1,4 @@
-"""What is in use stays, of the past as much as is wanted, and all else goes, whoever is killed or reads meanwhile."""
+"""Only files in use and the configured history are kept, despite kills and concurrent readers."""
 
 from dataclasses import replace
 
@@ -12,7 +12,7 @@ from aggregator.storage.tables import Export, Model, Round, Task, Update
 
 
 def learned(open_fleet: Opener, rounds: int, keep: Keep, names: str = "a", **job: object) -> Fleet:
-    """A fleet of devices with names of one letter that has completed some rounds and begun the next."""
+    """A fleet whose devices have one-letter names, which has completed some rounds and started the next."""
     fleet = open_fleet(replace(JOB, rounds=0, **job), keep=keep)
     fleet.connected(*names)
     for _ in range(rounds):
@@ -105,7 +105,7 @@ def test_a_job_that_the_settings_leave_out_for_a_while_keeps_its_model(open_flee
 
 
 def test_every_column_that_names_a_file_is_known_to_retention() -> None:
-    """Whoever adds a column of digests has to say here how long its files stay."""
+    """If you add a column of digests, state here how long its files are kept."""
     named = {
         f"{table.name}.{column.name}"
         for table in Task.metadata.tables.values()

@@ -1,4 +1,4 @@
-"""The API behind a real nginx: whoever comes through it is a stranger, whatever host they name."""
+"""Behind a real nginx, every request to the API counts as remote, whatever its Host header says."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -12,7 +12,7 @@ from nginx import AGGREGATOR, PREFIX, proxied
 from aggregator.api.users import WRONG_AT_MOST
 
 BARE = f"location {PREFIX}/ {{ proxy_pass {AGGREGATOR}/; }}"
-"""Without a word about headers: nginx then speaks HTTP/1.0, and names the aggregator as host."""
+"""Without header settings, nginx uses HTTP/1.0 and sends the aggregator's address as Host."""
 SUMMARY = "/api/v1/summary"
 
 

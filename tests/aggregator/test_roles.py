@@ -1,4 +1,4 @@
-"""Who may do what at the HTTP API, and what is written down about it."""
+"""Permissions in the HTTP API, and the audit log."""
 
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
@@ -28,7 +28,7 @@ BUNDLE = small_bundle()
 
 @pytest.fixture
 def client_of() -> Iterator[Opener]:
-    """Opens the door of a fleet on a real port."""
+    """Serves a fleet's API on a real port."""
     with ExitStack() as stack:
 
         def open_(fleet: Fleet, **changes: Any) -> httpx.Client:
@@ -44,7 +44,7 @@ COMMANDS = [
 
 
 def ask(client: httpx.Client, route: APIRoute, token: str) -> int:
-    """The status of a request that is as good as it gets."""
+    """Send a valid request, and return its status."""
     path = route.path.format(**PARTS)
     method = min(route.methods)
     body = {"json": BODIES.get(route.name, {})} if method in {"POST", "PUT"} else {}
@@ -56,7 +56,7 @@ def ask(client: httpx.Client, route: APIRoute, token: str) -> int:
 
 
 def test_every_route_states_its_least_role() -> None:
-    """tests/test_permissions.py asks each of them, in everybody's place."""
+    """tests/test_permissions.py calls each route with every role."""
     assert {route.name for route in ROUTES} == set(LEAST)
 
 
@@ -150,7 +150,7 @@ def test_commands_are_written_down_with_who_and_what_and_without_secrets(client_
 
 
 def test_every_command_of_the_door_is_written_down(client_of: Opener, fleet: Fleet) -> None:
-    """No route can forget it: the desk writes it into the first transaction of the command, or a refusal of its own."""
+    """No route can forget this: the entry joins the command's first transaction, or gets its own on failure."""
     client = client_of(fleet)
     for route in COMMANDS:
         before = len(fleet.rows(Audit))

@@ -1,4 +1,4 @@
-"""A newer agent on its way through a fleet: who is asked when, and what stops it."""
+"""Agent rollouts: which devices get the offer and when, and what stops a rollout."""
 
 import pytest
 from bundles import small_bundle
@@ -18,7 +18,7 @@ STAGES = Plan(shares=(0.2, 0.6, 1.0), tolerance=0.4, soak_s=600.0)
 
 
 def add(fleet: Fleet, version: str = "0.2.0", build: str = BUILD) -> None:
-    """As the HTTP API does."""
+    """Add a bundle as the HTTP API does."""
     bundle = small_bundle(version, build)
     digest = fleet.shared.blobs.put(bundle)
     rollout.add_agent(fleet.shared, version, rollout.contents_of(bundle), digest, len(bundle), bytes(64), STAGES)
@@ -31,7 +31,7 @@ def crowd(fleet: Fleet, count: int = 5) -> dict[str, ScriptedDevice]:
 
 
 def asked(fleet: Fleet) -> dict[str, AgentOffer]:
-    """Who has an offer now that the coordinator has looked, or looks again in ten minutes."""
+    """Return the devices that have an offer after the coordinator's next check, optionally ten minutes later."""
     rollout.advance(fleet.shared)
     fleet.deliver()
     found = {name: device.take(AgentOffer) for name, device in fleet.devices.items()}
@@ -130,7 +130,7 @@ def test_a_device_that_does_not_come_back_counts_as_a_failure(fleet: Fleet) -> N
 def test_the_larger_a_fleet_the_less_often_its_devices_send_telemetry(
     fleet: Fleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """BF-125: who sends less often is not missed as soon."""
+    """BF-125: a device that reports less often also has a longer timeout."""
     crowd(fleet)
     add(fleet)
     (name,) = asked(fleet)
@@ -145,7 +145,7 @@ def test_the_larger_a_fleet_the_less_often_its_devices_send_telemetry(
 
 
 def test_who_comes_back_is_asked_again_and_only_those_whom_it_fits(fleet: Fleet) -> None:
-    """BF-083: a device says itself what runs on it."""
+    """BF-083: the device's own report says which agent it runs."""
     fleet.connected("amd", birth={"build": "amd64-3.13"})
     fleet.connected("newer", birth={"build": BUILD, "version": "0.3.0"})
     fleet.connected("closed", birth={"failure": "takes no agent updates over the air: no key"})

@@ -1,4 +1,4 @@
-"""Rounds: the table of moves, a whole round, coming back, and what can go wrong."""
+"""Rounds: the transition table, a complete round, returning devices, and failures."""
 
 from dataclasses import replace
 
@@ -206,7 +206,7 @@ def test_a_device_that_comes_back_gets_its_offer_again_with_the_time_left(fleet:
 
 
 def test_an_offer_that_the_broker_took_before_its_device_listened_is_repeated(fleet: Fleet) -> None:
-    """Broker and aggregator have started again: its offers are out before the devices are back."""
+    """After a restart of broker and aggregator, the offers are sent before the devices have reconnected."""
     (a,) = fleet.connected("a")
     fleet.until("offered")
     fleet.deliver()
@@ -218,7 +218,7 @@ def test_an_offer_that_the_broker_took_before_its_device_listened_is_repeated(fl
 
 
 def test_a_device_has_come_back_whichever_of_birth_and_state_is_heard_first(fleet: Fleet) -> None:
-    """A broker gives what it keeps in any order."""
+    """A broker may deliver retained messages in any order."""
     (a,) = fleet.connected("a")
     fleet.run()
     lost = a.offer()
@@ -296,7 +296,7 @@ def test_an_export_that_differs_from_its_reference_aborts_the_round(
     "recipe", ["eden:1", "stosign", "ef+stc:0.05+rc", "fedzip:z=0.2,k=3", "uniform:4+huffman", "step:0.002+rc"]
 )
 def test_every_kind_of_codec_makes_a_round(open_fleet: Opener, recipe: str) -> None:
-    """BF-045: and all devices of a round draw from one seed, where they draw at all."""
+    """BF-045: if the codec needs a seed, all devices of a round share it."""
     fleet = open_fleet(replace(JOB, recipe=recipe))
     phones = fleet.connected("a", "b")
     fleet.run()

@@ -1,4 +1,4 @@
-"""The HTTP API over a real room in which real devices have trained a round."""
+"""The HTTP API of a real fleet whose devices have trained a round."""
 
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
@@ -34,7 +34,7 @@ Opener = Callable[..., httpx.Client]
 
 @pytest.fixture
 def client_of() -> Iterator[Opener]:
-    """Opens the door of a fleet on a real port."""
+    """Serves a fleet's API on a real port."""
     with ExitStack() as stack:
 
         def open_(fleet: Fleet, **changes: Any) -> httpx.Client:
@@ -45,7 +45,7 @@ def client_of() -> Iterator[Opener]:
 
 @pytest.fixture(scope="module")
 def after_a_round(tmp_path_factory: pytest.TempPathFactory) -> Fleet:
-    """Three devices, one of which declined, and a committed round; tests have copies."""
+    """A committed round with three devices, one of which declined. Tests work on copies."""
     fleet = Fleet(tmp_path_factory.mktemp("trained"))
     one, two, three = fleet.connected("pi-1", "pi-2", "pi-3")
     fleet.until("collecting")

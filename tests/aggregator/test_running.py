@@ -1,4 +1,4 @@
-"""Commands find the aggregator that runs, and give its token to nobody else."""
+"""Commands find the running aggregator, and never send its token anywhere else."""
 
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -31,7 +31,7 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 @contextmanager
 def aggregator(state: Path, url: str) -> Iterator[Path]:
-    """What a running aggregator leaves in files, on a port where nobody answers."""
+    """The files of a running aggregator, with a port on which nothing listens."""
     with locked(state), noted(state):
         write_endpoint(state, Endpoint(url, "", ""))
         (state / "admin-token").write_text(f"secret of {state.name}")

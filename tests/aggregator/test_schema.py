@@ -1,6 +1,7 @@
-"""The API keeps its own description: whatever a client sends, the answer is one of those that /openapi.json names.
+"""The API matches its description: whatever a client sends, the response is one that /openapi.json lists.
 
-Schemathesis makes requests from the description, good and bad ones, and checks status, type and body of each answer.
+Schemathesis generates valid and invalid requests from the description, and checks each response's status, type and
+body.
 """
 
 from collections.abc import Iterator
@@ -16,16 +17,16 @@ from hypothesis.errors import Unsatisfiable
 from aggregator.api.app import build_app
 
 EXAMPLES = 6
-"""Of each operation and kind; more would find little more, and take longer."""
+"""Examples per operation and mode. More would take longer and find little else."""
 STREAM = "/api/v1/events"
-"""It has no end to wait for; test_feed reads it."""
+"""This stream never ends; test_feed covers it."""
 BUNDLE = "POST /api/v1/agents"
-"""Nobody makes a bundle by chance; test_cli sends one."""
+"""Random data is never a valid bundle; test_cli sends a real one."""
 ANYTHING = {
     *("/api/v1/blobs/{digest}", "/api/v1/networks/{digest}"),
     *("/api/v1/updates/{task}", "/api/v1/tokens/{token}", "/metrics"),
 }
-"""They take any text, so that nothing is bad, which is long looked for."""
+"""These routes accept any text, so the search for an invalid request would be long and futile."""
 SETTINGS = settings(
     max_examples=EXAMPLES,
     database=None,
@@ -37,7 +38,7 @@ SETTINGS = settings(
 
 @pytest.fixture(scope="module")
 def app(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
-    """The application of a fleet that has trained a round; commands run at once."""
+    """The application of a fleet that has trained a round. Commands run immediately."""
     fleet = Fleet(tmp_path_factory.mktemp("schema"))
     devices = fleet.connected("pi-1", "pi-2")
     fleet.until("collecting")
@@ -50,7 +51,7 @@ def app(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
 
 @pytest.mark.parametrize("good", [True, False])
 def test_every_answer_is_one_that_is_described(app: Any, *, good: bool) -> None:
-    schemathesis = import_module("schemathesis")  # late, since it takes every process seconds
+    schemathesis = import_module("schemathesis")  # imported late, since it would cost every worker seconds
     mode = schemathesis.GenerationMode.POSITIVE if good else schemathesis.GenerationMode.NEGATIVE
     asked = set()
     schema = schemathesis.openapi.from_asgi("/openapi.json", app)
@@ -67,7 +68,7 @@ def test_every_answer_is_one_that_is_described(app: Any, *, good: bool) -> None:
         @given(case=operation.as_strategy(generation_mode=mode))
         def ask(case: Any) -> None:
             if good and case.query:
-                case.query.pop("cursor", None)  # no description says which are good; test_paging does
+                case.query.pop("cursor", None)  # the schema cannot describe valid cursors; test_paging covers them
             case.call_and_validate(headers=ADMIN)
             asked.add(case.operation.label)
 

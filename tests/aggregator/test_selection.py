@@ -1,4 +1,4 @@
-"""Which devices a round asks: turns, and a few more than are wanted."""
+"""Which devices a round selects: they take turns, and a few extra ones are added."""
 
 from dataclasses import replace
 

@@ -65,7 +65,7 @@ def config_of(folder: Path, kind: str = "embedded", **changes: Any) -> Config:
         "broker": kind,
         "broker_port": 0,
         "keep_free_mb": 0,  # disks here may be small
-        "page": False,  # NiceGUI is one application a process; tests/aggregator/page has its own
+        "page": False,  # NiceGUI allows one application per process; see tests/aggregator/page
         "job": job | changes.pop("job", {}),
         **changes,
     }
@@ -131,7 +131,7 @@ def test_two_devices_on_the_wire_train_a_round_and_get_their_models(tmp_path: Pa
 
 @contextmanager
 def process(config: Config) -> Iterator[tuple[subprocess.Popen[bytes], httpx.Client]]:
-    """The service as a process of its own, as `serve` runs it; killed when the block ends."""
+    """Run the service in a separate process, as `serve` does, and kill it when the block ends."""
     folder, job = config.state_dir.parent, config.job
     (folder / "config.toml").write_text(
         f'state_dir = "{config.state_dir}"\nfleet = "test"\nbroker = "{config.broker}"\n'
@@ -173,7 +173,7 @@ def test_an_aggregator_killed_in_mid_upload_comes_back_where_it_was(tmp_path: Pa
         second.serve_until(lambda: second.chunks_sent, "the first chunk")
     before = state_dir.read_endpoint(config.state_dir)
     with process(config) as (_, http):
-        assert state_dir.read_endpoint(config.state_dir) == before  # devices find it where it was
+        assert state_dir.read_endpoint(config.state_dir) == before  # the same ports, so that devices find it again
         first.http = second.http = http
         second.hold_back.clear()
         eventually(second.mqtt.client.is_connected, "the device to come back")
@@ -312,7 +312,7 @@ def test_a_port_in_use_is_named_before_anything_is_started(tmp_path: Path) -> No
         ):
             pass
     with locked(tmp_path / "state"):
-        pass  # the folder was given back
+        pass  # the folder's lock was released
 
 
 def test_a_damaged_database_is_named(tmp_path: Path) -> None:

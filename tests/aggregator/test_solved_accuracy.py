@@ -35,7 +35,7 @@ def solved(open_fleet: Opener, hold_out: HoldOut | None = None) -> Fleet:
 
 
 def report(fleet: Fleet, names: str, right: int) -> None:
-    """Devices find that the newest version gets this many of their 40 pictures right."""
+    """Let devices report that the newest version gets this many of their 40 pictures right."""
     for name in names:
         answers = (Answers(0, 0, right), Answers(1, 0, 40 - right))
         fleet.devices[name].say_birth(rated=bytes.fromhex(fleet.rows(Model)[-1].held_out), answers=answers)

@@ -1,4 +1,4 @@
-"""The classifier that follows from sums: its accuracy, its bits, and whose labels are wrong."""
+"""The classifier solved from sums: its accuracy, its reproducibility, and which devices have wrong labels."""
 
 import numpy as np
 import pytest
@@ -37,7 +37,7 @@ def test_the_classifier_is_right_about_new_pictures_and_says_how_often():
 
 
 def test_held_out_classifiers_have_not_seen_the_label():
-    """One picture with a label of its own: whoever has seen it would answer it."""
+    """One picture has a unique label, which only a classifier that has seen it could predict."""
     codes_NI, labels_N, folds_N = _pictures(120)
     labels_N[0] = (labels_N[0] + 1) % CLASSES
     solved = solve(FeatureSums.of(codes_NI, labels_N, folds_N), STEP)

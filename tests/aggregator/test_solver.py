@@ -1,4 +1,4 @@
-"""The solver is scipy's, and whatever C prints meanwhile is no part of a program's output."""
+"""The solver comes from SciPy, and whatever its C code prints stays out of the program's standard output."""
 
 import subprocess
 import sys

@@ -1,4 +1,4 @@
-"""Rounds in which devices send sums over their pictures: what the fleet has then, and what without some of them."""
+"""Rounds in which devices send sums over their pictures, and the resulting models with and without some of them."""
 
 from dataclasses import replace
 
@@ -139,7 +139,7 @@ def test_sums_that_do_not_belong_here_are_refused(fleet: Fleet) -> None:
 
 
 def test_nobody_can_fetch_sums(fleet: Fleet) -> None:
-    """Blobs are open to whoever knows their digest, which viewers see in the list of updates."""
+    """Anybody who knows a blob's digest can download it, and viewers see digests in the list of updates."""
     joined(fleet, "a", ant=range(20), bee=range(20))
     round_of(fleet)
     (update,) = fleet.rows(Update)

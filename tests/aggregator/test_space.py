@@ -1,4 +1,4 @@
-"""A disk that is nearly full: no round begins, and one goes on when there is room."""
+"""While the disk is nearly full, no round starts. Rounds continue once there is space."""
 
 import shutil
 from typing import Any

@@ -1,4 +1,4 @@
-"""Updates that come late, and rounds that wait for nobody."""
+"""Late updates, and rounds that do not wait for slow devices."""
 
 from dataclasses import replace
 

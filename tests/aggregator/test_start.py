@@ -1,4 +1,4 @@
-"""A fleet that starts from weights instead of from nothing."""
+"""A fleet that starts from existing weights instead of from scratch."""
 
 from dataclasses import replace
 from hashlib import sha256
@@ -80,7 +80,7 @@ def test_devices_start_from_it_measure_their_steps_and_move_it(open_fleet: Opene
 def test_only_the_file_that_a_fleet_began_with_may_be_given_again(
     noted: bool, open_fleet: Opener, tmp_path: Path
 ) -> None:
-    """A service's command line has `--start` at each restart."""
+    """A service passes `--start` on every restart."""
     fleet = open_fleet(start=weights_file(tmp_path, FP32))
     if not noted:
         with fleet.context.store.transaction() as session:

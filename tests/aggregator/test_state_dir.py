@@ -1,4 +1,4 @@
-"""The state directory: its secrets, its lock, its note of the last run."""
+"""The state folder: its secrets, its lock, and its record of the last run."""
 
 import json
 from pathlib import Path
@@ -45,7 +45,7 @@ def test_what_was_open_to_other_users_is_closed_at_the_start(
 
 
 def test_a_folder_that_everybody_shares_is_left_to_them(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    tmp_path.chmod(0o1777)  # as /tmp
+    tmp_path.chmod(0o1777)  # like /tmp
     with locked(tmp_path):
         assert tmp_path.stat().st_mode & 0o7777 == 0o1777
     assert "is open to other users" in caplog.text

@@ -1,4 +1,4 @@
-"""Announced steps: what devices are told, take, and may not change."""
+"""Announced codec steps: devices receive them, use them, and may not change them."""
 
 from dataclasses import replace
 
@@ -27,7 +27,7 @@ def test_a_step_is_four_times_the_last_move_and_none_where_nothing_moved() -> No
 
 
 def upload(fleet: Fleet, offer: Offer, steps: tuple[float, ...]) -> bytes:
-    """What a device sends that takes these steps."""
+    """Upload an update that uses these steps."""
     device = fleet.devices["a"]
     usual = decode(device.train(offer))
     header: Header = usual.header
@@ -35,7 +35,7 @@ def upload(fleet: Fleet, offer: Offer, steps: tuple[float, ...]) -> bytes:
 
 
 def test_the_second_round_announces_what_the_first_moved(open_fleet: Opener) -> None:
-    """BF-057: the first round has nothing to go by; then every update takes the steps of its offer, to the bit."""
+    """BF-057: the first round has no history. After it, every update uses exactly the steps in its offer."""
     fleet = open_fleet(STOSIGN)
     (a,) = fleet.connected("a")
     fleet.run()
@@ -78,7 +78,7 @@ def test_a_recipe_without_steps_announces_none(open_fleet: Opener) -> None:
 def test_steps_of_a_recipe_that_may_double_them_bind_nobody(
     open_fleet: Opener, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """BF-077: the bytes say which step a tensor took."""
+    """BF-077: the payload records which step each tensor used."""
     announced_steps = tuple(number / 1024 for number in range(1, 1 + len(WEIGHTS)))
     monkeypatch.setattr("aggregator.rounds.planning._codec_steps", lambda *_: announced_steps)
     fleet = open_fleet(replace(JOB, recipe="step:0.002+rc", rounds=0))

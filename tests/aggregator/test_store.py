@@ -1,4 +1,4 @@
-"""The database: what is committed stays, what is damaged is said so."""
+"""The database keeps committed data, and reports damage."""
 
 from pathlib import Path
 

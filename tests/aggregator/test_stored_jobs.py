@@ -1,4 +1,4 @@
-"""A fleet that has begun goes on as it was, whatever else a start is told."""
+"""A fleet that has started keeps its stored job, even if a later start has other settings."""
 
 import sqlite3
 from collections.abc import Callable, Mapping
@@ -24,7 +24,7 @@ Start = Callable[..., Config]
 
 @pytest.fixture
 def start(tmp_path: Path) -> Start:
-    """Settings as `serve` reads them at a start on one folder."""
+    """Load the settings as `serve` does when it starts in a folder."""
 
     def settings(text: str = "", **job: Any) -> Config:
         file = tmp_path / "settings.toml"

@@ -1,4 +1,4 @@
-"""When an update stands out, and how much cause is enough."""
+"""When an update counts as an outlier, and how many strikes lead to quarantine."""
 
 import numpy as np
 import pytest

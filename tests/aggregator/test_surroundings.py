@@ -56,7 +56,7 @@ def add_device(http: httpx.Client) -> None:
 
 @contextmanager
 def giving_way(config: Config) -> Iterator[None]:
-    """An aggregator that has to exit by the end of the block."""
+    """Run an aggregator that must exit by the end of the block."""
     with open_service(config) as service, ThreadPoolExecutor() as pool:
         ended = pool.submit(service.run)
         try:

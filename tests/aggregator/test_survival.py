@@ -1,4 +1,4 @@
-"""Killed at any state, failed at any write: the round finishes with the same bits, and nothing counts twice."""
+"""After a kill in any state or a failure of any write, the round ends with the same model and counts nothing twice."""
 
 import sqlite3
 from contextlib import closing
@@ -46,7 +46,7 @@ def test_a_restart_at_any_state_finishes_with_the_same_bits(open_fleet: Opener, 
 
 @pytest.mark.parametrize("state", ["none", *STRAIGHT[:-1]])
 def test_a_transition_is_whole_or_did_not_happen(open_fleet: Opener, undisturbed: bytes, state: str) -> None:
-    """From each state, the last write of the transition fails: nothing of it may be left."""
+    """In each state, the transition's last write fails, which must leave no trace."""
     fleet = open_fleet(replace(JOB, quorum=1.0))
     devices = fleet.connected("a", "b", "c")
     fleet.until(state if state in {"none", "planned", "offered"} else "collecting")

@@ -1,4 +1,4 @@
-"""Layers before a solved classifier are trained where that helps, and released only if it did."""
+"""The backbone of a solved classifier is trained if that may help, and is released only if it did."""
 
 import time
 from typing import Any
@@ -23,7 +23,7 @@ PICTURES = {"ant": range(40), "bee": range(40)}
 
 @pytest.fixture
 def device(open_fleet: Opener) -> ScriptedDevice:
-    """Runs a solved classifier that is not always right, and has time to train."""
+    """A device whose solved classifier makes some mistakes, and which has time to train."""
     fleet = ready(open_fleet(SOLVED))
     device = joined(fleet, "a", **PICTURES)
     device.say_birth(codecs=(*device.birth["codecs"], STORED))
@@ -39,7 +39,7 @@ def judge(device: ScriptedDevice, **birth: Any) -> None:
 
 
 def next_offer(fleet: Fleet, after_s: float = 100 * solving.PACE_S) -> Offer | None:
-    """What the device is asked, by default once it has rested from training."""
+    """Return the device's next offer, by default after its pause between trainings."""
     (device,) = fleet.devices.values()
     fleet.clock.pass_(after_s)
     fleet.run()
@@ -47,14 +47,14 @@ def next_offer(fleet: Fleet, after_s: float = 100 * solving.PACE_S) -> Offer | N
 
 
 def tried(fleet: Fleet, noise: float) -> str:
-    """Train layers whose features then have this noise, and solve the classifier behind them; the method."""
+    """Train a backbone whose features have this much noise, solve its classifier, and return the training method."""
     (device,) = fleet.devices.values()
     offer = next_offer(fleet)
     assert offer is not None
     with fleet.context.store.reading() as session:
         assert "0 of 1 devices have sent trained layers" in activity(session, fleet.context)
     device.deliver_update()
-    fleet.until("announced")  # no further: the next round opens as soon as a thread has quantized the layers
+    fleet.until("announced")  # stop here, since the next round opens as soon as a thread has quantized the layers
     with fleet.context.store.reading() as session:
         on_trial = versions.on_trial(session)
         assert activity(session, fleet.context).startswith("Layers were trained.")

@@ -1,4 +1,4 @@
-"""Uploads in memory: one a device, bounded, whole or asked for again."""
+"""Uploads in memory: one per device, limited in size, and requested again if incomplete."""
 
 from hashlib import sha256
 

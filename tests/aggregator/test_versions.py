@@ -1,4 +1,4 @@
-"""Committed versions: founded once, held to the job afterwards."""
+"""Committed versions: the first is created once, and later starts must match the job."""
 
 from dataclasses import replace
 from pathlib import Path

@@ -16,7 +16,7 @@ VALUES = sum(spec.size for spec in LAYOUT.specs)
 
 
 def ballots(devices, seed=0):
-    """Bits of so many devices, uint8[D, N]."""
+    """The votes of this many devices, uint8[D, N]."""
     return np.random.default_rng(seed).integers(0, 2, size=(devices, VALUES), dtype=np.uint8)
 
 

@@ -56,7 +56,7 @@ class WholeFleet:
         return self.http["root"]
 
     def user(self, role: str) -> dict[str, str]:
-        """The header of a new user of the root."""
+        """Create a user at the root, and return its authorization header."""
         token = self.root.post("/api/v1/users", json={"name": f"some-{role}", "role": role}).json()["token"]
         return {"Authorization": f"Bearer {token}"}
 
@@ -84,7 +84,7 @@ def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[WholeFleet]:
 
 @pytest.fixture
 def exchange(fleet: WholeFleet) -> Iterator[Exchange]:
-    """To report as further leaves, which are gone after the test."""
+    """Lets a test report as additional leaves, which are removed afterwards."""
     found = Exchange(fleet.url)
     yield found
     for name in found.leaves().keys() - DEVICES.keys():

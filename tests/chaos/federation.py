@@ -1,7 +1,7 @@
-"""A small federation of real processes over a real broker, restarted by a supervisor whenever one of them dies.
+"""A small federation of real processes and a real broker. A supervisor restarts any process that dies.
 
-Everything random follows from the job's seed, so that two federations that merge the same updates end with the same
-bits, whatever happened to their processes on the way.
+All randomness comes from the job's seed, so two federations that merge the same updates end with identical models,
+whatever happened to their processes.
 """
 
 import json
@@ -26,12 +26,12 @@ NETWORK = "cnn4:width=0.5,input=1x8x8,classes=10"
 DEVICES = ("pi-0", "pi-1")
 PICTURES = 24
 ENVIRONMENT = os.environ | {"PYTHONPATH": str(HERE.parent.parent), "OMP_NUM_THREADS": "1"}
-"""Children import the packages of this checkout, and compute on one thread, so that sums do not depend on cores."""
+"""Children import this checkout's packages, and use one thread so that sums do not depend on the number of cores."""
 
 
 @dataclass
 class Supervised:
-    """A process that is started again when it was killed, as systemd would."""
+    """A process that is restarted after a kill, as under systemd."""
 
     command: list[str]
     log: Path
@@ -124,7 +124,7 @@ class Federation:
         return {model["version"]: str(model["digest"]) for model in self.get("/models")}
 
     def until(self, state: str, number: int = 1, timeout_s: float = 60) -> None:
-        """Wait for a round to be in a state that lasts."""
+        """Wait until a round reaches a long-lasting state."""
         self._until(lambda: self.status().items() >= {"round": number, "state": state}.items(), timeout_s)
 
     @contextmanager
@@ -156,7 +156,10 @@ class Federation:
         return status["model_version"] == self.rounds and status["state"] == "announced" and not self.unsent()
 
     def _until(self, condition: Any, timeout_s: float, pause_s: float = 0.5) -> None:
-        """Restart what dies meanwhile. Most conditions take the aggregator's time, so they are checked seldom."""
+        """Wait, and restart any process that dies.
+
+        Conditions are checked rarely, since most of them load the aggregator.
+        """
         give_up_at, check_at = time.monotonic() + timeout_s, 0.0
         while True:
             if time.monotonic() >= check_at:
@@ -205,7 +208,7 @@ class Federation:
             "device": name,
             "aggregator": endpoint["http"],
             "data": str(folder / "pictures.npz"),
-            "max_backoff_s": 2.0,  # devices that wait minutes after the fifth kill would make this a test of patience
+            "max_backoff_s": 2.0,  # otherwise devices would back off for minutes after the fifth kill
         }
         dies_at = self.agents_die_at.get(name, [])
         self.agents[name] = self._supervise(name, "mortal_agent.py", settings, dies_at)

@@ -1,7 +1,7 @@
-"""A network whose middle is ours: two TUN devices, one of them in a namespace of its own, and real packets in between.
+"""An unreliable network: two TUN devices, one of them in its own namespace, with real packets passing between them.
 
-They are held back, lost or all dropped as a test says; TCP does what it does then. (`tc netem` is the usual means,
-and is not in every kernel.)
+A test can delay packets, lose some or drop all, and TCP reacts as it normally would. `tc netem` is the usual tool for
+this, but some kernels lack it.
 """
 
 import fcntl
@@ -25,17 +25,17 @@ NEAR, FAR = "10.213.77.1", "10.213.77.2"
 
 
 def available() -> bool:
-    """Whether this process may make namespaces and devices."""
+    """Whether this process may create namespaces and network devices."""
     return os.geteuid() == 0 and TUN.exists() and _works("ip", "netns", "list")
 
 
 class LossyNetwork:
-    """`near` is this namespace's address; whatever starts with `prefix` lives at the far end.
+    """`near` is this namespace's address. Commands that start with `prefix` run at the far end.
 
     Args:
-        delay_s: of every packet, each way.
-        loss: share of packets that are lost, each way.
-        seed: of which.
+        delay_s: the delay of every packet, in each direction.
+        loss: the fraction of packets that are lost, in each direction.
+        seed: decides which packets are lost.
     """
 
     near: Final = NEAR
@@ -49,7 +49,7 @@ class LossyNetwork:
 
     @property
     def prefix(self) -> tuple[str, ...]:
-        """Stands before a command that runs at the far end."""
+        """The prefix for a command that runs at the far end."""
         return ("ip", "netns", "exec", self._name)
 
     def __enter__(self) -> Self:

@@ -1,9 +1,9 @@
-"""The agent as it is, but mortal: it kills itself where a schedule says so.
+"""The real agent, which kills itself according to a schedule.
 
     mortal_agent.py CONFIG SCHEDULE
 
-SCHEDULE is a file of lifecycle states, one a line; the process dies with SIGKILL right after the state of the first
-line is on its disk, having removed that line.
+SCHEDULE is a file with one lifecycle state per line. As soon as the first line's state is on disk, the process removes
+that line and sends itself SIGKILL.
 """
 
 import os

@@ -1,9 +1,9 @@
-"""The aggregator as it is, but mortal: it kills itself where a schedule says so.
+"""The real aggregator, which kills itself according to a schedule.
 
     mortal_aggregator.py CONFIG SCHEDULE
 
-SCHEDULE is a file of lines `round:state`; the process dies with SIGKILL right after the transition of the first line
-is committed, having removed that line. After a line `round:state:stop` it stops instead, until it gets SIGCONT.
+SCHEDULE is a file of `round:state` lines. As soon as the first line's transition is committed, the process removes that
+line and sends itself SIGKILL. For `round:state:stop` it pauses until SIGCONT instead.
 """
 
 import signal

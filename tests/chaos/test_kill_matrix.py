@@ -1,6 +1,6 @@
-"""SIGKILL everywhere: the aggregator in each state of a round, the agent in each state of its life, the broker.
+"""Sends SIGKILL to the aggregator in each round state, to the agent in each lifecycle state, and to the broker.
 
-Each case must end with every update counted exactly once and the very bits of the undisturbed run.
+Each case must end with every update counted exactly once, and with the same model as an undisturbed run.
 """
 
 import os
@@ -28,7 +28,7 @@ LIVES = {
 
 @pytest.fixture(scope="module")
 def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> dict[int, str]:
-    """The weights after each round of a run in which nothing happens."""
+    """The weights after each round of an undisturbed run."""
     needs("mosquitto")
     with Federation(tmp_path_factory.mktemp("undisturbed"), ROUNDS, "mosquitto") as federation:
         federation.finish()
@@ -37,9 +37,9 @@ def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> dict[int, str]:
 
 
 def test_the_schedules_name_every_state() -> None:
-    """A state that is added later must be killed in, too."""
+    """Any new state must be added to the kill schedules."""
     patience = {"extended", "starved"}
-    ends = {"aborted", "rolled-back"}  # nothing is done in them
+    ends = {"aborted", "rolled-back"}  # nothing happens in these states
     with_helpers = {"unmasking"}  # killed in tests/test_masked_fleet.py
     assert {*STRAIGHT, *patience, *ends, *with_helpers} == set(RoundState)
     not_on_the_way = {"unprovisioned", "pending", "sleeping", "throttled", "safe-mode", "revoked"}
@@ -57,7 +57,7 @@ def test_the_aggregator_is_killed_in_every_state_of_a_round(tmp_path: Path, undi
 
 
 def test_an_agent_is_killed_in_every_state_of_its_life(tmp_path: Path, undisturbed: dict[int, str]) -> None:
-    """BF-021, BF-024, BF-025: in the outbox it is sent, before that it is trained again, and never both."""
+    """BF-021, BF-024, BF-025: an update in the outbox is resent, an earlier one is trained again, and never both."""
     with Federation(tmp_path, ROUNDS, "mosquitto", agents_die_at=LIVES) as federation:
         assert federation.finish() == undisturbed[federation.rounds]
         assert federation.everything_counted_once()
@@ -70,7 +70,7 @@ def test_an_agent_is_killed_in_every_state_of_its_life(tmp_path: Path, undisturb
 def test_the_broker_is_killed_while_updates_are_collected(
     tmp_path: Path, undisturbed: dict[int, str], broker: str
 ) -> None:
-    """BF-020, BF-025, BF-027: connections, subscriptions and what lay in the broker are lost; updates are not."""
+    """BF-020, BF-025, BF-027: connections, subscriptions and queued messages are lost, but updates are not."""
     if broker == "mosquitto":
         needs("mosquitto")
     stops = ["1:collecting:stop", "3:collecting:stop"]
@@ -85,7 +85,7 @@ def test_the_broker_is_killed_while_updates_are_collected(
 def test_the_aggregator_is_killed_while_a_round_is_extended_and_starved(
     tmp_path: Path, undisturbed: dict[int, str]
 ) -> None:
-    """One device is held up until both deadlines have passed; what the other delivered is kept and counted."""
+    """One device is paused until both deadlines have passed. The other device's update is kept and counted."""
     impatient = {"deadline_s": 3.0, "extension_s": 3.0}
     dies_at = ["1:extended", "1:starved"]
     schedule = ["1:planned:stop", *dies_at]

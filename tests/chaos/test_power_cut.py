@@ -1,4 +1,4 @@
-"""A power cut takes the broker and 6 of 40 devices, so that no last will is sent. All timing is the default one."""
+"""A power cut hits the broker and 6 of 40 devices, so no last will is sent. All timeouts have their default values."""
 
 import shutil
 import signal

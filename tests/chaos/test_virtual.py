@@ -1,6 +1,6 @@
-"""A fleet of virtual devices in trouble: the service killed at random, a bad network, no broker, no space.
+"""Virtual devices with a service that is killed at random, a bad network, a dead broker or a full disk.
 
-Each must end with every update counted once and the bits of the run in which nothing happens. `scripts/bench/chaos`
+Each case must end with every update counted once, and with the same models as an undisturbed run. `scripts/bench/chaos`
 does the same with hundreds of kills.
 """
 
@@ -26,7 +26,7 @@ WITHIN_S = 90.0
 
 @pytest.fixture(scope="module")
 def peace(tmp_path_factory: pytest.TempPathFactory) -> dict[int, str]:
-    """The digests of the models when nothing happens; as many rounds as any test makes."""
+    """The model digests of an undisturbed run, for as many rounds as any test needs."""
     outcome = undisturbed(tmp_path_factory.mktemp("peace"), DEVICES, ROUNDS + 1, WITHIN_S)
     assert outcome.verdict.faults == []
     return outcome.digests
@@ -77,7 +77,7 @@ def small_disk(folder: Path, kilobytes: int) -> Iterator[None]:
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="mounting a small disk needs root")
 def test_the_disk_is_full_for_a_while(tmp_path: Path, peace: dict[int, str]) -> None:
-    """BF-026: nothing accepted is lost, and it goes on by itself when there is room."""
+    """BF-026: no accepted update is lost, and rounds resume by themselves once there is space."""
     with (
         small_disk(tmp_path / "aggregator", kilobytes=8192),
         LocalFleet(tmp_path, job(DEVICES, ROUNDS), {"keep_free_mb": 0}) as fleet,

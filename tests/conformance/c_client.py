@@ -1,4 +1,4 @@
-"""The small device in C (tests/conformance/client): build it, let it join, and run it."""
+"""Builds, joins and runs the small C client (tests/conformance/client)."""
 
 import os
 import signal
@@ -13,7 +13,7 @@ from protocol.precision import Float32
 
 CLIENT = Path(__file__).parent / "client"
 NO_LEAKS = {"ASAN_OPTIONS": "detect_leaks=0"}
-"""Containers may forbid what the search for leaks needs."""
+"""Containers may forbid the system calls that leak detection needs."""
 
 
 def built(folder: Path, *arguments: str) -> Path:
@@ -25,7 +25,7 @@ def built(folder: Path, *arguments: str) -> Path:
 
 @contextmanager
 def device(program: Path, folder: Path, **environment: str) -> Iterator[subprocess.Popen[str]]:
-    """The client as a member that has joined; ended with the block."""
+    """Run a client that has already joined, for the duration of the block."""
     command = [program / "bitfleet-device", "run", folder, "60"]
     with (folder / "log").open("a") as log:
         process = subprocess.Popen(command, env=os.environ | NO_LEAKS | environment, stderr=log, text=True)
@@ -43,7 +43,7 @@ def join(program: Path, folder: Path, url: str, token: str, name: str) -> None:
 
 
 def write_features(folder: Path, digest: str, features_NI: Float32, labels_N: Sequence[int]) -> None:
-    """What the classifier reads of the device's pictures, for the model with this digest."""
+    """Write the classifier's inputs for the device's pictures, for the model with this digest."""
     draft = folder / "draft"
     draft.write_bytes(np.column_stack([labels_N, features_NI]).astype("<f4").tobytes())
     draft.rename(folder / "features" / digest)

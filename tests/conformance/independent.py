@@ -1,8 +1,8 @@
-"""A second decoder of the wire, written from protocol/SPEC.md and the kit's tables alone.
+"""A second decoder of the wire format, written from protocol/SPEC.md and the kit's tables alone.
 
-Python's standard library and nothing of this repository: it proves that the specification is enough, and shows in the
-plainest code there is what a decoder in another language does. Numbers behind BF are requirements of SPEC.md. It is
-slow and keeps everything in lists; whoever wants speed reads `protocol/codec`.
+It uses only Python's standard library, which proves that the specification is sufficient. It also shows in the simplest
+possible code what a decoder in another language must do. BF numbers refer to requirements in SPEC.md. It is slow and
+keeps everything in lists; see `protocol/codec` for a fast decoder.
 """
 
 import re
@@ -29,7 +29,7 @@ CODES = {"incomplete", "malformed", "unsupported", "not-finite"}
 
 
 class Refused(Exception):
-    """Bytes that a requirement forbids; `code` is the refusal of section 1."""
+    """The bytes violate a requirement. `code` is the error code from section 1."""
 
     def __init__(self, code: str, why: str) -> None:
         assert code in CODES
@@ -38,7 +38,7 @@ class Refused(Exception):
 
 
 class Bytes:
-    """What is left of some bytes."""
+    """The unread part of a byte string."""
 
     def __init__(self, data: bytes) -> None:
         self.data, self.at = data, 0
@@ -147,12 +147,12 @@ def varint(source: Bytes, limit: int) -> int:
 
 
 def bits_of(data: bytes) -> list[int]:
-    """The bits of a stream, lowest of each byte first."""
+    """Split a stream into bits, least significant first."""
     return [byte >> bit & 1 for byte in data for bit in range(8)]
 
 
 def stream_of_bits(source: Bytes, count: int) -> list[int]:
-    """`count` bits, those behind them zero (BF-050)."""
+    """Read `count` bits; the padding after them must be zero (BF-050)."""
     bits = bits_of(source.take(-(-count // 8)))
     if any(bits[count:]):
         raise Refused("malformed", "bits set behind the last one")
@@ -199,7 +199,7 @@ def golomb(source: Bytes, count: int, symbols: int) -> list[int]:
 
 
 def golomb_heads(source: Bytes, count: int, number: int) -> list[int]:
-    """Ones of each gap, ended by a zero."""
+    """Read the run of ones for each gap, which ends with a zero."""
     data = source.take(varint(source, (2 * count + 7) // 8))
     heads, ones = [], 0
     for place, bit in enumerate(bits_of(data)):
@@ -265,7 +265,7 @@ def huffman_codes(source: Bytes, count: int, words: Words) -> list[int]:
 
 
 class Interval:
-    """The interval of BF-072, with whole numbers of any size cut to 64 bits."""
+    """The interval of BF-072. Python's integers are truncated to 64 bits."""
 
     def __init__(self, source: Bytes, count: int) -> None:
         number = varint(source, count + 2)
@@ -295,7 +295,7 @@ class Interval:
 
 
 class Model:
-    """What codes so far say of the next, block by block (BF-072)."""
+    """Predicts the next code from the earlier ones, block by block (BF-072)."""
 
     def __init__(self, symbols: int) -> None:
         self.symbols, self.seen, self.left, self.block = symbols, Counter[int](), 0, 8
@@ -321,7 +321,7 @@ def range_coder(source: Bytes, count: int, symbols: int) -> list[int]:
 def context_coder(columns: int, source: Bytes, count: int, symbols: int) -> list[int]:
     """BF-100."""
     interval, models = Interval(source, count), {}
-    codes, sums, row = [0] * count, [0] * (columns + 2), 0  # a column of nothing at both ends
+    codes, sums, row = [0] * count, [0] * (columns + 2), 0  # an empty column at both ends
     while row * columns < count:
         rows = range(row, row + max(1, row // 8))
         near = [4 * sums[j + 1] + sums[j] + sums[j + 2] for j in range(columns)]
@@ -448,7 +448,7 @@ def eden(rate: float, coder: Coder, source: Bytes, count: int, seed: int) -> lis
 
 
 def chosen(seed: int, start: int, size: int, number: int, padded: int) -> Sequence[int]:
-    """The places of a block that have codes."""
+    """The positions in a block that have codes."""
     if number == size:
         return range(size)
     return sorted(sorted(range(size), key=lambda i: (word(seed, padded // 64 + start + i), i))[:number])
@@ -528,7 +528,7 @@ RECIPE = re.compile(
 
 
 def codec_of(recipe: str, columns: int = 1) -> Codec:
-    """(source, count, seed) → values of a weight tensor that has so many for each output (BF-056)."""
+    """Return a decoder (source, count, seed) → values, for weights with this many values per output (BF-056)."""
     found = RECIPE.fullmatch(recipe)
     if found is None or not fits(found):
         raise Refused("unsupported", f"recipe {recipe!r}")
@@ -547,7 +547,7 @@ def quantizer_name(found: re.Match[str]) -> str:
 
 
 def fits(found: re.Match[str]) -> bool:
-    """Whether the stages go together and their numbers are in range."""
+    """Whether the stages are compatible and their parameters are in range."""
     name, rate, sparse_one = quantizer_name(found), float(found["rate"] or 0), bool(found["sparse"])
     numbers = {
         "uniform": rate in range(1, 9),
@@ -570,7 +570,7 @@ def fits(found: re.Match[str]) -> bool:
 
 
 def canonical(found: re.Match[str]) -> str:
-    """The one spelling."""
+    """Return the canonical spelling."""
     name, stages = quantizer_name(found), [found["keep"], found["scope"]]
     if found["sparse"] and name == "sign":
         stages += [f"stc:{decimal(found['share'])}"]
@@ -588,7 +588,7 @@ def name_with_number(found: re.Match[str], name: str) -> str:
 
 
 def decimal(text: str) -> str:
-    """A number without needless zeros."""
+    """Format a number without trailing zeros."""
     whole, _, part = text.partition(".")
     part = part.rstrip("0")
     return (whole.lstrip("0") or "0") + ("." + part if part else "")
@@ -749,7 +749,7 @@ def votes(data: bytes, tables: dict[str, Table]) -> list[int]:
 
 
 def masked(votes: list[int], bits: int, streams: list[bytes]) -> bytes:
-    """Votes, or other numbers, in lanes of so many bits, under the keystreams of their seeds (BF-120)."""
+    """Pack votes or other numbers into lanes of this many bits, masked with the keystreams of their seeds (BF-120)."""
     in_word = 64 // bits
     words = 8 * -(-len(votes) // (8 * in_word))
     result = b""
@@ -776,7 +776,7 @@ def leanings(values: list[float], clip: float, step: float) -> list[int]:
 
 
 def together(source: Bytes, rows: list[Row], read: Group, result: Tensors) -> None:
-    """Small tensors that lie together (BF-055)."""
+    """Decode small tensors that are stored together (BF-055)."""
     sizes = [prod(shape) for _, shape, _ in rows]
     for (name, _, _), values in zip(rows, read(source, sizes), strict=True):
         result[name] = values
@@ -801,7 +801,7 @@ def halves_together(source: Bytes, sizes: list[int]) -> list[list[float]]:
 
 
 def state_after(state: bytes, step: bytes, tables: dict[str, Table]) -> bytes:
-    """The state that a step leads to from one before it, or from none (BF-029)."""
+    """Apply a step to the previous state, if there is one (BF-029)."""
     architecture, _, precisions, content, _, _ = header(Bytes(step))
     after = payload(step, tables)
     if content == 1:
@@ -825,7 +825,7 @@ def sums(one: list[float], two: list[float]) -> list[float]:
 
 
 def text(value: str) -> bytes:
-    """Text of msgpack in its shortest form, up to 255 bytes."""
+    """Encode up to 255 bytes of text in msgpack's shortest form."""
     data = value.encode()
     return (bytes([0xA0 | len(data)]) if len(data) < 32 else bytes([0xD9, len(data)])) + data
 
@@ -834,7 +834,7 @@ def text(value: str) -> bytes:
 
 
 def seen(picture: tuple[int, int], size: tuple[int, int], crop: int) -> tuple[float, float, float, float]:
-    """Left, top, right and bottom of what a network of W by H pixels sees of a picture of w by h (BF-135)."""
+    """The crop (left, top, right, bottom) that a W by H network sees of a w by h picture (BF-135)."""
     (w, h), (width, height) = picture, size
     if not crop:
         return 0, 0, w, h
@@ -900,7 +900,7 @@ class Sums:
 
     @classmethod
     def headed(cls, head: bytes) -> tuple["Sums", list[tuple[int, int, int]]]:
-        """Sums without their numbers, and class, fold and pictures of each row."""
+        """Read the header of sums: class, fold and picture count of each row, without the values."""
         values = map_of(head)
         backbone, source = of_type(values, 1, bytes), of_type(values, 2, bytes)
         features, rows = of_type(values, 3, int), []
@@ -919,7 +919,7 @@ class Sums:
         return cls(backbone, source, features), rows
 
     def check(self) -> None:
-        """Refuse sums that no pictures can have."""
+        """Reject sums that no set of pictures could produce."""
         for pictures, sums_of_row in self.rows.values():
             if min(sums_of_row) < 0 or max(sums_of_row) > 32 * pictures:
                 raise Refused("malformed", "a sum out of bounds")
@@ -939,7 +939,7 @@ class Sums:
 
 
 def masked_sums(found: Sums, classes: int, streams: list[bytes]) -> bytes:
-    """Sums over pictures of so many classes under their masks (BF-136)."""
+    """Decode masked sums over pictures of this many classes (BF-136)."""
     numbers = [*found.products]
     for kind in product(range(classes), range(8)):
         pictures, values = found.rows.get(kind, (0, [0] * found.features))
@@ -988,7 +988,7 @@ def is_positive(matrix: list[list[float]], least: float) -> bool:
 
 
 def map_of(head: bytes) -> dict[Any, Any]:
-    """A header that is one map of msgpack."""
+    """Read a header that consists of one msgpack map."""
     try:
         inside = Bytes(head)
         values = msgpack(inside)
@@ -1009,7 +1009,7 @@ def start(source: Bytes, magic: bytes) -> None:
 
 
 def unpacked(data: bytes, length: int) -> bytes:
-    """A zlib stream of so many bytes."""
+    """Decompress a zlib stream of this many bytes."""
     stream = zlib.decompressobj()
     try:
         result = stream.decompress(data, length + 1)
@@ -1062,7 +1062,7 @@ def answer(classes: list[int], layer: list[list[float]], features: list[float]) 
 
 
 def places(found: list[str], classes: list[str]) -> list[int | None]:
-    """Where each name of a device is in the fleet's list (BF-106)."""
+    """Find the position of each of a device's class names in the fleet's list (BF-106)."""
     here, listed = [simplified(name) for name in found], [simplified(name) for name in classes]
     exact = [unicodedata.normalize("NFC", name) for name in classes]
     result: list[int | None] = []

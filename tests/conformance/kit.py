@@ -23,14 +23,14 @@ def facts(name: str) -> Vector:
 
 
 def vectors(name: str) -> list[Vector]:
-    """The vectors of a file, of which there are some."""
+    """Return the vectors of a file, which must not be empty."""
     found = facts(name)["vectors"]
     assert found, name
     return found
 
 
 def vectors_of_all(name: str) -> list[Vector]:
-    """The vectors of a file and of all that came later to the same end, such as `payloads.json`, `payloads-2.json`."""
+    """Return the vectors of a file and its successors, such as `payloads.json` and `payloads-2.json`."""
     folder, stem = name.split("/")
     files = sorted((FOLDER / folder).glob(f"{stem}*.json"), key=lambda file: (len(file.name), file.name))
     return [vector for file in files for vector in vectors(f"{folder}/{file.name}")]
@@ -42,7 +42,7 @@ def named(names: list[str]) -> list[tuple[str, Vector]]:
 
 
 def label(value: object) -> str | None:
-    """How a vector is called in a test's name."""
+    """The name of a vector in test ids."""
     if not isinstance(value, dict):
         return str(value).rsplit("/", 1)[-1].removesuffix(".json")
     keys = ("recipe", "codec", "coder", "name", "message", "number", "count", "seed")
@@ -50,9 +50,9 @@ def label(value: object) -> str | None:
 
 
 def every(found: Iterable[Any]) -> Callable[[Callable[..., None]], Callable[[], None]]:
-    """Let one test take all of these in turn, and name what fails.
+    """Run all of these cases in a single test, and name the one that fails.
 
-    There are thousands, and pytest spends longer on a test of its own than most of them take.
+    There are thousands, and most take less time than pytest's overhead for a separate test.
     """
     several = [each if isinstance(each, tuple) else (each,) for each in found]
 
@@ -66,14 +66,14 @@ def every(found: Iterable[Any]) -> Callable[[Callable[..., None]], Callable[[], 
                     error.add_note(f"of {', '.join(filter(None, map(label, values)))}")
                     raise
 
-        test_all.__signature__ = Signature()  # else pytest looks for fixtures
+        test_all.__signature__ = Signature()  # otherwise pytest looks for fixtures
         return test_all
 
     return decorated
 
 
 def codes_of(vector: Vector) -> UInt8:
-    """Codes that are written down one by one, or as runs."""
+    """Read codes that are listed individually or as runs."""
     if "codes" in vector:
         return np.frombuffer(bytes.fromhex(vector["codes"]), dtype=np.uint8)
     return np.repeat(*np.array(vector["runs"], dtype=np.int64).T).astype(np.uint8)
@@ -97,7 +97,7 @@ def payload_bytes(vector: Vector) -> bytes:
 
 
 def payload_values(vector: Vector) -> Float32:
-    """What it decodes to, in the order of the table."""
+    """The payload's decoded values, in table order."""
     name = f"{vector['same as']}.values.bin" if "same as" in vector else vector["values"]
     return np.frombuffer((FOLDER / "3-payloads" / name).read_bytes(), dtype="<f4")
 
@@ -109,7 +109,7 @@ def tables() -> dict[str, Vector]:
 
 
 def close(found_N: Float32, wanted_N: Float32, vector: Vector) -> bool:
-    """Whether values are equal; where a rotation was summed up, within the vector's bound (BF-059)."""
+    """Whether values are equal, or within the vector's tolerance if a rotation was involved (BF-059)."""
     if "bound" in vector:
         return bool((np.abs(found_N - wanted_N.astype(np.float64)) <= vector["bound"]).all())
     return np.array_equal(found_N, wanted_N)

@@ -1,7 +1,7 @@
-"""A second reader of what is signed, written from protocol/SPEC.md and RFC 8032 alone.
+"""A second verifier of signed data, written from protocol/SPEC.md and RFC 8032 alone.
 
-As `independent.py`: Python's standard library and nothing of this repository, in the plainest code there is. It only
-checks signatures; whoever makes some takes a library, which does it in constant time.
+Like `independent.py`, it uses only Python's standard library and the simplest possible code. It only verifies
+signatures. To create them, use a library that runs in constant time.
 """
 
 import struct
@@ -18,7 +18,7 @@ CURVE = -121665 * pow(121666, -1, FIELD) % FIELD
 
 
 def point(data: bytes) -> Point | None:
-    """A point from its 32 bytes (RFC 8032, 5.1.3); none where there is no such point."""
+    """Decode a point from its 32 bytes (RFC 8032, 5.1.3). Returns None if it is not on the curve."""
     odd, y = divmod(int.from_bytes(data, "little"), 2**255)
     square = (y * y - 1) * pow(CURVE * y * y + 1, -1, FIELD) % FIELD
     x = pow(square, (FIELD + 3) // 8, FIELD)
@@ -50,7 +50,7 @@ BASE = point((4 * pow(5, -1, FIELD) % FIELD).to_bytes(32, "little"))
 
 
 def is_signed(public_key: bytes, signature: bytes, data: bytes) -> bool:
-    """Whether a signature is right (RFC 8032, 5.1.7)."""
+    """Whether a signature is valid (RFC 8032, 5.1.7)."""
     commitment, key, scalar = point(signature[:32]), point(public_key), int.from_bytes(signature[32:], "little")
     if BASE is None or commitment is None or key is None or scalar >= ORDER:
         return False
@@ -76,7 +76,7 @@ def is_release(digest: bytes, signature: bytes, release_key: bytes) -> bool:
 
 
 def is_join(device: str, secret: str, request: bytes, signature: bytes, device_key: bytes) -> bool:
-    """Whether a device asks to join, with a token and a certificate request, or with nothing of both (BF-104)."""
+    """Whether this is a valid join request, with or without a token and a certificate request (BF-104)."""
     name = device.encode()
     signed = b"bitfleet/1 join" + len(name).to_bytes(2, "little") + name + sha256(secret.encode()).digest() + request
     return is_signed(device_key, signature, signed)

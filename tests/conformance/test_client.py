@@ -55,14 +55,14 @@ def signed(values: object) -> bytes:
 
 @pytest.fixture(scope="module")
 def sanitized(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The folder with the client and its `check`, which end at the first wrong access."""
+    """Build the client and its `check` with sanitizers, which abort at the first invalid access."""
     for name in ("gcc", "make", *HEADERS):
         needs(name)
     return built(tmp_path_factory.mktemp("sanitized"), "check", f"FLAGS={SANITIZED}")
 
 
 class Core:
-    """Asks the client's core."""
+    """Calls the client's core functions."""
 
     def __init__(self, folder: Path) -> None:
         self.program = folder / "check"
@@ -82,7 +82,7 @@ class Core:
         return answers
 
     def opened(self, messages: Sequence[bytes], topic: str = TOPIC) -> list[str | tuple[int, Any]]:
-        """The refusal of each message, or its type and content."""
+        """Return each message's error code, or its type and content."""
         lines = self.answers([f"open {topic} pi-07 {KEY.hex()} {data.hex() or '-'}" for data in messages])
         return [message_in(line) if " " in line else line for line in lines]
 
@@ -105,7 +105,7 @@ def test_messages(core: Core) -> None:
 
 
 def test_refused_messages(core: Core) -> None:
-    """BF-010 to BF-015; that a sender is the topic's (BF-003) comes before its key."""
+    """BF-010 to BF-015. The sender is checked against the topic (BF-003) before its key is."""
     rows = vectors_of_all("4-messages/refused")
     found = core.opened([bytes.fromhex(row["bytes"]) for row in rows])
     assert found == [row["refusal"].replace("unknown-device", "foreign-device") for row in rows]
@@ -171,7 +171,7 @@ def test_every_bound(core: Core) -> None:
 
 
 def verdict(data: bytes) -> str | tuple[int, Any]:
-    """What our own parser says."""
+    """Return our own parser's verdict."""
     try:
         message = open_envelope(data, topic=TOPIC, key_of={"pi-07": VerifyKey(KEY)}.get).message
     except RemoteProtocolError as error:
@@ -180,7 +180,7 @@ def verdict(data: bytes) -> str | tuple[int, Any]:
 
 
 def test_damaged_messages(core: Core) -> None:
-    """BF-014: cut short at every length, and with bytes changed, under a good signature."""
+    """BF-014: messages truncated at every length or with changed bytes, but correctly signed."""
     maps = [bytes.fromhex(row["bytes"])[64:] for row in vectors_of_all("4-messages/messages")]
     damaged = [signed(data[:end]) for data in maps for end in range(1, len(data))]
     draw = random.Random(7)
@@ -217,7 +217,7 @@ def test_requests_to_join(core: Core) -> None:
 
 
 def test_classifiers(core: Core) -> None:
-    """BF-051, BF-054, BF-055, BF-088: one that comes as `fp32`, and changes in both recipes that the client codes."""
+    """BF-051, BF-054, BF-055, BF-088: a classifier in `fp32`, and updates in both recipes that the client encodes."""
     (vector,) = (row for row in vectors_of_all("3-payloads/payloads") if row.get("file") == "head-fp32.bin")
     data = payload_bytes(vector)
     sent, name = decode(data), decode(data).header.architecture
@@ -226,7 +226,7 @@ def test_classifiers(core: Core) -> None:
     rows_OJ = np.column_stack([weight, bias])
     assert np.array_equal(floats_of(rows).reshape(rows_OJ.shape), rows_OJ)
     assert np.array_equal(payload_values(vector), np.concatenate([weight.reshape(-1), bias]))
-    before_rows = len(data) - rows_OJ.nbytes  # how long rows are follows from the rest
+    before_rows = len(data) - rows_OJ.nbytes  # the row length follows from the rest
     cut = [f"read {name} {data[:end].hex() or '-'}" for end in range(before_rows + 8)]
     assert set(core.answers(cut)) <= {"incomplete", "malformed"}
     small_OJ = rows_OJ * np.float32(1e-5)  # some halves are subnormal
@@ -300,7 +300,7 @@ def python_device(folder: Path, http: httpx.Client, token: str) -> Iterator[Wire
 
 @needs_mosquitto
 def test_a_round_with_a_device_in_python(sanitized: Path, tmp_path: Path) -> None:
-    """BF-086, BF-095 to BF-098: a real aggregator with TLS; the client as it is built for use, and sanitized."""
+    """BF-086, BF-095 to BF-098: a real aggregator with TLS, and the client's normal and sanitized builds."""
     small = built(tmp_path / "build")
     sizes = subprocess.run(["size", small / "bitfleet-device"], capture_output=True, text=True, check=True).stdout
     code, *static = map(int, sizes.splitlines()[1].split()[:3])

@@ -1,4 +1,4 @@
-"""BF-069: signatures as somebody else checks them, who has read SPEC.md and RFC 8032."""
+"""BF-069: signatures are checked by an independent implementation of SPEC.md and RFC 8032."""
 
 import ast
 import sys
@@ -37,7 +37,7 @@ def test_a_message_is_read_if_it_was_signed_for_its_topic(vector: Vector) -> Non
 
 @pytest.mark.parametrize("vector", vectors("4-messages/releases.json"), ids=lambda vector: vector["sha256"][:8])
 def test_a_release_is_what_its_key_signed(vector: Vector) -> None:
-    """BF-084: by us, and by somebody else."""
+    """BF-084: checked by both implementations."""
     digest, signature = bytes.fromhex(vector["sha256"]), bytes.fromhex(vector["signature"])
     assert signed.is_release(digest, signature, RELEASE_KEY)
     assert not signed.is_release(digest[::-1], signature, RELEASE_KEY)
@@ -48,7 +48,7 @@ def test_a_release_is_what_its_key_signed(vector: Vector) -> None:
 
 @pytest.mark.parametrize("vector", vectors("4-messages/joins.json"), ids=lambda vector: vector["device"])
 def test_a_device_signs_what_it_joins_with(vector: Vector) -> None:
-    """BF-104: each part of it."""
+    """BF-104: the signature covers every part."""
     device, secret, request = vector["device"], vector["token"], bytes.fromhex(vector["request"])
     signature, key = bytes.fromhex(vector["signature"]), bytes.fromhex(facts("4-messages/joins.json")["public_key"])
     assert signed.is_join(device, secret, request, signature, key)

@@ -88,7 +88,7 @@ def test_no_file_changed_since_its_sum_was_written() -> None:
 
 @pytest.mark.parametrize("name", kit_writer.FILES)
 def test_the_newest_files_have_what_is_on_the_wire_now(name: str) -> None:
-    """What has grown is in a further file: its name is to be the next one in `scripts/lib/vectors.py`."""
+    """Additions go into a new file. Add its name to `scripts/lib/vectors.py`."""
     assert kit_writer.made(name) == (FOLDER / name).read_bytes()
 
 
@@ -533,14 +533,14 @@ def _rows(network: Architecture, name: str, *, of_profile: bool) -> list[list[An
 
 
 def _tables(name: str) -> list[list[Vector]]:
-    """The content of a table and of all that took its place, the newest last."""
+    """Read a table and all its successors, newest last."""
     files = sorted((FOLDER / "tables").glob(f"{name}*.json"), key=lambda file: (len(file.name), file.name))
     assert f"tables/{files[-1].name}" in kit_writer.FILES, "the newest is not what is on the wire now"
     return [vectors(f"tables/{file.name}") for file in files]
 
 
 def test_a_message_keeps_its_fields_and_the_newest_table_has_all_of_them() -> None:
-    """BF-015: a field that is added has a default, and is in a further file `tables/messages-….json`."""
+    """BF-015: a new field needs a default, and goes into a new file `tables/messages-….json`."""
     *older, newest = _tables("messages")
     now = {each["message"]: each["fields"] for each in newest}
     assert now.keys() == {message.__name__ for message in TYPES.values()}
@@ -551,7 +551,7 @@ def test_a_message_keeps_its_fields_and_the_newest_table_has_all_of_them() -> No
 
 
 def test_the_headers_are_as_the_table_says() -> None:
-    """BF-010, BF-040, BF-129, BF-136: a content that is added is in a further file."""
+    """BF-010, BF-040, BF-129, BF-136: a new kind of content goes into a new file."""
     assert len(_tables("headers")) == 4
 
 

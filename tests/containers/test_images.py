@@ -1,7 +1,7 @@
 """The container images and the Home Assistant app, built and run as users get them.
 
-The first two images are compiled from the clone, as Compose does it. The newer aggregator and the app come from a
-wheel, as in a release. Each test has a network of its own.
+The first two images are built from the clone, as with Compose. The newer aggregator and the app come from a wheel, as
+in a release. Each test has its own network.
 """
 
 import json

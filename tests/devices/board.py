@@ -1,7 +1,7 @@
-"""The reference image in an emulated board, with its power in our hand.
+"""The reference image in an emulated board whose power the test controls.
 
-The guest's card is a copy of the image; the host's loopback is 10.0.2.2 to it, and nothing else answers. Its console is
-a file, and systemd's debug shell a socket: a look inside that changes nothing of the image.
+The guest's card is a copy of the image. It reaches the host's loopback at 10.0.2.2, and nothing else. Its console goes
+to a file, and systemd's debug shell to a socket, so tests can look inside without changing the image.
 """
 
 import socket
@@ -21,7 +21,7 @@ CARD_BYTES: Final = 4 << 30
 
 @dataclass
 class Board:
-    """One of them, its files in `folder`."""
+    """An emulated board with its files in `folder`."""
 
     folder: Path
     image: Path
@@ -78,12 +78,12 @@ class Board:
             self.process = subprocess.Popen(list(map(str, command)), stdout=log, stderr=log, stdin=subprocess.DEVNULL)
 
     def kernel_line(self, words: list[str]) -> list[str]:
-        """What the kernel is told, of what the card says."""
+        """Build the kernel command line from the card's."""
         own = ["console=ttyAMA0", "systemd.debug_shell=hvc0", "systemd.mask=serial-getty@hvc0.service"]
         return [word for word in words if not word.startswith("console=")] + own
 
     def hardware(self) -> list[str]:
-        """QEMU's own board, which is the fastest to emulate."""
+        """QEMU's generic board, which is the fastest to emulate."""
         shell = self.folder / "shell"
         shell.unlink(missing_ok=True)
         return [
@@ -95,14 +95,14 @@ class Board:
         ]
 
     def cut(self) -> None:
-        """Take its power away, whatever it is doing."""
+        """Cut the power immediately."""
         if self.process is not None:
             self.process.kill()
             self.process.wait()
             self.process = None
 
     def run(self, command: str, timeout_s: float = 120.0) -> str:
-        """What a command prints on the board, as root."""
+        """Run a command on the board as root, and return its output."""
         with socket.socket(socket.AF_UNIX) as line:
             line.settimeout(timeout_s)
             line.connect(str(self.folder / "shell"))
@@ -113,7 +113,7 @@ class Board:
         return said.partition(b"\x02")[2].partition(b"\x01")[0].decode(errors="replace").replace("\r", "").strip()
 
     def until(self, condition: Callable[[], bool], what: str, timeout_s: float) -> float:
-        """Wait; seconds since it was switched on."""
+        """Wait for a condition, and return the seconds since power-on."""
         give_up_at = time.monotonic() + timeout_s
         while not condition():
             assert self.process is not None
@@ -127,10 +127,10 @@ class Board:
 
 
 class RaspberryPi3(Board):
-    """A Raspberry Pi 3B as far as QEMU goes: its device tree, card reader and USB, with a network adapter on that."""
+    """QEMU's Raspberry Pi 3B: device tree, card reader, and USB with a network adapter."""
 
     def kernel_line(self, words: list[str]) -> list[str]:
-        """As on the card, but without the watchdog: QEMU takes its start for a reset."""
+        """Use the card's command line without the watchdog, since QEMU treats starting it as a reset."""
         return [*words, "systemd.watchdog_sec=0"]
 
     def hardware(self) -> list[str]:

@@ -1,4 +1,4 @@
-"""A real aggregator with TLS and its broker, on this machine's loopback, for boards that call it by another address."""
+"""A real aggregator with TLS and a broker on this machine's loopback, which boards reach under another address."""
 
 import json
 import socket
@@ -101,7 +101,7 @@ class RemoteAggregator:
 
 
 def free_port() -> int:
-    """Boards must be told the broker's port before it has one."""
+    """Boards need the broker's port before the broker starts."""
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         port: int = probe.getsockname()[1]

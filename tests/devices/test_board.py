@@ -1,8 +1,8 @@
-"""The reference image in an emulated board: from its first boot to a member that survives power cuts and bad updates.
+"""The reference image in an emulated board, from its first boot to surviving power cuts and bad updates.
 
     scripts/test --devices
 
-Minutes for each step, since every instruction of the board is translated; the image is made once and kept.
+Each step takes minutes, since every instruction is emulated. The image is built once and reused.
 """
 
 import os
@@ -31,7 +31,7 @@ from protocol.release import sign_release
 pytestmark = [pytest.mark.devices, pytest.mark.timeout(5400)]
 DEVICE = "pi-attic"
 IMAGE = Path(os.environ.get("BITFLEET_IMAGE", "~/.cache/bitfleet/tested.img")).expanduser()
-"""Made if it is not there. After a change of the agent: remove it."""
+"""Built if it is missing. Remove it after changing the agent."""
 
 
 @pytest.fixture(scope="module")
@@ -72,7 +72,7 @@ def board(aggregator: RemoteAggregator, image: Path, tmp_path_factory: pytest.Te
 
 
 def introduce(board: Board, aggregator: RemoteAggregator, name: str) -> None:
-    """Pictures to train on, and whom to join as whom."""
+    """Give the board its training pictures, its aggregator and its name."""
     put(board, pictures(board.folder / "pictures.npz"), "/srv/pictures.npz")
     token = aggregator.post("/tokens", {"uses": 1})["token"]
     url = f"https://{HOST}:{aggregator.port}"
@@ -80,7 +80,7 @@ def introduce(board: Board, aggregator: RemoteAggregator, name: str) -> None:
 
 
 def put(board: Board, file: Path, place: str) -> None:
-    """A file into the root file system of a board that is off."""
+    """Copy a file into the root file system of a board that is off."""
     command = ["debugfs", "-w", "-R", f"write {file} {place}", f"{board.card}?offset={ROOT_START}"]
     subprocess.run(command, check=True, capture_output=True)
 
@@ -91,7 +91,7 @@ def online(aggregator: RemoteAggregator, name: str = DEVICE) -> bool:
 
 @pytest.fixture(scope="module")
 def figures() -> Iterator[list[Figure]]:
-    """What was measured on the way; kept where BITFLEET_EVIDENCE names a file."""
+    """Collects measurements, and saves them if BITFLEET_EVIDENCE names a file."""
     found, began_s = list[Figure](), time.monotonic()
     yield found
     if path := os.environ.get("BITFLEET_EVIDENCE"):
@@ -133,7 +133,7 @@ def test_a_power_cut_in_a_round_loses_nothing_and_counts_nothing_twice(
 
 
 def test_it_joins_the_wifi_that_its_card_names(board: Board, aggregator: RemoteAggregator):
-    """By the kernel's simulated radios: one is the board's, the other an access point that knows the password."""
+    """Uses the kernel's simulated radios: one for the board, and one for an access point that knows the password."""
     board.until(lambda: online(aggregator), "online", 1200)
     assert FILE not in board.boot.names()
     board.run("modprobe mac80211_hwsim radios=2; udevadm settle")
@@ -143,7 +143,7 @@ def test_it_joins_the_wifi_that_its_card_names(board: Board, aggregator: RemoteA
 
 
 def test_an_agent_that_dies_is_left_again(board: Board, aggregator: RemoteAggregator, figures: list[Figure]):
-    """It passes its self-test, is tried, and does not start; the one before is back without anybody's help."""
+    """The new agent passes its self-test but fails to start. The previous one comes back automatically."""
     write_slot(board.folder / "dies", "9.0", python="3.13", code=DIES)
     data = bundle(board.folder / "dies")
     signature = sign_release(RELEASE_KEY, sha256(data).digest()).hex()
@@ -163,7 +163,7 @@ def test_an_agent_that_dies_is_left_again(board: Board, aggregator: RemoteAggreg
 def test_a_raspberry_pi_3_joins_from_its_own_card_reader(
     aggregator: RemoteAggregator, image: Path, tmp_path: Path, figures: list[Figure]
 ):
-    """No processor's features but a Cortex-A53's, 1 GB, and the drivers that the real board needs."""
+    """The board has only a Cortex-A53's CPU features and 1 GB, and uses the real board's drivers."""
     three = RaspberryPi3(tmp_path, image)
     introduce(three, aggregator, "pi-three")
     three.power()

@@ -1,4 +1,4 @@
-"""Small stand-alone parts for the camera's tests: a quick model, and photographs on plain ground."""
+"""Small parts for the camera's tests: a fast model, and photographs on a plain background."""
 
 from functools import cache
 from hashlib import sha256
@@ -20,7 +20,7 @@ from protocol.precision import Precision
 
 SPEC = "resnet18:width=0.125,stem=3x3,input=3x16x16,classes=4"
 COLOURS = {"red": (220, 30, 30), "green": (30, 200, 30), "blue": (30, 30, 220)}
-"""The untrained network tells these classes apart, by the colour of the ground."""
+"""The untrained network can tell these classes apart by their background colour."""
 
 
 @cache

@@ -1,4 +1,4 @@
-"""Disks that are full when a test wants them to be."""
+"""Disks that tests can fill up."""
 
 import os
 import resource
@@ -12,7 +12,7 @@ import pytest
 
 @pytest.fixture
 def small_disk(tmp_path: Path) -> Iterator[Path]:
-    """A file system of 64 kB where that is allowed, else a limit on the size of a file."""
+    """A 64 kB file system if mounting is allowed, and otherwise a limit on file sizes."""
     folder = tmp_path / "disk"
     folder.mkdir()
     mount = ["mount", "-t", "tmpfs", "-o", "size=64k", "tmpfs", str(folder)]

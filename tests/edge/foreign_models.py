@@ -1,4 +1,4 @@
-"""Model files as strangers and accidents make them."""
+"""Foreign and broken model files."""
 
 import numpy as np
 import onnx
@@ -7,7 +7,7 @@ from onnx import TensorProto, helper
 
 
 def constant_model(logits: list[float], shape: list[int | str], pictures: int = 2) -> bytes:
-    """Gives the same logits for every picture, and always for as many `pictures`."""
+    """A model that returns the same logits for any input, always for this number of `pictures`."""
     values = helper.make_tensor("c", TensorProto.FLOAT, [pictures, len(logits)], logits * pictures)
     graph = helper.make_graph(
         [helper.make_node("Constant", [], ["logits"], value=values)],
@@ -30,7 +30,7 @@ def linear_model(
     weight: str = "MatMul",
     domain: str = "",
 ) -> bytes:
-    """Two matrices of zeros after one another, 4 kB for every hidden unit; every part of it may be a wrong one."""
+    """A model of two zero matrices, with 4 kB per hidden unit. The arguments can make any part of it invalid."""
     matrices = [np.zeros((1024, hidden), np.float32), np.zeros((hidden, 10), np.float32)]
     graph = helper.make_graph(
         [
@@ -51,7 +51,7 @@ def linear_model(
 
 
 def half_precision_model() -> bytes:
-    """Standard ONNX, of a type that ONNX Runtime has no kernel for on processors."""
+    """A valid ONNX model with a type for which ONNX Runtime has no CPU kernel."""
     weight_OIHW = np.zeros((10, 1, 32, 32), np.float16)
     graph = helper.make_graph(
         [

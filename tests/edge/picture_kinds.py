@@ -1,4 +1,4 @@
-"""Picture files of every kind that people have, made here, with the colours that each must show."""
+"""Generates picture files in all common formats, with the colours that each must decode to."""
 
 import struct
 import zlib
@@ -12,7 +12,7 @@ from PIL import Image, ImageCms, features
 
 SIDE: Final = 32
 COLOURS: Final = np.array([[[220, 40, 30], [30, 180, 60]], [[40, 70, 200], [240, 235, 225]]], np.uint8)
-"""Of the quarters of the picture, uint8[2, 2, 3]: red, green, blue and nearly white."""
+"""The colours of the four quarters, uint8[2, 2, 3]: red, green, blue and nearly white."""
 GREYS: Final = np.array([[20, 90], [150, 220]], np.uint8)
 ORIENTATION: Final = 0x0112
 
@@ -39,7 +39,7 @@ def saved(picture: Image.Image | np.ndarray, form: str, **options: Any) -> bytes
 
 
 def png_of_16_bits(values_HWC: np.ndarray) -> bytes:
-    """Pillow writes no colours of 16 bits."""
+    """Pillow cannot write 16-bit colour."""
     height, width, channels = values_HWC.shape
     rows = b"".join(b"\0" + row.astype(">u2").tobytes() for row in values_HWC)
     header = struct.pack(">IIBBBBB", width, height, 16, {3: 2, 4: 6}[channels], 0, 0, 0)
@@ -57,7 +57,7 @@ def turned(number: int) -> Image.Exif:
 
 
 def odd_exif(tag: int) -> bytes:
-    """A photograph that lies on its side, and text in a tag for numbers."""
+    """A rotated photograph with text in a numeric EXIF tag."""
     entries = [(tag, 2, 3, b"72\0\0"), (ORIENTATION, 3, 1, struct.pack("<HH", 6, 0))]
     block = b"Exif\0\0II*\0" + struct.pack("<IH", 8, len(entries))
     return block + b"".join(struct.pack("<HHI", *entry[:3]) + entry[3] for entry in entries) + bytes(4)
@@ -73,7 +73,7 @@ TURNS: Final[dict[int, Callable[[np.ndarray], np.ndarray]]] = {
     7: lambda picture: picture[::-1, ::-1].swapaxes(0, 1),
     8: np.rot90,
 }
-"""From stored pixels to upright ones, by the number of the EXIF tag."""
+"""The transform from stored to upright pixels, by EXIF orientation."""
 
 
 def kinds() -> Iterator[Kind]:
@@ -147,7 +147,7 @@ def _deep() -> Iterator[Kind]:
 
 
 def _transparent() -> Iterator[Kind]:
-    """One quarter is visible, and the hidden ones have its colour, too."""
+    """Only one quarter is visible, and the hidden ones have the same colour."""
     shown = np.array([[0, 255], [0, 0]], np.uint8)
     alpha = Image.fromarray(scene(shown))
     for name, subject, ground in (("dark", 10, 255), ("light", 230, 0)):
@@ -175,7 +175,7 @@ def _turned() -> Iterator[Kind]:
 
 
 def _several_pictures() -> Iterator[Kind]:
-    """Of which the first counts."""
+    """Only the first picture is used."""
     first, more = Image.fromarray(scene()), [Image.new("RGB", (SIDE, SIDE), "black")]
     for form, suffix in (("GIF", "gif"), ("PNG", "png"), ("TIFF", "tif")):
         yield Kind(f"several.{suffix}", saved(first, form, save_all=True, append_images=more), COLOURS)
@@ -185,7 +185,7 @@ def _several_pictures() -> Iterator[Kind]:
 
 
 def unreadable() -> dict[str, tuple[bytes, str]]:
-    """Files that are no picture, or none that can be read, and what is said of each."""
+    """Files that are not readable pictures, and the message for each."""
     png, jpeg, tiff = (saved(scene(), form) for form in ("PNG", "JPEG", "TIFF"))
     middle = len(png) // 2
     blp = saved(Image.fromarray(scene(GREYS)).convert("P"), "BLP")
@@ -204,14 +204,14 @@ def unreadable() -> dict[str, tuple[bytes, str]]:
 
 
 def _header(width: int, height: int) -> bytes:
-    """Of a picture of any size."""
+    """Build the header of a picture of any size."""
     whole = png_of_16_bits(np.zeros((1, 1, 3), np.uint16))
     header = b"IHDR" + struct.pack(">II", width, height) + whole[24:29]
     return whole[:12] + header + struct.pack(">I", zlib.crc32(header)) + whole[33:]
 
 
 def idx_files(pictures_NHW: np.ndarray, labels_N: np.ndarray) -> dict[str, bytes]:
-    """Pictures and labels as MNIST has them."""
+    """Write pictures and labels in MNIST's format."""
     header = struct.pack(">4I", 0x803, *pictures_NHW.shape)
     return {
         "train-images-idx3-ubyte": header + pictures_NHW.tobytes(),

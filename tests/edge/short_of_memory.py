@@ -1,7 +1,7 @@
-"""A real process at the limit of its memory, which is set once everything is imported and, for `install`, at work.
+"""A real process at its memory limit. The limit is set after all imports and, for `install`, once a model runs.
 
-short_of_memory.py MEGABYTES install FOLDER SPEC    large.onnx is offered where small.onnx runs
-short_of_memory.py MEGABYTES infer ...              bitfleet-edge infer with these arguments
+short_of_memory.py MEGABYTES install FOLDER SPEC    offers large.onnx while small.onnx runs
+short_of_memory.py MEGABYTES infer ...              runs bitfleet-edge infer with these arguments
 """
 
 import resource
@@ -28,14 +28,14 @@ UNLIMITED = (resource.RLIM_INFINITY, resource.RLIM_INFINITY)
 
 
 def limit(megabytes: int) -> None:
-    """Leave this much beyond what the process has."""
+    """Allow this much memory beyond what the process uses now."""
     status = Path("/proc/self/status").read_text().splitlines()
     size_bytes = next(int(line.split()[1]) << 10 for line in status if line.startswith("VmSize:"))
     resource.setrlimit(resource.RLIMIT_AS, (size_bytes + (megabytes << 20), resource.RLIM_INFINITY))
 
 
 def install(megabytes: int, folder: Path, spec: str) -> None:
-    """Print the refusal; the model before must answer as it did, and the new one come once there is memory again."""
+    """Print the error. The old model must still answer, and the new one must install once memory is available."""
     downloads = Downloads(folder / "downloads", "http://127.0.0.1:9", urllib3.PoolManager())
     runtime = Runtime(folder / "models")
     update = ModelUpdate(SimpleNamespace(), Models(folder / "models", runtime, downloads), ModelledMeter())

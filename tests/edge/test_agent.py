@@ -1,6 +1,6 @@
-"""A whole agent, with real broker, HTTP, trainer, runtime and disk; only the aggregator is written by hand.
+"""A whole agent with a real broker, HTTP, trainer, runtime and disk. Only the aggregator is scripted.
 
-It runs on a thread here; `test_cli.py` has it as a process of its own.
+The agent runs in a thread here; `test_cli.py` runs it as a process.
 """
 
 import subprocess
@@ -90,7 +90,7 @@ class Device:
 
     @contextmanager
     def running(self, config: Config | None = None) -> Iterator[Agent]:
-        """An agent at work for the length of the block."""
+        """Run an agent for the duration of the block."""
         agents: list[Agent] = []
         thread = threading.Thread(target=self._run, args=(config or self.config, agents))
         thread.start()
@@ -120,7 +120,7 @@ class Device:
             raise Killed
 
     def until(self, *states: Lifecycle) -> None:
-        """Wait until these states have been passed, in this order and last; the last may be short."""
+        """Wait until these are the most recent states, in this order. The last one may be brief."""
         eventually(
             lambda: self.passed(states)[-len(states) :] == list(states),
             f"{states}, not {self.states}",
@@ -129,7 +129,7 @@ class Device:
         )
 
     def passed(self, states: Collection[Lifecycle]) -> list[Lifecycle]:
-        """All states so far, AWAIT_RECEIPT only if it is among those asked for."""
+        """Return all states so far. AWAIT_RECEIPT is included only if it was requested."""
         return [state for state in self.states if state in states or state is not Lifecycle.AWAIT_RECEIPT]
 
     def pending(self) -> list[str]:
@@ -137,7 +137,10 @@ class Device:
 
 
 class SharedTrainer(Trainer):
-    """A real child that outlives agents, since each start imports torch. Who ends it at work ends it as ever."""
+    """A real child process that agents share, since each start imports torch.
+
+    Stopping it during a task still kills it.
+    """
 
     at_work = False
 
@@ -155,7 +158,7 @@ class SharedTrainer(Trainer):
 
 @pytest.fixture(scope="module", autouse=True)
 def _trainer() -> Iterator[None]:
-    """All agents here have one; those of `test_cli.py` start their own, and leave none behind."""
+    """All agents here share one trainer. Those in `test_cli.py` start their own."""
     shared = SharedTrainer(TrainerLimits())
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("edge.daemon.assembly.Trainer", lambda *_: shared)
@@ -253,7 +256,7 @@ def test_no_call_that_fails_ends_the_agent(
             with failing_once(call) as failed:
                 aggregator.offer_model(model, 1)
                 eventually(failed.is_set, f"the failure of {call}")
-        with failing_once("psutil.virtual_memory"):  # while it introduces itself
+        with failing_once("psutil.virtual_memory"):  # while it sends its birth message
             aggregator.offer_model(export(1), 2)
             aggregator.wait_for(Telemetry, lambda said: said.model_version == 2)
         with failing_once("edge.daemon.local_update.train"):
@@ -264,7 +267,7 @@ def test_no_call_that_fails_ends_the_agent(
 def test_no_round_waits_for_a_model(
     device: Device, aggregator: ScriptedAggregator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its way takes as long as the work, and it is installed afterwards."""
+    """The download takes as long as the training, and the model is installed afterwards."""
     model, answer, done = export(), aggregator.answer, threading.Event()
 
     def slow(request: BaseHTTPRequestHandler, broker_url: str) -> None:
@@ -284,7 +287,7 @@ def test_no_round_waits_for_a_model(
 
 
 def test_the_birth_carries_what_was_measured_with_this_network(device: Device, aggregator: ScriptedAggregator) -> None:
-    """The device was measured by hand with the fleet's network, at the precision that it is about to be given."""
+    """The user has measured the fleet's network on the device, at the precision that it is about to get."""
     measured = Entry("2026-01-01T00:00:00+00:00", SPEC, "W8A8", 123.0, 45.0, EnergySource.MEASURED)
     remember(device.folder, [measured, replace(measured, precision="W1A8", architecture="cnn4")])
     with device.running():
@@ -322,7 +325,7 @@ def add_picture(file: Path, side: int = 32) -> None:
 def test_pictures_may_come_while_the_agent_runs(
     device: Device, aggregator: ScriptedAggregator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As on a network share that is mounted late, and in a folder that a camera fills."""
+    """This happens with a network share that is mounted late, or a folder that a camera fills."""
     monkeypatch.setattr("edge.daemon.pictures.LOOK_EVERY_S", 0.1)
     monkeypatch.setattr("edge.daemon.pictures.EMPTY_EVERY_S", 0.1)
     pictures = device.folder / "pictures"
@@ -353,7 +356,7 @@ def base_of(seed: int) -> bytes:
 
 
 def play_round(device: Device, aggregator: ScriptedAggregator) -> None:
-    """The first round; from then on the device listens to the broadcasts of W8A8."""
+    """Complete the first round, after which the device listens to the broadcasts for W8A8."""
     aggregator.wait_for(Birth)
     aggregator.offer()
     manifest, _ = aggregator.take_upload()
@@ -369,7 +372,7 @@ def spread(aggregator: ScriptedAggregator, data: bytes, *numbers: int) -> None:
 
 
 def test_a_base_that_is_broadcast_need_not_be_downloaded(device: Device, aggregator: ScriptedAggregator) -> None:
-    """BF-034: nobody else has it. The subscription outlives a restart, and pieces may come before the offer."""
+    """BF-034: it cannot be downloaded. The subscription survives a restart, and pieces may arrive before the offer."""
     with device.running():
         play_round(device, aggregator)
         base = base_of(1)
@@ -387,7 +390,7 @@ def test_a_base_that_is_broadcast_need_not_be_downloaded(device: Device, aggrega
 
 
 def test_what_a_broadcast_loses_or_spoils_is_downloaded(device: Device, aggregator: ScriptedAggregator) -> None:
-    """BF-034: a piece is missing, then one is another's."""
+    """BF-034: first a piece is missing, then a piece belongs to another blob."""
     with device.running():
         play_round(device, aggregator)
         for round_, spoil in ((2, b""), (3, bytes(DEFAULT_CHUNK_BYTES))):
@@ -492,7 +495,7 @@ def test_uploads_are_held_while_the_aggregator_is_offline(
 
 @pytest.fixture(scope="module")
 def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> bytes:
-    """The digest of the update when nothing happens to the device."""
+    """The digest of the update from an undisturbed device."""
     folder = tmp_path_factory.mktemp("undisturbed")
     with broker("auto", folder / "broker") as url, ScriptedAggregator.running(url) as aggregator:
         device = fresh(folder / "device", aggregator)
@@ -518,10 +521,10 @@ def test_killed_in_any_state_it_delivers_the_same_bytes_once(
     device.die_at = None
     trained_before = device.states.count(Lifecycle.TRAINING)
     stored = device.pending() == [offer.task]
-    # Those two may be over when the agent's own thread hears of them.
+    # These two states may be over before the agent's own thread hears of them.
     if state not in {Lifecycle.TRAINING, Lifecycle.ENCODING}:
         assert stored == (state in {Lifecycle.UPLOADING, Lifecycle.AWAIT_RECEIPT})
-    aggregator.say_round(9, "announced", "night")  # BF-090: another job's rounds say nothing of this task
+    aggregator.say_round(9, "announced", "night")  # BF-090: another job's rounds do not affect this task
     aggregator.say_round(1, "collecting")
     with device.running():
         manifest, _ = aggregator.take_upload()
@@ -550,7 +553,7 @@ def test_the_classifier_is_trained_alone_where_its_model_runs_and_a_kill_changes
         aggregator.wait_for(Birth, lambda birth: birth.model_digest == offered.digest)
         eventually(lambda: device.ended, "death", within_s=60)
     device.die_at = None
-    passed = ROUND_TRIP if not device.pending() else [Lifecycle.IDLE]  # so little may be trained before it is said
+    passed = ROUND_TRIP if not device.pending() else [Lifecycle.IDLE]  # training may end before it is reported
     aggregator.say_round(1, "collecting")
     with device.running():
         manifest, payload = aggregator.take_upload()

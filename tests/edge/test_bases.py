@@ -1,4 +1,4 @@
-"""The base model by steps: over real HTTP, from what lies in the folder, and whole when anything is wrong."""
+"""Base models sent as steps: fetched over real HTTP, applied to local files, and downloaded whole after any error."""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -47,7 +47,7 @@ def _kept(blobs: dict[str, bytes], data: bytes) -> bytes:
 
 
 class Store:
-    """A server of blobs that notes what was fetched."""
+    """A blob server that records what was fetched."""
 
     def __init__(self, blobs: dict[str, bytes]) -> None:
         self.blobs, self.asked = blobs, []
@@ -85,7 +85,7 @@ def test_a_new_device_takes_the_step_that_needs_nothing(tmp_path: Path, http: Po
 
 
 def test_one_that_was_there_fetches_what_it_missed(tmp_path: Path, http: Pool, made: Made) -> None:
-    """BF-028: one round later the last step, and three rounds later three."""
+    """BF-028: it fetches one step after one round, and three steps after three."""
     (first, second, *_, last), blobs = made
     fetch(tmp_path, Store(blobs), http, first)
     server = Store(blobs)
@@ -110,7 +110,7 @@ def test_a_damaged_state_is_not_built_upon(tmp_path: Path, http: Pool, made: Mad
 
 @pytest.mark.parametrize("spoil", ["missing", "another"])
 def test_a_step_that_goes_wrong_costs_bytes_only(tmp_path: Path, http: Pool, made: Made, spoil: str) -> None:
-    """BF-028: the name of the base is what counts."""
+    """BF-028: the base's digest decides whether the result is right."""
     (first, second, third, *_), blobs = made
     fetch(tmp_path, Store(blobs), http, first)
     if spoil == "missing":

@@ -1,4 +1,4 @@
-"""What the kernel says of a processor decides which builds are taken for it."""
+"""The CPU features that the kernel reports decide which builds are used."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""Pieces of a broadcast: in any order, bounded, and never more trusted than their SHA-256."""
+"""Pieces of a broadcast may arrive in any order, use bounded memory, and are checked against their SHA-256."""
 
 import threading
 from hashlib import sha256

@@ -1,4 +1,4 @@
-"""Folders as people have them: devices, inference and exporter see the same pictures and classes in them."""
+"""Common folder layouts: training, inference and the exporter see the same pictures and classes."""
 
 import io
 import os
@@ -37,7 +37,7 @@ def table(text: str | bytes, *pictures: str, name: str = "labels.csv") -> dict[s
 
 
 def folders(*names: str) -> dict[str, bytes]:
-    """Pictures; files that only systems and people put there hold text."""
+    """Write pictures, and text into files that are not pictures."""
     return {name: PICTURE if Path(name).suffix.lower() in {".png", ""} else b"no picture" for name in names}
 
 
@@ -185,7 +185,7 @@ def test_devices_train_on_one_part_and_models_are_checked_on_the_other(tmp_path:
 
 
 def test_a_device_with_one_class_calls_it_as_others_do(tmp_path: Path) -> None:
-    """Those have all folders that the table is about, and go by them."""
+    """The other devices have all folders that the table mentions, and use their names."""
     write(tmp_path, table("filepaths,labels\ncat/1.png,Felis\ndog/1.png,Canis\n", "cat/1.png"))
     assert classes_in(tmp_path) == {"cat/1.png": "cat"}
 
@@ -244,7 +244,7 @@ def test_a_link_shows_a_folder_that_is_hidden_otherwise(tmp_path: Path) -> None:
 
 
 def test_accents_are_the_same_letters_on_every_system(tmp_path: Path) -> None:
-    """macOS writes é as e and an accent, which would come before f instead of after z."""
+    """macOS writes é as e plus an accent, which would sort before f instead of after z."""
     names = [unicodedata.normalize(form, "érable") for form in ("NFC", "NFD")]
     for name in names:
         folder = write(tmp_path / str(len(name)), folders(f"{name}/1.png", "frêne/1.png"))

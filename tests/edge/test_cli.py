@@ -1,4 +1,4 @@
-"""The command as a person meets it: processes, exit codes, and never a traceback."""
+"""The command as a user runs it: real processes, exit codes, and never a traceback."""
 
 import json
 import os
@@ -66,7 +66,10 @@ def test_meters_says_what_is_here_and_how_far_to_trust_it(tmp_path: Path, monkey
 def test_the_service_ends_as_what_it_runs_as(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, role: str | None, code: int
 ) -> None:
-    """78 keeps systemd from starting it again; after a trial it has to, for the agent before to have its turn."""
+    """Code 78 stops systemd from restarting it.
+
+    After a failed trial it must restart, so that the previous agent runs.
+    """
     (tmp_path / "edge.toml").write_text(f'state_dir = "{tmp_path}/state"\naggregator = "http://127.0.0.1:9"\n')
     if role is not None:
         for name, value in {"LAUNCHER": "launch", "SLOTS": tmp_path, "SLOT": tmp_path, "ROLE": role}.items():
@@ -121,7 +124,7 @@ def test_codecs_are_measured_on_the_last_update(tmp_path: Path) -> None:
 
 
 def test_run_refuses_a_data_folder_that_is_not_there(tmp_path: Path) -> None:
-    """Only where somebody typed it: what a settings file names may be mounted later."""
+    """Only on the command line: a folder from a settings file may be mounted later."""
     done = edge("run", "--data", tmp_path / "nosuch", "--state", tmp_path / "state", expect=1)
     assert done.stderr == f"error: --data {tmp_path / 'nosuch'}: no such file or folder\n"
     assert not (tmp_path / "state").exists()
@@ -180,7 +183,7 @@ def test_a_killed_agent_leaves_no_trainer_behind_and_delivers_after_its_restart(
     assert trainers
     agent.kill()
     agent.wait()
-    aggregator.wait_for(State, lambda said: said.status is Status.OFFLINE)  # the will
+    aggregator.wait_for(State, lambda said: said.status is Status.OFFLINE)  # the last will
     eventually(lambda: not any(Path(f"/proc/{pid}").exists() for pid in trainers), "the trainer's end")
     aggregator.say_round(1, "collecting")
     agent = start(state, aggregator, tmp_path / "digits.npz")
@@ -227,7 +230,7 @@ def trainers_of(pid: int) -> list[int]:
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can become somebody else")
 def test_root_leaves_nothing_in_a_services_folder_that_the_service_cannot_read(tmp_path: Path) -> None:
     nobody = 65534
-    for folder in (tmp_path, *tmp_path.parents):  # pytest's own are closed to others
+    for folder in (tmp_path, *tmp_path.parents):  # pytest's own folders are private
         if folder.stat().st_mode & 0o055 == 0o055:
             break
         folder.chmod(0o755)
@@ -238,7 +241,7 @@ def test_root_leaves_nothing_in_a_services_folder_that_the_service_cannot_read(t
 
 
 def test_key_prints_the_line_that_rosters_have(tmp_path: Path) -> None:
-    """The same for a member and before it has joined, and whoever asks."""
+    """The line is the same before and after joining, and for every user."""
     lines = {edge("key", "--state", tmp_path, "--device", "pi-1").stdout for _ in range(2)}
     (line,) = lines
     assert Identity.parse(line) == Identity("pi-1", device_key(tmp_path).public.raw)

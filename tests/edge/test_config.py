@@ -1,4 +1,4 @@
-"""Settings are checked once, and every wrong one is named."""
+"""Settings are checked once, and the error names each invalid one."""
 
 from datetime import time
 from pathlib import Path

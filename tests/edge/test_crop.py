@@ -1,4 +1,4 @@
-"""Networks that were trained elsewhere see the middle of a picture, whichever program reads it."""
+"""Networks trained elsewhere see a centre crop, whichever program reads the picture."""
 
 from pathlib import Path
 
@@ -21,7 +21,7 @@ Picture = npt.NDArray[np.uint8]
 
 
 def photograph(width: int, height: int) -> Image.Image:
-    """Smooth waves, so that pixels tell where they come from."""
+    """Smooth waves, so that a pixel's value reveals its position."""
     x, y = np.meshgrid(np.arange(width), np.arange(height))
     waves = [np.sin(x / 17), np.sin(y / 13), np.sin((x + y) / 31)]
     return Image.fromarray((127 + 120 * np.stack(waves, axis=-1)).astype(np.uint8))
@@ -68,7 +68,7 @@ def test_pictures_kept_for_a_network_without_a_crop_are_not_taken(
 
 @pytest.mark.parametrize("size", [(640, 480), (480, 641), (3000, 236), (225, 224), (235, 235)])
 def test_it_is_what_timm_cuts_out(size: tuple[int, int]) -> None:
-    """Resize(⌊224 / 0.95⌋), then CenterCrop(224); shades tell the place of a pixel."""
+    """Resize(⌊224 / 0.95⌋), then CenterCrop(224). A pixel's shade reveals its position."""
     (width, height), short = size, min(size)
     x, y = np.meshgrid(np.linspace(0, 255, width), np.linspace(0, 255, height))
     picture = Image.fromarray(np.stack([x, y, x], axis=-1).astype(np.uint8))

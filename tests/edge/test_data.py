@@ -1,4 +1,4 @@
-"""Pictures from every kind of source, and what is said about those that cannot be used."""
+"""Pictures from every kind of source, and the messages for unusable ones."""
 
 import gzip
 import os

@@ -1,4 +1,4 @@
-"""Every check passes on a healthy device and says what to do on a sick one."""
+"""Every check passes on a healthy device, and gives advice on a broken one."""
 
 import re
 import threading
@@ -33,7 +33,7 @@ def found(config: Config) -> dict[str, Finding]:
 
 @pytest.fixture
 def member(tmp_path: Path) -> Config:
-    """A device that has joined, with nobody at the other end."""
+    """A device that has joined, but whose aggregator is unreachable."""
     write_digits(tmp_path / "digits.npz")
     device_key(tmp_path)
     nowhere = f"{HOST}:{ports.free_port(HOST)}"

@@ -1,4 +1,4 @@
-"""Blobs arrive whole or not at all, over a server that breaks in every way it can."""
+"""Blobs arrive complete or not at all, from a server that fails in every possible way."""
 
 import random
 import re

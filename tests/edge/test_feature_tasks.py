@@ -1,4 +1,4 @@
-"""What a device tells a fleet whose classifier is solved; the agent is a process, the aggregator is written by hand."""
+"""What a device sends to a fleet with a solved classifier. The agent is a process, and the aggregator is scripted."""
 
 import json
 import shutil
@@ -51,11 +51,11 @@ FLEET = ("flowers", "fruit", "birds")
 KINDS = {"birds": "animals/birds", "flowers": "plants/flowers", "fruit": "food/fruit"}
 W8A8 = Precision.parse("W8A8")
 MANY = 2000
-"""Pictures that it takes seconds to judge a model on."""
+"""Enough pictures that evaluating a model takes seconds."""
 
 
 def model_of(version: int, precision: str = "W8A8", backbone: bytes = BACKBONE) -> bytes:
-    """A file of a fleet whose classifier alone changes."""
+    """A model file of a fleet in which only the classifier changes."""
     parsed = Precision.parse(precision)
     tensors = initial_tensors(NETWORK, parsed, 0)
     facts = {"backbone": backbone.hex(), "round": str(version)}
@@ -84,7 +84,10 @@ def options(folder: Path, aggregator: ScriptedAggregator) -> tuple[str | Path, .
 
 
 def ask(aggregator: ScriptedAggregator, model: bytes, task: str, *, is_there: bool = False, **changes: Any) -> Offer:
-    """Ask for sums over features. Nobody can fetch the model if one with the same layers is to be there."""
+    """Request sums over features.
+
+    The model is not served if the device should already have one with the same layers.
+    """
     digest = sha256(model).digest() if is_there else aggregator.keep(model)
     fields = {"features": digest, "base": digest, "base_bytes": len(model), "backbone": BACKBONE, "classes": FLEET}
     return aggregator.offer(task, recipe="fp32", epochs=0, **fields | changes)
@@ -97,7 +100,7 @@ def take_sums(aggregator: ScriptedAggregator) -> tuple[Manifest, SumsHeader, Fea
 
 
 def expected(folder: Path, model: bytes, fleet: tuple[str, ...] = FLEET) -> FeatureSums:
-    """Computed for all pictures at once."""
+    """Computed for all pictures in one batch."""
     dataset = load(folder / "pictures", input_shape=NETWORK.input_shape, classes=fleet)
     codes_NI = Extractor(model, NETWORK, W8A8).stored(dataset.pictures_NCHW)
     folds = np.array([fold_of(picture) for picture in dataset.pictures_NCHW])
@@ -142,7 +145,7 @@ def test_a_device_sends_sums_over_its_pictures(folder: Path, aggregator: Scripte
 
 @pytest.mark.parametrize("comes_back", [True, False])
 def test_sums_are_of_all_pictures_that_there_are(tmp_path: Path, folder: Path, *, comes_back: bool) -> None:
-    """Though some are gone while they are computed, as on a network share."""
+    """This holds even if some disappear during the computation, as on a network share."""
     (tmp_path / "model.onnx").write_bytes(model_of(0))
     pictures, hidden = folder / "pictures" / "fruit", folder / "hidden"
     rng = np.random.default_rng(0)
@@ -200,7 +203,7 @@ def test_the_installed_model_computes_them_where_it_has_the_same_layers(
 
 
 def test_a_device_masks_its_sums_for_the_helpers_that_it_trusts(folder: Path, aggregator: ScriptedAggregator) -> None:
-    """BF-136, BF-137; and it tells nothing that would name the pictures of a class."""
+    """BF-136, BF-137. It also reveals nothing about the pictures of any class."""
     hall, seeds_key = SigningKey.generate(), HelperKey.generate()
     (folder / "edge.toml").write_text(f'helpers = ["{Identity("hall", hall.public.raw)}"]')
     with agent(folder, *options(folder, aggregator), "--config", folder / "edge.toml"):
@@ -237,14 +240,14 @@ def test_no_torch_is_loaded_for_it() -> None:
 
 
 def offer_model(aggregator: ScriptedAggregator, judges: HeldOut, version: int, precision: str = "W8A8") -> ModelOffer:
-    """Offer a model, and the classifiers that judge it."""
+    """Offer a model, and the classifiers that evaluate it."""
     data = held_out.encode(judges)
     blob = {"held_out": aggregator.keep(data), "held_out_bytes": len(data)}
     return aggregator.offer_model(model_of(version, precision), version, precision, **blob)
 
 
 def expected_answers(folder: Path, judges: HeldOut, precision: str) -> set[Answers]:
-    """Computed for all pictures at once."""
+    """Computed for all pictures in one batch."""
     dataset = load(folder / "pictures", input_shape=NETWORK.input_shape, classes=FLEET)
     extractor = Extractor(model_of(0, precision), NETWORK, Precision.parse(precision))
     folds_N = np.array([fold_of(picture) for picture in dataset.pictures_NCHW])
@@ -298,7 +301,7 @@ def test_no_round_waits_until_a_model_is_judged(folder: Path, aggregator: Script
 
 
 def test_a_device_may_adapt_the_classifier_to_its_pictures(folder: Path, aggregator: ScriptedAggregator) -> None:
-    """The fleet's takes everything for the first class here, and the device's pictures differ in brightness."""
+    """Here the fleet's classifier always predicts the first class, and the device's pictures differ in brightness."""
     labels_N = np.arange(60) % 3
     noise = np.random.default_rng(0).integers(0, 40, (60, 32, 32))
     pictures_NHW = (noise + 100 * labels_N[:, None, None]).astype(np.uint8)

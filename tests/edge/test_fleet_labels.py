@@ -1,4 +1,4 @@
-"""Labels of pictures are positions in the fleet's list, whatever else a device has."""
+"""Labels are positions in the fleet's class list, whichever classes a device has."""
 
 from pathlib import Path
 
@@ -15,12 +15,12 @@ FLEET = ("01", "02", "03")
 
 
 def labelled(source: Path, classes: Classes, fleet: tuple[str, ...]) -> Dataset:
-    """As the trainer does it."""
+    """Label the pictures as the trainer does."""
     return in_fleet(open_source(source), classes, fleet).dataset((1, 8, 8), fleet or classes)
 
 
 def with_folders(folder: Path, *names: str) -> Path:
-    """A picture in each, as dark as its number."""
+    """Create folders with one picture each, whose shade is the folder's number."""
     for shade, name in enumerate(names):
         (folder / name).mkdir()
         Image.new("L", (8, 8), shade).save(folder / name / "1.png")

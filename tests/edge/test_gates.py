@@ -76,7 +76,7 @@ def write_sensor(devices: Path, name: str, text: str) -> None:
 
 @contextmanager
 def switched_off(path: Path) -> Iterator[None]:
-    """A file that answers EAGAIN when it is read, as thermal zones of a Jetson Orin Nano do: a pipe without data."""
+    """A file whose reads fail with EAGAIN, like thermal zones of a Jetson Orin Nano. It is an empty pipe."""
     path.parent.mkdir(parents=True)
     os.mkfifo(path)
     end = os.open(path, os.O_RDWR)
@@ -109,7 +109,7 @@ def test_a_battery_that_cannot_be_read_is_none(monkeypatch: pytest.MonkeyPatch) 
 
 @dataclass
 class Machine:
-    """A device that is started and dies, with clocks that only move when told."""
+    """A device that starts and crashes, with clocks that the test controls."""
 
     folder: Path
     now_s: float = 1e9
@@ -120,7 +120,7 @@ class Machine:
 
     def crash_after(self, seconds: float) -> None:
         loop = self.start()
-        loop.__enter__()  # and never left: the process is gone
+        loop.__enter__()  # never exited, since the process is gone
         self.now_s += seconds
         loop.check()
 

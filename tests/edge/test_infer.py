@@ -1,4 +1,4 @@
-"""`bitfleet-edge infer` as a process: files, streams, swaps, signals, readers that leave, models that do not run."""
+"""`bitfleet-edge infer` as a process: files, streams, model swaps, signals, closed pipes and broken models."""
 
 import json
 import os
@@ -39,7 +39,7 @@ def models() -> list[bytes]:
 
 @pytest.fixture
 def digits(tmp_path: Path) -> Pictures:
-    """Real ones, uint8[60, 1, 32, 32], also in digits.npz."""
+    """Real digits, uint8[60, 1, 32, 32], also saved as digits.npz."""
     write_digits(tmp_path / "digits.npz")
     pictures_NCHW: Pictures = np.load(tmp_path / "digits.npz")["pictures"]
     return pictures_NCHW
@@ -53,7 +53,7 @@ def state(tmp_path: Path, models: list[bytes]) -> Path:
 
 
 def best(state: Path, pictures_NCHW: Pictures) -> list[int]:
-    """What the installed model says."""
+    """The installed model's predictions."""
     classes: list[int] = Runtime.restore(state / "models")[0].infer(pictures_NCHW).argmax(axis=1).tolist()
     return classes
 
@@ -66,7 +66,7 @@ def lines(text: str) -> tuple[list[dict[str, Any]], dict[str, Any]]:
 
 
 def start(*arguments: str | Path) -> subprocess.Popen[bytes]:
-    """In the background, with pipes on all sides."""
+    """Start the command in the background, with pipes for all streams."""
     command = [*COMMAND, "infer", *map(str, arguments)]
     pipe = subprocess.PIPE
     return subprocess.Popen(command, cwd=ROOT, env=ENVIRONMENT, stdin=pipe, stdout=pipe, stderr=pipe)
@@ -193,7 +193,7 @@ def test_a_signal_ends_it_with_the_summary(state: Path, digits: Pictures, number
         process.stdin.write(digits[0].tobytes())
         process.stdin.flush()
         assert process.stdout.readline().startswith(b"frame 0\t")
-        time.sleep(0.1)  # Python notices a signal that comes just before it begins to read only when it has read
+        time.sleep(0.1)  # if a signal arrives just before a read, Python notices it only after the read
         process.send_signal(number)
         assert process.wait(20) == 130
         errors = process.stderr.read().decode()
@@ -228,7 +228,7 @@ def test_a_terminal_gets_a_bar_and_the_file_beside_it_only_lines(tmp_path: Path,
 
 @pytest.fixture
 def aggregator(tmp_path: Path) -> Iterator[ScriptedAggregator]:
-    """With a real agent at work in the folder `device`."""
+    """An aggregator with a real agent running in the folder `device`."""
     with broker("auto", tmp_path / "broker") as url, ScriptedAggregator.running(url) as aggregator:
         arguments = [
             "--state",

@@ -1,4 +1,4 @@
-"""What an installation measures, and when it need not."""
+"""What is measured when a model is installed, and when that can be skipped."""
 
 import time
 from hashlib import sha256

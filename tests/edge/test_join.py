@@ -1,4 +1,4 @@
-"""Joining, against a real HTTP server that answers in every way an aggregator may."""
+"""Joining, against a real HTTP server that gives every response that an aggregator might."""
 
 import json
 from collections.abc import Callable
@@ -25,7 +25,7 @@ PROBLEM = {"title": "no", "detail": "the reason"}
 
 
 class Door:
-    """Answers join with the given (status, body) pairs in turn, the last one for ever."""
+    """Answers join requests with the given (status, body) pairs in turn, and then repeats the last one."""
 
     def __init__(self, *answers: tuple[int, object]) -> None:
         self.answers, self.asked = list(answers), []
@@ -86,7 +86,7 @@ def test_an_aggregator_that_is_away_is_named() -> None:
 def provision(
     folder: Path, url: str, *, token: str = "", stop_after: int = 99, patience_s: float | None = None
 ) -> tuple[Membership | None, list[Lifecycle]]:
-    """Provision without waiting; also every state passed."""
+    """Provision without waiting, and also return the states passed."""
     if token:
         (folder / "token").write_text(token)
     states: list[Lifecycle] = []
@@ -181,7 +181,7 @@ def member(tmp_path: Path) -> Membership:
 
 
 def files(folder: Path) -> dict[str, bytes]:
-    """Everything in a state folder but the journal, which counts starts."""
+    """Return all files in a state folder except the journal, which counts starts."""
     found = (path for path in folder.rglob("*") if path.is_file() and path.name != "journal")
     return {str(path.relative_to(folder)): path.read_bytes() for path in found}
 

@@ -1,4 +1,4 @@
-"""The table of states is whole, and nothing moves outside it."""
+"""The state table is complete, and no transition happens outside it."""
 
 import pytest
 

@@ -45,7 +45,7 @@ def birth(session: int) -> Birth:
 
 @dataclass
 class Line:
-    """A link and what it hears."""
+    """A link, and the messages that it receives."""
 
     journal: Journal
     url: BrokerUrl
@@ -318,7 +318,7 @@ class TestWithAStrictBroker:
 
 @pytest.fixture
 def grudging() -> Iterator[Address]:
-    """Three packets of a broker: it lets everybody in and refuses every subscription (not authorized, 0x87)."""
+    """A minimal broker that accepts every client and rejects every subscription (not authorized, 0x87)."""
     with socket.create_server((HOST, 0)) as listener:
 
         def serve() -> None:

@@ -1,4 +1,4 @@
-"""BF-124: a helper as a process, which is killed and asked again; the aggregator is written by hand."""
+"""BF-124: a helper process is killed and asked again. The aggregator is scripted."""
 
 from collections.abc import Iterator
 from hashlib import sha256

@@ -1,4 +1,4 @@
-"""A process's own memory, counted for itself alone."""
+"""A process's memory figures exclude its parent's."""
 
 import subprocess
 import sys
@@ -21,7 +21,7 @@ def test_the_peak_stays_when_memory_is_given_back() -> None:
 
 
 def test_the_peak_is_not_that_of_whoever_started_the_process() -> None:
-    """By getrusage it would be: that number outlives exec."""
+    """getrusage would include it, since its figure survives exec."""
     ballast = b"x" * (200 * MEGABYTE)
     done = subprocess.run([sys.executable, "-c", PEAK], capture_output=True, check=True)
     assert int(done.stdout) < len(ballast)

@@ -1,4 +1,4 @@
-"""A nested file on the device: it cuts out the very model that was exported, and says what a file does not hold."""
+"""A device extracts exactly the exported model from a nested file, and reports what the file lacks."""
 
 from hashlib import sha256
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""What systemd hears: from a real agent, over a socket like systemd's."""
+"""The notifications that a real agent sends to systemd's socket."""
 
 import socket
 import subprocess

@@ -1,4 +1,4 @@
-"""What lies in the outbox is whole or not there, whatever happens to process, disk and file."""
+"""Files in the outbox are complete or missing, whatever happens to the process, the disk or the file."""
 
 import random
 import signal
@@ -35,7 +35,7 @@ def test_updates_come_oldest_first_and_leave_only_when_removed(tmp_path: Path) -
     outbox = Outbox(tmp_path, 1 << 20)
     for task in ("b", "a", "c"):
         outbox.put(entry(task))
-        time.sleep(0.01)  # file systems count in ticks
+        time.sleep(0.01)  # file timestamps have a coarse resolution
     outbox.remove("a")
     assert [found.task for found in outbox.pending()] == ["b", "c"]
 

@@ -1,4 +1,4 @@
-"""The agent counts its pictures again when they change, and otherwise hardly looks."""
+"""The agent recounts its pictures when they change, and otherwise scans cheaply."""
 
 import shutil
 from collections.abc import Callable
@@ -29,7 +29,7 @@ def faults() -> dict[str, str]:
 
 @pytest.fixture
 def look(data: Path, faults: dict[str, str]) -> Callable[[], tuple[bool, Record]]:
-    """Looks at the pictures as the agent does; whether something is new, and the journal."""
+    """Scans the pictures as the agent does, and returns whether something changed, and the journal."""
     journal = Journal.open(data.with_name("journal"))[0]
     pictures = OwnPictures(Config(data.parent, "pi-1", data=data), journal, faults)
     return lambda: (pictures.keep(pictures.look()), journal.record)

@@ -1,4 +1,4 @@
-"""The same pictures show the same in every program, whatever kind of file they are in."""
+"""A picture looks the same in every program, whatever its file format."""
 
 import re
 from pathlib import Path
@@ -34,7 +34,7 @@ def written(tmp_path_factory: pytest.TempPathFactory) -> dict[Path, Kind]:
 
 
 def difference(picture_CHW: np.ndarray, expected: np.ndarray) -> float:
-    """Of the mean colours of the quarters, the largest."""
+    """Return the largest difference between the mean colours of the quarters."""
     height, width = (side // 2 for side in picture_CHW.shape[1:])
     quarters = picture_CHW.reshape(-1, 2, height, 2, width).mean(axis=(2, 4)).transpose(1, 2, 0)
     return float(np.abs(quarters - (expected if expected.ndim == 3 else expected[..., None])).max())
@@ -52,7 +52,7 @@ def test_every_kind_of_file_shows_its_picture(written: dict[Path, Kind]) -> None
 
 
 def test_every_program_reads_them_alike(written: dict[Path, Kind], tmp_path: Path) -> None:
-    """Trainer, inference, and exporter, whose code also reads hold-outs and what calibration looks at."""
+    """The readers are the trainer, inference, and the exporter, which also reads hold-outs and calibration pictures."""
     folder = next(iter(written)).parent.parent
     one_by_one = np.stack([read_picture(path, COLOUR) for path in written])
     trainer, exporter = load(folder, input_shape=COLOUR, classes=2), load_pictures(folder, NETWORK)

@@ -1,4 +1,4 @@
-"""A residual counts only once its update did."""
+"""A residual takes effect only after its update was accepted."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""Only a model that proved itself goes live, and there is always one to fall back on."""
+"""A model goes live only after it passes its checks, and there is always one to fall back on."""
 
 import os
 import re
@@ -43,7 +43,7 @@ int getaddrinfo(const char *host, const char *service, const struct addrinfo *hi
     _exit(42);
 }
 """
-"""In place of the system's functions: ends a program that is about to use the network."""
+"""Replaces the system's network functions, and aborts any program that calls them."""
 INFER = """
 import socket, sys
 from pathlib import Path
@@ -57,7 +57,7 @@ socket.socket()
 
 @pytest.mark.skipif(sys.platform != "linux", reason="LD_PRELOAD is Linux's")
 def test_the_library_sends_no_telemetry(tmp_path: Path, models: list[bytes]) -> None:
-    """Nor does it make the identifier that this would have; the last line shows that the guard is there."""
+    """It does not create a telemetry id either. The last line checks that the guard works."""
     (tmp_path / "model.onnx").write_bytes(models[0])
     (tmp_path / "guard.c").write_text(GUARD)
     (tmp_path / "home").mkdir()
@@ -95,7 +95,7 @@ def test_the_model_before_stays_for_rollback_and_older_ones_go(tmp_path: Path, m
 
 
 def test_a_model_that_was_rolled_back_from_is_refused_until_another_comes(tmp_path: Path, models: list[bytes]) -> None:
-    """The aggregator offers its newest model on every connect; the person who rolled back meant it."""
+    """The aggregator offers its newest model on every connect, which must not undo the user's rollback."""
     runtime = Runtime(tmp_path)
     runtime.install(models[0], slot_of(models[0], 1))
     runtime.install(models[1], slot_of(models[1], 2))
@@ -215,7 +215,7 @@ def test_inferences_in_flight_get_the_answer_of_one_model_through_fifty_swaps(
     before, stop = runtime.inferred, threading.Event()
 
     def hammer() -> list[int]:
-        """Which model gave each answer, 2 for neither."""
+        """Record which model gave each answer, or 2 for neither."""
         given = []
         while not stop.is_set():
             logits_NC = runtime.infer(PICTURES)
@@ -237,7 +237,7 @@ def test_inferences_in_flight_get_the_answer_of_one_model_through_fifty_swaps(
 
 
 def test_a_model_has_run_the_batch_it_will_serve_before_it_serves(tmp_path: Path) -> None:
-    """This one answers for two pictures whatever it is given: only a run of three tells."""
+    """This model always returns two results, which only a batch of three reveals."""
     data = constant_model([0.0] * 10, ["N", 1, 32, 32])
     Runtime(tmp_path, batch=2).install(data, slot_of(data))
     with pytest.raises(ModelRefused, match=r"expected \(3, 10\)"):
@@ -285,7 +285,7 @@ def test_reading_a_folder_changes_nothing_in_it(tmp_path: Path) -> None:
 def test_a_model_without_memory_for_it_is_refused_and_the_running_one_stays(
     tmp_path: Path, models: list[bytes], spare_megabytes: int
 ) -> None:
-    """64 MB of weights, in a real process at its limit: the file, its copy or the weights do not fit."""
+    """64 MB of weights in a real process at its memory limit: the file, its copy or the weights do not fit."""
     (tmp_path / "small.onnx").write_bytes(models[0])
     (tmp_path / "large.onnx").write_bytes(linear_model(16384))
     script = Path(__file__).with_name("short_of_memory.py")

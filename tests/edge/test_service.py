@@ -12,7 +12,7 @@ NOBODY = "http://127.0.0.1:9"
 
 
 def joined(state: Path, data: Path | None = None) -> int:
-    """The rights of a state folder after a first try to join."""
+    """Return the permissions of a state folder after a first attempt to join."""
     settings = read_config(overrides={"state_dir": state, "aggregator": NOBODY, "device": "pi-1", "data": data})
     with pytest.raises(JoinError):
         join(settings, "a-token", patience_s=0)

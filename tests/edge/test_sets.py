@@ -1,4 +1,4 @@
-"""Archives and published sets as people save and unpack them: the same pictures and labels."""
+"""Archives and public data sets give the same pictures and labels, however they were saved or unpacked."""
 
 import gzip
 import struct

@@ -1,4 +1,4 @@
-"""What is booked beside an update's own training: each joule once, and measured only where all of it was."""
+"""Energy besides an update's training is recorded once, and counts as measured only if all of it was."""
 
 from dataclasses import dataclass, field
 
@@ -11,7 +11,7 @@ MEASURED, MODELLED = EnergySource.MEASURED, EnergySource.MODELLED
 
 @dataclass
 class _Dial(Passive):
-    """A meter whose total the test turns."""
+    """A meter whose total the test sets."""
 
     total_mj: float = 0.0
     holes: int = 0

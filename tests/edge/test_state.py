@@ -1,4 +1,4 @@
-"""The journal survives what a disk and a clock do to it."""
+"""The journal survives disk failures and clock jumps."""
 
 import json
 from dataclasses import replace

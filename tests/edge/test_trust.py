@@ -1,4 +1,7 @@
-"""A device's certificates: pinned, shown, renewed in time, and explained when they fail; against a real Mosquitto."""
+"""A device's certificates are pinned, presented and renewed in time, and failures are explained.
+
+Uses a real Mosquitto.
+"""
 
 import base64
 import json
@@ -42,7 +45,7 @@ class Member:
     keyring: Keyring
 
     def certify(self, *, age_days: float = 0.0, by: Authority | None = None) -> str:
-        """Give it a certificate; its serial number."""
+        """Issue a certificate, and return its serial number."""
         authority = by or self.keyring.authority
         issued = authority.device(self.trust.request("pi-1"), "pi-1", time.time() - age_days * DAY_S)
         self.trust.keep_authority(self.keyring.authority.pem)
@@ -116,7 +119,7 @@ def test_a_broker_that_does_not_take_the_certificate_is_told_from_one_that_is_aw
 def test_before_it_has_joined_a_device_does_not_take_its_fleet_for_another(
     member: Member, url: BrokerUrl, tmp_path: Path
 ) -> None:
-    """Any TLS by the fleet's authority will do: here it is the broker's."""
+    """Any TLS server certified by the fleet's authority will do; here it is the broker."""
     config = Config(state_dir=member.trust.folder, device="pi-1", aggregator=f"https://{url.host}:{url.port}")
     assert "will trust after joining" in check_aggregator(config).detail
     (tmp_path / "other").mkdir()
@@ -149,7 +152,7 @@ def test_a_certificate_for_another_key_is_not_kept(member: Member) -> None:
 
 @dataclass
 class Aggregator:
-    """Answers joins with certificates of `member`'s authority, or refuses."""
+    """Answers join requests with certificates from `member`'s authority, or rejects them."""
 
     member: Member
     refuses: bool = False
@@ -168,7 +171,7 @@ class Aggregator:
 
 @pytest.fixture
 def watched(member: Member, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Renewal]]:
-    """Renewals that look often."""
+    """A renewal loop with a short interval."""
     monkeypatch.setattr("edge.joining.renewal.LOOK_EVERY_S", 0.02)
     with urllib3.PoolManager() as http:
 

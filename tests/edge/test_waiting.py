@@ -1,4 +1,4 @@
-"""What a device waits for is said in one line where a person looks, and goes away when there is nothing to wait for."""
+"""A device shows what it is waiting for in one line, and removes that line when the wait is over."""
 
 import io
 import json
@@ -48,7 +48,7 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def door(*answers: tuple[int, object]) -> Callable[[BaseHTTPRequestHandler], None]:
-    """Answers each who wants to join in turn."""
+    """A server that gives the listed answers to join requests in turn."""
     left = iter(answers)
 
     def answer(request: BaseHTTPRequestHandler) -> None:
@@ -60,7 +60,7 @@ def door(*answers: tuple[int, object]) -> Callable[[BaseHTTPRequestHandler], Non
 
 
 class Joining:
-    """A device that joins; `told` is what its file said whenever it waited."""
+    """A joining device. `told` records the contents of its file at each wait."""
 
     def __init__(self, folder: Path, run: Path, url: str) -> None:
         self.file, self.told = run / FILE, list[str]()
@@ -92,7 +92,7 @@ def test_each_reason_is_told_and_none_is_left(tmp_path: Path, run: Path) -> None
 def test_a_clock_that_woke_in_the_past_is_waited_for_before_certificates_are_looked_at(
     tmp_path: Path, run: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Until a time server answers, or for two minutes where there is none."""
+    """It waits until a time server answers, or for two minutes if there is none."""
     now_s = 5.0
     monkeypatch.setattr("edge.joining.provisioning.time.time", lambda: now_s)
     device = Joining(tmp_path, run, "https://127.0.0.1:9")
@@ -106,7 +106,7 @@ def test_a_clock_that_woke_in_the_past_is_waited_for_before_certificates_are_loo
 
 
 def test_a_clock_that_is_years_ahead_is_named_as_the_reason(tmp_path: Path, run: Path) -> None:
-    """To such a device every certificate is over; here it is one that really is."""
+    """To such a device every certificate looks expired. The test uses one that really is."""
     authority, key = Authority.open(tmp_path, "test"), private_key(tmp_path / "server.key")
     (tmp_path / "server.crt").write_bytes(authority.server(key.public_key(), [HOST], now=1e9))
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -142,7 +142,7 @@ def test_who_lost_its_membership_joins_again_with_a_new_token(tmp_path: Path, ru
 
 @pytest.fixture
 def apart() -> list[str]:
-    """The start of a command that has no network but itself."""
+    """A command prefix that leaves only the loopback network."""
     prefix = ["unshare", "--map-root-user", "--net"]
     if subprocess.run([*prefix, "true"], capture_output=True, check=False).returncode != 0:
         pytest.skip("this user may not make a network of his own")
@@ -196,7 +196,7 @@ def test_the_console_shows_each_line_and_the_led_blinks_until_the_wait_is_over(t
 
 
 def test_a_board_without_an_led_and_a_file_that_is_a_link_are_no_trouble(tmp_path: Path) -> None:
-    """Run as systemd does: by itself, with the standard library alone."""
+    """It runs as under systemd: standalone, with only the standard library."""
     (tmp_path / FILE).symlink_to("/etc/passwd")
     command = [sys.executable, "-I", "-S", "edge/first_boot/beacon.py", tmp_path / FILE]
     ran = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True)

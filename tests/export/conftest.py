@@ -1,4 +1,4 @@
-"""Small networks with uncomfortable tensors, and real pictures."""
+"""Small networks with awkward tensors, and real pictures."""
 
 from collections.abc import Callable
 
@@ -18,7 +18,7 @@ Run = Callable[..., tuple[int, str, str]]
 
 
 REACH = 0.6
-"""Of narrow activations: the first steps of training reach far out, and few values here would leave 0."""
+"""The range of narrow activations. With the wide range that training starts with, most values here would be 0."""
 
 
 def uncomfortable(architecture: Architecture, precision: Precision) -> Tensors:

@@ -1,4 +1,4 @@
-"""Many exports at once: distinct ones once, in order, on every core; what fails or is killed takes nothing with it."""
+"""Batch exports run in parallel, keep their order and skip duplicates. A failed or killed job affects no other."""
 
 import os
 import signal
@@ -40,7 +40,7 @@ def job(precision: str, seed: int = 0, **changes: Any) -> ExportJob:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Deadly(ExportJob):
-    """A job that kills its process, as the kernel does when memory ends."""
+    """A job that kills its process, as the kernel does when memory runs out."""
 
     def make(self) -> Export:
         os.kill(os.getpid(), signal.SIGKILL)
@@ -49,7 +49,7 @@ class Deadly(ExportJob):
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Endless(ExportJob):
-    """A job that nobody wants to wait for."""
+    """A job that never finishes."""
 
     def make(self) -> Export:
         time.sleep(100)
@@ -62,7 +62,7 @@ def exported(outcome: Export | ExportError) -> Export:
 
 
 def counted(monkeypatch: pytest.MonkeyPatch) -> list[Precision]:
-    """Every export that this process makes, as it is made."""
+    """Record every export that this process makes."""
     made: list[Precision] = []
     real = ExportJob.make
 
@@ -159,7 +159,7 @@ def test_what_the_cache_holds_is_not_made_again(tmp_path: Path, monkeypatch: pyt
 
 
 def damages() -> list[tuple[str, Callable[[Path], object]]]:
-    """What may have become of an entry, or been put in its place."""
+    """The ways in which an entry may be damaged or replaced."""
     return [
         ("empty", lambda path: path.write_bytes(b"")),
         ("cut", lambda path: path.write_bytes(path.read_bytes()[:-1])),

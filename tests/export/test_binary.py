@@ -1,4 +1,4 @@
-"""Networks of bits: what becomes an operator, and that kernels, standard operators and reference give the same bits."""
+"""Binary networks: which layers become our operators, and that kernels, standard operators and reference agree."""
 
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -54,7 +54,7 @@ def kinds(model: ModelProto) -> Counter[str]:
 
 
 class TestContract:
-    """For every path of the kernels that this processor has."""
+    """Runs for every kernel path that this processor supports."""
 
     @pytest.mark.parametrize("name", NETWORKS)
     def test_kernels_and_reference_agree(self, name: str, path: str, make_tensors: MakeTensors) -> None:
@@ -190,7 +190,7 @@ def change(model: ModelProto, name: str, how: Callable[[npt.NDArray[np.int32]], 
 
 
 class TestRefused:
-    """A node that no exporter of ours writes ends in an error, not in a crash."""
+    """A node that our exporter would never write causes an error, not a crash."""
 
     @pytest.fixture
     def model(self, make_tensors: MakeTensors) -> ModelProto:
@@ -265,7 +265,7 @@ class TestRefused:
 
 
 def test_the_reference_stores_what_no_model_shows(make_tensors: MakeTensors, pictures: Pictures) -> None:
-    """Absorbed rows are computed nowhere but here, so they must not be constant."""
+    """Absorbed layers are computed only by the reference, so they must not be constant."""
     network = NETWORKS["binary18"]
     stored = IntegerNetwork.of(network, W1A1, make_tensors(network, W1A1)).activations(pictures)
     assert len(np.unique(stored["layer1.1.in"])) == 2

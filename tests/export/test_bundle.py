@@ -1,4 +1,4 @@
-"""A bundle is whole, signed and what it says it is, or it is refused."""
+"""A bundle is rejected unless it is complete, signed and matches its description."""
 
 import json
 import subprocess
@@ -139,7 +139,7 @@ def test_of_very_many_classes_only_all_together_are_rated(make_tensors: MakeTens
 def test_the_card_is_not_signed_and_follows_from_the_model(folder: Path) -> None:
     text = (folder / CARD_FILE).read_text()
     assert text == card((folder / MODEL_FILE).read_bytes())
-    for change in (lambda path: path.write_text("best model ever"), Path.unlink):  # bundles of before have none
+    for change in (lambda path: path.write_text("best model ever"), Path.unlink):  # older bundles have none
         change(folder / CARD_FILE)
         assert card(read_bundle(folder, KEY.public.verify).model) == text
 
@@ -210,7 +210,7 @@ def test_a_newer_format_is_refused_by_number(folder: Path) -> None:
 
 
 def test_a_full_disk_changes_nothing(tmp_path: Path) -> None:
-    """The kernel refuses bytes beyond a limit on file size, as it would on a full disk, after the first file."""
+    """A file size limit makes writes fail after the first file, as on a full disk."""
     (tmp_path / "a").write_bytes(b"old")
     program = """
 import resource, signal, sys

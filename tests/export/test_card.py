@@ -1,4 +1,4 @@
-"""A card tells what the file tells, and a file from anywhere can make it say only that."""
+"""A model card reports what is in the file, and an untrusted file cannot inject anything into it."""
 
 import json
 import re
@@ -98,7 +98,7 @@ def test_foreign_words_stay_in_their_place(bare: bytes, facts: dict[str, str], n
     ratings = {"accuracy": "0.5", "class_accuracy": " ".join(["1/2"] * SMALL.classes)}
     try:
         model = attach_metadata(bare, TOLD | facts | ratings | {"class_names": json.dumps(names)})
-    except UnicodeEncodeError:  # a lone surrogate is in no file
+    except UnicodeEncodeError:  # files cannot contain lone surrogates
         return
     usual = card(attach_metadata(bare, TOLD | {"pictures_checked": "1"} | ratings)).splitlines()
     lines = card(model).split("\n")

@@ -1,4 +1,4 @@
-"""The command as a person or a script meets it: real files in, one clear line out."""
+"""The command as a user or a script runs it: real files in, one clear line out."""
 
 import json
 from collections.abc import Callable
@@ -307,7 +307,7 @@ def test_two_exports_are_compared_for_a_person_and_for_a_script(
 
 @pytest.fixture
 def _one_process(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Starting others takes longer than small exports; test_batch.py has them."""
+    """Starting processes takes longer than these small exports; test_batch.py covers them."""
     monkeypatch.setattr("export.batch.cores", lambda: 1)
 
 

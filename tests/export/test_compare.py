@@ -1,4 +1,4 @@
-"""Two models on the same pictures: flips are those of their logits, and a bad pair is refused."""
+"""Comparing two models on the same pictures: flips follow from their logits, and incompatible models are rejected."""
 
 from collections.abc import Callable
 

@@ -1,4 +1,4 @@
-"""Quantized convolutions by our kernels: the same files, the same bits."""
+"""Our convolution kernels run the same files and give the same bits."""
 
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -69,7 +69,7 @@ def test_kernels_and_reference_agree(name: str, precision: str, path: str, make_
 
 
 def test_what_stands_around_a_convolution_is_computed_with_it(make_tensors: MakeTensors) -> None:
-    """A file of an earlier version is all that this needs."""
+    """This works even with a file from an earlier version."""
     network, wanted = NETWORKS["resnet18"], Precision(2, 4)
     model = onnx.load_from_string(fused(to_onnx(network, wanted, make_tensors(network, wanted))))
     found = Counter(node.op_type for node in model.graph.node)
@@ -79,7 +79,7 @@ def test_what_stands_around_a_convolution_is_computed_with_it(make_tensors: Make
 
 
 def test_results_within_a_model_can_be_asked_for(make_tensors: MakeTensors) -> None:
-    """As `check` does to find the layer that differs."""
+    """`check` does this to find the layer that differs."""
     network, wanted = NETWORKS["resnet18"], Precision(4, 4)
     file = onnx.load_from_string(to_onnx(network, wanted, make_tensors(network, wanted)))
     names = [node.output[0] for node in file.graph.node if node.op_type == "QLinearConv"]
@@ -92,7 +92,7 @@ def test_results_within_a_model_can_be_asked_for(make_tensors: MakeTensors) -> N
 
 
 def test_an_output_that_follows_the_file_stays(make_tensors: MakeTensors) -> None:
-    """As `edge.classifier` adds one: in a second message of the graph."""
+    """`edge.classifier` adds an output this way, in a second graph message."""
     network, wanted = NETWORKS["resnet18"], Precision(4, 4)
     file = with_output(to_onnx(network, wanted, make_tensors(network, wanted)), "pool", UINT8)
     for model in map(onnx.load_from_string, (file, fused(file))):
@@ -117,7 +117,7 @@ def test_a_binary_convolution_adds_what_is_added_to_it(make_tensors: MakeTensors
 
 
 def test_threads_batches_and_darker_pictures_change_no_bit(path: str, make_tensors: MakeTensors) -> None:
-    """What the first picture looks like decides how to compute."""
+    """The first picture decides which algorithm is used."""
     network, wanted = NETWORKS["resnet18"], Precision(2, 4)
     model = to_onnx(network, wanted, make_tensors(network, wanted))
     options = onnxruntime.SessionOptions()

@@ -1,4 +1,4 @@
-"""What a file is told to be: rows of the table at its precision, with their bits, bytes and operations."""
+"""The description of a file: its layers at its precision, with their bits, bytes and operations."""
 
 from collections.abc import Callable
 

@@ -1,4 +1,4 @@
-"""Every table, with either normalisation and either kind of codes, at every kind of precision: equal in every bit."""
+"""Every network matches the reference in every bit, for all normalisations, code types and kinds of precision."""
 
 from collections.abc import Callable
 
@@ -31,7 +31,7 @@ CASES = [
     for norm in ("", ",norm=group")
     if (family, norm) in NETWORKS and ((place + number) % 2 == bool(norm) or not FAMILIES[family].normalised)
 ]
-"""Normalisations and kinds of codes alternate: any two of table, normalisation, codes and precision meet."""
+"""Normalisations and code types alternate, so that every pair of network, normalisation, codes and precision occurs."""
 
 
 def network(family: str, variant: str = "", width: str = "0.0625") -> Architecture:
@@ -58,7 +58,7 @@ def test_the_model_passes_its_check(
 def test_a_pictures_zero_may_be_any_grey(
     variant: str, name: str, make_tensors: MakeTensors, pictures: npt.NDArray[np.uint8]
 ) -> None:
-    """Padding is then that grey: a picture of nothing else looks the same everywhere."""
+    """Padding then has that grey, so a picture of only that grey looks the same everywhere."""
     architecture, precision = parse(f"cnn4:width=0.25,input=1x16x16,classes=10,zero=76{variant}"), Precision.parse(name)
     tensors = make_tensors(architecture, precision)
     report = check(to_onnx(architecture, precision, tensors), architecture, precision, tensors, pictures)
@@ -73,10 +73,10 @@ def test_a_pictures_zero_may_be_any_grey(
 def test_the_pictures_reach_the_logits(
     family: str, name: str, make_tensors: MakeTensors, pictures: npt.NDArray[np.uint8]
 ) -> None:
-    """Otherwise equality would be that of constants. No layer stores all the same, none leaves its levels.
+    """Otherwise the other tests would compare constants. No layer's output may be constant or exceed its levels.
 
-    Wider than elsewhere, and with offsets at the thresholds: 1 bit through many layers of 4 untrained channels says
-    nothing any more.
+    The networks are wider than elsewhere and have offsets at the thresholds, because no information survives many
+    untrained 1-bit layers of 4 channels.
     """
     architecture, precision = network(family, width="0.25"), Precision.parse(name)
     tensors = make_tensors(architecture, precision)
@@ -96,7 +96,10 @@ def test_the_pictures_reach_the_logits(
 def test_eight_bits_stay_close_to_float(
     family: str, variant: str, make_tensors: MakeTensors, pictures: npt.NDArray[np.uint8]
 ) -> None:
-    """The same tensors at both precisions. Streams get room for their sums: clipping is not what is looked at."""
+    """Both precisions use the same tensors.
+
+    Residual streams get enough range, since clipping is not the subject here.
+    """
     architecture, precision = network(family, variant), Precision(8, 8)
     tensors = make_tensors(architecture, precision)
     for scale in architecture.scales:
@@ -159,7 +162,7 @@ class TestOneSignedBit:
 
 
 def test_a_hidden_layer_may_read_a_row(make_tensors: MakeTensors, pictures: npt.NDArray[np.uint8]) -> None:
-    """No table of ours has two hidden layers; a row as input, narrow activations and a signed one must work too."""
+    """None of our networks has two hidden layers, but a vector input and narrow or signed activations must work too."""
     builder = Builder((1, 16, 16))
     x = builder.conv("conv", INPUT, 4, 3, 2, pinned=True)
     x = builder.linear("first", builder.avgpool(x), 8)

@@ -1,4 +1,4 @@
-"""Tensors find their place, or are refused by name."""
+"""Tensors are matched to their layers, or rejected by name."""
 
 from collections.abc import Callable
 from typing import Any

@@ -1,4 +1,4 @@
-"""Exported files against the reference, at every precision, on real pictures; and what the runtime makes of them."""
+"""Exported files are compared with the reference at every precision on real pictures, and run in ONNX Runtime."""
 
 from collections import Counter
 from collections.abc import Callable
@@ -124,7 +124,7 @@ def test_a_model_uses_plain_operators_only(
 
 @pytest.mark.parametrize("precision", [FP32, *INTEGER], ids=str)
 def test_file_size_follows_the_width(precision: Precision, make_tensors: MakeTensors) -> None:
-    """What is not weights (nodes, names, scales, biases, tables) stays below 50 kB: 3 % of W1A8 at full width."""
+    """Everything except weights (nodes, names, scales, biases, tables) stays below 50 kB: 3 % of W1A8 at full width."""
     architecture = resnet18(width=0.25, input_shape=(1, 32, 32))
     size = len(to_onnx(architecture, precision, make_tensors(architecture, precision)))
     shapes = ((layer.weight_shape, layer.pinned) for layer in architecture.layers)

@@ -1,4 +1,4 @@
-"""One file for every width: what is cut out is the export itself, and whatever is damaged is refused."""
+"""One file for all widths: an extracted model equals the direct export, and damaged files are rejected."""
 
 import struct
 import zlib
@@ -43,7 +43,7 @@ def write(make_tensors: MakeTensors) -> Write:
 
 @pytest.mark.parametrize(
     ("family", "variant", "names"),
-    [  # every table with each of both normalisations and of both lists of precisions
+    [  # every network, with both normalisations and both lists of precisions
         (name, norm if family.normalised else "", names)
         for number, (name, family) in enumerate(FAMILIES.items())
         for norm, names in zip(("", ",norm=group"), (WIDTHS, MIXED) if number % 2 else (MIXED, WIDTHS), strict=True)
@@ -155,7 +155,7 @@ def test_streams_cut_short_or_too_long_are_refused(tiny: bytes) -> None:
 
 
 def test_weights_are_there_once(tiny: bytes) -> None:
-    """Else few bytes could ask for much memory: the first run of the first file named twice."""
+    """Otherwise a small file could demand a lot of memory. Here the first run of the first file is listed twice."""
     nested = Nested.parse(tiny)
     rest = nested.rests[Precision(8, 8)]
     number = rest.pieces[0][1]

@@ -32,7 +32,7 @@ for name in sys.argv[2:]:
 
 
 NAMED = {name: re.findall(r"ONNX Runtime ([\d.]+) or later", runtimes(Precision.parse(name)))[0] for name in PRECISIONS}
-"""By precision, what its files say."""
+"""The version that files declare, by precision."""
 
 
 @pytest.mark.parametrize("version", sorted(set(NAMED.values())))

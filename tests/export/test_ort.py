@@ -1,4 +1,4 @@
-"""The runtime is quiet, single-threaded and told not to phone home before it loads."""
+"""The runtime is quiet and single-threaded, and its telemetry is disabled before it loads."""
 
 import subprocess
 import sys

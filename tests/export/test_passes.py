@@ -195,7 +195,7 @@ def test_a_scale_that_leaves_float32_is_named_with_its_channel(coded: MakeCoded)
 def test_a_folded_layer_computes_what_normalisation_computes(
     one_convolution: Callable[..., Architecture], make_tensors: MakeTensors
 ) -> None:
-    """Against the unfolded formula in float64; levels may differ by one at a rounding boundary, seldom."""
+    """Compared with the unfolded formula in float64. Rarely, a level at a rounding boundary may differ by one."""
     network = one_convolution(relu=False)
     tensors = make_tensors(network, W8A8)
     before = quantized(network, W8A8, tensors)

@@ -1,4 +1,4 @@
-"""Pictures to check on are those that a device would learn from: the same pixels, the same classes."""
+"""The exporter reads the same pixels and classes as a device that trains on the pictures."""
 
 import struct
 from collections.abc import Callable
@@ -28,7 +28,7 @@ def class_folders(*names: str) -> Write:
             name = names[number % len(names)]
             (folder / name).mkdir(exist_ok=True)
             turned = Image.Exif()
-            turned[0x0112] = 6  # as a phone marks a picture that it took upright
+            turned[0x0112] = 6  # how a phone marks a picture taken in portrait
             Image.fromarray(picture).save(folder / name / f"{number}.png", exif=turned)
         (folder / names[0] / "notes.dat").write_text("where they are from")
         (folder / names[0] / ".hidden.png").write_text("")

@@ -1,4 +1,4 @@
-"""What a picture takes: measured where it was, predicted from the nearest that was, modelled where nothing was."""
+"""The cost of a picture is measured if possible, otherwise predicted from the nearest measurement, or else modelled."""
 
 import json
 from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""The reference against loops that nobody can misread."""
+"""The reference is compared with obviously correct loops."""
 
 from collections.abc import Callable
 
@@ -19,7 +19,7 @@ W8A8 = Precision(8, 8)
 
 
 def looped_sums(layer: Layer, x_CHW: Values, codes_OIKK: Values) -> Values:
-    """Σ q_x·q_w as seven loops would, the inner three by numpy."""
+    """Compute Σ q_x·q_w with seven loops, the inner three in numpy."""
     channels, height, width = layer.out_shape
     padded = np.pad(x_CHW, ((0, 0), (layer.padding,) * 2, (layer.padding,) * 2))
     sums = np.zeros((channels, height, width), np.int64)
@@ -75,7 +75,7 @@ def test_no_pictures_give_no_logits(small: Architecture, make_tensors: MakeTenso
 
 
 def test_eight_bits_stay_close_to_float(small: Architecture, make_tensors: MakeTensors) -> None:
-    """The same shared tensors and moments at both precisions: quantization moves logits a little, not the meaning."""
+    """Both precisions use the same shared tensors and moments, so quantization changes the logits only slightly."""
     tensors = make_tensors(small, W8A8)
     pictures = np.random.default_rng(0).integers(0, 256, (50, 1, 32, 32), dtype=np.uint8)
     exact = FloatNetwork.of(small, tensors).logits(pictures)

@@ -1,4 +1,4 @@
-"""Outputs without a class are in a file, and nobody who uses it sees them."""
+"""A file may have spare outputs without a class, which its users never see."""
 
 from collections.abc import Callable
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Somebody with another runtime needs nothing but the file."""
+"""The file alone is enough to use the model in another runtime."""
 
 import re
 from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""Joules of a bit on the air, by hand and by the laws of the formula."""
+"""The energy of a transmitted bit, checked by hand and by the formula's properties."""
 
 from math import log2, log10
 

@@ -1,4 +1,4 @@
-"""What a person is asked about names of classes. Which ones mean the same is in the vectors of BF-106."""
+"""The questions that an operator is asked about class names. The vectors of BF-106 define which names are equal."""
 
 import pytest
 

@@ -36,7 +36,7 @@ def opened(data: bytes, topic: str = TOPIC) -> Envelope:
 
 
 def resigned(values: object) -> bytes:
-    """A map of our choice under a valid signature: what a device gone bad could send."""
+    """Sign any map correctly, as a compromised device could."""
     content = msgpack.packb(values)
     signed = b"bitfleet/1" + len(TOPIC).to_bytes(2, "little") + TOPIC.encode() + content
     return KEY.sign(signed) + content

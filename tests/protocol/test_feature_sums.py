@@ -1,4 +1,4 @@
-"""Sums over pictures are exact however these are divided, and only sums that pictures can have are read."""
+"""Sums over pictures are exact however the pictures are split, and impossible sums are rejected."""
 
 import numpy as np
 import pytest

@@ -1,4 +1,4 @@
-"""Bytes written once, read for ever. Only scripts/golden writes them; a missing file fails."""
+"""Golden bytes must stay readable forever. Only scripts/golden writes them, and a missing file is a failure."""
 
 import sys
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Envelopes, messages, topics, chunks and bitmaps under bytes that were made to harm."""
+"""Envelopes, messages, topics, chunks and bitmaps, given malicious bytes."""
 
 from functools import partial
 from hashlib import sha256
@@ -23,7 +23,7 @@ MOST_OF_A_MAP = 80 * MAX_MAP_BYTES
 
 
 def signed(content: bytes) -> bytes:
-    """Any bytes under a signature that is right: what a device gone bad could send."""
+    """Sign any bytes correctly, as a compromised device could."""
     return KEY.sign(b"bitfleet/1" + len(TOPIC).to_bytes(2, "little") + TOPIC.encode() + content) + content
 
 
@@ -43,7 +43,7 @@ def content_of(message: object) -> bytes:
 def test_a_signed_map_with_changed_bytes_is_a_message_or_refused(
     message: object, changes: list[tuple[int, bytes]]
 ) -> None:
-    """BF-014, BF-015: nearer to a message than arbitrary maps ever come."""
+    """BF-014, BF-015: these are much closer to a real message than random maps."""
     content = bytearray(content_of(message))
     for at, piece in changes:
         start = at % len(content)
@@ -114,7 +114,7 @@ def test_any_chunks_make_the_payload_or_nothing(chunks: list[tuple[int, bytes]])
 
 
 def test_an_upload_that_is_announced_takes_nothing_yet() -> None:
-    """BF-030: a gibibyte in the most chunks there may be."""
+    """BF-030: one gibibyte, in the maximum number of chunks."""
     assert peak_bytes(lambda: Assembly(MAX_PAYLOAD_BYTES, 65_536, bytes(32)).missing) < 200_000
 
 

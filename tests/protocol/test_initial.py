@@ -1,4 +1,4 @@
-"""First tensors: complete, repeatable, and the same weights whatever the precision."""
+"""Initial tensors are complete and reproducible, and have the same weights at every precision."""
 
 import numpy as np
 import pytest

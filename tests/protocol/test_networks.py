@@ -1,4 +1,4 @@
-"""Every table: shapes follow, specs name it, counts are the published ones."""
+"""Every network has consistent shapes, a spec that names it, and the published parameter counts."""
 
 import pickle
 from itertools import product

@@ -67,9 +67,9 @@ def test_quantized_weights_are_in_the_code_book_and_off_by_at_most_a_step(bits: 
 
 @pytest.mark.parametrize(("bits", "published"), [(1, 0.3634), (2, 0.1188), (3, 0.0374), (4, 0.01154)])
 def test_a_fitted_step_comes_to_the_least_error_of_a_uniform_quantizer(bits: int, published: float) -> None:
-    """Of a normal value (J. Max, "Quantizing for Minimum Distortion", IRE 1960, table II).
+    """For a normal distribution (J. Max, "Quantizing for Minimum Distortion", IRE 1960, table II).
 
-    At 3 and 4 bits our grid has one level less, for the sake of a zero.
+    At 3 and 4 bits our grid has one level fewer, so that it includes zero.
     """
     weight = np.random.default_rng(0).normal(size=(3, 40_000)).astype(np.float32)
     step = fitted_step(weight, bits)

@@ -1,4 +1,4 @@
-"""States and steps of the base model: what both sides hold is the same to the bit, and nears the model."""
+"""States and steps of the base model: sender and receiver hold identical bits, which converge to the model."""
 
 from dataclasses import replace
 from hashlib import sha256
@@ -24,7 +24,7 @@ RECIPES = ("uniform:4", "eden:1", "eden:2", "sign", "topk:0.1+uniform:8", "stc:0
 
 
 def model_of(seed: int) -> GlobalModel:
-    """A model near that of another seed: shared weights drawn anew, a tenth as large."""
+    """A model close to that of another seed: its shared weights get new noise at a tenth of their size."""
     model, rng = GlobalModel.fresh(SPEC, 0), np.random.default_rng(seed)
     drawn = {
         name: values + rng.normal(scale=0.01, size=values.shape).astype(np.float32)
@@ -54,7 +54,7 @@ def test_who_follows_every_step_holds_what_the_sender_holds(recipe: str) -> None
 
 @pytest.mark.parametrize("recipe", ["uniform:8", "eden:1", "eden:2", "sign", "stc:0.1"])
 def test_what_a_step_drops_comes_later(recipe: str) -> None:
-    """EF21-P: against a model that stands still, the distance shrinks towards nothing."""
+    """EF21-P: if the model does not change, the distance converges to zero."""
     target = model_of(1)
     _, state = next_step(model_of(0), PRECISIONS, None, Recipe.parse(recipe), 0)
     first = weights_off(state, target)
@@ -81,7 +81,7 @@ def test_moments_are_those_of_the_step() -> None:
 
 
 def test_a_state_is_its_fp32_payload_whatever_led_there() -> None:
-    """BF-029: one name for one model."""
+    """BF-029: a model has exactly one digest."""
     model = model_of(0)
     tensors = model.tensors(*PRECISIONS)
     header = Header(SPEC, "fp32", join(PRECISIONS), Content.WEIGHTS, pictures=9, seed=0)

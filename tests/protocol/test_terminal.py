@@ -1,4 +1,4 @@
-"""Tables fit the terminal without breaking a word, and text in them is never obeyed."""
+"""Tables fit the terminal without breaking words, and their text is never interpreted as control codes."""
 
 import io
 

@@ -1,4 +1,4 @@
-"""Foreign text in Markdown is shown as it is, whatever a renderer makes of links, mentions and pictures."""
+"""Untrusted text in Markdown is shown literally, and never becomes a link, a mention or an image."""
 
 from typing import Any
 
@@ -13,7 +13,7 @@ RENDERER = MarkdownIt("commonmark").enable("table")
 
 
 def cell(text: str) -> tuple[str, set[str]]:
-    """What stands in a cell beside another one, and the kinds of Markdown that it is made of."""
+    """Render text in a table cell, and return the cell's content and its kinds of Markdown nodes."""
     tokens = RENDERER.parse(f"| name | value |\n|---|---|\n| a | {markdown(text)} |\n")
     cells: list[Any] = [token for token in tokens if token.type == "inline"]
     assert len(cells) == 4

@@ -1,4 +1,4 @@
-"""Text files as people save them, and the sentence for those that cannot be read."""
+"""Text files as people save them, and the error message for unreadable ones."""
 
 import ast
 from collections.abc import Callable
@@ -49,7 +49,7 @@ def test_a_legacy_code_page_is_named_with_its_line_and_the_cure(tmp_path: Path) 
 
 
 def test_no_text_file_is_read_or_written_in_the_encoding_of_the_locale() -> None:
-    """Elsewhere than here that may be ASCII or Windows-1252."""
+    """On other machines that encoding may be ASCII or Windows-1252."""
     files = [path for package in ("aggregator", "edge", "export") for path in (ROOT / package).rglob("*.py")]
     assert files
     assert [f"{path}:{call.lineno}" for path in files for call in _in_any_encoding(path)] == []

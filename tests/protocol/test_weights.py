@@ -1,4 +1,4 @@
-"""From trained tensors to weight integers, by hand and by law."""
+"""From trained tensors to integer weights, checked by hand and by their properties."""
 
 import numpy as np
 import pytest
@@ -33,7 +33,7 @@ def test_narrow_codes_have_every_level_of_their_width_and_keep_order(bits: int) 
 
 @given(st.integers(1, 6), st.integers(1, 6))
 def test_narrowing_twice_is_narrowing_once(first: int, second: int) -> None:
-    """What makes one file serve every width: the leading bits of leading bits are leading bits."""
+    """This is why one file serves every width: truncating twice equals truncating once."""
     wide, narrow = max(first, second), min(first, second)
     index = (leading_bits(CODES, wide).astype(int) + (1 << wide) - 1) // 2
     assert ((2 * (index >> (wide - narrow)) + 1 - (1 << narrow)) == leading_bits(CODES, narrow)).all()
@@ -41,7 +41,7 @@ def test_narrowing_twice_is_narrowing_once(first: int, second: int) -> None:
 
 @pytest.mark.parametrize("bits", [b for b in NESTED_BITS if b < 8])
 def test_a_narrow_code_stands_for_the_middle_of_its_cell(bits: int) -> None:
-    """Half a step of the 8-bit code aside, since that code has a zero and the narrow one none."""
+    """The tolerance is half an 8-bit step, since that code has a zero and the narrow one does not."""
     unit = 2.0 ** (6 - bits)
     error = CODES[:-1] - unit * leading_bits(CODES[:-1], bits)
     assert np.abs(error).max() <= unit

@@ -1,4 +1,4 @@
-"""Devices that lie in simulations: how they are spelled, who lies, what they send, and what the door makes of it."""
+"""Simulated attacks: their syntax, which devices attack, what they send, and how the aggregator's checks react."""
 
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -94,7 +94,7 @@ def payload(seed: int, recipe: str = "fp32") -> bytes:
 
 
 def answers(setup: Setup, *results: bytes | Exception, together: int = 1) -> list["Future[Answer]"]:
-    """What workers answer whose devices delivered this, in groups of so many."""
+    """Return the workers' answers for these deliveries, in groups of this size."""
 
     def deliver(result: bytes | Exception) -> Update:
         if isinstance(result, Exception):
@@ -149,7 +149,7 @@ def test_a_rule_without_enough_updates_ends_the_run() -> None:
 
 
 def test_runs_that_were_kept_before_there_were_attacks_keep_their_names() -> None:
-    """What decides them is what it was."""
+    """Their digests must not change."""
     assert "merge" in asdict(SETUP)
     assert SETUP.digest == "5b69975272f4"
     assert len({SETUP.digest, replace(SETUP, merge="median").digest, replace(SETUP, attack="nan:0.3").digest}) == 3

@@ -1,4 +1,4 @@
-"""scripts/simulate on a Dask cluster: the bits of a process pool, also when workers are killed."""
+"""scripts/simulate on a Dask cluster gives the same bits as a process pool, even if workers are killed."""
 
 import os
 import signal
@@ -47,7 +47,7 @@ def digest(folder):
 
 @pytest.fixture(scope="module")
 def expected(tmp_path_factory):
-    """The model of a process pool. It starts the fork server, from which Dask's workers come, too."""
+    """The model from a process pool. This also starts the fork server that Dask's workers use."""
     folder = tmp_path_factory.mktemp("pool")
     pool.PRELOADED.append("distributed.nanny")
     run([SETUP], folder, 2, "cpu", show=False)
@@ -67,7 +67,7 @@ def cluster(expected):
 
 
 def test_three_workers_that_are_all_killed_in_a_round(cluster, expected, tmp_path):
-    """They take the base model with them."""
+    """The base model is lost with them."""
     cluster.scale(3)
     cluster.wait_for_workers(3)
     folder, killed = tmp_path / f"{SETUP.digest}.residuals", []

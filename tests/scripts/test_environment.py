@@ -1,7 +1,7 @@
-"""The scripts install what they need wherever torch's CPU build is found, or is not, and after any interruption.
+"""The scripts install their dependencies with or without torch's CPU build, and after any interruption.
 
-Shell scripts and pip are the real ones. The folders that stand for the public registry and for PyTorch's index hold
-packages of a few hundred bytes, so nothing outside this machine is asked.
+The shell scripts and pip are real. Local folders with tiny packages stand in for the public registry and PyTorch's
+index, so nothing outside this machine is contacted.
 """
 
 import inspect
@@ -96,7 +96,7 @@ class Place:
         }
 
     def python(self, name: str, does: str) -> None:
-        """Put a Python into the path."""
+        """Put a Python on the PATH."""
         (self.programs / name).write_text(f"#!/bin/sh\n{does}\n")
         (self.programs / name).chmod(0o755)
 
@@ -112,18 +112,18 @@ class Place:
         return subprocess.run(command, env=self.environment, capture_output=True, text=True, check=False)
 
     def installs(self, torch: str) -> str:
-        """The demo gets through with this build of torch; what it said."""
+        """Check that the demo runs with this build of torch, and return its messages."""
         demo = self.run("demo")
         assert (demo.returncode, demo.stdout) == (0, f"torch {torch}\n"), demo.stderr
         return demo.stderr
 
     def keeps(self, torch: str) -> None:
-        """What the suite installs more does not bring another build."""
+        """Check that installing the suite's extras keeps this build of torch."""
         test = self.run("test", "-k", "something")
         assert (test.returncode, test.stdout) == (0, f"torch {torch}\n"), test.stderr
 
     def fails(self) -> str:
-        """The demo ends with one sentence and leaves no environment that was not there; the sentence."""
+        """Check that the demo fails with one sentence and leaves no new environment. Return that sentence."""
         was_there = self.venv.exists()
         demo = self.run("demo")
         said = [line for line in demo.stderr.splitlines() if not line.startswith("[bitfleet] ")]
@@ -134,7 +134,7 @@ class Place:
 
 @pytest.fixture(scope="module")
 def empty_venv(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """An environment with pip alone: a copy of ours, since its installation takes the longest."""
+    """An environment with only pip. It is copied from ours, since installing pip is slow."""
     folder, pip = tmp_path_factory.mktemp("empty") / "venv", distribution("pip")
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", folder], check=True)
     (site,) = folder.glob("lib/python*/site-packages")
@@ -197,7 +197,7 @@ def test_the_default_build_is_taken_if_pytorchs_index_is_blocked(place: Place, r
 
 
 def test_an_interrupted_installation_is_repaired(place: Place) -> None:
-    """Killed at some moments, then left as pip leaves a package that it was writing."""
+    """The script is killed at several moments. Then packages are damaged as an interrupted pip would leave them."""
     for seconds in (1, 3):
         command = ["timeout", "--signal=KILL", str(seconds), place.clone / "scripts" / "demo"]
         subprocess.run(command, env=place.environment, capture_output=True, check=False)

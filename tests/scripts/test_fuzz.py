@@ -1,4 +1,4 @@
-"""scripts/fuzz: every target takes its own seeds, a short run finds nothing, and what is wrong is found."""
+"""scripts/fuzz: every target accepts its own seeds, a short run finds nothing, and planted bugs are found."""
 
 import os
 import platform
@@ -18,7 +18,7 @@ ROOT = Path(__file__).parent.parent.parent
 CI = os.environ.get("CI") == "true"
 HAS_WHEELS = (sys.platform, platform.machine()) == ("linux", "x86_64")
 SHORTLY = ("rc", "envelope")
-"""Targets that have read their seeds within a second; all others take theirs here, and more in a run by hand."""
+"""Targets that read their seeds within a second. The others are only checked with their seeds here."""
 
 needs_atheris = pytest.mark.skipif(
     find_spec("atheris") is None and not (CI and HAS_WHEELS), reason="the package atheris is not installed"
@@ -53,7 +53,7 @@ def test_a_short_run_finds_nothing(tmp_path: Path) -> None:
 
 @needs_atheris
 def test_what_is_wrong_is_found_and_named(tmp_path: Path) -> None:
-    """A copy of the repository whose numbers may be longer than they need to be, which BF-073 forbids."""
+    """In a copy of the repository, the decoder accepts overlong numbers, which BF-073 forbids."""
     for part in ("protocol", "scripts/lib", "tests/conformance", "tests/golden"):
         shutil.copytree(ROOT / part, tmp_path / part, ignore=shutil.ignore_patterns("__pycache__"))
     broken = tmp_path / "protocol" / "codec" / "varint.py"
@@ -76,7 +76,7 @@ def test_an_input_is_run_again_by_name(tmp_path: Path) -> None:
 
 
 def test_decoders_that_disagree_are_a_finding(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A reader that forgets to look for bytes left over, as a decoder might."""
+    """One decoder forgets to check for trailing bytes."""
     with pytest.raises(Disagreement):
         require_same(1, 2, "numbers")
     monkeypatch.setattr(Reader, "finish", lambda _: None)

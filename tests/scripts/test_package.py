@@ -1,4 +1,4 @@
-"""What scripts/package makes, as far as it can be made without a network: our own part of the agent."""
+"""The parts of scripts/package that need no network: packaging our own code."""
 
 import hashlib
 import json
@@ -39,7 +39,7 @@ def own(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def installed(own: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The package of it, unpacked; `control` holds what dpkg reads."""
+    """The slot's Debian package, unpacked. `control` holds what dpkg reads."""
     needs("dpkg-deb")
     folder = tmp_path_factory.mktemp("package")
     package = debian.build(own, ARM, folder, VerifyKey(bytes(32)))
@@ -109,14 +109,14 @@ def test_systemd_understands_every_unit(installed: Path):
     units = sorted((installed / "usr/lib/systemd/system").iterdir())
     command = [needs("systemd-analyze"), "verify", "--man=no", *units]
     said = subprocess.run(command, capture_output=True, text=True, check=False).stderr
-    # Programs lie in the package, not on this machine.
+    # The programs are in the package, not on this machine.
     assert [line for line in said.splitlines() if "is not executable: No such file" not in line] == []
 
 
 @pytest.mark.parametrize("prefix", slot.EXTRAS)
 @pytest.mark.parametrize("architecture", TARGETS)
 def test_a_lock_is_what_the_project_asks_for(architecture: str, prefix: str):
-    """Else: scripts/package lock."""
+    """If this fails, run `scripts/package lock`."""
     lines = (slot.LOCKS / f"{prefix}{architecture}.txt").read_text().splitlines()
     have = dict(line.split(" --hash=sha256:")[0].split("==") for line in lines)
     for line in slot.requirements(slot.EXTRAS[prefix]):
@@ -127,7 +127,7 @@ def test_a_lock_is_what_the_project_asks_for(architecture: str, prefix: str):
 
 @pytest.fixture
 def checkpoints(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Where pip finds wheels, and nowhere else."""
+    """The only folder in which pip looks for wheels."""
     monkeypatch.setenv("PIP_NO_INDEX", "1")
     monkeypatch.setenv("PIP_FIND_LINKS", str(tmp_path))
     wheel(tmp_path, "lamp", "1.0", "bulb>=2; platform_machine == 'aarch64'", "wick; platform_machine == 'x86_64'")

@@ -1,4 +1,4 @@
-"""scripts/reproduce/privacy: many classifiers at once learn as one does, and the report has what was kept."""
+"""scripts/reproduce/privacy: classifiers trained together match those trained alone, and old figures are kept."""
 
 import json
 import sys

@@ -1,4 +1,4 @@
-"""`scripts/test --quick`: what it leaves out, and that something of every package is left."""
+"""`scripts/test --quick`: what it skips, and that it still covers every package."""
 
 import os
 import subprocess
@@ -19,7 +19,7 @@ LEFT_OUT = ("edge/classifier/test_classifier.py", "test_programs.py")
 def test_a_little_of_every_package_runs_and_nothing_that_takes_long(tmp_path: Path) -> None:
     files = [f"tests/{name}" for name in (*QUICK, *LEFT_OUT)]
     command = [sys.executable, "-m", "pytest", "--quick", "-v", "-n", "0", "-p", "no:cacheprovider", *files]
-    command.append(f"--basetemp={tmp_path / 'own'}")  # else it removes what earlier runs left
+    command.append(f"--basetemp={tmp_path / 'own'}")  # otherwise it removes the folders of earlier runs
     done = subprocess.run(command, cwd=ROOT, env=os.environ, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     passed = {line.partition("::")[0].removeprefix("tests/") for line in done.stdout.splitlines() if " PASSED" in line}

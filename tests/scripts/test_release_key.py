@@ -1,4 +1,4 @@
-"""The halves of a release key are told apart, so that no device gets the one that signs."""
+"""Private and public release keys are distinguished, so that no device gets the signing key."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""scripts/reproduce: figures by hand from made-up outcomes, what is kept, and a short study end to end."""
+"""scripts/reproduce: figures from made-up outcomes, stored results, and a short study end to end."""
 
 import json
 import os
@@ -291,7 +291,7 @@ def short(folder: Path, tier: str, only: str) -> list[str]:
 
 
 def in_a_process(folder: Path, *arguments: str) -> str:
-    """Run the command; what it printed."""
+    """Run the command, and return its output."""
     command = [sys.executable, "-m", "reproduce", *arguments]
     paths = os.pathsep.join(map(str, (ROOT / "scripts" / "lib", ROOT)))
     environment = os.environ | {"PYTHONPATH": paths, "OMP_NUM_THREADS": "1", "COLUMNS": "160"}
@@ -382,7 +382,7 @@ def test_the_study_of_fedzip_counts_twice_and_draws(tmp_path: Path, monkeypatch:
 def _aired(
     label: str, seed: int, *accuracies: float, mj: float, rates: Sequence[Sequence[str]] = ()
 ) -> tuple[Run, StoredRun]:
-    """Judged in every round, each of which costs as much up as down."""
+    """A run that is evaluated in every round, with equal uplink and downlink costs."""
     run, stored = made(label, seed, *accuracies, up_bytes=(10,) * len(accuracies))
     setup = replace(run.setup, rounds=len(accuracies), last=2, judged=len(accuracies))
     spent = [mj / 2] * len(accuracies)

@@ -1,4 +1,4 @@
-"""scripts/simulate: deals, rounds, checkpoints and whole runs on a few hundred digits."""
+"""scripts/simulate: partitions, rounds, checkpoints and whole runs on a few hundred digits."""
 
 import io
 import json
@@ -56,8 +56,10 @@ TINY = Setup(
     last=2,
     calibration_pictures=32,
 )
-"""Everything that a checkpoint must carry on: residuals of two in three devices, what each device holds, learned steps,
-judged rounds."""
+"""Uses everything that a checkpoint must restore.
+
+That is the residuals of two of three devices, each device's base, learned steps and evaluated rounds.
+"""
 
 MANY = replace(
     TINY, method="mqat", precision="W8A8+W1A8", recipe="fp32", downlink="fp32", evaluate=("W8A8", "W1A8"), rounds=2
@@ -165,7 +167,7 @@ def test_unusable_pictures_are_named(changes: dict[str, object], complaint: str)
 
 
 def test_handwritten_digits_are_those_of_scikit_learn() -> None:
-    scikit_learn = import_module("sklearn.datasets")  # late, since it takes every process seconds
+    scikit_learn = import_module("sklearn.datasets")  # imported late, since it would cost every worker seconds
     digits, theirs = handwritten(), scikit_learn.load_digits()
     assert (digits.pictures_NCHW[:, 0] == (theirs.images * (255 / 16)).astype(np.uint8)).all()
     assert (digits.labels_N == theirs.target).all()
@@ -324,7 +326,7 @@ def test_a_full_disk_leaves_the_checkpoint_before(tmp_path: Path) -> None:
 
 
 def told(outcome: Outcome) -> dict[str, object]:
-    """An outcome without what may differ between equal runs."""
+    """Strip the parts of an outcome that may differ between identical runs."""
     return {name: value for name, value in outcome.to_json().items() if name not in {"wall_s", "machine"}}
 
 
@@ -363,7 +365,7 @@ def test_an_outcome_says_what_was_judged(undisturbed: Path) -> None:
 
 
 def test_bytes_are_those_of_the_payloads(undisturbed: Path) -> None:
-    """At fp32 a payload is as long whatever it holds."""
+    """At fp32, a payload's length does not depend on its values."""
     (many,) = run([MANY], undisturbed, 1, "cpu", show=False)
     network, precisions = networks.parse(SPEC), parse_several(MANY.precision)
     zeros = {spec.name: np.zeros(spec.shape, dtype=np.float32) for spec in network.tensors(*precisions)}
@@ -434,10 +436,10 @@ def option(name: str, value: object) -> str:
 
 
 def started(setup: Setup, folder: Path) -> subprocess.Popen[str]:
-    """The command under way, until its first round here is kept."""
+    """Start the command, and wait until it has saved its first new round."""
     checkpoint = CheckpointFolder(folder, setup).checkpoint
     before = checkpoint.stat().st_mtime_ns if checkpoint.exists() else 0
-    # A shell lets its background jobs ignore the signal, and so would the command when the suite is one of them.
+    # Background jobs of a shell ignore this signal, and the command would inherit that if the suite were one.
     handler = signal.signal(signal.SIGINT, signal.default_int_handler)
     running = subprocess.Popen(command_of(setup, folder), stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
     signal.signal(signal.SIGINT, handler)

@@ -1,4 +1,4 @@
-"""Two fleets in turns: while one plays, no process of the other does."""
+"""Two fleets take turns: while one runs, all processes of the other are stopped."""
 
 import subprocess
 import sys
@@ -14,7 +14,7 @@ ROUNDS, TICKS = 4, 20
 
 
 def ticking(player: Player) -> list[list[float]]:
-    """What a grandchild's clock said in every round."""
+    """Return a grandchild's clock reading in every round."""
     command = [sys.executable, "-c", f"import subprocess, sys\nsubprocess.run([sys.executable, '-c', {TICKING!r}])"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         player.roots.append(process.pid)

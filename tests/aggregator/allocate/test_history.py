@@ -1,4 +1,4 @@
-"""A device against its own history."""
+"""A device's measurements, checked against its own history."""
 
 import pytest
 

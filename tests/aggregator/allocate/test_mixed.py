@@ -1,4 +1,4 @@
-"""Bits layer by layer, against trying everything and against one width for all."""
+"""Per-layer bit widths, compared with exhaustive search and with one width for all layers."""
 
 from itertools import product
 

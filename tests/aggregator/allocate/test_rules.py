@@ -1,4 +1,4 @@
-"""Which precision and why: the choice of the fleet's program and of the plain rule, and the sentences."""
+"""The precisions that the integer program and the simple rule choose, and the reasons that they give."""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -75,7 +75,7 @@ class TestOfOneDevice:
         assert decision.reason.endswith(" MB of memory and nothing else")
 
     def test_fewer_bits_are_not_given_for_nothing(self, policy: Policy) -> None:
-        """They take the same time, but for what measurements differ by."""
+        """They take the same time, apart from measurement noise."""
         same = {"W8A8": 0.0410, "W4A8": 0.0405, "W2A8": 0.0407, "W1A8": 0.0409}
         decision = one(policy, member(1.0, costs={}, latency_ms=same))
         assert (names([decision]), decision.feasible) == (["W8A8"], False)
@@ -228,7 +228,7 @@ def test_the_engine_is_predicted_to_train_with_less_energy() -> None:
 
 
 def test_bits_and_epochs_are_chosen_with_the_precision() -> None:
-    """Sending dear bits or training more must not cost a device its precision where cheap ones do."""
+    """If a cheap recipe would do, an expensive one or more epochs must not cost a device its precision."""
     common = replace(COMMON, rounds_per_day=10.0, uplink_mj=lambda count: 10.0 * count)
     training_j = 10 * common.training_mj * 100 / 1000
     left_j = COSTS["W4A8"] * DAILY / 1000 + 10 * 10 * 130 / 1000 + 1.001 * training_j

@@ -1,7 +1,7 @@
-"""A process of its own that serves the page of a fleet made up for it: NiceGUI is one application a process.
+"""Serves the web page of a made-up fleet in a separate process, since NiceGUI allows one application per process.
 
-Prints its URL; then takes words from standard input, one a line, and answers each: `train NAME PERCENT`, `join NAME
-GROUP`, `trouble`, `break`.
+It prints its URL, then reads commands from standard input, one per line, and answers each: `train NAME PERCENT`, `join
+NAME GROUP`, `trouble`, `break`.
 """
 
 import math
@@ -47,7 +47,7 @@ ROUNDS = 14
 PRECISIONS = ("W8A8", "W4A8", "W2A8", "W1A8")
 FP32_BYTES = 11_170_000
 ODD = f"its lens \N{RIGHT-TO-LEFT OVERRIDE}is covered: {'x' * 330}"
-"""What a device or a person may write."""
+"""Unusual text that a device or a user might enter."""
 BROKEN = "version 13 not installed: the model file is damaged"
 """The last error of pi-kitchen-3."""
 FILE = b"stands for every model and update"
@@ -55,7 +55,7 @@ DIGEST = sha256(FILE).hexdigest()
 
 
 def populate(fleet: Fleet) -> None:
-    """Twenty-four devices, fourteen rounds, the last of which runs."""
+    """Create 24 devices and 14 rounds, the last of which is still running."""
     fleet.shared.blobs.put(FILE)
     for number, precision in product(range(ROUNDS), PRECISIONS):
         fleet.shared.blobs.put(_file(number, precision))
@@ -235,7 +235,7 @@ def _task(session: Session, row: Round, index: int, name: str, last: bool) -> No
 
 
 def obey(fleet: Fleet, line: str) -> None:
-    """Do what one line of standard input says."""
+    """Run one command from standard input."""
     match line.split():
         case ["train", name, percent]:
             with fleet.context.store.transaction() as session:

@@ -11,24 +11,20 @@ TESTS = Path(__file__).parents[2]
 
 
 class Served:
-    """A running `page_server`.
-
-    Attributes:
-        url: where it is.
-    """
+    """A running `page_server` at `url`."""
 
     def __init__(self, child: "subprocess.Popen[str]") -> None:
         self._child = child
         self.url = self._line()
 
     def tell(self, words: str) -> None:
-        """Have something happen to the fleet, and wait until it has."""
+        """Send a command to the server, and wait until it is done."""
         assert self._child.stdin
         print(words, file=self._child.stdin, flush=True)
         assert self._line() == "done"
 
     def stop(self) -> None:
-        """End it, as a stopped aggregator does."""
+        """Stop the server, like an aggregator that shuts down."""
         assert self._child.stdin
         self._child.stdin.close()
         assert self._child.wait(20) == 0
@@ -42,7 +38,7 @@ class Served:
 
 @contextmanager
 def served(folder: Path, kind: str, *more: str) -> Iterator[Served]:
-    """A server for as long as the block runs."""
+    """Run a server for the duration of the block."""
     folder.mkdir(exist_ok=True)
     paths = os.pathsep.join(map(str, [TESTS, TESTS.parent, TESTS.parent / "scripts" / "lib"]))
     command = [sys.executable, Path(__file__).with_name("page_server.py"), folder, kind, *more]

@@ -24,7 +24,7 @@ WITHIN_S = 60.0
 
 
 def wait_for_jobs(url: str) -> None:
-    """Until the root has told its leaves of them."""
+    """Wait until the root has sent the jobs to its leaves."""
     exchange, give_up_at, jobs = Exchange(url), time.monotonic() + WITHIN_S, dict[str, int]()
     while not jobs:
         assert time.monotonic() < give_up_at

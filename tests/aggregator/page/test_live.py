@@ -1,4 +1,4 @@
-"""What a part of a page sends to the browser when it is drawn again."""
+"""What a part of a page sends to the browser when it is redrawn."""
 
 import asyncio
 import threading
@@ -68,7 +68,7 @@ def test_links_lead_to_the_page_as_the_browser_knows_it(body: Element) -> None:
 
 
 class SlowAtFirst:
-    """Reads what is chosen; the first time it takes until the second has been read, or a while."""
+    """Reads the current choice. The first call blocks until the second has finished, or until a timeout."""
 
     def __init__(self) -> None:
         self._second = threading.Event()
@@ -102,7 +102,7 @@ def test_what_was_chosen_last_is_shown_however_long_an_earlier_read_takes(body: 
 def test_a_choice_that_comes_after_a_later_one_is_ignored(body: Element) -> None:
     context = cast("PageContext", SimpleNamespace(reading=lambda _: context.query["name"]))
     part = AutoRefresh(context, body, lambda *_: None, lambda _, found: say(found))
-    part.again = lambda: None  # no server runs here, which would draw
+    part.again = lambda: None  # there is no server here to do the drawing
     part.choose(2, "?name=hall", "")
     part.choose(1, "?name=h", "")
     asyncio.run(part.draw())

@@ -1,7 +1,7 @@
-"""The page in a real browser, which reaches this machine alone: what it shows, says, asks and changes.
+"""The web page in a real browser, which can reach only this machine.
 
-One server serves all tests. It asks for no token at 127.0.0.1 and for one at `CLOSED`, a name that the browser takes
-for that address; its fleet has a job `main` with a past and a job `night` without devices.
+All tests share one server. It requires no token at 127.0.0.1, but does at `CLOSED`, a name that the browser resolves to
+the same address. Its fleet has a job `main` with history, and a job `night` without devices.
 """
 
 import re
@@ -67,7 +67,7 @@ def browser() -> Iterator[Browser]:
 
 @pytest.fixture(scope="module")
 def profile(browser: Browser, fleet: Served) -> BrowserContext:
-    """One for all tests. An idle window keeps its process alive, so that scripts are loaded and compiled once."""
+    """All tests share this profile. An idle window keeps its process alive, so that scripts are compiled only once."""
     profile = browser.new_context(viewport=DESKTOP, color_scheme="light", timezone_id=ZONE, reduced_motion="reduce")
     profile.new_page().goto(f"{fleet.url}/api/v1/problems")
     return profile
@@ -75,7 +75,7 @@ def profile(browser: Browser, fleet: Served) -> BrowserContext:
 
 @dataclass
 class Window:
-    """One browser window, and what was wrong in it."""
+    """A browser window, and the errors that occurred in it."""
 
     page: Page
     url: str
@@ -89,7 +89,7 @@ class Window:
         self.page.on("websocket", lambda it: None if _is_near(it.url) else self.trouble.append(f"asks for {it.url}"))
 
     def _is_trouble(self, message: ConsoleMessage) -> bool:
-        """Other tests make networks on this machine, at which Chromium loads things again."""
+        """Ignore network changes: other tests create networks, which makes Chromium reload resources."""
         return message.type in {"error", "warning"} and "ERR_NETWORK_CHANGED" not in message.text
 
     def open(self, path: str) -> None:
@@ -110,7 +110,7 @@ class Window:
 
     @contextmanager
     def task(self) -> Iterator[None]:
-        """What an operator does, who begins on the first page, in few clicks."""
+        """Check that an operator who starts on the overview needs only a few clicks for the block."""
         self.page.get_by_role("link", name="Overview").click()
         self.clicks = 0
         yield
@@ -136,7 +136,7 @@ def _is_near(url: str) -> bool:
 
 @pytest.fixture
 def window(profile: BrowserContext, fleet: Served) -> Iterator[Window]:
-    """A fresh window in which nobody is signed in, nothing may go wrong, and which reaches nobody else."""
+    """A fresh, signed-out window. The test fails on any browser error, or any request to another host."""
     profile.clear_cookies()
     window = Window(profile.new_page(), fleet.url)
     window.watch()
@@ -150,7 +150,7 @@ def window(profile: BrowserContext, fleet: Served) -> Iterator[Window]:
 
 @pytest.mark.parametrize("dark", [False, True])
 def test_pages_fit_and_are_accessible_on_a_desktop_and_a_phone(window: Window, fleet: Served, *, dark: bool) -> None:
-    """Half of the pages each: axe takes its time."""
+    """Each case checks half of the pages, since axe is slow."""
     if not dark:
         fleet.tell(f"join {LONGEST} main")
     window.page.emulate_media(color_scheme="dark" if dark else "light")
@@ -239,7 +239,7 @@ def test_it_works_under_a_path_of_a_reverse_proxy(window: Window, fleet: Served,
         window.sees("Why 1-bit weights?")
         window.press("Sign out")
         expect(window.page).to_have_url(f"{url}/login?next=/")
-        window.page.goto("about:blank")  # before the proxy ends, which the page would complain about
+        window.page.goto("about:blank")  # before the proxy stops, which the page would report as an error
 
 
 def test_a_session_over_https_stays_there(fleet: Served, tmp_path: Path) -> None:
@@ -313,7 +313,7 @@ def test_several_devices_get_a_budget_after_a_preview_and_the_log_has_it(window:
 
 
 def test_the_ten_tasks_of_a_day_take_few_clicks(window: Window, tmp_path: Path) -> None:
-    """Those of tests/aggregator/test_daily_tasks.py, where each is one command."""
+    """The same tasks as in tests/aggregator/test_daily_tasks.py, where each is one command."""
     page = window.page
     window.open("/login")
     window.sign_in()
@@ -440,7 +440,7 @@ def test_devices_join_with_what_the_page_shows(window: Window, fleet: Served) ->
     window.press("Add devices")
     window.sign_in("wrong")
     window.sees("Invalid token")
-    window.trouble.clear()  # Chromium calls a page of status 403 an error
+    window.trouble.clear()  # Chromium logs status 403 as an error
     window.sign_in()
     expect(page).to_have_url(f"{fleet.url}/devices?job=night")
     window.ask("Add devices")
@@ -490,7 +490,7 @@ def test_by_another_name_nothing_is_shown_before_signing_in(window: Window, flee
 
 @pytest.fixture
 def client(fleet: Served) -> Iterator[httpx.Client]:
-    """A browser's cookies, without the browser; it is asked to sign in."""
+    """An HTTP client with a cookie jar, which has to sign in."""
     with httpx.Client(base_url=fleet.url, headers={"Host": CLOSED}, trust_env=False) as client:
         yield client
 
@@ -583,7 +583,7 @@ def test_every_trouble_is_on_the_first_page_with_what_helps(window: Window, flee
         Kind.REFUSED_SUM,
         *(Kind.ACCURACY_FELL, Kind.HELD_BACK, Kind.HARMFUL, Kind.OUTLIER, Kind.LOW_ACCURACY),
         *(Kind.RIVAL, Kind.BROKER, Kind.RECONNECTING),
-    }  # they exclude some, or need more than this fleet
+    }  # these rule out other problems, or need a different fleet
     assert {problem["kind"] for problem in problems} >= set(Kind) - others
     window.open("/login")
     window.sign_in()
@@ -609,7 +609,7 @@ def test_every_trouble_is_on_the_first_page_with_what_helps(window: Window, flee
 
 
 def test_what_cannot_be_shown_is_said_and_old_figures_are_dimmed(window: Window, fleet: Served) -> None:
-    """The last test: there is no fleet after it."""
+    """This must be the last test, because it stops the fleet."""
     window.open("/rounds")
     window.sees("Round 14")
     fleet.tell("break")

@@ -1,4 +1,4 @@
-"""Whoever is signed in may do what their role allows now, not what it allowed when they signed in."""
+"""A signed-in user has the rights of their current role, not of the one that they signed in with."""
 
 from collections.abc import Callable
 from contextlib import suppress
@@ -27,7 +27,7 @@ from protocol.signing import SigningKey
 
 
 def signed_in(fleet: Fleet, role: str = "operator", token: str = "") -> PageContext:
-    """A page opened by a user named grace, who is new unless her token is given."""
+    """Open a page as the user grace, who is created unless her token is given."""
     api = api_context_of(fleet)
     known = Sessions(api)
     cookie = known.begin(token or users.add_user(fleet.shared, "grace", role), "127.0.0.1")
@@ -104,7 +104,7 @@ QUESTIONS = {
 } | dict.fromkeys(
     ("log_of_device", "reject", "revoke", "shut_out", "release", "remove_user", "revoke_token"), ("pi-1",)
 )
-"""What the functions of `questions` are given; the rest take nothing, or a version."""
+"""The arguments for the functions in `questions`. The others take none, or a version."""
 GIVEN = {
     "uses": "2",
     "hours": "1",

@@ -1,4 +1,4 @@
-"""A device for each trouble that the first page names, and a round that starves."""
+"""Creates a device for each problem that the overview can show, and a starved round."""
 
 from bundles import small_bundle
 from fleet import Fleet
@@ -37,7 +37,7 @@ DECLINES = {
 
 
 def cause(fleet: Fleet) -> None:
-    """Bring everything about that the page can complain of."""
+    """Cause every problem that the page can report."""
     now = fleet.clock.wall_s
     names = [
         *FAULTS,

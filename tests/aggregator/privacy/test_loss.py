@@ -16,7 +16,7 @@ LEANINGS = st.integers(-LARGEST, LARGEST)
 
 
 def counts(leanings):
-    """The chances of 0, 1, … ones among votes with these k, by adding one device after the other."""
+    """Compute the probabilities of 0, 1, … ones among votes with these k, adding one device at a time."""
     chances = np.ones(1)
     for k in leanings:
         likely = 0.5 + k / (2 * UNIT)
@@ -32,7 +32,7 @@ def divergence(p, q, order):
 @settings(max_examples=150)
 @given(st.lists(LEANINGS, min_size=0, max_size=12), LEANINGS)
 def test_no_distribution_of_counts_exceeds_the_bound(others, own):
-    """Whatever the others vote, and in both directions."""
+    """This holds for any votes of the others, and in both directions."""
     assume(own)
     with_own, without = counts([*others, own]), counts([*others, 0])
     bound = loss(own**2, 1 + len(others))
@@ -42,7 +42,7 @@ def test_no_distribution_of_counts_exceeds_the_bound(others, own):
 
 
 def test_the_bound_is_not_far_above_the_worst_case():
-    """All others lean against the device, as far as they can."""
+    """In the worst case, all others lean as far as possible against the device."""
     for devices in (2, 10, 50):
         worst = [-LARGEST] * (devices - 1)
         exact = divergence(counts([*worst, 0]), counts([*worst, LARGEST]), 2)
@@ -57,7 +57,7 @@ def test_the_bound_is_not_far_above_the_worst_case():
     st.sampled_from([1e-2, 1e-3, 1e-5]),
 )
 def test_epsilon_holds_for_whole_updates_over_rounds(others, own, rounds, delta):
-    """Two values, several rounds, every outcome: δ is the chance beyond e^ε that remains."""
+    """Enumerates all outcomes for two values and several rounds. δ is the probability mass beyond e^ε."""
     assume(any(own))
     total = rounds * loss(sum(k**2 for k in own), 1 + len(others))
     likelier = exp(epsilon(total, delta))

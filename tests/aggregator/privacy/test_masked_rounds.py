@@ -1,4 +1,4 @@
-"""BF-120 to BF-124 in an aggregator's rounds: only sums can be read, and nothing is lost while a helper sleeps."""
+"""BF-120 to BF-124 in real rounds: only sums can be read, and nothing is lost while a helper is offline."""
 
 from dataclasses import replace
 from os import urandom
@@ -220,7 +220,7 @@ def test_a_helper_s_manifest_is_checked(open_fleet, spoil, refusal):
 
 
 def test_a_sum_that_is_none_makes_no_model(open_fleet):
-    """Of another length it is refused; with other numbers, counts exceed the devices."""
+    """A sum of the wrong length is rejected. With wrong values, the counts exceed the number of devices."""
     fleet, (hall, library) = until_unmasking(open_fleet)
     answer_all([library])
     request = request_of(hall)
@@ -283,7 +283,7 @@ def test_a_device_takes_no_offer_without_the_helpers_that_it_trusts(open_fleet):
 
 
 def test_a_device_that_began_from_another_model_is_found_out(open_fleet):
-    """Else an aggregator could give one device a model that the others learn nothing from."""
+    """Otherwise an aggregator could single out a device by giving the others a model that they learn nothing from."""
     fleet = open_fleet(MASKED)
     helpers = with_helpers(fleet, *HELPERS)
     *others, victim = fleet.connected(*NAMES)
@@ -303,7 +303,7 @@ def test_a_device_that_began_from_another_model_is_found_out(open_fleet):
 
 @pytest.mark.parametrize("states", [STATES[2::2], STATES[3::2]], ids="+".join)
 def test_a_restart_in_any_state_makes_the_same_model(open_fleet, draws, states):
-    """Not in two states in a row: what one state leaves in memory is there in the next."""
+    """Restarts skip every other state, so that stale memory from one state can still affect the next."""
     fleet = open_fleet(MASKED)
     helpers = with_helpers(fleet, *HELPERS)
     devices = fleet.connected(*NAMES)
@@ -346,7 +346,7 @@ def test_settings_that_do_not_go_with_helpers_are_refused(changes, why):
 
 
 def test_a_device_has_one_masked_update_in_a_round(open_fleet):
-    """A second one, under other masks, is refused; so is one for a round that is over."""
+    """A second update with other masks is rejected, and so is one for a finished round."""
     fleet = open_fleet(MASKED)
     helpers = with_helpers(fleet, *HELPERS)
     devices = fleet.connected(*NAMES)

@@ -1,4 +1,4 @@
-"""BF-136, BF-137 in an aggregator's rounds: the same classifier as without masks, of which only the total is known."""
+"""BF-136, BF-137 in real rounds: the classifier is the same as without masks, but only the total is revealed."""
 
 from dataclasses import replace
 
@@ -39,7 +39,7 @@ def helpers_of(fleet: Fleet) -> list[ScriptedDevice]:
 
 
 def masked_round(fleet: Fleet) -> None:
-    """One round, in which all who are asked answer."""
+    """Run one round, in which every selected device answers."""
     round_of(fleet)
     assert fleet.state() == "unmasking"
     answer_all(helpers_of(fleet))
@@ -47,7 +47,7 @@ def masked_round(fleet: Fleet) -> None:
 
 
 def plain_layer(open_fleet: Opener, devices: dict[str, dict[str, range]]) -> dict[str, bytes]:
-    """That of the same pictures without masks."""
+    """The classifier for the same pictures without masks."""
     fleet = ready(open_fleet(SOLVED))
     for name, pictures in devices.items():
         joined(fleet, name, **pictures)
@@ -176,7 +176,7 @@ def test_no_round_begins_while_most_devices_are_away(fleet: Fleet) -> None:
 
 
 def test_a_round_without_news_makes_no_version(fleet: Fleet) -> None:
-    """As where the device that has some cannot answer."""
+    """This happens if the only device with new pictures cannot answer."""
     masked_round(fleet)
     has(fleet.devices["a"], ant=range(3))
     fleet.clock.pass_(solving.PACE_S + 1)
@@ -190,7 +190,7 @@ def test_a_round_without_news_makes_no_version(fleet: Fleet) -> None:
 
 
 def test_masks_can_be_turned_on_and_off(fleet: Fleet) -> None:
-    """What is known of one kind of sums says nothing of the other."""
+    """Masked and unmasked sums are tracked separately."""
     masked_round(fleet)
     for number, job in ((2, replace(MASKED, helpers=())), (3, MASKED)):
         fleet.jobs["main"] = job

@@ -1,4 +1,4 @@
-"""BF-114, BF-115: devices vote, the model moves by their counts, and the account says what that tells."""
+"""BF-114, BF-115: devices vote, the counts update the model, and the accountant tracks the privacy loss."""
 
 from dataclasses import replace
 from io import StringIO
@@ -108,7 +108,7 @@ def test_a_restored_fleet_waits_until_somebody_has_counted_the_rounds_since(open
 
 
 def test_nobody_can_fetch_votes(open_fleet):
-    """Blobs are open to whoever knows their digest, which viewers see in the list of updates."""
+    """Anybody who knows a blob's digest can download it, and viewers see digests in the list of updates."""
     fleet = open_fleet(PRIVATE)
     device, *_ = fleet.connected(*NAMES)
     fleet.run()
@@ -122,7 +122,7 @@ def test_nobody_can_fetch_votes(open_fleet):
 
 
 def test_a_round_that_comes_to_nothing_is_spent(open_fleet):
-    """Too few vote: they are never merged, whatever the quorum says, and the budget is spent all the same."""
+    """Too few devices vote. Their votes are never merged, whatever the quorum, but the budget is still spent."""
     fleet = open_fleet(replace(PRIVATE, quorum=0.1))
     devices = fleet.connected(*NAMES)
     fleet.run()
@@ -165,13 +165,13 @@ def test_anything_but_votes_is_refused(open_fleet, spoil, refusal):
 
 
 def test_the_classifier_alone(open_fleet, tmp_path):
-    """Of a network that was trained elsewhere, whatever normalises it; all devices train nothing else."""
+    """The network was trained elsewhere and may use any normalisation. Devices train only its classifier."""
     start = tmp_path / "start.bf"
     header = Header(SHALLOW.spec, "fp32", "W8A8", Content.WEIGHTS, pictures=100)
     start.write_bytes(encode(header, random_tensors(SHALLOW, *header.precisions), np.random.default_rng(0)))
     budget = replace(BUDGET, layers="classifier")
     fleet = open_fleet(replace(PRIVATE, architecture=SHALLOW.spec, private=budget), start=start)
-    devices = fleet.connected(*NAMES, "e", precisions=("W8A8",))  # an odd number, or as many might vote up as down
+    devices = fleet.connected(*NAMES, "e", precisions=("W8A8",))  # an odd number, to avoid ties
     fleet.run()
     for device in devices:
         offer = device.offer()
@@ -207,7 +207,7 @@ def test_the_account_in_words(open_fleet):
 
 
 def test_a_job_that_ran_without_votes_has_no_epsilon(open_fleet):
-    """Settings may change; what was told before does not become private."""
+    """Changing the settings does not make earlier updates private."""
     fleet = open_fleet(replace(PRIVATE, private=None, recipe="sign"))
     fleet.connected(*NAMES)
     fleet.run()

@@ -1,4 +1,4 @@
-"""`private`: what does not go with it is refused at the start, and the sentence says why."""
+"""Settings that conflict with `private` are rejected at start-up, with the reason."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Every policy: deterministic, canonical recipes that the codec knows; then each by its own law."""
+"""All policies are deterministic and produce canonical recipes that the codec knows. Each also has its own tests."""
 
 import math
 from collections.abc import Iterator
@@ -30,7 +30,7 @@ def _spreads(reach: float) -> Spreads:
 
 
 def _seen(number: int, rounds: int = 20, **changes: object) -> PolicyInput:
-    """Before round `number` of a run that goes as runs go: updates shrink, weights grow, the loss falls."""
+    """The state before round `number` of a typical run: updates shrink, weights grow and the loss falls."""
     seen = PolicyInput(
         number=number,
         rounds=rounds,
@@ -100,7 +100,7 @@ def test_fedaq_takes_bits_from_updates_and_gives_them_to_weights():
 @given(st.floats(0.1, 0.6), st.integers(1, 12), st.lists(st.floats(0.3, 1.0), min_size=12, max_size=12))
 @settings(deadline=None, max_examples=40)
 def test_fedaq_never_spends_more_than_its_budget(round_j: float, rounds: int, nearer: list[float]):
-    """Whatever devices a round draws: none is farther than the farthest."""
+    """This holds for any selection of devices, since none is farther away than the farthest."""
     prices = (Prices(3e-6 * near, 3e-6, 2.5e-6 * near, 2.5e-6) for near in nearer)
     _, spent_j = _played(round_j, rounds, prices)
     assert spent_j <= round_j * rounds * (1 + 1e-6)

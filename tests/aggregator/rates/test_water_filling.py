@@ -1,4 +1,4 @@
-"""The closed form against its own definition, whole bits against every combination."""
+"""The closed form is checked against its definition, and integer bit widths against exhaustive search."""
 
 from itertools import product
 from math import inf
@@ -19,7 +19,7 @@ def _spent(terms: list[Term], bits: list[float]) -> float:
 
 
 def _budget(terms: list[Term], share: float) -> float:
-    """Between what the least and the largest widths cost."""
+    """A budget between the costs of the smallest and the largest widths."""
     return sum(term.price for term in terms) * (LOWEST + share * (HIGHEST - LOWEST))
 
 
@@ -56,7 +56,7 @@ def test_real_bits_spend_the_budget_and_keep_their_bounds(terms: list[Term], sha
 
 @given(TERMS, SHARES, st.data())
 def test_no_small_move_between_two_terms_errs_less(terms: list[Term], share: float, data: st.DataObject):
-    """By 4⁻ᵇ, which is what the closed form minimizes."""
+    """The error is 4⁻ᵇ, which is what the closed form minimizes."""
     bits = real_bits(terms, _budget(terms, share))
     giver, taker = (data.draw(st.integers(0, len(terms) - 1)) for _ in range(2))
     energy = 1e-3

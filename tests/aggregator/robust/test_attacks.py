@@ -1,4 +1,4 @@
-"""Three of ten devices lie to a real aggregator: flipped signs, scaled updates, wrong labels, numbers that are none."""
+"""Three of ten devices attack a real aggregator with flipped signs, scaled updates, wrong labels and NaNs."""
 
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -34,7 +34,7 @@ DIGITS = load_digits(n_class=3)
 
 
 def device_pictures(*devices: int) -> Dataset:
-    """Some of the digits 0, 1 and 2, other ones for every device."""
+    """Pictures of the digits 0, 1 and 2, different for every device."""
     mine = np.concatenate([np.arange(PICTURES * index, PICTURES * (index + 1)) for index in devices])
     pictures = (DIGITS.images[mine, None] * 15.9).astype(np.uint8)
     return Dataset(pictures, DIGITS.target[mine].astype(np.int64), ("0", "1", "2"))
@@ -49,14 +49,14 @@ def learned(base: GlobalModel, pictures: Dataset, epochs: int, seed: int) -> Ten
 
 @dataclass(frozen=True)
 class Lesson:
-    """A model that knows the digits a little, what ten devices learn from there, and what three of them do by lies."""
+    """A partly trained model, the honest updates of ten devices, and the updates of three with wrong labels."""
 
     base: GlobalModel
     honest: list[Tensors]
     flipped: list[Tensors]
 
     def of(self, attack: Attack) -> list[Tensors]:
-        """What all ten learned, the last three perhaps from wrong labels."""
+        """Return all ten updates, optionally with wrong labels for the last three."""
         return self.honest[:HONEST] + (self.flipped if attack.kind == "label-flip" else self.honest[HONEST:])
 
 
@@ -108,7 +108,7 @@ def attacked(open_fleet: Opener, lesson: Lesson, folder: Path, attack: Attack, *
 
 
 def pull(fleet: Fleet, lesson: Lesson, attack: Attack) -> float:
-    """How far the model was drawn from what honest devices learned to what liars say: 0.3 by the plain mean."""
+    """Measure how far the model moved from the honest result towards the attackers'. The plain mean gives 0.3."""
     told = lesson.of(attack)
     lies = [attack.tensors(each, np.random.default_rng(0)) for each in told[HONEST:]]
     along = whole = 0.0
@@ -128,7 +128,7 @@ BOTH = ("clip:median+trimmed:0.3", "multi-krum:0.3")
     [
         ("sign-flip:4:0.3", BOTH, 0.15),
         ("scale:10:0.3", BOTH, 0.1),
-        ("label-flip:0.3", BOTH[1:], 0.15),  # value by value, what wrong labels teach is hardly unusual
+        ("label-flip:0.3", BOTH[1:], 0.15),  # value by value, updates from wrong labels look normal
     ],
 )
 def test_liars_draw_the_mean_to_them_and_a_robust_rule_hardly(

@@ -1,4 +1,4 @@
-"""Rules against their plain numpy versions, what they bear, and how they are spelled."""
+"""Robust rules: compared with plain numpy versions, their tolerance for attackers, and their syntax."""
 
 import numpy as np
 import numpy.typing as npt
@@ -73,7 +73,7 @@ def test_three_of_ten_cannot_drag_a_coordinate_out_of_what_honest_devices_say(ru
 def test_krum_believes_only_honest_devices(lie: str) -> None:
     rng = np.random.default_rng(1)
     points = rng.normal(size=(10, 40)) + 1.0
-    points[7:] = -4 * points[7:] if lie == "far" else -points[7]  # liars that agree are near to each other
+    points[7:] = -4 * points[7:] if lie == "far" else -points[7]  # colluding attackers are close to each other
     squares = squares_of(points @ points.T)
     for several, count in ((False, 1), (True, 5)):
         krum = Krum(0.3, several=several)

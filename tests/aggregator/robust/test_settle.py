@@ -1,4 +1,4 @@
-"""A round settled from payloads: against plain numpy on what was decoded, in any order, in bounded memory, on disk."""
+"""Robust merging of payloads: it matches plain numpy on the decoded values, in any order and in bounded memory."""
 
 import gc
 import tracemalloc
@@ -37,7 +37,7 @@ def payload(seed: int, precision: str = "W8A8", recipe: str = "fp32", *, lie: fl
 
 
 def honest(seed: int, precision: str) -> Tensors:
-    """What all see, and noise of each device's own."""
+    """A common signal, plus separate noise for each device."""
     common, own = (delta_tensors(Precision.parse(precision), seed=each) for each in (99, seed))
     return {name: values + np.float32(0.3) * own[name] for name, values in common.items()}
 
@@ -93,7 +93,7 @@ def test_whoever_is_believed_is_honest_and_weighs_alike(way: str, count: int, tm
 
 @pytest.mark.parametrize("way", ["clip:median", "median", "trimmed:0.3", "krum:3", "multi-krum:3"])
 def test_poisoned_steps_and_moments_are_outvoted_whatever_the_weights_say(way: str, tmp_path: Path) -> None:
-    """An attacker's weights may be harmless, and only what belongs to its precision be poisoned."""
+    """An attacker may send harmless weights, and poison only the profile of its precision."""
     poisoned = []
     for seed in range(7, 10):
         tensors = honest(seed, "W8A8")
@@ -140,14 +140,14 @@ def test_a_calibration_settles_profiles_alone(tmp_path: Path) -> None:
 
 
 def classifier(seed: int, lie: float = 1.0) -> bytes:
-    """Sent alone, by a device without torch."""
+    """An update of only the classifier, from a device without torch."""
     tensors = {name: np.float32(lie) * values for name, values in honest(seed, "W8A8").items()}
     return encode(Header(SMALL.spec, "fp32", "W8A8", Content.HEAD, 0), tensors, np.random.default_rng(seed))
 
 
 @pytest.mark.parametrize("way", ["median", "trimmed:0.3", "clip:median", "krum:2", "multi-krum:0.3"])
 def test_classifiers_that_come_alone_are_settled_with_those_of_whole_updates(way: str, tmp_path: Path) -> None:
-    """BF-088: liars among them move the classifier no further than honest devices do, and nothing else at all."""
+    """BF-088: attackers move the classifier no further than honest devices do, and cannot move other layers."""
     alone = [classifier(seed) for seed in range(30, 33)] + [classifier(seed, lie=-40.0) for seed in range(33, 36)]
     result, without = settled(way, ROUND + alone, tmp_path), settled(way, ROUND, tmp_path)
     assert result.alone == {f"d{index}" for index in range(7, 13)}
@@ -157,7 +157,7 @@ def test_classifiers_that_come_alone_are_settled_with_those_of_whole_updates(way
             np.testing.assert_array_equal(result.model.shared[name], without.model.shared[name])
             continue
         honest_ones = np.stack([update.tensors[name] for update in decoded(ROUND + alone[:3])])
-        reach = 1.0 if way != "clip:median" else 2.0  # clipped lies still pull
+        reach = 1.0 if way != "clip:median" else 2.0  # clipped attacks still have some effect
         assert np.abs(result.model.shared[name] - base).max() <= reach * np.abs(honest_ones).max() + 1e-6
     if way == "median":
         every = np.stack([update.tensors[SIDE] for update in decoded(ROUND + alone)]).astype(np.float64)
@@ -189,7 +189,7 @@ def test_the_order_of_arrival_changes_no_bit_and_every_codec_is_read_in_slices(
 def test_one_bit_updates_take_a_bit_a_value_on_disk(tmp_path: Path) -> None:
     signs = settled("median", [payload(seed, recipe="sign") for seed in range(5)], tmp_path).spool_bytes
     floats = settled("median", ROUND[:5], tmp_path).spool_bytes
-    assert signs < floats / 4  # side tensors of so small a network are most of it
+    assert signs < floats / 4  # in such a small network, side tensors are most of it
 
 
 # --- what can go wrong ---
@@ -223,7 +223,7 @@ def _open_files() -> int:
 
 
 def test_a_spool_has_no_name_while_it_is_there(tmp_path: Path) -> None:
-    """So that a kill leaves nothing either."""
+    """That way, even a kill leaves no file behind."""
     with settling.Spool(tmp_path) as one:
         one.add(("weight", "w"), 0, 3, read(ROUND[0]).weights[WEIGHT])
         assert list(tmp_path.iterdir()) == []

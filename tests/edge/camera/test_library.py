@@ -1,4 +1,4 @@
-"""Pictures on disk: names, labels, limits, and what the agent makes of the folder."""
+"""Pictures on disk: names, labels, limits, and how the agent reads the folder."""
 
 from pathlib import Path
 

@@ -173,7 +173,7 @@ def test_passwords_in_a_programs_errors_are_hidden() -> None:
 
 
 def test_a_usb_camera_is_found_under_another_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A film stands in for the camera. /dev/null is opened as a device, which it rejects."""
+    """A video stands in for the camera. /dev/null is opened as the device, and rejected."""
     monkeypatch.setattr(choose, "USB", tmp_path)
     monkeypatch.setattr(choose, "WARM_UP_S", 0.0)
     (device := tmp_path / "usb-Logitech-video-index0").symlink_to("/dev/null")

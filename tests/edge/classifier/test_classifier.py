@@ -1,4 +1,4 @@
-"""The classifier trained without torch: on features that the exported file computes, by the descent that torch does."""
+"""Training the classifier without torch: the exported file computes the features, and the descent matches torch's."""
 
 import subprocess
 import sys
@@ -40,7 +40,7 @@ PICTURES = RNG.integers(0, 256, (11, *SHAPE), dtype=np.uint8)
 @pytest.mark.parametrize("precision", ["W8A8", "W4A8", "W1A1", "fp32"])
 @pytest.mark.parametrize("network", NETWORKS, ids=lambda network: network.spec.partition(",")[0])
 def test_features_are_what_the_classifier_reads(network: Architecture, precision: str) -> None:
-    """BF-087: with them, and the integers of its weight, come the logits of the file itself."""
+    """BF-087: the features and the classifier's integer weights reproduce the file's own logits."""
     parsed = Precision.parse(precision)
     tensors = initial_tensors(network, parsed, 1)
     model = export_model(network, parsed, tensors, pictures_NCHW=PICTURES, metadata={}).model
@@ -118,7 +118,7 @@ class Files:
 def test_a_device_without_torch_trains_its_classifier(
     network: Architecture, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """BF-088: the change of weight and bias, and nothing else; the same task gives the same bits."""
+    """BF-088: only weight and bias change, and the same task gives the same bits."""
     monkeypatch.setattr("importlib.util.find_spec", lambda _: None)
     files, seen = Files(tmp_path, network), []
     with Trainer(TrainerLimits()) as trainer:

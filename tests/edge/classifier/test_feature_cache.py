@@ -1,4 +1,4 @@
-"""Features of a device's pictures: those that the model gives, computed once however often the agent is killed."""
+"""Cached features match the model's output, and are computed only once, however often the agent is killed."""
 
 import shutil
 from collections.abc import Callable
@@ -53,7 +53,7 @@ def pictures(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def compute(tmp_path: Path, model: Path) -> Callable[..., tuple[Features, list[float]]]:
-    """Computes features; also the progress, which is empty where nothing was to be done."""
+    """Compute the features. Also returns the progress reports, which are empty if there was nothing to do."""
 
     def run(source: Path, file: Path = model) -> tuple[Features, list[float]]:
         seen = list[float]()
@@ -68,7 +68,7 @@ def values_of(features: Features) -> np.ndarray:
 
 
 def expected(source: Path, model: Path) -> np.ndarray:
-    """What the model gives for all pictures at once."""
+    """The model's output for all pictures in one batch."""
     dataset = load(source, input_shape=SHAPE, classes=FLEET)
     return Extractor(model.read_bytes(), NETWORK, Precision.parse("W8A8")).stored(dataset.pictures_NCHW)
 

@@ -8,7 +8,7 @@ from protocol.feature_sums import FOLDS, FeatureSums
 
 
 def test_it_is_the_one_that_loses_least() -> None:
-    """Where the loss is least, its gradient is 0: 2·Σ (V·x − y)·xᵀ + 2·λ·(V − W)."""
+    """At the minimum of the loss, its gradient is 0: 2·Σ (V·x − y)·xᵀ + 2·λ·(V − W)."""
     rng = np.random.default_rng(0)
     w_KJ, x_NJ, y_NK = rng.normal(size=(3, 20)), rng.normal(size=(50, 20)), rng.normal(size=(50, 3))
     own_KJ = nearby(w_KJ, x_NJ, y_NK)

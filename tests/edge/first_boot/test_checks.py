@@ -1,4 +1,4 @@
-"""What the doctor says of a board that was just started."""
+"""What `doctor` reports on a board that has just booted."""
 
 import os
 import subprocess

@@ -7,7 +7,7 @@ LOADED = "import runpy, sys; runpy.run_module('edge.first_boot', run_name='__mai
 
 
 def test_the_first_boot_does_not_load_the_agent():
-    """A Raspberry Pi 3 would be many seconds about it, and then load it again."""
+    """That would take a Raspberry Pi 3 many seconds, and the service then loads it again."""
     modules = subprocess.run([sys.executable, "-c", LOADED], capture_output=True, text=True, check=True).stdout.split()
     assert "edge.first_boot.takeover" in modules
     assert not {"edge.daemon.loop", "onnxruntime", "typer"} & set(modules)

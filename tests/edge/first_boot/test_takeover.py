@@ -1,4 +1,7 @@
-"""What a person puts on a card arrives at the agent, and no secret stays; on real disks, also full and read-only."""
+"""Settings on a card reach the agent, and no secret stays behind.
+
+Uses real disks, including full and read-only ones.
+"""
 
 import os
 import stat
@@ -43,7 +46,7 @@ class Board:
 
 @pytest.fixture
 def board(monkeypatch: pytest.MonkeyPatch) -> Iterator[Board]:
-    """Not below tmp_path, which no other user can reach: the state belongs to one."""
+    """Not in tmp_path, which is private to this user, because the state belongs to another user."""
     with TemporaryDirectory() as folder:
         Path(folder).chmod(0o755)
         made = Board(Path(folder))

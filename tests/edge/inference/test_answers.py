@@ -1,4 +1,4 @@
-"""Every picture is answered once and in order, by the model of its batch, whatever size that model reads."""
+"""Every picture is answered once and in order, by the model of its batch, whatever that model's input size."""
 
 import numpy as np
 from edge_support import PICTURES, SPEC, export

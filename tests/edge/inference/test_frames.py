@@ -1,4 +1,4 @@
-"""A stream is cut into the frames it holds, however the pipe cuts it; what is left over is said."""
+"""A stream is split into frames however the pipe chunks it, and leftover bytes are reported."""
 
 import os
 import subprocess
@@ -18,7 +18,7 @@ from edge.inference.sources import FrameFormat, TruncatedFrame, read_frames
 
 
 class Dripping(RawIOBase):
-    """Gives at most so many bytes at each reading, in turn, as a pipe with a slow writer does."""
+    """Returns at most the given numbers of bytes per read, in turn, like a pipe with a slow writer."""
 
     def __init__(self, data: bytes, sizes: list[int]) -> None:
         self.data, self.sizes, self.at, self.turn = data, sizes, 0, 0
@@ -78,7 +78,7 @@ def test_formats_mean_what_ffmpeg_and_cameras_write() -> None:
 
 @pytest.mark.parametrize(("pixels", "row_bytes"), [("rgb24", 48), ("gray", 16), ("yuv420p", 16)])
 def test_rows_may_be_longer_than_their_pixels(pixels: str, row_bytes: int) -> None:
-    """As rpicam-vid writes them, whose rows have a multiple of 64 or 128 bytes."""
+    """rpicam-vid pads its rows to a multiple of 64 or 128 bytes."""
     plain, padded = FrameFormat.parse(f"16x8:{pixels}"), FrameFormat.parse(f"16x8:{pixels}:128")
     frame = np.random.default_rng(0).integers(0, 256, plain.frame_bytes, dtype=np.uint8)
     planes = [(frame[: 8 * row_bytes].reshape(8, row_bytes), 128), (frame[8 * row_bytes :].reshape(-1, 8), 64)]

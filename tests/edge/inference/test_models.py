@@ -1,4 +1,4 @@
-"""The next model takes over between two batches; until it is ready the one before answers."""
+"""A new model takes over between two batches. The previous one answers until it is ready."""
 
 from pathlib import Path
 

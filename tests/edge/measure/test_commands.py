@@ -1,4 +1,4 @@
-"""`bitfleet-edge measure` as a person meets it: real processes, real models, one line for what went wrong."""
+"""`bitfleet-edge measure` as a user runs it: real processes, real models and one-line errors."""
 
 import json
 import os
@@ -25,7 +25,7 @@ from protocol.messages import EnergySource
 pytestmark = [pytest.mark.long, pytest.mark.preloaded]
 
 SHORT = ("--quick", "--windows", "4", "--seconds", "0.05")
-"""Quick: a busy machine is warm after three seconds at most."""
+"""Options for a short run. The warm-up takes at most three seconds, even on a busy machine."""
 
 
 @pytest.fixture
@@ -52,7 +52,7 @@ def test_a_table_a_summary_a_document_and_a_plot(tmp_path: Path, models: list[Pa
 
 @pytest.mark.parametrize("first", [True, False])
 def test_json_without_a_file_is_printed_alone(tmp_path: Path, models: list[Path], *, first: bool) -> None:
-    """A model after it is a model, and never written over."""
+    """A model path after the option is treated as a model, and is never overwritten."""
     before = models[1].read_bytes()
     arguments = ["--json", models[1]] if first else [models[1], "--json"]
     told = edge("measure", *arguments, *SHORT, "--state", tmp_path)
@@ -92,7 +92,7 @@ def test_a_figure_that_its_own_history_contradicts_is_not_believed_until_it_repe
     told = edge(*measure).stdout
     assert "not believed: W8A8: latency" in told
     assert "where this device's own history says" in told
-    again = (edge(*measure).stdout for _ in range(8))  # on a busy machine two in a row may be far apart
+    again = (edge(*measure).stdout for _ in range(8))  # on a busy machine, two consecutive runs may differ a lot
     assert any("next birth: W8A8" in told for told in again)
 
 
@@ -104,7 +104,7 @@ def test_training_steps_at_two_precisions(tmp_path: Path) -> None:
 
 
 def test_two_runs_of_the_same_model_are_no_difference(tmp_path: Path, models: list[Path]) -> None:
-    """On whatever machine this runs, with whatever else it has to do: wrong now and then, so not twice in a row."""
+    """Noise on a busy machine occasionally looks like a difference, so the test tries twice."""
     runs, out = [tmp_path / "a.json", tmp_path / "b.json"], tmp_path / "compared.json"
     for _ in range(2):
         for run in runs:
@@ -128,7 +128,7 @@ def test_a_comparison_says_in_what_else_the_runs_differ(tmp_path: Path) -> None:
 
 
 def _until(screen: int, shown: Callable[[str], bool]) -> str:
-    """What a terminal shows, read until it shows this."""
+    """Read a terminal's output until it shows this text."""
     seen = ""
     while not shown(seen):
         seen += os.read(screen, 4096).decode(errors="replace")
@@ -165,7 +165,7 @@ def test_ctrl_c_keeps_what_is_finished_and_says_that_it_is_not_all(tmp_path: Pat
 def test_what_is_wrong_is_one_line(
     tmp_path: Path, models: list[Path], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """The command's own entry point, without a process for each of them."""
+    """Calls the command's entry point directly, to avoid a process for each case."""
     (tmp_path / "not.onnx").write_bytes(b"no model")
     (tmp_path / "cut.json").write_text('{"schema": "bitfleet/mea')
     (tmp_path / "other.json").write_text('{"schema": "bitfleet/measure/9"}')

@@ -1,4 +1,4 @@
-"""A comparison does not call noise a difference, and does not miss one."""
+"""A comparison neither mistakes noise for a difference, nor misses a real one."""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -24,7 +24,7 @@ def drifting(rng: np.random.Generator, windows: int) -> np.ndarray:
 
 
 def slow(rng: np.random.Generator, windows: int) -> np.ndarray:
-    """Neighbours that come and go more slowly than windows do: an autoregressive process, 0.9 from one to the next."""
+    """Background load that changes more slowly than the windows: an autoregressive process with coefficient 0.9."""
     series = [rng.normal(0, 0.05)]
     for _ in range(windows - 1):
         series.append(0.9 * series[-1] + np.sqrt(1 - 0.9**2) * rng.normal(0, 0.05))
@@ -32,7 +32,7 @@ def slow(rng: np.random.Generator, windows: int) -> np.ndarray:
 
 
 def shifted(rng: np.random.Generator, windows: int) -> np.ndarray:
-    """Another clock rate for all of a run."""
+    """A different clock rate for the whole run."""
     return np.full(windows, rng.normal(0, 0.05))
 
 
@@ -41,7 +41,7 @@ def bursts(rng: np.random.Generator, windows: int) -> np.ndarray:
 
 
 def drawn(noise: Noise, rng: np.random.Generator, windows: int, ms: float) -> Document:
-    """A run of a model on a machine whose noise the yardstick feels, each with a little of its own."""
+    """Draw a run in which the model and the yardstick share the machine's noise, and each adds a little more."""
     machine = noise(rng, windows)
     model, yardstick = (np.exp(machine + rng.normal(0, 0.005, windows)) for _ in range(2))
     return document(measured((ms * model).tolist()), yardstick_ms=yardstick.tolist())
@@ -98,7 +98,7 @@ def test_what_only_waited_has_not_changed_unless_there_are_other_threads_to_wait
 
 
 def test_between_runs_on_a_busy_machine_nothing_below_the_waiting_is_believed_and_within_one_it_is() -> None:
-    """Seen on two cores under a load of ten: processor time of the same model was 76 % longer when it waited more."""
+    """Observed on two cores at load 10: the same model used 76 % more CPU time when it waited more."""
     quiet = measured([1.78, 1.80, 1.79, 1.80], cpu=[1.74, 1.75, 1.74, 1.73])
     busy = measured([6.0, 6.1, 6.2, 6.0], "b", cpu=[2.25, 2.26, 2.24, 2.25])
     (apart,) = between(document(quiet), document(busy))
@@ -108,7 +108,7 @@ def test_between_runs_on_a_busy_machine_nothing_below_the_waiting_is_believed_an
 
 
 def test_a_run_that_met_both_speeds_of_a_shared_processor_tells_nothing_of_one_that_met_one() -> None:
-    """Seen on two busy cores, milliseconds of the same model."""
+    """Timings in milliseconds of one model, observed on two busy cores."""
     both = document(measured([0.62, 0.65, 0.64, 0.42, 0.32, 0.33]))
     slow = document(measured([0.63, 0.63, 0.63, 0.61, 0.66, 0.67]))
     (found,) = between(slow, both)

@@ -1,4 +1,4 @@
-"""Conditions and throttling, on trees of files as boards have them."""
+"""Conditions and throttling, read from file trees like those of real boards."""
 
 from pathlib import Path
 

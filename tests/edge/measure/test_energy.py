@@ -1,4 +1,4 @@
-"""Energy of a call through a meter that really counts: watts times the clock, and more of them while the CPU works."""
+"""The energy of a call, from a meter that integrates power over real time and reads more while the CPU works."""
 
 import time
 from statistics import median
@@ -18,7 +18,7 @@ SENSOR = Description("clock", Accuracy.RAIL, 1.0, 1000.0, "the whole board")
 
 
 class ClockMeter(Passive):
-    """A board of 2 W that takes 3 W more while this process works: what it ought to read is known."""
+    """A 2 W board that draws 3 W more while this process works, so the correct reading is known."""
 
     description = SENSOR
 
@@ -69,7 +69,7 @@ def _window(gross_mj: float, wall_s: float = 10.0, source: EnergySource = Energy
 
 
 def test_by_hand() -> None:
-    """30 J in 10 s less 2 W idle are 10 J, of a hundred calls."""
+    """30 J in 10 s, minus 2 W at idle, leaves 10 J for a hundred calls."""
     baseline = baseline_of(1980.0, 2020.0)
     energy = energy_of([_window(30_000), _window(31_000), _window(32_000)], 7.0, SENSOR, baseline)
     assert (energy.net_mj, energy.gross_mj) == (110.0, 310.0)

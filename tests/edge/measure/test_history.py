@@ -1,4 +1,4 @@
-"""What a device says of itself is what it measured, unless its own past says that it cannot be."""
+"""A device reports what it measured, unless its own history makes that implausible."""
 
 import json
 from dataclasses import replace
@@ -58,7 +58,7 @@ def test_a_person_may_say_that_it_is_right(tmp_path: Path) -> None:
 
 
 def test_measured_and_modelled_energy_are_never_compared(tmp_path: Path) -> None:
-    """The model counts arithmetic, a rail everything: a factor of ten between them is no surprise."""
+    """The model counts only arithmetic and a power rail counts everything, so they may well differ tenfold."""
     remember(tmp_path, [replace(ENTRY, energy_mj=0.01, source=MODELLED)])
     assert remember(tmp_path, [ENTRY])[0].flag == ""
 

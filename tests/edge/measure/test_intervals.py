@@ -1,4 +1,4 @@
-"""The law of the intervals: they hold the truth as often as they say, where a bootstrap of so few windows does not."""
+"""The intervals contain the true value as often as they claim. A bootstrap of so few windows would not."""
 
 import numpy as np
 import pytest
@@ -20,7 +20,7 @@ def test_an_interval_holds_the_true_ratio_19_times_of_20(windows: int) -> None:
 
 
 def test_a_percentile_bootstrap_of_five_windows_does_not() -> None:
-    """The road not taken, and why."""
+    """This is why we do not use a bootstrap."""
     rng = np.random.default_rng(0)
     held = 0
     for _ in range(DRAWS):

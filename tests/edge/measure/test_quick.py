@@ -1,4 +1,4 @@
-"""What one inference costs here: latency is measured, energy says that it is modelled."""
+"""The cost of one inference on this machine: latency is measured, and energy is labelled as modelled."""
 
 from pathlib import Path
 

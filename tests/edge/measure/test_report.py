@@ -1,4 +1,4 @@
-"""What a person reads, of documents made by hand."""
+"""The printed report, tested with synthetic documents."""
 
 from dataclasses import replace
 from pathlib import Path

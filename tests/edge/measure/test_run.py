@@ -1,4 +1,4 @@
-"""Real models, a real training step, real clocks; short."""
+"""Short runs with real models, a real training step and real clocks."""
 
 import json
 from dataclasses import asdict
@@ -76,7 +76,7 @@ def test_more_than_a_thousand_calls_have_a_99th_percentile() -> None:
 
 
 def test_the_schema_knows_every_key_and_no_other(tmp_path: Path) -> None:
-    """A key that is added to a dataclass and not to the schema, or the other way round, shows here."""
+    """This fails if a key is added to a dataclass but not to the schema, or vice versa."""
     schema = json.loads(SCHEMA_FILE.read_bytes())
     jsonschema.Draft202012Validator.check_schema(schema)
     assert schema["properties"]["schema"]["const"] == SCHEMA
@@ -136,7 +136,7 @@ def test_what_cannot_be_measured_says_why() -> None:
 
 
 def test_a_step_that_fails_in_the_child_is_told_here() -> None:
-    """With this stem the last rows are 1×1: a batch of one has no variance there, and torch refuses."""
+    """With this stem the last layers are 1×1, where a batch of one has no variance, so torch raises an error."""
     step = TrainingStep("resnet18:width=0.0625,stem=7x7,input=1x32x32,classes=10", "fp32", 1)
     with pytest.raises(MeasureError, match=r"training fp32, batch 1: .*more than 1 value"), step:
         pass

@@ -1,4 +1,4 @@
-"""A program called vcgencmd, first on the PATH, that prints a file as the Pi 5's does."""
+"""A stand-in for the Pi 5's vcgencmd, first on the PATH, which prints the contents of a file."""
 
 import os
 from pathlib import Path
@@ -10,7 +10,7 @@ PMIC: Final = (Path(__file__).parent / "pmic.txt").read_text(encoding="utf-8")
 
 
 def install(folder: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Put it into `folder`, and say which file it prints."""
+    """Install it in `folder`, and return the file that it prints."""
     said = folder / "pmic.txt"
     said.write_text(PMIC, encoding="utf-8")
     program = folder / "vcgencmd"

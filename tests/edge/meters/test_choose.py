@@ -1,4 +1,4 @@
-"""The setting `meter`: what it may say, what it then finds, and what happens where nothing answers."""
+"""The `meter` setting: its syntax, the meters that it finds, and what happens if none responds."""
 
 import shutil
 from pathlib import Path

@@ -1,7 +1,7 @@
-"""INA219, INA226 and INA260 bit by bit, on a chip of registers that computes as the data sheets say.
+"""INA219, INA226 and INA260, tested at register level against a chip simulated from the data sheets.
 
-No I2C exists on a test machine, so `Silicon` stands where the bus would: it holds registers, multiplies as equations 2
-to 5 of the data sheets do, and loses everything when its supply fails.
+Test machines have no I2C, so `Silicon` replaces the bus. It holds registers, multiplies according to equations 2 to 5
+of the data sheets, and loses its state when its supply fails.
 """
 
 from dataclasses import dataclass, field
@@ -89,7 +89,7 @@ def sensor(bus: Silicon, chip: Chip | None = None) -> InaSensor:
 
 @pytest.fixture(autouse=True)
 def at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Registers need no time to settle, and a busy test machine is no gap."""
+    """Skip the registers' settling time, and do not count delays on a busy machine as gaps."""
     monkeypatch.setattr(module, "SETTLE_S", 0.0)
     monkeypatch.setattr(module, "RATE_HZ", 1.0)
 
@@ -105,7 +105,10 @@ class TestContract(MeterContract):
 
 
 def test_the_data_sheets_own_example():
-    """SBOS547, section 8.2.2: 2 mΩ, 15 A; they round the step up to 1 mA and get 2560, we keep 15 A / 2¹⁵."""
+    """SBOS547, section 8.2.2: 2 mΩ, 15 A.
+
+    The data sheet rounds the step up to 1 mA and gets 2560; we keep 15 A / 2¹⁵.
+    """
     chip = ina226(shunt_ohm=0.002, max_a=15.0)
     assert chip.registers[1] == (0x05, int(0.00512 / (15.0 / 2**15 * 0.002)))
     assert chip.current_ma == pytest.approx(15.0 / 2**15 * 1000, rel=1e-3)
@@ -156,7 +159,7 @@ def test_a_chip_that_lost_its_supply_is_a_hole_and_set_up_again(kind: str):
     meter = PowerMeter(sensor(bus))
     meter.read()
     bus.lose_supply()
-    if kind == "ina260":  # calibrated at the factory, it only forgets to average
+    if kind == "ina260":  # it is calibrated at the factory, and loses only its averaging setting
         assert meter.read().holes == 0
         return
     with pytest.raises(MeterError, match="0 mW, expected more than 0"):

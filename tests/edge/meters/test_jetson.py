@@ -16,7 +16,7 @@ from edge.meters.sampled import PowerMeter
 
 @pytest.fixture
 def slowly(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A busy test machine is no gap."""
+    """Do not count delays on a busy machine as gaps."""
     monkeypatch.setattr(jetson, "RATE_HZ", 1.0)
 
 

@@ -1,4 +1,4 @@
-"""Plugs on a real Mosquitto: programs that answer as Shelly and Tasmota do, and all the ways in which they do not."""
+"""Smart plugs on a real Mosquitto: simulated Shelly and Tasmota devices, and the ways in which they fail."""
 
 import json
 from collections.abc import Callable, Iterator
@@ -23,7 +23,7 @@ ID = "shelly-a1b2c3"
 
 
 class Plug:
-    """Answers questions on the broker with `watts`, while `on`."""
+    """Answers requests on the broker with `watts` while it is `on`."""
 
     def __init__(self, mqtt: MqttClient, questions: str, answer: Callable[[bytes, float], tuple[str, object]]) -> None:
         self.on, self.watts = True, 4.5

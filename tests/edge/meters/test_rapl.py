@@ -1,4 +1,4 @@
-"""RAPL counters in a tree as powercap shows it, and this machine's own where it has some."""
+"""RAPL counters in a simulated powercap tree, and this machine's own if it has any."""
 
 import os
 import threading
@@ -16,7 +16,7 @@ STEP_UJ = 50
 
 
 def advance(sysfs: Path, step_uj: int = STEP_UJ, dram_uj: int = 0) -> None:
-    """Move the package's counter, and that of its DRAM, as atomically as a kernel does."""
+    """Advance the package's and the DRAM's counters atomically, as the kernel does."""
     package = sysfs / "class/powercap/intel-rapl:0"
     for file, step in ((package / "energy_uj", step_uj), (package / "intel-rapl:0:1/energy_uj", dram_uj)):
         value = int(file.read_text()) + step
@@ -29,7 +29,7 @@ class TestContract(MeterContract):
     @pytest.fixture
     def rig(self, tmp_path: Path) -> Rig:
         package, aside = trees.rapl(tmp_path), tmp_path / "aside"
-        one_at_a_time = threading.Lock()  # set back by another thread, the counter would jump
+        one_at_a_time = threading.Lock()  # the counter would jump if another thread set it back
 
         def move() -> None:
             with one_at_a_time:

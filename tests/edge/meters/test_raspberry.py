@@ -1,4 +1,4 @@
-"""The Pi 5's power chip through a real program called vcgencmd, which prints `pmic.txt`: real names, round numbers."""
+"""The Pi 5's power chip, read through a stand-in vcgencmd that prints `pmic.txt`, with real names and round numbers."""
 
 from contextlib import suppress
 from pathlib import Path

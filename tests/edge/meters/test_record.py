@@ -1,4 +1,4 @@
-"""A board is recorded by the script as a person runs it, and what it wrote plays to the same joules."""
+"""The script records a board as a user would run it, and the trace replays to the same energy."""
 
 import os
 import signal

@@ -1,4 +1,4 @@
-"""Traces play to the joules that paper gives, by their own clock, with the failures that were recorded."""
+"""Traces replay to the energy computed by hand, on their own clock, including recorded failures."""
 
 import json
 import time
@@ -41,7 +41,7 @@ def played(trace: Trace, *at_s: float) -> list[Reading]:
 
 
 class TestContract(MeterContract):
-    """A trace that fails and recovers when it is told to: one that is written while it plays."""
+    """A trace that is written during playback, so that it can fail and recover on demand."""
 
     @pytest.fixture
     def rig(self) -> Rig:
@@ -70,7 +70,7 @@ class TestContract(MeterContract):
         return Rig(make, lambda: say(None), lambda: say(5000.0), move)
 
     def test_where_it_is_not_there_entering_says_so(self, rig: Rig):  # noqa: ARG002 (a trace cannot vanish)
-        """A file that is not there is met before anything is entered."""
+        """A missing file is detected before the meter is entered."""
         with pytest.raises(MeterError, match=r"absent.jsonl: .*No such file"):
             replay("absent.jsonl")
 
@@ -98,7 +98,7 @@ def test_both_say_that_no_board_said_them():
 
 
 def test_a_reading_between_samples_is_on_the_line_between_them():
-    """From 5 to 9 W in 0.1 s: half-way, 0.05 s · 6 W are in."""
+    """From 5 to 9 W in 0.1 s: halfway, 0.05 s · 6 W have accumulated."""
     one, two = played(JETSON, 1.05, 1.1)
     assert one.total_mj == pytest.approx(5000.0 + 300.0)
     assert two.total_mj == pytest.approx(5000.0 + 700.0)

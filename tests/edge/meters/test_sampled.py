@@ -1,4 +1,4 @@
-"""A sensor becomes a meter: asked in time, asked again when read, and opened anew after each failure."""
+"""A meter built on a sensor polls it regularly and on each read, and reopens it after a failure."""
 
 import time
 from collections.abc import Iterator
@@ -14,11 +14,11 @@ from edge.meters.sampled import PowerMeter
 
 @dataclass
 class Lamp:
-    """A sensor that says what it is told to, and counts what is done to it."""
+    """A sensor that returns scripted values, and counts the calls to it."""
 
     says: list[float | Exception] = field(default_factory=list)
     always: float | Exception = 5000.0
-    rate_hz: float = 0.001  # the thread sleeps for a quarter of an hour: only readings ask
+    rate_hz: float = 0.001  # the thread sleeps for 15 minutes, so only reads poll the sensor
     max_mw: float = 20_000.0
     opened: int = 0
     asked: int = 0
@@ -53,7 +53,7 @@ class TestContract(MeterContract):
 
 
 def clock(*times_s: float) -> Iterator[float]:
-    """Each time twice: a question has a beginning and an end."""
+    """Return each time twice, for the start and the end of a poll."""
     for time_s in times_s:
         yield time_s
         yield time_s

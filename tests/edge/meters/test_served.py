@@ -1,4 +1,4 @@
-"""A meter asked through the sampler's socket is as good as the one behind it, and nothing else can be asked for."""
+"""A meter read through the sampler's socket behaves like the real one, and the socket offers nothing else."""
 
 import json
 import os
@@ -45,7 +45,7 @@ def path(tmp_path: Path, board: Host) -> Iterator[Path]:
 class TestServed(MeterContract):
     @pytest.fixture
     def rig(self, path: Path, board: Host, monkeypatch: pytest.MonkeyPatch) -> Rig:
-        monkeypatch.setattr(jetson, "RATE_HZ", 1.0)  # a busy test machine is no gap
+        monkeypatch.setattr(jetson, "RATE_HZ", 1.0)  # delays on a busy machine are not gaps
         trees.orin_nano(board.sysfs)
         return Rig(
             lambda: ServedMeter("jetson", path),
@@ -54,7 +54,7 @@ class TestServed(MeterContract):
         )
 
     def test_its_thread_ends_with_the_block(self, rig: Rig):
-        """It is the sampler's, which learns a moment later that nobody asks any more."""
+        """The thread belongs to the sampler, which notices a moment later that the client is gone."""
         with rig.make():
             threads = [thread for thread in threading.enumerate() if thread.name == "meter jetson"]
         assert threads
@@ -100,7 +100,7 @@ def test_who_does_not_answer_is_named(tmp_path: Path):
 
 
 def test_it_serves_the_socket_that_systemd_opened(tmp_path: Path):
-    """As bitfleet-sensors.service has it: the socket is the program's third."""
+    """As in bitfleet-sensors.service, the socket is file descriptor 3."""
     path = str(tmp_path / "sensors")
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(path)
@@ -116,7 +116,7 @@ def test_it_serves_the_socket_that_systemd_opened(tmp_path: Path):
 
 
 def test_a_sampler_that_has_yet_to_start_is_waited_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    """systemd holds its socket and starts it with the first question, on a board that is busy booting."""
+    """systemd holds the socket and starts the sampler on the first request, while the board is still booting."""
     monkeypatch.setattr(served, "ANSWER_S", 0.05)
     description = served.describe(Description("late", Accuracy.RAIL, 1.0, 1.0, "board"))
     with socket.socket(socket.AF_UNIX) as listener:

@@ -1,4 +1,4 @@
-"""What a piece of work took: measured where the meter saw all of it, else modelled, and never silently."""
+"""The energy of a piece of work is measured if the meter covered all of it, and otherwise labelled as modelled."""
 
 from dataclasses import dataclass, field
 
@@ -10,7 +10,7 @@ from protocol.messages import EnergySource
 
 @dataclass
 class _Script(Passive):
-    """A meter that says what it is told to."""
+    """A meter that returns scripted readings."""
 
     says: list[Reading | MeterError]
     description: Description = field(default=Description("script", Accuracy.RAIL, 1.0, 10.0, "nothing real"))

@@ -1,4 +1,4 @@
-"""Sums that can be checked by hand, and everything a sensor might say instead of the truth."""
+"""Sums that can be checked by hand, and all the wrong values that a sensor might return."""
 
 import math
 
@@ -10,7 +10,7 @@ from edge.meters.base import MeterError
 from edge.meters.sampled import Differences, Trapezoid
 
 RANGE_UJ = 262_143_328_850
-"""Of a desktop processor: 2³² steps of 61 µJ, less one."""
+"""The counter range of a desktop processor: 2³² − 1 steps of 61 µJ."""
 
 
 def trapezoid() -> Trapezoid:

@@ -1,4 +1,4 @@
-"""Sysfs as kernels lay it out, as files in a folder. Names, labels and units are those of real boards."""
+"""Sysfs trees as plain files in a folder. Names, labels and units are those of real boards."""
 
 from pathlib import Path
 
@@ -11,7 +11,7 @@ def write(folder: Path, **files: object) -> Path:
 
 
 def orin_nano(sysfs: Path, number: int = 1, *, mv: int = 5080, ma: int = 1000) -> Path:
-    """JetPack 5 and 6: driver ina3221. The chip beside it, and channel 7, the sum of the shunts, are there too."""
+    """JetPack 5 and 6: driver ina3221. Includes an unrelated chip, and channel 7, which sums the shunts."""
     hwmon = sysfs / "class/hwmon"
     write(hwmon / "hwmon0", name="thermal-fan-est")
     return write(
@@ -33,7 +33,7 @@ def orin_nano(sysfs: Path, number: int = 1, *, mv: int = 5080, ma: int = 1000) -
 
 
 def nano(sysfs: Path, *, mw: int = 2444) -> Path:
-    """JetPack 4: driver ina3221x. The board is not the first channel of every module."""
+    """JetPack 4: driver ina3221x. On some modules, the board's total is not the first channel."""
     return write(
         sysfs / "bus/i2c/drivers/ina3221x/6-0040/iio:device0",
         name="ina3221x",
@@ -49,7 +49,7 @@ def nano(sysfs: Path, *, mw: int = 2444) -> Path:
 
 
 def agx_xavier(sysfs: Path) -> None:
-    """JetPack 4: two chips, no rail for the whole."""
+    """JetPack 4: two chips, and no rail for the total."""
     first = sysfs / "bus/i2c/drivers/ina3221x/1-0040/iio:device0"
     second = sysfs / "bus/i2c/drivers/ina3221x/1-0041/iio:device1"
     write(
@@ -73,7 +73,7 @@ def agx_xavier(sysfs: Path) -> None:
 
 
 def agx_orin(sysfs: Path) -> None:
-    """JetPack 5: two chips; the rail of the memory hangs behind VIN_SYS_5V0."""
+    """JetPack 5: two chips. The memory rail is downstream of VIN_SYS_5V0."""
     hwmon = sysfs / "class/hwmon"
     write(
         hwmon / "hwmon3",
@@ -99,7 +99,7 @@ def agx_orin(sysfs: Path) -> None:
 
 
 def rapl(sysfs: Path, number: int = 0, *, package_uj: int = 1000, dram_uj: int | None = 500) -> Path:
-    """A package with core and, on servers, DRAM; the same under mmio as laptops have; psys beside it."""
+    """A package with core and, on servers, DRAM; the same package under mmio, as on laptops; and psys."""
     powercap = sysfs / "class/powercap"
     package = write(
         powercap / f"intel-rapl:{number}",

@@ -23,7 +23,7 @@ def one_thread() -> None:
 
 @pytest.fixture(scope="module", params=kernel.available())
 def each_kernel(request: pytest.FixtureRequest) -> Iterator[None]:
-    """Quantizers with every kernel that there is, one after the other."""
+    """Run the test once for each available quantizer kernel."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(kernel, "chosen", lambda: kernel.available()[request.param])
         yield
@@ -38,7 +38,7 @@ def instructions(request: pytest.FixtureRequest) -> Iterator[None]:
 
 @pytest.fixture
 def rough_steps(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Calibration compares a twelfth of the steps, for tests that need fitting ones and not the best."""
+    """Make calibration try only a twelfth of the steps, for tests that do not need the best ones."""
     monkeypatch.setattr(step_search, "_FRACTIONS", step_search._FRACTIONS[::12])
 
 

@@ -1,4 +1,4 @@
-"""First steps: no other step nearby errs less."""
+"""Initial steps have a smaller error than any nearby step."""
 
 import numpy as np
 import pytest

@@ -1,4 +1,4 @@
-"""Moments over batches are those of all values at once."""
+"""Moments accumulated over batches equal those of all values together."""
 
 import numpy as np
 import torch

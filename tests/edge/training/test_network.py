@@ -38,7 +38,7 @@ CASES = [
     if not (architecture.nested and name.startswith("W16"))
 ]
 HALF = [(table, name) for row, table in enumerate(SMALL) for name in PRECISIONS[row % 2 :: 2] if (table, name) in CASES]
-"""Each table and each precision, with half of the others."""
+"""Each network and each precision is combined with half of the others."""
 
 
 @pytest.mark.parametrize(("table", "name"), CASES)
@@ -188,7 +188,7 @@ def test_what_no_later_layer_reads_is_let_go(digits: Dataset) -> None:
 
 @pytest.mark.parametrize("channels", [4, 8, 12])
 def test_a_strided_1x1_convolution_has_the_gradients_of_its_definition(channels: int) -> None:
-    """The kernel torch would take for narrow inputs wrote past its buffer (oneDNN issue 6035)."""
+    """The kernel that torch picks for narrow inputs wrote past its buffer (oneDNN issue 6035)."""
     layer = Layer("p", Kind.CONV, ("input",), (channels, 8, 8), (8, 4, 4), kernel=1, stride=2)
     x = torch.randn(2, channels, 8, 8, generator=torch.Generator().manual_seed(0))
     weight = torch.randn(8, channels, 1, 1, generator=torch.Generator().manual_seed(1), requires_grad=True)

@@ -1,4 +1,4 @@
-"""What is trained is what is shipped: the fake-quantized network against the exporter's integer reference."""
+"""The trained network is the shipped one: fake quantization is compared with the exporter's integer reference."""
 
 import numpy as np
 import pytest
@@ -39,18 +39,21 @@ SMALL = {
 }
 PRECISIONS = ("W8A8", "W2A8", "W1A8", "W4A4", "W1A4", "W3A3", "W2A2", "W1A1")
 HALF = [(table, name) for row, table in enumerate(SMALL) for name in PRECISIONS[row % 2 :: 2]]
-"""Each table and each precision, with half of the others."""
+"""Each network and each precision is combined with half of the others."""
 SPREAD = frozenset(
     {Role.GAMMA, Role.BETA, Role.BIAS, Role.SHIFT_IN, Role.SHIFT_OUT, Role.SLOPE, Role.ACTIVATION_OFFSET}
 )
 
 BESIDE = 1e-4
-"""Of a level: the exporter folds normalisation into one float32 factor, so that a value this near to a boundary may
-cross it. Many can lie there at once, where the factor happens to be a sixth."""
+"""A tolerance, as a fraction of a level.
+
+The exporter folds normalisation into one float32 factor, so a value this close to a boundary may cross it. That can
+affect many values if the factor happens to be a sixth.
+"""
 
 
 def settled(architecture: Architecture, precision: Precision, pictures: torch.Tensor) -> Tensors:
-    """A fresh model with steps and moments that fit the pictures, gains of both signs, and offsets that are none."""
+    """A fresh model with steps and moments fitted to the pictures, gains of both signs, and non-zero offsets."""
     tensors = initial_tensors(architecture, precision, seed=3)
     rng = np.random.default_rng(4)
     for spec in architecture.tensors(precision):
@@ -74,7 +77,7 @@ def test_each_layer_computes_what_the_exported_one_does(table: str, name: str, d
     codings = integer_numbers(architecture, precision, tensors).codings
 
     def compare(layer: Layer, x: torch.Tensor) -> torch.Tensor:
-        """Judge a layer, then hand the reference's output on, so that the next is judged on equal inputs."""
+        """Compare a layer, then pass on the reference's output, so that the next layer gets identical inputs."""
         step = step_of(network.value(layer.scale, Role.ACTIVATION_LOG_STEP))
         codes = (network.activate(layer, x) / step).round().numpy()
         levels = (x / step).numpy()
@@ -114,7 +117,7 @@ def test_both_name_the_same_class(table: str, name: str, digits: Dataset) -> Non
         ours = Network(architecture, precision, tensors)(torch.from_numpy(digits.pictures_NCHW)).argmax(1).numpy()
     theirs = IntegerNetwork.of(architecture, precision, tensors).logits(digits.pictures_NCHW).argmax(1)
     assert len(np.unique(theirs)) > 1
-    assert (ours == theirs).mean() >= 0.99  # an untrained network decides by little
+    assert (ours == theirs).mean() >= 0.99  # an untrained network has small margins
 
 
 @pytest.mark.parametrize("table", SMALL)

@@ -1,4 +1,4 @@
-"""The inner loops of the quantizers: the compiled ones give the bits of the plain ones, and touch no memory beyond."""
+"""The quantizers' compiled inner loops match the plain ones in every bit, and stay within their buffers."""
 
 import os
 from typing import Any, ClassVar
@@ -15,7 +15,7 @@ from protocol.precision import activation_range
 from protocol.weights import NESTED_BITS
 
 SIZES = st.one_of(st.integers(1, 70), st.integers(4000, 9000))
-"""Within one piece of every loop, and across several."""
+"""Sizes that fit into one block of each loop, and sizes that span several."""
 SEEDS = st.integers(0, 2**32 - 1)
 GRIDS = [*(Grid.own(bits) for bits in (1, 2, 3, 4, 5, 6, 7, 8, 16)), *(Grid.nested(bits) for bits in NESTED_BITS)]
 
@@ -46,9 +46,7 @@ class TestNative:
             several.append((levels, trace))
         (levels, trace), (expected, marks) = several
         assert torch.equal(levels, expected)
-        assert (
-            int((trace.int() - marks.int()).abs().max()) <= 1
-        )  # one of them may round once where the other does twice
+        assert int((trace.int() - marks.int()).abs().max()) <= 1  # one may round once where the other rounds twice
         assert torch.equal(trace.abs() == twin.CLIPPED, marks.abs() == twin.CLIPPED)
 
     @given(SIZES, SEEDS)

@@ -1,4 +1,4 @@
-"""Weights: codes equal the shared definition bit for bit, gradients those of plain versions in three lines."""
+"""Weight codes equal the shared definition bit for bit, and gradients match those of three-line plain versions."""
 
 from math import sqrt
 
@@ -81,7 +81,7 @@ def test_full_width_leaves_weights_alone() -> None:
 
 
 def plain_weight(weight: torch.Tensor, log_step: torch.Tensor, bits: int) -> torch.Tensor:
-    """LSQ as its paper's pseudo-code has it: clip, round straight through, multiply."""
+    """LSQ as in its paper's pseudo-code: clip, round straight through, multiply."""
     step, limit = log_step.exp().view(-1, 1, 1, 1), precision.max_code(bits)
     position = (weight / step).clamp(-limit, limit)
     codes = 2 * torch.floor(position / 2) + 1 if bits == 2 else position.round()

@@ -1,4 +1,4 @@
-"""Activations: levels as the integer network stores them, gradients those of plain versions in three lines."""
+"""Activation levels match the integer network's, and gradients match those of three-line plain versions."""
 
 from math import sqrt
 
@@ -28,7 +28,7 @@ def direction(like: torch.Tensor) -> torch.Tensor:
 
 
 def plain(x: torch.Tensor, log_step: torch.Tensor, low: int, high: int) -> torch.Tensor:
-    """LSQ as its paper's pseudo-code has it: clip, round straight through, multiply."""
+    """LSQ as in its paper's pseudo-code: clip, round straight through, multiply."""
     step = log_step.exp()
     position = (x / step).clamp(low, high)
     return (position + (position.round() - position).detach()) * step
@@ -46,7 +46,7 @@ def plain_with_offset(x: torch.Tensor, log_step: torch.Tensor, offset: torch.Ten
 def assert_close_gradients(
     fused: torch.Tensor, expected: torch.Tensor, x: torch.Tensor, others: tuple[torch.Tensor, ...], scale: float
 ) -> None:
-    """Those of values are equal; those of steps as close as a rounding error kept in one byte allows."""
+    """Gradients of values must be equal. Those of steps may differ by a rounding error that is stored in one byte."""
     torch.testing.assert_close(fused, expected, rtol=1e-5, atol=1e-6)
     upstream = direction(x)
     ours = torch.autograd.grad(fused, (x, *others), upstream)
@@ -54,7 +54,7 @@ def assert_close_gradients(
     torch.testing.assert_close(ours[0], theirs[0], rtol=1e-5, atol=1e-6)
     step = step_of(others[0].detach())
     worst = float(upstream.abs().sum() * step) / KEPT * scale
-    usual = 4 * float(upstream.norm() * step) / KEPT * scale  # errors of either sign, so that they grow as the root
+    usual = 4 * float(upstream.norm() * step) / KEPT * scale  # errors of both signs add up like a random walk
     assert usual < worst / 2
     for mine, his in zip(ours[1:], theirs[1:], strict=True):
         assert float((mine - his * scale).abs()) <= usual

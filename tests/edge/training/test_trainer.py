@@ -1,4 +1,4 @@
-"""Local training on real digits: it learns, it repeats itself bit for bit, it says when it cannot."""
+"""Local training on real digits learns, is reproducible bit for bit, and reports failures."""
 
 from dataclasses import replace
 

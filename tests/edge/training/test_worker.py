@@ -1,4 +1,4 @@
-"""The trainer as a real child process: it answers, stays, obeys its limits and never outlives its parent."""
+"""The trainer as a real child process: it answers, stays alive, obeys its limits and never outlives its parent."""
 
 import os
 import signal

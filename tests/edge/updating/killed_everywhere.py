@@ -1,7 +1,7 @@
-"""Updates an agent again and again, each time killed at the next change of a file; run by `test_killed.py`.
+"""Updates an agent repeatedly, and kills it one file change later each time. `test_killed.py` runs it.
 
-Before every change that Python makes (its audit hook tells) there is one child that dies there. Afterwards the launcher
-decides, as after a power cut. Prints how many deaths there were.
+An audit hook reports every file change, and one child dies before each of them. The launcher then picks a slot, as
+after a power cut. Prints the number of kills.
 """
 
 import importlib.util
@@ -31,7 +31,7 @@ def changes(event: str, arguments: tuple[Any, ...]) -> bool:
 
 
 def dies(act: Callable[[], object], number: int) -> bool:
-    """Whether a child that does `act` comes as far as change `number`, and is killed there."""
+    """Whether a child that runs `act` reaches change `number`, where it is killed."""
     child = os.fork()
     if child == 0:
         seen = count(1)
@@ -47,7 +47,7 @@ def dies(act: Callable[[], object], number: int) -> bool:
 
 
 def launcher(board: Board) -> Any:
-    """The launcher's functions, knowing this board's folders."""
+    """Load the launcher's functions for this board's folders."""
     spec = importlib.util.spec_from_file_location("launch", LAUNCHER)
     assert spec is not None
     assert spec.loader is not None
@@ -58,7 +58,7 @@ def launcher(board: Board) -> Any:
 
 
 def as_before(board: Board) -> Iterator[int]:
-    """Numbers from 1, with the board's folders each time as they were at first."""
+    """Count from 1, and restore the board's folders before each number."""
     before = board.folder.with_name("before")
     shutil.copytree(board.folder, before, symlinks=True)
     for number in count(1):
@@ -68,7 +68,7 @@ def as_before(board: Board) -> Iterator[int]:
 
 
 def offered(board: Board, folder: Path) -> AgentOffer:
-    """A newer agent, downloaded already."""
+    """A newer agent that is already downloaded."""
     write_slot(folder / "newer", "1.1")
     data = bundle(folder / "newer")
     digest = sha256(data).digest()
@@ -77,7 +77,7 @@ def offered(board: Board, folder: Path) -> AgentOffer:
 
 
 def while_it_is_installed(folder: Path) -> int:
-    """The agent before runs on, and takes the offer up again; or the newer one is tried, whole."""
+    """Either the old agent keeps running and accepts the offer again, or the complete new one gets its trial."""
     board = Board(folder / "board")
     offer = offered(board, folder)
     for number in as_before(board):
@@ -90,7 +90,7 @@ def while_it_is_installed(folder: Path) -> int:
         else:
             assert (slot, role) == (board.lib / "slot", "proven")
             assert board.updater().wants(offer)
-            if number % 7 == 0:  # each takes a process for the self-test
+            if number % 7 == 0:  # each needs a process for the self-test
                 board.updater().install(offered(board, folder))
                 assert launcher(board).chosen(serves=True)[1] == "trial"
         if not died:
@@ -100,7 +100,7 @@ def while_it_is_installed(folder: Path) -> int:
 
 
 def while_it_proves_itself(folder: Path) -> int:
-    """Either of the two runs on; the one before knows that the other failed."""
+    """One of the two agents keeps running. If it is the old one, it knows that the new one failed."""
     board = Board(folder / "board")
     offer = offered(board, folder)
     board.updater().install(offer)

@@ -10,7 +10,7 @@ TESTS = HERE.parent.parent
 
 
 def test_whenever_it_is_killed_an_agent_runs_that_is_whole(tmp_path: Path) -> None:
-    """BF-085: the one before, or one on trial that is left again by itself; nothing has to be repaired."""
+    """BF-085: either the previous agent runs, or one on trial that is abandoned automatically. Nothing needs repair."""
     path = os.pathsep.join([str(TESTS.parent), str(TESTS)])
     done = subprocess.run(
         [sys.executable, str(HERE / "killed_everywhere.py"), str(tmp_path)],

@@ -1,4 +1,4 @@
-"""The launcher as the service manager runs it; what it starts only says who it is."""
+"""The launcher as the service manager runs it, with agents that only print their name."""
 
 import os
 import signal
@@ -31,7 +31,7 @@ def test_the_one_that_proved_itself_runs(board: Board) -> None:
 def test_one_that_does_not_fit_any_more_gives_way_to_the_systems_own(
     board: Board, version: str, python: str | None
 ) -> None:
-    """As after an upgrade of the package, or of the operating system."""
+    """This happens after an upgrade of the package or the operating system."""
     write_slot(board.slots / "a", version, **({"python": python} if python else {}))
     board.link("current", "a")
     assert board.says("run") == "proven slot run"
@@ -64,7 +64,7 @@ def test_after_five_short_lives_the_systems_own_agent_helps(board: Board) -> Non
     board.link("current", "a")
     assert [board.says("run").split()[0] for _ in range(6)] == ["proven"] * 5 + ["rescue"]
     assert board.says("doctor") == "proven a doctor"
-    (board.slots / "starts").unlink()  # as one does that has lived for a minute
+    (board.slots / "starts").unlink()  # like an agent that has run for a minute
     assert board.says("run") == "proven a run"
 
 

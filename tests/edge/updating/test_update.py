@@ -1,4 +1,4 @@
-"""Agents that replace each other on a device: real processes under the real launcher, from offer to proof."""
+"""Agent updates with real processes under the real launcher, from the offer to a successful trial."""
 
 import json
 import os
@@ -47,7 +47,7 @@ def service(board: Board, config: Path) -> Iterator[None]:
 
 
 def write_agent(slot: Path, version: str) -> None:
-    """This repository's agent as a slot; what else it needs is installed beside the interpreter."""
+    """Install this repository's agent as a slot. Its libraries come from the interpreter's environment."""
     write_slot(slot, version)
     for package in ("edge", "protocol"):
         shutil.copytree(ROOT / package, slot / "site" / package, dirs_exist_ok=True)
@@ -63,7 +63,7 @@ def offer(aggregator: ScriptedAggregator, slot: Path, version: str, build: str) 
 
 
 def test_from_one_that_keeps_dying_over_one_that_does_not_start_to_one_that_works(tmp_path: Path) -> None:
-    """BF-083, BF-085: all the while there is an agent that can be reached, and at last a better one."""
+    """BF-083, BF-085: an agent is reachable the whole time, and the update finally succeeds."""
     board = Board(tmp_path / "board")
     write_agent(board.lib / "slot", "1.0")
     write_slot(board.slots / "b", "1.0", code=DIES)
@@ -96,7 +96,7 @@ def test_from_one_that_keeps_dying_over_one_that_does_not_start_to_one_that_work
             assert (birth.agent, birth.failed_attempt, birth.failure) == (b"", 1, SILENT)
 
             write_agent(tmp_path / "works", "1.2")
-            data.unlink()  # on trial there is no time to count pictures
+            data.unlink()  # an agent on trial has no time to count pictures
             works = offer(aggregator, tmp_path / "works", "1.2", birth.build)
             birth = aggregator.wait_for(Birth, lambda birth: birth.agent == works.digest)
             assert birth.samples == 6

@@ -1,4 +1,4 @@
-"""What a device takes for its next agent, and what it says of the rest."""
+"""Which agent updates a device accepts, and how it reports the others."""
 
 import random
 from dataclasses import replace
@@ -28,7 +28,7 @@ UNSEEN = AgentOffer("1.1", BUILD, NOTHING, 1, sign_release(RELEASE_KEY, NOTHING)
 
 @pytest.fixture
 def board(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Board:
-    monkeypatch.setenv("PYTHONPATH", "")  # `Board.updater` sets it; here, so that it is as before afterwards
+    monkeypatch.setenv("PYTHONPATH", "")  # `Board.updater` sets it; this restores it afterwards
     return Board(tmp_path / "board")
 
 
@@ -56,7 +56,7 @@ def newer(folder: Path, version: str = "1.1", **others: str) -> bytes:
     ids=["another key", "another board", "an older release", "no version"],
 )
 def test_what_is_no_release_for_this_device_is_not_even_fetched(board: Board, change: dict[str, str], why: str) -> None:
-    """BF-083 to BF-085: nobody answers at the aggregator's address, and nobody is asked."""
+    """BF-083 to BF-085: the aggregator is unreachable, and the device does not contact it."""
     updater = board.updater()
     with pytest.raises(BundleRejected, match=why):
         updater.install(replace(UNSEEN, **change))
@@ -66,7 +66,7 @@ def test_what_is_no_release_for_this_device_is_not_even_fetched(board: Board, ch
 
 
 def test_what_was_signed_counts_not_what_was_said(board: Board, tmp_path: Path) -> None:
-    """BF-085: an old release under a new name, as somebody could offer it who has taken over the aggregator."""
+    """BF-085: an attacker who controls the aggregator could offer an old release under a new name."""
     offer = offered(board, newer(tmp_path, "0.9"), version="1.1")
     with pytest.raises(BundleRejected, match=r"0\.9 is older than 1\.0"):
         board.updater().install(offer)
@@ -80,7 +80,7 @@ def test_what_was_signed_counts_not_what_was_said(board: Board, tmp_path: Path) 
     ],
 )
 def test_one_that_fails_its_self_test_never_runs(board: Board, tmp_path: Path, code: str, why: str) -> None:
-    """As with a library that is not made for the board's processor."""
+    """This happens if a library was built for another processor."""
     updater = board.updater()
     with pytest.raises(BundleRejected, match=why):
         updater.install(offered(board, newer(tmp_path, self_test=code)))
@@ -140,7 +140,7 @@ def test_a_device_without_a_release_key_takes_nothing_and_says_so(board: Board) 
 
 
 def test_the_doctor_tells_what_became_of_newer_agents(board: Board) -> None:
-    """And writes nothing: it may be root who asks, on a device whose agent has yet to start."""
+    """It also writes nothing, since root may run it before the agent's first start."""
     board.slots.rmdir()
     slots = board.updater().slots
     assert slots is not None

@@ -1,4 +1,4 @@
-"""Steps against the trainer's search, moments by hand and by law, the walk against the references."""
+"""Steps are compared with the trainer's search, moments with hand calculations, and the walk with the references."""
 
 from collections.abc import Callable
 from typing import Any
@@ -50,7 +50,7 @@ def test_no_other_step_tried_has_less_error() -> None:
 
 
 def test_a_sample_sees_every_column() -> None:
-    """At even distances, with sizes that are powers of two, it would see column 0 alone, where here is little."""
+    """With a fixed stride and sizes that are powers of two, it would see only column 0, whose values are small here."""
     values = np.random.default_rng(0).uniform(0, 9, (SAMPLE // 16, 32, 16, 2)).astype(np.float32)
     values[:, :, 0] /= 9
     assert best_step(values, 8, signed=False) > 8 / 255
@@ -154,7 +154,7 @@ def test_calibrating_is_repeatable_and_leaves_the_weights_alone(
 
 
 def test_moments_matter_at_few_bits(small: Architecture, make_tensors: MakeTensors, digits: Digits) -> None:
-    """The quantized network as it would be without them is several times as far from the float one."""
+    """Without recalibrated moments, the quantized network is several times further from the float one."""
     weights = Weights(small, (FP32,), make_tensors(small, FP32))
     tensors = calibrated(weights, Precision(2, 8), digits[0][:100])
     lent = {n: weights.tensors[n] if n.endswith((".mean", ".variance")) else v for n, v in tensors.items()}

@@ -1,4 +1,4 @@
-"""Weights rounded for their inputs, against rounding each by itself and against the best choice that there is."""
+"""Input-aware rounding of weights, compared with rounding each weight separately and with the optimum."""
 
 from collections.abc import Callable
 from itertools import product
@@ -37,7 +37,7 @@ def nearest(weight_OX: Values, step_O: Values, bits: int) -> Values:
 
 
 def change(weight_OX: Values, instead_OX: Values, inputs_PX: Values) -> Values:
-    """Of each output's sums, squared."""
+    """Return the squared change of each output's sums."""
     return np.square(inputs_PX @ (weight_OX - instead_OX).T).sum(axis=0)
 
 
@@ -92,7 +92,7 @@ def test_pictures_that_hardly_differ_will_do(small: Architecture, make_tensors: 
 
 
 def test_weights_stay_where_pictures_do_not_suffice(small: Architecture, make_tensors: MakeTensors) -> None:
-    """A single picture shows the first convolution a window for each pixel, and the last ones hardly any."""
+    """A single picture gives the first convolution one window per pixel, but the last ones hardly any."""
     weights = Weights(small, (FP32,), make_tensors(small, FP32))
     pictures = np.random.default_rng(0).integers(0, 256, (1, *small.input_shape), np.uint8)
     tensors = calibrated(weights, Precision(4, 8), pictures)

@@ -18,7 +18,7 @@ def stored(values: Values, step: float, codes: tuple[int, int]) -> Values:
 
 
 def test_rare_large_values_count_as_much_as_they_are_off() -> None:
-    """One in ten thousand, which a sample would hardly have."""
+    """They are one in ten thousand, so a sample would probably miss them."""
     values = np.abs(np.random.default_rng(0).normal(0, 0.1, 40 * SAMPLE)).astype(np.float32)
     values[::10_000] = 20
     best = best_step(values, 8, signed=False)
@@ -38,7 +38,7 @@ def test_rows_share_the_step_that_is_best_for_all() -> None:
 
 
 def test_what_a_relu_cuts_off_does_not_widen_the_step() -> None:
-    """An addend goes down to -100, where the sum is zero whatever is left of it."""
+    """One addend goes down to -100, where the sum is zero however it is clipped."""
     rng = np.random.default_rng(2)
     left = rng.normal(0, 1, 20_000).astype(np.float32)
     left[::50] = -100

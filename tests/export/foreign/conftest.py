@@ -1,4 +1,4 @@
-"""A network as somebody else might bring it, with moments and gains as after training."""
+"""A third-party network, with moments and gains like those of a trained one."""
 
 from pathlib import Path
 
@@ -11,7 +11,7 @@ from torch import nn
 
 @pytest.fixture(scope="session", autouse=True)
 def _one_thread() -> None:
-    """Small networks on several threads of a busy machine wait for each other many times as long as they compute."""
+    """Use one thread. On a busy machine, several threads spend far more time waiting for each other than computing."""
     torch.set_num_threads(1)
 
 

@@ -1,4 +1,4 @@
-"""From a stranger's checkpoint to a checked integer model, on the command line and with pictures it never saw."""
+"""From a third-party checkpoint to a checked integer model, on the command line, evaluated on unseen pictures."""
 
 import json
 from collections.abc import Callable
@@ -18,7 +18,7 @@ Run = Callable[..., tuple[int, str, str]]
 TRAINING = 1300
 NORMALIZE = f"{MEAN}/{DEVIATION}"
 MOST_LOST = 0.005
-"""Half a point, of what the network gets right at full precision."""
+"""Half a point of the accuracy at full precision."""
 
 
 @dataclass(frozen=True)

@@ -1,4 +1,4 @@
-"""The same network in every form a checkpoint has: our float reference computes what torch computes."""
+"""The same network in every checkpoint format: our float reference must match torch."""
 
 import copy
 import re
@@ -93,14 +93,14 @@ def test_logits_are_torchs_whatever_the_form(small: nn.Module, digits: Digits, t
 
 @dataclass
 class Settings:
-    """Of a training script."""
+    """A training script's settings."""
 
     folder: Path = Path("data")
     rate: float = 0.1
 
 
 class DictConfig(dict[str, Any]):
-    """As omegaconf's, which is not installed here either when somebody adopts the file."""
+    """Stands in for omegaconf's class, which a user who adopts the file may not have installed."""
 
 
 def beside(network: nn.Module) -> dict[str, Any]:
@@ -126,7 +126,7 @@ def beside(network: nn.Module) -> dict[str, Any]:
 
 
 def averaged(network: nn.Module) -> State:
-    """The state of torch's own average of a network, whose weights are all halved here."""
+    """The state of torch's averaged model, here with all weights halved."""
     model = torch.optim.swa_utils.AveragedModel(network)
     return {name: v / 2 if v.is_floating_point() else v for name, v in model.state_dict().items()}
 
@@ -136,7 +136,7 @@ def renamed(state: State, old: str, new: str) -> State:
 
 
 SCRIPTS: dict[str, tuple[Callable[[nn.Module, State], Any], dict[str, Any], str, tuple[str, ...]]] = {
-    # what is saved, arguments of adopt, the weights taken, others there
+    # the saved object, arguments of adopt, the expected weights, other weights in the file
     "timm": (
         lambda n, s: beside(n) | {"state_dict": s, "state_dict_ema": averaged(n)},
         {},
@@ -196,13 +196,13 @@ SCRIPTS: dict[str, tuple[Callable[[nn.Module, State], Any], dict[str, Any], str,
 
 
 def numbered(network: nn.Module) -> State:
-    """As a new model with the parts of a ResNet names them."""
+    """Rename the tensors as a new model assembled from a ResNet's parts would."""
     features = nn.Sequential(*list(network.children())[:-1])
     return nn.ModuleDict({"features": features, "classifier": network.fc}).state_dict()
 
 
 def marked(values: torch.Tensor) -> torch.Tensor:
-    """With an attribute of its own, as weights without decay may have."""
+    """Add a custom attribute, as on weights that are exempt from decay."""
     kept = nn.Parameter(values.clone()) if values.ndim > 1 else values.clone()
     kept.no_decay = True
     return kept

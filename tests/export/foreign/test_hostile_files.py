@@ -1,4 +1,4 @@
-"""Files made to do harm, or damaged: refused, and nothing in them is run."""
+"""Malicious or damaged files are rejected, and no code in them runs."""
 
 import io
 import json
@@ -22,7 +22,7 @@ from export.foreign import read_checkpoint
 
 
 class Shell:
-    """Leaves a trace when it is unpickled by a reader that obeys."""
+    """Leaves a trace if an unsafe reader unpickles it."""
 
     def __init__(self, trace: Path) -> None:
         self.trace = trace
@@ -40,7 +40,7 @@ def archive(path: Path, data: bytes, *, method: int = zipfile.ZIP_STORED, **entr
 
 
 def tensor_pickle(*, offset: Any = 0, shape: Any = (2,), strides: Any = (1,), kind: str = "FloatStorage") -> bytes:
-    """The pickle of {"x": tensor} as torch writes it, with whatever numbers."""
+    """Build the pickle of {"x": tensor} as torch writes it, with arbitrary numbers."""
 
     class Named(pickle.Pickler):
         def persistent_id(self, obj: Any) -> Any:
@@ -78,7 +78,7 @@ def test_a_pickle_that_would_run_something_is_refused_by_its_name(tmp_path: Path
 
 
 def leave(trace: str) -> Path:
-    """A function of a training script, as far as a reader can tell."""
+    """Looks like a training script's function to a reader."""
     Path(trace).touch()
     return Path(trace)
 
@@ -172,7 +172,7 @@ def test_a_damaged_archive_is_named(tmp_path: Path, name: str) -> None:
 
 @pytest.mark.parametrize("suffix", [".pt", ".safetensors", ".npz", ".onnx"])
 def test_any_damaged_bytes_raise_nothing_else(saved: Path, tmp_path: Path, suffix: str) -> None:
-    """Cut anywhere, or a byte changed anywhere: read, or refused with our own error."""
+    """A file that is truncated or changed anywhere is either read or rejected with our own error."""
     small = {"x": torch.arange(6.0).reshape(2, 3)}
     path = tmp_path / f"small{suffix}"
     if suffix == ".pt":

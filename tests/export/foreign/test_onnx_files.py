@@ -1,4 +1,4 @@
-"""ONNX files as torch writes them, with normalisation folded and apart, and as it does not."""
+"""ONNX files as torch writes them, with folded and separate normalisation, and files from other sources."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -24,7 +24,7 @@ Digits = tuple[npt.NDArray[np.uint8], npt.NDArray[np.int64]]
 NONE = Preprocessing()
 SHAPE = (1, 32, 32)
 
-# torch's other exporter needs a package more; this one is deprecated, and says so whenever it is used.
+# torch's other exporter needs an extra package. This one is deprecated, and warns on every use.
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
 
@@ -55,7 +55,7 @@ def test_logits_are_torchs_whether_normalisation_is_folded_or_not(
 
 
 def test_weights_in_a_second_file_are_read(model: ModelProto, tmp_path: Path) -> None:
-    """In the form of torch's exporter since 2.9: names of its own, ReduceMean, Reshape, and weights in `.onnx.data`."""
+    """torch's exporter since 2.9 uses its own names, ReduceMean and Reshape, and stores weights in `.onnx.data`."""
     newer, path = ModelProto(), tmp_path / "a.onnx"
     newer.CopyFrom(model)
     pool, flat = node_of(newer, "GlobalAveragePool"), node_of(newer, "Flatten")

@@ -1,4 +1,4 @@
-"""Normalisation of pictures inside the first layer: exact but for the edges, and what the edges come to."""
+"""Picture normalisation folded into the first layer is exact except at the edges, where its error is known."""
 
 from pathlib import Path
 
@@ -39,7 +39,7 @@ def convolved(weight_OIKK: torch.Tensor, x_NCHW: torch.Tensor) -> torch.Tensor:
 
 
 def test_inside_the_picture_nothing_changes_and_the_border_is_off_as_it_says() -> None:
-    """The law of the file: sums of normalised pictures against sums of pictures as they are."""
+    """Compares the sums of normalised pictures with those of raw pictures."""
     generator = torch.Generator().manual_seed(0)
     weight, pictures = torch.randn(3, 2, 3, 3, generator=generator), torch.rand(5, 2, 8, 8, generator=generator)
     mean_O, variance_O = torch.randn(3, generator=generator).numpy(), np.array([0.5, 1.0, 4.0], np.float32)
@@ -77,7 +77,7 @@ def test_a_mean_of_zero_has_no_border(foreign: nn.Module, saved: Path, digits: D
 def test_with_one_mean_the_whole_network_is_the_same(
     mean: float, most: float, foreign: nn.Module, saved: Path, digits: Digits
 ) -> None:
-    """But for the half of a grey by which 0.3 misses the nearest one, along the edges."""
+    """The only difference is at the edges, where 0.3 is half a grey level from the nearest one."""
     made = adopt(read_checkpoint(saved), Preprocessing((mean,), (DEVIATION,)))
     found = FloatNetwork.of(made.architecture, made.tensors).logits(digits[0][:30])
     expected = logits(foreign, normalised(digits[0][:30], mean=mean))

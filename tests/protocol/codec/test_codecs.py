@@ -207,7 +207,7 @@ def test_a_step_doubles_until_its_levels_fit(values: list[float], step: float) -
 
 
 def test_an_announced_step_is_taken_as_float32_and_zero_is_as_fine_as_fits() -> None:
-    """BF-077: either is in the bytes, so that any decoder of the recipe reads them."""
+    """BF-077: the step is in the payload either way, so any decoder of the recipe can read it."""
     codec = Step(1.0, nearest=True)
     announced, finest = (codec.with_step(step).encode(VALUES, RNG, SEED) for step in (0.1, 0.0))
     assert struct.unpack("<f", announced[:4])[0] == np.float32(0.1)
@@ -232,7 +232,7 @@ def test_an_announced_step_is_taken_as_float32_and_zero_is_as_fine_as_fits() -> 
     ],
 )
 def test_a_step_or_levels_that_are_none_are_refused(step: float, low: int, top: int, refusal: str) -> None:
-    """BF-076, BF-043: the last one for its code 3 of three levels."""
+    """BF-076, BF-043: the last case has code 3 with only three levels."""
     with pytest.raises(Malformed) as caught:
         Step(1.0).read(Reader(struct.pack("<fiB", step, low, top) + b"\x03"), 1, SEED)
     assert caught.value.refusal == refusal
@@ -294,13 +294,13 @@ class EdenContract(CodecContract):
     contracted: float | None = None
 
     def test_the_relative_error_is_that_of_the_paper(self) -> None:
-        """BF-058: within 5 %, on values that are anything but normal."""
+        """BF-058: within 5 %, on values that are far from normally distributed."""
         values_N = (RNG.random(50_000) < 0.05).astype(np.float32) * VALUES[:1] + np.float32(0.01)
         error_N = self.round_trip(values_N) - values_N
         assert (error_N**2).sum() / (values_N**2).sum() == pytest.approx(self.error, rel=0.05)
 
     def test_what_the_codes_stand_for_is_unbiased(self) -> None:
-        """BF-058: over rotations, the mean comes closer as 1/√(their number)."""
+        """BF-058: the error of the mean over n rotations falls as 1/√n."""
         values_N, number = VALUES[:640], 300
         decoded = [
             self.codec.read(Reader(self.codec.encode(values_N, RNG, seed)), 640, seed).values()
@@ -340,14 +340,14 @@ class TestEdenInFeedback(CodecContract):
 
     @pytest.mark.parametrize(("rate", "error"), [(1, 0.363), (2, 0.118), (3, 0.035), (4, 0.0095), (0.1, 0.936)])
     def test_it_leaves_the_smallest_residual(self, rate: float, error: float) -> None:
-        """BF-058: never more than was there, even far below one bit, where the unbiased scale would diverge."""
+        """BF-058: the residual never exceeds the input, even far below one bit, where the unbiased scale diverges."""
         codec, values_N = Eden(rate, contractive=True), RNG.normal(size=40_000).astype(np.float32)
         left_N = values_N - codec.read(Reader(codec.encode(values_N, RNG, SEED)), values_N.size, SEED).values()
         assert (left_N**2).sum() / (values_N**2).sum() == pytest.approx(error, rel=0.05)
 
 
 def test_eden_by_hand() -> None:
-    """BF-058: 64 times one value is √64 of it in the first place that the signs spell, and nothing elsewhere."""
+    """BF-058: 64 equal values rotate to √64 times that value at the position that the signs give, and zeros."""
     values_N = signs(SEED, slice(0, 64)) * np.float32(2)
     data = Eden(2).encode(values_N, RNG, SEED)
     scale = struct.unpack("<f", data[:4])[0]
@@ -407,7 +407,7 @@ class TestStc(CodecContract):
 
     @pytest.mark.parametrize(("share", "bits"), [(0.2, 0.939), (0.05, 0.339), (0.01, 0.0911), (0.0025, 0.0278)])
     def test_it_costs_what_the_tables_say(self, share: float, bits: float) -> None:
-        """BF-074, BF-070: bits a value by the share that is kept."""
+        """BF-074, BF-070: bits per value, by the fraction that is kept."""
         values_N = np.random.default_rng(4).normal(size=1_000_000).astype(np.float32)
         data = Sparse(share, Sign()).encode(values_N, RNG, SEED)
         assert 8 * len(data) / values_N.size == pytest.approx(bits, rel=0.01)
@@ -459,7 +459,7 @@ class TestFedZip(CodecContract):
         assert decoded_N[VALUES.argmax()] == high
 
     def test_the_layout_by_hand(self) -> None:
-        """BF-075, BF-070: three clusters of which zero's is the first, then positions 0 and 3 and what they are."""
+        """BF-075, BF-070: three clusters, the first for zero, then positions 0 and 3 and their clusters."""
         values_N = np.array([-4, 0, 0, 8, 0], dtype=np.float32)
         data = Clusters(0.5, 3).encode(values_N, RNG, SEED)
         assert data == struct.pack("<3f", 0, -4, 8) + bytes([2, 0, 1, 0b0110, 0b10])

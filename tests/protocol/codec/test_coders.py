@@ -1,4 +1,4 @@
-"""The entropy coders: exact on anything, and close to the entropy where their kind can be."""
+"""The entropy coders are lossless on any input, and come as close to the entropy as their method allows."""
 
 import numpy as np
 import pytest
@@ -72,7 +72,7 @@ class TestHuffman(CoderContract):
 
     @pytest.mark.parametrize("symbols", [4, 16, 256])
     def test_unequal_symbols_take_within_a_tenth_of_the_entropy(self, symbols: int) -> None:
-        """BF-071: as far as whole bits can, where no symbol has most of the probability."""
+        """BF-071: as far as whole bits allow, if no symbol has most of the probability."""
         codes_N = np.random.default_rng(0).binomial(symbols - 1, 0.5, 200_000).astype(np.uint8)
         assert ratio(self.coder, codes_N, symbols) <= 1.1
 
@@ -158,7 +158,7 @@ class TestContextCoder(CoderContract):
     coder = ContextCoder(7, LibraryEncoder, LibraryDecoder)
 
     def test_places_in_the_same_columns_take_half_of_what_they_do_anywhere(self) -> None:
-        """BF-100: a hundred columns of a thousand have all that is kept, and nobody is told which."""
+        """BF-100: all kept values are in 100 of 1,000 columns, and the coder is not told which."""
         shares_C = np.where(np.arange(1000) % 10 == 3, 0.2, 0.0)
         codes_N = (np.random.default_rng(2).random((128, 1000)) < shares_C).astype(np.uint8).reshape(-1)
         assert len(ContextCoder(1000).encode(codes_N, 2)) < 0.65 * len(RangeCoder().encode(codes_N, 2))

@@ -1,4 +1,4 @@
-"""Bytes made to harm: bombs that declare more than they hold, and payloads of every recipe with a few bytes changed."""
+"""Malicious bytes: payloads that declare more than they hold, and payloads of every recipe with a few bytes changed."""
 
 from functools import cache, partial
 
@@ -91,7 +91,7 @@ CODED: list[tuple[str, Coder]] = [
 def test_codes_with_changed_bytes_are_codes_or_refused(
     name: str, coder: Coder, count: int, symbols: int, random: "st.DrawFn", data: st.DataObject
 ) -> None:
-    """BF-042: nearer to what an encoder writes than arbitrary bytes ever come."""
+    """BF-042: these are much closer to an encoder's output than random bytes."""
     codes_N = np.array([random.randrange(symbols) ** 2 // symbols for _ in range(count)], dtype=np.uint8)
     changed = mutated(coder.encode(codes_N, symbols), data)
     decoded_N = survives(lambda: coder.decode(Reader(changed), count, symbols))
@@ -99,7 +99,7 @@ def test_codes_with_changed_bytes_are_codes_or_refused(
 
 
 def mutated(data: bytes, draw: st.DataObject) -> bytes:
-    """Some bytes changed, left out, put in or doubled."""
+    """Change, delete, insert or duplicate some bytes."""
     result = bytearray(data)
     for _ in range(draw.draw(st.integers(1, 4))):
         at = draw.draw(st.integers(0, len(result)))
@@ -115,7 +115,7 @@ def mutated(data: bytes, draw: st.DataObject) -> bytes:
 
 @pytest.mark.parametrize("recipe", RECIPES)
 def test_a_tensor_takes_a_few_times_its_own_memory(recipe: str) -> None:
-    """BF-042: as it was encoded, and with every byte behind its head set."""
+    """BF-042: both as encoded, and with all bits after the header set."""
     codec = Recipe.parse(recipe).weights
     values_N = np.random.default_rng(0).normal(size=N).astype(np.float32)
     data = bytes(codec.encode(values_N, np.random.default_rng(0), 1))
@@ -170,14 +170,17 @@ def test_a_payload_takes_a_few_times_the_memory_of_its_table(recipe: str, conten
 
 @pytest.mark.parametrize("recipe", ["fp32", "half", "sign", "uniform:4", "eden:1", "eden:0.5"])
 def test_a_giant_in_a_few_bytes_takes_none_of_its_memory(recipe: str) -> None:
-    """BF-042: 178 million values, most of which the bytes lack. Coders may hold a tensor of zeros in a byte."""
+    """BF-042: 178 million values, most of them missing from the bytes.
+
+    Coders can store a tensor of zeros in one byte.
+    """
     giant = resnet18(width=4, input_shape=(3, 32, 32))
     header = Header(giant.spec, recipe, "W4A8", Content.DELTA, pictures=40)
     packed = msgpack.packb(to_map(header))
     data = b"BF\x01" + len(packed).to_bytes(2, "little") + packed + bytes(10_000)
     survives(partial(read_header, data))  # the table, once
     assert survives(partial(decode, data)) is None
-    assert_bounded(partial(decode, data), 16 * 10_000)  # as many values as half a bit each can be in them
+    assert_bounded(partial(decode, data), 16 * 10_000)  # as many values as fit at half a bit each
 
 
 def _read_group(codec: GroupCodec, data: bytes, sizes_S: Sizes) -> Float32:

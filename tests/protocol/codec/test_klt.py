@@ -37,7 +37,7 @@ def through(step: float, values: np.ndarray) -> tuple[bytes, Float32]:
 
 @pytest.mark.parametrize("values", [LAYERED, LAYERED.T], ids=["wide", "high"])
 def test_only_directions_that_are_there_are_sent(values: np.ndarray) -> None:
-    """BF-102: in numbers that each err by little more than a twelfth of a squared step."""
+    """BF-102: each number's squared error is little more than a twelfth of the squared step."""
     step, numbers = 1.0, 2 * (ROWS + COLUMNS)
     data, decoded = through(step, values)
     assert data[0] == 2
@@ -46,7 +46,7 @@ def test_only_directions_that_are_there_are_sent(values: np.ndarray) -> None:
 
 
 def test_at_equal_bytes_it_errs_less_than_the_largest_values_alone() -> None:
-    """A noisy layer; `sparse` with as many bytes is what it competes with."""
+    """On a noisy layer, compared with `sparse` at the same size."""
     values = LAYERED + 0.3 * RNG.normal(size=LAYERED.shape)
     data, decoded = through(1.0, values)
     kept = 8 * len(data) // 9  # a sign, and eight bits for the place of one in forty
@@ -56,13 +56,13 @@ def test_at_equal_bytes_it_errs_less_than_the_largest_values_alone() -> None:
 
 @given(matrices, st.sampled_from([0.01, 0.3, 5.0]))
 def test_what_is_sent_is_nearer_than_nothing(values: Float32, step: float) -> None:
-    """Error feedback needs no more (Karimireddy et al., 2019): what is left over never grows by being sent."""
+    """This is all that error feedback needs (Karimireddy et al., 2019): sending never increases the residual."""
     _, decoded = through(step, values)
     assert np.square(decoded - values, dtype=np.float64).sum() <= np.square(values, dtype=np.float64).sum()
 
 
 def test_values_are_whole_multiples_of_the_step_in_any_order_of_sums() -> None:
-    """BF-102: as many directions and as large levels as there can be."""
+    """BF-102: with the maximum number of directions, and the largest levels."""
     values = 1000 * RNG.normal(size=(260, 260))
     data, decoded = through(0.001, values)
     number, unit = struct.unpack("<Bf", data[:5])

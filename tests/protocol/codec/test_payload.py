@@ -52,7 +52,7 @@ def test_several_profiles_follow_one_another() -> None:
 
 
 def test_moments_over_no_pictures_are_left_out() -> None:
-    """BF-044: of a network of a hundred thousand parameters they would outweigh an update of a three-hundredth."""
+    """BF-044: for 100,000 parameters, they would be larger than an update that is compressed 300-fold."""
     with_moments, without = HEADER.specs, replace(HEADER, pictures=0).specs
     assert {spec.role for spec in with_moments} - {spec.role for spec in without} == set(MOMENTS)
     assert decode(encode(replace(HEADER, pictures=0), TENSORS, RNG)).tensors.keys() == {spec.name for spec in without}
@@ -111,7 +111,7 @@ def test_the_default_recipe_is_below_a_twenty_fifth_of_fp32() -> None:
 
 
 def test_the_largest_of_all_weights_are_kept_wherever_they_are() -> None:
-    """BF-099: of equal ones the first, and no zeros."""
+    """BF-099: ties go to the first, and zeros are never kept."""
     header = replace(HEADER, recipe="global+topk:0.002+fp32")
     weights = [spec for spec in header.specs if spec.role is Role.WEIGHT]
     first, second, *rest = weights
@@ -227,7 +227,7 @@ def test_deltas_of_side_tensors_take_a_byte_and_absolute_values_two() -> None:
 
 
 def test_tensors_draw_from_words_of_their_own() -> None:
-    """BF-045: equal weights under one seed are rotated differently, and under another seed differently again."""
+    """BF-045: equal weight tensors are rotated differently under one seed, and differently again under another."""
     header = replace(HEADER, recipe="eden:1", seed=5)
     tensors = TENSORS | dict.fromkeys(
         ("layer1.0.conv1.weight", "layer1.0.conv2.weight"), np.ones((4, 4, 3, 3), np.float32)

@@ -1,4 +1,4 @@
-"""Weights of one bit a value, read all at once: what one by one would have given, or what it would have said."""
+"""Reading all one-bit weights together gives the same values and errors as reading them tensor by tensor."""
 
 import numpy as np
 import pytest
@@ -50,7 +50,7 @@ def test_a_run_is_its_tensors(name: str) -> None:
 
 @pytest.mark.parametrize("name", CODECS)
 def test_whatever_one_tensor_refuses_the_run_leaves_alone(name: str) -> None:
-    """Every byte of every tensor's first 12 and last 2 is set to what could be wrong there."""
+    """The first 12 and last 2 bytes of every tensor are each set to values that could be invalid there."""
     codec, data, pieces = CODECS[name], encoded(CODECS[name]), layout(CODECS[name]).pieces
     refused = 0
     for piece in pieces:

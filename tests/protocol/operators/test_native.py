@@ -1,4 +1,4 @@
-"""The kernels in C against their definition in C: as built, under sanitizers, and on the devices' processors."""
+"""The C kernels are compared with their C definition: as built, under sanitizers, and on the devices' processors."""
 
 import re
 import subprocess
@@ -13,17 +13,17 @@ pytestmark = pytest.mark.long
 
 HERE = Path(__file__).parent
 BINDINGS = {"module.c", "onnxruntime.c", "operators.c"}
-"""To Python and ONNX Runtime; the rest is plain C."""
+"""The bindings to Python and ONNX Runtime. The other files are plain C."""
 SANITIZED = ["-O0", "-g", "-fsanitize=address,undefined", "-fno-sanitize-recover=all"]
 WHOLE = 60
-"""Layers of a run at full speed; a fourth of them are wide."""
+"""The number of layers in a run at full speed. A quarter of them are wide."""
 
 Build = Callable[..., Path]
 
 
 @pytest.fixture(params=[BINARY, QUANTIZED])
 def build(request: pytest.FixtureRequest, tmp_path: Path) -> Build:
-    """Compiles the paths of a library with the program that holds them to their definition."""
+    """Compiles a library's kernels together with the program that checks them."""
     library: str = request.param
     kernels = [path for path in sources(library) if path.name not in BINDINGS]
     checker = HERE / f"check{library.rpartition('.')[2]}.c"
@@ -31,7 +31,7 @@ def build(request: pytest.FixtureRequest, tmp_path: Path) -> Build:
     def compile_with(compiler: str, *more: str) -> Path:
         program, checked = tmp_path / "check", tmp_path / "check.o"
         command = [needs(compiler), *flags(library), "-Wall", "-Wextra", "-Werror", f"-I{kernels[0].parent}"]
-        # The program that checks is no kernel: it needs no sanitizer, and at -O2 gcc takes ten seconds for it on ARM.
+        # The checker needs no sanitizer, and at -O2 gcc would take ten seconds to compile it for ARM.
         subprocess.run([*command, "-O1", "-c", "-o", checked, checker], check=True, timeout=120)
         subprocess.run([*command, *more, "-o", program, checked, *kernels, "-lm"], check=True, timeout=120)
         return program
@@ -56,7 +56,7 @@ def test_no_path_reads_or_writes_beyond_its_memory(build: Build) -> None:
 
 
 def test_the_devices_processors_compute_the_same(build: Build) -> None:
-    """The oldest of them, and the first with dot products; `scripts/boards` has more."""
+    """The oldest processor, and the first with dot products; `scripts/boards` covers more."""
     program = build("aarch64-linux-gnu-gcc", "-static")
     for processor in ("cortex-a53", "cortex-a76"):
         spoken = said([needs("qemu-aarch64"), "-cpu", processor, program], 8, 3)

@@ -1,4 +1,4 @@
-"""BF-121 to BF-124: what a helper opens, and what it refuses."""
+"""BF-121 to BF-124: which requests a helper accepts, and which it rejects."""
 
 from collections.abc import Callable
 from dataclasses import replace

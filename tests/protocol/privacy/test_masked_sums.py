@@ -1,4 +1,4 @@
-"""BF-136, BF-137: masked sums over pictures add up to those of all, and nothing of a single device can be read."""
+"""BF-136, BF-137: masked sums add up to the total over all pictures, and reveal nothing about a single device."""
 
 import numpy as np
 import pytest
@@ -73,7 +73,7 @@ def test_nothing_but_whole_payloads_is_read():
 
 
 def test_totals_that_no_pictures_have_are_refused():
-    """As where a device or a helper has sent other numbers than it should."""
+    """This happens if a device or a helper sends wrong numbers."""
     lanes = HEADER.lanes
     with pytest.raises(Malformed, match="over 0 pictures"):
         masked_sums.total_of(np.zeros(lanes.values, np.int64), INPUTS, CLASSES)

@@ -1,4 +1,4 @@
-"""BF-114, BF-115: what is drawn, how often, and what a payload of votes may say."""
+"""BF-114, BF-115: how votes are drawn, their probabilities, and what a payload of votes may contain."""
 
 from dataclasses import replace
 
@@ -44,7 +44,7 @@ def test_leanings_keep_their_limits(values_N, clip, steps_a_clip):
 
 
 def test_votes_follow_their_probabilities():
-    """Every threshold is met exactly: of all 65,536 numbers that 16 bits can be, ½ + k·2⁻¹⁶ of them vote 1."""
+    """Every threshold is exact: of all 65,536 16-bit numbers, a fraction of ½ + k·2⁻¹⁶ vote 1."""
     every = np.arange(1 << 16, dtype="<u2").tobytes()
     for k in (-LARGEST, -1, 0, 1, 777, LARGEST):
         drawn = draw(np.full(1 << 16, k, dtype=np.int16), every)

@@ -1,4 +1,4 @@
-"""scripts/flash as a person uses it, on cards that are files; a board's first boot takes over what it writes."""
+"""scripts/flash as a user runs it, with files as cards. A board's first boot then applies what it wrote."""
 
 import json
 import subprocess
@@ -137,7 +137,7 @@ def test_the_list_for_imager_has_the_checksum_that_it_insists_on(tmp_path: Path)
 
 
 def test_a_batch_has_a_token_for_each_card_and_goes_on_where_it_was(tmp_path: Path) -> None:
-    """From a real aggregator, which lets each device in with its own, into its group."""
+    """The tokens come from a real aggregator, which admits each device to its group."""
     table, out, reader = tmp_path / "cards.csv", tmp_path / "cards", tmp_path / "card"
     image = card(tmp_path / "pi-os.img", PI_OS)
     reader.write_bytes(bytes(9 << 20))

@@ -1,4 +1,4 @@
-"""What must not get onto a card, or into a repository, is refused before anything is written."""
+"""Secrets that must not reach a card or a repository are rejected before anything is written."""
 
 import json
 import re

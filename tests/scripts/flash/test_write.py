@@ -1,4 +1,4 @@
-"""Writing cards: files are the disks, packed images are real, and so is what kernels say of disks."""
+"""Writing cards, with files as disks, real compressed images, and real sysfs layouts."""
 
 import os
 import subprocess
@@ -13,7 +13,7 @@ from flash.write import claimed, opened, verify, write
 from programs import needs
 
 CONTENT = table((0x0C, 2048, 4096), (0x83, 6144, 4096)) + (os.urandom(65_536) * 80)[: 5 * MEGABYTE - 512]
-"""More than one block, and quick to pack."""
+"""More than one block, and quick to compress."""
 
 
 def disk(folder: Path, size: int = 6 * MEGABYTE) -> Path:
@@ -141,7 +141,7 @@ class Machine:
         (self.proc / "swaps").write_text("Filename Type Size Used Priority\n/dev/dm-0 partition 1 0 -2\n")
 
     def add(self, way: str, number: str, sectors: int, device: dict[str, str], **parts: str) -> Path:
-        """A disk below devices, linked from class/block as sysfs has it."""
+        """Add a disk under devices, with a link from class/block, as in sysfs."""
         home = self.sysfs / "devices" / way
         for made in (home, *(home / part for part in parts)):
             (made / "holders").mkdir(parents=True)
@@ -191,7 +191,7 @@ def test_a_partition_or_a_wrong_name_is_refused_with_the_right_one(tmp_path: Pat
 
 
 def test_the_disk_that_this_machine_runs_from_is_refused() -> None:
-    """The real one, by its real /sys and /proc, if it has one."""
+    """Uses this machine's real /sys and /proc, if it runs from a disk."""
     root = Path("/").stat().st_dev
     found = Path(f"/sys/dev/block/{os.major(root)}:{os.minor(root)}")
     if not found.exists():

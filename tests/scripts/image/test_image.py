@@ -1,4 +1,4 @@
-"""What goes into the reference image, as far as it can be looked at without booting it; tests/devices boots it."""
+"""The contents of the reference image, as far as they can be checked without booting it. tests/devices boots it."""
 
 import filecmp
 import subprocess
@@ -67,7 +67,7 @@ def test_systemd_understands_its_units():
     units = sorted(unit for unit in (FILES / "etc/systemd/system").iterdir() if unit.is_file())
     command = [needs("systemd-analyze"), "verify", "--man=no", *units]
     said = subprocess.run(command, capture_output=True, text=True, check=False).stderr
-    # Programs lie in the image, not on this machine.
+    # The programs are in the image, not on this machine.
     assert [line for line in said.splitlines() if "is not executable: No such file" not in line] == []
 
 
@@ -77,7 +77,7 @@ def test_scripts_are_scripts(script: str):
 
 
 def test_nobody_is_phoned():
-    """No time server, name server or mirror of packages is asked unless the network or a person names it."""
+    """No time server, name server or package mirror is contacted unless the network or the user names it."""
     assert "FallbackNTP=\n" in (FILES / "etc/systemd/timesyncd.conf.d/50-bitfleet.conf").read_text()
     assert "FallbackDNS=\n" in (FILES / "etc/systemd/resolved.conf.d/50-bitfleet.conf").read_text()
     root = (HERE / "root.sh").read_text()
