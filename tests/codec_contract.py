@@ -44,7 +44,7 @@ class CodecContract:
         return decoded_N
 
     @given(tensors)
-    def test_what_was_encoded_decodes_to_finite_values_of_the_same_shape(self, values_N: Float32) -> None:
+    def test_encoded_tensors_decode_to_finite_values_of_the_same_shape(self, values_N: Float32) -> None:
         decoded_N = self.round_trip(values_N)
         assert decoded_N.shape == values_N.shape
         assert decoded_N.dtype == np.float32
@@ -58,7 +58,7 @@ class CodecContract:
     def test_the_same_seed_gives_the_same_bytes(self, values_N: Float32) -> None:
         assert self.encode(values_N, 4) == self.encode(values_N, 4)
 
-    def test_the_tensor_that_is_encoded_stays_as_it_is(self) -> None:
+    def test_encoding_does_not_change_the_tensor(self) -> None:
         values_N = np.random.default_rng(2).normal(size=300).astype(np.float32)
         before_N = values_N.copy()
         self.encode(values_N)
@@ -83,7 +83,7 @@ class CodecContract:
         assert np.isfinite(decoded_N).all()
 
     @given(st.integers(0, 1 << 30), st.integers(1, 255))
-    def test_a_flipped_byte_decodes_to_finite_values_or_is_refused(self, position: int, flip: int) -> None:
+    def test_a_flipped_byte_decodes_to_finite_values_or_is_rejected(self, position: int, flip: int) -> None:
         """BF-042, BF-043."""
         data = bytearray(self.encode(np.random.default_rng(3).normal(size=400).astype(np.float32)))
         data[position % len(data)] ^= flip
@@ -92,7 +92,7 @@ class CodecContract:
         except RemoteProtocolError:
             return
 
-    def test_neither_way_needs_more_than_a_few_times_the_memory_of_the_tensor(self) -> None:
+    def test_neither_direction_needs_more_than_a_few_times_the_tensors_memory(self) -> None:
         """BF-042: this catches a decoder that trusts a length field."""
         values_N = np.random.default_rng(5).normal(size=1 << 18).astype(np.float32)
         tracemalloc.start()

@@ -55,19 +55,19 @@ class CoderContract:
         return decoded_N
 
     @given(streams)
-    def test_codes_come_back(self, case: tuple[int, UInt8]) -> None:
+    def test_codes_survive_a_round_trip(self, case: tuple[int, UInt8]) -> None:
         symbols, codes_N = case
         decoded_N = self.round_trip(codes_N, symbols)
         assert decoded_N.dtype == np.uint8
         np.testing.assert_array_equal(decoded_N, codes_N)
 
     @pytest.mark.parametrize("name", AWKWARD)
-    def test_awkward_codes_come_back(self, name: str) -> None:
+    def test_awkward_codes_survive_a_round_trip(self, name: str) -> None:
         codes_N, symbols = AWKWARD[name]
         np.testing.assert_array_equal(self.round_trip(codes_N, symbols), codes_N)
 
     @pytest.mark.parametrize("symbols", [2, 3, 16, 256])
-    def test_blocks_join_without_a_seam(self, symbols: int) -> None:
+    def test_blocks_join_seamlessly(self, symbols: int) -> None:
         codes_N = zipf(200_003, symbols)
         np.testing.assert_array_equal(self.round_trip(codes_N, symbols), codes_N)
 
@@ -90,7 +90,7 @@ class CoderContract:
         assert not count or int(decoded_N.max()) < symbols
 
     @given(st.integers(0, 1 << 30), st.integers(1, 255), st.sampled_from([2, 3, 16]))
-    def test_a_flipped_byte_gives_codes_or_is_refused(self, position: int, flip: int, symbols: int) -> None:
+    def test_a_flipped_byte_gives_codes_or_is_rejected(self, position: int, flip: int, symbols: int) -> None:
         """BF-042."""
         data = bytearray(self.coder.encode(zipf(500, symbols), symbols))
         data[position % len(data)] ^= flip
@@ -100,7 +100,7 @@ class CoderContract:
             return
 
     @given(st.binary(max_size=60))
-    def test_lengths_that_lie_are_refused_before_anything_is_allocated(self, data: bytes) -> None:
+    def test_false_lengths_are_rejected_before_anything_is_allocated(self, data: bytes) -> None:
         """BF-042: memory depends on the requested number of codes, whatever the bytes claim."""
         tracemalloc.start()
         try:

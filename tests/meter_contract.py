@@ -35,14 +35,14 @@ class Rig:
 class MeterContract:
     """Inherit, and give a fixture `rig`."""
 
-    def test_it_says_what_it_is(self, rig: Rig):
+    def test_it_describes_itself(self, rig: Rig):
         what = rig.make().description
         assert what.name
         assert what.includes
         assert 0.0 < what.error_percent <= 20.0
         assert what.rate_hz > 0.0
 
-    def test_its_total_grows_without_holes(self, rig: Rig):
+    def test_its_total_grows_without_gaps(self, rig: Rig):
         with rig.make() as meter:
             readings = [rig.read(meter) for _ in range(5)]
         totals_mj = [reading.total_mj for reading in readings]
@@ -50,19 +50,19 @@ class MeterContract:
         assert totals_mj[-1] > 0.0
         assert {reading.holes for reading in readings} == {0}
 
-    def test_work_that_is_noted_was_seen_already(self, rig: Rig):
+    def test_noting_work_does_not_count_it_twice(self, rig: Rig):
         with rig.make() as meter:
             rig.move()
             meter.note_work(1e12)
             assert rig.read(meter).total_mj < 1e9
 
-    def test_where_it_is_not_there_entering_says_so(self, rig: Rig):
+    def test_a_missing_meter_is_reported_on_entering(self, rig: Rig):
         meter = rig.make()
         rig.break_()
         with pytest.raises(MeterError), meter:
             pytest.fail("entered")
 
-    def test_one_that_vanishes_and_comes_back_has_a_hole_and_keeps_its_total(self, rig: Rig):
+    def test_a_meter_that_vanishes_and_returns_has_a_gap_and_keeps_its_total(self, rig: Rig):
         with rig.make() as meter:
             before = rig.read(meter)
             rig.break_()
@@ -75,7 +75,7 @@ class MeterContract:
             assert after.total_mj >= before.total_mj
             assert rig.read(meter).holes == after.holes
 
-    def test_a_span_over_a_hole_is_modelled_and_one_after_it_is_measured_again(self, rig: Rig):
+    def test_a_span_over_a_gap_is_modelled_and_a_later_one_is_measured_again(self, rig: Rig):
         with rig.make() as meter:
             rig.move()
             over = Span(meter)

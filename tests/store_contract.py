@@ -21,7 +21,7 @@ def filled(where: Path | str) -> None:
 class StoreContract:
     """Inherit, and define a fixture `where` that names a missing or empty database."""
 
-    def test_what_was_committed_is_there_after_reopening(self, where: Path | str) -> None:
+    def test_committed_data_is_there_after_reopening(self, where: Path | str) -> None:
         filled(where)
         for kind in (Store, StoreReader):
             opened = kind(where)
@@ -44,7 +44,7 @@ class StoreContract:
             assert session.get(KeyValue, "x") is None
         store.close()
 
-    def test_transactions_together_are_on_disk_at_the_end_of_all_or_not_at_all(self, where: Path | str) -> None:
+    def test_combined_transactions_are_atomic(self, where: Path | str) -> None:
         store = Store(where)
 
         def write(*names: str) -> None:
@@ -97,7 +97,7 @@ class StoreContract:
             assert session.get_one(Device, "d").reason in {text, text.replace("\0", "␀")}
         store.close()
 
-    def test_another_schema_is_refused_and_named(self, where: Path | str) -> None:
+    def test_another_schema_is_rejected_and_named(self, where: Path | str) -> None:
         store = Store(where)
         with store.engine.begin() as connection:
             connection.exec_driver_sql("UPDATE alembic_version SET version_num = '9'")

@@ -52,7 +52,7 @@ def test_a_device_changes_fleets_is_revoked_replaced_and_leaves(tmp_path: Path) 
     assert "not a member" in edge("leave", "--state", reflashed).stdout
 
 
-def test_a_copied_state_folder_is_named_by_both_devices_and_by_the_aggregator(
+def test_a_copied_state_folder_is_reported_by_both_devices_and_by_the_aggregator(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     folders = [tmp_path / "card", tmp_path / "copy"]

@@ -39,7 +39,7 @@ def children_of(folder: Path) -> list[str]:
     return found
 
 
-def test_the_demo_tells_its_story_and_leaves_no_process(tmp_path: Path) -> None:
+def test_the_demo_runs_to_its_end_and_leaves_no_process(tmp_path: Path) -> None:
     """Uses the embedded broker; tests/chaos and the service's tests also cover Mosquitto."""
     digits, data = handwritten(), tmp_path / "digits.npz"
     np.savez(data, pictures=digits.pictures_NCHW[:900].repeat(4, 2).repeat(4, 3), labels=digits.labels_N[:900])
@@ -115,7 +115,7 @@ def test_control_c_leaves_no_process(tmp_path: Path) -> None:
         (["--broker", "ftp://x"], "broker = 'ftp://x'"),
     ],
 )
-def test_a_wrong_option_is_named(
+def test_a_wrong_option_is_reported(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     capfd: pytest.CaptureFixture[str],

@@ -64,7 +64,7 @@ def printed(program: Typer, *line: str | Path, code: int = 0, **environment: str
 
 @EXAMPLES
 @given(facts=st.fixed_dictionaries(dict.fromkeys(FACTS, TEXTS)), name=NAMES)
-def test_what_a_model_file_says_is_text(
+def test_text_in_a_model_file_is_not_interpreted(
     bare: bytes, tmp_path_factory: pytest.TempPathFactory, facts: dict[str, str], name: str
 ) -> None:
     model = tmp_path_factory.mktemp("model") / name
@@ -138,7 +138,7 @@ def test_settings_are_read_back_as_they_were_written(text: str) -> None:
 
 @settings(derandomize=True, database=None)
 @given(name=TEXTS)
-def test_a_wifi_is_refused_or_called_as_it_is(name: str) -> None:
+def test_a_wifi_name_is_rejected_or_written_unchanged(name: str) -> None:
     try:
         wifi = WiFi(name, "password", "DE")
     except FlashError:

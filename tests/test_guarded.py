@@ -51,7 +51,7 @@ def test_an_agent_joins_by_fingerprint_trains_is_revoked_and_is_cut_off(tmp_path
 
 
 @pytest.mark.parametrize("kind", ["other fleet", "plain", "no token"])
-def test_a_device_that_is_led_astray_says_nothing_and_says_why(tmp_path: Path, kind: str) -> None:
+def test_a_misdirected_device_sends_nothing_and_says_why(tmp_path: Path, kind: str) -> None:
     """BF-096: the token is sent only to a server that the token's authority has certified."""
     with running(config_of(tmp_path)) as (service, http):
         token, url = token_of(http), service.endpoint.http
@@ -74,7 +74,7 @@ def test_a_device_that_is_led_astray_says_nothing_and_says_why(tmp_path: Path, k
         assert http.get("/api/v1/tokens").json()[0]["uses_left"] == 1
 
 
-def test_what_is_forged_replayed_or_anothers_is_refused_and_counted_for_all_to_see(tmp_path: Path) -> None:
+def test_forged_replayed_and_foreign_messages_are_rejected_and_counted(tmp_path: Path) -> None:
     """BF-003, BF-011, BF-016, BF-019, over a real broker: a valid certificate does not make messages trusted."""
     key, other = SigningKey(bytes(32)), SigningKey(bytes(range(32)))
     trust = Trust(tmp_path / "device")
@@ -108,12 +108,12 @@ def test_what_is_forged_replayed_or_anothers_is_refused_and_counted_for_all_to_s
         assert json.loads(said)["refusals"] == expected, "the command line trusts the authority of the folder"
 
 
-def test_the_embedded_broker_is_for_loopback_alone(tmp_path: Path) -> None:
+def test_the_embedded_broker_is_only_for_loopback(tmp_path: Path) -> None:
     with pytest.raises(BrokerError, match="install Mosquitto"), running(config_of(tmp_path, broker="embedded")):
         pass
 
 
-def test_where_an_operator_approves_a_device_waits_for_it(tmp_path: Path) -> None:
+def test_a_device_waits_if_approval_is_required(tmp_path: Path) -> None:
     """BF-097. This runs without TLS, as on loopback."""
     asked = {"device": "pi-1", "public_key": SigningKey(bytes(32)).public.raw.hex()}
     with running(config_of(tmp_path, broker="embedded", tls="off", approve="manual")) as (_, http):

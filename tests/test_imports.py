@@ -51,27 +51,27 @@ def test_imports_that_point_up_are_caught(tmp_path: Path) -> None:
     assert missed == [], result.stdout
 
 
-def test_a_question_to_a_running_aggregator_loads_no_server_and_no_solver() -> None:
+def test_a_query_to_a_running_aggregator_loads_no_server_and_no_solver() -> None:
     """Otherwise every command, even `--help`, would take seconds."""
     loads = "import sys, aggregator.cli; print(*sys.modules)"
     loaded = subprocess.run([sys.executable, "-c", loads], cwd=ROOT, capture_output=True, text=True, check=True)
     assert {"fastapi", "onnx", "onnxruntime", "scipy", "sqlalchemy"}.isdisjoint(loaded.stdout.split())
 
 
-def test_a_service_keeps_no_memory_for_a_solver_that_most_fleets_never_ask() -> None:
+def test_a_service_does_not_load_the_solver_until_it_is_needed() -> None:
     loads = "import sys, aggregator.service; print(*sys.modules)"
     loaded = subprocess.run([sys.executable, "-c", loads], cwd=ROOT, capture_output=True, text=True, check=True)
     assert "scipy" not in loaded.stdout.split()
 
 
-def test_an_agent_keeps_no_memory_for_what_people_ask_of_it() -> None:
+def test_an_agent_does_not_load_the_libraries_of_interactive_commands() -> None:
     """It needs none of these while it is idle, which is most of the time."""
     loads = "import sys, edge.cli; print(*sys.modules)"
     loaded = subprocess.run([sys.executable, "-c", loads], cwd=ROOT, capture_output=True, text=True, check=True)
     assert {"typer", "rich", "PIL", "cryptography.x509", "onnxruntime", "torch"}.isdisjoint(loaded.stdout.split())
 
 
-def test_a_trainer_keeps_no_memory_for_a_compiler() -> None:
+def test_a_trainer_does_not_load_torchs_compiler() -> None:
     """torch loads its compiler as soon as one of its optimizers takes a step."""
     step = "step_of('resnet18:width=0.0625,stem=3x3,input=1x8x8,classes=10', 'W4A8', 8)()"
     loads = f"import sys; from edge.training.stepping import step_of; {step}; print(*sys.modules)"

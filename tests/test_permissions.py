@@ -28,7 +28,7 @@ NOTHING = {"name": "ghost", "number": "99", "task": "none", "version": "99", "to
 """Names that do not exist. An authorized caller gets "not found", and no request affects the next."""
 
 
-def test_the_page_is_what_the_code_grants() -> None:
+def test_the_page_matches_what_the_code_grants() -> None:
     assert permissions.PAGE.read_text() == permissions.page(), "run scripts/golden --permissions"
 
 
@@ -108,7 +108,7 @@ def _status(http: httpx.Client, somebody: Somebody, route: APIRoute) -> int:
 
 @needs_mosquitto
 @pytest.mark.parametrize("who", permissions.WHO)
-def test_members_alone_reach_the_broker(fleet: tuple[httpx.Client, str, dict[str, Somebody]], who: str) -> None:
+def test_only_members_reach_the_broker(fleet: tuple[httpx.Client, str, dict[str, Somebody]], who: str) -> None:
     """tests/aggregator/test_access.py checks their rights for each topic."""
     _, broker, people = fleet
     refusal = certificate_rejected(BrokerUrl.parse(broker), people[who].trust.broker(FLEET))

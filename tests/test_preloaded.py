@@ -33,7 +33,7 @@ def test_a_program_has_its_own_folder_environment_arguments_and_exit_code(comman
     assert (done.returncode, done.stderr) == (3, "complaint\n")
 
 
-def test_it_is_killed_as_any_child(command: list[str]) -> None:
+def test_it_can_be_killed_like_any_child(command: list[str]) -> None:
     pipes = {"stdin": preloaded.subprocess.DEVNULL, "stdout": preloaded.subprocess.PIPE}
     with preloaded.Popen([*command, "stay"], env={"COLOUR": ""}, **pipes) as process:
         assert process.stdout.readline()

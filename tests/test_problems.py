@@ -31,7 +31,7 @@ def problems_of(http: httpx.Client) -> dict[str, str]:
     return {each["kind"]: each["summary"] for each in http.get("/api/v1/problems").json()["problems"]}
 
 
-def test_a_misconfigured_agent_and_a_killed_one_are_named(tmp_path: Path) -> None:
+def test_a_misconfigured_agent_and_a_killed_one_are_reported(tmp_path: Path) -> None:
     (tmp_path / "broken.npz").write_bytes(b"no archive")
     with running(config_of(tmp_path, job={"min_devices": 2})) as (service, http):
 

@@ -33,7 +33,7 @@ def test_commands_have_the_options_that_pages_give_them(
 
 
 @pytest.mark.parametrize("command", [command for command in COMMANDS if command.startswith("scripts/")])
-def test_a_script_is_there_and_knows_its_options(command: str) -> None:
+def test_a_script_exists_and_knows_its_options(command: str) -> None:
     script, *rest = shlex.split(command.partition(" | ")[0], comments=True)
     assert (ROOT / script).stat().st_mode & 0o111
     library = ROOT / "scripts" / "lib"
@@ -46,7 +46,7 @@ def test_a_script_is_there_and_knows_its_options(command: str) -> None:
 
 
 @pytest.mark.parametrize("document", [*PAGES, "CONTRIBUTING.md"])
-def test_every_file_a_document_names_is_there(document: str) -> None:
+def test_every_file_that_a_document_names_exists(document: str) -> None:
     text = (ROOT / document).read_text()
     named = re.findall(r"`((?:protocol|edge|export|aggregator|tests|scripts|docs)/[\w./-]+)`", text)
     missing = [name for name in named if not (ROOT / name).exists()]

@@ -49,7 +49,7 @@ def stored(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_a_fleet_goes_on_with_the_settings_that_it_had(stored: Path) -> None:
+def test_a_fleet_continues_with_the_settings_that_it_had(stored: Path) -> None:
     use_free_ports(stored)
     following = stored_jobs(stored / "aggregator")[MAIN].version + 1
     overrides = {"state_dir": stored / "aggregator", "http_port": 0, "broker_port": 0, "job": {"rounds": following}}
@@ -152,7 +152,7 @@ def test_exported_models_run_and_pass_their_check(stored: Path) -> None:
         assert correct.mean() == pytest.approx(checked["accuracy"])
 
 
-def test_the_fleet_of_a_snapshot_is_made_to_its_end(tmp_path: Path) -> None:
+def test_the_fleet_of_a_snapshot_can_be_created(tmp_path: Path) -> None:
     make(tmp_path)
     version = stored_jobs(tmp_path / "aggregator")[MAIN].version
     assert weights_of(tmp_path).name == f"weights-{version}.bf"

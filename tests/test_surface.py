@@ -57,7 +57,7 @@ def test_an_old_name_gives_the_renamed_object_and_a_warning() -> None:
                 assert getattr(module, old) is getattr(module, new)
 
 
-def test_each_kind_of_thing_that_is_missing_is_named() -> None:
+def test_each_kind_of_thing_that_is_missing_is_reported() -> None:
     lines = list(missing(EARLIER))
     assert len(lines) == len(MISSING), lines
     for line, expected in zip(lines, MISSING, strict=True):

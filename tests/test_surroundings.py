@@ -73,7 +73,7 @@ def test_every_form_of_a_time_zone_reaches_the_server_with_its_summer_time(setti
 
 
 @pytest.mark.parametrize("name", ["", "Mars", "ABC24", "CET-1CEST,M13.9.9,J", "JST-9\n", str(BERLIN)])
-def test_other_text_is_no_time_zone(name: str) -> None:
+def test_other_text_is_not_a_time_zone(name: str) -> None:
     assert zone_of(name) is None
 
 
@@ -123,7 +123,7 @@ def test_one_of_two_equal_power_monitors_can_be_chosen(tmp_path: Path) -> None:
     assert sensor.read() == 5
 
 
-def test_checkpoints_without_checksums_are_read_and_float8_is_named(tmp_path: Path) -> None:
+def test_checkpoints_without_checksums_are_read_and_float8_is_reported(tmp_path: Path) -> None:
     file, weight = tmp_path / "model.pt", torch.ones(2, 1, 1, 1)
     torch.serialization.set_crc32_options(False)
     try:
@@ -160,7 +160,7 @@ def test_a_full_database_is_recognized_and_a_wrong_statement_stays_a_bug() -> No
             assert storage_failure(raised.value) == expected
 
 
-def test_the_api_says_that_the_database_is_away(tmp_path: Path) -> None:
+def test_the_api_reports_an_unreachable_database(tmp_path: Path) -> None:
     app, engine = FastAPI(), create_engine(f"postgresql+psycopg://me@/fleet?host={tmp_path}")
     problems.install(app)
     app.get("/")(lambda: engine.connect().close())

@@ -48,7 +48,7 @@ def test_each_kind_is_recognised(tmp_path: Path) -> None:
         (["--token", "-"], {}, "", "expected a token on standard input"),
     ],
 )
-def test_the_agent_takes_join_tokens_alone(
+def test_the_agent_accepts_only_join_tokens(
     arguments: list[str], environment: dict[str, str], sent: str, expected: str
 ) -> None:
     variables = {"BITFLEET_TOKEN": None, "BITFLEET_JOIN_TOKEN": None, "COLUMNS": "200", **environment}
@@ -62,7 +62,7 @@ def test_the_api_gets_no_join_token(tmp_path: Path) -> None:
     assert find("http://127.0.0.1:9", tmp_path, {"BITFLEET_TOKEN": USERS})._headers != {}
 
 
-def test_a_card_gets_the_token_of_standard_input_and_no_users(tmp_path: Path) -> None:
+def test_a_card_gets_the_token_from_standard_input_and_never_a_users(tmp_path: Path) -> None:
     (tmp_path / "config.txt").touch()
     arguments = ("identity", "--image", tmp_path, *AGGREGATOR, "--token")
     assert "a user's token" in flash(*arguments, USERS, expect=2)

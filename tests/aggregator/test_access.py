@@ -98,7 +98,7 @@ def test_a_device_publishes_to_its_own_topics_and_to_no_other(guarded: Guarded) 
         assert {message.topic for message in aggregator.received} == allowed
 
 
-def test_a_device_hears_its_own_topics_and_no_other(guarded: Guarded) -> None:
+def test_a_device_receives_only_its_own_topics(guarded: Guarded) -> None:
     allowed = {topic for topic, act in topics_of(OWN).items() if act == "read"}
     with guarded.client(AGGREGATOR) as aggregator, guarded.client(OWN) as device:
         device.subscribe("#", *EVERY, f"{ROOT}/d/+/offer", f"{ROOT}/up/#")
@@ -125,18 +125,18 @@ def test_the_client_id_is_the_certificates_name_whatever_a_client_says(guarded: 
             eventually(lambda: other.on(TOPICS.device(OTHER, "offer")) == [b"waits"], "what waited")
 
 
-def test_without_a_good_certificate_nobody_connects(guarded: Guarded, tmp_path: Path) -> None:
+def test_nobody_connects_without_a_valid_certificate(guarded: Guarded, tmp_path: Path) -> None:
     assert "certificate required" in guarded.refusal(guarded.keyring.client_context(None))
     assert "certificate expired" in guarded.refusal(pass_for(guarded.keyring, OWN, tmp_path, age_days=91).context)
     stranger = Authority.open(_made(tmp_path / "stranger"), "test")
     assert "unknown ca" in guarded.refusal(pass_for(guarded.keyring, OWN, tmp_path, by=stranger).context)
 
 
-def test_a_certificate_that_is_not_good_yet_is_refused(guarded: Guarded, tmp_path: Path) -> None:
+def test_a_certificate_that_is_not_yet_valid_is_rejected(guarded: Guarded, tmp_path: Path) -> None:
     assert "bad certificate" in guarded.refusal(pass_for(guarded.keyring, OWN, tmp_path, age_days=-2).context)
 
 
-def test_a_revoked_device_is_cut_off_and_stays_out_while_others_go_on(guarded: Guarded) -> None:
+def test_a_revoked_device_is_disconnected_for_good_while_others_continue(guarded: Guarded) -> None:
     with guarded.client("pi-3") as lost, guarded.client(OTHER) as other:
         serial = guarded.passes["pi-3"].issued.serial
         guarded.keyring.revoke([serial])
@@ -149,7 +149,7 @@ def test_a_revoked_device_is_cut_off_and_stays_out_while_others_go_on(guarded: G
         lost.client.disconnect()
 
 
-def test_of_two_lists_in_one_second_the_later_counts(guarded: Guarded, tmp_path: Path) -> None:
+def test_of_two_lists_in_one_second_the_later_one_applies(guarded: Guarded, tmp_path: Path) -> None:
     passes = [pass_for(guarded.keyring, name, tmp_path) for name in ("pi-4", "pi-5")]
     serials = [each.issued.serial for each in passes]
     for count in (1, 2):
@@ -157,7 +157,7 @@ def test_of_two_lists_in_one_second_the_later_counts(guarded: Guarded, tmp_path:
     eventually(lambda: "certificate revoked" in guarded.said(passes[1].context), "the broker to know")
 
 
-def test_a_devices_certificate_is_no_servers(guarded: Guarded, tmp_path: Path) -> None:
+def test_a_device_certificate_cannot_be_used_for_a_server(guarded: Guarded, tmp_path: Path) -> None:
     """Devices that trust the authority check no host name, so only the aggregator may have a server certificate."""
     own = pass_for(guarded.keyring, OWN, tmp_path)
     impostor = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)

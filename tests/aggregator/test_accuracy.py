@@ -56,7 +56,7 @@ def undo(fleet: Fleet) -> None:
     undo_fall(fleet.context, incident.back_to, incident.suspects)
 
 
-def test_one_of_40_devices_sends_random_updates_and_is_named_before_it_does_harm(started: Started) -> None:
+def test_one_of_40_devices_sends_random_updates_and_is_reported_before_it_does_harm(started: Started) -> None:
     fleet = started(40, gate_points=NEW_FLEET["gate_points"], calibrate_every=NEW_FLEET["calibrate_every"])
     before = accuracy(fleet)
     assert before > 0.75
@@ -134,7 +134,7 @@ def test_three_rejections_are_critical_until_the_fall_is_accepted(started: Start
     assert not status(fleet).problems
 
 
-def test_other_held_out_pictures_are_no_fall(started: Started) -> None:
+def test_changing_the_held_out_pictures_is_not_a_fall(started: Started) -> None:
     fleet = started(1, gate_points=10.0)
     fleet.surroundings["hold_out"] = HoldOut(PICTURES[:60], LABELS[:60] * 0)
     fleet.restart()
@@ -151,7 +151,7 @@ def test_small_falls_add_up_unless_they_may_be_chance(started: Started, pictures
     assert bool(gate.lost(fleet.context, [Rating(2, "W8A8", 0.75, pictures)])) == is_rejected
 
 
-def test_without_held_out_pictures_the_device_is_named_and_the_remedy_given_once(started: Started) -> None:
+def test_without_held_out_pictures_the_device_is_reported_and_the_remedy_given_once(started: Started) -> None:
     fleet = started(3, hold_out=None, gate_points=10.0)
     play(fleet, "d2")
     assert printed(fleet)[0].startswith("warning: d2 sent updates unlike all others")

@@ -8,7 +8,7 @@ from aggregator.rounds.solving import WAIT_S
 from protocol.messages import Telemetry
 
 
-def test_a_fleet_says_what_it_waits_for(open_fleet: Opener) -> None:
+def test_a_fleet_says_what_it_is_waiting_for(open_fleet: Opener) -> None:
     fleet = open_fleet(SOLVED)
 
     def told() -> str:

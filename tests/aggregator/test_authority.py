@@ -60,9 +60,7 @@ def joined(fleet: Fleet, request: bytes, *, token: str = "", proof: bytes | None
 # --- what it certifies ---
 
 
-def test_the_key_is_made_once_is_its_owners_and_belongs_to_the_certificate(
-    tmp_path: Path, authority: Authority
-) -> None:
+def test_the_key_is_created_once_is_private_and_matches_the_certificate(tmp_path: Path, authority: Authority) -> None:
     again = Authority.open(tmp_path, "test")
     assert (again.pem, again.fingerprint) == (authority.pem, authority.fingerprint)
     assert stat.S_IMODE((tmp_path / "ca.key").stat().st_mode) == 0o600
@@ -72,13 +70,13 @@ def test_the_key_is_made_once_is_its_owners_and_belongs_to_the_certificate(
 
 
 @pytest.mark.parametrize(("file", "words"), [("ca.key", "not a private key"), ("ca.crt", "not a certificate")])
-def test_damage_is_named(tmp_path: Path, authority: Authority, file: str, words: str) -> None:
+def test_damage_is_reported(tmp_path: Path, authority: Authority, file: str, words: str) -> None:
     (tmp_path / file).write_bytes(b"damaged")
     with pytest.raises(SecretError, match=words):
         Authority.open(tmp_path, "test")
 
 
-def test_a_key_that_others_can_read_is_closed_to_them(tmp_path: Path, authority: Authority) -> None:
+def test_a_key_that_others_can_read_is_made_private(tmp_path: Path, authority: Authority) -> None:
     (tmp_path / "ca.key").chmod(0o640)
     assert Authority.open(tmp_path, "test").pem == authority.pem
     assert stat.S_IMODE((tmp_path / "ca.key").stat().st_mode) == 0o600
@@ -95,7 +93,7 @@ def test_a_server_is_certified_for_its_names_since_1970(authority: Authority) ->
     made.verify_directly_issued_by(authority.certificate)
 
 
-def test_a_device_is_certified_under_the_name_it_was_taken_in_with_and_for_nothing_but_a_client(
+def test_a_device_gets_a_client_certificate_for_its_enrolled_name(
     authority: Authority,
 ) -> None:
     key = ec.generate_private_key(CURVE)
@@ -116,7 +114,7 @@ def _rsa_request() -> bytes:
     return made.public_bytes(serialization.Encoding.DER)
 
 
-def test_a_request_for_another_kind_of_key_or_without_its_signature_is_refused() -> None:
+def test_a_request_for_another_kind_of_key_or_without_its_signature_is_rejected() -> None:
     good = request_for(ec.generate_private_key(CURVE), "x")
     assert requested_key(good)
     spoiled = good[:-1] + bytes([good[-1] ^ 1])
@@ -131,7 +129,7 @@ def test_a_request_for_another_kind_of_key_or_without_its_signature_is_refused()
 
 
 @given(st.binary(max_size=300))
-def test_any_bytes_are_a_request_or_refused(data: bytes) -> None:
+def test_any_bytes_are_a_valid_request_or_are_rejected(data: bytes) -> None:
     with pytest.raises(RequestRefused):
         requested_key(data)
 
@@ -139,7 +137,7 @@ def test_any_bytes_are_a_request_or_refused(data: bytes) -> None:
 # --- files ---
 
 
-def test_certificates_are_renewed_at_half_time_or_for_a_new_name_and_listeners_told(tmp_path: Path) -> None:
+def test_certificates_are_renewed_halfway_or_for_a_new_name_and_listeners_are_notified(tmp_path: Path) -> None:
     now = [NOW]
     keyring = Keyring(tmp_path, "test", (), lambda: now[0])
     told: list[int] = []
@@ -172,7 +170,7 @@ def test_every_list_of_revoked_certificates_is_later_than_the_one_before(tmp_pat
 # --- joining, renewing, revoking ---
 
 
-def test_a_device_gets_a_certificate_for_a_good_token_and_a_proof(guarded: Fleet) -> None:
+def test_a_device_gets_a_certificate_for_a_valid_token_and_a_proof(guarded: Fleet) -> None:
     """BF-097."""
     token = joining.create_token(guarded.shared, 1, 60.0)
     assert guarded.shared.keyring is not None
@@ -183,7 +181,7 @@ def test_a_device_gets_a_certificate_for_a_good_token_and_a_proof(guarded: Fleet
 
 
 @pytest.mark.parametrize("proof", [b"", bytes(64), OTHER.sign(b"x")])
-def test_who_only_knows_the_public_key_gets_no_certificate(guarded: Fleet, proof: bytes) -> None:
+def test_the_public_key_alone_gets_no_certificate(guarded: Fleet, proof: bytes) -> None:
     """BF-097: otherwise anybody who saw a device's public key could impersonate it at the broker."""
     token = joining.create_token(guarded.shared, 1, 60.0)
     request = request_for(ec.generate_private_key(CURVE), "pi-1")
@@ -196,7 +194,7 @@ def test_who_only_knows_the_public_key_gets_no_certificate(guarded: Fleet, proof
     assert len(guarded.rows(Certificate)) == 1
 
 
-def test_a_member_renews_without_a_token_and_gets_the_same_one_before_half_time(guarded: Fleet) -> None:
+def test_a_member_renews_without_a_token_and_gets_the_same_certificate_until_halfway(guarded: Fleet) -> None:
     """BF-098."""
     request = request_for(ec.generate_private_key(CURVE), "pi-1")
     first = joined(guarded, request, token=joining.create_token(guarded.shared, 1, 60.0))
@@ -239,7 +237,7 @@ def test_a_fleet_without_an_authority_gives_no_certificates(fleet: Fleet) -> Non
     assert joined(fleet, request, token=joining.create_token(fleet.shared, 1, 60.0)) == ""
 
 
-def test_certificates_begin_before_now_for_brokers_that_are_behind(authority: Authority) -> None:
+def test_certificates_are_backdated_for_brokers_with_slow_clocks(authority: Authority) -> None:
     made = loaded(authority.device(request_for(ec.generate_private_key(CURVE), "x"), "pi-1", time.time()).pem)
     assert made.not_valid_before_utc.timestamp() < time.time() - 3600
 

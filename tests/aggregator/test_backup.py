@@ -35,7 +35,7 @@ def archive(trained: Fleet, tmp_path: Path) -> Path:
     return target
 
 
-def test_a_fleet_goes_on_from_its_backup(trained: Fleet, archive: Path, tmp_path: Path) -> None:
+def test_a_fleet_continues_from_its_backup(trained: Fleet, archive: Path, tmp_path: Path) -> None:
     before = trained.model().to_bytes()
     trained.complete()
     assert trained.version() == 2
@@ -53,7 +53,7 @@ def test_a_fleet_goes_on_from_its_backup(trained: Fleet, archive: Path, tmp_path
     assert trained.version() == 2
 
 
-def test_devices_believe_a_restored_aggregator(archive: Path, trained: Fleet, tmp_path: Path) -> None:
+def test_devices_accept_a_restored_aggregator(archive: Path, trained: Fleet, tmp_path: Path) -> None:
     """Its stamps must be newer than all that it signed after the backup was made."""
     restore(archive, tmp_path / "restored", nobody)
     trained.context.store.close()
@@ -63,7 +63,7 @@ def test_devices_believe_a_restored_aggregator(archive: Path, trained: Fleet, tm
         assert abs(int(session.get_one(KeyValue, BOOT).value) - time.time()) < 60
 
 
-def test_a_backup_is_for_its_owner_alone_and_replaces_the_last(archive: Path, trained: Fleet) -> None:
+def test_a_backup_is_private_and_replaces_the_previous_one(archive: Path, trained: Fleet) -> None:
     first = archive.read_bytes()
     trained.complete()
     back_up(trained.folder, archive, nobody)
@@ -73,7 +73,7 @@ def test_a_backup_is_for_its_owner_alone_and_replaces_the_last(archive: Path, tr
 
 
 @pytest.mark.parametrize("spoil", ["cut", "changed", "foreign", "less"])
-def test_what_is_no_whole_backup_is_refused_and_leaves_nothing(archive: Path, tmp_path: Path, spoil: str) -> None:
+def test_an_incomplete_backup_is_rejected_and_leaves_nothing(archive: Path, tmp_path: Path, spoil: str) -> None:
     plain = tmp_path / "plain.tar"
     (tmp_path / "out").mkdir()
     subprocess.run(["tar", "-xf", archive, "-C", tmp_path / "out"], check=True)
@@ -101,7 +101,7 @@ def test_nothing_is_restored_over_a_fleet(archive: Path, trained: Fleet) -> None
         restore(archive, trained.folder, nobody)
 
 
-def test_a_folder_without_a_fleet_is_named(tmp_path: Path) -> None:
+def test_a_folder_without_a_fleet_is_reported(tmp_path: Path) -> None:
     with pytest.raises(BackupError, match=f"{tmp_path} holds no bitfleet.db"):
         back_up(tmp_path, tmp_path / "x.tar", nobody)
     assert not (tmp_path / "x.tar").exists()

@@ -51,7 +51,7 @@ def fleet(open_fleet: Opener) -> Fleet:
     return open_fleet(DELTA)
 
 
-def test_the_first_base_can_be_had_from_nothing_for_half_the_bytes(fleet: Fleet) -> None:
+def test_the_first_base_needs_no_previous_state_and_half_the_bytes(fleet: Fleet) -> None:
     """BF-028."""
     fleet.connected("a")
     offer = next_offer(fleet, "a")
@@ -61,7 +61,7 @@ def test_the_first_base_can_be_had_from_nothing_for_half_the_bytes(fleet: Fleet)
     assert followed(fleet, offer, {}) == whole(fleet, offer)
 
 
-def test_the_next_one_is_a_step_of_what_changed(fleet: Fleet) -> None:
+def test_the_next_base_is_a_step_with_the_changes(fleet: Fleet) -> None:
     """BF-028, BF-029."""
     fleet.connected("a")
     first, second = next_offer(fleet, "a"), next_offer(fleet, "a")
@@ -72,7 +72,7 @@ def test_the_next_one_is_a_step_of_what_changed(fleet: Fleet) -> None:
     assert followed(fleet, second, {first.base: whole(fleet, first)}) == whole(fleet, second)
 
 
-def test_a_device_that_missed_twenty_rounds_comes_back_to_the_same_bits(open_fleet: Opener) -> None:
+def test_a_device_that_missed_twenty_rounds_catches_up_to_the_same_bits(open_fleet: Opener) -> None:
     """BF-028, BF-029: the missed steps are kept, and are smaller than the whole model."""
     fleet = open_fleet(replace(DELTA, downlink="delta:klt:0.1", export_every=100))
     fleet.connected("a")
@@ -85,7 +85,7 @@ def test_a_device_that_missed_twenty_rounds_comes_back_to_the_same_bits(open_fle
     assert followed(fleet, offer, held) == whole(fleet, offer)
 
 
-def test_steps_that_outweigh_the_whole_are_not_offered(open_fleet: Opener) -> None:
+def test_steps_larger_than_the_whole_model_are_not_offered(open_fleet: Opener) -> None:
     fleet = open_fleet(replace(DELTA, downlink="delta:uniform:8"))
     fleet.connected("a")
     for _ in range(8):
@@ -104,7 +104,7 @@ def test_devices_of_one_precision_share_every_step(fleet: Fleet) -> None:
     assert len(fleet.rows(BaseStep)) == 2
 
 
-def test_a_restart_goes_on_with_the_chain(fleet: Fleet) -> None:
+def test_a_restart_continues_the_chain(fleet: Fleet) -> None:
     fleet.connected("a")
     first = next_offer(fleet, "a")
     fleet.restart()
@@ -123,7 +123,7 @@ def test_a_lost_state_begins_a_new_chain(fleet: Fleet) -> None:
     assert followed(fleet, second, {}) == whole(fleet, second)
 
 
-def test_a_base_asked_for_again_in_its_round_is_the_same(open_fleet: Opener) -> None:
+def test_a_base_requested_again_in_its_round_is_the_same(open_fleet: Opener) -> None:
     """A starved round offers the same state to devices that arrive later."""
     fleet, (a,) = collecting(open_fleet, "a", downlink=DELTA.downlink)
     offer = a.offer()
@@ -149,7 +149,7 @@ def test_the_calibration_round_has_the_model_itself(open_fleet: Opener) -> None:
 
 
 @pytest.mark.parametrize("text", ["sign", "delta:ef+sign", "delta:", "delta:dgc+topk:0.1", "eden:2"])
-def test_a_way_down_that_is_none_is_refused(text: str) -> None:
+def test_an_invalid_downlink_is_rejected(text: str) -> None:
     with pytest.raises(Unsupported, match=r"downlink|recipe"):
         Downlink.parse(text)
 
@@ -157,7 +157,7 @@ def test_a_way_down_that_is_none_is_refused(text: str) -> None:
 @pytest.mark.parametrize(
     "text", ["fp32", "half", "uniform:8", "delta:eden:2", "delta:stc:0.01+rc", "delta:step:0.0005+rc", "delta:klt:0.02"]
 )
-def test_a_way_down_is_spelled_as_it_was_read(text: str) -> None:
+def test_a_downlink_is_printed_as_it_was_parsed(text: str) -> None:
     assert str(Downlink.parse(text)) == text
 
 

@@ -14,7 +14,7 @@ def files(folder: Path) -> list[Path]:
     return [path for path in folder.rglob("*") if path.is_file()]
 
 
-def test_what_was_put_comes_back_by_its_digest(tmp_path: Path) -> None:
+def test_a_blob_can_be_read_by_its_digest(tmp_path: Path) -> None:
     blobs = Blobs(tmp_path / "blobs")
     digest = blobs.put(b"content")
     assert digest == sha256(b"content").hexdigest()
@@ -31,14 +31,14 @@ def test_the_same_content_is_not_written_twice(tmp_path: Path) -> None:
     assert (path.stat().st_ino, path.stat().st_mtime_ns) == (before.st_ino, before.st_mtime_ns)
 
 
-def test_a_missing_blob_is_named(tmp_path: Path) -> None:
+def test_a_missing_blob_is_reported(tmp_path: Path) -> None:
     digest = sha256(b"absent").hexdigest()
     assert digest not in Blobs(tmp_path)
     with pytest.raises(BlobError, match=digest):
         Blobs(tmp_path).get(digest)
 
 
-def test_a_damaged_blob_is_refused_and_healed_by_putting_it_again(tmp_path: Path) -> None:
+def test_a_damaged_blob_is_rejected_and_repaired_by_storing_it_again(tmp_path: Path) -> None:
     blobs = Blobs(tmp_path)
     digest = blobs.put(b"content")
     blobs.path(digest).write_bytes(b"contenT")
@@ -49,7 +49,7 @@ def test_a_damaged_blob_is_refused_and_healed_by_putting_it_again(tmp_path: Path
 
 
 @pytest.mark.parametrize("name", ["", "../../etc/passwd", "A" * 64, "0" * 63, "0" * 65])
-def test_a_name_that_is_no_digest_is_refused(tmp_path: Path, name: str) -> None:
+def test_a_name_that_is_not_a_digest_is_rejected(tmp_path: Path, name: str) -> None:
     with pytest.raises(BlobError, match="hexadecimal"):
         Blobs(tmp_path).path(name)
 

@@ -30,7 +30,7 @@ def answer(*devices: ScriptedDevice) -> list[Offer]:
     return offers
 
 
-def test_every_width_is_published_once_behind_the_offers(fleet: Fleet, published: Published) -> None:
+def test_every_width_is_published_once_after_the_offers(fleet: Fleet, published: Published) -> None:
     """BF-034."""
     devices = fleet.connected("a", "b")
     others = fleet.connected("c", "d", "e", precisions=("W2A8",))
@@ -48,7 +48,7 @@ def test_every_width_is_published_once_behind_the_offers(fleet: Fleet, published
     assert numbers.count("0") == 2
 
 
-def test_later_rounds_publish_the_step_alone(fleet: Fleet, published: Published) -> None:
+def test_later_rounds_publish_only_the_step(fleet: Fleet, published: Published) -> None:
     a, b = fleet.connected("a", "b")
     fleet.run()
     answer(a, b)
@@ -58,14 +58,14 @@ def test_later_rounds_publish_the_step_alone(fleet: Fleet, published: Published)
     assert sha256(b"".join(data for _, data in published)).digest() == offer.steps[-1].digest
 
 
-def test_a_width_of_one_device_is_not_published(fleet: Fleet, published: Published) -> None:
+def test_a_width_with_one_device_is_not_published(fleet: Fleet, published: Published) -> None:
     (a,) = fleet.connected("a")
     fleet.run()
     assert not a.offer().broadcast
     assert published == []
 
 
-def test_an_offer_repeated_later_promises_nothing(fleet: Fleet) -> None:
+def test_a_repeated_offer_promises_no_broadcast(fleet: Fleet) -> None:
     """BF-034: the broadcast is over by then."""
     a, _ = fleet.connected("a", "b")
     fleet.run()
@@ -76,7 +76,7 @@ def test_an_offer_repeated_later_promises_nothing(fleet: Fleet) -> None:
     assert not a.offer().broadcast
 
 
-def test_a_lost_blob_holds_nothing_up(fleet: Fleet, published: Published) -> None:
+def test_a_lost_blob_blocks_nothing(fleet: Fleet, published: Published) -> None:
     a, _ = fleet.connected("a", "b")
     fleet.until("offered")
     fleet.deliver()

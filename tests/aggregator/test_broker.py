@@ -59,7 +59,7 @@ class BrokerContract:
     def test_it_speaks_the_version_it_should(self, url: BrokerUrl) -> None:
         assert protocol_level(url.host, url.port) == self.level
 
-    def test_a_message_reaches_who_subscribed(self, url: BrokerUrl) -> None:
+    def test_a_message_reaches_its_subscribers(self, url: BrokerUrl) -> None:
         with MqttClient(url, "a") as a, MqttClient(url, "b") as b:
             a.subscribe("d/+/state", "up/0/#")
             b.publish("up/0/b/t/m", b"manifest")
@@ -76,7 +76,7 @@ class BrokerContract:
             assert [message.topic for message in a.received] == [f"up/0/b/t/c/{number}" for number in range(20)]
             assert all(message.payload == CHUNK for message in a.received)
 
-    def test_a_retained_message_waits_for_who_comes_later(self, url: BrokerUrl) -> None:
+    def test_a_retained_message_reaches_later_subscribers(self, url: BrokerUrl) -> None:
         with MqttClient(url, "b") as b:
             b.publish("d/b/birth", b"old", retain=True)
             b.publish("d/b/birth", b"new", retain=True)
@@ -104,7 +104,7 @@ class BrokerContract:
             late.subscribe("d/b/state")
             eventually(lambda: late.on("d/b/state") == [b"offline"], "the retained will")
 
-    def test_no_will_is_published_after_a_goodbye(self, url: BrokerUrl) -> None:
+    def test_no_will_is_published_after_a_clean_disconnect(self, url: BrokerUrl) -> None:
         with MqttClient(url, "a") as a:
             a.subscribe("d/b/state", "end")
             with MqttClient(url, "b", will=("d/b/state", b"offline")):
@@ -121,7 +121,7 @@ class BrokerContract:
             silent.sendall(bytes([0x10, len(body)]) + body)
             eventually(lambda: a.on("d/b/state") == [b"gone"], "the will of a silent client", within_s=40)
 
-    def test_a_kept_session_gets_what_was_said_while_it_was_away(self, url: BrokerUrl) -> None:
+    def test_a_persistent_session_gets_the_messages_that_it_missed(self, url: BrokerUrl) -> None:
         with MqttClient(url, "b", clean=False) as b:
             b.subscribe("d/b/offer")
             b.crash()
@@ -133,7 +133,7 @@ class BrokerContract:
             assert b.session_present
             eventually(lambda: b.on("d/b/offer") == [b"task"], "the message kept for the session")
 
-    def test_a_session_that_was_taken_over_goes_on(self, url: BrokerUrl) -> None:
+    def test_a_session_that_was_taken_over_continues(self, url: BrokerUrl) -> None:
         with MqttClient(url, "a") as a, socket.create_connection((url.host, url.port)) as half_open:
             body = b"\0\4MQTT\4\0\0\x3c" + b"\0\1b"
             half_open.sendall(bytes([0x10, len(body)]) + body)
@@ -174,7 +174,7 @@ class BrokerContract:
             a.publish("x", b"again")
             eventually(lambda: a.on("x") == [b"again"], "a message after the restart")
 
-    def test_it_listens_on_loopback_alone(self, url: BrokerUrl) -> None:
+    def test_it_listens_only_on_loopback(self, url: BrokerUrl) -> None:
         table = Path("/proc/net/tcp").read_text()
         listeners = [line.split()[1] for line in table.splitlines()[1:] if line.split()[3] == ports.LISTENING]
         assert [where for where in listeners if where.endswith(f":{url.port:04X}")] == [f"0100007F:{url.port:04X}"]
@@ -205,7 +205,7 @@ class BrokerContract:
 class TestMosquitto(BrokerContract):
     kind, level = "mosquitto", 5
 
-    def test_what_was_retained_survives_its_restart(self, tmp_path: Path) -> None:
+    def test_retained_messages_survive_its_restart(self, tmp_path: Path) -> None:
         port = ports.free_port(HOST)
         with open_broker("mosquitto", host=HOST, port=port, folder=tmp_path, report=print) as url:  # noqa: SIM117
             with MqttClient(url, "b") as b:
@@ -226,7 +226,7 @@ def _listener(port: int) -> int:
     return int(name.partition("process ")[2].rstrip(")"))
 
 
-def test_auto_prefers_mosquitto_and_makes_do_with_the_embedded_broker(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_auto_prefers_mosquitto_and_falls_back_to_the_embedded_broker(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(broker, "_mosquitto", lambda: "/somewhere/mosquitto")
     assert choose("auto") == "mosquitto"
     monkeypatch.setattr(broker, "_mosquitto", lambda: None)
@@ -237,7 +237,7 @@ def test_auto_prefers_mosquitto_and_makes_do_with_the_embedded_broker(monkeypatc
 
 
 @needs_mosquitto
-def test_a_state_folder_that_mosquitto_cannot_name_is_refused_before_it_is_made(tmp_path: Path) -> None:
+def test_a_state_folder_that_mosquitto_cannot_use_is_rejected_before_it_is_created(tmp_path: Path) -> None:
     given = {"state_dir": tmp_path / "a\nb", "broker": "mosquitto", "job": {"architecture": SMALL.spec}}
     given |= {"http_port": 0, "broker_port": 0}
     with pytest.raises(BrokerError, match="Mosquitto cannot use a folder with"):
@@ -255,7 +255,7 @@ def test_a_url_is_used_as_it_is_and_nothing_is_started(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "text", ["", "broker", "http://broker", "mqtt://", "mqtt://b:99999", "mqtt://b/path", "mqtt://b?x=1"]
 )
-def test_what_is_no_broker_url_is_refused(text: str) -> None:
+def test_an_invalid_broker_url_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="expected mqtt://host:port"):
         BrokerUrl.parse(text)
 
@@ -265,7 +265,7 @@ def test_a_broker_url_is_printed_as_it_was_read(text: str) -> None:
     assert str(BrokerUrl.parse(text)) == text
 
 
-def test_a_port_in_use_is_named_with_its_holder_and_the_way_out() -> None:
+def test_a_port_in_use_is_reported_with_its_process_and_a_remedy() -> None:
     with socket.create_server((HOST, 0)) as holder:
         port = holder.getsockname()[1]
         with pytest.raises(
@@ -274,19 +274,19 @@ def test_a_port_in_use_is_named_with_its_holder_and_the_way_out() -> None:
             ports.claim(HOST, port, what="the test", change="move", patience_s=0.1)
 
 
-def test_an_address_of_another_machine_is_named() -> None:
+def test_an_address_of_another_machine_is_reported() -> None:
     with pytest.raises(ports.PortError, match=r"port 4 on 192.0.2.1 for the test: Cannot assign"):
         ports.claim("192.0.2.1", 4, what="the test", change="move")
 
 
-def test_a_port_that_comes_free_in_time_is_waited_for() -> None:
+def test_a_port_that_becomes_free_in_time_is_waited_for() -> None:
     holder = socket.create_server((HOST, 0))
     port = holder.getsockname()[1]
     threading.Timer(0.4, holder.close).start()
     ports.claim(HOST, port, what="the test", change="")
 
 
-def test_a_quiet_port_is_free_and_none_that_outgoing_connections_get() -> None:
+def test_a_quiet_port_is_free_and_outside_the_ephemeral_range() -> None:
     lowest, _ = map(int, Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split())
     port = ports.quiet_port(HOST)
     assert port < lowest
@@ -295,7 +295,7 @@ def test_a_quiet_port_is_free_and_none_that_outgoing_connections_get() -> None:
         assert not ports.is_free(HOST, port)
 
 
-def test_a_child_that_does_not_start_is_reported_with_its_last_words(tmp_path: Path) -> None:
+def test_a_child_that_does_not_start_is_reported_with_its_last_output(tmp_path: Path) -> None:
     child = Child(
         [sys.executable, "-c", "print('first'); print('out of luck'); exit(3)"],
         log=tmp_path / "log",
@@ -306,21 +306,21 @@ def test_a_child_that_does_not_start_is_reported_with_its_last_words(tmp_path: P
         pass
 
 
-def test_a_log_that_grew_too_long_is_begun_anew(tmp_path: Path) -> None:
+def test_a_log_that_grew_too_long_is_restarted(tmp_path: Path) -> None:
     log = tmp_path / "log"
     log.write_bytes(b"x" * (1 << 20) + b"y")
     with Child([sys.executable, "-c", "import time; time.sleep(60)"], log=log, ready=lambda: None, report=print):
         assert log.stat().st_size < 1000
 
 
-def test_the_configuration_of_mosquitto_keeps_to_its_address_and_bounds_packets() -> None:
+def test_the_mosquitto_configuration_sets_the_address_and_limits_packets() -> None:
     lines = mosquitto_configuration(HOST, 1884, Path("/folder")).splitlines()
     assert "listener 1884 127.0.0.1" in lines
     assert "max_packet_size 262144" in lines
     assert "persistence_location /folder/" in lines
 
 
-def test_the_folder_of_the_broker_is_its_owners(tmp_path: Path) -> None:
+def test_the_brokers_folder_is_private(tmp_path: Path) -> None:
     folder = tmp_path / "broker"
     with open_broker("embedded", host=HOST, port=ports.free_port(HOST), folder=folder, report=print):
         assert stat.S_IMODE(folder.stat().st_mode) == 0o700
@@ -330,7 +330,7 @@ def test_the_folder_of_the_broker_is_its_owners(tmp_path: Path) -> None:
     ("answer", "complaint"),
     [(b"", "closed the connection"), (b"\x20\x02", "closed the connection"), (b"HTTP/1.1 400 Bad Request", "CONNACK")],
 )
-def test_what_answers_no_mqtt_is_no_broker(answer: bytes, complaint: str) -> None:
+def test_a_server_that_does_not_speak_mqtt_is_not_a_broker(answer: bytes, complaint: str) -> None:
     with socket.create_server((HOST, 0)) as server:
 
         def serve() -> None:

@@ -67,7 +67,7 @@ def test_every_broker_is_given_exactly_the_table(kind: str, file: str, read: obj
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_every_broker_asks_for_certificates_names_by_them_and_bounds_packets_and_queues(kind: str) -> None:
+def test_every_broker_requires_certificates_takes_names_from_them_and_sets_limits(kind: str) -> None:
     text = "".join(KINDS[kind](ROOT, "/etc/bitfleet", 8883).values())
     asked = {
         "mosquitto": ["require_certificate true", "use_username_as_clientid true", "max_packet_size 262144"],
@@ -120,7 +120,7 @@ def outside(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[tuple[Br
 
 
 @needs_mosquitto
-def test_the_aggregator_and_its_devices_use_a_broker_of_ones_own(
+def test_the_aggregator_and_its_devices_use_an_external_broker(
     outside: tuple[BrokerUrl, Keyring], tmp_path: Path
 ) -> None:
     url, keyring = outside
@@ -171,7 +171,7 @@ def test_a_folder_is_quoted_as_each_format_does() -> None:
         ("mosquitto", "--port", "70000", "70000"),
     ],
 )
-def test_what_a_configuration_cannot_say_is_refused_before_anything_is_written(
+def test_values_that_a_configuration_cannot_express_are_rejected_before_writing(
     tmp_path: Path, kind: str, option: str, value: str, told: str
 ) -> None:
     line = ["broker-config", kind, "--out", str(tmp_path / "x"), "--state", str(tmp_path / "state"), option, value]
@@ -181,7 +181,7 @@ def test_what_a_configuration_cannot_say_is_refused_before_anything_is_written(
     assert not list(tmp_path.iterdir())
 
 
-def test_a_broker_that_is_not_known_is_named() -> None:
+def test_a_broker_that_is_not_known_is_reported() -> None:
     ran = CliRunner().invoke(app, ["broker-config", "rabbit", "--out", "x"], env={"COLUMNS": "200"})
     assert ran.exit_code == 2
     assert "mosquitto, vernemq, emqx, hivemq" in " ".join(ran.output.split())

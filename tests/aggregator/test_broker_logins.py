@@ -93,7 +93,7 @@ def test_a_login_reaches_devices_and_is_shown_nowhere(
         "database = ['postgresql://bob:PASSWORD@127.0.0.1/db']",
     ],
 )
-def test_a_wrong_setting_is_named_without_its_password(line: str, tmp_path: Path) -> None:
+def test_a_wrong_setting_is_reported_without_its_password(line: str, tmp_path: Path) -> None:
     file = tmp_path / "fleet.toml"
     file.write_text(f"{line}\n[job]\narchitecture = '{NETWORK}'\n")
     with pytest.raises(ConfigError, match=line.split(" = ", maxsplit=1)[0]) as refused:

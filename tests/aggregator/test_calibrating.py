@@ -15,7 +15,7 @@ ENDLESS = replace(JOB, rounds=0, calibrate_every=2, downlink="delta:eden:2")
 @pytest.mark.parametrize(
     ("rounds", "every", "calibrations"), [(4, 2, [3, 6]), (5, 2, [3, 6, 8]), (3, 5, [4]), (2, 1, [2, 4])]
 )
-def test_they_come_after_so_many_rounds_of_training_and_at_the_end(
+def test_calibration_runs_after_the_given_number_of_rounds_and_at_the_end(
     rounds: int, every: int, calibrations: list[int]
 ) -> None:
     job = replace(JOB, rounds=rounds, calibrate_every=every)
@@ -24,7 +24,7 @@ def test_they_come_after_so_many_rounds_of_training_and_at_the_end(
     assert job.trained_by(job.last_round) == rounds or job.last_round - len(calibrations) == rounds
 
 
-def test_between_rounds_of_training_a_device_measures_what_it_runs_and_in_the_end_everything() -> None:
+def test_a_device_calibrates_its_own_precision_between_rounds_and_all_at_the_end() -> None:
     job = replace(JOB, rounds=4, calibrate_every=2, precisions=(Precision(8, 8), Precision(1, 8)))
     trained = {"W8A8", "W1A8"}
     assert job.precisions_for(3, Precision(1, 8), trained) == (Precision(1, 8),)
@@ -45,7 +45,7 @@ def test_devices_run_versions_that_were_measured(open_fleet: Opener) -> None:
     assert [row.version for row in fleet.rows(Export)] == [1, 3, 6]  # the first, so that devices have something to run
 
 
-def test_what_was_measured_is_trained_on_without_another_download(open_fleet: Opener) -> None:
+def test_training_continues_from_a_calibration_without_another_download(open_fleet: Opener) -> None:
     fleet = open_fleet(ENDLESS)
     devices = fleet.connected("a", "b")
     offers = []
@@ -71,7 +71,7 @@ def test_the_optimizer_remembers_across_a_calibration(open_fleet: Opener) -> Non
 
 
 @pytest.mark.parametrize("other", [{"rates": "fedaq:0.1"}, {"buffer": 2, "max_staleness": 1}])
-def test_what_compares_one_version_with_the_next_does_not_go_with_it(other: dict[str, object]) -> None:
+def test_settings_that_compare_consecutive_versions_conflict_with_it(other: dict[str, object]) -> None:
     with pytest.raises(ValueError, match="job calibrate_every = 2: expected 0 with"):
         replace(ENDLESS, **other)
 

@@ -20,7 +20,7 @@ def test_chunks_may_come_in_any_order_and_more_than_once(fleet: Fleet) -> None:
     assert a.receipt().outcome == "accepted"
 
 
-def test_an_upload_cut_off_at_any_chunk_goes_on_from_there(open_fleet: Opener) -> None:
+def test_an_upload_interrupted_at_any_chunk_resumes_from_there(open_fleet: Opener) -> None:
     """BF-024."""
     fleet = open_fleet()
     ((a, offer),) = offered(fleet)
@@ -65,7 +65,7 @@ def test_only_the_last_chunk_needs_a_transaction(fleet: Fleet) -> None:
     assert a.receipt().outcome == "accepted"
 
 
-def test_an_upload_cut_off_by_a_restart_is_asked_for_again(fleet: Fleet) -> None:
+def test_an_upload_interrupted_by_a_restart_is_requested_again(fleet: Fleet) -> None:
     ((a, offer),) = offered(fleet)
     payload = a.train(offer)
     a.announce(a.manifest(offer, payload))
@@ -96,7 +96,7 @@ def test_a_chunk_past_the_end_is_dropped_and_counted(fleet: Fleet) -> None:
     assert fleet.refusals() == {("a", "malformed"): 1}
 
 
-def test_a_damaged_upload_is_asked_for_again_and_refused_the_third_time(fleet: Fleet) -> None:
+def test_a_damaged_upload_is_requested_again_and_rejected_the_third_time(fleet: Fleet) -> None:
     """BF-033."""
     ((a, offer),) = offered(fleet)
     payload = a.train(offer)
@@ -112,7 +112,7 @@ def test_a_damaged_upload_is_asked_for_again_and_refused_the_third_time(fleet: F
     refused(a, "wrong-digest")
 
 
-def test_an_upload_damaged_once_is_accepted_when_it_comes_whole(fleet: Fleet) -> None:
+def test_an_upload_damaged_once_is_accepted_when_it_arrives_intact(fleet: Fleet) -> None:
     ((a, offer),) = offered(fleet)
     payload = a.train(offer)
     a.announce(a.manifest(offer, payload))
@@ -137,7 +137,7 @@ def test_uploads_beyond_the_quota_wait_without_an_answer(fleet: Fleet) -> None:
     assert fleet.accepted() == ["a", "b"]
 
 
-def test_chunks_that_come_unasked_are_asked_for_only_where_one_is_lost(fleet: Fleet) -> None:
+def test_unrequested_chunks_are_requested_only_if_one_is_lost(fleet: Fleet) -> None:
     """BF-101."""
     (a, offer_a), (b, offer_b) = offered(fleet, "a", "b")
     a.upload(offer_a, a.train(offer_a), unasked=True)

@@ -98,7 +98,7 @@ def test_a_round_begins_once_there_is_a_list(fleet: Fleet) -> None:
     assert read_class_names(read_metadata(model)) == (A, B, C)
 
 
-def test_the_list_outlives_a_restart_and_devices_that_are_not_sure_wait_for_a_person(open_fleet: Opener) -> None:
+def test_the_list_survives_a_restart_and_unclear_devices_wait_for_an_operator(open_fleet: Opener) -> None:
     fleet = open_fleet(replace(JOB, rounds=9))
     with_folders(fleet, {"a": (A, B, C)})
     fleet.restart()
@@ -115,7 +115,7 @@ def test_the_list_outlives_a_restart_and_devices_that_are_not_sure_wait_for_a_pe
     assert excluded(fleet).keys() == {"other-numbers"}
 
 
-def test_an_older_agent_takes_part_as_ever_and_hears_nothing_new(fleet: Fleet) -> None:
+def test_an_older_agent_takes_part_as_before_and_gets_no_new_messages(fleet: Fleet) -> None:
     """BF-107."""
     (old,) = fleet.connected("old")
     with_folders(fleet, {"new": (A,)})
@@ -142,7 +142,7 @@ def test_settings_of_devices_keep_their_order(
     assert expected in found if isinstance(expected, str) else found == expected
 
 
-def test_labels_that_are_numbers_mean_positions_once_a_person_says_so(fleet: Fleet) -> None:
+def test_numeric_labels_are_positions_once_an_operator_confirms_it(fleet: Fleet) -> None:
     with_folders(fleet, {"mnist": ()}, class_source="numbers")
     assert fleet.devices["mnist"].offer().classes == ("0", "1", "2")
     name_classes(fleet.context, ["T-shirt", "trouser", "coat"])
@@ -157,7 +157,7 @@ def test_numbers_beside_named_folders_are_asked_about(fleet: Fleet) -> None:
     assert excluded(fleet) == {}
 
 
-def test_a_person_names_the_classes_and_none_moves_once_training_began(fleet: Fleet) -> None:
+def test_an_operator_names_the_classes_and_none_moves_after_training_starts(fleet: Fleet) -> None:
     with_folders(fleet, {"a": (A, "plum")})
     name_classes(fleet.context, (A, "pear", "plum"))
     name_classes(fleet.context, ("plum", A, "pear"))
@@ -169,7 +169,7 @@ def test_a_person_names_the_classes_and_none_moves_once_training_began(fleet: Fl
     assert classes_of(fleet) == ("prune", A, "pear")
 
 
-def test_held_out_pictures_have_the_fleet_s_labels() -> None:
+def test_held_out_pictures_have_the_fleets_labels() -> None:
     shades = np.arange(4, dtype=np.uint8).reshape(4, 1, 1, 1)
     held_out = HoldOut(shades, np.array([0, 1, 1, 2]), np.array(["Apple", "date", "date", "cherry"]))
     shown = held_out.in_fleet((C, B, A))

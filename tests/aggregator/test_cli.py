@@ -155,7 +155,7 @@ def test_rounds_are_listed_with_what_was_saved(state: Path) -> None:
     assert row["update_fp32_bytes"] > 20 * row["update_bytes"]
 
 
-def test_where_the_joules_went_is_told_by_device_and_purpose(state: Path) -> None:
+def test_energy_is_shown_by_device_and_purpose(state: Path) -> None:
     text = said(state, "energy", "--round", "1")
     assert "all devices" in text
     assert "J in all" in text
@@ -165,7 +165,7 @@ def test_where_the_joules_went_is_told_by_device_and_purpose(state: Path) -> Non
     assert ledger["total_mj"] > 0
 
 
-def test_paths_are_named_as_they_were_typed(state: Path, tmp_path: Path) -> None:
+def test_paths_are_shown_as_they_were_typed(state: Path, tmp_path: Path) -> None:
     folder = tmp_path / "[old]" / "dl[" / "red]"
     said(state, "models", "--download", str(folder))
     assert {"model-1-W8A8.onnx", "weights-1.bf"} <= {path.name for path in folder.iterdir()}
@@ -185,7 +185,7 @@ def test_the_newest_models_can_be_fetched(state: Path, tmp_path: Path) -> None:
     assert files == {f"model-1-{export['precision']}.onnx": export["digest"] for export in newest["exports"]}
 
 
-def test_files_are_called_after_precisions_alone(tmp_path: Path) -> None:
+def test_files_are_named_only_after_precisions(tmp_path: Path) -> None:
     export = {"precision": "../../x", "digest": "0" * 64}
     with pytest.raises(ProtocolError, match="x"):
         download_newest(cast("Client", None), {"version": 1, "exports": [export]}, tmp_path / "models")
@@ -209,7 +209,7 @@ def test_a_precision_is_explained_in_a_sentence_and_in_figures(state: Path) -> N
     assert told(state, "explain", "pi-1")["decision"]["needs"][0]["precision"] == "W8A8"
 
 
-def test_a_budget_of_nothing_is_shown_as_such_and_mains_lifts_it(state: Path) -> None:
+def test_a_budget_of_zero_is_shown_as_such_and_mains_removes_it(state: Path) -> None:
     said(state, "budget", "pi-1", "0")
     text = said(state, "explain", "pi-1")
     assert "nothing fits 0 J/day" in text
@@ -277,7 +277,7 @@ def test_a_device_is_moved_into_a_group(state: Path) -> None:
     assert "garden" in said(state, "devices")
 
 
-def test_steering_changes_what_is_shown(state: Path, fleet: Fleet) -> None:
+def test_control_commands_change_what_is_shown(state: Path, fleet: Fleet) -> None:
     said(state, "budget", "pi-1", "12.5")
     assert told(state, "explain", "pi-1")["budget_j_per_day"] == 12.5
     said(state, "budget", "pi-1")
@@ -296,7 +296,7 @@ def test_steering_changes_what_is_shown(state: Path, fleet: Fleet) -> None:
     assert "pi-2" not in said(state, "devices")
 
 
-def test_forgetting_says_what_layers_keep(state: Path) -> None:
+def test_forgetting_says_what_the_layers_retain(state: Path) -> None:
     assert said(state, "forget", "pi-1").splitlines() == [
         "pi-1 is removed from the fleet.",
         "Layers that it helped to train in 1 round stay as they are.",
@@ -326,7 +326,7 @@ def test_text_of_devices_is_shown_as_it_is(state: Path, fleet: Fleet) -> None:
     assert r"[/bold]\x1b[2J" in said(state, "status")
 
 
-def test_going_back_is_no_round_beyond_the_last(state: Path) -> None:
+def test_a_rollback_adds_no_round_beyond_the_last(state: Path) -> None:
     said(state, "restore", "1")
     assert "all 1 round done, then round 2, rolled-back" in said(state, "status")
 
@@ -359,7 +359,7 @@ def test_a_newer_agent_is_handed_out(state: Path, fleet: Fleet, tmp_path: Path) 
     assert told(state, "agents", "list")[0]["stopped"] == ""
 
 
-def test_a_refusal_is_one_line(state: Path) -> None:
+def test_a_rejection_is_one_line(state: Path) -> None:
     assert failed("abort", "--state", str(state)).startswith("error: no round is running")
     assert failed("release", "pi-1", "--state", str(state)) == "error: device 'pi-1' is not in quarantine"
     assert failed("explain", "nobody", "--state", str(state)) == "error: device 'nobody' is not known"
@@ -368,7 +368,7 @@ def test_a_refusal_is_one_line(state: Path) -> None:
     assert "BITFLEET_TOKEN: expected" in failed("devices", BITFLEET_STATE=str(state), BITFLEET_TOKEN="☃\n")
 
 
-def test_an_absent_aggregator_is_named_with_the_way_to_start_one(tmp_path: Path) -> None:
+def test_a_missing_aggregator_is_reported_with_how_to_start_one(tmp_path: Path) -> None:
     line = failed("devices", "--url", "http://127.0.0.1:9", "--state", str(tmp_path))
     assert line == (
         "error: no aggregator answers at http://127.0.0.1:9: start one with 'bitfleet-aggregator serve', or give --url"
@@ -386,7 +386,7 @@ def test_wrong_settings_and_a_port_in_use_are_one_line(tmp_path: Path) -> None:
         assert f"port {port} " in failed(*base, *network, "--port", port)
 
 
-def test_what_takes_how_much_and_what_is_old(state: Path) -> None:
+def test_storage_use_and_old_files_are_listed(state: Path) -> None:
     text = said(state, "storage")
     assert "exports" in text
     assert "keep_rounds = 20, keep_mb = 5000" in text
@@ -408,7 +408,7 @@ def test_without_arguments_it_says_where_to_begin() -> None:
     assert all(command in result.output for command in COMMANDS)
 
 
-def test_where_the_aggregator_is_comes_from_the_option_then_the_environment_then_the_folder(tmp_path: Path) -> None:
+def test_the_address_comes_from_the_option_then_the_environment_then_the_folder(tmp_path: Path) -> None:
     assert find(None, tmp_path, {}).url == DEFAULT_URL
     write_endpoint(tmp_path, Endpoint("http://folder", "", ""))
     assert find(None, tmp_path, {}).url == "http://folder"
@@ -416,7 +416,7 @@ def test_where_the_aggregator_is_comes_from_the_option_then_the_environment_then
     assert find("http://option", tmp_path, {"BITFLEET_URL": "http://environment"}).url == "http://option"
 
 
-def test_what_is_no_aggregator_is_said_to_be_none() -> None:
+def test_a_server_that_is_not_an_aggregator_is_reported() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
 
         def answer() -> None:

@@ -24,14 +24,14 @@ def settings(text: str = "", path: Path | None = None, **given_: Any) -> Config:
     return load(path, environment=environment, overrides={"job": JOB, **given_})
 
 
-def test_the_defaults_let_nobody_in_from_outside() -> None:
+def test_the_defaults_accept_no_connections_from_outside() -> None:
     config = settings()
     assert (config.http_host, config.broker_host) == ("127.0.0.1", "127.0.0.1")
     assert config.loopback_only
     assert config.broker == "auto"
 
 
-def test_the_command_line_wins_over_the_environment_and_that_over_the_file(tmp_path: Path) -> None:
+def test_the_command_line_overrides_the_environment_which_overrides_the_file(tmp_path: Path) -> None:
     text = 'fleet = "file"\nhttp_port = 1\nbroker_port = 11\n'
     environment = {"BITFLEET_FLEET": "environment", "BITFLEET_HTTP_PORT": "2", "BITFLEET_OTHER": "ignored"}
     config = settings(text, tmp_path / "c.toml", environment=environment, fleet="line", http_port=None)
@@ -48,7 +48,7 @@ def test_a_job_is_read_from_its_table_and_the_command_line_adds_to_it(tmp_path: 
     assert config.job.precisions == (Precision(4, 8), Precision(32, 32))
 
 
-def test_paths_may_begin_at_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_paths_may_start_with_a_tilde(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
     assert settings('state_dir = "~/state"', tmp_path / "c.toml").state_dir == tmp_path / "state"
     assert settings().state_dir == tmp_path / ".local/state/bitfleet"
@@ -85,7 +85,7 @@ def test_paths_may_begin_at_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
         ("\udcff", r"c.toml: line 1 has the byte ff, which is not UTF-8"),
     ],
 )
-def test_a_wrong_setting_is_named_with_its_value_and_what_was_expected(
+def test_a_wrong_setting_is_reported_with_its_value_and_what_was_expected(
     tmp_path: Path, text: str, complaint: str
 ) -> None:
     path = tmp_path / "c.toml"
@@ -95,7 +95,7 @@ def test_a_wrong_setting_is_named_with_its_value_and_what_was_expected(
 
 
 @pytest.mark.parametrize("name", PRESETS)
-def test_a_preset_is_a_job_and_what_is_given_replaces_it(name: str) -> None:
+def test_a_preset_is_a_job_that_other_settings_override(name: str) -> None:
     architecture = JOB["architecture"] + (",codes=nested" if name == "qrfl" else "")
     job = load(environment={}, overrides={"job": {"architecture": architecture, "preset": name}}).job
     preset = PRESETS[name]
@@ -105,14 +105,14 @@ def test_a_preset_is_a_job_and_what_is_given_replaces_it(name: str) -> None:
     assert load(environment={}, overrides={"job": given}).job == replace(job, recipe="eden:2")
 
 
-def test_an_unknown_preset_is_named() -> None:
+def test_an_unknown_preset_is_reported() -> None:
     with pytest.raises(ConfigError, match=r"job.preset = 'zip': expected one of fbq, "):
         load(environment={}, overrides={"job": JOB | {"preset": "zip"}})
     with pytest.raises(ConfigError, match=r"job.preset = \['oqfl'\]: expected one of fbq, "):
         load(environment={}, overrides={"job": JOB | {"preset": ["oqfl"]}})
 
 
-def test_a_preset_without_a_network_is_refused_with_an_example() -> None:
+def test_a_preset_without_a_network_is_rejected_with_an_example() -> None:
     with pytest.raises(ConfigError, match=r"job.architecture is missing: .*resnet18:.* --architecture"):
         load(environment={}, overrides={"job": {"preset": "oqfl"}})
 
@@ -122,12 +122,12 @@ def test_an_unknown_network_is_a_wrong_setting() -> None:
         load(environment={}, overrides={"job": {"architecture": "lenet"}})
 
 
-def test_a_missing_file_is_named(tmp_path: Path) -> None:
+def test_a_missing_file_is_reported(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"none.toml: No such file"):
         load(tmp_path / "none.toml", environment={})
 
 
-def test_a_wrong_variable_is_named() -> None:
+def test_a_wrong_variable_is_reported() -> None:
     with pytest.raises(ConfigError, match=r"BITFLEET_HTTP_PORT = 'eighty': expected a whole number"):
         settings(environment={"BITFLEET_HTTP_PORT": "eighty"})
 
@@ -135,7 +135,7 @@ def test_a_wrong_variable_is_named() -> None:
 @given(
     st.dictionaries(st.text(max_size=20), st.one_of(st.none(), st.text(), st.integers(), st.floats(), st.booleans()))
 )
-def test_any_table_is_read_or_refused(table: dict[str, Any]) -> None:
+def test_any_table_is_read_or_rejected(table: dict[str, Any]) -> None:
     with suppress(ConfigError):
         load(environment={}, overrides={"job": JOB | table})
 
@@ -149,7 +149,7 @@ def written(folder: Path, text: str) -> Path:
     return path
 
 
-def test_jobs_beside_the_main_one_have_settings_of_their_own(tmp_path: Path) -> None:
+def test_secondary_jobs_have_their_own_settings(tmp_path: Path) -> None:
     path = written(
         tmp_path,
         f'[jobs.night]\narchitecture = "{NETWORK}"\ngroups = ["cellar"]\nrounds = 3\nholdout = "~/night.npz"\n',
@@ -174,7 +174,7 @@ def test_jobs_beside_the_main_one_have_settings_of_their_own(tmp_path: Path) -> 
         ("[jobs]\nnight = 1\n", "jobs = .*: expected tables"),
     ],
 )
-def test_jobs_that_cannot_be_are_refused_by_name(tmp_path: Path, text: str, message: str) -> None:
+def test_invalid_jobs_are_rejected_by_name(tmp_path: Path, text: str, message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         load(written(tmp_path, text), environment={})
 
@@ -193,7 +193,7 @@ def test_jobs_that_cannot_be_are_refused_by_name(tmp_path: Path, text: str, mess
         ({"broker": "mqtts://broker.lan", "broker_host": "0.0.0.0"}, False),
     ],
 )
-def test_a_fleet_is_guarded_where_others_can_listen_unless_told_otherwise(table: dict[str, Any], guarded: bool) -> None:
+def test_a_fleet_uses_tls_by_default_if_others_can_listen(table: dict[str, Any], guarded: bool) -> None:
     config = load(environment={}, overrides=table | {"job": JOB})
     assert config.guarded is guarded
     assert config.trusts_fleet is guarded
@@ -211,7 +211,7 @@ def test_a_fleet_is_guarded_where_others_can_listen_unless_told_otherwise(table:
         {"broker_port": 70000},
     ],
 )
-def test_settings_of_trust_that_make_no_sense_are_named(table: dict[str, Any]) -> None:
+def test_contradictory_trust_settings_are_reported(table: dict[str, Any]) -> None:
     (name,) = table
     with pytest.raises(ConfigError, match=f"{name} = .*expected"):
         load(environment={}, overrides=table | {"job": JOB})

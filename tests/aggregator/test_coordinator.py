@@ -58,7 +58,7 @@ def coordinating(fleet: Fleet, inbox: Queue[Any] | None = None) -> Iterator[Coor
         thread.join()
 
 
-def test_commands_run_one_after_another_and_give_back_results_and_errors(fleet: Fleet) -> None:
+def test_commands_run_in_order_and_return_results_and_errors(fleet: Fleet) -> None:
     seen: list[int] = []
 
     def fail() -> None:
@@ -88,7 +88,7 @@ def test_devices_are_asked_to_run_a_newer_agent(fleet: Fleet) -> None:
         eventually(lambda: fleet.rows(Trial), "the first device's turn")
 
 
-def test_a_command_that_does_not_get_its_turn_is_never_done(fleet: Fleet) -> None:
+def test_a_command_that_times_out_in_the_queue_never_runs(fleet: Fleet) -> None:
     done: list[str] = []
     began, go = threading.Event(), threading.Event()
 
@@ -108,7 +108,7 @@ def test_a_command_that_does_not_get_its_turn_is_never_done(fleet: Fleet) -> Non
     assert done == []
 
 
-def test_what_the_broker_has_not_acknowledged_is_sent_again_over_a_new_connection(
+def test_unacknowledged_messages_are_sent_again_over_a_new_connection(
     fleet: Fleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sent: list[int] = []
@@ -131,7 +131,7 @@ def test_what_the_broker_has_not_acknowledged_is_sent_again_over_a_new_connectio
     assert sent == [first, second, third, first, third]
 
 
-def test_messages_for_a_whole_fleet_are_sent_in_portions_between_which_commands_run(
+def test_messages_for_a_whole_fleet_are_sent_in_batches_with_commands_in_between(
     fleet: Fleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sent: list[str] = []
@@ -163,7 +163,7 @@ def test_messages_for_a_whole_fleet_are_sent_in_portions_between_which_commands_
         (ValueError("a bug"), "a bug"),
     ],
 )
-def test_a_full_disk_or_a_bug_holds_the_round_up_and_is_tried_again(
+def test_a_full_disk_or_a_bug_delays_the_round_which_is_retried(
     fleet: Fleet,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
@@ -215,7 +215,7 @@ CALLS = (
 )
 
 
-def test_no_call_that_fails_ends_the_coordinator(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_failing_call_ends_the_coordinator(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
     """Every message is still acknowledged, since the broker limits the number of unacknowledged ones."""
     monkeypatch.setattr(Link, "connected", True)
     monkeypatch.setattr("aggregator.coordinator.ROLL_OUT_S", 0.0)
@@ -237,13 +237,13 @@ def test_no_call_that_fails_ends_the_coordinator(fleet: Fleet, monkeypatch: pyte
         eventually(lambda: fleet.state() == "offered", "the round")
 
 
-def test_only_a_full_disk_is_a_full_disk() -> None:
+def test_other_errors_are_not_mistaken_for_a_full_disk() -> None:
     assert is_disk_full(OSError(errno.EDQUOT, ""))
     assert not is_disk_full(OSError(errno.EACCES, ""))
     assert not is_disk_full(OperationalError("x", {}, sqlite3.OperationalError("database is locked")))
 
 
-def test_of_messages_that_came_together_only_the_broken_one_is_lost(
+def test_only_the_broken_message_of_a_batch_is_lost(
     fleet: Fleet, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The whole batch is rolled back, and its messages are then handled one by one."""
@@ -273,9 +273,7 @@ def test_of_messages_that_came_together_only_the_broken_one_is_lost(
     assert len([record for record in caplog.records if "pi-2" in record.message]) == 2, "its birth and its state"
 
 
-def test_telemetry_waits_for_a_transaction_together_and_none_is_left_out(
-    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_telemetry_is_batched_and_none_is_dropped(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise a forged message would hide the real one before it, and would not be counted."""
     heard: list[bytes] = []
     commits: list[int] = []
@@ -292,7 +290,7 @@ def test_telemetry_waits_for_a_transaction_together_and_none_is_left_out(
     assert len(commits) == 1
 
 
-def test_while_nothing_happens_nothing_is_asked_of_the_database(fleet: Fleet) -> None:
+def test_an_idle_coordinator_does_not_query_the_database(fleet: Fleet) -> None:
     asked: list[int] = []
     with coordinating(fleet) as coordinator:
         eventually(lambda: coordinator._next_check_s > time.monotonic() + POLL_INTERVAL_S / 2, "the first look")

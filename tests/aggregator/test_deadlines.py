@@ -11,7 +11,7 @@ def started() -> tuple[Clock, Deadlines, float]:
     return clock, Deadlines(clock.wall, clock.steady), clock.wall() + 100.0
 
 
-def test_time_that_passes_counts() -> None:
+def test_elapsed_time_counts() -> None:
     clock, deadlines, deadline_at = started()
     assert deadlines.remaining_s(1, deadline_at, 100.0) == 100.0
     clock.pass_(30.0)

@@ -40,7 +40,7 @@ def test_a_member_that_never_introduced_itself_is_not_available(fleet: Fleet) ->
     assert available(fleet) == []
 
 
-def test_a_clock_set_back_keeps_no_device_away_for_longer_than_it_may_ask(fleet: Fleet) -> None:
+def test_a_clock_set_back_does_not_extend_a_devices_pause(fleet: Fleet) -> None:
     a, _ = fleet.connected("a", "b")
     fleet.run()
     a.decline(a.offer(), retry_after_s=60.0)

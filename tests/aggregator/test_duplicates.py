@@ -18,12 +18,12 @@ def births(*said: tuple[int, int, float], device: str = "pi-1") -> list[bool]:
     ]
 
 
-def test_an_older_start_that_speaks_after_a_newer_one_is_another_device() -> None:
+def test_messages_from_an_older_boot_after_a_newer_one_mean_a_second_device() -> None:
     assert births((7, 1, 100.0), (8, 1, 105.0), (7, 2, 110.0), (8, 2, 115.0)) == [False, False, True, False]
     assert births((7, 1, 100.0), (7, 20, 105.0), (7, 3, 110.0))[-1], "a copy whose boot number is the same"
 
 
-def test_a_device_that_starts_anew_and_births_that_come_again_are_none() -> None:
+def test_a_restart_and_repeated_births_are_not_duplicates() -> None:
     assert not any(births((7, 1, 100.0), (8, 1, 90.0), (8, 1, 90.0), (7, 1, 100.0 - 20), (9, 1, 95.0)))
     assert not any(births((7, 3, 100.0), (7, 2, 101.5))), "made at the same moment, sent in the other order"
 

@@ -71,7 +71,7 @@ def test_a_budget_for_inference_keeps_no_device_out_of_rounds(open_fleet: Opener
     assert excluded(fleet) == {}
 
 
-def test_who_has_spent_its_training_budget_is_asked_again_when_a_round_fits(open_fleet: Opener) -> None:
+def test_a_device_over_its_training_budget_is_selected_again_when_a_round_fits(open_fleet: Opener) -> None:
     """BF-103."""
     fleet = open_fleet(replace(JOB, rounds=9))
     fleet.connected("a", "b")
@@ -103,7 +103,7 @@ def test_the_remedy_is_a_command_that_helps(open_fleet: Opener) -> None:
     assert asked_by_round(fleet)[4] == "ab"
 
 
-def test_an_operators_training_budget_goes_before_the_devices_own(fleet: Fleet) -> None:
+def test_an_operators_training_budget_overrides_the_devices_own(fleet: Fleet) -> None:
     (a,) = fleet.connected("a")
     a.say_birth(training_budget_j_per_day=5.0)
     fleet_commands.set_training_budget(fleet.shared, "a", 0.0)
@@ -116,7 +116,7 @@ def test_an_operators_training_budget_goes_before_the_devices_own(fleet: Fleet) 
     assert detail(fleet, "a").training_budget_j_per_day is None
 
 
-def test_a_device_that_a_single_round_is_too_much_for_is_not_asked_again_the_next_day() -> None:
+def test_a_device_whose_budget_is_below_one_round_is_not_selected_the_next_day() -> None:
     account = Account.of(0.5, [(1000.0, 1.0)], now=1000.0 + 2 * DAY_S)
     assert (account.spent_j, account.round_j, account.allows_a_round) == (0.0, 1.0, False)
     assert account.until == 1000.0 + COST_KNOWN_S
@@ -143,7 +143,7 @@ def test_several_rounds_have_to_pass_before_one_fits() -> None:
         ({"trains_classifier": True, "trains": False}, "classifier-alone", "no model file at"),
     ],
 )
-def test_what_a_device_cannot_do_is_named(fleet: Fleet, birth: dict[str, Any], code: str, words: str) -> None:
+def test_what_a_device_cannot_do_is_reported(fleet: Fleet, birth: dict[str, Any], code: str, words: str) -> None:
     """BF-109."""
     a, _ = fleet.connected("a", "b")
     a.say_birth(**birth)
@@ -153,7 +153,7 @@ def test_what_a_device_cannot_do_is_named(fleet: Fleet, birth: dict[str, Any], c
     assert words in found["a"].reason
 
 
-def test_a_device_that_is_away_resting_or_shut_out_is_told_as_such(fleet: Fleet) -> None:
+def test_offline_paused_and_quarantined_devices_have_their_own_reasons(fleet: Fleet) -> None:
     *_, silent, late, guilty, gone = fleet.connected("busy", "silent", "late", "guilty", "gone")
     fleet.join("new")
     fleet.run()
@@ -213,13 +213,13 @@ def test_status_explain_log_and_list_say_the_same(open_fleet: Opener, caplog: py
     assert "It trains everything." in printed(explanation(detail(fleet, "a").model_dump()))
 
 
-def test_it_is_told_for_how_long_in_words() -> None:
+def test_the_duration_is_given_in_words() -> None:
     exclusion = {"reason": "it rests", "remedy": "", "since": 1000.0, "until": 1000.0 + 5 * 3600.0}
     assert not_asked(exclusion, 1000.0 + 2 * 3600.0) == "it rests (for 2 h, ends in 3 h)."
     assert not_asked(exclusion | {"since": 0.0, "until": 0.0}, 2000.0) == "it rests."
 
 
-def test_a_device_at_work_is_not_told_over_budget_for_the_round_that_it_is_in(open_fleet: Opener) -> None:
+def test_a_training_device_is_not_over_budget_for_its_current_round(open_fleet: Opener) -> None:
     fleet = open_fleet(replace(JOB, rounds=9))
     fleet.connected("a", "b")
     play(fleet, 1)

@@ -24,14 +24,14 @@ def test_a_full_disk_and_a_read_only_one() -> None:
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can make a folder of another user")
-def test_a_folder_of_another_user_is_named_with_its_owner(tmp_path: Path) -> None:
+def test_a_folder_of_another_user_is_reported_with_its_owner(tmp_path: Path) -> None:
     os.chown(tmp_path, OTHER, OTHER)
     error = PermissionError(errno.EACCES, "Permission denied")
     assert "belongs to user" in str(unusable(tmp_path / "state", error))
     assert "run this as that user" in str(unusable(tmp_path / "state", error))
 
 
-def test_where_a_folder_cannot_be_made_the_way_to_it_is_named(tmp_path: Path) -> None:
+def test_a_folder_that_cannot_be_created_is_reported_with_its_parent(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(StateDirError, match=r"file/state: Not a directory"), locked(tmp_path / "file" / "state"):
         pass

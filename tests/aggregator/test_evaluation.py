@@ -74,7 +74,7 @@ def typed(fleet: Fleet, folder: Path, *arguments: str) -> str:
     return result.stdout
 
 
-def test_what_devices_found_is_added_up(fleet: Fleet, tmp_path: Path) -> None:
+def test_the_evaluations_of_devices_are_added_up(fleet: Fleet, tmp_path: Path) -> None:
     a, b, c = fleet.join("a", "b", "c")
     assert "Version 2: not evaluated yet. Devices evaluate it on their own pictures once they run it." in typed(
         fleet, tmp_path, "status"
@@ -100,7 +100,7 @@ def test_what_devices_found_is_added_up(fleet: Fleet, tmp_path: Path) -> None:
     assert ["bowl", "100", "99", "plate", "(1)"] in table
 
 
-def test_who_is_not_trusted_does_not_count(fleet: Fleet) -> None:
+def test_untrusted_devices_do_not_count(fleet: Fleet) -> None:
     a, b, c = fleet.join("a", "b", "c")
     judges(a, 1, {("cup", "cup"): 9, ("cup", "bowl"): 1})
     judges(b, 1, {("cup", "bowl"): 10})
@@ -140,13 +140,13 @@ def test_names_of_one_class_are_not_confused(fleet: Fleet) -> None:
     ],
     ids=["few and often wrong", "fewer still", "many and often wrong", "all is well"],
 )
-def test_more_photographs_are_asked_for_where_they_help(right: dict[str, tuple[int, int]], wanted: str) -> None:
+def test_more_photographs_are_suggested_if_they_would_help(right: dict[str, tuple[int, int]], wanted: str) -> None:
     answers = {(name, name): good for name, (good, _) in right.items()}
     answers |= {(name, "plate"): whole - good for name, (good, whole) in right.items()}
     assert Evaluation(1, 1, Accuracy.of(answers)).wanted == wanted
 
 
-def test_prometheus_and_home_assistant_have_it(fleet: Fleet) -> None:
+def test_prometheus_and_home_assistant_get_the_accuracy(fleet: Fleet) -> None:
     (a,) = fleet.join("a")
     judges(a, 1, {("cup", "cup"): 9, ("cup", "bowl"): 1})
     metrics = Metrics(fleet.shared, connected=lambda: True, waiting=lambda: 0, lag_s=lambda: 0.0)

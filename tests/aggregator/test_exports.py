@@ -115,7 +115,7 @@ def test_with_export_every_versions_are_skipped_but_never_the_first_and_the_last
         assert [model.version for model in model_views(session, fleet.context, exported=True).rows] == [5, 4, 1]
 
 
-def test_who_comes_between_gets_what_others_run_or_the_first_that_has_its_precision(open_fleet: Opener) -> None:
+def test_a_device_that_joins_between_exports_gets_the_current_or_the_first_fitting_version(open_fleet: Opener) -> None:
     fleet = open_fleet(replace(JOB, rounds=0, export_every=9), keep=Keep(rounds=1))
     (first,) = fleet.connected("a")
     fleet.complete()
@@ -133,7 +133,7 @@ def test_who_comes_between_gets_what_others_run_or_the_first_that_has_its_precis
     assert told == [[[], [], []], [[6], [6], [6]], [[], [], []]], "the first version that was trained at W4A8"
 
 
-def test_all_members_are_offered_what_each_of_them_would_be_alone(open_fleet: Opener) -> None:
+def test_all_members_get_the_offers_that_each_would_get_alone(open_fleet: Opener) -> None:
     fleet = open_fleet(replace(JOB, rounds=0, precisions=(Precision(8, 8), Precision(4, 8), Precision(1, 8))))
     current, _, _, gone = fleet.connected("current", "old", "wide", "gone")
     fleet.connected("narrow", precisions=("W4A8",))
@@ -160,7 +160,7 @@ def test_all_members_are_offered_what_each_of_them_would_be_alone(open_fleet: Op
     assert together.keys() == {"old", "wide", "narrow"}
 
 
-def test_going_back_exports_what_was_skipped(open_fleet: Opener) -> None:
+def test_a_rollback_exports_a_skipped_version(open_fleet: Opener) -> None:
     fleet = open_fleet(replace(JOB, rounds=0, export_every=9))
     (device,) = fleet.connected("a")
     fleet.complete()

@@ -28,7 +28,7 @@ def told(fleet: Fleet) -> list[Change]:
     return found
 
 
-def test_a_round_is_told_from_joining_to_its_exports(fleet: Fleet, told: list[Change]) -> None:
+def test_a_round_is_published_from_joining_to_its_exports(fleet: Fleet, told: list[Change]) -> None:
     trained(fleet)
     rounds = [change.facts["state"] for change in told if change.kind == "round"]
     assert rounds == [state for _, state in fleet.transitions], "once each, after it is on disk"
@@ -53,7 +53,7 @@ def test_a_round_is_told_from_joining_to_its_exports(fleet: Fleet, told: list[Ch
     json.dumps([change.facts for change in told])
 
 
-def test_pauses_and_revocations_are_told(fleet: Fleet, told: list[Change]) -> None:
+def test_pauses_and_revocations_are_published(fleet: Fleet, told: list[Change]) -> None:
     fleet.join("a")
     fleet_commands.pause(fleet.context)
     fleet_commands.resume(fleet.context)
@@ -62,21 +62,21 @@ def test_pauses_and_revocations_are_told(fleet: Fleet, told: list[Change]) -> No
     assert told[-1].facts["status"] == "revoked"
 
 
-def test_everybody_who_watches_is_told_once(fleet: Fleet, told: list[Change]) -> None:
+def test_every_watcher_is_notified_once(fleet: Fleet, told: list[Change]) -> None:
     others: list[Change] = []
     watch_changes(fleet.context.store, others.append)
     fleet_commands.pause(fleet.context)
     assert told == others == [Change("fleet", {"job": MAIN, "paused": True})]
 
 
-def test_changes_in_one_transaction_are_told_when_all_of_it_is_on_disk(fleet: Fleet, told: list[Change]) -> None:
+def test_changes_are_published_when_their_transaction_is_committed(fleet: Fleet, told: list[Change]) -> None:
     with fleet.context.store.together():
         fleet_commands.pause(fleet.context)
         assert told == []
     assert [change.kind for change in told] == ["fleet"]
 
 
-def test_what_is_undone_is_not_told(fleet: Fleet, told: list[Change]) -> None:
+def test_rolled_back_changes_are_not_published(fleet: Fleet, told: list[Change]) -> None:
     fleet.join("a")
     told.clear()
     with fleet.context.store.transaction() as session:
@@ -101,7 +101,7 @@ async def heard(feed: Feed, after: str = "") -> list[tuple[str, Any]]:
         return [(item.id, item.change.kind) async for item in listener]
 
 
-def test_a_new_listener_learns_where_it_stands_and_one_that_was_away_goes_on() -> None:
+def test_a_new_listener_gets_its_position_and_a_returning_one_resumes() -> None:
     feed = Feed(7)
     assert asyncio.run(heard(feed)) == [("7-0", "hello")]
     for number in range(3):
@@ -112,14 +112,14 @@ def test_a_new_listener_learns_where_it_stands_and_one_that_was_away_goes_on() -
 
 
 @pytest.mark.parametrize("after", ["6-1", "7-1", "7-9999999", "x", "é"])
-def test_who_has_missed_something_is_told_so(after: str) -> None:
+def test_a_listener_that_missed_changes_gets_a_reset(after: str) -> None:
     feed = Feed(7)
     for number in range(KEPT + 1):
         feed.tell(count(number))
     assert asyncio.run(heard(feed, after)) == [(f"7-{KEPT + 1}", "reset")]
 
 
-def test_a_listener_that_falls_behind_is_sent_away_and_holds_no_memory() -> None:
+def test_a_listener_that_falls_behind_is_disconnected_and_holds_no_memory() -> None:
     async def listen() -> list[Any]:
         feed = Feed(1)
         with feed.listening() as listener:
@@ -175,7 +175,7 @@ def test_changes_are_server_sent_events_with_ids_to_resume_from(url: str, fleet:
         }
 
 
-def test_a_listener_does_not_hold_up_the_end(fleet: Fleet) -> None:
+def test_a_listener_does_not_delay_shutdown(fleet: Fleet) -> None:
     with ExitStack() as stack:
         with serve_http(build_app(api_context_of(fleet)), "127.0.0.1", 0) as url:
             lines = stack.enter_context(stream(url)).iter_lines()
@@ -185,14 +185,14 @@ def test_a_listener_does_not_hold_up_the_end(fleet: Fleet) -> None:
         assert list(lines)[-1] == "", "a whole event was the last"
 
 
-def test_events_need_the_token_where_reading_does(fleet: Fleet) -> None:
+def test_events_need_a_token_if_reading_does(fleet: Fleet) -> None:
     with serve_http(build_app(api_context_of(fleet, open_reads=False)), "127.0.0.1", 0) as url:
         is_problem(httpx.get(f"{url}/api/v1/events", trust_env=False), 401, "admin-token")
         with stream(url, **ADMIN) as answer:
             assert answer.status_code == 200
 
 
-def test_the_stream_ends_for_a_user_who_is_removed_and_goes_on_for_others(
+def test_the_stream_ends_for_a_user_who_is_removed_and_continues_for_others(
     fleet: Fleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(auth, "RIGHTS_EVERY_S", 0.05)

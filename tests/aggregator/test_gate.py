@@ -27,7 +27,7 @@ def rated(open_fleet: Opener, gate_points: float) -> Fleet:
     return fleet
 
 
-def test_a_round_that_costs_too_much_leaves_the_model_and_says_why(open_fleet: Opener) -> None:
+def test_a_round_that_loses_too_much_accuracy_is_rolled_back_with_the_reason(open_fleet: Opener) -> None:
     fleet = rated(open_fleet, gate_points=5.0)
     fleet.complete()
     second = fleet.rows(Round)[1]
@@ -49,7 +49,7 @@ def test_a_round_within_the_limit_is_committed(open_fleet: Opener, gate_points: 
     assert fleet.version() == 2
 
 
-def test_an_operator_goes_back_and_the_fleet_follows(open_fleet: Opener) -> None:
+def test_an_operator_rolls_back_and_the_fleet_follows(open_fleet: Opener) -> None:
     fleet = open_fleet(replace(JOB, rounds=3))
     (device,) = fleet.connected("a")
     fleet.complete()
@@ -67,7 +67,7 @@ def test_an_operator_goes_back_and_the_fleet_follows(open_fleet: Opener) -> None
     assert models[2] != models[1], "and what came between is still there"
 
 
-def test_there_is_no_going_back_to_what_never_was(fleet: Fleet) -> None:
+def test_a_rollback_to_an_unknown_version_fails(fleet: Fleet) -> None:
     with pytest.raises(CommandRefused, match="version 9 is not known"):
         fleet_commands.go_back(fleet.context, 9)
 
@@ -88,7 +88,7 @@ def voting(open_fleet: Opener, honest: float, liars: float) -> Fleet:
     return fleet
 
 
-def test_a_version_with_which_most_devices_do_worse_is_given_up(open_fleet: Opener) -> None:
+def test_a_version_on_which_most_devices_do_worse_is_rolled_back(open_fleet: Opener) -> None:
     fleet = voting(open_fleet, honest=0.7, liars=1.0)
     models = {model.version: model.digest for model in fleet.rows(Model)}
     assert (sorted(models), models[3]) == ([0, 1, 3], models[0])
@@ -98,7 +98,7 @@ def test_a_version_with_which_most_devices_do_worse_is_given_up(open_fleet: Open
     assert fleet.rows(Round)[3].base_version == 3, "and it goes on from there"
 
 
-def test_a_minority_gives_up_nothing(open_fleet: Opener) -> None:
+def test_a_minority_causes_no_rollback(open_fleet: Opener) -> None:
     fleet = voting(open_fleet, honest=0.79, liars=0.0)
     assert fleet.version() == 2
 

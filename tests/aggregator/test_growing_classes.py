@@ -105,7 +105,7 @@ BEGINNINGS: dict[str, tuple[dict[str, tuple[str, ...]], tuple[str, ...] | str]] 
 
 
 @pytest.mark.parametrize("kind", BEGINNINGS)
-def test_a_list_begins_with_what_there_is(kind: str) -> None:
+def test_a_list_starts_with_the_existing_classes(kind: str) -> None:
     folders, expected = BEGINNINGS[kind]
     found = begun(tuple(Proposal(name, "folders", names) for name, names in folders.items()), 12)
     if isinstance(expected, str):
@@ -137,7 +137,7 @@ def test_a_list_begins_with_what_there_is(kind: str) -> None:
         ("x" * MAX_CLASS_NAME, ""),
     ],
 )
-def test_a_name_that_is_nearly_that_of_a_class_is_asked_about(name: str, near: str) -> None:
+def test_a_name_similar_to_a_class_raises_a_question(name: str, near: str) -> None:
     there = (
         "Flower",
         "boxes",
@@ -155,7 +155,7 @@ def test_a_name_that_is_nearly_that_of_a_class_is_asked_about(name: str, near: s
     assert found.with_names((name,)).names[len(found.names) :] == (() if near else (name,))
 
 
-def test_a_class_keeps_its_place_whoever_comes_and_goes(growing: Fleet) -> None:
+def test_a_class_keeps_its_position_as_devices_come_and_go(growing: Fleet) -> None:
     joined(growing, {"a": ("fox", "cat")})
     joined(growing, {"b": ("dog", "cat"), "c": ("ant",)})
     assert classes_of(growing) == ("cat", "fox", "dog", "ant")
@@ -167,7 +167,7 @@ def test_a_class_keeps_its_place_whoever_comes_and_goes(growing: Fleet) -> None:
     assert excluded(growing) == {}
 
 
-def test_a_device_with_a_new_class_is_told_its_place_at_once(growing: Fleet) -> None:
+def test_a_device_with_a_new_class_gets_its_position_immediately(growing: Fleet) -> None:
     """The others learn of it before the next round. If this device had to wait, it would report an unknown class."""
     joined(growing, {"a": ("fox", "cat"), "b": ("cat",)})
     growing.devices["a"].take(Classes), growing.devices["b"].take(Classes)
@@ -180,7 +180,7 @@ def test_a_device_with_a_new_class_is_told_its_place_at_once(growing: Fleet) -> 
     assert told(growing.devices["a"]) == Classes(("cat", "fox", "dog"))
 
 
-def test_nothing_is_read_or_written_where_nothing_is_new(growing: Fleet) -> None:
+def test_nothing_is_read_or_written_if_nothing_is_new(growing: Fleet) -> None:
     joined(growing, dict.fromkeys("abc", ("cat", "dog")))
     settle(growing.context)
     statements = []
@@ -190,7 +190,7 @@ def test_nothing_is_read_or_written_where_nothing_is_new(growing: Fleet) -> None
     assert growing.rows(Outgoing) == []
 
 
-def test_others_go_on_while_a_person_is_asked(growing: Fleet) -> None:
+def test_others_continue_while_a_question_is_open(growing: Fleet) -> None:
     joined(growing, {"a": ("Flower", "Tree")})
     joined(growing, {"b": ("Flowers", "Tree"), "c": ("Flowers",), "d": ("Bush",)})
     question = SAME.format("Flowers", "Flower") + "bitfleet-aggregator classes --new Flowers"
@@ -205,7 +205,7 @@ def test_others_go_on_while_a_person_is_asked(growing: Fleet) -> None:
     assert excluded(growing) == {}
 
 
-def test_names_of_one_class_count_together_until_a_person_parts_them(growing: Fleet) -> None:
+def test_merged_names_count_together_until_an_operator_separates_them(growing: Fleet) -> None:
     joined(growing, {"a": ("Hund", "cat"), "b": ("dog", "cat")})
     before = list_of(growing)
     assert before.names == ("Hund", "cat", "dog")
@@ -253,7 +253,7 @@ def test_a_class_that_was_renamed_is_found_by_both_names(growing: Fleet) -> None
         ({"name": "cat", "new_name": "\n"}, "cannot be called"),
     ],
 )
-def test_what_cannot_be_is_refused_with_the_reason(growing: Fleet, decision: dict[str, str], words: str) -> None:
+def test_invalid_changes_are_rejected_with_the_reason(growing: Fleet, decision: dict[str, str], words: str) -> None:
     joined(growing, {"a": ("cat", "dog")})
     with pytest.raises(CommandRefused, match=words):
         change_class(growing.context, **decision)
@@ -357,7 +357,7 @@ def test_classes_that_have_only_numbers_are_named_once(growing: Fleet) -> None:
     assert excluded(growing) == {}
 
 
-def test_the_setting_begins_a_list_that_people_change(open_fleet: Opener) -> None:
+def test_the_setting_starts_a_list_that_operators_can_change(open_fleet: Opener) -> None:
     fleet = open_fleet(replace(SOLVED, classes=("dog", "cat")))
     joined(fleet, {"a": ("ant", "cat")})
     change_class(fleet.context, "dog", new_name="Hund")

@@ -67,7 +67,7 @@ def test_telemetry_is_kept_with_the_time_it_came(fleet: Fleet) -> None:
     assert telemetry["received_at"] == fleet.device("a").seen_at == fleet.clock.wall_s
 
 
-def test_a_decline_is_kept_with_its_reason_and_the_device_left_alone(open_fleet: Opener) -> None:
+def test_a_decline_is_stored_with_its_reason_and_the_device_is_skipped(open_fleet: Opener) -> None:
     """BF-021."""
     fleet = open_fleet(replace(JOB, rounds=0))
     a, b = fleet.connected("a", "b")
@@ -80,14 +80,14 @@ def test_a_decline_is_kept_with_its_reason_and_the_device_left_alone(open_fleet:
     assert a.take(Offer) == []
 
 
-def test_a_device_cannot_ask_to_be_left_alone_for_ever(fleet: Fleet) -> None:
+def test_a_device_cannot_pause_forever(fleet: Fleet) -> None:
     a, _ = fleet.connected("a", "b")
     fleet.run()
     a.decline(a.offer(), retry_after_s=1e9)
     assert fleet.device("a").retry_at == fleet.clock.wall_s + 86400.0
 
 
-def test_a_decline_for_a_task_of_another_device_is_refused(fleet: Fleet) -> None:
+def test_a_decline_for_a_task_of_another_device_is_rejected(fleet: Fleet) -> None:
     a, b = fleet.connected("a", "b")
     fleet.run()
     b.decline(a.offer())
@@ -95,7 +95,7 @@ def test_a_decline_for_a_task_of_another_device_is_refused(fleet: Fleet) -> None
     assert fleet.tasks() == {"a": "offered", "b": "offered"}
 
 
-def test_a_decline_after_delivery_takes_nothing_back(fleet: Fleet) -> None:
+def test_a_decline_after_delivery_changes_nothing(fleet: Fleet) -> None:
     a, _ = fleet.connected("a", "b")
     fleet.run()
     offer = a.offer()
@@ -166,7 +166,7 @@ def test_a_new_budget_brings_another_precision_and_its_model(open_fleet: Opener)
     assert fleet.device("a").precision == "W8A8"
 
 
-def test_an_operators_budget_goes_before_the_devices_own(fleet: Fleet) -> None:
+def test_an_operators_budget_overrides_the_devices_own(fleet: Fleet) -> None:
     (a,) = fleet.connected("a")
     a.say_birth(budget_j_per_day=1e-9)
     assert fleet.device("a").precision == "W1A8"
@@ -187,7 +187,7 @@ def test_an_operators_budget_of_zero_is_zero_and_reported_with_the_nearest_that_
 
 
 @pytest.mark.parametrize("joules", [-1.0, float("nan"), float("inf")])
-def test_a_budget_that_is_none_is_refused(fleet: Fleet, joules: float) -> None:
+def test_an_invalid_budget_is_rejected(fleet: Fleet, joules: float) -> None:
     fleet.connected("a")
     with pytest.raises(CommandRefused, match="budget") as refusal:
         fleet_commands.set_budget(fleet.shared, "a", joules)
@@ -216,7 +216,7 @@ def test_there_is_nothing_to_abort_without_a_round(fleet: Fleet) -> None:
     assert refusal.value.fault is Fault.CONFLICT
 
 
-def test_pausing_twice_and_resuming_twice_is_no_error(fleet: Fleet) -> None:
+def test_pausing_twice_and_resuming_twice_is_not_an_error(fleet: Fleet) -> None:
     for command in (fleet_commands.pause, fleet_commands.pause, fleet_commands.resume, fleet_commands.resume):
         command(fleet.context)
 
@@ -224,7 +224,7 @@ def test_pausing_twice_and_resuming_twice_is_no_error(fleet: Fleet) -> None:
 # --- strangers ---
 
 
-def test_a_stranger_is_counted_without_its_name(fleet: Fleet) -> None:
+def test_an_unknown_device_is_counted_without_its_name(fleet: Fleet) -> None:
     stranger = ScriptedDevice("stranger", fleet)
     for _ in range(3):
         stranger.say_birth()
@@ -251,7 +251,7 @@ def test_every_refusal_code_fits_its_column(fleet: Fleet) -> None:
 
 @settings(max_examples=100, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(data=st.binary(max_size=200), leaf=st.sampled_from(["state", "birth", "tele", "rsp/x", "up", "c"]))
-def test_any_bytes_on_any_topic_are_refused_and_change_nothing(fleet: Fleet, data: bytes, leaf: str) -> None:
+def test_any_bytes_on_any_topic_are_rejected_and_change_nothing(fleet: Fleet, data: bytes, leaf: str) -> None:
     if "a" not in fleet.devices:
         fleet.connected("a")
     upload = f"{TOPICS.root}/up/0/a/x"

@@ -105,7 +105,7 @@ def test_two_hundred_devices_of_five_precisions_wait_for_five_exports(
     assert not any(each.kept for each in found.files.values())
 
 
-def test_what_is_made_here_is_what_the_fleet_would_have_made(fleet: Fleet) -> None:
+def test_the_exported_files_equal_those_that_the_fleet_would_make(fleet: Fleet) -> None:
     populate(fleet, 1, "W4A8")
     found = handed(fleet, "pi-0", fleet="test")
     kept = exports.keep(fleet.context, fleet.model(), 1, "W4A8")
@@ -149,7 +149,7 @@ def test_a_lost_or_damaged_file_is_made_again_with_its_fleets_name(
     assert len(list(cache.folder.iterdir())) == 1
 
 
-def test_an_older_round_is_exported_at_todays_precision_under_the_name_older_exports_tell(fleet: Fleet) -> None:
+def test_an_older_round_is_exported_at_todays_precision_under_the_older_exports_name(fleet: Fleet) -> None:
     trained(fleet)
     with fleet.context.store.transaction() as session:
         model = session.get_one(Model, 1)
@@ -162,7 +162,7 @@ def test_an_older_round_is_exported_at_todays_precision_under_the_name_older_exp
     assert found.files["W8A8"].digest == exports.keep(fleet.context, fleet.model(), 2, "W8A8").digest
 
 
-def test_a_precision_that_nobody_trained_is_no_file_and_the_others_are(fleet: Fleet) -> None:
+def test_an_untrained_precision_gets_no_file_and_the_others_do(fleet: Fleet) -> None:
     populate(fleet, 2, "W8A8", "W4A8")
     with fleet.context.store.transaction() as session:
         session.get_one(Device, "pi-1").precision = "W2A8"
@@ -171,7 +171,7 @@ def test_a_precision_that_nobody_trained_is_no_file_and_the_others_are(fleet: Fl
     assert found.failed == {"W2A8": "W2A8: no profile of it, version 1 was trained at W4A8, W8A8"}
 
 
-def test_names_groups_and_rounds_that_are_not_there_are_named(fleet: Fleet) -> None:
+def test_unknown_names_groups_and_rounds_are_reported(fleet: Fleet) -> None:
     populate(fleet, 12, "W8A8")
     with fleet.context.store.transaction() as session:
         session.get_one(Device, "pi-2").revoked = True
@@ -203,7 +203,7 @@ def test_names_groups_and_rounds_that_are_not_there_are_named(fleet: Fleet) -> N
     assert list(found.precisions) == ["pi-1", "pi-10", "pi-11", "pi-5"]
 
 
-def test_a_plain_word_is_a_group_and_a_pattern_is_of_names(fleet: Fleet) -> None:
+def test_a_plain_word_is_a_group_and_a_pattern_matches_names(fleet: Fleet) -> None:
     populate(fleet, 4, "W8A8")
     with fleet.context.store.transaction() as session:
         for name, group in (("pi-1", "kitchen"), ("pi-3", "kitchen"), ("pi-2", "pi-3")):
@@ -272,7 +272,7 @@ def test_a_reader_leaves_a_writers_half_written_blob_alone(fleet: Fleet) -> None
 
 
 @pytest.mark.parametrize("content", [b"", b"this is no database" * 1000])
-def test_a_file_that_is_no_database_of_ours_is_refused(tmp_path: Path, content: bytes) -> None:
+def test_a_file_that_is_not_our_database_is_rejected(tmp_path: Path, content: bytes) -> None:
     path = tmp_path / "bitfleet.db"
     path.write_bytes(content)
     with pytest.raises(StoreError, match=r"bitfleet\.db"):

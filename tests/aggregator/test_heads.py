@@ -74,7 +74,7 @@ def test_a_round_of_classifiers_alone_leaves_the_rest_as_it_is(open_fleet: Opene
     assert after.profiles.keys() == before.profiles.keys()
 
 
-def test_whoever_trains_the_classifier_alone_calibrates_nothing(open_fleet: Opener) -> None:
+def test_a_classifier_only_device_calibrates_nothing(open_fleet: Opener) -> None:
     fleet = open_fleet(replace(JOB, rounds=1, calibrate_last=True))
     (whole,) = fleet.connected("whole")
     device = light(fleet)
@@ -85,7 +85,7 @@ def test_whoever_trains_the_classifier_alone_calibrates_nothing(open_fleet: Open
     assert device.take(Offer) == []
 
 
-def test_between_exports_it_trains_on_what_the_newest_file_tells(open_fleet: Opener) -> None:
+def test_between_exports_it_trains_on_the_features_of_the_newest_file(open_fleet: Opener) -> None:
     fleet = open_fleet(replace(JOB, rounds=0, export_every=9))
     (whole,) = fleet.connected("whole")
     device = light(fleet)
@@ -102,7 +102,7 @@ def test_between_exports_it_trains_on_what_the_newest_file_tells(open_fleet: Ope
     assert offers[0].base != offers[1].base, "the classifier is the newest"
 
 
-def test_an_update_that_is_more_than_the_classifier_is_refused(open_fleet: Opener) -> None:
+def test_an_update_that_is_more_than_the_classifier_is_rejected(open_fleet: Opener) -> None:
     fleet = open_fleet(replace(JOB, rounds=2))
     (whole,) = fleet.connected("whole")
     device = light(fleet)
@@ -140,7 +140,7 @@ def test_the_aggregator_says_what_a_device_trains_and_why(
 
 
 @pytest.mark.parametrize("codes", ["", ",norm=group,codes=nested"])
-def test_steps_reach_as_far_as_a_classifier_that_was_trained_without_them(codes: str) -> None:
+def test_steps_cover_a_classifier_that_was_trained_without_them(codes: str) -> None:
     """Otherwise the integers in its file would lag behind its weights in every round."""
     precision = Precision(4, 8)
     model = GlobalModel.fresh(JOB.architecture + codes, 0).with_profile(precision)

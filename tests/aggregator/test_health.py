@@ -93,7 +93,7 @@ def test_a_fleet_that_can_never_begin_says_why(open_fleet: Opener) -> None:
     assert listed(fleet) == {}
 
 
-def test_without_pytorch_nobody_can_go_on_from_a_network_that_was_adopted(open_fleet: Opener) -> None:
+def test_without_pytorch_no_device_can_continue_from_an_adopted_network(open_fleet: Opener) -> None:
     fleet = open_fleet(replace(JOB, rounds=3))
     with fleet.context.store.transaction() as session:
         session.get_one(Model, ("main", 0)).precisions = ["fp32"]
@@ -105,7 +105,7 @@ def test_without_pytorch_nobody_can_go_on_from_a_network_that_was_adopted(open_f
     assert found.remedy == FULL_TRAINER
 
 
-def test_contradicting_labels_are_named_until_they_are_corrected(open_fleet: Opener) -> None:
+def test_contradicting_labels_are_reported_until_they_are_corrected(open_fleet: Opener) -> None:
     fleet = open_fleet(replace(JOB, rounds=3))
     fleet.connected("a", "b")
     with fleet.context.store.transaction() as session:
@@ -142,7 +142,7 @@ def test_hundreds_of_devices_are_one_problem() -> None:
     assert (len(found.devices), found.since, found.severity) == (300, 50.0, Severity.WARNING)
 
 
-def test_what_stops_training_comes_first() -> None:
+def test_problems_that_stop_training_come_first() -> None:
     current = RoundFacts(7, "extended", opened_at=100.0, due_at=500.0, accepted=1, needed=2)
     job = JobFacts("main", 2, 2, current)
     absent = (GroupFacts(("a",), "main", since=90.0),)
@@ -150,7 +150,7 @@ def test_what_stops_training_comes_first() -> None:
     assert [found.kind for found in health.find(FleetFacts(400.0, (), absent, (job,)))] == [Kind.OFFLINE]
 
 
-def test_an_older_agent_is_told_once_the_aggregator_is_newer() -> None:
+def test_an_older_agent_is_reported_once_the_aggregator_is_newer() -> None:
     groups = tuple(GroupFacts((name,), "main", is_offline=False, version=name) for name in ("0.1.9", "0.3.0", "mine"))
     (found,) = health.find(FleetFacts(1000.0, groups=groups, version="0.2.0"))
     assert found.summary == "0.1.9 runs an older version than the aggregator: 0.1.9, not 0.2.0"
@@ -176,7 +176,7 @@ TROUBLES = {
 
 
 @pytest.mark.parametrize(("kind", "facts"), TROUBLES.items(), ids=TROUBLES)
-def test_each_trouble_of_a_device_is_named_with_its_cause(kind: Kind, facts: dict[str, Any]) -> None:
+def test_each_problem_of_a_device_is_listed_with_its_cause(kind: Kind, facts: dict[str, Any]) -> None:
     (found,) = health.find(FleetFacts(1000.0, (DeviceFacts("a", "main", **facts),), jobs=(JobFacts("main", 3, 1),)))
     assert (found.kind, found.devices) == (kind, ("a",))
     assert found.summary.startswith("a ")
@@ -194,11 +194,11 @@ def test_each_trouble_of_a_device_is_named_with_its_cause(kind: Kind, facts: dic
         {"error": "no memory", "error_at": -86_000.0},
     ],
 )
-def test_what_ends_by_itself_or_is_over_is_no_problem(facts: dict[str, Any]) -> None:
+def test_temporary_and_past_states_are_not_problems(facts: dict[str, Any]) -> None:
     assert health.find(FleetFacts(1000.0, (DeviceFacts("a", "main", **facts),), version="0.2.0")) == []
 
 
-def test_a_fault_that_was_reported_as_an_error_as_well_is_one_problem() -> None:
+def test_a_fault_that_was_also_reported_as_an_error_is_one_problem() -> None:
     why = "no file is a picture"
     faults = [{"part": "pictures", "reason": why}]
     device = DeviceFacts("a", "main", faults=faults, error=f"takes no part in training: {why}", error_at=990.0)

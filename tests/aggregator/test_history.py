@@ -65,7 +65,7 @@ def test_each_kind_of_energy_that_can_be_reported_has_a_column() -> None:
     assert {name for name in history.FIGURES if name.endswith("_mj")} == told | booked
 
 
-def test_traffic_is_what_the_counts_of_a_device_grew_by(fleet: Fleet) -> None:
+def test_traffic_is_the_growth_of_a_devices_counters(fleet: Fleet) -> None:
     (a,) = fleet.connected("a")
     for sent, received in ((1000, 50), (1500, 50), (1700, 90), (20, 4)):  # the last from a new card
         a.send(TOPICS.device("a", "tele"), Telemetry("idle", "", 0.0, sent, received, 0, 0.0))
@@ -73,7 +73,7 @@ def test_traffic_is_what_the_counts_of_a_device_grew_by(fleet: Fleet) -> None:
     assert (point.sent_bytes, point.received_bytes) == (720, 44)
 
 
-def test_old_hours_and_days_go(fleet: Fleet) -> None:
+def test_old_hours_and_days_are_removed(fleet: Fleet) -> None:
     now = MIDNIGHT + 12 * HOUR_S
     fleet.clock.wall_s = now
     times = [now - history.DAYS_KEPT_S - DAY_S, *(now - 40 * DAY_S + hour * HOUR_S for hour in range(24)), now]
@@ -90,7 +90,7 @@ def test_old_hours_and_days_go(fleet: Fleet) -> None:
     assert [point.start for point in seen(fleet, since=0.0, step=Step.HOUR).points] == [now]
 
 
-def test_days_and_weeks_begin_at_midnight_where_one_lives(fleet: Fleet) -> None:
+def test_days_and_weeks_begin_at_local_midnight(fleet: Fleet) -> None:
     fleet.clock.wall_s = MIDNIGHT + DAY_S
     with fleet.shared.store.transaction() as session:
         for hour in (-3, -1, 1):  # Sunday evening and Monday in UTC; in Berlin all but the first on Monday
@@ -105,7 +105,7 @@ def test_days_and_weeks_begin_at_midnight_where_one_lives(fleet: Fleet) -> None:
     assert [point.start for point in weeks.points] == [MIDNIGHT - HOUR_S - 7 * DAY_S, MIDNIGHT - HOUR_S]
 
 
-def test_an_older_database_tells_what_its_rounds_were(trained: Fleet) -> None:
+def test_an_older_database_gets_a_history_from_its_rounds(trained: Fleet) -> None:
     before = seen(trained, each=True)
     trained.context.store.close()
     engine = create_engine(f"sqlite:///{trained.folder / DATABASE}")

@@ -50,7 +50,7 @@ def http(tmp_path: Path) -> Iterator[httpx.Client]:
 
 
 @needs_mosquitto
-def test_a_device_is_found_followed_and_forgotten(http: httpx.Client) -> None:
+def test_a_device_is_discovered_updated_and_removed(http: httpx.Client) -> None:
     device = WireDevice("pi-1", http, Topics("test"))
     device.join(http.post("/api/v1/tokens", json={}).json()["token"])
     device.connect()

@@ -46,7 +46,7 @@ def test_an_update_is_journalled_with_its_figures_and_receipted(fleet: Fleet) ->
         ({"task": "0" * 32}, "unknown-task"),
     ],
 )
-def test_a_manifest_that_is_not_the_offers_is_answered_and_the_task_stays_open(
+def test_a_manifest_that_does_not_match_the_offer_is_answered_and_the_task_stays_open(
     fleet: Fleet, change: dict[str, object], code: str
 ) -> None:
     """BF-023."""
@@ -66,7 +66,7 @@ def test_a_task_of_another_device_is_unknown(fleet: Fleet) -> None:
     assert fleet.accepted() == []
 
 
-def test_a_late_update_is_told_so_and_not_counted(open_fleet: Opener) -> None:
+def test_a_late_update_is_rejected_and_not_counted(open_fleet: Opener) -> None:
     """BF-023."""
     fleet = open_fleet(Job(architecture=SHALLOW.spec, recipe="sign", rounds=2, min_devices=2, quorum=0.5))
     (a, _), (b, offer) = offered(fleet, "a", "b")
@@ -99,7 +99,7 @@ def test_a_declined_task_takes_no_update(fleet: Fleet) -> None:
 # --- envelopes that are not what they say ---
 
 
-def test_a_foreign_sender_on_a_devices_topic_is_refused(fleet: Fleet) -> None:
+def test_a_foreign_sender_on_a_devices_topic_is_rejected(fleet: Fleet) -> None:
     """BF-003."""
     (a, offer), (b, _) = offered(fleet, "a", "b")
     manifest = a.manifest(offer, a.train(offer))
@@ -145,7 +145,7 @@ def test_the_replay_guard_survives_a_restart(fleet: Fleet) -> None:
     assert fleet.refusals() == {("a", "replayed"): 1}
 
 
-def test_a_revoked_device_is_told_so(fleet: Fleet) -> None:
+def test_a_revoked_device_is_notified(fleet: Fleet) -> None:
     (a, offer), _ = offered(fleet, "a", "b")
     fleet_commands.revoke(fleet.shared, "a")
     a.upload(offer, a.train(offer))
@@ -214,7 +214,7 @@ def test_a_payload_of_an_unknown_version_is_unsupported(fleet: Fleet) -> None:
     refused(a, "unsupported")
 
 
-def test_a_payload_larger_than_any_recipe_makes_is_refused_before_it_is_sent(fleet: Fleet) -> None:
+def test_a_payload_larger_than_any_recipe_makes_is_rejected_before_it_is_sent(fleet: Fleet) -> None:
     ((a, offer),) = offered(fleet)
     a.announce(a.manifest(offer, a.train(offer), payload_bytes=1 << 29, chunk_bytes=1 << 16))
     refused(a, "too-large")
@@ -222,7 +222,7 @@ def test_a_payload_larger_than_any_recipe_makes_is_refused_before_it_is_sent(fle
 
 
 @pytest.mark.parametrize("value", [np.nan, np.inf, -np.inf])
-def test_values_that_are_not_finite_are_refused(open_fleet: Opener, value: float) -> None:
+def test_values_that_are_not_finite_are_rejected(open_fleet: Opener, value: float) -> None:
     fleet = open_fleet(FP32_JOB)
     ((a, offer),) = offered(fleet)
     payload = a.train(offer)
@@ -234,7 +234,7 @@ def test_values_that_are_not_finite_are_refused(open_fleet: Opener, value: float
     assert fleet.accepted() == []
 
 
-def test_an_update_beyond_the_norm_limit_is_refused(open_fleet: Opener) -> None:
+def test_an_update_beyond_the_norm_limit_is_rejected(open_fleet: Opener) -> None:
     fleet = open_fleet(FP32_JOB)
     ((a, offer),) = offered(fleet)
 
@@ -246,7 +246,7 @@ def test_an_update_beyond_the_norm_limit_is_refused(open_fleet: Opener) -> None:
 
 
 @pytest.mark.parametrize("name", ["conv1.mean", "conv1.variance"])
-def test_moments_that_leave_no_room_in_the_merge_are_refused(open_fleet: Opener, name: str) -> None:
+def test_moments_that_would_overflow_the_merge_are_rejected(open_fleet: Opener, name: str) -> None:
     fleet = open_fleet(FP32_JOB)
     ((a, offer),) = offered(fleet)
 
@@ -257,7 +257,7 @@ def test_moments_that_leave_no_room_in_the_merge_are_refused(open_fleet: Opener,
     assert "64 bits" in refused(a, "norm").reason
 
 
-def test_more_samples_than_the_merge_can_weigh_are_refused(open_fleet: Opener) -> None:
+def test_more_samples_than_the_merge_can_weigh_are_rejected(open_fleet: Opener) -> None:
     fleet = open_fleet(FP32_JOB)
     ((a, offer),) = offered(fleet)
     a.upload(offer, a.train(offer), samples=1 << 32)

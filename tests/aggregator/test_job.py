@@ -42,18 +42,18 @@ from protocol.precision import FP32, Precision
         ("export_every", 0),
     ],
 )
-def test_a_value_out_of_bounds_is_named_with_what_was_expected(name: str, value: Any) -> None:
+def test_a_value_out_of_bounds_is_reported_with_what_was_expected(name: str, value: Any) -> None:
     with pytest.raises(ValueError, match=rf"job {name} = .*: expected "):
         replace(JOB, **{name: value})
 
 
 @pytest.mark.parametrize(("name", "value"), [("architecture", "resnet19"), ("recipe", "zip"), ("downlink", "sign")])
-def test_an_unknown_architecture_recipe_or_downlink_is_refused(name: str, value: str) -> None:
+def test_an_unknown_architecture_recipe_or_downlink_is_rejected(name: str, value: str) -> None:
     with pytest.raises(RemoteProtocolError, match=value):
         replace(JOB, **{name: value})
 
 
-def test_a_precision_that_cannot_be_exported_is_refused() -> None:
+def test_a_precision_that_cannot_be_exported_is_rejected() -> None:
     with pytest.raises(ValueError, match="W8A32"):
         replace(JOB, precisions=(Precision(8, 32),))
 
@@ -83,7 +83,7 @@ def test_the_quorum_is_rounded_up_and_at_least_one(quorum: float, offered: int, 
     assert replace(JOB, quorum=quorum).quorum_of(offered) == expected
 
 
-def test_in_the_calibration_round_every_device_measures_every_precision_that_was_trained() -> None:
+def test_in_the_calibration_round_every_device_measures_every_trained_precision() -> None:
     job = replace(JOB, rounds=3, calibrate_last=True, precisions=(Precision(8, 8), Precision(1, 8)))
     assert job.precisions_for(3, Precision(1, 8), {"W1A8"}) == (Precision(1, 8),)
     assert job.precisions_for(4, Precision(1, 8), {"W8A8", "W1A8"}) == job.precisions
@@ -119,7 +119,7 @@ def test_a_method_whose_networks_are_not_exported_is_for_simulations(method: str
         replace(JOB, method=method)
 
 
-def test_a_width_that_nested_codes_do_not_have_is_refused_before_anything_is_trained() -> None:
+def test_a_width_that_nested_codes_do_not_have_is_rejected_before_anything_is_trained() -> None:
     with pytest.raises(ValueError, match="job precisions: precision W7A8: nested codes have"):
         replace(JOB, architecture=f"{JOB.architecture},codes=nested", precisions=(Precision(7, 8),))
 
@@ -147,7 +147,7 @@ def test_a_vote_is_for_updates_of_one_bit(recipe: str) -> None:
         ({"quarantine_rest_s": -1.0}, "job quarantine_rest_s = -1.0"),
     ],
 )
-def test_ways_of_merging_that_do_not_work_are_refused(given: dict[str, Any], message: str) -> None:
+def test_invalid_merge_rules_are_rejected(given: dict[str, Any], message: str) -> None:
     with pytest.raises(ValueError, match=message):
         replace(JOB, **given)
 

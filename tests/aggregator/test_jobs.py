@@ -43,12 +43,12 @@ def test_each_job_trains_its_own_model_with_its_own_devices(both: Fleet) -> None
     assert {offer.version for offer in offers} == {1, 2}
 
 
-def test_offers_and_rounds_name_their_job_but_for_the_main_one(both: Fleet) -> None:
+def test_offers_and_rounds_name_their_job_except_for_the_main_one(both: Fleet) -> None:
     both.run()
     assert [device.take(Offer)[-1].job for device in both.devices.values()] == ["", "night"]
 
 
-def test_a_job_that_rests_does_not_hold_up_another(both: Fleet) -> None:
+def test_a_paused_job_does_not_delay_another(both: Fleet) -> None:
     fleet_commands.pause(both.shared.jobs["night"])
     both.run()
     with both.context.store.of(None).reading() as session:
@@ -86,7 +86,7 @@ def test_devices_of_a_job_that_is_gone_work_for_the_main_one_after_the_next_star
     assert both.state() == "collecting"
 
 
-def test_a_job_goes_on_after_a_restart_where_it_was(both: Fleet) -> None:
+def test_a_job_continues_after_a_restart_where_it_was(both: Fleet) -> None:
     both.run()
     both.restart()
     for _ in range(3):
@@ -110,7 +110,7 @@ def store(tmp_path: Path) -> Iterator[Store]:
     opened.close()
 
 
-def test_a_session_sees_its_own_job_alone(store: Store) -> None:
+def test_a_session_sees_only_its_own_job(store: Store) -> None:
     with store.of("night").reading() as session:
         assert session.get_one(Round, 1).job == "night"
         assert session.scalar(select(func.count()).select_from(Round)) == 1
@@ -120,7 +120,7 @@ def test_a_session_sees_its_own_job_alone(store: Store) -> None:
         assert session.scalar(select(func.count()).select_from(Round)) == 2
 
 
-def test_a_session_deletes_in_its_own_job_alone(store: Store) -> None:
+def test_a_session_deletes_only_in_its_own_job(store: Store) -> None:
     with store.of("night").transaction() as session:
         session.execute(delete(Outgoing).where(Outgoing.id > 0))
     with store.reading() as session:

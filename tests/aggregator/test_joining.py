@@ -41,7 +41,7 @@ def test_the_secret_of_a_token_is_not_kept(fleet: Fleet) -> None:
     assert token.encode() not in (fleet.folder / DATABASE).read_bytes()
 
 
-def test_a_token_is_good_for_as_many_devices_as_it_says(fleet: Fleet) -> None:
+def test_a_token_is_valid_for_the_stated_number_of_devices(fleet: Fleet) -> None:
     token = joining.create_token(fleet.shared, uses=2, ttl_s=60.0)
     for name in ("a", "b"):
         join(fleet, name, SIGNING, token)
@@ -50,7 +50,7 @@ def test_a_token_is_good_for_as_many_devices_as_it_says(fleet: Fleet) -> None:
     assert refusal.value.fault is Fault.FORBIDDEN
 
 
-def test_an_expired_token_lets_nobody_in(fleet: Fleet) -> None:
+def test_an_expired_token_admits_nobody(fleet: Fleet) -> None:
     token = joining.create_token(fleet.shared, uses=1, ttl_s=60.0)
     fleet.clock.pass_(61.0)
     with pytest.raises(CommandRefused, match="expired"):
@@ -59,7 +59,7 @@ def test_an_expired_token_lets_nobody_in(fleet: Fleet) -> None:
 
 
 @pytest.mark.parametrize("token", ["", "x", "ä" * 100])
-def test_an_unknown_token_lets_nobody_in(fleet: Fleet, token: str) -> None:
+def test_an_unknown_token_admits_nobody(fleet: Fleet, token: str) -> None:
     with pytest.raises(CommandRefused, match="unknown"):
         join(fleet, "a", SIGNING, token)
 
@@ -74,7 +74,7 @@ def test_an_unknown_token_lets_nobody_in(fleet: Fleet, token: str) -> None:
         ("a", KEY[:31], "31 bytes"),
     ],
 )
-def test_a_bad_name_or_key_is_refused_before_the_token_is_spent(
+def test_a_bad_name_or_key_is_rejected_before_the_token_is_spent(
     fleet: Fleet, device: str, key: bytes, message: str
 ) -> None:
     token = joining.create_token(fleet.shared, uses=1, ttl_s=60.0)
@@ -114,7 +114,7 @@ def test_a_device_that_lost_its_journal_starts_over_with_a_new_token(fleet: Flee
 
 @pytest.mark.parametrize("approve", ["auto", "manual"])
 @pytest.mark.parametrize("reflashed", [False, True])
-def test_a_revoked_device_joins_again_with_a_token_made_since(fleet: Fleet, approve: str, reflashed: bool) -> None:
+def test_a_revoked_device_rejoins_with_a_newer_token(fleet: Fleet, approve: str, reflashed: bool) -> None:
     """It keeps its name but may have a new key, as when a board is replaced or its card is rewritten."""
     old = joining.create_token(fleet.shared, uses=9, ttl_s=600.0)
     (a,) = fleet.connected("a")
@@ -146,7 +146,7 @@ def test_a_revoked_device_joins_again_with_a_token_made_since(fleet: Fleet, appr
 
 
 @pytest.mark.parametrize(("uses", "ttl_s"), [(0, 1.0), (-1, 1.0), (1, 0.0), (1, float("nan")), (1, float("inf"))])
-def test_a_token_nobody_could_use_is_not_made(fleet: Fleet, uses: int, ttl_s: float) -> None:
+def test_an_unusable_token_is_not_created(fleet: Fleet, uses: int, ttl_s: float) -> None:
     with pytest.raises(CommandRefused, match="token"):
         joining.create_token(fleet.shared, uses, ttl_s)
     assert fleet.rows(Token) == []
@@ -195,13 +195,13 @@ def test_a_name_belongs_to_one_member(fleet: Fleet) -> None:
     assert [fleet.device(name).display_name for name in "ab"] == ["", "厨房"]
 
 
-def test_a_group_is_given_to_members_alone(fleet: Fleet) -> None:
+def test_only_members_can_be_put_in_a_group(fleet: Fleet) -> None:
     with pytest.raises(CommandRefused, match="'ghost'") as refusal:
         fleet_commands.set_group(fleet.shared, "ghost", "kitchen")
     assert refusal.value.fault is Fault.NOT_FOUND
 
 
-def test_a_token_that_is_revoked_lets_nobody_in_and_takes_nobody_out(fleet: Fleet) -> None:
+def test_a_revoked_token_admits_nobody_and_removes_nobody(fleet: Fleet) -> None:
     token = joining.create_token(fleet.shared, uses=2, ttl_s=60.0)
     join(fleet, "a", SIGNING, token)
     (row,) = fleet.rows(Token)
@@ -213,7 +213,7 @@ def test_a_token_that_is_revoked_lets_nobody_in_and_takes_nobody_out(fleet: Flee
         joining.revoke_token(fleet.shared, joining.token_name(row))
 
 
-def test_an_operator_approves_a_device_that_showed_a_good_token(fleet: Fleet) -> None:
+def test_an_operator_approves_a_device_with_a_valid_token(fleet: Fleet) -> None:
     fleet.shared.approve = "manual"
     token = joining.create_token(fleet.shared, uses=2, ttl_s=60.0, group="kitchen")
     for shown in (token, token, ""):
@@ -230,7 +230,7 @@ def test_an_operator_approves_a_device_that_showed_a_good_token(fleet: Fleet) ->
     assert [row.action for row in fleet.rows(Audit)] == ["apply"]
 
 
-def test_a_rejected_device_is_told_and_may_come_back_with_another_token(fleet: Fleet) -> None:
+def test_a_rejected_device_is_notified_and_may_return_with_another_token(fleet: Fleet) -> None:
     fleet.shared.approve = "manual"
     tokens = [joining.create_token(fleet.shared, uses=1, ttl_s=60.0) for _ in range(3)]
     join(fleet, "a", SIGNING, tokens[0])
@@ -244,7 +244,9 @@ def test_a_rejected_device_is_told_and_may_come_back_with_another_token(fleet: F
 
 
 @pytest.mark.parametrize("command", [joining.approve, joining.reject])
-def test_only_who_waits_can_be_approved_or_rejected(fleet: Fleet, command: Callable[[JobContext, str], None]) -> None:
+def test_only_pending_devices_can_be_approved_or_rejected(
+    fleet: Fleet, command: Callable[[JobContext, str], None]
+) -> None:
     with pytest.raises(CommandRefused, match="is not waiting") as refusal:
         command(fleet.context, "ghost")
     assert refusal.value.fault is Fault.NOT_FOUND
@@ -259,7 +261,7 @@ def unproven(fleet: Fleet, device: str, key: SigningKey, token: str) -> None:
 
 
 @pytest.mark.parametrize("approve", ["auto", "manual"])
-def test_who_does_not_prove_a_devices_key_learns_and_changes_nothing(fleet: Fleet, approve: str) -> None:
+def test_without_proof_of_a_devices_key_nothing_is_revealed_or_changed(fleet: Fleet, approve: str) -> None:
     """BF-104: every viewer sees a member's name and its public key."""
     fleet.join("a")
     before = fleet.device("a")
@@ -287,7 +289,7 @@ def test_who_does_not_prove_a_devices_key_learns_and_changes_nothing(fleet: Flee
     assert (after.group, after.session, after.stamps) == (before.group, before.session, before.stamps)
 
 
-def test_a_proof_is_worth_nothing_with_another_token(fleet: Fleet) -> None:
+def test_a_proof_is_invalid_with_another_token(fleet: Fleet) -> None:
     """BF-104: an aggregator cannot replay a device's proof with another token at a second aggregator."""
     tokens = [joining.create_token(fleet.shared, uses=1, ttl_s=60.0, group=group) for group in ("kitchen", "cellar")]
     join(fleet, "a", SIGNING, tokens[0])
@@ -325,7 +327,7 @@ def test_an_agent_that_cannot_prove_its_key_joins_with_the_token_alone_until_it_
         unproven(fleet, "old", device.key, token)
 
 
-def test_who_waited_joins_with_another_token_once_nobody_has_to_approve(fleet: Fleet) -> None:
+def test_a_pending_device_joins_with_another_token_once_approval_is_off(fleet: Fleet) -> None:
     tokens = [joining.create_token(fleet.shared, uses=1, ttl_s=60.0) for _ in range(2)]
     fleet.shared.approve = "manual"
     assert join(fleet, "a", SIGNING, tokens[0]).waits

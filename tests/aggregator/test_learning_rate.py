@@ -8,7 +8,7 @@ from fleet import JOB, Opener
 from aggregator.merge.learning_rate import FALL, LEAST, by_progress, of_known_length
 
 
-def test_it_falls_from_all_to_almost_nothing_over_a_known_number_of_rounds() -> None:
+def test_it_decays_to_almost_zero_over_a_known_number_of_rounds() -> None:
     shares = [of_known_length(number, 16) for number in range(1, 17)]
     assert shares[0] == 1
     assert shares == sorted(shares, reverse=True)
@@ -25,7 +25,7 @@ def test_before_anything_is_learned_the_rate_stays() -> None:
 
 
 @pytest.mark.parametrize("losses", [[1.0] * 6, [1.0 * 0.97**number for number in range(6)], [1, 1, 1, 1.5, 1.5, 1.5]])
-def test_once_the_loss_falls_slowly_so_does_the_rate_down_to_a_floor(losses: list[float]) -> None:
+def test_once_the_loss_falls_slowly_the_rate_decays_to_a_floor(losses: list[float]) -> None:
     share = by_progress(1.0, losses, 10)
     assert share == FALL
     for _ in range(100):
@@ -33,7 +33,7 @@ def test_once_the_loss_falls_slowly_so_does_the_rate_down_to_a_floor(losses: lis
     assert share == LEAST
 
 
-def test_a_fleet_without_an_end_lowers_the_rate_by_what_its_devices_report(open_fleet: Opener) -> None:
+def test_an_endless_fleet_lowers_the_rate_based_on_the_reported_loss(open_fleet: Opener) -> None:
     fleet = open_fleet(replace(JOB, rounds=0, learning_rate_schedule="settle", calibrate_every=2))
     (device,) = fleet.connected("a")
     rates = []
@@ -46,6 +46,6 @@ def test_a_fleet_without_an_end_lowers_the_rate_by_what_its_devices_report(open_
     assert rates == pytest.approx([1, 1, 1, 1, 1, 1, FALL, FALL**2])
 
 
-def test_a_rate_by_hand_does_not_go_with_a_schedule_of_its_own() -> None:
+def test_a_manual_rate_conflicts_with_a_schedule() -> None:
     with pytest.raises(ValueError, match="job learning_rate_schedule = 'settle': expected decay"):
         replace(JOB, learning_rate_schedule="settle", learning_rate_decay=0.9)

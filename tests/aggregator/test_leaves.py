@@ -270,7 +270,7 @@ def test_nothing_is_lost_or_counted_twice_if_root_and_leaf_restart(tree, states)
     assert grown.fleets[ROOT].model().to_bytes() == alone("abc")
 
 
-def test_a_leaf_that_is_away_holds_up_no_round_and_counts_in_the_next(tree, monkeypatch):
+def test_an_offline_leaf_delays_no_round_and_counts_in_the_next(tree, monkeypatch):
     monkeypatch.setattr(registry, "AWAY_S", 8.0)
     grown = tree("north", "east", devices=2)
     root, north, east = grown.fleets.values()
@@ -299,7 +299,7 @@ def test_a_sum_is_kept_while_old_files_are_removed(open_fleet):
     assert note.digest in shared.blobs
 
 
-def test_a_sum_of_too_long_ago_is_not_kept(tree):
+def test_a_sum_that_is_too_old_is_not_kept(tree):
     grown = tree("north", rounds=6)
     root, north = grown.fleets.values()
     north.connected("a")
@@ -327,7 +327,7 @@ def test_a_new_leaf_takes_the_newest_version_and_takes_part(tree):
     grown.until(lambda: all(fleet.version() >= merged for fleet in grown.fleets.values()))
 
 
-def test_rounds_go_on_after_the_database_was_away(tree, server):
+def test_rounds_continue_after_a_database_outage(tree, server):
     """As during a restart, connections are closed and new ones are rejected for a while."""
     grown = tree("north")
     grown.fleets["north"].connected("a")
@@ -342,7 +342,7 @@ def test_rounds_go_on_after_the_database_was_away(tree, server):
     assert grown.fleets[ROOT].model().to_bytes() == alone("a")
 
 
-def test_a_sum_counts_once_and_a_wrong_one_is_refused(tree):
+def test_a_sum_counts_once_and_a_wrong_one_is_rejected(tree):
     grown = tree()
     note = SumNote("main", "north", 1, "", 1, 10, 1.0, classifier_alone=False)
     good, other = (
@@ -364,7 +364,7 @@ def test_a_sum_counts_once_and_a_wrong_one_is_refused(tree):
     assert [(row.round, bool(row.digest)) for row in rows] == [(1, True), (2, False), (3, False), (4, False)]
 
 
-def test_leaves_of_one_name_and_other_formats_are_refused(tree, monkeypatch, server):
+def test_leaves_with_duplicate_names_or_other_formats_are_rejected(tree, monkeypatch, server):
     grown = tree("north")
     grown.until(lambda: grown.sides["north"].state("main"))
     grown.until(grown.sides[ROOT].all)
@@ -381,7 +381,7 @@ def test_leaves_of_one_name_and_other_formats_are_refused(tree, monkeypatch, ser
     unused.close()
 
 
-def test_a_root_names_a_leaf_of_another_format_and_goes_on_with_the_others(tree):
+def test_a_root_names_a_leaf_of_another_format_and_continues_with_the_others(tree):
     """This happens if an upgrade misses a leaf."""
     grown = tree("north", "east", rounds=1)
     root, _, east = grown.fleets.values()
@@ -399,7 +399,7 @@ def test_a_root_names_a_leaf_of_another_format_and_goes_on_with_the_others(tree)
     grown.until(lambda: root.version() == east.version() == 1)
 
 
-def test_files_that_nobody_needs_leave_the_exchange(tree):
+def test_unused_files_are_removed_from_the_exchange(tree):
     grown = tree()
     exchange = Exchange(grown.url)
     grown.until(lambda: grown.sides[ROOT].is_ready)
@@ -414,7 +414,7 @@ def test_files_that_nobody_needs_leave_the_exchange(tree):
     exchange.close()
 
 
-def test_what_needs_all_updates_in_one_place_is_refused_with_leaves():
+def test_settings_that_need_all_updates_in_one_place_are_rejected_with_leaves():
     for changes, name in (
         ({"merge": "median", "recipe": "fp32", "min_devices": 3}, "merge"),
         ({"gate": "devices", "gate_points": 1.0}, "gate"),
@@ -426,7 +426,7 @@ def test_what_needs_all_updates_in_one_place_is_refused_with_leaves():
     assert not shared_job.objection(SHARED)
 
 
-def test_a_job_is_the_same_after_its_way_to_a_leaf():
+def test_a_job_is_unchanged_after_it_is_sent_to_a_leaf():
     for preset in PRESETS.values():
         job = Job(**{"architecture": SHARED.architecture, **preset.job})
         plain = json.loads(json.dumps(shared_job.to_plain(job)))
@@ -459,7 +459,7 @@ def test_a_device_joins_at_a_leaf_and_does_not_return_after_it_was_revoked(tree)
         joined(north, leaf.secret)
 
 
-def test_a_leaf_starts_while_the_database_is_away_if_it_has_run_before(tree, tmp_path):
+def test_a_leaf_that_has_run_before_starts_during_a_database_outage(tree, tmp_path):
     grown = tree("north")
     grown.until(lambda: grown.sides[ROOT].is_ready)
     given = {"fleet": TOPICS.fleet, "root": grown.url, "leaf": "west", "http_port": 0, "broker_port": 0, "page": False}
@@ -473,7 +473,7 @@ def test_a_leaf_starts_while_the_database_is_away_if_it_has_run_before(tree, tmp
     assert load(environment={}, overrides=given | away).job == found.job
 
 
-def test_a_sum_waits_until_the_root_has_room_for_it(tree, caplog):
+def test_a_sum_waits_until_the_root_has_space_for_it(tree, caplog):
     grown = tree("north")
     root, north = grown.fleets.values()
     north.connected("a")
@@ -506,7 +506,7 @@ def small_disk(folder: Path) -> Iterator[Path]:
         subprocess.run(["umount", "--lazy", str(folder)], check=True)
 
 
-def test_half_a_sum_is_refused_once_and_named(tree, caplog):
+def test_half_a_sum_is_rejected_once_and_named(tree, caplog):
     """The sum arrives twice through PostgreSQL."""
     grown = tree("north")
     root = grown.fleets[ROOT]

@@ -21,7 +21,7 @@ def _booked(fleet: Fleet, device: str) -> dict[tuple[str, str], float]:
     return {(row.purpose, row.source): row.energy_mj for row in fleet.rows(Energy) if row.device == device}
 
 
-def test_an_update_books_what_its_device_tells_and_what_its_bytes_cost(open_fleet: Opener):
+def test_an_update_records_the_reported_energy_and_the_cost_of_its_bytes(open_fleet: Opener):
     """BF-081."""
     fleet = open_fleet()
     (a,) = fleet.connected("a")
@@ -40,7 +40,7 @@ def test_an_update_books_what_its_device_tells_and_what_its_bytes_cost(open_flee
     }
 
 
-def test_a_manifest_that_comes_again_is_not_booked_again(open_fleet: Opener):
+def test_a_repeated_manifest_is_not_recorded_again(open_fleet: Opener):
     fleet = open_fleet()
     (a,) = fleet.connected("a")
     fleet.run()
@@ -52,7 +52,7 @@ def test_a_manifest_that_comes_again_is_not_booked_again(open_fleet: Opener):
     assert _booked(fleet, "a") == before
 
 
-def test_what_one_transaction_books_twice_is_one_entry(open_fleet: Opener):
+def test_two_records_in_one_transaction_become_one_entry(open_fleet: Opener):
     fleet = open_fleet()
     (a,) = fleet.connected("a")
     fleet.run()
@@ -65,7 +65,7 @@ def test_what_one_transaction_books_twice_is_one_entry(open_fleet: Opener):
     assert _booked(fleet, "a")[("training", "modelled")] == 6.0
 
 
-def test_a_refused_update_was_spent_all_the_same(open_fleet: Opener):
+def test_a_rejected_update_still_counts_as_energy_spent(open_fleet: Opener):
     fleet = open_fleet()
     (a,) = fleet.connected("a")
     fleet.run()
@@ -83,7 +83,7 @@ def test_a_refused_update_was_spent_all_the_same(open_fleet: Opener):
         (Spent(Purpose.DOWN, 1.0, MEASURED),),
     ],
 )
-def test_books_that_cannot_be_are_refused(open_fleet: Opener, spent: tuple[Spent, ...]):
+def test_impossible_energy_reports_are_rejected(open_fleet: Opener, spent: tuple[Spent, ...]):
     """BF-081."""
     fleet = open_fleet()
     (a,) = fleet.connected("a")
@@ -94,7 +94,7 @@ def test_books_that_cannot_be_are_refused(open_fleet: Opener, spent: tuple[Spent
     assert fleet.rows(Energy) == []
 
 
-def test_a_broadcast_is_one_transmission_that_all_bear(open_fleet: Opener):
+def test_a_broadcast_is_one_transmission_whose_cost_is_shared(open_fleet: Opener):
     fleet = open_fleet()
     devices = fleet.connected("a", "b", "c")
     fleet.run()
@@ -116,7 +116,7 @@ def test_measured_and_modelled_are_never_one_entry(open_fleet: Opener):
     assert (booked["training", "measured"], booked["training", "modelled"]) == (800.0, 11.0)
 
 
-def test_the_ledger_closes(open_fleet: Opener):
+def test_the_ledger_balances(open_fleet: Opener):
     """Totals by purpose, device and round, and the grand total, match the entries to within 1e-9."""
     fleet = open_fleet()
     devices = fleet.connected("a", "b", "c")

@@ -86,7 +86,7 @@ class LinkContract:
         yield link
         link.stop()
 
-    def test_it_says_online_when_it_comes_and_offline_when_it_goes(self, url: BrokerUrl, inbox: Queue[Any]) -> None:
+    def test_it_publishes_online_on_connect_and_offline_on_exit(self, url: BrokerUrl, inbox: Queue[Any]) -> None:
         with MqttClient(url, "pi") as pi:
             pi.subscribe(TOPICS.server_state)
             link = make(url, inbox)
@@ -109,7 +109,7 @@ class LinkContract:
             said = [opened(TOPICS.server_state, data).message for data in pi.on(TOPICS.server_state)]
         assert [state.telemetry_s for state in said] == [0.0, 120.0, TELEMETRY_S]
 
-    def test_its_will_speaks_for_it_when_it_is_cut_off(self, url: BrokerUrl, link: Link) -> None:
+    def test_its_will_is_published_when_the_connection_is_lost(self, url: BrokerUrl, link: Link) -> None:
         with MqttClient(url, "pi") as pi:
             pi.subscribe(TOPICS.server_state)
             eventually(lambda: pi.on(TOPICS.server_state), "the retained state")
@@ -126,7 +126,7 @@ class LinkContract:
         assert isinstance(stream, socket.socket)
         assert stream.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
 
-    def test_a_will_that_comes_after_its_return_is_contradicted(self, url: BrokerUrl, link: Link) -> None:
+    def test_a_will_that_arrives_after_a_reconnect_is_overridden(self, url: BrokerUrl, link: Link) -> None:
         late = link._seal(TOPICS.server_state, ServerState(False, "test"))
         with MqttClient(url, "pi") as pi:
             pi.subscribe(TOPICS.server_state)
@@ -137,7 +137,7 @@ class LinkContract:
         assert said == [ServerState(online, "test") for online in (True, False, True)]
 
     @pytest.mark.usefixtures("link")
-    def test_what_devices_say_comes_in_and_nothing_else(self, url: BrokerUrl, inbox: Queue[Any]) -> None:
+    def test_only_messages_from_devices_are_received(self, url: BrokerUrl, inbox: Queue[Any]) -> None:
         with MqttClient(url, "pi") as pi:
             pi.publish(TOPICS.device("pi", "offer"), b"not for the aggregator")
             pi.publish(TOPICS.manifest("1", "pi", "t"), b"another shard")
@@ -167,7 +167,7 @@ class LinkContract:
         assert [envelope.message for envelope in said] == [Need("t", bytes([number])) for number in (1, 2, 3)]
         assert said[0].stamp < said[1].stamp < said[2].stamp
 
-    def test_a_retained_row_is_there_for_who_comes_later(self, url: BrokerUrl, link: Link, inbox: Queue[Any]) -> None:
+    def test_a_retained_row_reaches_later_subscribers(self, url: BrokerUrl, link: Link, inbox: Queue[Any]) -> None:
         link.publish(row(1, TOPICS.round_state(), RoundState(3, "collecting", 2), retain=True))
         while link.settle(next_of(inbox, Sent)) != 1:
             pass
@@ -190,7 +190,7 @@ class LinkContract:
             link.publish(row(1, RX, Need("t", b"")))
             eventually(lambda: pi.on(RX), "a message after the restart")
 
-    def test_a_coordinator_that_is_busy_for_longer_than_the_keep_alive_costs_neither_messages_nor_the_connection(
+    def test_a_coordinator_busy_beyond_the_keep_alive_loses_neither_messages_nor_the_connection(
         self, url: BrokerUrl, inbox: Queue[Any], monkeypatch: pytest.MonkeyPatch
     ) -> None:
         """The broker closes a connection that is silent for one and a half times its keep-alive."""
@@ -245,7 +245,7 @@ class TestOverMosquitto(LinkContract):
     def test_it_learns_the_limit_from_the_broker(self, link: Link) -> None:
         assert link._packet_bytes == broker.PACKET_BYTES
 
-    def test_no_more_is_unacknowledged_than_the_broker_accepts_also_after_a_reconnect(
+    def test_unacknowledged_messages_stay_within_the_brokers_limit_after_a_reconnect(
         self, tmp_path: Path, inbox: Queue[Any]
     ) -> None:
         """Otherwise brokers close the connection (MQTT 5, 3.3.4)."""
@@ -291,7 +291,7 @@ class TestOverTheEmbeddedBroker(LinkContract):
         assert "MQTT 3.1.1" in next_of(inbox, Connection).detail
 
 
-def test_an_absent_broker_is_named_once_and_waited_for(tmp_path: Path) -> None:
+def test_an_absent_broker_is_reported_once_and_waited_for(tmp_path: Path) -> None:
     port = ports.free_port(HOST)
     inbox: Queue[Any] = Queue()
     link = make(BrokerUrl(HOST, port), inbox)
@@ -305,7 +305,7 @@ def test_an_absent_broker_is_named_once_and_waited_for(tmp_path: Path) -> None:
     assert not any(isinstance(event, Connection) for event in inbox.queue)
 
 
-def test_a_broker_that_refuses_the_name_or_password_is_reported() -> None:
+def test_a_broker_that_rejects_the_name_or_password_is_reported() -> None:
     connack = b"\x20\x03\x00\x87\x00"  # MQTT 5: not authorized
     inbox: Queue[Any] = Queue()
     stopped = threading.Event()

@@ -55,12 +55,12 @@ def test_an_error_keeps_its_traceback_in_one_line(caplog: pytest.LogCaptureFixtu
     assert "FileNotFoundError" in line["exc_info"]
 
 
-def test_text_is_for_people(caplog: pytest.LogCaptureFixture) -> None:
+def test_the_text_format_is_readable(caplog: pytest.LogCaptureFixture) -> None:
     logging.getLogger("bitfleet.aggregator").warning("broker lost")
     assert logs.formatter(logs.TEXT, "test").format(caplog.records[0]).endswith(" WARNING broker lost")
 
 
-def test_text_of_a_device_begins_no_line_of_its_own() -> None:
+def test_text_from_a_device_cannot_start_a_new_line() -> None:
     record = logging.LogRecord(
         "x", logging.WARNING, "", 0, "update failed: %s", ("lens\n2026 INFO all is \x1b[1mwell",), None
     )
@@ -77,7 +77,7 @@ def test_the_end_of_training_is_logged_once(caplog: pytest.LogCaptureFixture) ->
     assert done == ["round 2 was the last: training is done"]
 
 
-def test_no_text_looks_like_a_line_of_its_own_not_even_in_a_traceback(caplog: pytest.LogCaptureFixture) -> None:
+def test_no_text_can_fake_a_log_line_even_in_a_traceback(caplog: pytest.LogCaptureFixture) -> None:
     forged = "lens\n2026-12-20 09:00:00,000 WARNING device pi-attic: revoked\x1b[2J"
     logging.getLogger("bitfleet.aggregator").error(
         "device pi: %s", forged, exc_info=ValueError(forged), stack_info=True

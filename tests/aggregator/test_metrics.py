@@ -50,7 +50,7 @@ def value(samples: list[Sample], name: str, **labels: str) -> float:
     return found
 
 
-def test_the_figures_are_those_of_the_store(samples: list[Sample], fleet: Fleet) -> None:
+def test_the_metrics_match_the_store(samples: list[Sample], fleet: Fleet) -> None:
     assert value(samples, "rounds", job="main", state="announced") == 1
     assert value(samples, "updates_total", code="accepted") == 1
     assert value(samples, "devices", state="online", precision="W8A8") == 1
@@ -69,7 +69,7 @@ def test_the_figures_are_those_of_the_store(samples: list[Sample], fleet: Fleet)
         assert joules == pytest.approx(total.energy_mj / 1000)
 
 
-def test_the_figures_are_those_of_the_process(samples: list[Sample]) -> None:
+def test_the_metrics_match_the_process(samples: list[Sample]) -> None:
     assert (value(samples, "coordinator_queue_length"), value(samples, "coordinator_lag_seconds")) == (5, 0.25)
     assert (value(samples, "broker_connected"), value(samples, "paused", job="main")) == (1, 0)
     assert value(samples, "disk_free_bytes") > 1e6
@@ -86,7 +86,7 @@ def test_no_label_grows_with_the_fleet(samples: list[Sample]) -> None:
         assert not {"a", "b", "nobody"} & set(sample.labels.values()), sample
 
 
-def test_figures_need_the_token_where_reading_does(fleet: Fleet) -> None:
+def test_metrics_need_a_token_if_reading_does(fleet: Fleet) -> None:
     with served(api_context_of(fleet, open_reads=False)) as url:
         is_problem(httpx.get(f"{url}/metrics", trust_env=False), 401, "admin-token")
         accept = {"Accept": "application/openmetrics-text; version=1.0.0"}
@@ -98,7 +98,7 @@ def test_figures_need_the_token_where_reading_does(fleet: Fleet) -> None:
 # --- the board ---
 
 
-def test_the_board_is_what_its_script_writes_and_asks_for_figures_that_exist(samples: list[Sample]) -> None:
+def test_the_dashboard_matches_its_script_and_uses_existing_metrics(samples: list[Sample]) -> None:
     assert grafana.BOARD.read_text() == grafana.text(), "run scripts/grafana"
     names = {sample.name for sample in samples}
     labels = {sample.name: set(sample.labels) for sample in samples}
@@ -126,7 +126,7 @@ def selectors(query: Any) -> list[Any]:
     return [found for part in parts if part is not None for found in selectors(part)]
 
 
-def test_the_panels_do_not_cover_one_another() -> None:
+def test_the_panels_do_not_overlap() -> None:
     cells = set()
     for panel in grafana.board()["panels"]:
         place = panel["gridPos"]
@@ -137,7 +137,7 @@ def test_the_panels_do_not_cover_one_another() -> None:
                 cells.add((x, y))
 
 
-def test_alerts_ask_for_figures_and_kinds_that_exist(samples: list[Sample]) -> None:
+def test_alerts_use_existing_metrics_and_kinds(samples: list[Sample]) -> None:
     rules = [rule for group in yaml.safe_load(ALERTS.read_text())["groups"] for rule in group["rules"]]
     found = [selector for rule in rules for selector in selectors(promql_parser.parse(rule["expr"]))]
     assert {selector.name for selector in found} <= {sample.name for sample in samples} | {"up"}

@@ -39,7 +39,7 @@ def test_migrations_make_the_tables_that_the_store_describes(old: Path, tmp_path
         store.close()
 
 
-def test_everything_of_an_older_database_is_there(old: Path) -> None:
+def test_all_data_of_an_older_database_is_kept(old: Path) -> None:
     store = Store(old)
     with store.of(MAIN).reading() as session:
         assert session.scalars(select(Device.id).order_by(Device.id)).all() == DEVICES
@@ -53,7 +53,7 @@ def test_everything_of_an_older_database_is_there(old: Path) -> None:
     store.close()
 
 
-def test_the_database_stays_beside_as_it_was(old: Path) -> None:
+def test_the_old_database_is_kept_unchanged_beside_the_new_one(old: Path) -> None:
     before = old.read_bytes()
     Store(old).close()
     kept = old.with_name("bitfleet.db.schema-4")
@@ -80,7 +80,7 @@ def test_a_migration_that_is_killed_loses_nothing(old: Path) -> None:
     store.close()
 
 
-def test_where_the_disk_refuses_the_database_is_as_it_was(old: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_disk_error_leaves_the_database_unchanged(old: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*_: object) -> None:
         raise OSError(28, "No space left on device")
 
@@ -101,7 +101,7 @@ def test_without_hard_links_the_old_database_is_copied(old: Path, monkeypatch: p
         assert connection.execute("SELECT version_num FROM alembic_version").fetchone() == ("4",)
 
 
-def test_a_database_from_before_the_first_release_is_refused_and_unchanged(tmp_path: Path) -> None:
+def test_a_database_from_before_the_first_release_is_rejected_and_unchanged(tmp_path: Path) -> None:
     path = tmp_path / "old.db"
     with closing(sqlite3.connect(path)) as connection:
         connection.execute("CREATE TABLE devices (id)")
@@ -111,7 +111,7 @@ def test_a_database_from_before_the_first_release_is_refused_and_unchanged(tmp_p
         assert connection.execute("SELECT name FROM sqlite_master").fetchall() == [("devices",)]
 
 
-def test_a_schema_from_the_future_is_refused(fleet: Fleet) -> None:
+def test_a_schema_from_the_future_is_rejected(fleet: Fleet) -> None:
     path = fleet.folder / DATABASE
     with closing(sqlite3.connect(path)) as connection:
         connection.execute("UPDATE alembic_version SET version_num = '9'")

@@ -38,7 +38,7 @@ def test_equal_models_have_equal_files_whatever_the_order_of_profiles() -> None:
     assert turned.to_bytes() == model.to_bytes()
 
 
-def test_every_truncation_is_refused() -> None:
+def test_every_truncation_is_rejected() -> None:
     data = trained(W8).to_bytes()
     lengths = [*range(120), *range(120, len(data), 997)]
     for length in lengths:
@@ -54,7 +54,7 @@ def test_damaged_headers_raise_nothing_else() -> None:
             GlobalModel.from_bytes(damaged)
 
 
-def test_a_value_that_is_not_finite_is_refused() -> None:
+def test_a_value_that_is_not_finite_is_rejected() -> None:
     model = trained(W8)
     model.shared["stem.conv.weight"].flat[0] = np.nan
     with pytest.raises(ModelError, match=r"stem\.conv\.weight.*finite"):

@@ -173,7 +173,7 @@ def test_wrong_settings_do_not_reveal_the_url(setting: str, tmp_path: Path) -> N
     assert SECRET not in str(raised.value)
 
 
-def test_missing_apprise_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_apprise_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "apprise", None)
     with pytest.raises(NotificationError, match="pip install apprise"):
         recipients_of(["json://127.0.0.1"])

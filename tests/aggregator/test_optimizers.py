@@ -28,11 +28,11 @@ def test_fedavg_goes_as_far_as_the_average() -> None:
     assert run("fedavg", [1.0, -2.0]) == [1.0, -2.0]
 
 
-def test_fedavgm_goes_further_where_rounds_agree() -> None:
+def test_fedavgm_goes_further_if_rounds_agree() -> None:
     assert run("fedavgm:0.5", [1.0, 1.0, 0.0]) == [1.0, 1.5, 0.75]
 
 
-def test_fedadam_is_the_papers_formula() -> None:
+def test_fedadam_matches_the_papers_formula() -> None:
     mean = square = 0.0
     expected = []
     for delta in (0.01, 0.02, -0.005):
@@ -44,7 +44,7 @@ def test_fedadam_is_the_papers_formula() -> None:
 @pytest.mark.parametrize(
     "text", ["", "sgd", "fedavg:1", "fedavgm", "fedavgm:1", "fedavgm:-1", "fedadam:0", "fedadam:x"]
 )
-def test_what_is_no_optimizer_is_refused_with_what_there_is(text: str) -> None:
+def test_an_unknown_optimizer_is_rejected_with_a_list_of_the_valid_ones(text: str) -> None:
     with pytest.raises(ValueError, match=r"optimizer = .*: expected fedavg, fedavgm:BETA"):
         replace(JOB, optimizer=text)
 
@@ -76,7 +76,7 @@ def test_momentum_lasts_over_rounds_and_restarts_to_the_same_bits(open_fleet: Op
     assert [model.to_bytes() for model in heavy] == [model.to_bytes() for model in again]
 
 
-def test_the_average_itself_leaves_nothing_to_remember(open_fleet: Opener) -> None:
+def test_plain_averaging_stores_no_state(open_fleet: Opener) -> None:
     fleet = open_fleet()
     fleet.connected("a")
     fleet.complete()

@@ -64,7 +64,7 @@ def test_a_retained_message_replaces_the_unsent_one_of_its_topic(store: Store) -
         assert [outbox.message_of(row).round for row in outbox.pending(session)] == [2, 9]
 
 
-def test_a_round_waits_for_its_own_rows_alone(store: Store) -> None:
+def test_a_round_waits_only_for_its_own_rows(store: Store) -> None:
     with store.transaction() as session:
         outbox.post(session, "topic", RoundState(1, "planned", 0), round=1)
         outbox.post(session, "topic", RoundState(1, "planned", 0))
@@ -75,12 +75,12 @@ def test_a_round_waits_for_its_own_rows_alone(store: Store) -> None:
         assert not outbox.waiting(session, 1)
 
 
-def test_forgetting_a_row_twice_is_no_error(store: Store) -> None:
+def test_forgetting_a_row_twice_is_not_an_error(store: Store) -> None:
     with store.transaction() as session:
         outbox.done(session, 12345)
 
 
-def test_nonsense_is_not_posted(store: Store) -> None:
+def test_invalid_messages_are_not_posted(store: Store) -> None:
     def post() -> None:
         with store.transaction() as session:
             outbox.post(session, "topic", RoundState(-1, "planned", 0))

@@ -93,14 +93,14 @@ def test_a_budget_that_is_too_small_pauses_the_fleet_and_says_so(open_fleet: Ope
     assert "the smallest that works is" in why
 
 
-def test_nothing_is_kept_where_nothing_is_adapted(open_fleet: Opener):
+def test_nothing_is_stored_if_nothing_is_adapted(open_fleet: Opener):
     fleet = open_fleet(replace(JOB, rounds=1))
     fleet.connected("a")
     assert _play(fleet) == ["sign"]
     assert fleet.rows(Round)[0].coding == {}
 
 
-def test_the_calibration_round_is_nobodys_to_decide(open_fleet: Opener):
+def test_no_policy_decides_the_calibration_round(open_fleet: Opener):
     fleet = open_fleet(replace(_paced("feddq:0.01"), rounds=1, calibrate_last=True))
     fleet.connected("a")
     assert (_play(fleet), _play(fleet)) == (["step:0.01"], ["uniform:8"])
@@ -109,6 +109,6 @@ def test_the_calibration_round_is_nobodys_to_decide(open_fleet: Opener):
     assert last == {}
 
 
-def test_a_policy_that_is_none_is_no_job():
+def test_a_job_with_an_unknown_policy_is_rejected():
     with pytest.raises(Unsupported, match="rates 'wishes'"):
         replace(JOB, rates="wishes")

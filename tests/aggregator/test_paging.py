@@ -67,7 +67,7 @@ def pages(http: httpx.Client, path: str, limit: int) -> Iterator[list[dict[str, 
         path = following(path, answer.headers.get("link", ""))
 
 
-def test_a_list_in_pages_is_the_list(http: httpx.Client) -> None:
+def test_the_pages_add_up_to_the_whole_list(http: httpx.Client) -> None:
     for path, key in LISTS.items():
         (whole,) = pages(http, path, 1000)
         assert whole == sorted(whole, key=key), path
@@ -77,7 +77,7 @@ def test_a_list_in_pages_is_the_list(http: httpx.Client) -> None:
             assert all(len(page) == limit for page in found[:-1])
 
 
-def test_rows_that_come_in_between_move_nothing(http: httpx.Client, fleet: Fleet) -> None:
+def test_rows_inserted_meanwhile_do_not_shift_the_pages(http: httpx.Client, fleet: Fleet) -> None:
     walk = pages(http, "devices", 2)
     assert [row["id"] for row in next(walk)] == ["pi-0", "pi-1"]
     with fleet.context.store.transaction() as session:
@@ -110,13 +110,13 @@ def cursor(value: Any) -> str:
 BAD = ["x", "é", "####", cursor(7), cursor([]), cursor(["7"]), cursor([7, 7]), cursor([1 << 70]), cursor([True])]
 
 
-def test_a_cursor_that_no_page_of_the_list_gave_is_refused(http: httpx.Client) -> None:
+def test_a_foreign_cursor_is_rejected(http: httpx.Client) -> None:
     for given in BAD:
         is_problem(http.get("/api/v1/rounds", params={"cursor": given}), 422, "cursor")
     for path, given in (("devices", cursor([7])), ("devices", cursor(["\ud800"])), ("updates", cursor(["pi-1"]))):
         is_problem(http.get(f"/api/v1/{path}", params={"cursor": given}, headers=ADMIN), 422, "Link header")
 
 
-def test_a_limit_out_of_bounds_is_refused(http: httpx.Client) -> None:
+def test_a_limit_out_of_bounds_is_rejected(http: httpx.Client) -> None:
     for limit in ("0", "-1", "1001", "many"):
         is_problem(http.get("/api/v1/devices", params={"limit": limit}), 422, "limit")

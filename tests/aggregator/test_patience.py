@@ -126,7 +126,7 @@ def test_a_round_that_everyone_declines_starves_and_asks_again_in_a_new_task(ope
 
 
 @pytest.mark.parametrize(("retry_after_s", "asked_after_s"), [(30.0, 30.0), (0.0, 5.0)])
-def test_a_starved_round_asks_again_when_the_device_that_declined_says(
+def test_a_starved_round_asks_again_at_the_time_that_the_declining_device_gave(
     open_fleet: Opener, retry_after_s: float, asked_after_s: float
 ) -> None:
     fleet, (a,) = collecting(open_fleet, "a", extension_s=600.0)
@@ -148,7 +148,7 @@ def test_a_round_with_a_decline_merges_once_the_others_delivered(open_fleet: Ope
     assert fleet.state() == "announced"
 
 
-def test_a_round_whose_only_update_is_refused_starves(open_fleet: Opener) -> None:
+def test_a_round_whose_only_update_is_rejected_starves(open_fleet: Opener) -> None:
     fleet, (a,) = collecting(open_fleet, "a")
     offer = a.offer()
     a.upload(offer, a.train(offer)[:-1])
@@ -176,7 +176,7 @@ def test_a_wall_clock_that_jumps_moves_no_deadline(open_fleet: Opener, jump_s: f
     assert fleet.state() == "announced"
 
 
-def test_a_restart_goes_on_with_the_time_that_is_left(open_fleet: Opener) -> None:
+def test_a_restart_keeps_the_remaining_time(open_fleet: Opener) -> None:
     fleet, (a, _) = collecting(open_fleet, "a", "b")
     a.deliver_update()
     fleet.clock.wall_s += 60.0  # the aggregator was off for a minute

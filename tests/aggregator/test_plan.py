@@ -34,13 +34,13 @@ FLEET = PlannedFleet(
 
 
 @pytest.mark.parametrize("cost", COSTS, ids=lambda cost: cost.figure)
-def test_costs_are_those_of_the_results(cost: Cost) -> None:
+def test_costs_match_the_recorded_results(cost: Cost) -> None:
     figures = json.loads((ROOT / SOURCE).read_text())["figures"]
     (value,) = (figure["value"] for figure in figures if figure["name"] == cost.figure)
     assert cost.value == pytest.approx(value, rel=0.01)
 
 
-def test_what_a_fleet_takes_is_the_sum_of_what_its_parts_take() -> None:
+def test_a_fleets_needs_are_the_sum_of_its_parts() -> None:
     needs = needs_of(FLEET)
     round_s = 2 * 3600
     update_ms = INGEST.value + MERGE.value
@@ -59,7 +59,7 @@ def test_a_hundred_times_the_devices_take_a_hundred_times_as_much() -> None:
         assert getattr(hundred, name) == pytest.approx(100 * getattr(one, name)), name
 
 
-def test_the_network_decides_where_rounds_follow_quickly_and_memory_where_they_do_not() -> None:
+def test_the_network_limits_fast_rounds_and_memory_limits_slow_ones() -> None:
     large = replace(FLEET, devices=1_000_000, asked=100_000)
     seldom, often = needs_of(replace(large, hours=48.0)), needs_of(replace(large, hours=0.5))
     assert (seldom.bound_by, often.bound_by) == ("memory", "network")

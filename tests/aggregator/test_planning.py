@@ -21,7 +21,7 @@ from protocol.networks import parse
 from protocol.precision import Precision
 
 
-def test_an_offer_says_everything_the_job_says(open_fleet: Opener) -> None:
+def test_an_offer_contains_all_settings_of_the_job(open_fleet: Opener) -> None:
     """BF-022: the base is the blob whose SHA-256 the offer names."""
     fleet = open_fleet(replace(JOB, epochs=3, batch=8, learning_rate=0.2, recipe="uniform:4", downlink="uniform:8"))
     (a,) = fleet.connected("a")
@@ -45,7 +45,7 @@ def test_devices_of_one_precision_share_a_base_and_no_secret(fleet: Fleet) -> No
     assert len({one.task, other.task}) == len({one.nonce, other.nonce}) == len({one.seed, other.seed}) == 2
 
 
-def test_what_devices_are_told_to_draw_depends_on_seed_round_and_name_alone(open_fleet: Opener) -> None:
+def test_the_seeds_of_devices_depend_only_on_job_seed_round_and_name(open_fleet: Opener) -> None:
     def seeds(seed: int) -> list[int]:
         fleet = open_fleet(replace(JOB, seed=seed))
         devices = fleet.connected("a", "b")
@@ -96,7 +96,7 @@ def test_a_device_that_does_not_train_runs_what_others_trained(open_fleet: Opene
     assert offer.precision == "W4A8"
 
 
-def test_a_large_fleet_is_drawn_from_anew_each_round(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_large_fleet_is_sampled_again_each_round(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(selection, "MAX_UPDATES", 3)
     fleet.connected(*"abcdefgh")
     with fleet.context.store.reading() as session:
@@ -122,7 +122,7 @@ def test_an_offers_fields_are_kept_with_its_task(fleet: Fleet) -> None:
 # --- what is decided for devices, as it lies in the store ---
 
 
-def test_a_device_slower_than_it_may_be_gets_another_precision(fleet: Fleet) -> None:
+def test_a_device_above_its_latency_limit_gets_another_precision(fleet: Fleet) -> None:
     """BF-080."""
     slow = Cost("W8A8", 31.0, 1.0, EnergySource.MEASURED)
     (a,) = fleet.connected("a")
@@ -133,7 +133,7 @@ def test_a_device_slower_than_it_may_be_gets_another_precision(fleet: Fleet) -> 
     assert fleet.device("a").precision == "W8A8"
 
 
-def test_a_measurement_against_ten_times_its_history_is_flagged_until_the_device_joins_anew(fleet: Fleet) -> None:
+def test_a_measurement_ten_times_off_its_history_is_flagged_until_the_device_rejoins(fleet: Fleet) -> None:
     def measured(energy_mj: float) -> tuple[Cost, ...]:
         return (Cost("W8A8", 5.0, energy_mj, EnergySource.MEASURED),)
 
@@ -155,7 +155,7 @@ def test_a_measurement_against_ten_times_its_history_is_flagged_until_the_device
     assert (device.decision["history_mj"], device.decision["doubts"]) == ({"W8A8": 40.0}, [])
 
 
-def test_recipes_and_epochs_are_told_each_device_and_merge_in_one_round(open_fleet: Opener) -> None:
+def test_each_device_gets_its_own_recipe_and_epochs_and_all_merge_in_one_round(open_fleet: Opener) -> None:
     """A tight budget leads to fewer epochs and fewer bits. Updates of both kinds are merged into one model."""
     job = replace(JOB, recipe="uniform:8", recipes=("eden:1",), epochs=1, epoch_choices=(3,), rounds_per_day=1e6)
     fleet = open_fleet(job)
@@ -178,7 +178,7 @@ def test_recipes_and_epochs_are_told_each_device_and_merge_in_one_round(open_fle
     assert fleet.states() == STRAIGHT
 
 
-def test_training_counts_with_what_the_device_last_measured(open_fleet: Opener) -> None:
+def test_training_cost_uses_the_devices_last_measurement(open_fleet: Opener) -> None:
     job = replace(JOB, rounds=2, epochs=2, rounds_per_day=10.0)
     fleet = open_fleet(job)
     (a,) = fleet.connected("a")
@@ -201,7 +201,7 @@ def test_without_choices_every_device_does_what_the_job_says(open_fleet: Opener)
     assert (offer.recipe, offer.epochs, fleet.device("a").decision["recipe"]) == ("sign", 1, "sign")
 
 
-def test_who_comes_later_gets_what_the_fleets_limit_leaves(open_fleet: Opener) -> None:
+def test_a_later_device_gets_what_is_left_of_the_fleets_limit(open_fleet: Opener) -> None:
     j_per_day = {cost.precision: cost.latency_ms * board_of("test").core_w for cost in COSTS}
     fleet = open_fleet(replace(JOB, fleet_j_per_day=1.001 * (j_per_day["W8A8"] + j_per_day["W1A8"])))
     fleet.connected("a", "b")

@@ -143,7 +143,7 @@ def test_one_aggregator_at_a_time_writes(where: str) -> None:
         ("postgresql://me:secret@/x?host=/nowhere", "No such file"),
     ],
 )
-def test_what_cannot_be_used_is_named_without_its_password(url: str, said: str) -> None:
+def test_an_unusable_database_is_reported_without_its_password(url: str, said: str) -> None:
     with pytest.raises(StoreError, match=said) as raised:
         Store(url)
     assert "secret" not in str(raised.value)

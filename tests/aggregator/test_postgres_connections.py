@@ -82,7 +82,9 @@ def write(database: Postgres) -> None:
 # --- a writer that loses its connections ---
 
 
-def test_a_writer_whose_server_restarted_writes_on_unless_another_has_come(server: postgres.Server, where: str) -> None:
+def test_after_a_server_restart_the_writer_continues_unless_another_took_over(
+    server: postgres.Server, where: str
+) -> None:
     first = Postgres(where, writes=True)
     write(first)
     disconnect_all(server)
@@ -98,7 +100,7 @@ def test_a_writer_whose_server_restarted_writes_on_unless_another_has_come(serve
     first.close()
 
 
-def test_a_writer_that_the_server_refuses_for_a_while_writes_on(server: postgres.Server, where: str) -> None:
+def test_a_writer_continues_after_the_server_rejected_it_for_a_while(server: postgres.Server, where: str) -> None:
     database, name = Postgres(where, writes=True), make_url(where).database
     write(database)
     with server.connect() as connection:
@@ -114,7 +116,7 @@ def test_a_writer_that_the_server_refuses_for_a_while_writes_on(server: postgres
     database.close()
 
 
-def test_a_writer_that_the_server_takes_for_connected_claims_its_database_again(where: str, port: int) -> None:
+def test_a_writer_with_a_stale_connection_claims_its_database_again(where: str, port: int) -> None:
     """If a router drops the connection silently, the server keeps the lock of a client that is gone."""
     with Router(port) as router:
         database = Postgres(f"postgresql://postgres@127.0.0.1:{router.port}/{make_url(where).database}", writes=True)
@@ -172,7 +174,7 @@ class Router:
                 target.sendall(data)
 
 
-def test_both_ends_notice_a_connection_that_died_without_a_word(where: str, port: int) -> None:
+def test_both_ends_notice_a_connection_that_died_silently(where: str, port: int) -> None:
     database = Postgres(f"postgresql://postgres@127.0.0.1:{port}/{make_url(where).database}", writes=True)
     with database.engine.connect() as connection:
         driver: Any = connection.connection.driver_connection
@@ -276,7 +278,7 @@ def test_a_database_without_an_encoding_holds_any_name(server: postgres.Server) 
         "postgresql://postgres@/{database}?host=/nowhere,{host}&port={port},{port}",
     ],
 )
-def test_the_queue_of_leaves_opens_with_every_url_that_the_database_takes(where: str, port: int, written: str) -> None:
+def test_the_queue_of_leaves_accepts_every_url_that_the_database_does(where: str, port: int, written: str) -> None:
     url = make_url(where)
     database, host = url.database, url.query["host"]
     with psycopg.connect(host=str(host), port=port, user="postgres", dbname=database) as connection:

@@ -52,7 +52,7 @@ def test_a_silent_device_is_offline_until_it_speaks_again(fleet: Fleet, lifecycl
     assert fleet.device("a").status == status
 
 
-def test_telemetry_that_is_handled_after_the_will_does_not_revive_a_device(fleet: Fleet) -> None:
+def test_telemetry_handled_after_the_will_does_not_revive_a_device(fleet: Fleet) -> None:
     (a,) = fleet.connected("a")
     arrived_s = fleet.clock.steady_s
     a.say_state(Status.OFFLINE)
@@ -113,7 +113,7 @@ def test_a_round_with_its_quorum_closes_without_a_device_that_is_gone(open_fleet
     assert fleet.state() == "announced"
 
 
-def test_devices_are_not_given_up_while_the_broker_is_away(open_fleet: Opener) -> None:
+def test_devices_are_not_marked_offline_while_the_broker_is_down(open_fleet: Opener) -> None:
     fleet, (a, b) = collecting(open_fleet, "a", "b", **PATIENT)
     a.deliver_update()
     fleet.shared.presence.on_disconnected()
@@ -157,7 +157,9 @@ def test_a_starved_round_asks_a_device_as_soon_as_it_is_back(open_fleet: Opener)
 
 
 @pytest.mark.parametrize(("min_devices", "state"), [(1, "announced"), (2, "starved")])
-def test_a_fleet_that_lost_most_devices_goes_on_with_the_rest(open_fleet: Opener, min_devices: int, state: str) -> None:
+def test_a_fleet_that_lost_most_devices_continues_with_the_rest(
+    open_fleet: Opener, min_devices: int, state: str
+) -> None:
     fleet, (a, *others) = collecting(open_fleet, "a", "b", "c", min_devices=min_devices, **PATIENT)
     a.deliver_update()
     for device in others:

@@ -84,7 +84,7 @@ def test_a_folder_gives_layers_and_a_classifier_without_classes(folder: Path, ca
     assert f"{folder}, licence: mit" in caplog.text
 
 
-def test_a_fleet_without_a_network_starts_from_the_usual_one(tmp_path: Path) -> None:
+def test_a_fleet_without_a_network_starts_from_the_default_one(tmp_path: Path) -> None:
     config = settings(tmp_path, epochs=7)
     assert config.start == USUAL
     solved = {"classifier": "solved", "precisions": (Precision(8, 8), Precision(4, 8)), "calibrate_every": 0}
@@ -105,7 +105,7 @@ def test_a_weights_file_leaves_the_choice_of_the_classifier(tmp_path: Path) -> N
     assert (solved.solves, solved.precisions, solved.calibrate_every) == (True, (Precision(8, 8), Precision(4, 8)), 0)
 
 
-def test_a_classifier_that_cannot_be_had_is_refused(tmp_path: Path, folder: Path, open_fleet: Opener) -> None:
+def test_an_unavailable_classifier_is_rejected(tmp_path: Path, folder: Path, open_fleet: Opener) -> None:
     with pytest.raises(ConfigError, match=r"classifier = 'trained': expected 'solved', .*bitfleet-export adopt"):
         settings(tmp_path, classifier="trained")
     with pytest.raises(ConfigError, match="classifier = 'solved': expected 'trained', for a network that is trained"):
@@ -147,7 +147,7 @@ def test_a_fleet_knows_the_folder_that_it_began_with(folder: Path, tmp_path: Pat
         ("model.safetensors", b"abc", "3 bytes are not a safetensors file"),
     ],
 )
-def test_a_folder_that_is_no_start_is_told_in_a_sentence(
+def test_an_invalid_start_folder_is_explained_in_one_sentence(
     folder: Path, file: str, content: bytes | None, message: str
 ) -> None:
     (folder / file).unlink()
@@ -226,7 +226,7 @@ def refusal(tmp_path: Path, hub: Hub, start: str = "") -> str:
     return line
 
 
-def test_a_network_is_downloaded_once_and_a_fleet_that_has_begun_asks_nobody(hub: Hub, tmp_path: Path) -> None:
+def test_a_network_is_downloaded_once_and_a_started_fleet_contacts_no_hub(hub: Hub, tmp_path: Path) -> None:
     for start, downloads in ((f'start = "{NAME}"', 1), (f'start = "{NAME}"', 0), ("", 0)):
         child = Child("aggregator", serve(tmp_path, start), tmp_path / "log", hub.variables)
         child.start()
@@ -249,14 +249,14 @@ def test_a_network_is_downloaded_once_and_a_fleet_that_has_begun_asks_nobody(hub
     ],
     ids=["cut off", "damaged", "away", "unknown"],
 )
-def test_what_a_hub_does_not_deliver_is_told_in_a_sentence(
+def test_a_failed_download_is_explained_in_one_sentence(
     hub: Hub, tmp_path: Path, start: str, answer: Answer, message: str
 ) -> None:
     hub.answer = answer
     assert re.search(message, refusal(tmp_path, hub, f'start = "{start}"'))
 
 
-def test_without_internet_one_file_is_copied_to_the_place_that_is_named(hub: Hub, tmp_path: Path) -> None:
+def test_without_internet_one_file_can_be_copied_to_the_reported_place(hub: Hub, tmp_path: Path) -> None:
     (tmp_path / "timm").mkdir()
     (tmp_path / NAME).rename(tmp_path / USUAL)
     hub.answer = lambda _: (503, b"")
@@ -269,6 +269,6 @@ def test_without_internet_one_file_is_copied_to_the_place_that_is_named(hub: Hub
     assert not hub.heard
 
 
-def test_a_folder_that_takes_no_download_is_named(hub: Hub, tmp_path: Path) -> None:
+def test_an_unwritable_download_folder_is_reported(hub: Hub, tmp_path: Path) -> None:
     (tmp_path / "hf").write_text("")
     assert "/hf/hub: Not a directory; set HF_HOME to use another folder" in refusal(tmp_path, hub, f'start = "{NAME}"')

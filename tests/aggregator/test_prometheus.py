@@ -73,7 +73,7 @@ def asked(prometheus: httpx.Client, query: str) -> list[dict[str, str]]:
     return [series["metric"] for series in answer["data"]["result"]]
 
 
-def test_the_documented_settings_reach_an_aggregator_and_tell_its_jobs_apart(prometheus: httpx.Client) -> None:
+def test_the_documented_settings_reach_an_aggregator_and_distinguish_its_jobs(prometheus: httpx.Client) -> None:
     def scraped() -> bool:
         (target,) = prometheus.get("/targets").json()["data"]["activeTargets"] or [{"health": "unknown"}]
         assert target["health"] != "down", target["lastError"]

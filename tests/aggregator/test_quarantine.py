@@ -50,7 +50,7 @@ def detail(fleet: Fleet, name: str) -> Any:
         return queries.device_detail(session, fleet.shared, name)
 
 
-def test_one_accident_is_forgiven_and_two_of_three_are_not(open_fleet: Opener) -> None:
+def test_one_strike_is_forgiven_and_two_of_three_are_not(open_fleet: Opener) -> None:
     fleet = lying(open_fleet)
     play(fleet, "a")
     assert invited(fleet) == set(NAMES)
@@ -65,7 +65,7 @@ def test_one_accident_is_forgiven_and_two_of_three_are_not(open_fleet: Opener) -
     assert detail(fleet, "b").quarantine.causes == []
 
 
-def test_nothing_is_quarantined_where_that_is_off(open_fleet: Opener) -> None:
+def test_nothing_is_quarantined_if_quarantine_is_off(open_fleet: Opener) -> None:
     fleet = open_fleet(replace(JOB, rounds=0, recipe="fp32"))
     fleet.connected(*NAMES)
     for _ in range(3):
@@ -74,7 +74,7 @@ def test_nothing_is_quarantined_where_that_is_off(open_fleet: Opener) -> None:
     assert len(detail(fleet, "a").quarantine.causes) == 3  # it is still marked as seen
 
 
-def test_refused_updates_are_causes_and_a_late_one_is_none(open_fleet: Opener) -> None:
+def test_rejected_updates_are_strikes_and_late_ones_are_not(open_fleet: Opener) -> None:
     fleet = open_fleet(replace(JOB, rounds=0, recipe="fp32", norm_limit=5.0, quarantine="2/2", quorum=0.1))
     (a, b) = fleet.connected("a", "b")
     for number in (1, 2):
@@ -89,7 +89,7 @@ def test_refused_updates_are_causes_and_a_late_one_is_none(open_fleet: Opener) -
     assert "norm of the update is" in detail(fleet, "a").quarantine.reason
 
 
-def test_time_lets_in_on_probation_and_one_more_cause_is_enough(open_fleet: Opener) -> None:
+def test_after_expiry_a_device_is_on_probation_and_one_strike_is_enough(open_fleet: Opener) -> None:
     fleet = lying(open_fleet, quarantine_rest_s=1000.0)
     play(fleet, "a")
     play(fleet, "a")
@@ -102,7 +102,7 @@ def test_time_lets_in_on_probation_and_one_more_cause_is_enough(open_fleet: Open
     assert "a" not in invited(fleet)
 
 
-def test_an_operator_shuts_out_at_once_and_lets_in_with_a_clean_slate(open_fleet: Opener) -> None:
+def test_an_operator_quarantines_immediately_and_releases_without_strikes(open_fleet: Opener) -> None:
     fleet = lying(open_fleet)
     play(fleet, "a")
     assert invited(fleet) == set(NAMES)
@@ -118,7 +118,7 @@ def test_an_operator_shuts_out_at_once_and_lets_in_with_a_clean_slate(open_fleet
     assert not detail(fleet, "a").quarantine.on_probation
 
 
-def test_a_device_in_quarantine_is_told_so_and_keeps_its_model(open_fleet: Opener) -> None:
+def test_a_quarantined_device_is_notified_and_keeps_its_model(open_fleet: Opener) -> None:
     """BF-082."""
     fleet, (a, b) = collecting(open_fleet, "a", "b")
     offer = a.offer()
@@ -135,7 +135,7 @@ def test_a_device_in_quarantine_is_told_so_and_keeps_its_model(open_fleet: Opene
     assert a.take(ModelOffer)
 
 
-def test_what_waits_to_be_merged_of_a_device_that_is_shut_out_is_left_out(open_fleet: Opener) -> None:
+def test_pending_updates_of_a_quarantined_device_are_left_out(open_fleet: Opener) -> None:
     fleet, (a, b) = collecting(open_fleet, "a", "b", recipe="fp32")
     offer = a.offer()
     payload = a.train(offer)
@@ -174,7 +174,7 @@ def test_quarantine_survives_a_restart_and_a_kill_while_merging_counts_nothing_t
         (lambda context: fleet_commands.shut_out(context, "a", ""), Fault.INVALID),
     ],
 )
-def test_what_cannot_be_done_is_said(fleet: Fleet, command: Any, fault: Fault) -> None:
+def test_invalid_commands_are_explained(fleet: Fleet, command: Any, fault: Fault) -> None:
     fleet.connected("a")
     with pytest.raises(CommandRefused) as told:
         command(fleet.context)

@@ -18,7 +18,7 @@ def url(fleet: Fleet) -> Iterator[str]:
         yield url
 
 
-def test_long_cookies_are_no_trouble(url: str) -> None:
+def test_long_cookies_are_accepted(url: str) -> None:
     headers = {"Cookie": "x" * (MAX_HEADERS_BYTES // 2)}
     assert httpx.get(f"{url}/healthz", headers=headers, trust_env=False).status_code == 200
 

@@ -24,7 +24,7 @@ def versions_there(fleet: Fleet) -> list[int]:
     return [model.version for model in fleet.rows(Model) if model.digest in fleet.shared.blobs]
 
 
-def test_models_of_some_rounds_stay_and_what_only_rounds_needed_goes(open_fleet: Opener) -> None:
+def test_recent_models_are_kept_and_temporary_files_of_rounds_are_removed(open_fleet: Opener) -> None:
     fleet = learned(open_fleet, 1, Keep(rounds=3))
     (runs,) = (row.digest for row in fleet.rows(Export))
     fleet.devices["a"].say_birth(model_digest=bytes.fromhex(runs))
@@ -46,7 +46,7 @@ def test_the_version_that_devices_should_run_stays_however_old(open_fleet: Opene
     assert all(row.digest in fleet.shared.blobs for row in fleet.rows(Export))
 
 
-def test_bytes_are_a_limit_for_the_past_and_nothing_is_removed_while_somebody_reads(open_fleet: Opener) -> None:
+def test_history_is_limited_in_bytes_and_nothing_is_removed_during_a_read(open_fleet: Opener) -> None:
     fleet = learned(open_fleet, 3, Keep(rounds=0))
     assert versions_there(fleet) == [0, 1, 2, 3]
     all_old = summaries.storage(fleet.shared).old.files
@@ -68,7 +68,7 @@ def grow(fleet: Fleet, version: int) -> None:
     fleet.shared.blobs.path(model.digest).write_bytes(bytes(1_100_000))
 
 
-def test_whatever_a_round_is_doing_nothing_goes_that_it_needs(open_fleet: Opener) -> None:
+def test_no_file_that_a_round_needs_is_removed_in_any_state(open_fleet: Opener) -> None:
     fleet = learned(open_fleet, 1, Keep(rounds=1), optimizer="fedavgm:0.9", max_staleness=2)
     fleet_commands.prune(fleet.shared)
     fleet.devices["a"].deliver_update()
@@ -93,7 +93,7 @@ def test_late_updates_and_those_of_a_device_in_quarantine_wait_with_their_files(
     assert {row.device for row in fleet.rows(Update) if row.merged == 1} == {"a", "b"}
 
 
-def test_a_job_that_the_settings_leave_out_for_a_while_keeps_its_model(open_fleet: Opener) -> None:
+def test_a_job_that_is_temporarily_not_configured_keeps_its_model(open_fleet: Opener) -> None:
     night = replace(JOB, seed=1, groups=("cellar",))
     fleet = open_fleet(replace(JOB, rounds=0), jobs={"night": night}, keep=Keep(rounds=1))
     del fleet.jobs["night"]

@@ -22,9 +22,7 @@ def direct(fleet: Fleet) -> Iterator[str]:
         yield url
 
 
-def test_reading_is_open_on_this_machine_and_closed_to_whoever_comes_through_a_proxy(
-    direct: str, tmp_path: Path
-) -> None:
+def test_reading_is_open_on_this_machine_and_closed_through_a_proxy(direct: str, tmp_path: Path) -> None:
     assert httpx.get(direct + SUMMARY, trust_env=False).status_code == 200
     for name, location in {"documented": {}, "bare": {"location": BARE}}.items():
         (folder := tmp_path / name).mkdir()
@@ -35,7 +33,7 @@ def test_reading_is_open_on_this_machine_and_closed_to_whoever_comes_through_a_p
                 assert client.get(SUMMARY, headers={"Host": host} | ADMIN).status_code == 200
 
 
-def test_one_visitors_wrong_tokens_are_not_anothers(direct: str, tmp_path: Path) -> None:
+def test_one_visitors_wrong_tokens_do_not_throttle_another(direct: str, tmp_path: Path) -> None:
     def ask(visitor: str, token: str, **headers: str) -> int:
         with httpx.Client(transport=httpx.HTTPTransport(local_address=visitor)) as client:
             answer = client.get(url + PREFIX + SUMMARY, headers={"Authorization": f"Bearer {token}", **headers})

@@ -67,7 +67,7 @@ def test_reads_are_open_on_this_machine_and_commands_are_not(client_of: Opener, 
     is_problem(client.post("/api/v1/rounds/pause"), 401, "user add")
 
 
-def test_a_token_that_was_taken_back_opens_nothing(client_of: Opener, fleet: Fleet) -> None:
+def test_a_revoked_token_grants_nothing(client_of: Opener, fleet: Fleet) -> None:
     client = client_of(fleet, open_reads=False)
     answer = client.post("/api/v1/users", json={"name": "grace", "role": "viewer"}, headers=ADMIN)
     mine = {"Authorization": f"Bearer {answer.json()['token']}"}
@@ -100,7 +100,7 @@ def test_of_a_users_token_only_the_digest_is_kept(fleet: Fleet) -> None:
     assert [row.name for row in fleet.rows(User)] == ["grace"]
 
 
-def test_many_wrong_tokens_are_told_to_wait_and_good_ones_from_the_same_address_go_on(
+def test_many_wrong_tokens_are_throttled_and_valid_ones_from_the_same_address_work(
     client_of: Opener, fleet: Fleet
 ) -> None:
     now = [100.0]
@@ -124,7 +124,7 @@ def test_a_throttle_forgets_addresses_beyond_its_bound() -> None:
     assert len(throttle._wrong) == ADDRESSES_AT_MOST
 
 
-def test_commands_are_written_down_with_who_and_what_and_without_secrets(client_of: Opener, fleet: Fleet) -> None:
+def test_commands_are_logged_with_user_and_action_and_without_secrets(client_of: Opener, fleet: Fleet) -> None:
     client = client_of(fleet)
     fleet.join("pi-1")
     token = users.add_user(fleet.shared, "grace", "operator")
@@ -149,7 +149,7 @@ def test_commands_are_written_down_with_who_and_what_and_without_secrets(client_
     assert "next" in first.headers["Link"]
 
 
-def test_every_command_of_the_door_is_written_down(client_of: Opener, fleet: Fleet) -> None:
+def test_every_command_of_the_api_is_logged(client_of: Opener, fleet: Fleet) -> None:
     """No route can forget this: the entry joins the command's first transaction, or gets its own on failure."""
     client = client_of(fleet)
     for route in COMMANDS:
@@ -175,7 +175,7 @@ def test_a_command_that_fails_half_way_leaves_neither_its_change_nor_its_row(fle
     assert len(fleet.rows(Audit)) == rows, "the row must not ride with somebody else's transaction"
 
 
-def test_the_log_is_bounded_and_the_oldest_rows_go(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_log_is_bounded_and_drops_the_oldest_rows(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(audit, "KEPT", 10)
     monkeypatch.setattr(audit, "TRIMMED_EVERY", 5)
     for number in range(100):

@@ -55,7 +55,7 @@ def standings(fleet: Fleet) -> dict[str, tuple[str, str]]:
     return {row.device: (row.standing, row.reason) for row in rows}
 
 
-def test_it_goes_to_a_few_first_and_on_when_they_have_run_it_for_a_while(fleet: Fleet) -> None:
+def test_a_rollout_starts_with_a_few_devices_and_continues_after_they_ran_it_for_a_while(fleet: Fleet) -> None:
     crowd(fleet)
     add(fleet)
     counts = []
@@ -144,7 +144,7 @@ def test_the_larger_a_fleet_the_less_often_its_devices_send_telemetry(
     assert standings(fleet)[name][0] == "lost"
 
 
-def test_who_comes_back_is_asked_again_and_only_those_whom_it_fits(fleet: Fleet) -> None:
+def test_a_returning_device_gets_the_offer_again_if_it_fits(fleet: Fleet) -> None:
     """BF-083: the device's own report says which agent it runs."""
     fleet.connected("amd", birth={"build": "amd64-3.13"})
     fleet.connected("newer", birth={"build": BUILD, "version": "0.3.0"})
@@ -166,7 +166,7 @@ def test_who_comes_back_is_asked_again_and_only_those_whom_it_fits(fleet: Fleet)
     }
 
 
-def test_a_newer_one_takes_the_place_of_the_one_before(fleet: Fleet) -> None:
+def test_a_newer_bundle_replaces_the_previous_one(fleet: Fleet) -> None:
     crowd(fleet)
     add(fleet, "0.3.0")
     add(fleet, "0.2.0")
@@ -186,13 +186,13 @@ def test_an_operator_stops_it(fleet: Fleet) -> None:
 
 
 @pytest.mark.parametrize("shares", [(), (0.5,), (0.5, 0.1, 1.0), (0.5, 0.5, 1.0)])
-def test_stages_that_lead_nowhere_are_refused(fleet: Fleet, shares: tuple[float, ...]) -> None:
+def test_invalid_stages_are_rejected(fleet: Fleet, shares: tuple[float, ...]) -> None:
     contents = rollout.contents_of(small_bundle())
     with pytest.raises(CommandRefused, match="expected increasing values ending in 1"):
         rollout.add_agent(fleet.shared, "0.2.0", contents, "0" * 64, 1, bytes(64), Plan(shares=shares))
 
 
-def test_what_is_no_bundle_is_refused() -> None:
+def test_an_invalid_bundle_is_rejected() -> None:
     for data in (b"", b"no archive", small_bundle()[:100], small_bundle("newest"), small_bundle("1.0 or so")):
         with pytest.raises(CommandRefused, match="not an agent bundle"):
             rollout.contents_of(data)

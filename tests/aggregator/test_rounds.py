@@ -40,7 +40,7 @@ def test_nothing_is_aborted_once_committed() -> None:
         assert RoundState.ABORTED in MOVES[state]
 
 
-def test_an_illegal_move_is_refused_and_changes_nothing(fleet: Fleet) -> None:
+def test_an_illegal_move_is_rejected_and_changes_nothing(fleet: Fleet) -> None:
     fleet.connected("a")
     fleet.complete()
     with pytest.raises(IllegalMove, match="round 1 is announced"):
@@ -51,7 +51,7 @@ def test_an_illegal_move_is_refused_and_changes_nothing(fleet: Fleet) -> None:
 # --- a whole round ---
 
 
-def test_a_round_goes_straight_when_everyone_delivers(fleet: Fleet) -> None:
+def test_a_round_has_no_detours_if_everyone_delivers(fleet: Fleet) -> None:
     fleet.connected("a", "b")
     fleet.complete()
     assert fleet.states() == STRAIGHT
@@ -125,7 +125,7 @@ def test_a_job_ends_after_its_rounds_and_the_calibration_round(open_fleet: Opene
     assert a.take(Offer) == []
 
 
-def test_rounds_go_on_for_ever_when_the_job_says_so(open_fleet: Opener) -> None:
+def test_an_endless_job_keeps_opening_rounds(open_fleet: Opener) -> None:
     fleet = open_fleet(replace(JOB, rounds=0))
     fleet.connected("a")
     for version in (1, 2, 3):
@@ -153,7 +153,7 @@ def test_a_paused_fleet_opens_no_round_until_resumed(fleet: Fleet) -> None:
     assert fleet.state() == "collecting"
 
 
-def test_devices_that_cannot_train_now_are_not_asked(fleet: Fleet) -> None:
+def test_devices_that_cannot_train_now_are_not_selected(fleet: Fleet) -> None:
     a, offline, inference, empty, old, _ = fleet.connected("a", "offline", "inference", "empty", "old", "revoked")
     offline.say_state(Status.OFFLINE)
     inference.say_birth(trains=False)
@@ -205,7 +205,7 @@ def test_a_device_that_comes_back_gets_its_offer_again_with_the_time_left(fleet:
     assert a.take(Offer) == []
 
 
-def test_an_offer_that_the_broker_took_before_its_device_listened_is_repeated(fleet: Fleet) -> None:
+def test_an_offer_sent_before_its_device_subscribed_is_repeated(fleet: Fleet) -> None:
     """After a restart of broker and aggregator, the offers are sent before the devices have reconnected."""
     (a,) = fleet.connected("a")
     fleet.until("offered")
@@ -217,7 +217,7 @@ def test_an_offer_that_the_broker_took_before_its_device_listened_is_repeated(fl
     assert a.offer() == lost
 
 
-def test_a_device_has_come_back_whichever_of_birth_and_state_is_heard_first(fleet: Fleet) -> None:
+def test_a_return_is_detected_whether_birth_or_state_arrives_first(fleet: Fleet) -> None:
     """A broker may deliver retained messages in any order."""
     (a,) = fleet.connected("a")
     fleet.run()
@@ -241,7 +241,7 @@ def test_a_device_that_delivered_gets_no_offer_when_it_comes_back(fleet: Fleet) 
 # --- failures ---
 
 
-def test_an_aborted_round_leaves_the_model_and_the_next_begins_after_a_pause(open_fleet: Opener) -> None:
+def test_an_aborted_round_keeps_the_model_and_the_next_begins_after_a_pause(open_fleet: Opener) -> None:
     fleet, (a,) = collecting(open_fleet, "a", rounds=2)
     before = fleet.model().to_bytes()
     assert fleet_commands.abort_round(fleet.context) == 1

@@ -133,7 +133,7 @@ def test_a_model_is_shown_with_its_checked_exports_and_they_are_blobs(client_of:
         assert len(data) == export["model_bytes"]
 
 
-def test_a_device_in_another_language_finds_the_table_of_its_network(client_of: Opener, trained: Fleet) -> None:
+def test_a_client_in_another_language_can_fetch_the_table_of_its_network(client_of: Opener, trained: Fleet) -> None:
     """BF-060, BF-068."""
     client, network = client_of(trained, open_reads=False), trained.job.network
     table = client.get(f"/api/v1/networks/{network.digest.hex()}").json()
@@ -144,7 +144,7 @@ def test_a_device_in_another_language_finds_the_table_of_its_network(client_of: 
     is_problem(client.get(f"/api/v1/networks/{'0' * 64}"), 404, "no job has a network")
 
 
-def test_the_status_says_where_the_fleet_stands(client_of: Opener, trained: Fleet) -> None:
+def test_the_status_describes_the_fleet(client_of: Opener, trained: Fleet) -> None:
     status = client_of(trained).get("/api/v1/status").json()
     assert (status["fleet"], status["round"], status["state"], status["model_version"]) == ("test", 1, "announced", 1)
     assert (status["devices"], status["online"], status["paused"], status["rounds_planned"]) == (3, 3, False, 1)
@@ -181,9 +181,7 @@ def test_before_the_first_round_the_status_is_empty(client_of: Opener, fleet: Fl
     assert (status["round"], status["state"], status["devices"], status["model_version"]) == (0, "", 0, 0)
 
 
-def test_what_is_not_there_is_a_problem_of_status_404_and_what_makes_no_sense_of_422(
-    client_of: Opener, fleet: Fleet
-) -> None:
+def test_missing_things_give_404_and_invalid_requests_422(client_of: Opener, fleet: Fleet) -> None:
     client = client_of(fleet)
     for path in ("devices/nobody", "rounds/9", "updates/none", "models/9", f"blobs/{'0' * 64}", "blobs/..", "nothing"):
         is_problem(client.get(f"/api/v1/{path}"), 404, "")
@@ -219,7 +217,7 @@ def test_the_head_of_a_blob_says_its_size(blob: tuple[httpx.Client, str, bytes])
     assert (answer.status_code, answer.headers["content-length"], answer.content) == (200, str(len(data)), b"")
 
 
-def test_a_broken_download_goes_on_where_it_stopped(blob: tuple[httpx.Client, str, bytes]) -> None:
+def test_an_interrupted_download_resumes(blob: tuple[httpx.Client, str, bytes]) -> None:
     client, path, data = blob
     etag = client.head(path).headers["etag"]
     rest = client.get(path, headers={"Range": "bytes=1000-", "If-Range": etag})
@@ -248,7 +246,7 @@ def test_a_device_joins_with_a_token_and_learns_key_and_broker(client_of: Opener
     is_problem(client.post("/api/v1/join", json=other), 403, "spent")
 
 
-def test_a_join_that_makes_no_sense_is_refused(client_of: Opener, fleet: Fleet) -> None:
+def test_an_invalid_join_is_rejected(client_of: Opener, fleet: Fleet) -> None:
     client = client_of(fleet)
     for change in (
         {"device": "../x"},
@@ -298,14 +296,14 @@ def test_nothing_is_changed_without_the_token(client_of: Opener, fleet: Fleet) -
 READS = ["status", "devices", "devices/pi-1", "rounds", "rounds/1", "updates", "updates/t", "models", "models/0"]
 
 
-def test_reads_need_the_token_when_the_door_is_open_to_others(client_of: Opener, fleet: Fleet) -> None:
+def test_reads_need_a_token_if_the_api_is_open_to_others(client_of: Opener, fleet: Fleet) -> None:
     client = client_of(fleet, open_reads=False)
     for path in READS:
         is_problem(client.get(f"/api/v1/{path}"), 401, "admin-token")
         assert client.get(f"/api/v1/{path}", headers=ADMIN).status_code in {200, 404}
 
 
-def test_another_sites_name_for_this_machine_does_not_open_reading(client_of: Opener, fleet: Fleet) -> None:
+def test_another_sites_name_for_this_machine_does_not_allow_reading(client_of: Opener, fleet: Fleet) -> None:
     client = client_of(fleet)
     is_problem(client.get("/api/v1/status", headers={"Host": "evil.example"}), 401, "admin-token")
     for name in ("localhost:8700", "[::1]:8700", "127.0.0.1"):
@@ -315,7 +313,7 @@ def test_another_sites_name_for_this_machine_does_not_open_reading(client_of: Op
 # --- commands ---
 
 
-def test_a_budget_changes_the_precision_and_null_gives_back_the_devices_own(client_of: Opener, fleet: Fleet) -> None:
+def test_a_budget_changes_the_precision_and_null_restores_the_devices_own(client_of: Opener, fleet: Fleet) -> None:
     fleet.connected("pi-1")
     client = client_of(fleet)
     path = "/api/v1/devices/pi-1"
@@ -331,7 +329,7 @@ def test_a_budget_changes_the_precision_and_null_gives_back_the_devices_own(clie
     assert (device["budget_j_per_day"], device["precision"]) == (None, "W8A8")
 
 
-def test_an_impossible_budget_is_refused(client_of: Opener, trained: Fleet) -> None:
+def test_an_impossible_budget_is_rejected(client_of: Opener, trained: Fleet) -> None:
     client = client_of(trained)
     for value in (-1, "much", 1e300):
         answer = client.put("/api/v1/devices/pi-1/budget", json={"joules_per_day": value}, headers=ADMIN)
@@ -374,13 +372,13 @@ def test_pausing_holds_back_the_next_round_and_resuming_opens_it(client_of: Open
     is_problem(client.post("/api/v1/rounds/abort", headers=ADMIN), 409, "no round is running")
 
 
-def test_a_busy_aggregator_asks_to_come_back(client_of: Opener, fleet: Fleet) -> None:
+def test_a_busy_aggregator_asks_clients_to_retry(client_of: Opener, fleet: Fleet) -> None:
     answer = client_of(fleet, submit=never).post("/api/v1/rounds/pause", headers=ADMIN)
     is_problem(answer, 503, "try again")
     assert answer.headers["retry-after"] == "5"
 
 
-def test_a_failure_inside_is_a_problem_without_its_secrets(client_of: Opener, fleet: Fleet) -> None:
+def test_an_internal_error_is_reported_without_its_details(client_of: Opener, fleet: Fleet) -> None:
     def fail(run: Callable[[], Any], patience_s: float = 0.0) -> Any:
         raise RuntimeError("a secret")
 
@@ -389,7 +387,7 @@ def test_a_failure_inside_is_a_problem_without_its_secrets(client_of: Opener, fl
     assert "a secret" not in answer.text
 
 
-def test_a_body_above_the_limit_is_refused_before_it_is_read(client_of: Opener, fleet: Fleet) -> None:
+def test_a_body_above_the_limit_is_rejected_before_it_is_read(client_of: Opener, fleet: Fleet) -> None:
     client = client_of(fleet)
     is_problem(client.post("/api/v1/join", content=b" " * (MAX_BODY_BYTES + 1)), 413, "at most")
     pieces = (b" " * 1024 for _ in range(MAX_BODY_BYTES // 1024 + 1))
@@ -411,7 +409,7 @@ def test_every_answer_is_described_and_no_page_loads_a_cdn(client_of: Opener, fl
         assert operation["description"]
 
 
-def test_devices_elsewhere_are_told_an_address_they_can_reach() -> None:
+def test_remote_devices_get_an_address_that_they_can_reach() -> None:
     def told(broker: str = "auto", **changes: Any) -> str:
         network = "resnet18:width=0.25,stem=3x3,input=1x32x32,classes=10"
         config = load(environment={}, overrides={"broker": broker, "job": {"architecture": network}, **changes})

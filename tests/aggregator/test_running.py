@@ -42,7 +42,7 @@ def token_of(client: Client) -> str:
     return client._headers.get("Authorization", "").removeprefix("Bearer ")
 
 
-def test_the_only_one_that_runs_needs_no_name(tmp_path: Path) -> None:
+def test_a_single_running_aggregator_needs_no_name(tmp_path: Path) -> None:
     assert likely_state_dir() == default_state_dir()
     with aggregator(tmp_path / "a", "http://127.0.0.1:9") as state:
         assert likely_state_dir() == state
@@ -71,14 +71,14 @@ def test_of_several_one_must_be_named(tmp_path: Path) -> None:
             find(None, stopped, {})
 
 
-def test_a_note_that_outlived_its_aggregator_means_nothing(tmp_path: Path) -> None:
+def test_a_stale_endpoint_file_is_ignored(tmp_path: Path) -> None:
     with aggregator(tmp_path / "a", DEFAULT_URL) as state:
         (state / "lock").write_text("4194304")  # above any process id
         assert running() == []
         assert likely_state_dir() == default_state_dir()
 
 
-def test_a_token_goes_to_its_own_aggregator_alone(tmp_path: Path) -> None:
+def test_a_token_is_sent_only_to_its_own_aggregator(tmp_path: Path) -> None:
     with aggregator(tmp_path / "a", "http://127.0.0.1:9") as state:
         for own in ("http://127.0.0.1:9", "http://localhost:9/"):
             assert token_of(find(own, state, {})) == "secret of a"
@@ -119,7 +119,7 @@ def test_a_token_follows_no_redirect_and_no_proxy(tmp_path: Path, command: str) 
     assert f"redirects to http://127.0.0.1:{second.server_port}/{command}" in str(result.exception)
 
 
-def test_a_home_that_cannot_be_written_stops_no_aggregator(tmp_path: Path, home: Path) -> None:
+def test_a_read_only_home_folder_does_not_stop_the_aggregator(tmp_path: Path, home: Path) -> None:
     home.write_text("")
     with noted(tmp_path):
         assert running() == []

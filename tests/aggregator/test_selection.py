@@ -23,18 +23,18 @@ def names_of(chosen: list[Device]) -> str:
 DRAW = {name: index for index, name in enumerate("badce")}
 
 
-def test_everybody_is_asked_where_no_number_is_wanted() -> None:
+def test_all_devices_are_selected_if_no_number_is_set() -> None:
     assert names_of(choose(rows(*"abcde"), 0, NOBODY_KNOWN, DRAW, 99)) == "abcde"
     assert names_of(choose(rows(*"abcde"), 0, NOBODY_KNOWN, DRAW, 2)) == "ab", "the first two that are drawn"
 
 
-def test_those_who_took_part_least_are_next() -> None:
+def test_devices_that_took_part_least_are_next() -> None:
     known = {"a": History(2, 2), "b": History(1, 1), "c": History(2, 2)}
     assert names_of(choose(rows(*"abc"), 1, known, DRAW, 99)) == "b"
     assert names_of(choose(rows(*"abcd"), 2, known, DRAW, 99)) == "bd"
 
 
-def test_as_many_more_are_asked_as_dropped_out_before_but_never_more_than_twice() -> None:
+def test_extra_devices_make_up_for_dropouts_up_to_twice_the_number() -> None:
     half = dict.fromkeys("abcde", History(0, 1))
     assert History(1, 2).reliability == pytest.approx(0.6)
     assert len(choose(rows(*"abcde"), 1, {name: History(1, 2) for name in "abcde"}, DRAW, 99)) == 2
@@ -42,7 +42,7 @@ def test_as_many_more_are_asked_as_dropped_out_before_but_never_more_than_twice(
     assert len(choose(rows(*"abcde"), 2, NOBODY_KNOWN, DRAW, 99)) == 2
 
 
-def test_a_deadline_follows_from_what_devices_took() -> None:
+def test_the_deadline_follows_from_earlier_response_times() -> None:
     known = {
         name: History(3, 3, (part_s, part_s, 900.0)) for name, part_s in zip("abcde", (10, 20, 30, 40, 50), strict=True)
     }
@@ -53,7 +53,7 @@ def test_a_deadline_follows_from_what_devices_took() -> None:
     assert deadline_s(rows("a"), known, 0.1, 3600.0) == selection.SHORTEST_S
 
 
-def test_a_round_ends_when_it_has_what_it_wants(open_fleet: Opener) -> None:
+def test_a_round_ends_when_it_has_enough_updates(open_fleet: Opener) -> None:
     fleet = open_fleet(replace(JOB, rounds=3, per_round=1))
     fleet.connected("a", "b", "c")
     for _ in range(3):
@@ -62,7 +62,7 @@ def test_a_round_ends_when_it_has_what_it_wants(open_fleet: Opener) -> None:
     assert fleet.version() == 3
 
 
-def test_who_drops_out_is_counted_on_less(open_fleet: Opener) -> None:
+def test_a_device_that_drops_out_gets_a_lower_weight(open_fleet: Opener) -> None:
     fleet = open_fleet(replace(JOB, rounds=2, per_round=1, quorum=0.5, deadline_s=10.0))
     fleet.connected("a", "b")
     fleet.run()

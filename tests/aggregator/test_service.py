@@ -187,7 +187,7 @@ def test_an_aggregator_killed_in_mid_upload_comes_back_where_it_was(tmp_path: Pa
         second.close()
 
 
-def test_a_service_that_is_asked_to_stop_says_goodbye_and_leaves_nothing_behind(tmp_path: Path) -> None:
+def test_a_stopped_service_publishes_offline_and_leaves_nothing_behind(tmp_path: Path) -> None:
     config = config_of(tmp_path)
     with process(config) as (child, _):
         endpoint = state_dir.read_endpoint(config.state_dir)
@@ -237,9 +237,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
     subprocess.run(["umount", str(folder)], check=True)
 
 
-def test_a_disk_that_fills_up_holds_the_round_up_and_loses_nothing(
-    small_disk: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_a_full_disk_delays_the_round_and_loses_nothing(small_disk: Path, caplog: pytest.LogCaptureFixture) -> None:
     filler = small_disk / "filler"
     with running(config_of(small_disk)) as (_, http):
         one, two = devices_of(http, "pi-1", "pi-2")
@@ -286,7 +284,7 @@ def test_no_secret_can_be_read_by_others_and_nothing_listens_outside(tmp_path: P
         os.umask(previous)
 
 
-def test_a_second_aggregator_on_the_same_folder_is_turned_away(tmp_path: Path) -> None:
+def test_a_second_aggregator_on_the_same_folder_is_rejected(tmp_path: Path) -> None:
     with (
         locked(tmp_path / "state"),
         pytest.raises(StateDirError, match=rf"in use by process {os.getpid()}.*--state"),
@@ -303,7 +301,7 @@ def test_services_that_follow_each_other_in_a_process_show_their_own_pages(tmp_p
                 assert f"· {fleet}</title>" in http.get(path).text
 
 
-def test_a_port_in_use_is_named_before_anything_is_started(tmp_path: Path) -> None:
+def test_a_port_in_use_is_reported_before_anything_is_started(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as holder:
         port = holder.getsockname()[1]
         with (
@@ -315,7 +313,7 @@ def test_a_port_in_use_is_named_before_anything_is_started(tmp_path: Path) -> No
         pass  # the folder's lock was released
 
 
-def test_a_damaged_database_is_named(tmp_path: Path) -> None:
+def test_a_damaged_database_is_reported(tmp_path: Path) -> None:
     folder = tmp_path / "state"
     folder.mkdir()
     (folder / "bitfleet.db").write_bytes(b"this is no database" * 1000)
@@ -323,7 +321,7 @@ def test_a_damaged_database_is_named(tmp_path: Path) -> None:
         pass
 
 
-def test_a_new_database_does_not_take_the_files_of_another_for_old(tmp_path: Path) -> None:
+def test_a_new_database_does_not_remove_another_ones_files_as_old(tmp_path: Path) -> None:
     with open_service(config_of(tmp_path)) as service:
         service.api.fleet.blobs.put(b"an update")
     (tmp_path / "state" / "bitfleet.db").unlink()
@@ -332,7 +330,7 @@ def test_a_new_database_does_not_take_the_files_of_another_for_old(tmp_path: Pat
             pass
 
 
-def test_a_folder_of_another_job_is_named(tmp_path: Path) -> None:
+def test_a_folder_of_another_job_is_reported(tmp_path: Path) -> None:
     with open_service(config_of(tmp_path)):
         pass
     other = SHALLOW.spec.replace("classes=", "classes=1")
@@ -368,7 +366,7 @@ def test_the_state_of_the_round_is_retained_again_after_the_broker_was_killed(tm
 @pytest.mark.parametrize(
     ("large", "told"), [(0, STRAIGHT), (1 << 30, ["offered", "collecting", "committed", "announced"])]
 )
-def test_where_a_round_stands_is_told_before_a_long_merge(
+def test_the_round_state_is_published_before_a_long_merge(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, large: int, told: list[str]
 ) -> None:
     monkeypatch.setattr(coordinator, "LARGE", large)
@@ -388,7 +386,7 @@ def test_where_a_round_stands_is_told_before_a_long_merge(
             assert phases() == told
 
 
-def test_a_hold_out_has_pictures_and_perhaps_labels(tmp_path: Path) -> None:
+def test_a_hold_out_has_pictures_and_optional_labels(tmp_path: Path) -> None:
     pictures = np.zeros((3, 1, 8, 8), np.uint8)
     np.savez(tmp_path / "a.npz", pictures=pictures, labels=np.array([1, 2, 3], np.int32))
     np.savez(tmp_path / "b.npz", pictures=pictures)
@@ -409,13 +407,13 @@ def test_a_hold_out_has_pictures_and_perhaps_labels(tmp_path: Path) -> None:
         ({"pictures": np.array([{}], dtype=object)}, r"not a readable .npz"),
     ],
 )
-def test_a_wrong_hold_out_is_named(tmp_path: Path, arrays: dict[str, Any], complaint: str) -> None:
+def test_a_wrong_hold_out_is_reported(tmp_path: Path, arrays: dict[str, Any], complaint: str) -> None:
     np.savez(tmp_path / "h.npz", allow_pickle=True, **arrays)
     with pytest.raises(ConfigError, match=complaint):
         load_hold_out(tmp_path / "h.npz")
 
 
-def test_a_hold_out_that_is_no_archive_or_absent_is_named(tmp_path: Path) -> None:
+def test_a_missing_or_invalid_hold_out_is_reported(tmp_path: Path) -> None:
     (tmp_path / "h.npz").write_bytes(b"PK\3\4 nothing")
     for name in ("h.npz", "none.npz"):
         with pytest.raises(ConfigError, match=name):

@@ -73,7 +73,7 @@ def test_a_fall_that_devices_report_is_undone_by_solving_without_the_newcomer(op
     assert problems(fleet).keys() == {Kind.QUARANTINED}
 
 
-def test_a_new_class_is_named_as_the_cause_and_can_be_accepted(open_fleet: Opener) -> None:
+def test_a_new_class_is_reported_as_the_cause_and_can_be_accepted(open_fleet: Opener) -> None:
     fleet = solved(open_fleet)
     report(fleet, "abc", 38)
     joined(fleet, "d", cat=range(40))

@@ -26,7 +26,7 @@ def _answers(solved, codes_NI):
     return solved.labels_K[(codes_NI * STEP @ solved.layer_KJ[:, :-1].T + solved.layer_KJ[:, -1]).argmax(axis=1)]
 
 
-def test_the_classifier_is_right_about_new_pictures_and_says_how_often():
+def test_the_classifier_predicts_new_pictures_and_reports_its_accuracy():
     learned, (codes_NI, labels_N, _) = _pictures(200), _pictures(1000, seed=1)
     solved = solve(FeatureSums.of(*learned), STEP)
     right = (_answers(solved, codes_NI) == labels_N).mean()
@@ -55,14 +55,14 @@ def test_equal_sums_give_equal_bits_in_any_order():
     assert (whole.held_out.layers_FKJ == again.held_out.layers_FKJ).all()
 
 
-def test_a_class_with_few_pictures_is_answered():
+def test_a_class_with_few_pictures_is_still_predicted():
     labels = np.repeat(np.arange(CLASSES), [40, 40, 40, 40, 40, 3])
     solved = solve(FeatureSums.of(*_pictures(0, labels=labels)), STEP)
     codes_NI, _, _ = _pictures(0, seed=5, labels=[5] * 100)
     assert (_answers(solved, codes_NI) == 5).mean() > 0.8
 
 
-def test_one_class_cannot_be_told_apart():
+def test_a_single_class_cannot_be_solved():
     with pytest.raises(ValueError, match="expected at least 2"):
         solve(FeatureSums.of(*_pictures(0, labels=[3] * 10)), STEP)
 
@@ -76,7 +76,7 @@ def test_a_device_with_wrong_labels_is_found(devices):
     assert _contradicting(parts) == [1]
 
 
-def test_devices_with_classes_of_their_own_are_not_doubted():
+def test_devices_with_unique_classes_are_not_suspected():
     parts = [FeatureSums.of(*_pictures(0, seed=each, labels=[each] * 20 + [each + 3] * 20)) for each in range(3)]
     assert _contradicting(parts) == []
 

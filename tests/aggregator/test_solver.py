@@ -21,7 +21,7 @@ def test_it_solves():
     assert found.x.tolist() == [3.0, 3.0]
 
 
-def test_notes_of_c_go_to_standard_error_even_through_a_pipe():
+def test_output_from_c_goes_to_standard_error_even_through_a_pipe():
     ran = subprocess.run([sys.executable, "-c", PRINTS], capture_output=True, text=True, check=True)
     assert ran.stdout == "[1, 2]\n"
     assert ran.stderr == "a note of HiGHS\n"

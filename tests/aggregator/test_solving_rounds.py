@@ -79,7 +79,7 @@ def test_contradicting_labels_are_left_out_and_named(fleet: Fleet, open_fleet: O
     assert layer(fleet) == layer(other)
 
 
-def test_a_forgotten_device_was_never_there(fleet: Fleet, open_fleet: Opener) -> None:
+def test_a_removed_device_leaves_no_trace_in_the_model(fleet: Fleet, open_fleet: Opener) -> None:
     joined(fleet, "a", ant=range(20), bee=range(20))
     joined(fleet, "b", ant=range(50, 80), cat=range(20))
     round_of(fleet)
@@ -98,7 +98,7 @@ def test_a_forgotten_device_was_never_there(fleet: Fleet, open_fleet: Opener) ->
     assert [layer(fleet)[name] for name in names] == [layer(other)[name] for name in names]
 
 
-def test_a_device_that_leaves_holds_up_nobody(fleet: Fleet) -> None:
+def test_a_device_that_leaves_blocks_nobody(fleet: Fleet) -> None:
     joined(fleet, "a", ant=range(20), bee=range(20))
     slow = joined(fleet, "b", cat=range(20))
     fleet.run()
@@ -129,7 +129,7 @@ def test_a_lone_device_that_needs_longer_makes_a_model_as_soon_as_it_has_answere
     assert fleet.version() == 2
 
 
-def test_sums_that_do_not_belong_here_are_refused(fleet: Fleet) -> None:
+def test_sums_for_another_backbone_or_task_are_rejected(fleet: Fleet) -> None:
     device = joined(fleet, "a", ant=range(20), bee=range(20))
     fleet.run()
     offer = device.offer()

@@ -48,14 +48,14 @@ def test_a_late_update_goes_into_the_next_round(open_fleet: Opener) -> None:
     assert merged(fleet) == {("quick", 1): 1, ("slow", 1): 2, ("quick", 2): 2, ("slow", 2): 2}
 
 
-def test_without_a_buffer_it_is_refused_as_before(open_fleet: Opener) -> None:
+def test_without_a_buffer_it_is_rejected_as_before(open_fleet: Opener) -> None:
     fleet, slow, offer = straggling(open_fleet, replace(LATE, max_staleness=0))
     slow.upload(offer, slow.train(offer))
     assert slow.receipt().refusal == "late"
     assert ("slow", 1) not in merged(fleet)
 
 
-def test_what_is_too_old_is_refused(open_fleet: Opener) -> None:
+def test_an_update_that_is_too_old_is_rejected(open_fleet: Opener) -> None:
     fleet, slow, offer = straggling(open_fleet, replace(LATE, max_staleness=1))
     trained = slow.train(offer)
     fleet.devices["quick"].deliver_update()
@@ -86,7 +86,7 @@ def test_a_restart_merges_the_same_updates_to_the_same_bits(open_fleet: Opener) 
 # --- asynchronous ---
 
 
-def test_a_round_ends_with_the_first_update_and_asks_only_who_is_free(open_fleet: Opener) -> None:
+def test_a_round_ends_with_the_first_update_and_selects_only_free_devices(open_fleet: Opener) -> None:
     fleet = open_fleet(ASYNC)
     quick, slow = fleet.connected("quick", "slow")
     fleet.run()
@@ -103,7 +103,7 @@ def test_a_round_ends_with_the_first_update_and_asks_only_who_is_free(open_fleet
     assert slow.take(Offer)[-1].round == 4
 
 
-def test_who_is_silent_too_long_is_given_up_and_asked_anew(open_fleet: Opener) -> None:
+def test_a_device_that_is_silent_too_long_gets_a_new_offer(open_fleet: Opener) -> None:
     fleet = open_fleet(ASYNC)
     quick, slow = fleet.connected("quick", "slow")
     fleet.run()
@@ -124,7 +124,7 @@ def test_who_is_silent_too_long_is_given_up_and_asked_anew(open_fleet: Opener) -
         ({"max_staleness": 1, "buffer": 1, "rates": "fedaq:1"}, "buffer = 1: expected 0 with rates"),
     ],
 )
-def test_settings_that_contradict_each_other_are_refused(changes: dict[str, object], message: str) -> None:
+def test_settings_that_contradict_each_other_are_rejected(changes: dict[str, object], message: str) -> None:
     base = replace(JOB, recipe="sign") if "vote" in changes else JOB
     base = replace(JOB, recipe="uniform:8", downlink="uniform:8") if "rates" in changes else base
     with pytest.raises(ValueError, match=message):

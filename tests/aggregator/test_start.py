@@ -42,7 +42,7 @@ def test_version_0_is_the_files_tensors_in_every_bit(open_fleet: Opener, tmp_pat
     }
 
 
-def test_training_goes_on_with_the_moments_of_the_file(tmp_path: Path) -> None:
+def test_training_continues_with_the_moments_of_the_file(tmp_path: Path) -> None:
     job = load(environment={}, overrides={"start": weights_file(tmp_path, FP32)}).job
     assert (job.method, job.calibrate_every) == ("oqfl+stored", 0)
     assert load(environment={}, overrides={"job": {"architecture": SHALLOW.spec}}).job.method == "oqfl"
@@ -93,7 +93,7 @@ def test_only_the_file_that_a_fleet_began_with_may_be_given_again(
         fleet.restart()
 
 
-def test_a_fleet_that_began_from_nothing_refuses_a_file(open_fleet: Opener, tmp_path: Path) -> None:
+def test_a_fleet_that_started_from_scratch_rejects_a_file(open_fleet: Opener, tmp_path: Path) -> None:
     fleet = open_fleet(replace(JOB, architecture=SHALLOW.spec))
     fleet.surroundings["start"] = weights_file(tmp_path, FP32)
     with pytest.raises(JobMismatch, match="began without it"):
@@ -110,21 +110,21 @@ def test_a_fleet_that_has_begun_does_not_need_its_file(open_fleet: Opener, tmp_p
     assert sha256(fleet.shared.blobs.get(digest)).hexdigest() == digest
 
 
-def test_weights_of_another_network_are_refused_with_both_names(tmp_path: Path) -> None:
+def test_weights_of_another_network_are_rejected_with_both_names(tmp_path: Path) -> None:
     path = weights_file(tmp_path, FP32)
     job = replace(JOB, architecture=JOB.architecture.replace("classes=3", "classes=4"))
     with pytest.raises(JobMismatch, match=r"classes=4.*weights\.bf holds .*classes=3.*leave the architecture out"):
         Fleet(tmp_path, job, start=path)
 
 
-def test_more_profiles_than_one_payload_carries_are_refused(tmp_path: Path) -> None:
+def test_more_profiles_than_one_payload_carries_are_rejected(tmp_path: Path) -> None:
     path = weights_file(tmp_path, FP32, *(Precision(bits, 8) for bits in (1, 2, 3, 4)))
     job = replace(JOB, precisions=tuple(Precision(bits, 4) for bits in (1, 2, 3, 4)))
     with pytest.raises(JobMismatch, match=r"9 together.*at most 8"):
         Fleet(tmp_path, job, start=path)
 
 
-def test_what_is_no_weights_file_is_named(tmp_path: Path) -> None:
+def test_an_invalid_weights_file_is_reported(tmp_path: Path) -> None:
     (tmp_path / "notes.bf").write_text("hello")
     with pytest.raises(StartError, match=r"notes\.bf is not a weights file"):
         starting_model(tmp_path / "notes.bf")
@@ -144,6 +144,6 @@ def test_the_architecture_may_be_left_to_the_file(tmp_path: Path) -> None:
         load(environment={}, overrides={"start": tmp_path / "gone.bf"})
 
 
-def test_a_model_survives_as_a_file_and_back(tmp_path: Path) -> None:
+def test_a_model_survives_a_round_trip_through_a_file(tmp_path: Path) -> None:
     model = starting_model(weights_file(tmp_path, FP32, W8A8))
     assert GlobalModel.from_bytes(model.to_bytes()).to_bytes() == model.to_bytes()

@@ -21,7 +21,7 @@ def test_keys_are_made_once_and_must_be_whole_and_private(tmp_path: Path) -> Non
         admin_token(tmp_path)
 
 
-def test_what_was_open_to_other_users_is_closed_at_the_start(
+def test_files_open_to_other_users_are_made_private_at_startup(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     state = tmp_path / "state"
@@ -44,14 +44,14 @@ def test_what_was_open_to_other_users_is_closed_at_the_start(
         assert f"{state} is open to other users" in caplog.text
 
 
-def test_a_folder_that_everybody_shares_is_left_to_them(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_shared_folder_keeps_its_permissions(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     tmp_path.chmod(0o1777)  # like /tmp
     with locked(tmp_path):
         assert tmp_path.stat().st_mode & 0o7777 == 0o1777
     assert "is open to other users" in caplog.text
 
 
-def test_a_token_that_can_be_guessed_is_warned_of(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_guessable_token_causes_a_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     admin_token(tmp_path)
     assert not caplog.messages
     (tmp_path / "admin-token").write_text("secret")
@@ -59,13 +59,13 @@ def test_a_token_that_can_be_guessed_is_warned_of(tmp_path: Path, caplog: pytest
     assert "has 6 characters and can be guessed" in caplog.text
 
 
-def test_a_damaged_note_of_the_last_run_is_as_none(tmp_path: Path) -> None:
+def test_a_damaged_record_of_the_last_run_is_ignored(tmp_path: Path) -> None:
     for text in ("", "{", "[]", json.dumps({"http": "x"})):
         (tmp_path / "endpoint.json").write_text(text)
         assert state_dir.read_endpoint(tmp_path) is None
 
 
-def test_a_folder_that_cannot_be_made_is_named(tmp_path: Path) -> None:
+def test_a_folder_that_cannot_be_made_is_reported(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(StateDirError, match=r"file/state: Not a directory"), locked(tmp_path / "file/state"):
         pass

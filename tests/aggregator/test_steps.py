@@ -17,7 +17,7 @@ STOSIGN = replace(JOB, recipe="stosign", rounds=0)
 WEIGHTS = [spec.name for spec in SHALLOW.tensors(JOB.precisions[0]) if spec.role is Role.WEIGHT]
 
 
-def test_a_step_is_four_times_the_last_move_and_none_where_nothing_moved() -> None:
+def test_a_step_is_four_times_the_last_move_and_absent_if_nothing_moved() -> None:
     before = GlobalModel.fresh(SHALLOW.spec, 0)
     moved = {name: values + np.float32(0.5) for name, values in before.shared.items()}
     assert announced(before, replace(before, shared=moved)) == pytest.approx([0.5 * REACH] * len(WEIGHTS), rel=1e-5)
@@ -53,7 +53,7 @@ def test_the_second_round_announces_what_the_first_moved(open_fleet: Opener) -> 
     assert a.receipt().outcome == "accepted"
 
 
-def test_other_steps_than_the_announced_are_refused(open_fleet: Opener) -> None:
+def test_steps_other_than_the_announced_ones_are_rejected(open_fleet: Opener) -> None:
     """BF-057."""
     fleet = open_fleet(STOSIGN)
     (a,) = fleet.connected("a")
@@ -75,7 +75,7 @@ def test_a_recipe_without_steps_announces_none(open_fleet: Opener) -> None:
     assert a.offer().codec_steps == ()
 
 
-def test_steps_of_a_recipe_that_may_double_them_bind_nobody(
+def test_steps_are_not_enforced_for_a_recipe_that_may_double_them(
     open_fleet: Opener, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """BF-077: the payload records which step each tensor used."""

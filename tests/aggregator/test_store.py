@@ -26,7 +26,7 @@ def test_every_connection_writes_ahead_and_syncs(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["a?b", "a%20b", "a#b", "a\nb", "a\udcffb"])
-def test_a_database_lies_in_its_folder_whatever_that_is_called(tmp_path: Path, name: str) -> None:
+def test_a_database_works_in_a_folder_with_any_name(tmp_path: Path, name: str) -> None:
     folder = tmp_path / name
     folder.mkdir()
     Store(folder / "fleet.db").close()
@@ -35,7 +35,7 @@ def test_a_database_lies_in_its_folder_whatever_that_is_called(tmp_path: Path, n
 
 
 @pytest.mark.parametrize("content", [b"not a database at all" * 100, b"SQLite format 3\x00" + bytes(200)])
-def test_a_file_that_is_no_database_is_named(tmp_path: Path, content: bytes) -> None:
+def test_a_file_that_is_not_a_database_is_reported(tmp_path: Path, content: bytes) -> None:
     path = tmp_path / "fleet.db"
     path.write_bytes(content)
     with pytest.raises(StoreError, match=str(path)):
@@ -61,6 +61,6 @@ def test_a_truncated_file_is_noticed_at_start(tmp_path: Path) -> None:
         Store(path)
 
 
-def test_a_folder_that_does_not_exist_is_named(tmp_path: Path) -> None:
+def test_a_folder_that_does_not_exist_is_reported(tmp_path: Path) -> None:
     with pytest.raises(StoreError, match="absent"):
         Store(tmp_path / "absent" / "fleet.db")

@@ -43,7 +43,7 @@ def begun(folder: Path) -> None:
 
 
 @pytest.mark.parametrize("job", [{}, {"recipe": "sign"}, {"rounds": 3}, {"merge": "median"}, {"downlink": "half"}])
-def test_what_has_begun_needs_no_architecture_whatever_else_is_given(
+def test_a_started_fleet_needs_no_architecture_whatever_else_is_given(
     tmp_path: Path, start: Start, job: dict[str, Any]
 ) -> None:
     assert start(**job).job.architecture == DEFAULT_ARCHITECTURE
@@ -51,7 +51,7 @@ def test_what_has_begun_needs_no_architecture_whatever_else_is_given(
     assert start(**job).job == Job(SHALLOW.spec, **{**defaults.NEW_FLEET, **job})
 
 
-def test_jobs_beside_the_main_one_go_on_too(tmp_path: Path, start: Start) -> None:
+def test_secondary_jobs_continue_too(tmp_path: Path, start: Start) -> None:
     night = '[jobs.night]\ngroups = ["cellar"]\n'
     begun(tmp_path)
     assert start(night).jobs["night"].job.architecture == DEFAULT_ARCHITECTURE
@@ -62,7 +62,7 @@ def test_jobs_beside_the_main_one_go_on_too(tmp_path: Path, start: Start) -> Non
     assert stored_jobs(tmp_path)["night"].version == 7
 
 
-def test_a_file_to_start_from_may_go_once_the_fleet_has_begun(tmp_path: Path) -> None:
+def test_the_start_file_may_be_removed_once_the_fleet_has_begun(tmp_path: Path) -> None:
     begun(tmp_path)
     config = load(environment={}, overrides={"state_dir": tmp_path, "start": tmp_path / "gone.bf"})
     assert config.job.architecture == SHALLOW.spec
@@ -80,7 +80,7 @@ def test_a_new_fleet_keeps_the_defaults_that_it_began_with(
     assert start(recipe="sign").job == Job(SHALLOW.spec, **NEW | {"recipe": "sign"})
 
 
-def test_a_fleet_from_before_the_new_defaults_goes_on_without_them(
+def test_a_fleet_from_before_the_new_defaults_continues_without_them(
     tmp_path: Path, start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fleet = Fleet(tmp_path)
@@ -91,13 +91,13 @@ def test_a_fleet_from_before_the_new_defaults_goes_on_without_them(
     assert start().job == start(architecture=SHALLOW.spec).job == Job(SHALLOW.spec)
 
 
-def test_a_preset_counts_before_the_defaults(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_preset_overrides_the_defaults(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
     new_defaults(monkeypatch, NEW)
     job = start(architecture=SHALLOW.spec, preset="fedzip").job
     assert (job.recipe, job.learning_rate_decay) == ("fedzip:z=0.2,k=3", 0.9)
 
 
-def test_defaults_give_way_to_what_they_do_not_go_with(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_defaults_yield_to_conflicting_settings(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
     new_defaults(monkeypatch, NEW)
     assert start(architecture=SHALLOW.spec, merge="median").job == Job(
         SHALLOW.spec, learning_rate_decay=0.9, recipe="eden:1", merge="median"
@@ -107,7 +107,7 @@ def test_defaults_give_way_to_what_they_do_not_go_with(start: Start, monkeypatch
         start(architecture=SHALLOW.spec, rounds=-1)
 
 
-def test_to_look_makes_nothing(tmp_path: Path) -> None:
+def test_loading_the_settings_creates_nothing(tmp_path: Path) -> None:
     folder = tmp_path / "none"
     assert stored_jobs(folder) == {}
     assert not folder.exists()

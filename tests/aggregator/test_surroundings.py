@@ -114,7 +114,7 @@ def test_two_aggregators_with_devices_both_warn(tmp_path: Path, url: BrokerUrl, 
         )
 
 
-def test_the_broker_forgets_what_waits_for_a_revoked_device(tmp_path: Path) -> None:
+def test_the_broker_drops_queued_messages_for_a_revoked_device(tmp_path: Path) -> None:
     with running(config_of(tmp_path, tls="off")) as (service, http):
         add_device(http)
         url = BrokerUrl.parse(service.endpoint.broker)
@@ -150,7 +150,7 @@ def test_the_broker_accepts_clients_after_a_clock_was_ahead(tmp_path: Path) -> N
     assert [entry.serial_number for entry in listed] == [0xAB, 0xCD]
 
 
-def test_two_taken_ports_are_named_together(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_two_taken_ports_are_reported_together(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ports, "PATIENCE_S", 0.0)
     with socket.create_server((HOST, 0)) as one, socket.create_server((HOST, 0)) as other:
         config = config_of(tmp_path, http_port=one.getsockname()[1], broker_port=other.getsockname()[1])

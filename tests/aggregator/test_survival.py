@@ -45,7 +45,7 @@ def test_a_restart_at_any_state_finishes_with_the_same_bits(open_fleet: Opener, 
 
 
 @pytest.mark.parametrize("state", ["none", *STRAIGHT[:-1]])
-def test_a_transition_is_whole_or_did_not_happen(open_fleet: Opener, undisturbed: bytes, state: str) -> None:
+def test_a_transition_is_atomic(open_fleet: Opener, undisturbed: bytes, state: str) -> None:
     """In each state, the transition's last write fails, which must leave no trace."""
     fleet = open_fleet(replace(JOB, quorum=1.0))
     devices = fleet.connected("a", "b", "c")

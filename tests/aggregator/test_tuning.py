@@ -76,7 +76,7 @@ def tried(fleet: Fleet, noise: float) -> str:
     return offer.method
 
 
-def test_better_layers_are_released_and_train_on(device: ScriptedDevice) -> None:
+def test_better_layers_are_released_and_trained_further(device: ScriptedDevice) -> None:
     fleet = device.fleet
     assert tried(fleet, noise=10) == "fp32+stored+last"
     assert (fleet.version(), fleet.state()) == (3, "announced")
@@ -89,7 +89,7 @@ def test_better_layers_are_released_and_train_on(device: ScriptedDevice) -> None
     assert fleet.version() == 5
 
 
-def test_layers_that_are_no_better_are_dropped_and_then_training_rests(device: ScriptedDevice) -> None:
+def test_layers_that_are_no_better_are_dropped_and_training_pauses(device: ScriptedDevice) -> None:
     fleet, before = device.fleet, device.fleet.model().to_bytes()
     assert [tried(fleet, noise=20), tried(fleet, noise=30)] == ["fp32+stored+last", "fp32+stored+body"]
     assert (fleet.version(), fleet.model().to_bytes()) == (1, before)
@@ -122,7 +122,7 @@ def test_a_device_with_contradicting_labels_trains_no_layers(device: ScriptedDev
     assert not wrong.take(Offer)
 
 
-def test_nothing_is_trained_where_all_is_right_or_a_device_is_away(device: ScriptedDevice) -> None:
+def test_nothing_is_trained_if_all_is_correct_or_a_device_is_away(device: ScriptedDevice) -> None:
     judge(device, answers=(Answers(0, 0, 40), Answers(1, 1, 40)))
     assert next_offer(device.fleet) is None
     judge(device)
@@ -138,7 +138,7 @@ def test_nothing_is_trained_where_all_is_right_or_a_device_is_away(device: Scrip
     assert not device.take(Offer)
 
 
-def test_a_fleet_that_cannot_train_layers_goes_on_with_what_it_has(device: ScriptedDevice) -> None:
+def test_a_fleet_that_cannot_train_layers_continues_with_what_it_has(device: ScriptedDevice) -> None:
     fleet, methods = device.fleet, []
     for _ in range(2):
         offer = next_offer(fleet)

@@ -16,7 +16,7 @@ def manifest(payload: bytes, task: str = "t", chunk_bytes: int = 4) -> Manifest:
     return Manifest(task, bytes(16), 1, bytes(32), digest, len(payload), chunk_bytes, 1, 0.0, 0.0, 0.0, 0.0, source)
 
 
-def test_the_same_manifest_goes_on_with_the_same_upload() -> None:
+def test_the_same_manifest_continues_the_same_upload() -> None:
     uploads = Uploads()
     upload = uploads.begin("a", manifest(b"12345678"))
     assert upload is not None
@@ -34,7 +34,7 @@ def test_another_manifest_of_the_device_replaces_its_upload(changed: Manifest) -
     assert uploads.announced_bytes == 8
 
 
-def test_uploads_of_different_devices_do_not_meet() -> None:
+def test_uploads_of_different_devices_are_separate() -> None:
     uploads = Uploads()
     one, other = uploads.begin("a", manifest(b"12345678")), uploads.begin("b", manifest(b"12345678"))
     assert one is not None
@@ -61,14 +61,14 @@ def test_a_chunk_finds_only_the_upload_of_its_task() -> None:
     assert uploads.of("a", "t") is None
 
 
-def test_sizes_out_of_bounds_are_refused_and_keep_nothing() -> None:
+def test_sizes_out_of_bounds_are_rejected_and_keep_nothing() -> None:
     uploads = Uploads()
     with pytest.raises(Malformed, match="chunks"):
         uploads.begin("a", manifest(bytes(1 << 15), chunk_bytes=1))
     assert uploads.announced_bytes == 0
 
 
-def test_a_wrong_digest_is_forgiven_until_the_last_time() -> None:
+def test_a_wrong_digest_is_retried_until_the_last_attempt() -> None:
     upload = Uploads().begin("a", manifest(b"12345678"))
     assert upload is not None
     for failure in range(1, MAX_FAILURES + 1):

@@ -19,7 +19,7 @@ def test_an_empty_store_gets_version_0_from_the_seed(fleet: Fleet) -> None:
     assert len(fleet.rows(Model)) == 1
 
 
-def test_a_job_for_another_network_is_refused_with_both_names(fleet: Fleet) -> None:
+def test_a_job_for_another_network_is_rejected_with_both_names(fleet: Fleet) -> None:
     other = replace(JOB, architecture=JOB.architecture.replace("classes=3", "classes=4"))
     fleet.jobs[MAIN] = other
     with pytest.raises(JobMismatch, match=r"classes=4.*classes=3"):

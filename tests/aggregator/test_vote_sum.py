@@ -65,7 +65,7 @@ def test_the_classifier_alone():
     assert all(np.allclose(values, BASE.shared[name] + 0.25, atol=1e-6) for name, values in moved.items())
 
 
-def test_refuses_counts_that_cannot_be():
+def test_impossible_counts_are_rejected():
     total = VoteSum(LAYOUT)
     with pytest.raises(MergeError, match="expected at least one device's"):
         total.moved(BASE.shared, 1)

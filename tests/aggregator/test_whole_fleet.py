@@ -124,7 +124,7 @@ def test_lists_and_sums_hold_the_whole_fleet(fleet: WholeFleet) -> None:
     eventually(lambda: line in fleet.root.get("/metrics").text, "the leaf has reported its devices")
 
 
-def test_what_is_wrong_at_a_leaf_is_said_at_the_root(fleet: WholeFleet) -> None:
+def test_problems_at_a_leaf_are_shown_at_the_root(fleet: WholeFleet) -> None:
     body = {"reason": "its lens is broken"}
     assert fleet.root.post("/api/v1/devices/entrance/quarantine", json=body).status_code == 204
 
@@ -137,7 +137,7 @@ def test_what_is_wrong_at_a_leaf_is_said_at_the_root(fleet: WholeFleet) -> None:
     assert fleet.root.post("/api/v1/devices/entrance/release").status_code == 204
 
 
-def test_leaves_that_are_away_or_silent_hold_up_nothing(fleet: WholeFleet, exchange: Exchange) -> None:
+def test_offline_or_silent_leaves_block_nothing(fleet: WholeFleet, exchange: Exchange) -> None:
     nobody = f"http://127.0.0.1:{ports.free_port('127.0.0.1')}"
     for name in ("away", "silent"):
         exchange.report(name, b"key", LeafReport(nobody, "", 7, 7, {}))
@@ -204,7 +204,7 @@ def test_commands_for_a_device_reach_its_leaf(fleet: WholeFleet) -> None:
     is_problem(fleet.root.put("/api/v1/devices/dormer/budget", json={"joules_per_day": -1}), 422, "joules_per_day")
 
 
-def test_a_pass_opens_one_request_of_one_leaf_for_a_short_time(fleet: WholeFleet) -> None:
+def test_a_pass_allows_one_request_to_one_leaf_for_a_short_time(fleet: WholeFleet) -> None:
     leaves, path = fleet.services["root"].api.fleet.leaves, "/api/v1/audit"
     assert leaves is not None
 
@@ -232,7 +232,7 @@ def test_an_opened_page_loses_the_rights_that_its_user_loses_at_the_root(fleet: 
         assert not root.vouches_for(other)
 
 
-def test_passes_of_others_and_old_ones_are_refused() -> None:
+def test_foreign_and_expired_passes_are_rejected() -> None:
     request = Request("north", "GET", "/api/v1/audit")
     good = passes.write(KEY, GRACE, request, NOW)
     assert passes.read(good, KEY.public, request, NOW + 20) == GRACE

@@ -43,7 +43,9 @@ def test_the_service_is_killed_at_random(tmp_path: Path, peace: dict[int, str]) 
 
 
 @pytest.mark.skipif(not available(), reason="network namespaces need root and /dev/net/tun")
-def test_packets_are_late_and_lost_the_network_parts_and_the_broker_dies(tmp_path: Path, peace: dict[int, str]) -> None:
+def test_packets_are_delayed_and_lost_the_network_splits_and_the_broker_dies(
+    tmp_path: Path, peace: dict[int, str]
+) -> None:
     """BF-020, BF-024, BF-025, BF-027: real packets between two namespaces."""
     with LossyNetwork(delay_s=0.03, loss=0.05) as network:
         where = {"http_host": network.near, "broker_host": network.near, "tls": "off"}

@@ -104,7 +104,7 @@ def test_messages(core: Core) -> None:
     assert found == [(row["type"], from_map(TYPES[row["type"]], body_of(row["body"]))) for row in rows]
 
 
-def test_refused_messages(core: Core) -> None:
+def test_rejected_messages(core: Core) -> None:
     """BF-010 to BF-015. The sender is checked against the topic (BF-003) before its key is."""
     rows = vectors_of_all("4-messages/refused")
     found = core.opened([bytes.fromhex(row["bytes"]) for row in rows])

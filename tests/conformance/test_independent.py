@@ -60,7 +60,7 @@ def test_codes(file: str, vector: Vector) -> None:
 
 
 @every(vectors("1-coders/choices.json"))
-def test_codes_that_our_encoders_would_write_otherwise(vector: Vector) -> None:
+def test_codes_that_our_encoders_would_write_differently(vector: Vector) -> None:
     """BF-070, BF-071."""
     source = independent.Bytes(bytes.fromhex(vector["bytes"]))
     codes = independent.CODERS[vector["coder"]](source, vector["count"], vector["symbols"])
@@ -212,14 +212,14 @@ def test_held_out_classifiers(vector: Vector) -> None:
 
 
 @every(vectors("5-refused/coders.json"))
-def test_codes_that_lie(vector: Vector) -> None:
+def test_invalid_codes(vector: Vector) -> None:
     """BF-042, BF-050, BF-070 to BF-073."""
     source = independent.Bytes(bytes.fromhex(vector["bytes"]))
     _refuses(partial(independent.CODERS[vector["coder"]], source, vector["count"], vector["symbols"]), vector)
 
 
 @every(vectors_of_all("5-refused/tensors"))
-def test_tensors_that_lie(vector: Vector) -> None:
+def test_invalid_tensors(vector: Vector) -> None:
     """BF-042, BF-043, BF-052 to BF-054, BF-058, BF-076."""
     source = independent.Bytes(bytes.fromhex(vector["bytes"]))
     seed = number_of(vector["seed"])
@@ -227,31 +227,31 @@ def test_tensors_that_lie(vector: Vector) -> None:
 
 
 @every(vectors("5-refused/votes.json"))
-def test_votes_that_lie(vector: Vector) -> None:
+def test_invalid_votes(vector: Vector) -> None:
     """BF-042, BF-114."""
     _refuses(partial(independent.votes, bytes.fromhex(vector["bytes"]), TABLES), vector)
 
 
 @every(vectors_of_all("5-refused/sums"))
-def test_sums_that_lie(vector: Vector) -> None:
+def test_invalid_sums(vector: Vector) -> None:
     """BF-130."""
     _refuses(partial(independent.Sums.read, bytes.fromhex(vector["bytes"])), vector)
 
 
 @every(vectors("5-refused/masked-sums.json"))
-def test_masked_sums_that_lie(vector: Vector) -> None:
+def test_invalid_masked_sums(vector: Vector) -> None:
     """BF-136."""
     _refuses(partial(independent.lanes_of_sums, bytes.fromhex(vector["bytes"])), vector)
 
 
 @every(vectors("5-refused/held-out.json"))
-def test_held_out_classifiers_that_lie(vector: Vector) -> None:
+def test_invalid_held_out_classifiers(vector: Vector) -> None:
     """BF-132."""
     _refuses(partial(independent.held_out, bytes.fromhex(vector["bytes"])), vector)
 
 
 @every(vectors_of_all("5-refused/payloads"))
-def test_payloads_that_lie(vector: Vector) -> None:
+def test_invalid_payloads(vector: Vector) -> None:
     """BF-040 to BF-043, BF-056, BF-060, BF-062, BF-064."""
     _refuses(partial(independent.payload, bytes.fromhex(vector["bytes"]), TABLES), vector)
 

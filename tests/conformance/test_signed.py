@@ -36,7 +36,7 @@ def test_a_message_is_read_if_it_was_signed_for_its_topic(vector: Vector) -> Non
 
 
 @pytest.mark.parametrize("vector", vectors("4-messages/releases.json"), ids=lambda vector: vector["sha256"][:8])
-def test_a_release_is_what_its_key_signed(vector: Vector) -> None:
+def test_a_release_needs_its_keys_signature(vector: Vector) -> None:
     """BF-084: checked by both implementations."""
     digest, signature = bytes.fromhex(vector["sha256"]), bytes.fromhex(vector["signature"])
     assert signed.is_release(digest, signature, RELEASE_KEY)
@@ -47,7 +47,7 @@ def test_a_release_is_what_its_key_signed(vector: Vector) -> None:
 
 
 @pytest.mark.parametrize("vector", vectors("4-messages/joins.json"), ids=lambda vector: vector["device"])
-def test_a_device_signs_what_it_joins_with(vector: Vector) -> None:
+def test_a_join_request_is_signed(vector: Vector) -> None:
     """BF-104: the signature covers every part."""
     device, secret, request = vector["device"], vector["token"], bytes.fromhex(vector["request"])
     signature, key = bytes.fromhex(vector["signature"]), bytes.fromhex(facts("4-messages/joins.json")["public_key"])

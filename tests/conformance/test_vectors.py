@@ -105,7 +105,7 @@ def test_every_file_has_vectors_and_names_its_requirements(name: str) -> None:
 
 
 @every(vectors("1-coders/varint.json"))
-def test_a_varint_is_its_bytes(vector: Vector) -> None:
+def test_varints_match_their_vectors(vector: Vector) -> None:
     """BF-073."""
     data = bytes.fromhex(vector["bytes"])
     reader = Reader(data)
@@ -115,7 +115,7 @@ def test_a_varint_is_its_bytes(vector: Vector) -> None:
 
 
 @every(named(CODER_FILES))
-def test_codes_are_their_bytes(file: str, vector: Vector) -> None:
+def test_codes_match_their_vectors(file: str, vector: Vector) -> None:
     """BF-050, BF-070, BF-071, BF-072."""
     coder, data, codes_N = CODERS[facts(file)["coder"]], bytes.fromhex(vector["bytes"]), codes_of(vector)
     reader = Reader(data)
@@ -125,7 +125,7 @@ def test_codes_are_their_bytes(file: str, vector: Vector) -> None:
 
 
 @every(vectors("1-coders/choices.json"))
-def test_codes_that_our_encoders_would_write_otherwise_are_taken(vector: Vector) -> None:
+def test_codes_that_our_encoders_would_write_differently_are_accepted(vector: Vector) -> None:
     """BF-070, BF-071."""
     coder, data, codes_N = CODERS[vector["coder"]], bytes.fromhex(vector["bytes"]), codes_of(vector)
     reader = Reader(data)
@@ -138,7 +138,7 @@ def test_codes_that_our_encoders_would_write_otherwise_are_taken(vector: Vector)
 
 
 @every(vectors("2-tensors/stream.json"))
-def test_a_stream_is_its_words(vector: Vector) -> None:
+def test_streams_match_their_vectors(vector: Vector) -> None:
     """BF-059."""
     seed = number_of(vector["seed"])
     assert stream(seed, 0, 8).tolist() == [number_of(word) for word in vector["words"]]
@@ -146,7 +146,7 @@ def test_a_stream_is_its_words(vector: Vector) -> None:
 
 
 @every(vectors("2-tensors/rotation.json"))
-def test_a_rotation_comes_back(vector: Vector) -> None:
+def test_a_rotation_is_undone(vector: Vector) -> None:
     """BF-059."""
     rotated_N, seed = floats_of(vector["rotated"]), number_of(vector["seed"])
     values_N, sizes = np.empty_like(rotated_N), []
@@ -159,7 +159,7 @@ def test_a_rotation_comes_back(vector: Vector) -> None:
 
 
 @every(named(CODEC_FILES))
-def test_a_tensor_is_its_bytes(file: str, vector: Vector) -> None:
+def test_tensors_match_their_vectors(file: str, vector: Vector) -> None:
     """BF-051 to BF-054, BF-057, BF-058, BF-074 to BF-077, BF-110."""
     codec, data, seed = (
         Recipe.parse(vector["recipe"]).weights,
@@ -176,7 +176,7 @@ def test_a_tensor_is_its_bytes(file: str, vector: Vector) -> None:
 
 
 @every(vectors("2-tensors/together.json"))
-def test_small_tensors_lie_together(vector: Vector) -> None:
+def test_small_tensors_are_stored_together(vector: Vector) -> None:
     """BF-055."""
     reader = Reader(bytes.fromhex(vector["bytes"]))
     values_N = GROUPS[vector["codec"]].read(reader, np.array(vector["sizes"], dtype=np.int64)).values()
@@ -341,7 +341,7 @@ def test_helpers_open_their_seeds(vector: Vector) -> None:
 
 
 @every(vectors("4-messages/sums.json"))
-def test_a_helper_adds_up_or_refuses(vector: Vector) -> None:
+def test_a_helper_adds_up_or_rejects(vector: Vector) -> None:
     """BF-123, BF-124."""
     kit = json.loads((FOLDER / "4-messages/sums.json").read_text())
     devices, key = DeviceSet.from_bytes(bytes.fromhex(vector["bytes"])), HelperKey(bytes.fromhex(kit["private_key"]))
@@ -372,7 +372,7 @@ def body_of(value: Any) -> Any:
 
 
 @every(vectors_of_all("4-messages/messages"))
-def test_a_message_is_its_signed_bytes(vector: Vector) -> None:
+def test_signed_messages_match_their_vectors(vector: Vector) -> None:
     """BF-010, BF-011, BF-015."""
     common = facts("4-messages/messages.json")
     head, data = common["head"], bytes.fromhex(vector["bytes"])
@@ -393,7 +393,7 @@ def test_a_message_is_its_signed_bytes(vector: Vector) -> None:
 
 
 @every(vectors("4-messages/refused.json"))
-def test_an_envelope_is_refused_with_its_code(vector: Vector) -> None:
+def test_an_envelope_is_rejected_with_its_code(vector: Vector) -> None:
     """BF-010 to BF-015."""
     common = facts("4-messages/refused.json")
     keys = {name: VerifyKey(bytes.fromhex(raw)) for name, raw in common["known"].items()}
@@ -403,7 +403,7 @@ def test_an_envelope_is_refused_with_its_code(vector: Vector) -> None:
 
 
 @every(vectors("4-messages/refused-2.json"))
-def test_an_envelope_of_another_sender_than_the_topics_is_refused(vector: Vector) -> None:
+def test_an_envelope_whose_sender_is_not_the_topics_is_rejected(vector: Vector) -> None:
     """BF-003."""
     common = facts("4-messages/refused-2.json")
     own = VerifyKey(bytes.fromhex(common["known"]["pi-07"]))
@@ -413,7 +413,7 @@ def test_an_envelope_of_another_sender_than_the_topics_is_refused(vector: Vector
 
 
 @every(vectors("4-messages/replay.json"))
-def test_what_comes_again_is_told_from_what_is_new(vector: Vector) -> None:
+def test_repeated_messages_are_distinguished_from_new_ones(vector: Vector) -> None:
     """BF-016, BF-017."""
     examples = {each["type"]: each["body"] for each in vectors("4-messages/messages.json")}
     seen = NOTHING_SEEN
@@ -457,7 +457,7 @@ def test_a_bitmap_names_its_chunks(vector: Vector) -> None:
 
 
 @every(vectors("5-refused/coders.json"))
-def test_codes_that_lie_are_refused_with_their_code(vector: Vector) -> None:
+def test_invalid_codes_are_rejected_with_their_error_code(vector: Vector) -> None:
     """BF-042, BF-050, BF-070 to BF-073."""
     with pytest.raises(RemoteProtocolError) as caught:
         CODERS[vector["coder"]].decode(Reader(bytes.fromhex(vector["bytes"])), vector["count"], vector["symbols"])
@@ -465,7 +465,7 @@ def test_codes_that_lie_are_refused_with_their_code(vector: Vector) -> None:
 
 
 @every(vectors_of_all("5-refused/tensors"))
-def test_a_tensor_that_lies_is_refused_with_its_code(vector: Vector) -> None:
+def test_an_invalid_tensor_is_rejected_with_its_error_code(vector: Vector) -> None:
     """BF-042, BF-043, BF-052 to BF-054, BF-058, BF-076."""
     codec = Recipe.parse(vector["recipe"]).weights
     with pytest.raises(RemoteProtocolError) as caught:
@@ -474,7 +474,7 @@ def test_a_tensor_that_lies_is_refused_with_its_code(vector: Vector) -> None:
 
 
 @every(vectors_of_all("5-refused/payloads"))
-def test_a_payload_that_lies_is_refused_with_its_code(vector: Vector) -> None:
+def test_an_invalid_payload_is_rejected_with_its_error_code(vector: Vector) -> None:
     """BF-040 to BF-043, BF-056, BF-060, BF-062, BF-064."""
     with pytest.raises(RemoteProtocolError) as caught:
         decode(bytes.fromhex(vector["bytes"]))
@@ -482,7 +482,7 @@ def test_a_payload_that_lies_is_refused_with_its_code(vector: Vector) -> None:
 
 
 @every(vectors("5-refused/votes.json"))
-def test_votes_that_lie_are_refused_with_their_code(vector: Vector) -> None:
+def test_invalid_votes_are_rejected_with_their_error_code(vector: Vector) -> None:
     """BF-042, BF-114."""
     with pytest.raises(RemoteProtocolError) as caught:
         votes.read(bytes.fromhex(vector["bytes"]))
@@ -490,7 +490,7 @@ def test_votes_that_lie_are_refused_with_their_code(vector: Vector) -> None:
 
 
 @every(vectors_of_all("5-refused/sums"))
-def test_sums_that_lie_are_refused_with_their_code(vector: Vector) -> None:
+def test_invalid_sums_are_rejected_with_their_error_code(vector: Vector) -> None:
     """BF-130."""
     with pytest.raises(RemoteProtocolError) as caught:
         feature_sums.decode(bytes.fromhex(vector["bytes"]))
@@ -498,7 +498,7 @@ def test_sums_that_lie_are_refused_with_their_code(vector: Vector) -> None:
 
 
 @every(vectors("5-refused/masked-sums.json"))
-def test_masked_sums_that_lie_are_refused_with_their_code(vector: Vector) -> None:
+def test_invalid_masked_sums_are_rejected_with_their_error_code(vector: Vector) -> None:
     """BF-136."""
     with pytest.raises(RemoteProtocolError) as caught:
         masked_sums.read(bytes.fromhex(vector["bytes"]))
@@ -506,7 +506,7 @@ def test_masked_sums_that_lie_are_refused_with_their_code(vector: Vector) -> Non
 
 
 @every(vectors("5-refused/held-out.json"))
-def test_held_out_classifiers_that_lie_are_refused_with_their_code(vector: Vector) -> None:
+def test_invalid_held_out_classifiers_are_rejected_with_their_error_code(vector: Vector) -> None:
     """BF-132."""
     with pytest.raises(RemoteProtocolError) as caught:
         held_out.decode(bytes.fromhex(vector["bytes"]))
@@ -517,7 +517,7 @@ def test_held_out_classifiers_that_lie_are_refused_with_their_code(vector: Vecto
 
 
 @pytest.mark.parametrize("table", list(tables().values()), ids=lambda table: table["architecture"])
-def test_a_network_is_its_table(table: Vector) -> None:
+def test_a_network_matches_its_table(table: Vector) -> None:
     """BF-060, BF-061, BF-068."""
     network = parse(table["architecture"])
     assert network.digest.hex() == table["digest"] == sha256("\n".join(table["layers"]).encode()).hexdigest()
@@ -555,7 +555,7 @@ def test_the_headers_are_as_the_table_says() -> None:
     assert len(_tables("headers")) == 4
 
 
-def test_a_refusal_code_stays() -> None:
+def test_error_codes_never_change() -> None:
     """BF-069."""
     *older, newest = [{vector["refusal"] for vector in table} for table in _tables("refusals")]
     assert newest == set(Refusal)

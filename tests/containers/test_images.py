@@ -147,7 +147,7 @@ def test_a_round_is_trained_between_containers(aggregator: Image, agent: Image, 
     fleet.train_a_round(server, tmp_path / "state", agent, tmp_path / "agent", OLDER)
 
 
-def test_an_update_in_the_middle_of_a_round_can_be_taken_back(
+def test_an_update_in_the_middle_of_a_round_can_be_rolled_back(
     aggregator: Image, newer: Image, agent: Image, tmp_path: Path
 ):
     api = Api(tmp_path / "state")

@@ -142,7 +142,7 @@ def test_it_joins_the_wifi_that_its_card_names(board: Board, aggregator: RemoteA
     board.run("systemctl stop wpa_supplicant@wlan0; killall wpa_supplicant; rmmod mac80211_hwsim")
 
 
-def test_an_agent_that_dies_is_left_again(board: Board, aggregator: RemoteAggregator, figures: list[Figure]):
+def test_an_agent_that_dies_is_rolled_back(board: Board, aggregator: RemoteAggregator, figures: list[Figure]):
     """The new agent passes its self-test but fails to start. The previous one comes back automatically."""
     write_slot(board.folder / "dies", "9.0", python="3.13", code=DIES)
     data = bundle(board.folder / "dies")

@@ -240,7 +240,7 @@ def test_telemetry_comes_as_often_as_the_aggregator_asks(device: Device, aggrega
             aggregator.wait_for(Telemetry)
 
 
-def test_no_call_that_fails_ends_the_agent(
+def test_no_failing_call_ends_the_agent(
     device: Device, aggregator: ScriptedAggregator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("loop.RETRY_S", "loop.GATES_EVERY_S", "loop.TICK_S", "telemetry.TELEMETRY_S"):
@@ -297,7 +297,7 @@ def test_the_birth_carries_what_was_measured_with_this_network(device: Device, a
     assert birth.costs == (measured.cost,)
 
 
-def test_a_misspelt_folder_is_asked_about_until_it_is_renamed(
+def test_a_misspelt_folder_raises_a_question_until_it_is_renamed(
     device: Device, aggregator: ScriptedAggregator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """BF-107."""
@@ -322,7 +322,7 @@ def add_picture(file: Path, side: int = 32) -> None:
     Image.new("L", (side, side)).save(file)
 
 
-def test_pictures_may_come_while_the_agent_runs(
+def test_pictures_may_arrive_while_the_agent_runs(
     device: Device, aggregator: ScriptedAggregator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """This happens with a network share that is mounted late, or a folder that a camera fills."""
@@ -389,7 +389,7 @@ def test_a_base_that_is_broadcast_need_not_be_downloaded(device: Device, aggrega
         assert aggregator.take_upload()[0].task == "task-3"
 
 
-def test_what_a_broadcast_loses_or_spoils_is_downloaded(device: Device, aggregator: ScriptedAggregator) -> None:
+def test_lost_or_damaged_pieces_of_a_broadcast_are_downloaded(device: Device, aggregator: ScriptedAggregator) -> None:
     """BF-034: first a piece is missing, then a piece belongs to another blob."""
     with device.running():
         play_round(device, aggregator)
@@ -422,7 +422,7 @@ def test_receipts_that_are_forged_or_for_another_payload_are_ignored(
         assert device.pending() == []
 
 
-def test_a_refused_update_leaves_outbox_and_residual(device: Device, aggregator: ScriptedAggregator) -> None:
+def test_a_rejected_update_is_removed_from_outbox_and_residual(device: Device, aggregator: ScriptedAggregator) -> None:
     with device.running():
         aggregator.wait_for(Birth)
         aggregator.offer()
@@ -535,7 +535,7 @@ def test_killed_in_any_state_it_delivers_the_same_bytes_once(
     assert manifest.digest == undisturbed
 
 
-def test_the_classifier_is_trained_alone_where_its_model_runs_and_a_kill_changes_nothing(
+def test_only_the_classifier_is_trained_if_its_model_runs_and_a_kill_changes_nothing(
     device: Device, aggregator: ScriptedAggregator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """BF-086, on a device without torch."""
@@ -609,7 +609,7 @@ def test_offers_it_cannot_do_are_declined_with_their_reasons(device: Device, agg
         device.until(Lifecycle.IDLE)
 
 
-def test_a_full_disk_holds_work_up_and_loses_nothing(tmp_path: Path, aggregator: ScriptedAggregator) -> None:
+def test_a_full_disk_delays_work_and_loses_nothing(tmp_path: Path, aggregator: ScriptedAggregator) -> None:
     folder = tmp_path / "disk"
     folder.mkdir()
     mount = ["mount", "-t", "tmpfs", "-o", "size=4m", "tmpfs", str(folder)]
@@ -637,7 +637,7 @@ def test_a_full_disk_holds_work_up_and_loses_nothing(tmp_path: Path, aggregator:
         subprocess.run(["umount", str(folder)], check=True)
 
 
-def test_a_second_offer_is_declined_while_at_work_and_the_same_one_is_not(
+def test_a_second_offer_is_declined_during_training_and_a_repeated_one_is_not(
     device: Device, aggregator: ScriptedAggregator
 ) -> None:
     with device.running():
@@ -714,7 +714,7 @@ def test_a_model_that_does_not_load_is_not_used_and_the_next_one_is(
         assert [cost.precision for cost in birth.costs] == ["W1A8"]
 
 
-def test_without_pictures_it_is_a_member_that_infers_only(device: Device, aggregator: ScriptedAggregator) -> None:
+def test_without_pictures_it_only_runs_inference(device: Device, aggregator: ScriptedAggregator) -> None:
     """BF-111, BF-112, BF-113."""
     (device.folder / "digits.npz").write_bytes(b"no archive")
     with device.running():
@@ -729,7 +729,7 @@ def test_without_pictures_it_is_a_member_that_infers_only(device: Device, aggreg
         assert any("ERROR device pi" in line and "not training until this is fixed" in line for line in log.lines)
 
 
-def test_a_meter_is_named_at_birth_and_what_it_saw_is_called_measured(
+def test_a_meter_is_listed_in_the_birth_and_its_readings_count_as_measured(
     device: Device, aggregator: ScriptedAggregator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     install(tmp_path, monkeypatch)
@@ -745,7 +745,7 @@ def test_a_meter_is_named_at_birth_and_what_it_saw_is_called_measured(
         assert cost.source is EnergySource.MEASURED
 
 
-def test_a_meter_that_vanishes_during_training_is_modelled_and_somebody_hears_of_it(
+def test_a_meter_that_vanishes_during_training_is_modelled_and_reported(
     device: Device,
     aggregator: ScriptedAggregator,
     tmp_path: Path,
@@ -767,7 +767,7 @@ def test_a_meter_that_vanishes_during_training_is_modelled_and_somebody_hears_of
     assert note[:60] in caplog.text
 
 
-def test_a_meter_that_is_set_and_not_there_stops_nothing_and_is_warned_of(
+def test_a_missing_configured_meter_causes_only_a_warning(
     device: Device, aggregator: ScriptedAggregator, caplog: pytest.LogCaptureFixture
 ) -> None:
     with device.running(replace(device.config, meter="hwmon:ina226")):

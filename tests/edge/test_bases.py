@@ -84,7 +84,7 @@ def test_a_new_device_takes_the_step_that_needs_nothing(tmp_path: Path, http: Po
     assert [path.name for path in tmp_path.iterdir()] == [first.base.hex()]
 
 
-def test_one_that_was_there_fetches_what_it_missed(tmp_path: Path, http: Pool, made: Made) -> None:
+def test_a_returning_device_fetches_what_it_missed(tmp_path: Path, http: Pool, made: Made) -> None:
     """BF-028: it fetches one step after one round, and three steps after three."""
     (first, second, *_, last), blobs = made
     fetch(tmp_path, Store(blobs), http, first)
@@ -109,7 +109,7 @@ def test_a_damaged_state_is_not_built_upon(tmp_path: Path, http: Pool, made: Mad
 
 
 @pytest.mark.parametrize("spoil", ["missing", "another"])
-def test_a_step_that_goes_wrong_costs_bytes_only(tmp_path: Path, http: Pool, made: Made, spoil: str) -> None:
+def test_a_step_that_goes_wrong_costs_only_bytes(tmp_path: Path, http: Pool, made: Made, spoil: str) -> None:
     """BF-028: the base's digest decides whether the result is right."""
     (first, second, third, *_), blobs = made
     fetch(tmp_path, Store(blobs), http, first)
@@ -133,14 +133,14 @@ def test_an_offer_without_steps_is_fetched_whole(tmp_path: Path, http: Pool, mad
     assert server.asked == [first.base.hex()]
 
 
-def test_steps_from_a_state_that_nobody_has_are_passed_over(tmp_path: Path, http: Pool, made: Made) -> None:
+def test_steps_from_an_unknown_state_are_skipped(tmp_path: Path, http: Pool, made: Made) -> None:
     (_, second, *_), blobs = made
     server = Store(blobs)
     fetch(tmp_path, server, http, replace(second, steps=second.steps[1:]))
     assert server.asked == [second.base.hex()]
 
 
-def test_what_another_round_needed_is_removed(tmp_path: Path, http: Pool, made: Made) -> None:
+def test_files_of_earlier_rounds_are_removed(tmp_path: Path, http: Pool, made: Made) -> None:
     (first, second, *_), blobs = made
     fetch(tmp_path, Store(blobs), http, first)
     (tmp_path / ("0" * 64 + ".part")).write_bytes(b"half of something")

@@ -11,7 +11,7 @@ PI_4 = "processor\t: 0\nCPU implementer\t: 0x41\nCPU architecture: 8\nCPU varian
 PC = "processor\t: 0\nvendor_id\t: GenuineIntel\nmodel name\t: Intel(R) Xeon(R)\n"
 
 
-def test_a_processor_is_told_by_its_numbers(tmp_path: Path):
+def test_a_processor_is_identified_by_its_numbers(tmp_path: Path):
     cpuinfo = tmp_path / "cpuinfo"
     cpuinfo.write_text(4 * PI_4)
     assert processor(cpuinfo).boards == "Raspberry Pi 4"
@@ -46,7 +46,7 @@ def test_no_processor_gets_a_runtime_that_was_not_tried_on_it():
 @pytest.mark.parametrize(
     ("controllers", "limited"), [("cpuset cpu io memory pids\n", True), ("cpuset cpu io pids\n", False), (None, True)]
 )
-def test_a_kernel_that_limits_no_memory_is_known_by_its_controllers(
+def test_a_kernel_without_memory_limits_is_detected_by_its_controllers(
     tmp_path: Path, controllers: str | None, limited: bool
 ):
     if controllers is not None:

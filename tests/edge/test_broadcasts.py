@@ -11,7 +11,7 @@ DIGEST = sha256(BLOB).digest()
 PIECES = [BLOB[:1000], BLOB[1000:2000], BLOB[2000:]]
 
 
-def test_pieces_come_in_any_order_and_while_one_waits() -> None:
+def test_pieces_may_arrive_in_any_order_and_during_the_wait() -> None:
     """BF-034."""
     broadcasts, taken = Broadcasts(), []
     waiting = threading.Thread(target=lambda: taken.append(broadcasts.take(DIGEST, len(BLOB))))
@@ -22,14 +22,14 @@ def test_pieces_come_in_any_order_and_while_one_waits() -> None:
     assert taken == [BLOB]
 
 
-def test_what_does_not_come_is_given_up() -> None:
+def test_missing_pieces_time_out() -> None:
     broadcasts = Broadcasts()
     broadcasts.add_piece(DIGEST, 0, PIECES[0])
     assert broadcasts.take(DIGEST, len(BLOB)) is None
     assert broadcasts.take(DIGEST, len(BLOB), stopped=lambda: True) is None
 
 
-def test_other_bytes_are_not_taken() -> None:
+def test_other_bytes_are_not_accepted() -> None:
     """BF-034."""
     broadcasts = Broadcasts()
     for number in range(3):
@@ -47,7 +47,7 @@ def test_memory_is_bounded_however_much_is_published() -> None:
     assert broadcasts._bytes() == 2
 
 
-def test_a_blob_of_one_endless_number_of_pieces_is_dropped_whole() -> None:
+def test_a_blob_with_endless_pieces_is_dropped_entirely() -> None:
     broadcasts, piece = Broadcasts(), bytes(1 << 20)
     for number in range(40):
         broadcasts.add_piece(DIGEST, number, piece)

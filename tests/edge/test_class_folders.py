@@ -184,23 +184,23 @@ def test_devices_train_on_one_part_and_models_are_checked_on_the_other(tmp_path:
     assert list(classes_in(tmp_path, held_out=True)) == ["val/cat/1.png", "val/cat/2.png", "val/dog/1.png"]
 
 
-def test_a_device_with_one_class_calls_it_as_others_do(tmp_path: Path) -> None:
+def test_a_device_with_one_class_names_it_as_others_do(tmp_path: Path) -> None:
     """The other devices have all folders that the table mentions, and use their names."""
     write(tmp_path, table("filepaths,labels\ncat/1.png,Felis\ndog/1.png,Canis\n", "cat/1.png"))
     assert classes_in(tmp_path) == {"cat/1.png": "cat"}
 
 
-def test_a_license_beside_class_folders_makes_the_folder_above_no_class(tmp_path: Path) -> None:
+def test_a_license_beside_class_folders_does_not_make_the_parent_a_class(tmp_path: Path) -> None:
     write(tmp_path, folders("pets-v2/cat/1.png", "pets-v2/dog/1.png", "pets-v2/LICENSE.txt"))
     assert list(classes_in(tmp_path).values()) == ["cat", "dog"]
 
 
-def test_pictures_outside_class_folders_are_named(tmp_path: Path) -> None:
+def test_pictures_outside_class_folders_are_reported(tmp_path: Path) -> None:
     write(tmp_path, folders(*PAIR, "1.jpg", "2.png", "LICENSE"))
     assert labelled_files(tmp_path).notes == [f"{tmp_path}: 2 pictures outside the class folders: 1.jpg, 2.png"]
 
 
-def test_a_table_may_lie_beside_the_folder_of_pictures_and_among_others(tmp_path: Path) -> None:
+def test_a_table_may_be_next_to_the_picture_folder_and_among_other_files(tmp_path: Path) -> None:
     files = table(TABLE, "images/a.png", "images/b.png", name="notes/labels.csv")
     write(tmp_path, files | {f"notes/{number}.csv": b"x,y\n1,2\n" for number in range(20)})
     expected = {"images/a.png": "cat", "images/b.png": "dog"}
@@ -215,7 +215,7 @@ def test_a_column_may_divide_the_pictures(tmp_path: Path) -> None:
     assert labelled_files(tmp_path).notes == []
 
 
-def test_links_are_followed_once_and_what_leads_nowhere_is_named(tmp_path: Path) -> None:
+def test_links_are_followed_once_and_broken_ones_are_reported(tmp_path: Path) -> None:
     outside = write(tmp_path / "outside", folders("1.png", "more/2.png"))
     folder = write(tmp_path / "pictures", folders("dog/1.png"))
     (folder / "cat").symlink_to(outside)
@@ -252,7 +252,7 @@ def test_accents_are_the_same_letters_on_every_system(tmp_path: Path) -> None:
         assert load(folder, input_shape=NETWORK.input_shape, classes=("frêne", names[1])).labels_N.tolist() == [0, 1]
 
 
-def test_what_a_table_and_its_pictures_lack_is_counted_and_named(tmp_path: Path) -> None:
+def test_mismatches_between_a_table_and_its_pictures_are_counted_and_reported(tmp_path: Path) -> None:
     rows = "image,label\ngone/1.png,fox\ncat/1.png,cat\ncat/2.png,cat\n2.png,cat\ncat/3.png,dog\ncat/3.png,cat\n"
     write(tmp_path, table(rows, "cat/1.png", "cat/2.png", "cat/3.png", "dog/2.png", "dog/4.png"))
     found = labelled_files(tmp_path / "labels.csv")
@@ -287,7 +287,7 @@ def test_what_a_table_and_its_pictures_lack_is_counted_and_named(tmp_path: Path)
         (folders("images/1.png"), "expected one folder of pictures for each class"),
     ],
 )
-def test_what_is_unclear_becomes_one_question(tmp_path: Path, files: dict[str, bytes], message: str) -> None:
+def test_an_unclear_layout_becomes_one_question(tmp_path: Path, files: dict[str, bytes], message: str) -> None:
     write(tmp_path, files)
     with pytest.raises(DataError, match=message):
         load(tmp_path, input_shape=NETWORK.input_shape)

@@ -48,7 +48,7 @@ def test_help_teaches_with_an_example(
     assert command in helped(monkeypatch, capsys, "bitfleet-edge")
 
 
-def test_meters_says_what_is_here_and_how_far_to_trust_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_meters_lists_what_is_available_and_its_accuracy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     install(tmp_path, monkeypatch)
     monkeypatch.setitem(ENVIRONMENT, "PATH", os.environ["PATH"])
     (found,) = [one for one in json.loads(edge("meters", "--meter", "raspberry", "--json").stdout) if one["watts"]]
@@ -63,7 +63,7 @@ def test_meters_says_what_is_here_and_how_far_to_trust_it(tmp_path: Path, monkey
 
 
 @pytest.mark.parametrize(("role", "code"), [(None, 78), ("proven", 78), ("trial", 1)])
-def test_the_service_ends_as_what_it_runs_as(
+def test_the_services_exit_code_depends_on_its_role(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, role: str | None, code: int
 ) -> None:
     """Code 78 stops systemd from restarting it.
@@ -78,7 +78,7 @@ def test_the_service_ends_as_what_it_runs_as(
     assert "holds no token" in done.stderr
 
 
-def test_rollback_goes_back_to_the_model_before(tmp_path: Path) -> None:
+def test_rollback_restores_the_previous_model(tmp_path: Path) -> None:
     runtime = Runtime(tmp_path / "models")
     assert "no previous model" in edge("rollback", "--state", tmp_path, expect=1).stderr
     for version in (1, 2):
@@ -123,14 +123,14 @@ def test_codecs_are_measured_on_the_last_update(tmp_path: Path) -> None:
     assert "recipe 'zip'" in edge("codecs", "zip", "--state", tmp_path, expect=1).stderr
 
 
-def test_run_refuses_a_data_folder_that_is_not_there(tmp_path: Path) -> None:
+def test_run_rejects_a_data_folder_that_is_not_there(tmp_path: Path) -> None:
     """Only on the command line: a folder from a settings file may be mounted later."""
     done = edge("run", "--data", tmp_path / "nosuch", "--state", tmp_path / "state", expect=1)
     assert done.stderr == f"error: --data {tmp_path / 'nosuch'}: no such file or folder\n"
     assert not (tmp_path / "state").exists()
 
 
-def test_doctor_fails_with_advice_and_speaks_json(tmp_path: Path) -> None:
+def test_doctor_fails_with_advice_and_prints_json(tmp_path: Path) -> None:
     assert "bitfleet-edge join" in edge("doctor", "--state", tmp_path, expect=1).stdout
     findings = json.loads(edge("doctor", "--state", tmp_path, "--json", expect=1).stdout)
     assert {"check", "verdict", "detail", "advice"} == set(findings[0])
@@ -195,7 +195,7 @@ def test_a_killed_agent_leaves_no_trainer_behind_and_delivers_after_its_restart(
     assert agent.wait(20) == 0
 
 
-def test_a_second_agent_in_the_same_folder_is_refused(tmp_path: Path, aggregator: ScriptedAggregator) -> None:
+def test_a_second_agent_in_the_same_folder_is_rejected(tmp_path: Path, aggregator: ScriptedAggregator) -> None:
     agent = start(tmp_path / "state", aggregator, None)
     aggregator.wait_for(Birth)
     done = edge("run", "--state", tmp_path / "state", "--aggregator", aggregator.url, expect=1)

@@ -64,19 +64,19 @@ def test_a_file_is_read_and_overridden_key_by_key(tmp_path: Path) -> None:
         ("meter", 5, "expected auto, none, jetson"),
     ],
 )
-def test_a_wrong_value_is_named_with_key_and_expectation(key: str, value: Any, expectation: str) -> None:
+def test_a_wrong_value_is_reported_with_key_and_expectation(key: str, value: Any, expectation: str) -> None:
     with pytest.raises(ConfigError) as caught:
         read_config(None, {key: value})
     assert str(caught.value).startswith(f"{key} = {value!r}: ")
     assert expectation in str(caught.value)
 
 
-def test_a_misspelt_key_is_an_error_that_knows_better() -> None:
+def test_a_misspelt_key_is_an_error_with_a_suggestion() -> None:
     with pytest.raises(ConfigError, match="max_temprature_c: no such setting; did you mean max_temperature_c"):
         read_config(None, {"max_temprature_c": 70})
 
 
-def test_a_token_does_not_belong_into_the_settings(tmp_path: Path) -> None:
+def test_a_token_does_not_belong_in_the_settings(tmp_path: Path) -> None:
     file = tmp_path / "edge.toml"
     file.write_text('token = "secret"')
     with pytest.raises(ConfigError, match="token_file") as caught:
@@ -93,7 +93,7 @@ def test_a_meter_is_automatic_or_named_and_its_password_stays_secret() -> None:
 
 
 @pytest.mark.parametrize("content", [b"device = ", b"\xff\xfe\x00"])
-def test_a_file_that_is_no_toml_is_named(tmp_path: Path, content: bytes) -> None:
+def test_a_file_that_is_not_toml_is_reported(tmp_path: Path, content: bytes) -> None:
     file = tmp_path / "edge.toml"
     file.write_bytes(content)
     with pytest.raises(ConfigError, match=r"edge.toml: (not TOML|line 1 has the byte 00)"):
@@ -106,7 +106,7 @@ def test_a_file_that_is_no_toml_is_named(tmp_path: Path, content: bytes) -> None
     ("hostname", "device"),
     [("raspberrypi", "raspberrypi"), ("Küche.Local", "k-che-local"), ("___", "device"), ("aggregator", "device")],
 )
-def test_the_default_name_is_the_hosts_as_far_as_allowed(hostname: str, device: str) -> None:
+def test_the_default_name_is_the_sanitized_host_name(hostname: str, device: str) -> None:
     assert default_device(hostname) == device
 
 

@@ -57,7 +57,7 @@ def test_frames_and_arrays_are_cut_as_files_are(tmp_path: Path) -> None:
     assert np.array_equal(load(array, input_shape=NETWORK.input_shape).pictures_NCHW[0], expected(picture))
 
 
-def test_pictures_kept_for_a_network_without_a_crop_are_not_taken(
+def test_pictures_cached_for_a_network_without_a_crop_are_not_used(
     folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("edge.data.remembered.WORTH_S", 0)
@@ -67,7 +67,7 @@ def test_pictures_kept_for_a_network_without_a_crop_are_not_taken(
 
 
 @pytest.mark.parametrize("size", [(640, 480), (480, 641), (3000, 236), (225, 224), (235, 235)])
-def test_it_is_what_timm_cuts_out(size: tuple[int, int]) -> None:
+def test_the_crop_matches_timm(size: tuple[int, int]) -> None:
     """Resize(⌊224 / 0.95⌋), then CenterCrop(224). A pixel's shade reveals its position."""
     (width, height), short = size, min(size)
     x, y = np.meshgrid(np.linspace(0, 255, width), np.linspace(0, 255, height))
@@ -84,6 +84,6 @@ def test_any_picture_has_a_middle(size: tuple[int, int], crop: int) -> None:
     assert fit_picture(Image.new("RGB", size, "red"), InputShape((3, 24, 40), crop)).shape == (3, 24, 40)
 
 
-def test_a_picture_of_the_network_s_own_size_stays_as_it_is() -> None:
+def test_a_picture_of_the_networks_own_size_stays_as_it_is() -> None:
     picture = photograph(32, 32)
     assert np.array_equal(fit_picture(picture, NETWORK.input_shape), np.asarray(picture).transpose(2, 0, 1))

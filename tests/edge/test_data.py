@@ -70,7 +70,7 @@ def test_pictures_come_in_the_order_of_their_names(tmp_path: Path) -> None:
     assert np.array_equal(dataset.pictures_NCHW[:, 0], pictures[np.argsort(labels, kind="stable")])
 
 
-def test_whatever_a_decoder_raises_costs_one_picture(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_decoder_exception_loses_only_one_picture(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     write_folder(tmp_path)
     load_pixels = PngImageFile.load
 
@@ -121,7 +121,7 @@ def test_an_empty_folder_and_a_missing_one_are_errors_that_name_them(tmp_path: P
         load(tmp_path / "model.txt", input_shape=GREY)
 
 
-def test_a_device_may_have_pictures_of_one_class_alone(tmp_path: Path) -> None:
+def test_a_device_may_have_pictures_of_only_one_class(tmp_path: Path) -> None:
     (tmp_path / "7").mkdir()
     Image.new("L", (8, 8)).save(tmp_path / "7" / "a.png")
     assert load(tmp_path, input_shape=GREY).counts == (1,)
@@ -134,7 +134,7 @@ def test_a_device_may_have_pictures_of_one_class_alone(tmp_path: Path) -> None:
     assert by_name.labels_N.tolist() == [1]
 
 
-def test_class_folders_map_to_the_fleet_s_classes_by_name(tmp_path: Path) -> None:
+def test_class_folders_map_to_the_fleets_classes_by_name(tmp_path: Path) -> None:
     for name in ("dog", "cat"):
         (tmp_path / name).mkdir()
         Image.new("L", (8, 8)).save(tmp_path / name / "a.png")
@@ -188,7 +188,7 @@ def test_every_truncation_of_a_gzipped_idx_file_is_an_error(tmp_path: Path) -> N
     ("shape", "message"),
     [((1 << 31, 1 << 31, 1 << 31), "expected 1 to"), ((0, 28, 28), "expected 1 to"), ((60, 28, 29), "bytes, expected")],
 )
-def test_an_idx_header_that_lies_is_refused_before_anything_is_allocated(
+def test_a_false_idx_header_is_rejected_before_anything_is_allocated(
     tmp_path: Path, shape: tuple[int, ...], message: str
 ) -> None:
     write_idx_set(tmp_path)
@@ -198,7 +198,7 @@ def test_an_idx_header_that_lies_is_refused_before_anything_is_allocated(
         load(tmp_path, input_shape=GREY)
 
 
-def test_idx_parts_that_do_not_belong_together_are_refused(tmp_path: Path) -> None:
+def test_idx_parts_that_do_not_belong_together_are_rejected(tmp_path: Path) -> None:
     write_idx_set(tmp_path)
     labels = tmp_path / "train-labels-idx1-ubyte"
     write_idx(labels, np.zeros(59, dtype=np.uint8))
@@ -237,7 +237,7 @@ def test_an_archive_is_read_in_every_layout(tmp_path: Path, axes: str) -> None:
         (np.array([{}, {}]), [0, 1], "not a numpy archive of plain arrays"),
     ],
 )
-def test_an_archive_with_the_wrong_arrays_is_refused_by_name(
+def test_an_archive_with_the_wrong_arrays_is_rejected_by_name(
     tmp_path: Path, pictures: np.ndarray, labels: list[float], message: str
 ) -> None:
     path = tmp_path / "data.npz"
@@ -247,7 +247,7 @@ def test_an_archive_with_the_wrong_arrays_is_refused_by_name(
     assert "data.npz" in str(raised.value)
 
 
-def test_an_archive_without_labels_and_a_damaged_one_are_refused(tmp_path: Path) -> None:
+def test_an_archive_without_labels_and_a_damaged_one_are_rejected(tmp_path: Path) -> None:
     path = tmp_path / "data.npz"
     np.savez(path, pictures=digits()[0])
     with pytest.raises(DataError, match="holds pictures, expected one of labels, y"):
@@ -275,20 +275,20 @@ def test_a_split_is_stratified_complete_and_the_same_each_time(labels: list[int]
 
 
 @pytest.mark.parametrize("held_out", [-0.1, 1.0, float("nan")])
-def test_a_held_out_fraction_out_of_range_is_refused(held_out: float) -> None:
+def test_a_held_out_fraction_out_of_range_is_rejected(held_out: float) -> None:
     dataset = Dataset(np.zeros((2, 1, 1, 1), dtype=np.uint8), np.array([0, 1]), ("a", "b"))
     with pytest.raises(DataError, match=r"held-out fraction .*: expected 0 to below 1"):
         split(dataset, held_out, 0)
 
 
-def test_the_names_of_class_folders_are_those_of_the_fleet_where_all_are_here(tmp_path: Path) -> None:
+def test_class_folder_names_are_the_fleets_if_all_are_present(tmp_path: Path) -> None:
     write_folder(tmp_path)
     assert class_names(tmp_path, 10) == tuple("0123456789")
     assert class_names(tmp_path, 5) is None
     assert class_names(tmp_path / "nothing", 10) is None
 
 
-def test_of_more_pictures_than_memory_holds_each_class_gives_the_same_share(
+def test_if_pictures_exceed_memory_each_class_gives_the_same_share(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     labels = np.arange(60) % 3
@@ -323,7 +323,7 @@ def test_calibration_decodes_only_pictures_that_it_looks_at(tmp_path: Path, monk
     assert {path.parent.name for path in decoded} == set("0123456789")
 
 
-def test_what_was_decoded_is_remembered_until_a_file_changes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_decoded_pictures_are_cached_until_a_file_changes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     folder, memory = write_folder(tmp_path / "pictures"), tmp_path / "memory.npz"
     (folder / "3" / "broken.png").write_bytes(b"no picture")
     Image.new("RGB", (8, 8), "red").save(folder / "3" / "red.png")

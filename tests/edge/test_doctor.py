@@ -63,7 +63,7 @@ def test_a_fresh_device_is_told_to_join(tmp_path: Path) -> None:
     assert not (tmp_path / "new").exists()
 
 
-def test_an_absent_broker_and_aggregator_are_named_with_their_addresses(member: Config) -> None:
+def test_an_absent_broker_and_aggregator_are_reported_with_their_addresses(member: Config) -> None:
     findings = found(member)
     for check in ("broker", "aggregator"):
         assert findings[check].verdict is Verdict.FAIL
@@ -71,7 +71,7 @@ def test_an_absent_broker_and_aggregator_are_named_with_their_addresses(member: 
         assert "firewall" in findings[check].advice
 
 
-def test_an_aggregator_in_trouble_is_a_failure(member: Config) -> None:
+def test_an_aggregator_with_errors_is_a_failure(member: Config) -> None:
     with serving(lambda request: reply(request, 503, b"")) as url:
         assert "answered 503" in found(replace(member, aggregator=url))["aggregator"].detail
 
@@ -139,7 +139,7 @@ def test_the_doctor_times_the_engine_and_names_a_slow_fallback(member: Config, m
     assert "512 needed to train" in doctor.check_memory(member).detail
 
 
-def test_the_installed_model_is_run_and_its_memory_told(member: Config) -> None:
+def test_the_installed_model_is_run_and_its_memory_reported(member: Config) -> None:
     assert "none yet" in found(member)["model"].detail
     first, second = export(0), export(1)
     runtime = Runtime(member.state_dir / "models")
@@ -160,7 +160,7 @@ def test_the_doctor_says_how_binary_convolutions_are_computed(monkeypatch: pytes
     assert "binary convolutions in standard operators, as BITFLEET_KERNEL=plain asks" in detail
 
 
-def test_a_meter_is_asked_and_described(member: Config, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_meter_is_read_and_described(member: Config, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     install(tmp_path, monkeypatch)
     finding = doctor.check_meter(replace(member, meter="raspberry"))
     assert finding.verdict is Verdict.PASS
@@ -180,7 +180,7 @@ def test_a_meter_that_is_set_and_fails_is_a_warning_with_advice(
     assert "bitfleet-edge meters" in finding.advice
 
 
-def test_a_meter_that_vanishes_while_it_is_looked_at_is_a_warning(
+def test_a_meter_that_vanishes_during_the_check_is_a_warning(
     member: Config, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     said = install(tmp_path, monkeypatch)
@@ -203,7 +203,7 @@ def test_a_clock_that_is_off_is_a_warning(member: Config) -> None:
     assert "ahead of the aggregator" in finding.detail
 
 
-def test_a_helper_s_roster_is_read(member: Config, tmp_path: Path) -> None:
+def test_a_helpers_roster_is_read(member: Config, tmp_path: Path) -> None:
     config, roster = replace(member, helper_least=2), tmp_path / "roster"
     assert found(config)["roster"].verdict is Verdict.WARN
     assert "roster" not in found(member)
@@ -213,7 +213,7 @@ def test_a_helper_s_roster_is_read(member: Config, tmp_path: Path) -> None:
         assert found(replace(config, helper_roster=roster))["roster"].verdict is verdict
 
 
-def test_a_camera_that_has_not_stored_a_picture_yet_is_no_failure(member: Config, tmp_path: Path) -> None:
+def test_a_camera_that_has_not_stored_a_picture_yet_is_not_a_failure(member: Config, tmp_path: Path) -> None:
     config = replace(member, data=tmp_path / "pictures")
     assert doctor.check_data(config).verdict is Verdict.FAIL
     finding = doctor.check_data(replace(config, camera=CameraConfig()))

@@ -48,14 +48,14 @@ def fetch(folder: Path, server: Callable[[BaseHTTPRequestHandler], None], size: 
         return Downloads(folder, url, http, Hasty()).fetch(DIGEST, size).read_bytes()
 
 
-def test_a_blob_arrives_and_is_not_asked_for_again(tmp_path: Path) -> None:
+def test_a_blob_arrives_and_is_not_requested_again(tmp_path: Path) -> None:
     server = Server()
     assert fetch(tmp_path, server) == BLOB
     assert fetch(tmp_path, server) == BLOB
     assert server.asked == [""]
 
 
-def test_a_break_is_resumed_where_it_was(tmp_path: Path) -> None:
+def test_an_interrupted_download_resumes(tmp_path: Path) -> None:
     server = Server(piece=100_000, breaks=2)
     assert fetch(tmp_path, server) == BLOB
     assert server.asked == ["", "bytes=100000-", "bytes=200000-"]
@@ -68,7 +68,7 @@ def test_a_restart_of_the_agent_resumes_too(tmp_path: Path) -> None:
     assert server.asked == ["bytes=1234-"]
 
 
-def test_a_server_without_ranges_begins_anew(tmp_path: Path) -> None:
+def test_a_server_without_ranges_restarts_the_download(tmp_path: Path) -> None:
     assert fetch(tmp_path, Server(piece=1000, breaks=1, ranges=False)) == BLOB
 
 
@@ -96,13 +96,13 @@ def test_a_damaged_blob_in_the_folder_is_fetched_again(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("size", [1000, 10 * len(BLOB)])
-def test_another_size_than_announced_is_refused_before_a_byte_is_stored(tmp_path: Path, size: int) -> None:
+def test_an_unexpected_size_is_rejected_before_a_byte_is_stored(tmp_path: Path, size: int) -> None:
     with pytest.raises(DownloadError, match=f"'{len(BLOB)}', expected '{size}'"):
         fetch(tmp_path, Server(), size=size)
     assert list(tmp_path.iterdir()) == []
 
 
-def test_an_unknown_blob_is_said_so_at_once(tmp_path: Path) -> None:
+def test_an_unknown_blob_is_reported_immediately(tmp_path: Path) -> None:
     asked = []
 
     def missing(request: BaseHTTPRequestHandler) -> None:
@@ -114,7 +114,7 @@ def test_an_unknown_blob_is_said_so_at_once(tmp_path: Path) -> None:
     assert asked == [f"/api/v1/blobs/{DIGEST.hex()}"]
 
 
-def test_a_server_in_trouble_is_asked_again_and_then_given_up(tmp_path: Path) -> None:
+def test_a_failing_server_is_retried_and_then_given_up(tmp_path: Path) -> None:
     asked = []
 
     def troubled(request: BaseHTTPRequestHandler) -> None:
@@ -126,12 +126,12 @@ def test_a_server_in_trouble_is_asked_again_and_then_given_up(tmp_path: Path) ->
     assert len(asked) == ATTEMPTS
 
 
-def test_nobody_there_is_an_error_with_the_address(tmp_path: Path) -> None:
+def test_an_unreachable_server_is_an_error_with_the_address(tmp_path: Path) -> None:
     with urllib3.PoolManager() as http, pytest.raises(DownloadError, match="not reachable"):
         Downloads(tmp_path, "http://127.0.0.1:9", http, Hasty()).fetch(DIGEST, 10)
 
 
-def test_a_full_disk_is_said_so(small_disk: Path) -> None:
+def test_a_full_disk_is_reported(small_disk: Path) -> None:
     with pytest.raises(DownloadError, match=r"disk is full|File too large"):
         fetch(small_disk, Server())
 

@@ -144,7 +144,7 @@ def test_a_device_sends_sums_over_its_pictures(folder: Path, aggregator: Scripte
 
 
 @pytest.mark.parametrize("comes_back", [True, False])
-def test_sums_are_of_all_pictures_that_there_are(tmp_path: Path, folder: Path, *, comes_back: bool) -> None:
+def test_sums_cover_all_existing_pictures(tmp_path: Path, folder: Path, *, comes_back: bool) -> None:
     """This holds even if some disappear during the computation, as on a network share."""
     (tmp_path / "model.onnx").write_bytes(model_of(0))
     pictures, hidden = folder / "pictures" / "fruit", folder / "hidden"
@@ -188,7 +188,7 @@ def test_bad_pictures_are_left_out_and_named(folder: Path, aggregator: ScriptedA
     assert "cut off.png: damaged picture" in log
 
 
-def test_the_installed_model_computes_them_where_it_has_the_same_layers(
+def test_the_installed_model_computes_them_if_it_has_the_same_layers(
     folder: Path, aggregator: ScriptedAggregator
 ) -> None:
     with agent(folder, *options(folder, aggregator)):
@@ -256,7 +256,7 @@ def expected_answers(folder: Path, judges: HeldOut, precision: str) -> set[Answe
     return {Answers(*kind, count) for kind, count in counts.items()}
 
 
-def test_a_device_tells_how_good_each_model_is(folder: Path, aggregator: ScriptedAggregator) -> None:
+def test_a_device_reports_how_good_each_model_is(folder: Path, aggregator: ScriptedAggregator) -> None:
     with agent(folder, *options(folder, aggregator)):
         aggregator.wait_for(Birth)
         ask(aggregator, model_of(0), "sums")
@@ -273,7 +273,7 @@ def test_a_device_tells_how_good_each_model_is(folder: Path, aggregator: Scripte
         assert aggregator.wait_for(Birth).answers == birth.answers, "it is not judged again"
 
 
-def test_a_device_without_pictures_tells_nothing(folder: Path, aggregator: ScriptedAggregator) -> None:
+def test_a_device_without_pictures_reports_nothing(folder: Path, aggregator: ScriptedAggregator) -> None:
     judges = HeldOut(np.arange(2), np.zeros((8, 2, 33), np.float32))
     with agent(folder, *options(folder, aggregator)[:4], "--token", "secret"):
         aggregator.wait_for(Birth)
@@ -283,7 +283,7 @@ def test_a_device_without_pictures_tells_nothing(folder: Path, aggregator: Scrip
     assert "cannot evaluate" not in (folder / "agent.log").read_text()
 
 
-def test_no_round_waits_until_a_model_is_judged(folder: Path, aggregator: ScriptedAggregator) -> None:
+def test_no_round_waits_for_a_models_evaluation(folder: Path, aggregator: ScriptedAggregator) -> None:
     rng, source = np.random.default_rng(0), folder / "pictures.npz"
     np.savez(source, pictures=rng.integers(0, 256, (MANY, 32, 32), np.uint8), labels=np.arange(MANY) % 3)
     judges = HeldOut(np.arange(3), rng.normal(size=(8, 3, 33)).astype(np.float32))
@@ -322,7 +322,7 @@ def test_a_device_may_adapt_the_classifier_to_its_pictures(folder: Path, aggrega
         eventually(lambda: not list((folder / "models").glob("*.personal")), "the fleet's classifier again")
 
 
-def test_a_birth_has_the_answers_for_which_there_is_room() -> None:
+def test_a_birth_includes_as_many_answers_as_fit() -> None:
     answers = tuple(Answers(label, answer, 1 + label) for label in range(100) for answer in range(100))
     kept = fitting(answers, MAX_MAP_BYTES)
     assert len(kept) == MAX_ANSWERS // 100 * 100

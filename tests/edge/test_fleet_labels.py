@@ -36,7 +36,7 @@ def with_folders(folder: Path, *names: str) -> Path:
         (("O1", "02"), [1], ["'O1'"]),
     ],
 )
-def test_labels_are_positions_in_the_fleet_s_list(
+def test_labels_are_positions_in_the_fleets_list(
     tmp_path: Path, folders: tuple[str, ...], labels: list[int], left_out: list[str]
 ) -> None:
     """BF-105."""
@@ -59,7 +59,7 @@ def test_labels_in_an_archive_are_names_or_positions_or_named_by_the_settings(tm
     assert (dataset.labels_N.tolist(), dataset.pictures_NCHW.max()) == ([2], 1)
 
 
-def test_a_device_without_a_class_of_the_fleet_is_told_what_is_asked(tmp_path: Path) -> None:
+def test_a_device_without_any_of_the_fleets_classes_reports_the_open_question(tmp_path: Path) -> None:
     with pytest.raises(DataError, match="is class 'O1' the fleet's '01'"):
         labelled(with_folders(tmp_path, "O1"), None, FLEET)
 

@@ -28,7 +28,7 @@ from edge.storage.lifecycle import GATED, Lifecycle
 from protocol.messages import DeclineReason
 
 
-def test_quiet_hours_close_until_they_end() -> None:
+def test_quiet_hours_close_the_gate_until_they_end() -> None:
     def at(hour: int, minute: int) -> QuietHoursGate:
         return QuietHoursGate(QuietHours.parse("22:00-06:30"), lambda: datetime(2025, 6, 1, hour, minute, tzinfo=UTC))
 
@@ -43,14 +43,14 @@ def test_quiet_hours_close_until_they_end() -> None:
 
 
 @pytest.mark.parametrize(("now_c", "is_open"), [(None, True), (79.9, True), (80.0, True), (80.1, False)])
-def test_heat_closes_and_no_sensor_does_not(now_c: float | None, is_open: bool) -> None:
+def test_heat_closes_the_gate_and_a_missing_sensor_does_not(now_c: float | None, is_open: bool) -> None:
     closed = TemperatureGate(80.0, lambda: now_c).check()
     assert (closed is None) is is_open
     assert closed is None or "80 °C" in closed.detail
 
 
 @pytest.mark.parametrize(("percent", "is_open"), [(None, True), (20.0, True), (19.0, False)])
-def test_a_low_battery_closes_and_mains_does_not(percent: float | None, is_open: bool) -> None:
+def test_a_low_battery_closes_the_gate_and_mains_power_does_not(percent: float | None, is_open: bool) -> None:
     assert (BatteryGate(20.0, lambda: percent).check() is None) is is_open
 
 
@@ -86,20 +86,20 @@ def switched_off(path: Path) -> Iterator[None]:
         os.close(end)
 
 
-def test_a_sensor_that_answers_with_an_error_costs_its_own_reading_alone(tmp_path: Path) -> None:
+def test_a_failing_sensor_loses_only_its_own_reading(tmp_path: Path) -> None:
     write_sensor(tmp_path, "thermal/thermal_zone0/temp", "61500\n")
     write_sensor(tmp_path, "thermal/thermal_zone2/temp", "not a number\n")
     with switched_off(tmp_path / "thermal/thermal_zone1/temp"):
         assert read_temperature_c(tmp_path) == 61.5
 
 
-def test_where_no_sensor_answers_there_is_no_temperature(tmp_path: Path) -> None:
+def test_if_no_sensor_answers_there_is_no_temperature(tmp_path: Path) -> None:
     assert read_temperature_c(tmp_path) is None
     with switched_off(tmp_path / "hwmon/hwmon0/temp1_input"):
         assert read_temperature_c(tmp_path) is None
 
 
-def test_a_battery_that_cannot_be_read_is_none(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_unreadable_battery_is_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
     def missing() -> None:
         raise FileNotFoundError("/sys/class/power_supply")
 
@@ -159,7 +159,7 @@ def test_a_crash_in_safe_mode_leads_back_to_it(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("lived_s", "apart_s"), [(SHORT_LIFE_S, 0.0), (5.0, WINDOW_S)], ids=["long lives", "far apart"]
 )
-def test_other_deaths_are_no_loop(tmp_path: Path, lived_s: float, apart_s: float) -> None:
+def test_other_exits_are_not_a_crash_loop(tmp_path: Path, lived_s: float, apart_s: float) -> None:
     machine = Machine(tmp_path)
     for _ in range(3 * CRASHES):
         machine.crash_after(lived_s)
@@ -168,7 +168,7 @@ def test_other_deaths_are_no_loop(tmp_path: Path, lived_s: float, apart_s: float
         assert loop.check() is None
 
 
-def test_clean_stops_are_no_crashes(tmp_path: Path) -> None:
+def test_clean_stops_are_not_crashes(tmp_path: Path) -> None:
     machine = Machine(tmp_path)
     for _ in range(3 * CRASHES):
         with machine.start() as loop:

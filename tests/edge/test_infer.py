@@ -202,7 +202,7 @@ def test_a_signal_ends_it_with_the_summary(state: Path, digits: Pictures, number
 
 
 @pytest.mark.parametrize("form", [[], ["--json"]], ids=["lines", "json"])
-def test_a_reader_that_has_seen_enough_is_no_error(tmp_path: Path, state: Path, form: list[str]) -> None:
+def test_a_closed_pipe_is_not_an_error(tmp_path: Path, state: Path, form: list[str]) -> None:
     write_digits(tmp_path / "many.npz", 1797)
     with start(tmp_path / "many.npz", "--state", state, *form) as process:
         assert process.stdout is not None
@@ -214,7 +214,7 @@ def test_a_reader_that_has_seen_enough_is_no_error(tmp_path: Path, state: Path, 
     assert errors.count("\n") == (0 if form else 1), errors
 
 
-def test_a_terminal_gets_a_bar_and_the_file_beside_it_only_lines(tmp_path: Path, state: Path, digits: Pictures) -> None:
+def test_a_terminal_gets_a_progress_bar_and_a_file_only_lines(tmp_path: Path, state: Path, digits: Pictures) -> None:
     ours, theirs = pty.openpty()
     command = [*COMMAND, "infer", str(tmp_path / "digits.npz"), "--state", str(state)]
     terminal = ENVIRONMENT | {"TERM": "xterm"}
@@ -250,7 +250,7 @@ def aggregator(tmp_path: Path) -> Iterator[ScriptedAggregator]:
         assert agent.returncode == 0
 
 
-def test_watching_takes_over_what_a_real_agent_installs_and_loses_no_frame(
+def test_watching_switches_to_what_a_real_agent_installs_and_loses_no_frame(
     tmp_path: Path, aggregator: ScriptedAggregator, models: list[bytes], digits: Pictures
 ) -> None:
     state = tmp_path / "device"
@@ -373,7 +373,7 @@ def test_a_folder_without_pictures_is_an_error(tmp_path: Path) -> None:
         (("a.png",), "no model in"),
     ],
 )
-def test_what_cannot_be_asked_is_said_before_anything_is_read(
+def test_invalid_options_are_reported_before_anything_is_read(
     tmp_path: Path, arguments: tuple[str, ...], reason: str
 ) -> None:
     done = edge("infer", *arguments, "--state", tmp_path, expect=1)

@@ -43,7 +43,7 @@ def ask(answer: Callable[[BaseHTTPRequestHandler], None]) -> Membership:
         return join(http, url, device="pi-1", key=SigningKey(bytes(32)), token="secret")
 
 
-def test_a_good_token_gives_fleet_key_and_broker() -> None:
+def test_a_valid_token_gives_fleet_key_and_broker() -> None:
     door = Door((201, ANSWER))
     assert ask(door) == Membership("pi-1", "test", SERVER, "mqtt://10.0.0.2:1883")
     key = SigningKey(bytes(32))
@@ -78,7 +78,7 @@ def test_every_other_answer_has_its_error(status: int, body: object, kind: type[
         assert "the reason" in str(caught.value)
 
 
-def test_an_aggregator_that_is_away_is_named() -> None:
+def test_an_unreachable_aggregator_is_reported() -> None:
     with urllib3.PoolManager() as http, pytest.raises(Unavailable, match=r"http://127\.0\.0\.1:9: not reachable"):
         join(http, "http://127.0.0.1:9", device="pi-1", key=SigningKey(bytes(32)), token="t")
 
@@ -122,7 +122,7 @@ def test_a_member_does_not_ask_again_even_with_a_fresh_journal(tmp_path: Path) -
     assert states == [Lifecycle.JOINING, Lifecycle.IDLE]
 
 
-def test_a_refused_token_ends_it_and_keeps_the_token(tmp_path: Path) -> None:
+def test_a_rejected_token_ends_it_and_keeps_the_token(tmp_path: Path) -> None:
     (tmp_path / "token").write_text("secret")
     with serving(Door((403, PROBLEM))) as url, pytest.raises(TokenRefused):
         provision(tmp_path, url)
@@ -143,13 +143,13 @@ def test_without_token_or_aggregator_it_says_what_to_do(tmp_path: Path) -> None:
         provision(tmp_path, "")
 
 
-def test_a_key_is_made_once_and_is_nobody_elses_to_read(tmp_path: Path) -> None:
+def test_a_key_is_created_once_and_is_private(tmp_path: Path) -> None:
     key = device_key(tmp_path)
     assert device_key(tmp_path).raw == key.raw
     assert (tmp_path / "device.key").stat().st_mode & 0o777 == 0o600
 
 
-def test_a_damaged_key_is_left_alone_and_said_so(tmp_path: Path) -> None:
+def test_a_damaged_key_is_left_alone_and_reported(tmp_path: Path) -> None:
     (tmp_path / "device.key").write_bytes(b"short")
     with pytest.raises(MembershipError, match="5 bytes, expected 32"):
         device_key(tmp_path)
@@ -186,7 +186,7 @@ def files(folder: Path) -> dict[str, bytes]:
     return {str(path.relative_to(folder)): path.read_bytes() for path in found}
 
 
-def test_a_member_joins_another_fleet_with_a_new_token_and_takes_nothing_along(
+def test_a_member_joins_another_fleet_with_a_new_token_and_keeps_nothing_from_the_old_one(
     tmp_path: Path, member: Membership
 ) -> None:
     key = device_key(tmp_path)
@@ -204,7 +204,7 @@ def test_a_member_joins_another_fleet_with_a_new_token_and_takes_nothing_along(
 
 @pytest.mark.parametrize("status", [403, 409, 422])
 @pytest.mark.parametrize("patience_s", [None, 60.0], ids=["run", "join"])
-def test_a_member_whose_new_token_is_refused_stays_what_it_is(
+def test_a_member_whose_new_token_is_rejected_keeps_its_membership(
     tmp_path: Path, member: Membership, status: int, patience_s: float | None
 ) -> None:
     before = files(tmp_path)
@@ -214,7 +214,7 @@ def test_a_member_whose_new_token_is_refused_stays_what_it_is(
     assert provision(tmp_path, "http://127.0.0.1:9")[0] == member, "the next start goes on"
 
 
-def test_a_token_that_a_service_is_started_with_each_time_is_shown_once(tmp_path: Path) -> None:
+def test_a_token_passed_at_every_start_is_sent_only_once(tmp_path: Path) -> None:
     door = Door((201, ANSWER))
     with serving(door) as url:
         for _ in range(3):
@@ -225,7 +225,7 @@ def test_a_token_that_a_service_is_started_with_each_time_is_shown_once(tmp_path
     assert [asked["token"] for asked in door.asked] == ["the same", "another"]
 
 
-def test_a_service_goes_on_as_a_member_while_the_aggregator_of_a_new_token_is_away(
+def test_a_service_continues_as_a_member_while_the_aggregator_of_a_new_token_is_away(
     tmp_path: Path, member: Membership
 ) -> None:
     assert provision(tmp_path, "http://127.0.0.1:9", token="second")[0] == member
@@ -235,7 +235,7 @@ def test_a_service_goes_on_as_a_member_while_the_aggregator_of_a_new_token_is_aw
     assert moved.fleet == "other", "the token was kept for the next start"
 
 
-def test_a_member_knows_its_aggregator_until_it_is_told_another(tmp_path: Path) -> None:
+def test_a_member_remembers_its_aggregator_until_it_is_given_another(tmp_path: Path) -> None:
     with serving(Door((201, ANSWER))) as url:
         provision(tmp_path, url, token="secret")
     assert settings_of(None, tmp_path).aggregator == url
@@ -247,9 +247,7 @@ def test_joining_ends_after_a_while_if_nobody_answers(tmp_path: Path) -> None:
         provision(tmp_path, "http://127.0.0.1:9", token="first", patience_s=0.0)
 
 
-def test_a_member_that_asks_without_a_token_is_told_whether_the_aggregator_knows_it(
-    tmp_path: Path, member: Membership
-) -> None:
+def test_a_member_without_a_token_learns_whether_the_aggregator_knows_it(tmp_path: Path, member: Membership) -> None:
     with serving(Door((201, ANSWER))) as url:
         assert provision(tmp_path, url, patience_s=1.0)[0] == member
     for answer in ((403, PROBLEM), (409, PROBLEM), (201, OTHER)):
@@ -276,7 +274,7 @@ def test_a_revoked_device_needs_a_new_token_and_keeps_what_it_had(tmp_path: Path
     assert (tmp_path / "outbox" / "task").exists()
 
 
-def test_a_change_of_fleet_that_was_cut_off_is_finished_by_the_next_start(
+def test_an_interrupted_change_of_fleet_is_finished_by_the_next_start(
     tmp_path: Path, member: Membership, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full(*_: object) -> None:

@@ -17,7 +17,7 @@ def test_every_state_can_be_reached_from_a_fresh_device() -> None:
     assert reached == set(Lifecycle)
 
 
-def test_every_member_finds_back_to_idle_in_one_move() -> None:
+def test_every_member_state_returns_to_idle_in_one_move() -> None:
     assert all(Lifecycle.IDLE in MOVES[state] for state in MEMBER - {Lifecycle.IDLE})
 
 
@@ -25,12 +25,12 @@ def test_every_member_can_be_revoked() -> None:
     assert all(Lifecycle.REVOKED in MOVES[state] for state in MEMBER)
 
 
-def test_work_is_taken_on_from_idle_alone() -> None:
+def test_work_starts_only_from_idle() -> None:
     assert {old for old, new in MOVES.items() if Lifecycle.DOWNLOADING in new} == {Lifecycle.IDLE}
 
 
 @pytest.mark.parametrize("old", Lifecycle)
-def test_a_move_outside_the_table_is_refused(old: Lifecycle) -> None:
+def test_a_move_outside_the_table_is_rejected(old: Lifecycle) -> None:
     for new in Lifecycle:
         if new in MOVES[old]:
             check_move(old, new)
@@ -39,5 +39,5 @@ def test_a_move_outside_the_table_is_refused(old: Lifecycle) -> None:
                 check_move(old, new)
 
 
-def test_gated_states_are_told_apart_by_the_aggregator() -> None:
+def test_the_aggregator_can_distinguish_gated_states() -> None:
     assert len(set(GATED.values())) == len(GATED)

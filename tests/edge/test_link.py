@@ -187,7 +187,9 @@ class LinkContract:
             assert line.heard.get(timeout=20) == ServerState(False, "test")
             assert line.heard.empty()
 
-    def test_another_aggregator_is_noticed_and_told_once(self, line: Line, caplog: pytest.LogCaptureFixture) -> None:
+    def test_another_aggregator_is_noticed_and_reported_once(
+        self, line: Line, caplog: pytest.LogCaptureFixture
+    ) -> None:
         topic, other = TOPICS.server_state, SigningKey(bytes(range(1, 33)))
         with MqttClient(line.url, AGGREGATOR) as peer, line.open() as link:
             line.ups.get(timeout=20)
@@ -224,7 +226,7 @@ class LinkContract:
             assert isinstance(stream, socket.socket)
             assert stream.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
 
-    def test_it_comes_back_after_the_broker_was_away(self, tmp_path: Path) -> None:
+    def test_it_reconnects_after_a_broker_outage(self, tmp_path: Path) -> None:
         port = ports.free_port(HOST)
         line = Line(Journal.open(tmp_path / "journal")[0], BrokerUrl.parse(f"mqtt://{HOST}:{port}"))
         with line.open() as link:
@@ -242,13 +244,15 @@ class LinkContract:
 class TestWithMosquitto(LinkContract):
     kind, version = "mosquitto", "5"
 
-    def test_nobody_listening_is_noticed(self, line: Line) -> None:
+    def test_an_unreachable_broker_is_noticed(self, line: Line) -> None:
         with line.open() as link:
             line.ups.get(timeout=20)
             with pytest.raises(AggregatorAbsent, match="no subscriber"):
                 link.confirm(link.send(TOPICS.receipt("nobody", "t"), Need("t", b"")))
 
-    def test_of_two_devices_with_one_name_and_key_one_goes_on_and_both_say_so(self, line: Line, tmp_path: Path) -> None:
+    def test_of_two_devices_with_one_name_and_key_one_continues_and_both_say_so(
+        self, line: Line, tmp_path: Path
+    ) -> None:
         line.is_copied = lambda: True
         copy = Line(Journal.open(tmp_path / "copy")[0], line.url, is_copied=lambda: True)
         with line.open() as one, copy.open() as other:
@@ -305,7 +309,9 @@ class TestWithAStrictBroker:
                 link.confirm(ticket)
             eventually(lambda: len(peer.on(topic)) == 20, "20 chunks")
 
-    def test_more_than_it_accepts_is_refused_here_and_the_link_stays(self, url: BrokerUrl, tmp_path: Path) -> None:
+    def test_an_oversized_packet_is_rejected_locally_and_the_link_stays_up(
+        self, url: BrokerUrl, tmp_path: Path
+    ) -> None:
         line = Line(Journal.open(tmp_path / "journal")[0], url)
         with line.open() as link:
             line.ups.get(timeout=20)
@@ -336,7 +342,7 @@ def grudging() -> Iterator[Address]:
         thread.join()
 
 
-def test_a_subscription_that_the_broker_refuses_is_an_error(grudging: Address) -> None:
+def test_a_subscription_that_the_broker_rejects_is_an_error(grudging: Address) -> None:
     connection = Connection(grudging, DEVICE, V5)
     connection.open()
     with pytest.raises(Unreachable, match="rejected the subscriptions to srv/state"):
@@ -347,7 +353,7 @@ def test_a_subscription_that_the_broker_refuses_is_an_error(grudging: Address) -
 class TestWithTheEmbeddedBroker(LinkContract):
     kind, version = "embedded", "3.1.1"
 
-    def test_mqtt_5_is_refused_there(self, url: BrokerUrl) -> None:
+    def test_mqtt_5_is_rejected_there(self, url: BrokerUrl) -> None:
         connection = Connection(Address.parse(str(url)), "x", V5)
         with pytest.raises(VersionRefused, match="does not speak MQTT 5"):
             connection.open()
@@ -362,7 +368,7 @@ class TestWithTheEmbeddedBroker(LinkContract):
             connection.send("t", b"")
 
 
-def test_a_broker_that_is_away_is_logged_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_broker_outage_is_logged_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     port = ports.free_port(HOST)
     line = Line(Journal.open(tmp_path / "journal")[0], BrokerUrl.parse(f"mqtt://{HOST}:{port}"))
     with caplog.at_level(logging.WARNING), line.open():

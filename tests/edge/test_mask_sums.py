@@ -32,7 +32,7 @@ def ask(aggregator: ScriptedAggregator, task: str, devices: DeviceSet) -> None:
     aggregator.say(TOPICS.device(DEVICE, "offer"), request)
 
 
-def test_a_helper_tells_one_sum_of_a_round_and_no_other(tmp_path: Path, aggregator: ScriptedAggregator) -> None:
+def test_a_helper_reveals_only_one_sum_per_round(tmp_path: Path, aggregator: ScriptedAggregator) -> None:
     folder = tmp_path / "helper"
     folder.mkdir()
     roster = folder / "roster"

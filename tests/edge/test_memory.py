@@ -8,7 +8,7 @@ from edge.machine.memory import MEGABYTE, memory
 PEAK = "from edge.machine.memory import memory; print(memory().peak_bytes)"
 
 
-def test_the_peak_stays_when_memory_is_given_back() -> None:
+def test_the_peak_stays_when_memory_is_released() -> None:
     before = memory()
     data = bytearray(64 * MEGABYTE)
     data[:: 1 << 12] = bytes([1]) * len(range(0, len(data), 1 << 12))
@@ -20,7 +20,7 @@ def test_the_peak_stays_when_memory_is_given_back() -> None:
     assert after.now_bytes <= held.now_bytes - 60 * MEGABYTE
 
 
-def test_the_peak_is_not_that_of_whoever_started_the_process() -> None:
+def test_the_peak_excludes_the_parent_process() -> None:
     """getrusage would include it, since its figure survives exec."""
     ballast = b"x" * (200 * MEGABYTE)
     done = subprocess.run([sys.executable, "-c", PEAK], capture_output=True, check=True)

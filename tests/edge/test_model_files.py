@@ -52,7 +52,7 @@ def test_each_precision_can_be_measured_against_the_others(nested: Path, models:
     assert [name for name, _ in models_in(nested, ("W1A1", "W8A8"))] == ["model.bfn W8A8", "model.bfn W1A1"]
 
 
-def test_what_a_file_does_not_hold_is_said(nested: Path, models: dict[str, bytes], tmp_path: Path) -> None:
+def test_a_precision_missing_from_a_file_is_reported(nested: Path, models: dict[str, bytes], tmp_path: Path) -> None:
     with pytest.raises(ModelRefused, match=r"model .*model\.bfn: has no W2A8 model"):
         from_file(nested, "W2A8", batch=1, threads=1)
     (tmp_path / "w4.onnx").write_bytes(models["W4A8"])
@@ -60,7 +60,7 @@ def test_what_a_file_does_not_hold_is_said(nested: Path, models: dict[str, bytes
         from_file(tmp_path / "w4.onnx", "W8A8", batch=1, threads=1)
 
 
-def test_a_damaged_file_is_refused_by_name(nested: Path) -> None:
+def test_a_damaged_file_is_rejected_by_name(nested: Path) -> None:
     nested.write_bytes(nested.read_bytes()[:-5])
     with pytest.raises(ModelRefused, match=r"model .*model\.bfn: files without weights"):
         from_file(nested, batch=1, threads=1)

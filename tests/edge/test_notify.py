@@ -35,7 +35,7 @@ def agent(aggregator: str, state: Path, systemd: socket.socket) -> Iterator[None
             process.terminate()
 
 
-def test_it_is_up_says_what_it_does_and_stays_alive(systemd: socket.socket, tmp_path: Path):
+def test_it_reports_ready_and_its_status_and_feeds_the_watchdog(systemd: socket.socket, tmp_path: Path):
     with (
         broker("auto", tmp_path / "broker") as url,
         ScriptedAggregator.running(url) as aggregator,
@@ -51,7 +51,7 @@ def test_an_agent_that_waits_for_its_aggregator_is_alive(systemd: socket.socket,
     assert heard == [b"READY=1", b"STATUS=joining", b"WATCHDOG=1", b"WATCHDOG=1"]
 
 
-def test_the_watchdog_is_fed_four_times_in_its_span(systemd: socket.socket, monkeypatch: pytest.MonkeyPatch):
+def test_the_watchdog_is_fed_four_times_per_interval(systemd: socket.socket, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setenv("NOTIFY_SOCKET", systemd.getsockname())
     monkeypatch.setenv("WATCHDOG_USEC", "8000000")
     now = [0.0]
@@ -63,7 +63,7 @@ def test_the_watchdog_is_fed_four_times_in_its_span(systemd: socket.socket, monk
     assert [systemd.recv(100) for _ in range(5)] == [*[b"WATCHDOG=1"] * 4, b"end"]
 
 
-def test_without_systemd_nothing_is_said(monkeypatch: pytest.MonkeyPatch):
+def test_without_systemd_nothing_is_sent(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.delenv("NOTIFY_SOCKET", raising=False)
     monkeypatch.delenv("WATCHDOG_USEC", raising=False)
     Watchdog().feed()

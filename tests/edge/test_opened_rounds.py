@@ -10,7 +10,7 @@ ONE, OTHER = bytes(16), bytes([1] * 16)
 A, B = bytes(32), bytes([2] * 32)
 
 
-def test_a_round_is_opened_for_one_set_of_devices_also_after_a_restart(tmp_path: Path) -> None:
+def test_a_round_is_opened_for_only_one_set_of_devices_even_after_a_restart(tmp_path: Path) -> None:
     opened, note = OpenedRounds.open(tmp_path)
     assert not note
     assert opened.record(ONE, A)
@@ -20,7 +20,7 @@ def test_a_round_is_opened_for_one_set_of_devices_also_after_a_restart(tmp_path:
     assert (again.record(ONE, B), again.record(ONE, A), again.record(OTHER, B)) == (False, True, True)
 
 
-def test_a_line_that_a_power_cut_left_unfinished_is_no_damage(tmp_path: Path) -> None:
+def test_a_line_left_unfinished_by_a_power_cut_is_harmless(tmp_path: Path) -> None:
     opened, _ = OpenedRounds.open(tmp_path)
     opened.record(ONE, A)
     path = tmp_path / LIST_FILE
@@ -39,7 +39,7 @@ def test_a_line_that_a_power_cut_left_unfinished_is_no_damage(tmp_path: Path) ->
         (lambda path: path.write_bytes(path.read_bytes().replace(b"00 ", b"0\xff ", 1)), "line 2 is damaged"),
     ],
 )
-def test_whoever_forgot_its_rounds_can_open_none_of_them(tmp_path: Path, damage: object, why: str) -> None:
+def test_a_helper_that_lost_its_list_of_rounds_can_open_none_of_them(tmp_path: Path, damage: object, why: str) -> None:
     opened, _ = OpenedRounds.open(tmp_path)
     opened.record(ONE, A)
     damage(tmp_path / LIST_FILE)

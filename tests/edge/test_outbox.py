@@ -24,7 +24,7 @@ def entry(task: str, payload: bytes = PAYLOAD) -> Entry:
     return Entry("s0", Manifest(*fields), payload)
 
 
-def test_an_update_comes_back_as_it_was_even_in_another_process(tmp_path: Path) -> None:
+def test_an_update_survives_a_round_trip_even_to_another_process(tmp_path: Path) -> None:
     Outbox(tmp_path, 1 << 20).put(entry("a"))
     assert list(Outbox(tmp_path, 1 << 20).pending()) == [entry("a")]
     assert Outbox(tmp_path, 1 << 20).get("a") == entry("a")
@@ -47,7 +47,7 @@ def test_the_same_task_replaces_its_update_and_counts_once_for_the_quota(tmp_pat
     assert [found.payload for found in outbox.pending()] == [PAYLOAD[::-1]]
 
 
-def test_the_quota_is_kept_and_named(tmp_path: Path) -> None:
+def test_the_quota_is_enforced_and_reported(tmp_path: Path) -> None:
     outbox = Outbox(tmp_path, 60_000)
     outbox.put(entry("a"))
     with pytest.raises(OutboxFull, match="at most 60000 together"):
@@ -107,7 +107,7 @@ def test_a_kill_at_any_instant_leaves_only_whole_updates(tmp_path: Path) -> None
         assert notes == []
 
 
-def test_a_full_disk_is_said_so_and_leaves_nothing_half_written(small_disk: Path) -> None:
+def test_a_full_disk_is_reported_and_leaves_nothing_half_written(small_disk: Path) -> None:
     outbox = Outbox(small_disk, 1 << 30)
     outbox.put(entry("a", PAYLOAD[:20_000]))
     with pytest.raises(OutboxFull, match="not enough disk space"):

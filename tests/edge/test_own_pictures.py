@@ -59,5 +59,5 @@ def test_pictures_are_counted_after_each_change(
     ("samples", "took_s", "expected_s"),
     [(0, 0.0, EMPTY_EVERY_S), (9, 0.1, LOOK_EVERY_S), (9, 5.0, 500.0), (0, 5.0, 500.0)],
 )
-def test_looking_takes_little_of_the_time(samples: int, took_s: float, expected_s: float) -> None:
+def test_scanning_takes_a_small_share_of_the_time(samples: int, took_s: float, expected_s: float) -> None:
     assert pause_s(samples, took_s) == expected_s

@@ -85,7 +85,7 @@ def test_a_picture_is_the_same_as_a_file_and_in_an_array(
     assert all(np.array_equal(files.pictures_NCHW, array.pictures_NCHW) for array in arrays)
 
 
-def test_what_cannot_be_read_is_skipped_and_named(tmp_path: Path) -> None:
+def test_unreadable_files_are_skipped_and_reported(tmp_path: Path) -> None:
     files = {
         tmp_path / "0" / "good.png": saved(scene(), "PNG"),
         **{tmp_path / "1" / name: data for name, (data, _) in unreadable().items()},
@@ -122,9 +122,7 @@ def test_a_cameras_jpeg_is_reduced_without_shifting_it(tmp_path: Path, size: tup
     assert apart_CHW.max() <= 3
 
 
-def test_a_picture_that_would_take_a_small_boards_memory_is_named(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_picture_too_large_for_a_small_board_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     Image.new("1", (8000, 5000)).save(tmp_path / "map.png")
     Image.new("L", (4000, 3000)).save(tmp_path / "photo.png")
     monkeypatch.setattr(picture_file, "memory_limit_bytes", lambda: 512 << 20)

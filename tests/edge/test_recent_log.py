@@ -42,7 +42,7 @@ def test_logins_and_join_tokens_are_left_out(recent: RecentLog) -> None:
     assert not any(secret in text for secret in ("me:", "p@ss", "c2VjcmV0", "ZmluZ2Vy"))
 
 
-def test_lines_fit_into_one_message_and_the_oldest_go_first(recent: RecentLog) -> None:
+def test_lines_fit_into_one_message_and_the_oldest_are_dropped(recent: RecentLog) -> None:
     """BF-111."""
     for number in range(LOG_LINES + 50):
         log.warning("line %d", number)

@@ -23,7 +23,7 @@ def test_nothing_is_committed_before_the_receipt(tmp_path: Path) -> None:
     assert np.array_equal(found["layer.weight"], A["layer.weight"])
 
 
-def test_a_refused_update_leaves_the_residual_before_it(tmp_path: Path) -> None:
+def test_a_rejected_update_keeps_the_previous_residual(tmp_path: Path) -> None:
     residuals = Residuals(tmp_path)
     residuals.propose("t1", "net", 1, A)
     residuals.promote("t1")
@@ -52,7 +52,7 @@ def test_a_residual_fades_while_the_device_is_away(tmp_path: Path) -> None:
         assert found.dtype == np.float32
 
 
-def test_a_damaged_residual_is_none(tmp_path: Path) -> None:
+def test_a_damaged_residual_is_ignored(tmp_path: Path) -> None:
     residuals = Residuals(tmp_path)
     residuals.propose("t", "net", 1, A)
     residuals.promote("t")

@@ -83,7 +83,7 @@ def test_an_installed_model_answers_and_survives_a_restart(tmp_path: Path, model
     assert np.array_equal(again.infer(PICTURES), logits_NC)
 
 
-def test_the_model_before_stays_for_rollback_and_older_ones_go(tmp_path: Path, models: list[bytes]) -> None:
+def test_the_previous_model_stays_for_rollback_and_older_ones_are_removed(tmp_path: Path, models: list[bytes]) -> None:
     runtime = Runtime(tmp_path)
     for version, data in enumerate(models, 1):
         runtime.install(data, slot_of(data, version))
@@ -94,7 +94,7 @@ def test_the_model_before_stays_for_rollback_and_older_ones_go(tmp_path: Path, m
     assert Runtime.restore(tmp_path)[0].current == slot_of(models[1], 2)
 
 
-def test_a_model_that_was_rolled_back_from_is_refused_until_another_comes(tmp_path: Path, models: list[bytes]) -> None:
+def test_a_rolled_back_model_is_rejected_until_another_arrives(tmp_path: Path, models: list[bytes]) -> None:
     """The aggregator offers its newest model on every connect, which must not undo the user's rollback."""
     runtime = Runtime(tmp_path)
     runtime.install(models[0], slot_of(models[0], 1))
@@ -149,7 +149,7 @@ def test_there_is_nothing_to_infer_with_or_roll_back_to_at_first(tmp_path: Path,
         "type without a kernel",
     ],
 )
-def test_a_bad_model_is_refused_and_the_running_one_stays(
+def test_a_bad_model_is_rejected_and_the_running_one_stays(
     tmp_path: Path, models: list[bytes], bad: bytes, reason: str
 ) -> None:
     runtime = Runtime(tmp_path)
@@ -162,13 +162,13 @@ def test_a_bad_model_is_refused_and_the_running_one_stays(
     assert Runtime.restore(tmp_path)[0].current == slot_of(models[0])
 
 
-def test_another_digest_than_promised_is_refused(tmp_path: Path, models: list[bytes]) -> None:
+def test_an_unexpected_digest_is_rejected(tmp_path: Path, models: list[bytes]) -> None:
     with pytest.raises(ModelRefused, match="SHA-256"):
         Runtime(tmp_path).install(models[0], slot_of(models[1]))
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_damaged_current_model_falls_back_to_the_one_before(tmp_path: Path, models: list[bytes]) -> None:
+def test_a_damaged_current_model_falls_back_to_the_previous_one(tmp_path: Path, models: list[bytes]) -> None:
     runtime = Runtime(tmp_path)
     for version in (1, 2):
         runtime.install(models[version], slot_of(models[version], version))
@@ -194,7 +194,7 @@ def test_a_damaged_list_of_models_is_noted_and_waits_for_the_next(
     assert Runtime.restore(tmp_path)[0].current == slot_of(models[0])
 
 
-def test_pictures_of_another_shape_or_type_are_named(tmp_path: Path, models: list[bytes]) -> None:
+def test_pictures_of_another_shape_or_type_are_reported(tmp_path: Path, models: list[bytes]) -> None:
     runtime = Runtime(tmp_path)
     runtime.install(models[0], slot_of(models[0]))
     with pytest.raises(ValueError, match=r"uint8\[1, 3, 32, 32\]: expected uint8\[N, 1, 32, 32\]"):
@@ -260,7 +260,9 @@ def test_another_process_follows_the_folder(tmp_path: Path, models: list[bytes])
     assert (reader.follow(), reader.current) == ("", slot_of(models[1], 2))
 
 
-def test_what_a_follower_cannot_load_is_said_once_and_the_model_stays(tmp_path: Path, models: list[bytes]) -> None:
+def test_a_model_that_a_follower_cannot_load_is_reported_once_and_the_old_one_stays(
+    tmp_path: Path, models: list[bytes]
+) -> None:
     agent = Runtime(tmp_path)
     agent.install(models[0], slot_of(models[0], 1))
     reader, _ = Runtime.restore(tmp_path)
@@ -282,7 +284,7 @@ def test_reading_a_folder_changes_nothing_in_it(tmp_path: Path) -> None:
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs a limit on memory that holds")
 @pytest.mark.parametrize("spare_megabytes", [40, 110, 170])
-def test_a_model_without_memory_for_it_is_refused_and_the_running_one_stays(
+def test_a_model_too_large_for_memory_is_rejected_and_the_running_one_stays(
     tmp_path: Path, models: list[bytes], spare_megabytes: int
 ) -> None:
     """64 MB of weights in a real process at its memory limit: the file, its copy or the weights do not fit."""

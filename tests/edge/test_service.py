@@ -30,7 +30,7 @@ def test_an_open_state_folder_is_closed_to_other_users(tmp_path: Path, caplog: p
     assert f"{state} is open to other users" in caplog.text
 
 
-def test_a_state_folder_with_pictures_stays_open_to_who_brings_them(tmp_path: Path) -> None:
+def test_a_state_folder_with_pictures_stays_open_to_other_programs(tmp_path: Path) -> None:
     (tmp_path / "pictures").mkdir()
     tmp_path.chmod(0o755)
     assert joined(tmp_path, tmp_path / "pictures") == 0o755

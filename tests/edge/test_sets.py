@@ -75,7 +75,7 @@ def test_models_are_checked_on_the_other_part_of_an_archive(tmp_path: Path) -> N
         ({"x_train": PICTURES, "y_test": LABELS}, "expected one of labels, y"),
     ],
 )
-def test_what_an_archive_does_not_tell_is_named(tmp_path: Path, arrays: dict[str, Any], message: str) -> None:
+def test_an_ambiguous_archive_is_reported(tmp_path: Path, arrays: dict[str, Any], message: str) -> None:
     np.savez(tmp_path / "set.npz", **arrays)
     with pytest.raises(DataError, match=message):
         load(tmp_path / "set.npz", input_shape=NETWORK.input_shape)
@@ -107,7 +107,7 @@ def test_a_published_set_is_found_where_people_and_libraries_unpack_it(tmp_path:
     assert np.array_equal(inferred, PICTURES)
 
 
-def test_several_published_sets_are_a_question(tmp_path: Path) -> None:
+def test_several_published_sets_raise_a_question(tmp_path: Path) -> None:
     for name in ("MNIST", "FashionMNIST"):
         (tmp_path / name / "raw").mkdir(parents=True)
         (tmp_path / name / "raw" / "train-images-idx3-ubyte").write_bytes(idx(PICTURES))

@@ -34,7 +34,7 @@ class _Day:
         return EnergyLedger(self.meter, lambda: Counts(self.inferred, 0), lambda: self.cost)
 
 
-def test_a_measured_day_closes():
+def test_a_measured_day_balances():
     day = _Day(_Dial(100.0), cost=Cost("W4A8", 1.0, 2.0, MEASURED))
     energy_ledger = day.energy_ledger()
     failed, own = Energy(50.0, MEASURED), Energy(300.0, MEASURED)
@@ -52,21 +52,21 @@ def test_a_measured_day_closes():
     assert energy_ledger.take(Energy(0.0, MEASURED)).spent == (Spent(Purpose.IDLE, 7.0, MEASURED),)
 
 
-def test_a_device_without_a_meter_knows_no_idle():
+def test_a_device_without_a_meter_reports_no_idle_energy():
     energy_ledger = EnergyLedger(ModelledMeter(), lambda: Counts(0, 0), lambda: None)
     own = Energy(300.0, MODELLED)
     energy_ledger.note(own)
     assert energy_ledger.take(own).spent == ()
 
 
-def test_what_was_modelled_is_never_taken_off_what_was_measured():
+def test_modelled_energy_is_never_subtracted_from_measured_energy():
     day = _Day(_Dial(), cost=Cost("W4A8", 1.0, 2.0, MODELLED))
     energy_ledger = day.energy_ledger()
     day.inferred, day.meter.total_mj = 5, 500.0
     assert energy_ledger.take(Energy(0.0, MEASURED)).spent == (Spent(Purpose.INFERENCE, 10.0, MODELLED),)
 
 
-def test_nothing_is_told_of_time_that_the_meter_missed():
+def test_nothing_is_reported_for_time_that_the_meter_missed():
     day = _Day(_Dial())
     energy_ledger = day.energy_ledger()
     day.meter.total_mj, day.meter.holes = 500.0, 1

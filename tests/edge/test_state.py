@@ -33,7 +33,7 @@ RECORD = Record(
 )
 
 
-def test_a_record_comes_back_as_it_was() -> None:
+def test_a_record_survives_a_round_trip() -> None:
     assert load(dump(RECORD)) == RECORD
 
 
@@ -53,12 +53,12 @@ def test_every_altered_byte_is_noticed(position: int, change: int) -> None:
 
 
 @given(st.binary())
-def test_no_bytes_at_all_crash_the_reader(data: bytes) -> None:
+def test_no_input_crashes_the_reader(data: bytes) -> None:
     with pytest.raises(JournalError):
         load(data)
 
 
-def test_a_field_of_a_later_version_is_passed_over() -> None:
+def test_a_field_of_a_later_version_is_ignored() -> None:
     body = json.dumps(json.loads(dump(RECORD).partition(b"\n")[2]) | {"later": 1}).encode()
     assert load(sha256(body).hexdigest().encode() + b"\n" + body) == RECORD
 
@@ -109,7 +109,7 @@ def test_a_move_is_on_the_disk_before_the_listener_hears_of_it(tmp_path: Path) -
     assert load(path.read_bytes()).done == "x"
 
 
-def test_what_a_restart_does_not_ask_for_waits_for_what_it_does(tmp_path: Path) -> None:
+def test_changes_that_a_restart_does_not_need_are_written_with_the_next_one_that_it_does(tmp_path: Path) -> None:
     path = tmp_path / "journal"
     path.write_bytes(dump(replace(RECORD, lifecycle=Lifecycle.IDLE)))
     journal, _ = Journal.open(path)

@@ -72,7 +72,7 @@ def looked_at(member: Member, url: BrokerUrl) -> Finding:
     return check_tls(Address.parse(str(url)), member.trust, "fleet")
 
 
-def test_tokens_with_and_without_a_fingerprint_are_taken_apart() -> None:
+def test_tokens_are_parsed_with_and_without_a_fingerprint() -> None:
     """BF-096."""
     assert split_token(join_token("secret", "print")) == ("secret", "print")
     assert split_token(join_token("secret", "")) == ("secret", "")
@@ -81,7 +81,7 @@ def test_tokens_with_and_without_a_fingerprint_are_taken_apart() -> None:
 
 
 @needs_mosquitto
-def test_the_doctor_tells_a_good_certificate_from_one_that_is_over_revoked_or_anothers(
+def test_the_doctor_distinguishes_valid_expired_revoked_and_foreign_certificates(
     member: Member, url: BrokerUrl, tmp_path: Path
 ) -> None:
     serial = member.certify()
@@ -107,7 +107,7 @@ def test_the_doctor_tells_a_good_certificate_from_one_that_is_over_revoked_or_an
 
 
 @needs_mosquitto
-def test_a_broker_that_does_not_take_the_certificate_is_told_from_one_that_is_away(
+def test_a_broker_that_rejects_the_certificate_is_distinguished_from_an_unreachable_one(
     member: Member, url: BrokerUrl
 ) -> None:
     member.certify(age_days=91)
@@ -116,7 +116,7 @@ def test_a_broker_that_does_not_take_the_certificate_is_told_from_one_that_is_aw
         Connection(address, "pi-1", V311, context=member.trust.broker("fleet")).open()
 
 
-def test_before_it_has_joined_a_device_does_not_take_its_fleet_for_another(
+def test_before_joining_a_device_does_not_mistake_its_fleet_for_another(
     member: Member, url: BrokerUrl, tmp_path: Path
 ) -> None:
     """Any TLS server certified by the fleet's authority will do; here it is the broker."""
@@ -127,7 +127,7 @@ def test_before_it_has_joined_a_device_does_not_take_its_fleet_for_another(
     assert "another authority" in check_aggregator(config).detail
 
 
-def test_damage_is_named_with_what_to_do(member: Member) -> None:
+def test_damage_is_reported_with_what_to_do(member: Member) -> None:
     member.certify()
     (member.trust.folder / "tls.crt").write_text("x")
     finding = check_certificate(member.trust)
@@ -137,7 +137,7 @@ def test_damage_is_named_with_what_to_do(member: Member) -> None:
         member.trust.request("pi-1")
 
 
-def test_a_key_that_others_may_read_is_named(member: Member) -> None:
+def test_a_key_that_others_may_read_is_reported(member: Member) -> None:
     member.certify()
     (member.trust.folder / "tls.key").chmod(0o640)
     assert "chmod 600" in check_certificate(member.trust).advice
@@ -186,7 +186,7 @@ def watched(member: Member, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callabl
 @pytest.mark.parametrize(
     ("age_days", "certificate_rejected", "renews"), [(44.8, False, False), (45.2, False, True), (10, True, True)]
 )
-def test_a_certificate_is_renewed_at_half_time_or_when_the_broker_does_not_take_it(
+def test_a_certificate_is_renewed_halfway_or_when_the_broker_rejects_it(
     member: Member, watched: Callable[..., Renewal], age_days: float, certificate_rejected: bool, renews: bool
 ) -> None:
     """BF-098."""
@@ -201,7 +201,7 @@ def test_a_certificate_is_renewed_at_half_time_or_when_the_broker_does_not_take_
             assert door.asked == 0
 
 
-def test_a_device_that_was_revoked_is_told_when_it_asks(member: Member, watched: Callable[..., Renewal]) -> None:
+def test_a_revoked_device_is_notified_when_it_asks(member: Member, watched: Callable[..., Renewal]) -> None:
     """BF-098."""
     member.certify(age_days=50)
     told: list[str] = []

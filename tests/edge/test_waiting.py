@@ -78,7 +78,7 @@ class Joining:
         return len(self.told) == patience
 
 
-def test_each_reason_is_told_and_none_is_left(tmp_path: Path, run: Path) -> None:
+def test_each_reason_is_shown_and_then_removed(tmp_path: Path, run: Path) -> None:
     with serving(door((503, PROBLEM), (202, {}), JOINED)) as url:
         device = Joining(tmp_path, run, url)
         device.start()
@@ -89,7 +89,7 @@ def test_each_reason_is_told_and_none_is_left(tmp_path: Path, run: Path) -> None
     assert list(run.iterdir()) == []
 
 
-def test_a_clock_that_woke_in_the_past_is_waited_for_before_certificates_are_looked_at(
+def test_an_unset_clock_is_waited_for_before_certificates_are_checked(
     tmp_path: Path, run: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It waits until a time server answers, or for two minutes if there is none."""
@@ -105,7 +105,7 @@ def test_a_clock_that_woke_in_the_past_is_waited_for_before_certificates_are_loo
     assert "nothing answers at that port" in device.told[0]
 
 
-def test_a_clock_that_is_years_ahead_is_named_as_the_reason(tmp_path: Path, run: Path) -> None:
+def test_a_clock_that_is_years_ahead_is_reported_as_the_reason(tmp_path: Path, run: Path) -> None:
     """To such a device every certificate looks expired. The test uses one that really is."""
     authority, key = Authority.open(tmp_path, "test"), private_key(tmp_path / "server.key")
     (tmp_path / "server.crt").write_bytes(authority.server(key.public_key(), [HOST], now=1e9))
@@ -125,7 +125,7 @@ def test_a_clock_that_is_years_ahead_is_named_as_the_reason(tmp_path: Path, run:
     assert "its certificate has expired, by this device's clock; set the clock" in device.told[0]
 
 
-def test_who_lost_its_membership_joins_again_with_a_new_token(tmp_path: Path, run: Path) -> None:
+def test_a_device_that_lost_its_membership_rejoins_with_a_new_token(tmp_path: Path, run: Path) -> None:
     with serving(door(JOINED, JOINED, JOINED)) as url:
         device = Joining(tmp_path, run, url)
         device.start()
@@ -161,7 +161,7 @@ def test_a_board_without_a_network_says_so_until_it_is_stopped(tmp_path: Path, r
     assert list(run.iterdir()) == []
 
 
-def test_where_only_a_person_can_help_the_line_stays_and_systemd_starts_it_no_more(
+def test_if_only_the_user_can_help_the_line_stays_and_systemd_does_not_restart_it(
     tmp_path: Path, run: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with serving(door((403, PROBLEM))) as url:
@@ -195,7 +195,7 @@ def test_the_console_shows_each_line_and_the_led_blinks_until_the_wait_is_over(t
     assert console.getvalue() == "bitfleet: pi-1 waits for  [2Japproval\nbitfleet: pi-1 waits for the broker\n"
 
 
-def test_a_board_without_an_led_and_a_file_that_is_a_link_are_no_trouble(tmp_path: Path) -> None:
+def test_a_board_without_an_led_and_a_file_that_is_a_link_cause_no_error(tmp_path: Path) -> None:
     """It runs as under systemd: standalone, with only the standard library."""
     (tmp_path / FILE).symlink_to("/etc/passwd")
     command = [sys.executable, "-I", "-S", "edge/first_boot/beacon.py", tmp_path / FILE]

@@ -55,7 +55,7 @@ def test_b_bits_store_2_to_the_b_levels(bits: int) -> None:
 @pytest.mark.parametrize(
     ("offset", "zero"), [(0.0, 0), (-1.5, 3), (-1.25, 2), (-1.75, 4), (-100.0, 7), (3.0, 0), (-3e38, 7)]
 )
-def test_a_learned_offset_gives_the_zero_its_formula_says(offset: float, zero: int) -> None:
+def test_a_learned_offset_gives_the_zero_of_its_formula(offset: float, zero: int) -> None:
     """z = clip(rint(−β / 0.5), 0, 7): 2.5 rounds to 2 and 3.5 to 4."""
     assert arithmetic.offset_zero(np.float32(0.5), 3, np.float32(offset)) == zero
 
@@ -78,7 +78,7 @@ def test_one_signed_bit_is_a_step_up_or_down_and_pads_down() -> None:
 
 
 @pytest.mark.parametrize("name", ["W4A32", "W1A32", "W16A8", "W8A32", "W32A8", "W16A4"])
-def test_precisions_that_are_not_written_are_refused_by_name(name: str) -> None:
+def test_unsupported_precisions_are_rejected_by_name(name: str) -> None:
     with pytest.raises(ExportError, match=f"precision {name}: the exporter writes fp32 and W1 to W8 with A1, A2"):
         arithmetic.require_supported(Precision.parse(name))
 

@@ -86,14 +86,14 @@ def test_two_hundred_jobs_of_five_precisions_are_five_exports(monkeypatch: pytes
     ]
 
 
-def test_processes_make_what_this_one_makes(tmp_path: Path) -> None:
+def test_worker_processes_make_the_same_files_as_this_one(tmp_path: Path) -> None:
     jobs = [job(name) for name in FIVE[1:]]
     alone, together = export_all(jobs, workers=1), export_all(jobs, workers=2, cache=Cache(tmp_path / "cache"))
     assert [exported(each).model for each in together] == [exported(each).model for each in alone]
     assert sorted(path.name for path in (tmp_path / "cache").iterdir()) == sorted(each.key() for each in jobs)
 
 
-def test_a_job_that_fails_names_its_precision_and_takes_no_other_with_it() -> None:
+def test_a_failing_job_reports_its_precision_and_affects_no_other() -> None:
     broken = job("W4A8")
     broken.tensors["classifier.bias"][:] = np.nan
     first, failure, last = export_all([job("W8A8"), broken, job("W1A8")], workers=2)
@@ -103,7 +103,7 @@ def test_a_job_that_fails_names_its_precision_and_takes_no_other_with_it() -> No
     assert str(failure) == "W4A8: tensor classifier.bias: 3 of 3 values are NaN or infinite"
 
 
-def test_a_killed_process_costs_the_job_that_killed_it_and_no_other() -> None:
+def test_a_killed_process_loses_only_the_job_that_killed_it() -> None:
     parsed = Precision.parse("W4A8")
     deadly = Deadly(SMALL, parsed, random_tensors(SMALL, parsed), PICTURES, None, {})
     outcomes = export_all([job("W8A8"), deadly, job("W2A8"), job("W1A8")], workers=2)
@@ -117,7 +117,7 @@ def test_a_pool_ends_although_a_large_job_was_on_its_way_to_a_dead_worker() -> N
         assert [type(future.exception()) for future in futures] == [BrokenProcessPool] * 2
 
 
-def test_who_is_interrupted_does_not_wait_for_what_is_under_way() -> None:
+def test_an_interruption_does_not_wait_for_running_jobs() -> None:
     def interrupt(done: int, total: int) -> None:
         if done:
             raise KeyboardInterrupt
@@ -144,12 +144,12 @@ def test_who_is_interrupted_does_not_wait_for_what_is_under_way() -> None:
         {"architecture": resnet18(width=0.0625, input_shape=(1, 8, 8), classes=4)},
     ],
 )
-def test_whatever_decides_the_bytes_is_in_the_key(change: dict[str, Any]) -> None:
+def test_everything_that_affects_the_bytes_is_in_the_key(change: dict[str, Any]) -> None:
     assert job("W4A8").key() == job("W4A8").key()
     assert job("W4A8").key() != replace(job("W4A8"), **change).key()
 
 
-def test_what_the_cache_holds_is_not_made_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cached_exports_are_not_made_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     labelled = job("W4A8", labels_N=np.array([0, 1, 2, 0]))
     made = counted(monkeypatch)
     (first,), (second,) = (export_all([labelled], cache=Cache(tmp_path)) for _ in range(2))
@@ -190,7 +190,7 @@ def test_a_damaged_entry_is_made_again(
 
 @given(st.binary(max_size=200))
 @settings(max_examples=200, suppress_health_check=[HealthCheck.function_scoped_fixture])
-def test_any_bytes_under_a_key_are_an_export_or_none(tmp_path: Path, body: bytes) -> None:
+def test_any_bytes_under_a_key_are_an_export_or_ignored(tmp_path: Path, body: bytes) -> None:
     key = "ab" * 32
     for entry in (body, sha256(key.encode() + body).digest() + body):
         (tmp_path / key).write_bytes(entry)
@@ -221,7 +221,9 @@ if __name__ == "__main__":
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
-def test_an_interrupted_batch_ends_at_once_and_leaves_whole_entries(tmp_path: Path, number: signal.Signals) -> None:
+def test_an_interrupted_batch_ends_immediately_and_leaves_complete_entries(
+    tmp_path: Path, number: signal.Signals
+) -> None:
     (tmp_path / "program.py").write_text(INTERRUPTED)
     cache = tmp_path / "cache"
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}

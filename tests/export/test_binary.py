@@ -77,21 +77,21 @@ class TestContract:
 
 
 class TestWhatBecomesAnOperator:
-    def test_a_block_is_one(self, make_tensors: MakeTensors) -> None:
+    def test_a_block_becomes_one_operator(self, make_tensors: MakeTensors) -> None:
         network = NETWORKS["binary18"]
         found = kinds(parse(to_onnx(network, W1A1, make_tensors(network, W1A1))))
         assert found["BinaryResidual"] == 16
         assert found["BinaryConv"] == found["PRelu"] == 0
         assert found["QLinearConv"] == 1 + 3  # stem and projections keep 8 bits
 
-    def test_convolutions_that_read_bits_are_one_each(self, make_tensors: MakeTensors) -> None:
+    def test_each_convolution_that_reads_bits_becomes_one_operator(self, make_tensors: MakeTensors) -> None:
         network = NETWORKS["resnet18"]
         found = kinds(parse(to_onnx(network, W1A1, make_tensors(network, W1A1))))
         assert found["BinaryConv"] == 16 + 3
         assert found["QLinearConv"] == 1
 
     @pytest.mark.parametrize("precision", ["W1A8", "W1A2", "W2A1", "W8A1"])
-    def test_more_bits_than_one_are_none(self, precision: str, make_tensors: MakeTensors) -> None:
+    def test_wider_convolutions_become_no_operator(self, precision: str, make_tensors: MakeTensors) -> None:
         network, wanted = NETWORKS["binary18"], Precision.parse(precision)
         model = parse(to_onnx(network, wanted, make_tensors(network, wanted)))
         assert not model.functions
@@ -100,7 +100,7 @@ class TestWhatBecomesAnOperator:
     @pytest.mark.parametrize(
         "network", [mobile(width=0.25, input_shape=SHAPE), binary18(width=0.125, input_shape=SHAPE, norm=Norm.GROUP)]
     )
-    def test_depthwise_and_group_normalised_ones_stay_what_they_are(
+    def test_depthwise_and_group_normalised_convolutions_stay_standard(
         self, network: Architecture, make_tensors: MakeTensors
     ) -> None:
         graph = integer_numbers(network, W1A1, make_tensors(network, W1A1))
@@ -124,7 +124,7 @@ class TestWhatBecomesAnOperator:
         shown = np.random.default_rng(2).integers(0, 256, (3, *SHAPE), dtype=np.uint8)
         assert check(to_onnx(network, W1A1, tensors), network, W1A1, tensors, shown).bit_equal
 
-    def test_of_two_that_are_added_one_is_the_others_shortcut(self, make_tensors: MakeTensors) -> None:
+    def test_of_two_added_convolutions_one_is_the_others_shortcut(self, make_tensors: MakeTensors) -> None:
         builder = Builder(SHAPE)
         x = builder.conv("stem", INPUT, 8, 3, relu=False, scale="stream", wide=True, pinned=True)
         narrow = builder.recode("narrow", x)
@@ -167,7 +167,7 @@ class TestTheFile:
         model = to_onnx(network, W1A1, make_tensors(network, W1A1))
         assert len(model) < 1.52e6
 
-    def test_a_function_that_is_not_ours_is_refused(self, make_tensors: MakeTensors, pictures: Pictures) -> None:
+    def test_a_function_that_is_not_ours_is_rejected(self, make_tensors: MakeTensors, pictures: Pictures) -> None:
         network = NETWORKS["binary18"]
         tensors = make_tensors(network, W1A1)
         model = parse(to_onnx(network, W1A1, tensors))
@@ -250,21 +250,21 @@ class TestRefused:
         with pytest.raises(ExportError, match=r"has to be constant|invalid"):
             ort.session(serialize(model))
 
-    def test_runtimes_that_it_was_not_tried_with(self) -> None:
+    def test_untested_runtimes(self) -> None:
         answers = {version: _binary.runs_with(version) for version in ("1.23.0", "1.32.3", "1.33.0", "2.1", "", "x.y")}
         assert answers == {"1.23.0": True, "1.32.3": True, "1.33.0": False, "2.1": False, "": False, "x.y": False}
         assert operators.operators("1.33.0").library is None
         assert "were not tested with ONNX Runtime 1.33.0" in operators.operators("1.33.0").note
         assert _binary.chosen() in operators.operators(onnxruntime.__version__).note
 
-    def test_paths_that_there_are_not(self) -> None:
+    def test_unknown_paths(self) -> None:
         with pytest.raises(ValueError, match="'abacus': expected one of paths"):
             _binary.choose("abacus")
         with pytest.raises(TypeError):
             _binary.choose(3)
 
 
-def test_the_reference_stores_what_no_model_shows(make_tensors: MakeTensors, pictures: Pictures) -> None:
+def test_the_reference_stores_values_that_no_model_exposes(make_tensors: MakeTensors, pictures: Pictures) -> None:
     """Absorbed layers are computed only by the reference, so they must not be constant."""
     network = NETWORKS["binary18"]
     stored = IntegerNetwork.of(network, W1A1, make_tensors(network, W1A1)).activations(pictures)

@@ -61,7 +61,7 @@ def folder(exported: Make, tmp_path: Path) -> Path:
     return tmp_path / "bundle"
 
 
-def test_an_export_says_inside_the_file_what_it_is(exported: Make, small: Architecture) -> None:
+def test_an_export_describes_itself_inside_the_file(exported: Make, small: Architecture) -> None:
     made = exported({"round": "3", "base": "ab12", "moments": "W1A8"})
     told = read_metadata(onnx.load_from_string(made.model))
     assert told == made.metadata
@@ -118,7 +118,7 @@ def test_every_class_is_rated(exported: Make, digits: Digits) -> None:
     assert sum(named for named, _ in counts) / 20 == made.accuracy
 
 
-def test_labels_of_no_class_are_wrong_and_of_no_class(make_tensors: MakeTensors, digits: Digits) -> None:
+def test_labels_outside_the_classes_count_as_wrong_and_for_no_class(make_tensors: MakeTensors, digits: Digits) -> None:
     network = resnet18(width=0.0625, input_shape=(1, 32, 32), classes=3)
     labels_N = np.array([-1, 3, 2, 1])
     tensors = make_tensors(network, W1A8)
@@ -128,7 +128,7 @@ def test_labels_of_no_class_are_wrong_and_of_no_class(make_tensors: MakeTensors,
     assert made.accuracy <= 0.5
 
 
-def test_of_very_many_classes_only_all_together_are_rated(make_tensors: MakeTensors, digits: Digits) -> None:
+def test_with_very_many_classes_only_the_total_is_rated(make_tensors: MakeTensors, digits: Digits) -> None:
     network = resnet18(width=0.0625, input_shape=(1, 32, 32), classes=MAX_CLASSES_TOLD + 1)
     tensors = make_tensors(network, W1A8)
     made = export_model(network, W1A8, tensors, pictures_NCHW=digits[0][:4], labels_N=digits[1][:4], metadata={})
@@ -148,17 +148,17 @@ def test_the_same_export_has_the_same_digest(exported: Make) -> None:
     assert exported().digest == exported().digest
 
 
-def test_labels_for_other_pictures_are_refused(exported: Make) -> None:
+def test_labels_for_other_pictures_are_rejected(exported: Make) -> None:
     with pytest.raises(ExportError, match=r"labels have shape \[19\]: expected one per picture, 20"):
         exported(labels=19)
 
 
-def test_metadata_cannot_overwrite_what_the_exporter_says(exported: Make) -> None:
+def test_metadata_cannot_overwrite_the_exporters_fields(exported: Make) -> None:
     with pytest.raises(ExportError, match="metadata key 'precision' is set by the exporter"):
         exported({"precision": "W8A8"})
 
 
-def test_a_bundle_comes_back_as_it_was_written(folder: Path, exported: Make) -> None:
+def test_a_bundle_survives_a_round_trip(folder: Path, exported: Make) -> None:
     bundle = read_bundle(folder, KEY.public.verify)
     assert bundle.model == exported({"round": "3"}).model
     assert bundle.manifest["metadata"]["round"] == "3"
@@ -166,14 +166,14 @@ def test_a_bundle_comes_back_as_it_was_written(folder: Path, exported: Make) -> 
     assert sorted(path.name for path in folder.iterdir()) == [CARD_FILE, MANIFEST_FILE, SIGNATURE_FILE, MODEL_FILE]
 
 
-def test_a_newer_bundle_takes_the_place_of_the_older(folder: Path, exported: Make) -> None:
+def test_a_newer_bundle_replaces_the_older(folder: Path, exported: Make) -> None:
     write_bundle(folder, exported({"round": "4"}), KEY.sign)
     assert read_bundle(folder, KEY.public.verify).manifest["metadata"]["round"] == "4"
     assert len(list(folder.iterdir())) == 4
 
 
 @pytest.mark.parametrize("name", [MODEL_FILE, MANIFEST_FILE, SIGNATURE_FILE])
-def test_a_missing_file_is_named(folder: Path, name: str) -> None:
+def test_a_missing_file_is_reported(folder: Path, name: str) -> None:
     (folder / name).unlink()
     with pytest.raises(BundleError, match=f"{name}: No such file"):
         read_bundle(folder, KEY.public.verify)
@@ -181,27 +181,27 @@ def test_a_missing_file_is_named(folder: Path, name: str) -> None:
 
 @pytest.mark.parametrize("name", [MODEL_FILE, MANIFEST_FILE, SIGNATURE_FILE])
 @pytest.mark.parametrize("damage", [lambda data: data[:-1], lambda data: data + b" ", lambda data: b"\0" + data[1:]])
-def test_a_damaged_file_is_refused(folder: Path, name: str, damage: Callable[[bytes], bytes]) -> None:
+def test_a_damaged_file_is_rejected(folder: Path, name: str, damage: Callable[[bytes], bytes]) -> None:
     path = folder / name
     path.write_bytes(damage(path.read_bytes()))
     with pytest.raises(BundleError, match=MODEL_FILE if name == MODEL_FILE else MANIFEST_FILE):
         read_bundle(folder, KEY.public.verify)
 
 
-def test_another_key_is_refused(folder: Path) -> None:
+def test_another_key_is_rejected(folder: Path) -> None:
     with pytest.raises(BundleError, match="signature does not match"):
         read_bundle(folder, SigningKey(bytes(32)).public.verify)
 
 
 @pytest.mark.parametrize("manifest", [b"", b"[]", b"{}", b'{"format": 1, "model": {}}', b"\xff"])
-def test_a_signed_file_that_is_no_manifest_is_refused(folder: Path, manifest: bytes) -> None:
+def test_a_signed_file_that_is_not_a_manifest_is_rejected(folder: Path, manifest: bytes) -> None:
     (folder / MANIFEST_FILE).write_bytes(manifest)
     (folder / SIGNATURE_FILE).write_bytes(KEY.sign(manifest))
     with pytest.raises(BundleError, match="not a manifest"):
         read_bundle(folder, KEY.public.verify)
 
 
-def test_a_newer_format_is_refused_by_number(folder: Path) -> None:
+def test_a_newer_format_is_rejected_by_number(folder: Path) -> None:
     manifest = json.dumps(json.loads((folder / MANIFEST_FILE).read_bytes()) | {"format": 2}).encode()
     (folder / MANIFEST_FILE).write_bytes(manifest)
     (folder / SIGNATURE_FILE).write_bytes(KEY.sign(manifest))

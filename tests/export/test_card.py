@@ -34,7 +34,7 @@ def bare() -> bytes:
     return to_onnx(SMALL, W4A8, random_tensors(SMALL, W4A8))
 
 
-def test_a_card_tells_what_the_model_is(small: Architecture, make_tensors: MakeTensors, digits: Digits) -> None:
+def test_a_card_describes_the_model(small: Architecture, make_tensors: MakeTensors, digits: Digits) -> None:
     made = export_model(
         small,
         W4A8,
@@ -64,7 +64,7 @@ def test_a_card_tells_what_the_model_is(small: Architecture, make_tensors: MakeT
     assert "defined in the file" not in text
 
 
-def test_operators_of_our_own_are_named(make_tensors: MakeTensors, digits: Digits) -> None:
+def test_our_own_operators_are_listed(make_tensors: MakeTensors, digits: Digits) -> None:
     network, precision = binary18(width=0.125, input_shape=(1, 32, 32)), Precision(1, 1)
     tensors = make_tensors(network, precision)
     text = card(export_model(network, precision, tensors, pictures_NCHW=digits[0][:2], metadata={}).model)
@@ -82,7 +82,7 @@ def test_operators_of_our_own_are_named(make_tensors: MakeTensors, digits: Digit
         ("W8A8", "none: steps and moments are borrowed from W8A8"),
     ],
 )
-def test_calibration_is_told(bare: bytes, moments: str, told: str) -> None:
+def test_calibration_is_mentioned(bare: bytes, moments: str, told: str) -> None:
     text = card(attach_metadata(bare, TOLD | {"moments": moments}))
     assert f"| calibration | {told} |" in text
 
@@ -94,7 +94,7 @@ def test_calibration_is_told(bare: bytes, moments: str, told: str) -> None:
     ),
     names=st.lists(st.text(max_size=300), max_size=3),
 )
-def test_foreign_words_stay_in_their_place(bare: bytes, facts: dict[str, str], names: list[str]) -> None:
+def test_untrusted_text_stays_in_its_place(bare: bytes, facts: dict[str, str], names: list[str]) -> None:
     ratings = {"accuracy": "0.5", "class_accuracy": " ".join(["1/2"] * SMALL.classes)}
     try:
         model = attach_metadata(bare, TOLD | facts | ratings | {"class_names": json.dumps(names)})
@@ -109,14 +109,14 @@ def test_foreign_words_stay_in_their_place(bare: bytes, facts: dict[str, str], n
     assert cells == usually
 
 
-def test_addresses_mentions_and_markup_are_no_links(bare: bytes) -> None:
+def test_addresses_mentions_and_markup_do_not_become_links(bare: bytes) -> None:
     text = card(attach_metadata(bare, TOLD | {"round": "#12 @ada", "fleet": "www.example.org", "version": "<b>1</b>"}))
     assert "| round | `#12 @ada` of fleet `www.example.org` |" in text
     assert "| exported by | bitfleet `<b>1</b>` |" in text
 
 
 @given(text=st.text(alphabet="0123456789/ x²\n", max_size=60))
-def test_any_text_is_counts_or_refused(text: str) -> None:
+def test_any_text_is_counts_or_rejected(text: str) -> None:
     try:
         counts = class_accuracy({"class_accuracy": text})
     except ExportError:
@@ -139,7 +139,7 @@ def test_any_text_is_counts_or_refused(text: str) -> None:
         ({"architecture": "toaster"}, "the model's metadata"),
     ],
 )
-def test_figures_that_are_none_are_refused(bare: bytes, facts: dict[str, str], told: str) -> None:
+def test_invalid_figures_are_rejected(bare: bytes, facts: dict[str, str], told: str) -> None:
     with pytest.raises(ExportError, match=told):
         card(attach_metadata(bare, TOLD | facts))
 

@@ -123,13 +123,13 @@ def test_another_networks_weights_are_found(
         check(serialize(model), small, W8A8, tensors, digits[0][:10])
 
 
-def test_operators_of_a_vendor_are_refused(model: ModelProto, checked: Check) -> None:
+def test_operators_of_a_vendor_are_rejected(model: ModelProto, checked: Check) -> None:
     model.opset_import.append(helper.make_opsetid("com.microsoft", 1))
     with pytest.raises(CheckFailed, match=r"com\.microsoft.*expected ai\.onnx 21 and at most"):
         checked(model)
 
 
-def test_constants_outside_the_file_are_refused(model: ModelProto, checked: Check) -> None:
+def test_constants_outside_the_file_are_rejected(model: ModelProto, checked: Check) -> None:
     stored = constant(model, "stem.conv.weight")
     stored.data_location = TensorProto.EXTERNAL
     stored.external_data.add(key="location", value="weights.bin")
@@ -137,20 +137,20 @@ def test_constants_outside_the_file_are_refused(model: ModelProto, checked: Chec
         checked(model)
 
 
-def test_another_input_shape_is_refused(model: ModelProto, checked: Check) -> None:
+def test_another_input_shape_is_rejected(model: ModelProto, checked: Check) -> None:
     model.graph.input[0].type.tensor_type.shape.dim[2].ClearField("dim_value")
     with pytest.raises(CheckFailed, match=r"expected pictures uint8\[N, 1, 32, 32\], logits float\[N, 10\]"):
         checked(model)
 
 
-def test_a_graph_that_is_no_valid_onnx_is_refused(model: ModelProto, checked: Check) -> None:
+def test_a_graph_that_is_not_valid_onnx_is_rejected(model: ModelProto, checked: Check) -> None:
     next(nodes_of(model, "QLinearConv")).op_type = "QLinearConvolution"
     with pytest.raises(CheckFailed, match="not a valid ONNX model"):
         checked(model)
 
 
 @pytest.mark.parametrize("kept", [0, 1, 100, 10_000])
-def test_a_truncated_file_is_refused(
+def test_a_truncated_file_is_rejected(
     kept: int, model: ModelProto, small: Architecture, make_tensors: MakeTensors, digits: Digits
 ) -> None:
     with pytest.raises(ExportError, match=f"{kept} bytes are not an ONNX file"):
@@ -161,7 +161,7 @@ def test_a_truncated_file_is_refused(
     "pictures",
     [np.zeros((0, 1, 32, 32), np.uint8), np.zeros((1, 1, 28, 28), np.uint8), np.zeros((1, 1, 32, 32), np.float32)],
 )
-def test_pictures_of_another_kind_are_refused(
+def test_pictures_of_another_kind_are_rejected(
     pictures: npt.NDArray[np.uint8], model: ModelProto, small: Architecture, make_tensors: MakeTensors
 ) -> None:
     with pytest.raises(ExportError, match=r"expected at least one of uint8\[N, 1, 32, 32\]"):
@@ -175,7 +175,7 @@ def test_metadata_comes_back_and_leaves_the_graph_alone(model: ModelProto) -> No
     assert read_metadata(model) == {}
 
 
-def test_metadata_that_is_no_string_is_refused_by_name(model: ModelProto) -> None:
+def test_metadata_that_is_not_a_string_is_rejected_by_name(model: ModelProto) -> None:
     with pytest.raises(ExportError, match="metadata round = 3: expected a string"):
         attach_metadata(serialize(model), {"round": 3})  # type: ignore[dict-item]
 
@@ -188,7 +188,7 @@ def smallest() -> tuple[bytes, Tensors]:
 
 @settings(max_examples=150, suppress_health_check=[HealthCheck.too_slow])
 @given(edits=st.lists(st.tuples(st.floats(0, 1, exclude_max=True), st.integers(0, 255)), min_size=1, max_size=3))
-def test_a_file_with_changed_bytes_passes_or_is_refused_and_never_crashes(
+def test_a_file_with_changed_bytes_passes_or_is_rejected_and_never_crashes(
     edits: list[tuple[float, int]], smallest: tuple[bytes, Tensors]
 ) -> None:
     model, tensors = smallest

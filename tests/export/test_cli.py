@@ -86,7 +86,7 @@ def test_a_model_is_written_checked_and_inspected(run: Run, weights: Write, npz:
     assert told["metadata"]["checked_on"] == "real"
 
 
-def test_a_person_sees_tables(run: Run, weights: Write, tmp_path: Path) -> None:
+def test_a_terminal_gets_tables(run: Run, weights: Write, tmp_path: Path) -> None:
     code, text, _ = run("model", "--weights", weights(), "--out", tmp_path / "w8.onnx")
     assert code == 0
     assert "64 synthetic pictures" in text
@@ -202,7 +202,7 @@ def test_bad_input_is_one_clear_line(run: Run, weights: Write, npz: Path, tmp_pa
     assert not out.exists()
 
 
-def test_a_model_from_elsewhere_is_refused(
+def test_a_model_from_elsewhere_is_rejected(
     run: Run, small: Architecture, make_tensors: MakeTensors, tmp_path: Path
 ) -> None:
     (tmp_path / "bare.onnx").write_bytes(to_onnx(small, W8A8, make_tensors(small, W8A8)))
@@ -211,7 +211,7 @@ def test_a_model_from_elsewhere_is_refused(
     assert "bare.onnx: the model has no bitfleet metadata" in err
 
 
-def test_an_update_is_no_model(run: Run, weights: Write, tmp_path: Path) -> None:
+def test_an_update_is_not_a_model(run: Run, weights: Write, tmp_path: Path) -> None:
     code, _, err = run("model", "--weights", weights(content=Content.DELTA), "--out", tmp_path / "a.onnx")
     assert code == 1
     assert "holds an update's differences: expected the weights of a whole model" in err
@@ -223,7 +223,7 @@ def test_float_weights_cannot_lend_activation_steps(run: Run, weights: Write, tm
     assert "weights are fp32 and hold no steps of 8-bit activations" in err
 
 
-def test_weights_that_are_not_finite_are_refused(run: Run, weights: Write, tmp_path: Path) -> None:
+def test_weights_that_are_not_finite_are_rejected(run: Run, weights: Write, tmp_path: Path) -> None:
     path = weights()
     data = bytearray(path.read_bytes())
     data[-4:] = np.float32(np.nan).tobytes()
@@ -233,7 +233,7 @@ def test_weights_that_are_not_finite_are_refused(run: Run, weights: Write, tmp_p
     assert err.count("\n") == 1
 
 
-def test_a_model_of_another_network_is_refused(
+def test_a_model_of_another_network_is_rejected(
     run: Run, weights: Write, make_tensors: MakeTensors, tmp_path: Path
 ) -> None:
     other = resnet18(width=0.0625, input_shape=(1, 32, 32), classes=7)
@@ -285,9 +285,7 @@ def several(network: Architecture, make_tensors: MakeTensors) -> Tensors:
     }
 
 
-def test_two_exports_are_compared_for_a_person_and_for_a_script(
-    run: Run, weights: Write, npz: Path, tmp_path: Path
-) -> None:
+def test_two_exports_are_compared_as_text_and_as_json(run: Run, weights: Write, npz: Path, tmp_path: Path) -> None:
     files = [tmp_path / f"{name}.onnx" for name in ("w8", "w4")]
     for file, precision in zip(files, ("W8A8", "W4A8"), strict=True):
         assert run("model", "--weights", weights(), "--precision", precision, "--out", file)[0] == 0
@@ -353,7 +351,7 @@ def test_several_precisions_do_not_fit_in_one_file(run: Run, weights: Write, tmp
 
 
 @pytest.mark.usefixtures("_one_process")
-def test_a_precision_that_fails_is_named_and_the_others_are_written(
+def test_a_precision_that_fails_is_reported_and_the_others_are_written(
     run: Run, weights: Write, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def differ(job: ExportJob) -> Export:

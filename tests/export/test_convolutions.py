@@ -68,7 +68,7 @@ def test_kernels_and_reference_agree(name: str, precision: str, path: str, make_
     assert check(model, network, wanted, tensors, shown).bit_equal, path
 
 
-def test_what_stands_around_a_convolution_is_computed_with_it(make_tensors: MakeTensors) -> None:
+def test_neighbouring_operators_are_fused_into_a_convolution(make_tensors: MakeTensors) -> None:
     """This works even with a file from an earlier version."""
     network, wanted = NETWORKS["resnet18"], Precision(2, 4)
     model = onnx.load_from_string(fused(to_onnx(network, wanted, make_tensors(network, wanted))))
@@ -78,7 +78,7 @@ def test_what_stands_around_a_convolution_is_computed_with_it(make_tensors: Make
     assert not found.keys() & {"QLinearConv", "Clip", "DequantizeLinear", "Gather"}
 
 
-def test_results_within_a_model_can_be_asked_for(make_tensors: MakeTensors) -> None:
+def test_intermediate_results_can_be_requested(make_tensors: MakeTensors) -> None:
     """`check` does this to find the layer that differs."""
     network, wanted = NETWORKS["resnet18"], Precision(4, 4)
     file = onnx.load_from_string(to_onnx(network, wanted, make_tensors(network, wanted)))
@@ -170,7 +170,7 @@ def test_narrow_convolutions_are_left_to_onnx_runtime_and_change_no_bit(
     ("precision", "faster"),
     [("W8A8", [32, 56, 64, 128]), ("W5A8", [32, 56, 64, 128]), ("W4A8", [20, 32, 36, 56, 64, 128]), ("fp32", [])],
 )
-def test_few_bits_are_worth_it_for_fewer_outputs(precision: str, faster: list[int]) -> None:
+def test_with_few_bits_our_kernels_pay_off_for_fewer_outputs(precision: str, faster: list[int]) -> None:
     outputs = (16, 20, 32, 36, 56, 64, 128)
     assert [each for each in outputs if is_faster("avx2", Precision.parse(precision), each)] == faster
 
@@ -196,12 +196,12 @@ def test_a_damaged_file_is_left_to_onnx_runtime(make_tensors: MakeTensors) -> No
     assert not any(are_ours(model[:end]) for end in range(len(model) - 1, 0, -997))
 
 
-def test_plain_kernels_can_be_asked_for(monkeypatch: pytest.MonkeyPatch, make_tensors: MakeTensors) -> None:
+def test_plain_kernels_can_be_requested(monkeypatch: pytest.MonkeyPatch, make_tensors: MakeTensors) -> None:
     monkeypatch.setenv("BITFLEET_KERNEL", "plain")
     network, wanted = NETWORKS["cnn4"], Precision(1, 8)
     assert not are_ours(to_onnx(network, wanted, make_tensors(network, wanted)))
 
 
-def test_a_path_that_is_not_there_is_named() -> None:
+def test_an_unknown_path_is_reported() -> None:
     with pytest.raises(ValueError, match="path 'abacus': expected one of paths"):
         _quantized.choose("abacus")

@@ -26,7 +26,7 @@ def described(make_tensors: MakeTensors) -> Describe:
     return make
 
 
-def test_rows_tell_weights_activations_and_operations(described: Describe) -> None:
+def test_rows_list_weights_activations_and_operations(described: Describe) -> None:
     network = resnet18(width=0.0625, input_shape=(1, 16, 16))
     rows = {row.name: row for row in described(network, "W4A3").rows}
     stem, narrowed, conv, add = (rows[name] for name in ("stem.conv", "layer1.0.in", "layer1.0.conv1", "layer1.0.add"))
@@ -39,13 +39,13 @@ def test_rows_tell_weights_activations_and_operations(described: Describe) -> No
     assert weight_bytes < conv.stored_bytes <= weight_bytes + 8 * 4 + 4  # scale and bias per channel, one step
 
 
-def test_rows_that_do_nothing_are_not_there(described: Describe) -> None:
+def test_rows_that_do_nothing_are_omitted(described: Describe) -> None:
     network = resnet18(width=0.0625, input_shape=(1, 16, 16))
     assert "recode" not in {row.kind for row in described(network, "W4A8").rows}
 
 
 @pytest.mark.parametrize("name", ["fp32", "W8A8", "W4A4", "W1A1"])
-def test_the_total_is_the_energy_models(name: str, described: Describe) -> None:
+def test_the_total_matches_the_energy_model(name: str, described: Describe) -> None:
     network = binary18(width=0.0625, input_shape=(1, 16, 16))
     description = described(network, name)
     assert description.bops == sum(row.bops for row in description.rows) == bops(network, Precision.parse(name))

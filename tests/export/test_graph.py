@@ -74,7 +74,7 @@ def test_one_bit_streams_have_thresholds_and_wider_ones_a_zero(make_tensors: Mak
         ("stem.conv.weight_log_step", np.full(4, 26, np.float32), "holds 26: expected log steps within ±25"),
     ],
 )
-def test_an_unusable_tensor_is_named_with_what_was_expected(
+def test_an_unusable_tensor_is_reported_with_what_was_expected(
     small: Architecture, make_tensors: MakeTensors, name: str, value: Any, message: str
 ) -> None:
     tensors = make_tensors(small, W8A8)

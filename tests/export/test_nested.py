@@ -49,7 +49,7 @@ def write(make_tensors: MakeTensors) -> Write:
         for norm, names in zip(("", ",norm=group"), (WIDTHS, MIXED) if number % 2 else (MIXED, WIDTHS), strict=True)
     ],
 )
-def test_what_is_cut_out_is_the_export(family: str, variant: str, names: str, make_tensors: MakeTensors) -> None:
+def test_an_extracted_model_equals_the_export(family: str, variant: str, names: str, make_tensors: MakeTensors) -> None:
     network = parse(f"{family}:width=0.0625{usual_stem(family)},input=1x16x16,classes=10{variant},codes=nested")
     models = exported(make_tensors, network, names)
     nested = Nested.parse(write_nested(network, lambda p: make_tensors(network, p), models))
@@ -68,7 +68,7 @@ def test_it_is_at_most_a_tenth_larger_than_the_8_bit_model(network: Architecture
     assert len(nested) <= 1.1 * len(models[Precision(8, 8)])
 
 
-def test_a_width_it_does_not_hold_is_refused_by_name(write: Write) -> None:
+def test_a_width_it_does_not_hold_is_rejected_by_name(write: Write) -> None:
     nested = Nested.parse(write(SMALL, "W8A8+W2A8"))
     with pytest.raises(ProtocolError, match=r"precision W4A8: the nested file holds W8A8\+W2A8"):
         nested.cut(Precision(4, 8))
@@ -83,14 +83,14 @@ def test_a_width_it_does_not_hold_is_refused_by_name(write: Write) -> None:
         (SMALL, "W16A8", "precision W16A8: a nested file holds integer precisions"),
     ],
 )
-def test_what_cannot_be_nested_is_refused(
+def test_models_that_cannot_be_nested_are_rejected(
     network: Architecture, names: str, message: str, make_tensors: MakeTensors
 ) -> None:
     with pytest.raises(ProtocolError, match=message):
         write_nested(network, lambda p: make_tensors(network, p), dict.fromkeys(parse_several(names), b""))
 
 
-def test_precisions_of_two_models_are_refused(make_tensors: MakeTensors) -> None:
+def test_precisions_of_two_models_are_rejected(make_tensors: MakeTensors) -> None:
     def tensors_of(precision: Precision) -> Tensors:
         tensors = make_tensors(SMALL, precision)
         tensors["conv2.weight"][0] *= precision.weight_bits - 5
@@ -111,13 +111,13 @@ def tiny(make_tensors: MakeTensors) -> bytes:
     return written(make_tensors, SMALL, "W8A8+W1A1")
 
 
-def test_strict_prefixes_are_refused(tiny: bytes) -> None:
+def test_strict_prefixes_are_rejected(tiny: bytes) -> None:
     for length in [*range(200), *range(200, len(tiny), 13)]:
         with pytest.raises(RemoteProtocolError):
             Nested.parse(tiny[:length])
 
 
-def test_anything_after_the_end_is_refused(tiny: bytes) -> None:
+def test_anything_after_the_end_is_rejected(tiny: bytes) -> None:
     with pytest.raises(RemoteProtocolError, match="1 bytes left over"):
         Nested.parse(tiny + b"\0")
 
@@ -140,7 +140,7 @@ def closed(head: bytes, *streams: bytes) -> bytes:
     return head + b"".join(struct.pack("<I", len(each)) + each for each in packed)
 
 
-def test_streams_cut_short_or_too_long_are_refused(tiny: bytes) -> None:
+def test_streams_cut_short_or_too_long_are_rejected(tiny: bytes) -> None:
     head, codes, rests = opened(tiny)
     assert Nested.parse(closed(head, codes, rests)).architecture == SMALL
     for cut in (*range(0, len(codes), 97), len(codes) - 1):
@@ -154,7 +154,7 @@ def test_streams_cut_short_or_too_long_are_refused(tiny: bytes) -> None:
             Nested.parse(closed(head, *longer))
 
 
-def test_weights_are_there_once(tiny: bytes) -> None:
+def test_weights_are_stored_once(tiny: bytes) -> None:
     """Otherwise a small file could demand a lot of memory. Here the first run of the first file is listed twice."""
     nested = Nested.parse(tiny)
     rest = nested.rests[Precision(8, 8)]
@@ -165,7 +165,7 @@ def test_weights_are_there_once(tiny: bytes) -> None:
         Nested.parse(damaged)
 
 
-def test_streams_that_swell_take_memory_for_their_table_only(tiny: bytes) -> None:
+def test_streams_that_expand_use_memory_only_for_their_table(tiny: bytes) -> None:
     head, codes, _ = opened(tiny)
     for bomb in (closed(head, bytes(20_000_000), b""), closed(head, codes, bytes(20_000_000))):
 
@@ -178,7 +178,7 @@ def test_streams_that_swell_take_memory_for_their_table_only(tiny: bytes) -> Non
 
 @settings(max_examples=60)
 @given(edits=st.lists(st.tuples(st.floats(0, 1, exclude_max=True), st.integers(0, 255)), min_size=1, max_size=4))
-def test_streams_with_changed_bytes_pass_or_are_refused(edits: list[tuple[float, int]], data: bytes) -> None:
+def test_streams_with_changed_bytes_pass_or_are_rejected(edits: list[tuple[float, int]], data: bytes) -> None:
     head, codes, rests = opened(data)
     for number, (place, value) in enumerate(edits):
         stream = (codes, rests)[number % 2]
@@ -189,7 +189,7 @@ def test_streams_with_changed_bytes_pass_or_are_refused(edits: list[tuple[float,
 
 @settings(max_examples=200)
 @given(edits=st.lists(st.tuples(st.integers(0, 120), st.integers(0, 255)), min_size=1, max_size=3))
-def test_a_changed_head_passes_or_is_refused(edits: list[tuple[int, int]], tiny: bytes) -> None:
+def test_a_changed_head_passes_or_is_rejected(edits: list[tuple[int, int]], tiny: bytes) -> None:
     damaged = bytearray(tiny)
     for place, value in edits:
         damaged[place] = value
@@ -198,6 +198,6 @@ def test_a_changed_head_passes_or_is_refused(edits: list[tuple[int, int]], tiny:
 
 
 @given(noise=st.binary(max_size=200))
-def test_noise_is_refused(noise: bytes) -> None:
+def test_noise_is_rejected(noise: bytes) -> None:
     with pytest.raises(RemoteProtocolError):
         Nested.parse(b"BFN\2" + noise)

@@ -48,7 +48,7 @@ def test_a_session_has_one_thread_that_does_not_spin(small: Architecture, make_t
 
 
 @pytest.mark.parametrize("data", [b"", b"not a model", bytes(64)])
-def test_bytes_that_are_no_model_are_refused_in_one_line(data: bytes) -> None:
+def test_bytes_that_are_not_a_model_are_rejected_in_one_line(data: bytes) -> None:
     with pytest.raises(ExportError, match="ONNX Runtime rejects the model") as raised:
         ort.session(data)
     assert "\n" not in str(raised.value)

@@ -84,7 +84,7 @@ def test_case_1_a_float_layer_multiplies_its_weights(
     assert np.allclose(node.bias_O, tensors["conv.beta"] - tensors["conv.mean"] * gain, rtol=1e-5)
 
 
-def test_case_1_a_float_layer_that_overflows_is_named(
+def test_case_1_a_float_layer_that_overflows_is_reported(
     one_convolution: Callable[..., Architecture], make_tensors: MakeTensors
 ) -> None:
     network = one_convolution()
@@ -187,7 +187,7 @@ def test_standardized_weights_are_exported_at_fp32_too(make_tensors: MakeTensors
     assert np.array_equal(latent(network, tensors).nodes["classifier"].weight_OX, tensors["classifier.weight"])
 
 
-def test_a_scale_that_leaves_float32_is_named_with_its_channel(coded: MakeCoded) -> None:
+def test_a_scale_that_leaves_float32_is_reported_with_its_channel(coded: MakeCoded) -> None:
     with pytest.raises(ExportError, match="layer conv, channel 0: input step · weight scale / output step is inf"):
         fold_integer(coded(gamma=3e38, variance=0.0))
 

@@ -78,21 +78,21 @@ def test_the_aggregator_sees_what_a_device_sees(tmp_path: Path, write: Write, ne
     assert held_out.labels_N.tolist() == device.labels_N.tolist()
 
 
-def test_of_a_published_set_the_part_that_nobody_trains_on_is_taken(tmp_path: Path) -> None:
+def test_the_test_part_of_a_published_set_is_used(tmp_path: Path) -> None:
     idx(tmp_path, "train")
     idx(tmp_path, "t10k", PICTURES_NHWC[..., 1])
     first = load_pictures(tmp_path, GREY).pictures_NCHW
     assert (first == load_pictures(archive(PICTURES_NHWC[..., 1])(tmp_path), GREY).pictures_NCHW).all()
 
 
-def test_folders_that_are_not_the_networks_classes_are_named(tmp_path: Path) -> None:
+def test_folders_that_are_not_the_networks_classes_are_reported(tmp_path: Path) -> None:
     source = class_folders("cat", "dog")(tmp_path)
     assert load_pictures(source, NETWORK).labels_N is None
     with pytest.raises(ConfigError, match=r"^holdout .*: expected a folder for each of the network's 3 classes"):
         load_hold_out(source, NETWORK)
 
 
-def test_labels_that_the_network_does_not_have_are_named(tmp_path: Path) -> None:
+def test_labels_that_the_network_does_not_have_are_reported(tmp_path: Path) -> None:
     np.savez(tmp_path / "test.npz", pictures=PICTURES_NHWC, labels=LABELS_N + 1)
     with pytest.raises(ConfigError, match=r"test.npz: labels from 1 to 3, expected 0 to 2"):
         load_hold_out(tmp_path / "test.npz", NETWORK)

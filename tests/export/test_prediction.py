@@ -57,13 +57,13 @@ def test_a_document_is_read_for_one_picture() -> None:
     ]
 
 
-def test_modelled_energy_of_a_document_is_not_taken_for_measured() -> None:
+def test_modelled_energy_of_a_document_is_not_treated_as_measured() -> None:
     (read,) = read_measured(written(document(measured([2.0]))))
     assert (read.latency_ms, read.energy_mj) == (2.0, None)
     assert predict(read.architecture, W8A8, [read]).energy_mj.source is Source.MODELLED
 
 
-def test_without_a_measurement_energy_is_the_models_and_latency_unknown() -> None:
+def test_without_a_measurement_energy_is_modelled_and_latency_unknown() -> None:
     found = predict(SMALL, W4A8)
     assert found.latency_ms is None
     assert (found.energy_mj.value, found.energy_mj.source) == (inference_energy(SMALL, W4A8).total_mj, "modelled")
@@ -123,7 +123,7 @@ def test_inspect_tells_what_a_device_measured(run: Run, tmp_path: Path) -> None:
     assert "unknown without --measured" in run("inspect", file)[1]
 
 
-def test_what_compares_with_nothing_is_one_line(run: Run, tmp_path: Path) -> None:
+def test_a_document_with_nothing_comparable_is_one_line(run: Run, tmp_path: Path) -> None:
     (tmp_path / "w8.onnx").write_bytes(model(W8A8))
     (tmp_path / "run.json").write_bytes(written(document(measured([1.0], architecture=cnn4().spec, precision="fp32"))))
     code, _, err = run("inspect", tmp_path / "w8.onnx", "--measured", tmp_path / "run.json")
@@ -149,7 +149,7 @@ def test_what_compares_with_nothing_is_one_line(run: Run, tmp_path: Path) -> Non
         (["subjects", 0, "latency", "p50_ms"], "fast", "p50_ms is 'fast': expected"),
     ],
 )
-def test_a_value_that_is_none_is_named_with_its_place(where: list[Any], value: object, told: str) -> None:
+def test_an_invalid_value_is_reported_with_its_place(where: list[Any], value: object, told: str) -> None:
     whole = json.loads(written(document(measured([1.0]))))
     holder = whole
     for step in where[:-1]:
@@ -169,7 +169,7 @@ JSON = st.recursive(
 
 
 @given(data=st.data())
-def test_any_value_in_any_place_is_read_or_refused(data: st.DataObject) -> None:
+def test_any_value_in_any_place_is_read_or_rejected(data: st.DataObject) -> None:
     whole = json.loads(written(document(metered(measured([1.0]), 2.0))))
     holder: Any = whole
     while True:
@@ -189,6 +189,6 @@ def test_any_value_in_any_place_is_read_or_refused(data: st.DataObject) -> None:
 
 
 @given(st.binary(max_size=60))
-def test_any_bytes_are_a_document_or_refused(raw: bytes) -> None:
+def test_any_bytes_are_a_document_or_rejected(raw: bytes) -> None:
     with pytest.raises(ExportError):
         read_measured(raw)

@@ -31,7 +31,7 @@ def looped_sums(layer: Layer, x_CHW: Values, codes_OIKK: Values) -> Values:
 
 
 @pytest.mark.parametrize("stem", ["3x3", "7x7"])
-def test_every_layer_is_what_the_loops_say(stem: str, make_tensors: MakeTensors) -> None:
+def test_every_layer_matches_the_loops(stem: str, make_tensors: MakeTensors) -> None:
     architecture = resnet18(width=0.0625, stem=stem, input_shape=(2, 16, 16), classes=3)
     tensors = make_tensors(architecture, W8A8)
     picture = np.random.default_rng(0).integers(0, 256, (1, 2, 16, 16), dtype=np.uint8)

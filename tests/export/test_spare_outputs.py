@@ -78,7 +78,7 @@ def test_outputs_that_may_be_the_answer_need_a_name(
         make(names=names, bias=bias)
 
 
-def test_their_bias_is_no_measure_for_other_logits(
+def test_their_bias_does_not_set_the_tolerance_for_other_logits(
     make: Callable[..., bytes], monkeypatch: pytest.MonkeyPatch, digits: Digits
 ) -> None:
     one, other = make(FP32), make(FP32, bias=-1e6)

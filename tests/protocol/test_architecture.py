@@ -69,7 +69,7 @@ def test_a_spec_names_the_network_it_came_from(width: float) -> None:
         ("resnet18:width=1,stem=3x3,input=3x32x32,classes=10\n", Malformed),
     ],
 )
-def test_a_bad_spec_is_refused_with_its_value(spec: str, error: type[RemoteProtocolError]) -> None:
+def test_a_bad_spec_is_rejected_with_its_value(spec: str, error: type[RemoteProtocolError]) -> None:
     """BF-060, BF-041."""
     with pytest.raises(error):
         parse(spec)
@@ -110,7 +110,7 @@ def test_the_parameter_count_is_the_size_of_the_trained_tensors() -> None:
     assert sum(int(np.prod(s.shape)) for s in network.tensors(FP32) if s.role in trained) == network.parameters
 
 
-def test_the_digest_of_a_table_tells_any_two_apart_and_never_moves() -> None:
+def test_the_digest_of_a_table_is_unique_and_never_changes() -> None:
     """BF-068: a device of another release compares the digest with its own, so its value is part of the protocol."""
     networks = [
         resnet18(),

@@ -14,7 +14,7 @@ def test_an_upload_by_hand():
     assert Channel().up_mj(1000, 0.5) == pytest.approx(1e3 * 8000 * 0.2 / rate_bps)
 
 
-def test_farther_is_dearer_and_a_broadcast_goes_at_the_rate_of_the_farthest():
+def test_distance_costs_more_and_a_broadcast_uses_the_rate_of_the_farthest():
     channel = Channel()
     assert channel.up_mj(1, 0.5) > channel.up_mj(1, 0.25)
     assert channel.down_mj(1, [0.1, 0.5, 0.2]) == channel.down_mj(1, [0.5])
@@ -29,6 +29,6 @@ def test_halving_the_bandwidth_changes_the_rate_as_the_formula_says():
     assert wide.up_bps(0.3) == pytest.approx(2e6 * log2(1 + snr / 2))
 
 
-def test_a_distance_of_nothing_is_refused():
+def test_a_distance_of_zero_is_rejected():
     with pytest.raises(ValueError, match=r"distance 0 km: expected above 0"):
         Channel().up_mj(1, 0)

@@ -34,13 +34,13 @@ def test_a_bitmap_by_hand() -> None:
 
 
 @pytest.mark.parametrize("bitmap", [b"", b"\x00", b"\x00\x04", b"\x00\x00\x00"])
-def test_a_bitmap_of_the_wrong_length_or_with_bits_past_the_end_is_refused(bitmap: bytes) -> None:
+def test_a_bitmap_of_the_wrong_length_or_with_bits_past_the_end_is_rejected(bitmap: bytes) -> None:
     """BF-032."""
     with pytest.raises(Malformed):
         list(from_bitmap(bitmap, 10))
 
 
-def test_the_missing_are_asked_for() -> None:
+def test_missing_chunks_are_requested() -> None:
     """BF-032."""
     assembly = Assembly(25, 10, b"")
     assembly.add(1, b"x" * 10)
@@ -48,7 +48,7 @@ def test_the_missing_are_asked_for() -> None:
 
 
 @pytest.mark.parametrize(("number", "size"), [(0, 9), (0, 11), (2, 10), (3, 5), (-1, 10)])
-def test_a_chunk_of_wrong_size_or_number_is_refused(number: int, size: int) -> None:
+def test_a_chunk_of_wrong_size_or_number_is_rejected(number: int, size: int) -> None:
     """BF-033."""
     with pytest.raises(Malformed):
         Assembly(25, 10, b"").add(number, b"x" * size)
@@ -69,12 +69,12 @@ def test_a_wrong_digest_forgets_every_chunk() -> None:
 @pytest.mark.parametrize(
     ("payload_bytes", "chunk_bytes"), [(0, 10), (10, 0), (MAX_PAYLOAD_BYTES + 1, 1 << 20), (MAX_CHUNKS + 1, 1)]
 )
-def test_sizes_out_of_bounds_are_refused_before_anything_is_kept(payload_bytes: int, chunk_bytes: int) -> None:
+def test_sizes_out_of_bounds_are_rejected_before_anything_is_kept(payload_bytes: int, chunk_bytes: int) -> None:
     """BF-030."""
     with pytest.raises(Malformed):
         chunk_count(payload_bytes, chunk_bytes)
 
 
-def test_asking_for_a_chunk_that_is_not_there_is_our_fault() -> None:
+def test_requesting_a_chunk_that_does_not_exist_is_our_fault() -> None:
     with pytest.raises(LocalProtocolError):
         to_bitmap([10], 10)

@@ -22,7 +22,7 @@ def test_a_name_that_is_not_utf_8_finds_its_class() -> None:
         (("1", "2", "3"), ("0", "1", "2"), "numbered 1 to 3 here and 0 to 2 in the fleet"),
     ],
 )
-def test_what_is_not_certain_is_asked(found: tuple[str, ...], fleet: tuple[str, ...], asked: str) -> None:
+def test_uncertain_names_raise_a_question(found: tuple[str, ...], fleet: tuple[str, ...], asked: str) -> None:
     assert asked in question(found, fleet)
     assert bool(asked) == bool(question(found, fleet))
 

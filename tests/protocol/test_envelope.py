@@ -43,18 +43,18 @@ def resigned(values: object) -> bytes:
 
 
 @given(messages)
-def test_every_message_comes_back_as_it_was(message: Message) -> None:
+def test_every_message_survives_a_round_trip(message: Message) -> None:
     """BF-010."""
     envelope = opened(sealed(message))
     assert envelope == Envelope("pi-07", Stamp(1, 1), 5, message)
 
 
-def test_the_name_of_a_file_that_is_no_text_can_be_told() -> None:
+def test_a_file_name_that_is_not_valid_text_can_be_sent() -> None:
     told = Decline("t", DeclineReason.NO_DATA, "no picture: caf\udce9.jpg", 0.0)
     assert opened(sealed(told)).message == replace(told, detail="no picture: caf?.jpg")
 
 
-def test_the_layout_is_the_one_of_the_specification() -> None:
+def test_the_layout_matches_the_specification() -> None:
     """BF-010, BF-011."""
     data = sealed()
     content = msgpack.unpackb(data[64:], strict_map_key=False)
@@ -69,7 +69,7 @@ def test_moved_to_another_topic_it_is_forged() -> None:
 
 
 @pytest.mark.parametrize("position", [0, 63, 64, 70, -1])
-def test_altered_in_one_bit_it_is_refused(position: int) -> None:
+def test_altered_in_one_bit_it_is_rejected(position: int) -> None:
     """BF-011."""
     data = bytearray(sealed())
     data[position] ^= 1
@@ -84,7 +84,7 @@ def test_signed_by_another_key_it_is_forged() -> None:
         opened(data)
 
 
-def test_an_unknown_sender_is_named() -> None:
+def test_an_unknown_sender_is_reported() -> None:
     """BF-012."""
     data = seal(STATE, topic=TOPIC, sender="pi-99", stamp=Stamp(1, 1), time_ms=5, key=KEY)
     with pytest.raises(Forged, match="pi-99") as caught:
@@ -92,7 +92,7 @@ def test_an_unknown_sender_is_named() -> None:
     assert caught.value.refusal is Refusal.UNKNOWN_DEVICE
 
 
-def test_every_strict_prefix_is_refused() -> None:
+def test_every_strict_prefix_is_rejected() -> None:
     """BF-014."""
     data = sealed()
     for end in range(len(data)):
@@ -143,26 +143,26 @@ BODY = {1: "online", 2: 7}
         pytest.param([1, 2, 3], Malformed, id="not a map"),
     ],
 )
-def test_a_map_that_breaks_a_rule_is_refused(values: object, error: type[RemoteProtocolError]) -> None:
+def test_a_map_that_breaks_a_rule_is_rejected(values: object, error: type[RemoteProtocolError]) -> None:
     """BF-013, BF-015."""
     with pytest.raises(error):
         opened(resigned(values))
 
 
-def test_a_map_above_the_limit_is_refused_before_it_is_built() -> None:
+def test_a_map_above_the_limit_is_rejected_before_it_is_built() -> None:
     """BF-013."""
     with pytest.raises(Malformed, match="at most 65536"):
         opened(resigned({**HEAD, 7: {**BODY, 99: b"x" * 70_000}}))
 
 
-def test_a_declared_length_beyond_the_bytes_is_refused() -> None:
+def test_a_declared_length_beyond_the_bytes_is_rejected() -> None:
     """BF-014: an array header that claims four billion items in five bytes."""
     content = b"\x81\x01\xdd\xff\xff\xff\xff"
     with pytest.raises(Malformed):
         opened(bytes(64) + content)
 
 
-def test_nesting_without_end_is_refused() -> None:
+def test_endless_nesting_is_rejected() -> None:
     """BF-014."""
     with pytest.raises(Malformed):
         opened(bytes(64) + b"\x91" * 60_000)
@@ -199,7 +199,7 @@ def test_a_stamp_must_rise_within_its_type() -> None:
     assert admit(admit(seen, decline(1, 6)), decline(2, 0))
 
 
-def test_types_are_guarded_apart() -> None:
+def test_types_are_guarded_separately() -> None:
     """BF-016: a broker keeps order within a topic, not between topics."""
     seen = admit(NOTHING_SEEN, decline(1, 5))
     admit(seen, Envelope("pi-07", Stamp(1, 2), 0, opened(resigned({**HEAD, 2: 9, 7: {1: "t", 2: b""}})).message))

@@ -34,7 +34,7 @@ def test_sums_are_those_of_the_features(pictures):
     assert sums.of_label(3) == (labels_N == 3).sum()
 
 
-def test_any_division_gives_the_same_bytes(pictures):
+def test_any_split_gives_the_same_bytes(pictures):
     whole, rng = _encoded(FeatureSums.of(*pictures)), np.random.default_rng(1)
     for devices in (2, 5, 60):
         owner_N = rng.integers(0, devices, 60)
@@ -51,14 +51,14 @@ def test_a_device_can_be_taken_out_again(pictures):
     assert _encoded(both - FeatureSums.of(*second)) == _encoded(FeatureSums.of(*first))
 
 
-def test_sums_survive_the_way(pictures):
+def test_sums_survive_a_round_trip(pictures):
     data = _encoded(FeatureSums.of(*pictures))
     header, sums = feature_sums.decode(data)
     assert (header.backbone, header.source, header.inputs) == (BACKBONE, SOURCE, 12)
     assert _encoded(sums) == data
 
 
-def test_nothing_but_whole_sums_is_read(pictures):
+def test_only_complete_sums_are_read(pictures):
     data = _encoded(FeatureSums.of(*pictures))
     for length in range(len(data)):
         with pytest.raises(RemoteProtocolError):
@@ -73,13 +73,13 @@ def test_nothing_but_whole_sums_is_read(pictures):
             continue
 
 
-def test_no_pictures_are_no_sums():
+def test_zero_pictures_give_no_sums():
     with pytest.raises(LocalProtocolError, match="no pictures"):
         _encoded(FeatureSums.none(12))
 
 
 @pytest.mark.parametrize("spoil", ["scaled", "negative", "correlated", "too many"])
-def test_sums_that_no_pictures_have_are_rejected(pictures, spoil):
+def test_impossible_sums_are_rejected(pictures, spoil):
     sums = FeatureSums.of(*pictures)
     products_II, labelled = sums.products_II.copy(), dict(sums.labelled)
     if spoil == "scaled":
@@ -103,7 +103,7 @@ def test_each_picture_is_judged_by_the_classifier_of_its_fold():
     assert answers_N.tolist() == [4, 7, 9, 4, 7, 9, 4, 7]
 
 
-def test_nothing_but_whole_classifiers_is_read():
+def test_only_complete_classifiers_are_read():
     data = held_out.encode(HeldOut(np.array([1, 2]), np.ones((FOLDS, 2, 5), np.float32)))
     for length in range(len(data)):
         with pytest.raises(RemoteProtocolError):

@@ -45,7 +45,7 @@ def test_every_golden_payload_still_decodes_and_deterministic_ones_encode_the_sa
             assert encode(payload.header, wanted, np.random.default_rng(0)) == data
 
 
-def test_golden_sums_and_the_classifiers_that_follow_from_such_still_decode() -> None:
+def test_golden_sums_and_their_classifiers_still_decode() -> None:
     """BF-129, BF-132."""
     header, sums = feature_sums.decode((FOLDER / "sums.bin").read_bytes())
     assert (header.backbone, header.source) == (golden.DIGEST, golden.DIGEST[::-1])

@@ -40,7 +40,7 @@ def content_of(message: object) -> bytes:
     st.sampled_from(MESSAGES), st.lists(st.tuples(st.integers(8, 400), st.binary(max_size=5)), min_size=1, max_size=4)
 )
 @settings(max_examples=250)
-def test_a_signed_map_with_changed_bytes_is_a_message_or_refused(
+def test_a_signed_map_with_changed_bytes_is_a_message_or_rejected(
     message: object, changes: list[tuple[int, bytes]]
 ) -> None:
     """BF-014, BF-015: these are much closer to a real message than random maps."""
@@ -60,7 +60,7 @@ def test_a_signed_map_with_changed_bytes_is_a_message_or_refused(
     )
 )
 @settings(max_examples=40)
-def test_any_map_is_a_message_or_refused(cls: type, values: dict[object, object]) -> None:
+def test_any_map_is_a_message_or_rejected(cls: type, values: dict[object, object]) -> None:
     """BF-015."""
     survives(partial(from_map, cls, values))
 
@@ -89,14 +89,14 @@ def test_a_map_takes_memory_for_its_own_bytes_only(name: str) -> None:
 
 
 @given(st.binary(max_size=40), st.integers(0, 300))
-def test_any_bytes_are_a_bitmap_or_refused(data: bytes, count: int) -> None:
+def test_any_bytes_are_a_bitmap_or_rejected(data: bytes, count: int) -> None:
     """BF-032."""
     numbers = survives(lambda: list(from_bitmap(data, count)))
     assert numbers is None or all(0 <= number < count for number in numbers)
 
 
 @given(st.integers(-(2**70), 2**70), st.integers(-(2**70), 2**70))
-def test_any_sizes_give_few_chunks_or_are_refused(payload_bytes: int, chunk_bytes: int) -> None:
+def test_any_sizes_give_few_chunks_or_are_rejected(payload_bytes: int, chunk_bytes: int) -> None:
     """BF-030."""
     count = survives(partial(chunk_count, payload_bytes, chunk_bytes))
     assert count is None or 1 <= count <= MAX_CHUNKS
@@ -113,7 +113,7 @@ def test_any_chunks_make_the_payload_or_nothing(chunks: list[tuple[int, bytes]])
     assert survives(assembly.payload) in {None, bytes(45)}
 
 
-def test_an_upload_that_is_announced_takes_nothing_yet() -> None:
+def test_an_announced_upload_takes_no_memory_yet() -> None:
     """BF-030: one gibibyte, in the maximum number of chunks."""
     assert peak_bytes(lambda: Assembly(MAX_PAYLOAD_BYTES, 65_536, bytes(32)).missing) < 200_000
 
@@ -124,7 +124,7 @@ parts = st.one_of(
 
 
 @given(st.lists(parts, max_size=7))
-def test_any_topic_is_one_of_a_device_or_refused(segments: list[str]) -> None:
+def test_any_topic_is_one_of_a_device_or_rejected(segments: list[str]) -> None:
     """BF-001, BF-002."""
     found = survives(partial(Topics("home").parse_upward, "/".join(["bitfleet/v1/home", *segments])))
     assert found is None or isinstance(found, UplinkTopic)

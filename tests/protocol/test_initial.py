@@ -53,7 +53,7 @@ def test_a_profile_takes_steps_from_weights_and_the_rest_from_its_neighbour() ->
     assert model["stem.conv.mean"][0] == 3
 
 
-def test_a_profile_without_a_neighbour_normalises_by_nothing() -> None:
+def test_a_profile_without_a_neighbour_starts_with_identity_moments() -> None:
     precision = Precision.parse("W1A8")
     model = initial_tensors(SMALL, precision, seed=1)
     derived = derive_profile(SMALL, precision, shared_of(model, precision))

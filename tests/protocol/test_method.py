@@ -16,13 +16,13 @@ def test_a_method_is_printed_as_it_was_read(name: str) -> None:
     assert str(Method.parse(name)) == name
 
 
-def test_aliases_stand_for_what_they_say() -> None:
+def test_aliases_expand_to_their_methods() -> None:
     """BF-067."""
     assert {alias: str(Method.parse(alias)) for alias in ALIASES} == ALIASES
 
 
 @pytest.mark.parametrize("name", ["", "fedavg", "kure+mqat", "mqat+kure+kure", "best+kure", "MQAT", "fp32+last+stored"])
-def test_an_unknown_method_is_named(name: str) -> None:
+def test_an_unknown_method_is_reported(name: str) -> None:
     """BF-067."""
     with pytest.raises(Unsupported, match="expected one of fp32"):
         Method.parse(name)

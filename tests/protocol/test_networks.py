@@ -65,12 +65,12 @@ def test_every_input_exists_and_every_shape_follows_from_it(network: Architectur
     assert list(seen.values())[-1] == (network.classes,)
 
 
-def test_recode_is_there_below_eight_activation_bits_only(network: Architecture) -> None:
+def test_recode_exists_only_below_eight_activation_bits(network: Architecture) -> None:
     assert all(layer.kind is not Kind.RECODE for layer in network.at(Precision(4, 8)).layers)
     assert network.at(W4A4) is network
 
 
-def test_what_meets_in_an_add_shares_a_scale_that_stays_wide(network: Architecture) -> None:
+def test_the_inputs_of_an_add_share_a_scale_that_stays_wide(network: Architecture) -> None:
     for add in (layer for layer in network.layers if layer.kind is Kind.ADD):
         assert {network.scale_of(name) for name in add.inputs} == {add.scale}
         assert network.activation_bits(add.scale, W1A1) == 8
@@ -127,7 +127,7 @@ def test_parameter_counts_by_hand(made: Architecture, parameters: int) -> None:
     assert made.parameters == parameters
 
 
-def test_a_depthwise_convolution_has_one_filter_a_channel() -> None:
+def test_a_depthwise_convolution_has_one_filter_per_channel() -> None:
     layer = mobile().by_name["block2.depthwise"]
     assert layer.weight_shape == (64, 1, 3, 3)
     assert layer.multiply_adds == 64 * 9 * 8 * 8
@@ -161,7 +161,7 @@ def test_binary18_has_a_shortcut_around_every_convolution() -> None:
     assert all(network.activation_bits(network.scale_of(layer.inputs[0]), W1A1) == 1 for layer in convolutions)
 
 
-def test_a_signed_recode_learns_a_zero_and_at_one_bit_a_threshold_a_channel() -> None:
+def test_a_signed_recode_learns_a_zero_and_at_one_bit_a_threshold_per_channel() -> None:
     offsets = {p: [s.shape for s in binary18().tensors(p) if s.role is Role.ACTIVATION_OFFSET] for p in (W4A4, W1A1)}
     assert set(offsets[W4A4]) == {(1,)}
     assert set(offsets[W1A1]) == {(64,), (128,), (256,), (512,)}
@@ -182,7 +182,7 @@ def test_a_signed_recode_learns_a_zero_and_at_one_bit_a_threshold_a_channel() ->
         ("cnn4:width=1,input=1x4x28,classes=10", Unsupported),
     ],
 )
-def test_a_bad_spec_is_refused_with_its_value(spec: str, error: type[RemoteProtocolError]) -> None:
+def test_a_bad_spec_is_rejected_with_its_value(spec: str, error: type[RemoteProtocolError]) -> None:
     """BF-060, BF-041."""
     with pytest.raises(error):
         parse(spec)
@@ -202,7 +202,7 @@ def test_a_bad_spec_is_refused_with_its_value(spec: str, error: type[RemoteProto
         ("cnn4:input=1x28x28,width=1,classes=10", "order"),
     ],
 )
-def test_a_bad_spec_is_explained_to_whoever_typed_it(spec: str, mistake: str) -> None:
+def test_a_bad_spec_is_explained_to_the_user(spec: str, mistake: str) -> None:
     with pytest.raises(RemoteProtocolError, match=mistake):
         parse(spec)
 

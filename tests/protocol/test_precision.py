@@ -14,7 +14,7 @@ def test_a_precision_prints_as_it_is_parsed(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["", "W9A8", "W4A7", "W4", "w4a8", "W04A8x", "W32A32 ", "int8", "W٤A٨"])
-def test_a_precision_that_does_not_exist_is_refused(name: str) -> None:
+def test_a_precision_that_does_not_exist_is_rejected(name: str) -> None:
     """BF-062."""
     with pytest.raises(Unsupported):
         Precision.parse(name)

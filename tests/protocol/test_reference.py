@@ -42,7 +42,7 @@ def weights_off(state: bytes, model: GlobalModel) -> float:
 
 
 @pytest.mark.parametrize("recipe", RECIPES)
-def test_who_follows_every_step_holds_what_the_sender_holds(recipe: str) -> None:
+def test_a_receiver_that_follows_every_step_matches_the_sender(recipe: str) -> None:
     """BF-029: the sender keeps the state it computed, the receiver starts from bytes alone."""
     sent, held = None, None
     for number in range(25):
@@ -53,7 +53,7 @@ def test_who_follows_every_step_holds_what_the_sender_holds(recipe: str) -> None
 
 
 @pytest.mark.parametrize("recipe", ["uniform:8", "eden:1", "eden:2", "sign", "stc:0.1"])
-def test_what_a_step_drops_comes_later(recipe: str) -> None:
+def test_what_a_step_drops_is_sent_later(recipe: str) -> None:
     """EF21-P: if the model does not change, the distance converges to zero."""
     target = model_of(1)
     _, state = next_step(model_of(0), PRECISIONS, None, Recipe.parse(recipe), 0)
@@ -80,7 +80,7 @@ def test_moments_are_those_of_the_step() -> None:
     assert all((values == 3.0).all() for values in found)
 
 
-def test_a_state_is_its_fp32_payload_whatever_led_there() -> None:
+def test_a_state_is_its_fp32_payload_however_it_was_reached() -> None:
     """BF-029: a model has exactly one digest."""
     model = model_of(0)
     tensors = model.tensors(*PRECISIONS)
@@ -91,7 +91,7 @@ def test_a_state_is_its_fp32_payload_whatever_led_there() -> None:
     assert state_of(plain) == plain
 
 
-def test_a_step_of_another_model_or_content_is_refused() -> None:
+def test_a_step_of_another_model_or_content_is_rejected() -> None:
     payload, state = next_step(model_of(0), PRECISIONS, None, Recipe.parse("sign"), 0)
     step, _ = next_step(model_of(1), PRECISIONS, state, Recipe.parse("sign"), 0)
     _, elsewhere = next_step(model_of(0), PRECISIONS[:1], None, Recipe.parse("sign"), 0)
@@ -102,7 +102,7 @@ def test_a_step_of_another_model_or_content_is_refused() -> None:
     assert apply_step(elsewhere, payload) == state, "weights lead there from anywhere"
 
 
-def test_a_step_out_of_range_is_refused() -> None:
+def test_a_step_out_of_range_is_rejected() -> None:
     header = Header(SPEC, "fp32", "fp32", Content.WEIGHTS, 0)
     huge = {spec.name: np.full(spec.shape, 8e29, dtype=np.float32) for spec in header.specs}
     state = encode(header, huge, np.random.default_rng(0))
@@ -128,7 +128,7 @@ def chain(*sizes: int, anchor: bool = True) -> list[Step]:
     return [Step(before, sha256(before).digest(), size) for before, size in zip(names, sizes, strict=False)]
 
 
-def test_the_way_starts_at_the_state_held_last() -> None:
+def test_the_path_starts_at_the_last_state_held() -> None:
     """BF-028."""
     steps = chain(50, 10, 10, 10)
     assert length(cheapest(steps, b"d", 100, {b"c"}) or ()) == 10
@@ -137,13 +137,13 @@ def test_the_way_starts_at_the_state_held_last() -> None:
     assert length(cheapest(steps, b"d", 100, {b"unknown"}) or ()) == 80
 
 
-def test_the_whole_is_taken_where_it_is_no_more() -> None:
+def test_the_whole_model_is_fetched_if_it_is_no_larger() -> None:
     """BF-028."""
     assert cheapest(chain(50, 30, 20), b"c", 100, set()) is None
     assert cheapest(chain(10, 10, anchor=False), b"b", 100, set()) is None
     assert cheapest([], b"b", 100, {b"a"}) is None
 
 
-def test_who_is_there_has_nothing_to_do() -> None:
+def test_a_device_that_is_up_to_date_fetches_nothing() -> None:
     """BF-028."""
     assert cheapest(chain(50, 10), b"b", 100, {b"b"}) == ()

@@ -48,14 +48,14 @@ def test_no_word_is_broken_and_nothing_is_left_out(width: int) -> None:
         assert word.rstrip(":") in words
 
 
-def test_with_room_a_row_is_a_line() -> None:
+def test_with_enough_space_a_row_is_one_line() -> None:
     header, first, second = drawn(fleet(), 200)
     assert header.split() == ["device", "status", "pictures", "budget", "J/day", "reason", "seen"]
     assert first.index("499") + 3 == second.index("12,000") + 6 == header.index("pictures") + 8, "numbers end together"
     assert first.index(REASON) == header.index("reason")
 
 
-def test_without_room_the_last_columns_stand_below_with_their_names() -> None:
+def test_without_enough_space_the_last_columns_move_below_with_their_names() -> None:
     lines = drawn(fleet(), 60)
     assert lines[0].split() == ["device", "status", "pictures"]
     assert any(line.startswith("    reason: refused twice") for line in lines)
@@ -63,7 +63,7 @@ def test_without_room_the_last_columns_stand_below_with_their_names() -> None:
     assert not any("reason:" in line for line in lines[-2:]), "what is empty is not named"
 
 
-def test_a_column_without_a_value_takes_no_room() -> None:
+def test_a_column_without_a_value_takes_no_space() -> None:
     table = Table("round", "note")
     table.add_row("1", "")
     assert drawn(table, 80) == ["round", "    1"]
@@ -71,7 +71,7 @@ def test_a_column_without_a_value_takes_no_room() -> None:
 
 @pytest.mark.parametrize("width", [20, 200])
 @pytest.mark.parametrize("text", HOSTILE)
-def test_text_of_others_stays_text(text: str, width: int) -> None:
+def test_untrusted_text_stays_text(text: str, width: int) -> None:
     table = Table("device", "state")
     table.add_row("pi", text)
     shown = " ".join(drawn(table, width)[1:])
@@ -94,7 +94,7 @@ def test_a_row_is_a_line_in_a_file_however_long_it_is(
     assert capsys.readouterr().out.count("\n") == 2
 
 
-def test_colours_are_this_programs_own() -> None:
+def test_only_this_program_sets_colours() -> None:
     table = Table("verdict")
     table.add_row(Text("fail", "red"))
     out = io.StringIO()
@@ -102,7 +102,7 @@ def test_colours_are_this_programs_own() -> None:
     assert "\x1b[31mfail" in out.getvalue()
 
 
-def test_what_is_piped_is_as_wide_as_it_needs(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_piped_output_is_as_wide_as_necessary(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("COLUMNS", raising=False)
     assert console().width > 10_000
     monkeypatch.setenv("COLUMNS", "80")
@@ -114,5 +114,5 @@ def test_a_message_is_one_line_whatever_is_in_it(capsys: pytest.CaptureFixture[s
     assert capsys.readouterr().err == "error: no folder '[old]/x\\ny'\n"
 
 
-def test_one_is_no_plural() -> None:
+def test_one_is_singular() -> None:
     assert [plural(count, "epoch") for count in (0, 1, 2, 1000)] == ["0 epochs", "1 epoch", "2 epochs", "1,000 epochs"]

@@ -43,7 +43,7 @@ def test_words_stay_as_they_are(text: str) -> None:
         " a ",
     ],
 )
-def test_what_a_renderer_would_make_something_of_is_code(text: str) -> None:
+def test_text_that_a_renderer_would_interpret_becomes_code(text: str) -> None:
     assert cell(text) == (text, {"code_inline"})
 
 

@@ -38,7 +38,7 @@ def test_files_that_people_write_may_be_saved_in_any_way(tmp_path: Path, save: C
     assert admin_token(tmp_path) == "secret"
 
 
-def test_a_legacy_code_page_is_named_with_its_line_and_the_cure(tmp_path: Path) -> None:
+def test_a_legacy_code_page_is_reported_with_its_line_and_the_remedy(tmp_path: Path) -> None:
     saved = ('device = "pi"\n' + KITCHEN).encode("cp1252")
     with pytest.raises(NotText, match=r"^line 2 has the byte fc, which is not UTF-8: save the file as UTF-8$"):
         text_of(saved)

@@ -11,7 +11,7 @@ TOPICS = Topics("home")
 
 
 @pytest.mark.parametrize("name", ["", "Pi", "a/b", "a+b", "#", "ä", "x" * 65, "aggregator", "a b"])
-def test_a_name_outside_the_alphabet_is_refused_with_its_value(name: str) -> None:
+def test_a_name_outside_the_alphabet_is_rejected_with_its_value(name: str) -> None:
     """BF-001."""
     with pytest.raises(LocalProtocolError, match="expected"):
         check_name(name, "device")
@@ -28,7 +28,7 @@ def test_a_name_outside_the_alphabet_is_refused_with_its_value(name: str) -> Non
         (TOPICS.chunk("s0", "pi-07", "t1", 12), UplinkTopic(TopicKind.CHUNK, "pi-07", "t1", 12)),
     ],
 )
-def test_what_is_built_is_parsed_back(topic: str, expected: UplinkTopic) -> None:
+def test_built_topics_are_parsed_back(topic: str, expected: UplinkTopic) -> None:
     """BF-002."""
     assert TOPICS.parse_upward(topic) == expected
 
@@ -68,7 +68,7 @@ def test_a_spoiled_topic_of_a_broadcast_is_malformed(tail: str) -> None:
         "bitfleet/v1/home/up/s0/pi-07/t1/m/more",
     ],
 )
-def test_any_other_topic_is_refused(topic: str) -> None:
+def test_any_other_topic_is_rejected(topic: str) -> None:
     """BF-002."""
     with pytest.raises(Malformed):
         TOPICS.parse_upward(topic)

@@ -49,7 +49,7 @@ def test_a_narrow_code_stands_for_the_middle_of_its_cell(bits: int) -> None:
 
 
 @pytest.mark.parametrize("bits", [7, 5, 0])
-def test_a_width_without_nested_codes_is_named(bits: int) -> None:
+def test_a_width_without_nested_codes_is_reported(bits: int) -> None:
     if bits in NESTED_BITS:
         assert leading_bits(CODES, bits).size == CODES.size
     else:

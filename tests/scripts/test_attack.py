@@ -45,7 +45,7 @@ def test_an_attack_is_read(text: str, expected: Attack) -> None:
     "text",
     ["scale:0.3", "nan", "nan:1", "nan:0", "nan:2:0.1", "label-flip:3:0.1", "theft:0.1", "scale:x:0.1", "scale:-1:0.1"],
 )
-def test_other_spellings_are_refused(text: str) -> None:
+def test_other_spellings_are_rejected(text: str) -> None:
     with pytest.raises(ValueError, match=r"setup attack .* expected sign-flip\[:FACTOR\]:SHARE"):
         replace(SETUP, attack=text)
 
@@ -60,7 +60,7 @@ def test_a_smaller_share_is_among_a_larger_one_and_follows_from_the_seed() -> No
     assert {index for index in range(10) if lying.attack_of(index).kind} == liars
 
 
-def test_lies_are_told_of_moments_too_and_a_variance_stays_one() -> None:
+def test_attacks_affect_moments_too_and_a_variance_stays_valid() -> None:
     honest = random_tensors(SMALL, FP32)
     for text, factor in (("sign-flip:4:0.3", -4.0), ("scale:10:0.3", 10.0)):
         lies = Attack.parse(text).tensors(honest, np.random.default_rng(0))
@@ -79,7 +79,7 @@ def test_labels_are_flipped_and_pictures_stay() -> None:
 
 
 @pytest.mark.parametrize("recipe", ["fp32", "sign", "eden:1", "uniform:4"])
-def test_a_number_that_is_none_is_refused_when_it_is_read(recipe: str) -> None:
+def test_a_non_finite_number_is_rejected_when_it_is_read(recipe: str) -> None:
     data = payload(0, recipe)
     decode(data)
     with pytest.raises(RemoteProtocolError) as refusal:
@@ -115,7 +115,7 @@ def spoilt() -> bytes:
 
 
 @pytest.mark.parametrize("fault", [spoilt, lambda: TrainerError("the loss is not finite")])
-def test_under_attack_what_the_door_refuses_is_left_out_and_otherwise_ends_the_run(
+def test_a_rejected_update_is_left_out_under_attack_and_otherwise_ends_the_run(
     fault: Callable[[], bytes | Exception],
 ) -> None:
     setup = replace(SETUP, attack="nan:0.3", merge="median")
@@ -148,7 +148,7 @@ def test_a_rule_without_enough_updates_ends_the_run() -> None:
         merged(setup, BASE, sent, 3)
 
 
-def test_runs_that_were_kept_before_there_were_attacks_keep_their_names() -> None:
+def test_runs_stored_before_attacks_existed_keep_their_names() -> None:
     """Their digests must not change."""
     assert "merge" in asdict(SETUP)
     assert SETUP.digest == "5b69975272f4"
@@ -158,6 +158,6 @@ def test_runs_that_were_kept_before_there_were_attacks_keep_their_names() -> Non
 @pytest.mark.parametrize(
     ("merge", "other"), [("median", {"vote": True, "recipe": "sign"}), ("trimmed:0.2", {"recipe": "stc:0.1"})]
 )
-def test_what_does_not_go_together_is_named(merge: str, other: dict[str, object]) -> None:
+def test_conflicting_options_are_reported(merge: str, other: dict[str, object]) -> None:
     with pytest.raises(ValueError, match="setup merge"):
         replace(SETUP, merge=merge, **other)

@@ -89,7 +89,7 @@ def test_three_workers_that_are_all_killed_in_a_round(cluster, expected, tmp_pat
     assert not folder.exists()
 
 
-def test_a_worker_of_another_version_is_named(cluster, tmp_path, monkeypatch):
+def test_a_worker_of_another_version_is_reported(cluster, tmp_path, monkeypatch):
     monkeypatch.setattr(import_module("simulation.cluster"), "here", lambda: "bitfleet 9.9")
     with pytest.raises(
         SimulationError, match=r"worker tcp://127\.0\.0\.1:\d+: it has bitfleet .*: expected bitfleet 9"
@@ -97,14 +97,14 @@ def test_a_worker_of_another_version_is_named(cluster, tmp_path, monkeypatch):
         run([SETUP], tmp_path, 1, "auto", show=False, cluster=cluster.scheduler_address)
 
 
-def test_nobody_waits_for_what_is_under_way_at_the_end(cluster):
+def test_shutdown_does_not_wait_for_running_tasks(cluster):
     with import_module("simulation.cluster").ClusterPool(cluster.scheduler_address, "cpu") as workers:
         answer = workers.submit(time.sleep, 1)
     with pytest.raises((CancelledError, SimulationError)):
         answer.result(timeout=60)
 
 
-def test_a_cluster_without_workers_is_named(tmp_path):
+def test_a_cluster_without_workers_is_reported(tmp_path):
     with (
         import_module("distributed").LocalCluster(
             n_workers=0, host="127.0.0.1", dashboard_address="127.0.0.1:0"
@@ -114,7 +114,7 @@ def test_a_cluster_without_workers_is_named(tmp_path):
         run([SETUP], tmp_path, 1, "auto", show=False, cluster=empty.scheduler_address)
 
 
-def test_what_does_not_answer_is_named(tmp_path, monkeypatch):
+def test_a_scheduler_that_does_not_answer_is_reported(tmp_path, monkeypatch):
     monkeypatch.setattr(import_module("simulation.cluster"), "CONNECT_S", 0.3)
     with socket.socket() as silent:
         silent.bind(("127.0.0.1", 0))
@@ -124,7 +124,7 @@ def test_what_does_not_answer_is_named(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("address", ["head", "tcp://head", "tcp://:8786", "head:x", "tcp://head:8786/x"])
-def test_what_is_no_address_is_named(address, tmp_path):
+def test_an_invalid_address_is_reported(address, tmp_path):
     with pytest.raises(SimulationError, match=r"expected an address such as tcp://head:8786"):
         run([SETUP], tmp_path, 1, "auto", show=False, cluster=address)
 

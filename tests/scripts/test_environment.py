@@ -177,19 +177,19 @@ on_linux = pytest.mark.skipif(sys.platform != "linux", reason="elsewhere, torch 
 
 
 @on_linux
-def test_the_cpu_build_that_pip_knows_is_taken(place: Place) -> None:
+def test_the_cpu_build_that_pip_knows_is_used(place: Place) -> None:
     write(str(place.known), "torch", "2.13.0+cpu", "")
     assert "CUDA" not in place.installs("2.13.0+cpu")
     place.keeps("2.13.0+cpu")
 
 
 @on_linux
-def test_the_cpu_build_of_pytorchs_index_is_taken(place: Place) -> None:
+def test_the_cpu_build_of_pytorchs_index_is_used(place: Place) -> None:
     place.offer(place.pytorch, "torch", "2.13.0+cpu")
     assert "CUDA" not in place.installs("2.13.0+cpu")
 
 
-def test_the_default_build_is_taken_if_pytorchs_index_is_blocked(place: Place, refusing: str) -> None:
+def test_the_default_build_is_used_if_pytorchs_index_is_blocked(place: Place, refusing: str) -> None:
     place.environment["BITFLEET_TORCH_INDEX"] = refusing
     place.environment["PIP_EXTRA_INDEX_URL"] = refusing
     said = place.installs("2.13.0")
@@ -235,12 +235,12 @@ def test_without_a_network_one_sentence_says_so(place: Place) -> None:
         assert "cannot reach its package index: connect to the network" in place.fails()
 
 
-def test_a_registry_that_is_refused_is_named_as_the_cause(place: Place, refusing: str) -> None:
+def test_a_blocked_registry_is_reported_as_the_cause(place: Place, refusing: str) -> None:
     place.environment |= {"PIP_INDEX_URL": refusing, "BITFLEET_TORCH": "torch"}
     assert "is a proxy blocking an index?" in place.fails()
 
 
-def test_an_unfit_python_is_named(new: Place) -> None:
+def test_an_unsuitable_python_is_reported(new: Place) -> None:
     new.environment["PATH"] = f"{new.programs}:{new.programs}/tools"
     (new.programs / "tools").mkdir()
     for tool in ("bash", "env", "dirname", "cat", "cksum", "cut", "tail", "rm", "sh", "sed", "find", "sort", "xargs"):
@@ -255,7 +255,7 @@ def test_an_unfit_python_is_named(new: Place) -> None:
 
 @pytest.mark.skipif(sys.platform != "linux" or os.geteuid() != 0, reason="needs root to mount a small disk")
 @pytest.mark.parametrize(("option", "told"), [("size=1m", "the disk is full"), ("ro", "not allowed to write")])
-def test_a_disk_that_takes_no_more_is_named(new: Place, tmp_path: Path, option: str, told: str) -> None:
+def test_a_full_or_read_only_disk_is_reported(new: Place, tmp_path: Path, option: str, told: str) -> None:
     disk = tmp_path / "disk"
     disk.mkdir()
     subprocess.run(["mount", "-t", "tmpfs", "-o", option, "tmpfs", disk], check=True)

@@ -32,7 +32,7 @@ def fuzz(*arguments: str, root: Path = ROOT) -> "subprocess.CompletedProcess[str
 
 
 @pytest.mark.parametrize("name", TARGETS)
-def test_every_target_takes_its_own_seeds(name: str) -> None:
+def test_every_target_accepts_its_own_seeds(name: str) -> None:
     """BF-042: without atheris too."""
     seeds = list(TARGETS[name].seeds())
     assert len(seeds) > 5
@@ -52,7 +52,7 @@ def test_a_short_run_finds_nothing(tmp_path: Path) -> None:
 
 
 @needs_atheris
-def test_what_is_wrong_is_found_and_named(tmp_path: Path) -> None:
+def test_a_planted_bug_is_found_and_reported(tmp_path: Path) -> None:
     """In a copy of the repository, the decoder accepts overlong numbers, which BF-073 forbids."""
     for part in ("protocol", "scripts/lib", "tests/conformance", "tests/golden"):
         shutil.copytree(ROOT / part, tmp_path / part, ignore=shutil.ignore_patterns("__pycache__"))

@@ -115,7 +115,7 @@ def test_systemd_understands_every_unit(installed: Path):
 
 @pytest.mark.parametrize("prefix", slot.EXTRAS)
 @pytest.mark.parametrize("architecture", TARGETS)
-def test_a_lock_is_what_the_project_asks_for(architecture: str, prefix: str):
+def test_a_lock_matches_the_projects_requirements(architecture: str, prefix: str):
     """If this fails, run `scripts/package lock`."""
     lines = (slot.LOCKS / f"{prefix}{architecture}.txt").read_text().splitlines()
     have = dict(line.split(" --hash=sha256:")[0].split("==") for line in lines)
@@ -162,14 +162,14 @@ def test_an_extra_brings_its_libraries(checkpoints: Path):
     assert [line.partition("==")[0] for line in pinned(["shade", "room"], ARM)] == ["room", "shade", "wick"]
 
 
-def test_a_library_with_other_bytes_is_refused(checkpoints: Path, tmp_path: Path):
+def test_a_library_with_other_bytes_is_rejected(checkpoints: Path, tmp_path: Path):
     lock = tmp_path / "lock.txt"
     lock.write_text(f"bulb==3.0 --hash=sha256:{'0' * 64}")
     with pytest.raises(PackageError, match="HASHES"):
         unpack(lock, ARM, tmp_path / "site")
 
 
-def test_two_that_want_different_versions_are_named(checkpoints: Path):
+def test_conflicting_versions_are_reported(checkpoints: Path):
     wheel(checkpoints, "torch", "1.0", "bulb<3")
     with pytest.raises(PackageError, match=r"bulb 3\.0 was chosen, but bulb<3 is needed too"):
         pinned(["bulb", "torch"], ARM)

@@ -24,7 +24,7 @@ def test_devices_learn_together_what_each_learns_alone():
         assert np.allclose(w, alone_OJ, atol=1e-5)
 
 
-def test_a_part_leaves_the_figures_of_others(tmp_path, monkeypatch):
+def test_a_part_keeps_the_figures_of_other_parts(tmp_path, monkeypatch):
     path = tmp_path / "privacy.json"
     write(path, "reproduce/privacy", [measured("network.10.8", 44.0, "%")], wall_s=1, packages=())
     monkeypatch.setattr(sys, "argv", ["privacy", "--part", "pictures", "--json", str(path)])

@@ -16,7 +16,7 @@ LEFT_OUT = ("edge/classifier/test_classifier.py", "test_programs.py")
 """One loads torch, the other starts processes."""
 
 
-def test_a_little_of_every_package_runs_and_nothing_that_takes_long(tmp_path: Path) -> None:
+def test_a_little_of_every_package_runs_and_nothing_slow(tmp_path: Path) -> None:
     files = [f"tests/{name}" for name in (*QUICK, *LEFT_OUT)]
     command = [sys.executable, "-m", "pytest", "--quick", "-v", "-n", "0", "-p", "no:cacheprovider", *files]
     command.append(f"--basetemp={tmp_path / 'own'}")  # otherwise it removes the folders of earlier runs

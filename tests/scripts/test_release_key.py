@@ -53,7 +53,7 @@ def test_the_public_half_signs_nothing(key: Path, monkeypatch: pytest.MonkeyPatc
 
 
 @pytest.mark.parametrize("content", [b"", b"ab" * 31, b"zz" * 32, b"\xff\x00", b"-----BEGIN OPENSSH PRIVATE KEY-----"])
-def test_what_is_no_key_is_refused(tmp_path: Path, content: bytes) -> None:
+def test_an_invalid_key_is_rejected(tmp_path: Path, content: bytes) -> None:
     (tmp_path / "k").write_bytes(content)
     for read in (read_private, read_public):
         with pytest.raises(PackageError, match=f"{tmp_path}/k"):
@@ -69,6 +69,8 @@ def test_no_key_is_overwritten(key: Path, monkeypatch: pytest.MonkeyPatch) -> No
     assert refusal(monkeypatch, "key", key.parent / "a/b").endswith("a/b: No such file or directory")
 
 
-def test_an_unknown_architecture_is_named(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_unknown_architecture_is_reported(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert refusal(monkeypatch, "deb", "--architecture", "amd65") == "2"
     assert "amd65: expected arm64 or amd64" in capsys.readouterr().err

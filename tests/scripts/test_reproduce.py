@@ -120,7 +120,7 @@ def test_a_missing_run_is_reported_and_its_figures_are_left_out() -> None:
     assert (figures, omitted, found.missing) == ([], ["gap"], [absent])
 
 
-def test_short_runs_are_named_so_and_held_to_no_limit() -> None:
+def test_short_runs_are_labelled_and_have_no_limits() -> None:
     found = results(made("plain", 0, 0.8, 0.8), made("ours", 0, 0.1, 0.1))
     (figure,), _ = evaluate([Gap("gap", cell("ours"), cell("plain"), at_least(0))], found, limits=False)
     assert (figure.name, figure.limit, figure.met) == ("quick.gap", None, None)
@@ -140,7 +140,7 @@ def test_a_bound_is_kept_or_not(bound: Bound, value: float, met: bool) -> None:
     assert bound.met(value) is met
 
 
-def test_what_is_kept_comes_back_and_another_setup_is_not_taken_for_it(tmp_path: Path) -> None:
+def test_stored_results_are_reused_only_for_the_same_setup(tmp_path: Path) -> None:
     run, stored = made("a b", 0, 0.8, 0.9, kurtosis={"conv2": 1.9})
     table = RunTable(tmp_path / "runs.jsonl", "fbq", tmp_path)
     assert table.read([run]).stored == {}
@@ -173,7 +173,7 @@ def test_concurrent_studies_keep_each_others_rows(tmp_path: Path) -> None:
     assert all(table.read([run]).stored == {run.name: stored} for table in tables)
 
 
-def test_kurtosis_is_that_of_the_laws() -> None:
+def test_kurtosis_matches_known_distributions() -> None:
     rng = np.random.default_rng(0)
     assert latents.kurtosis(rng.uniform(-1, 1, 100_000).astype(np.float32)) == pytest.approx(1.8, abs=0.02)
     assert latents.kurtosis(rng.normal(3, 2, 100_000).astype(np.float32)) == pytest.approx(3.0, abs=0.1)
@@ -190,7 +190,7 @@ def test_a_model_has_as_many_levels_as_its_width_allows() -> None:
     assert sum(latents.level_counts(model, FP32)["conv4"].values()) == 128 * 64 * 9
 
 
-def test_steps_change_as_told_and_pinned_layers_do_not() -> None:
+def test_steps_change_as_requested_and_pinned_layers_do_not() -> None:
     precision, name = Precision(4, 32), f"conv2.{Role.WEIGHT_LOG_STEP}"
     model = GlobalModel.fresh(CNN4, 0).with_profile(precision)
     before = model.profiles[str(precision)]
@@ -208,7 +208,7 @@ def test_a_search_starts_from_full_precision_alone() -> None:
 
 
 @every_study
-def test_the_runs_of_a_study_have_names_of_their_own_and_make_sense_when_short(study: Study) -> None:
+def test_the_runs_of_a_study_have_unique_names_and_are_valid_when_short(study: Study) -> None:
     runs = study.planned()
     assert len({run.name for run in runs}) == len(runs)
     assert len({(run.setup, run.tier) for run in runs}) == len(runs)
@@ -218,7 +218,7 @@ def test_the_runs_of_a_study_have_names_of_their_own_and_make_sense_when_short(s
 
 
 @every_study
-def test_the_figures_of_a_study_have_names_of_their_own_and_ask_for_planned_runs(study: Study) -> None:
+def test_the_figures_of_a_study_have_unique_names_and_use_planned_runs(study: Study) -> None:
     names = [spec.name for spec in study.figures]
     assert len(set(names)) == len(names)
     labels = {(run.tier, run.label) for run in study.planned()}
@@ -267,7 +267,7 @@ def test_a_matrix_shows_what_there_is() -> None:
     assert "| ours | 90.00 (+10.00) | – |" in table.markdown()
 
 
-def test_a_report_of_nothing_says_what_is_missing(tmp_path: Path) -> None:
+def test_an_empty_report_says_what_is_missing(tmp_path: Path) -> None:
     runs = STUDIES["oqfl"].planned(["f1"], [0])
     made = write_report(STUDIES["oqfl"], Results(runs, {}), tmp_path / "oqfl.json", quick=False)
     assert [figure.name for figure in made.figures] == ["resnet18.W4A4.bops"]
@@ -276,7 +276,7 @@ def test_a_report_of_nothing_says_what_is_missing(tmp_path: Path) -> None:
     assert "f1.cnn4.W4A4.gap" in text
 
 
-def test_a_run_that_is_not_planned_is_named(
+def test_a_run_that_is_not_planned_is_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr("sys.argv", ["fbq", "--quick", "--only", "W9A32", "--folder", str(tmp_path)])

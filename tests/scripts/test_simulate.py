@@ -71,7 +71,7 @@ pytestmark = [pytest.mark.preloaded, pytest.mark.long]
 # --- deals ---
 
 
-def test_iid_deals_every_picture_once_in_equal_parts() -> None:
+def test_iid_splits_the_pictures_into_equal_parts() -> None:
     parts = parts_of("iid", np.zeros(103, dtype=np.int64), 10, np.random.default_rng(0))
     assert sorted(np.concatenate(parts)) == list(range(103))
     assert Counter(map(len, parts)) == {10: 7, 11: 3}
@@ -88,7 +88,7 @@ def test_shares_of_a_class_have_the_variance_of_dirichlet() -> None:
     assert share_DC.var() == pytest.approx(expected, rel=0.1)
 
 
-def test_no_device_goes_empty() -> None:
+def test_no_device_is_empty() -> None:
     labels_N = np.random.default_rng(0).integers(0, 10, 600)
     parts = parts_of("dirichlet:0.01", labels_N, 50, np.random.default_rng(2))
     assert min(map(len, parts)) == MIN_SHARD
@@ -113,12 +113,12 @@ def test_a_fleet_may_have_more_devices_than_pictures() -> None:
 @pytest.mark.parametrize(
     "partition", ["drawn", "drawn:0", "dirichlet", "dirichlet:0", "dirichlet:nan", "dirichlet:x", "even"]
 )
-def test_a_wrong_partition_is_named(partition: str) -> None:
+def test_a_wrong_partition_is_reported(partition: str) -> None:
     with pytest.raises(SimulationError, match=f"partition '{partition}': expected iid, or dirichlet"):
         parts_of(partition, np.zeros(9, dtype=np.int64), 3, np.random.default_rng(0))
 
 
-def test_a_deal_follows_from_the_seed() -> None:
+def test_a_partition_follows_from_the_seed() -> None:
     one, same, other = gather(TINY), gather(replace(TINY, method="fp32")), gather(replace(TINY, seed=1))
     assert all((a == b).all() for a, b in zip(one.parts, same.parts, strict=True))
     assert len(np.concatenate(one.parts)) == len(set(np.concatenate(one.parts))) == TINY.pictures
@@ -126,7 +126,7 @@ def test_a_deal_follows_from_the_seed() -> None:
     assert (one.test.pictures_NCHW == other.test.pictures_NCHW).all()
 
 
-def test_no_digit_is_both_trained_on_and_judged_by() -> None:
+def test_no_digit_is_in_both_training_and_test_set() -> None:
     train, test = load_both("digits", (1, 8, 8))
     assert len(train) + len(test) == 1797
     assert 0.19 < len(test) / 1797 <= 0.2
@@ -161,7 +161,7 @@ def write_idx(folder: Path, part: str, pictures_NHW: np.ndarray, labels: list[in
         ({"network": SPEC.replace("classes=10", "classes=9")}, "10 classes, expected 9"),
     ],
 )
-def test_unusable_pictures_are_named(changes: dict[str, object], complaint: str) -> None:
+def test_unusable_pictures_are_reported(changes: dict[str, object], complaint: str) -> None:
     with pytest.raises(SimulationError, match=complaint):
         gather(replace(TINY, **changes))
 
@@ -252,7 +252,7 @@ def test_a_private_run_sends_votes_and_calibrates_nothing(pool: WorkerPool, tmp_
     assert model.shared is state.model.shared
 
 
-def test_a_checkpoint_brings_every_bit_back() -> None:
+def test_a_checkpoint_restores_every_bit() -> None:
     chain = Chain(b"state", (Step(b"", b"\1" * 32, 5), Step(b"\2" * 32, b"\3" * 32, 6)), {4: b"\2" * 32})
     state = replace(example_state(), chain=chain, steps=(0.1, 1 / 3))
     back = State.from_bytes(state.to_bytes())
@@ -305,7 +305,7 @@ def test_damage_is_noticed() -> None:
         State.from_bytes(bytes(flipped))
 
 
-def test_a_full_disk_leaves_the_checkpoint_before(tmp_path: Path) -> None:
+def test_a_full_disk_keeps_the_previous_checkpoint(tmp_path: Path) -> None:
     checkpoints = CheckpointFolder(tmp_path, TINY)
     checkpoints.keep(example_state(), example_state())
     kept = checkpoints.checkpoint.read_bytes()
@@ -404,7 +404,7 @@ def test_a_finished_run_is_not_run_again_until_forgotten(undisturbed: Path, tmp_
     assert checkpoints.finished() is None
 
 
-def test_two_processes_do_not_play_one_run(tmp_path: Path) -> None:
+def test_two_processes_do_not_execute_the_same_run(tmp_path: Path) -> None:
     with (
         exclusive_lock(CheckpointFolder(tmp_path, TINY).lock),
         pytest.raises(SimulationError, match=f"run {TINY.digest}: another process"),
@@ -512,7 +512,7 @@ def test_options_replace_the_tier_and_what_follows_from_it() -> None:
         ({"folder": Path("/dev/null/x")}, "/dev/null/x"),
     ],
 )
-def test_a_wrong_option_is_named(
+def test_a_wrong_option_is_reported(
     options: dict[str, str], complaint: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     spelled = [

@@ -27,7 +27,7 @@ def ticking(player: Player) -> list[list[float]]:
     return rounds
 
 
-def test_one_plays_while_the_other_rests_and_rests_do_not_count() -> None:
+def test_one_runs_while_the_other_is_stopped_and_pauses_do_not_count() -> None:
     players: list[Player] = []
 
     def noted(player: Player) -> list[list[float]]:
@@ -46,7 +46,7 @@ def test_one_plays_while_the_other_rests_and_rests_do_not_count() -> None:
 
 
 @pytest.mark.parametrize("which", [0, 1])
-def test_trouble_of_one_ends_both(which: int) -> None:
+def test_an_error_in_one_ends_both(which: int) -> None:
     def fail(_: Player) -> None:
         raise ValueError("mine")
 

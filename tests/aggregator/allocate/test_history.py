@@ -16,12 +16,12 @@ def test_the_first_measurement_is_believed() -> None:
 
 
 @pytest.mark.parametrize("now_mj", [0.42, 2.0, 4.1, 40.0])
-def test_what_is_within_ten_times_replaces_what_was_before(now_mj: float) -> None:
+def test_a_measurement_within_ten_times_replaces_the_previous_one(now_mj: float) -> None:
     assert filter_measurements([measured(now_mj)], {"W4A8": 4.1}).energy_mj == {"W4A8": now_mj}
 
 
 @pytest.mark.parametrize(("now_mj", "word"), [(41.0, "more"), (0.41, "less"), (1e15, "more")])
-def test_ten_times_is_flagged_and_not_believed(now_mj: float, word: str) -> None:
+def test_a_tenfold_change_is_flagged_and_ignored(now_mj: float, word: str) -> None:
     found = filter_measurements([measured(now_mj), measured(8.0, "W8A8")], {"W4A8": 4.1})
     assert found.energy_mj == {"W4A8": 4.1, "W8A8": 8.0}
     (doubt,) = found.doubts
@@ -29,6 +29,6 @@ def test_ten_times_is_flagged_and_not_believed(now_mj: float, word: str) -> None
     assert f"{word} than the 4.1 mJ it measured before: ignored as implausible" in doubt
 
 
-def test_what_is_modelled_or_nothing_is_no_measurement() -> None:
+def test_modelled_and_zero_values_are_not_measurements() -> None:
     modelled = Cost("W4A8", 5.0, 100.0, EnergySource.MODELLED)
     assert filter_measurements([modelled, measured(0.0, "W8A8")], {"W4A8": 4.1}).energy_mj == {"W4A8": 4.1}

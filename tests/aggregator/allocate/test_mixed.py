@@ -33,7 +33,7 @@ def test_mixed_bits_lose_less_than_one_width_of_the_same_size() -> None:
     assert mixed.loss < four.loss
 
 
-def test_a_plan_is_the_best_of_all() -> None:
+def test_the_plan_is_optimal() -> None:
     limit = (uniform(8).bops + uniform(2).bops) / 2
     found = plan(SMALL, LOSSES, bops=limit)
     every = (
@@ -50,16 +50,16 @@ def test_a_plan_is_the_best_of_all() -> None:
         assert found.loss == pytest.approx(min(kept), rel=1e-5)
 
 
-def test_without_limits_every_layer_takes_what_loses_least() -> None:
+def test_without_limits_every_layer_gets_the_width_with_the_least_loss() -> None:
     assert set(plan(SMALL, LOSSES).bits.values()) == {8}
 
 
-def test_too_little_for_the_narrowest_is_infeasible() -> None:
+def test_a_limit_below_the_narrowest_widths_is_infeasible() -> None:
     with pytest.raises(Infeasible, match="bytes of weights"):
         plan(SMALL, LOSSES, weight_bytes=10.0)
 
 
-def test_what_is_missing_unknown_or_no_loss_is_named() -> None:
+def test_missing_unknown_and_invalid_losses_are_reported() -> None:
     with pytest.raises(ValueError, match=f"missing {FREE[0]}; unknown ghost"):
         plan(SMALL, {name: LOSSES[name] for name in FREE[1:]} | {"ghost": {8: 0.0}})
     with pytest.raises(ValueError, match="expected a loss of 0 or more"):

@@ -50,12 +50,12 @@ def names(decisions: Sequence[Decision]) -> list[str]:
 
 @pytest.mark.parametrize("policy", RULES)
 class TestOfOneDevice:
-    def test_without_a_budget_the_best_is_chosen_and_said_so(self, policy: Policy) -> None:
+    def test_without_a_budget_the_best_precision_is_chosen(self, policy: Policy) -> None:
         decision = one(policy, member())
         assert (names([decision]), decision.feasible) == (["W8A8"], True)
         assert decision.reason == "W8A8 is the best it can run; no energy budget is stated (mains power)"
 
-    def test_the_sentence_has_both_figures_and_where_they_come_from(self, policy: Policy) -> None:
+    def test_the_reason_gives_both_figures_and_their_sources(self, policy: Policy) -> None:
         decision = one(policy, member(268.0))
         assert names([decision]) == ["W2A8"]
         assert decision.reason == (
@@ -63,7 +63,7 @@ class TestOfOneDevice:
             " W2A8 needs 158 (measured)"
         )
 
-    def test_what_was_not_measured_is_modelled_or_predicted_and_called_so(self, policy: Policy) -> None:
+    def test_unmeasured_costs_are_labelled_as_modelled_or_predicted(self, policy: Policy) -> None:
         pi = member(3.0, costs={}, latency_ms={"W8A8": 0.04}, processor="Raspberry Pi 4 Model B Rev 1.4")
         decision = one(policy, pi)
         assert names([decision]) == ["W8A8"]
@@ -74,13 +74,13 @@ class TestOfOneDevice:
         assert "; W4A8 would take the same 0.04 ms: it saves " in decision.reason
         assert decision.reason.endswith(" MB of memory and nothing else")
 
-    def test_fewer_bits_are_not_given_for_nothing(self, policy: Policy) -> None:
+    def test_fewer_bits_are_not_chosen_unless_they_save_energy(self, policy: Policy) -> None:
         """They take the same time, apart from measurement noise."""
         same = {"W8A8": 0.0410, "W4A8": 0.0405, "W2A8": 0.0407, "W1A8": 0.0409}
         decision = one(policy, member(1.0, costs={}, latency_ms=same))
         assert (names([decision]), decision.feasible) == (["W8A8"], False)
 
-    def test_where_nothing_fits_the_nearest_budget_is_named(self, policy: Policy) -> None:
+    def test_if_nothing_fits_the_smallest_working_budget_is_given(self, policy: Policy) -> None:
         decision = one(policy, member(10.0))
         assert (names([decision]), decision.feasible) == (["W1A8"], False)
         assert decision.reason == (
@@ -89,7 +89,7 @@ class TestOfOneDevice:
         )
         assert decision.inputs["smallest_j_per_day"] == 75.0
 
-    def test_a_budget_of_zero_is_a_budget_of_zero(self, policy: Policy) -> None:
+    def test_a_budget_of_zero_is_not_treated_as_unlimited(self, policy: Policy) -> None:
         decision = one(policy, member(0.0))
         assert (names([decision]), decision.feasible) == (["W1A8"], False)
         assert decision.reason.startswith("nothing fits 0 J/day; W1A8 comes closest")
@@ -98,20 +98,20 @@ class TestOfOneDevice:
         decision = one(policy, member(0.0, inferences_per_day=0))
         assert (names([decision]), decision.feasible) == (["W8A8"], True)
 
-    def test_latency_is_a_limit_with_a_sentence_of_its_own(self, policy: Policy) -> None:
+    def test_a_latency_limit_has_its_own_explanation(self, policy: Policy) -> None:
         slow = member(limits=Limits(latency_ms=20.0), latency_ms={"W8A8": 31.0})
         decision = one(policy, slow)
         assert (names([decision]), decision.feasible) == (["W4A8"], True)
         assert decision.reason == "W8A8 takes 31 ms, its limit is 20"
 
-    def test_memory_is_a_limit_with_a_sentence_of_its_own(self, policy: Policy) -> None:
+    def test_a_memory_limit_has_its_own_explanation(self, policy: Policy) -> None:
         wide, narrow = (option.memory_bytes for option in options_of(COMMON, member())[:2])
         decision = one(policy, member(limits=Limits(memory_bytes=(wide + narrow) / 2)))
         assert names([decision]) == ["W4A8"]
         assert decision.reason.startswith("W8A8 takes ")
         assert " MB, its memory leaves " in decision.reason
 
-    def test_limits_that_contradict_each_other_are_named(self, policy: Policy) -> None:
+    def test_limits_that_contradict_each_other_are_reported(self, policy: Policy) -> None:
         fast_when_wide = {"W8A8": 5.0, "W4A8": 9.0, "W2A8": 30.0, "W1A8": 40.0}
         decision = one(policy, member(limits=Limits(200.0, latency_ms=20.0), latency_ms=fast_when_wide))
         assert not decision.feasible
@@ -121,7 +121,7 @@ class TestOfOneDevice:
         )
         assert decision.inputs["smallest_j_per_day"] == pytest.approx(307.5)
 
-    def test_a_limit_that_nothing_keeps_is_named_alone(self, policy: Policy) -> None:
+    def test_a_limit_that_no_precision_meets_is_reported_alone(self, policy: Policy) -> None:
         slow = dict.fromkeys(COSTS, 50.0)
         decision = one(policy, member(limits=Limits(1e9, latency_ms=20.0), latency_ms=slow))
         assert decision.reason.startswith("nothing satisfies latency of at most 20 ms; ")
@@ -142,7 +142,7 @@ class TestOfOneDevice:
         costs=st.dictionaries(st.sampled_from(list(COSTS)), st.floats(1e-6, 1e6)),
         latencies=st.dictionaries(st.sampled_from(list(COSTS)), st.floats(0.1, 100)),
     )
-    def test_no_limit_is_ever_exceeded_by_what_is_called_feasible(
+    def test_a_feasible_choice_never_exceeds_a_limit(
         self,
         policy: Policy,
         budget: float | None,
@@ -180,7 +180,7 @@ def test_kernels_for_few_bits_let_a_device_save_energy() -> None:
 # --- the fleet ---
 
 
-def test_what_the_fleet_may_use_goes_where_it_is_worth_most() -> None:
+def test_the_fleet_budget_goes_where_it_is_worth_most() -> None:
     thrifty = [member(None, f"pi-{index}", inferences_per_day=1000) for index in range(3)]
     hungry = member(None, "jetson")
     common = replace(COMMON, j_per_day=100.0)
@@ -197,7 +197,7 @@ def test_enough_devices_run_each_precision() -> None:
     assert sorted(names(decisions)) == sorted(2 * [str(precision) for precision in ALL])
 
 
-def test_a_fleet_limit_that_cannot_be_kept_is_reported_with_what_it_takes() -> None:
+def test_an_infeasible_fleet_limit_is_reported_with_the_amount_needed() -> None:
     decisions = Program().choose(replace(COMMON, j_per_day=100.0), [member(None, "a"), member(None, "b")])
     assert names(decisions) == ["W1A8", "W1A8"]
     assert not any(decision.feasible for decision in decisions)
@@ -205,7 +205,7 @@ def test_a_fleet_limit_that_cannot_be_kept_is_reported_with_what_it_takes() -> N
     assert all(decision.reason.startswith(expectation) for decision in decisions)
 
 
-def test_a_device_that_keeps_no_limit_takes_its_part_of_the_fleets_away_from_the_others() -> None:
+def test_a_device_over_its_limits_reduces_what_the_others_may_use() -> None:
     broken, other = member(10.0, "broken"), member(None, "other")
     decisions = Program().choose(replace(COMMON, j_per_day=75.0 + 160.0), [broken, other])
     assert names(decisions) == ["W1A8", "W2A8"]
@@ -253,7 +253,7 @@ def fleets(draw: st.DrawFn) -> tuple[Common, list[Member]]:
 
 
 @given(fleets())
-def test_the_fleet_gains_what_trying_everything_finds(fleet: tuple[Common, list[Member]]) -> None:
+def test_the_result_matches_exhaustive_search(fleet: tuple[Common, list[Member]]) -> None:
     common, devices = fleet
     decisions = Program().choose(common, devices)
     if not all(decision.feasible for decision in decisions):
@@ -276,7 +276,7 @@ def test_the_fleet_gains_what_trying_everything_finds(fleet: tuple[Common, list[
 
 
 @given(fleets())
-def test_the_same_fleet_is_told_the_same_again(fleet: tuple[Common, list[Member]]) -> None:
+def test_the_same_fleet_gets_the_same_choices_again(fleet: tuple[Common, list[Member]]) -> None:
     common, devices = fleet
     first = Program().choose(common, devices)
     again = [replace(device, previous=told(device, decision)) for device, decision in zip(devices, first, strict=True)]
@@ -287,7 +287,7 @@ def test_the_same_fleet_is_told_the_same_again(fleet: tuple[Common, list[Member]
 # --- hysteresis ---
 
 
-def test_figures_that_jitter_move_a_device_once_at_most() -> None:
+def test_noisy_figures_move_a_device_at_most_once() -> None:
     device, seen = member(4.1 * DAILY / 1000), []
     for round_number in range(20):
         jitter = 1.02 if round_number % 2 else 0.98
@@ -299,7 +299,7 @@ def test_figures_that_jitter_move_a_device_once_at_most() -> None:
     assert one(BestThatFits(), replace(device, previous=None)).option.precision == ALL[1]
 
 
-def test_a_change_that_lacks_room_says_so() -> None:
+def test_a_change_without_enough_margin_is_explained() -> None:
     device = member(4.1 * DAILY / 1000 * 1.01)
     narrow = Previous("W2A8", "", 0, device.limits, DAILY)
     decision = one(Program(), replace(device, previous=narrow))
@@ -307,7 +307,7 @@ def test_a_change_that_lacks_room_says_so() -> None:
     assert decision.reason == "W4A8 needs 308 of 311 J/day, a change must leave 5%: not switching"
 
 
-def test_a_change_that_promises_little_is_not_made() -> None:
+def test_a_change_with_little_gain_is_not_made() -> None:
     close = replace(COMMON, accuracy=expected(ALL, {"W8A8": [0.8005], "W4A8": [0.8]}))
     device = member()
     stays = replace(device, previous=Previous("W4A8", "", 0, device.limits, DAILY))
@@ -317,13 +317,13 @@ def test_a_change_that_promises_little_is_not_made() -> None:
     assert names([one(Program(), device, close)]) == ["W8A8"]
 
 
-def test_new_limits_count_at_once() -> None:
+def test_new_limits_apply_immediately() -> None:
     device = member(4.1 * DAILY / 1000 * 1.01)
     before = Previous("W2A8", "", 0, Limits(200.0), DAILY)
     assert names([one(Program(), replace(device, previous=before))]) == ["W4A8"]
 
 
-def test_what_no_longer_fits_is_left_whatever_was_before() -> None:
+def test_a_precision_that_no_longer_fits_is_always_dropped() -> None:
     device = member(200.0)
     wide = Previous("W4A8", "", 0, device.limits, DAILY)
     assert names([one(Program(), replace(device, previous=wide))]) == ["W2A8"]
@@ -341,12 +341,12 @@ def test_a_wider_precision_is_never_expected_to_be_worse() -> None:
     assert (found["W8A8"].source, found["W1A8"].source) == ("rated", "prior")
 
 
-def test_what_was_not_rated_stands_beside_what_was_as_in_the_prior() -> None:
+def test_unrated_precisions_are_estimated_from_rated_ones_and_the_prior() -> None:
     found = expected(ALL, {"W8A8": [0.7]})
     assert found["W8A8"].accuracy - found["W2A8"].accuracy == pytest.approx(0.009)
 
 
-def test_more_bits_and_more_epochs_are_worth_more_and_less_so_each_time() -> None:
+def test_more_bits_and_more_epochs_have_diminishing_returns() -> None:
     by_epochs = [TrainingOption("sign", epochs, 0, 0.36).quality for epochs in range(5)]
     steps = [b - a for a, b in pairwise(by_epochs)]
     assert steps == sorted(steps, reverse=True)

@@ -53,7 +53,7 @@ def test_only_what_differs_is_changed(body: Element) -> None:
     assert not set(updates) & {child.id for child in kept}
 
 
-def test_a_press_does_what_was_drawn_last(body: Element) -> None:
+def test_a_click_runs_the_most_recently_drawn_action(body: Element) -> None:
     branch, pressed = Branch(body), list[int]()
     for number in (1, 2):
         branch.show(drawn(lambda number=number: say("Press").on("click", lambda _: pressed.append(number))))
@@ -62,7 +62,7 @@ def test_a_press_does_what_was_drawn_last(body: Element) -> None:
     assert pressed == [2]
 
 
-def test_links_lead_to_the_page_as_the_browser_knows_it(body: Element) -> None:
+def test_links_use_the_browsers_path_to_the_page(body: Element) -> None:
     Branch(body).show(listed("a"))
     assert [child.props["href"] for child in body.descendants() if "href" in child.props] == ["/home/devices/a"]
 
@@ -84,7 +84,7 @@ class SlowAtFirst:
         return found
 
 
-def test_what_was_chosen_last_is_shown_however_long_an_earlier_read_takes(body: Element) -> None:
+def test_the_last_choice_is_shown_even_if_an_earlier_read_is_slow(body: Element) -> None:
     context = cast("PageContext", SimpleNamespace(query={}, reading=lambda read: read(None, context)))
     part = AutoRefresh(context, body, SlowAtFirst(), lambda _, found: say(found))
 
@@ -99,7 +99,7 @@ def test_what_was_chosen_last_is_shown_however_long_an_earlier_read_takes(body: 
     assert texts(body) == ["hall"]
 
 
-def test_a_choice_that_comes_after_a_later_one_is_ignored(body: Element) -> None:
+def test_a_choice_that_arrives_out_of_order_is_ignored(body: Element) -> None:
     context = cast("PageContext", SimpleNamespace(reading=lambda _: context.query["name"]))
     part = AutoRefresh(context, body, lambda *_: None, lambda _, found: say(found))
     part.again = lambda: None  # there is no server here to do the drawing

@@ -197,7 +197,7 @@ def test_it_says_how_good_the_model_is(window: Window) -> None:
     expect(window.page.get_by_role("row").filter(has_text="1 (")).to_contain_text("198 of 220")
 
 
-def test_times_are_those_of_the_browsers_zone_and_go_on(window: Window, fleet: Served) -> None:
+def test_times_use_the_browsers_zone_and_keep_updating(window: Window, fleet: Served) -> None:
     seen_at = httpx.get(f"{fleet.url}/api/v1/devices/pi-kitchen-6", trust_env=False).json()["seen_at"]
     window.open("/devices/pi-kitchen-6")
     age = window.page.locator("time[data-shape=for]").first
@@ -402,7 +402,7 @@ def test_a_dialog_stays_open_while_the_page_behind_it_changes(window: Window, fl
     expect(page.get_by_role("button", name="Change budget")).to_be_focused()
 
 
-def test_what_is_done_to_a_device_is_on_its_page(window: Window, fleet: Served) -> None:
+def test_changes_to_a_device_appear_on_its_page(window: Window, fleet: Served) -> None:
     page = window.page
     window.open("/login?next=/devices/pi-kitchen-3")
     window.sign_in()
@@ -456,7 +456,7 @@ def test_devices_join_with_what_the_page_shows(window: Window, fleet: Served) ->
     window.sees("never connected")
 
 
-def test_users_come_and_go(window: Window) -> None:
+def test_users_can_be_added_and_removed(window: Window) -> None:
     page = window.page
     window.open("/login?next=/users")
     window.sign_in()
@@ -477,7 +477,7 @@ def test_users_come_and_go(window: Window) -> None:
 # --- who may ---
 
 
-def test_by_another_name_nothing_is_shown_before_signing_in(window: Window, fleet: Served) -> None:
+def test_under_another_host_name_nothing_is_shown_before_signing_in(window: Window, fleet: Served) -> None:
     window.url = fleet.url.replace("127.0.0.1", CLOSED)
     window.open("/rounds?show=3")
     assert urlsplit(window.page.url).path == "/login"
@@ -509,7 +509,7 @@ def test_no_page_can_be_shown_in_a_frame(client: httpx.Client) -> None:
 
 
 @pytest.mark.parametrize("job", ["☃", "a b", "nothing", "%0d%0aset-cookie:x"])
-def test_a_job_of_an_odd_name_is_not_known(client: httpx.Client, job: str) -> None:
+def test_a_job_with_an_odd_name_is_not_found(client: httpx.Client, job: str) -> None:
     assert client.get(f"/job/{job}").status_code == 404
     assert client.get("/job/night").status_code == 303
 
@@ -524,12 +524,12 @@ def test_every_link_stays_under_the_path_of_a_proxy(client: httpx.Client, prefix
     assert client.head("/", headers=headers).status_code == 200
 
 
-def test_old_addresses_lead_on(client: httpx.Client) -> None:
+def test_old_addresses_redirect(client: httpx.Client) -> None:
     for path, now in {"/learning": "/models", "/actions": "/"}.items():
         assert client.get(path).headers["location"] == now
 
 
-def test_signing_in_again_ends_the_session_before(client: httpx.Client) -> None:
+def test_signing_in_again_ends_the_previous_session(client: httpx.Client) -> None:
     sign_in(client, TOKEN)
     before = dict(client.cookies)
     sign_in(client, TOKEN)
@@ -538,14 +538,14 @@ def test_signing_in_again_ends_the_session_before(client: httpx.Client) -> None:
     assert client.get("/rounds").headers["location"] == "/login?next=/rounds"
 
 
-def test_another_sites_page_is_refused(client: httpx.Client) -> None:
+def test_requests_from_another_site_are_rejected(client: httpx.Client) -> None:
     evil = {"Origin": "http://evil.example"}
     for method, path in (("POST", "/login"), ("GET", "/"), ("GET", "/_nicegui_ws/socket.io/?EIO=4&transport=polling")):
         answer = client.request(method, path, headers=evil, data={"token": TOKEN})
         assert (answer.status_code, answer.headers["content-type"]) == (403, "application/problem+json"), path
 
 
-def test_the_cookie_is_out_of_reach_and_signing_in_leads_nowhere_else(client: httpx.Client) -> None:
+def test_scripts_cannot_read_the_cookie_and_signing_in_redirects_nowhere_else(client: httpx.Client) -> None:
     for target, led in {
         "/rounds": "/rounds",
         "//evil.example": "/",
@@ -569,7 +569,7 @@ def test_many_wrong_tokens_do_not_lock_out_a_good_one(client: httpx.Client) -> N
 # --- troubles ---
 
 
-def test_every_trouble_is_on_the_first_page_with_what_helps(window: Window, fleet: Served) -> None:
+def test_every_problem_is_on_the_overview_with_its_remedy(window: Window, fleet: Served) -> None:
     page = window.page
     fleet.tell("trouble")
     problems = httpx.get(f"{fleet.url}/api/v1/problems", trust_env=False).json()["problems"]
@@ -608,7 +608,7 @@ def test_every_trouble_is_on_the_first_page_with_what_helps(window: Window, flee
 # --- broken ---
 
 
-def test_what_cannot_be_shown_is_said_and_old_figures_are_dimmed(window: Window, fleet: Served) -> None:
+def test_errors_are_shown_and_stale_figures_are_dimmed(window: Window, fleet: Served) -> None:
     """This must be the last test, because it stops the fleet."""
     window.open("/rounds")
     window.sees("Round 14")

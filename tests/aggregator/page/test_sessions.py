@@ -60,9 +60,7 @@ def signed_out(context: PageContext) -> None:
         (signed_out, "no longer signed in"),
     ],
 )
-def test_an_open_page_acts_and_reads_with_the_rights_of_the_moment(
-    fleet: Fleet, change: Callable[[PageContext], None], words: str
-) -> None:
+def test_an_open_page_uses_the_current_rights(fleet: Fleet, change: Callable[[PageContext], None], words: str) -> None:
     context = signed_in(fleet)
     context.acting("pause").job_command(fleet_commands.pause)
     change(context)
@@ -137,7 +135,7 @@ def test_every_dialog_does_what_the_route_of_its_name_does_for_the_same_roles(fl
         removed(context)
 
 
-def test_join_tokens_are_shown_to_operators_alone(fleet: Fleet) -> None:
+def test_join_tokens_are_shown_only_to_operators(fleet: Fleet) -> None:
     joining.create_token(fleet.shared, 1, 60.0)
     for role, shown in {"viewer": 0, "operator": 1}.items():
         context = signed_in(fleet, role)
@@ -153,12 +151,12 @@ def test_a_budget_is_read_as_people_write_it(text: str, value: float | None) -> 
 
 
 @pytest.mark.parametrize("text", ["1,000", "much", "1 2"])
-def test_a_budget_that_is_no_single_number_is_refused(text: str) -> None:
+def test_a_budget_that_is_not_a_single_number_is_rejected(text: str) -> None:
     with pytest.raises(CommandRefused, match=text):
         questions.joules(text)
 
 
-def test_a_restart_signs_nobody_out_but_who_signed_out_before(fleet: Fleet) -> None:
+def test_a_restart_keeps_sessions_except_those_that_were_signed_out(fleet: Fleet) -> None:
     token = users.add_user(fleet.shared, "grace", "operator")
     stays, leaves = (signed_in(fleet, token=token) for _ in range(2))
     signed_out(leaves)
@@ -167,7 +165,7 @@ def test_a_restart_signs_nobody_out_but_who_signed_out_before(fleet: Fleet) -> N
     assert after.actor(leaves.request) is ANONYMOUS
 
 
-def test_two_aggregators_on_one_host_have_cookies_of_their_own(fleet: Fleet) -> None:
+def test_two_aggregators_on_one_host_use_separate_cookies(fleet: Fleet) -> None:
     """Browsers send the cookies of a host to all of its ports."""
     before = Sessions(api_context_of(fleet)).cookie
     fleet.shared.server_key = SigningKey(bytes(32)).public

@@ -77,13 +77,13 @@ def test_more_devices_hide_more():
 
 
 @pytest.mark.parametrize(("wanted", "devices"), list(product((1, 3, 8), (10, 100))))
-def test_the_step_spends_the_budget_in_the_rounds_it_is_for(wanted, devices):
+def test_the_step_spends_the_budget_over_the_planned_rounds(wanted, devices):
     step = step_for(wanted, DELTA, 25, 1.5, devices)
     each = loss(squared_limit(1.5, step), devices)
     assert 0.999 * wanted < epsilon(25 * each, DELTA) <= wanted < epsilon(26 * each, DELTA)
 
 
-def test_nothing_spent_is_nothing():
+def test_zero_rounds_spend_nothing():
     assert epsilon(NOTHING, DELTA) == 0
 
 

@@ -122,7 +122,7 @@ def test_masked_votes_make_the_same_model_in_every_bit(open_fleet, draws):
     assert model_bytes(fleet) == plain_model(open_fleet, *NAMES)
 
 
-def test_whoever_drops_out_costs_nothing(open_fleet, draws):
+def test_dropouts_do_not_affect_the_round(open_fleet, draws):
     fleet, helpers = until_unmasking(open_fleet, "a", "c", "d")
     assert fleet.state() == "collecting"
     fleet.clock.pass_(MASKED.deadline_s + 1)
@@ -133,7 +133,7 @@ def test_whoever_drops_out_costs_nothing(open_fleet, draws):
     assert model_bytes(fleet) == plain_model(open_fleet, "a", "c", "d")
 
 
-def test_a_helper_that_sleeps_is_waited_for_through_restarts(open_fleet, draws):
+def test_an_offline_helper_is_awaited_across_restarts(open_fleet, draws):
     fleet, (hall, library) = until_unmasking(open_fleet)
     library.say_state(Status.OFFLINE)
     request = request_of(hall)
@@ -183,7 +183,7 @@ def test_a_device_that_a_helper_does_not_know_is_left_out(open_fleet, draws):
     assert fleet.version() == 1
 
 
-def test_a_round_whose_helper_refuses_it_is_aborted_and_says_why(open_fleet):
+def test_a_round_whose_helper_rejects_it_is_aborted_and_says_why(open_fleet):
     fleet, (hall, _) = until_unmasking(open_fleet)
     decline(hall, request_of(hall), "the masks of round 1 were added up for other devices before")
     fleet.run()
@@ -194,7 +194,7 @@ def test_a_round_whose_helper_refuses_it_is_aborted_and_says_why(open_fleet):
     )
 
 
-def test_too_few_devices_that_a_helper_knows_are_not_added_up(open_fleet):
+def test_no_sum_is_made_if_a_helper_knows_too_few_devices(open_fleet):
     fleet, (hall, _) = until_unmasking(open_fleet)
     decline(hall, request_of(hall), "not on this helper's roster: a, b", "a", "b")
     fleet.run()
@@ -209,7 +209,7 @@ def test_too_few_devices_that_a_helper_knows_are_not_added_up(open_fleet):
         ({"digest": bytes(32)}, "wrong-digest"),
     ],
 )
-def test_a_helper_s_manifest_is_checked(open_fleet, spoil, refusal):
+def test_a_helpers_manifest_is_checked(open_fleet, spoil, refusal):
     fleet, (hall, _) = until_unmasking(open_fleet)
     request = request_of(hall)
     for _ in range(MAX_FAILURES):
@@ -219,7 +219,7 @@ def test_a_helper_s_manifest_is_checked(open_fleet, spoil, refusal):
     assert fleet.version() == 0
 
 
-def test_a_sum_that_is_none_makes_no_model(open_fleet):
+def test_an_invalid_sum_produces_no_model(open_fleet):
     """A sum of the wrong length is rejected. With wrong values, the counts exceed the number of devices."""
     fleet, (hall, library) = until_unmasking(open_fleet)
     answer_all([library])
@@ -239,7 +239,7 @@ def test_a_sum_that_is_none_makes_no_model(open_fleet):
     assert fleet.state() == "aborted"
 
 
-def test_an_update_without_masks_or_with_other_lanes_is_refused(open_fleet):
+def test_an_update_without_masks_or_with_other_lanes_is_rejected(open_fleet):
     fleet = open_fleet(MASKED)
     with_helpers(fleet, *HELPERS)
     a, b, *_ = fleet.connected(*NAMES)
@@ -282,7 +282,7 @@ def test_a_device_takes_no_offer_without_the_helpers_that_it_trusts(open_fleet):
     assert "not signed by" in objection_to_helpers(replace(offer, helpers=(other,)), "test", [])
 
 
-def test_a_device_that_began_from_another_model_is_found_out(open_fleet):
+def test_a_device_that_started_from_another_model_is_detected(open_fleet):
     """Otherwise an aggregator could single out a device by giving the others a model that they learn nothing from."""
     fleet = open_fleet(MASKED)
     helpers = with_helpers(fleet, *HELPERS)
@@ -338,7 +338,7 @@ def test_a_restart_in_any_state_makes_the_same_model(open_fleet, draws, states):
         ({"merge": "median"}, "other rules compare single updates"),
     ],
 )
-def test_settings_that_do_not_go_with_helpers_are_refused(changes, why):
+def test_settings_that_conflict_with_helpers_are_rejected(changes, why):
     with pytest.raises(ValueError, match=f"^job .*{why}"):
         replace(MASKED, **changes)
     one_model = {"precisions": MASKED.precisions[:1], "downlink": "delta:eden:2"}

@@ -55,7 +55,7 @@ def plain_layer(open_fleet: Opener, devices: dict[str, dict[str, range]]) -> dic
     return layer(fleet)
 
 
-def test_the_layer_is_that_without_masks_and_no_sums_stay(fleet: Fleet, open_fleet: Opener) -> None:
+def test_the_classifier_equals_the_unmasked_one_and_no_sums_are_kept(fleet: Fleet, open_fleet: Opener) -> None:
     round_of(fleet)
     sent = [update.digest for update in fleet.rows(Update)]
     assert len(sent) == len(PICTURES)
@@ -90,7 +90,7 @@ def test_a_restart_in_any_state_makes_the_same_layer(fleet: Fleet, open_fleet: O
     assert layer(fleet) == plain_layer(open_fleet, PICTURES)
 
 
-def test_news_of_one_device_ask_all_again(fleet: Fleet, open_fleet: Opener) -> None:
+def test_new_pictures_on_one_device_make_all_devices_send_again(fleet: Fleet, open_fleet: Opener) -> None:
     masked_round(fleet)
     has(fleet.devices["b"], bee=range(7, 20), fox=range(9))
     masked_round(fleet)
@@ -112,7 +112,7 @@ def test_the_next_version_is_made_without_a_forgotten_device(fleet: Fleet, open_
     assert fleet.version() == 2
 
 
-def test_a_device_that_is_forgotten_while_its_sums_are_added_up_is_in_one_version_more(fleet: Fleet) -> None:
+def test_a_device_removed_during_summing_stays_for_one_more_version(fleet: Fleet) -> None:
     round_of(fleet)
     fleet_commands.forget(fleet.shared, "d")
     del fleet.devices["d"]
@@ -123,7 +123,7 @@ def test_a_device_that_is_forgotten_while_its_sums_are_added_up_is_in_one_versio
     assert fleet.version() == 2
 
 
-def test_a_device_that_leaves_holds_up_nobody_and_counts_again_later(fleet: Fleet, open_fleet: Opener) -> None:
+def test_a_device_that_leaves_blocks_nobody_and_counts_again_later(fleet: Fleet, open_fleet: Opener) -> None:
     fleet.run()
     for name in "abc":
         fleet.devices[name].deliver_update()
@@ -175,7 +175,7 @@ def test_no_round_begins_while_most_devices_are_away(fleet: Fleet) -> None:
     assert right(fleet, fox=range(99, 140)) > 0.9
 
 
-def test_a_round_without_news_makes_no_version(fleet: Fleet) -> None:
+def test_a_round_without_new_pictures_makes_no_version(fleet: Fleet) -> None:
     """This happens if the only device with new pictures cannot answer."""
     masked_round(fleet)
     has(fleet.devices["a"], ant=range(3))
@@ -221,7 +221,7 @@ def test_an_offer_from_before_masks_were_turned_on_is_not_repeated(open_fleet: O
     assert not slow.take(Offer)
 
 
-def test_sums_without_masks_are_refused(fleet: Fleet) -> None:
+def test_sums_without_masks_are_rejected(fleet: Fleet) -> None:
     fleet.run()
     device = fleet.devices["a"]
     offer = device.offer()
@@ -264,6 +264,6 @@ def test_helpers_and_devices_with_older_agents_take_no_part(fleet: Fleet) -> Non
         ({"helpers": ("hall", "hall")}, "at most 4 devices, each once"),
     ],
 )
-def test_settings_that_do_not_go_with_helpers_are_refused(changes: dict, why: str) -> None:
+def test_settings_that_conflict_with_helpers_are_rejected(changes: dict, why: str) -> None:
     with pytest.raises(ValueError, match=f"^job .*{why}"):
         replace(MASKED, **changes)

@@ -75,7 +75,7 @@ def test_the_model_moves_by_the_counts(open_fleet):
         assert (update.samples, update.loss, update.accuracy, update.norm) == (1, 0, 0, 0)
 
 
-def test_the_budget_ends_the_rounds_and_nothing_forgets_what_is_spent(open_fleet):
+def test_the_budget_ends_the_rounds_and_the_amount_spent_is_never_forgotten(open_fleet):
     fleet = open_fleet(PRIVATE)
     devices = fleet.connected(*NAMES)
     assert account(fleet).spent == 0
@@ -95,7 +95,7 @@ def test_the_budget_ends_the_rounds_and_nothing_forgets_what_is_spent(open_fleet
     assert "of 20 is spent after 2 private rounds" in pause.because
 
 
-def test_a_restored_fleet_waits_until_somebody_has_counted_the_rounds_since(open_fleet, tmp_path):
+def test_a_restored_fleet_waits_until_the_missing_rounds_are_counted(open_fleet, tmp_path):
     fleet = open_fleet(PRIVATE)
     play(fleet, fleet.connected(*NAMES))
     back_up(fleet.folder, tmp_path / "fleet.tar", lambda *_: None)
@@ -121,7 +121,7 @@ def test_nobody_can_fetch_votes(open_fleet):
     assert [answer.status_code for answer in answers] == [404, 200]
 
 
-def test_a_round_that_comes_to_nothing_is_spent(open_fleet):
+def test_a_failed_round_still_spends_the_budget(open_fleet):
     """Too few devices vote. Their votes are never merged, whatever the quorum, but the budget is still spent."""
     fleet = open_fleet(replace(PRIVATE, quorum=0.1))
     devices = fleet.connected(*NAMES)
@@ -143,7 +143,7 @@ def test_too_few_devices_open_no_round(open_fleet):
     assert fleet.state() == "none"
 
 
-def test_an_agent_that_cannot_vote_is_not_asked(open_fleet):
+def test_an_agent_that_cannot_vote_is_not_selected(open_fleet):
     fleet = open_fleet(PRIVATE)
     fleet.connected(*NAMES)
     fleet.devices["a"].say_birth(codecs=("stosign", "fp32"))
@@ -152,7 +152,7 @@ def test_an_agent_that_cannot_vote_is_not_asked(open_fleet):
 
 
 @pytest.mark.parametrize(("spoil", "refusal"), [("changes", Refusal.MALFORMED), ("a byte less", Refusal.INCOMPLETE)])
-def test_anything_but_votes_is_refused(open_fleet, spoil, refusal):
+def test_anything_but_votes_is_rejected(open_fleet, spoil, refusal):
     fleet = open_fleet(PRIVATE)
     device, *_ = fleet.connected(*NAMES)
     fleet.run()
@@ -164,7 +164,7 @@ def test_anything_but_votes_is_refused(open_fleet, spoil, refusal):
     assert device.receipt().refusal == refusal
 
 
-def test_the_classifier_alone(open_fleet, tmp_path):
+def test_votes_can_train_only_the_classifier(open_fleet, tmp_path):
     """The network was trained elsewhere and may use any normalisation. Devices train only its classifier."""
     start = tmp_path / "start.bf"
     header = Header(SHALLOW.spec, "fp32", "W8A8", Content.WEIGHTS, pictures=100)
@@ -185,7 +185,7 @@ def test_the_classifier_alone(open_fleet, tmp_path):
     assert changed == {spec.name for spec in layout_of_head(SHALLOW.spec).specs}
 
 
-def test_the_account_in_words(open_fleet):
+def test_the_privacy_account_is_explained_in_words(open_fleet):
     fleet = open_fleet(PRIVATE)
     devices = fleet.connected(*NAMES)
     with fleet.context.store.reading() as session:

@@ -38,20 +38,20 @@ JOB = {
     ],
     ids=lambda value: "" if isinstance(value, str) else "+".join(value),
 )
-def test_what_would_leak_is_refused(changes, sentence):
+def test_settings_that_would_leak_are_rejected(changes, sentence):
     with pytest.raises(ValueError, match="job") as caught:
         Job(**JOB | changes)
     assert sentence in str(caught.value)
 
 
-def test_what_only_works_on_what_is_known_is_accepted():
+def test_settings_that_use_only_public_results_are_accepted():
     Job(
         **JOB, downlink="delta:eden:2", optimizer="fedavgm:0.9", epoch_choices=(1, 2), gate_points=1.0, quarantine="3/5"
     )
     Job(**JOB | {"architecture": NETWORK, "private": JOB["private"] | {"layers": "classifier"}})
 
 
-def test_no_job_beside_it_may_be_open(tmp_path):
+def test_all_other_jobs_must_be_private_too(tmp_path):
     """A device that changes its group would train for both."""
     path = tmp_path / "fleet.toml"
     path.write_text(

@@ -71,7 +71,7 @@ def _played(round_j: float, rounds: int, prices: Iterator[Prices] | None = None)
 
 @pytest.mark.parametrize("spec", SPECS)
 @pytest.mark.parametrize("number", [1, 2, 7, 20])
-def test_rates_are_known_recipes_and_the_same_for_the_same_sight(spec: str, number: int):
+def test_rates_are_known_recipes_and_deterministic(spec: str, number: int):
     rates = policy(spec, "ef+sign", "fp32").rates(_seen(number))
     assert rates == policy(spec, "ef+sign", "fp32").rates(_seen(number))
     assert len(rates.up) == 10
@@ -83,7 +83,7 @@ def test_rates_are_known_recipes_and_the_same_for_the_same_sight(spec: str, numb
 @pytest.mark.parametrize(
     "spec", ["", "fixed:1", "fixed+rc", "feddq:0", "feddq:11", "adaquantfl:0", "fedaq", "fedaq:0", "best:-1", "zip:1"]
 )
-def test_a_policy_that_does_not_exist_is_refused(spec: str):
+def test_a_policy_that_does_not_exist_is_rejected(spec: str):
     with pytest.raises(Unsupported, match="rates"):
         policy(spec, "fp32", "fp32")
 
@@ -117,7 +117,7 @@ def test_a_trend_is_a_power_of_the_round():
     assert expected([2.0, 1.0], 5) == 1.0
 
 
-def test_layers_have_one_step_a_direction_and_bits_that_fit_the_budget():
+def test_layers_have_one_step_per_direction_and_bits_that_fit_the_budget():
     seen = _seen(6, spent_j=5 * 0.2)
     rates = policy("fedaq-layers:0.2", "fp32", "fp32").rates(seen)
     up, down = Recipe.parse(rates.up[0]).rate, Recipe.parse(rates.down).rate
@@ -134,22 +134,22 @@ def test_layers_have_one_step_a_direction_and_bits_that_fit_the_budget():
     assert Recipe.parse(finer.down).rate < down
 
 
-def test_layers_within_no_budget_name_what_no_code_at_all_takes():
+def test_an_impossible_layer_budget_reports_the_minimum_size():
     with pytest.raises(BudgetError, match=r"expected above 0\.0\d+"):
         policy("fedaq-layers:0.001", "fp32", "fp32").rates(_seen(1))
 
 
-def test_adaquantfl_takes_more_levels_as_the_loss_falls():
+def test_adaquantfl_uses_more_levels_as_the_loss_falls():
     chosen = [policy("adaquantfl:2", "fp32", "fp32").rates(_seen(number)).up[0] for number in (1, 2, 10, 17)]
     assert [_bits(up) for up in chosen] == [bits_of(math.ceil(2 * math.sqrt(ratio))) for ratio in (1, 1, 9, 16)]
 
 
-def test_dadaquant_doubles_when_the_loss_stands_still():
+def test_dadaquant_doubles_when_the_loss_stalls():
     assert doubled(1, [1.0] * 11, 5) == 4
     assert doubled(1, [0.9**number for number in range(30)], 5) == 1
 
 
-def test_dadaquant_gives_more_levels_to_whoever_has_more_pictures_and_errs_alike():
+def test_dadaquant_gives_more_levels_to_larger_devices_at_the_same_error():
     shares = [0.5, 0.3, 0.2]
     levels = by_share(4, shares)
     assert levels == sorted(levels, reverse=True)
@@ -157,7 +157,7 @@ def test_dadaquant_gives_more_levels_to_whoever_has_more_pictures_and_errs_alike
     assert errors == pytest.approx(sum((share / 4) ** 2 for share in shares))
 
 
-def test_best_rotates_within_its_share_of_the_budget_where_there_is_no_coder():
+def test_best_rotates_within_its_budget_if_there_is_no_coder():
     rates = policy("best:0.1", "fp32", "fp32").rates(_seen(5))
     assert rates.up[0].startswith("ef+eden:")
     assert rates.down.startswith("delta:eden:")
@@ -176,7 +176,7 @@ def test_best_steps_keep_their_ratio_and_grow_when_rounds_cost_too_much():
     assert up / down == pytest.approx(math.sqrt(10 * PRICES.up_j_per_byte / PRICES.down_j_per_byte), rel=1e-3)
 
 
-def test_best_forgets_feedback_where_devices_rarely_come_back():
+def test_best_drops_error_feedback_if_devices_rarely_return():
     best = policy("best:0.1+rc", "fp32", "fp32")
     assert not best.rates(_seen(2, fleet=50)).up[0].startswith("ef+")
     assert best.rates(_seen(2)).up[0].startswith("ef+")

@@ -32,7 +32,7 @@ def _brute_force(terms: list[Term], budget: float) -> float:
     return min((_noise(terms, bits) for bits in widths if _spent(terms, bits) <= budget), default=inf)
 
 
-def test_the_step_is_constant_where_the_price_is():
+def test_the_step_is_constant_if_the_price_is():
     reaches = np.array([0.8, 0.4, 0.2])
     bits = real_bits([Term(reach**2, 1.0) for reach in reaches], 9.0)
     steps = reaches / 2.0 ** np.array(bits)
@@ -40,7 +40,7 @@ def test_the_step_is_constant_where_the_price_is():
     assert sum(bits) == pytest.approx(9.0)
 
 
-def test_what_is_common_to_n_devices_gets_half_of_log_n_bits_more():
+def test_a_term_shared_by_n_devices_gets_half_of_log_n_more_bits():
     up, down = real_bits([Term(1.0 / 10, 1.0), Term(1.0, 1.0)], 8.0)
     assert down - up == pytest.approx(0.5 * np.log2(10))
 
@@ -55,7 +55,7 @@ def test_real_bits_spend_the_budget_and_keep_their_bounds(terms: list[Term], sha
 
 
 @given(TERMS, SHARES, st.data())
-def test_no_small_move_between_two_terms_errs_less(terms: list[Term], share: float, data: st.DataObject):
+def test_moving_bits_between_two_terms_does_not_lower_the_error(terms: list[Term], share: float, data: st.DataObject):
     """The error is 4⁻ᵇ, which is what the closed form minimizes."""
     bits = real_bits(terms, _budget(terms, share))
     giver, taker = (data.draw(st.integers(0, len(terms) - 1)) for _ in range(2))
@@ -77,10 +77,10 @@ def test_whole_bits_come_within_a_hundredth_of_every_combination(terms: list[Ter
     assert _noise(terms, bits) <= 1.01 * _brute_force(terms, budget)
 
 
-def test_below_the_least_widths_there_is_nothing_to_take_away():
+def test_nothing_can_be_removed_below_the_smallest_widths():
     assert real_bits([Term(1.0, 1.0), Term(2.0, 1.0)], 0.5) == [LOWEST, LOWEST]
     assert whole_bits([Term(1.0, 1.0), Term(2.0, 1.0)], 0.5) == [LOWEST, LOWEST]
 
 
-def test_a_term_that_does_not_count_gets_the_least():
+def test_a_term_without_weight_gets_the_fewest_bits():
     assert real_bits([Term(0.0, 1.0), Term(1.0, 1.0)], 5.0) == [LOWEST, pytest.approx(4.0)]

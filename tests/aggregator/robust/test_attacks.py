@@ -131,7 +131,7 @@ BOTH = ("clip:median+trimmed:0.3", "multi-krum:0.3")
         ("label-flip:0.3", BOTH[1:], 0.15),  # value by value, updates from wrong labels look normal
     ],
 )
-def test_liars_draw_the_mean_to_them_and_a_robust_rule_hardly(
+def test_attackers_shift_the_mean_but_hardly_a_robust_rule(
     text: str, ways: tuple[str, ...], most: float, lesson: Lesson, open_fleet: Opener, tmp_path: Path
 ) -> None:
     attack = Attack.parse(text)
@@ -143,7 +143,7 @@ def test_liars_draw_the_mean_to_them_and_a_robust_rule_hardly(
 
 
 @pytest.mark.parametrize("way", ["mean", "multi-krum:0.3"])
-def test_numbers_that_are_none_are_refused_at_the_door(
+def test_non_finite_numbers_are_rejected_on_arrival(
     way: str, lesson: Lesson, open_fleet: Opener, tmp_path: Path
 ) -> None:
     fleet = attacked(open_fleet, lesson, tmp_path, Attack.parse("nan:0.3"), merge=way)
@@ -152,7 +152,7 @@ def test_numbers_that_are_none_are_refused_at_the_door(
     assert all(np.isfinite(values).all() for values in fleet.model().shared.values())
 
 
-def test_liars_stand_out_in_the_journal_and_honest_devices_do_not(
+def test_attackers_are_marked_as_outliers_and_honest_devices_are_not(
     lesson: Lesson, open_fleet: Opener, tmp_path: Path
 ) -> None:
     fleet = attacked(open_fleet, lesson, tmp_path, Attack.parse("sign-flip:4:0.3"), merge="multi-krum:0.3")

@@ -33,7 +33,7 @@ def plain_krum(points_KN: Values, attackers: int) -> npt.NDArray[np.float64]:
 
 
 @given(matrices)
-def test_the_median_is_numpys(values: Values) -> None:
+def test_the_median_matches_numpy(values: Values) -> None:
     np.testing.assert_allclose(Median().settle(values), np.median(values.astype(np.float64), axis=1), atol=1e-5)
 
 
@@ -60,7 +60,7 @@ def test_krum_scores_are_the_plain_ones(points: Values) -> None:
 
 
 @pytest.mark.parametrize("rule", [Median(), TrimmedMean(0.3)])
-def test_three_of_ten_cannot_drag_a_coordinate_out_of_what_honest_devices_say(rule: Median | TrimmedMean) -> None:
+def test_three_of_ten_cannot_move_a_coordinate_outside_the_honest_range(rule: Median | TrimmedMean) -> None:
     rng = np.random.default_rng(0)
     honest = rng.normal(size=(50, 7)).astype(np.float32)
     for lie in (1e30, -1e30):
@@ -70,7 +70,7 @@ def test_three_of_ten_cannot_drag_a_coordinate_out_of_what_honest_devices_say(ru
 
 
 @pytest.mark.parametrize("lie", ["far", "alike"])
-def test_krum_believes_only_honest_devices(lie: str) -> None:
+def test_krum_selects_only_honest_devices(lie: str) -> None:
     rng = np.random.default_rng(1)
     points = rng.normal(size=(10, 40)) + 1.0
     points[7:] = -4 * points[7:] if lie == "far" else -points[7]  # colluding attackers are close to each other
@@ -119,7 +119,7 @@ def test_a_device_that_claims_millions_of_pictures_weighs_as_the_median() -> Non
         "clip:2.5+median",
     ],
 )
-def test_a_way_of_merging_is_spelled_as_it_was_read(text: str) -> None:
+def test_a_merge_rule_is_printed_as_it_was_parsed(text: str) -> None:
     assert str(Merging.parse(text)) == text
 
 
@@ -150,13 +150,13 @@ def test_a_way_of_merging_is_spelled_as_it_was_read(text: str) -> None:
         "median+",
     ],
 )
-def test_other_spellings_are_refused_with_those_there_are(text: str) -> None:
+def test_unknown_rules_are_rejected_with_a_list_of_the_valid_ones(text: str) -> None:
     with pytest.raises(ValueError, match="expected mean, clip:NORM"):
         Merging.parse(text)
 
 
 @pytest.mark.parametrize("recipe", ["stc:0.01", "topk:0.1", "fedzip:z=0.2,k=3", "step:0.01", "eden:0.5"])
-def test_coordinates_of_updates_that_are_mostly_zero_cannot_be_settled_alone(recipe: str) -> None:
+def test_sparse_updates_cannot_be_merged_by_coordinate(recipe: str) -> None:
     parsed = Recipe.parse(recipe)
     assert "most values" in Merging.parse("median").objection(parsed)
     assert "most values" in Merging.parse("clip:1+trimmed:0.2").objection(parsed)

@@ -61,7 +61,7 @@ LIES = [payload(seed, lie=-4.0) for seed in range(7, 10)]
 
 
 @pytest.mark.parametrize("name", [WEIGHT, SIDE, "stem.conv.weight"])
-def test_coordinates_are_settled_as_plain_numpy_does(name: str, tmp_path: Path) -> None:
+def test_coordinates_are_merged_as_in_plain_numpy(name: str, tmp_path: Path) -> None:
     stacked = np.stack([update.tensors[name] for update in decoded(ROUND + LIES)]).astype(np.float64)
     ordered = np.sort(stacked, axis=0)
     for way, expected in (("median", np.median(stacked, axis=0)), ("trimmed:0.3", ordered[3:7].mean(axis=0))):
@@ -69,7 +69,7 @@ def test_coordinates_are_settled_as_plain_numpy_does(name: str, tmp_path: Path) 
         np.testing.assert_allclose(found, BASE.shared[name] + expected, atol=1e-7)
 
 
-def test_clipping_is_the_plain_mean_of_what_was_scaled(tmp_path: Path) -> None:
+def test_clipping_is_the_plain_mean_of_the_scaled_updates(tmp_path: Path) -> None:
     norms = np.array([norm_of(read(data)) for data in ROUND + LIES])
     scale = np.minimum(1, np.median(norms) / norms)
     expected = np.mean([s * u.tensors[WEIGHT] for s, u in zip(scale, decoded(ROUND + LIES), strict=True)], axis=0)
@@ -78,7 +78,7 @@ def test_clipping_is_the_plain_mean_of_what_was_scaled(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("way", "count"), [("krum:3", 1), ("multi-krum:0.3", 5), ("clip:median+krum:3", 1)])
-def test_whoever_is_believed_is_honest_and_weighs_alike(way: str, count: int, tmp_path: Path) -> None:
+def test_selected_devices_are_honest_and_have_equal_weight(way: str, count: int, tmp_path: Path) -> None:
     result = settled(way, ROUND + LIES, tmp_path, samples=[50] * 7 + [1 << 31] * 3)
     believed = sorted({f"d{index}" for index in range(10)} - result.left_out)
     assert len(believed) == count
@@ -109,14 +109,14 @@ def test_poisoned_steps_and_moments_are_outvoted_whatever_the_weights_say(way: s
     assert (profile[STEP] <= base + np.max([each[STEP] for each in clean], axis=0) + 1e-6).all()
 
 
-def test_moments_that_agree_come_back_and_pooled_spread_counts(tmp_path: Path) -> None:
+def test_equal_moments_are_kept_and_their_spread_is_pooled(tmp_path: Path) -> None:
     one = settled("median", [ROUND[0]] * 3, tmp_path).model.profiles["W8A8"]
     sent = decode(ROUND[0]).tensors
     for name in ("stem.conv.mean", "stem.conv.variance"):
         np.testing.assert_allclose(one[name], sent[name], rtol=1e-6)
 
 
-def test_profiles_are_settled_among_those_who_sent_them(tmp_path: Path) -> None:
+def test_profiles_are_merged_among_the_devices_that_sent_them(tmp_path: Path) -> None:
     binary = [payload(seed, "W4A8") for seed in range(20, 23)]
     profiles = settled("trimmed:0.3", ROUND + binary, tmp_path).model.profiles
     assert profiles.keys() == {"W8A8", "W4A8"}
@@ -129,7 +129,7 @@ def test_profiles_are_settled_among_those_who_sent_them(tmp_path: Path) -> None:
     np.testing.assert_allclose(median["W4A8"][STEP], base + steps, rtol=1e-6)
 
 
-def test_a_calibration_settles_profiles_alone(tmp_path: Path) -> None:
+def test_a_calibration_merges_only_profiles(tmp_path: Path) -> None:
     header = Header(SMALL.spec, "fp32", "W8A8", Content.PROFILES, 9)
     measured = [encode(header, honest(seed, "W8A8"), np.random.default_rng(0)) for seed in range(3)]
     result = settled("multi-krum:0.3", measured, tmp_path)
@@ -146,7 +146,7 @@ def classifier(seed: int, lie: float = 1.0) -> bytes:
 
 
 @pytest.mark.parametrize("way", ["median", "trimmed:0.3", "clip:median", "krum:2", "multi-krum:0.3"])
-def test_classifiers_that_come_alone_are_settled_with_those_of_whole_updates(way: str, tmp_path: Path) -> None:
+def test_classifier_only_updates_are_merged_with_whole_ones(way: str, tmp_path: Path) -> None:
     """BF-088: attackers move the classifier no further than honest devices do, and cannot move other layers."""
     alone = [classifier(seed) for seed in range(30, 33)] + [classifier(seed, lie=-40.0) for seed in range(33, 36)]
     result, without = settled(way, ROUND + alone, tmp_path), settled(way, ROUND, tmp_path)
@@ -186,7 +186,7 @@ def test_the_order_of_arrival_changes_no_bit_and_every_codec_is_read_in_slices(
         np.testing.assert_allclose(sliced.shared[name], values, atol=1e-7)
 
 
-def test_one_bit_updates_take_a_bit_a_value_on_disk(tmp_path: Path) -> None:
+def test_one_bit_updates_take_one_bit_per_value_on_disk(tmp_path: Path) -> None:
     signs = settled("median", [payload(seed, recipe="sign") for seed in range(5)], tmp_path).spool_bytes
     floats = settled("median", ROUND[:5], tmp_path).spool_bytes
     assert signs < floats / 4  # in such a small network, side tensors are most of it
@@ -195,7 +195,7 @@ def test_one_bit_updates_take_a_bit_a_value_on_disk(tmp_path: Path) -> None:
 # --- what can go wrong ---
 
 
-def test_nothing_and_another_network_are_refused(tmp_path: Path) -> None:
+def test_no_updates_and_another_network_are_rejected(tmp_path: Path) -> None:
     with pytest.raises(MergeError, match="no update to merge"):
         settled("median", [], tmp_path)
     other = networks.parse(SMALL.spec.replace("classes=3", "classes=4"))
@@ -222,7 +222,7 @@ def _open_files() -> int:
     return len(list(Path("/proc/self/fd").iterdir()))
 
 
-def test_a_spool_has_no_name_while_it_is_there(tmp_path: Path) -> None:
+def test_a_spool_file_has_no_name(tmp_path: Path) -> None:
     """That way, even a kill leaves no file behind."""
     with settling.Spool(tmp_path) as one:
         one.add(("weight", "w"), 0, 3, read(ROUND[0]).weights[WEIGHT])

@@ -45,7 +45,7 @@ def answer_of(learner: Learner, colour: str) -> str:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_groups_are_those_of_scipy(seed: int) -> None:
+def test_groups_match_those_of_scipy(seed: int) -> None:
     x_NI = np.random.default_rng(seed).uniform(0, 1, (80, 16)).astype(np.float32)
     expected_N = fcluster(ward(unit(x_NI)), 9, "maxclust")
     expected = {frozenset(np.flatnonzero(expected_N == group).tolist()) for group in set(expected_N)}
@@ -143,7 +143,7 @@ def test_the_constants_are_those_of_the_fleet() -> None:
     assert theirs == (RIDGE, NEARNESS, CERTAIN)
 
 
-def test_a_damaged_model_gives_way_to_the_previous_one_and_is_tried_again(tmp_path: Path) -> None:
+def test_a_damaged_model_falls_back_to_the_previous_one_and_is_retried(tmp_path: Path) -> None:
     learner = Learner(Library(tmp_path / "pictures", 10**9), tmp_path)
     assert caught_up(learner).problem == NO_MODEL
     install(tmp_path)

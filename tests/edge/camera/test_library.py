@@ -79,7 +79,7 @@ def test_the_limit_is_never_passed_and_labelled_pictures_stay(tmp_path: Path) ->
     assert all((tmp_path / name).exists() for name in labelled.values())
 
 
-def test_twins_are_deleted_before_rare_pictures(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_duplicates_are_deleted_before_rare_pictures(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "MAX_WAITING", 6)
     learner = learner_in(tmp_path)
     rare = learner.library.add(jpeg(picture("blue")), learner.least_useful)

@@ -132,7 +132,7 @@ def test_a_command_that_fails_is_reported(command: tuple[str, ...], problem: str
     assert problem in eventually(lambda: action.problem, "the problem")
 
 
-def test_a_rule_with_a_typo_is_named() -> None:
+def test_a_rule_with_a_typo_is_reported() -> None:
     rules = Rule(seen="Cat", region="gate"), Rule(seen="cta"), Rule(region="door")
     fine, *wrong = (why_never(rule, ["Katze"], ["Gate"], Names(("cat",), ("Katze",))) for rule in rules)
     assert (fine, "class 'cta'" in wrong[0], "region 'door'" in wrong[1]) == ("", True, True)

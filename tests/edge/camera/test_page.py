@@ -159,7 +159,7 @@ def test_an_owner_labels_by_keyboard_and_mouse_while_another_window_is_open(tmp_
         expect(page.locator("#live")).to_be_hidden()
 
 
-def test_regions_and_broker_from_the_page_outlast_a_kill(tmp_path: Path, browser: Browser) -> None:
+def test_regions_and_broker_from_the_page_survive_a_kill(tmp_path: Path, browser: Browser) -> None:
     needs("mosquitto")
     fill(Library(tmp_path / "pictures" / "door", 10**9), labelled=True, red=8, blue=8)
     with broker("mosquitto", tmp_path) as url, MqttClient(url, "ha") as client, home_in(tmp_path) as (home, camera):
@@ -201,7 +201,7 @@ def test_regions_and_broker_from_the_page_outlast_a_kill(tmp_path: Path, browser
         assert (home.process.exit_code, status.read(home.state)) == (0, None)
 
 
-def test_answers_go_on_while_the_disk_is_full(tmp_path: Path) -> None:
+def test_answers_continue_while_the_disk_is_full(tmp_path: Path) -> None:
     disk, stranger = tmp_path / "disk", park()
     disk.mkdir()
     mount = ["mount", "-t", "tmpfs", "-o", "size=3m", "tmpfs", disk]

@@ -42,7 +42,7 @@ run = ["light", "on"]
         ("page_host = 'network'", "camera.page_host"),
     ],
 )
-def test_a_wrong_setting_is_named_without_its_password(line: str, message: str) -> None:
+def test_a_wrong_setting_is_reported_without_its_password(line: str, message: str) -> None:
     with pytest.raises(ConfigError) as raised:
         read_config(overrides=tomllib.loads(f"[camera]\n{line}"))
     assert message in str(raised.value)
@@ -73,7 +73,7 @@ def test_the_later_change_of_page_and_settings_applies(tmp_path: Path) -> None:
     assert [Choices(tmp_path / "choices", each).config.mqtt for each in (first, edited)] == ["mqtt://page", edited.mqtt]
 
 
-def test_a_damaged_key_file_lets_no_old_key_in(tmp_path: Path) -> None:
+def test_a_damaged_key_file_accepts_no_old_key(tmp_path: Path) -> None:
     keys = Keys(tmp_path, digest_of("card"))
     (tmp_path / "keys.json").write_text("{")
     assert keys.digests() == []

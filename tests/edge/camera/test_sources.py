@@ -134,7 +134,7 @@ def test_a_login_reaches_the_camera_and_no_other_host(scheme: str) -> None:
         assert set(elsewhere) == {None}
 
 
-def test_a_web_page_is_named_as_one() -> None:
+def test_a_web_page_is_reported_as_one() -> None:
     with serving(lambda each: reply(each, 200, b"<html>", Content_Type="text/html")) as url, reading(url) as running:
         says(running, "sends a web page")
 
@@ -238,7 +238,7 @@ def test_streams_name_the_extra_that_they_need(monkeypatch: pytest.MonkeyPatch) 
         next(stream.frames("rtsp://admin:secret@127.0.0.1:1/cam"))
 
 
-def test_no_frame_of_a_damaged_stream_is_damaged() -> None:
+def test_a_damaged_stream_yields_no_damaged_frame() -> None:
     garden, film = np.asarray(park()), BytesIO()
     with av.open(film, "w", "mpegts") as output:
         video = output.add_stream("h264", 10, {"g": "10", "bf": "0", "threads": "1"}, width=160, height=128)

@@ -61,14 +61,14 @@ def test_features_are_what_the_classifier_reads(network: Architecture, precision
     np.testing.assert_allclose(logits, reference.logits(PICTURES), rtol=1e-4, atol=1e-5)
 
 
-def test_a_file_that_does_not_say_how_to_read_it_is_refused() -> None:
+def test_a_file_that_does_not_say_how_to_read_it_is_rejected() -> None:
     network, precision = NETWORKS[0], Precision.parse("W4A8")
     model = to_onnx(network, precision, initial_tensors(network, precision, 1))
     with pytest.raises(ModelRefused, match="features = '': expected step and zero of pool"):
         Extractor(model, network, precision)
 
 
-def test_the_descent_is_torch_s() -> None:
+def test_the_descent_matches_torch() -> None:
     assert (optimizer.MOMENTUM, optimizer.WEIGHT_DECAY) == (MOMENTUM, WEIGHT_DECAY)
     x, labels = RNG.normal(size=(50, 7)).astype(np.float32), RNG.integers(0, 3, 50)
     start, ones = RNG.normal(size=(3, 8)).astype(np.float32), with_one(x)

@@ -127,7 +127,7 @@ def test_a_later_version_with_the_same_layers_computes_nothing(
     assert compute(pictures, write_model(tmp_path / "3.onnx", backbone="11" * 32))[1] == [1.0]
 
 
-def test_what_was_computed_before_a_kill_stays(
+def test_features_computed_before_a_kill_are_kept(
     tmp_path: Path, model: Path, compute: Callable[..., tuple[Features, list[float]]]
 ) -> None:
     rng, source = np.random.default_rng(0), tmp_path / "data.npz"
@@ -183,7 +183,7 @@ def test_a_picture_in_two_classes_is_in_neither(
     assert "broken.png: not a picture" in skipped
 
 
-def test_a_source_without_a_usable_picture_is_refused_with_its_reason(
+def test_a_source_without_a_usable_picture_is_rejected_with_its_reason(
     tmp_path: Path, compute: Callable[..., tuple[Features, list[float]]]
 ) -> None:
     source = tmp_path / "pictures"

@@ -7,7 +7,7 @@ from edge.classifier.personal import CERTAIN, NEARNESS, nearby
 from protocol.feature_sums import FOLDS, FeatureSums
 
 
-def test_it_is_the_one_that_loses_least() -> None:
+def test_it_minimizes_the_loss() -> None:
     """At the minimum of the loss, its gradient is 0: 2·Σ (V·x − y)·xᵀ + 2·λ·(V − W)."""
     rng = np.random.default_rng(0)
     w_KJ, x_NJ, y_NK = rng.normal(size=(3, 20)), rng.normal(size=(50, 20)), rng.normal(size=(50, 3))
@@ -17,7 +17,7 @@ def test_it_is_the_one_that_loses_least() -> None:
     np.testing.assert_array_equal(nearby(w_KJ, x_NJ[:0], y_NK[:0]), w_KJ)
 
 
-def test_the_fleet_s_classifier_follows_from_those_that_judge_it() -> None:
+def test_the_fleets_classifier_follows_from_the_held_out_ones() -> None:
     rng = np.random.default_rng(0)
     labels_N, folds_N = np.arange(240) % 3, rng.integers(0, FOLDS, 240)
     codes_NI = (rng.integers(0, 200, (240, 20)) + 20 * labels_N[:, None]).astype(np.uint8)

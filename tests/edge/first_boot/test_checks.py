@@ -11,7 +11,7 @@ from edge.config import Config
 from edge.machine.waiting import Waiting
 
 
-def test_a_boot_file_that_was_not_taken_over_is_noticed(tmp_path: Path) -> None:
+def test_a_boot_file_that_was_not_applied_is_noticed(tmp_path: Path) -> None:
     assert check_boot_file((tmp_path,)).verdict is Verdict.PASS
     (tmp_path / "bitfleet.toml").write_text('aggregator = "https://a:1"\ntoken = "secret"\n')
     finding = check_boot_file((tmp_path,))

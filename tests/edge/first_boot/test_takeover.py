@@ -54,7 +54,7 @@ def board(monkeypatch: pytest.MonkeyPatch) -> Iterator[Board]:
         yield made
 
 
-def test_settings_and_token_reach_the_agent_and_the_card_forgets_them(board: Board) -> None:
+def test_settings_and_token_reach_the_agent_and_are_erased_from_the_card(board: Board) -> None:
     file = board.insert(f'{TEXT}device = "pi-kitchen"\n[settings]\nthreads = 3\nquiet_hours = "22:00-06:00"\n')
     held = board.boot.with_name("what the flash holds")
     os.link(file, held)
@@ -73,7 +73,7 @@ def test_settings_and_token_reach_the_agent_and_the_card_forgets_them(board: Boa
     assert config.token_path.stat().st_uid == board.state.stat().st_uid
 
 
-def test_without_a_name_the_device_is_called_as_its_host_whenever_it_starts(board: Board) -> None:
+def test_without_a_name_the_device_uses_its_current_host_name(board: Board) -> None:
     board.insert()
     board.start()
     assert "device" not in board.settings.read_text()
@@ -116,7 +116,7 @@ def test_a_file_from_windows_is_read(board: Board) -> None:
     assert (board.state / "token").read_text() == "bf1.secret.print"
 
 
-def test_a_new_token_is_a_new_beginning(board: Board) -> None:
+def test_a_new_token_starts_a_new_membership(board: Board) -> None:
     (board.state / MEMBERSHIP_FILE).write_text("{}")
     (board.state / "device.key").write_text("the key stays")
     board.insert()
@@ -126,7 +126,7 @@ def test_a_new_token_is_a_new_beginning(board: Board) -> None:
 
 
 @pytest.mark.parametrize("lost", ["nothing", "the last step", "all but the settings"])
-def test_a_power_cut_between_any_two_steps_costs_nothing(board: Board, lost: str) -> None:
+def test_a_power_cut_between_any_two_steps_loses_nothing(board: Board, lost: str) -> None:
     board.insert()
     board.start()
     if lost == "all but the settings":
@@ -164,7 +164,7 @@ def test_a_boot_partition_that_cannot_be_written_does_not_make_a_device_join_at_
 
 @needs_mounts
 @pytest.mark.parametrize(("ill", "said"), [("full", "No space left"), ("read-only", "Read-only file system")])
-def test_a_card_that_is_full_or_read_only_is_named_and_nothing_is_lost(board: Board, ill: str, said: str) -> None:
+def test_a_card_that_is_full_or_read_only_is_reported_and_nothing_is_lost(board: Board, ill: str, said: str) -> None:
     mounted(board.state, "size=4k")
     try:
         if ill == "full":
@@ -181,7 +181,7 @@ def test_a_card_that_is_full_or_read_only_is_named_and_nothing_is_lost(board: Bo
 
 
 @needs_mounts
-def test_a_link_that_the_agent_planted_leads_root_nowhere(board: Board) -> None:
+def test_root_does_not_follow_a_link_that_the_agent_planted(board: Board) -> None:
     victim = board.boot.with_name("shadow")
     victim.write_text("root's")
     victim.chmod(0o600)
@@ -192,7 +192,7 @@ def test_a_link_that_the_agent_planted_leads_root_nowhere(board: Board) -> None:
     assert victim.read_text() == "root's"
 
 
-def test_what_is_written_is_what_is_read() -> None:
+def test_a_boot_file_survives_a_round_trip() -> None:
     file = BootFile(
         "https://a:1", "bf1.x.y", "pi-1", {"classes": ["cat", 'a "dog"'], "threads": 2, "data": "/grüße\x7f\n"}
     )

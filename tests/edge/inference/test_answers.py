@@ -54,7 +54,7 @@ def test_a_swap_to_a_model_of_another_input_loses_no_picture() -> None:
         assert np.allclose([guess.confidence for guess in one.guesses], np.sort(expected)[::-1][:2])
 
 
-def test_what_cannot_be_read_keeps_its_place_and_the_tally_counts_inferences() -> None:
+def test_unreadable_pictures_keep_their_position_and_the_tally_counts_inferences() -> None:
     def damaged(_: object) -> np.ndarray:
         raise DataError("b: damaged")
 

@@ -43,7 +43,7 @@ def test_any_chunks_give_the_same_frames(data: bytes, frame_bytes: int, sizes: l
     assert frames == [data[at : at + frame_bytes] for at in range(0, whole * frame_bytes, frame_bytes)]
 
 
-def test_a_frame_is_there_with_its_last_byte_and_not_when_the_next_begins() -> None:
+def test_a_frame_is_ready_with_its_last_byte() -> None:
     reading, writing = os.pipe()
     with FileIO(reading) as stream, FileIO(writing, "w") as writer:
         frames = read_frames(stream, 4)
@@ -100,7 +100,7 @@ def test_rows_may_be_longer_than_their_pixels(pixels: str, row_bytes: int) -> No
         ("224x224:yuv420p:200", "rows of an even number of 224 to"),
     ],
 )
-def test_a_wrong_format_is_named_with_what_was_expected(text: str, expected: str) -> None:
+def test_a_wrong_format_is_reported_with_what_was_expected(text: str, expected: str) -> None:
     with pytest.raises(DataError, match=expected) as caught:
         FrameFormat.parse(text)
     assert f"--frames {text}" in str(caught.value)

@@ -10,7 +10,7 @@ from edge.inference.models import Following
 from edge.inference.runtime import NoModel, Runtime
 
 
-def test_the_model_before_serves_until_the_next_is_ready(tmp_path: Path) -> None:
+def test_the_previous_model_serves_until_the_next_is_ready(tmp_path: Path) -> None:
     agent, models = Runtime(tmp_path), [export(seed) for seed in range(2)]
     agent.install(models[0], slot_of(models[0], 1))
     told: list[str] = []
@@ -24,7 +24,7 @@ def test_the_model_before_serves_until_the_next_is_ready(tmp_path: Path) -> None
     assert told == []
 
 
-def test_what_does_not_load_is_told_once_and_the_model_stays(tmp_path: Path) -> None:
+def test_a_model_that_does_not_load_is_reported_once_and_the_old_one_stays(tmp_path: Path) -> None:
     agent, models = Runtime(tmp_path), [export(seed) for seed in range(3)]
     agent.install(models[0], slot_of(models[0], 1))
     told: list[str] = []
@@ -40,6 +40,6 @@ def test_what_does_not_load_is_told_once_and_the_model_stays(tmp_path: Path) -> 
     assert "version 1 stays in use" in told[0]
 
 
-def test_without_a_model_there_is_nothing_to_follow_with(tmp_path: Path) -> None:
+def test_without_a_model_there_is_nothing_to_watch(tmp_path: Path) -> None:
     with Following(Runtime.restore(tmp_path)[0], print) as following, pytest.raises(NoModel):
         following()

@@ -79,9 +79,7 @@ def test_the_installed_models_are_measured_and_the_next_birth_carries_them(tmp_p
     assert "next birth: W8A8" not in chosen.stdout
 
 
-def test_a_figure_that_its_own_history_contradicts_is_not_believed_until_it_repeats(
-    tmp_path: Path, models: list[Path]
-) -> None:
+def test_a_figure_that_contradicts_its_history_is_ignored_until_it_repeats(tmp_path: Path, models: list[Path]) -> None:
     Journal.open(tmp_path / "journal")
     measure = ("measure", models[1], *SHORT, "--state", tmp_path)
     assert "next birth: W8A8" in edge(*measure).stdout
@@ -103,7 +101,7 @@ def test_training_steps_at_two_precisions(tmp_path: Path) -> None:
     assert [one.label for one in read_document(out).subjects] == ["training fp32, batch 8", "training W8A8, batch 8"]
 
 
-def test_two_runs_of_the_same_model_are_no_difference(tmp_path: Path, models: list[Path]) -> None:
+def test_two_runs_of_the_same_model_show_no_difference(tmp_path: Path, models: list[Path]) -> None:
     """Noise on a busy machine occasionally looks like a difference, so the test tries twice."""
     runs, out = [tmp_path / "a.json", tmp_path / "b.json"], tmp_path / "compared.json"
     for _ in range(2):
@@ -118,7 +116,7 @@ def test_two_runs_of_the_same_model_are_no_difference(tmp_path: Path, models: li
     assert compared["worked"]["low"] <= compared["worked"]["ratio"] <= compared["worked"]["high"]
 
 
-def test_a_comparison_says_in_what_else_the_runs_differ(tmp_path: Path) -> None:
+def test_a_comparison_lists_the_other_differences_between_the_runs(tmp_path: Path) -> None:
     paths = [tmp_path / "a.json", tmp_path / "b.json"]
     write_document(paths[0], document(measured([5.0, 5.1, 5.0, 5.1])))
     write_document(paths[1], document(measured([2.5, 2.6, 2.5, 2.6]), complete=False))
@@ -135,7 +133,7 @@ def _until(screen: int, shown: Callable[[str], bool]) -> str:
     return seen
 
 
-def test_ctrl_c_keeps_what_is_finished_and_says_that_it_is_not_all(tmp_path: Path, models: list[Path]) -> None:
+def test_ctrl_c_keeps_finished_results_and_marks_them_as_incomplete(tmp_path: Path, models: list[Path]) -> None:
     out = tmp_path / "run.json"
     Journal.open(tmp_path / "journal")
     command = [*COMMAND, "measure", *map(str, models), *SHORT, "--windows", "5000", "--json", str(out)]
@@ -162,7 +160,7 @@ def test_ctrl_c_keeps_what_is_finished_and_says_that_it_is_not_all(tmp_path: Pat
     assert "| W8A8, batch 1 | " in told
 
 
-def test_what_is_wrong_is_one_line(
+def test_every_error_is_one_line(
     tmp_path: Path, models: list[Path], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Calls the command's entry point directly, to avoid a process for each case."""

@@ -58,7 +58,7 @@ def test_two_runs_of_the_same_model_show_no_difference_19_times_of_20(noise: Noi
 
 
 @pytest.mark.parametrize("noise", [independent, drifting, slow, shifted])
-def test_twice_as_fast_is_seen_through_any_of_it(noise: Noise) -> None:
+def test_a_twofold_speedup_is_detected_through_any_noise(noise: Noise) -> None:
     rng = np.random.default_rng(2)
     pairs = [between(drawn(noise, rng, 10, 5.0), drawn(noise, rng, 10, 2.5))[0] for _ in range(RUNS)]
     assert sum(pair.verdict is Verdict.FASTER for pair in pairs) >= 0.99 * RUNS
@@ -76,7 +76,7 @@ def test_within_a_run_noise_that_hits_both_does_not_hide_ten_percent() -> None:
     assert found.worked.low < 5 / 5.5 < found.worked.high
 
 
-def test_the_same_model_twice_within_a_run_is_no_difference() -> None:
+def test_the_same_model_twice_within_a_run_shows_no_difference() -> None:
     rng = np.random.default_rng(4)
     wrong = 0
     for _ in range(RUNS):
@@ -86,7 +86,7 @@ def test_the_same_model_twice_within_a_run_is_no_difference() -> None:
     assert wrong <= RUNS / 20
 
 
-def test_what_only_waited_has_not_changed_unless_there_are_other_threads_to_wait_for() -> None:
+def test_waiting_alone_is_no_change_unless_there_are_other_threads() -> None:
     waited = document(measured([9.0, 9.1, 9.2, 9.1], cpu=[5.0, 5.1, 5.0, 5.1]))
     free = document(measured([5.0, 5.1, 5.2, 5.1], cpu=[5.1, 5.0, 5.1, 5.0]))
     (same,) = between(waited, free)
@@ -97,7 +97,7 @@ def test_what_only_waited_has_not_changed_unless_there_are_other_threads_to_wait
     assert within(document(waited.subjects[0], replace(free.subjects[0], label="b")))[0].verdict is same.verdict
 
 
-def test_between_runs_on_a_busy_machine_nothing_below_the_waiting_is_believed_and_within_one_it_is() -> None:
+def test_on_a_busy_machine_differences_below_the_waiting_count_only_within_a_run() -> None:
     """Observed on two cores at load 10: the same model used 76 % more CPU time when it waited more."""
     quiet = measured([1.78, 1.80, 1.79, 1.80], cpu=[1.74, 1.75, 1.74, 1.73])
     busy = measured([6.0, 6.1, 6.2, 6.0], "b", cpu=[2.25, 2.26, 2.24, 2.25])
@@ -107,7 +107,7 @@ def test_between_runs_on_a_busy_machine_nothing_below_the_waiting_is_believed_an
     assert within(document(quiet, busy))[0].verdict is Verdict.SLOWER
 
 
-def test_a_run_that_met_both_speeds_of_a_shared_processor_tells_nothing_of_one_that_met_one() -> None:
+def test_a_run_with_two_cpu_speeds_is_not_compared_with_a_run_with_one() -> None:
     """Timings in milliseconds of one model, observed on two busy cores."""
     both = document(measured([0.62, 0.65, 0.64, 0.42, 0.32, 0.33]))
     slow = document(measured([0.63, 0.63, 0.63, 0.61, 0.66, 0.67]))
@@ -116,7 +116,7 @@ def test_a_run_that_met_both_speeds_of_a_shared_processor_tells_nothing_of_one_t
     assert found.verdict is Verdict.NO_DIFFERENCE
 
 
-def test_clocks_that_contradict_one_another_tell_nothing() -> None:
+def test_contradictory_clocks_give_no_verdict() -> None:
     one = measured([5.0, 5.1, 5.0, 5.1], "a", cpu=[2.0, 2.1, 2.0, 2.1])
     other = measured([4.0, 4.1, 4.0, 4.1], "b", cpu=[3.0, 3.1, 3.0, 3.1])
     (found,) = within(document(one, other))
@@ -124,13 +124,13 @@ def test_clocks_that_contradict_one_another_tell_nothing() -> None:
     assert "elapsed time does not show it" in found.sentence
 
 
-def test_elapsed_time_that_neighbours_stretched_does_not_flatter_the_shorter() -> None:
+def test_elapsed_time_stretched_by_other_load_does_not_favour_the_shorter_model() -> None:
     slow, fast = measured([16.0, 16.2, 16.1], "a", cpu=[4.2, 4.21, 4.2]), measured([2.1, 2.12, 2.1], "b")
     (found,) = within(document(slow, fast))
     assert found.sentence.startswith("faster, 2× [1.98, 2.02] in processor time (7.6"), found.sentence
 
 
-def test_a_yardstick_that_moved_hides_as_much_twice_over_but_not_between_boards() -> None:
+def test_a_yardstick_that_moved_doubles_the_margin_except_between_boards() -> None:
     before = document(measured([5.0, 5.01, 5.0, 5.01]), yardstick_ms=[1.0] * 4)
     after = document(measured([6.0, 6.01, 6.0, 6.01]), yardstick_ms=[1.11] * 4)
     (hidden,) = between(before, after)
@@ -148,7 +148,7 @@ def test_too_few_windows_say_so() -> None:
     assert "2 windows" in one.sentence
 
 
-def test_a_clock_that_did_not_tick_is_no_reason_to_fall_over() -> None:
+def test_a_clock_that_did_not_tick_causes_no_crash() -> None:
     still = document(measured([5.0, 5.1, 5.0], cpu=[0.0] * 3), yardstick_ms=[0.0] * 3)
     assert between(still, document(measured([4.0, 4.1, 4.0]), yardstick_ms=[0.0] * 3))[0].verdict is not Verdict.UNKNOWN
     with pytest.raises(DocumentError, match=r"p50_ms -1.0: expected no time below 0"):
@@ -163,6 +163,6 @@ def test_pairs_have_the_same_label_or_are_the_only_ones() -> None:
         between(document(one, other), document(measured([4.0] * 3, "c")))
 
 
-def test_what_is_called_differently_is_not_compared_within_a_run() -> None:
+def test_subjects_with_different_names_are_not_compared_within_a_run() -> None:
     eight = measured([9.0] * 3, "W8A8, batch 8", batch=8)
     assert within(document(measured([5.0] * 3), eight)) == []

@@ -19,7 +19,7 @@ def silent() -> str:
     return ""
 
 
-def test_a_bare_machine_tells_nothing_and_nothing_is_guessed(tmp_path: Path) -> None:
+def test_a_bare_machine_reports_nothing_and_nothing_is_guessed(tmp_path: Path) -> None:
     at = moment(tmp_path, lambda root: read_throttling(root, silent))
     assert (at.frequency_mhz, at.throttling) == (None, None)
     told = conditions(1, at, at, tmp_path)
@@ -74,7 +74,7 @@ def test_a_jetson(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("answer", ["", "throttled=", "VCHI initialization failed", "throttled=0xzz"])
-def test_a_program_that_says_something_else_says_nothing(tmp_path: Path, answer: str) -> None:
+def test_unexpected_output_of_a_program_is_ignored(tmp_path: Path, answer: str) -> None:
     assert read_throttling(tmp_path, lambda: answer) is None
 
 

@@ -54,7 +54,7 @@ def test_net_energy_is_that_of_the_work_and_gross_that_of_the_board() -> None:
     assert one.energy.low_mj <= one.energy.net_mj <= one.energy.high_mj
 
 
-def test_a_meter_that_does_not_answer_leaves_the_model_and_says_so() -> None:
+def test_a_meter_that_does_not_answer_falls_back_to_the_model_with_a_note() -> None:
     found = measure([ModelFile(export(), "w8.onnx", 1)], ClockMeter(broken=True), Plan(3, 0.05, 0.1, 0.05))
     (one,) = found.subjects
     assert found.baseline is not None
@@ -85,7 +85,7 @@ def test_idle_power_that_moved_by_more_than_5_percent_leaves_no_net() -> None:
     assert baseline_of(2000.0, 2090.0).idle_mw == 2045.0
 
 
-def test_a_window_of_too_few_readings_is_not_resolvable_and_says_what_would_be() -> None:
+def test_a_window_with_too_few_readings_is_unresolved_and_gives_the_length_needed() -> None:
     slow = Description("plug", Accuracy.WALL, 1.0, 2.0, "the mains")
     energy = energy_of([_window(30_000)], 7.0, slow, Baseline(2000.0, 2000.0, ""))
     assert (energy.net_mj, energy.gross_mj) == (None, None)

@@ -19,7 +19,7 @@ ENTRY = Entry("2026-01-01T00:00:00+00:00", SPEC, "W8A8", 5.0, 2.0, MEASURED)
 INSTALLED = (Cost("W8A8", 6.0, 3.0, MODELLED), Cost("fp32", 12.0, 9.0, MODELLED))
 
 
-def test_the_birth_carries_the_newest_measurement_and_what_was_never_measured_as_installed(tmp_path: Path) -> None:
+def test_the_birth_has_the_newest_measurements_and_installed_costs_for_the_rest(tmp_path: Path) -> None:
     assert costs_for_birth(tmp_path, INSTALLED, SPEC) == INSTALLED
     remember(tmp_path, [ENTRY])
     remember(tmp_path, [replace(ENTRY, latency_ms=5.5)])
@@ -29,9 +29,7 @@ def test_the_birth_carries_the_newest_measurement_and_what_was_never_measured_as
 
 
 @pytest.mark.parametrize("odd", [{"latency_ms": 51.0}, {"latency_ms": 0.49}, {"energy_mj": 21.0}, {"energy_mj": 0.0}])
-def test_ten_times_off_its_own_history_is_flagged_and_not_believed_until_it_repeats(
-    tmp_path: Path, odd: dict[str, float]
-) -> None:
+def test_a_figure_ten_times_off_its_history_is_ignored_until_it_repeats(tmp_path: Path, odd: dict[str, float]) -> None:
     remember(tmp_path, [ENTRY, replace(ENTRY, precision="fp32")])
     strange = replace(ENTRY, **odd)
     (flagged,) = remember(tmp_path, [strange])
@@ -51,7 +49,7 @@ def test_two_strange_figures_that_do_not_agree_confirm_nothing(tmp_path: Path) -
     assert remember(tmp_path, [replace(ENTRY, latency_ms=6.0)])[0].flag == ""
 
 
-def test_a_person_may_say_that_it_is_right(tmp_path: Path) -> None:
+def test_the_user_may_confirm_a_figure(tmp_path: Path) -> None:
     remember(tmp_path, [ENTRY])
     assert remember(tmp_path, [replace(ENTRY, latency_ms=60.0)], believe=True)[0].flag == ""
     assert costs_for_birth(tmp_path, (), SPEC)[0].latency_ms == 60.0
@@ -82,7 +80,7 @@ def test_the_file_stays_small_and_a_damaged_one_is_set_aside(tmp_path: Path) -> 
         assert path.with_name(f"{HISTORY_FILE}.damaged").read_bytes() == damaged
 
 
-def test_only_what_the_agent_itself_does_becomes_a_cost() -> None:
+def test_only_the_agents_own_workload_becomes_a_cost() -> None:
     one = measured([5.0] * 3)
     run = document(
         one,

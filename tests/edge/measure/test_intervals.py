@@ -39,7 +39,7 @@ def test_by_hand() -> None:
     assert not interval.excludes_one()
 
 
-def test_noise_that_hits_both_cancels_in_pairs_alone() -> None:
+def test_noise_that_hits_both_cancels_only_in_pairs() -> None:
     noise = np.exp(np.random.default_rng(0).normal(0, 0.2, 8))
     fast, slow = 1.0 * noise, 1.5 * noise
     assert paired(slow, fast).low == pytest.approx(1.5)

@@ -18,7 +18,7 @@ from protocol.messages import EnergySource
 SENSOR = Description("ina3221", Accuracy.RAIL, 1.0, 100.0, "the module")
 
 
-def test_measured_and_modelled_energy_stand_in_columns_of_their_own() -> None:
+def test_measured_and_modelled_energy_have_separate_columns() -> None:
     seen = CallEnergy(EnergySource.MEASURED, 310.0, 110.0, 100.0, 120.0, "")
     run = document(replace(measured([5.0] * 3, "a"), energy=seen), measured([5.0] * 3, "b"), meter=SENSOR)
     text = summary(run)
@@ -27,7 +27,7 @@ def test_measured_and_modelled_energy_stand_in_columns_of_their_own() -> None:
     assert "| b | 5 | 5 | — | 5 | 5 | — | — | 0.5 |" in text
 
 
-def test_a_summary_says_under_which_conditions_and_of_what() -> None:
+def test_a_summary_gives_the_conditions_and_the_subjects() -> None:
     text = summary(document(measured([5.0] * 3, accuracy=0.9184), baseline=Baseline(2000.0, 2040.0, "")))
     for part in (
         "Pi 4, 1 thread",
@@ -40,14 +40,14 @@ def test_a_summary_says_under_which_conditions_and_of_what() -> None:
     assert "SHA-256 000000000000, 91.84% right" in text
 
 
-def test_a_boards_name_is_no_markdown() -> None:
+def test_a_boards_name_is_not_read_as_markdown() -> None:
     run = document(measured([5.0] * 3))
     board = "@ada **Pi** :bomb:\x1b[2J"
     text = summary(replace(run, conditions=replace(run.conditions, board=board)))
     assert text.startswith(r"**`@ada **Pi** :bomb:\x1b[2J`, 1 thread")
 
 
-def test_what_a_reader_must_know_is_noted() -> None:
+def test_caveats_are_noted() -> None:
     one = measured([5.0] * 3, "one")
     slowed = replace(one.windows[1], rejected="throttled: under-voltage")
     run = document(

@@ -106,7 +106,7 @@ def test_the_schema_knows_every_key_and_no_other(tmp_path: Path) -> None:
         ({"yardstick_ms": ["fast"]}, r"document.yardstick_ms\[0\] is 'fast': expected int or float"),
     ],
 )
-def test_a_document_that_is_none_is_named(tmp_path: Path, change: dict[str, object], message: str) -> None:
+def test_an_invalid_document_is_reported(tmp_path: Path, change: dict[str, object], message: str) -> None:
     path = tmp_path / "run.json"
     plain = asdict(measure([ModelFile(export(), "w8.onnx", 1)], ModelledMeter(), Plan(1, 0.01, 0.05)))
     path.write_text(json.dumps(plain | change))
@@ -114,7 +114,7 @@ def test_a_document_that_is_none_is_named(tmp_path: Path, change: dict[str, obje
         read_document(path)
 
 
-def test_every_prefix_of_a_document_is_refused(tmp_path: Path) -> None:
+def test_every_prefix_of_a_document_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "run.json"
     write_document(path, measure([ModelFile(export(), "w8.onnx", 1)], ModelledMeter(), Plan(1, 0.01, 0.05)))
     whole = path.read_bytes()
@@ -135,7 +135,7 @@ def test_what_cannot_be_measured_says_why() -> None:
         Plan(windows=0)
 
 
-def test_a_step_that_fails_in_the_child_is_told_here() -> None:
+def test_a_step_that_fails_in_the_child_is_reported_by_the_parent() -> None:
     """With this stem the last layers are 1×1, where a batch of one has no variance, so torch raises an error."""
     step = TrainingStep("resnet18:width=0.0625,stem=7x7,input=1x32x32,classes=10", "fp32", 1)
     with pytest.raises(MeasureError, match=r"training fp32, batch 1: .*more than 1 value"), step:

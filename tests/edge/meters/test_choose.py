@@ -25,7 +25,7 @@ def name(spec: str, host: Host) -> str:
         return opened.meter.description.name
 
 
-def test_auto_takes_the_boards_own_before_the_processors(host: Host, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+def test_auto_prefers_the_boards_meter_to_the_processors(host: Host, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     assert name("auto", host) == "none"
     trees.rapl(host.sysfs)
     assert name("auto", host) == "rapl"
@@ -36,7 +36,7 @@ def test_auto_takes_the_boards_own_before_the_processors(host: Host, tmp_path: P
     assert name("auto", host) == "jetson"
 
 
-def test_a_board_without_any_is_no_cause_for_a_note(host: Host):
+def test_a_board_without_a_meter_causes_no_note(host: Host):
     with open_meter("auto", host) as opened:
         assert opened.notes == ()
         assert opened.meter.description.source is EnergySource.MODELLED
@@ -50,7 +50,7 @@ def test_auto_never_takes_a_chip_that_its_owner_has_not_named(host: Host):
         assert opened.meter.read().holes == 0
 
 
-def test_auto_passes_over_one_that_fails_and_says_so(host: Host):
+def test_auto_skips_a_meter_that_fails_with_a_note(host: Host):
     chip = trees.orin_nano(host.sysfs)
     (chip / "curr1_input").write_text("0")
     trees.rapl(host.sysfs)
@@ -71,20 +71,20 @@ def test_auto_passes_over_one_that_fails_and_says_so(host: Host):
         ("replay:absent.jsonl", "No such file"),
     ],
 )
-def test_one_that_is_set_and_not_there_is_modelled_with_a_note(host: Host, spec: str, note: str):
+def test_a_missing_configured_meter_falls_back_to_the_model_with_a_note(host: Host, spec: str, note: str):
     with open_meter(spec, host) as opened:
         assert opened.meter.description.accuracy is Accuracy.MODEL
         assert len(opened.notes) == 1
         assert note in opened.notes[0]
 
 
-def test_none_is_modelled_whatever_there_is(host: Host):
+def test_none_always_uses_the_model(host: Host):
     trees.orin_nano(host.sysfs)
     with open_meter("none", host) as opened:
         assert (opened.meter.description.name, opened.notes) == ("none", ())
 
 
-def test_what_happens_while_it_runs_is_not_taken_for_its_absence(host: Host):
+def test_an_error_while_it_runs_is_not_mistaken_for_its_absence(host: Host):
     trees.orin_nano(host.sysfs)
     with pytest.raises(MeterError, match="mine"), open_meter("auto", host):
         raise MeterError("mine")
@@ -120,7 +120,7 @@ def test_a_password_is_not_shown():
     assert without_login("replay:/a@b/c") == "replay:/a@b/c"
 
 
-def test_a_look_around_says_watts_class_and_what_is_in_it(host: Host):
+def test_a_probe_gives_watts_class_and_coverage(host: Host):
     trees.orin_nano(host.sysfs, mv=5000, ma=1200)
     (look,) = probe_meters("auto", host)
     assert look.watts == pytest.approx(6.0, rel=0.05)
@@ -132,7 +132,7 @@ def test_a_look_around_says_watts_class_and_what_is_in_it(host: Host):
     assert "VDD_IN" in said["includes"]
 
 
-def test_a_look_around_names_what_is_set_and_why_it_fails(host: Host):
+def test_a_probe_reports_the_configured_meter_and_why_it_fails(host: Host):
     trees.orin_nano(host.sysfs)
     shutil.rmtree(host.sysfs)
     trees.write(host.sysfs / "class/hwmon/hwmon0", name="ina3221", in1_label="FAN", in1_input=1, curr1_input=1)
@@ -153,7 +153,7 @@ def test_one_channel_of_a_chip_can_be_named(host: Host):
     assert look.watts == pytest.approx(2.0, rel=0.05)
 
 
-def test_a_trace_is_looked_at_as_what_it_is(host: Host):
+def test_a_probe_identifies_a_trace_as_one(host: Host):
     (look,) = probe_meters(f"replay:{TRACE}", host)
     assert look.watts is None
     assert look.description is not None

@@ -143,7 +143,7 @@ def test_bytes_and_signs(word: int):
 
 @pytest.mark.parametrize("kind", CHIPS)
 @given(volts=st.floats(4.5, 20.0), part=st.floats(0.05, 0.9))
-def test_what_is_read_is_the_load_to_a_step_of_the_power_register(kind: str, volts: float, part: float):
+def test_the_reading_equals_the_load_to_one_step_of_the_power_register(kind: str, volts: float, part: float):
     chip, bus = CHIPS[kind], silicon(kind)
     bus.volts, bus.amperes = volts, part * chip.max_a
     one = sensor(bus)
@@ -154,7 +154,7 @@ def test_what_is_read_is_the_load_to_a_step_of_the_power_register(kind: str, vol
 
 
 @pytest.mark.parametrize("kind", CHIPS)
-def test_a_chip_that_lost_its_supply_is_a_hole_and_set_up_again(kind: str):
+def test_a_chip_that_lost_its_supply_leaves_a_gap_and_is_set_up_again(kind: str):
     bus = silicon(kind)
     meter = PowerMeter(sensor(bus))
     meter.read()
@@ -170,7 +170,7 @@ def test_a_chip_that_lost_its_supply_is_a_hole_and_set_up_again(kind: str):
 
 @pytest.mark.parametrize("kind", CHIPS)
 @pytest.mark.parametrize(("amperes", "error"), [(-1.0, r"are IN\+ and IN− swapped"), (40.0, "expected less than")])
-def test_currents_that_cannot_be_are_errors(kind: str, amperes: float, error: str):
+def test_impossible_currents_are_errors(kind: str, amperes: float, error: str):
     bus = silicon(kind)
     one = sensor(bus)
     one.open()
@@ -186,14 +186,14 @@ def test_a_chip_that_is_sold_as_an_ina226_is_one():
 
 
 @pytest.mark.parametrize("kind", ["ina226", "ina260"])
-def test_another_chip_at_the_address_is_named(kind: str):
+def test_another_chip_at_the_address_is_reported(kind: str):
     bus = silicon(kind)
     bus.ids[0xFF] = 0x3220
     with pytest.raises(MeterError, match="maker 0x5449, die 0x3220; expected 0x5449, 0x22"):
         sensor(bus).open()
 
 
-def test_a_chip_that_keeps_nothing_is_named():
+def test_a_chip_that_does_not_keep_its_settings_is_reported():
     bus = silicon("ina219")
     bus.stuck = True
     with pytest.raises(MeterError, match="register 0 holds 0x399f, expected 0x3eef"):

@@ -77,7 +77,7 @@ def test_of_an_ina3221_only_channels_that_are_on_count(tmp_path: Path):
     assert [rail.label for rail in rails(chip)] == ["VDD_CPU_SOC_MSS"]
 
 
-def test_a_number_that_changed_while_it_was_away_does_not_matter(tmp_path: Path):
+def test_a_chip_may_return_under_another_number(tmp_path: Path):
     trees.orin_nano(tmp_path, 1)
     meter = jetson.find(tmp_path)
     meter.read()
@@ -105,7 +105,7 @@ def test_no_chip_is_no_meter(tmp_path: Path):
         jetson.find(tmp_path)
 
 
-def test_rails_that_make_up_no_board_are_named(tmp_path: Path):
+def test_rails_that_match_no_board_are_reported(tmp_path: Path):
     trees.write(tmp_path / "class/hwmon/hwmon0", name="ina3221", in1_label="VDD_FAN", in1_input=5000, curr1_input=9)
     with pytest.raises(MeterError, match=r"rails VDD_FAN; expected VDD_IN, or POM_5V_IN") as caught:
         jetson.find(tmp_path)

@@ -150,13 +150,13 @@ def test_any_bytes_are_a_number_or_unreadable(payload: bytes):
                 assert isinstance(answer(payload), float)
 
 
-def test_a_silent_plug_is_named_with_its_broker(device: Plug, make: Callable[[], Any], url: BrokerUrl):
+def test_a_silent_plug_is_reported_with_its_broker(device: Plug, make: Callable[[], Any], url: BrokerUrl):
     device.on = False
     with pytest.raises(MeterError, match=rf"plug {ID} at {url.host}:{url.port}: no answer within 0.8 s"):
         make().read()
 
 
-def test_what_was_retained_is_from_another_time(url: BrokerUrl, quick: None):
+def test_retained_readings_are_ignored_as_stale(url: BrokerUrl, quick: None):
     with MqttClient(url, "past") as mqtt:
         topic = f"shellies/{ID}/relay/0/power"
         mqtt.publish(topic, b"99.0", retain=True)
@@ -172,7 +172,7 @@ def test_a_broker_that_is_not_there_is_an_error():
         plug("tasmota", "mqtt://127.0.0.1:1/plug").read()
 
 
-def test_it_finds_a_broker_that_was_started_again(tmp_path: Path, quick: None):
+def test_it_reconnects_to_a_restarted_broker(tmp_path: Path, quick: None):
     port = ports.free_port(HOST)
 
     @contextmanager

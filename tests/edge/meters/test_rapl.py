@@ -49,7 +49,7 @@ def test_packages_and_their_dram_are_counted_and_nothing_twice(tmp_path: Path):
     assert meter.read().total_mj == pytest.approx(0.5)
 
 
-def test_it_goes_on_over_a_wrap(tmp_path: Path):
+def test_it_handles_a_wraparound(tmp_path: Path):
     trees.rapl(tmp_path, package_uj=262143328850 - 100)
     meter = rapl.find(tmp_path)
     meter.read()
@@ -58,7 +58,7 @@ def test_it_goes_on_over_a_wrap(tmp_path: Path):
     assert (reading.total_mj, reading.holes) == (pytest.approx(0.3), 0)
 
 
-def test_counters_of_a_virtual_machine_that_stand_still_are_no_meter(tmp_path: Path):
+def test_frozen_counters_of_a_virtual_machine_are_not_a_meter(tmp_path: Path):
     trees.rapl(tmp_path)
     meter = rapl.find(tmp_path)
     meter.read()
@@ -80,7 +80,7 @@ def test_counters_that_may_not_be_read_are_an_error_with_the_file(tmp_path: Path
         rapl.find(tmp_path).read()
 
 
-def test_a_range_that_is_no_number_is_an_error(tmp_path: Path):
+def test_a_range_that_is_not_a_number_is_an_error(tmp_path: Path):
     package = trees.rapl(tmp_path)
     (package / "max_energy_range_uj").write_text("many")
     with pytest.raises(MeterError, match=r"meter rapl: .*'many', expected a whole number"):

@@ -36,7 +36,7 @@ def test_the_board_is_the_sum_of_its_rails(said: Path):
     assert sensor.read() == pytest.approx(BOARD_MW)
 
 
-def test_rails_are_paired_by_name_and_voltages_alone_are_no_rails():
+def test_rails_are_paired_by_name_and_need_both_voltage_and_current():
     powers_mw = rails_mw(PMIC)
     assert powers_mw["VDD_CORE"] == pytest.approx(1800.0)
     assert len(powers_mw) == 12
@@ -44,14 +44,14 @@ def test_rails_are_paired_by_name_and_voltages_alone_are_no_rails():
 
 
 @pytest.mark.parametrize("text", ["", 'error=1 error_msg="Command not registered"', "VDD_CORE_A current(7)=2.0A"])
-def test_what_is_no_list_of_rails_is_refused(text: str):
+def test_an_invalid_list_of_rails_is_rejected(text: str):
     with pytest.raises(ValueError, match="expected NAME_A and NAME_V of each rail"):
         rails_mw(text)
 
 
 @given(st.text(st.sampled_from("VDD_CORE_AV 37currentvolt()=.0-\n"), max_size=80))
 @example(PMIC.replace("2.00000000A", "2.0.0A"))
-def test_any_text_is_rails_or_refused(text: str):
+def test_any_text_is_rails_or_rejected(text: str):
     with suppress(ValueError):
         assert all(mw >= 0.0 for mw in rails_mw(text).values())
 
@@ -66,7 +66,7 @@ def test_any_text_is_rails_or_refused(text: str):
         ("VDD_CORE_V volt(15)=0.90000000V\n", "\n", "VDD_CORE without a voltage"),
     ],
 )
-def test_a_rail_that_is_lost_or_cannot_be_is_an_error_and_a_hole(said: Path, before: str, after: str, error: str):
+def test_a_missing_or_impossible_rail_is_an_error_and_a_gap(said: Path, before: str, after: str, error: str):
     meter = PowerMeter(RaspberrySensor())
     meter.read()
     said.write_text(PMIC.replace(before, after))
@@ -82,7 +82,7 @@ def test_a_command_that_fails_says_why(said: Path):
         RaspberrySensor().open()
 
 
-def test_a_command_that_hangs_is_given_up(said: Path, monkeypatch: pytest.MonkeyPatch):
+def test_a_command_that_hangs_times_out(said: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(raspberry, "TIMEOUT_S", 0.2)
     (said.parent / "vcgencmd").write_text("#!/bin/sh\nexec sleep 60\n")
     with pytest.raises(MeterError, match=r"took more than 0.2 s"):

@@ -34,7 +34,7 @@ def said(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return install(tmp_path, monkeypatch)
 
 
-def test_a_second_of_a_board_plays_to_its_joules(said: Path, tmp_path: Path):
+def test_a_recorded_second_replays_to_its_joules(said: Path, tmp_path: Path):
     out = tmp_path / "pi5.jsonl"
     done = run("--meter", "raspberry", "--seconds", 1, "--out", out, "--note", "round numbers")
     assert done.returncode == 0, done.stderr
@@ -79,7 +79,7 @@ def test_what_cannot_be_recorded_says_why_and_writes_nothing(tmp_path: Path, mon
         assert "Traceback" not in done.stderr
 
 
-def test_failures_are_recorded_and_the_board_is_asked_again(said: Path):
+def test_failures_are_recorded_and_the_board_is_polled_again(said: Path):
     sensor = power_sensor("raspberry")
     samples = record(sensor, sleep=lambda _: None)
     first = next(samples)
@@ -102,7 +102,7 @@ def test_samples_come_at_the_sensors_rate(said: Path):
     assert times_s == pytest.approx([0.0, 0.2, 0.4, 0.6], abs=0.1)
 
 
-def test_a_board_that_never_answers_is_no_recording(said: Path):
+def test_a_board_that_never_answers_gives_no_recording(said: Path):
     said.unlink()
     with pytest.raises(MeterError, match="ended with status 1"):
         next(record(power_sensor("raspberry")))

@@ -69,13 +69,13 @@ class TestContract(MeterContract):
 
         return Rig(make, lambda: say(None), lambda: say(5000.0), move)
 
-    def test_where_it_is_not_there_entering_says_so(self, rig: Rig):  # noqa: ARG002 (a trace cannot vanish)
+    def test_a_missing_meter_is_reported_on_entering(self, rig: Rig):  # noqa: ARG002 (a trace cannot vanish)
         """A missing file is detected before the meter is entered."""
         with pytest.raises(MeterError, match=r"absent.jsonl: .*No such file"):
             replay("absent.jsonl")
 
 
-def test_a_jetsons_joules_are_those_of_paper():
+def test_a_jetsons_joules_match_the_hand_calculation():
     """1 s at 5 W, 0.1 s from 5 to 9 W, 1 s at 9 W, 0.1 s back, 0.3 s at 5 W."""
     by_hand_mj = 5000.0 + 700.0 + 9000.0 + 700.0 + 1500.0
     (reading,) = played(JETSON, 2.5)
@@ -83,7 +83,7 @@ def test_a_jetsons_joules_are_those_of_paper():
     assert reading.holes == 0
 
 
-def test_a_pi_5s_joules_are_those_of_paper_beside_its_hole():
+def test_a_pi_5s_joules_match_the_hand_calculation_around_its_gap():
     """0.2 s · 2.9 W + 0.3 s · 4.5 W + 0.2 s · 6 W, a failure, 0.2 s · 4.5 W."""
     before_mj, after_mj = 580.0 + 1350.0 + 1200.0, 900.0
     before, after = played(PI5, 0.7, 1.7)
@@ -91,13 +91,13 @@ def test_a_pi_5s_joules_are_those_of_paper_beside_its_hole():
     assert after == Reading(pytest.approx(before_mj + after_mj), 1)
 
 
-def test_both_say_that_no_board_said_them():
+def test_both_traces_say_that_they_are_synthetic():
     for trace in (JETSON, PI5):
         assert trace.header.recorded == "by hand"
         assert "no board said this" in trace.header.note
 
 
-def test_a_reading_between_samples_is_on_the_line_between_them():
+def test_a_reading_between_samples_is_interpolated():
     """From 5 to 9 W in 0.1 s: halfway, 0.05 s · 6 W have accumulated."""
     one, two = played(JETSON, 1.05, 1.1)
     assert one.total_mj == pytest.approx(5000.0 + 300.0)
@@ -105,25 +105,25 @@ def test_a_reading_between_samples_is_on_the_line_between_them():
 
 
 @given(st.lists(st.floats(0.0, 2.5), max_size=20))
-def test_how_often_it_is_read_does_not_change_what_it_says(at_s: list[float]):
+def test_the_result_does_not_depend_on_how_often_it_is_read(at_s: list[float]):
     assert played(JETSON, *sorted(at_s), 2.5)[-1].total_mj == pytest.approx(16_900.0)
 
 
-def test_while_the_board_failed_it_fails_and_at_its_end_it_ends():
+def test_it_replays_failures_and_ends_with_the_trace():
     with pytest.raises(MeterError, match=r"replay of raspberry, 0.9 s: vcgencmd pmic_read_adc took more"):
         played(PI5, 1.0)
     with pytest.raises(MeterError, match=r"replay of jetson: ended after 2.5 s"):
         played(JETSON, 2.6)
 
 
-def test_a_gap_of_more_than_five_periods_is_a_hole_and_no_line():
+def test_more_than_five_missing_periods_are_not_interpolated():
     gap = replace(JETSON, samples=(Sample(0.0, 1000.0), Sample(0.6, 1000.0), Sample(0.7, 1000.0)))
     during, after = played(gap, 0.3, 0.7)
     assert during == Reading(0.0, 0)
     assert after == Reading(pytest.approx(100.0), 1)
 
 
-def test_what_it_says_is_never_called_measured():
+def test_its_readings_are_never_labelled_as_measured():
     clock = Clock()
     with ReplayMeter(JETSON, monotonic=clock) as meter:
         span = Span(meter)
@@ -141,7 +141,7 @@ def test_it_plays_in_real_time_too():
         assert 800.0 <= meter.read().total_mj <= 10_000.0
 
 
-def test_what_is_written_is_read_again(tmp_path: Path):
+def test_a_trace_survives_a_round_trip(tmp_path: Path):
     header = Header(replace(JETSON.header.meter, name="jetson"), 1e5, "Böard", "2026-01-01T00:00:00Z", {"kernel": "6"})
     samples = (Sample(0.0, 1.25), Sample(0.1, error="weg"), Sample(0.1, 3.5))
     path = tmp_path / "trace.jsonl"
@@ -170,7 +170,7 @@ HEADER = (TRACES / "jetson.jsonl").read_text(encoding="utf-8").splitlines()[0]
         ),
     ],
 )
-def test_a_file_that_is_no_trace_is_named_with_the_place(tmp_path: Path, text: str, error: str):
+def test_an_invalid_trace_is_reported_with_the_position(tmp_path: Path, text: str, error: str):
     path = tmp_path / "trace.jsonl"
     path.write_text(text, encoding="utf-8")
     with pytest.raises(MeterError, match=f"trace .*trace.jsonl.*{error}"):
@@ -182,7 +182,7 @@ def test_a_file_that_is_no_trace_is_named_with_the_place(tmp_path: Path, text: s
         st.binary(max_size=40) | st.sampled_from([HEADER.encode(), b'{"t_s": 1, "mw": 2}', b"[" * 9999]), max_size=4
     )
 )
-def test_any_bytes_are_a_trace_or_named(tmp_path_factory: pytest.TempPathFactory, lines: list[bytes]):
+def test_any_bytes_are_a_trace_or_a_clear_error(tmp_path_factory: pytest.TempPathFactory, lines: list[bytes]):
     path = tmp_path_factory.mktemp("any") / "trace.jsonl"
     path.write_bytes(b"\n".join(lines))
     with suppress(MeterError):

@@ -59,7 +59,7 @@ def clock(*times_s: float) -> Iterator[float]:
         yield time_s
 
 
-def test_its_thread_asks_at_its_rate():
+def test_its_thread_polls_at_its_rate():
     lamp = Lamp(rate_hz=10.0)
     with PowerMeter(lamp) as meter:
         began = meter.read()
@@ -71,13 +71,13 @@ def test_its_thread_asks_at_its_rate():
     assert ended.total_mj - began.total_mj == pytest.approx(5000.0 * lasted_s, rel=0.05)
 
 
-def test_a_reading_is_a_sample_of_its_own():
+def test_each_reading_takes_its_own_sample():
     times = clock(0.0, 1.0, 4.0)
     meter = PowerMeter(Lamp([1000.0, 3000.0, 1000.0]), monotonic=lambda: next(times))
     assert [meter.read().total_mj for _ in range(3)] == [0.0, 2000.0, 8000.0]
 
 
-def test_an_answer_is_dated_by_the_middle_of_its_question():
+def test_a_sample_is_timed_at_the_middle_of_its_poll():
     times = iter([0.0, 2.0, 4.0, 8.0])
     meter = PowerMeter(Lamp([1000.0, 1000.0]), monotonic=lambda: next(times))
     meter.read()
@@ -116,7 +116,7 @@ def test_a_failing_sensor_is_not_hammered():
         assert lamp.asked - asked <= 1
 
 
-def test_an_exception_without_words_is_named():
+def test_an_exception_without_a_message_is_reported_by_type():
     meter = PowerMeter(Lamp([ZeroDivisionError()]))
     with pytest.raises(MeterError, match="meter lamp: ZeroDivisionError"):
         meter.read()

@@ -63,7 +63,7 @@ class TestServed(MeterContract):
             assert not thread.is_alive()
 
 
-def test_where_there_is_a_sampler_it_alone_is_asked(path: Path, board: Host):
+def test_if_there_is_a_sampler_only_it_is_used(path: Path, board: Host):
     trees.orin_nano(board.sysfs)
     sandboxed = Host(Path("/nowhere"), Path("/nowhere"), sampler=path)
     for spec in ("auto", "jetson"):
@@ -76,7 +76,7 @@ def test_where_there_is_a_sampler_it_alone_is_asked(path: Path, board: Host):
         assert opened.meter.description.name == "hwmon ina226"
 
 
-def test_a_board_without_a_meter_is_no_cause_for_a_note(path: Path):
+def test_a_board_without_a_meter_causes_no_note(path: Path):
     with open_meter("auto", Host(sampler=path)) as opened:
         assert (opened.meter.description.name, opened.notes) == ("none", ())
     with pytest.raises(Absent, match="no INA3221"):
@@ -84,7 +84,7 @@ def test_a_board_without_a_meter_is_no_cause_for_a_note(path: Path):
 
 
 @pytest.mark.parametrize("spec", ["replay:/etc/passwd", "shelly:mqtt://10.0.0.2/plug", "auto", "none", "", "ina219"])
-def test_nothing_but_what_is_wired_to_the_board_can_be_asked_for(path: Path, spec: str):
+def test_only_meters_wired_to_the_board_can_be_requested(path: Path, spec: str):
     with pytest.raises(MeterError, match="expected one of jetson"):
         ServedMeter(spec, path)
 
@@ -94,7 +94,7 @@ def test_a_wrong_setting_is_found_before_the_sampler_is_asked():
         parse_meter("ina219:shunt=-1", Host(sampler=Path("/nowhere")))
 
 
-def test_who_does_not_answer_is_named(tmp_path: Path):
+def test_a_sampler_that_does_not_answer_is_reported(tmp_path: Path):
     with pytest.raises(MeterError, match=f"meter rapl at {tmp_path}/gone: .*No such file"):
         ServedMeter("rapl", tmp_path / "gone")
 

@@ -26,7 +26,7 @@ def _spent(meter: Meter, modelled_mj: float = 7.0) -> Energy:
     return Span(meter).end(modelled_mj)
 
 
-def test_a_meter_that_saw_it_all_is_believed():
+def test_a_meter_that_covered_the_whole_span_is_used():
     assert _spent(_Script([Reading(10.0), Reading(35.5)])) == Energy(25.5, EnergySource.MEASURED)
 
 
@@ -43,5 +43,5 @@ def test_a_device_without_a_meter_says_modelled():
         ([MeterError("first"), MeterError("second")], "first"),
     ],
 )
-def test_what_the_meter_did_not_see_is_modelled_and_says_why(says: list[Reading | MeterError], why: str):
+def test_a_span_that_the_meter_missed_is_modelled_with_the_reason(says: list[Reading | MeterError], why: str):
     assert _spent(_Script(says)) == Energy(7.0, EnergySource.MODELLED, why)

@@ -41,7 +41,7 @@ def test_a_straight_line_is_exact_however_it_is_sampled(steps_s: list[float], st
 
 
 @pytest.mark.parametrize("nonsense", [0.0, -5.0, 10_000.1, math.nan, math.inf, -math.inf])
-def test_nonsense_is_refused_and_leaves_a_hole(nonsense: float):
+def test_invalid_readings_are_rejected_and_leave_a_gap(nonsense: float):
     tally = trapezoid()
     tally.add(0.0, 1000.0)
     tally.add(0.1, 1000.0)
@@ -53,7 +53,7 @@ def test_nonsense_is_refused_and_leaves_a_hole(nonsense: float):
     assert tally.holes == 1
 
 
-def test_several_failures_in_a_row_are_one_hole():
+def test_several_failures_in_a_row_are_one_gap():
     tally = trapezoid()
     tally.interrupt()
     assert tally.holes == 0, "nothing was known before either"
@@ -64,7 +64,7 @@ def test_several_failures_in_a_row_are_one_hole():
 
 
 @pytest.mark.parametrize(("next_s", "holes", "total_mj"), [(0.5, 0, 500.0), (0.51, 1, 0.0), (-0.1, 1, 0.0)])
-def test_too_long_without_a_sample_or_time_that_runs_backwards_is_a_hole(next_s: float, holes: int, total_mj: float):
+def test_a_long_pause_or_time_that_runs_backwards_is_a_gap(next_s: float, holes: int, total_mj: float):
     tally = trapezoid()
     tally.add(0.0, 1000.0)
     tally.add(next_s, 1000.0)
@@ -83,7 +83,7 @@ def test_counters_add_up_their_differences():
     assert tally.holes == 0
 
 
-def test_a_counter_that_wraps_goes_on():
+def test_a_counter_that_wraps_continues():
     tally = differences()
     tally.add(0.0, (RANGE_UJ - 3_000_000,))
     tally.add(1.0, (4_000_000,))
@@ -109,7 +109,7 @@ def test_wraps_never_change_the_sum(steps_uj: list[int], start_uj: int):
         (50_000_000, 500_000_000, "450 J in a second are 450 W"),
     ],
 )
-def test_a_counter_that_jumps_is_a_hole_and_goes_on_from_there(before_uj: int, now_uj: int, what: str):
+def test_a_counter_that_jumps_leaves_a_gap_and_continues_from_there(before_uj: int, now_uj: int, what: str):
     tally = differences()
     tally.add(0.0, (before_uj,))
     tally.add(1.0, (now_uj,))
@@ -117,7 +117,7 @@ def test_a_counter_that_jumps_is_a_hole_and_goes_on_from_there(before_uj: int, n
     assert (tally.total_mj, tally.holes) == (8_000.0, 1), what
 
 
-def test_so_long_that_it_may_have_wrapped_twice_is_a_hole():
+def test_a_pause_long_enough_for_two_wraps_is_a_gap():
     tally = differences()
     tally.add(0.0, (1_000,))
     tally.add(RANGE_UJ / 1e3 / 200_000.0, (2_000,))
@@ -125,7 +125,7 @@ def test_so_long_that_it_may_have_wrapped_twice_is_a_hole():
 
 
 @pytest.mark.parametrize("count_uj", [-1, RANGE_UJ + 1])
-def test_a_counter_out_of_its_range_is_nonsense(count_uj: int):
+def test_a_counter_out_of_its_range_is_invalid(count_uj: int):
     tally = differences()
     tally.add(0.0, (5,))
     with pytest.raises(MeterError, match=f"counter at {count_uj} µJ, expected 0 to {RANGE_UJ}"):
@@ -133,7 +133,7 @@ def test_a_counter_out_of_its_range_is_nonsense(count_uj: int):
     assert tally.holes == 1
 
 
-def test_a_counter_that_stands_still_is_none():
+def test_a_frozen_counter_is_invalid():
     tally = differences()
     tally.add(0.0, (7,))
     tally.add(0.001, (7,))  # between two steps of the counter

@@ -20,7 +20,7 @@ NUMPY = "7f00-7f10 r-xp 0 08:02 9 /opt/site/numpy.libs/libscipy_openblas64_.so\n
         ("x86_64", False, DEBIAN, True),
     ],
 )
-def test_onednn_is_turned_off_only_where_openblas_is_faster(
+def test_onednn_is_turned_off_only_if_openblas_is_faster(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, machine: str, has_acl: bool, maps: str, keeps_onednn: bool
 ) -> None:
     (tmp_path / "maps").write_text(maps)

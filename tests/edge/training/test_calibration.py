@@ -24,7 +24,7 @@ def error(x: torch.Tensor, step: float, low: int, high: int) -> float:
 
 @pytest.mark.parametrize("signed", [False, True])
 @pytest.mark.parametrize("bits", [1, 2, 3, 4, 8])
-def test_the_searched_step_errs_less_than_its_neighbours(bits: int, signed: bool) -> None:
+def test_the_searched_step_has_less_error_than_its_neighbours(bits: int, signed: bool) -> None:
     x = normal()
     target, bounds = x if signed else x.relu(), activation_range(bits, signed=signed)
     best = float(best_log_step(x, bits, signed=signed).exp())
@@ -33,7 +33,7 @@ def test_the_searched_step_errs_less_than_its_neighbours(bits: int, signed: bool
 
 @pytest.mark.parametrize("mean", [-3.0, -1.0, 0.0, 1.0, 3.0])
 @pytest.mark.parametrize("bits", [2, 3, 4])
-def test_the_searched_zero_point_errs_less_than_any_other(bits: int, mean: float) -> None:
+def test_the_searched_zero_point_has_less_error_than_any_other(bits: int, mean: float) -> None:
     x, top = normal(mean), (1 << bits) - 1
     log_step, lowest = best_log_step_and_offset(x, bits)
     step = float(log_step.exp())

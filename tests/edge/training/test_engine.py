@@ -87,7 +87,7 @@ def test_qat_ends_each_grid_at_the_largest_weight(digits: Dataset) -> None:
 @pytest.mark.parametrize(
     ("precision", "method", "epochs"), [("W4A4", "oqfl", 0), ("W1A1", "oqfl", 0), ("W8A8", "qat", 1)]
 )
-def test_activation_steps_are_those_of_pytorch(digits: Dataset, precision: str, method: str, epochs: int) -> None:
+def test_activation_steps_match_pytorch(digits: Dataset, precision: str, method: str, epochs: int) -> None:
     spec = "binary18:width=0.0625,input=1x16x16,classes=10" if epochs == 0 else SMALL
     task, base = task_for(spec, precision, method=method, epochs=epochs, calibrate_steps=epochs == 0)
     found, expected = (each(task, base, digits.take(np.arange(12)), ignore) for each in (train, in_torch.train))
@@ -135,7 +135,7 @@ def test_a_model_that_has_exploded_stops_training(digits: Dataset, name: str, va
         train(task, base, digits.take(np.arange(32)), ignore)
 
 
-def test_a_base_that_does_not_fit_is_refused(digits: Dataset) -> None:
+def test_a_base_that_does_not_fit_is_rejected(digits: Dataset) -> None:
     task, base = task_for(SMALL, "W4A8")
     with pytest.raises(TrainerError, match=r"tensor conv1.beta has shape \(1,\): expected \(4,\)"):
         train(task, base | {"conv1.beta": np.zeros(1, np.float32)}, digits, ignore)
@@ -151,7 +151,7 @@ def test_measuring_changes_only_the_moments(digits: Dataset) -> None:
         assert not np.array_equal(found[spec.name], base[spec.name]) or not base[spec.name].any(), spec.name
 
 
-def test_layers_that_do_not_change_keep_nothing() -> None:
+def test_frozen_layers_store_nothing() -> None:
     network, (fp32,) = networks.parse("resnet18:width=1,stem=7x7,input=3x224x224,classes=10"), parse_several("fp32")
     last, body = (Method.parse(f"fp32+stored+{part}") for part in ("last", "body"))
     places = layout(network, fp32, trained_owners(network, last))

@@ -39,7 +39,7 @@ def test_no_kernel_reads_or_writes_beyond_its_memory(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("kernels", "name", "processors"), [("baseline", "neon", ("a53", "a72")), ("dot", "neon-dot", ("a76",))]
 )
-def test_the_devices_processors_compute_what_is_defined(
+def test_the_devices_processors_match_the_definition(
     tmp_path: Path, kernels: str, name: str, processors: tuple[str, ...]
 ) -> None:
     program = built(tmp_path, "aarch64-linux-gnu-gcc", kernels, "-static")
@@ -61,7 +61,7 @@ def test_the_devices_processors_compute_what_is_defined(
         (4, np.zeros(512, np.float32)[::2], "not C-contiguous"),
     ],
 )
-def test_arguments_that_do_not_fit_are_refused(position: int, wrong: object, message: str) -> None:
+def test_arguments_that_do_not_fit_are_rejected(position: int, wrong: object, message: str) -> None:
     window, x = (1, 4, 4, 2, 16, 3, 3, 1, 1, False), Values(np.zeros(32, np.uint8))
     arguments = [Workspace(1, 64, 1).room, window, x, np.zeros(288, np.float32), np.zeros(256, np.float32)]
     _kernels.convolve(*arguments)

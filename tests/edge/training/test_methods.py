@@ -52,7 +52,7 @@ class TestEveryMethod:
         assert len(variances) == 4 * len(parse_several(precision))
         assert all((result.tensors[name] != 1).any() for name in variances), "every precision measures its own moments"
 
-    def test_it_repeats_itself_bit_for_bit_and_names_every_tensor(
+    def test_it_is_reproducible_and_returns_every_tensor(
         self, method: str, precision: str, network: Architecture, digits: Dataset
     ) -> None:
         task, base = task_for(network, method, precision), base_for(network, precision)
@@ -71,7 +71,7 @@ def test_moments_are_left_alone_when_none_are_asked_for(digits: Dataset) -> None
 
 
 @pytest.mark.parametrize("method", ["fp32+stored", "fp32+kure+stored", "fp32+stored+body", "fp32+stored+last"])
-def test_a_pretrained_network_keeps_its_moments_and_what_the_method_leaves(method: str, digits: Dataset) -> None:
+def test_a_pretrained_network_keeps_its_moments_and_frozen_layers(method: str, digits: Dataset) -> None:
     base = base_for(NETWORK, "fp32")
     result = train(task_for(NETWORK, method, "fp32", calibrate_steps=False), base, digits, lambda _: None)
     moments = {spec.name for spec in NETWORK.tensors(*parse_several("fp32")) if spec.role in MOMENTS}
@@ -83,7 +83,7 @@ def test_a_pretrained_network_keeps_its_moments_and_what_the_method_leaves(metho
     assert changed == {"conv1", "conv2", "conv3", "conv4", "classifier"} - stays
 
 
-def test_the_sandwich_has_the_ends_in_every_step_and_everything_between_in_turn() -> None:
+def test_the_sandwich_trains_the_extremes_in_every_step_and_the_others_in_turn() -> None:
     model = Model(NETWORK, parse_several(MANY), base_for(NETWORK, MANY))
     method = method_for(Method.parse("mqat"), model, seed=1)
     assert isinstance(method, Several)
@@ -92,7 +92,7 @@ def test_the_sandwich_has_the_ends_in_every_step_and_everything_between_in_turn(
     assert {between for _, between, _ in drawn} == {"W4A8", "W2A8"}
 
 
-def test_kurtosis_of_known_laws() -> None:
+def test_kurtosis_of_known_distributions() -> None:
     generator = torch.Generator().manual_seed(0)
     assert kurtosis(torch.rand(200_000, generator=generator)) == pytest.approx(UNIFORM_KURTOSIS, abs=0.01)
     assert kurtosis(torch.randn(200_000, generator=generator)) == pytest.approx(3, abs=0.05)
@@ -127,7 +127,7 @@ def test_networks_of_one_model_share_the_shared_tensors() -> None:
 
 
 @pytest.mark.parametrize("log_step", [np.nan, np.inf, -np.inf, -200.0])
-def test_a_step_that_is_lost_stops_training_with_its_name(digits: Dataset, log_step: float) -> None:
+def test_a_step_that_vanishes_stops_training_and_is_reported(digits: Dataset, log_step: float) -> None:
     base = base_for(NETWORK, "W4A8")
     base["conv2.weight_log_step"][1] = log_step
     with pytest.raises(TrainerError, match=r"conv2\.weight_log_step|loss nan"):

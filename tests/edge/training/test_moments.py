@@ -14,7 +14,7 @@ from protocol.precision import Precision
 FP32 = Precision.parse("fp32")
 
 
-def test_moments_over_batches_are_those_of_all_values_at_once(network: Architecture, digits: Dataset) -> None:
+def test_moments_over_batches_equal_those_of_all_values_together(network: Architecture, digits: Dataset) -> None:
     model = Network(network, FP32, initial_tensors(network, FP32, seed=1))
     whole: dict[str, list[np.ndarray]] = {}
 

@@ -42,7 +42,7 @@ HALF = [(table, name) for row, table in enumerate(SMALL) for name in PRECISIONS[
 
 
 @pytest.mark.parametrize(("table", "name"), CASES)
-def test_tensors_go_in_and_come_out_bit_for_bit_under_the_wire_s_names(table: str, name: str) -> None:
+def test_tensors_go_in_and_come_out_bit_for_bit_under_the_wires_names(table: str, name: str) -> None:
     architecture, precision = SMALL[table], Precision.parse(name)
     tensors = initial_tensors(architecture, precision, seed=1)
     returned = Network(architecture, precision, tensors).tensors()
@@ -53,7 +53,7 @@ def test_tensors_go_in_and_come_out_bit_for_bit_under_the_wire_s_names(table: st
         assert not np.shares_memory(returned[key], value)
 
 
-def test_a_missing_or_misshaped_tensor_is_named(network: Architecture) -> None:
+def test_a_missing_or_misshaped_tensor_is_reported(network: Architecture) -> None:
     precision = Precision.parse("W4A8")
     tensors = initial_tensors(network, precision, seed=1)
     gamma = tensors.pop("stem.conv.gamma")
@@ -65,7 +65,7 @@ def test_a_missing_or_misshaped_tensor_is_named(network: Architecture) -> None:
 
 @pytest.mark.usefixtures("rough_steps")
 @pytest.mark.parametrize(("table", "name"), HALF)
-def test_whatever_is_trained_gets_a_gradient(table: str, name: str, digits: Dataset) -> None:
+def test_every_trained_tensor_gets_a_gradient(table: str, name: str, digits: Dataset) -> None:
     architecture, precision = SMALL[table], Precision.parse(name)
     model = Network(architecture, precision, initial_tensors(architecture, precision, seed=1))
     pictures, labels = torch.from_numpy(digits.pictures_NCHW[:16]), torch.from_numpy(digits.labels_N[:16])
@@ -147,7 +147,7 @@ def test_signs_are_padded_with_minus_the_step() -> None:
     assert model._padded(other, x) is x
 
 
-def test_group_normalisation_is_each_picture_s_own(digits: Dataset) -> None:
+def test_group_normalisation_is_each_pictures_own(digits: Dataset) -> None:
     architecture, precision = SMALL["resnet18-group"], Precision.parse("W4A8")
     model = Network(architecture, precision, initial_tensors(architecture, precision, seed=1))
     pictures = torch.from_numpy(digits.pictures_NCHW[:8])
@@ -159,7 +159,7 @@ def test_group_normalisation_is_each_picture_s_own(digits: Dataset) -> None:
 
 @pytest.mark.parametrize("log_step", [-200.0, 200.0, float("nan"), float("inf"), -float("inf")])
 @pytest.mark.parametrize("name", ["layer1.0.conv1.weight_log_step", "stream1.activation_log_step"])
-def test_a_step_that_is_none_is_named(name: str, log_step: float, network: Architecture) -> None:
+def test_an_invalid_step_is_reported(name: str, log_step: float, network: Architecture) -> None:
     precision = Precision.parse("W4A8")
     model = Network(network, precision, initial_tensors(network, precision, seed=1))
     model.check_steps()
@@ -169,7 +169,7 @@ def test_a_step_that_is_none_is_named(name: str, log_step: float, network: Archi
         model.check_steps()
 
 
-def test_what_no_later_layer_reads_is_let_go(digits: Dataset) -> None:
+def test_outputs_that_no_later_layer_reads_are_freed(digits: Dataset) -> None:
     architecture, precision = SMALL["vgg-small"], Precision.parse("fp32")
     model = Network(architecture, precision, initial_tensors(architecture, precision, seed=1))
     seen: list[weakref.ref[torch.Tensor]] = []

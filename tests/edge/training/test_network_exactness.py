@@ -110,7 +110,7 @@ def test_the_engine_evaluates_with_the_bits_of_the_exported_model(table: str, na
 
 @pytest.mark.parametrize("name", ["W8A8", "W1A8", "W4A4", "W1A1"])
 @pytest.mark.parametrize("table", ["resnet18-nested", "binary18", "mobile", "vgg-small-nested", "fedzip-cnn"])
-def test_both_name_the_same_class(table: str, name: str, digits: Dataset) -> None:
+def test_both_predict_the_same_class(table: str, name: str, digits: Dataset) -> None:
     architecture, precision = SMALL[table], Precision.parse(name)
     tensors = settled(architecture, precision, torch.from_numpy(digits.pictures_NCHW))
     with torch.no_grad():

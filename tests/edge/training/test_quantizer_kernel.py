@@ -34,7 +34,7 @@ class TestNative:
         return kernel.available()["native"]
 
     @given(SIZES, SEEDS, st.sampled_from([1, 2, 3, 4, 8]), st.booleans(), st.floats(1e-3, 3))
-    def test_values_get_the_twin_s_levels_and_traces(
+    def test_values_get_the_levels_and_traces_of_the_plain_version(
         self, size: int, seed: int, bits: int, signed: bool, scale: float
     ) -> None:
         values, step = normal(seed, size), torch.tensor([scale])
@@ -50,7 +50,7 @@ class TestNative:
         assert torch.equal(trace.abs() == twin.CLIPPED, marks.abs() == twin.CLIPPED)
 
     @given(SIZES, SEEDS)
-    def test_gradients_of_values_pass_as_the_twin_passes_them(self, size: int, seed: int) -> None:
+    def test_gradients_of_values_match_the_plain_version(self, size: int, seed: int) -> None:
         gradient = normal(seed, size)
         trace = torch.randint(-128, 128, (size,), generator=torch.Generator().manual_seed(seed)).to(torch.int8)
         trace[::3] = 127
@@ -62,7 +62,7 @@ class TestNative:
         assert sums == pytest.approx([float(x) for x in expected], abs=bound)
 
     @given(st.integers(1, 5), SIZES, SEEDS, st.sampled_from(GRIDS), st.floats(1e-3, 3))
-    def test_rows_get_the_twin_s_levels_and_gradients(
+    def test_rows_get_the_levels_and_gradients_of_the_plain_version(
         self, count: int, size: int, seed: int, grid: Grid, scale: float
     ) -> None:
         weight, gradient = normal(seed, count, size), normal(seed + 1, count, size)
@@ -82,7 +82,7 @@ class TestNative:
     @pytest.mark.parametrize(
         ("value", "level"), [(np.nan, np.nan), (np.inf, 7.5), (-np.inf, 0.0), (3e38, 7.5), (1e-45, 0.0)]
     )
-    def test_extreme_values_are_clipped_and_what_is_no_number_stays_none(self, value: float, level: float) -> None:
+    def test_extreme_values_are_clipped_and_nan_stays_nan(self, value: float, level: float) -> None:
         for one in (self.native, twin):
             values = torch.full((40,), value)
             levels, trace = torch.empty_like(values), torch.empty_like(values, dtype=torch.int8)
@@ -115,7 +115,7 @@ class TestNative:
     }
 
     @pytest.mark.parametrize("wrong", WRONG)
-    def test_arguments_that_do_not_fit_are_refused_before_memory_is_touched(self, wrong: str) -> None:
+    def test_arguments_that_do_not_fit_are_rejected_before_memory_is_touched(self, wrong: str) -> None:
         from edge.training.quantizers import _kernel  # noqa: PLC0415 (not built everywhere)
 
         function, arguments = self.WRONG[wrong]
@@ -123,7 +123,7 @@ class TestNative:
             getattr(_kernel, function)(*arguments)
 
 
-def test_the_kernel_can_be_named(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_kernel_can_be_selected_by_name(monkeypatch: pytest.MonkeyPatch) -> None:
     choose = kernel.chosen.__wrapped__  # a process chooses once
     monkeypatch.setenv("BITFLEET_KERNEL", "plain")
     assert choose() is twin
@@ -132,6 +132,6 @@ def test_the_kernel_can_be_named(monkeypatch: pytest.MonkeyPatch) -> None:
         choose()
 
 
-def test_values_of_another_type_are_the_twin_s() -> None:
+def test_values_of_another_type_use_the_plain_version() -> None:
     assert kernel.kernel_for(torch.zeros(1, dtype=torch.float64)) is twin
     assert kernel.kernel_for(torch.zeros(1, device="meta")) is twin

@@ -133,7 +133,7 @@ def test_gradients_of_nested_weights_are_those_of_the_plain_version(bits: int) -
 
 
 @pytest.mark.parametrize("bits", [7, 9, 16, 32])
-def test_a_width_that_nested_codes_lack_is_refused(bits: int) -> None:
+def test_a_width_that_nested_codes_lack_is_rejected(bits: int) -> None:
     with pytest.raises(Unsupported, match=f"nested codes of {bits} bits: expected one of"):
         nested_weight(weights(0), torch.zeros(6), None, bits)
 
@@ -191,7 +191,7 @@ def test_the_affine_grid_of_a_tensor_by_hand() -> None:
     assert weight.grad.flatten().tolist() == list(range(8))
 
 
-def test_the_affine_grid_of_one_bit_is_the_sign_times_the_tensor_s_mean() -> None:
+def test_the_affine_grid_of_one_bit_is_the_sign_times_the_tensors_mean() -> None:
     weight = torch.tensor([[0.5, -1.0], [0.0, 2.5]])
     assert affine_weight(weight, 1).tolist() == [[1.0, -1.0], [1.0, 1.0]]
 
@@ -203,7 +203,7 @@ def test_the_affine_grid_has_at_most_its_levels(bits: int) -> None:
 
 
 @pytest.mark.parametrize("bits", [1, 4])
-def test_noise_is_uniform_over_the_width_s_step(bits: int) -> None:
+def test_noise_is_uniform_over_the_widths_step(bits: int) -> None:
     weight = torch.randn(3, 20_000, generator=torch.Generator().manual_seed(0), requires_grad=True)
     noisy = noisy_weight(weight, bits, torch.Generator().manual_seed(7))
     half_step = weight.detach().abs().amax(1, keepdim=True) / ((1 << bits) - 1)
@@ -216,12 +216,12 @@ def test_noise_is_uniform_over_the_width_s_step(bits: int) -> None:
     assert bool((weight.grad == 1).all())  # type: ignore[union-attr]
 
 
-def test_noise_of_full_width_is_none() -> None:
+def test_full_width_has_no_noise() -> None:
     weight = weights(0)
     assert noisy_weight(weight, 32, torch.Generator()) is weight
 
 
-def test_a_quantizer_keeps_the_latent_and_nothing_of_its_size_besides() -> None:
+def test_a_quantizer_keeps_the_latent_and_nothing_else_of_its_size() -> None:
     saved: list[int] = []
     values = weights(0)
     with torch.autograd.graph.saved_tensors_hooks(lambda x: saved.append(x.data_ptr()) or x, lambda x: x):  # type: ignore[func-returns-value]

@@ -136,7 +136,7 @@ def test_a_value_on_its_threshold_counts_as_above() -> None:
     assert quantized.flatten().tolist() == [-1.0, 1.0, 1.0, 1.0]
 
 
-def test_a_tensor_of_many_blocks_gets_what_it_would_get_at_once() -> None:
+def test_a_tensor_of_many_blocks_gets_the_same_result_as_in_one_piece() -> None:
     x, log_step = values(1, torch.channels_last), torch.tensor([-2.0], requires_grad=True)
     gradients = []
     for size in (7, 64, x.numel()):
@@ -158,7 +158,7 @@ def test_a_gradient_in_another_layout_is_understood() -> None:
     assert torch.equal(results[0][1], results[1][1])
 
 
-def test_one_byte_a_value_is_kept() -> None:
+def test_one_byte_per_value_is_kept() -> None:
     saved: list[int] = []
     x, log_step = values(0), torch.tensor([-3.0], requires_grad=True)
     with torch.autograd.graph.saved_tensors_hooks(lambda y: saved.append(y.nbytes) or y, lambda y: y):  # type: ignore[func-returns-value]

@@ -84,7 +84,7 @@ def test_moments_are_absolute_and_measured_under_the_final_weights(network: Arch
             np.testing.assert_allclose(measured.tensors[spec.name], trained.tensors[spec.name], rtol=2e-2, atol=1e-3)
 
 
-def test_no_epochs_measure_moments_and_change_nothing_else(network: Architecture, digits: Dataset) -> None:
+def test_zero_epochs_measure_moments_and_change_nothing_else(network: Architecture, digits: Dataset) -> None:
     result = run(network, "W1A8", digits, epochs=0, calibrate_steps=False)
     roles = {spec.name: spec.role for spec in network.tensors(Precision.parse("W1A8"))}
     assert all(not value.any() for name, value in result.tensors.items() if roles[name] not in MOMENTS)
@@ -117,7 +117,7 @@ def test_a_loss_that_is_not_finite_stops_training_and_says_so(network: Architect
 
 
 @pytest.mark.parametrize("log_step", [-200.0, 200.0])
-def test_a_step_that_vanishes_stops_training_and_its_layer_is_named(
+def test_a_step_that_vanishes_stops_training_and_its_layer_is_reported(
     network: Architecture, digits: Dataset, log_step: float
 ) -> None:
     base = base_for(network, "W4A8")
@@ -128,7 +128,7 @@ def test_a_step_that_vanishes_stops_training_and_its_layer_is_named(
         train(replace(task_for(network, "W4A8"), calibrate_steps=False), base, digits, ignore)
 
 
-def test_pictures_that_do_not_fit_the_network_are_refused(network: Architecture, digits: Dataset) -> None:
+def test_pictures_that_do_not_fit_the_network_are_rejected(network: Architecture, digits: Dataset) -> None:
     task, base = task_for(network, "fp32"), base_for(network, "fp32")
     smaller = replace(digits, pictures_NCHW=digits.pictures_NCHW[:, :, :8])
     with pytest.raises(TrainerError, match=r"pictures of shape \(1, 8, 16\): expected \(1, 16, 16\)"):
@@ -149,7 +149,7 @@ def test_very_few_pictures_of_one_class_still_train(network: Architecture, digit
 @pytest.mark.parametrize(
     "change", [{"epochs": -1}, {"batch": 0}, {"learning_rate": float("nan")}, {"seed": -1}, {"held_out": 1.0}]
 )
-def test_a_task_out_of_bounds_is_refused_by_field_and_value(network: Architecture, change: dict[str, float]) -> None:
+def test_a_task_out_of_bounds_is_rejected_by_field_and_value(network: Architecture, change: dict[str, float]) -> None:
     ((field, value),) = change.items()
     with pytest.raises(TrainerError, match=f"task {field} {value}: expected"):
         task_for(network, "fp32", **change)

@@ -105,7 +105,7 @@ def test_the_child_trains_exactly_as_the_function_does(
     assert seen[-1].fraction == 1.0
 
 
-def test_the_child_stays_for_the_next_task_also_after_a_refusal(trainer: Trainer, request_for: Requests) -> None:
+def test_the_child_stays_for_the_next_task_even_after_a_rejection(trainer: Trainer, request_for: Requests) -> None:
     trainer.run(request_for(), ignore, timeout_s=TIMEOUT_S)
     child = child_of(trainer)
     with pytest.raises(TrainerError, match=r"gone\.npz: found nothing"):
@@ -118,14 +118,14 @@ def test_the_child_stays_for_the_next_task_also_after_a_refusal(trainer: Trainer
     ("spec", "message"),
     [("vgg:depth=1", "architecture 'vgg:depth=1'"), (resnet18(width=0.1).spec, "pictures of shape|missing|has shape")],
 )
-def test_a_task_that_cannot_be_done_is_refused_with_its_reason(
+def test_a_task_that_cannot_be_done_is_rejected_with_its_reason(
     trainer: Trainer, request_for: Requests, spec: str, message: str
 ) -> None:
     with pytest.raises(TrainerError, match=message):
         trainer.run(request_for(spec=spec), ignore, timeout_s=TIMEOUT_S)
 
 
-def test_a_damaged_base_file_is_named(trainer: Trainer, request_for: Requests) -> None:
+def test_a_damaged_base_file_is_reported(trainer: Trainer, request_for: Requests) -> None:
     base = request_for.folder / "base.msgpack"
     base.write_bytes(base.read_bytes()[:1000])
     with pytest.raises(TrainerError, match=r"base\.msgpack: cannot be read as arrays"):
@@ -139,9 +139,7 @@ def test_a_killed_child_is_reported_by_signal_and_replaced(request_for: Requests
         assert trainer.run(request_for(), ignore, timeout_s=TIMEOUT_S).exists()
 
 
-def test_a_child_that_was_killed_between_tasks_is_replaced_without_a_word(
-    trainer: Trainer, request_for: Requests
-) -> None:
+def test_a_child_that_was_killed_between_tasks_is_replaced_silently(trainer: Trainer, request_for: Requests) -> None:
     trainer.run(request_for(), ignore, timeout_s=TIMEOUT_S)
     child_of(trainer).kill()
     assert trainer._child is not None
@@ -149,7 +147,7 @@ def test_a_child_that_was_killed_between_tasks_is_replaced_without_a_word(
     assert trainer.run(request_for(), ignore, timeout_s=TIMEOUT_S).exists()
 
 
-def test_a_child_without_work_gives_its_memory_back(request_for: Requests) -> None:
+def test_an_idle_child_releases_its_memory(request_for: Requests) -> None:
     with Trainer(TrainerLimits(linger_s=0.5)) as trainer:
         trainer.stop_if_idle()  # nothing there yet
         trainer.run(request_for(), ignore, timeout_s=TIMEOUT_S)
@@ -199,7 +197,7 @@ def test_too_little_memory_is_reported_as_such(request_for: Requests, monkeypatc
         trainer.run(request_for(), ignore, timeout_s=TIMEOUT_S)
 
 
-def test_the_engine_needs_no_torch_and_refuses_only_what_does_not_fit(
+def test_the_engine_needs_no_torch_and_rejects_only_what_does_not_fit(
     request_for: Requests, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(subprocess, "Popen", preloaded.Fresh)
@@ -220,7 +218,9 @@ def test_the_child_runs_at_the_priority_asked_for(trainer: Trainer, request_for:
         assert group.read_text().endswith(f" nice {child.nice()}\n")
 
 
-def test_a_missing_torch_is_said_with_what_to_install(request_for: Requests, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_missing_torch_is_reported_with_what_to_install(
+    request_for: Requests, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("edge.training.process.find_spec", lambda _: None)
     with (
         Trainer(TrainerLimits()) as trainer,
@@ -229,7 +229,7 @@ def test_a_missing_torch_is_said_with_what_to_install(request_for: Requests, mon
         trainer.run(request_for(), ignore, timeout_s=TIMEOUT_S)
 
 
-def test_the_parent_s_side_does_not_import_torch() -> None:
+def test_the_parents_side_does_not_import_torch() -> None:
     code = "import edge.training.process, edge.training.task, sys; sys.exit('torch' in sys.modules)"
     subprocess.run([sys.executable, "-c", code], check=True)
 
@@ -270,7 +270,7 @@ def test_the_child_ends_when_its_parent_is_killed_in_mid_task(request_for: Reque
     assert not (request_for.folder / "result.msgpack").exists()
 
 
-def test_a_result_survives_its_file_and_a_damaged_one_is_named(tmp_path: Path) -> None:
+def test_a_result_survives_its_file_and_a_damaged_one_is_reported(tmp_path: Path) -> None:
     result = TrainingResult(
         {"a.weight": np.arange(6, dtype=np.float32)}, Report(5, 0.5, 0.75, None, 1.5, 1.25, "cnn4", "W4A8")
     )

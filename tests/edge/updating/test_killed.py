@@ -9,7 +9,7 @@ HERE = Path(__file__).parent
 TESTS = HERE.parent.parent
 
 
-def test_whenever_it_is_killed_an_agent_runs_that_is_whole(tmp_path: Path) -> None:
+def test_whenever_it_is_killed_a_complete_agent_runs(tmp_path: Path) -> None:
     """BF-085: either the previous agent runs, or one on trial that is abandoned automatically. Nothing needs repair."""
     path = os.pathsep.join([str(TESTS.parent), str(TESTS)])
     done = subprocess.run(

@@ -17,7 +17,7 @@ def test_a_new_device_runs_the_systems_own_agent(board: Board) -> None:
     assert board.says("run", "--config", "edge.toml") == "proven slot run --config edge.toml"
 
 
-def test_the_one_that_proved_itself_runs(board: Board) -> None:
+def test_the_agent_that_passed_its_trial_runs(board: Board) -> None:
     write_slot(board.slots / "b", "1.1")
     board.link("current", "b")
     assert board.says("run") == "proven b run"
@@ -28,23 +28,21 @@ def test_the_one_that_proved_itself_runs(board: Board) -> None:
     [("0.9", None), ("2.0", "3.1"), ("new", None)],
     ids=["older than the system's", "another Python", "no version"],
 )
-def test_one_that_does_not_fit_any_more_gives_way_to_the_systems_own(
-    board: Board, version: str, python: str | None
-) -> None:
+def test_an_incompatible_agent_falls_back_to_the_systems_own(board: Board, version: str, python: str | None) -> None:
     """This happens after an upgrade of the package or the operating system."""
     write_slot(board.slots / "a", version, **({"python": python} if python else {}))
     board.link("current", "a")
     assert board.says("run") == "proven slot run"
 
 
-def test_a_damaged_one_gives_way_too(board: Board) -> None:
+def test_a_damaged_agent_falls_back_too(board: Board) -> None:
     write_slot(board.slots / "a", "1.1")
     board.link("current", "a")
     (board.slots / "a" / "slot.json").write_bytes(b"\x00\xff")
     assert board.says("run") == "proven slot run"
 
 
-def test_a_trial_is_for_the_service_alone_and_happens_once(board: Board) -> None:
+def test_a_trial_is_only_for_the_service_and_happens_once(board: Board) -> None:
     write_slot(board.slots / "a", "1.1")
     board.link("trial", "a")
     assert board.says("doctor") == "proven slot doctor"
@@ -59,7 +57,7 @@ def test_a_trial_that_hangs_is_ended_and_not_run_again(board: Board) -> None:
     assert board.says("run") == "proven slot run"
 
 
-def test_after_five_short_lives_the_systems_own_agent_helps(board: Board) -> None:
+def test_after_five_crashes_the_systems_own_agent_takes_over(board: Board) -> None:
     write_slot(board.slots / "a", "1.1")
     board.link("current", "a")
     assert [board.says("run").split()[0] for _ in range(6)] == ["proven"] * 5 + ["rescue"]

@@ -62,7 +62,7 @@ def offer(aggregator: ScriptedAggregator, slot: Path, version: str, build: str) 
     return message
 
 
-def test_from_one_that_keeps_dying_over_one_that_does_not_start_to_one_that_works(tmp_path: Path) -> None:
+def test_updates_that_crash_or_do_not_start_are_undone_and_a_good_one_stays(tmp_path: Path) -> None:
     """BF-083, BF-085: an agent is reachable the whole time, and the update finally succeeds."""
     board = Board(tmp_path / "board")
     write_agent(board.lib / "slot", "1.0")

@@ -55,7 +55,7 @@ def newer(folder: Path, version: str = "1.1", **others: str) -> bytes:
     ],
     ids=["another key", "another board", "an older release", "no version"],
 )
-def test_what_is_no_release_for_this_device_is_not_even_fetched(board: Board, change: dict[str, str], why: str) -> None:
+def test_a_release_for_another_device_is_not_even_fetched(board: Board, change: dict[str, str], why: str) -> None:
     """BF-083 to BF-085: the aggregator is unreachable, and the device does not contact it."""
     updater = board.updater()
     with pytest.raises(BundleRejected, match=why):
@@ -65,7 +65,7 @@ def test_what_is_no_release_for_this_device_is_not_even_fetched(board: Board, ch
     assert updater.wants(replace(UNSEEN, attempt=2))
 
 
-def test_what_was_signed_counts_not_what_was_said(board: Board, tmp_path: Path) -> None:
+def test_the_signed_version_counts_not_the_offered_one(board: Board, tmp_path: Path) -> None:
     """BF-085: an attacker who controls the aggregator could offer an old release under a new name."""
     offer = offered(board, newer(tmp_path, "0.9"), version="1.1")
     with pytest.raises(BundleRejected, match=r"0\.9 is older than 1\.0"):
@@ -99,14 +99,14 @@ def test_the_self_test_infers_with_the_devices_own_model(tmp_path: Path) -> None
         self_test.one_batch(tmp_path)
 
 
-def test_what_is_no_archive_of_a_slot_is_refused(board: Board, tmp_path: Path) -> None:
+def test_an_invalid_slot_archive_is_rejected(board: Board, tmp_path: Path) -> None:
     whole = newer(tmp_path)
     for data in (random.Random(0).randbytes(1000), whole[: len(whole) // 2], bundle(tmp_path / "1.1" / "site")):
         with pytest.raises(BundleRejected, match=r"not a complete archive|not a complete slot"):
             board.updater().install(offered(board, data))
 
 
-def test_a_bundle_that_cannot_be_fetched_is_not_held_against_it(board: Board) -> None:
+def test_a_failed_download_does_not_count_against_the_bundle(board: Board) -> None:
     updater = board.updater()
     updater.downloads.stop.set()  # after one attempt
     with pytest.raises(DownloadError, match="not reachable"):
@@ -114,7 +114,7 @@ def test_a_bundle_that_cannot_be_fetched_is_not_held_against_it(board: Board) ->
     assert updater.wants(UNSEEN)
 
 
-def test_from_offer_to_proof_a_device_says_where_it_stands(board: Board, tmp_path: Path) -> None:
+def test_a_device_reports_its_state_from_offer_to_proof(board: Board, tmp_path: Path) -> None:
     offer = offered(board, newer(tmp_path))
     updater = board.updater()
     updater.install(offer)
@@ -130,7 +130,7 @@ def test_from_offer_to_proof_a_device_says_where_it_stands(board: Board, tmp_pat
     assert board.says("run") == "proven a run"
 
 
-def test_a_device_without_a_release_key_takes_nothing_and_says_so(board: Board) -> None:
+def test_a_device_without_a_release_key_accepts_nothing_and_says_so(board: Board) -> None:
     """BF-084."""
     board.release_key.unlink()
     agent_info = board.updater().agent_info
@@ -139,7 +139,7 @@ def test_a_device_without_a_release_key_takes_nothing_and_says_so(board: Board) 
     assert "No such file" in agent_info.failure
 
 
-def test_the_doctor_tells_what_became_of_newer_agents(board: Board) -> None:
+def test_the_doctor_reports_the_outcome_of_agent_updates(board: Board) -> None:
     """It also writes nothing, since root may run it before the agent's first start."""
     board.slots.rmdir()
     slots = board.updater().slots
@@ -160,7 +160,7 @@ def test_an_agent_that_no_launcher_started_is_never_replaced() -> None:
     assert Launch.read({}) is None
 
 
-def test_the_systems_own_agent_in_anothers_place_infers_and_names_the_other(board: Board, tmp_path: Path) -> None:
+def test_the_systems_own_agent_as_a_fallback_infers_and_reports_the_failed_one(board: Board, tmp_path: Path) -> None:
     offer = offered(board, newer(tmp_path))
     board.updater().install(offer)
     slots = board.updater(Role.TRIAL, board.slots / "a").slots

@@ -30,7 +30,7 @@ SHAPE = (1, 32, 32)
 
 @pytest.mark.parametrize("bits", [2, 4, 8])
 @pytest.mark.parametrize("signed", [True, False])
-def test_a_step_is_the_trainers(bits: int, signed: bool) -> None:
+def test_a_step_matches_the_trainers(bits: int, signed: bool) -> None:
     values = np.random.default_rng(bits).normal(0, 2, 5000).astype(np.float32)
     values = values if signed else np.maximum(values, 0)
     expected = best_log_step(torch.from_numpy(values), bits, signed=signed).exp()
@@ -56,7 +56,7 @@ def test_a_sample_sees_every_column() -> None:
     assert best_step(values, 8, signed=False) > 8 / 255
 
 
-def test_zeros_alone_have_a_step() -> None:
+def test_all_zero_values_still_get_a_step() -> None:
     assert best_step(np.zeros(10, np.float32), 8, signed=False) > 0
 
 
@@ -68,7 +68,7 @@ def test_moments_by_hand() -> None:
     assert variance_O == pytest.approx([36], rel=1e-5)
 
 
-def test_what_is_normalised_keeps_mean_and_deviation() -> None:
+def test_normalised_values_keep_mean_and_deviation() -> None:
     rng = np.random.default_rng(0)
     sums = rng.normal(1, 3, (20, 4, 5, 5))
     moved = sums * rng.uniform(0.5, 2, (4, 1, 1)) + rng.normal(0, 1, (4, 1, 1)) + rng.normal(0, 0.1, sums.shape)
@@ -83,7 +83,7 @@ def test_what_is_normalised_keeps_mean_and_deviation() -> None:
     np.testing.assert_allclose(found.variance_O, expected.variance_O, rtol=1e-5)
 
 
-def test_where_nothing_moved_nothing_changes_and_a_still_channel_stays_finite() -> None:
+def test_unchanged_sums_change_nothing_and_a_constant_channel_stays_finite() -> None:
     mean_O, variance_O = np.array([1.5, 0.1], np.float32), np.array([2.0, 0.0], np.float32)
     same = Moments(np.array([1.0, 0.0]), np.array([3.0, 0.0]))
     found_mean_O, found_variance_O = matched(mean_O, variance_O, same, same)
@@ -171,7 +171,7 @@ def test_full_precision_needs_no_calibration(small: Architecture, make_tensors: 
     assert calibrated(weights, FP32, digits[0][:2]).keys() == weights.tensors.keys()
 
 
-def test_a_network_whose_zeros_are_learned_is_named(make_tensors: MakeTensors, digits: Digits) -> None:
+def test_a_network_whose_zeros_are_learned_is_reported(make_tensors: MakeTensors, digits: Digits) -> None:
     network = binary18(width=0.0625, input_shape=SHAPE)
     row = next(row for row in network.layers if row.kind is Kind.RECODE and row.signed)
     weights = Weights(network, (FP32,), make_tensors(network, FP32))
@@ -179,7 +179,7 @@ def test_a_network_whose_zeros_are_learned_is_named(make_tensors: MakeTensors, d
         calibrated(weights, Precision(1, 1), digits[0][:2])
 
 
-def test_pictures_are_taken_from_everywhere_and_not_more_than_fit() -> None:
+def test_pictures_are_sampled_evenly_and_fit_in_memory() -> None:
     small, large = resnet18(input_shape=SHAPE), resnet18(stem="7x7", input_shape=(3, 224, 224))
     numbered = np.arange(1000, dtype=np.uint8).reshape(-1, 1, 1, 1)
     taken = chosen(numbered, small)

@@ -50,7 +50,7 @@ def test_sums_change_far_less_than_with_the_nearest_weights(bits: int) -> None:
     assert change(weight, found, inputs).sum() < 0.4 * change(weight, nearest(weight, step, bits), inputs).sum()
 
 
-def test_it_comes_near_to_the_best_choice() -> None:
+def test_it_comes_close_to_the_best_choice() -> None:
     weight, inputs = drawn(3, 20, 6)
     step = steps(weight, 2)
     found = change(weight, rounded(weight, step, inputs.T @ inputs, 2), inputs)
@@ -84,14 +84,14 @@ def test_groups_of_channels_are_rounded_for_their_own_inputs() -> None:
 
 
 @pytest.mark.parametrize("pixel", [0, 200])
-def test_pictures_that_hardly_differ_will_do(small: Architecture, make_tensors: MakeTensors, pixel: int) -> None:
+def test_nearly_identical_pictures_are_enough(small: Architecture, make_tensors: MakeTensors, pixel: int) -> None:
     pictures = np.full((60, *small.input_shape), pixel, np.uint8)
     pictures[1, 0, 5, 5] += 1
     tensors = calibrated(Weights(small, (FP32,), make_tensors(small, FP32)), Precision(4, 8), pictures)
     assert all(np.isfinite(values).all() for values in tensors.values())
 
 
-def test_weights_stay_where_pictures_do_not_suffice(small: Architecture, make_tensors: MakeTensors) -> None:
+def test_weights_stay_if_there_are_too_few_pictures(small: Architecture, make_tensors: MakeTensors) -> None:
     """A single picture gives the first convolution one window per pixel, but the last ones hardly any."""
     weights = Weights(small, (FP32,), make_tensors(small, FP32))
     pictures = np.random.default_rng(0).integers(0, 256, (1, *small.input_shape), np.uint8)

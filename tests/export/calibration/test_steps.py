@@ -17,7 +17,7 @@ def stored(values: Values, step: float, codes: tuple[int, int]) -> Values:
     return np.clip(np.rint(values / step), *codes) * step
 
 
-def test_rare_large_values_count_as_much_as_they_are_off() -> None:
+def test_rare_large_values_count_with_their_full_error() -> None:
     """They are one in ten thousand, so a sample would probably miss them."""
     values = np.abs(np.random.default_rng(0).normal(0, 0.1, 40 * SAMPLE)).astype(np.float32)
     values[::10_000] = 20
@@ -37,7 +37,7 @@ def test_rows_share_the_step_that_is_best_for_all() -> None:
     assert alone[0] < shared_step(activations(row, codes) for row in rows) <= alone[1]
 
 
-def test_what_a_relu_cuts_off_does_not_widen_the_step() -> None:
+def test_values_that_a_relu_cuts_off_do_not_widen_the_step() -> None:
     """One addend goes down to -100, where the sum is zero however it is clipped."""
     rng = np.random.default_rng(2)
     left = rng.normal(0, 1, 20_000).astype(np.float32)

@@ -98,7 +98,7 @@ def test_a_calibrated_file_exports_the_same_model(case: Case, adopted: Path, run
     assert (code, json.loads(text)["largest_difference"]) == (0, 0)
 
 
-def test_a_person_reads_what_was_recognised(case: Case, run: Run, tmp_path: Path) -> None:
+def test_the_output_says_what_was_recognised(case: Case, run: Run, tmp_path: Path) -> None:
     code, text, _ = run("adopt", case.checkpoint, "--normalize", NORMALIZE, "--classes", 4, "--out", tmp_path / "a.bf")
     assert code == 0
     assert "resnet18:width=0.125,stem=3x3,input=1x32x32,classes=4" in text
@@ -107,20 +107,20 @@ def test_a_person_reads_what_was_recognised(case: Case, run: Run, tmp_path: Path
     assert "fresh" in text
 
 
-def test_how_pictures_were_normalised_must_be_said(case: Case, run: Run, tmp_path: Path) -> None:
+def test_the_normalisation_of_pictures_must_be_given(case: Case, run: Run, tmp_path: Path) -> None:
     code, _, err = run("adopt", case.checkpoint, "--out", tmp_path / "a.bf")
     assert code == 2
     assert "--normalize" in err
 
 
 @pytest.mark.parametrize("text", ["32", "3x32", "3x32x32x1", "ax32x32", "1x32x99999999", "1x-3x3", "1x²x3"])
-def test_a_wrong_input_is_named(case: Case, run: Run, tmp_path: Path, text: str) -> None:
+def test_a_wrong_input_is_reported(case: Case, run: Run, tmp_path: Path, text: str) -> None:
     code, _, err = run("adopt", case.checkpoint, "--normalize", "none", "--input", text, "--out", tmp_path / "a.bf")
     assert code == 1
     assert f"--input {text!r}: expected CxHxW" in err
 
 
-def test_what_is_refused_names_file_and_layers(run: Run, tmp_path: Path) -> None:
+def test_a_rejection_names_file_and_layers(run: Run, tmp_path: Path) -> None:
     torch.save({"encoder.weight": torch.zeros(3)}, tmp_path / "bert.pt")
     code, _, err = run("adopt", tmp_path / "bert.pt", "--normalize", "none", "--out", tmp_path / "a.bf")
     assert code == 1

@@ -80,7 +80,7 @@ def small() -> nn.Module:
     return lively(ResNet(width=4))
 
 
-def test_logits_are_torchs_whatever_the_form(small: nn.Module, digits: Digits, tmp_path: Path) -> None:
+def test_logits_match_torch_in_every_format(small: nn.Module, digits: Digits, tmp_path: Path) -> None:
     pictures = digits[0][:40]
     expected = logits(small, raw(pictures))
     for form, (name, save) in FORMS.items():
@@ -254,7 +254,7 @@ def test_the_stem_of_large_pictures_has_its_pool_and_its_usual_size(digits: Digi
     np.testing.assert_allclose(found, expected, atol=1e-4)
 
 
-def test_what_is_adopted_is_a_weights_file_like_any_other(saved: Path, tmp_path: Path) -> None:
+def test_an_adopted_network_is_an_ordinary_weights_file(saved: Path, tmp_path: Path) -> None:
     made = adopt(read_checkpoint(saved), NONE)
     (tmp_path / "w.bf").write_bytes(weights_file(made.weights))
     loaded = load_weights(tmp_path / "w.bf")
@@ -287,7 +287,7 @@ OTHERS: dict[str, tuple[dict[str, Any], str]] = {
 
 
 @pytest.mark.parametrize("name", OTHERS)
-def test_other_networks_are_refused_by_their_layers(tmp_path: Path, name: str) -> None:
+def test_other_networks_are_rejected_by_their_layers(tmp_path: Path, name: str) -> None:
     shape, complaint = OTHERS[name]
     torch.save(ResNet(**{"block": Block} | shape).state_dict(), tmp_path / "other.pt")
     with pytest.raises(ExportError, match=complaint):
@@ -367,7 +367,7 @@ CHANGES: dict[str, tuple[Callable[[State], State], str]] = {
 
 
 @pytest.mark.parametrize("change", CHANGES)
-def test_a_layer_that_does_not_fit_is_named(foreign: nn.Module, tmp_path: Path, change: str) -> None:
+def test_a_layer_that_does_not_fit_is_reported(foreign: nn.Module, tmp_path: Path, change: str) -> None:
     alter, complaint = CHANGES[change]
     torch.save(alter(dict(foreign.state_dict())), tmp_path / "changed.pt")
     with pytest.raises(ExportError, match=complaint):

@@ -63,7 +63,7 @@ def test_a_plain_view_is_read(tmp_path: Path) -> None:
     np.testing.assert_array_equal(read_checkpoint(path).arrays["x"], [1, 2])
 
 
-def test_a_pickle_that_would_run_something_is_refused_by_its_name(tmp_path: Path) -> None:
+def test_a_pickle_that_would_run_code_is_rejected_by_name(tmp_path: Path) -> None:
     trace = tmp_path / "trace"
     torch.save({"state_dict": {"conv1.weight": torch.zeros(1)}, "args": Shell(trace)}, tmp_path / "evil.pt")
     with pytest.raises(ExportError, match=r"evil\.pt: the pickle names (posix|nt)\.mkdir: expected only tensors"):
@@ -91,7 +91,7 @@ class Saved:
         return leave, (str(self.trace),), {"more": self.trace}, iter([1]), iter([("key", 2)])
 
 
-def test_what_is_put_aside_is_not_run(tmp_path: Path) -> None:
+def test_ignored_objects_are_not_run(tmp_path: Path) -> None:
     trace = tmp_path / "trace"
     torch.save({"state_dict": {"conv1.weight": torch.ones(1)}, "args": Saved(trace)}, tmp_path / "a.pt")
     assert list(read_checkpoint(tmp_path / "a.pt").arrays) == ["state_dict/conv1.weight"]
@@ -117,7 +117,7 @@ def test_only_what_a_dictionary_of_tensors_needs_may_be_named(tmp_path: Path, mo
         read_checkpoint(archive(tmp_path / "a.pt", data))
 
 
-def test_a_whole_module_is_refused_by_its_class(foreign: nn.Module, tmp_path: Path) -> None:
+def test_a_whole_module_is_rejected_by_its_class(foreign: nn.Module, tmp_path: Path) -> None:
     torch.save(foreign, tmp_path / "module.pt")
     with pytest.raises(ExportError, match=r"names foreign_resnet\.ResNet: expected only tensors, as torch\.save"):
         read_checkpoint(tmp_path / "module.pt")
@@ -163,7 +163,7 @@ ARCHIVES: dict[str, tuple[Callable[[Path], object], str]] = {
 
 
 @pytest.mark.parametrize("name", ARCHIVES)
-def test_a_damaged_archive_is_named(tmp_path: Path, name: str) -> None:
+def test_a_damaged_archive_is_reported(tmp_path: Path, name: str) -> None:
     write, complaint = ARCHIVES[name]
     write(tmp_path / "a.pt")
     with pytest.raises(ExportError, match=complaint):
@@ -221,7 +221,7 @@ def safetensors(header: Any, body: bytes = b"") -> bytes:
         ),
     ],
 )
-def test_a_damaged_safetensors_file_is_named(tmp_path: Path, data: bytes, complaint: str) -> None:
+def test_a_damaged_safetensors_file_is_reported(tmp_path: Path, data: bytes, complaint: str) -> None:
     (tmp_path / "a.safetensors").write_bytes(data)
     with pytest.raises(ExportError, match=complaint):
         read_checkpoint(tmp_path / "a.safetensors")

@@ -42,7 +42,7 @@ def model(foreign: nn.Module, tmp_path_factory: pytest.TempPathFactory) -> Model
 
 
 @pytest.mark.parametrize("folded", [True, False])
-def test_logits_are_torchs_whether_normalisation_is_folded_or_not(
+def test_logits_match_torch_whether_normalisation_is_folded_or_not(
     foreign: nn.Module, digits: Digits, tmp_path: Path, folded: bool
 ) -> None:
     path = written(foreign, tmp_path / "a.onnx", folded=folded)
@@ -95,7 +95,7 @@ def test_a_folded_weight_keeps_its_bits(model: ModelProto, tmp_path: Path) -> No
     np.testing.assert_array_equal(folded.bias_O, held[stem.input[2]])
 
 
-def test_the_large_stem_and_the_pictures_size_are_the_files(digits: Digits, tmp_path: Path) -> None:
+def test_stem_and_picture_size_come_from_the_file(digits: Digits, tmp_path: Path) -> None:
     torch.manual_seed(1)
     network = lively(ResNet(kernel=7, width=4, colours=3, classes=5))
     made = adopt(read_checkpoint(written(network, tmp_path / "a.onnx", shape=(3, 64, 64))), NONE)
@@ -121,7 +121,7 @@ def test_any_classifier_can_be_replaced(tmp_path: Path) -> None:
             adopt(found, NONE)
 
 
-def test_a_batch_of_any_size_is_no_obstacle(foreign: nn.Module, tmp_path: Path) -> None:
+def test_any_batch_size_is_accepted(foreign: nn.Module, tmp_path: Path) -> None:
     axes = {"picture": {0: "batch"}}
     path = written(foreign, tmp_path / "a.onnx", input_names=["picture"], dynamic_axes=axes)
     assert read_checkpoint(path).input_shape == SHAPE
@@ -134,7 +134,7 @@ def test_a_batch_of_any_size_is_no_obstacle(foreign: nn.Module, tmp_path: Path) 
         ({"blocks": (3, 4, 6, 3), "block": Bottleneck}, r"unsupported layers: layer1\.0\.bn3, layer1\.0\.conv3"),
     ],
 )
-def test_other_resnets_are_refused_by_their_layers(tmp_path: Path, shape: dict[str, Any], complaint: str) -> None:
+def test_other_resnets_are_rejected_by_their_layers(tmp_path: Path, shape: dict[str, Any], complaint: str) -> None:
     with pytest.raises(ExportError, match=complaint):
         adopt(read_checkpoint(written(ResNet(**shape).eval(), tmp_path / "a.onnx")), NONE)
 
@@ -195,7 +195,7 @@ CHANGES: dict[str, tuple[Callable[[ModelProto], object], str]] = {
 
 
 @pytest.mark.parametrize("change", CHANGES)
-def test_a_node_that_does_not_fit_is_named(model: ModelProto, tmp_path: Path, change: str) -> None:
+def test_a_node_that_does_not_fit_is_reported(model: ModelProto, tmp_path: Path, change: str) -> None:
     alter, complaint = CHANGES[change]
     changed = ModelProto()
     changed.CopyFrom(model)
@@ -205,7 +205,7 @@ def test_a_node_that_does_not_fit_is_named(model: ModelProto, tmp_path: Path, ch
         adopt(read_checkpoint(tmp_path / "a.onnx"), NONE)
 
 
-def test_another_epsilon_is_refused(tmp_path: Path) -> None:
+def test_another_epsilon_is_rejected(tmp_path: Path) -> None:
     network = lively(ResNet(width=4))
     network.bn1.eps = 1e-3
     with pytest.raises(ExportError, match=r"node /bn1/\w+ is .* expected an epsilon of 1e-05, not 0.001"):

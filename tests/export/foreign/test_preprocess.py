@@ -20,7 +20,7 @@ STEM = Layer("stem.conv", Kind.CONV, (INPUT,), (2, 8, 8), (3, 8, 8), 3, 1, 1, no
 LARGE = Layer("stem.conv", Kind.CONV, (INPUT,), (3, 224, 224), (4, 112, 112), 7, 2, 3, norm=True, relu=True, scale="x")
 
 
-def test_the_three_ways_to_say_it() -> None:
+def test_the_three_ways_to_specify_it() -> None:
     assert Preprocessing.parse("none") == Preprocessing()
     assert Preprocessing.parse("imagenet") == Preprocessing(*IMAGENET)
     assert Preprocessing.parse("0.5,0.4/0.25,0.2") == Preprocessing((0.5, 0.4), (0.25, 0.2))
@@ -29,7 +29,7 @@ def test_the_three_ways_to_say_it() -> None:
 @pytest.mark.parametrize(
     "text", ["", "cifar", "0.5", "0.5/0", "0.5/-1", "0.5/nan", "inf/1", "0.5,0.5/0.2", "1/1/1", "/"]
 )
-def test_anything_else_is_refused_with_an_example(text: str) -> None:
+def test_anything_else_is_rejected_with_an_example(text: str) -> None:
     with pytest.raises(ExportError, match=r"--normalize .*expected .*0\.5,0\.5,0\.5/0\.25,0\.25,0\.25"):
         Preprocessing.parse(text)
 
@@ -38,7 +38,7 @@ def convolved(weight_OIKK: torch.Tensor, x_NCHW: torch.Tensor) -> torch.Tensor:
     return nn.functional.conv2d(x_NCHW.double(), weight_OIKK.double(), padding=1)
 
 
-def test_inside_the_picture_nothing_changes_and_the_border_is_off_as_it_says() -> None:
+def test_the_interior_is_exact_and_the_border_error_is_as_stated() -> None:
     """Compares the sums of normalised pictures with those of raw pictures."""
     generator = torch.Generator().manual_seed(0)
     weight, pictures = torch.randn(3, 2, 3, 3, generator=generator), torch.rand(5, 2, 8, 8, generator=generator)

@@ -33,7 +33,7 @@ def test_the_fast_way_agrees_with_the_plain_one(case: tuple[int, UInt8]) -> None
 
 @pytest.mark.parametrize("bits", range(1, 9))
 @pytest.mark.parametrize("count", [(1 << 16) - 1, (1 << 16) + 1, (1 << 17) + 13])
-def test_blocks_join_without_a_seam(bits: int, count: int) -> None:
+def test_blocks_join_seamlessly(bits: int, count: int) -> None:
     """BF-050."""
     codes_N = np.random.default_rng(bits).integers(0, 2**bits, count).astype(np.uint8)
     data = pack(codes_N, bits)

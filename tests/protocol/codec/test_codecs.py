@@ -39,7 +39,7 @@ class TestPlain(CodecContract):
         assert self.encode(np.array([1.0, -2.0], dtype=np.float32)) == struct.pack("<2f", 1, -2)
 
     @pytest.mark.parametrize("value", [np.nan, np.inf, -np.inf])
-    def test_a_value_that_is_not_finite_is_refused(self, value: float) -> None:
+    def test_a_value_that_is_not_finite_is_rejected(self, value: float) -> None:
         """BF-043."""
         with pytest.raises(Malformed, match="finite"):
             self.codec.read(Reader(struct.pack("<f", value)), 1, SEED).values()
@@ -59,12 +59,12 @@ class TestHalf(CodecContract):
         assert self.encode(np.array([3.0], dtype=np.float32)) == struct.pack("<be", -13, 24576.0)
 
     @pytest.mark.parametrize("data", [struct.pack("<be", -121, 1), struct.pack("<be", 114, 1)])
-    def test_an_exponent_out_of_range_is_refused(self, data: bytes) -> None:
+    def test_an_exponent_out_of_range_is_rejected(self, data: bytes) -> None:
         """BF-054."""
         with pytest.raises(Malformed, match="exponent"):
             self.codec.read(Reader(data), 1, SEED).values()
 
-    def test_a_value_that_overflows_is_refused(self) -> None:
+    def test_a_value_that_overflows_is_rejected(self) -> None:
         """BF-043."""
         with pytest.raises(Malformed, match="overflows"):
             self.codec.read(Reader(struct.pack("<be", 113, 65504.0)), 1, SEED).values()
@@ -93,7 +93,7 @@ def _uniform(bits: int) -> type[UniformContract]:
 TestUniform1, TestUniform2, TestUniform3, TestUniform5, TestUniform8 = (_uniform(bits) for bits in (1, 2, 3, 5, 8))
 
 
-def test_uniform_to_nearest_errs_by_half_a_step_and_draws_nothing() -> None:
+def test_uniform_to_nearest_is_off_by_at_most_half_a_step_and_deterministic() -> None:
     values, rng = np.random.default_rng(0).normal(size=1000).astype(np.float32), np.random.default_rng(1)
     before = rng.bit_generator.state
     decoded = Uniform(4).read(Reader(Uniform(4, nearest=True).encode(values, rng, 0)), values.size, 0).values()
@@ -109,7 +109,7 @@ def test_uniform_by_hand() -> None:
 
 
 @pytest.mark.parametrize("bounds", [(1.0, 0.0), (np.nan, 1.0), (0.0, np.inf)])
-def test_a_uniform_range_that_is_none_is_refused(bounds: tuple[float, float]) -> None:
+def test_an_invalid_uniform_range_is_rejected(bounds: tuple[float, float]) -> None:
     """BF-052, BF-043."""
     with pytest.raises(Malformed):
         Uniform(1).read(Reader(struct.pack("<2f", *bounds) + b"\x00"), 1, SEED).values()
@@ -141,7 +141,7 @@ class TestStep(CodecContract):
 class TestStepInFeedback(CodecContract):
     codec = Step(0.25, nearest=True)
 
-    def test_it_errs_by_half_a_step_and_draws_nothing(self) -> None:
+    def test_it_is_off_by_at_most_half_a_step_and_deterministic(self) -> None:
         """BF-077."""
         rng = np.random.default_rng(1)
         before = rng.bit_generator.state
@@ -155,7 +155,7 @@ class TestStepInFeedback(CodecContract):
         assert data == struct.pack("<fiB", 0.25, -1, 4) + bytes([0b00001000, 0b1])
 
     @pytest.mark.parametrize(("value", "level"), [(0.0, 0), (-0.12, 0), (0.5, 2), (-7.2, -29)])
-    def test_what_rounds_to_one_level_costs_nine_bytes(self, value: float, level: int) -> None:
+    def test_a_tensor_that_rounds_to_one_level_costs_nine_bytes(self, value: float, level: int) -> None:
         """BF-076: however many values there are."""
         values_N = np.full(100_000, value, dtype=np.float32)
         assert self.encode(values_N) == struct.pack("<fiB", 0.25, level, 0)
@@ -231,7 +231,7 @@ def test_an_announced_step_is_taken_as_float32_and_zero_is_as_fine_as_fits() -> 
         (1.0, 0, 2, "malformed"),
     ],
 )
-def test_a_step_or_levels_that_are_none_are_refused(step: float, low: int, top: int, refusal: str) -> None:
+def test_invalid_steps_and_levels_are_rejected(step: float, low: int, top: int, refusal: str) -> None:
     """BF-076, BF-043: the last case has code 3 with only three levels."""
     with pytest.raises(Malformed) as caught:
         Step(1.0).read(Reader(struct.pack("<fiB", step, low, top) + b"\x03"), 1, SEED)
@@ -258,7 +258,7 @@ class TestSign(CodecContract):
         assert data == struct.pack("<f", 1) + bytes([0b1101])
 
     @pytest.mark.parametrize("data", [struct.pack("<f", -1) + b"\x00", struct.pack("<f", 1) + b"\x10"])
-    def test_a_negative_scale_or_bits_after_the_last_sign_are_refused(self, data: bytes) -> None:
+    def test_a_negative_scale_or_bits_after_the_last_sign_are_rejected(self, data: bytes) -> None:
         """BF-053, BF-050."""
         with pytest.raises(Malformed):
             self.codec.read(Reader(data), 4, SEED).values()
@@ -299,7 +299,7 @@ class EdenContract(CodecContract):
         error_N = self.round_trip(values_N) - values_N
         assert (error_N**2).sum() / (values_N**2).sum() == pytest.approx(self.error, rel=0.05)
 
-    def test_what_the_codes_stand_for_is_unbiased(self) -> None:
+    def test_the_decoded_values_are_unbiased(self) -> None:
         """BF-058: the error of the mean over n rotations falls as 1/√n."""
         values_N, number = VALUES[:640], 300
         decoded = [
@@ -378,7 +378,7 @@ def test_blocks_cover_the_padded_tensor_in_order(count: int) -> None:
 
 
 @pytest.mark.parametrize("size", [64, 128, 2048, 4096])
-def test_a_rotation_keeps_lengths_and_goes_back(size: int) -> None:
+def test_a_rotation_keeps_lengths_and_is_reversible(size: int) -> None:
     """BF-059."""
     x_BD = RNG.normal(size=(3, size)).astype(np.float32)
     signs_BD = signs(5, slice(0, 3 * size)).reshape(3, size)
@@ -514,7 +514,7 @@ class TestHalves(GroupContract):
     group, single = Halves(), Half()
 
 
-def test_a_range_that_is_none_is_refused_by_the_number_of_its_tensor() -> None:
+def test_an_invalid_range_is_rejected_with_the_number_of_its_tensor() -> None:
     """BF-055."""
     data = struct.pack("<4f", 0, 1, 2, 1) + bytes(2)
     with pytest.raises(Malformed, match="side tensor 1"):

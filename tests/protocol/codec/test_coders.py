@@ -23,7 +23,7 @@ def sparse(count: int, share: float, symbols: int) -> UInt8:
 class TestBitpack(CoderContract):
     coder = Bitpack()
 
-    def test_a_code_that_no_symbol_has_is_refused(self) -> None:
+    def test_a_code_that_no_symbol_has_is_rejected(self) -> None:
         """BF-050."""
         with pytest.raises(Malformed, match="expected below 3"):
             self.coder.decode(Reader(b"\x03"), 1, 3)
@@ -56,7 +56,7 @@ class TestGolomb(CoderContract):
             pytest.param([0x81, 0x00], "longer than it needs", id="a length with needless bytes"),
         ],
     )
-    def test_what_no_encoder_writes_is_refused(self, data: list[int], message: str) -> None:
+    def test_input_that_no_encoder_writes_is_rejected(self, data: list[int], message: str) -> None:
         """BF-070."""
         with pytest.raises(Malformed, match=message):
             self.coder.decode(Reader(bytes(data)), 10, 2)
@@ -97,7 +97,7 @@ class TestHuffman(CoderContract):
             pytest.param([0x11, 0x00, 0x80, 0x40], "at most", id="more bytes than words could fill"),
         ],
     )
-    def test_tables_and_words_that_lie_are_refused(self, data: list[int], message: str) -> None:
+    def test_invalid_tables_and_words_are_rejected(self, data: list[int], message: str) -> None:
         """BF-071."""
         with pytest.raises(Malformed, match=message):
             self.coder.decode(Reader(bytes(data)), 5, 3)
@@ -132,7 +132,7 @@ class TestRangeCoder(CoderContract):
             pytest.param(b"\x09" + b"\x01" * 36, "need fewer", id="words that no symbol needs"),
         ],
     )
-    def test_words_that_no_encoder_writes_are_refused(self, data: bytes, message: str) -> None:
+    def test_words_that_no_encoder_writes_are_rejected(self, data: bytes, message: str) -> None:
         """BF-072."""
         with pytest.raises(Malformed, match=message):
             self.coder.decode(Reader(data), 10, 2)
@@ -148,7 +148,7 @@ class TestRangeCoderWithoutTheLibrary(CoderContract):
         assert self.coder.encode(codes_N, symbols) == TestRangeCoder.coder.encode(codes_N, symbols)
 
     @pytest.mark.parametrize("data", [b"\x02" + b"\xff" * 8, b"\x09" + b"\x01" * 36])
-    def test_it_refuses_what_the_library_refuses(self, data: bytes) -> None:
+    def test_it_rejects_what_the_library_rejects(self, data: bytes) -> None:
         """BF-072."""
         with pytest.raises(Malformed):
             self.coder.decode(Reader(data), 10, 2)
@@ -157,13 +157,13 @@ class TestRangeCoderWithoutTheLibrary(CoderContract):
 class TestContextCoder(CoderContract):
     coder = ContextCoder(7, LibraryEncoder, LibraryDecoder)
 
-    def test_places_in_the_same_columns_take_half_of_what_they_do_anywhere(self) -> None:
+    def test_positions_in_the_same_columns_take_half_the_bits_of_random_ones(self) -> None:
         """BF-100: all kept values are in 100 of 1,000 columns, and the coder is not told which."""
         shares_C = np.where(np.arange(1000) % 10 == 3, 0.2, 0.0)
         codes_N = (np.random.default_rng(2).random((128, 1000)) < shares_C).astype(np.uint8).reshape(-1)
         assert len(ContextCoder(1000).encode(codes_N, 2)) < 0.65 * len(RangeCoder().encode(codes_N, 2))
 
-    def test_where_columns_say_nothing_they_cost_little(self) -> None:
+    def test_uninformative_columns_cost_little(self) -> None:
         """BF-100."""
         codes_N = sparse(128_000, 0.005, 2)
         assert len(ContextCoder(1000).encode(codes_N, 2)) < 1.05 * len(RangeCoder().encode(codes_N, 2))
@@ -180,7 +180,7 @@ class TestContextCoderWithoutTheLibrary(CoderContract):
 
 
 @pytest.mark.parametrize("number", [0, 1, 127, 128, 300, 1 << 40])
-def test_a_varint_is_seven_bits_a_byte(number: int) -> None:
+def test_a_varint_is_seven_bits_per_byte(number: int) -> None:
     """BF-073."""
     data = varint(number)
     assert len(data) == max(1, -(-number.bit_length() // 7))
@@ -188,7 +188,7 @@ def test_a_varint_is_seven_bits_a_byte(number: int) -> None:
 
 
 @pytest.mark.parametrize("data", [b"\x80\x00", b"\xff" * 10, b"\x05"])
-def test_a_varint_that_is_too_long_or_too_large_is_refused(data: bytes) -> None:
+def test_a_varint_that_is_too_long_or_too_large_is_rejected(data: bytes) -> None:
     """BF-073."""
     with pytest.raises(Malformed):
         read_varint(Reader(data), 4, "number")

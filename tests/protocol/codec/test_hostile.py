@@ -88,7 +88,7 @@ CODED: list[tuple[str, Coder]] = [
 @pytest.mark.parametrize(("name", "coder"), CODED, ids=[name for name, _ in CODED])
 @given(st.integers(0, 300), st.integers(2, 17), st.randoms(use_true_random=False), st.data())
 @settings(max_examples=60)
-def test_codes_with_changed_bytes_are_codes_or_refused(
+def test_codes_with_changed_bytes_are_codes_or_rejected(
     name: str, coder: Coder, count: int, symbols: int, random: "st.DrawFn", data: st.DataObject
 ) -> None:
     """BF-042: these are much closer to an encoder's output than random bytes."""
@@ -135,7 +135,7 @@ def payload(recipe: str, content: Content) -> bytes:
 
 @given(st.sampled_from(RECIPES), st.sampled_from(sorted(set(Content) - VOTED)), st.data())
 @settings(max_examples=250)
-def test_payloads_of_every_recipe_with_changed_bytes_are_finite_or_refused(
+def test_payloads_of_every_recipe_with_changed_bytes_are_finite_or_rejected(
     recipe: str, content: Content, data: st.DataObject
 ) -> None:
     """BF-042, BF-043."""
@@ -169,7 +169,7 @@ def test_a_payload_takes_a_few_times_the_memory_of_its_table(recipe: str, conten
 
 
 @pytest.mark.parametrize("recipe", ["fp32", "half", "sign", "uniform:4", "eden:1", "eden:0.5"])
-def test_a_giant_in_a_few_bytes_takes_none_of_its_memory(recipe: str) -> None:
+def test_a_huge_tensor_declared_in_a_few_bytes_takes_no_memory(recipe: str) -> None:
     """BF-042: 178 million values, most of them missing from the bytes.
 
     Coders can store a tensor of zeros in one byte.
@@ -193,7 +193,7 @@ GROUPS: list[GroupCodec] = [Floats(), Ranges(), Halves()]
 @pytest.mark.parametrize("codec", GROUPS, ids=lambda codec: type(codec).__name__)
 @given(st.lists(st.integers(1, 40), min_size=1, max_size=8), st.data())
 @settings(max_examples=60)
-def test_small_tensors_of_any_bytes_are_finite_or_refused(
+def test_small_tensors_of_any_bytes_are_finite_or_rejected(
     codec: GroupCodec, sizes: list[int], data: st.DataObject
 ) -> None:
     """BF-042, BF-043."""

@@ -36,7 +36,7 @@ def through(step: float, values: np.ndarray) -> tuple[bytes, Float32]:
 
 
 @pytest.mark.parametrize("values", [LAYERED, LAYERED.T], ids=["wide", "high"])
-def test_only_directions_that_are_there_are_sent(values: np.ndarray) -> None:
+def test_only_directions_that_are_present_are_sent(values: np.ndarray) -> None:
     """BF-102: each number's squared error is little more than a twelfth of the squared step."""
     step, numbers = 1.0, 2 * (ROWS + COLUMNS)
     data, decoded = through(step, values)
@@ -45,7 +45,7 @@ def test_only_directions_that_are_there_are_sent(values: np.ndarray) -> None:
     assert len(data) < numbers
 
 
-def test_at_equal_bytes_it_errs_less_than_the_largest_values_alone() -> None:
+def test_at_equal_bytes_it_has_less_error_than_the_largest_values_alone() -> None:
     """On a noisy layer, compared with `sparse` at the same size."""
     values = LAYERED + 0.3 * RNG.normal(size=LAYERED.shape)
     data, decoded = through(1.0, values)
@@ -55,7 +55,7 @@ def test_at_equal_bytes_it_errs_less_than_the_largest_values_alone() -> None:
 
 
 @given(matrices, st.sampled_from([0.01, 0.3, 5.0]))
-def test_what_is_sent_is_nearer_than_nothing(values: Float32, step: float) -> None:
+def test_sending_reduces_the_error(values: Float32, step: float) -> None:
     """This is all that error feedback needs (Karimireddy et al., 2019): sending never increases the residual."""
     _, decoded = through(step, values)
     assert np.square(decoded - values, dtype=np.float64).sum() <= np.square(values, dtype=np.float64).sum()
@@ -72,7 +72,7 @@ def test_values_are_whole_multiples_of_the_step_in_any_order_of_sums() -> None:
     np.testing.assert_array_equal(levels.astype(np.float32) * np.float32(unit), decoded)
 
 
-def test_what_is_below_the_step_costs_one_byte() -> None:
+def test_a_tensor_below_the_step_costs_one_byte() -> None:
     """BF-102."""
     data, decoded = through(5.0, 0.01 * LAYERED)
     assert data == b"\0"
@@ -91,7 +91,7 @@ def test_what_is_below_the_step_costs_one_byte() -> None:
         (1, 3e38, [1, 127], "not-finite"),
     ],
 )
-def test_a_head_that_lies_is_refused(number: int, step: float, tops: list[int], refusal: str) -> None:
+def test_an_invalid_header_is_rejected(number: int, step: float, tops: list[int], refusal: str) -> None:
     """BF-102, BF-043: of a tensor with two rows of three values."""
     with pytest.raises(Malformed) as caught:
         Klt(1.0, columns=3).read(Reader(struct.pack("<Bf", number, step) + bytes(tops) + b"\0"), 6, SEED)

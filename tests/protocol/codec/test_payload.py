@@ -27,7 +27,7 @@ PAYLOAD = encode(HEADER, TENSORS, RNG)
 
 @pytest.mark.parametrize("content", sorted(set(Content) - VOTED))
 @pytest.mark.parametrize("recipe", RECIPES)
-def test_every_recipe_brings_every_tensor_back_in_its_shape(recipe: str, content: Content) -> None:
+def test_every_recipe_restores_every_tensor_in_its_shape(recipe: str, content: Content) -> None:
     """BF-040, BF-055, BF-056."""
     header = replace(HEADER, recipe=recipe, content=content)
     payload = decode(encode(header, TENSORS, RNG))
@@ -70,7 +70,7 @@ def test_profiles_alone_take_a_few_kilobytes() -> None:
     assert len(encode(header, tensors, RNG)) < 200_000
 
 
-def test_the_classifier_travels_alone() -> None:
+def test_the_classifier_can_be_sent_alone() -> None:
     """BF-088: a device without torch sends ten kilobytes of a full ResNet18, and fetches twenty."""
     header = Header(resnet18().spec, "half", "W8A8", Content.HEAD, 0)
     tensors = random_tensors(header.network, *header.precisions)
@@ -132,7 +132,7 @@ def test_every_strict_prefix_is_incomplete() -> None:
             decode(PAYLOAD[:end])
 
 
-def test_a_byte_too_many_is_refused() -> None:
+def test_a_byte_too_many_is_rejected() -> None:
     """BF-040."""
     with pytest.raises(Malformed, match="left over"):
         decode(PAYLOAD + b"\x00")
@@ -175,13 +175,13 @@ GOOD = {1: SMALL.spec, 2: "sign", 3: "W4A8", 4: 1, 5: 40}
         pytest.param(_with_header({**GOOD, 5: -1}), Malformed, id="negative pictures"),
     ],
 )
-def test_a_header_that_breaks_a_rule_is_refused(data: bytes, error: type[RemoteProtocolError]) -> None:
+def test_a_header_that_breaks_a_rule_is_rejected(data: bytes, error: type[RemoteProtocolError]) -> None:
     """BF-040, BF-041."""
     with pytest.raises(error):
         decode(data)
 
 
-def test_a_header_that_names_a_giant_allocates_nothing() -> None:
+def test_a_header_that_names_a_huge_network_allocates_nothing() -> None:
     """BF-042: the widest network allowed has 178 M parameters; its header alone costs below 2 MB."""
     giant = "resnet18:width=4,stem=3x3,input=3x32x32,classes=10"
     data = _with_header({**GOOD, 1: giant})
@@ -194,7 +194,7 @@ def test_a_header_that_names_a_giant_allocates_nothing() -> None:
         tracemalloc.stop()
 
 
-def test_a_negative_variance_is_refused() -> None:
+def test_a_negative_variance_is_rejected() -> None:
     """BF-043."""
     name = next(spec.name for spec in SMALL.tensors(W4A8) if spec.role is Role.VARIANCE)
     with pytest.raises(Malformed, match="variance"):
@@ -202,7 +202,7 @@ def test_a_negative_variance_is_refused() -> None:
 
 
 @pytest.mark.parametrize("value", [np.nan, np.inf, 2e30])
-def test_what_is_not_finite_is_never_sent(value: float) -> None:
+def test_non_finite_values_are_never_sent(value: float) -> None:
     """BF-043."""
     name = "stem.conv.weight"
     with pytest.raises(LocalProtocolError, match=name):
@@ -226,7 +226,7 @@ def test_deltas_of_side_tensors_take_a_byte_and_absolute_values_two() -> None:
     assert weights - delta == sum(2 * size + 1 - (size + 8) for size in side)
 
 
-def test_tensors_draw_from_words_of_their_own() -> None:
+def test_each_tensor_has_its_own_random_stream() -> None:
     """BF-045: equal weight tensors are rotated differently under one seed, and differently again under another."""
     header = replace(HEADER, recipe="eden:1", seed=5)
     tensors = TENSORS | dict.fromkeys(

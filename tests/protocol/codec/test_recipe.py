@@ -34,7 +34,7 @@ def test_a_recipe_prints_as_it_is_parsed(text: str) -> None:
         ("ef+klt:.020", "ef+klt:0.02"),
     ],
 )
-def test_every_recipe_has_one_usual_form(text: str, usual: str) -> None:
+def test_every_recipe_has_one_canonical_form(text: str, usual: str) -> None:
     """BF-041."""
     assert str(Recipe.parse(text)) == usual
 
@@ -58,7 +58,7 @@ def test_every_recipe_has_one_usual_form(text: str, usual: str) -> None:
         *("uniform:4+context", "sign+context", "fedzip:z=0.2,k=3+context", "topk:0.1+context+rc"),
     ],
 )
-def test_stages_that_are_none_or_do_not_go_together_are_named(text: str) -> None:
+def test_unknown_and_incompatible_stages_are_reported(text: str) -> None:
     """BF-056."""
     with pytest.raises(Unsupported, match="recipe"):
         Recipe.parse(text)

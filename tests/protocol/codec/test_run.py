@@ -35,7 +35,7 @@ def one_by_one(codec: RunCodec, data: bytes) -> list[Coded]:
 
 
 @pytest.mark.parametrize("name", CODECS)
-def test_a_run_is_its_tensors(name: str) -> None:
+def test_a_run_equals_its_tensors(name: str) -> None:
     codec, data = CODECS[name], encoded(CODECS[name])
     reader = Reader(data + b"behind")
     run = layout(codec).read(reader)
@@ -49,7 +49,7 @@ def test_a_run_is_its_tensors(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", CODECS)
-def test_whatever_one_tensor_refuses_the_run_leaves_alone(name: str) -> None:
+def test_a_run_skips_anything_that_a_single_tensor_would_reject(name: str) -> None:
     """The first 12 and last 2 bytes of every tensor are each set to values that could be invalid there."""
     codec, data, pieces = CODECS[name], encoded(CODECS[name]), layout(CODECS[name]).pieces
     refused = 0

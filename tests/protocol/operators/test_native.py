@@ -47,7 +47,7 @@ def said(command: list[str | Path], layers: int, seed: int) -> str:
     return result.stdout
 
 
-def test_every_path_computes_what_is_defined(build: Build) -> None:
+def test_every_path_matches_the_definition(build: Build) -> None:
     assert f"{WHOLE} layers as defined" in said([build("gcc")], WHOLE, 1)
 
 

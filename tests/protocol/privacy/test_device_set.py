@@ -63,13 +63,13 @@ REFUSED: dict[str, tuple[DeviceSet, str]] = {
 
 
 @pytest.mark.parametrize("case", REFUSED)
-def test_a_set_that_could_tell_more_than_a_sum_is_refused(case: str) -> None:
+def test_a_set_that_could_reveal_more_than_a_sum_is_rejected(case: str) -> None:
     devices, why = REFUSED[case]
     with pytest.raises(SetRefused, match=why):
         open_seeds(devices, KEYS[0], "test", 3, ROSTER)
 
 
-def test_a_box_of_another_device_cannot_be_passed_off_as_one_s_own() -> None:
+def test_a_box_of_another_device_cannot_be_passed_off_as_ones_own() -> None:
     """A device that conspires with the aggregator signs the victim's box as its own, to have it opened again."""
     origin = Origin("test", "", 7, ROUND_ID, LANE_BITS, "d", "task-d", bytes(32), TERMS)
     stolen = sign_boxes(key_of("d"), origin, [ABC[0].seeds[64:128], ABC[0].seeds[128:]])
@@ -78,7 +78,7 @@ def test_a_box_of_another_device_cannot_be_passed_off_as_one_s_own() -> None:
         open_seeds(set_of(*ABC[1:], thief), KEYS[0], "test", 3, ROSTER)
 
 
-def test_without_a_roster_the_aggregator_s_list_counts() -> None:
+def test_without_a_roster_the_aggregators_list_counts() -> None:
     devices = set_of(*ABC, member("mallory"))
     assert len(open_seeds(devices, KEYS[0], "test", 3, None)) == 4
 
@@ -101,7 +101,7 @@ def test_any_bytes_for_a_set_raise_only_errors_of_the_protocol() -> None:
         lambda helper: replace(helper, identity=key_of("mallory").public.raw),
     ],
 )
-def test_a_helper_s_key_for_seeds_is_signed_by_the_key_that_people_compare(change: Callable) -> None:
+def test_a_helpers_key_for_seeds_is_signed_by_the_key_that_people_compare(change: Callable) -> None:
     helper = introduce(key_of("hall"), "test", "hall", HELPERS[0])
     check_helper(helper, "test")
     with pytest.raises(Forged, match="key for seeds is not signed by"):

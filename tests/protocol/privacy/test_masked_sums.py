@@ -42,7 +42,7 @@ def test_the_total_is_that_of_all_pictures():
     assert feature_sums.encode(found, b"", b"") == feature_sums.encode(wanted, b"", b"")
 
 
-def test_all_devices_send_as_many_bytes():
+def test_all_devices_send_the_same_number_of_bytes():
     rng = np.random.default_rng(1)
     assert len({len(sent_by("a", pictures_of(rng, count))) for count in (1, 10, 1000)}) == 1
 
@@ -62,7 +62,7 @@ def test_lanes_hold_the_largest_sums_of_all_pictures():
         sent_by("a", most + one)
 
 
-def test_nothing_but_whole_payloads_is_read():
+def test_only_complete_payloads_are_read():
     data = sent_by("a", pictures_of(np.random.default_rng(2), 9))
     for length in range(len(data)):
         with pytest.raises(RemoteProtocolError):
@@ -72,7 +72,7 @@ def test_nothing_but_whole_payloads_is_read():
             masked_sums.read(wrong)
 
 
-def test_totals_that_no_pictures_have_are_refused():
+def test_impossible_totals_are_rejected():
     """This happens if a device or a helper sends wrong numbers."""
     lanes = HEADER.lanes
     with pytest.raises(Malformed, match="over 0 pictures"):

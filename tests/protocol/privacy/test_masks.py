@@ -73,7 +73,7 @@ def test_votes_and_numbers_are_masked_alike() -> None:
     assert masked_numbers(votes_N, lanes, seeds) == masked(packed(votes_N), lanes, seeds)
 
 
-def test_masked_votes_are_as_the_definition_says() -> None:
+def test_masked_votes_match_the_definition() -> None:
     """Value i has lane ⌊i/W⌋ of word i mod W, and a mask is AES in counter mode over zeros."""
     from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes  # noqa: PLC0415
 
@@ -90,7 +90,7 @@ def test_masked_votes_are_as_the_definition_says() -> None:
     assert masked(packed(votes_N), lanes, [seed]) == b"".join(word.to_bytes(8, "little") for word in sums)
 
 
-def test_a_mask_leaves_nothing_of_the_votes() -> None:
+def test_a_mask_hides_the_votes_completely() -> None:
     """The same votes under two seeds agree in half of all bits, as any two random strings do."""
     lanes = Lanes(200_000, 8)
     ones = packed(np.ones(lanes.values, np.uint8))
@@ -104,7 +104,7 @@ def test_lanes_are_as_narrow_as_the_devices_allow() -> None:
     assert [Lanes(11_000_000, bits).size_bytes for bits in (1, 4, 8)] == [1_375_040, 5_500_032, 11_000_000]
 
 
-def test_what_does_not_fit_is_refused() -> None:
+def test_values_that_do_not_fit_are_rejected() -> None:
     lanes = Lanes(50, 7)
     with pytest.raises(LocalProtocolError, match="6 bytes of votes: expected 7"):
         masked(np.zeros(6, np.uint8), lanes, [seed_of(1)])

@@ -51,7 +51,7 @@ def test_votes_follow_their_probabilities():
         assert np.unpackbits(drawn).sum() == UNIT + k
 
 
-def test_refuses_what_is_not_finite_and_other_randomness():
+def test_non_finite_values_and_other_randomness_are_rejected():
     with pytest.raises(LocalProtocolError, match="not finite"):
         leanings([np.array([1, np.nan], dtype=np.float32)], 1, 10)
     with pytest.raises(LocalProtocolError, match="above 0"):
@@ -81,7 +81,7 @@ def test_payload_has_the_bits_and_nothing_else(content):
 
 
 @pytest.mark.parametrize("change", [{"pictures": 40}, {"seed": 7}, {"recipe": "sign"}, {"content": Content.DELTA}])
-def test_a_header_tells_nothing_of_the_device(change):
+def test_a_header_reveals_nothing_about_the_device(change):
     header = replace(HEADER, **change)
     count = votes.count(HEADER)
     drawn = draw(np.zeros(count, dtype=np.int16), randomness(count))

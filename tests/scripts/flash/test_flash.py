@@ -71,7 +71,7 @@ def test_a_mounted_card_is_written_as_a_folder(tmp_path: Path) -> None:
     assert BootFile.parse((tmp_path / "bitfleet.toml").read_bytes()) == BootFile(AGGREGATOR[1], "x", "", {"threads": 2})
 
 
-def test_a_wifi_goes_where_the_cards_system_looks_for_it(tmp_path: Path) -> None:
+def test_wifi_settings_go_where_the_cards_system_looks_for_them(tmp_path: Path) -> None:
     wifi = ("--wifi", "IEEE", "--wifi-password", "password", "--country", "DE")
     (tmp_path / "config.txt").touch()
     flash("identity", "--image", tmp_path, *AGGREGATOR, "--token", "x", *wifi)
@@ -96,7 +96,7 @@ def test_a_wifi_goes_where_the_cards_system_looks_for_it(tmp_path: Path) -> None
         ("--aggregator", "https://10.0.0.2:8700\nx", "expected a URL like"),
     ],
 )
-def test_what_no_board_could_use_is_refused_before_anything_is_written(
+def test_unusable_settings_are_rejected_before_anything_is_written(
     tmp_path: Path, option: str, value: str, said: str
 ) -> None:
     wifi = ("--wifi-password", "password", "--country", "DE")
@@ -104,12 +104,12 @@ def test_what_no_board_could_use_is_refused_before_anything_is_written(
     assert not list(tmp_path.iterdir())
 
 
-def test_a_user_that_no_system_takes_is_refused() -> None:
+def test_an_invalid_user_name_is_rejected() -> None:
     with pytest.raises(FlashError, match="--user 'ada; rm -rf'"):
         Person("ada; rm -rf", "ssh-ed25519 AAAA ada")
 
 
-def test_the_wrong_image_is_refused_with_the_reason(tmp_path: Path) -> None:
+def test_the_wrong_image_is_rejected_with_the_reason(tmp_path: Path) -> None:
     package(tmp_path / "a.deb")
     for name, said in {"kernel8.img": "not a 64-bit Raspberry Pi OS", "user-data": "has no cloud-init"}.items():
         image = card(tmp_path / f"without {name}", {key: text for key, text in PI_OS.items() if key != name})
@@ -136,7 +136,7 @@ def test_the_list_for_imager_has_the_checksum_that_it_insists_on(tmp_path: Path)
     assert entry["url"] == image.as_uri()
 
 
-def test_a_batch_has_a_token_for_each_card_and_goes_on_where_it_was(tmp_path: Path) -> None:
+def test_a_batch_has_a_token_for_each_card_and_resumes(tmp_path: Path) -> None:
     """The tokens come from a real aggregator, which admits each device to its group."""
     table, out, reader = tmp_path / "cards.csv", tmp_path / "cards", tmp_path / "card"
     image = card(tmp_path / "pi-os.img", PI_OS)
@@ -186,7 +186,7 @@ def test_tables_are_read_as_spreadsheets_save_them(tmp_path: Path, table: bytes)
         ("device,group\na,\na,", "listed twice"),
     ],
 )
-def test_a_wrong_table_is_named_before_any_token_is_made(tmp_path: Path, rows: str, said: str) -> None:
+def test_a_wrong_table_is_reported_before_any_token_is_made(tmp_path: Path, rows: str, said: str) -> None:
     (tmp_path / "cards.csv").write_text(rows)
     assert said in flash("batch", tmp_path / "cards.csv", *AGGREGATOR, expect=1)
 
@@ -205,7 +205,7 @@ def test_no_card_is_told_to_join_itself() -> None:
     assert "the board itself" in flash("jetson", "--aggregator", "http://127.0.0.1:8700", "--token", "t", expect=1)
 
 
-def test_the_installer_for_a_jetson_stops_where_there_is_none(tmp_path: Path) -> None:
+def test_the_jetson_installer_stops_on_other_machines(tmp_path: Path) -> None:
     script = flash("jetson", *AGGREGATOR, "--token", "bf1.secret.print", "--device", "orin")
     assert 'token = "bf1.secret.print"' in script
     ran = subprocess.run(["bash"], input=script, capture_output=True, text=True, check=False)

@@ -41,7 +41,7 @@ def prepared(boot: Path, *more: str | Path, expect: int = 0) -> str:
     return flash("pi-os", "--image", boot, "--package", agent, *more, expect=expect)
 
 
-def test_a_private_ssh_key_is_refused_with_the_name_of_the_public_one(boot: Path, key: Path) -> None:
+def test_a_private_ssh_key_is_rejected_with_the_name_of_the_public_one(boot: Path, key: Path) -> None:
     before = sorted(boot.iterdir())
     assert f"use the public key, {key}.pub" in prepared(boot, "--user", "ada", "--ssh-key", key, expect=1)
     assert sorted(boot.iterdir()) == before
@@ -54,26 +54,26 @@ def test_a_private_ssh_key_is_refused_with_the_name_of_the_public_one(boot: Path
 
 
 @pytest.mark.parametrize("content", [b"", b"ssh-ed25519 AAAA ada", b"ssh-rsa", b"# README", b"\xff\xfe\xff"])
-def test_a_file_without_a_key_is_no_ssh_key(boot: Path, tmp_path: Path, content: bytes) -> None:
+def test_a_file_without_a_key_is_not_an_ssh_key(boot: Path, tmp_path: Path, content: bytes) -> None:
     (tmp_path / "k").write_bytes(content)
     assert f"--ssh-key {tmp_path}/k" in prepared(boot, "--user", "ada", "--ssh-key", tmp_path / "k", expect=1)
 
 
 @pytest.mark.parametrize("name", ["Ada L", "video", "bitfleet", "www-data"])
-def test_a_user_who_could_not_log_in_is_refused(boot: Path, key: Path, name: str) -> None:
+def test_a_user_who_could_not_log_in_is_rejected(boot: Path, key: Path, name: str) -> None:
     said = prepared(boot, "--user", name, "--ssh-key", key.with_suffix(".pub"), expect=1)
     assert re.search(f"--user '?{name}'?: ", said)
     assert not list(boot.glob("*.deb"))
 
 
-def test_a_package_that_lies_on_the_boot_partition_stays_whole(boot: Path) -> None:
+def test_a_package_on_the_boot_partition_stays_intact(boot: Path) -> None:
     agent = package(boot / "edge_1_arm64.deb")
     content = agent.read_bytes()
     flash("pi-os", "--image", boot, "--package", agent)
     assert agent.read_bytes() == content
 
 
-def test_what_a_board_cannot_install_is_refused(boot: Path, tmp_path: Path) -> None:
+def test_packages_that_a_board_cannot_install_are_rejected(boot: Path, tmp_path: Path) -> None:
     (tmp_path / "README.md").write_text("words")
     other = package(tmp_path / "edge_1_amd64.deb", "amd64")
     damaged = tmp_path / "cut_arm64.deb"
@@ -98,7 +98,7 @@ def test_a_token_is_written_only_where_a_board_boots_from(tmp_path: Path) -> Non
     assert not list(tmp_path.iterdir())
 
 
-def test_cards_in_a_repository_are_none_of_gits_business(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cards_in_a_repository_are_ignored_by_git(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     subprocess.run([needs("git"), "init", "-q", tmp_path], check=True)
     fleet = Fleet(tmp_path)
     monkeypatch.chdir(tmp_path)

@@ -23,7 +23,7 @@ def disk(folder: Path, size: int = 6 * MEGABYTE) -> Path:
 
 
 @pytest.mark.parametrize("packer", ["", "xz", "zstd", "gzip"])
-def test_an_image_arrives_whole_however_it_is_packed(tmp_path: Path, packer: str) -> None:
+def test_an_image_arrives_intact_however_it_is_compressed(tmp_path: Path, packer: str) -> None:
     image, target = tmp_path / "system.img", disk(tmp_path)
     image.write_bytes(CONTENT)
     if packer:
@@ -38,7 +38,7 @@ def test_an_image_arrives_whole_however_it_is_packed(tmp_path: Path, packer: str
     assert target.read_bytes() == CONTENT + b"\xff" * MEGABYTE
 
 
-def test_a_card_that_does_not_keep_what_it_was_told_is_found_out(tmp_path: Path) -> None:
+def test_a_card_that_does_not_keep_its_data_is_detected(tmp_path: Path) -> None:
     image, target = tmp_path / "system.img", disk(tmp_path)
     image.write_bytes(CONTENT)
     with claimed(target) as claim:
@@ -50,7 +50,7 @@ def test_a_card_that_does_not_keep_what_it_was_told_is_found_out(tmp_path: Path)
 
 
 @pytest.mark.parametrize("packer", ["xz", "zstd", "gzip"])
-def test_a_damaged_image_is_named_and_leaves_no_card_that_looks_whole(tmp_path: Path, packer: str) -> None:
+def test_a_damaged_image_is_reported_and_leaves_no_card_that_looks_whole(tmp_path: Path, packer: str) -> None:
     image, target = tmp_path / "system.img", disk(tmp_path)
     image.write_bytes(CONTENT)
     subprocess.run([needs(packer), "-1", "--quiet", image], check=True)
@@ -62,7 +62,7 @@ def test_a_damaged_image_is_named_and_leaves_no_card_that_looks_whole(tmp_path: 
         read_table(target.read_bytes()[:512], "the card")
 
 
-def test_what_is_no_image_of_a_card_is_refused() -> None:
+def test_a_file_that_is_not_a_card_image_is_rejected() -> None:
     assert boot_partition(CONTENT, "it").start == MEGABYTE
     for head, said in {
         bytes(512): "no partition table",
@@ -76,7 +76,7 @@ def test_what_is_no_image_of_a_card_is_refused() -> None:
         boot_partition(table((0x83, 2048, 10)), "it")
 
 
-def test_an_archive_and_a_missing_program_are_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_archive_and_a_missing_program_are_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, said in {"a.zip": "an archive", "a.xz": "the program xz is not installed"}.items():
         (tmp_path / name).touch()
         monkeypatch.setenv("PATH", "")
@@ -177,12 +177,12 @@ def test_a_card_is_shown_by_model_and_size(tmp_path: Path) -> None:
         ("sdd", "built into this machine; expected a card"),
     ],
 )
-def test_a_disk_in_use_is_refused_with_the_reason(tmp_path: Path, name: str, said: str) -> None:
+def test_a_disk_in_use_is_rejected_with_the_reason(tmp_path: Path, name: str, said: str) -> None:
     with pytest.raises(FlashError, match=said):
         Machine(tmp_path).look(name).check(1)
 
 
-def test_a_partition_or_a_wrong_name_is_refused_with_the_right_one(tmp_path: Path) -> None:
+def test_a_partition_or_a_wrong_name_is_rejected_with_the_right_one(tmp_path: Path) -> None:
     machine = Machine(tmp_path)
     with pytest.raises(FlashError, match="a partition; expected the whole card, /dev/mmcblk0"):
         machine.look("mmcblk0p1")
@@ -190,7 +190,7 @@ def test_a_partition_or_a_wrong_name_is_refused_with_the_right_one(tmp_path: Pat
         machine.look("sdx")
 
 
-def test_the_disk_that_this_machine_runs_from_is_refused() -> None:
+def test_the_disk_that_this_machine_runs_from_is_rejected() -> None:
     """Uses this machine's real /sys and /proc, if it runs from a disk."""
     root = Path("/").stat().st_dev
     found = Path(f"/sys/dev/block/{os.major(root)}:{os.minor(root)}")

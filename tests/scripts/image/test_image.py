@@ -49,7 +49,7 @@ def test_a_card_has_a_partition_to_boot_from_and_the_root_behind_it(boot: Path, 
     assert inside.read("vmlinuz-6") == (boot / "vmlinuz-6").read_bytes()
 
 
-def test_it_takes_an_identity_afterwards(boot: Path, tmp_path: Path):
+def test_it_accepts_an_identity_afterwards(boot: Path, tmp_path: Path):
     inside = find(card(tmp_path / "card.img", boot))
     assert isinstance(inside, Inside)
     file = BootFile("https://10.0.0.2:8700", "bf1.token", "pi-attic")
@@ -76,7 +76,7 @@ def test_scripts_are_scripts(script: str):
     subprocess.run(["sh", "-n", HERE / script], check=True)
 
 
-def test_nobody_is_phoned():
+def test_no_server_is_contacted():
     """No time server, name server or package mirror is contacted unless the network or the user names it."""
     assert "FallbackNTP=\n" in (FILES / "etc/systemd/timesyncd.conf.d/50-bitfleet.conf").read_text()
     assert "FallbackDNS=\n" in (FILES / "etc/systemd/resolved.conf.d/50-bitfleet.conf").read_text()
