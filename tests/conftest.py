@@ -34,7 +34,7 @@ settings.load_profile("bitfleet")
 
 LONG = ("chaos", "demo", "long")
 """Markers of the slowest modules."""
-BEGUN_BY = 0.6
+LAST_LONG_START = 0.6
 """The last slow module starts when this fraction of the other modules has started."""
 SHORT = Path(__file__).parent / "protocol"
 """Its modules are short and never wait, so they come last: all workers then finish together."""
@@ -62,7 +62,7 @@ def _put_in_order(items: list[pytest.Item]) -> None:
     """
     long = {item.path for item in items if any(item.get_closest_marker(name) for name in LONG)}
     others = {item.path for item in items} - long
-    place = {path: BEGUN_BY * number / len(long) for number, path in enumerate(sorted(long))}
+    place = {path: LAST_LONG_START * number / len(long) for number, path in enumerate(sorted(long))}
     in_order = sorted(others, key=lambda path: (path.is_relative_to(SHORT), path))
     place |= {path: number / len(others) for number, path in enumerate(in_order)}
     items.sort(key=lambda item: place[item.path])

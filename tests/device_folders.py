@@ -19,7 +19,7 @@ from protocol.signing import SigningKey
 LAUNCHER = Path(__file__).parent.parent / "edge" / "system" / "launch.py"
 PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
 RELEASE_KEY = SigningKey(bytes(range(1, 33)))
-SAYS_WHO = """
+PRINTS_ITS_NAME = """
 import os, sys
 from pathlib import Path
 print(os.environ["BITFLEET_ROLE"], Path(os.environ["BITFLEET_SLOT"]).name, *sys.argv[1:])
@@ -28,7 +28,11 @@ DIES = "raise SystemExit('no such thing')"
 
 
 def write_slot(
-    slot: Path, version: str = "1.0", python: str = PYTHON, code: str = SAYS_WHO, self_test: str = "print('fine')"
+    slot: Path,
+    version: str = "1.0",
+    python: str = PYTHON,
+    code: str = PRINTS_ITS_NAME,
+    self_test: str = "print('fine')",
 ) -> None:
     """An agent that consists of its command and its self-test."""
     package = slot / "site" / "edge"

@@ -38,7 +38,7 @@ DEVICE = "pi-1"
 PICTURES = np.random.default_rng(0).integers(0, 256, (4, 1, 32, 32), dtype=np.uint8)
 
 
-class Hasty(random.Random):
+class LowJitter(random.Random):
     """Hardly any jitter, so that tests need not wait."""
 
     def uniform(self, a: float, b: float) -> float:

@@ -55,7 +55,7 @@ PR_SET_CHILD_SUBREAPER = 36
 """A process with this flag adopts its orphaned descendants."""
 COLLECT_EVERY = 20_000
 """New objects between two garbage collections. With Python's default of 700, they take 4 % of the time."""
-ROOM = " " * 4096
+PADDING = " " * 4096
 """A padding argument for the server. Its forks overwrite it with their own command line."""
 
 
@@ -174,7 +174,7 @@ def _fresh_server() -> Server:
         theirs.set_inheritable(True)
         os.posix_spawn(  # it exits with this process, and a Popen would warn about that
             sys.executable,
-            [sys.executable, __file__, str(theirs.fileno()), ROOM],
+            [sys.executable, __file__, str(theirs.fileno()), PADDING],
             os.environ | {"OMP_NUM_THREADS": "1", "PYTHONPATH": str(Path(__file__).parent.parent)},
         )
     ours.recv(1)

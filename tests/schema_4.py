@@ -43,7 +43,7 @@ def released_database(folder: Path) -> Path:
     return folder / DATABASE
 
 
-def take_back(connection: Connection) -> None:
+def downgrade(connection: Connection) -> None:
     """Remove what later schemas added."""
     for table in LATER_TABLES:
         connection.execute(text(f"DROP TABLE {table}"))

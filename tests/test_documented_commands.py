@@ -54,7 +54,7 @@ NOT_RUN = {
     "scripts/reproduce/": "takes a quarter of a minute to plan, and days to run; tests/scripts/test_reproduce.py",
     "scripts/record_meter ": "needs a board with a meter, for ten minutes; tests/edge/meters/test_record.py",
     "bitfleet-edge codecs": "needs an update of layers that the device has trained; tests/edge/test_cli.py has one",
-    "hf ": "downloads; `furnish` writes a file of the same kind",
+    "hf ": "downloads; `create_files` writes a file of the same kind",
     "pip ": "downloads; tests/scripts/test_environment.py installs",
     "python3 -m venv ": "as pip",
     "source ": "as pip",
@@ -119,7 +119,7 @@ def fleet(programs: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
         reader.programs = programs
         reader.type("bitfleet-aggregator models --download out")
         reader.type("bitfleet-export model --weights out/weights-*.bf --precision fp32,W8A8,W4A8 --out models")
-    furnish(home)
+    create_files(home)
     return home
 
 
@@ -131,7 +131,7 @@ def write_network(folder: Path) -> None:
     (folder / "config.json").write_text(json.dumps({"architecture": "resnet18", "pretrained_cfg": usual}))
 
 
-def furnish(home: Path) -> None:
+def create_files(home: Path) -> None:
     """Create the files that the pages assume to exist."""
     for name, precision in {"w8.onnx": "W8A8", "w4.onnx": "W4A8", "fp32.onnx": "fp32"}.items():
         (home / "models" / f"{precision}.onnx").rename(home / name)

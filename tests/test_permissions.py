@@ -33,7 +33,7 @@ def test_the_page_matches_what_the_code_grants() -> None:
 
 
 @dataclass
-class Somebody:
+class Caller:
     """A caller with a user's token, a device's key, or no credentials.
 
     Attributes:
@@ -48,7 +48,7 @@ class Somebody:
 
 
 @pytest.fixture(scope="module")
-def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[httpx.Client, str, dict[str, Somebody]]]:
+def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[httpx.Client, str, dict[str, Caller]]]:
     """A fleet with TLS and a caller of every kind, and its broker."""
     folder = tmp_path_factory.mktemp("permissions")
     with running(config_of(folder, approve="manual")) as (service, admin), urllib3.PoolManager() as plain:
@@ -74,7 +74,7 @@ def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[httpx.Clie
                     admin.post(f"/api/v1/devices/{name}/revoke").raise_for_status()
             signature = key.sign(join_bytes(name, "")).hex()
             asks = {"device": name, "public_key": key.public.raw.hex(), "signature": signature}
-            people[who] = Somebody(headers, asks, trust)
+            people[who] = Caller(headers, asks, trust)
         del admin.headers["Authorization"]
         admin.headers["Host"] = "fleet.lan"  # as if from another machine, since anonymous callers may read on loopback
         yield admin, service.endpoint.broker, people
@@ -82,25 +82,23 @@ def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[httpx.Clie
 
 @needs_mosquitto
 @pytest.mark.parametrize("who", permissions.WHO)
-def test_everybody_may_request_what_the_page_says(
-    fleet: tuple[httpx.Client, str, dict[str, Somebody]], who: str
-) -> None:
+def test_everybody_may_request_what_the_page_says(fleet: tuple[httpx.Client, str, dict[str, Caller]], who: str) -> None:
     http, _, people = fleet
     allowed = {route.name for route in permissions.routes() if _status(http, people[who], route) not in {401, 403}}
     assert allowed == {route.name for route in permissions.routes() if permissions.may_request(who, route.name)}
 
 
-def _status(http: httpx.Client, somebody: Somebody, route: APIRoute) -> int:
+def _status(http: httpx.Client, caller: Caller, route: APIRoute) -> int:
     """Return the status of a request for something that does not exist."""
     (method,) = route.methods
     more: dict[str, object] = {"json": BODIES.get(route.name, {})} if method in {"POST", "PUT"} else {}
     if route.name == "join":
-        more = {"json": somebody.joining}
+        more = {"json": caller.joining}
     if route.name == "add_user":
         more = {"json": {"name": "ghost", "role": "none"}}
     if route.name == "add_agent":
         more = {"params": {"signature": "0" * 128}, "content": small_bundle()}
-    with http.stream(method, route.path.format(**NOTHING), headers=somebody.headers, **more) as answer:
+    with http.stream(method, route.path.format(**NOTHING), headers=caller.headers, **more) as answer:
         if not answer.headers.get("content-type", "").startswith("text/event-stream"):
             answer.read()  # keeps the connection open for the next request
         return answer.status_code
@@ -108,7 +106,7 @@ def _status(http: httpx.Client, somebody: Somebody, route: APIRoute) -> int:
 
 @needs_mosquitto
 @pytest.mark.parametrize("who", permissions.WHO)
-def test_only_members_reach_the_broker(fleet: tuple[httpx.Client, str, dict[str, Somebody]], who: str) -> None:
+def test_only_members_reach_the_broker(fleet: tuple[httpx.Client, str, dict[str, Caller]], who: str) -> None:
     """tests/aggregator/test_access.py checks their rights for each topic."""
     _, broker, people = fleet
     refusal = certificate_rejected(BrokerUrl.parse(broker), people[who].trust.broker(FLEET))

@@ -9,7 +9,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 from fleet import JOB, TOPICS, Fleet, Opener
-from schema_4 import take_back
+from schema_4 import downgrade
 from sqlalchemy import create_engine
 from strategies import SMALL
 
@@ -110,7 +110,7 @@ def test_an_older_database_gets_a_history_from_its_rounds(trained: Fleet) -> Non
     trained.context.store.close()
     engine = create_engine(f"sqlite:///{trained.folder / DATABASE}")
     with engine.begin() as connection:
-        take_back(connection)
+        downgrade(connection)
     engine.dispose()
     trained.restart()
     after = seen(trained, each=True)

@@ -10,7 +10,7 @@ from alembic.autogenerate import compare_metadata
 from alembic.migration import MigrationContext
 from fleet import JOB, Fleet, Opener
 from programs import needs
-from schema_4 import take_back
+from schema_4 import downgrade
 from sqlalchemy import create_engine
 from store_contract import StoreContract
 from strategies import SHALLOW
@@ -107,7 +107,7 @@ def test_migrations_make_the_tables_that_the_store_describes(where: str) -> None
     Store(where).close()
     engine = create_engine(where)
     with engine.connect() as connection:
-        take_back(connection)
+        downgrade(connection)
         migrations.upgrade(connection, "4")
         context = MigrationContext.configure(connection, opts={"compare_type": True})
         assert compare_metadata(context, Base.metadata) == []

@@ -55,7 +55,7 @@ def add_device(http: httpx.Client) -> None:
 
 
 @contextmanager
-def giving_way(config: Config) -> Iterator[None]:
+def exiting_aggregator(config: Config) -> Iterator[None]:
     """Run an aggregator that must exit by the end of the block."""
     with open_service(config) as service, ThreadPoolExecutor() as pool:
         ended = pool.submit(service.run)
@@ -87,7 +87,7 @@ def test_a_second_aggregator_exits_and_a_stale_message_stops_none(tmp_path: Path
         earlier.publish(topic, stale, retain=True)
     with running(guest(tmp_path / "one", url)) as (first, http):
         add_device(http)
-        with giving_way(guest(tmp_path / "two", url)):
+        with exiting_aggregator(guest(tmp_path / "two", url)):
             pass
         eventually(lambda: is_announced(first, url) and not first.api.fleet.rival.warning, "the first one")
 
@@ -96,7 +96,7 @@ def test_a_fleet_gets_its_name_back_from_an_aggregator_without_devices(tmp_path:
     with running(guest(tmp_path / "one", url)) as (_, http):
         add_device(http)
     with ExitStack() as stack:
-        with giving_way(guest(tmp_path / "two", url)):
+        with exiting_aggregator(guest(tmp_path / "two", url)):
             first, _ = stack.enter_context(running(guest(tmp_path / "one", url)))
         eventually(lambda: is_announced(first, url), "the first one")
 

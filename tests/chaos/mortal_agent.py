@@ -25,14 +25,14 @@ from edge.storage.lifecycle import Lifecycle
 def main() -> None:
     settings, schedule = read_config(Path(sys.argv[1])), Path(sys.argv[2])
 
-    def die_as_told(state: Lifecycle) -> None:
+    def die_on_schedule(state: Lifecycle) -> None:
         first, *rest = [*schedule.read_text().splitlines(), ""]
         if first == state:
             schedule.write_text("\n".join(rest))
             os.kill(os.getpid(), signal.SIGKILL)
 
     with PoolManager() as http:
-        journal = open_journal(settings, die_as_told)
+        journal = open_journal(settings, die_on_schedule)
         membership = Provisioner(
             settings, journal, device_key(settings.state_dir), http, threading.Event().wait
         ).membership()

@@ -18,13 +18,13 @@ from aggregator.storage.tables import RoundState
 def main() -> None:
     config, schedule = Path(sys.argv[1]), Path(sys.argv[2])
 
-    def die_as_told(_: str, number: int, state: RoundState) -> None:
+    def die_on_schedule(_: str, number: int, state: RoundState) -> None:
         first, *rest = [*schedule.read_text().splitlines(), ""]
         if first.removesuffix(":stop") == f"{number}:{state}":
             schedule.write_text("\n".join(rest))
             signal.raise_signal(signal.SIGSTOP if first.endswith(":stop") else signal.SIGKILL)
 
-    with open_service(load(config, environment={}), on_transition=die_as_told) as service:
+    with open_service(load(config, environment={}), on_transition=die_on_schedule) as service:
         signal.signal(signal.SIGTERM, lambda *_: service.stop())
         service.run()
 

@@ -25,26 +25,26 @@ WITHIN_S = 90.0
 
 
 @pytest.fixture(scope="module")
-def peace(tmp_path_factory: pytest.TempPathFactory) -> dict[int, str]:
+def expected(tmp_path_factory: pytest.TempPathFactory) -> dict[int, str]:
     """The model digests of an undisturbed run, for as many rounds as any test needs."""
-    outcome = undisturbed(tmp_path_factory.mktemp("peace"), DEVICES, ROUNDS + 1, WITHIN_S)
+    outcome = undisturbed(tmp_path_factory.mktemp("expected"), DEVICES, ROUNDS + 1, WITHIN_S)
     assert outcome.verdict.faults == []
     return outcome.digests
 
 
-def test_the_service_is_killed_at_random(tmp_path: Path, peace: dict[int, str]) -> None:
+def test_the_service_is_killed_at_random(tmp_path: Path, expected: dict[int, str]) -> None:
     """BF-024, BF-026."""
     outcome = killed(tmp_path, DEVICES, Kills(4, mean_life_s=0.8, seed=3, within_s=WITHIN_S))
     assert outcome.verdict.faults == []
     assert outcome.killed_in.total() == 4
-    both = outcome.digests.keys() & peace.keys()
+    both = outcome.digests.keys() & expected.keys()
     assert both
-    assert {number: outcome.digests[number] for number in both} == {number: peace[number] for number in both}
+    assert {number: outcome.digests[number] for number in both} == {number: expected[number] for number in both}
 
 
 @pytest.mark.skipif(not available(), reason="network namespaces need root and /dev/net/tun")
 def test_packets_are_delayed_and_lost_the_network_splits_and_the_broker_dies(
-    tmp_path: Path, peace: dict[int, str]
+    tmp_path: Path, expected: dict[int, str]
 ) -> None:
     """BF-020, BF-024, BF-025, BF-027: real packets between two namespaces."""
     with LossyNetwork(delay_s=0.03, loss=0.05) as network:
@@ -60,7 +60,7 @@ def test_packets_are_delayed_and_lost_the_network_splits_and_the_broker_dies(
             broker.kill()
             time.sleep(2)
             network.parted.clear()
-            _finish(fleet, peace)
+            _finish(fleet, expected)
         assert network.lost > 5
         assert network.carried > 100
 
@@ -78,7 +78,7 @@ def small_disk(folder: Path, kilobytes: int) -> Iterator[None]:
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="mounting a small disk needs root")
-def test_the_disk_is_full_for_a_while(tmp_path: Path, peace: dict[int, str]) -> None:
+def test_the_disk_is_full_for_a_while(tmp_path: Path, expected: dict[int, str]) -> None:
     """BF-026: no accepted update is lost, and rounds resume by themselves once there is space."""
     with (
         small_disk(tmp_path / "aggregator", kilobytes=8192),
@@ -92,7 +92,7 @@ def test_the_disk_is_full_for_a_while(tmp_path: Path, peace: dict[int, str]) -> 
         _fill(ballast)
         fleet.until(lambda: "is full" in fleet.aggregator.last_lines(200), "the service says so", WITHIN_S)
         ballast.unlink()
-        _finish(fleet, peace)
+        _finish(fleet, expected)
 
 
 def _fill(path: Path) -> None:
@@ -104,8 +104,8 @@ def _fill(path: Path) -> None:
             return
 
 
-def _finish(fleet: LocalFleet, peace: dict[int, str]) -> None:
+def _finish(fleet: LocalFleet, expected: dict[int, str]) -> None:
     fleet.until(lambda: max(digests(fleet), default=0) >= ROUNDS, "the rounds end", WITHIN_S)
     fleet.settle(WITHIN_S)
     assert accountant.judge(ledger.read(fleet.ledgers), fleet.state).faults == []
-    assert digests(fleet) == {number: peace[number] for number in range(1, ROUNDS + 1)}
+    assert digests(fleet) == {number: expected[number] for number in range(1, ROUNDS + 1)}

@@ -16,7 +16,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import urllib3
-from edge_support import DEVICE, NETWORK, SPEC, TOPICS, Hasty, ScriptedAggregator, broker, export, write_digits
+from edge_support import DEVICE, NETWORK, SPEC, TOPICS, LowJitter, ScriptedAggregator, broker, export, write_digits
 from failing import failing_once
 from mqtt_client import eventually
 from pi5 import install
@@ -108,7 +108,7 @@ class Device:
             membership = Provisioner(config, journal, key, http, lambda _: False).membership()
             assert membership is not None
             with assembled(config, membership, journal, http) as parts:
-                agents.append(Agent(parts, rng=Hasty()))
+                agents.append(Agent(parts, rng=LowJitter()))
                 try:
                     agents[0].run()
                 except (Killed, Revoked) as error:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 import urllib3
-from edge_support import Hasty, reply, serving
+from edge_support import LowJitter, reply, serving
 
 from aggregator.merge.global_model import GlobalModel
 from aggregator.settings.downlink import next_step
@@ -72,7 +72,7 @@ def made() -> Made:
 
 def fetch(folder: Path, server: Store, http: Pool, offer: Offer) -> bytes:
     with serving(server) as url:
-        return BaseModels(Downloads(folder, url, http, Hasty()), Broadcasts()).fetch(offer)
+        return BaseModels(Downloads(folder, url, http, LowJitter()), Broadcasts()).fetch(offer)
 
 
 def test_a_new_device_takes_the_step_that_needs_nothing(tmp_path: Path, http: Pool, made: Made) -> None:

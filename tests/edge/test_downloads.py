@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 import urllib3
-from edge_support import Hasty, reply, serving
+from edge_support import LowJitter, reply, serving
 
 from edge.connection.downloads import ATTEMPTS, DownloadError, Downloads
 
@@ -45,7 +45,7 @@ class Server:
 
 def fetch(folder: Path, server: Callable[[BaseHTTPRequestHandler], None], size: int = len(BLOB)) -> bytes:
     with serving(server) as url, urllib3.PoolManager() as http:
-        return Downloads(folder, url, http, Hasty()).fetch(DIGEST, size).read_bytes()
+        return Downloads(folder, url, http, LowJitter()).fetch(DIGEST, size).read_bytes()
 
 
 def test_a_blob_arrives_and_is_not_requested_again(tmp_path: Path) -> None:
@@ -74,7 +74,7 @@ def test_a_server_without_ranges_restarts_the_download(tmp_path: Path) -> None:
 
 def test_received_bytes_are_counted_as_they_came(tmp_path: Path) -> None:
     with serving(Server(piece=1000, breaks=1)) as url, urllib3.PoolManager() as http:
-        downloads = Downloads(tmp_path, url, http, Hasty())
+        downloads = Downloads(tmp_path, url, http, LowJitter())
         downloads.fetch(DIGEST, len(BLOB))
         assert downloads.received_bytes == len(BLOB)
 
@@ -128,7 +128,7 @@ def test_a_failing_server_is_retried_and_then_given_up(tmp_path: Path) -> None:
 
 def test_an_unreachable_server_is_an_error_with_the_address(tmp_path: Path) -> None:
     with urllib3.PoolManager() as http, pytest.raises(DownloadError, match="not reachable"):
-        Downloads(tmp_path, "http://127.0.0.1:9", http, Hasty()).fetch(DIGEST, 10)
+        Downloads(tmp_path, "http://127.0.0.1:9", http, LowJitter()).fetch(DIGEST, 10)
 
 
 def test_a_full_disk_is_reported(small_disk: Path) -> None:
@@ -139,7 +139,7 @@ def test_a_full_disk_is_reported(small_disk: Path) -> None:
 def test_stop_gives_up_without_another_attempt(tmp_path: Path) -> None:
     server = Server(piece=1000, breaks=99)
     with serving(server) as url, urllib3.PoolManager() as http:
-        downloads = Downloads(tmp_path, url, http, Hasty())
+        downloads = Downloads(tmp_path, url, http, LowJitter())
         downloads.stop.set()
         with pytest.raises(DownloadError):
             downloads.fetch(DIGEST, len(BLOB))

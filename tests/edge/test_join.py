@@ -24,7 +24,7 @@ ANSWER = {"fleet": "test", "server_key": SERVER, "broker": "mqtt://10.0.0.2:1883
 PROBLEM = {"title": "no", "detail": "the reason"}
 
 
-class Door:
+class JoinServer:
     """Answers join requests with the given (status, body) pairs in turn, and then repeats the last one."""
 
     def __init__(self, *answers: tuple[int, object]) -> None:
@@ -44,7 +44,7 @@ def ask(answer: Callable[[BaseHTTPRequestHandler], None]) -> Membership:
 
 
 def test_a_valid_token_gives_fleet_key_and_broker() -> None:
-    door = Door((201, ANSWER))
+    door = JoinServer((201, ANSWER))
     assert ask(door) == Membership("pi-1", "test", SERVER, "mqtt://10.0.0.2:1883")
     key = SigningKey(bytes(32))
     signature = key.sign(join_bytes("pi-1", "secret")).hex()
@@ -71,7 +71,7 @@ def test_a_valid_token_gives_fleet_key_and_broker() -> None:
 )
 def test_every_other_answer_has_its_error(status: int, body: object, kind: type[JoinError]) -> None:
     with pytest.raises(JoinError) as caught:
-        ask(Door((status, body)))
+        ask(JoinServer((status, body)))
     assert type(caught.value) is kind
     assert "secret" not in str(caught.value)
     if body == PROBLEM:
@@ -101,7 +101,7 @@ def provision(
 
 def test_a_device_waits_for_aggregator_and_approval_and_then_erases_its_token(tmp_path: Path) -> None:
     (tmp_path / "token").write_text("secret\n")
-    door = Door((503, PROBLEM), (202, {}), (202, {}), (201, ANSWER))
+    door = JoinServer((503, PROBLEM), (202, {}), (202, {}), (201, ANSWER))
     with serving(door) as url:
         membership, states = provision(tmp_path, url)
     assert membership == load_membership(tmp_path)
@@ -114,7 +114,7 @@ def test_a_device_waits_for_aggregator_and_approval_and_then_erases_its_token(tm
 
 def test_a_member_does_not_ask_again_even_with_a_fresh_journal(tmp_path: Path) -> None:
     (tmp_path / "token").write_text("secret")
-    with serving(Door((201, ANSWER))) as url:
+    with serving(JoinServer((201, ANSWER))) as url:
         membership, _ = provision(tmp_path, url)
     (tmp_path / "journal").write_bytes(b"damaged")
     again, states = provision(tmp_path, "http://127.0.0.1:9")
@@ -124,7 +124,7 @@ def test_a_member_does_not_ask_again_even_with_a_fresh_journal(tmp_path: Path) -
 
 def test_a_rejected_token_ends_it_and_keeps_the_token(tmp_path: Path) -> None:
     (tmp_path / "token").write_text("secret")
-    with serving(Door((403, PROBLEM))) as url, pytest.raises(TokenRefused):
+    with serving(JoinServer((403, PROBLEM))) as url, pytest.raises(TokenRefused):
         provision(tmp_path, url)
     assert (tmp_path / "token").exists()
     assert Journal.open(tmp_path / "journal")[0].record.lifecycle is Lifecycle.UNPROVISIONED
@@ -169,7 +169,7 @@ OTHER = {"fleet": "other", "server_key": SigningKey(bytes(32)).public.raw.hex(),
 @pytest.fixture
 def member(tmp_path: Path) -> Membership:
     """A member of fleet `test`, with an update for it that was not sent yet."""
-    with serving(Door((201, ANSWER))) as url:
+    with serving(JoinServer((201, ANSWER))) as url:
         membership, _ = provision(tmp_path, url, token="first")
     (tmp_path / "outbox").mkdir()
     (tmp_path / "outbox" / "task").write_text("update")
@@ -190,7 +190,7 @@ def test_a_member_joins_another_fleet_with_a_new_token_and_keeps_nothing_from_th
     tmp_path: Path, member: Membership
 ) -> None:
     key = device_key(tmp_path)
-    with serving(Door((201, OTHER))) as url:
+    with serving(JoinServer((201, OTHER))) as url:
         moved, states = provision(tmp_path, url, token="second")
     assert (
         moved == load_membership(tmp_path) == Membership(member.device, "other", OTHER["server_key"], OTHER["broker"])
@@ -208,14 +208,14 @@ def test_a_member_whose_new_token_is_rejected_keeps_its_membership(
     tmp_path: Path, member: Membership, status: int, patience_s: float | None
 ) -> None:
     before = files(tmp_path)
-    with serving(Door((status, PROBLEM))) as url, pytest.raises(JoinError, match="stays a member of fleet test"):
+    with serving(JoinServer((status, PROBLEM))) as url, pytest.raises(JoinError, match="stays a member of fleet test"):
         provision(tmp_path, url, token="second", patience_s=patience_s)
     assert files(tmp_path) == before
     assert provision(tmp_path, "http://127.0.0.1:9")[0] == member, "the next start goes on"
 
 
 def test_a_token_passed_at_every_start_is_sent_only_once(tmp_path: Path) -> None:
-    door = Door((201, ANSWER))
+    door = JoinServer((201, ANSWER))
     with serving(door) as url:
         for _ in range(3):
             provision(tmp_path, url, token="the same")
@@ -229,14 +229,14 @@ def test_a_service_continues_as_a_member_while_the_aggregator_of_a_new_token_is_
     tmp_path: Path, member: Membership
 ) -> None:
     assert provision(tmp_path, "http://127.0.0.1:9", token="second")[0] == member
-    with serving(Door((201, OTHER))) as url:
+    with serving(JoinServer((201, OTHER))) as url:
         moved, _ = provision(tmp_path, url)
     assert moved is not None
     assert moved.fleet == "other", "the token was kept for the next start"
 
 
 def test_a_member_remembers_its_aggregator_until_it_is_given_another(tmp_path: Path) -> None:
-    with serving(Door((201, ANSWER))) as url:
+    with serving(JoinServer((201, ANSWER))) as url:
         provision(tmp_path, url, token="secret")
     assert settings_of(None, tmp_path).aggregator == url
     assert settings_of(None, tmp_path, aggregator="http://10.0.0.2:8700").aggregator == "http://10.0.0.2:8700"
@@ -248,11 +248,11 @@ def test_joining_ends_after_a_while_if_nobody_answers(tmp_path: Path) -> None:
 
 
 def test_a_member_without_a_token_learns_whether_the_aggregator_knows_it(tmp_path: Path, member: Membership) -> None:
-    with serving(Door((201, ANSWER))) as url:
+    with serving(JoinServer((201, ANSWER))) as url:
         assert provision(tmp_path, url, patience_s=1.0)[0] == member
     for answer in ((403, PROBLEM), (409, PROBLEM), (201, OTHER)):
         with (
-            serving(Door(answer)) as url,
+            serving(JoinServer(answer)) as url,
             pytest.raises(OtherFleet, match=f"member of fleet test, but .*{url}.*--token"),
         ):
             provision(tmp_path, url, patience_s=1.0)
@@ -266,10 +266,10 @@ def test_a_revoked_device_needs_a_new_token_and_keeps_what_it_had(tmp_path: Path
     journal.move(Lifecycle.REVOKED)
     with pytest.raises(JoinError, match=r"revoked by its aggregator; to join again, .* --token TOKEN"):
         provision(tmp_path, "http://127.0.0.1:9")
-    with serving(Door((403, PROBLEM))) as url, pytest.raises(TokenRefused):
+    with serving(JoinServer((403, PROBLEM))) as url, pytest.raises(TokenRefused):
         provision(tmp_path, url, token="bad")
     assert Journal.open(tmp_path / "journal")[0].record.lifecycle is Lifecycle.REVOKED
-    with serving(Door((201, ANSWER))) as url:
+    with serving(JoinServer((201, ANSWER))) as url:
         assert provision(tmp_path, url, token="first")[0] == member, "even the same token may have been renewed"
     assert (tmp_path / "outbox" / "task").exists()
 
@@ -280,7 +280,7 @@ def test_an_interrupted_change_of_fleet_is_finished_by_the_next_start(
     def full(*_: object) -> None:
         raise OSError(28, "No space left on device")
 
-    with monkeypatch.context() as patched, serving(Door((201, OTHER))) as url:
+    with monkeypatch.context() as patched, serving(JoinServer((201, OTHER))) as url:
         patched.setattr(Journal, "start_over", full)
         with pytest.raises(OSError, match="No space"):
             provision(tmp_path, url, token="second")

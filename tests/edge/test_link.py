@@ -11,7 +11,7 @@ from pathlib import Path
 from queue import Empty, SimpleQueue
 
 import pytest
-from edge_support import DEVICE, HOST, TOPICS, Hasty, broker
+from edge_support import DEVICE, HOST, TOPICS, LowJitter, broker
 from mqtt_client import MqttClient, eventually
 from programs import needs, needs_mosquitto
 
@@ -65,7 +65,7 @@ class Line:
             status=lambda: Status.ONLINE,
             on_up=lambda: self.ups.put(time.monotonic()),
             on_message=self.heard.put,
-            rng=Hasty(),
+            rng=LowJitter(),
             is_copied=self.is_copied,
         )
 
@@ -323,7 +323,7 @@ class TestWithAStrictBroker:
 
 
 @pytest.fixture
-def grudging() -> Iterator[Address]:
+def rejecting_broker() -> Iterator[Address]:
     """A minimal broker that accepts every client and rejects every subscription (not authorized, 0x87)."""
     with socket.create_server((HOST, 0)) as listener:
 
@@ -342,8 +342,8 @@ def grudging() -> Iterator[Address]:
         thread.join()
 
 
-def test_a_subscription_that_the_broker_rejects_is_an_error(grudging: Address) -> None:
-    connection = Connection(grudging, DEVICE, V5)
+def test_a_subscription_that_the_broker_rejects_is_an_error(rejecting_broker: Address) -> None:
+    connection = Connection(rejecting_broker, DEVICE, V5)
     connection.open()
     with pytest.raises(Unreachable, match="rejected the subscriptions to srv/state"):
         connection.subscribe(["srv/state"])

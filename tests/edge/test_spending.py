@@ -10,7 +10,7 @@ MEASURED, MODELLED = EnergySource.MEASURED, EnergySource.MODELLED
 
 
 @dataclass
-class _Dial(Passive):
+class _ManualMeter(Passive):
     """A meter whose total the test sets."""
 
     total_mj: float = 0.0
@@ -26,7 +26,7 @@ class _Dial(Passive):
 
 @dataclass
 class _Day:
-    meter: _Dial
+    meter: _ManualMeter
     inferred: int = 0
     cost: Cost | None = None
 
@@ -35,7 +35,7 @@ class _Day:
 
 
 def test_a_measured_day_balances():
-    day = _Day(_Dial(100.0), cost=Cost("W4A8", 1.0, 2.0, MEASURED))
+    day = _Day(_ManualMeter(100.0), cost=Cost("W4A8", 1.0, 2.0, MEASURED))
     energy_ledger = day.energy_ledger()
     failed, own = Energy(50.0, MEASURED), Energy(300.0, MEASURED)
     energy_ledger.note(failed)
@@ -60,14 +60,14 @@ def test_a_device_without_a_meter_reports_no_idle_energy():
 
 
 def test_modelled_energy_is_never_subtracted_from_measured_energy():
-    day = _Day(_Dial(), cost=Cost("W4A8", 1.0, 2.0, MODELLED))
+    day = _Day(_ManualMeter(), cost=Cost("W4A8", 1.0, 2.0, MODELLED))
     energy_ledger = day.energy_ledger()
     day.inferred, day.meter.total_mj = 5, 500.0
     assert energy_ledger.take(Energy(0.0, MEASURED)).spent == (Spent(Purpose.INFERENCE, 10.0, MODELLED),)
 
 
 def test_nothing_is_reported_for_time_that_the_meter_missed():
-    day = _Day(_Dial())
+    day = _Day(_ManualMeter())
     energy_ledger = day.energy_ledger()
     day.meter.total_mj, day.meter.holes = 500.0, 1
     assert energy_ledger.take(Energy(0.0, MEASURED)).spent == ()

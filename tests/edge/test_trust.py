@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 import urllib3
 from cryptography.hazmat.primitives.asymmetric import ec
-from edge_support import HOST, Hasty, reply, serving
+from edge_support import HOST, LowJitter, reply, serving
 from mqtt_client import eventually
 from programs import needs_mosquitto
 
@@ -178,7 +178,7 @@ def watched(member: Member, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callabl
         def of(url: str) -> Renewal:
             config = Config(state_dir=member.trust.folder, device="pi-1", aggregator=url)
             membership = Membership("pi-1", "test", SERVER, "mqtts://h:1", "fleet")
-            return Renewal(config, membership, member.trust, KEY, http, rng=Hasty())
+            return Renewal(config, membership, member.trust, KEY, http, rng=LowJitter())
 
         yield of
 

@@ -21,7 +21,7 @@ REACH = 0.6
 """The range of narrow activations. With the wide range that training starts with, most values here would be 0."""
 
 
-def uncomfortable(architecture: Architecture, precision: Precision) -> Tensors:
+def awkward_tensors(architecture: Architecture, precision: Precision) -> Tensors:
     """Fresh weights under a normalisation with gains of both signs, in every layer one gain of exactly 0, uneven
     moments and uneven steps."""
     rng = np.random.default_rng(7)
@@ -66,7 +66,7 @@ def run(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> 
 
 @pytest.fixture(scope="session")
 def make_tensors() -> MakeTensors:
-    return uncomfortable
+    return awkward_tensors
 
 
 @pytest.fixture(scope="session")

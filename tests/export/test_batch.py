@@ -39,7 +39,7 @@ def job(precision: str, seed: int = 0, **changes: Any) -> ExportJob:
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Deadly(ExportJob):
+class KillingJob(ExportJob):
     """A job that kills its process, as the kernel does when memory runs out."""
 
     def make(self) -> Export:
@@ -48,7 +48,7 @@ class Deadly(ExportJob):
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Endless(ExportJob):
+class EndlessJob(ExportJob):
     """A job that never finishes."""
 
     def make(self) -> Export:
@@ -105,7 +105,7 @@ def test_a_failing_job_reports_its_precision_and_affects_no_other() -> None:
 
 def test_a_killed_process_loses_only_the_job_that_killed_it() -> None:
     parsed = Precision.parse("W4A8")
-    deadly = Deadly(SMALL, parsed, random_tensors(SMALL, parsed), PICTURES, None, {})
+    deadly = KillingJob(SMALL, parsed, random_tensors(SMALL, parsed), PICTURES, None, {})
     outcomes = export_all([job("W8A8"), deadly, job("W2A8"), job("W1A8")], workers=2)
     assert str(outcomes[1]) == "W4A8: the process that exported it was killed"
     assert [exported(outcomes[each]).metadata["precision"] for each in (0, 2, 3)] == ["W8A8", "W2A8", "W1A8"]
@@ -123,7 +123,7 @@ def test_an_interruption_does_not_wait_for_running_jobs() -> None:
             raise KeyboardInterrupt
 
     parsed = Precision.parse("W4A8")
-    endless = Endless(SMALL, parsed, random_tensors(SMALL, parsed), PICTURES, None, {})
+    endless = EndlessJob(SMALL, parsed, random_tensors(SMALL, parsed), PICTURES, None, {})
     begun_s = time.monotonic()
     with pytest.raises(KeyboardInterrupt):
         export_all([endless, job("W8A8")], workers=2, progress=interrupt)

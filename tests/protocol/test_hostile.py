@@ -18,7 +18,7 @@ from protocol.schema import MAX_MAP_BYTES, from_map, to_map, unpack_map
 from protocol.topics import Topics, UplinkTopic
 
 TOPIC = "bitfleet/v1/home/d/pi-07/state"
-MOST_OF_A_MAP = 80 * MAX_MAP_BYTES
+MAX_MAP_GROWTH = 80 * MAX_MAP_BYTES
 """An empty map takes one byte on the wire, and 72 in Python's memory."""
 
 
@@ -83,7 +83,7 @@ BOMBS = {
 @pytest.mark.parametrize("name", BOMBS)
 def test_a_map_takes_memory_for_its_own_bytes_only(name: str) -> None:
     """BF-013, BF-014."""
-    assert peak_bytes(partial(unpack_map, BOMBS[name])) < MOST_OF_A_MAP + len(BOMBS[name])
+    assert peak_bytes(partial(unpack_map, BOMBS[name])) < MAX_MAP_GROWTH + len(BOMBS[name])
     with pytest.raises(RemoteProtocolError):
         opened(signed(BOMBS[name]))
 

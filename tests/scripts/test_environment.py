@@ -157,7 +157,7 @@ def place(new: Place, empty_venv: Path) -> Place:
 
 
 @pytest.fixture
-def refusing() -> Iterator[str]:
+def blocking_proxy() -> Iterator[str]:
     """The address of a proxy that forbids everything."""
 
     class Handler(BaseHTTPRequestHandler):
@@ -189,9 +189,9 @@ def test_the_cpu_build_of_pytorchs_index_is_used(place: Place) -> None:
     assert "CUDA" not in place.installs("2.13.0+cpu")
 
 
-def test_the_default_build_is_used_if_pytorchs_index_is_blocked(place: Place, refusing: str) -> None:
-    place.environment["BITFLEET_TORCH_INDEX"] = refusing
-    place.environment["PIP_EXTRA_INDEX_URL"] = refusing
+def test_the_default_build_is_used_if_pytorchs_index_is_blocked(place: Place, blocking_proxy: str) -> None:
+    place.environment["BITFLEET_TORCH_INDEX"] = blocking_proxy
+    place.environment["PIP_EXTRA_INDEX_URL"] = blocking_proxy
     said = place.installs("2.13.0")
     assert sys.platform != "linux" or "with CUDA (3 GB to download" in said
 
@@ -235,8 +235,8 @@ def test_without_a_network_one_sentence_says_so(place: Place) -> None:
         assert "cannot reach its package index: connect to the network" in place.fails()
 
 
-def test_a_blocked_registry_is_reported_as_the_cause(place: Place, refusing: str) -> None:
-    place.environment |= {"PIP_INDEX_URL": refusing, "BITFLEET_TORCH": "torch"}
+def test_a_blocked_registry_is_reported_as_the_cause(place: Place, blocking_proxy: str) -> None:
+    place.environment |= {"PIP_INDEX_URL": blocking_proxy, "BITFLEET_TORCH": "torch"}
     assert "is a proxy blocking an index?" in place.fails()
 
 

@@ -17,7 +17,7 @@ from protocol.reader import Reader
 ROOT = Path(__file__).parent.parent.parent
 CI = os.environ.get("CI") == "true"
 HAS_WHEELS = (sys.platform, platform.machine()) == ("linux", "x86_64")
-SHORTLY = ("rc", "envelope")
+QUICK_TARGETS = ("rc", "envelope")
 """Targets that read their seeds within a second. The others are only checked with their seeds here."""
 
 needs_atheris = pytest.mark.skipif(
@@ -44,10 +44,10 @@ def test_every_target_accepts_its_own_seeds(name: str) -> None:
 @pytest.mark.timeout(600)
 def test_a_short_run_finds_nothing(tmp_path: Path) -> None:
     """BF-014, BF-042."""
-    targets = (word for name in SHORTLY for word in ("--target", name))
+    targets = (word for name in QUICK_TARGETS for word in ("--target", name))
     run = fuzz("--seconds", "1", "--findings", str(tmp_path), "--seed", "1", *targets)
     assert run.returncode == 0, run.stdout + run.stderr
-    assert [name for name in SHORTLY if name not in run.stdout] == []
+    assert [name for name in QUICK_TARGETS if name not in run.stdout] == []
     assert not list(tmp_path.iterdir())
 
 

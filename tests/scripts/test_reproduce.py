@@ -290,7 +290,7 @@ def short(folder: Path, tier: str, only: str) -> list[str]:
     return ["--quick", "--tier", tier, "--seeds", "0", "--workers", "1", "--only", only, "--folder", str(folder)]
 
 
-def in_a_process(folder: Path, *arguments: str) -> str:
+def run_in_process(folder: Path, *arguments: str) -> str:
     """Run the command, and return its output."""
     command = [sys.executable, "-m", "reproduce", *arguments]
     paths = os.pathsep.join(map(str, (ROOT / "scripts" / "lib", ROOT)))
@@ -304,7 +304,7 @@ def test_a_short_study_runs_to_its_report_and_is_not_run_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     arguments = ["fbq", *short(tmp_path, "f1", "fp32,W1A32,fbq W2A32")]
-    assert "W1A32" in in_a_process(tmp_path, *arguments)
+    assert "W1A32" in run_in_process(tmp_path, *arguments)
     made = tmp_path / "quick"
     figures = {figure["name"]: figure for figure in json.loads((made / "fbq.json").read_text())["figures"]}
     assert figures["quick.f1.W1A32.levels"]["value"] == 2

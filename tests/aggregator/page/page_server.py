@@ -234,7 +234,7 @@ def _task(session: Session, row: Round, index: int, name: str, last: bool) -> No
         session.add(Energy(round=row.number, device=name, purpose=purpose, source=source, energy_mj=energy_mj))
 
 
-def obey(fleet: Fleet, line: str) -> None:
+def handle_command(fleet: Fleet, line: str) -> None:
     """Run one command from standard input."""
     match line.split():
         case ["train", name, percent]:
@@ -271,7 +271,7 @@ def main() -> None:
     with serve_http(app, "127.0.0.1", 0) as url:
         print(url, flush=True)
         for line in sys.stdin:
-            obey(fleet, line)
+            handle_command(fleet, line)
             print("done", flush=True)
     fleet.context.store.close()
 

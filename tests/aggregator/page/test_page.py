@@ -29,7 +29,7 @@ from aggregator.dashboard.overview import AWAITED
 from aggregator.health import Kind
 from aggregator.security.keyring import Keyring
 
-CLICKS_AT_MOST = 4
+MAX_CLICKS = 4
 PHONE, DESKTOP = {"width": 390, "height": 844}, {"width": 1440, "height": 900}
 CLOSED = "fleet.test"
 ZONE = "Asia/Kolkata"
@@ -83,12 +83,12 @@ class Window:
     clicks: int = 0
 
     def watch(self) -> None:
-        self.page.on("console", lambda it: self.trouble.append(it.text) if self._is_trouble(it) else None)
+        self.page.on("console", lambda it: self.trouble.append(it.text) if self._is_error(it) else None)
         self.page.on("pageerror", lambda it: self.trouble.append(str(it)))
-        self.page.on("request", lambda it: None if _is_near(it.url) else self.trouble.append(f"asks for {it.url}"))
-        self.page.on("websocket", lambda it: None if _is_near(it.url) else self.trouble.append(f"asks for {it.url}"))
+        self.page.on("request", lambda it: None if _is_local(it.url) else self.trouble.append(f"asks for {it.url}"))
+        self.page.on("websocket", lambda it: None if _is_local(it.url) else self.trouble.append(f"asks for {it.url}"))
 
-    def _is_trouble(self, message: ConsoleMessage) -> bool:
+    def _is_error(self, message: ConsoleMessage) -> bool:
         """Ignore network changes: other tests create networks, which makes Chromium reload resources."""
         return message.type in {"error", "warning"} and "ERR_NETWORK_CHANGED" not in message.text
 
@@ -114,7 +114,7 @@ class Window:
         self.page.get_by_role("link", name="Overview").click()
         self.clicks = 0
         yield
-        assert self.clicks <= CLICKS_AT_MOST
+        assert self.clicks <= MAX_CLICKS
 
     def ask(self, name: str) -> None:
         """Press a button, and wait for the dialog that it opens."""
@@ -130,7 +130,7 @@ class Window:
         self.page.keyboard.press("Enter")
 
 
-def _is_near(url: str) -> bool:
+def _is_local(url: str) -> bool:
     return url.startswith("data:") or urlsplit(url).hostname in {"127.0.0.1", CLOSED}
 
 

@@ -17,7 +17,7 @@ from edge.data import DataError
 from edge.inference.sources import FrameFormat, TruncatedFrame, read_frames
 
 
-class Dripping(RawIOBase):
+class SlowPipe(RawIOBase):
     """Returns at most the given numbers of bytes per read, in turn, like a pipe with a slow writer."""
 
     def __init__(self, data: bytes, sizes: list[int]) -> None:
@@ -33,7 +33,7 @@ class Dripping(RawIOBase):
 @given(st.binary(max_size=300), st.integers(1, 70), st.lists(st.integers(1, 90), min_size=1, max_size=9))
 def test_any_chunks_give_the_same_frames(data: bytes, frame_bytes: int, sizes: list[int]) -> None:
     whole, left = divmod(len(data), frame_bytes)
-    reading = read_frames(Dripping(data, sizes), frame_bytes)
+    reading = read_frames(SlowPipe(data, sizes), frame_bytes)
     frames = list(islice(reading, whole))
     if left:
         words = f"frame {whole}: the stream ends after {left} of its {frame_bytes} bytes"

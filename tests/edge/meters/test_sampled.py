@@ -13,7 +13,7 @@ from edge.meters.sampled import PowerMeter
 
 
 @dataclass
-class Lamp:
+class ScriptedSensor:
     """A sensor that returns scripted values, and counts the calls to it."""
 
     says: list[float | Exception] = field(default_factory=list)
@@ -44,7 +44,7 @@ class Lamp:
 class TestContract(MeterContract):
     @pytest.fixture
     def rig(self) -> Rig:
-        lamp = Lamp()
+        lamp = ScriptedSensor()
         return Rig(
             lambda: PowerMeter(lamp),
             lambda: setattr(lamp, "always", RuntimeError("meter lamp fell down")),  # a library may raise anything
@@ -60,7 +60,7 @@ def clock(*times_s: float) -> Iterator[float]:
 
 
 def test_its_thread_polls_at_its_rate():
-    lamp = Lamp(rate_hz=10.0)
+    lamp = ScriptedSensor(rate_hz=10.0)
     with PowerMeter(lamp) as meter:
         began = meter.read()
         began_s = time.monotonic()
@@ -73,20 +73,20 @@ def test_its_thread_polls_at_its_rate():
 
 def test_each_reading_takes_its_own_sample():
     times = clock(0.0, 1.0, 4.0)
-    meter = PowerMeter(Lamp([1000.0, 3000.0, 1000.0]), monotonic=lambda: next(times))
+    meter = PowerMeter(ScriptedSensor([1000.0, 3000.0, 1000.0]), monotonic=lambda: next(times))
     assert [meter.read().total_mj for _ in range(3)] == [0.0, 2000.0, 8000.0]
 
 
 def test_a_sample_is_timed_at_the_middle_of_its_poll():
     times = iter([0.0, 2.0, 4.0, 8.0])
-    meter = PowerMeter(Lamp([1000.0, 1000.0]), monotonic=lambda: next(times))
+    meter = PowerMeter(ScriptedSensor([1000.0, 1000.0]), monotonic=lambda: next(times))
     meter.read()
     assert meter.read().total_mj == 1000.0 * (6.0 - 1.0)
 
 
 @pytest.mark.parametrize("failure", [OSError("bus"), ValueError("'x' is no number"), MeterError("gone"), 0.0, 1e9])
 def test_a_failure_is_a_meter_error_and_the_sensor_is_opened_again(failure: float | Exception):
-    lamp = Lamp([5000.0, failure])
+    lamp = ScriptedSensor([5000.0, failure])
     meter = PowerMeter(lamp)
     meter.read()
     with pytest.raises(MeterError, match=r"meter lamp|gone"):
@@ -97,7 +97,7 @@ def test_a_failure_is_a_meter_error_and_the_sensor_is_opened_again(failure: floa
 
 
 def test_the_thread_finds_a_sensor_that_comes_back_by_itself():
-    lamp = Lamp(rate_hz=100.0)
+    lamp = ScriptedSensor(rate_hz=100.0)
     with PowerMeter(lamp) as meter:
         lamp.always = OSError("bus")
         eventually(lambda: not meter._open, "the failure to be noticed")
@@ -107,7 +107,7 @@ def test_the_thread_finds_a_sensor_that_comes_back_by_itself():
 
 
 def test_a_failing_sensor_is_not_hammered():
-    lamp = Lamp(rate_hz=100.0)
+    lamp = ScriptedSensor(rate_hz=100.0)
     with PowerMeter(lamp) as meter:
         lamp.always = OSError("bus")
         eventually(lambda: not meter._open, "the failure to be noticed")
@@ -117,6 +117,6 @@ def test_a_failing_sensor_is_not_hammered():
 
 
 def test_an_exception_without_a_message_is_reported_by_type():
-    meter = PowerMeter(Lamp([ZeroDivisionError()]))
+    meter = PowerMeter(ScriptedSensor([ZeroDivisionError()]))
     with pytest.raises(MeterError, match="meter lamp: ZeroDivisionError"):
         meter.read()

@@ -25,7 +25,7 @@ def built(folder: Path, compiler: str, kernels: str, *more: str) -> Path:
     return folder / "check"
 
 
-def said(*command: str | Path) -> str:
+def output_of(*command: str | Path) -> str:
     result = subprocess.run(command, capture_output=True, text=True, timeout=150, check=False)
     assert result.returncode == 0, result.stdout + result.stderr
     return result.stdout
@@ -33,7 +33,7 @@ def said(*command: str | Path) -> str:
 
 def test_no_kernel_reads_or_writes_beyond_its_memory(tmp_path: Path) -> None:
     program = built(tmp_path, "gcc", "avx2" if _kernels.use() == "avx2" else "baseline", *SANITIZED)
-    assert said(program, "21", "1") == f"{_kernels.use()}: 21 cases as defined\n"
+    assert output_of(program, "21", "1") == f"{_kernels.use()}: 21 cases as defined\n"
 
 
 @pytest.mark.parametrize(
@@ -44,7 +44,7 @@ def test_the_devices_processors_match_the_definition(
 ) -> None:
     program = built(tmp_path, "aarch64-linux-gnu-gcc", kernels, "-static")
     for seed, processor in enumerate(processors):
-        answer = said(needs("qemu-aarch64"), "-cpu", f"cortex-{processor}", program, "7", str(seed))
+        answer = output_of(needs("qemu-aarch64"), "-cpu", f"cortex-{processor}", program, "7", str(seed))
         assert answer == f"{name}: 7 cases as defined\n"
 
 

@@ -44,7 +44,7 @@ SPREAD = frozenset(
     {Role.GAMMA, Role.BETA, Role.BIAS, Role.SHIFT_IN, Role.SHIFT_OUT, Role.SLOPE, Role.ACTIVATION_OFFSET}
 )
 
-BESIDE = 1e-4
+BOUNDARY_TOLERANCE = 1e-4
 """A tolerance, as a fraction of a level.
 
 The exporter folds normalisation into one float32 factor, so a value this close to a boundary may cross it. That can
@@ -85,7 +85,7 @@ def test_each_layer_computes_what_the_exported_one_does(table: str, name: str, d
         assert len(np.unique(expected)) > 1, layer.name
         apart = np.abs(codes - expected)
         assert apart.max() <= 1, layer.name
-        assert np.all(np.abs(levels[apart > 0] % 1 - 0.5) < BESIDE), layer.name
+        assert np.all(np.abs(levels[apart > 0] % 1 - 0.5) < BOUNDARY_TOLERANCE), layer.name
         return torch.from_numpy(expected) * step
 
     with torch.no_grad():

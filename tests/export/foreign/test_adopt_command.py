@@ -17,7 +17,7 @@ Run = Callable[..., tuple[int, str, str]]
 
 TRAINING = 1300
 NORMALIZE = f"{MEAN}/{DEVIATION}"
-MOST_LOST = 0.005
+MAX_ACCURACY_LOSS = 0.005
 """Half a point of the accuracy at full precision."""
 
 
@@ -74,8 +74,8 @@ def test_w8a8_loses_at_most_half_a_point(case: Case, adopted: Path, run: Run, tm
     floats, made = exported(), exported("--precision", "W8A8", "--calibrate", case.training)
     assert made["bit_equal"]
     assert case.accuracy > 0.9
-    assert floats["accuracy"] >= case.accuracy - MOST_LOST  # the border
-    assert made["accuracy"] >= floats["accuracy"] - MOST_LOST  # the integers
+    assert floats["accuracy"] >= case.accuracy - MAX_ACCURACY_LOSS  # the border
+    assert made["accuracy"] >= floats["accuracy"] - MAX_ACCURACY_LOSS  # the integers
     code, _, err = run("check", out, "--weights", adopted, "--calibrate", case.training)
     assert code == 0, err
     code, _, err = run("check", out, "--weights", adopted)

@@ -39,7 +39,7 @@ def build(request: pytest.FixtureRequest, tmp_path: Path) -> Build:
     return compile_with
 
 
-def said(command: list[str | Path], layers: int, seed: int) -> str:
+def output_of(command: list[str | Path], layers: int, seed: int) -> str:
     result = subprocess.run(
         [*command, str(layers), str(seed)], capture_output=True, text=True, timeout=150, check=False
     )
@@ -48,16 +48,16 @@ def said(command: list[str | Path], layers: int, seed: int) -> str:
 
 
 def test_every_path_matches_the_definition(build: Build) -> None:
-    assert f"{WHOLE} layers as defined" in said([build("gcc")], WHOLE, 1)
+    assert f"{WHOLE} layers as defined" in output_of([build("gcc")], WHOLE, 1)
 
 
 def test_no_path_reads_or_writes_beyond_its_memory(build: Build) -> None:
-    assert "20 layers as defined" in said([build("gcc", *SANITIZED)], 20, 2)
+    assert "20 layers as defined" in output_of([build("gcc", *SANITIZED)], 20, 2)
 
 
 def test_the_devices_processors_compute_the_same(build: Build) -> None:
     """The oldest processor, and the first with dot products; `scripts/boards` covers more."""
     program = build("aarch64-linux-gnu-gcc", "-static")
     for processor in ("cortex-a53", "cortex-a76"):
-        spoken = said([needs("qemu-aarch64"), "-cpu", processor, program], 8, 3)
-        assert re.match("neon(-dot)?: 8 layers as defined\n", spoken), processor
+        output = output_of([needs("qemu-aarch64"), "-cpu", processor, program], 8, 3)
+        assert re.match("neon(-dot)?: 8 layers as defined\n", output), processor

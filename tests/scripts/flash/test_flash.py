@@ -20,7 +20,7 @@ from edge.config import read_config
 from edge.first_boot.boot_file import BootFile
 from edge.first_boot.takeover import take_over
 
-KEY_OF_THE_STANDARD = "f42c6fc52df0ebef9ebb4b90b38a5f902e83fe1b135a70e23aed762e9710a12e"
+IEEE_TEST_KEY = "f42c6fc52df0ebef9ebb4b90b38a5f902e83fe1b135a70e23aed762e9710a12e"
 """IEEE 802.11-2020, annex J.4.2, the first vector: the password `password` in the network `IEEE`."""
 
 
@@ -44,7 +44,7 @@ def test_from_an_image_to_a_card_that_a_board_takes_its_identity_from(tmp_path: 
     assert ["nmcli", "radio", "wifi", "on"] in radio_on
     assert (install[:3], install[-1]) == (["apt-get", "install", "--yes"], "/boot/firmware/edge_arm64.deb")
     points = json.loads(files["network-config"])["network"]["wifis"]["wlan0"]["access-points"]
-    assert points == {"IEEE": {"password": KEY_OF_THE_STANDARD}}
+    assert points == {"IEEE": {"password": IEEE_TEST_KEY}}
     assert json.loads(files["meta-data"])["local-hostname"] == "pi-attic"
 
     (tmp_path / "boot").mkdir()
@@ -76,7 +76,7 @@ def test_wifi_settings_go_where_the_cards_system_looks_for_them(tmp_path: Path) 
     (tmp_path / "config.txt").touch()
     flash("identity", "--image", tmp_path, *AGGREGATOR, "--token", "x", *wifi)
     told = (tmp_path / "bitfleet-wifi.conf").read_text()
-    assert told == f"country=DE\nnetwork={{\n\tssid=49454545\n\tpsk={KEY_OF_THE_STANDARD}\n}}\n"
+    assert told == f"country=DE\nnetwork={{\n\tssid=49454545\n\tpsk={IEEE_TEST_KEY}\n}}\n"
     stock = card(tmp_path / "pi-os.img", PI_OS)
     flash("identity", "--image", stock, *AGGREGATOR, "--token", "x", *wifi)
     files = listing(stock)
