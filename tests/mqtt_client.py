@@ -25,7 +25,7 @@ def eventually(condition: Callable[[], Any], what: str, within_s: float = WAIT_S
     began_at = time.monotonic()
     while not (value := condition()):
         waited_s = time.monotonic() - began_at
-        assert waited_s < within_s, f"waited {within_s:g} s in vain for {what}"
+        assert waited_s < within_s, f"timed out after {within_s:g} s waiting for {what}"
         time.sleep(min(max(0.01, waited_s / 10), pause_s))
     return value
 

@@ -453,7 +453,7 @@ def test_a_bitmap_names_its_chunks(vector: Vector) -> None:
     assert to_bitmap(vector["named"], vector["chunks"]) == data
 
 
-# --- what must be refused ---
+# --- what must be rejected ---
 
 
 @every(vectors("5-refused/coders.json"))

@@ -482,7 +482,7 @@ def test_uploads_are_held_while_the_aggregator_is_offline(
         )
         aggregator.offer()
         device.until(Lifecycle.UPLOADING)
-        with pytest.raises(AssertionError, match="in vain"):
+        with pytest.raises(AssertionError, match="timed out"):
             eventually(
                 lambda: (aggregator.listen(), any(isinstance(m, Manifest) for _, m in aggregator.heard))[1], "none", 1.5
             )

@@ -1,7 +1,7 @@
-/* Answers lines about bytes, so that a test can try the client's core from outside:
+/* Reads commands from standard input, so that a test can call the client's core:
  *
- *     open TOPIC SENDER KEY BYTES          the type, and the body as this client packs it; or the refusal
- *     stamp TYPE BOOT SEQUENCE             whether it is newer than those before; a TYPE of 0 forgets them
+ *     open TOPIC SENDER KEY BYTES          the type, and the body as this client packs it; or the error code
+ *     stamp TYPE BOOT SEQUENCE             whether it is newer than earlier ones; TYPE 0 resets them
  *     join NAME SECRET REQUEST SEED        the signature
  *     need CHUNKS BYTES                    the numbers in a bitmap, or nothing
  *     read ARCHITECTURE BYTES              the classifier in a payload, in rows
@@ -16,7 +16,7 @@
 
 #include "core/update.h"
 
-/* Bytes in memory of just their size, so that a sanitizer sees what is read behind them. */
+/* Allocate exactly the right size, so that a sanitizer catches any read past the end. */
 static struct span bytes_of(const char *text) {
     size_t size = strcmp(text, "-") ? strlen(text) / 2 : 0;
     uint8_t *memory = malloc(size ? size : 1);

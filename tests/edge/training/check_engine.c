@@ -1,4 +1,4 @@
-/* Holds the engine's kernels to their definitions on random shapes:  check CASES SEED
+/* Checks the engine's kernels against their definitions on random shapes:  check CASES SEED
  *
  * Every array has exactly its size, so that a sanitizer sees each access beyond it. KERNELS names the table to check.
  */

@@ -1,6 +1,6 @@
-/* Holds every path that this processor runs to the definition in binary.h, on random layers, hostile ones and edges.
+/* Checks every path that this processor supports against binary.h, on random, hostile and edge-case layers.
  *
- * Prints a line for each path and ends with 1 at the first difference. Arguments: how many layers, seed.
+ * Prints a line for each path and exits with 1 at the first difference. Arguments: number of layers, seed.
  */
 
 #include <math.h>
@@ -18,7 +18,7 @@ static float real(float low, float high)
 
 static void *made(size_t bytes)
 {
-    uint8_t *memory = malloc(bytes); /* exactly as large as it says, so that a sanitizer sees every step beyond */
+    uint8_t *memory = malloc(bytes); /* the exact size, so that a sanitizer catches any overrun */
     for (size_t i = 0; i < bytes; i++)
         memory[i] = (uint8_t)next();
     return memory;
@@ -45,7 +45,7 @@ static float clip(float level, float low, float high)
     return fminf(fmaxf(level, low), high);
 }
 
-/* One output, word for word as binary.h says it. */
+/* One output, exactly as binary.h defines it. */
 static uint8_t expected(const Definition *d, const uint8_t *x, size_t height, size_t width, size_t row, size_t column,
                         size_t output, uint8_t shortcut)
 {

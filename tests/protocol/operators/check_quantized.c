@@ -1,6 +1,6 @@
-/* Holds every path that this processor runs to the definition in convolution.h, on random layers, hostile ones and edges.
+/* Checks every path that this processor supports against convolution.h, on random, hostile and edge-case layers.
  *
- * Prints a line for each path and ends with 1 at the first difference. Arguments: how many layers, seed.
+ * Prints a line for each path and exits with 1 at the first difference. Arguments: number of layers, seed.
  */
 
 #include <math.h>
@@ -11,7 +11,7 @@
 #include "convolution.h"
 #include "checks.h"
 
-/* One output, word for word as convolution.h says it. */
+/* One output, exactly as convolution.h defines it. */
 static uint8_t expected(const Definition *d, const uint8_t *x, size_t height, size_t width, size_t row, size_t column,
                         size_t output, uint8_t shortcut)
 {
@@ -47,7 +47,7 @@ static int compare(const Definition *d, const Path *path, size_t pictures, size_
     }
     size_t rows = layer_height(layer, height), columns = layer_width(layer, width);
     size_t inputs = pictures * height * width * d->channels, outputs = pictures * rows * columns * d->outputs;
-    uint8_t *x = malloc(inputs), *y = malloc(outputs); /* exactly as large, so that a sanitizer sees a step beyond */
+    uint8_t *x = malloc(inputs), *y = malloc(outputs); /* exact sizes, so that a sanitizer catches any overrun */
     uint8_t *shortcut = malloc(outputs);
     for (size_t i = 0; i < inputs; i++)
         x[i] = (uint8_t)between(0, d->recode != NULL ? 255 : (size_t)d->x_high);
@@ -70,7 +70,7 @@ static int compare(const Definition *d, const Path *path, size_t pictures, size_
     return differs;
 }
 
-/* Weights of one, two, nested four and eight bits, and any of them a unit times as large. */
+/* Weights of one, two, nested four and eight bits, each optionally multiplied by a unit. */
 static int8_t random_weight(int kind, int unit)
 {
     switch (kind) {

@@ -1,4 +1,4 @@
-/* What the checks of both libraries share: random numbers that a seed repeats, and a single thread. */
+/* What the checks of both libraries share: seeded random numbers, and a single thread. */
 
 #ifndef BITFLEET_CHECKS_H
 #define BITFLEET_CHECKS_H

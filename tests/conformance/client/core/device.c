@@ -52,7 +52,7 @@ void device_start(struct device *device) {
         board_log("the saved update is damaged, and left out");
         board_save(UPDATE, (struct span){0});
     }
-    device->update.announced = true; /* perhaps: and then its chunks may not follow unasked */
+    device->update.announced = true; /* to be safe: its chunks then wait for a request */
 }
 
 /* --- presence --- */
@@ -143,7 +143,7 @@ static void on_offer(struct device *device, const struct envelope *envelope) {
         device->manifest_due_s = 0; /* the aggregator has not heard of this update */
         return;
     }
-    /* The fields lie in memory of the MQTT client: keep them in a copy. */
+    /* The fields point into the MQTT client's memory, so copy them. */
     size_t room = MAX_MAP_BYTES;
     struct writer writer = {malloc(room), room, 0, false};
     if (!writer.at) return;
@@ -175,7 +175,7 @@ static enum refusal fetch_base(struct device *device, struct classifier *classif
     return payload_read((struct span){payload, size}, device->offer[OFFER_ARCHITECTURE].bytes, classifier);
 }
 
-/* Rows of features, if they are for this classifier, with labels that it has. */
+/* Load the features, and check that they and their labels fit this classifier. */
 static bool fit(struct span rows, const struct classifier *classifier, struct features *features) {
     size_t row = classifier->inputs + 1;
     *features = (struct features){(const float *)(const void *)rows.at, rows.size / sizeof(float) / row, row - 1};
@@ -186,7 +186,7 @@ static bool fit(struct span rows, const struct classifier *classifier, struct fe
     return features->count && features->count < 1 << 24 && rows.size == features->count * row * sizeof(float);
 }
 
-/* Save the update, which no loss of power can take away from here on, and announce it. */
+/* Save the update, so that it survives a power cut, and announce it. */
 static bool keep_update(struct device *device, const struct value manifest[KEYS], struct span payload) {
     size_t room = payload.size + 512;
     struct writer writer = {malloc(room), room, 0, false};
@@ -200,7 +200,7 @@ static bool keep_update(struct device *device, const struct value manifest[KEYS]
     return update_take(&device->update, record);
 }
 
-/* Train as the offer says, from `classifier` on; why not, or NULL. */
+/* Train `classifier` as the offer says. Returns an error message, or NULL. */
 static const char *train(struct device *device, struct classifier *classifier, const struct features *features) {
     const struct value *offer = device->offer;
     size_t size = classifier->outputs * (classifier->inputs + 1), room = 4 * size + 512;
@@ -314,7 +314,7 @@ void device_message(struct device *device, const char *topic, struct span data) 
                 device->shows_model = false;
             }
             break;
-        default: break; /* nothing that this client does */
+        default: break; /* not supported by this client */
     }
 }
 

@@ -6,15 +6,15 @@
 const char *const REFUSALS[] = {"",       "incomplete", "malformed",      "unsupported",
                                 "forged", "replayed",   "foreign-device", "not-finite"};
 
-/* What is signed lies in one piece: domain, length of the topic, topic, and from `FRONT` on the map. */
+/* The signed data is contiguous: domain, topic length, topic, and then the map, which starts at `FRONT`. */
 static const char DOMAIN[] = "bitfleet/1";
 enum { DOMAIN_BYTES = sizeof DOMAIN - 1, FRONT = DOMAIN_BYTES + 2 + TOPIC_BYTES };
 static uint8_t signed_bytes[FRONT + MAX_MAP_BYTES];
 
-/* Put what is signed in front of the map; where it begins. */
+/* Write the signed prefix in front of the map, and return its start. */
 static size_t put_front(const char *topic) {
     size_t size = strlen(topic);
-    if (size > TOPIC_BYTES) size = TOPIC_BYTES; /* none of ours: its signature will not fit */
+    if (size > TOPIC_BYTES) size = TOPIC_BYTES; /* not one of our topics; the signature check will fail */
     size_t start = FRONT - size - 2 - DOMAIN_BYTES;
     memcpy(signed_bytes + start, DOMAIN, DOMAIN_BYTES);
     signed_bytes[FRONT - size - 2] = (uint8_t)size;
@@ -49,13 +49,13 @@ enum refusal envelope_admit(struct stamp seen[TYPES], const struct envelope *env
         case STATE:
         case BIRTH: return TAKEN;
         case SERVER_STATE:
-        case ROUND_STATE: /* a will of the aggregator may come after its next start */
+        case ROUND_STATE: /* the aggregator's will may arrive after its next start */
             if (stamp.boot < newest->boot) return REPLAYED;
             newest->boot = stamp.boot;
             return TAKEN;
         default: break;
     }
-    /* A first stamp may be (0, 0): what was seen is kept one higher. */
+    /* A first stamp may be (0, 0): the stored value is therefore one higher. */
     if (stamp.boot < newest->boot || (stamp.boot == newest->boot && stamp.sequence < newest->sequence)) return REPLAYED;
     *newest = (struct stamp){stamp.boot, stamp.sequence + 1};
     return TAKEN;

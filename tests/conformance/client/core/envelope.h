@@ -1,4 +1,4 @@
-/* Messages as they travel: signed for their topic, each with a stamp that rises (BF-010 to BF-017). */
+/* Messages on the wire: each is signed for its topic, and has an increasing stamp (BF-010 to BF-017). */
 #pragma once
 #include "messages.h"
 
@@ -11,7 +11,7 @@ struct stamp {
     int64_t boot, sequence;
 };
 
-/* An opened message. Its values lie in the bytes that were received. */
+/* An opened message. Its values point into the received bytes. */
 struct envelope {
     enum type type;
     struct stamp stamp;
@@ -22,14 +22,13 @@ struct envelope {
 enum refusal envelope_open(struct span data, const char *topic, const char *sender, const uint8_t key[KEY_BYTES],
                            struct envelope *envelope);
 
-/* Refuse what is not newer than what its sender said before; `seen` has the newest stamp of each type. */
+/* Reject a message that is not newer than the sender's earlier ones; `seen` has the newest stamp of each type. */
 enum refusal envelope_admit(struct stamp seen[TYPES], const struct envelope *envelope);
 
-/* Sign a message. The bytes stay until the next one is opened or sealed; empty if a value is out of its bounds. */
+/* Sign a message. The bytes are valid until the next open or seal, and empty if a value is out of bounds. */
 struct span envelope_seal(enum type type, const struct value values[KEYS], const char *topic, const char *sender,
                           struct stamp stamp, int64_t time_ms, const uint8_t secret_key[SECRET_KEY_BYTES]);
 
-/* The signature of a request to join (BF-104): with a token's secret, or an empty one; and with a certificate request,
- * or none. */
+/* Sign a join request (BF-104). The token's secret and the certificate request may each be empty. */
 void join_signature(const char *name, const char *secret, struct span request,
                     const uint8_t secret_key[SECRET_KEY_BYTES], uint8_t signature[SIGNATURE_BYTES]);

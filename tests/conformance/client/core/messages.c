@@ -3,7 +3,7 @@
 #include <math.h>
 #include <string.h>
 
-/* What stands between the braces of a field. */
+/* Initializers for the fields. */
 #define A_FLAG .kind = FLAG
 #define TEXT_TO(top_) .kind = TEXT, .most = (top_)
 #define BYTES_TO(top_) .kind = BYTES, .most = (top_)
@@ -43,7 +43,7 @@ static const struct field FAULT = {.kind = MAP, .of = FAULT_FIELDS};
 static const struct field ANSWERS_FIELDS[] = {{0}, {INTEGER_IN(0, 9999)}, {INTEGER_IN(0, 9999)}, {COUNT}, {0}};
 static const struct field ANSWERS = {.kind = MAP, .of = ANSWERS_FIELDS};
 
-/* The place of a field is its key. */
+/* A field's index is its key. */
 static const struct field STATE_FIELDS[] = {{0}, {ONE_OF(STATUSES)}, {COUNT}, {0}};
 static const struct field BIRTH_FIELDS[] = {
     [BIRTH_SESSION] = {COUNT},
@@ -210,7 +210,7 @@ static int64_t place(const char *const *words, struct span word) {
     return -1;
 }
 
-/* Whether a value is within its bounds, but for the items of a list. */
+/* Whether a value is within its bounds. The items of a list are not checked. */
 static bool fits(const struct field *field, const struct value *value) {
     switch (field->kind) {
         case FLAG: return true;

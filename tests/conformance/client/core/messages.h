@@ -1,11 +1,11 @@
-/* What can be said on the wire: tests/conformance/v1/tables/messages-13.json as data (BF-015). */
+/* The message definitions: tests/conformance/v1/tables/messages-13.json as data (BF-015). */
 #pragma once
 #include "msgpack.h"
 
 enum { KEYS = 36 }; /* one more than the largest key */
 
-/* A field's value. Of a list: its items as they were packed, and in `integer` their number. Of a text that is one of
- * some words: the word, and in `integer` its place among them. */
+/* A field's value. A list holds its packed items, with their number in `integer`. An enumeration holds its word, with
+ * that word's index in `integer`. */
 struct value {
     int64_t integer;
     double number;
@@ -13,12 +13,12 @@ struct value {
 };
 
 struct field {
-    enum kind kind;           /* NIL behind the last field */
-    bool optional;            /* missing, it is 0, empty, or `preset` */
-    int64_t least, most;      /* of an integer; of others, characters, bytes or items at most */
-    double top;               /* of a number, which begins at 0 */
-    const char *const *words; /* what a text may be */
-    const struct field *of;   /* what a list holds; the fields of a map, without which it stays packed */
+    enum kind kind;           /* NIL after the last field */
+    bool optional;            /* if missing, it is 0, empty, or `preset` */
+    int64_t least, most;      /* an integer's range; otherwise `most` limits the length */
+    double top;               /* a number's maximum; its minimum is 0 */
+    const char *const *words; /* the words of an enumeration */
+    const struct field *of;   /* a list's item, or a map's fields; if NULL, a map stays packed */
     const char *preset;
 };
 
@@ -153,8 +153,8 @@ extern const struct field *const MESSAGES[TYPES];
 extern const struct field HEAD[];           /* of an envelope */
 extern const struct field PAYLOAD_HEADER[]; /* BF-040 */
 
-/* Take a map from the front of `rest`; false if it is none, or a field is missing or out of its bounds. */
+/* Read a map from the front of `rest`. Returns false if there is none, or a field is missing or out of bounds. */
 bool message_read(struct span *rest, const struct field *fields, struct value values[KEYS]);
 
-/* Write a map with all fields; false if one is out of its bounds, or there is no room. */
+/* Write a map with all fields; false if one is out of bounds, or the buffer is full. */
 bool message_write(struct writer *writer, const struct field *fields, const struct value values[KEYS]);

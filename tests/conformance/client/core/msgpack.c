@@ -142,7 +142,7 @@ static void put_big_endian(struct writer *writer, uint8_t first, uint64_t value,
     put(writer, bytes, (size_t)size + 1);
 }
 
-/* A length: in the first byte if it is below `short_below`, else in `size` or more bytes behind it. */
+/* Write a length: in the first byte if it is below `short_below`, otherwise in `size` or more bytes after it. */
 static void put_length(struct writer *writer, uint64_t length, uint8_t fix, uint64_t short_below, uint8_t first,
                        int size) {
     if (length < short_below) {

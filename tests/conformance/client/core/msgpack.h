@@ -11,7 +11,7 @@ struct span {
 
 enum kind { NIL, FLAG, INTEGER, LARGE, NUMBER, TEXT, BYTES, LIST, MAP };
 
-/* One value; of a list or map its head, whose items follow. LARGE is an integer above 2^63 - 1. */
+/* One value, or the header of a list or map, whose items follow. LARGE is an integer above 2^63 - 1. */
 struct item {
     enum kind kind;
     int64_t integer;
@@ -20,13 +20,13 @@ struct item {
     uint32_t count;
 };
 
-/* Take the next value from the front of `rest`; false if it is none, or not all there. */
+/* Read the next value from the front of `rest`. Returns false if it is invalid or incomplete. */
 bool msgpack_read(struct span *rest, struct item *item);
 
-/* Take a whole value, with all that it holds. */
+/* Read a whole value, including any nested ones. */
 bool msgpack_skip(struct span *rest);
 
-/* Characters in UTF-8; -1 if it is none. */
+/* Count the characters in UTF-8 text. Returns -1 if it is invalid. */
 int64_t characters(struct span text);
 
 struct writer {
@@ -36,7 +36,7 @@ struct writer {
 };
 
 void write_flag(struct writer *writer, bool value);
-void write_integer(struct writer *writer, int64_t value); /* from 0 */
+void write_integer(struct writer *writer, int64_t value); /* not negative */
 void write_number(struct writer *writer, double value);
 void write_text(struct writer *writer, struct span text);
 void write_bytes(struct writer *writer, struct span bytes);

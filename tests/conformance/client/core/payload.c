@@ -58,7 +58,7 @@ enum refusal payload_read(struct span payload, struct span architecture, struct 
         float value;
         memcpy(&value, &bits, 4);
         if (!isfinite(value)) return NOT_FINITE;
-        /* First come all weights, then all biases. */
+        /* All weights come first, then all biases. */
         size_t weights = outputs * (rows - 1);
         classifier->rows[i < weights ? i / (rows - 1) * rows + i % (rows - 1) : (i - weights) * rows + rows - 1] =
             value;

@@ -1,9 +1,9 @@
-/* An update that no receipt has confirmed yet, in memory and as a record that survives (BF-023 to BF-026, BF-101). */
+/* An update without a receipt yet, in memory and as a saved record (BF-023 to BF-026, BF-101). */
 #pragma once
 #include "board.h"
 
 #ifndef CHUNK_BYTES
-#define CHUNK_BYTES 4096 /* what is in memory a second time while it is sent */
+#define CHUNK_BYTES 4096 /* a chunk is copied in memory while it is sent */
 #endif
 
 struct update {
@@ -18,13 +18,13 @@ struct update {
 /* Pack the record: manifest, shard, payload. */
 bool update_write(struct writer *writer, const struct value manifest[KEYS], struct span shard, struct span payload);
 
-/* Take a record that was allocated; false, and it is freed, if it is damaged. */
+/* Take ownership of an allocated record. If it is damaged, free it and return false. */
 bool update_take(struct update *update, struct span record);
 void update_drop(struct update *update);
 
 size_t update_chunks(const struct update *update);
 
-/* Note the chunks that a bitmap names; false if it is not one of this update (BF-032). */
+/* Note the chunks that a bitmap names; false if it does not belong to this update (BF-032). */
 bool update_need(struct update *update, struct span bitmap);
 void update_need_all(struct update *update);
 

@@ -1,4 +1,4 @@
-/* The connection to the broker, with libmosquitto: MQTT 3.1.1, a session that is kept, QoS 1 (BF-004, BF-020). */
+/* The connection to the broker, with libmosquitto: MQTT 3.1.1, a persistent session, QoS 1 (BF-004, BF-020). */
 #define _POSIX_C_SOURCE 200809L
 #include <curl/curl.h>
 #include <mosquitto.h>
@@ -43,7 +43,7 @@ static void on_message(struct mosquitto *client, void *device, const struct mosq
     device_message(device, message->topic, (struct span){message->payload, (size_t)message->payloadlen});
 }
 
-/* Set the client up for `mqtt://[user:password@]host[:port]`, or `mqtts://`; the host, which is allocated. */
+/* Configure the client for `mqtt://[user:password@]host[:port]` or `mqtts://`. Returns the host, newly allocated. */
 static char *set_up(const struct membership *membership, int *port) {
     char *host = NULL, *scheme = NULL, *number = NULL, *user = NULL, *password = NULL;
     CURLU *url = curl_url();
@@ -62,7 +62,7 @@ static char *set_up(const struct membership *membership, int *port) {
                               has_own ? CERTIFICATE_FILE : NULL, has_own ? TLS_KEY_FILE : NULL, NULL);
             mosquitto_tls_insecure_set(mqtt, !system); /* compares no host names (BF-096) */
         }
-        if (host[0] == '[') { /* an address of IPv6 */
+        if (host[0] == '[') { /* an IPv6 address */
             memmove(host, host + 1, strlen(host));
             host[strcspn(host, "]")] = 0;
         }
@@ -73,8 +73,8 @@ static char *set_up(const struct membership *membership, int *port) {
     return found;
 }
 
-/* Connect anew: each session has its own will. Where there are certificates, ask for the next one if it is time, or if
- * the broker may have refused the last (BF-098). */
+/* Reconnect, with a new will for each session. With TLS, request a new certificate if one is due, or if the broker may
+ * have rejected the last (BF-098). */
 static bool connect_again(struct device *device, const struct membership *membership, bool failed) {
     char topic[TOPIC_BYTES];
     int port = 0, problem = MOSQ_ERR_INVAL;

@@ -1,4 +1,4 @@
-/* Records as files, written whole or not at all; features as files in memory. */
+/* Records are files that are written atomically. Features are memory-mapped files. */
 #define _POSIX_C_SOURCE 200809L
 #include <fcntl.h>
 #include <sodium.h>
@@ -23,7 +23,7 @@ double board_uptime_s(void) { return seconds(CLOCK_MONOTONIC); }
 
 int64_t board_time_ms(void) { return (int64_t)(1000 * seconds(CLOCK_REALTIME)); }
 
-/* What others sent may be in the line: nothing that a terminal obeys gets through. */
+/* The line may contain untrusted text, so filter out terminal control characters. */
 void board_log(const char *format, ...) {
     char line[1024];
     va_list values;

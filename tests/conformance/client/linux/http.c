@@ -47,7 +47,7 @@ long http(const char *path, const char *body, bool checked, struct span *answer)
         curl_easy_setopt(curl, CURLOPT_CAINFO, AUTHORITY_FILE);
         curl_easy_setopt(curl, CURLOPT_CAPATH, NULL);
     }
-    /* The fleet's authority certifies the aggregator alone, under any name (BF-096). */
+    /* The fleet's authority certifies only the aggregator, under any name (BF-096). */
     if (!checked || file_exists(AUTHORITY_FILE)) curl_easy_setopt(curl, CURLOPT_SSL_VERIFYHOST, 0L);
     if (curl_easy_perform(curl) == CURLE_OK) curl_easy_getinfo(curl, CURLINFO_RESPONSE_CODE, &status);
     else board_log("%s: %s", url, problem);

@@ -1,4 +1,4 @@
-/* Joining a fleet (BF-096, BF-097, BF-104), and what is kept of the answer. */
+/* Joining a fleet (BF-096, BF-097, BF-104), and storing the response. */
 #define _POSIX_C_SOURCE 200809L
 #include <cjson/cJSON.h>
 #include <sodium.h>
@@ -27,7 +27,7 @@ void device_keys(uint8_t public_key[KEY_BYTES], uint8_t secret_key[SECRET_KEY_BY
     crypto_sign_seed_keypair(public_key, secret_key, seed);
 }
 
-/* Trust the authority with this fingerprint from now on: the SHA-256 of its certificate. */
+/* Trust the authority whose certificate has this SHA-256 fingerprint from now on. */
 static bool pin(const char *fingerprint) {
     static const char BEGIN[] = "-----BEGIN CERTIFICATE-----";
     struct span pem;
@@ -53,7 +53,7 @@ static const char *text_in(const cJSON *object, const char *name) {
     return text ? text : "";
 }
 
-/* Keep an answer: the certificate first, since a membership says that all is there. */
+/* Store the response. The certificate goes first, since the membership file marks the join as complete. */
 static bool keep(cJSON *answer, const char *name) {
     const char *authority = text_in(answer, "ca"), *certificate = text_in(answer, "certificate");
     if (*certificate && !file_exists(AUTHORITY_FILE) && !board_save(AUTHORITY_FILE, span_of(authority))) return false;

@@ -1,4 +1,4 @@
-/* The parts of the Linux program. Files lie in the working directory, which is the device's state folder. */
+/* The parts of the Linux program. Files are in the working directory, which is the device's state folder. */
 #pragma once
 #include <signal.h>
 
@@ -19,16 +19,16 @@ struct membership {
 /* files.c */
 bool file_exists(const char *name);
 
-/* http.c: an answer is allocated, and ends with a zero byte. `body` is JSON, or NULL to get. The status, 0 without an
- * answer. Without `checked`, any server is believed. */
+/* http.c: the response is newly allocated and zero-terminated. `body` is JSON, or NULL for GET. Returns the status, or
+ * 0 if there is no response. Without `checked`, any server is trusted. */
 extern char aggregator_url[256];
 long http(const char *path, const char *body, bool checked, struct span *answer);
 
-/* certificate.c: a PKCS#10 request for the device's TLS key, which is made on first use; its size, 0 if that fails. */
+/* certificate.c: a PKCS#10 request for the device's TLS key, which is created on first use. Returns its size, or 0. */
 size_t certificate_request(const char *name, uint8_t *request, size_t room);
 bool certificate_is_due(void); /* missing, or half of its life is over */
 
-/* join.c: with a token to join, without one to get the next certificate; false, and it was logged, if that fails. */
+/* join.c: join with a token, or renew the certificate without one. On failure, log the reason and return false. */
 void device_keys(uint8_t public_key[KEY_BYTES], uint8_t secret_key[SECRET_KEY_BYTES]);
 bool join(const char *aggregator, const char *name, const char *token);
 bool load_membership(struct membership *membership);
