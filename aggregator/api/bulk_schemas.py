@@ -23,7 +23,7 @@ class _Change(BaseModel):
 
 
 class SetBudget(_Change):
-    """The energy budget for inference or for training; null restores the device's own, 1e12 is no limit."""
+    """The energy budget for inference or for training; null restores the device's own, 1e12 means no limit."""
 
     action: Literal["set_budget", "set_training_budget"]
     joules_per_day: float | None = Field(json_schema_extra={"minimum": 0})

@@ -125,7 +125,7 @@ def version_order(version: str) -> tuple[int, ...]:
 
 
 def advance(fleet: FleetContext) -> None:
-    """Offer the agent to the next devices, go on to the next stage, or stop."""
+    """Offer the agent to the next devices, move to the next stage, or stop."""
     now = fleet.clock()
     with fleet.store.transaction() as session:
         going = [bundle for bundle in newest(session).values() if not bundle.stopped]

@@ -151,7 +151,7 @@ def run(
     meter: Meter = None,
     training_budget: Annotated[
         float | None,
-        typer.Option("--training-budget", help="Joules per day for training, sending and receiving; 0 is no limit."),
+        typer.Option("--training-budget", help="Joules per day for training, sending and receiving; 0 means no limit."),
     ] = None,
     personal: Annotated[
         bool | None,

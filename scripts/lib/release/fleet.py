@@ -86,7 +86,7 @@ def until(what: str, found: Callable[[], T | None], *running: Running) -> T:
     give_up_at = time.monotonic() + PATIENCE_S
     while not (result := found()):
         if time.monotonic() > give_up_at or any(each.process.poll() is not None for each in running):
-            raise PackageError("\n".join([f"waited in vain for {what}", *(each.log[-3000:] for each in running)]))
+            raise PackageError("\n".join([f"timed out waiting for {what}", *(each.log[-3000:] for each in running)]))
         time.sleep(0.2)
     return result
 
