@@ -3,6 +3,7 @@
 import fcntl
 import gc
 import os
+import socket
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -11,6 +12,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import cached_results
+import paho.mqtt.client
 import preloaded
 import pytest
 import quick
@@ -38,6 +40,23 @@ LAST_LONG_START = 0.6
 """The last slow module starts when this fraction of the other modules has started."""
 SHORT = Path(__file__).parent / "protocol"
 """Its modules are short and never wait, so they come last: all workers then finish together."""
+
+
+class _WakeUpSocket(socket.socket):
+    """paho closes its wake-up sockets in a finalizer. The garbage collector may reach them first, and would warn."""
+
+    def __del__(self) -> None:
+        self.close()
+
+
+def _wake_up_sockets() -> list[socket.socket]:
+    pair = [_WakeUpSocket(fileno=each.detach()) for each in socket.socketpair()]
+    for each in pair:
+        each.setblocking(False)
+    return pair
+
+
+paho.mqtt.client._socketpair_compat = _wake_up_sockets
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

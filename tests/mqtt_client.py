@@ -74,7 +74,6 @@ class MqttClient:
     ) -> None:
         self.client.disconnect()
         self.client.loop_stop()
-        self.client._reset_sockets()  # the garbage collector may reach them before paho does, and would warn
 
     def subscribe(self, *names: str) -> None:
         self._subscribed.clear()
