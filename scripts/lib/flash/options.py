@@ -13,7 +13,7 @@ from edge.camera.page.keys import digest_of, new_key
 from edge.camera_config import CameraConfig
 from edge.commands.camera import print_link
 from edge.commands.options import JOIN_TOKEN, join_token
-from edge.config import read_config, read_toml
+from edge.config import parse_config, read_toml
 from edge.first_boot.boot_file import BootFile
 from flash import FlashError
 from flash.fleet import Fleet
@@ -67,7 +67,7 @@ class Identity:
             if not self.device:
                 raise FlashError("--camera needs --device, because the link to the page contains the board's name")
             table = more.get("camera", {})
-            read_config(overrides=more)
+            parse_config(more)
             more["camera"] = {"page_host": ALL_ADDRESSES} | table | {"page_key_sha256": digest_of(self._page_key)}
         fleet = Fleet.of(self.aggregator, os.environ)
         if not self.allow_loopback:
