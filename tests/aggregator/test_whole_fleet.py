@@ -1,13 +1,13 @@
 """One address for a whole fleet: a root aggregator answers for its leaves, all of them real services."""
 
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
 import httpx
+import mqtt_client
 import postgres
 import pytest
 from api_contexts import is_problem
@@ -36,11 +36,7 @@ KEY, NOW = SigningKey(bytes(range(32))), 1e9
 GRACE = Actor("grace", Role.OPERATOR)
 
 
-def eventually(condition: Callable[[], Any], what: str) -> None:
-    give_up_at = time.monotonic() + WITHIN_S
-    while not condition():
-        assert time.monotonic() < give_up_at, what
-        time.sleep(0.1)
+eventually = partial(mqtt_client.eventually, within_s=WITHIN_S)
 
 
 @dataclass
