@@ -30,7 +30,7 @@ settings.register_profile(
         HealthCheck.differing_executors,  # contract classes run one method for many codecs, on purpose
     ],
     derandomize=CI,  # CI results must be reproducible
-    max_examples=15,
+    max_examples=15 if CI else 30,  # CI always draws the same ones, so more would find little
 )
 settings.load_profile("bitfleet")
 

@@ -189,10 +189,10 @@ def test_the_cpu_build_of_pytorchs_index_is_used(place: Place) -> None:
     assert "CUDA" not in place.installs("2.13.0+cpu")
 
 
-def test_the_default_build_is_used_if_pytorchs_index_is_blocked(place: Place, blocking_proxy: str) -> None:
-    place.environment["BITFLEET_TORCH_INDEX"] = blocking_proxy
-    place.environment["PIP_EXTRA_INDEX_URL"] = blocking_proxy
-    said = place.installs("2.13.0")
+def test_a_new_clone_uses_the_default_build_if_pytorchs_index_is_blocked(new: Place, blocking_proxy: str) -> None:
+    new.environment["BITFLEET_TORCH_INDEX"] = blocking_proxy
+    new.environment["PIP_EXTRA_INDEX_URL"] = blocking_proxy
+    said = new.installs("2.13.0")
     assert sys.platform != "linux" or "with CUDA (3 GB to download" in said
 
 

@@ -28,7 +28,7 @@ MAX_EXPOSURE = 2.5
 
 @pytest.fixture(scope="module")
 def own(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A slot without libraries. Its kernels are never run, and optimizing them would take four times as long."""
+    """A slot without libraries. Its kernels are never run, and optimizing them is slow."""
     needs(ARM.compiler)
     folder = tmp_path_factory.mktemp("slot")
     with pytest.MonkeyPatch.context() as patch:
