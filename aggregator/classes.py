@@ -17,7 +17,7 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary, WeakSet
 
 from pydantic import TypeAdapter
-from sqlalchemy import Select, exists, func, select
+from sqlalchemy import Executable, Select, exists, func, select
 from sqlalchemy.orm import Session
 
 from aggregator import devices
@@ -26,6 +26,7 @@ from aggregator.context import JobContext
 from aggregator.errors import AggregatorError, CommandRefused, Fault
 from aggregator.growing_classes import Doubt, GrowingList, begun
 from aggregator.storage import outbox
+from aggregator.storage.store import per_job
 from aggregator.storage.tables import Device, KeyValue, Round
 from protocol.class_names import (
     class_list_error,
@@ -364,6 +365,15 @@ def _all_proposals(session: Session, context: JobContext) -> tuple[Proposal, ...
 
 def proposals(session: Session) -> tuple[Proposal, ...]:
     """List the class names of the job's devices. The database groups them, since thousands are mostly equal."""
+    found = [
+        Proposal(device, source, tuple(json.loads(names)), count)
+        for device, source, names, count in session.execute(_grouped_names(session))
+    ]
+    return tuple(sorted(found))
+
+
+@per_job
+def _grouped_names(session: Session) -> Executable:
     birth = Device.birth
     said = select(
         Device.id,
@@ -371,11 +381,4 @@ def proposals(session: Session) -> tuple[Proposal, ...]:
         func.coalesce(birth["classes"].as_string(), "[]").label("names"),
     )
     each = said.where(devices.belongs(session)).subquery()
-    groups = select(func.min(each.c.id), each.c.source, each.c.names, func.count()).group_by(
-        each.c.source, each.c.names
-    )
-    found = [
-        Proposal(device, source, tuple(json.loads(names)), count)
-        for device, source, names, count in session.execute(groups)
-    ]
-    return tuple(sorted(found))
+    return select(func.min(each.c.id), each.c.source, each.c.names, func.count()).group_by(each.c.source, each.c.names)

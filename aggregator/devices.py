@@ -12,6 +12,7 @@ from sqlalchemy.orm import Session
 from aggregator.allocation.limits import Limits
 from aggregator.settings.job import Job
 from aggregator.settings.mains import MAINS_J_PER_DAY
+from aggregator.storage.store import per_job
 from aggregator.storage.tables import Device
 from protocol import networks
 from protocol.messages import TELEMETRY_S, Birth, Cost, EnergySource, State, Status, Telemetry
@@ -104,6 +105,7 @@ def members(session: Session) -> list[Device]:
     return [device for device in rows if device.birth]
 
 
+@per_job
 def belongs(session: Session) -> ColumnElement[bool]:
     """SQL condition: the device is not revoked, and is in the session's job if the session has one."""
     job = session.info.get("job")

@@ -2,6 +2,7 @@
 
 from hashlib import sha256
 from pathlib import Path
+from typing import Final
 
 from sqlalchemy import delete, select
 from sqlalchemy.orm import Session
@@ -13,6 +14,7 @@ from aggregator.models import backbone
 from aggregator.settings import defaults
 from aggregator.settings.initial_model import is_pretrained, origin_of, starting_model
 from aggregator.settings.job import Job
+from aggregator.storage.store import per_job
 from aggregator.storage.tables import MASKED, DeviceSums, Export, KeyValue, Model, Round, RoundState
 from protocol.precision import MAX_PROFILES
 
@@ -61,12 +63,16 @@ def _forget_other_sums(context: JobContext) -> None:
         session.execute(delete(DeviceSums).where(~is_masked if context.job.helpers else is_masked))
 
 
+_LATEST: Final = select(Model).order_by(Model.version.desc()).limit(1)
+_RELEASED: Final = per_job(lambda session: _LATEST.where(Model.of_job(session), Model.released))
+_WITH_FILES: Final = select(Export.version).join(Model).order_by(Export.version.desc()).limit(1)
+_EXPORTED: Final = per_job(lambda session: _WITH_FILES.where(Export.of_job(session), Model.released))
+
+
 def newest(session: Session) -> Model | None:
     """Return the newest released version. None only before `prepare`."""
     with session.no_autoflush:  # the code that adds a version flushes it
-        return session.scalar(
-            select(Model).where(Model.of_job(session), Model.released).order_by(Model.version.desc()).limit(1)
-        )
+        return session.scalar(_RELEASED(session))
 
 
 def current(session: Session) -> Model:
@@ -83,13 +89,12 @@ def current(session: Session) -> Model:
 
 def exported(session: Session) -> int | None:
     """Return the newest released version that has ONNX files, if any."""
-    released = select(Export.version).join(Model).where(Export.of_job(session), Model.released)
-    return session.scalar(released.order_by(Export.version.desc()).limit(1))
+    return session.scalar(_EXPORTED(session))
 
 
 def on_trial(session: Session) -> Model | None:
     """Return the newest version if it has been neither released nor rejected yet."""
-    model = session.scalar(select(Model).order_by(Model.version.desc()).limit(1))
+    model = session.scalar(_LATEST)
     if model is None or model.released:
         return None
     refused = select(Round.number).where(Round.base_version == model.version, Round.state == RoundState.ROLLED_BACK)

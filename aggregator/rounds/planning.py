@@ -5,7 +5,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from hashlib import sha256
-from typing import Any, Self
+from typing import Any, Final, Self
 
 import msgpack
 from sqlalchemy import ColumnElement, func, select
@@ -24,7 +24,7 @@ from aggregator.rounds.steps import announced
 from aggregator.settings.downlink import Downlink
 from aggregator.settings.job import SETTLE, Hours, Job
 from aggregator.storage import outbox
-from aggregator.storage.store import JobSession
+from aggregator.storage.store import JobSession, per_job
 from aggregator.storage.tables import FINISHED, Device, LeafSum, Model, Round, RoundState, Task, TaskState, Update
 from protocol.chunks import MAX_BROADCAST_BYTES
 from protocol.codec.recipe import Recipe
@@ -59,8 +59,13 @@ class Coding:
         return self.recipes.get(device.id, next(iter(self.recipes.values())))
 
 
+_NEWEST: Final = per_job(
+    lambda session: select(Round).where(Round.of_job(session)).order_by(Round.number.desc()).limit(1)
+)
+
+
 def newest_round(session: Session) -> Round | None:
-    return session.scalar(select(Round).where(Round.of_job(session)).order_by(Round.number.desc()).limit(1))
+    return session.scalar(_NEWEST(session))
 
 
 def tasks_of(session: Session, number: int, device: str | None = None) -> list[Task]:

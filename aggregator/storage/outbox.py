@@ -27,6 +27,9 @@ _REPLACED: Final = delete(_TABLE).where(_TABLE.c.topic == bindparam("of"), _TABL
 _DONE: Final = delete(_TABLE).where(_TABLE.c.id == bindparam("of"))
 """These statements bypass the session, which is slower than the database; posted rows never change."""
 
+_PENDING: Final = select(Outgoing).where(Outgoing.id > bindparam("after")).order_by(Outgoing.id)
+_AWAITED: Final = select(exists().where(Outgoing.round == bindparam("of")))
+
 
 def post(
     session: Session,
@@ -81,7 +84,7 @@ def post_many(session: Session, messages: Mapping[str, Message], *, round: int |
 
 def pending(session: Session, after: int = 0, most: int | None = None) -> list[Outgoing]:
     """Return up to `most` unsent rows with an id above `after`, oldest first."""
-    return list(session.scalars(select(Outgoing).where(Outgoing.id > after).order_by(Outgoing.id).limit(most)))
+    return list(session.scalars(_PENDING if most is None else _PENDING.limit(most), {"after": after}))
 
 
 def message_of(row: Outgoing) -> Message:
@@ -97,4 +100,4 @@ def done(session: Session, *ids: int) -> None:
 
 def waiting(session: Session, number: int) -> bool:
     """Whether round `number` waits for a message to be sent."""
-    return bool(session.scalar(select(exists().where(Outgoing.round == number))))
+    return bool(session.scalar(_AWAITED, {"of": number}))

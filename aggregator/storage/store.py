@@ -12,7 +12,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any, Self, TypeVar
 
-from sqlalchemy import Engine, event, inspect, select, text
+from sqlalchemy import Engine, Select, bindparam, event, inspect, select, text
 from sqlalchemy.exc import DatabaseError
 from sqlalchemy.orm import LoaderCriteriaOption, ORMExecuteState, Session, sessionmaker, with_loader_criteria
 
@@ -46,9 +46,13 @@ class JobSession(Session):
 
         Flushing is slower than reading, so pending changes are flushed only if they could affect the row.
         """
+        key = self._full_key(entity, ident)
         needs_flush = any(isinstance(row, entity) for row in (*self.new, *self.deleted))
         with nullcontext() if needs_flush else self.no_autoflush:
-            row = super().get(entity, self._full_key(entity, ident), **named)
+            if any(named.values()) or self.identity_key(entity, key) in self.identity_map:
+                row = super().get(entity, key, **named)
+            else:
+                row = self.scalar(_by_key(entity), {f"key{place}": part for place, part in enumerate(key)})
         if row is not None:
             self.remember(row)
         return row
@@ -70,10 +74,30 @@ class JobSession(Session):
         """Keep rows for later calls of `get`."""
         self.info.setdefault("remembered", []).extend(rows)
 
-    def _full_key(self, entity: Any, ident: Any) -> Any:
+    def _full_key(self, entity: Any, ident: Any) -> tuple[Any, ...]:
         rest = ident if isinstance(ident, tuple) else (ident,)
         named = self.job is not None and isinstance(entity, type) and issubclass(entity, NamedInJob)
-        return (self.job, *rest) if named and len(rest) < len(entity.__mapper__.primary_key) else ident
+        return (self.job, *rest) if named and len(rest) < len(entity.__mapper__.primary_key) else rest
+
+
+@cache
+def _by_key(entity: Any) -> Select[Any]:
+    """The statement that `Session.get` would build again for each row."""
+    columns = enumerate(entity.__mapper__.primary_key)
+    return select(entity).where(*(column == bindparam(f"key{place}") for place, column in columns))
+
+
+def per_job(build: Callable[[Session], T]) -> Callable[[Session], T]:
+    """Cache a statement that depends only on the session's job. Building a statement takes as long as running it."""
+    built = dict[str | None, T]()
+
+    def statement(session: Session) -> T:
+        job = session.info.get("job")
+        if job not in built:
+            built[job] = build(session)
+        return built[job]
+
+    return statement
 
 
 @event.listens_for(JobSession, "do_orm_execute")
