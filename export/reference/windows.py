@@ -34,6 +34,14 @@ def patches(layer: Layer, x: Values, pad: int = 0) -> Values:
     return copied.reshape(count, layer.groups, height * width, -1)
 
 
+def convolved(layer: Layer, x: Values, weight_OX: Values, pad: int) -> Values:
+    """Compute a convolution's sums, [N, C, H, W]. Faster than with `patches`, because it copies whole rows."""
+    weight_GOX = weight_OX.reshape(layer.groups, len(weight_OX) // layer.groups, -1)
+    windows = _windows(layer, x, pad).transpose(0, 1, 4, 5, 2, 3)
+    inputs_NGXP = windows.reshape(len(x), layer.groups, weight_GOX.shape[2], -1)
+    return (weight_GOX @ inputs_NGXP).reshape(len(x), *layer.out_shape)
+
+
 def columns(layer: Layer, weight_OX: Values) -> Values:
     """A weight as [G, X, O], to be multiplied by patches."""
     return weight_OX.reshape(layer.groups, len(weight_OX) // layer.groups, -1).transpose(0, 2, 1)
