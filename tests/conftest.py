@@ -7,7 +7,6 @@ import socket
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
-from multiprocessing import forkserver
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -16,6 +15,7 @@ import paho.mqtt.client
 import preloaded
 import pytest
 import quick
+import workers
 from hypothesis import HealthCheck, settings
 from programs import PROGRAMS, find
 
@@ -127,24 +127,25 @@ def pytest_configure(config: pytest.Config) -> None:
         raise pytest.UsageError(f"CI lacks {', '.join(missing)}: .ci/run installs what the suite needs")
 
 
+def pytest_xdist_setupnodes(config: pytest.Config) -> None:
+    if not config.getoption("--quick"):  # which must not load PyTorch
+        subprocess.Popen = workers.Popen  # type: ignore[misc]
+
+
 @pytest.fixture(scope="module", autouse=True)
 def _preloaded(request: pytest.FixtureRequest) -> Iterator[None]:
     """In modules marked `preloaded`, our programs start within milliseconds."""
     with pytest.MonkeyPatch.context() as patch:
-        if request.node.get_closest_marker("preloaded"):
-            preloaded.Popen.preload()  # early, so that a port chosen by a test is not taken during the wait
-            patch.setattr(subprocess, "Popen", preloaded.Popen)
+        if marker := request.node.get_closest_marker("preloaded"):
+            client = workers.Popen if marker.kwargs.get("torch") else preloaded.Popen
+            client.preload()  # early, so that a port chosen by a test is not taken during the wait
+            patch.setattr(subprocess, "Popen", client)
         yield
 
 
 @pytest.fixture(scope="module", autouse=True)
 def _cleaned_up() -> Iterator[None]:
-    """Clean up after each module.
-
-    A fork server preloads only what its first user requests, so the children of later users would spend seconds on
-    imports. Warnings from finalizers are errors, and must be raised in the module that created the garbage.
-    """
+    """Warnings from finalizers are errors, and must be raised in the module that created the garbage."""
     yield
-    forkserver._forkserver._stop()
     gc.collect()
     gc.freeze()

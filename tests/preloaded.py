@@ -27,6 +27,8 @@ from inspect import signature
 from pathlib import Path
 from typing import Any, NoReturn
 
+import cached_results
+
 PACKAGES = (
     "aggregator.cli",
     "aggregator.commands.serve",
@@ -55,6 +57,9 @@ PR_SET_CHILD_SUBREAPER = 36
 """A process with this flag adopts its orphaned descendants."""
 COLLECT_EVERY = 20_000
 """New objects between two garbage collections. With Python's default of 700, they take 4 % of the time."""
+SERVER_PATH = [str(Path(__file__).parent.parent / folder) for folder in ("", "tests", "scripts/lib")]
+"""Where the server finds its modules. Each program has its own search path."""
+BARE_PATH = [path for path in sys.path if path not in SERVER_PATH]
 PADDING = " " * 4096
 """A padding argument for the server. Its forks overwrite it with their own command line."""
 
@@ -75,7 +80,10 @@ class Program:
             importlib.import_module(PROGRAMS[Path(self.arguments[0]).name]).main()
             return
         is_safe, rest = _without_options(self.arguments[1:])
-        if rest[0] == "-m":
+        if rest[0] == "-c":
+            sys.argv = rest[:1]
+            exec(rest[1], {"__name__": "__main__"})
+        elif rest[0] == "-m":
             sys.path[:0] = [] if is_safe else [self.folder]
             sys.argv = rest[1:]
             sys.modules.pop(rest[1], None)  # so that it runs again, as __main__
@@ -89,7 +97,7 @@ class Program:
 def _without_options(arguments: list[str]) -> tuple[bool, list[str]]:
     """Return whether Python was given -P or -I, and the remaining arguments."""
     is_safe = arguments[:1] in (["-P"], ["-I"])
-    return is_safe, arguments[is_safe:]
+    return is_safe, arguments[is_safe or arguments[:1] == ["-u"] :]
 
 
 def is_ours(arguments: list[str]) -> bool:
@@ -129,23 +137,26 @@ class Popen(Fresh):  # type: ignore[type-arg]
     """Like `subprocess.Popen`. Other programs, and those that need special options, are started normally."""
 
     server: Server | None = None
+    MAIN = "preloaded"
+    """The module whose `main` runs the server."""
+    can_fork = staticmethod(is_ours)
     _first = threading.Lock()
 
     @classmethod
     def preload(cls) -> None:
         """Start the server if necessary, and wait until it has imported the packages."""
         with cls._first:
-            Popen.server = Popen.server or _fresh_server()
+            cls.server = cls.server or _fresh_server(cls.MAIN)
 
     def _execute_child(self, *values: Any) -> None:
         given = signature(super()._execute_child).bind(*values).arguments
         command = given["args"]
         arguments = [os.fspath(part) for part in ([command] if isinstance(command, str | Path) else command)]
-        if given["preexec_fn"] or given["pass_fds"] or given["shell"] or not is_ours(arguments):
+        if given["preexec_fn"] or given["pass_fds"] or given["shell"] or not self.can_fork(arguments):
             super()._execute_child(*values)
             return
         self.preload()
-        assert Popen.server is not None
+        assert self.server is not None
         environment: Mapping[str, Any] = os.environ if given["env"] is None else given["env"]
         program = Program(
             arguments,
@@ -154,7 +165,7 @@ class Popen(Fresh):  # type: ignore[type-arg]
             given["start_new_session"],
         )
         pipes = given["p2cread"], given["c2pwrite"], given["errwrite"]
-        self.pid = Popen.server.fork(program, [number if pipe == -1 else pipe for number, pipe in enumerate(pipes)])
+        self.pid = self.server.fork(program, [number if pipe == -1 else pipe for number, pipe in enumerate(pipes)])
         self._child_created = True
         ends = ("p2cread", "p2cwrite", "c2pread", "c2pwrite", "errread", "errwrite")
         self._close_pipe_fds(*(given[end] for end in ends))
@@ -167,15 +178,16 @@ def run(command: Sequence[str | Path], **options: Any) -> subprocess.CompletedPr
     return subprocess.CompletedProcess(command, process.returncode, output, errors)
 
 
-def _fresh_server() -> Server:
+def _fresh_server(module: str) -> Server:
     """Start a server process. It has a single thread, so it is safe to fork."""
     ours, theirs = socket.socketpair()
     with theirs:
         theirs.set_inheritable(True)
+        code = f"import socket, {module}; {module}.main(socket.socket(fileno={theirs.fileno()}))"
         os.posix_spawn(  # it exits with this process, and a Popen would warn about that
             sys.executable,
-            [sys.executable, __file__, str(theirs.fileno()), PADDING],
-            os.environ | {"OMP_NUM_THREADS": "1", "PYTHONPATH": str(Path(__file__).parent.parent)},
+            [sys.executable, "-P", "-c", code, PADDING],
+            os.environ | {"OMP_NUM_THREADS": "1", "PYTHONPATH": os.pathsep.join(SERVER_PATH)},
         )
     ours.recv(1)
     return Server(ours)
@@ -210,7 +222,7 @@ def serve(requests: socket.socket) -> tuple[Program, list[int]]:
             os.close(file)
 
 
-def fork_server(files: list[int]) -> tuple[Program, list[int]] | None:
+def fork_server(files: list[int], client: type[Popen]) -> tuple[Program, list[int]] | None:
     """Fork a server for this process's children while it still has one thread.
 
     Also returns in each of those children.
@@ -221,7 +233,7 @@ def fork_server(files: list[int]) -> tuple[Program, list[int]] | None:
             os.close(file)
         return serve(theirs)
     theirs.close()
-    Popen.server = Server(ours)
+    client.server = Server(ours)
     return None
 
 
@@ -286,26 +298,30 @@ def run_to_end(program: Program) -> NoReturn:
     os._exit(code)
 
 
-if __name__ == "__main__":
-    import cached_results  # only here: workers of `multiprocessing` import this file without its folder
+def forked(requests: socket.socket, client: type[Popen]) -> tuple[Program, list[int]]:
+    """Serve requests. Returns only in the new processes, each of which has its own server for `client`."""
+    gc.collect()
+    gc.freeze()  # collections in the forks would copy every page
+    gc.set_threshold(COLLECT_EVERY)
+    gc.enable()
+    assert len(list(Path("/proc/self/task").iterdir())) == 1
+    requests.send(b"1")  # signals that the server is ready
+    program, files = serve(requests)
+    while deeper := fork_server(files, client):
+        program, files = deeper
+    return program, files
 
-    del sys.path[0]
-    BARE_PATH = [path for path in sys.path if path != os.environ["PYTHONPATH"]]
+
+def main(requests: socket.socket) -> None:
+    """Run the server, and in each of its forks a program."""
+    gc.disable()
     for package in PACKAGES:
         importlib.import_module(package)
     cached_results.install()
     for package in ("aggregator.cli", "edge.commands.app", "export.cli"):
         sys.modules["typer.main"].get_command(sys.modules[package].app)
     sys.modules["sqlalchemy.orm"].configure_mappers()
-    gc.collect()
-    gc.freeze()  # collections in the forks would copy every page
-    gc.set_threshold(COLLECT_EVERY)
-    assert len(list(Path("/proc/self/task").iterdir())) == 1
-    requests = socket.socket(fileno=int(sys.argv[1]))
-    requests.send(b"1")  # signals that the server is ready
-    program, files = serve(requests)
-    while deeper := fork_server(files):
-        program, files = deeper
+    program, files = forked(requests, Popen)
     subprocess.Popen, os.execv, os.execve = Popen, execute, execute  # type: ignore[misc]
     become(program, files)
     run_to_end(program)

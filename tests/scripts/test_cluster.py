@@ -14,7 +14,7 @@ from importlib.util import find_spec
 
 import psutil
 import pytest
-from simulation import Setup, SimulationError, final_model, pool, run
+from simulation import Setup, SimulationError, final_model, run
 
 pytestmark = [
     pytest.mark.long,
@@ -47,11 +47,9 @@ def digest(folder):
 
 @pytest.fixture(scope="module")
 def expected(tmp_path_factory):
-    """The model from a process pool. This also starts the fork server that Dask's workers use."""
+    """The model from a process pool."""
     folder = tmp_path_factory.mktemp("pool")
-    pool.PRELOADED.append("distributed.nanny")
     run([SETUP], folder, 2, "cpu", show=False)
-    pool.PRELOADED.remove("distributed.nanny")
     return digest(folder)
 
 
