@@ -31,6 +31,8 @@ def install() -> None:
         backbone.calibrated = _on_disk(folder, backbone.calibrated, _of_weights)
     if command := sys.modules.get("export.commands.calibrate"):
         command.calibrated = _on_disk(folder, command.calibrated, _of_weights)
+    if http := sys.modules.get("httpx._transports.default"):
+        http.create_ssl_context = cache(http.create_ssl_context)  # each client would parse all public certificates
     if typer := sys.modules.get("typer.main"):
         typer.get_command = import_module("typer.testing")._get_command = cache(typer.get_command)
 

@@ -36,8 +36,8 @@ def test_a_second_home_without_labels_answers_after_the_next_round(tmp_path: Pat
     ):
         assistant.subscribe("#")
         door, camera = fleet.move_in("door", first, "stream")
-        yard, other = fleet.move_in("yard", second, "snapshot", mqtt=f"mqtt://{url.host}:{url.port}")
         door.play(camera, first.many(400, SHARES, night=0), PICTURES)
+        yard, other = fleet.move_in("yard", second, "snapshot", mqtt=f"mqtt://{url.host}:{url.port}")
         (problem,) = fleet.api.get("/api/v1/problems")["problems"]
         assert "label pictures on a camera's page" in problem["remedy"]
 

@@ -12,7 +12,7 @@ from dataclasses import replace
 from functools import cache, partial
 from hashlib import sha256
 from pathlib import Path
-from queue import SimpleQueue
+from queue import Empty, SimpleQueue
 from tempfile import TemporaryDirectory
 
 import postgres
@@ -52,6 +52,7 @@ from protocol.signing import SigningKey
 pytestmark = pytest.mark.long
 
 PATIENCE_S = 120.0
+REST_S = 1.0
 SHARED = replace(JOB, rounds=2, recipe="eden:1", calibrate_first=False)
 ROOT = ""
 
@@ -83,7 +84,7 @@ class Tree:
         self.url, job = url, replace(job, min_devices=devices, rounds=rounds)
         self.fleets = {ROOT: opened(folder / "root", job)}
         self.fleets |= {name: opened(folder / name, shared_job.from_plain(shared_job.to_plain(job))) for name in names}
-        self.sides, self.commands = {}, SimpleQueue()
+        self.sides, self.commands, self.woken = {}, SimpleQueue(), SimpleQueue()
         for name in self.fleets:
             self.start(name)
 
@@ -104,7 +105,7 @@ class Tree:
                 folder=shared.blobs.folder.parent,
                 report=report,
                 expect=partial(joining.expect, shared),
-                on_news=lambda: None,
+                on_news=partial(self.woken.put, name),
             )
             shared.root = self.sides[name] = side
         self.sides[name].start()
@@ -113,6 +114,7 @@ class Tree:
         """Run a write on the test's thread, which stands in for the coordinator's."""
         done = Future()
         self.commands.put((run, done))
+        self.woken.put(ROOT)
         try:
             done.result(2.0)
         except TimeoutError:
@@ -138,24 +140,32 @@ class Tree:
         return all(fleet.version() == version for fleet in self.fleets.values())
 
     def until(self, condition, between=lambda: None) -> None:
-        """Let all running aggregators work until a condition holds."""
-        give_up_at = time.monotonic() + PATIENCE_S
+        """Let all running aggregators work until a condition holds. As in the service, they rest until woken."""
+        give_up_at, awake = time.monotonic() + PATIENCE_S, list(self.sides)
         while not condition():
             assert time.monotonic() < give_up_at, {name: fleet.transitions for name, fleet in self.fleets.items()}
+            try:
+                name = awake.pop() if awake else self.woken.get(timeout=REST_S)
+            except Empty:
+                awake = list(self.sides)
+                continue
             while not self.commands.empty():
                 run, done = self.commands.get()
                 if done.set_running_or_notify_cancel():
                     done.set_result(run())
-            for name in list(self.sides):
-                fleet = self.fleets[name]
-                while fleet.advance():
-                    fleet.deliver()
-                    between()
-                fleet.deliver()
-                for device in fleet.devices.values():
-                    if any(isinstance(message, Offer) for message in device.inbox):
-                        device.deliver_update()
-            time.sleep(0.2)
+            if name in self.sides and self.work(self.fleets[name], between):
+                awake.append(name)
+
+    def work(self, fleet: Fleet, between) -> bool:
+        """Advance an aggregator's rounds, and let its devices answer. Return whether any did."""
+        while fleet.advance():
+            fleet.deliver()
+            between()
+        fleet.deliver()
+        asked = [device for device in fleet.devices.values() if any(isinstance(each, Offer) for each in device.inbox)]
+        for device in asked:
+            device.deliver_update()
+        return bool(asked)
 
 
 @pytest.fixture(scope="module")

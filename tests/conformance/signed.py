@@ -31,10 +31,9 @@ def point(data: bytes) -> Point | None:
 
 def added(one: Point, two: Point) -> Point:
     (x1, y1), (x2, y2) = one, two
-    product = CURVE * x1 * x2 * y1 * y2
-    x = (x1 * y2 + x2 * y1) * pow(1 + product, -1, FIELD)
-    y = (y1 * y2 + x1 * x2) * pow(1 - product, -1, FIELD)
-    return x % FIELD, y % FIELD
+    product = CURVE * x1 * x2 * y1 * y2 % FIELD
+    inverse = pow(1 - product * product, -1, FIELD)  # one inversion for both denominators, 1 ± product
+    return (x1 * y2 + x2 * y1) * (1 - product) * inverse % FIELD, (y1 * y2 + x1 * x2) * (1 + product) * inverse % FIELD
 
 
 def times(number: int, place: Point) -> Point:

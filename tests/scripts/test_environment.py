@@ -198,6 +198,7 @@ def test_a_new_clone_uses_the_default_build_if_pytorchs_index_is_blocked(new: Pl
 
 def test_an_interrupted_installation_is_repaired(place: Place) -> None:
     """The script is killed at several moments. Then packages are damaged as an interrupted pip would leave them."""
+    place.environment["BITFLEET_TORCH"] = "torch==2.13.0"  # other tests cover the search for a build
     for seconds in (1, 3):
         command = ["timeout", "--signal=KILL", str(seconds), place.clone / "scripts" / "demo"]
         subprocess.run(command, env=place.environment, capture_output=True, check=False)
@@ -214,6 +215,7 @@ def test_an_interrupted_installation_is_repaired(place: Place) -> None:
 
 
 def test_an_environment_whose_python_is_gone_is_created_again(place: Place) -> None:
+    place.environment["BITFLEET_TORCH"] = "torch==2.13.0"
     for python in place.venv.glob("bin/python*"):
         python.unlink()
     (place.venv / "bin" / "python").symlink_to("/nowhere/python3")
