@@ -44,7 +44,8 @@ class CodecContract:
         return decoded_N
 
     @given(tensors)
-    def test_encoded_tensors_decode_to_finite_values_of_the_same_shape(self, values_N: Float32) -> None:
+    def test_encoding_is_repeatable_and_decodes_to_finite_values_of_the_same_shape(self, values_N: Float32) -> None:
+        assert self.encode(values_N, 4) == self.encode(values_N, 4)
         decoded_N = self.round_trip(values_N)
         assert decoded_N.shape == values_N.shape
         assert decoded_N.dtype == np.float32
@@ -53,10 +54,6 @@ class CodecContract:
     @pytest.mark.parametrize("name", AWKWARD)
     def test_awkward_tensors_decode(self, name: str) -> None:
         assert np.isfinite(self.round_trip(AWKWARD[name])).all()
-
-    @given(tensors)
-    def test_the_same_seed_gives_the_same_bytes(self, values_N: Float32) -> None:
-        assert self.encode(values_N, 4) == self.encode(values_N, 4)
 
     def test_encoding_does_not_change_the_tensor(self) -> None:
         values_N = np.random.default_rng(2).normal(size=300).astype(np.float32)

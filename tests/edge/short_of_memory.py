@@ -20,6 +20,7 @@ from edge.daemon.context import Models
 from edge.daemon.model_update import ModelUpdate
 from edge.inference.runtime import Runtime
 from edge.inference.session import ModelRefused
+from edge.measure import quick
 from edge.meters.base import ModelledMeter
 from protocol import networks
 from protocol.messages import ModelOffer
@@ -36,6 +37,7 @@ def limit(megabytes: int) -> None:
 
 def install(megabytes: int, folder: Path, spec: str) -> None:
     """Print the error. The old model must still answer, and the new one must install once memory is available."""
+    quick.RUNS = quick.MIN_RUNS  # latency is not the subject here, and the large model is slow
     downloads = Downloads(folder / "downloads", "http://127.0.0.1:9", urllib3.PoolManager())
     runtime = Runtime(folder / "models")
     update = ModelUpdate(SimpleNamespace(), Models(folder / "models", runtime, downloads), ModelledMeter())
