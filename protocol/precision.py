@@ -174,8 +174,8 @@ def step_of(log_step: Float32) -> Float32:
 
 _FIT_FRACTIONS: Final = np.array([0.96**k for k in range(50)], dtype=np.float32)
 """Fractions of the step that avoids all clipping, down to 1/8. The best 2-bit step for bell-shaped weights is 1/3."""
-_FIT_VALUES: Final = 1 << 15
-"""Values to quantize per call. For small weights, call overhead dominates, so many steps are tried together."""
+_FIT_VALUES: Final = 1 << 16
+"""Values to quantize per call. Large weights are split to fit the cache, and small ones try many steps together."""
 
 
 def fitted_step(weight_OX: Float32, bits: int) -> Float32:
@@ -188,6 +188,11 @@ def fitted_step(weight_OX: Float32, bits: int) -> Float32:
     rows_OX = weight_OX.reshape(len(weight_OX), -1)
     if bits == 1:
         return binary_step(weight_OX)
+    rows = max(1, _FIT_VALUES // rows_OX.shape[1])
+    return np.concatenate([_best_steps(rows_OX[first : first + rows], bits) for first in range(0, len(rows_OX), rows)])
+
+
+def _best_steps(rows_OX: Float32, bits: int) -> Float32:
     widest_O = np.maximum(np.abs(rows_OX).max(axis=1) / np.float32(max_code(bits)), MIN_STEP)
     steps_FO = np.maximum(_FIT_FRACTIONS[:, None] * widest_O, MIN_STEP)
     together = max(1, _FIT_VALUES // rows_OX.size)
@@ -202,5 +207,6 @@ def fitted_step(weight_OX: Float32, bits: int) -> Float32:
 def _squared_errors(rows_OX: Float32, steps_FO: Float32, bits: int) -> Float32:
     """Return the squared error for each of F steps and each output channel, float32[F, O]."""
     repeated_RX, step_R = np.tile(rows_OX, (len(steps_FO), 1)), steps_FO.ravel()
-    restored_RX = quantize_weight(repeated_RX, step_R, bits) * step_R[:, None]
-    return np.asarray(np.square(restored_RX - repeated_RX).sum(axis=1).reshape(steps_FO.shape))
+    errors_RX = quantize_weight(repeated_RX, step_R, bits) * step_R[:, None]
+    errors_RX -= repeated_RX
+    return np.asarray(np.square(errors_RX, out=errors_RX).sum(axis=1).reshape(steps_FO.shape))
