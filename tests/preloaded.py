@@ -32,6 +32,7 @@ import cached_results
 PACKAGES = (
     "aggregator.cli",
     "aggregator.commands.serve",
+    "aggregator.dashboard",
     "aggregator.mqtt.embedded",
     "aggregator.service",
     "edge.cli",
@@ -50,7 +51,7 @@ PACKAGES = (
     "socketio",
     "uvicorn.protocols.http.h11_impl",
 )
-"""Our packages, and libraries that they import lazily. NiceGUI is left out, since it reads its settings on import."""
+"""Our packages, and libraries that they import lazily."""
 PROGRAMS = {f"bitfleet-{name}": f"{name}.cli" for name in ("aggregator", "edge", "export")}
 """Installed commands, and the modules whose `main` they call."""
 PR_SET_CHILD_SUBREAPER = 36
@@ -60,6 +61,8 @@ COLLECT_EVERY = 20_000
 SERVER_PATH = [str(Path(__file__).parent.parent / folder) for folder in ("", "tests", "scripts/lib")]
 """Where the server finds its modules. Each program has its own search path."""
 BARE_PATH = [path for path in sys.path if path not in SERVER_PATH]
+KEEP_MEMORY = f"glibc.malloc.mmap_threshold={32 << 20}:glibc.malloc.trim_threshold={256 << 20}"
+"""Makes malloc reuse the memory of freed arrays, which saves page faults."""
 PADDING = " " * 4096
 """A padding argument for the server. Its forks overwrite it with their own command line."""
 
@@ -184,10 +187,12 @@ def _fresh_server(module: str) -> Server:
     with theirs:
         theirs.set_inheritable(True)
         code = f"import socket, {module}; {module}.main(socket.socket(fileno={theirs.fileno()}))"
+        storage = Path(os.environ[cached_results.FOLDER_VARIABLE], "page")  # NiceGUI reads this on import
+        settings = {"OMP_NUM_THREADS": "1", "NICEGUI_STORAGE_PATH": str(storage), "GLIBC_TUNABLES": KEEP_MEMORY}
         os.posix_spawn(  # it exits with this process, and a Popen would warn about that
             sys.executable,
             [sys.executable, "-P", "-c", code, PADDING],
-            os.environ | {"OMP_NUM_THREADS": "1", "PYTHONPATH": os.pathsep.join(SERVER_PATH)},
+            os.environ | settings | {"PYTHONPATH": os.pathsep.join(SERVER_PATH)},
         )
     ours.recv(1)
     return Server(ours)

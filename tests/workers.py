@@ -19,7 +19,6 @@ import preloaded
 
 PACKAGES = (
     *preloaded.PACKAGES,
-    "aggregator.dashboard",
     "alembic.command",
     "av",
     "distributed.nanny",
