@@ -5,8 +5,9 @@ import gc
 import os
 import socket
 import subprocess
+import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -128,8 +129,12 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_xdist_setupnodes(config: pytest.Config) -> None:
-    if not config.getoption("--quick"):  # which must not load PyTorch
-        subprocess.Popen = workers.Popen  # type: ignore[misc]
+    """Fork the workers of the whole suite. If an import fails, start them normally, so that pytest reports it."""
+    is_whole = config.args_source is config.ArgsSource.TESTPATHS and not config.getoption("--quick")
+    if is_whole and sys.platform == "linux":
+        with suppress(ChildProcessError):
+            workers.Popen.preload()
+            subprocess.Popen = workers.Popen  # type: ignore[misc]
 
 
 @pytest.fixture(scope="module", autouse=True)

@@ -98,9 +98,9 @@ class Program:
 
 
 def _without_options(arguments: list[str]) -> tuple[bool, list[str]]:
-    """Return whether Python was given -P or -I, and the remaining arguments."""
-    is_safe = arguments[:1] in (["-P"], ["-I"])
-    return is_safe, arguments[is_safe or arguments[:1] == ["-u"] :]
+    """Return whether Python was given -P or -I, and the arguments after these options and -u."""
+    option = arguments[0] if arguments else ""
+    return option in {"-P", "-I"}, arguments[option in {"-P", "-I", "-u"} :]
 
 
 def is_ours(arguments: list[str]) -> bool:
@@ -194,7 +194,9 @@ def _fresh_server(module: str) -> Server:
             [sys.executable, "-P", "-c", code, PADDING],
             os.environ | settings | {"PYTHONPATH": os.pathsep.join(SERVER_PATH)},
         )
-    ours.recv(1)
+    if not ours.recv(1):
+        ours.close()
+        raise ChildProcessError("the server of preloaded processes did not start: its error is above")
     return Server(ours)
 
 

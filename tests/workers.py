@@ -61,7 +61,7 @@ def main(requests: socket.socket) -> None:
 def _fork(_: str, command: Sequence[str], files: Sequence[int]) -> int:
     """Replaces `spawnv_passfds`: runs the code of `python -c` in a fork, with only these files open.
 
-    Its output is dropped, since pytest cannot capture it. With `-n 0` it is shown.
+    Its output is dropped, since pytest cannot capture it. To see it, run the test's file alone.
     """
     if child := os.fork():
         return child

@@ -82,7 +82,7 @@ class JobSession(Session):
 
 @cache
 def _by_key(entity: Any) -> Select[Any]:
-    """The statement that `Session.get` would build again for each row."""
+    """Select a row by its primary key. `Session.get` would build this statement again for each row."""
     columns = enumerate(entity.__mapper__.primary_key)
     return select(entity).where(*(column == bindparam(f"key{place}") for place, column in columns))
 
