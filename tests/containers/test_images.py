@@ -31,7 +31,7 @@ from release.images import LIMITS_MB, NATIVE, Builder, Image, building
 
 from aggregator.mqtt.broker import BrokerUrl
 
-pytestmark = pytest.mark.timeout(1200)
+pytestmark = pytest.mark.timeout(1500)  # in CI, the first test builds the images while the suite uses the processors
 
 OLDER, NEWER = "0.2.0", "0.2.0.20270105.93012"
 OPEN = {"offered", "collecting"}
