@@ -220,6 +220,8 @@ def _pool(workers: int) -> Iterator[ProcessPoolExecutor]:
     except BaseException:
         for child in set(active_children()) - others:
             child.kill()
+        # Otherwise the pool would wait forever for the rest of a result that a killed worker had begun to send.
+        pool._result_queue._writer.close()  # type: ignore[attr-defined]  # noqa: SLF001
         raise
     finally:
         if sys.version_info < (3, 11, 5):  # older pools wait forever for dead workers

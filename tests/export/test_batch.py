@@ -10,6 +10,7 @@ from concurrent.futures.process import BrokenProcessPool
 from dataclasses import dataclass, replace
 from hashlib import sha256
 from multiprocessing import active_children
+from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
@@ -54,6 +55,21 @@ class EndlessJob(ExportJob):
     def make(self) -> Export:
         time.sleep(100)
         raise AssertionError
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class HalfSentJob(ExportJob):
+    """A job that sends only the start of its result, and then signals the parent."""
+
+    def make(self) -> Export:
+        def stall(connection: Connection, data: bytes) -> None:
+            os.write(connection.fileno(), data[:8])
+            time.sleep(0.5)  # the parent starts to read
+            os.kill(os.getppid(), signal.SIGUSR1)
+            time.sleep(100)
+
+        Connection._send = stall
+        return ExportJob.make(self)
 
 
 def exported(outcome: Export | ExportError) -> Export:
@@ -195,6 +211,21 @@ def test_any_bytes_under_a_key_are_an_export_or_ignored(tmp_path: Path, body: by
     for entry in (body, sha256(key.encode() + body).digest() + body):
         (tmp_path / key).write_bytes(entry)
         assert Cache(tmp_path).get(key) is None
+
+
+@pytest.mark.timeout(60)
+def test_an_interruption_does_not_wait_for_the_rest_of_a_result() -> None:
+    parsed = Precision.parse("W4A8")
+    jobs = [
+        kind(SMALL, parsed, random_tensors(SMALL, parsed, seed=seed), PICTURES, None, {})
+        for seed, kind in enumerate((HalfSentJob, EndlessJob))
+    ]
+    handler = signal.signal(signal.SIGUSR1, signal.default_int_handler)
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            export_all(jobs, workers=2)
+    finally:
+        signal.signal(signal.SIGUSR1, handler)
 
 
 INTERRUPTED = """
