@@ -147,7 +147,7 @@ def test_offline_or_silent_leaves_block_nothing(fleet: WholeFleet, exchange: Exc
         return {leaf["name"]: leaf for leaf in fleet.root.get("/api/v1/leaves").json()}
 
     eventually(lambda: len(leaves()) == 4, "all are listed")
-    assert not leaves()["away"]["is_there"]
+    eventually(lambda: not leaves()["away"]["is_there"], "the root reads the changed time")
     problems = fleet.root.get("/api/v1/problems").json()["problems"]
     assert "Leaf aggregator away is offline: rounds continue without its 7 devices" in {
         each["summary"] for each in problems
