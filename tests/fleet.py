@@ -153,6 +153,10 @@ class ScriptedDevice:
         self.inbox = [message for message in self.inbox if not isinstance(message, kind)]
         return found
 
+    @property
+    def has_offer(self) -> bool:
+        return any(isinstance(message, Offer) for message in self.inbox)
+
     def offer(self) -> Offer:
         """The newest offer."""
         offers = self.take(Offer)
@@ -335,7 +339,7 @@ class Fleet:
         """Let every device with an offer deliver its update, and run the round to its end."""
         self.run()
         for device in self.devices.values():
-            if any(isinstance(message, Offer) for message in device.inbox):
+            if device.has_offer:
                 device.deliver_update()
         self.run()
 

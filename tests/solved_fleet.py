@@ -94,7 +94,7 @@ def round_of(fleet: Fleet) -> None:
     fleet.clock.pass_(solving.PACE_S + 1)
     fleet.run()
     for device in fleet.devices.values():
-        if any(isinstance(message, Offer) for message in device.inbox):
+        if device.has_offer:
             assert device.deliver_update().outcome == "accepted"
     fleet.run()
 

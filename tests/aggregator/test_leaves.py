@@ -46,7 +46,7 @@ from aggregator.settings.presets import PRESETS
 from aggregator.storage.tables import Device, LeafSum, Model, Token
 from protocol import feature_sums
 from protocol.enrolment import join_bytes
-from protocol.messages import ModelOffer, Offer, Status
+from protocol.messages import ModelOffer, Status
 from protocol.signing import SigningKey
 
 pytestmark = pytest.mark.long
@@ -162,7 +162,7 @@ class Tree:
             fleet.deliver()
             between()
         fleet.deliver()
-        asked = [device for device in fleet.devices.values() if any(isinstance(each, Offer) for each in device.inbox)]
+        asked = [device for device in fleet.devices.values() if device.has_offer]
         for device in asked:
             device.deliver_update()
         return bool(asked)

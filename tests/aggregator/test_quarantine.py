@@ -42,7 +42,7 @@ def lying(open_fleet: Opener, **job: Any) -> Fleet:
 def invited(fleet: Fleet) -> set[str]:
     """Return the devices that have an offer in the open round."""
     fleet.run()
-    return {name for name, device in fleet.devices.items() if any(isinstance(each, Offer) for each in device.inbox)}
+    return {name for name, device in fleet.devices.items() if device.has_offer}
 
 
 def detail(fleet: Fleet, name: str) -> Any:
