@@ -17,27 +17,26 @@ Values = npt.NDArray[Any]
 
 def maxpool(layer: Layer, x: Values) -> Values:
     """Apply max pooling. Its inputs are non-negative, so zero padding does not affect the result."""
-    return _windows(layer, x, 0).max(axis=(4, 5))
+    return _windows(layer, _padded(layer, x, 0)).max(axis=(4, 5))
 
 
 def patches(layer: Layer, x: Values, pad: int = 0) -> Values:
     """Extract the input window of each output pixel (im2col), [N, G, P, X]."""
-    windows = _windows(layer, x, pad)
-    count, channels, height, width = windows.shape[:4]
-    grouped = windows.reshape(count, layer.groups, channels // layer.groups, height, width, *windows.shape[4:])
-    by_pixel = grouped.transpose(0, 1, 3, 4, 2, 5, 6)
+    padded = _padded(layer, x, pad)
     if layer.kernel == 1:
-        return by_pixel.reshape(count, layer.groups, height * width, -1)
-    copied = np.empty(by_pixel.shape, x.dtype)
-    for row, column in np.ndindex(layer.kernel, layer.kernel):  # a single copy would loop over only K values at a time
-        copied[..., row, column] = by_pixel[..., row, column]
-    return copied.reshape(count, layer.groups, height * width, -1)
+        inputs_NGXP = _windows(layer, padded).reshape(len(x), layer.groups, x.shape[1] // layer.groups, -1)
+        return inputs_NGXP.transpose(0, 1, 3, 2)
+    # Gathering by index is twice as fast as copying the windows, which loops over only K values at a time.
+    (places_CHWKK,) = _windows(layer, np.arange(padded[:1].size).reshape(padded[:1].shape))
+    corners_P1 = places_CHWKK[0, :, :, 0, 0].reshape(-1, 1)
+    offsets_G1X = places_CHWKK[:, 0, 0].reshape(layer.groups, 1, -1)
+    return padded.reshape(len(x), -1).take(corners_P1 + offsets_G1X, axis=1, mode="wrap")
 
 
 def convolved(layer: Layer, x: Values, weight_OX: Values, pad: int) -> Values:
     """Compute a convolution's sums, [N, C, H, W]. Faster than with `patches`, because it copies whole rows."""
     weight_GOX = weight_OX.reshape(layer.groups, len(weight_OX) // layer.groups, -1)
-    windows = _windows(layer, x, pad).transpose(0, 1, 4, 5, 2, 3)
+    windows = _windows(layer, _padded(layer, x, pad)).transpose(0, 1, 4, 5, 2, 3)
     inputs_NGXP = windows.reshape(len(x), layer.groups, weight_GOX.shape[2], -1)
     return (weight_GOX @ inputs_NGXP).reshape(len(x), *layer.out_shape)
 
@@ -64,8 +63,12 @@ def patch_elements(layer: Layer) -> int:
     return layer.in_shape[0] * layer.kernel**2 * layer.out_shape[1] * layer.out_shape[2]
 
 
-def _windows(layer: Layer, x: Values, pad: int) -> Values:
+def _padded(layer: Layer, x: Values, pad: int) -> Values:
     edge = (layer.padding, layer.padding)
-    padded = np.pad(x, ((0, 0), (0, 0), edge, edge), constant_values=pad)
+    return np.pad(x, ((0, 0), (0, 0), edge, edge), constant_values=pad)
+
+
+def _windows(layer: Layer, padded: Values) -> Values:
+    """A view of each output pixel's inputs, [N, C, H, W, K, K]."""
     every = sliding_window_view(padded, (layer.kernel, layer.kernel), axis=(2, 3))
     return every[:, :, :: layer.stride, :: layer.stride]
