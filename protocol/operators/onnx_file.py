@@ -6,6 +6,7 @@ wire type 2 starts with its length. Fields that are not edited are copied verbat
 Readers merge repeated graph messages, so bytes appended to a file can extend its graph.
 """
 
+from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Final, Self
@@ -34,8 +35,8 @@ class Node:
 
     @classmethod
     def parse(cls, data: Bytes) -> Self:
-        operator, domain = ("".join(_texts(data, number)) for number in (4, 7))
-        return cls(operator, _texts(data, 1), _texts(data, 2), domain, _messages(data, 5))
+        fields = _Fields(data)
+        return cls(fields.text(4), fields.texts(1), fields.texts(2), fields.text(7), fields.messages[5])
 
     def serialized(self) -> bytes:
         texts = [(1, name) for name in self.inputs] + [(2, name) for name in self.outputs]
@@ -44,7 +45,7 @@ class Node:
         return b"".join([*parts, *(_field(5, each) for each in self.attributes), _field(7, self.domain.encode())])
 
     def has(self, attribute: str) -> bool:
-        return any(attribute in _texts(each, 1) for each in self.attributes)
+        return any(attribute in _Fields(each).texts(1) for each in self.attributes)
 
 
 @dataclass
@@ -60,9 +61,8 @@ class Tensor:
     @classmethod
     def parse(cls, data: Bytes) -> Self:
         """Parse a tensor. `raw` is empty unless its elements are stored as raw data."""
-        kind = sum(value for number, value in _fields(data) if number == 2 and isinstance(value, int))
-        shape = [value for number, value in _fields(data) if number == 1 and isinstance(value, int)]
-        return cls("".join(_texts(data, 8)), kind, shape, _message(data, 9), data)
+        fields = _Fields(data)
+        return cls(fields.text(8), sum(fields.numbers[2]), fields.numbers[1], next(iter(fields.messages[9]), b""), data)
 
     def parts(self) -> Iterator[Bytes]:
         """Yield the serialized message in pieces."""
@@ -87,12 +87,13 @@ class Model:
 
     def __init__(self, data: bytes) -> None:
         self._data = data
-        graphs = _messages(data, _GRAPH)
+        graphs = _Fields(data).messages[_GRAPH]
         self._graph = graphs[0] if len(graphs) == 1 else b"".join(graphs)  # graphs are large, so avoid a copy
-        self.nodes = [Node.parse(each) for each in _messages(self._graph, _NODE)]
-        self.constants = {each.name: each for each in map(Tensor.parse, _messages(self._graph, _INITIALIZER))}
-        self.inputs = [name for each in _messages(self._graph, _INPUT) for name in _texts(each, 1)]
-        self.outputs = [name for each in _messages(self._graph, _OUTPUT) for name in _texts(each, 1)]
+        parts = _Fields(self._graph).messages
+        self.nodes = [Node.parse(each) for each in parts[_NODE]]
+        self.constants = {each.name: each for each in map(Tensor.parse, parts[_INITIALIZER])}
+        self.inputs = [name for each in parts[_INPUT] for name in _Fields(each).texts(1)]
+        self.outputs = [name for each in parts[_OUTPUT] for name in _Fields(each).texts(1)]
 
     def serialized(self, domain: str, pictures: Iterable[str]) -> bytes:
         """Serialize the edited file, importing version 1 of `domain` and declaring `pictures` as 4-D uint8 values."""
@@ -103,10 +104,10 @@ class Model:
         shape = _field(1, b"") * 4
         kind = _field(2, _field(1, _tag(1, _NUMBER) + varint(UINT8) + _field(2, shape)))
         parts += [_field(_VALUE, _field(1, name.encode()) + kind) for name in pictures]
-        parts += [raw for number, raw in _raw_fields(self._graph) if number not in {_NODE, _INITIALIZER}]
+        parts += [raw for number, _, raw in _walk(self._graph) if number not in {_NODE, _INITIALIZER}]
         head = _tag(_GRAPH, _BYTES) + varint(sum(map(len, parts)))
         imported = _field(_OPSET, _field(1, domain.encode()) + _tag(2, _NUMBER) + varint(1))
-        others = [raw for number, raw in _raw_fields(self._data) if number != _GRAPH]
+        others = [raw for number, _, raw in _walk(self._data) if number != _GRAPH]
         return b"".join([*others, imported, head, *parts])
 
 
@@ -117,51 +118,42 @@ def with_output(model: bytes, name: str, kind: int) -> bytes:
 
 
 def metadata(model: bytes) -> dict[str, str]:
-    pairs = _messages(model, _METADATA)
-    return {"".join(_texts(each, 1)): "".join(_texts(each, 2)) for each in pairs}
+    return {pair.text(1): pair.text(2) for pair in map(_Fields, _Fields(model).messages[_METADATA])}
 
 
-def _raw_fields(data: Bytes) -> Iterator[tuple[int, memoryview]]:
-    """Yield each field's number and its bytes, including the tag."""
+class _Fields:
+    """A message's values by field number: varints in `numbers`, and all others in `messages`."""
+
+    def __init__(self, data: Bytes) -> None:
+        self.numbers, self.messages = defaultdict[int, list[int]](list), defaultdict[int, list[Bytes]](list)
+        for number, value, _ in _walk(data):
+            if isinstance(value, int):
+                self.numbers[number].append(value)
+            else:
+                self.messages[number].append(value)
+
+    def texts(self, number: int) -> list[str]:
+        return [str(value, "utf-8") for value in self.messages[number]]
+
+    def text(self, number: int) -> str:
+        return "".join(self.texts(number))
+
+
+def _walk(data: Bytes) -> Iterator[tuple[int, int | memoryview, memoryview]]:
+    """Yield each field's number, its value, and its bytes including the tag."""
     view, at = memoryview(data), 0
     while at < len(view):
         begin = at
         tag, at = _read_varint(view, at)
         if tag % 8 == _NUMBER:
-            _, at = _read_varint(view, at)
-        elif tag % 8 == _BYTES:
-            length, at = _read_varint(view, at)
-            at += length
-        else:
-            at += _FIXED[tag % 8]
+            value, at = _read_varint(view, at)
+            yield tag // 8, value, view[begin:at]
+            continue
+        size, at = _read_varint(view, at) if tag % 8 == _BYTES else (_FIXED[tag % 8], at)
+        at += size
         if at > len(view):
             raise ValueError("a field ends beyond its message")
-        yield tag // 8, view[begin:at]
-
-
-def _fields(data: Bytes) -> Iterator[tuple[int, int | memoryview]]:
-    """Yield each field's number and value."""
-    for number, raw in _raw_fields(data):
-        tag, at = _read_varint(raw, 0)
-        if tag % 8 in _FIXED:
-            yield number, raw[at:]
-            continue
-        value, at = _read_varint(raw, at)
-        yield number, raw[at:] if tag % 8 == _BYTES else value
-
-
-def _messages(data: Bytes, number: int) -> list[Bytes]:
-    """Return the values of all length-delimited fields with this number."""
-    return [value for found, value in _fields(data) if found == number and not isinstance(value, int)]
-
-
-def _message(data: Bytes, number: int) -> Bytes:
-    """Return the value of an optional length-delimited field, or empty bytes."""
-    return next(iter(_messages(data, number)), b"")
-
-
-def _texts(data: Bytes, number: int) -> list[str]:
-    return [bytes(value).decode() for value in _messages(data, number)]
+        yield tag // 8, view[at - size : at], view[begin:at]
 
 
 def _read_varint(data: memoryview, at: int) -> tuple[int, int]:
