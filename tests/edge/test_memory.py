@@ -1,5 +1,6 @@
 """A process's memory figures exclude its parent's."""
 
+import mmap
 import subprocess
 import sys
 
@@ -10,10 +11,9 @@ PEAK = "from edge.machine.memory import memory; print(memory().peak_bytes)"
 
 def test_the_peak_stays_when_memory_is_released() -> None:
     before = memory()
-    data = bytearray(64 * MEGABYTE)
-    data[:: 1 << 12] = bytes([1]) * len(range(0, len(data), 1 << 12))
-    held = memory()
-    del data
+    with mmap.mmap(-1, 64 * MEGABYTE) as data:  # malloc could reuse memory that the process already has
+        data[:: 1 << 12] = bytes([1]) * len(range(0, len(data), 1 << 12))
+        held = memory()
     after = memory()
     assert held.now_bytes >= before.now_bytes + 60 * MEGABYTE
     assert after.peak_bytes >= held.now_bytes - MEGABYTE
