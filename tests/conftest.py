@@ -2,6 +2,7 @@
 
 import fcntl
 import gc
+import logging
 import os
 import socket
 import subprocess
@@ -107,9 +108,17 @@ def _alone(path: Path) -> Iterator[None]:
 def pytest_collection_finish() -> None:
     """Exclude everything loaded so far from garbage collection, which would otherwise take a tenth of the time."""
     cached_results.install()
+    _propagate_torch_logs()
     gc.enable()
     gc.freeze()
     gc.set_threshold(preloaded.COLLECT_EVERY)
+
+
+def _propagate_torch_logs() -> None:
+    """Otherwise pytest attaches its handlers to forty loggers, three times per test."""
+    for name, logger in logging.root.manager.loggerDict.items():
+        if name.startswith("torch") and isinstance(logger, logging.Logger):
+            logger.propagate = True
 
 
 def pytest_configure(config: pytest.Config) -> None:

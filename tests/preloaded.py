@@ -63,6 +63,8 @@ SERVER_PATH = [str(Path(__file__).parent.parent / folder) for folder in ("", "te
 BARE_PATH = [path for path in sys.path if path not in SERVER_PATH]
 KEEP_MEMORY = f"glibc.malloc.mmap_threshold={32 << 20}:glibc.malloc.trim_threshold={256 << 20}"
 """Makes malloc reuse the memory of freed arrays, which saves page faults."""
+STACK_SLOTS = 1 << 16
+"""A frame of this size makes Python allocate a block of 1 MB, half of which is left for the calls below it."""
 PADDING = " " * 4096
 """A padding argument for the server. Its forks overwrite it with their own command line."""
 
@@ -305,8 +307,19 @@ def run_to_end(program: Program) -> NoReturn:
     os._exit(code)
 
 
+def reserve_stacks() -> None:
+    """Give each program and thread one large block for its Python frames.
+
+    Python maps frames in blocks of 16 kB, and unmaps a block as soon as it is empty. The deep calls of pytest and
+    SQLAlchemy cross the end of a block thousands of times per second, which takes 5 % of their time.
+    """
+    for outermost in (Program.run, threading.Thread._bootstrap):  # type: ignore[attr-defined]
+        outermost.__code__ = outermost.__code__.replace(co_stacksize=STACK_SLOTS)
+
+
 def forked(requests: socket.socket, client: type[Popen]) -> tuple[Program, list[int]]:
     """Serve requests. Returns only in the new processes, each of which has its own server for `client`."""
+    reserve_stacks()
     gc.collect()
     gc.freeze()  # collections in the forks would copy every page
     gc.set_threshold(COLLECT_EVERY)
