@@ -1,28 +1,20 @@
 """Run several exports in parallel, skipping duplicates and cached results.
 
-Workers are spawned, because a forked ONNX Runtime inherits locks that are never released. They ignore Ctrl-C and exit
-with their parent, so an interrupted batch leaves no partial files.
+Only the parent writes to the cache, so an interrupted batch leaves no partial files.
 """
 
 import os
-import signal
-import sys
-import threading
 from collections.abc import Generator, Iterator, Mapping, Sequence
-from concurrent.futures import Future, ProcessPoolExecutor, as_completed
-from concurrent.futures.process import BrokenProcessPool
-from contextlib import closing, contextmanager
+from contextlib import closing
 from dataclasses import dataclass, field
 from functools import cache as once
 from hashlib import sha256
 from importlib.metadata import version
-from multiprocessing import active_children, get_context, parent_process
 from pathlib import Path
 from typing import Any, Final
 
 import numpy as np
 import numpy.typing as npt
-from threadpoolctl import threadpool_limits
 
 import export
 import protocol
@@ -31,6 +23,7 @@ from export.cache import Cache
 from export.check import Export, export_model
 from export.errors import ExportError
 from export.version import installed_version
+from export.workers import run_all
 from protocol.architecture import Architecture, Tensors
 from protocol.precision import Precision
 from protocol.progress import Progress, ignore
@@ -40,7 +33,6 @@ Outcome = Export | ExportError
 
 _LIBRARIES: Final = ("numpy", "onnx", "onnxruntime")
 """The libraries whose versions can affect an export."""
-_STARTING: Final = threading.Lock()
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -152,51 +144,17 @@ def _run_jobs(jobs: Mapping[str, ExportJob], workers: int) -> Generator[tuple[st
         for key, job in jobs.items():
             yield key, _outcome(job)
         return
-    suspects = []
-    with _pool(workers) as pool:
-        for key, outcome in _submitted(pool, jobs):
+    killed = []
+    with closing(run_all(_outcome, jobs, workers)) as outcomes:
+        for key, outcome in outcomes:
             if outcome is None:
-                suspects.append(key)
+                killed.append(key)
             else:
                 yield key, outcome
-    # When a worker dies, the pool fails all jobs without saying which one caused it. Retry each job separately.
-    for key in suspects:
-        with _pool(1) as pool:
-            for _, outcome in _submitted(pool, {key: jobs[key]}):
-                yield key, outcome or ExportError(f"{jobs[key].precision}: the process that exported it was killed")
-
-
-def _submitted(pool: ProcessPoolExecutor, jobs: Mapping[str, ExportJob]) -> Iterator[tuple[str, Outcome | None]]:
-    """Yield (key, outcome), with None for jobs that were lost because a worker died."""
-    futures: dict[Future[Outcome], str] = {}
-    broken = []
-    with _own_modules_first():
-        for key, job in jobs.items():
-            try:
-                futures[pool.submit(_outcome, job)] = key
-            except BrokenProcessPool:
-                broken.append(key)
-    yield from ((key, None) for key in broken)
-    for future in as_completed(futures):
-        try:
-            yield futures[future], future.result()
-        except BrokenProcessPool:
-            yield futures[future], None
-
-
-@contextmanager
-def _own_modules_first() -> Iterator[None]:
-    """Keep processes started in this block from importing modules from the current folder."""
-    with _STARTING:
-        before = os.environ.get("PYTHONSAFEPATH")
-        os.environ["PYTHONSAFEPATH"] = "1"
-        try:
-            yield
-        finally:
-            if before is None:
-                del os.environ["PYTHONSAFEPATH"]
-            else:
-                os.environ["PYTHONSAFEPATH"] = before
+    # A worker is usually killed for lack of memory, and a job that runs alone has more.
+    for key in killed:
+        ((_, outcome),) = run_all(_outcome, {key: jobs[key]}, 1)
+        yield key, outcome or ExportError(f"{jobs[key].precision}: the process that exported it was killed")
 
 
 def _outcome(job: ExportJob) -> Outcome:
@@ -207,36 +165,3 @@ def _outcome(job: ExportJob) -> Outcome:
         return error if named else type(error)(f"{job.precision}: {error}")
     except MemoryError:
         return ExportError(f"{job.precision}: not enough memory")
-
-
-@contextmanager
-def _pool(workers: int) -> Iterator[ProcessPoolExecutor]:
-    """Provide a worker pool for the block. Kill the workers if the block raises."""
-    others = set(active_children())
-    with _own_modules_first():  # creating a pool starts the process that tracks its semaphores
-        pool = ProcessPoolExecutor(workers, mp_context=get_context("spawn"), initializer=_prepare)
-    try:
-        yield pool
-    except BaseException:
-        for child in set(active_children()) - others:
-            child.kill()
-        # Otherwise the pool would wait forever for the rest of a result that a killed worker had begun to send.
-        pool._result_queue._writer.close()  # type: ignore[attr-defined]  # noqa: SLF001
-        raise
-    finally:
-        if sys.version_info < (3, 11, 5):  # older pools wait forever for dead workers
-            pool._call_queue._reader.close()  # type: ignore[attr-defined]  # noqa: SLF001
-        pool.shutdown(cancel_futures=True)
-
-
-def _prepare() -> None:
-    signal.signal(signal.SIGINT, signal.SIG_IGN)
-    threadpool_limits(1, user_api="blas")
-    threading.Thread(target=_exit_with_parent, daemon=True).start()
-
-
-def _exit_with_parent() -> None:
-    parent = parent_process()
-    if parent is not None:
-        parent.join()
-        os._exit(1)

@@ -6,7 +6,6 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
-from concurrent.futures.process import BrokenProcessPool
 from dataclasses import dataclass, replace
 from hashlib import sha256
 from multiprocessing import active_children
@@ -20,11 +19,11 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from strategies import SMALL, random_tensors
 
-from export import batch
 from export.batch import ExportJob, export_all
 from export.cache import DIGEST_BYTES, Cache
 from export.check import Export
 from export.errors import ExportError
+from export.workers import run_all
 from protocol.networks import resnet18
 from protocol.precision import Precision
 
@@ -69,6 +68,20 @@ class HalfSentJob(ExportJob):
             time.sleep(100)
 
         Connection._send = stall
+        return ExportJob.make(self)
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class KilledWhileSendingJob(ExportJob):
+    """A job whose process is killed after it has sent the start of its result."""
+
+    def make(self) -> Export:
+        def die(connection: Connection, data: bytes) -> None:
+            os.write(connection.fileno(), data[:8])
+            time.sleep(0.5)  # the parent starts to read
+            os.kill(os.getpid(), signal.SIGKILL)
+
+        Connection._send = die
         return ExportJob.make(self)
 
 
@@ -119,18 +132,27 @@ def test_a_failing_job_reports_its_precision_and_affects_no_other() -> None:
     assert str(failure) == "W4A8: tensor classifier.bias: 3 of 3 values are NaN or infinite"
 
 
-def test_a_killed_process_loses_only_the_job_that_killed_it() -> None:
+@pytest.mark.parametrize("kind", [KillingJob, KilledWhileSendingJob])
+def test_a_killed_process_loses_only_the_job_that_killed_it(kind: type[ExportJob]) -> None:
     parsed = Precision.parse("W4A8")
-    deadly = KillingJob(SMALL, parsed, random_tensors(SMALL, parsed), PICTURES, None, {})
+    deadly = kind(SMALL, parsed, random_tensors(SMALL, parsed), PICTURES, None, {})
     outcomes = export_all([job("W8A8"), deadly, job("W2A8"), job("W1A8")], workers=2)
     assert str(outcomes[1]) == "W4A8: the process that exported it was killed"
     assert [exported(outcomes[each]).metadata["precision"] for each in (0, 2, 3)] == ["W8A8", "W2A8", "W1A8"]
 
 
-def test_a_pool_ends_although_a_large_job_was_on_its_way_to_a_dead_worker() -> None:
-    with batch._pool(1) as pool:
-        futures = [pool.submit(os._exit, 1), pool.submit(len, bytes(1 << 20))]
-        assert [type(future.exception()) for future in futures] == [BrokenProcessPool] * 2
+def test_a_large_task_for_a_dead_worker_is_lost_and_the_next_one_runs() -> None:
+    results = run_all(len, dict.fromkeys("abc", bytes(1 << 20)), workers=1)
+    assert next(results) == ("a", 1 << 20)
+    (worker,) = active_children()
+    worker.kill()
+    assert list(results) == [("b", None), ("c", 1 << 20)]
+
+
+def test_an_unexpected_error_in_a_worker_is_raised_with_its_traceback() -> None:
+    with pytest.raises(ValueError, match=r"(?s)invalid literal.*In the worker:\nTraceback"):
+        list(run_all(int, {"a": "no number"}, workers=1))
+    assert active_children() == []
 
 
 def test_an_interruption_does_not_wait_for_running_jobs() -> None:
