@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from zlib import crc32
 
 import cached_results
 import paho.mqtt.client
@@ -79,12 +80,13 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 def _put_in_order(items: list[pytest.Item]) -> None:
     """Start the slow modules early, so that no worker is left running one at the end.
 
-    They are spread out, because they wait for processes, which leaves CPU time for other tests.
+    They are spread out, because they wait for processes, which leaves CPU time for other tests. The other modules are
+    shuffled, always in the same way, because most of those that wait are in the same folders.
     """
     long = {item.path for item in items if any(item.get_closest_marker(name) for name in LONG)}
     others = {item.path for item in items} - long
     place = {path: LAST_LONG_START * number / len(long) for number, path in enumerate(sorted(long))}
-    in_order = sorted(others, key=lambda path: (path.is_relative_to(SHORT), path))
+    in_order = sorted(others, key=lambda path: (path.is_relative_to(SHORT), crc32(path.name.encode()), path))
     place |= {path: number / len(others) for number, path in enumerate(in_order)}
     items.sort(key=lambda item: place[item.path])
 

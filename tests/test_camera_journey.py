@@ -37,7 +37,7 @@ def test_a_second_home_without_labels_answers_after_the_next_round(tmp_path: Pat
         assistant.subscribe("#")
         door, camera = fleet.move_in("door", first, "stream")
         door.play(camera, first.many(400, SHARES, night=0), PICTURES)
-        yard, other = fleet.move_in("yard", second, "snapshot", mqtt=f"mqtt://{url.host}:{url.port}")
+        yard, other = fleet.move_in("yard", second, "snapshot", every_s=0.4, mqtt=f"mqtt://{url.host}:{url.port}")
         (problem,) = fleet.api.get("/api/v1/problems")["problems"]
         assert "label pictures on a camera's page" in problem["remedy"]
 
