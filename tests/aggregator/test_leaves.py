@@ -22,7 +22,7 @@ from fleet import JOB, SERVER_KEY, TOPICS, Fleet
 from programs import needs
 from sqlalchemy import create_engine, make_url, text
 
-from aggregator import health
+from aggregator import classes, health
 from aggregator.api import fleet_commands
 from aggregator.config import ConfigError, load
 from aggregator.errors import CommandRefused
@@ -73,6 +73,11 @@ def alone(names: str) -> bytes:
         model = fleet.model().to_bytes()
         fleet.context.store.close()
     return model
+
+
+def class_names(fleet: Fleet) -> tuple[str, ...]:
+    with fleet.context.store.reading() as session:
+        return classes.known(session).names
 
 
 class Tree:
@@ -250,6 +255,7 @@ def test_devices_without_new_pictures_count_when_the_root_opens_a_round(tree):
     leaf_sums.take(root.shared, lambda run: run(), late, lambda: data)
     assert next_layer() != first
     solved_fleet.has(a, ant=range(20), cat=range(20))
+    grown.until(lambda: "cat" in class_names(north))  # an earlier round would not ask for it
     assert "cat" in next_layer()
 
 
