@@ -1,4 +1,4 @@
-"""An unreliable network: two TUN devices, one of them in its own namespace, with real packets passing between them.
+"""An unreliable network: two TUN devices, each in its own namespace, with real packets passing between them.
 
 A test can delay packets, lose some or drop all, and TCP reacts as it normally would. `tc netem` is the usual tool for
 this, but some kernels lack it.
@@ -13,9 +13,12 @@ import struct
 import subprocess
 import threading
 import time
+from contextlib import ExitStack
 from pathlib import Path
 from types import TracebackType
 from typing import Final, Self
+
+from release.containers import private_network
 
 TUN: Final = Path("/dev/net/tun")
 TUNSETIFF: Final = 0x400454CA
@@ -30,7 +33,7 @@ def available() -> bool:
 
 
 class LossyNetwork:
-    """`near` is this namespace's address. Commands that start with `prefix` run at the far end.
+    """The `with` block, and the processes that it starts, run at `near`. Commands with `prefix` run at the far end.
 
     Args:
         delay_s: the delay of every packet, in each direction.
@@ -53,23 +56,26 @@ class LossyNetwork:
         return ("ip", "netns", "exec", self._name)
 
     def __enter__(self) -> Self:
-        self._ends = [_tun(f"bf{end}{os.getpid()}") for end in "nf"]
-        near, far = (f"bf{end}{os.getpid()}" for end in "nf")
-        _ip("netns", "add", self._name)
-        _ip("link", "set", far, "netns", self._name)
-        _ip("address", "add", f"{NEAR}/30", "dev", near)
-        _ip("link", "set", near, "up")
-        _ip("-n", self._name, "address", "add", f"{FAR}/30", "dev", far)
-        _ip("-n", self._name, "link", "set", far, "up")
-        self._pump.start()
+        with ExitStack() as stack:
+            stack.enter_context(private_network())  # a new address on the machine would abort browsers' requests
+            self._ends = [_tun("near"), _tun("far")]
+            for end in self._ends:
+                stack.callback(os.close, end)
+            _ip("netns", "add", self._name)
+            stack.callback(_ip, "netns", "delete", self._name)
+            _ip("link", "set", "far", "netns", self._name)
+            _ip("address", "add", f"{NEAR}/30", "dev", "near")
+            _ip("link", "set", "near", "up")
+            _ip("-n", self._name, "address", "add", f"{FAR}/30", "dev", "far")
+            _ip("-n", self._name, "link", "set", "far", "up")
+            self._pump.start()
+            self._stack = stack.pop_all()
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
         self._closing.set()
         self._pump.join()
-        for end in self._ends:
-            os.close(end)
-        _ip("netns", "delete", self._name)
+        self._stack.close()
 
     def _run(self) -> None:
         waiting: list[tuple[float, int, int, bytes]] = []

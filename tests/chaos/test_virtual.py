@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+import preloaded
 import pytest
 from lossy import LossyNetwork, available
 from programs import needs_mosquitto
@@ -44,9 +45,10 @@ def test_the_service_is_killed_at_random(tmp_path: Path, expected: dict[int, str
 
 @pytest.mark.skipif(not available(), reason="network namespaces need root and /dev/net/tun")
 def test_packets_are_delayed_and_lost_the_network_splits_and_the_broker_dies(
-    tmp_path: Path, expected: dict[int, str]
+    tmp_path: Path, expected: dict[int, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """BF-020, BF-024, BF-025, BF-027: real packets between two namespaces."""
+    monkeypatch.setattr(subprocess, "Popen", preloaded.Fresh)  # a preloaded process would be in neither
     with LossyNetwork(delay_s=0.03, loss=0.05) as network:
         where = {"http_host": network.near, "broker_host": network.near, "tls": "off"}
         with LocalFleet(tmp_path, job(DEVICES, ROUNDS), where) as fleet:

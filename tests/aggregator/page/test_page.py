@@ -89,7 +89,7 @@ class Window:
         self.page.on("websocket", lambda it: None if _is_local(it.url) else self.trouble.append(f"asks for {it.url}"))
 
     def _is_error(self, message: ConsoleMessage) -> bool:
-        """Ignore network changes: other tests create networks, which makes Chromium reload resources."""
+        """Ignore changes to this machine's network, which make Chromium reload resources."""
         return message.type in {"error", "warning"} and "ERR_NETWORK_CHANGED" not in message.text
 
     def open(self, path: str) -> None:
