@@ -4,21 +4,19 @@ import json
 import os
 import re
 import subprocess
-import time
 from collections.abc import Iterator
-from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
-from functools import cache, partial
+from functools import cache
 from hashlib import sha256
 from pathlib import Path
-from queue import Empty, SimpleQueue
 from tempfile import TemporaryDirectory
 
 import postgres
 import pytest
 import solved_fleet
-from fleet import JOB, SERVER_KEY, TOPICS, Fleet
+from fleet import JOB, TOPICS, Fleet
+from leaf_tree import ROOT, SHARED, Tree
 from programs import needs
 from sqlalchemy import create_engine, make_url, text
 
@@ -28,15 +26,13 @@ from aggregator.config import ConfigError, load
 from aggregator.errors import CommandRefused
 from aggregator.health.problem import Kind
 from aggregator.leaves import client, registry
-from aggregator.leaves.client import RootClient
 from aggregator.leaves.exchange import Exchange, ExchangeError
 from aggregator.leaves.messages import LeafReport, SumNote
-from aggregator.leaves.registry import Leaves, SumRejected
+from aggregator.leaves.registry import SumRejected
 from aggregator.members import joining
 from aggregator.merge import PartialSum
 from aggregator.merge.serialization import to_bytes
 from aggregator.models import deployed
-from aggregator.monitoring import leaf_report
 from aggregator.mqtt.presence import GRACE_S
 from aggregator.rounds import leaf_sums, retention, solving
 from aggregator.service import open_service
@@ -50,16 +46,6 @@ from protocol.messages import ModelOffer, Status
 from protocol.signing import SigningKey
 
 pytestmark = pytest.mark.long
-
-PATIENCE_S = 120.0
-REST_S = 1.0
-SHARED = replace(JOB, rounds=2, recipe="eden:1", calibrate_first=False)
-ROOT = ""
-
-
-def opened(folder: Path, job: Job) -> Fleet:
-    folder.mkdir()
-    return Fleet(folder, job)
 
 
 @cache
@@ -78,99 +64,6 @@ def alone(names: str) -> bytes:
 def class_names(fleet: Fleet) -> tuple[str, ...]:
     with fleet.context.store.reading() as session:
         return classes.known(session).names
-
-
-class Tree:
-    """A root and its leaves. The test advances their rounds, and their threads run as in the service."""
-
-    def __init__(
-        self, folder: Path, url: str, *names: str, devices: int = 1, rounds: int = 2, job: Job = SHARED
-    ) -> None:
-        self.url, job = url, replace(job, min_devices=devices, rounds=rounds)
-        self.fleets = {ROOT: opened(folder / "root", job)}
-        self.fleets |= {name: opened(folder / name, shared_job.from_plain(shared_job.to_plain(job))) for name in names}
-        self.sides, self.commands, self.woken = {}, SimpleQueue(), SimpleQueue()
-        for name in self.fleets:
-            self.start(name)
-
-    def start(self, name: str) -> None:
-        """Connect to the other aggregators."""
-        shared, exchange = self.fleets[name].shared, Exchange(self.url)
-        if name == ROOT:
-            jobs = {name: partial(leaf_sums.state, context) for name, context in shared.jobs.items()}
-            take = partial(leaf_sums.take, shared, self.submit)
-            shared.leaves = self.sides[name] = Leaves(exchange, shared.blobs, jobs, take, SERVER_KEY)
-        else:
-            report = partial(leaf_report.report, shared, "http://127.0.0.1:1", 0)
-            side = RootClient(
-                exchange,
-                shared.blobs,
-                name=name,
-                key=name.encode(),
-                folder=shared.blobs.folder.parent,
-                report=report,
-                expect=partial(joining.expect, shared),
-                on_news=partial(self.woken.put, name),
-            )
-            shared.root = self.sides[name] = side
-        self.sides[name].start()
-
-    def submit(self, run) -> None:
-        """Run a write on the test's thread, which stands in for the coordinator's."""
-        done = Future()
-        self.commands.put((run, done))
-        self.woken.put(ROOT)
-        try:
-            done.result(2.0)
-        except TimeoutError:
-            if done.cancel():
-                raise
-
-    def stop(self, *names: str) -> None:
-        for name in names:
-            self.sides.pop(name).stop()
-
-    def close(self) -> None:
-        self.stop(*self.sides)
-        for fleet in self.fleets.values():
-            fleet.context.store.close()
-
-    def restart(self, name: str) -> None:
-        """Simulate a crash and restart, which only the disk survives."""
-        self.stop(name)
-        self.fleets[name].restart()
-        self.start(name)
-
-    def have(self, version: int) -> bool:
-        return all(fleet.version() == version for fleet in self.fleets.values())
-
-    def until(self, condition, between=lambda: None) -> None:
-        """Let all running aggregators work until a condition holds. As in the service, they rest until woken."""
-        give_up_at, awake = time.monotonic() + PATIENCE_S, list(self.sides)
-        while not condition():
-            assert time.monotonic() < give_up_at, {name: fleet.transitions for name, fleet in self.fleets.items()}
-            try:
-                name = awake.pop() if awake else self.woken.get(timeout=REST_S)
-            except Empty:
-                awake = list(self.sides)
-                continue
-            while not self.commands.empty():
-                run, done = self.commands.get()
-                if done.set_running_or_notify_cancel():
-                    done.set_result(run())
-            if name in self.sides and self.work(self.fleets[name], between):
-                awake.append(name)
-
-    def work(self, fleet: Fleet, between) -> bool:
-        """Advance an aggregator's rounds, and let its devices answer. Return whether any did."""
-        while fleet.advance():
-            fleet.deliver()
-            between()
-        fleet.deliver()
-        asked = [device for device in fleet.devices.values() if device.has_offer]
-        for device in asked:
-            device.deliver_update()
-        return bool(asked)
 
 
 @pytest.fixture(scope="module")
