@@ -12,6 +12,7 @@ from sqlalchemy.orm import Session
 from aggregator import classes
 from aggregator.context import FleetContext, JobContext
 from aggregator.merge.solved_classifier import contradicting
+from aggregator.rounds.planning import offer_of
 from aggregator.settings.job import Job
 from aggregator.storage.tables import Device, DeviceSums, LeafSum, Model, Round, Task, Update
 from protocol import feature_sums
@@ -90,15 +91,19 @@ def inputs_of(job: Job) -> int:
 def keep(session: Session, context: JobContext, received: Update | LeafSum, data: bytes) -> None:
     """Store accepted sums, replacing earlier ones from the same device or leaf aggregator."""
     header, _ = feature_sums.read_header(data)
+    if isinstance(received, Update):  # a device sums only the classes of its offer, even if the fleet now has more
+        device, leaf, names = received.device, "", offer_of(session.get_one(Task, received.task)).classes
+    else:
+        device, leaf, names = "", received.leaf, classes.names_of(context)
     row = DeviceSums(
         job=context.name,
-        device=received.device if isinstance(received, Update) else "",
-        leaf=received.leaf if isinstance(received, LeafSum) else "",
+        device=device,
+        leaf=leaf,
         backbone=header.backbone.hex(),
         source=header.source.hex(),
         digest=received.digest,
         pictures=received.samples,
-        classes=len(classes.names_of(context)),
+        classes=len(names),
         received_at=received.received_at,
         doubt="",
     )

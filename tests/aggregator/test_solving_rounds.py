@@ -55,6 +55,21 @@ def test_a_class_may_come_later(fleet: Fleet) -> None:
     assert right(fleet, fox=range(99, 140)) > 0.9
 
 
+def test_a_class_that_comes_during_a_round_is_learned_in_the_next(fleet: Fleet) -> None:
+    """The device's sums already name its new pictures, but leave out the class that their offer lacked."""
+    device = joined(fleet, "a", ant=range(20), bee=range(20))
+    fleet.run()
+    offer = device.offer()
+    has(device, ant=range(20), bee=range(20), fox=range(5))
+    fleet.run()
+    device.upload(offer, device.add_up(offer), samples=40, loss=0.0, accuracy=0.0)
+    assert device.receipt().outcome == "accepted"
+    device.inbox.clear()
+    fleet.run()
+    round_of(fleet)
+    assert right(fleet, fox=range(99, 140)) > 0.9
+
+
 def test_corrected_labels_replace_the_old_ones(fleet: Fleet) -> None:
     device = joined(fleet, "a", {"bee": "ant", "ant": "bee"}, ant=range(20), bee=range(20), cat=range(20))
     round_of(fleet)
