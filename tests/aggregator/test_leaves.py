@@ -86,8 +86,9 @@ def tree(server, tmp_path, monkeypatch):
         yield open_
 
 
-def test_three_leaves_and_a_root_make_the_model_of_one_aggregator(tree):
+def test_three_leaves_and_a_root_make_the_model_of_one_aggregator(tree, monkeypatch):
     """The root has a device too, and the clocks are hours apart."""
+    monkeypatch.setattr(registry.Leaves, "take_devices", False)  # or the root could send its device to a leaf
     grown = tree("north", "east", "west", devices=7)
     grown.fleets["north"].clock.wall_s += 5 * 3600
     grown.fleets["east"].clock.wall_s -= 5 * 3600
