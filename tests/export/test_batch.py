@@ -64,25 +64,22 @@ class HalfSentJob(ExportJob):
         def stall(connection: Connection, data: bytes) -> None:
             os.write(connection.fileno(), data[:8])
             time.sleep(0.5)  # the parent starts to read
-            os.kill(os.getppid(), signal.SIGUSR1)
+            self.interrupt()
             time.sleep(100)
 
         Connection._send = stall
         return ExportJob.make(self)
 
+    def interrupt(self) -> None:
+        os.kill(os.getppid(), signal.SIGUSR1)
+
 
 @dataclass(frozen=True, slots=True, eq=False)
-class KilledWhileSendingJob(ExportJob):
+class KilledWhileSendingJob(HalfSentJob):
     """A job whose process is killed after it has sent the start of its result."""
 
-    def make(self) -> Export:
-        def die(connection: Connection, data: bytes) -> None:
-            os.write(connection.fileno(), data[:8])
-            time.sleep(0.5)  # the parent starts to read
-            os.kill(os.getpid(), signal.SIGKILL)
-
-        Connection._send = die
-        return ExportJob.make(self)
+    def interrupt(self) -> None:
+        os.kill(os.getpid(), signal.SIGKILL)
 
 
 def exported(outcome: Export | ExportError) -> Export:
