@@ -39,9 +39,10 @@ def run_all(
             needed = min(workers - len(busy), len(waiting))
             idle += [running.enter_context(_worker(function)) for _ in range(needed - len(idle))]
             for _ in range(needed):
-                busy[pipe := idle.pop()] = waiting.popleft()
+                pipe, key = idle.pop(), waiting.popleft()
+                busy[pipe] = key
                 with suppress(OSError):  # the worker is dead, which `recv` reports below
-                    pipe.send(tasks[busy[pipe]])
+                    pipe.send(tasks[key])
             ready = wait(busy)
             for pipe in [each for each in busy if each in ready]:
                 try:
