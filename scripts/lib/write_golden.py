@@ -44,7 +44,8 @@ def _kept(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
     """The member without its owner, or None if it is left out."""
     if Path(member.name).name in LEFT_OUT:
         return None
-    return member.replace(uid=0, gid=0, uname="", gname="", deep=False)
+    member.uid, member.gid, member.uname, member.gname = 0, 0, "", ""
+    return member
 
 
 def main() -> None:
