@@ -33,6 +33,7 @@ from aggregator.errors import AggregatorError, StartError
 from aggregator.leaves.exchange import Exchange
 from aggregator.mqtt.broker import AUTO, EMBEDDED, MOSQUITTO, BrokerUrl
 from aggregator.ports import LOOPBACK
+from aggregator.pretrained import layout
 from aggregator.security.authority import DEVICE_DAYS, check_names
 from aggregator.settings import defaults, initial_model, shared_job
 from aggregator.settings.checked import FilePath, Texts, checked
@@ -42,7 +43,9 @@ from aggregator.settings.stored_jobs import StoredJob, stored_jobs
 from aggregator.storage.disk_space import KEEP_FREE_MB, Keep
 from aggregator.storage.state_dir import default_state_dir, reject_newer
 from aggregator.storage.tables import MAIN, SCHEMA
+from protocol import networks
 from protocol.errors import ProtocolError
+from protocol.networks import resnet18_layout
 from protocol.text_files import NotText, text_of
 from protocol.topics import check_name
 from protocol.urls import without_login
@@ -51,6 +54,9 @@ ON: Final = "on"
 OFF: Final = "off"
 FLEET: Final = "fleet"
 SYSTEM: Final = "system"
+LAYOUT: Final = "layout"
+POOLED: Final = "pooled"
+"""Values of `features` in [job]: those of `resnet18-layout`, or the means of the network's last layer."""
 LONGEST_DAYS: Final = 3650
 KEEP: Final = Keep()
 ENVIRONMENT: Final = {
@@ -237,11 +243,12 @@ def load(
         jobs = _jobs_of_root(config, stored)
         return replace(config, job=jobs.pop(MAIN), jobs={name: SecondaryJob(each) for name, each in jobs.items()})
     start = _start(config.start, job, stored.get(MAIN))
+    has_leaves = bool(config.leaves)
     return replace(
         config,
         start=start,
-        job=_job(job, start, "job.", stored.get(MAIN)),
-        jobs={name: _beside(name, given, stored.get(name)) for name, given in beside.items()},
+        job=_job(job, start, "job.", stored.get(MAIN), has_leaves=has_leaves),
+        jobs={name: _beside(name, given, stored.get(name), has_leaves=has_leaves) for name, given in beside.items()},
     )
 
 
@@ -291,17 +298,16 @@ def _tables(given: object, key: str) -> dict[str, dict[str, Any]]:
     return tables
 
 
-def _beside(name: str, given: dict[str, Any], stored: StoredJob | None) -> SecondaryJob:
+def _beside(name: str, given: dict[str, Any], stored: StoredJob | None, *, has_leaves: bool) -> SecondaryJob:
     prefix = f"jobs.{name}."
     own = SecondaryJob(Job(EXAMPLE_NETWORK), given.pop("holdout", None), given.pop("start", None))
     start = _start(own.start, given, stored)
-    return replace(own, start=start, job=_job(given, start, prefix, stored))
+    return replace(own, start=start, job=_job(given, start, prefix, stored, has_leaves=has_leaves))
 
 
 def _start(start: Path | None, job: Mapping[str, Any], stored: StoredJob | None) -> Path | None:
     """Choose a job's starting point. A new job without a start or an architecture uses a pretrained network."""
-    named = start or stored or "architecture" in job or "preset" in job  # a preset implies training
-    return start if named else initial_model.USUAL
+    return start if start or stored or "architecture" in job else initial_model.USUAL
 
 
 def _check_groups(config: Config) -> None:
@@ -361,31 +367,51 @@ def _from_environment(environment: Mapping[str, str]) -> dict[str, Any]:
     return found
 
 
-def _job(given: dict[str, Any], start: Path | None, prefix: str, stored: StoredJob | None) -> Job:
+def _job(given: dict[str, Any], start: Path | None, prefix: str, stored: StoredJob | None, *, has_leaves: bool) -> Job:
     table = _preset(given.pop("preset", None), prefix) | given
     if "architecture" not in table:
-        table["architecture"] = _begun_with(start, prefix, stored)
+        table["architecture"] = _begun_with(start, stored)
+        if stored is None and start is not None and initial_model.is_pretrained(start):
+            table.setdefault("features", LAYOUT)
     table["classifier"] = _classifier(table, start, prefix, stored)
+    moves = _apply_features(table, prefix) and stored is not None
+    if moves and has_leaves:
+        raise ConfigError(f"{prefix}features = {LAYOUT!r}: a fleet with leaf aggregators keeps its features")
     _require_known(Job, table, prefix)
-    if stored is not None:
-        filling = defaults.of_stored(stored.defaults, table)
-    else:
-        filling = defaults.of_new(solves=table["classifier"] == SOLVED, starts=start is not None)
     try:
-        return defaults.fill(table, filling, lambda every: Job(**every), (ValueError, ProtocolError))
+        if stored is not None and not (moves and stored.architecture != table["architecture"]):
+            filling = defaults.of_stored(stored.defaults, table)
+        else:
+            solves = table["classifier"] == SOLVED
+            network = networks.parse(str(table["architecture"])) if solves else None
+            filling = defaults.of_new(solves=solves, starts=start is not None, network=network)
+        job = defaults.fill(table, filling, lambda every: Job(**every), (ValueError, ProtocolError))
     except (ValueError, ProtocolError) as error:
         raise ConfigError(f"[{prefix.rstrip('.')}]: {error}") from error
+    return shared_job.without_ladder(job) if has_leaves else job
 
 
-def _begun_with(start: Path | None, prefix: str, stored: StoredJob | None) -> str:
+def _apply_features(table: dict[str, Any], prefix: str) -> bool:
+    """Replace the `features` setting with the architecture that has them. Return whether that changed it."""
+    features, spec = table.pop("features", None), str(table["architecture"])
+    if features is None:
+        return False
+    wanted = layout.layout_spec(spec) if features == LAYOUT else spec
+    found = LAYOUT if wanted.startswith(f"{resnet18_layout.name}:") else POOLED
+    if table["classifier"] != SOLVED:
+        raise ConfigError(f"{prefix}features = {features!r}: expected none, since the classifier is trained")
+    if features != found:
+        expected = repr(found) if features in (LAYOUT, POOLED) else f"{LAYOUT!r} or {POOLED!r}"
+        raise ConfigError(f"{prefix}features = {features!r}: expected {expected} for {spec}")
+    table["architecture"] = wanted
+    return wanted != spec
+
+
+def _begun_with(start: Path | None, stored: StoredJob | None) -> str:
     """Return the architecture of an existing job, or else that of the starting point."""
     if stored is not None:
         return stored.architecture
-    if start is None:
-        raise ConfigError(
-            f"{prefix}architecture is missing: expected a network, for example {EXAMPLE_NETWORK!r};"
-            f" give --architecture or write it under [{prefix.rstrip('.')}], or --start a file that has one"
-        )
+    assert start is not None  # the default network, if nothing else
     try:
         return initial_model.architecture_of(start)
     except StartError as error:

@@ -201,6 +201,7 @@ class JobContext:
         models: tensors of its versions.
         uploads: updates that are arriving.
         deadlines: time left for the current round.
+        waits_for: why work on the ladder could not go on when the last round was planned, as a sentence.
     """
 
     fleet: FleetContext
@@ -213,6 +214,7 @@ class JobContext:
         self.models = ModelFiles(self.fleet.blobs)
         self.uploads = Uploads()
         self.deadlines = Deadlines(self.fleet.clock, self.fleet.monotonic)
+        self.waits_for = ""
         self.fleet.jobs[self.name] = self
 
     @cached_property

@@ -10,11 +10,13 @@ from sqlalchemy import ColumnElement, func, select, true
 from sqlalchemy.orm import Session
 
 from aggregator.allocation.limits import Limits
+from aggregator.pretrained.layout import has_layout
 from aggregator.settings.job import Job
 from aggregator.settings.mains import MAINS_J_PER_DAY
 from aggregator.storage.store import per_job
 from aggregator.storage.tables import Device
-from protocol import networks
+from protocol import networks, rungs
+from protocol.architecture import Architecture
 from protocol.messages import TELEMETRY_S, Birth, Cost, EnergySource, State, Status, Telemetry
 from protocol.method import Method
 from protocol.precision import FP32, Precision
@@ -28,12 +30,11 @@ SYSTEM_BYTES: Final = 128 << 20
 """What the operating system and the agent take while the engine trains."""
 PICTURE_SHARE: Final = 4
 """A device loads pictures into at most a quarter of its memory."""
-LAST_STAGE: Final = "fp32+stored+last"
 _NO_REASON: Final = frozenset(
     {
         "session",
         "model_digest",
-        "camera",
+        "most_per_day",
         "version",
         "build",
         "agent",
@@ -139,25 +140,30 @@ def newest_joined_at(session: Session) -> float:
     return session.scalar(select(func.max(Device.joined_at)).where(belongs(session))) or 0.0
 
 
-def why_classifier(job: Job, device: Device, method: str = "") -> str:
-    """Say why a device trains only the classifier. Empty if it trains more or nothing.
-
-    By default, `method` is the job's; with a solved classifier, the one that needs the least memory.
-    """
+def why_classifier(job: Job, device: Device) -> str:
+    """Say why a device trains only the classifier. Empty if it trains more or nothing."""
     birth = device.birth
     if not birth.get("trains_classifier") or not birth["samples"]:  # missing before BF-086
         return ""
     if not birth["trains"]:
         return "it has neither compiled kernels nor PyTorch"
     memory_bytes: int = birth["memory_bytes"]
-    too_little = f"{memory_bytes >> 20} MB of memory is too little"
     if ENGINE not in birth["codecs"]:
-        return f"{too_little} for PyTorch" if memory_bytes < TORCH_MEMORY_BYTES else ""
-    method = method or (LAST_STAGE if job.solves else job.method)
-    batch, picture_bytes = min(job.batch, birth["samples"]), prod(job.network.input_shape)
-    needed_bytes = _training_bytes(job.network.spec, job.precisions, method, batch)
-    needed_bytes += min(birth["samples"] * picture_bytes, memory_bytes // PICTURE_SHARE)
-    return f"{too_little}; training needs {needed_bytes >> 20} MB" if memory_bytes < needed_bytes else ""
+        return (
+            f"{memory_bytes >> 20} MB of memory is too little for PyTorch" if memory_bytes < TORCH_MEMORY_BYTES else ""
+        )
+    return "" if job.solves else lacks_memory(device, job.network, job.precisions, job.method, job.batch)
+
+
+def lacks_memory(
+    device: Device, network: Architecture, precisions: tuple[Precision, ...], method: str, batch: int
+) -> str:
+    """Say how much memory the engine needs for a task. Empty if the device has enough."""
+    samples, memory_bytes = device.birth["samples"], device.birth["memory_bytes"]
+    needed_bytes = _training_bytes(network.spec, precisions, method, min(batch, samples))
+    needed_bytes += min(samples * prod(network.input_shape), memory_bytes // PICTURE_SHARE)
+    too_little = f"{memory_bytes >> 20} MB of memory is too little; training needs {needed_bytes >> 20} MB"
+    return too_little if memory_bytes < needed_bytes else ""
 
 
 @lru_cache(maxsize=256)
@@ -167,8 +173,8 @@ def _training_bytes(architecture: str, precisions: tuple[Precision, ...], method
     return SYSTEM_BYTES + peak_bytes(networks.parse(architecture), trained, parsed, batch)
 
 
-def trains_everything(job: Job, device: Device, method: str = "") -> bool:
-    return bool(device.birth["trains"]) and not why_classifier(job, device, method)
+def trains_everything(job: Job, device: Device) -> bool:
+    return bool(device.birth["trains"]) and not why_classifier(job, device)
 
 
 def part(job: Job, device: Device) -> str:
@@ -179,7 +185,16 @@ def part(job: Job, device: Device) -> str:
 
 
 def runnable(device: Device, precisions: Iterable[Precision]) -> list[Precision]:
-    return [precision for precision in precisions if str(precision) in device.birth["precisions"]]
+    known = (each for each in precisions if knows_rungs(device) or not isinstance(each, rungs.Resized))
+    return [each for each in known if str(rungs.precision_of(each)) in device.birth["precisions"]]
+
+
+def knows_rungs(device: Device) -> bool:
+    return rungs.CAPABILITY in device.birth["codecs"]
+
+
+def knows_network(job: Job, device: Device) -> bool:
+    return knows_rungs(device) or not has_layout(job.network)
 
 
 def limits(device: Device) -> Limits:

@@ -40,7 +40,7 @@ from aggregator.monitoring.metrics import Metrics
 from aggregator.monitoring.notifications import notifying
 from aggregator.mqtt.broker import BrokerUrl, Guard, open_broker
 from aggregator.mqtt.connection import Link
-from aggregator.rounds import leaf, leaf_sums
+from aggregator.rounds import leaf, leaf_sums, new_features
 from aggregator.security import secret_files
 from aggregator.storage import state_dir
 from aggregator.storage.blobs import Blobs
@@ -260,9 +260,11 @@ def _other_aggregators(
 
 
 def _prepare(context: JobContext, start: Path | None) -> None:
+    new_features.move_if_asked(context)
     versions.prepare(context, start)
     classes.adopt_setting(context)
     ratings.record_settings(context)
+    context.models.release()
 
 
 def _free_ports(config: Config, last: Endpoint | None) -> tuple[int, int]:

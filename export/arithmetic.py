@@ -9,6 +9,9 @@ z = 128. b activation bits clip q to 2^b levels, starting at z − 2^(b−1) if 
 symmetric, their zero point is always 0. The add of two branches of one scale is clip(a − z_a + b − z_b + z); average
 pooling is clip(rint(float32(Σ (q_x − z_x)) · M) + z) with M = float32(s_x / (HW · s_y)).
 
+A `FEATURES` layer averages each cell of its grid in the same way. It looks up its roots in a table by Σ q_x, because
+runtimes differ in the last bit of a square root.
+
 A narrowed signed stream has its own zero point. At 2 to 4 bits it is learned as an offset β: z = clip(rint(−β/s), 0,
 2^b − 1) (LSQ+, Y. Bhalgat et al., CVPR Workshops 2020, arXiv 2004.09576). At 1 bit the values are ±s, stored as 2 and 0
 around z = 1, and a convolution pads with −s rather than with 0, which XNOR kernels cannot represent.
@@ -23,7 +26,8 @@ import numpy as np
 import numpy.typing as npt
 
 from export.errors import ExportError
-from protocol.architecture import INPUT_STEP, Kind, Layer
+from protocol.architecture import INPUT_STEP, Kind, Layer, Shape
+from protocol.pooling import cells
 from protocol.precision import Float32, Precision, activation_range
 from protocol.weights import NESTED_BITS
 
@@ -113,6 +117,17 @@ def pool_multiplier(input_step: np.float32, pixels: int, output_step: np.float32
     return np.float32(float(input_step) / (pixels * float(output_step)))
 
 
+def cell_multipliers(input_step: np.float32, shape: Shape, output_step: np.float32) -> Float32:
+    """M of the average over each cell of the grid on a (C, H, W), float32[G]."""
+    return np.array([pool_multiplier(input_step, int(count), output_step) for count in cells(shape).sum(axis=0)])
+
+
+def root_table(input_step: np.float32, pixels: int, coding: Coding) -> UInt8:
+    """The stored root of the mean of `pixels` unsigned activations, for each possible sum of their codes."""
+    means = np.arange(MAX_STORED * pixels + 1) * (float(input_step) / pixels)
+    return store(np.sqrt(means) / float(coding.step), coding)
+
+
 def requantize(accumulator: npt.NDArray[Any], factor: Float32 | np.float32, coding: Coding) -> UInt8:
     """Convert int32 sums to uint8 activations; `factor` broadcasts over the sums."""
     with np.errstate(over="ignore"):  # infinity clips like any large value
@@ -150,6 +165,6 @@ def pixels(layer: Layer) -> int:
     Raises:
         ExportError: the layer is of another kind.
     """
-    if layer.kind is not Kind.AVGPOOL:
+    if layer.kind not in {Kind.AVGPOOL, Kind.FEATURES}:
         raise ExportError(f"layer {layer.name} is {layer.kind}: expected {Kind.AVGPOOL}")
     return layer.in_shape[1] * layer.in_shape[2]

@@ -14,12 +14,13 @@ import numpy.typing as npt
 
 from edge.data.class_folders import pictures_of
 from edge.data.dataset import DataError, Labels
+from edge.data.fit import fit_array
 from edge.data.idx import has_idx
 from edge.data.load import open_source
 from edge.data.source import LabelledPictures, NoLabels, StoredFiles, class_names
 from export.arithmetic import UInt8
 from export.errors import ExportError
-from protocol.architecture import Architecture
+from protocol.architecture import Architecture, Shape
 from protocol.class_names import match
 from protocol.progress import Progress, ignore
 
@@ -79,6 +80,11 @@ def chosen(
     if source is None:
         return synthetic(architecture)
     return load_pictures(source, architecture, progress=progress, names=names)
+
+
+def resized(pictures_NCHW: UInt8, input_shape: Shape) -> UInt8:
+    """Scale pictures that a network reads to the input size of one of its rungs."""
+    return fit_array(pictures_NCHW, tuple(input_shape))
 
 
 def names_of_folders(source: Path, classes: int) -> tuple[str, ...] | None:

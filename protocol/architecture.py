@@ -49,6 +49,7 @@ class Kind(StrEnum):
     ADD = "add"
     AVGPOOL = "avgpool"
     LINEAR = "linear"
+    FEATURES = "features"
 
 
 class Role(StrEnum):
@@ -134,7 +135,9 @@ class Layer:
     RECODE requantizes its input to the precision's activation bits, in its own scale group: unsigned after a ReLU
     (`relu`), else with a learned zero (LSQ+) or, at 1 bit, as ±step around a learned threshold per channel.
     PRELU is y = max(v, 0) + slope·min(v, 0) + shift_out with v = x − shift_in, each learned per channel (Z. Liu et
-    al., "ReActNet", ECCV 2020, arXiv 2003.03488). LINEAR reads its input as one row, channel by channel.
+    al., "ReActNet", ECCV 2020, arXiv 2003.03488). LINEAR reads its input as one row, channel by channel. FEATURES
+    joins the square root of each channel's mean of its first input with the means of its second input over a grid
+    (`protocol.pooling`), channel by channel, and applies a ReLU.
 
     Attributes:
         name: unique, dotted as in PyTorch.

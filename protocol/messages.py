@@ -158,6 +158,7 @@ class Birth:
         source: a digest that changes with the device's pictures and their classes.
         answers: the confusion matrix of the held-out classifiers in the blob `rated` (`ModelOffer.held_out`).
         camera: the URL of its camera's page, without the key; empty if it has no camera.
+        most_per_day: that of the last `ModelOffer`.
     """
 
     session: int = key(1, COUNT)
@@ -195,6 +196,7 @@ class Birth:
     rated: bytes = key(33, DIGEST, default=b"")
     answers: tuple[Answers, ...] = key(34, Sequence(Record(Answers), MAX_ANSWERS), default=())
     camera: str = key(35, Text(300), default="")
+    most_per_day: int = key(36, COUNT, default=0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -287,7 +289,9 @@ class Offer:
         clip: if set, the update consists of votes (`privacy.votes`) drawn with `vote_step`.
         helpers: if set, the votes are masked for each helper in lanes of `lane_bits`; `round_id` identifies the round.
         backbone: if set, the device sends `feature_sums` instead of training. It computes them with `features` or any
-            other W8A8 file with this backbone, and masks them if there are `helpers` (`privacy.masked_sums`).
+            other file with this backbone, and masks them if there are `helpers` (`privacy.masked_sums`).
+        held_out: if set with `backbone`, the device sends the score of that blob's classifiers instead of sums.
+        most_steps: if set, training ends after this many batches, even within an epoch.
     """
 
     task: str = key(1, TASK)
@@ -320,6 +324,9 @@ class Offer:
     lane_bits: int = key(28, Int(0, MAX_LANE_BITS), default=0)
     round_id: bytes = key(29, ROUND_ID, default=b"")
     backbone: bytes = key(30, DIGEST, default=b"")
+    held_out: bytes = key(31, DIGEST, default=b"")
+    held_out_bytes: int = key(32, Int(0, MAX_PAYLOAD_BYTES), default=0)
+    most_steps: int = key(33, COUNT, default=0)
 
     @property
     def newest(self) -> Step:
@@ -415,6 +422,8 @@ class ModelOffer:
     """Aggregator → one device: the model it should run now, at the precision its budget allows, and why.
 
     If `held_out` is set, the device evaluates that blob's classifiers on its pictures (`protocol.held_out`).
+    `precision` may name a rung (`protocol.rungs`). If `most_per_day` is set, even this model exceeds the budget, and a
+    camera classifies at most that many pictures a day.
     """
 
     version: int = key(1, ROUND)
@@ -425,6 +434,7 @@ class ModelOffer:
     reason: str = key(6, REASON)
     held_out: bytes = key(7, DIGEST, default=b"")
     held_out_bytes: int = key(8, Int(0, MAX_PAYLOAD_BYTES), default=0)
+    most_per_day: int = key(9, COUNT, default=0)
 
 
 @dataclass(frozen=True, slots=True)

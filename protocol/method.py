@@ -15,8 +15,9 @@
 `+stored` normalises with the network's stored means and variances and freezes them. Pretrained networks need this,
 because statistics from the few pictures on a device would undo their training.
 
-`+body` and `+last` freeze the classifier, which is solved afterwards; `+last` trains only the last stage. Both
-hold out two folds of pictures to evaluate the result (`protocol.feature_sums`).
+`+tune` trains the backbone of a solved classifier: with Adam, on shifted and relit pictures, and without the first
+layer and the classifier. It holds out two folds of pictures to evaluate the result (`protocol.feature_sums`).
+Aggregators of earlier releases ask for `+body` or `+last` (only the last stage) instead, with SGD and random crops.
 """
 
 from collections.abc import Sequence
@@ -29,9 +30,11 @@ from protocol.precision import FP32, Precision
 METHODS: Final = ("fp32", "qat", "oqfl", "apqn", "mqat", "fbq")
 DEFAULT_METHOD: Final = "oqfl"
 ALIASES: Final = {"kure": "fp32+kure", "best": "mqat+kure"}
-_OPTIONS: Final = ("kure", "stored", "body", "last")
+_OPTIONS: Final = ("kure", "stored", "body", "last", "tune")
 STORED: Final = "stored-moments"
 """A device that supports `+stored`, `+body` and `+last` lists this among its codecs."""
+TUNE: Final = "tune"
+"""A device that supports `+tune` lists this among its codecs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,6 +46,7 @@ class Method:
     stored: bool = False
     body: bool = False
     last: bool = False
+    tune: bool = False
 
     @classmethod
     def parse(cls, text: str) -> Self:
@@ -64,7 +68,7 @@ class Method:
     @property
     def leaves_classifier(self) -> bool:
         """Whether only layers before the classifier are trained."""
-        return self.body or self.last
+        return self.body or self.last or self.tune
 
     @property
     def learns_steps(self) -> bool:

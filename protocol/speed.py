@@ -8,6 +8,7 @@ from protocol.architecture import Architecture
 from protocol.operators import speeds_up
 from protocol.operators.library import NARROWEST, narrowest
 from protocol.precision import Precision
+from protocol.rungs import Resized, network_of, precision_of
 
 FLOAT: Final = 1.8
 FLOAT_ON_ARM: Final[Mapping[str, float]] = MappingProxyType({"neon": 1.35, "neon-dot": 3.6})
@@ -44,11 +45,14 @@ and nothing is assumed to beat that. Precisions that are not listed take as long
 
 
 def relative_time(network: Architecture, precision: Precision, kernels: str) -> float:
-    """Estimate the CPU time of an inference relative to W8A8, given the device's `Birth.kernels`.
+    """Estimate the CPU time of a precision or rung relative to W8A8, given the device's `Birth.kernels`.
 
     Without our kernels, ONNX Runtime unpacks narrow weights at load time, so all widths take the same time. In networks
     with narrow convolutions our kernels save at most a fifth, which is ignored here.
     """
+    if isinstance(precision, Resized):
+        resized = network_of(precision, network)
+        return resized.multiply_adds / network.multiply_adds * relative_time(resized, precision_of(precision), kernels)
     if precision.activation_bits > 8:
         return FLOAT_ON_ARM.get(kernels, FLOAT)
     times = TIMES.get(kernels, TIMES[""])

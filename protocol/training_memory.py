@@ -77,6 +77,8 @@ def trained_owners(network: Architecture, method: Method) -> frozenset[str]:
     The last stage consists of the layers whose output has the same spatial size as the last convolution's.
     """
     body = network.layers[:-1]
+    if method.tune:
+        return frozenset(owner for layer in body[1:] for owner in (layer.name, layer.scale)) - {body[0].scale}
     if method.last:
         size = [layer.out_shape[1:] for layer in body if layer.kind is Kind.CONV][-1]
         return frozenset(layer.name for layer in body if layer.out_shape[1:] == size)
@@ -132,7 +134,7 @@ def _needs(rows: Architecture, precision: Precision, backward: set[str]) -> Iter
             yield _Need((name, Buffer.TRACE), count, forth[name], back[name])
         used_until = max((back[source] for source in layer.inputs if source in backward), default=0)
         yield _Need((name, Buffer.PASSED), 4 * count, back[name], max(back[name], used_until * only_passes))
-        if used_until and not only_passes:
+        if used_until and not only_passes and layer.kind is not Kind.FEATURES:  # which has inputs of two shapes
             yield _Need((name, Buffer.BACK), 4 * prod(layer.in_shape), back[name], used_until)
 
 
@@ -197,6 +199,9 @@ def peak_bytes(network: Architecture, precisions: tuple[Precision, ...], method:
     # NumPy computes PReLU and signs, and shows float activations to the search for steps, outside the layout.
     largest = 4 * max(prod(layer.out_shape) for layer in network.layers)
     copies = 3 if any(layer.kind is Kind.PRELU for layer in network.layers) else 0
-    training = trained * (1 + planned.keeps_gradients) + max(copies, method.base == "qat") * largest * planned.piece
+    training = (
+        trained * (1 + method.tune + planned.keeps_gradients)
+        + max(copies, method.base == "qat") * largest * planned.piece
+    )
     measuring = max(copies, not precisions[0].is_float) * largest * planned.measured_piece
     return PROCESS_BYTES + whole + scratch + planned.buffer_bytes + max(training, trained + measuring)

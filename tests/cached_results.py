@@ -26,9 +26,9 @@ def install() -> None:
         initial.fitted_step = _in_memory(initial.fitted_step)
     if synthetic := sys.modules.get("export.calibration.synthetic"):
         synthetic.pictures = _on_disk(folder, synthetic.pictures, _as_text)
-    if backbone := sys.modules.get("aggregator.models.backbone"):
-        backbone.stepped = _on_disk(folder, backbone.stepped, _of_weights)
-        backbone.calibrated = _on_disk(folder, backbone.calibrated, _of_weights)
+    if calibrating := sys.modules.get("aggregator.models.calibrating"):
+        calibrating.stepped = _on_disk(folder, calibrating.stepped, _of_weights)
+        calibrating.calibrated = _on_disk(folder, calibrating.calibrated, _of_weights)
     if command := sys.modules.get("export.commands.calibrate"):
         command.calibrated = _on_disk(folder, command.calibrated, _of_weights)
     if http := sys.modules.get("httpx._transports.default"):

@@ -25,6 +25,10 @@ LATER_COLUMNS = (
     "pauses.since",
     "rounds.harm",
     "devices.model_digest",
+    "models.rung",
+    "models.on_trial",
+    "models.trained",
+    "models.scores",
 )
 LATER_INDEXES = (
     "updates_device_received_at",

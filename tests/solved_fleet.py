@@ -12,6 +12,7 @@ from virtual.agent import BIRTH
 from aggregator import classes
 from aggregator.models import backbone, versions
 from aggregator.rounds import solving
+from aggregator.settings.job import TOP
 from aggregator.storage.tables import Model
 from protocol import feature_sums, held_out
 from protocol.feature_sums import FOLDS, FeatureSums
@@ -23,7 +24,7 @@ SOLVED = replace(
     JOB,
     architecture="cnn4:width=0.25,input=1x8x8,classes=12",
     classifier="solved",
-    precisions=(backbone.FEATURES,),
+    precisions=(TOP,),
     rounds=0,
     deadline_s=3600.0,
 )
@@ -125,4 +126,4 @@ def right(fleet: Fleet, **pictures: range) -> float:
 def step(fleet: Fleet, row: Model) -> float:
     """Return the real value of one feature code."""
     with fleet.context.store.reading() as session:
-        return backbone.features_step(fleet.context.models, backbone.quantized(session, row.backbone)["W8A8"])
+        return backbone.features_step(fleet.context.models.read(backbone.integers_of(session, row)), TOP)

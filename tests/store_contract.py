@@ -100,10 +100,10 @@ class StoreContract:
     def test_another_schema_is_rejected_and_named(self, where: Path | str) -> None:
         store = Store(where)
         with store.engine.begin() as connection:
-            connection.exec_driver_sql("UPDATE alembic_version SET version_num = '9'")
+            connection.exec_driver_sql("UPDATE alembic_version SET version_num = '99'")
         store.close()
         for kind in (Store, StoreReader):
-            with pytest.raises(StoreError, match="has schema 9: this version reads"):
+            with pytest.raises(StoreError, match="has schema 99: this version reads"):
                 kind(where)
 
     def test_rows_keep_their_job(self, where: Path | str) -> None:

@@ -4,14 +4,21 @@
 """
 
 import json
+import re
+import subprocess
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
+import httpx
 import numpy as np
 import pytest
+from cameras.network_camera import NetworkCamera
+from edge_command import COMMAND, ENVIRONMENT
 from mqtt_client import eventually
+from PIL import Image
+from processes import Children
 from real_fleet import agent, running
 from sqlalchemy import func, select
 from stored_fleet import DEVICES, NETWORK, make
@@ -33,7 +40,8 @@ from protocol.messages import Offer
 
 pytestmark = [pytest.mark.preloaded, pytest.mark.long, pytest.mark.timeout(900)]
 
-SNAPSHOTS = sorted((Path(__file__).parent / "golden" / "compatibility").glob("*/stored.tar.xz"))
+COMPATIBILITY = Path(__file__).parent / "golden" / "compatibility"
+SNAPSHOTS = sorted(COMPATIBILITY.glob("*/stored.tar.xz"))
 SETTINGS = (
     *("architecture", "precision", "recipe", "method", "epochs", "batch", "learning_rate", "deadline_s"),
     *("calibrate_steps", "codec_steps", "broadcast"),
@@ -84,9 +92,72 @@ def test_a_fleet_continues_with_the_settings_that_it_had(stored: Path) -> None:
     ]
 
 
-def use_free_ports(folder: Path) -> None:
+@pytest.mark.parametrize("features", ["pooled", "layout"])
+def test_a_pretrained_fleet_and_its_camera_go_on_learning(tmp_path: Path, features: str) -> None:
+    with tarfile.open(COMPATIBILITY / "bbac9d40" / "pretrained.tar.xz") as archive:
+        archive.extractall(tmp_path, filter="data")
+    expected = json.loads((tmp_path / "expected.json").read_text())
+    use_free_ports(tmp_path, "fleet")
+    assert answers(tmp_path, "door") == expected["answers"]
+    job = {"features": "layout"} if features == "layout" else {}
+    overrides = {"state_dir": tmp_path / "fleet", "http_port": 0, "broker_port": 0, "job": job}
+    with running(load(environment={}, overrides=overrides)) as (service, http), ExitStack() as agents:
+
+        def pictures() -> dict[str, int]:
+            return {each["name"]: each["pictures"] for each in http.get("/api/v1/classes").json()["classes"]}
+
+        def all_run_the_newest() -> bool:
+            rows = http.get("/api/v1/devices").json()
+            return all(row["model_version"] > max(expected["versions"]) and not row["versions_behind"] for row in rows)
+
+        assert {row["id"]: row["display_name"] for row in http.get("/api/v1/devices").json()} == expected["devices"]
+        assert list(pictures()) == list(expected["classes"])
+        (tmp_path / "kitchen-pictures" / "owl").mkdir()
+        for number in range(6):
+            Image.new("RGB", (64, 64), (250, 10 * number, 250)).save(tmp_path / f"kitchen-pictures/owl/{number}.png")
+        for name in expected["devices"]:
+            own = ("--device", name, "--data", tmp_path / f"{name}-pictures", "--meter", "none")
+            agents.enter_context(agent(tmp_path / name, "--aggregator", service.endpoint.http, *own))
+        eventually(lambda: pictures() == expected["classes"] | {"owl": 6}, "the new class", within_s=300)
+        eventually(all_run_the_newest, "both devices run the new version", within_s=300)
+        assert service.api.context.job.architecture.startswith("resnet18-layout") == (features == "layout")
+    assert answers(tmp_path, "door") == expected["answers"]
+    shown = camera_page(tmp_path)
+    assert {each["region"]: each["box"] for each in shown["regions"]} == expected["regions"]
+    assert shown["waiting"] >= expected["waiting"]
+    assert {place.name: len(list(place.glob("*.jpg"))) for place in tmp_path.glob("door-pictures/[a-z]*")} == expected[
+        "labels"
+    ]
+
+
+def camera_page(folder: Path) -> dict[str, Any]:
+    """Run the stored camera until it recognises a dog, and return what its page shows to the stored key."""
+    choices = folder / "door" / "camera" / "choices.json"
+    choices.write_text(json.dumps({"region": json.loads(choices.read_text())["region"]}))  # its broker is gone
+    headers = {"Authorization": f"Bearer {(folder / 'page-key').read_text().strip()}"}
+    own = ("--device", "door", "--state", folder / "door", "--data", folder / "door-pictures", "--port", "0")
+    with Children(folder) as children, NetworkCamera(Image.open(folder / "probe" / "4-900.png")) as source:
+        arguments = map(str, ("camera", source.snapshot, "--config", folder / "door.toml", *own))
+        camera = children.start("camera", "bitfleet-edge", *arguments)
+        camera.until(lambda: "page is at" in camera.log.read_text(), "the page is up", 120)
+        url = re.search(r"page is at (http://[\d.:]+)", camera.log.read_text())[1]
+
+        def now() -> dict[str, Any]:
+            return httpx.get(f"{url}/now", headers=headers, trust_env=False).json()
+
+        camera.until(lambda: now()["regions"][0].get("seen") == "dog", "it sees the dog", 120)
+        return now()
+
+
+def answers(folder: Path, device: str) -> list[str]:
+    command = [*COMMAND, "infer", folder / "probe", "--state", folder / device, "--json"]
+    ran = subprocess.run(command, env=ENVIRONMENT, capture_output=True, text=True, check=True)
+    return [row["class"] for row in map(json.loads, ran.stdout.splitlines()) if "class" in row]
+
+
+def use_free_ports(folder: Path, state: str = "aggregator") -> None:
     """Move the fleet to free ports, since another program may be using its old ones."""
-    endpoint = folder / "aggregator" / "endpoint.json"
+    endpoint = folder / state / "endpoint.json"
     known = json.loads(endpoint.read_text())
     moves = {urlsplit(known[name]).port: ports.quiet_port("127.0.0.1") for name in ("http", "broker")}
     for file in (endpoint, *folder.glob("*/membership.json")):

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from functools import cache, cached_property
 from math import prod
 from statistics import median
+from types import MappingProxyType
 from typing import Final
 
 from aggregator.allocation.accuracy import Expected
@@ -19,6 +20,7 @@ from protocol.boards import board_of
 from protocol.energy import MJ_PER_J, TRAINING_PASSES, inference_energy, model_bytes
 from protocol.messages import Cost, EnergySource
 from protocol.precision import Precision
+from protocol.rungs import network_of, parse_rung
 from protocol.speed import ENGINE_STEP, FLOAT, relative_time
 
 
@@ -27,7 +29,7 @@ class Inference:
     """The time and energy of one inference on a device, from the best available source.
 
     measured   by the device's meter
-    modelled   the measured time multiplied by the power of one busy core of the board (`protocol.boards`)
+    modelled   the measured processor time multiplied by the power of one busy core of the board (`protocol.boards`)
     predicted  extrapolated from other precisions that the device has run, or else from the speed of its board
     """
 
@@ -42,6 +44,7 @@ def inferences(
     measured_ms: Mapping[str, float],
     relative: Mapping[str, float],
     multiply_adds: int,
+    modelled_mj: Mapping[str, float] = MappingProxyType({}),
 ) -> dict[str, Inference]:
     """Return the cost of an inference at each precision.
 
@@ -51,11 +54,12 @@ def inferences(
         measured_ms: measured latency, by precision.
         relative: each precision's latency relative to W8A8 (`protocol.speed`).
         multiply_adds: the network's operations per inference.
+        modelled_mj: energy that the device derived from processor time, by precision.
     """
     board = board_of(processor)
     times_ms = [time_ms / relative[name] for name, time_ms in measured_ms.items() if name in relative]
     unit_ms = median(times_ms) if times_ms else 1e3 * multiply_adds / board.multiply_adds_per_s
-    energies_mj = [energy_mj / relative[name] for name, energy_mj in measured_mj.items() if name in relative]
+    energies_mj = [mj / relative[name] for name, mj in (measured_mj or modelled_mj).items() if name in relative]
     unit_mj = median(energies_mj) if energies_mj else unit_ms * board.core_w
     found = {}
     for name, times in relative.items():
@@ -63,7 +67,7 @@ def inferences(
         if name in measured_mj:
             found[name] = Inference(time_ms, measured_mj[name], Source.MEASURED)
         elif name in measured_ms:
-            found[name] = Inference(time_ms, time_ms * board.core_w, Source.MODELLED)
+            found[name] = Inference(time_ms, modelled_mj.get(name, time_ms * board.core_w), Source.MODELLED)
         else:
             found[name] = Inference(time_ms, unit_mj * times, Source.PREDICTED)
     return found
@@ -107,6 +111,7 @@ class Member:
         processor: the board or processor name that it reports.
         kernels: its native kernels for low-bit weights (`Birth.kernels`).
         has_engine: whether it trains with the engine, and not with PyTorch.
+        modelled_mj: the energy per inference that it derived from processor time, by precision.
     """
 
     name: str
@@ -124,6 +129,7 @@ class Member:
     processor: str = ""
     kernels: str = ""
     has_engine: bool = False
+    modelled_mj: Mapping[str, float] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -152,22 +158,24 @@ class Common:
     @cached_property
     def relative_times(self) -> Callable[[str], dict[str, float]]:
         """Maps a device's kernels to each precision's latency relative to W8A8."""
-        precisions = {name: Precision.parse(name) for name in self.accuracy}
+        precisions = {name: parse_rung(name) for name in self.accuracy}
         return cache(lambda kernels: {name: relative_time(self.network, p, kernels) for name, p in precisions.items()})
 
     def inferences(self, member: Member) -> dict[str, Inference]:
         """Return the cost of an inference on a device, by precision."""
         relative = self.relative_times(member.kernels)
-        return inferences(member.processor, member.costs, member.latency_ms, relative, self.network.multiply_adds)
+        return inferences(
+            member.processor, member.costs, member.latency_ms, relative, self.network.multiply_adds, member.modelled_mj
+        )
 
     @cached_property
     def memory_bytes(self) -> dict[str, int]:
-        return {name: memory_bytes(self.network, Precision.parse(name)) for name in self.accuracy}
+        return {name: memory_bytes(self.network, parse_rung(name)) for name in self.accuracy}
 
     @cached_property
     def modelled_mj(self) -> dict[str, float]:
         """Energy per inference on dedicated hardware, by precision. Used for comparisons, not for decisions."""
-        return {name: inference_energy(self.network, Precision.parse(name)).total_mj for name in self.accuracy}
+        return {name: inference_energy(self.network, parse_rung(name)).total_mj for name in self.accuracy}
 
     @cached_property
     def training_mj(self) -> float:
@@ -255,11 +263,16 @@ def _option(
 
 def memory_bytes(network: Architecture, precision: Precision) -> int:
     """Memory of the runtime: the file, the unpacked weights, and the two largest activations."""
-    integer = precision.activation_bits <= 8
+    integer, network = precision.activation_bits <= 8, network_of(precision, network)
     weights = sum(prod(layer.weight_shape) for layer in network.layers if layer.weight_shape is not None)
     largest = sorted(prod(layer.out_shape) for layer in network.layers)[-2:]
     size = UNPACKED_BYTES if integer else FLOAT_BYTES
     return model_bytes(network, precision) + size * (weights + sum(largest))
+
+
+def modelled(costs: Iterable[Cost]) -> dict[str, float]:
+    """Return the modelled energy in mJ by precision."""
+    return {cost.precision: cost.energy_mj for cost in costs if cost.source is EnergySource.MODELLED and cost.energy_mj}
 
 
 def latencies(costs: Iterable[Cost]) -> dict[str, float]:

@@ -202,12 +202,13 @@ def _inputs(case: _Case, option: Option, *, feasible: bool) -> dict[str, Any]:
         "history_mj": dict(member.costs),
         "training_source": member.training_source.value,
         "doubts": list(member.doubts),
-        "needs": [_need(member, each) for each in same_way],
+        "needs": [need_of(member, each) for each in same_way],
         "ways": [_way(each) for each in case.options if each.precision == option.precision],
     }
 
 
-def _need(member: Member, option: Option) -> dict[str, Any]:
+def need_of(member: Member, option: Option) -> dict[str, Any]:
+    """Describe an option for `explain`."""
     return {
         "precision": str(option.precision),
         "energy_mj": option.energy_mj,

@@ -89,6 +89,7 @@ class Effect(BaseModel):
     after: Choice | None
     better: Choice | None = Field(description="the cheapest more accurate precision, if only the budget excludes it")
     needs_j_per_day: float | None = Field(description="the smallest budget that works, if no precision fits")
+    awaited: Choice | None = Field(default=None, description="a rung that fits, but that has to be measured first")
 
 
 class ChangeAnswer(BaseModel):

@@ -30,7 +30,7 @@ from aggregator.models import exports
 from aggregator.rounds import assignment, forgetting, planning, quarantine, training_budget
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Export, Model, Task
-from protocol.precision import Precision
+from protocol.rungs import parse_rung
 from protocol.text import plural
 
 BATCH: Final = 100
@@ -228,13 +228,24 @@ def effect_on(session: JobSession, device: Device, before: Choice | None) -> Eff
     chosen = _chosen(device)
     excluded = [need for need in device.decision.get("needs", ()) if need.get("exceeds") == [ENERGY]]
     better = [need for need in excluded if need["accuracy"] > chosen.get("accuracy", 1.0)]
+    fitting = (need for need in device.decision.get("barred", ()) if need["is_pending"] and not need["exceeds"])
+    awaited = next(fitting, None) if chosen.get("exceeds") else None
+    exceeds = ENERGY in chosen.get("exceeds", ()) and awaited is None
     return Effect(
         device=device.id,
         pictures=device.birth.get("samples", 0),
         before=before,
         after=choice_of(session, device),
         better=_choice(session, device, min(better, key=lambda need: need["j_per_day"])) if better else None,
-        needs_j_per_day=device.decision.get("smallest_j_per_day") if ENERGY in chosen.get("exceeds", ()) else None,
+        needs_j_per_day=device.decision.get("smallest_j_per_day") if exceeds else None,
+        awaited=awaited
+        and Choice(
+            job=device.job,
+            precision=awaited["precision"],
+            accuracy=None,
+            estimated=False,
+            j_per_day=awaited["j_per_day"],
+        ),
     )
 
 
@@ -245,6 +256,8 @@ def _chosen(device: Device) -> Json:
 def _choice(session: JobSession, device: Device, need: Json) -> Choice:
     session.enter(device.job)
     measured, precision = session.once(_accuracies), need["precision"]
+    if "barred" in device.decision:  # on a ladder, devices measure each rung
+        measured = {precision: need["accuracy"]} if need["accuracy_source"] == "rated" else {}
     return Choice(
         job=device.job,
         precision=precision,
@@ -278,7 +291,9 @@ def _grouped(effects: Iterable[Effect], key: Callable[[Effect], Hashable]) -> It
 
 
 def _transition(effect: Effect) -> Hashable:
-    return tuple(each and (each.job, each.precision) for each in (effect.before, effect.after, effect.better))
+    return tuple(
+        each and (each.job, each.precision) for each in (effect.before, effect.after, effect.better, effect.awaited)
+    )
 
 
 def _names(effects: Sequence[Effect]) -> str:
@@ -299,6 +314,9 @@ def _outcome(same: Sequence[Effect]) -> Iterator[str]:
         accuracy = _accuracy(after) if after.accuracy is None else f"{_accuracy(before)} → {_accuracy(after)}"
         earlier = _range(each.before for each in same)
         yield f"{before.precision} → {_weights(after)}, accuracy {accuracy}, {earlier} → {energy} J/day."
+    if awaited := same[0].awaited:
+        energy = _range(each.awaited for each in same)
+        yield f"{_weights(awaited)} fits with {energy} J/day, and is used once devices have measured it."
     if better:
         needed = _rounded_up(max(each.better.j_per_day for each in same if each.better))
         gain = "" if better.accuracy is None else f" ({_accuracy(better)})"
@@ -320,7 +338,7 @@ def _loss(before: Choice | None, after: Choice | None) -> float:
 
 
 def _weights(choice: Choice) -> str:
-    return f"{choice.precision} ({Precision.parse(choice.precision).weight_bits}-bit weights)"
+    return f"{choice.precision} ({parse_rung(choice.precision).weight_bits}-bit weights)"
 
 
 def _accuracy(choice: Choice) -> str:

@@ -27,6 +27,7 @@ from aggregator.storage.tables import Device, Export, Model, Round
 from protocol.messages import MAX_CLASS_NAME, MAX_CLASSES
 from protocol.network_table import network_table
 from protocol.precision import FP32
+from protocol.rungs import precision_of
 
 TensorRow = tuple[str, list[int], str]
 HAS_CLASSES = (Model.backbone == "") | (Model.held_out != "")
@@ -84,6 +85,7 @@ class ModelView(BaseModel):
     version: int
     digest: str
     made_at: float
+    rung: str = Field(default="", description="the lower rung that it belongs to; empty for the job's main model")
     exports: list[ExportView]
     evaluation: EvaluationView | None = Field(default=None, description="null if no device evaluated it")
 
@@ -267,7 +269,7 @@ def network(api: ApiDep, digest: str) -> NetworkTable:
     """Layers and tensors of a job's network, by the digest that offers call `table`."""
     for context in api.fleet.jobs.values():
         if context.job.network.digest.hex() == digest:
-            precisions = dict.fromkeys((FP32, *context.job.precisions))
+            precisions = dict.fromkeys((FP32, *map(precision_of, context.job.precisions)))
             return NetworkTable(**network_table(context.job.network, precisions))
     raise HTTPException(HTTPStatus.NOT_FOUND, f"no job has a network with the digest {digest}")
 

@@ -23,6 +23,7 @@ from aggregator.models import versions
 from aggregator.rounds import collected_sums, eligibility, masked_solving, quarantine, training_budget, tuning
 from aggregator.rounds.planning import newest_round
 from aggregator.rounds.training_budget import DAY_S
+from aggregator.settings.job import TOP
 from aggregator.storage.blobs import BlobReader
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, DeviceSums, Energy, Export, Model, Pause, RefusalCount, Round, Update
@@ -32,7 +33,7 @@ from protocol.messages import Purpose, Status
 RECEIPTS_SHOWN = 50
 SUMS = "nothing: it sends feature sums, from which the classifier is solved"
 """What a device trains if the classifier is solved and the device does not train the backbone."""
-LAYERS = "the backbone, if that helps; the classifier is solved from its feature sums"
+LAYERS = "the quantized backbone of each rung in use; the classifier is solved from its feature sums"
 """The same for a device that can train the backbone."""
 
 
@@ -250,15 +251,17 @@ def _standing(session: JobSession, rows: Sequence[Device]) -> dict[str, dict[str
     before = session.job
     session.enter(None)
     updates = last_updates(session, [row.id for row in rows])
-    newest = dict(session.execute(select(Export.job, func.max(Export.version)).group_by(Export.job)).all())
+    files = select(Export.job, Model.rung, func.max(Export.version)).join(Model).where(Model.released)
+    newest = {(job, rung): version for job, rung, version in session.execute(files.group_by(Export.job, Model.rung))}
     session.enter(before)
     found = {}
     for row in rows:
         error, error_at = devices.last_error(row)
+        version = newest.get((row.job, row.precision)) or newest.get((row.job, ""), 0)
         found[row.id] = {
             "offline_since": row.seen_at if row.status == Status.OFFLINE else 0.0,
             "last_update_at": updates.get(row.id, 0.0),
-            "versions_behind": max(0, newest.get(row.job, 0) - row.telemetry.get("model_version", 0)),
+            "versions_behind": max(0, version - row.telemetry.get("model_version", 0)),
             "error": error,
             "error_at": error_at,
         }
@@ -285,7 +288,10 @@ def _device(fleet: FleetContext, row: Device, excluded: eligibility.Exclusions) 
 def _trained_by(row: Device, context: JobContext) -> str:
     if not context.job.solves:
         return devices.part(context.job, row)
-    return LAYERS if tuning.is_possible(context) and tuning.trainers(context.job, [row]) else SUMS
+    if not (tuning.is_possible(context) and row.birth):
+        return SUMS
+    reasons = [tuning.why_unable(context.job, row, rung) for rung in (TOP, *context.job.lower_rungs)]
+    return f"{SUMS} ({reasons[-1]})" if all(reasons) else LAYERS
 
 
 def _quarantine(session: Session, row: Device) -> device_schemas.Quarantine:

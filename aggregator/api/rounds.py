@@ -25,7 +25,6 @@ from aggregator.api.routing import (
     require_device,
     writing_router,
 )
-from aggregator.leaves.messages import RoundTerms
 from aggregator.rounds import ACCEPTING
 from aggregator.storage.tables import Energy, LeafSum, Round, Task, Update
 
@@ -175,7 +174,7 @@ def round_detail(session: Session, number: int) -> RoundDetail | None:
 
 def _leaf_parts(session: Session, row: Round) -> list[LeafPart]:
     """Return each leaf aggregator's contribution to a round."""
-    asked = RoundTerms(**row.terms).leaves
+    asked = row.terms.get("leaves")
     if not asked:
         return []
     received = {each.leaf: each for each in session.scalars(select(LeafSum).where(LeafSum.round == row.number))}

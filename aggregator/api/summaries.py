@@ -29,7 +29,7 @@ from aggregator.settings.job import Job
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import MAIN, Device, Energy, Export, Model, Pause, Update
 from export.version import installed_version
-from protocol.precision import Precision
+from protocol.rungs import parse_rung
 from protocol.urls import without_login
 
 
@@ -71,7 +71,7 @@ def status(session: JobSession, context: JobContext, broker: str) -> StatusView:
 def accuracy(session: Session, context: JobContext, judged: Evaluation | None, running: Sequence[Deployed]) -> str:
     """Describe the accuracy of the devices' models, or why it is unknown; empty until there is a model."""
     if judged is not None:
-        return f"Version {judged.version}: {judged}."
+        return f"{'Newest versions' if judged.rungs > 1 else f'Version {judged.version}'}: {judged}."
     if rated := deployed.describe_accuracy(running):
         return f"Devices run {deployed.describe_versions(running)} with {rated}."
     version = versions.exported(session)
@@ -223,7 +223,7 @@ def learning(session: Session) -> list[LearningPoint]:
 
 
 def weight_bits(precision: str) -> int:
-    return Precision.parse(precision).weight_bits
+    return parse_rung(precision).weight_bits
 
 
 def _until(session: Session, by: Any, sum_: Any, *conditions: Any) -> list[tuple[int, Any]]:

@@ -73,7 +73,7 @@ def rated_by_devices(session: JobSession, context: JobContext) -> list[tuple[flo
         version: each.accuracy.right / each.accuracy.pictures
         for version, each in evaluation.by_version(session, context).items()
     }
-    rows = select(Model.version, Model.made_at, Model.rated_accuracy).where(Model.released)
+    rows = select(Model.version, Model.made_at, Model.rated_accuracy).where(Model.released, Model.rung == "")
     newest = session.execute(rows.order_by(Model.version.desc()).limit(MOST)).all()
     points = ((at, live.get(version) if saved is None else saved) for version, at, saved in reversed(newest))
     return [(at, accuracy) for at, accuracy in points if accuracy is not None]

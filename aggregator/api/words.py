@@ -21,6 +21,11 @@ ACCURACY_SOURCES: Final = {"rated": "measured", "prior": "estimated"}
 """The basis of an expected accuracy, by its name in a decision."""
 
 
+def alternatives(decision: Json) -> list[Json]:
+    """List what a device could run, followed by the rungs that it may not run, which have an `objection`."""
+    return [*decision.get("needs", ()), *decision.get("barred", ())]
+
+
 def expected_accuracies(needs: Sequence[Json]) -> dict[str, str]:
     """Format the expected accuracy by precision. Empty if no precision was measured, since estimates need one."""
     if not any(need.get("accuracy_source") == "rated" for need in needs):
@@ -28,7 +33,7 @@ def expected_accuracies(needs: Sequence[Json]) -> dict[str, str]:
     return {
         need["precision"]: f"{need['accuracy']:.1%} {ACCURACY_SOURCES[need['accuracy_source']]}"
         for need in needs
-        if need.get("accuracy") is not None
+        if need.get("accuracy") is not None and ("objection" not in need or need["accuracy_source"] == "rated")
     }
 
 

@@ -82,6 +82,14 @@ def table_of(rows: Iterable[Json], columns: Columns) -> Table:
     return table
 
 
+def bar(value: float, largest: float, limit: float | None = None, width: int = 12) -> str:
+    """Draw a value as a bar, with a vertical line at its limit, or at the end if the limit is beyond the scale."""
+    cells = ["█" if place < max(1, round(width * value / largest)) else "·" for place in range(width)]
+    if limit is not None:
+        cells.insert(min(width, round(width * limit / largest)), "│")
+    return "".join(cells)
+
+
 def show(answer: Any, table: Columns | Callable[[Any], RenderableType], *, as_json: bool) -> None:
     """Print a response as a table or as JSON."""
     if as_json:

@@ -11,13 +11,14 @@ from rich.console import Group, RenderableType
 from rich.text import Text
 
 from aggregator.api.columns import Columns
-from aggregator.api.words import Json, ago, expected_accuracies, not_asked, presence, size
+from aggregator.api.words import Json, ago, alternatives, expected_accuracies, not_asked, presence, size
 from aggregator.commands.console import (
     Bulk,
     DeviceArgument,
     DevicesArgument,
     JsonOption,
     Server,
+    bar,
     device_path,
     id_of,
     query,
@@ -27,7 +28,7 @@ from aggregator.commands.console import (
 from aggregator.commands.fleet import first_device
 from aggregator.settings.mains import MAINS_J_PER_DAY
 from protocol.messages import NEEDS_OPERATOR
-from protocol.precision import Precision
+from protocol.rungs import parse_rung
 from protocol.terminal import console, say, shown
 from protocol.text import plural
 
@@ -55,7 +56,7 @@ def devices(
 
     [bold]bitfleet-aggregator devices --status offline --group lab[/bold]
     """
-    precision = precision and str(Precision.parse(precision))
+    precision = precision and str(parse_rung(precision))
     found = server.every(query("/devices", name=name, status=status, precision=precision, group=group, job=job))
     if found or as_json:
         show(found, device_table, as_json=as_json)
@@ -93,12 +94,16 @@ def _version(device: Json) -> str:
     return f"{device['model_version']}{behind}"
 
 
-def _budget(device: Json) -> str:
-    """Format the budget that applies. An operator's 0 means zero; a device's 0 means unlimited."""
+def _limit_j(device: Json) -> float | None:
+    """Return the budget that applies, or None on mains power. An operator's 0 means zero; a device's 0 unlimited."""
     budget = device["budget_j_per_day"]
     if budget is None:
         budget = device["stated_j_per_day"] or MAINS_J_PER_DAY
-    return "mains" if budget >= MAINS_J_PER_DAY else f"{budget:g}"
+    return None if budget >= MAINS_J_PER_DAY else float(budget)
+
+
+def _budget(device: Json) -> str:
+    return "mains" if (limit_j := _limit_j(device)) is None else f"{limit_j:g}"
 
 
 def _standing(device: Json) -> str:
@@ -127,31 +132,47 @@ def explanation(device: Json) -> RenderableType:
     if not device["precision"]:
         return Group(name + shown(": no precision yet; one is chosen when the next round starts"), *told)
     decision = device["decision"]
-    accuracies = expected_accuracies(decision.get("needs", []))
-    columns: Columns = {
-        "precision": "precision",
-        "expected accuracy": lambda need: accuracies.get(need["precision"], ""),
-        "mJ/inference": lambda need: f"{need['energy_mj']:.3g}",
-        "source": "source",
-        "J/day": lambda need: f"{need['j_per_day']:.3g}",
-        "ms": lambda need: "" if need.get("latency_ms") is None else f"{need['latency_ms']:.3g}",
-        "memory": lambda need: size(need["memory_bytes"]) if "memory_bytes" in need else "",
-        "exceeds": lambda need: ", ".join(need.get("exceeds", [])),
-    }
+    needs = alternatives(decision)
+    accuracies = expected_accuracies(needs)
+    if "barred" in decision:
+        basis = "Devices measure each rung on their own pictures. The bars are energy, and │ is the budget."
+    elif accuracies:
+        basis = (
+            "Expected accuracy is the mean of the newest versions on held-out pictures, or estimated from it;"
+            " 'bitfleet-aggregator models' shows the accuracy of each version."
+        )
+    else:
+        basis = "Accuracy has not been measured for each precision, so more bits are assumed to be better."
     return Group(
         name + shown(f" runs {device['precision']}: {device['reason']}"),
         *_part(decision),
         shown(f"{'When asked, it' if excluded else 'It'} trains {device['trains']}."),
         *told,
         *(shown(f"round {cause['round']}: {cause['reason']}") for cause in device["quarantine"]["causes"][-5:]),
-        table_of(decision.get("needs", []), columns),
-        shown(
-            "Expected accuracy is the mean of the newest versions on held-out pictures, or estimated from it;"
-            " 'bitfleet-aggregator models' shows the accuracy of each version."
-            if accuracies
-            else "Accuracy has not been measured for each precision, so more bits are assumed to be better."
-        ),
+        table_of(needs, _columns(device, needs, accuracies)),
+        *(shown(f"{need['precision']} is not offered: {need['objection']}.") for need in decision.get("barred", ())),
+        shown(basis),
     )
+
+
+def _columns(device: Json, needs: list[Json], accuracies: dict[str, str]) -> Columns:
+    columns: Columns = {
+        "precision": "precision",
+        "mJ/inference": lambda need: f"{need['energy_mj']:.3g}",
+        "source": "source",
+        "J/day": lambda need: _joules(need["j_per_day"]),
+        "expected accuracy": lambda need: accuracies.get(need["precision"], ""),
+        "ms": lambda need: "" if need.get("latency_ms") is None else f"{need['latency_ms']:.3g}",
+        "memory": lambda need: size(need["memory_bytes"]) if "memory_bytes" in need else "",
+        "exceeds": lambda need: ", ".join(need.get("exceeds", [])),
+    }
+    if "barred" not in device["decision"] or not (most_j := max(need["j_per_day"] for need in needs)):
+        return columns
+    return {**columns, "energy": lambda need: bar(need["j_per_day"], most_j, _limit_j(device))}
+
+
+def _joules(value: float) -> str:
+    return f"{value:,.0f}" if value >= 1000 else f"{value:.3g}"
 
 
 def _part(decision: Json) -> list[Text]:
@@ -162,7 +183,7 @@ def _part(decision: Json) -> list[Text]:
         )
     if decision.get("feasible") is False:
         least = decision.get("smallest_j_per_day")
-        would = "" if least is None else f"; the smallest budget that works is {least:.3g} J/day"
+        would = "" if least is None else f"; the smallest budget that works is {_joules(least)} J/day"
         lines.append(Text("its limits cannot be met", "red") + shown(would))
     return lines
 

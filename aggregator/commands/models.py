@@ -10,7 +10,7 @@ from rich.console import Group, RenderableType
 from aggregator.api.client import Client, ClientError
 from aggregator.api.columns import Columns
 from aggregator.api.words import Json, size
-from aggregator.commands.console import JobOption, JsonOption, Server, query, show, table_of
+from aggregator.commands.console import JobOption, JsonOption, Server, bar, query, show, table_of
 from aggregator.commands.fleet import findings
 from protocol.accuracy import ClassAccuracy
 from protocol.terminal import Table, class_table, say, shown
@@ -26,14 +26,35 @@ def models(
     as_json: JsonOption = False,
     job: JobOption = "main",
 ) -> None:
-    """List versions of the model and their ONNX files, or download the newest.
+    """Show the ladder and the versions of the model with their ONNX files, or download the newest.
 
     [bold]bitfleet-aggregator models --download models/[/bold]
     """
     found = server.every(query("/models", job=job))
     if download and found:
-        download_newest(server, next((model for model in found if model["exports"]), found[0]), download)
+        newest = {model.get("rung"): model for model in reversed(found) if model["exports"]}
+        for model in newest.values() or found[:1]:
+            download_newest(server, model, download)
     show(found, _model_table, as_json=as_json)
+    if not as_json and found and "rung" in found[0] and (ladder := server.get(query("/ladder", job=job)))["rungs"]:
+        show(ladder, _ladder_table, as_json=False)
+
+
+def _ladder_table(ladder: Json) -> RenderableType:
+    rungs = ladder["rungs"]
+    most_mj = max(rung["energy_mj"] or 0.0 for rung in rungs)
+    columns: Columns = {
+        "rung": "precision",
+        "pixels": "pixels",
+        "version": lambda rung: rung["version"] or "",
+        "accuracy": lambda rung: "" if rung["accuracy"] is None else f"{rung['accuracy']:.1%}",
+        "trained": lambda rung: "yes" if rung["trained"] else "no",
+        "mJ/inference": lambda rung: f"{rung['energy_mj']:.3g} {rung['source']}" if rung["energy_mj"] else "",
+        "energy": lambda rung: bar(rung["energy_mj"], most_mj) if rung["energy_mj"] else "",
+        "devices": "devices",
+    }
+    barred = (shown(f"{rung['precision']} is not offered: {rung['objection']}.") for rung in rungs if rung["objection"])
+    return Group(table_of(rungs, columns), *barred)
 
 
 def _model_table(answer: list[Json]) -> RenderableType:
@@ -57,15 +78,18 @@ def _by_class(evaluation: Json) -> list[RenderableType]:
 
 
 def download_newest(client: Client, model: dict[str, Any], folder: Path) -> None:
-    """Save a version's ONNX files, and its weights with all profiles for `bitfleet-export`."""
+    """Save a version's ONNX files and, unless it is a lower rung, its weights for `bitfleet-export`."""
     from aggregator.merge.global_model import GlobalModel, base_payload
     from protocol.precision import Precision
+    from protocol.rungs import parse_rung
 
-    exports = {Precision.parse(made["precision"]): made["digest"] for made in model["exports"]}
+    exports = {parse_rung(made["precision"]): made["digest"] for made in model["exports"]}
     files = {f"model-{int(model['version'])}-{precision}.onnx": digest for precision, digest in exports.items()}
     folder.mkdir(parents=True, exist_ok=True)
     for name, digest in files.items():
         _write(folder / name, client.blob(digest))
+    if model.get("rung"):
+        return
     weights = GlobalModel.from_bytes(client.blob(model["digest"]))
     trained = [Precision.parse(name) for name in sorted(weights.profiles)]
     if trained:

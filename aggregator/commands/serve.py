@@ -103,6 +103,14 @@ class JobOptions:
             show_default="solved for pretrained networks",
         ),
     ] = None
+    features: Annotated[
+        str | None,
+        typer.Option(
+            help="What a solved classifier reads: layout, or pooled for agents of earlier releases. 'layout' moves an"
+            " existing fleet to these features.",
+            show_default="layout for new fleets",
+        ),
+    ] = None
     preset: Annotated[
         str | None,
         typer.Option(
@@ -150,7 +158,10 @@ class JobOptions:
     ] = None
     precisions: Annotated[
         str | None,
-        typer.Option(help="Allowed precisions, best first, separated by commas.", show_default="W8A8,W4A8,W2A8,W1A8"),
+        typer.Option(
+            help="Allowed precisions, best first, separated by commas. @ adds an input size.",
+            show_default="W8A8,W8A8@160,W4A4@128,W4A4@96,W1A4@96; from scratch W8A8,W4A8,W2A8,W1A8",
+        ),
     ] = None
     merge: Annotated[
         str | None,
@@ -214,7 +225,12 @@ def run(
     settings = load(file, environment=os.environ, overrides=overrides)
     check_folder(settings.broker, settings.state_dir)
     from aggregator.service import open_service
+    from export import blas
+    from protocol import heap
 
+    if settings.job.solves and not settings.jobs:  # it is idle most of the time, and merges little
+        heap.keep_small()
+        blas.one_thread()  # each thread would keep a buffer of its own
     logs.set_up(settings.log_format, settings.fleet)
     # Until the service runs, SIGTERM ends the process outright, which all stored state survives. An exception from the
     # handler could be swallowed by a finalizer. Only Linux ends the broker child along with it.

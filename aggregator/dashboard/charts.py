@@ -1,6 +1,7 @@
 """Charts, drawn with NiceGUI's ECharts. Their colours are legible on dark and light backgrounds."""
 
 from collections.abc import Mapping, Sequence
+from math import ceil, floor
 from typing import Any, Final, NamedTuple
 
 from aggregator.dashboard.virtual_dom import CHART, Node
@@ -21,8 +22,11 @@ AS_TEXT: Final = """({ name, value }) => Object.assign(document.createElement("d
   style: "max-width: 260px; white-space: normal",
 })"""
 """The tooltip of a mark. ECharts would read a string as HTML, and marks quote what people wrote."""
+NAME_AS_TEXT: Final = '({ name }) => Object.assign(document.createElement("div"), { textContent: name })'
+PERCENT: Final = {"axisLabel": {"color": GREY, ":formatter": "share => (100 * share).toFixed(0) + ' %'"}, "scale": True}
 
-Points = Sequence[tuple[float, float]]
+Point = tuple[float, float]
+Points = Sequence[Point]
 
 
 class Mark(NamedTuple):
@@ -44,8 +48,7 @@ def lines(series: Mapping[str, Points], *, y: str, marks: Sequence[Mark] = ()) -
         }
         for name, points in series.items()
     ]
-    percent = {"axisLabel": {"color": GREY, ":formatter": "share => (100 * share).toFixed(0) + ' %'"}, "scale": True}
-    _chart(drawn, _axis("") | {"type": "time"}, _axis(y) | percent, y, 300, marks)
+    _chart(drawn, _axis("") | {"type": "time"}, _axis(y) | PERCENT, y, 300, marks)
 
 
 def columns(
@@ -69,8 +72,51 @@ def columns(
     _chart(drawn, _axis("") | across, _axis("") | upwards, unit, 260, marks)
 
 
+def ladder(rungs: Mapping[str, Point], devices: Sequence[tuple[str, Point]], budgets: Mapping[str, float]) -> None:
+    """Draw accuracy (0 to 1) against mJ: a line through the rungs, a dot per device, and a line per budget."""
+    steps = {
+        "name": "rungs",
+        "type": "line",
+        "symbol": "emptyCircle",
+        "symbolSize": 16,
+        "label": {"show": True, "formatter": "{b}", "color": GREY, "distance": 8},
+        "data": [{"name": name, "value": point} for name, point in sorted(rungs.items(), key=lambda each: each[1])],
+    }
+    dots = {
+        "name": "devices",
+        "type": "scatter",
+        "symbolSize": 8,
+        "z": 10,
+        "data": [{"name": printable(name), "value": point} for name, point in devices],
+    }
+    limits = {
+        "name": "budgets",
+        "type": "line",
+        "markLine": {
+            "silent": True,
+            "symbol": "none",
+            "label": {"formatter": "{b}", "color": GREY, "position": "insideStartTop"},
+            "data": [{"name": printable(name), "xAxis": at} for name, at in budgets.items()],
+        },
+    }
+    named = {"tooltip": {"trigger": "item", ":formatter": NAME_AS_TEXT}}
+    widest = 1.15 * max(at for at, _ in (*rungs.values(), *(point for _, point in devices)))
+    across = {"min": 0, "max": widest, "axisLabel": {"color": GREY, "formatter": "{value} mJ", "showMaxLabel": False}}
+    accuracies = [accuracy for _, accuracy in rungs.values()]
+    span = {"min": max(0, floor(10 * min(accuracies) - 0.5) / 10), "max": min(1, ceil(10 * max(accuracies) + 0.2) / 10)}
+    drawn = [steps | named, dots | named, *([limits] if budgets else [])]
+    label = "Accuracy against energy per picture"
+    _chart(drawn, _axis("") | across, _axis("") | PERCENT | span, label, 320, (), trigger="item")
+
+
 def _chart(
-    series: list[Any], x: dict[str, Any], y: dict[str, Any], label: str, height_px: int, marks: Sequence[Mark]
+    series: list[Any],
+    x: dict[str, Any],
+    y: dict[str, Any],
+    label: str,
+    height_px: int,
+    marks: Sequence[Mark],
+    trigger: str = "axis",
 ) -> None:
     many = len(series) + bool(marks) > 1
     options = {
@@ -79,7 +125,7 @@ def _chart(
         "textStyle": {"fontFamily": "Roboto, system-ui, sans-serif"},
         "grid": {"left": 8, "right": 24, "top": 64 if many else 36, "bottom": 8, "containLabel": True},
         "legend": {"show": many, "top": 0, "left": 0, "icon": "circle", "itemWidth": 12, "textStyle": {"color": GREY}},
-        "tooltip": {"trigger": "axis", "confine": True},
+        "tooltip": {"trigger": trigger, "confine": True},
         "xAxis": x,
         "yAxis": [y, {"show": False, "min": 0, "max": 1}],
         "series": [*series, _marks(marks)] if marks else series,

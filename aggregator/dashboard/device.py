@@ -12,8 +12,9 @@ from sqlalchemy.orm import Session
 
 from aggregator.api import queries, summaries
 from aggregator.api.device_schemas import DeviceAgentView, DeviceDetail, Receipt, limit_j
-from aggregator.api.words import expected_accuracies
-from aggregator.dashboard import questions, words
+from aggregator.api.ladder import LadderView, ladder_view
+from aggregator.api.words import alternatives, expected_accuracies
+from aggregator.dashboard import ladder, questions, words
 from aggregator.dashboard.devices import budget, runs
 from aggregator.dashboard.dialogs import offer
 from aggregator.dashboard.frame import Page
@@ -101,6 +102,7 @@ class View:
     """The newest model's accuracy by precision."""
     groups: list[str]
     pace: Pace | None
+    ladder: LadderView
 
 
 def read(session: JobSession, context: PageContext) -> View:
@@ -114,7 +116,11 @@ def read(session: JobSession, context: PageContext) -> View:
     is_kept = file is not None and file.digest in context.api.fleet.blobs
     found: dict[str, float] = dict(session.execute(accuracies).all())  # type: ignore[arg-type]  # rows are pairs
     pace = context.cached(device.last_update_at, partial(pace_of, session, name))
-    return View(device, file if is_kept else None, found, summaries.groups(session), pace)
+    groups, before = summaries.groups(session), session.job
+    session.enter(device.job)
+    rungs = ladder_view(session, context.api.fleet.jobs[device.job].job, name)
+    session.enter(before)
+    return View(device, file if is_kept else None, {} if rungs.rungs else found, groups, pace, rungs)
 
 
 def show(context: PageContext, view: View) -> None:
@@ -248,7 +254,7 @@ def _offer_training_budget(context: PageContext, device: DeviceDetail) -> None:
 
 def _energy(context: PageContext, device: DeviceDetail) -> None:
     limit = device.limit_j_per_day
-    need = next((need for need in _needs(device) if need["precision"] == device.precision), None)
+    need = next((need for need in alternatives(device.decision) if need["precision"] == device.precision), None)
     with card("Energy per day", classes="w4"):
         told: dict[str, Cell] = {"Budget": budget(device), "Set by": _by(device)}
         rounds_j = _rounds_j(device)
@@ -293,20 +299,19 @@ def _by(device: DeviceDetail) -> str:
     return "the device itself" if device.budget_j_per_day is None else "an operator"
 
 
-def _needs(device: DeviceDetail) -> list[dict[str, Any]]:
-    return list(device.decision.get("needs", []))
-
-
 def _precision(view: View) -> None:
     device = view.device
-    needs = _needs(device)
+    needs = alternatives(device.decision)
     title = f"Why {words.weights(device.precision)}?" if device.precision else "How many bits?"
     with card(title, device.precision, "w12 flush") as element:
         element.key = "precision"
         say(device.reason or "No precision yet. One is chosen when the next round starts.", "inset", "p")
+        ladder.chart(view.ladder)
         if needs:
             chosen = next((place for place, need in enumerate(needs) if need["precision"] == device.precision), None)
             _options(needs, view.accuracies, chosen)
+        for need in device.decision.get("barred", ()):
+            say(f"{need['precision']} is not offered: {need['objection']}.", "inset soft small", "p")
         for doubt in device.doubts:
             say(doubt, "inset soft small", "p")
 

@@ -78,7 +78,6 @@ class View:
         self.states, self.groups = summaries.device_counts(session), summaries.groups(session)
         precisions = select(Device.precision).where(Device.precision != "", Device.job == only.job).distinct()
         self.precisions = sorted(session.scalars(precisions), key=summaries.weight_bits, reverse=True)
-        self.newest_version = queries.newest_version(session)
         self.applicants = applicant_views(session) if context.may("applicants") else []
         self.tokens = token_views(session, context.now) if context.may("tokens") else []
         self.leaves = queries.leaf_views(fleet)
@@ -154,7 +153,7 @@ def _list(context: PageContext, view: View) -> None:
         Column("Device", partial(_name, context)),
         Column("State", lambda row: show_presence(presence_of(row)), sort="state"),
         Column("Runs", lambda row: runs(row.precision), sort="weights"),
-        Column("Model", lambda row: _model(row.model_version, view.newest_version), number=True),
+        Column("Model", lambda row: _model(row.model_version, row.model_version + row.versions_behind), number=True),
         Column("Pictures", lambda row: f"{row.samples:,}", number=True),
         Column("Energy budget", budget, number=True),
     ]

@@ -8,9 +8,10 @@ from sqlalchemy import func, select
 
 from aggregator.api import summaries
 from aggregator.api.client import API
+from aggregator.api.ladder import ladder_view
 from aggregator.api.models import ClassAccuracyView, EvaluationView, ExportView, ModelView, model_view, model_views
 from aggregator.api.paging import Window
-from aggregator.dashboard import questions, timeline, words
+from aggregator.dashboard import ladder, questions, timeline, words
 from aggregator.dashboard.devices import runs
 from aggregator.dashboard.dialogs import offer
 from aggregator.dashboard.frame import Page
@@ -30,6 +31,7 @@ from aggregator.dashboard.parts import (
     when,
 )
 from aggregator.models import deployed, versions
+from aggregator.models.ladder import released
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Export, Model
 from protocol.class_names import quoted
@@ -42,18 +44,20 @@ CHARTED: Final = 200
 
 
 class View:
-    """What the page shows. `newest` is the version that devices are offered, and `gone` holds the pruned files."""
+    """What the page shows. `current` holds the versions that devices are offered, and `gone` the pruned files."""
 
     def __init__(self, session: JobSession, context: PageContext) -> None:
         job, asked = context.api.context, context.query.get("version", "")
-        self.newest = versions.exported(session) or 0
+        newest = versions.exported(session) or 0
+        self.ladder = ladder_view(session, job.job)
+        self.current = {row.version for row in released(session).values()} if self.ladder.rungs else {newest}
         self.rows = model_views(session, job, Window(context.shown(STEP)), exported=True).rows
         self.whole = session.scalar(select(func.count(Export.version.distinct()))) or 0
         version = int(asked) if asked.isdecimal() and len(asked) < 10 else self.rows[0].version if self.rows else 0
         chosen = model_view(session, job, version)
         self.chosen = chosen if chosen and chosen.exports else None
         self.running = {(each.version, each.precision): each.devices for each in deployed.in_fleet(session, job)}
-        self.accuracies = _accuracies(session, self.newest)
+        self.accuracies = _accuracies(session, newest)
         models = [*self.rows, *([chosen] if chosen else [])]
         files = {model.digest for model in models} | {export.digest for model in models for export in model.exports}
         self.gone = {digest for digest in files if digest not in job.fleet.blobs}
@@ -79,10 +83,12 @@ def show(context: PageContext, view: View) -> None:
         )
         return
     with box("stack"):
+        if view.ladder.rungs:
+            ladder.show(view.ladder)
         _files(context, view, view.chosen)
         if view.chosen.evaluation:
             _classes(view.chosen.evaluation)
-        series = {words.bits_of(precision): points for precision, points in view.accuracies.items()}
+        series = {name if view.ladder.rungs else words.bits_of(name): each for name, each in view.accuracies.items()}
         timeline.show(context, view.changes, series)
         _versions(context, view)
 
@@ -106,7 +112,7 @@ def _files(context: PageContext, view: View, model: ModelView) -> None:
     with card(f"Version {model.version}", classes="flush") as element:
         element.key = "files"
         with box("row inset"):
-            if model.version == view.newest:
+            if model.version in view.current:
                 badge("accepted", "current version")
             with box("soft", "span"):
                 say("created ")
@@ -122,7 +128,7 @@ def download(version: int, export: ExportView | Export) -> None:
 
 
 def _offer_restore(context: PageContext, view: View, model: ModelView) -> None:
-    if model.version != view.newest and model.digest not in view.gone:
+    if model.version not in view.current and model.digest not in view.gone:
         offer(context, "restore", "Roll back", questions.restore(model.version))
 
 
@@ -134,7 +140,9 @@ def _versions(context: PageContext, view: View) -> None:
     def name(model: ModelView) -> None:
         with box("named", "span"):
             choice(f"Version {model.version}", {**context.query, "version": str(model.version)})
-            if model.version == view.newest:
+            if model.rung:
+                say(model.rung, "soft small")
+            if model.version in view.current:
                 badge("accepted", "current")
 
     columns: list[Column[ModelView]] = [

@@ -5,7 +5,7 @@ from typing import Final
 from aggregator.allocation.explain import figure
 from aggregator.api.words import PURPOSES, size
 from aggregator.dashboard.parts import NOTHING
-from protocol.precision import Precision
+from protocol.rungs import parse_rung
 
 __all__ = ["NOTHING", "PURPOSES", "figure", "joules", "percent", "ratio", "seconds", "size"]
 
@@ -43,7 +43,7 @@ def weights(precision: str) -> str:
 
 
 def bits_of(precision: str) -> str:
-    return f"{Precision.parse(precision).weight_bits}-bit"
+    return f"{parse_rung(precision).weight_bits}-bit"
 
 
 def joules(energy_mj: float | None) -> str:

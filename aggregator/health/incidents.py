@@ -10,7 +10,7 @@ from aggregator import classes, devices
 from aggregator.context import JobContext
 from aggregator.health.problem import Kind
 from aggregator.models import ratings, versions
-from aggregator.models.ratings import Fall
+from aggregator.models.falls import Fall
 from aggregator.rounds import gate
 from aggregator.rounds.training_budget import DAY_S
 from aggregator.storage import audit
@@ -100,7 +100,7 @@ def _explained(
     known = classes.known(session)
     added = gate.new_labels(context, good, bad)
     changes += [f"the class {quoted(known.names[label])} was added" for label in added if known]
-    names = () if added else _senders(session, good.made_at, since)
+    names = () if added else _senders(session, good.backbone, good.made_at, since)
     return Incident(kind, fall, number, since, names, tuple(changes), None, repeats)
 
 
@@ -112,10 +112,11 @@ def _outliers(session: JobSession, good: int, bad: int) -> tuple[str, ...]:
     return tuple(sorted({rows[task].device for task in tasks if rows[task].is_open}))
 
 
-def _senders(session: JobSession, after: float, until: float) -> tuple[str, ...]:
+def _senders(session: JobSession, backbone: str, after: float, until: float) -> tuple[str, ...]:
     """List the devices that sent new feature sums in a period, provided they are a minority."""
     sent = select(Update.device).where(Update.accepted, Update.received_at > after, Update.received_at <= until)
-    names = sorted(set(session.scalars(sent.where(unhandled(session)))))
+    of_sums = select(Round.number).where(Round.terms["backbone"].as_string() == backbone)
+    names = sorted(set(session.scalars(sent.where(unhandled(session), Update.round.in_(of_sums)))))
     members = session.scalar(select(func.count()).select_from(Device).where(devices.belongs(session))) or 0
     return tuple(names) if 2 * len(names) < members else ()
 

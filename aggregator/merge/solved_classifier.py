@@ -6,11 +6,14 @@ x for the bias,
 
     W = (P + λ·I)⁻¹·T        λ = 0.1 · mean |x|², 0 for the bias
 
-is the best linear map from x to the one-hot label y. We add three things:
+is the best linear map from x to the one-hot label y. We add four things:
 
 **Classes with few pictures** hardly affect the squared error and would never be predicted. We therefore multiply the
 column of a class with n_c of N pictures by √(N/(K·n_c)). With 30 photographs in each of nine classes and 3 in the
 tenth, this raises accuracy from 17 % to 70 % on the tenth class, and from 86 % to 90 % overall.
+
+**Two kinds of features** (`resnet18-layout`) have unrelated scales, so each gets its own λ: 0.3 times its total
+variance, divided by its share. This equals scaling the roots to 60 % of the variance and the layout to 40 %.
 
 **Probabilities.** Class scores differ by about 1 at most, so their softmax would be almost uniform. Multiplying them by
 12 makes confidence match accuracy for 2 to 10 classes with 3 to 30 pictures each.
@@ -28,6 +31,7 @@ import numpy.typing as npt
 
 from protocol.feature_sums import COARSENESS_BITS, FOLDS, HELD_OUT_FOLDS, FeatureSums
 from protocol.held_out import HeldOut
+from protocol.pooling import layout_ridge
 
 RIDGE: Final = 0.1
 SHARPNESS: Final = 12.0
@@ -57,8 +61,10 @@ class Solved:
     held_out: HeldOut
 
 
-def solve(sums: FeatureSums, step: float) -> Solved:
+def solve(sums: FeatureSums, step: float, roots: int = 0) -> Solved:
     """Compute the classifier for features equal to codes × `step`. Equal sums give identical results.
+
+    If `roots` is set, the first this many features are roots, and the others are the layout.
 
     Raises:
         ValueError: there are fewer than two classes.
@@ -71,7 +77,7 @@ def solve(sums: FeatureSums, step: float) -> Solved:
     total_JK = targets_FJK.sum(axis=0)
     every_JM = np.concatenate([total_JK, *(total_JK - targets_FJK)], axis=1)
     balance_K = np.sqrt(sums.count / (len(labels) * seen_K))
-    solved_JFK = np.linalg.solve(_products(sums), every_JM).reshape(-1, FOLDS + 1, len(labels)) * balance_K
+    solved_JFK = np.linalg.solve(_products(sums, roots), every_JM).reshape(-1, FOLDS + 1, len(labels)) * balance_K
     layers_FKJ = SHARPNESS * solved_JFK.transpose(1, 2, 0)
     layers_FKJ[..., :-1] /= step * (1 << COARSENESS_BITS)
     labels_K = np.array(labels, np.int64)
@@ -95,7 +101,9 @@ def held_back_error(sums: FeatureSums) -> float:
     return 1 - max(hit, 0.0) ** 2 / (scored * held_back) if scored else 1.0
 
 
-def contradicting(total: FeatureSums, devices: int, suspects: Sequence[Part], load: Load[Part]) -> list[Part]:
+def contradicting(
+    total: FeatureSums, devices: int, suspects: Sequence[Part], load: Load[Part], roots: int = 0
+) -> list[Part]:
     """Return the suspects whose labels contradict the other devices', worst first.
 
     These are always fewer than half of all devices: with two devices, either could be the wrong one.
@@ -105,10 +113,11 @@ def contradicting(total: FeatureSums, devices: int, suspects: Sequence[Part], lo
         devices: the number of devices.
         suspects: the devices to evaluate.
         load: loads one device's feature sums, so that they need not all stay in memory.
+        roots: as in `solve`.
     """
     left, found = list(suspects), list[Part]()
     while left and 2 * (len(found) + 1) < devices:
-        common = _Evaluator.of(total)
+        common = _Evaluator.of(total, roots)
         errors = {each: _error(common, total, load(each)) for each in left}
         worst = max(left, key=errors.__getitem__)
         if errors[worst] <= 1:
@@ -121,7 +130,7 @@ def contradicting(total: FeatureSums, devices: int, suspects: Sequence[Part], lo
 
 def _error(common: "_Evaluator", total: FeatureSums, part: FeatureSums) -> float:
     """Return the error on `part` of the classifier computed from the other devices."""
-    evaluator = common if part.count * NO_MATTER < total.count else _Evaluator.of(total - part)
+    evaluator = common if part.count * NO_MATTER < total.count else _Evaluator.of(total - part, common.roots)
     return evaluator.error(part)
 
 
@@ -131,11 +140,12 @@ class _Evaluator:
 
     labels_K: Sequence[int]
     w_JK: Float64
+    roots: int
 
     @classmethod
-    def of(cls, sums: FeatureSums) -> "_Evaluator":
-        w_JK = np.linalg.solve(_products(sums), _all_targets(sums, sums.labels))
-        return cls(sums.labels, w_JK.astype(np.float64))
+    def of(cls, sums: FeatureSums, roots: int) -> "_Evaluator":
+        w_JK = np.linalg.solve(_products(sums, roots), _all_targets(sums, sums.labels))
+        return cls(sums.labels, w_JK.astype(np.float64), roots)
 
     def error(self, part: FeatureSums) -> float:
         """Return the squared error on the pictures of `part`, relative to a classifier that always outputs 0.
@@ -175,12 +185,15 @@ def _augmented(sums: FeatureSums) -> Float64:
     )
 
 
-def _products(sums: FeatureSums) -> Float64:
+def _products(sums: FeatureSums, roots: int = 0) -> Float64:
     """P + λ·I."""
-    products_JJ = _augmented(sums)
-    ridge_J = np.full(sums.inputs + 1, RIDGE * np.trace(sums.products_II) / sums.count)
-    ridge_J[-1] = 0
-    return products_JJ + np.diag(ridge_J)
+    products_JJ, features = _augmented(sums), np.arange(sums.inputs)
+    if roots:
+        variance_I = products_JJ[features, features] / sums.count - (products_JJ[-1, :-1] / sums.count) ** 2
+        products_JJ[features, features] += layout_ridge(variance_I, roots)
+    else:
+        products_JJ[features, features] += RIDGE * np.trace(sums.products_II) / sums.count
+    return products_JJ
 
 
 def _rounded(values: npt.NDArray[Any]) -> Float64:

@@ -1,50 +1,37 @@
-"""The backbone (all layers before a solved classifier) and its quantized weights at each precision.
+"""The backbone (all layers before a solved classifier) and its quantized weights.
 
 Feature sums (`protocol.feature_sums`) are valid only for the backbone that computed them, so its integers must not
-change until it is trained. It is quantized once, on synthetic pictures (`export.calibration.synthetic`), and each
-version attaches its own classifier.
+change until it is trained. It is quantized once for each rung (`quantizing`), and each version attaches its own
+classifier.
 """
 
-import logging
-from concurrent.futures import Future
 from dataclasses import replace
 from hashlib import sha256
-from threading import Thread
 from typing import Final
-from weakref import WeakKeyDictionary
 
 import numpy as np
+import numpy.typing as npt
 from sqlalchemy import select
 from sqlalchemy.orm import Session
 
-from aggregator.context import JobContext
-from aggregator.merge.global_model import GlobalModel, ModelFiles, profile_specs, shared_specs
-from aggregator.merge.solved_classifier import Solved
-from aggregator.settings.job import Job
+from aggregator.merge.global_model import GlobalModel, profile_specs, shared_specs
+from aggregator.pretrained.layout import has_layout
+from aggregator.settings.job import TOP
 from aggregator.storage.tables import Export, Model, QuantizedBackbone
-from export.calibration import synthetic
-from export.calibration.calibrate import calibrated, stepped
-from export.weights import Weights
-from protocol.architecture import Role, Tensors
+from protocol import networks
+from protocol.architecture import MOMENTS, Role
 from protocol.initial import derive_profile
 from protocol.precision import FP32, Precision, step_of
+from protocol.rungs import parse_rung, precision_of
 
-FEATURES: Final = Precision(8, 8)
-"""All devices compute features at this precision, whichever precision they use for inference."""
-STEP_PICTURES: Final = 8
-"""The number of pictures used to choose quantization steps, which is enough at eight bits."""
 UNUSED_BIAS: Final = -100.0
 """The bias of outputs that have no class. It is far below any score but still fits in 32 bits."""
-
-log = logging.getLogger("bitfleet.aggregator")
-
-_MAKING: Final = WeakKeyDictionary[JobContext, tuple[str, str, "Future[GlobalModel]"]]()
-"""Each job's running quantization: backbone key, precision and result."""
+LEAST_OUTPUTS: Final = 2
 
 
-def key_of(model: GlobalModel) -> str:
-    """Hash a model's backbone. Models that differ only in their classifier have the same key."""
-    whole, owner = sha256(model.architecture.encode()), model.network.layers[-1].name
+def key_of(model: GlobalModel, rung: str = "") -> str:
+    """Hash a model's backbone on a rung. Models that differ only in their classifier's weights have the same key."""
+    whole, owner = sha256(f"{model.architecture}{rung}".encode()), model.network.layers[-1].name
     for spec in shared_specs(model.network):
         if spec.owner != owner:
             whole.update(model.shared[spec.name].tobytes())
@@ -54,112 +41,105 @@ def key_of(model: GlobalModel) -> str:
     return whole.hexdigest()
 
 
-def precisions(job: Job) -> list[str]:
-    """List the precisions to export: those of the job, and the one for computing features."""
-    return sorted({str(FEATURES), *map(str, job.precisions)})
+def rung_of(row: Model) -> str:
+    """Return the name of a version's rung."""
+    return row.rung or str(TOP)
+
+
+def precision_at(row: Model) -> Precision:
+    """Return the precision at which a version computes its features."""
+    return precision_of(parse_rung(rung_of(row)))
+
+
+def origin(session: Session) -> Model:
+    """Return the untrained network that all rungs come from: version 0, unless the fleet has moved to new features."""
+    rows = select(Model).where(Model.released, Model.rung == "", Model.held_out == "")
+    return session.scalars(rows.order_by(Model.version.desc()).limit(1)).one()
+
+
+def is_trained(session: Session, row: Model) -> bool:
+    """Whether devices have trained a version's backbone. Earlier releases did not count the rounds."""
+    return bool(row.trained) or not (row.rung or origin(session).backbone == row.backbone)
 
 
 def quantized(session: Session, backbone: str) -> dict[str, str]:
-    """Return the digests of a backbone's quantized models that exist so far, by precision."""
+    """Return the digests of a backbone's quantized models that exist so far, by precision or rung."""
     rows = select(QuantizedBackbone.precision, QuantizedBackbone.digest).where(QuantizedBackbone.backbone == backbone)
     return dict(session.execute(rows).all())
+
+
+def integers_of(session: Session, row: Model) -> str:
+    """Return the digest of the quantized model that computes a version's features."""
+    return quantized(session, row.backbone)[rung_of(row)]
 
 
 def features_file(session: Session, backbone: str) -> Export | None:
     """Return the newest ONNX file that computes a backbone's features, if there is one."""
     of_job = (Model.job == Export.job) & (Model.version == Export.version)
-    rows = select(Export).join(Model, of_job).where(Model.backbone == backbone, Export.precision == str(FEATURES))
+    is_of_rung = (Export.precision == Model.rung) | (Export.precision == str(TOP))
+    rows = select(Export).join(Model, of_job).where(Model.backbone == backbone, is_of_rung)
     return session.scalar(rows.order_by(Export.version.desc()).limit(1))
 
 
-def features_step(models: ModelFiles, digest: str) -> float:
-    """Return the quantization step of the features in a model quantized at `FEATURES`."""
-    backbone = models.read(digest)
-    rows = backbone.network.at(FEATURES)
+def features_step(integers: GlobalModel, precision: Precision) -> float:
+    """Return the quantization step of the features in a quantized model."""
+    rows = integers.network.at(precision)
     scale = rows.by_name[rows.layers[-1].inputs[0]].scale
-    return float(step_of(backbone.profiles[str(FEATURES)][f"{scale}.{Role.ACTIVATION_LOG_STEP}"])[0])
+    return float(step_of(integers.profiles[str(precision)][f"{scale}.{Role.ACTIVATION_LOG_STEP}"])[0])
 
 
-def tensors(backbone: GlobalModel, model: GlobalModel, precision: Precision) -> Tensors:
-    """Combine a quantized backbone with a model's classifier for export."""
+def classifier_of(model: GlobalModel) -> npt.NDArray[np.float32]:
+    """Return a model's last layer, float32[O, I + 1], with the bias in the last column."""
     owner = model.network.layers[-1].name
-    shared = behind(backbone, model).shared
-    steps = derive_profile(model.network, precision, shared, layer=owner)
-    for name, steps_O in steps.items():  # unused outputs have zero weights, but need a step that fits their bias
-        steps[name] = np.where(np.any(shared[f"{owner}.{Role.WEIGHT}"], axis=1), steps_O, steps_O.max())
-    return shared | backbone.profiles[str(precision)] | steps
+    return np.column_stack([model.shared[f"{owner}.{Role.WEIGHT}"], model.shared[f"{owner}.{Role.BIAS}"]])
 
 
-def with_classifier(model: GlobalModel, solved: Solved) -> GlobalModel:
-    """Replace a model's classifier with a solved one."""
-    owner, classes = model.network.layers[-1].name, model.network.classes
-    weight_OI = np.zeros((classes, solved.layer_KJ.shape[1] - 1), np.float32)
-    bias_O = np.full(classes, UNUSED_BIAS, np.float32)
-    weight_OI[solved.labels_K], bias_O[solved.labels_K] = solved.layer_KJ[:, :-1], solved.layer_KJ[:, -1]
-    shape = model.shared[f"{owner}.{Role.WEIGHT}"].shape
-    head = {f"{owner}.{Role.WEIGHT}": weight_OI.reshape(shape), f"{owner}.{Role.BIAS}": bias_O}
-    return replace(model, shared=model.shared | head)
+def with_classifier(
+    model: GlobalModel, labels_K: npt.NDArray[np.int64], layer_KJ: npt.NDArray[np.floating], outputs: int
+) -> GlobalModel:
+    """Give a model a new last layer with this many outputs, in which only `labels_K` are ever predicted."""
+    network, is_kept_K = networks.variant(model.network, classes=outputs), labels_K < outputs
+    owner, labels_K, layer_KJ = network.layers[-1].name, labels_K[is_kept_K], layer_KJ[is_kept_K]
+    weight_OI = np.zeros((outputs, layer_KJ.shape[1] - 1), np.float32)
+    bias_O = np.full(outputs, UNUSED_BIAS, np.float32)
+    weight_OI[labels_K], bias_O[labels_K] = layer_KJ[:, :-1], layer_KJ[:, -1]
+    shared = model.shared | {f"{owner}.{Role.WEIGHT}": weight_OI, f"{owner}.{Role.BIAS}": bias_O}
+    profiles = {}
+    for name, profile in model.profiles.items():
+        steps = derive_profile(network, Precision.parse(name), shared, layer=owner)
+        # Unused outputs have zero weights, but need a step that fits their bias.
+        profiles[name] = profile | {
+            key: np.where(weight_OI.any(axis=1), each, each.max()) for key, each in steps.items()
+        }
+    return GlobalModel(network.spec, shared, profiles)
 
 
-def behind(model: GlobalModel, base: GlobalModel) -> GlobalModel:
-    """Combine the backbone of `model` with the classifier of `base`."""
-    owner = model.network.layers[-1].name
-    head = {spec.name: base.shared[spec.name] for spec in shared_specs(model.network) if spec.owner == owner}
-    return replace(model, shared=model.shared | head)
+def without_classes(model: GlobalModel) -> GlobalModel:
+    """Return a model whose last layer is empty, for a file that only computes features."""
+    return with_classifier(model, np.arange(0), classifier_of(model)[:0], model.network.classes)
 
 
-def is_trained(session: Session, backbone: str) -> bool:
-    """Whether this backbone differs from the one that the fleet started with."""
-    return session.scalar(select(Model.backbone).where(Model.version == 0)) != backbone
+def for_export(integers: GlobalModel, model: GlobalModel, names: tuple[str, ...] | None) -> GlobalModel:
+    """Combine a quantized backbone with a model's classifier.
 
-
-def make_missing(context: JobContext, row: Model) -> bool:
-    """Quantize a version's backbone in the background. Return whether this call stored another precision.
-
-    A backbone on trial is quantized only at `FEATURES`.
+    With a layout, there is one output for each of `names`. Agents that know only other networks expect all outputs.
     """
-    key, name, result = _MAKING.get(context, ("", "", None))
-    if result is not None:
-        if not result.done():
-            return False
-        del _MAKING[context]
-        digest = context.models.write(result.result())
-        with context.store.transaction() as session:
-            session.merge(QuantizedBackbone(backbone=key, precision=name, digest=digest))
-        return True
-    with context.store.reading() as session:
-        made = quantized(session, row.backbone)
-    wanted = precisions(context.job) if row.released else [str(FEATURES)]
-    missing = [name for name in wanted if name not in made]
-    if missing:
-        name = min(missing, key=lambda name: name != str(FEATURES))  # the first round waits for it
-        result = _started(context.models.read(row.digest), Precision.parse(name))
-        result.add_done_callback(lambda _: context.fleet.wake())
-        _MAKING[context] = row.backbone, name, result
-    return False
+    layer_OJ = classifier_of(model)
+    outputs = max(LEAST_OUTPUTS, len(names or ())) if has_layout(model.network) else len(layer_OJ)
+    return with_classifier(integers, np.arange(len(layer_OJ)), layer_OJ, outputs)
 
 
-def _started(model: GlobalModel, precision: Precision) -> "Future[GlobalModel]":
-    """Quantize in a daemon thread, so that shutdown does not wait for it."""
-    result: Future[GlobalModel] = Future()
-
-    def work() -> None:
-        try:
-            result.set_result(_quantized(model, precision))
-        except Exception as error:  # noqa: BLE001 (raised by `result`)
-            result.set_exception(error)
-
-    Thread(target=work, name="quantize", daemon=True).start()
-    return result
-
-
-def _quantized(model: GlobalModel, precision: Precision) -> GlobalModel:
-    log.info("quantizing the network at %s, once; this takes a few seconds, or minutes on a small board", precision)
-    weights = Weights(model.network, (FP32,), model.tensors(FP32))
-    if precision.weight_bits == FEATURES.weight_bits:
-        found = stepped(weights, precision, synthetic.pictures(STEP_PICTURES, model.network.input_shape))
-    else:
-        found = calibrated(weights, precision, synthetic.pictures(synthetic.ENOUGH, model.network.input_shape))
-    shared = {spec.name: found[spec.name] for spec in shared_specs(model.network)}
-    own = {spec.name: found[spec.name] for spec in profile_specs(model.network, precision)}
-    return GlobalModel(model.architecture, shared, {str(precision): own})
+def with_frozen(model: GlobalModel, base: GlobalModel) -> GlobalModel:
+    """Restore what training must not change, whatever devices sent: the first and last layer, and all moments."""
+    frozen = {model.network.layers[0].name, model.network.layers[-1].name}
+    shared = {
+        spec.name: (base if spec.owner in frozen else model).shared[spec.name] for spec in shared_specs(base.network)
+    }
+    profiles = {
+        name: {
+            spec.name: (base if spec.owner in frozen or spec.role in MOMENTS else model).profiles[name][spec.name]
+            for spec in profile_specs(base.network, Precision.parse(name))
+        }
+        for name in base.profiles
+    }
+    return replace(model, shared=shared, profiles=profiles)

@@ -36,8 +36,20 @@ class BaseModel:
         return self.steps[-1].payload_bytes if self.steps else self.size_bytes
 
 
-def make(context: JobContext, number: int, names: str, master: GlobalModel, seed: int, downlink: Downlink) -> BaseModel:
-    """Encode the base model of round `number` for the precisions `names`. Repeated calls give the same result."""
+def make(
+    context: JobContext,
+    number: int,
+    names: str,
+    master: GlobalModel,
+    seed: int,
+    downlink: Downlink,
+    *,
+    anew: bool = False,
+) -> BaseModel:
+    """Encode the base model of round `number` for the precisions `names`. Repeated calls give the same result.
+
+    With `anew`, the model does not descend from the previous base, so a new chain of steps begins.
+    """
     precisions = parse_several(names)
     if not downlink.by_steps:
         payload = base_payload(master, precisions, str(downlink.recipe), seed)
@@ -46,7 +58,7 @@ def make(context: JobContext, number: int, names: str, master: GlobalModel, seed
         newest = _newest(session, names)
         is_held = newest is not None and _was_measured(session, newest, number)
     if newest is None or not (is_held or newest.round == number):
-        before, state = _device_state(context, newest)
+        before, state = _device_state(context, None if anew else newest)
         payload, after = next_step(master, precisions, state, downlink.recipe, seed)
         newest = BaseStep(
             precision=names,

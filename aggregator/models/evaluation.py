@@ -8,6 +8,7 @@ e·(1 − √(n/(n + m))) errors.
 """
 
 from collections import Counter, defaultdict
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from math import sqrt
 from typing import Any, Final
@@ -39,6 +40,7 @@ class Evaluation:
     version: int
     devices: int
     accuracy: Accuracy
+    rungs: int = 1
 
     @property
     def wanted(self) -> str:
@@ -47,7 +49,8 @@ class Evaluation:
         return best.name if _expected_gain(best) > WORTH else ""
 
     def __str__(self) -> str:
-        return f"{self.accuracy}, judged by classifiers that had not seen them, on {plural(self.devices, 'device')}"
+        where = plural(self.devices, "device") + (f" at {self.rungs} precisions" if self.rungs > 1 else "")
+        return f"{self.accuracy}, judged by classifiers that had not seen them, on {where}"
 
 
 def _expected_gain(found: ClassAccuracy) -> float:
@@ -58,17 +61,29 @@ def _expected_gain(found: ClassAccuracy) -> float:
 
 def by_version(session: JobSession, context: JobContext) -> dict[int, Evaluation]:
     """Sum up the latest evaluations from trusted devices by version, newest first."""
+    totals, devices_of = _totals(session, context)
+    return {
+        row.version: Evaluation(
+            row.version, devices_of[row.held_out], Accuracy.of(_named(session, totals[row.held_out]))
+        )
+        for row in _evaluated(session, totals)
+    }
+
+
+def _totals(session: JobSession, context: JobContext) -> tuple[dict[str, Counter[tuple[int, int]]], Counter[str]]:
+    """Return the confusion counts and the number of devices, by the digest of the held-out classifiers."""
     leaves, devices_of = context.fleet.leaves, Counter[str]()
     totals = defaultdict[str, Counter[tuple[int, int]]](Counter)
     for found in [*session.once(reports), *(leaves.judged(context.name) if leaves is not None else ())]:
         devices_of[found["held_out"]] += found["devices"]
         for label, answer, pictures in found["answers"]:
             totals[found["held_out"]][label, answer] += pictures
-    judged = select(Model.version, Model.held_out).where(Model.held_out.in_(list(totals)))
-    return {
-        version: Evaluation(version, devices_of[judges], Accuracy.of(_named(session, totals[judges])))
-        for version, judges in session.execute(judged.order_by(Model.version.desc()))
-    }
+    return totals, devices_of
+
+
+def _evaluated(session: Session, held_out: Collection[str]) -> Sequence[Model]:
+    rows = select(Model).where(Model.held_out.in_(list(held_out)), Model.released)
+    return session.scalars(rows.order_by(Model.version.desc())).all()
 
 
 def reports(session: Session) -> list[dict[str, Any]]:
@@ -91,8 +106,15 @@ def reports(session: Session) -> list[dict[str, Any]]:
 
 
 def newest(session: JobSession, context: JobContext) -> Evaluation | None:
-    """Return the evaluation of the newest version that has one."""
-    return next(iter(by_version(session, context).values()), None)
+    """Return the evaluation of the newest version that has one, together with the newest of each other rung."""
+    (totals, devices_of), by_rung = _totals(session, context), dict[str, Model]()
+    for row in _evaluated(session, totals):
+        by_rung.setdefault(row.rung, row)
+    if not (rows := list(by_rung.values())):
+        return None
+    answers = sum((totals[row.held_out] for row in rows), Counter[tuple[int, int]]())
+    count = sum(devices_of[row.held_out] for row in rows)
+    return Evaluation(rows[0].version, count, Accuracy.of(_named(session, answers)), len(rows))
 
 
 def on_device(device: Device) -> float | None:

@@ -5,7 +5,7 @@ The store and its blobs are only read, so this works while the aggregator is run
 
 import difflib
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from fnmatch import fnmatchcase
 from hashlib import sha256
 
@@ -16,15 +16,14 @@ from aggregator import classes, devices
 from aggregator.context import HoldOut, noise
 from aggregator.errors import AggregatorError
 from aggregator.merge.global_model import GlobalModel
-from aggregator.models import backbone, exports, versions
+from aggregator.models import backbone, exports, ladder, versions
 from aggregator.storage.blobs import BlobError, BlobReader
 from aggregator.storage.store import StoreReader
 from aggregator.storage.tables import Device, Export, Model, Round
-from export.batch import ExportJob, export_all
+from export.batch import export_all
 from export.cache import Cache
 from export.errors import ExportError
 from export.writer import parse, read_metadata
-from protocol.precision import Precision
 from protocol.progress import Progress
 
 
@@ -58,7 +57,7 @@ class Handout:
     """Files for devices.
 
     Attributes:
-        version: the model's version, which equals its round number.
+        version: the model's version, which equals its round number. With several rungs, the newest of theirs.
         precisions: by device; empty if not decided yet.
         files: by precision.
         failed: why there is no file, by precision.
@@ -128,8 +127,10 @@ def model_of(session: Session, number: int | None) -> Model:
     """
     version = versions.exported(session) if number is None else number
     model = versions.newest(session) if version is None else session.get(Model, version)
-    if model is not None:
+    if model is not None and model.released:
         return model
+    if model is not None:
+        raise HandoutError(f"the model of round {number} was never released")
     if number is None:
         raise HandoutError("the store holds no model yet")
     row = session.get(Round, number)
@@ -170,17 +171,39 @@ def hand_out(
     with store.reading() as session:
         precisions = choose(session, selection)
         model = model_of(session, number)
-        wanted = sorted({precision for precision in precisions.values() if precision})
-        kept = _kept(session, blobs, model.version, wanted)
-        version, digest, trained = model.version, model.digest, model.precisions
-        quantized = backbone.quantized(session, model.backbone) if model.backbone else {}
-        is_trained = bool(model.backbone) and backbone.is_trained(session, model.backbone)
-        class_names = classes.for_models(session)
+        rungs = ladder.released(session) if model.backbone and number is None else {}
         fleet = fleet or _name(session, blobs)
+    rows = {name: rungs.get(name, model) for name in precisions.values() if name}
+    found = Handout(model.version, model.digest, precisions, {}, {})
+    for row in dict.fromkeys(rows.values()) or [model]:
+        wanted = sorted(name for name in rows if rows[name] is row)
+        files, failed = _of_version(store, blobs, row, wanted, hold_out, fleet, cache, progress)
+        found = replace(found, files={**found.files, **files}, failed={**found.failed, **failed})
+    newest = max(rows.values(), key=lambda row: row.version, default=model)
+    return replace(found, version=newest.version, model_digest=newest.digest)
+
+
+def _of_version(
+    store: StoreReader,
+    blobs: BlobReader,
+    model: Model,
+    wanted: Sequence[str],
+    hold_out: HoldOut | None,
+    fleet: str | None,
+    cache: Cache | None,
+    progress: Progress,
+) -> tuple[dict[str, File], dict[str, str]]:
+    """Return a version's files, and why others are missing, by precision."""
+    version, digest, trained = model.version, model.digest, model.precisions
     if model.backbone and not model.held_out:
         raise HandoutError(
             f"version {version} knows no classes yet: expected a version learned from the devices' pictures"
         )
+    with store.reading() as session:
+        kept = _kept(session, blobs, version, wanted)
+        quantized = backbone.quantized(session, model.backbone) if model.backbone else {}
+        is_trained = bool(model.backbone) and backbone.is_trained(session, model)
+        class_names = classes.for_models(session)
     if not version and not trained and not kept:
         raise HandoutError("there is no model yet: the first round makes one")
     held = f"version {version} was trained at {', '.join(trained) or 'no precision'}"
@@ -189,43 +212,22 @@ def hand_out(
         late = {name for name in wanted if name not in kept and name not in failed and name not in quantized}
         failed |= {name: f"{name}: the network is still being quantized; try again in a few minutes" for name in late}
     missing = [name for name in wanted if name not in kept and name not in failed]
-    if missing and digest not in blobs:
+    if not missing:
+        return kept, failed
+    if digest not in blobs:
         raise HandoutError(f"the model of round {version} is no longer kept: see keep_rounds and keep_mb, or a backup")
-    master = GlobalModel.from_bytes(blobs.get(digest)) if missing else None
-    integers = {name: GlobalModel.from_bytes(blobs.get(quantized[name])) for name in missing if name in quantized}
-    jobs = _jobs(master, model, missing, integers, hold_out, fleet, class_names, trained=is_trained) if master else []
+    if fleet is None:
+        raise HandoutError("model files need the fleet's name, and no earlier export has it: give --fleet")
+    master, jobs = GlobalModel.from_bytes(blobs.get(digest)), []
+    shown = (hold_out or noise(master.network)).in_fleet(class_names)
+    for name in missing:
+        facts = exports.metadata(fleet, version, name, model.backbone, trained=is_trained)
+        integers = GlobalModel.from_bytes(blobs.get(quantized[name])) if model.backbone else None
+        jobs.append(exports.job_of(master, integers, name, shown, class_names, facts))
     made = dict(zip(missing, export_all(jobs, cache=cache, progress=progress), strict=True))
     failed |= {name: str(each) for name, each in made.items() if isinstance(each, ExportError)}
     files = {name: File(each.model, kept=False) for name, each in made.items() if not isinstance(each, ExportError)}
-    return Handout(version, digest, precisions, kept | files, failed)
-
-
-def _jobs(
-    master: GlobalModel,
-    row: Model,
-    precisions: Sequence[str],
-    integers: Mapping[str, GlobalModel],
-    hold_out: HoldOut | None,
-    fleet: str | None,
-    class_names: tuple[str, ...] | None,
-    *,
-    trained: bool,
-) -> list[ExportJob]:
-    if fleet is None:
-        raise HandoutError("model files need the fleet's name, and no earlier export has it: give --fleet")
-    shown = (hold_out or noise(master.network)).in_fleet(class_names)
-    return [
-        ExportJob(
-            master.network,
-            parsed,
-            backbone.tensors(integers[str(parsed)], master, parsed) if integers else master.tensors(parsed),
-            shown.pictures_NCHW,
-            shown.labels_N,
-            exports.metadata(fleet, row.version, str(parsed), row.backbone, trained=trained),
-            class_names,
-        )
-        for parsed in map(Precision.parse, precisions)
-    ]
+    return kept | files, failed
 
 
 def _kept(session: Session, blobs: BlobReader, version: int, wanted: Collection[str]) -> dict[str, File]:

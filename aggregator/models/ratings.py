@@ -7,25 +7,22 @@ rollback, and when an operator accepts a drop.
 
 import json
 import logging
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from collections.abc import Iterable
 from hashlib import sha256
-from math import sqrt
-from typing import Any, Final, Self
+from typing import Final
 
 from sqlalchemy import Subquery, func, literal, select
 
 from aggregator.context import HoldOut, JobContext
 from aggregator.leaves.messages import ModelFile
 from aggregator.models import evaluation, exports, versions
+from aggregator.models.falls import FALL_POINTS, Fall, Rating
 from aggregator.security.roles import Actor, Role
 from aggregator.settings import shared_job
 from aggregator.storage import audit
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Export, KeyValue, Model
 
-FALL_POINTS: Final = 10.0
-"""The smallest drop that is reported. In a healthy fleet, versions differ by a few points."""
 BY_DEVICES: Final = ""
 """The value of `Rating.precision` for an evaluation by devices."""
 REPORTING_S: Final = 120.0
@@ -34,38 +31,6 @@ SETTINGS_ACTION: Final = "change_settings"
 """The action in the audit log. Its object is the job, and its detail maps each key to `old → new`."""
 
 log = logging.getLogger("bitfleet.aggregator")
-
-
-@dataclass(frozen=True, slots=True)
-class Rating:
-    """A version's accuracy, from 0 to 1, and the number of pictures it was measured on."""
-
-    version: int
-    precision: str
-    accuracy: float
-    pictures: int
-
-
-@dataclass(frozen=True, slots=True)
-class Fall:
-    """A drop in accuracy. `left_out` lists the devices whose updates were discarded to prevent it."""
-
-    before: Rating
-    after: Rating
-    left_out: tuple[str, ...] = ()
-
-    @classmethod
-    def stored(cls, harm: Mapping[str, Any]) -> Self:
-        return cls(Rating(**harm["before"]), Rating(**harm["after"]), tuple(harm["left_out"]))
-
-    @property
-    def points(self) -> float:
-        return round(100 * (self.before.accuracy - self.after.accuracy), 6)
-
-    def exceeds(self, points: float) -> bool:
-        """Whether the drop exceeds both `points` and two standard errors, which are large with few pictures."""
-        variance = sum(each.accuracy * (1 - each.accuracy) / each.pictures for each in (self.before, self.after))
-        return self.points > max(points, 200 * sqrt(variance))
 
 
 def worst(falls: Iterable[Fall]) -> Fall | None:
@@ -116,7 +81,7 @@ def _history(session: JobSession, precision: str) -> Subquery:
         columns = select(
             Model.version, literal(BY_DEVICES), Model.rated_accuracy.label("accuracy"), Model.rated_pictures
         )
-        return columns.where(counts, Model.rated_accuracy.is_not(None)).subquery()
+        return columns.where(counts, Model.rung == "", Model.rated_accuracy.is_not(None)).subquery()
     files = select(Export.version, Export.precision, Export.accuracy, Export.pictures).join(Model)
     return files.where(counts, Export.precision == precision, Export.accuracy.is_not(None)).subquery()
 
@@ -151,9 +116,10 @@ def limit(context: JobContext) -> float:
 
 
 def _by_devices(session: JobSession, context: JobContext) -> Rating | None:
-    """Return the accuracy of the newest version that enough devices have evaluated."""
+    """Return the accuracy of the newest version of the top rung that enough devices have evaluated."""
     found = evaluation.by_version(session, context)
     models = {version: session.get_one(Model, version) for version in found}
+    found = {version: each for version, each in found.items() if not models[version].rung}
     pictures = sum({models[version].held_out: each.accuracy.pictures for version, each in found.items()}.values())
     for version, each in found.items():
         is_recent = context.fleet.clock() - models[version].made_at < REPORTING_S

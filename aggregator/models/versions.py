@@ -1,5 +1,6 @@
 """The committed versions of the fleet's model."""
 
+from collections.abc import Sequence
 from hashlib import sha256
 from pathlib import Path
 from typing import Final
@@ -15,7 +16,7 @@ from aggregator.settings import defaults
 from aggregator.settings.initial_model import is_pretrained, origin_of, starting_model
 from aggregator.settings.job import Job
 from aggregator.storage.store import per_job
-from aggregator.storage.tables import MASKED, DeviceSums, Export, KeyValue, Model, Round, RoundState
+from aggregator.storage.tables import MASKED, DeviceSums, Export, KeyValue, Model
 from protocol.precision import MAX_PROFILES
 
 
@@ -48,10 +49,11 @@ def prepare(context: JobContext, start: Path | None = None) -> None:
     first = _first(context.job, start)
     digest = context.models.write(first)
     with context.store.transaction() as session:
-        trained = backbone.precisions(context.job) if context.job.solves else sorted(first.profiles)
+        trained = context.job.top_precisions if context.job.solves else sorted(first.profiles)
         key = backbone.key_of(first) if context.job.solves else ""
         session.add(Model(version=0, digest=digest, made_at=context.fleet.clock(), precisions=trained, backbone=key))
-        defaults.note(session, context.name, defaults.of_new(solves=context.job.solves, starts=start is not None))
+        initial = defaults.of_new(solves=context.job.solves, starts=start is not None, network=context.job.network)
+        defaults.note(session, context.name, initial)
         if start is not None:
             session.merge(KeyValue(name=_start_fact(context), value=origin_of(start).encode()))
 
@@ -63,14 +65,14 @@ def _forget_other_sums(context: JobContext) -> None:
         session.execute(delete(DeviceSums).where(~is_masked if context.job.helpers else is_masked))
 
 
-_LATEST: Final = select(Model).order_by(Model.version.desc()).limit(1)
+_LATEST: Final = select(Model).where(Model.rung == "").order_by(Model.version.desc()).limit(1)
 _RELEASED: Final = per_job(lambda session: _LATEST.where(Model.of_job(session), Model.released))
-_WITH_FILES: Final = select(Export.version).join(Model).order_by(Export.version.desc()).limit(1)
+_WITH_FILES: Final = select(Export.version).join(Model).where(Model.rung == "").order_by(Export.version.desc()).limit(1)
 _EXPORTED: Final = per_job(lambda session: _WITH_FILES.where(Export.of_job(session), Model.released))
 
 
 def newest(session: Session) -> Model | None:
-    """Return the newest released version. None only before `prepare`."""
+    """Return the newest released version of the main model. None only before `prepare`."""
     with session.no_autoflush:  # the code that adds a version flushes it
         return session.scalar(_RELEASED(session))
 
@@ -92,25 +94,21 @@ def exported(session: Session) -> int | None:
     return session.scalar(_EXPORTED(session))
 
 
-def on_trial(session: Session) -> Model | None:
-    """Return the newest version if it has been neither released nor rejected yet."""
-    model = session.scalar(_LATEST)
-    if model is None or model.released:
-        return None
-    refused = select(Round.number).where(Round.base_version == model.version, Round.state == RoundState.ROLLED_BACK)
-    return None if session.scalar(refused.limit(1)) else model
+def on_trial(session: Session) -> Sequence[Model]:
+    """List the versions that are neither released nor dropped yet, oldest first."""
+    return session.scalars(select(Model).where(Model.on_trial).order_by(Model.version)).all()
 
 
 def _first(job: Job, start: Path | None) -> GlobalModel:
     if start is None:
         return GlobalModel.fresh(job.architecture, job.seed)
-    model = starting_model(start)
+    model = starting_model(start, job.architecture)
     if model.architecture != job.architecture:
         raise JobMismatch(
             f"job architecture {job.architecture!r}: {start} holds {model.architecture!r}; leave the"
             " architecture out to take the file's, or start from another file"
         )
-    profiles = {*model.profiles, *map(str, job.precisions)}
+    profiles = {*model.profiles, *(() if job.solves else map(str, job.precisions))}
     if len(profiles) > MAX_PROFILES:
         raise JobMismatch(
             f"job precisions and those of {start} are {len(profiles)} together, {', '.join(sorted(profiles))}:"

@@ -8,12 +8,13 @@ from sqlalchemy import func, select
 
 from aggregator import classes, devices
 from aggregator.context import JobContext
-from aggregator.models import backbone, versions
-from aggregator.rounds import absence, leaf_sums, masking, solving, tuning
+from aggregator.models import backbone, ladder, quantizing, versions
+from aggregator.rounds import absence, leaf_sums, masking, scoring, solving, tuning
 from aggregator.rounds.moves import ACCEPTING
 from aggregator.rounds.planning import OPEN_TASKS, has_ended, newest_round, resumes_at
+from aggregator.settings.job import TOP
 from aggregator.storage.store import JobSession
-from aggregator.storage.tables import FINISHED, Device, Pause, Round, RoundState, Task, TaskState
+from aggregator.storage.tables import FINISHED, Device, Export, Model, Pause, Round, RoundState, Task, TaskState
 from protocol.text import plural, span
 
 FEW: Final = 2
@@ -41,18 +42,19 @@ def _outside_hours(context: JobContext) -> str:
 def _between_rounds(session: JobSession, context: JobContext) -> str:
     model = versions.current(session)
     if backbone.features_file(session, model.backbone) is None:
-        return "The network is being quantized for the devices, which takes a few seconds."
-    if not model.version:
+        return quantizing.progress(context, str(TOP))
+    if not model.held_out:
         named = classes.standing(session, context)
         if isinstance(named, str):
             return "" if named else "The first round begins as soon as devices have pictures of two classes."
-        return "The first round is about to begin."
-    if versions.on_trial(session):
-        return "Layers were trained. Devices will now recompute their feature sums to check whether that helped."
-    behind, running = _running(session, model.version)
-    if behind:
-        return f"Version {model.version} is on its way: {running} of {running + behind} devices run it."
-    return "The next version is made when pictures, classes or devices change."
+        return (
+            "The first round is about to begin." if not model.version else "Devices will now compute the new features."
+        )
+    for row in ladder.released(session).values():
+        behind, running = _running(session, row)
+        if behind:
+            return f"Version {row.version} is on its way: {running} of {running + behind} devices run it."
+    return context.waits_for or "The next version is made when pictures, classes or devices change."
 
 
 def _of_round(session: JobSession, context: JobContext, current: Round) -> str:
@@ -68,7 +70,9 @@ def _of_round(session: JobSession, context: JobContext, current: Round) -> str:
     sent, asked = counts[TaskState.ACCEPTED] + leaves.updates, counts.total() + leaves.devices
     what = "sums over their pictures" if solving.is_solving(current) else "what they learned"
     if tuning.is_tuning(current):
-        what = "trained layers"
+        what = f"trained layers of {current.terms.get('rung')}"
+    elif scoring.is_scoring(current):
+        what = "the accuracy that they measured"
     awaited = _awaited(session, context, current, leaves.awaited)
     return f"Round {current.number}: {sent:,} of {asked:,} devices have sent {what}.{awaited}"
 
@@ -98,9 +102,11 @@ def _named(names: Collection[str]) -> str:
     return " and ".join(sorted(names)) if len(names) <= FEW else plural(len(names), "device")
 
 
-def _running(session: JobSession, version: int) -> tuple[int, int]:
-    """Count the online devices that run an older version, and those that run this one."""
-    runs = func.coalesce(Device.telemetry["model_version"].as_integer(), 0) >= version
+def _running(session: JobSession, row: Model) -> tuple[int, int]:
+    """Count the online devices on a version's rung that run another version, and those that run this one."""
+    runs = Device.model_digest.in_(select(Export.digest).where(Export.of_job(session), Export.version == row.version))
     there = select(runs, func.count()).where(devices.belongs(session), Device.status == "online").group_by(runs)
-    counts = {bool(is_new): count for is_new, count in session.execute(there)}
+    counts = {
+        bool(is_new): count for is_new, count in session.execute(there.where(Device.precision.in_(row.precisions)))
+    }
     return counts.get(False, 0), counts.get(True, 0)

@@ -14,6 +14,7 @@ from sqlalchemy.orm import Session
 
 from aggregator import devices
 from aggregator.context import JobContext
+from aggregator.merge.global_model import GlobalModel
 from aggregator.rates import FIXED, policy
 from aggregator.rates.base import (
     PolicyInput,
@@ -35,21 +36,35 @@ SOME_PICTURES = 1
 """Any number above 0 means that an update has moments."""
 
 
-def decide(context: JobContext, number: int, model: Model, invited: Sequence[Device]) -> dict[str, Any]:
-    """Choose the codecs for round `number`, in the form stored with the round. Empty for fixed rates.
+def for_version(context: JobContext, number: int, model: Model, invited: Sequence[Device]) -> dict[str, Any]:
+    """Like `decide`, for a round that trains a version from scratch.
 
     Devices that train only the classifier are ignored: they send very little.
+    """
+    job = context.job
+    if job.rates == FIXED or job.calibrates(number):
+        return {}
+    invited = [device for device in invited if devices.trains_everything(job, device)]
+    names = max((profiles_of(job, number, device, model) for device in invited), key=len, default="")
+    return decide(context, number, context.models.read(model.digest), invited, names)
+
+
+def decide(
+    context: JobContext, number: int, model: GlobalModel, invited: Sequence[Device], names: str
+) -> dict[str, Any]:
+    """Choose the codecs for round `number`, in the form stored with the round. Empty for fixed rates.
+
+    `names` are the precisions whose profiles an update has.
 
     Raises:
         BudgetError: nothing fits the budget.
     """
     job = context.job
-    invited = [device for device in invited if devices.trains_everything(job, device)]
-    if job.rates == FIXED or job.calibrates(number) or not invited:
+    if job.rates == FIXED or not invited:
         return {}
-    weights = spreads_of_model(context.models.read(model.digest))
+    weights = spreads_of_model(model)
     with context.store.reading() as session:
-        seen = _seen(session, context.job, number, weights, model, invited)
+        seen = _seen(session, job, number, weights, invited, side_bytes(model.architecture, names, SOME_PICTURES))
     rates = policy(job.rates, job.recipe, job.downlink).rates(seen)
     ups = dict(zip((device.id for device in invited), rates.up, strict=True))
     return {**asdict(rates), "up": ups, "weights": to_plain(weights)}
@@ -74,15 +89,16 @@ def air_mj(session: Session, job: Job, number: int) -> tuple[float, float]:
 
 
 def _seen(
-    session: Session, job: Job, number: int, weights: Spreads, model: Model, invited: Sequence[Device]
+    session: Session, job: Job, number: int, weights: Spreads, invited: Sequence[Device], side: tuple[int, int]
 ) -> PolicyInput:
     earlier = session.scalars(select(Round).where(Round.number < number).order_by(Round.number)).all()
+    if job.solves:  # no policy can change the size of feature sums
+        earlier = [row for row in earlier if row.coding]
     spent = {row.number: row.coding.get("air_mj") or air_mj(session, job, row.number) for row in earlier}
     merged = [row for row in earlier if "updates" in row.coding]
     samples = [device.birth["samples"] for device in invited]
     total = sum(samples)
     distances_km = [job.distance_km] * len(invited)
-    names = max((profiles_of(job, number, device, model) for device in invited), key=len)
     last_up_mj, last_down_mj = spent[merged[-1].number] if merged else (0.0, 0.0)
     return PolicyInput(
         number=len(merged) + 1,
@@ -96,7 +112,7 @@ def _seen(
         last=_rates(merged[-1].coding) if merged else None,
         fleet=len(devices.members(session)),
         prices=prices_of(CHANNEL, distances_km, distances_km),
-        side_bytes=side_bytes(job.architecture, names, SOME_PICTURES),
+        side_bytes=side,
     )
 
 

@@ -8,14 +8,15 @@ from sqlalchemy import select
 from sqlalchemy.orm import Session
 
 from aggregator import devices
-from aggregator.allocation.accuracy import expected
+from aggregator.allocation import rungs
+from aggregator.allocation.accuracy import Expected, expected
 from aggregator.allocation.limits import Limits
-from aggregator.allocation.options import Common, Member, Previous, filter_measurements, latencies
+from aggregator.allocation.options import Common, Member, Previous, filter_measurements, latencies, modelled
 from aggregator.allocation.rules import FLEET_ENERGY, FLEET_UPLINK, POLICIES, Decision
 from aggregator.allocation.ways import TrainingOption, trial
-from aggregator.models import versions
+from aggregator.models import ladder, versions
 from aggregator.rounds.planning import has_ended, newest_round, offer_of, trains_everything
-from aggregator.settings.job import Job
+from aggregator.settings.job import TOP, Job
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Export, Task, Update
 from export.prediction import Source
@@ -23,13 +24,14 @@ from protocol.boards import board_of
 from protocol.codec.recipe import Recipe
 from protocol.energy import MJ_PER_J, passes_of
 from protocol.messages import EnergySource
-from protocol.precision import Precision
+from protocol.precision import FP32, Precision
 from protocol.training_memory import ENGINE
 
 RATED_VERSIONS: Final = 3
 """Accuracy is averaged over this many versions. A single one is noisy, and older ones are less well trained."""
 
 UNTRAINED: Final = "it trains the classifier alone, and no device has trained the whole network yet"
+TOO_OLD: Final = "its agent is too old for this fleet's features"
 
 Choices = list[tuple[Device, Decision | str]]
 """The decision for each device, or the reason why it cannot run any of the fleet's precisions."""
@@ -85,13 +87,43 @@ def _chosen(
     *,
     over: bool,
 ) -> Choices:
+    if job.solves:
+        return _on_ladder(session, job, rows, others, least)
     offered = {row.id: _offered(job, row, trained, over=over) for row in rows}
     runnable = {row.id: devices.runnable(row, offered[row.id]) for row in rows}
-    able = [row for row in rows if runnable[row.id]]
-    members = [_member(session, job, row, runnable[row.id]) for row in able]
-    common = _common(session, job, [*rows, *others], others, least)
-    decided = dict(zip([row.id for row in able], POLICIES[job.allocate]().choose(common, members), strict=True))
+    members = [_member(session, job, row, runnable[row.id]) for row in rows if runnable[row.id]]
+    common = _common(job, [*rows, *others], others, least, expected(job.precisions, session.once(_rated)))
+    decided = _decided(job, common, members)
     return [(row, decided.get(row.id) or _why_none(offered[row.id])) for row in rows]
+
+
+def _decided(job: Job, common: Common, members: Sequence[Member]) -> dict[str, Decision]:
+    return dict(zip([each.name for each in members], POLICIES[job.allocate]().choose(common, members), strict=True))
+
+
+def _on_ladder(
+    session: JobSession, job: Job, rows: Sequence[Device], others: Sequence[Device], least: Mapping[str, int]
+) -> Choices:
+    """Choose among the rungs that devices may run. One that has none of the job's runs the top rung."""
+    standings = ladder.standings(session, job)
+    objections = {name: each.objection for name, each in standings.items()}
+    measured = {name: each.rating.accuracy for name, each in standings.items() if each.rating}
+    listed = [each for each in job.precisions if str(each) in standings or each == FP32]
+    accuracy = rungs.expected(listed if TOP in listed else [TOP, *listed], measured)
+    common, members = _common(job, [*rows, *others], others, least, accuracy), {}
+    for row in (row for row in rows if devices.knows_network(job, row) and devices.runnable(row, [TOP])):
+        usable = [each for each in devices.runnable(row, listed) if not objections.get(str(each))] or [TOP]
+        best_first = sorted(usable, key=lambda each: -accuracy[str(each)].accuracy)
+        members[row.id] = _member(session, job, row, best_first)
+    decided = _decided(job, common, list(members.values()))
+    for row in (row for row in rows if row.id in decided):
+        member = members[row.id]
+        decided[row.id] = rungs.with_others(decided[row.id], common, member, devices.runnable(row, listed), objections)
+        if row.birth.get("camera") and devices.knows_rungs(row):
+            decided[row.id] = rungs.with_pace(decided[row.id], member)
+    return [
+        (row, decided.get(row.id) or (_why_none([TOP]) if devices.knows_network(job, row) else TOO_OLD)) for row in rows
+    ]
 
 
 def _why_none(offered: Sequence[Precision]) -> str:
@@ -107,7 +139,11 @@ def _offered(job: Job, row: Device, trained: Collection[str], *, over: bool) -> 
 
 
 def _common(
-    session: JobSession, job: Job, rows: Sequence[Device], others: Sequence[Device], least: Mapping[str, int]
+    job: Job,
+    rows: Sequence[Device],
+    others: Sequence[Device],
+    least: Mapping[str, int],
+    accuracy: Mapping[str, Expected],
 ) -> Common:
     samples = [_samples(job, row) for row in rows if _samples(job, row)]
     used = [row.decision.get("uses", {}) for row in others]
@@ -117,7 +153,7 @@ def _common(
 
     return Common(
         network=job.network,
-        accuracy=expected(job.precisions, session.once(_rated)),
+        accuracy=accuracy,
         rounds_per_day=job.rounds_per_day,
         mean_samples=sum(samples) / len(samples) if samples else 0.0,
         uplink_mj=job.link.up_mj,
@@ -139,7 +175,7 @@ def _rated(session: Session) -> dict[str, list[float]]:
 def _member(session: Session, job: Job, row: Device, precisions: Sequence[Precision]) -> Member:
     costs = devices.costs(row)
     believed = filter_measurements(costs, row.decision.get("history_mj", {}))
-    training = _training(session, row) if job.rounds_per_day else None
+    training = _training(session, row) if job.rounds_per_day and not job.solves else None
     return Member(
         name=row.id,
         precisions=tuple(precisions),
@@ -156,6 +192,7 @@ def _member(session: Session, job: Job, row: Device, precisions: Sequence[Precis
         processor=row.birth["processor"],
         kernels=row.birth.get("kernels", ""),  # missing before BF-108
         has_engine=ENGINE in row.birth["codecs"],
+        modelled_mj=modelled(costs) if devices.knows_rungs(row) else {},  # others count time spent waiting for a core
     )
 
 

@@ -19,6 +19,7 @@ from protocol import feature_sums
 from protocol.errors import Malformed
 from protocol.feature_sums import FeatureSums
 from protocol.messages import Manifest
+from protocol.pooling import roots_of
 
 FEW: Final = 50
 """Up to this many devices are all rechecked in each round. Larger fleets save time by checking only new sums."""
@@ -134,7 +135,9 @@ def trusted(
     def load(each: tuple[str, str]) -> FeatureSums:
         return combined(_sums(context.fleet, digests[each]))
 
-    wrong = contradicting(total, len(rows), [(row.leaf, row.device) for row in suspects], load)
+    wrong = contradicting(
+        total, len(rows), [(row.leaf, row.device) for row in suspects], load, roots_of(context.job.network)
+    )
     for each in wrong:
         total -= load(each)
     return total, wrong

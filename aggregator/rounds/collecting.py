@@ -21,7 +21,7 @@ from sqlalchemy.orm import Session
 
 from aggregator.context import FleetContext, JobContext
 from aggregator.leaves.messages import RoundTerms
-from aggregator.models import versions
+from aggregator.models import ladder, versions
 from aggregator.privacy.accountant import Noise
 from aggregator.rounds import (
     absence,
@@ -30,6 +30,7 @@ from aggregator.rounds import (
     masked_solving,
     masking,
     planning,
+    scoring,
     selection,
     solving,
     tuning,
@@ -115,6 +116,10 @@ def close(context: JobContext, current: Round) -> bool:
         return _close_solving(context, current)
     if tuning.is_tuning(current):
         return _close_tuning(context, current)
+    return (_close_scoring if scoring.is_scoring(current) else _close_training)(context, current)
+
+
+def _close_training(context: JobContext, current: Round) -> bool:
     job, time_is_up, extended = context.job, remaining_s(context, current) <= 0, current.state is RoundState.EXTENDED
     with context.store.reading() as session:
         tally = _Tally.of(session, context, current)
@@ -141,10 +146,23 @@ def _close_solving(context: JobContext, current: Round) -> bool:
     with context.store.reading() as session:
         if _Tally.of(session, context, current).open and remaining_s(context, current) > 0:
             return False
-        is_changed = solving.is_changed(session, context, session.get_one(Model, current.base_version))
-    if is_changed:
+        base = session.get_one(Model, current.base_version)
+        is_changed, lacking = solving.is_changed(session, context, base), solving.lacking_for(session, base)
+    if is_changed and not lacking:
         return _merge_now(context)
-    abort(context, "no device has sent sums over its pictures")
+    abort(context, f"{lacking[0]} has not sent its sums" if lacking else "no device has sent sums over its pictures")
+    return True
+
+
+def _close_scoring(context: JobContext, current: Round) -> bool:
+    """COLLECTING → MERGING with the scores that have arrived, or ABORTED if there are none."""
+    with context.store.reading() as session:
+        tally = _Tally.of(session, context, current)
+    if tally.open and remaining_s(context, current) > 0:
+        return False
+    if tally.accepted:
+        return _merge_now(context)
+    abort(context, "no device has measured the accuracy")
     return True
 
 
@@ -158,7 +176,7 @@ def _close_tuning(context: JobContext, current: Round) -> bool:
         ready = selection.eligible(session, context, current.number)
         has_news = solving.has_news(session, context, released, solving.due(session, context, released, ready))
     if has_news:
-        abort(context, "pictures have changed: the classifier is solved again before layers are trained")
+        abort(context, tuning.NEWS)
     elif tally.open and remaining_s(context, current) > 0:
         return False
     elif tally.accepted:
@@ -309,10 +327,12 @@ def late_weight(samples: int, staleness: int) -> int:
     return max(1, round(samples / sqrt(1 + staleness)))
 
 
-def still_counts(job: Job, over: Round, newest: Model) -> bool:
+def still_counts(session: Session, job: Job, over: Round) -> bool:
     """Whether an update for a finished round can still be merged in the next one."""
-    if solving.is_solving(over):
-        return bool(over.terms["backbone"] == newest.backbone) and not (over.masks or job.helpers)
+    newest = versions.current(session)
+    if job.solves:  # only feature sums, and only while their backbone is in use or on trial
+        is_in_use = over.terms.get("backbone") in ladder.backbones(session)
+        return solving.is_solving(over) and is_in_use and not (over.masks or job.helpers)
     if over.state is RoundState.ABORTED or over.calibrates:
         return False
     return newest.version - over.base_version <= job.max_staleness and bool(job.max_staleness)
@@ -327,7 +347,7 @@ def may_wait(job: Job, current: Round) -> ColumnElement[bool]:
     """Like `_can_merge`, but including updates from quarantined devices."""
     unmerged = Update.accepted & Update.merged.is_(None)
     own = Update.round == current.number
-    if not job.max_staleness or current.calibrates:
+    if not job.max_staleness or current.calibrates or job.solves:
         return unmerged & own
     oldest = current.base_version - job.max_staleness
     earlier = select(Round.number).where(Round.base_version >= oldest, Round.state != RoundState.ABORTED)

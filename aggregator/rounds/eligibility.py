@@ -20,7 +20,7 @@ from aggregator import classes, devices
 from aggregator.allocation.explain import figure
 from aggregator.context import FleetContext, JobContext
 from aggregator.rounds import classifier_only, training_budget
-from aggregator.rounds.assignment import UNTRAINED
+from aggregator.rounds.assignment import TOO_OLD, UNTRAINED
 from aggregator.rounds.planning import OPEN_TASKS, at_work, declined, newest_round, tasks_of
 from aggregator.rounds.training_budget import Account
 from aggregator.settings.downlink import Downlink
@@ -120,6 +120,7 @@ def _each(judge: Callable[[Device], Exclusion | None]) -> Rule:
 _START: Final = "start the agent on the device (bitfleet-edge run)"
 _PICTURES: Final = "set a picture folder on the device (bitfleet-edge run --data FOLDER)"
 _EXAMINE: Final = "look for the cause on the device (bitfleet-edge doctor)"
+_NEWER: Final = "install a newer agent on the device"
 _FULL_TRAINER: Final = "add a device that can train the whole network: it needs compiled kernels and enough memory"
 
 
@@ -154,7 +155,7 @@ def _connection(row: Device) -> Exclusion | None:
 
 def _training(row: Device) -> Exclusion | None:
     if not row.precision:
-        remedy = _FULL_TRAINER if row.reason == UNTRAINED else ""
+        remedy = {UNTRAINED: _FULL_TRAINER, TOO_OLD: _NEWER}.get(row.reason, "")
         return Exclusion("no-precision", row.reason or "no precision has been chosen for it yet", remedy)
     if not row.birth["samples"] and row.birth.get("camera"):
         return Exclusion("no-pictures", "it has no labelled pictures", "label pictures on its camera's page")
@@ -190,7 +191,7 @@ def _codecs(_: Session, context: JobContext, __: int, rows: Sequence[Device]) ->
                 unknown = f"recipe {job.recipe}" if of_recipe else f"downlink {job.downlink}"
                 why = f"its agent does not know {unknown}: its codecs lack {' and '.join(sorted(lacking))}"
         if why:
-            found[row.id] = Exclusion("codecs", why, "install a newer agent on the device")
+            found[row.id] = Exclusion("codecs", why, _NEWER)
     return found
 
 

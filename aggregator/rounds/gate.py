@@ -23,7 +23,7 @@ from aggregator.leaves.messages import ModelFile
 from aggregator.merge.global_model import GlobalModel
 from aggregator.merge.outliers import find_outliers
 from aggregator.models import ratings, versions
-from aggregator.models.ratings import Fall, Rating
+from aggregator.models.falls import Fall, Rating
 from aggregator.rounds import collected_sums
 from aggregator.settings.job import DEVICES, HOLD_OUT
 from aggregator.storage.store import JobSession
@@ -61,7 +61,7 @@ def uses_hold_out(context: JobContext) -> bool:
 
 def lost_on_hold_out(context: JobContext, current: Round, kept: Iterable[ModelFile]) -> Fall | None:
     """Return the drop in accuracy that blocks a candidate's release, if any."""
-    if not uses_hold_out(context) or (context.job.solves and _must_pass(context, current)):
+    if not uses_hold_out(context) or (current.terms.get("backbone") and _must_pass(context, current)):
         return None
     return lost(context, ratings.of_files(current.number, kept))
 
@@ -143,7 +143,7 @@ def new_labels(context: JobContext, before: Model, solved_by: Round) -> list[int
 def voted_down(context: JobContext, current: Round) -> Regression | None:
     """Check whether devices report that the round's base version is worse than its predecessor."""
     limit = context.job.gate_points
-    if not limit or context.job.gate != DEVICES or current.calibrates:
+    if not limit or context.job.gate != DEVICES or current.calibrates or context.job.solves:
         return None
     with context.store.reading() as session:
         made_by = session.get(Round, current.base_version)

@@ -11,7 +11,7 @@ from aggregator.merge import MergeError, PartialSum
 from aggregator.merge.global_model import GlobalModel
 from aggregator.merge.robust import Entry, Merging, merge_robustly
 from aggregator.merge.vote_sum import VoteSum
-from aggregator.models.ratings import Fall
+from aggregator.models.falls import Fall
 from aggregator.privacy.accountant import Noise
 from aggregator.rates.base import Reach, Spreads
 from aggregator.rounds import classifier_only, gate, leaf_sums, masking, tuning
@@ -115,6 +115,8 @@ def summed(context: JobContext, current: Round) -> Summed:
 
 
 def base_of(context: JobContext, current: Round) -> GlobalModel:
+    if tuning.is_tuning(current):
+        return context.models.read(current.terms["start"])
     with context.store.reading() as session:
         return context.models.read(session.get_one(Model, current.base_version).digest)
 

@@ -3,7 +3,7 @@
 import secrets
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from hashlib import sha256
 from typing import Any, Final, Self
 
@@ -94,14 +94,11 @@ def profiles_of(job: Job, number: int, device: Device, model: Model) -> str:
     return join(job.precisions_for(number, Precision.parse(device.precision), model.precisions))
 
 
-def terms_of(context: JobContext, number: int, model: Model, leaves: Mapping[str, int], method: str = "") -> RoundTerms:
+def terms_of(context: JobContext, number: int, model: Model, leaves: Mapping[str, int]) -> RoundTerms:
     """Return the parameters that devices at all aggregators share in a round that starts from `model`.
 
-    `leaves` has the device count of each participating leaf. `method` is set if the round trains the backbone of a
-    solved classifier.
+    `leaves` has the device count of each participating leaf.
     """
-    if method:
-        return RoundTerms(context.job.learning_rate, list(_codec_steps(context, model)), method=method)
     if context.job.solves:
         return RoundTerms(leaves=dict(leaves), backbone=model.backbone)
     return RoundTerms(
@@ -127,59 +124,58 @@ def make_tasks(
     """
     invited, names = list(invited), classes.names_of(context)
     if terms.backbone:
-        work = dict.fromkeys((device.id for device in invited), _sum_work(context, model, terms))
-    elif terms.method:
-        work = _backbone_work(context, model, invited, coding, terms)
+        work = dict.fromkeys((device.id for device in invited), sum_work(context, model))
     else:
         work = _training_work(context, model, invited, coding, terms, noise)
-    trained = [str(FP32)] if terms.method else model.precisions
     return [
-        _make_task(context, number, row, work[row.id], trained, terms.learning_rate, names, noise) for row in invited
+        _make_task(context, number, row, work[row.id], model.precisions, terms.learning_rate, names, noise)
+        for row in invited
+    ]
+
+
+def special_tasks(
+    context: JobContext, number: int, work: Mapping[Device, "Work"], names: tuple[str, ...], learning_rate: float = 0.0
+) -> list[Task]:
+    """Create tasks for work on a rung, whose steps are known."""
+    return [
+        _make_task(context, number, row, each, [each.precision], learning_rate, names, None)
+        for row, each in work.items()
     ]
 
 
 def _training_work(
     context: JobContext, model: Model, invited: Sequence[Device], coding: Coding, terms: RoundTerms, noise: Noise | None
-) -> dict[str, "_Work"]:
+) -> dict[str, "Work"]:
     job, number, steps = context.job, coding.number, tuple(terms.steps)
     whole = [device for device in invited if trains_everything(job, device)]
     profiles = {device.id: profiles_of(job, number, device, model) for device in whole}
-    sharing, work = Counter(profiles.values()), dict[str, _Work]()
+    sharing, work = Counter(profiles.values()), dict[str, Work]()
     bases = _make_bases(context, number, model, sharing, coding.downlink)
     for device in whole:
         names = profiles[device.id]
-        work[device.id] = _Work(names, bases[names], coding.recipe(device), steps, is_shared=sharing[names] > 1)
+        work[device.id] = Work(names, bases[names], coding.recipe(device), steps, is_shared=sharing[names] > 1)
     if light := [device for device in invited if device.id not in profiles]:
         head = classifier_only.base(context, context.models.read(model.digest))
         recipe = votes.RECIPE if noise else classifier_only.RECIPE
         with context.store.reading() as session:
             files = classifier_only.features(session)
         for device in light:
-            work[device.id] = _Work(device.precision, head, recipe, features=files[device.precision])
+            work[device.id] = Work(device.precision, head, recipe, features=files[device.precision])
     return work
 
 
-def _sum_work(context: JobContext, model: Model, terms: RoundTerms) -> "_Work":
+def sum_work(context: JobContext, model: Model) -> "Work":
     """Request feature sums, computed with the newest model file for this backbone."""
     with context.store.reading() as session:
         file = backbone.features_file(session, model.backbone)
     assert file is not None, "a round waits for it"
-    base = BaseModel(file.digest, file.model_bytes)
-    return _Work(file.precision, base, str(FP32), features=bytes.fromhex(file.digest), backbone=terms.backbone)
+    base, precision = BaseModel(file.digest, file.model_bytes), str(backbone.precision_at(model))
+    return Work(precision, base, str(FP32), features=bytes.fromhex(file.digest), backbone=model.backbone)
 
 
-def _backbone_work(
-    context: JobContext, model: Model, invited: Sequence[Device], coding: Coding, terms: RoundTerms
-) -> dict[str, "_Work"]:
-    """Train the backbone of a solved classifier at full precision."""
-    base = _make_bases(context, coding.number, model, [str(FP32)], coding.downlink)[str(FP32)]
-    work = _Work(str(FP32), base, "", tuple(terms.steps), is_shared=len(invited) > 1, method=terms.method)
-    return {device.id: replace(work, recipe=coding.recipe(device)) for device in invited}
-
-
-def trains_everything(job: Job, device: Device, method: str = "") -> bool:
+def trains_everything(job: Job, device: Device) -> bool:
     """Whether a device trains more than the classifier in this job."""
-    return devices.trains_everything(job, device, method) and not job.trains_classifier_alone
+    return devices.trains_everything(job, device) and not job.trains_classifier_alone
 
 
 def _learning_rate(context: JobContext, number: int) -> float:
@@ -234,10 +230,11 @@ def _codec_steps(context: JobContext, model: Model) -> tuple[float, ...]:
 
 
 @dataclass(frozen=True, slots=True)
-class _Work:
+class Work:
     """A device's work in a round: the base model, the precisions and the codec for its update.
 
     For a device that trains only the classifier, `features` is the digest of the model file that computes its inputs.
+    `changes` replace fields of the offer.
     """
 
     precision: str
@@ -247,14 +244,14 @@ class _Work:
     features: bytes = b""
     is_shared: bool = False
     backbone: str = ""
-    method: str = ""
+    changes: Mapping[str, Any] = field(default_factory=dict)
 
 
 def _make_task(
     context: JobContext,
     number: int,
     device: Device,
-    work: _Work,
+    work: Work,
     trained: Collection[str],
     learning_rate: float,
     class_names: tuple[str, ...],
@@ -277,7 +274,7 @@ def _make_task(
         learning_rate=learning_rate,
         seed=seed_of(job, number, device.id),
         calibrate_steps=job.calibrates_steps(number, trained, parse_several(work.precision)),
-        method=work.method or job.method,
+        method=job.method,
         table=job.network.digest,
         codec_seed=_codec_seed(job, number, work.recipe),
         steps=base.steps,
@@ -290,6 +287,7 @@ def _make_task(
         vote_step=noise.step if noise else 0.0,
         broadcast=work.is_shared and base.is_new and base.newest_bytes <= MAX_BROADCAST_BYTES,
     )
+    offer = replace(offer, **work.changes) if work.changes else offer
     return Task(
         id=offer.task,
         round=number,
@@ -310,7 +308,7 @@ def offer_of(task: Task) -> Offer:
 def offer(session: Session, context: JobContext, task: Task, deadline_s: float, *, awaited: bool) -> None:
     """Post a task's offer with the remaining time; `awaited` makes the round wait until it is sent."""
     kept = offer_of(task)
-    if kept.backbone:  # feature sums still count after their round
+    if kept.backbone and not kept.held_out:  # feature sums still count after their round
         deadline_s = context.job.deadline_s
     message = replace(kept, deadline_s=deadline_s, broadcast=kept.broadcast and awaited)
     topic = context.fleet.topics.device(task.device, "offer")

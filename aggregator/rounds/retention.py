@@ -2,7 +2,8 @@
 
     in use     the two newest models, and the two newest exported ones with their exports, since the older may still be
                on its way to a device; files that devices run, and agents that can be rolled out; the base models of
-               open tasks, and the steps to them; updates that may still be merged; the round's candidate, and the
+               open tasks, and the steps to them; updates that may still be merged; the newest version of each rung,
+               and those on trial; the round's candidate, and the
                optimizer's memory; the last good version after a fall in accuracy
     the past   models with their exports, and rejected candidates, newest first: of `keep_rounds` rounds, within
                `keep_mb` together with the files in use
@@ -23,7 +24,7 @@ from sqlalchemy import ColumnExpressionArgument, or_, select
 from sqlalchemy.orm import Session
 
 from aggregator.context import FleetContext, JobContext
-from aggregator.models import base_models, ratings
+from aggregator.models import backbone, base_models, ladder, ratings, versions
 from aggregator.rounds import leaf_sums, masking, planning
 from aggregator.rounds.collecting import may_wait
 from aggregator.storage.disk_space import MB
@@ -120,6 +121,10 @@ def _in_use(session: JobSession, context: JobContext | None) -> Files:
     exported = select(Export.version).distinct().order_by(Export.version.desc()).limit(2)
     released = _newest(session, 2, Model.released.is_(True))  # newer versions may all be on trial or rejected
     models = [*released, *_newest(session, 2), *_newest(session, 2, Model.version.in_(exported))]
+    if any(model.backbone for model in released):
+        models += [*ladder.released(session).values(), *versions.on_trial(session)]
+        tried = (backbone.features_file(session, model.backbone) for model in models if model.on_trial)
+        found |= {file.digest: Kind.EXPORT for file in tried if file is not None}
     memories = select(Round.memory).where(Round.number.in_({model.version for model in models}))
     found |= dict.fromkeys(session.scalars(memories), Kind.MEMORY)
     if context is not None and (fall := ratings.released_fall(session, context)):
@@ -129,6 +134,7 @@ def _in_use(session: JobSession, context: JobContext | None) -> Files:
     current = planning.newest_round(session)
     if current is not None:
         found |= {current.candidate: Kind.MODEL, current.memory: Kind.MEMORY, current.device_set: Kind.UPDATE}
+        found[current.terms.get("start", "")] = Kind.MODEL
         found |= dict.fromkeys((asked.digest for asked in masking.sums(session, current)), Kind.UPDATE)
         open_ = select(Task.base).where(or_(Task.round == current.number, Task.state.in_(planning.OPEN_TASKS)))
         found |= dict.fromkeys(session.scalars(open_.distinct()), Kind.BASE)

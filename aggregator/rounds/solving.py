@@ -8,7 +8,7 @@ that arrive later go into the next version. A device's sums are kept until it se
 """
 
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from hashlib import sha256
 from typing import Final, NamedTuple
 
@@ -27,6 +27,7 @@ from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, DeviceSums, LeafSum, Model, Round, Task, TaskState
 from protocol import feature_sums, held_out
 from protocol.class_names import match
+from protocol.pooling import roots_of
 from protocol.text import plural
 
 WAIT_S: Final = 120.0
@@ -103,12 +104,13 @@ def news(session: Session, context: JobContext) -> int:
     return len(due(session, context, model, there)) or int(is_changed(session, context, model))
 
 
-def is_useful(session: Session, context: JobContext, last: Round | None, model: Model, due: int) -> bool:
+def is_useful(session: Session, context: JobContext, model: Model, due: int) -> bool:
     """Whether a round would change anything now. `due` counts the devices and leaves that have new sums.
 
     A leaf aggregator takes part whenever it has sums to send.
     """
-    solved_at = last.closed_at if last is not None and is_solving(last) else None
+    of_these = select(Round.closed_at).where(Round.terms["backbone"].as_string() == model.backbone)
+    solved_at = session.scalar(of_these.order_by(Round.number.desc()).limit(1))
     is_soon = solved_at is not None and 0 <= context.fleet.clock() - solved_at < PACE_S
     if is_soon and context.fleet.root is None:
         return False
@@ -131,7 +133,6 @@ class Found(NamedTuple):
         doubted: names of leaf and device whose sums were left out.
         rows: the sums of all devices.
         pictures: the number of pictures by class index.
-        error: squared error on the held-out folds.
     """
 
     model: GlobalModel
@@ -140,7 +141,6 @@ class Found(NamedTuple):
     doubted: Sequence[tuple[str, str]]
     rows: Sequence[DeviceSums]
     pictures: Mapping[str, int]
-    error: float
 
 
 def solve(context: JobContext, current: Round) -> Found:
@@ -153,7 +153,7 @@ def solve(context: JobContext, current: Round) -> Found:
     with context.store.reading() as session:
         base = session.get_one(Model, current.base_version)
         rows, combined = collected_sums.usable(session, base), classes.combining(session)
-        quantized = backbone.quantized(session, base.backbone)[str(backbone.FEATURES)]
+        integers = backbone.integers_of(session, base)
     wrong = list[tuple[str, str]]()
     if current.masks:
         total, rows = masked_solving.total(context, current)
@@ -162,28 +162,49 @@ def solve(context: JobContext, current: Round) -> Found:
         total, wrong = collected_sums.trusted(context, rows, current.opened_at, combined)
     with context.store.reading() as session:
         fingerprint = collected_sums.fingerprint(session, rows)
+    step = backbone.features_step(context.models.read(integers), backbone.precision_at(base))
     try:
-        solved = solved_classifier.solve(total, backbone.features_step(context.models, quantized))
+        solved = solved_classifier.solve(total, step, roots_of(context.job.network))
     except ValueError as error:
         raise MergeError(str(error)) from error
     log.info(
-        "the classifier was solved from %s in %d classes, on %s",
+        "the classifier%s was solved from %s in %d classes, on %s",
+        base.rung and f" of {base.rung}",
         plural(total.count, "picture"),
         len(solved.labels_K),
         plural(len(rows) - len(wrong), "device"),
     )
-    model = backbone.with_classifier(context.models.read(base.digest), solved)
+    outputs = context.job.network.classes
+    model = backbone.with_classifier(context.models.read(base.digest), solved.labels_K, solved.layer_KJ, outputs)
     held_out_digest = context.fleet.blobs.put(held_out.encode(solved.held_out))
     pictures = {str(label): total.of_label(label) for label in total.labels}
-    return Found(
-        model,
-        fingerprint,
-        held_out_digest,
-        wrong,
-        rows,
-        pictures,
-        solved_classifier.held_back_error(total),
-    )
+    return Found(model, fingerprint, held_out_digest, wrong, rows, pictures)
+
+
+def lacking(session: Session, answered: Collection[str]) -> list[str]:
+    """Name the devices that another backbone has to wait for, if only those in `answered` send sums for it.
+
+    It may do without some devices of the top rung, as long as it has every class and half of the pictures.
+    """
+    sums = [row for row in collected_sums.usable(session, versions.current(session)) if not row.doubt]
+    absent = {row.device for row in sums if row.device not in answered}
+    if not absent:
+        return []
+    if 2 * sum(row.pictures for row in sums if row.device in absent) > sum(row.pictures for row in sums):
+        return sorted(absent)
+    known, same = classes.known(session), classes.joined(session)
+    rows = session.scalars(select(Device).where(Device.id.in_([row.device for row in sums])))
+    indices = {row.id: match(classes.own_names(row), known.names if known else ()).index for row in rows}
+    labels = {name: {same.get(at, at) for at in index.values()} for name, index in indices.items()}
+    present = {label for name in labels.keys() - absent for label in labels[name]}
+    return sorted(name for name in absent if labels.get(name, set()) - present)
+
+
+def lacking_for(session: Session, model: Model) -> list[str]:
+    """Name the devices whose sums a version still needs. The top rung is solved from whatever sums it has."""
+    if model.released and not model.rung:
+        return []
+    return lacking(session, {row.device for row in collected_sums.usable(session, model)})
 
 
 # --- leaf aggregators ---

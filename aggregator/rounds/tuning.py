@@ -1,36 +1,52 @@
-"""Rounds that train the backbone of a solved classifier.
+"""Rounds that train a rung of a job with a solved classifier, at the rung's own precision and input size.
 
-    train      devices with enough memory train the backbone at fp32; the result is a version on trial
-    solve      all devices send feature sums for the new backbone, and a classifier is solved from them
-    evaluate   the version is released if it is better on the held-out folds
-
-Training starts with the last stage, which does most to tell similar things apart, and moves on to all layers when that
-stops helping. When neither helps, it stops until the pictures change. A new backbone needs new sums from every device,
-so there is no training while a device that has sent sums is away.
+The classifier stays fixed, which lets devices with different classes train together. It has not seen the labels of the
+pictures that training holds back. A training takes several rounds, with a rate that falls along a cosine, and each
+makes a version on trial. After the last one, `rungs` has the classifier solved again and the result measured.
 """
 
 from collections.abc import Sequence
-from typing import Final
+from dataclasses import dataclass
+from math import cos, pi, sqrt
+from typing import Any, Final
 
-from sqlalchemy import delete, func, select
+import numpy as np
+from sqlalchemy import func, select
 from sqlalchemy.orm import Session
 
-from aggregator import classes
+from aggregator import classes, devices
 from aggregator.context import JobContext
-from aggregator.devices import LAST_STAGE
-from aggregator.merge.solved_classifier import held_back_error
-from aggregator.models import backbone, evaluation, exports, versions
-from aggregator.rounds import collected_sums, planning, solving
-from aggregator.rounds.moves import fail, move
-from aggregator.settings.job import Job
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device, DeviceSums, Model, QuantizedBackbone, Round, RoundState, Task
-from protocol.method import STORED
+from aggregator.merge.global_model import GlobalModel, profile_specs, shared_specs
+from aggregator.merge.solved_classifier import SHARPNESS
+from aggregator.models import backbone, base_models
+from aggregator.models.trainable import trainable
+from aggregator.rounds import planning, training_budget
+from aggregator.rounds.planning import Coding, Work
+from aggregator.rounds.steps import announced
+from aggregator.settings.job import TOP, Job
+from aggregator.storage.tables import Device, DeviceSums, Model, Round, Task
+from protocol import held_out
+from protocol.codec.recipe import Recipe
+from protocol.energy import MJ_PER_J
+from protocol.method import TUNE, Method
+from protocol.precision import Precision
+from protocol.rungs import needs_training, network_of, precision_of
 
-METHODS: Final = (LAST_STAGE, "fp32+stored+body")
-"""Used in this order, each until it stops helping."""
-GAIN: Final = 0.01
-"""The error must fall by this fraction, because a new backbone costs each device a download and new features."""
+ROUNDS: Final = 4
+LONGER: Final = 2
+"""Weights of fewer than four bits start far from a useful network, so they train for this many times as many rounds."""
+RATE: Final = 0.15
+"""Adam's rate for a `learning_rate` of 1, as a fraction of the weights' range."""
+FEW_BITS_RATE: Final = 1.0
+"""The same below four bits, where a weight has further to go until its code changes."""
+LEAST_PASSES: Final = 80
+"""Pictures per device and round. With fewer, an update would hardly be worth its bytes."""
+LOGIT_SCALE: Final = 3.0
+"""Times √classes, this scale of the classifier's scores gives probabilities that match its accuracy."""
+PASS_COST: Final = 6.0
+"""Training on a picture takes at most the energy of this many inferences at W8A8 and the same size."""
+NEWS: Final = "pictures have changed: the classifier is solved again before layers are trained"
+"""The note on a round that made way for new pictures."""
 IS_TUNING: Final = func.coalesce(Round.terms["method"].as_string(), "") != ""
 
 
@@ -44,104 +60,130 @@ def is_possible(context: JobContext) -> bool:
     return bool(context.job.training_share) and not context.job.helpers and context.fleet.root is None
 
 
-def trainers(job: Job, rows: Sequence[Device], method: str = LAST_STAGE) -> list[Device]:
-    """Return the devices that can train the backbone with this method."""
-    able = (row for row in rows if STORED in row.birth.get("codecs", ()))
-    return [row for row in able if planning.trains_everything(job, row, method)]
+def rounds_of(rung: Precision) -> int:
+    return ROUNDS * (LONGER if needs_training(rung) else 1)
 
 
-def trusted_trainers(session: Session, job: Job, rows: Sequence[Device], method: str = LAST_STAGE) -> list[Device]:
-    """Like `trainers`, without the devices whose labels contradict the others'."""
-    doubted = set(session.scalars(select(DeviceSums.device).where(DeviceSums.doubt != "")))
-    return [row for row in trainers(job, rows, method) if row.id not in doubted]
+def method_of(job: Job) -> str:
+    """Return the method for all rungs. Steps are learned unless the job has `qat`, and each rung trains on its own."""
+    given = Method.parse(job.method)
+    return str(Method("qat" if given.base == "qat" else "oqfl", kure=given.kure, stored=True, tune=True))
 
 
-def method(session: JobSession, context: JobContext, last: Round | None, model: Model, rows: Sequence[Device]) -> str:
-    """Return the next training method, or "" if training cannot help or cannot be evaluated now.
-
-    `last` is the newest round, `model` the newest released version, and `rows` are the eligible devices.
-    """
-    job = context.job
-    if not (last and model.held_out and is_possible(context)):
-        return ""
-    if not trusted_trainers(session, job, rows) or _has_used_its_share(session, context, last):
-        return ""
-    there = {("", row.id) for row in rows}
-    if any((sums.leaf, sums.device) not in there for sums in collected_sums.usable(session, model)):
-        return ""
-    found = evaluation.newest(session, context)
-    if found is None or found.accuracy.right == found.accuracy.pictures:
-        return ""
-    failures = _failed_attempts(session)
-    is_left = failures < len(METHODS) and trusted_trainers(session, job, rows, METHODS[failures])
-    return METHODS[failures] if is_left else ""
+def why_unable(job: Job, device: Device, rung: Precision) -> str:
+    """Say why a device cannot train a rung. Empty if it can."""
+    if not (device.birth.get("trains") and devices.knows_rungs(device)):
+        return "its agent is too old" if device.birth.get("trains") else "it has no trainer"
+    if TUNE not in device.birth["codecs"]:
+        return "its agent has no compiled kernels"
+    return devices.lacks_memory(device, network_of(rung, job.network), (precision_of(rung),), method_of(job), job.batch)
 
 
-def _has_used_its_share(session: Session, context: JobContext, last: Round) -> bool:
-    """Whether training would take more than its share of the time."""
-    rows = select(Round.opened_at).where(IS_TUNING).order_by(Round.number.desc()).limit(1)
-    began_at, ended_at = session.scalar(rows), last.closed_at or 0.0
-    took_s = solving.PACE_S if began_at is None else max(ended_at - began_at, solving.PACE_S)
-    return context.fleet.clock() - ended_at < took_s * (1 / context.job.training_share - 1)
+def trainers(session: Session, context: JobContext, ready: Sequence[Device], rung: Precision) -> list[Device]:
+    """Select the devices that can train a rung, whose labels are trusted, and whose training budget covers a round."""
+    job, doubted = context.job, set(session.scalars(select(DeviceSums.device).where(DeviceSums.doubt != "")))
+    able = [row for row in ready if row.id not in doubted and not why_unable(job, row, rung)]
+    accounts = training_budget.accounts(session, able, context.fleet.clock())
+    while short := [
+        row
+        for row in able
+        if row.id in accounts
+        and accounts[row.id].spent_j + _round_j(job, row, rung, len(able)) > accounts[row.id].limit_j
+    ]:
+        able = [row for row in able if row not in short]  # the others then get a larger share
+    return able
 
 
-def _failed_attempts(session: Session) -> int:
-    """Count the training attempts that failed or did not help since the pictures last changed."""
-    trials = select(Model.version).where(~Model.released)
-    is_news = solving.IS_SOLVING & Round.state.in_([RoundState.COMMITTED, RoundState.ANNOUNCED])
-    news = select(func.max(Round.number)).where(is_news, Round.base_version.not_in(trials))
-    is_worse = (Round.state == RoundState.ROLLED_BACK) & Round.base_version.in_(trials)
-    refused = select(func.count()).where(is_worse | (IS_TUNING & (Round.state == RoundState.ABORTED)))
-    return session.scalar(refused.where(Round.number > news.scalar_subquery())) or 0
+def _passes(job: Job, devices: int) -> int:
+    return max(LEAST_PASSES, job.training_passes // (ROUNDS * devices))
 
 
-def keep(context: JobContext, current: Round) -> bool:
-    """VALIDATING → COMMITTED: the trained layers are on trial, and no device runs them."""
-    candidate = context.models.read(current.candidate)
-    with move(context, RoundState.COMMITTED) as (session, moved):
-        moved.closed_at = context.fleet.clock()
-        on_trial = Model(
-            version=current.number,
-            digest=current.candidate,
-            made_at=context.fleet.clock(),
-            precisions=exports.precisions_of(context.job, candidate),
-            backbone=backbone.key_of(candidate),
-            released=False,
-        )
-        session.add(on_trial)
-        planning.mark_missed(session, Task.round == current.number)
-    exports.look_again(context)
-    return True
+def _round_j(job: Job, device: Device, rung: Precision, devices: int) -> float:
+    """Estimate a round's energy on a device from that of its inferences, with its first download and its update."""
+    network = network_of(rung, job.network)
+    top_mj = next(
+        (each["energy_mj"] for each in device.decision.get("needs", ()) if each["precision"] == str(TOP)), None
+    )
+    if top_mj is None:
+        top_mj = max((each["energy_mj"] for each in device.decision.get("needs", ())), default=0.0)
+    passes = min(_passes(job, devices), job.epochs * device.birth["samples"])
+    training_mj = passes * PASS_COST * top_mj * network.multiply_adds / job.network.multiply_adds
+    return (
+        float(training_mj + job.link.down_mj(network.parameters) + job.link.up_mj(network.parameters // 8)) / MJ_PER_J
+    )
 
 
-def objection(context: JobContext, current: Round, sums: Sequence[DeviceSums], error: float) -> str:
-    """Return why the backbone on trial is rejected, or "" if it passes or there is none.
+@dataclass(frozen=True)
+class Lesson:
+    """One round of a training: the version that it starts from, its rung, and the model that devices get."""
 
-    Round `current` has solved a classifier from `sums`, and `error` is its `held_back_error`.
-    """
+    row: Model
+    rung: Precision
+    start: GlobalModel
+
+    @property
+    def step(self) -> int:
+        """How many rounds of this training are done."""
+        return self.row.trained % rounds_of(self.rung)
+
+    def terms(self, context: JobContext) -> dict[str, Any]:
+        """Return the round's `terms`, and store its starting point."""
+        rate = context.job.learning_rate * (FEW_BITS_RATE if needs_training(self.rung) else RATE)
+        return {
+            "method": method_of(context.job),
+            "learning_rate": rate * (1 + cos(pi * (self.step + 0.5) / rounds_of(self.rung))) / 2,
+            "rung": str(self.rung),
+            "start": context.models.write(self.start) if self.row.released else self.row.digest,
+        }
+
+    def tasks(self, context: JobContext, coding: Coding, invited: Sequence[Device], rate: float) -> list[Task]:
+        job, number, network, precision = context.job, coding.number, self.start.network, str(precision_of(self.rung))
+        seed, anew = planning.seed_of(job, number, precision), not self._continues(context, number)
+        base = base_models.make(context, number, precision, self.start, seed, coding.downlink, anew=anew)
+        changes = {
+            "architecture": network.spec,
+            "table": network.digest,
+            "method": method_of(job),
+            "epochs": job.epochs,
+            "most_steps": max(1, _passes(job, len(invited)) // job.batch),
+        }
+        steps, is_shared = self._codec_steps(context), len(invited) > 1
+        work = {
+            row: Work(precision, base, coding.recipe(row), steps, is_shared=is_shared, changes=changes)
+            for row in invited
+        }
+        return planning.special_tasks(context, number, work, classes.names_of(context)[: network.classes], rate)
+
+    def _continues(self, context: JobContext, number: int) -> bool:
+        """Whether devices got their last base model for the previous round of this training."""
+        with context.store.reading() as session:
+            rows = select(Round.number).where(IS_TUNING, Round.number < number).order_by(Round.number.desc())
+            return not self.row.released and session.scalar(rows.limit(1)) == self.row.version
+
+    def _codec_steps(self, context: JobContext) -> tuple[float, ...]:
+        """Return the steps to announce, if the recipe needs them. There are none for the first round."""
+        if self.row.released or not Recipe.parse(context.job.recipe).takes_steps:
+            return ()
+        with context.store.reading() as session:
+            before = session.get_one(Round, self.row.version).terms["start"]
+        return announced(context.models.read(before), self.start) if before in context.fleet.blobs else ()
+
+
+def lesson(context: JobContext, row: Model, rung: Precision) -> Lesson:
+    """Prepare the first round of training a released version, or the next round of one on trial."""
+    if not row.released:
+        return Lesson(row, rung, context.models.read(row.digest))
     with context.store.reading() as session:
-        if session.get_one(Model, current.base_version).released:
-            return ""
-        before, combined = collected_sums.usable(session, versions.current(session)), classes.combining(session)
-    answered = {(row.leaf, row.device) for row in sums}
-    if missing := sorted(row.device for row in before if (row.leaf, row.device) not in answered):
-        return f"trained layers are not used: {', '.join(missing)} did not answer, and what they taught would be lost"
-    total, _ = collected_sums.trusted(context, before, current.opened_at, combined)
-    limit = held_back_error(total)
-    if error <= limit * (1 - GAIN):
-        return ""
-    return f"trained layers are no better on held-back pictures: squared error {error:.3f}, before {limit:.3f}"
-
-
-def refuse(context: JobContext, why: str) -> None:
-    """VALIDATING → ROLLED_BACK: devices keep the previous version."""
-    fail(context, RoundState.ROLLED_BACK, why)
-    with context.store.transaction() as session:
-        forget_others(session)
-
-
-def forget_others(session: Session) -> None:
-    """Delete the sums and quantized weights of all backbones except the current and the initial one."""
-    used = [versions.current(session).backbone, session.scalar(select(Model.backbone).where(Model.version == 0))]
-    for table in (DeviceSums, QuantizedBackbone):
-        session.execute(delete(table).where(table.backbone.not_in(used)))
+        integers, same = backbone.integers_of(session, row), classes.joined(session)
+    classifiers, precision = held_out.decode(context.fleet.blobs.get(row.held_out)), precision_of(rung)
+    layers = dict(zip(classifiers.labels_K.tolist(), classifiers.for_training(), strict=True))
+    layer_KJ = np.stack([*layers.values()]) * (LOGIT_SCALE * sqrt(len(layers)) / SHARPNESS)
+    aliases = {at: [*layers].index(to) for at, to in same.items() if to in layers}  # devices label with either name
+    labels_K, layer_KJ = np.array([*layers, *aliases]), np.concatenate([layer_KJ, layer_KJ[[*aliases.values()]]])
+    model = backbone.with_classifier(context.models.read(integers), labels_K, layer_KJ, int(labels_K.max()) + 1)
+    network, tensors = model.network, model.tensors(precision)
+    if not row.trained:
+        tensors = trainable(network, precision, tensors)
+    shared = {spec.name: tensors[spec.name] for spec in shared_specs(network)}
+    profile = {spec.name: tensors[spec.name] for spec in profile_specs(network, precision)}
+    return Lesson(row, rung, GlobalModel(network.spec, shared, {str(precision): profile}))

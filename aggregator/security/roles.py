@@ -47,6 +47,7 @@ LEAST: Final[Mapping[str, Role]] = {
     "history": Role.VIEWER,
     "models": Role.VIEWER,
     "model": Role.VIEWER,
+    "ladder": Role.VIEWER,
     "learning": Role.VIEWER,
     "classes": Role.VIEWER,
     "privacy": Role.VIEWER,

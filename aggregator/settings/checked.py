@@ -10,6 +10,7 @@ from pydantic.dataclasses import dataclass
 
 from protocol.errors import ProtocolError
 from protocol.precision import Precision
+from protocol.rungs import parse_rung
 from protocol.urls import without_login
 
 T = TypeVar("T")
@@ -25,7 +26,7 @@ WORDS: Final = {
 
 def _precision(value: object) -> object:
     try:
-        return Precision.parse(value) if isinstance(value, str) else value
+        return parse_rung(value) if isinstance(value, str) else value
     except ProtocolError as error:
         raise ValueError(str(error)) from error
 

@@ -7,12 +7,15 @@ Older fleets that have no stored defaults use those of `Job`.
 import json
 from collections.abc import Callable, Iterator, Mapping
 from itertools import combinations
+from math import ceil
 from types import MappingProxyType
 from typing import Any, Final, TypeVar
 
 from sqlalchemy.orm import Session
 
+from aggregator.pretrained.layout import has_layout
 from aggregator.storage.tables import KeyValue
+from protocol.architecture import Architecture
 
 NEW_FLEET: Final[Mapping[str, Any]] = MappingProxyType(
     {
@@ -35,12 +38,13 @@ as few as possible are dropped, starting from the end.
 """
 
 SOLVED: Final[Mapping[str, Any]] = MappingProxyType(
-    {"classifier": "solved", "precisions": ["W8A8", "W4A8"], "calibrate_every": 0, "learning_rate": 0.01}
+    {"classifier": "solved", "calibrate_every": 0, "learning_rate": 0.01, "epochs": 16, "batch": 8}
 )
-"""Overrides for a solved classifier.
-
-Its precisions need no training, calibration would change nothing, and the backbone is already well trained.
-"""
+"""Overrides for a solved classifier. Its backbone is already well trained, and `training_passes` limits the epochs."""
+LADDER: Final = (("W8A8", 1.0), ("W8A8", 5 / 7), ("W4A4", 4 / 7), ("W4A4", 3 / 7), ("W1A4", 3 / 7))
+"""The rungs of a network with a layout, with their share of its width. Each takes a half to two thirds of the time of
+the one above. There are two sizes at four bits, because on some processors fewer bits are no faster."""
+PIXEL_STEP: Final = 8
 
 STARTED: Final[Mapping[str, Any]] = MappingProxyType(
     {"method": "oqfl+stored", "calibrate_every": 0, "learning_rate": 0.01}
@@ -50,9 +54,19 @@ STARTED: Final[Mapping[str, Any]] = MappingProxyType(
 Made = TypeVar("Made")
 
 
-def of_new(*, solves: bool, starts: bool) -> dict[str, Any]:
+def of_new(*, solves: bool, starts: bool, network: Architecture | None = None) -> dict[str, Any]:
     """Return the defaults for a new job. `starts` means that it starts from a trained network."""
-    return {**NEW_FLEET, **(SOLVED if solves else STARTED if starts else {})}
+    if solves:
+        return {"precisions": _ladder(network), **NEW_FLEET, **SOLVED}
+    return {**NEW_FLEET, **(STARTED if starts else {})}
+
+
+def _ladder(network: Architecture | None) -> list[str]:
+    if network is None or not has_layout(network):
+        return ["W8A8", "W4A8"]
+    width = network.input_shape[-1]
+    sizes = ((name, PIXEL_STEP * ceil(share * width / PIXEL_STEP - 1e-9)) for name, share in LADDER)
+    return list(dict.fromkeys(f"{name}@{pixels}" if pixels < width else name for name, pixels in sizes))
 
 
 def of_stored(noted: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:

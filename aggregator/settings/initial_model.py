@@ -12,6 +12,7 @@ from typing import Final
 
 from aggregator.errors import StartError
 from aggregator.merge.global_model import GlobalModel, profile_specs, shared_specs
+from aggregator.pretrained import layout
 from aggregator.pretrained import network as pretrained
 from aggregator.pretrained.network import Repository
 from export.errors import ExportError
@@ -25,13 +26,19 @@ USUAL: Final = Path(pretrained.DEFAULT.name)
 log = logging.getLogger("bitfleet.aggregator")
 
 
-def starting_model(path: Path) -> GlobalModel:
-    """Load a pretrained network, or a weights file with all its profiles.
+def starting_model(path: Path, architecture: str = "") -> GlobalModel:
+    """Load a pretrained network, or a weights file with all its profiles. It gets a layout if `architecture` has one.
 
     Raises:
         StartError: it cannot be read, or holds no weights.
     """
     weights = _load(path)
+    return model_of(
+        layout.with_layout(weights) if layout.converts(weights.architecture.spec, architecture) else weights
+    )
+
+
+def model_of(weights: Weights) -> GlobalModel:
     plain = {precision: _under_plain_names(weights, precision) for precision in weights.precisions}
     any_profile = plain[weights.precision]
     return GlobalModel(

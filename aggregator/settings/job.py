@@ -28,12 +28,15 @@ from protocol.feature_sums import MAX_INPUTS
 from protocol.link import CELL, Link, link_of
 from protocol.messages import MAX_HELPERS
 from protocol.method import DEFAULT_METHOD, Method
-from protocol.precision import MAX_PROFILES, Precision
+from protocol.precision import FP32, MAX_PROFILES, Precision
 from protocol.privacy import votes
+from protocol.rungs import Resized, network_of
 
 _TIME: Final = r"([01]?[0-9]|2[0-3]|24(?=:00)):([0-5][0-9])"
 DAY_MIN: Final = 24 * 60
 DEFAULT_PRECISIONS: Final = (Precision(8, 8), Precision(4, 8), Precision(2, 8), Precision(1, 8))
+TOP: Final = Precision(8, 8)
+"""The top rung of a job with a solved classifier. It always exists, and devices run it until another is measured."""
 NORM_LIMIT: Final = 1e4
 """Far above the norm of any honest update, and far below what would overflow the sums of a merge."""
 HOLD_OUT: Final = "holdout"
@@ -160,6 +163,8 @@ class Job:
     training_share: Annotated[float, Field(ge=0, le=1, description="0 (never) to 1 (always)")] = 0.1
     """The fraction of time that devices spend training the backbone of a solved classifier."""
     hours: str = ""
+    training_passes: Annotated[int, Field(ge=1, le=10**9, description="1 to 1e9")] = 2880
+    """How many pictures the whole fleet trains on to improve one rung, counting repeats."""
 
     def __post_init__(self) -> None:
         self._check_private()
@@ -184,6 +189,8 @@ class Job:
                 require_supported(precision, nested=self.network.nested)
             except ExportError as error:
                 raise ValueError(f"job precisions: {error}") from error
+            if isinstance(precision, Resized):
+                self._check_size(precision)
         if self.classes and (wrong := class_list_error(self.classes, self.network.classes, spare=self.solves)):
             raise ValueError(f"job classes = {list(self.classes)}: {wrong}")
         _require("allocate", self.allocate, self.allocate in POLICIES, f"one of {', '.join(POLICIES)}")
@@ -192,6 +199,15 @@ class Job:
         schedule = self.learning_rate_schedule
         alone = schedule == DECAY or self.learning_rate_decay == 1
         _require("learning_rate_schedule", schedule, alone, f"{DECAY} with a learning_rate_decay")
+
+    def _check_size(self, rung: Resized) -> None:
+        network, name = self.network, str(rung)
+        _require("precisions", name, self.solves, "no input size: only a fleet with a solved classifier has rungs")
+        _require("precisions", name, rung.activation_bits <= 8, "no input size, or activations of at most 8 bits")
+        width = network.input_shape[-1]
+        _require("precisions", name, rung.pixels < width, f"fewer pixels than the network's {width}")
+        fits = network_of(rung, network).layers[-1].weight_shape == network.layers[-1].weight_shape
+        _require("precisions", name, fits, f"no input size: the layers of {self.architecture} need its own")
 
     def _check_features(self) -> None:
         """Reject networks whose features cannot be summed (`protocol.feature_sums`)."""
@@ -307,6 +323,17 @@ class Job:
         return self.classifier == SOLVED
 
     @property
+    def lower_rungs(self) -> tuple[Precision, ...]:
+        """The rungs that need a classifier and a measured accuracy of their own. Masks would hide that accuracy."""
+        has_ladder = self.solves and not self.helpers
+        return tuple(each for each in self.precisions if has_ladder and each != TOP and each.activation_bits <= 8)
+
+    @property
+    def top_precisions(self) -> list[str]:
+        """The precisions at which the top rung is exported."""
+        return [str(TOP), *[str(FP32)] * (FP32 in self.precisions)]
+
+    @property
     def least(self) -> int:
         """The minimum number of devices needed to open and to merge a round."""
         return max(self.min_devices, self.private.least if self.private else 1)
@@ -343,17 +370,19 @@ class Job:
 
     def trained_by(self, number: int) -> int:
         """Count the training rounds among the first `number` rounds."""
-        return number - number // (self.calibrate_every + 1) if self.calibrate_every else number
+        return number - number // (self.calibrate_every + 1) if self.calibrate_every and not self.solves else number
 
     @property
     def last_round(self) -> int | None:
         """The number of the last round, counting calibration rounds. None if the job never ends."""
-        if not self.rounds:
-            return None
+        if not self.rounds or self.solves:
+            return self.rounds or None
         return self.rounds + (ceil(self.rounds / self.calibrate_every) if self.calibrate_every else self.calibrate_last)
 
     def calibrates(self, number: int) -> bool:
         """Whether round `number` is a calibration round, in which devices measure and do not train."""
+        if self.solves:
+            return False
         due = bool(self.calibrate_every) and number % (self.calibrate_every + 1) == 0
         return due or (bool(self.rounds) and self.trained_by(number) > self.rounds)
 

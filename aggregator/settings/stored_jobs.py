@@ -16,10 +16,11 @@ from aggregator.storage.blobs import BlobReader
 from aggregator.storage.databases import StoreError, open_database
 
 # Plain SQL, because an older schema is upgraded only after the settings have been validated.
-_NEWEST: Final = text(
+_NEWEST: Final = (
     "SELECT job, version, digest FROM models AS one"
-    " WHERE version = (SELECT max(version) FROM models AS other WHERE other.job = one.job)"
+    " WHERE version = (SELECT max(version) FROM models AS other WHERE other.job = one.job{main})"
 )
+_IS_MAIN: Final = " AND other.rung = '' AND other.released"
 _FACT: Final = text("SELECT value FROM facts WHERE name = :name")
 
 
@@ -76,9 +77,10 @@ def stored_jobs(folder: Path, database: str = "") -> dict[str, StoredJob]:
 def _read(connection: Connection, blobs: BlobReader) -> dict[str, StoredJob]:
     if not inspect(connection).has_table("models"):
         return {}
+    has_rungs = any(column["name"] == "rung" for column in inspect(connection).get_columns("models"))
     return {
         job: StoredJob(version, digest, blobs, _defaults(connection, job))
-        for job, version, digest in connection.execute(_NEWEST)
+        for job, version, digest in connection.execute(text(_NEWEST.format(main=_IS_MAIN if has_rungs else "")))
     }
 
 

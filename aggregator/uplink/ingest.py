@@ -18,8 +18,7 @@ from sqlalchemy.orm import Session
 from aggregator.context import FleetContext, JobContext
 from aggregator.merge import MergeError, check_headroom
 from aggregator.merge.robust.clipping import whole_norm
-from aggregator.models import versions
-from aggregator.rounds import ACCEPTING, collected_sums, collecting, energy_ledger, masked_solving, quarantine
+from aggregator.rounds import ACCEPTING, collected_sums, collecting, energy_ledger, masked_solving, quarantine, scoring
 from aggregator.rounds.planning import OPEN_TASKS, offer_of
 from aggregator.storage import history, outbox
 from aggregator.storage.tables import Device, RefusalCount, Round, Task, TaskState, Update
@@ -97,7 +96,7 @@ def _answer_again(session: Session, context: JobContext, task: Task, manifest: M
 def _require_open(session: Session, context: JobContext, task: Task) -> None:
     current = session.get_one(Round, task.round)
     late = current.state not in ACCEPTING
-    if late and not collecting.still_counts(context.job, current, versions.current(session)):
+    if late and not collecting.still_counts(session, context.job, current):
         if task.state in OPEN_TASKS:  # masked sums: frees the device for a new task
             task.state = TaskState.MISSED
         raise RemoteProtocolError(f"round {current.number} is {current.state}: too late for an update", Refusal.LATE)
@@ -178,7 +177,9 @@ def finish(session: Session, context: JobContext, task: Task, upload: Upload) ->
             return
         _require_open(session, context, task)
         offer, norm = offer_of(task), 0.0
-        if offer.backbone:
+        if offer.held_out:
+            whole_bytes = scoring.check(upload.manifest, data)
+        elif offer.backbone:
             check = masked_solving.check if offer.helpers else collected_sums.check
             whole_bytes = check(context, task, upload.manifest, data)
         else:
@@ -191,17 +192,17 @@ def finish(session: Session, context: JobContext, task: Task, upload: Upload) ->
     else:
         context.fleet.blobs.put(data, upload.manifest.digest.hex())
         accepted = _accept(session, context, task, upload.manifest, whole_bytes, norm)
-        if offer.backbone and not offer.helpers:
+        if offer.backbone and not (offer.helpers or offer.held_out):
             collected_sums.keep(session, context, accepted, data)
 
 
 def _checked(context: JobContext, task: Task, manifest: Manifest, data: bytes) -> tuple[Header, float]:
     """Check an update against its task and the limits. Return its header and norm (0 for votes)."""
     header, _ = read_header(data)
-    _require(header.architecture, context.job.architecture, "architecture", Refusal.WRONG_SHAPE)
+    offer = offer_of(task)
+    _require(header.architecture, offer.architecture, "architecture", Refusal.WRONG_SHAPE)
     _require(header.precision, task.precision, "precision", Refusal.WRONG_PRECISION)
     _require(header.recipe, task.recipe, "recipe", Refusal.WRONG_RECIPE)
-    offer = offer_of(task)
     _require(str(header.seed), str(offer.codec_seed), "seed", Refusal.WRONG_RECIPE)
     expected = Content.DELTA if offer.epochs else Content.PROFILES
     expected = Content.HEAD if offer.features else expected

@@ -46,6 +46,7 @@ class Camera:
         self.device, self.learner, self.choices = device, learner, choices
         self._feed, self._on_change = feed, on_change
         self._watcher = Watcher(learner, choices.config.region, is_continuous=feed.is_continuous)
+        self.pace = self._watcher.pace
         self._actions = [Action(rule, device) for rule in choices.config.when]
         self._keep_requests: SimpleQueue[Future[list[Picture]]] = SimpleQueue()
         self._frame_at_s = 0.0
@@ -66,7 +67,7 @@ class Camera:
     def problems(self) -> list[str]:
         """What the owner should know, most important first."""
         outputs = [self.home_assistant, *self._actions]
-        found = [self._feed.problem, self.learner.problem, self._watcher.problem]
+        found = [self._feed.problem, self.learner.problem, self._watcher.problem, self.pace.note]
         found += [output.problem for output in outputs if output]
         if self.learner.classes:
             config, answers = self.choices.config, (*self.learner.classes, UNKNOWN)
@@ -143,14 +144,16 @@ class Camera:
 
 
 class StatusReporter:
-    """Logs problems, and keeps the status file up to date."""
+    """Logs problems, keeps the status file up to date, and takes the camera's pace from the agent."""
 
     def __init__(self, state_dir: Path, page: str) -> None:
         self._state_dir, self._status = state_dir, status.Status(page)
         self._logged: list[str] = []
-        self._label_changes, self._due_s = 0, 0.0
+        self._label_changes, self._due_s, self._pace_due_s = 0, 0.0, 0.0
 
     def report(self, camera: Camera, now_s: float) -> None:
+        if now_s >= self._pace_due_s:
+            camera.pace.most_per_day, self._pace_due_s = status.read_pace(self._state_dir), now_s + QUIET_S
         library, problems = camera.learner.library, camera.problems
         for problem in problems:
             if problem not in self._logged:
@@ -162,6 +165,7 @@ class StatusReporter:
             self._label_changes = library.label_changes
             self._due_s = now_s + QUIET_S if self._due_s else 0.0
         if now_s >= self._due_s or camera.fault != self._status.problem:
-            self._status = status.Status(self._status.page, len(library.waiting()), self._label_changes, camera.fault)
+            waiting, per_day = len(library.waiting()), camera.pace.per_day
+            self._status = status.Status(self._status.page, waiting, self._label_changes, camera.fault, per_day)
             self._due_s = now_s + status.REFRESH_S
             status.write(self._state_dir, self._status)

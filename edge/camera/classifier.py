@@ -16,10 +16,11 @@ import numpy.typing as npt
 
 from edge.camera.library import UNKNOWN
 from edge.camera.model import Outputs
-from edge.camera.similarity import distances
+from edge.camera.similarity import appearance, distances
 from edge.inference.answers import softmax
 from protocol.feature_sums import FOLDS, Int64
 from protocol.held_out import HeldOut
+from protocol.pooling import balanced
 from protocol.precision import Float32
 
 Mask = npt.NDArray[np.bool_]
@@ -40,11 +41,12 @@ MIN_FAMILIAR: Final = 20
 
 @dataclass(frozen=True)
 class Labelled:
-    """Labelled pictures: features, class names and folds."""
+    """Labelled pictures: features, class names and folds. `roots` is that of the `Model`."""
 
     x_NI: Float32
     names: Sequence[str]
     folds_N: Int64
+    roots: int = 0
 
 
 @dataclass(frozen=True)
@@ -55,18 +57,22 @@ class Familiar:
     limit: float
     classes_K: Mask
     """The classes that have enough pictures on this device to compare with."""
+    roots: int = 0
 
     @classmethod
     def of(cls, labelled: Labelled, classes: Sequence[str]) -> Self | None:
         if len(labelled.names) < MIN_FAMILIAR:
             return None
-        between_NN = distances(labelled.x_NI, labelled.x_NI)
+        x_NI = appearance(labelled.x_NI, labelled.roots)
+        between_NN = distances(x_NI, x_NI)
         between_NN[labelled.folds_N[:, None] == labelled.folds_N] = 1  # pictures of one visit are twins
         limit = float(np.percentile(_nearest(between_NN), FAMILIAR_PERCENT))
-        return cls(labelled.x_NI, limit, np.array([labelled.names.count(name) >= NEIGHBOURS for name in classes]))
+        return cls(
+            x_NI, limit, np.array([labelled.names.count(name) >= NEIGHBOURS for name in classes]), labelled.roots
+        )
 
     def strangers(self, x_NI: Float32, answers_N: Int64) -> Mask:
-        return (_nearest(distances(x_NI, self.x_MI)) > self.limit) & self.classes_K[answers_N]
+        return (_nearest(distances(appearance(x_NI, self.roots), self.x_MI)) > self.limit) & self.classes_K[answers_N]
 
 
 def _nearest(distances_NM: Float32) -> Float32:
@@ -154,7 +160,8 @@ class _Solver:
         self._labelled, self._classes, self._start_FKJ = labelled, classes, start_FKJ
         self._x_NJ = np.column_stack([labelled.x_NI, np.ones(len(labelled.names))])
         self._labels_N = np.array([classes.index(name) for name in labelled.names])
-        self._products_NN = self._x_NJ @ self._x_NJ.T
+        self._v_NJ = balanced(self._x_NJ, labelled.roots)
+        self._products_NN = self._v_NJ @ self._x_NJ.T
         ridge = (RIDGE if start_FKJ is None else NEARNESS) * np.trace(self._products_NN) / len(self._x_NJ)
         self._products_NN[np.diag_indices(len(self._x_NJ))] += ridge
 
@@ -172,7 +179,7 @@ class _Solver:
             missing_MK = CERTAIN * balance_K * y_MK
         else:
             missing_MK = CERTAIN * y_MK - x_MJ @ start_KJ.T
-        change_KJ = np.linalg.solve(self._products_NN[np.ix_(rows_M, rows_M)], missing_MK).T @ x_MJ
+        change_KJ = np.linalg.solve(self._products_NN[np.ix_(rows_M, rows_M)], missing_MK).T @ self._v_NJ[rows_M]
         return change_KJ if start_KJ is None else start_KJ + change_KJ
 
     def _validate(self, folds: int) -> Validation | None:

@@ -10,6 +10,7 @@ import numpy as np
 from edge.camera.changes import is_grey
 from edge.camera.library import Picture
 from edge.camera.model import Model
+from edge.camera.similarity import appearance
 from edge.data import DataError
 from edge.data.picture_file import read_picture
 from edge.storage.arrays import DamagedArrays, read_arrays, write_arrays
@@ -23,8 +24,8 @@ SAVE_EVERY: Final = 100
 class Features:
     """Each picture's features for the model with this `key`, and its fold. One thread writes, and any may read."""
 
-    def __init__(self, file: Path, key: str) -> None:
-        self.key, self._file, self._unsaved = key, file, 0
+    def __init__(self, file: Path, key: str, roots: int = 0) -> None:
+        self.key, self.roots, self._file, self._unsaved = key, roots, file, 0
         self._found: dict[str, tuple[Float32, int, bool]] = {}
         self._unreadable: set[str] = set()
         with suppress(OSError, DamagedArrays, KeyError):
@@ -57,6 +58,11 @@ class Features:
         known = [each for each in pictures if each.stamp in found]
         x_NI = np.array([found[each.stamp][0] for each in known], np.float32)
         return known, x_NI, np.array([found[each.stamp][1] for each in known], np.int64)
+
+    def appearances(self, pictures: Sequence[Picture]) -> tuple[list[Picture], Float32]:
+        """Like `of`, but for comparing pictures with each other."""
+        known, x_NI, _ = self.of(pictures)
+        return known, appearance(x_NI, self.roots)
 
     def is_night(self, picture: Picture) -> bool:
         return self._found[picture.stamp][2]

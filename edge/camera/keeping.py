@@ -10,7 +10,7 @@ from PIL import Image
 from edge.camera.learning import Learner
 from edge.camera.library import Picture
 from edge.camera.model import Model
-from edge.camera.similarity import distances
+from edge.camera.similarity import appearance, distances
 from edge.data.fit import fit_picture
 from edge.data.picture_file import reduce_jpeg
 from protocol.architecture import Shape
@@ -47,8 +47,9 @@ class Keeper:
             return True
         if not has_changed:
             return False
-        known, x_NI, _ = self._learner.features.of(self._learner.library.all()[-COMPARED:])
-        return not known or bool(distances(features_I[None], x_NI).min() > ALIKE)
+        features = self._learner.features
+        known, x_NI = features.appearances(self._learner.library.all()[-COMPARED:])
+        return not known or bool(distances(appearance(features_I[None], features.roots), x_NI).min() > ALIKE)
 
     def note_change(self, now_s: float) -> None:
         """Record that the scene has changed, which starts or continues a visit."""

@@ -95,7 +95,7 @@ class Learner:
 
     def least_useful(self, waiting: Sequence[Picture]) -> list[Picture]:
         """Order waiting pictures for deletion: those that resemble a newer one come first."""
-        known, x_NI, _ = self.features.of(waiting)
+        known, x_NI = self.features.appearances(waiting)
         ordered = [known[row] for row in redundant_first(x_NI).tolist()] if known else []
         return list(dict.fromkeys([*ordered, *waiting]))
 
@@ -132,7 +132,7 @@ class Learner:
 
     def _switch(self, model: Model) -> None:
         if model.key != self.features.key:
-            self.features = Features(self._folder / "features", model.key)
+            self.features = Features(self._folder / "features", model.key, model.roots)
             self.knowledge = Knowledge()
         if self.model is not None and self.classifier is not None and self.classifier.layer_KJ is not None:
             self.model = model.share(self.model)
@@ -147,7 +147,7 @@ class Learner:
         pictures, x_NI, folds_N = self.features.of(sample(self.library.labelled()))
         titles = [names.title(each.label) for each in pictures]
         fleet = fleet_classifiers(held_out, model.titles)
-        classifier = fit(Labelled(x_NI, titles, folds_N), model.titles, fleet, model.folds)
+        classifier = fit(Labelled(x_NI, titles, folds_N, model.roots), model.titles, fleet, model.folds)
         at_night = [self.features.is_night(each) for each in pictures]
         review = Review.of(classifier, pictures, titles, at_night) if classifier else None
         if review is not None:

@@ -20,6 +20,7 @@ from protocol.errors import ProtocolError
 from protocol.feature_sums import FOLDS, HELD_OUT_FOLDS
 from protocol.held_out import HeldOut
 from protocol.operators.onnx_file import FLOAT, UINT8, metadata, with_output
+from protocol.pooling import roots_of
 from protocol.precision import Float32, UInt8
 
 HELD_OUT_FILE: Final = "held_out"
@@ -37,6 +38,7 @@ class Model:
 
     Attributes:
         key: the same for all files that compute the same features.
+        roots: how many features come before the layout; 0 if there is none (`protocol.pooling`).
         titles: the class name of each output; empty for an output without a class.
         folds: how many folds can be used for evaluation. The backbone may have been trained on the others.
         has_logits: False if the model runs in the session of another, so that only its features are valid.
@@ -52,7 +54,9 @@ class Model:
             self._step, self._zero = map(np.float32, said["features"].split())
         except (ValueError, LookupError) as error:
             raise ModelRefused("expected an ONNX file that bitfleet-export wrote") from error
-        self.key = f"{said.get('backbone') or (path, path.stat().st_mtime_ns)} {precision} {network.spec}"
+        self.roots = roots_of(network)
+        spec = network.input_shape if self.roots else network.spec  # with a layout, a new class changes the spec
+        self.key = f"{said.get('backbone') or (path, path.stat().st_mtime_ns)} {precision} {spec}"
         self.input_shape, self.titles = network.input_shape, class_names_in(said, network) or ()
         self.folds = HELD_OUT_FOLDS if "trained" in said else FOLDS
         self._name, self._kind = network.at(precision).layers[-1].inputs[0], FLOAT if precision.is_float else UINT8
@@ -73,7 +77,7 @@ class Model:
 
     def run(self, picture_CHW: UInt8) -> Outputs:
         stored, logits_NC = self._session.run([self._name, OUTPUT_NAME], {INPUT_NAME: picture_CHW[None]})
-        named_C = np.flatnonzero([bool(title) for title in self.titles])
+        named_C = np.flatnonzero([bool(title) for title in self.titles[: logits_NC.shape[1]]])  # see `has_logits`
         return Outputs((stored.reshape(-1).astype(np.float32) - self._zero) * self._step, logits_NC[0, named_C])
 
 

@@ -11,6 +11,11 @@ _BLOCK: Final = 100
 """Rows compared at a time, which bounds memory."""
 
 
+def appearance(x_NI: Float32, roots: int) -> Float32:
+    """Return the means of the network's last stage. Without the layout, it does not matter where things are."""
+    return np.square(x_NI[..., :roots]) if roots else x_NI
+
+
 def unit(x_NI: Float32) -> Float32:
     """Scale each row to length 1."""
     return x_NI / np.maximum(np.linalg.norm(x_NI, axis=-1, keepdims=True), np.float32(1e-9))

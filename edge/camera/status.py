@@ -1,4 +1,4 @@
-"""What the camera process tells the agent, through a file. The agent passes it on, so it contains no answers."""
+"""What the camera and the agent tell each other, through files. The status is passed on, so it has no answers."""
 
 import json
 import os
@@ -23,12 +23,14 @@ class Status:
         waiting: how many pictures have no label yet.
         label_changes: changes whenever the owner has labelled pictures.
         problem: what the owner has to fix, or an empty string.
+        per_day: how many pictures a day it classifies, or would if it had no limit; 0 until that is known.
     """
 
     page: str
     waiting: int = 0
     label_changes: int = 0
     problem: str = ""
+    per_day: int = 0
 
 
 def _file(state_dir: Path) -> Path:
@@ -63,3 +65,24 @@ def written_at(state_dir: Path) -> float:
 def clear(state_dir: Path) -> None:
     with suppress(OSError):
         _file(state_dir).unlink()
+
+
+def _pace_file(state_dir: Path) -> Path:
+    return state_dir / CAMERA_FOLDER / "most-per-day"
+
+
+def read_pace(state_dir: Path) -> int:
+    """Return how many pictures a day the device's energy budget allows the camera to classify; 0 for any number."""
+    try:
+        return min(max(0, int(_pace_file(state_dir).read_bytes())), 1 << 40)
+    except (OSError, ValueError):
+        return 0
+
+
+def write_pace(state_dir: Path, most_per_day: int) -> bool:
+    """Store the limit, and return whether it has changed. Raises OSError."""
+    if most_per_day == read_pace(state_dir):
+        return False
+    _pace_file(state_dir).parent.mkdir(exist_ok=True)
+    write_atomic(_pace_file(state_dir), str(most_per_day).encode())
+    return True

@@ -11,6 +11,7 @@ from edge.camera.keeping import Keeper
 from edge.camera.learning import Learner
 from edge.camera.library import NoSpace, Picture
 from edge.camera.model import Model, Outputs
+from edge.camera.pace import Pace
 from edge.camera.smoothing import SURE, WINDOW, Answer, Smoother
 from edge.camera_config import Box
 from edge.data.fit import fit_picture
@@ -24,8 +25,8 @@ REFRESH_S: Final = 60.0
 class Region:
     """One region of the picture. `answer` is None until there are enough frames and classes."""
 
-    def __init__(self, box: Box, learner: Learner, *, is_continuous: bool) -> None:
-        self.box, self._learner, self._is_continuous = box, learner, is_continuous
+    def __init__(self, box: Box, learner: Learner, pace: Pace, *, is_continuous: bool) -> None:
+        self.box, self._learner, self._pace, self._is_continuous = box, learner, pace, is_continuous
         self._changes, self._keeper = Changes(), Keeper(learner)
         self._smoother = Smoother(WINDOW if is_continuous else 1)
         self._picture: Image.Image | None = None
@@ -34,6 +35,7 @@ class Region:
         self._classifier: Classifier | None = None
         self._is_new = self._is_unsure = self._was_unsure = False
         self.answer: Answer | None = None
+        self.classified_at_s = 0.0
 
     def see(self, frame: Image.Image, now_s: float) -> bool:
         """Handle a frame, and return whether it was kept. Raises NoSpace, but only after updating the answer."""
@@ -47,7 +49,13 @@ class Region:
         if has_changed:
             self._keeper.note_change(now_s)
         self._is_new |= has_changed
-        outputs = self._run(model, now_s, again=has_changed)
+        if has_changed or model.path.name != self._model_name or now_s >= self._refresh_at_s:
+            self._outputs, self._model_name, self._refresh_at_s = None, model.path.name, now_s + REFRESH_S
+            self._pace.count()
+        if self._outputs is None and not self._pace.take():
+            return False
+        self.classified_at_s = now_s if self._outputs is None else self.classified_at_s
+        outputs = self._run(model)
         self._classify(outputs)
         if self._is_continuous and now_s < self._changes.settled_at_s:
             return False
@@ -61,7 +69,7 @@ class Region:
         model = self._learner.model
         if self._picture is None or model is None:
             return None
-        return self._keeper.keep(self._picture, self._run(model, now_s).features_I, model, now_s)
+        return self._keeper.keep(self._picture, self._run(model).features_I, model, now_s)
 
     def forget(self) -> None:
         self._smoother.clear()
@@ -73,11 +81,10 @@ class Region:
         is_classified = self._outputs is not None and self._classifier is self._learner.classifier
         return self._learner.model is not None and not is_classified
 
-    def _run(self, model: Model, now_s: float, *, again: bool = False) -> Outputs:
+    def _run(self, model: Model) -> Outputs:
         assert self._picture is not None
-        if again or self._outputs is None or model.path.name != self._model_name or now_s >= self._refresh_at_s:
-            self._outputs = model.run(fit_picture(self._picture, model.input_shape))
-            self._model_name, self._refresh_at_s = model.path.name, now_s + REFRESH_S
+        if self._outputs is None or model.path.name != self._model_name:
+            self._outputs, self._model_name = model.run(fit_picture(self._picture, model.input_shape)), model.path.name
         return self._outputs
 
     def _classify(self, outputs: Outputs) -> None:
@@ -95,12 +102,13 @@ class Watcher:
 
     Attributes:
         problem: why pictures are not being kept, or an empty string.
+        pace: how often the regions are classified, together.
     """
 
     def __init__(self, learner: Learner, boxes: Mapping[str, Box], *, is_continuous: bool = True) -> None:
         self._learner, self._is_continuous = learner, is_continuous
         self.regions: dict[str, Region] = {}
-        self.problem = ""
+        self.problem, self.pace = "", Pace()
         self.set_regions(boxes)
 
     def set_regions(self, boxes: Mapping[str, Box]) -> None:
@@ -109,10 +117,11 @@ class Watcher:
         self.regions = {name: same.get(name) or self._region(box) for name, box in boxes.items()}
 
     def _region(self, box: Box) -> Region:
-        return Region(box, self._learner, is_continuous=self._is_continuous)
+        return Region(box, self._learner, self.pace, is_continuous=self._is_continuous)
 
     def see(self, frame: Image.Image, now_s: float) -> None:
-        for region in self.regions.values():
+        self.pace.advance(now_s)
+        for region in sorted(self.regions.values(), key=lambda region: region.classified_at_s):  # they take turns
             try:
                 if region.see(frame, now_s):
                     self.problem = ""

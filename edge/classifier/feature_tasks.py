@@ -24,7 +24,7 @@ from edge.inference.session import ModelRefused
 from edge.storage.arrays import write_arrays
 from edge.training.task import Progress, Report, Send, TrainerError, left_out, progress_sender, serve
 from protocol.feature_sums import FOLDS, HELD_OUT_FOLDS, FeatureSums, encode
-from protocol.held_out import HeldOut, decode
+from protocol.held_out import HeldOut, Score, decode, encode_score
 from protocol.precision import UInt8
 
 ATTEMPTS: Final = 4
@@ -56,6 +56,15 @@ def answers_of(features: Features, scale: Scale, held_out: HeldOut, folds: int =
     return np.array([(*kind, count) for kind, count in sorted(counts.items())], np.int64).reshape(-1, 3)
 
 
+def score_of(features: Features, scale: Scale, held_out: HeldOut, folds: int = FOLDS) -> Score:
+    """Score the classifiers on the pictures that `answers_of` counts."""
+    score = Score()
+    for values_BI, labels_B, folds_B in features.blocks():
+        known_B = np.isin(labels_B, held_out.labels_K) & (folds_B < folds)
+        score += Score.of(held_out, scale.real(values_BI[known_B]), labels_B[known_B], folds_B[known_B])
+    return score
+
+
 def answer(request: dict[str, Any], threads: int, send: Send) -> None:
     """Handle a `FeaturesRequest`, and write the result with a report."""
     began_s, began_cpu_s = time.perf_counter(), time.process_time()
@@ -70,13 +79,14 @@ def answer(request: dict[str, Any], threads: int, send: Send) -> None:
     for note in (*left_out(features.contradictions), *left_out(features.skipped), *features.notes):
         send({"event": "note", "message": note})
     tensors: dict[str, npt.NDArray[Any]]
+    folds = HELD_OUT_FOLDS if model.is_trained else FOLDS
     if held_out is None:
         payload = encode(sums_of(features), bytes.fromhex(request["backbone"]), found.state)
         tensors = {"payload": np.frombuffer(payload, np.uint8)}
+    elif request["backbone"]:
+        tensors = {"payload": np.frombuffer(encode_score(score_of(features, model.scale, held_out, folds)), np.uint8)}
     else:
-        tensors = {
-            "answers": answers_of(features, model.scale, held_out, HELD_OUT_FOLDS if model.is_trained else FOLDS)
-        }
+        tensors = {"answers": answers_of(features, model.scale, held_out, folds)}
         if request.get("personal") and (adapted := adapt(features, model, held_out)):
             tensors["right"] = np.array([adapted.right, adapted.right_before, adapted.pictures])
             if adapted.right > adapted.right_before:

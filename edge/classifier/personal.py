@@ -24,6 +24,7 @@ from edge.classifier.trainer import with_one
 from edge.inference.session import PersonalClassifier
 from protocol.feature_sums import FOLDS
 from protocol.held_out import HeldOut
+from protocol.pooling import balanced, roots_of
 
 Float64 = npt.NDArray[np.float64]
 
@@ -53,29 +54,31 @@ def adapt(features: Features, model: FeatureModel, held_out: HeldOut) -> Adapted
     records = features.records[features.rows_N[known_N]]
     x_NJ = with_one(model.scale.real(records["values"])).astype(np.float64)
     y_NK = CERTAIN * (features.labels_N[known_N, None] == held_out.labels_K)
+    roots = roots_of(model.network)
     layers_FKJ, right, right_before = held_out.layers_FKJ.astype(np.float64), 0, 0
     for fold, w_KJ in enumerate(layers_FKJ):
         here_N = records["fold"] == fold
-        own_KJ = nearby(w_KJ, x_NJ[~here_N], y_NK[~here_N])
+        own_KJ = nearby(w_KJ, x_NJ[~here_N], y_NK[~here_N], roots)
         right += _right(own_KJ, x_NJ[here_N], y_NK[here_N])
         right_before += _right(w_KJ, x_NJ[here_N], y_NK[here_N])
     # Each label is left out of one fold and the solution is linear in the labels, so this is the full solution.
     fleet_KJ = layers_FKJ.sum(axis=0) / (FOLDS - 1)
-    layer_KJ = nearby(fleet_KJ, x_NJ, y_NK)
+    layer_KJ = nearby(fleet_KJ, x_NJ, y_NK, roots)
     layer_KJ[:, :-1] *= model.scale.step
     layer_KJ[:, -1] -= layer_KJ[:, :-1].sum(axis=1) * model.scale.zero
     classifier = PersonalClassifier(model.features, held_out.labels_K, layer_KJ.astype(np.float32))
     return Adapted(classifier, right, right_before, len(x_NJ))
 
 
-def nearby(w_KJ: Float64, x_NJ: Float64, y_NK: Float64) -> Float64:
-    """Return a classifier close to `w_KJ` that fits these pictures better."""
+def nearby(w_KJ: Float64, x_NJ: Float64, y_NK: Float64, roots: int = 0) -> Float64:
+    """Return a classifier close to `w_KJ` that fits these pictures better. `roots` is as in `protocol.pooling`."""
     if not len(x_NJ):
         return w_KJ
-    products_NN = x_NJ @ x_NJ.T
+    v_NJ = balanced(x_NJ, roots)
+    products_NN = v_NJ @ x_NJ.T
     ridge = NEARNESS * np.trace(products_NN) / len(x_NJ)
     found_NK = np.linalg.solve(products_NN + ridge * np.eye(len(x_NJ)), y_NK - x_NJ @ w_KJ.T)
-    moved_KJ: Float64 = w_KJ + found_NK.T @ x_NJ
+    moved_KJ: Float64 = w_KJ + found_NK.T @ v_NJ
     return moved_KJ
 
 

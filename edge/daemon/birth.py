@@ -8,6 +8,7 @@ from typing import Any
 
 import msgpack
 
+from edge.camera import status
 from edge.daemon.assembly import AgentParts
 from edge.daemon.classes import announced
 from edge.daemon.context import Device
@@ -19,10 +20,10 @@ from edge.measure.history import costs_for_birth
 from edge.meters.base import Accuracy
 from edge.storage.opened_rounds import OpenedRounds
 from edge.training.process import TRAINABLE, can_train, has_engine
-from protocol import feature_sums
+from protocol import feature_sums, rungs
 from protocol.codec.recipe import STAGES
 from protocol.messages import MAX_ANSWERS, REASON, Answers, Birth, Fault
-from protocol.method import STORED
+from protocol.method import STORED, TUNE
 from protocol.operators import kernels
 from protocol.privacy import masked_sums, votes
 from protocol.privacy.sealing import introduce
@@ -44,7 +45,7 @@ def describe(parts: AgentParts, session: int, packet_bytes: int) -> Birth:
     meter, slot = parts.work.meter.description, runtime.current
     architecture = record.architecture if slot is None else slot.network.spec
     classes, class_source = announced(config, record)
-    engine = (ENGINE,) if has_engine() else ()
+    engine = (ENGINE, TUNE) if has_engine() else ()
     faults = {**parts.health.faults, "kernels": cost_of_missing_kernels()}
     birth = Birth(
         session=session,
@@ -53,14 +54,22 @@ def describe(parts: AgentParts, session: int, packet_bytes: int) -> Birth:
         cores=os.cpu_count() or 1,
         memory_bytes=usable_memory_bytes(),
         trains=record.samples > 0 and can_train(),
-        codecs=(*STAGES, votes.CAPABILITY, feature_sums.CAPABILITY, masked_sums.CAPABILITY, STORED, *engine),
+        codecs=(
+            *STAGES,
+            votes.CAPABILITY,
+            feature_sums.CAPABILITY,
+            masked_sums.CAPABILITY,
+            rungs.CAPABILITY,
+            STORED,
+            *engine,
+        ),
         precisions=TRAINABLE,
         meters=() if meter.accuracy is Accuracy.MODEL else (meter.name,),
         samples=record.samples,
         budget_j_per_day=config.budget_j_per_day,
-        inferences_per_day=config.inferences_per_day,
+        inferences_per_day=parts.pictures.inferences_per_day,
         model_digest=runtime.digest,
-        costs=costs_for_birth(config.state_dir, record.costs, architecture),
+        costs=costs_for_birth(config.state_dir, record.costs, architecture, slot.precision if slot else ""),
         packet_bytes=min(max(packet_bytes, _MIN_PACKET_BYTES), _MAX_PACKET_BYTES),
         max_latency_ms=config.max_latency_ms,
         trains_classifier=record.samples > 0,
@@ -72,6 +81,7 @@ def describe(parts: AgentParts, session: int, packet_bytes: int) -> Birth:
         source=bytes.fromhex(record.source),
         faults=tuple(Fault(part, reason[: REASON.limit]) for part, reason in faults.items() if reason),
         camera=parts.pictures.camera_page,
+        most_per_day=status.read_pace(config.state_dir),
         **_helper(parts.device, parts.opened_rounds),
         **asdict(parts.updater.agent_info),
     )

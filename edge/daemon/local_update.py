@@ -1,7 +1,7 @@
 """Makes one update, from an offer to the outbox: download the base model, train on the local pictures, encode.
 
 If the aggregator solves the classifier, the device fetches a model file instead of a base model and does not train. The
-update then consists of feature sums.
+update then consists of feature sums, or of the classifier's score.
 
 All randomness except votes derives from the offer's seed and the device's name. A task repeated after a crash therefore
 produces the same bytes, and the aggregator cannot count it twice. Votes must not be reproducible, so they are stored in
@@ -35,6 +35,9 @@ from protocol.codec.payload import Content, Header, decode, encode_with_feedback
 from protocol.energy import MOMENT_PICTURES
 from protocol.errors import LocalProtocolError, RemoteProtocolError
 from protocol.messages import DeclineReason, Manifest, Offer
+from protocol.method import Method
+from protocol.precision import Precision
+from protocol.rungs import parse_rung, precision_of
 
 log = logging.getLogger(__name__)
 
@@ -45,6 +48,8 @@ BASE_FILE: Final = "base.msgpack"
 """The base model that a task begins from."""
 FEATURES_SUFFIX: Final = ".features.onnx"
 """The suffix of a model file used only for features. The name starts with the backbone's and the file's digests."""
+FEATURES_FILES: Final = 4
+"""How many such files are kept: one for each other rung of the default ladder, and for a backbone on trial."""
 
 
 class TaskDeclined(Exception):
@@ -117,17 +122,18 @@ def fetch_features(work: Work, models: Models, offer: Offer) -> Path:
     A downloaded file is kept, because later versions have the same backbone. Raises DownloadError.
     """
     slot, backbone = models.runtime.current, offer.backbone.hex()
-    if slot is not None and slot.precision == offer.precision:
+    if slot is not None and precision_of(parse_rung(slot.precision)) == Precision.parse(offer.precision):
         said = metadata(models.runtime.serving.session.native)
         if said.get("backbone") == backbone:
             return model_path(models.folder, slot.digest)
-    kept = list(work.folder.glob(f"*{FEATURES_SUFFIX}"))
+    kept = sorted(work.folder.glob(f"*{FEATURES_SUFFIX}"), key=lambda path: path.stat().st_mtime_ns, reverse=True)
     for path in kept:
         of, digest = path.name.removesuffix(FEATURES_SUFFIX).split("-")
         if of == backbone and sha256(path.read_bytes()).hexdigest() == digest:
+            path.touch()
             return path
     fetched = work.downloads.fetch(offer.base, offer.base_bytes)
-    for path in kept:
+    for path in kept[FEATURES_FILES - 1 :]:
         path.unlink()
     return fetched.replace(work.folder / f"{backbone}-{offer.base.hex()}{FEATURES_SUFFIX}")
 
@@ -178,6 +184,7 @@ def _training_request(device: Device, work: Work, models: Models, offer: Offer, 
         seed=_seed(offer, device.name, "training"),
         calibrate_steps=offer.calibrate_steps,
         method=offer.method,
+        most_steps=offer.most_steps,
         moment_pictures=MOMENT_PICTURES if offer.epochs else None,
     )
     # The last update that changed weights has its own file, which `bitfleet-edge codecs` reads.
@@ -195,8 +202,11 @@ def _training_request(device: Device, work: Work, models: Models, offer: Offer, 
 
 def _sums_request(device: Device, work: Work, offer: Offer, model: Path) -> FeaturesRequest:
     assert device.config.data is not None
-    result = work.folder / "sums.msgpack"
-    return FeaturesRequest(model, device.config.data, result, _classes(device, offer), offer.classes, offer.backbone)
+    result, held_out = work.folder / "sums.msgpack", None
+    if offer.held_out:
+        held_out = work.downloads.fetch(offer.held_out, offer.held_out_bytes).replace(work.folder / "scored")
+    classes = _classes(device, offer)
+    return FeaturesRequest(model, device.config.data, result, classes, offer.classes, offer.backbone, held_out)
 
 
 def _classes(device: Device, offer: Offer) -> int | tuple[str, ...]:
@@ -231,7 +241,7 @@ def encode(device: Device, work: Work, offer: Offer, trained: Trained) -> Entry:
     )
     entry = Entry(offer.shard, manifest, payload)
     if residual:  # store this first, because an update in the outbox is never trained or encoded again
-        work.residuals.propose(offer.task, offer.architecture, offer.round, residual)
+        work.residuals.propose(offer.task, _trained(offer), offer.round, residual)
     work.outbox.put(entry)
     return entry
 
@@ -254,9 +264,14 @@ def _coded(device: Device, work: Work, offer: Offer, trained: Trained) -> tuple[
     content = Content.HEAD if offer.features else Content.DELTA if offer.epochs else Content.PROFILES
     samples = trained.result.report.samples
     header = Header(offer.architecture, offer.recipe, offer.precision, content, samples, offer.codec_seed)
-    residual = work.residuals.load(offer.architecture, offer.round)
+    residual = work.residuals.load(_trained(offer), offer.round)
     rng = np.random.default_rng(_seed(offer, device.name, "rounding"))
     return *encode_with_feedback(header, trained.result.tensors, residual, rng, offer.codec_steps), b""
+
+
+def _trained(offer: Offer) -> str:
+    """Name the weights that an offer trains. Rungs of one input size have the same network, but other weights."""
+    return f"{offer.architecture} {offer.precision}" if Method.parse(offer.method).tune else offer.architecture
 
 
 def has_model(models: Models, offer: Offer) -> bool:

@@ -207,7 +207,9 @@ class TrainingTasks:
             self._context.link.listen(precision)
         if offer.classes:
             learn(self._context.device, offer.classes)
-        self._journal.change(task=task, architecture=offer.architecture, precision=precision)
+        is_rung = Method.parse(offer.method).tune  # with its own input size, and no outputs for new classes
+        architecture = self._journal.record.architecture if is_rung else offer.architecture
+        self._journal.change(task=task, architecture=architecture, precision=precision)
         self._waiting, self._wait_until_s = task, self._monotonic()
 
     def _fail(self, offer: Offer, reason: DeclineReason, error: Exception) -> None:

@@ -26,7 +26,8 @@ from protocol import networks
 from protocol.architecture import Architecture
 from protocol.errors import ProtocolError
 from protocol.operators.onnx_file import FLOAT, UINT8, with_output
-from protocol.precision import Float32, Precision
+from protocol.precision import Float32
+from protocol.rungs import parse_rung
 
 SLOTS_FILE: Final = "slots.json"
 REFUSED_FILE: Final = "refused"
@@ -39,7 +40,7 @@ class NoModel(Exception):
 
 @dataclass(frozen=True, slots=True)
 class ModelSlot:
-    """An installed model: SHA-256 of its file in hex, version, network and precision.
+    """An installed model: SHA-256 of its file in hex, version, network, and precision or rung.
 
     Raises ProtocolError if the network or precision is unknown.
     """
@@ -50,7 +51,7 @@ class ModelSlot:
     precision: str
 
     def __post_init__(self) -> None:
-        Precision.parse(self.precision)
+        parse_rung(self.precision)
         networks.parse(self.architecture)
 
     @property
@@ -254,7 +255,7 @@ class Runtime:
     def _proven(self, data: bytes, slot: ModelSlot) -> Serving:
         personal = PersonalClassifier.read(self._path(slot).with_suffix(PERSONAL_SUFFIX))
         if personal is not None:
-            is_float = Precision.parse(slot.precision).is_float
+            is_float = parse_rung(slot.precision).is_float
             data = with_output(data, personal.reads, FLOAT if is_float else UINT8)
         try:
             return Serving(slot, verified_session(session_of(data, self._threads), slot.network, self._batch, personal))

@@ -1,6 +1,5 @@
 """Memory of this process, and whether the kernel limits it."""
 
-import ctypes
 import resource
 import sys
 from dataclasses import dataclass
@@ -8,6 +7,8 @@ from pathlib import Path
 from typing import Final
 
 import psutil
+
+from protocol.heap import release_memory as release_memory  # noqa: PLC0414 (part of this module's interface)
 
 MEGABYTE: Final = 1 << 20
 KILOBYTE: Final = 1 << 10
@@ -29,16 +30,6 @@ class Memory:
 def memory() -> Memory:
     now_bytes = psutil.Process().memory_info().rss
     return Memory(now_bytes, max(now_bytes, _peak_bytes()))
-
-
-def release_memory() -> None:
-    """Return freed memory to the system: the C library keeps 90 MB after a model of 6-bit weights was unpacked.
-
-    Only glibc has malloc_trim(3).
-    """
-    trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
-    if trim is not None:
-        trim(0)
 
 
 def _peak_bytes() -> int:

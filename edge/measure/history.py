@@ -117,13 +117,15 @@ def read_history(state: Path) -> list[Entry]:
     return _load(state / HISTORY_FILE) or []
 
 
-def costs_for_birth(state: Path, installed: Sequence[Cost], architecture: str) -> tuple[Cost, ...]:
+def costs_for_birth(state: Path, installed: Sequence[Cost], architecture: str, rung: str = "") -> tuple[Cost, ...]:
     """The device's costs for the birth message.
 
-    Each precision uses the newest measurement of this network, or else the one made at installation.
+    Each precision uses the newest measurement of this network, or else the one made at installation. If the
+    network is that of a `rung` with its own input size, its precisions are named like that rung.
     """
+    size = "".join(rung.partition("@")[1:])
     measured = {
-        entry.precision: entry.cost
+        entry.precision + size: replace(entry.cost, precision=entry.precision + size)
         for entry in read_history(state)
         if entry.architecture == architecture and not entry.flag
     }

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Final
 
 import numpy as np
+import psutil
 
 from edge.inference.runtime import Runtime
 from edge.inference.session import Pictures
@@ -21,16 +22,38 @@ RUNS: Final = 50
 PATIENCE_S: Final = 3.0
 """Stops early on a slow board with a wide network, where latency varies relatively little."""
 MIN_RUNS: Final = 5
+QUIET_CORES: Final = 0.25
 
 
 @dataclass(frozen=True, slots=True)
 class Latency:
-    """Percentiles over `runs` inferences of one picture, in milliseconds."""
+    """Percentiles over `runs` inferences of one picture, in milliseconds, and their median processor time."""
 
     p50_ms: float
     p90_ms: float
     p99_ms: float
     runs: int
+    processor_ms: float = 0.0
+
+
+class Neighbours:
+    """Other processes, from now on. They can double the processor time of an inference by sharing caches and cores."""
+
+    def __init__(self) -> None:
+        self._began_s, self._busy_s = time.monotonic(), self._spent_s()
+
+    @property
+    def watched_s(self) -> float:
+        return time.monotonic() - self._began_s
+
+    @property
+    def were_quiet(self) -> bool:
+        return self._spent_s() - self._busy_s <= QUIET_CORES * self.watched_s
+
+    @staticmethod
+    def _spent_s() -> float:
+        everyone = psutil.cpu_times()
+        return float(everyone.user + everyone.nice + everyone.system) - time.process_time()
 
 
 def measure_latency(infer: Callable[[Pictures], Float32], input_shape: Shape) -> Latency:
@@ -38,16 +61,18 @@ def measure_latency(infer: Callable[[Pictures], Float32], input_shape: Shape) ->
     picture_1CHW = np.random.default_rng(0).integers(0, 256, (1, *input_shape), dtype=np.uint8)
     for _ in range(WARM_UP_RUNS):
         infer(picture_1CHW)
-    durations_ns: list[int] = []
+    durations_ns, processor_ns = list[int](), list[int]()
     give_up_at_ns = time.perf_counter_ns() + int(PATIENCE_S * 1e9)
     while len(durations_ns) < RUNS:
         started_ns = time.perf_counter_ns()
         if started_ns > give_up_at_ns and len(durations_ns) >= MIN_RUNS:
             break
+        spent_ns = time.process_time_ns()
         infer(picture_1CHW)
+        processor_ns.append(time.process_time_ns() - spent_ns)
         durations_ns.append(time.perf_counter_ns() - started_ns)
     p50, p90, p99 = np.percentile(np.array(durations_ns) / NS_PER_MS, (50, 90, 99)).tolist()
-    return Latency(p50, p90, p99, len(durations_ns))
+    return Latency(p50, p90, p99, len(durations_ns), float(np.median(processor_ns)) / NS_PER_MS)
 
 
 def measure_cost(runtime: Runtime, meter: Meter) -> Cost:
@@ -56,5 +81,5 @@ def measure_cost(runtime: Runtime, meter: Meter) -> Cost:
     span = Span(meter)
     latency = measure_latency(runtime.infer, slot.network.input_shape)
     inferences = latency.runs + WARM_UP_RUNS
-    energy = span.end(inferences * work_mj(latency.p50_ms / MS_PER_S))
+    energy = span.end(inferences * work_mj(latency.processor_ms / MS_PER_S))  # waiting for a core costs nothing
     return Cost(slot.precision, latency.p50_ms, energy.mj / inferences, energy.source)

@@ -11,6 +11,14 @@ MAX_SHIFT: Final = 2
 """The augmentation shift in pixels: enough to prevent memorising a few hundred pictures, too small to crop objects."""
 SMALLEST_CROP: Final = 0.6
 """The smallest random crop, as a fraction of each side."""
+ZOOM: Final = (0.72, 1.14)
+"""The part of each side that `varied` shows."""
+SHIFT: Final = 0.1
+SHEAR: Final = 0.08
+CONTRAST: Final = 0.35
+BRIGHTNESS: Final = 0.3
+TINT: Final = 0.08
+"""The largest changes that `varied` makes, as fractions."""
 
 
 def shifted(pictures_NCHW: Pictures, rng: np.random.Generator) -> Pictures:
@@ -40,3 +48,25 @@ def cropped(pictures_NCHW: Pictures, rng: np.random.Generator) -> Pictures:
             crop = Image.fromarray(plane_HW[top : top + height, left : left + width])
             result_HW[:] = crop.resize(size[::-1], Image.Resampling.BILINEAR)
     return result_NCHW
+
+
+def varied(pictures_NCHW: Pictures, rng: np.random.Generator) -> Pictures:
+    """Show each picture as another camera might on another day: moved, scaled and relit, but never mirrored."""
+    return np.stack([_relit(_moved(picture_CHW, rng), rng) for picture_CHW in pictures_NCHW])
+
+
+def _moved(picture_CHW: Pictures, rng: np.random.Generator) -> Pictures:
+    size_2 = np.array(picture_CHW.shape[:0:-1])
+    margin = int(size_2.max()) // 4 + 1
+    matrix_22 = np.diag(rng.uniform(*ZOOM, 2)) + rng.uniform(-SHEAR, SHEAR, (2, 2))
+    offset_2 = margin + size_2 * (0.5 + rng.uniform(-SHIFT, SHIFT, 2)) - matrix_22 @ size_2 / 2
+    mapping = Image.Transform.AFFINE, np.column_stack([matrix_22, offset_2]).ravel().tolist()
+    planes = map(Image.fromarray, np.pad(picture_CHW, ((0, 0), (margin, margin), (margin, margin)), mode="edge"))
+    return np.stack([np.asarray(each.transform(tuple(size_2), *mapping, Image.Resampling.BILINEAR)) for each in planes])
+
+
+def _relit(picture_CHW: Pictures, rng: np.random.Generator) -> Pictures:
+    mean, contrast = float(picture_CHW.mean()), 1 + rng.uniform(-CONTRAST, CONTRAST)
+    gain_C = (1 + rng.uniform(-BRIGHTNESS, BRIGHTNESS)) * (1 + rng.uniform(-TINT, TINT, len(picture_CHW)))
+    tables = np.rint(np.outer(gain_C, (np.arange(256) - mean) * contrast + mean).clip(0, 255)).astype(np.uint8)
+    return np.stack([table.take(plane_HW) for table, plane_HW in zip(tables, picture_CHW, strict=True)])

@@ -7,6 +7,10 @@ from protocol.architecture import LOG_STEPS, PROFILE, Architecture, Role, Tensor
 from protocol.precision import Precision
 
 MOMENTUM: Final = 0.9
+SQUARES_MOMENTUM: Final = 0.99
+WARM_UP_STEPS: Final = 5
+SIDE_RATE: Final = 0.5
+"""Adam's learning rate for gains, offsets and steps, relative to that for weights."""
 WEIGHT_DECAY: Final = 5e-4
 STEP_RATE: Final = 0.1
 """The relative learning rate of log steps. A large change in a step would change every code of its channel or group."""
@@ -17,6 +21,8 @@ TAUGHT: Final = 0.5
 UNIFORM_KURTOSIS: Final = 1.8
 STRENGTH: Final = 1.0
 """λ, as the authors of KURE set it."""
+ROOT_EPSILON: Final = 1e-3
+"""Added under a square root for its gradient, which would be infinite at 0."""
 GROUPS: Final = ((1.0, WEIGHT_DECAY), (1.0, 0.0), (STEP_RATE, 0.0))
 """The relative learning rate and the weight decay of weights, of other parameters, and of quantization steps."""
 

@@ -15,6 +15,7 @@ from torch import Tensor
 from torch.autograd import Function
 from torch.nn import functional
 
+from edge.training.hyperparameters import ROOT_EPSILON
 from edge.training.quantizers import (
     nested_weight,
     quantize_activation,
@@ -40,6 +41,7 @@ from protocol.architecture import (
     Tensors,
     TensorSpec,
 )
+from protocol.pooling import GRID
 from protocol.precision import Float32, Precision
 from protocol.weights import require_nested
 
@@ -135,6 +137,9 @@ class Network:
                 x = x + inputs[1]
             case Kind.AVGPOOL:
                 x = x.mean((2, 3))
+            case Kind.FEATURES:
+                grid = functional.adaptive_avg_pool2d(inputs[1], GRID).reshape(len(x), -1)
+                x = torch.cat([_root(x.mean((2, 3))), grid], dim=1)
             case Kind.LINEAR:
                 x = _Flat.apply(x) if x.dim() > 2 else x  # type: ignore[no-untyped-call]
                 x = functional.linear(x, weigh(layer), self._bias(layer))
@@ -251,6 +256,12 @@ class Network:
         edges = (layer.padding,) * 4
         border = functional.pad(x.new_zeros((1, 1, *x.shape[2:])), edges, value=1.0)
         return functional.pad(x, edges) - border * step_of(self.value(source.scale, Role.ACTIVATION_LOG_STEP))
+
+
+def _root(x: Tensor) -> Tensor:
+    """√x, with the gradient of √(x + ε)."""
+    smooth = (x + ROOT_EPSILON).sqrt()
+    return smooth + (x.sqrt() - smooth).detach()
 
 
 def _last_uses(rows: Architecture) -> dict[str, list[str]]:

@@ -100,8 +100,8 @@ class FeaturesRequest:
     """A request for feature sums. Shared fields are as in `TrainingRequest`.
 
     `backbone` identifies the layers that compute the features. If `held_out` names a file of classifiers, the model is
-    evaluated instead, and an adapted classifier is written to `personal` if it does better. Features are cached in the
-    result's folder.
+    evaluated instead: with `backbone` as a score, and otherwise as a confusion matrix. An adapted classifier is then
+    written to `personal` if it does better. Features are cached in the result's folder.
     """
 
     model: Path

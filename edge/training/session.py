@@ -7,13 +7,14 @@ import math
 import time
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
+from itertools import islice
 from typing import Final, Protocol
 
 import numpy as np
 
 from edge.data import Dataset, Pictures
 from edge.data.dataset import Labels, Numbers, split_numbers
-from edge.training.augmentation import cropped, shifted
+from edge.training.augmentation import cropped, shifted, varied
 from edge.training.task import SPLIT_SEED, Progress, Report, TrainerError, TrainingResult, TrainingTask, check_fit
 from protocol import networks
 from protocol.architecture import MOMENTS, Architecture, Norm, Tensors
@@ -128,10 +129,11 @@ class _Session:
             self.learner.calibrate(self._dataset.pictures_NCHW[self._sample(MEASURE_BATCH)])
         if task.epochs == 0:
             return self.evaluate(self.training_N)
-        steps, done = task.epochs * math.ceil(len(self.training_N) / task.batch), 0
-        for epoch in range(1, task.epochs + 1):
+        per_epoch, done = math.ceil(len(self.training_N) / task.batch), 0
+        steps = min(task.epochs * per_epoch, task.most_steps or task.epochs * per_epoch)
+        for epoch in range(1, math.ceil(steps / per_epoch) + 1):
             score = Score()
-            for pictures_NCHW, labels_N in self._shuffled_batches():
+            for pictures_NCHW, labels_N in islice(self._shuffled_batches(), steps - done):
                 found = self.learner.step(pictures_NCHW, labels_N)
                 done += 1
                 self._require_finite(found.loss, f"epoch {epoch}, step {done} of {steps}")
@@ -169,6 +171,8 @@ class _Session:
 
     def _augmented(self, pictures_NCHW: Pictures, numbers_N: Numbers) -> Pictures:
         """If only the last stage trains, a picture keeps its crop for the whole task, so that other layers run once."""
+        if self._method.tune:
+            return varied(pictures_NCHW, self._rng)
         if not self._method.last:
             return (cropped if self._method.body else shifted)(pictures_NCHW, self._rng)
         rngs = (np.random.default_rng([self._task.seed, 2, number]) for number in numbers_N)

@@ -72,6 +72,7 @@ class TrainingTask:
         method: the training method (`protocol.method`).
         moment_pictures: how many pictures to measure moments on; None for all, 0 to keep the base's moments.
         augment: whether to shift pictures by a few pixels, which helps with small sets.
+        most_steps: if set, training ends after this many batches, even within an epoch.
     """
 
     architecture: str
@@ -85,6 +86,7 @@ class TrainingTask:
     method: str = DEFAULT_METHOD
     moment_pictures: int | None = None
     augment: bool = True
+    most_steps: int = 0
 
     def __post_init__(self) -> None:
         bounds = {

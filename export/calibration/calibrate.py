@@ -215,8 +215,10 @@ class _Corrector:
         return _normalised(layer, sums, self._tensors)
 
     def _store(self, layer: Layer, y: Values) -> Values:
-        coding = self._codings[layer.name]
-        return dequantize(store(y / coding.step, coding), coding)
+        coding, stored = self._codings[layer.name], np.empty_like(y, np.float32)
+        for picture, out in zip(y, stored, strict=True):
+            out[:] = dequantize(store(picture / coding.step, coding), coding)
+        return stored
 
 
 def _normalised(layer: Layer, sums: Values, tensors: Tensors) -> Values:
@@ -225,12 +227,15 @@ def _normalised(layer: Layer, sums: Values, tensors: Tensors) -> Values:
     )
     gain_O = gamma_O / np.sqrt(variance_O.astype(np.float64) + NORM_EPSILON)
     constant_O = beta_O - mean_O * gain_O
-    return sums * per_channel(gain_O.astype(np.float32)) + per_channel(constant_O.astype(np.float32))
+    sums *= per_channel(gain_O.astype(np.float32))
+    sums += per_channel(constant_O.astype(np.float32))
+    return sums
 
 
 def measured(sums_NOHW: npt.NDArray[Any]) -> Moments:
-    axes = (0, 2, 3)
-    return Moments(sums_NOHW.mean(axis=axes, dtype=np.float64), sums_NOHW.var(axis=axes, dtype=np.float64))
+    mean_O = sums_NOHW.mean(axis=(0, 2, 3), dtype=np.float64)
+    variances_NO = [np.square(sums_OHW - mean_O[:, None, None]).mean(axis=(1, 2)) for sums_OHW in sums_NOHW]
+    return Moments(mean_O, np.mean(variances_NO, axis=0))
 
 
 def matched(mean_O: Float32, variance_O: Float32, before: Moments, after: Moments) -> tuple[Float32, Float32]:

@@ -47,7 +47,7 @@ def rounded_layer(layer: Layer, x: Values, weight_OX: Float32, step_O: Float32, 
     groups = zip(
         weight_OX.reshape(layer.groups, -1, inputs),
         step_O.reshape(layer.groups, -1),
-        _products(layer, x, inputs),
+        _products(layer, x, inputs).astype(np.float32),
         strict=True,
     )
     return np.concatenate([rounded(*group, bits) for group in groups]).reshape(weight_OX.shape)
@@ -81,22 +81,20 @@ def _windows(layer: Layer, x: Values) -> int:
 def _products(layer: Layer, x: Values, inputs: int) -> Values:
     """X·Xᵀ of every group over up to about `WINDOWS` windows, float64[G, X, X]."""
     if layer.kind is Kind.LINEAR:
-        return _squared(x.reshape(1, -1, inputs))
+        inputs_PX = x.reshape(-1, inputs)
+        return (inputs_PX.T @ inputs_PX)[None].astype(np.float64)
     share, rng = WINDOWS / _windows(layer, x), np.random.default_rng(0)
-    products_GXX, sums_GX, count = np.zeros(1), np.zeros(1), 0
+    products_GXX, sums_GX, count = np.zeros((layer.groups, inputs, inputs)), np.zeros((layer.groups, inputs)), 0
     for part in parts(layer, x):
         windows_GPX = patches(layer, part).swapaxes(0, 1).reshape(layer.groups, -1, inputs)
         if share < 1:
             windows_GPX = windows_GPX[:, rng.random(windows_GPX.shape[1]) < share]
-        products_GXX = products_GXX + _squared(windows_GPX)
-        sums_GX = sums_GX + windows_GPX.sum(axis=1, dtype=np.float64)
+        for group, windows_PX in enumerate(windows_GPX):
+            products_GXX[group] += windows_PX.T @ windows_PX
+        sums_GX += windows_GPX.sum(axis=1, dtype=np.float64)
         count += windows_GPX.shape[1]
     if layer.norm:
-        squares_GX = np.diagonal(products_GXX, axis1=1, axis2=2)
-        products_GXX = products_GXX - sums_GX[:, :, None] * sums_GX[:, None] / count
+        squares_GX = np.diagonal(products_GXX, axis1=1, axis2=2).copy()
+        products_GXX -= sums_GX[:, :, None] * (sums_GX[:, None] / count)
         products_GXX[:, np.arange(inputs), np.arange(inputs)] += PRECISION * squares_GX
     return products_GXX
-
-
-def _squared(inputs_GPX: Values) -> Values:
-    return np.stack([inputs_PX.T @ inputs_PX for inputs_PX in inputs_GPX]).astype(np.float64)

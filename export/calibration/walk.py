@@ -16,16 +16,16 @@ from export import blas
 from export.arithmetic import UInt8
 from export.graph import GroupNorm, Prelu
 from export.reference.networks import normalise_groups, prelu
-from export.reference.windows import Values, columns, maxpool, patch_elements, patches, per_channel, planes
+from export.reference.windows import Values, columns, features, maxpool, patch_elements, patches, per_channel, planes
 from protocol.architecture import INPUT, INPUT_STEP, Architecture, Kind, Layer, Norm, Role, Tensors
 from protocol.precision import Float32
 from protocol.progress import Progress, ignore
 
-PATCH_ELEMENTS: Final = 1 << 24
-"""Values of one layer's patches held at once: 64 MB in float32."""
+PATCH_ELEMENTS: Final = 1 << 22
+"""Values of one layer's patches held at once: 16 MB in float32."""
 
 Normalise = Callable[[Layer, Values], Values]
-"""Normalises a convolution's sums, float32[N, O, H, W]."""
+"""Normalises a convolution's sums, float32[N, O, H, W]. It may overwrite them."""
 Store = Callable[[Layer, Values], Values]
 """Converts a layer's values, before any ReLU, to its stored output."""
 Enter = Callable[..., None]
@@ -61,6 +61,7 @@ class Walk:
             for number, layer in enumerate(self.rows.layers, 1):
                 y = self._computed(layer, *(values[name] for name in layer.inputs))
                 values[layer.name] = self.store(layer, y) if layer.scale else y
+                del y
                 for name in dict.fromkeys(layer.inputs):
                     if last_reader[name] == layer.name:
                         del values[name]
@@ -83,13 +84,18 @@ class Walk:
                 y = x.mean(axis=(2, 3), dtype=np.float32)
             case Kind.LINEAR:
                 y = x.reshape(len(x), -1) @ self.weights[layer.name].T + self._tensor(layer, Role.BIAS)
+            case Kind.FEATURES:
+                y = features(x, others[0])
             case Kind.RECODE:
                 y = x
         return y
 
     def _sums(self, layer: Layer, x: Values) -> Values:
         weight = columns(layer, self.weights[layer.name])
-        return np.concatenate([planes(layer, patches(layer, part) @ weight) for part in parts(layer, x)])
+        sums = np.empty((len(x), *layer.out_shape), np.float32)
+        for part, out in zip(parts(layer, x), parts(layer, sums), strict=True):
+            out[:] = planes(layer, patches(layer, part) @ weight)
+        return sums
 
     def _normalised(self, layer: Layer, sums: Values) -> Values:
         if not layer.norm:

@@ -12,6 +12,7 @@ from export.commands.console import JsonOption, WeightsOption, save, show
 from export.pictures import load_pictures
 from export.weights import Weights, load_weights, weights_file
 from protocol.architecture import Architecture, Tensors
+from protocol.pooling import roots_of
 from protocol.precision import Precision, join
 from protocol.terminal import progress_bar
 
@@ -29,7 +30,8 @@ def tensors_for(weights: Weights, precision: Precision, pictures_NCHW: UInt8 | N
     Raises:
         ExportError: weights, precision or pictures are unusable.
     """
-    if pictures_NCHW is None and weights.architecture.crop and not weights.has_steps(precision):
+    is_pretrained = weights.architecture.crop or roots_of(weights.architecture)
+    if pictures_NCHW is None and is_pretrained and not weights.has_steps(precision):
         pictures_NCHW = synthetic.pictures(synthetic.ENOUGH, weights.architecture.input_shape)
     if pictures_NCHW is None:
         return weights.at(precision)

@@ -4,9 +4,10 @@ import numpy as np
 from onnx import ModelProto, TensorProto
 
 from export.graph import FoldedFloat, Graph
-from export.passes.pieces import flat, group_norm, grouped_window, prelu, window
+from export.passes.pieces import by_cell, flat, group_norm, grouped_window, prelu, window
 from export.writer import PICTURES, Writer, valid_file, value_name
 from protocol.architecture import INPUT, INPUT_STEP, Kind, Layer
+from protocol.pooling import cell_weights
 
 
 def float_arithmetic(graph: Graph[FoldedFloat]) -> ModelProto:
@@ -35,7 +36,7 @@ def float_model(graph: Graph[FoldedFloat]) -> bytes:
 def _emit(writer: Writer, graph: Graph[FoldedFloat], layer: Layer) -> None:
     inputs = [f"{INPUT}/scaled" if name == INPUT else name for name in layer.inputs]
     output = value_name(graph.architecture, layer.name)
-    rectified = layer.relu and layer.kind in {Kind.CONV, Kind.ADD, Kind.LINEAR}
+    rectified = layer.relu and layer.kind in {Kind.CONV, Kind.ADD, Kind.LINEAR, Kind.FEATURES}
     target = f"{output}/sum" if rectified else output
     match layer.kind:
         case Kind.CONV:
@@ -54,10 +55,20 @@ def _emit(writer: Writer, graph: Graph[FoldedFloat], layer: Layer) -> None:
             weight = writer.constant(f"{layer.name}.weight", node.weight_OX)
             bias = writer.constant(f"{layer.name}.bias", node.bias_O)
             writer.node("Gemm", [flat(writer, layer, inputs[0]), weight, bias], target, transB=1)
+        case Kind.FEATURES:
+            _features(writer, layer, inputs, graph.architecture.by_name[layer.inputs[1]], target)
         case Kind.RECODE:
             raise AssertionError(f"{layer.name}: a float network has no row that narrows")
     if rectified:
         writer.node("Relu", [target], output)
+
+
+def _features(writer: Writer, layer: Layer, inputs: list[str], where: Layer, output: str) -> None:
+    roots = writer.node(
+        "Sqrt", [writer.node("GlobalAveragePool", inputs[:1], f"{layer.name}/means")], f"{layer.name}/roots"
+    )
+    means = by_cell(writer, layer, inputs[1], cell_weights(where.out_shape))
+    writer.node("Concat", [writer.node("Flatten", [x], f"{x}/flat") for x in (roots, means)], output, axis=1)
 
 
 def _conv(writer: Writer, layer: Layer, node: FoldedFloat, x: str, output: str) -> None:

@@ -6,6 +6,7 @@ For each kind of layer, the table shows the operators in the file and those that
     maxpool    MaxPool on uint8                                             NhwcMaxPool
     add        DequantizeLinear twice, Add, QuantizeLinear, all of one step QLinearAdd
     avgpool    Cast, ReduceSum, Mul, QuantizeLinear of step 1               the same
+    features   ReduceSum and Gather; MatMul, Mul, QuantizeLinear; Concat     the same
     linear     MatMulInteger, Add int32, Cast, Mul, (QuantizeLinear)        the same
     of bits    BinaryConv, BinaryResidual (`export.passes.binary`)          our kernel, or the standard operators
                                                                             that the file defines them by
@@ -23,14 +24,15 @@ import numpy as np
 import numpy.typing as npt
 from onnx import ModelProto, TensorProto
 
-from export.arithmetic import Coding, multiplier, pixels, pool_multiplier
+from export.arithmetic import Coding, cell_multipliers, multiplier, pixels, pool_multiplier, root_table
 from export.graph import FoldedInteger, Graph, GroupNorm
 from export.passes import binary
 from export.passes.binary import BINARY_CONV, BINARY_RESIDUAL
-from export.passes.pieces import exact_sums, flat, group_norm, grouped_window, prelu, window
+from export.passes.pieces import by_cell, exact_sums, flat, group_norm, grouped_window, prelu, window
 from export.writer import Writer, check_valid, pack_weights, serialize, valid_file, value_name
 from protocol.architecture import Kind, Layer
 from protocol.grids import grid_of
+from protocol.pooling import cells
 
 
 def integer_arithmetic(graph: Graph[FoldedInteger]) -> ModelProto:
@@ -91,6 +93,10 @@ class _Emitter:
                 self._avgpool(layer, inputs[0], output)
             case Kind.LINEAR:
                 self._linear(layer, inputs[0], output)
+            case Kind.FEATURES:
+                self.writer.node(
+                    "Concat", [self._roots(layer, inputs[0]), self._grid(layer, inputs[1])], output, axis=1
+                )
         return output
 
     def _as_planes(self, name: str) -> str:
@@ -216,6 +222,28 @@ class _Emitter:
             total = node("Sub", [total, zeros], f"{output}/centred")
         mean = node("Mul", [total, constant(f"{layer.name}.multiplier", factor)], f"{output}/mean")
         self._store_levels(layer, mean, output)
+
+    def _roots(self, layer: Layer, x: str) -> str:
+        constant, node, name = self.writer.constant, self.writer.node, layer.name
+        table = root_table(self.graph.coding_in(layer).step, pixels(layer), self.graph.codings[name])
+        values = node("Cast", [x], f"{name}/float", to=TensorProto.FLOAT)
+        axes = constant(f"{name}.axes", np.array([2, 3], np.int64))
+        total = node("ReduceSum", [values, axes], f"{name}/sum", keepdims=0)
+        index = node("Cast", [total], f"{name}/index", to=TensorProto.INT32)
+        return node("Gather", [constant(f"{name}.roots", table), index], f"{name}/roots")
+
+    def _grid(self, layer: Layer, x: str) -> str:
+        constant, node, name = self.writer.constant, self.writer.node, layer.name
+        source = self.graph.architecture.by_name[layer.inputs[1]]
+        factor_G = cell_multipliers(
+            self.graph.codings[source.name].step, source.out_shape, self.graph.codings[name].step
+        )
+        unit = constant("unit_step", np.float32(1))
+        centred = node("DequantizeLinear", [x, unit, self._zero_point(source.name)], f"{name}/centred")
+        sums = by_cell(self.writer, layer, centred, cells(source.out_shape))
+        means = node("Mul", [sums, constant(f"{name}.multiplier", factor_G)], f"{name}/means")
+        levels = node("Flatten", [means], f"{name}/levels")
+        return node("QuantizeLinear", [levels, unit, self._zero_point(name)], f"{name}/grid")
 
     def _linear(self, layer: Layer, x: str, output: str) -> None:
         folded, constant, node = self.graph.nodes[layer.name], self.writer.constant, self.writer.node

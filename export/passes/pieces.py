@@ -13,6 +13,7 @@ from export.arithmetic import MAX_STORED, Coding
 from export.graph import FoldedInteger, GroupNorm, Prelu
 from export.writer import Writer
 from protocol.architecture import NORM_EPSILON, Layer
+from protocol.precision import Float32
 
 EXACT_IN_FLOAT32 = 1 << 24
 """float32 represents all integers below this exactly."""
@@ -36,6 +37,13 @@ def grouped_window(layer: Layer, *, padding: int | None = None) -> dict[str, int
 def flat(writer: Writer, layer: Layer, x: str) -> str:
     """The input of a linear layer as [N, I], channel by channel."""
     return writer.node("Flatten", [x], f"{layer.name}/flat") if len(layer.in_shape) > 1 else x
+
+
+def by_cell(writer: Writer, layer: Layer, x: str, weights_PG: Float32) -> str:
+    """The weighted sums [N, C, G] of float32[N, C, H, W] over each cell of a grid."""
+    rows = writer.constant("shape/pixels", np.array([0, 0, -1], np.int64))
+    pixels = writer.node("Reshape", [x, rows], f"{layer.name}/rows")
+    return writer.node("MatMul", [pixels, writer.constant(f"{layer.name}.cells", weights_PG)], f"{layer.name}/cells")
 
 
 def prelu(writer: Writer, layer: Layer, learned: Prelu, x: str, output: str) -> str:

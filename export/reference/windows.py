@@ -11,6 +11,7 @@ import numpy.typing as npt
 from numpy.lib.stride_tricks import sliding_window_view
 
 from protocol.architecture import Kind, Layer
+from protocol.pooling import cell_weights
 
 Values = npt.NDArray[Any]
 
@@ -18,6 +19,12 @@ Values = npt.NDArray[Any]
 def maxpool(layer: Layer, x: Values) -> Values:
     """Apply max pooling. Its inputs are non-negative, so zero padding does not affect the result."""
     return _windows(layer, _padded(layer, x, 0)).max(axis=(4, 5))
+
+
+def features(what: Values, where: Values) -> Values:
+    """Compute a `FEATURES` layer in floats, before its ReLU."""
+    means_NCG = where.reshape(*where.shape[:2], -1) @ cell_weights(where.shape[1:])
+    return np.concatenate([np.sqrt(what.mean(axis=(2, 3))), means_NCG.reshape(len(where), -1)], axis=1)
 
 
 def patches(layer: Layer, x: Values, pad: int = 0) -> Values:

@@ -5,9 +5,9 @@ A spec is `<family>:` and comma-separated values in fixed order: `width`, then `
 `resnet18:width=0.25,stem=3x3,input=1x32x32,classes=10`.
 """
 
-from protocol.networks.resnet import binary18, resnet18, resnet18_8
+from protocol.networks.resnet import binary18, resnet18, resnet18_8, resnet18_layout
 from protocol.networks.sequential import cnn4, fedzip_cnn, mobile, mobile8, vgg_small
-from protocol.networks.spec import FAMILIES, parse
+from protocol.networks.spec import FAMILIES, parse, variant
 
 __all__ = [
     "FAMILIES",
@@ -19,5 +19,7 @@ __all__ = [
     "parse",
     "resnet18",
     "resnet18_8",
+    "resnet18_layout",
+    "variant",
     "vgg_small",
 ]

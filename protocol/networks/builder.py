@@ -3,6 +3,7 @@
 from typing import Final
 
 from protocol.architecture import INPUT, Kind, Layer, Shape
+from protocol.pooling import GRID
 
 POOL: Final = "pool"
 CLASSIFIER: Final = "classifier"
@@ -93,6 +94,14 @@ class Builder:
     def avgpool(self, x: str) -> str:
         shape, relu = self.shape(x), not self._layers[x].signed
         return self._append(Layer(POOL, Kind.AVGPOOL, (x,), shape, shape[:1], relu=relu, scale=POOL, wide=True))
+
+    def features(self, what: str, where: str) -> str:
+        """Join the roots of the means of `what` with the means of `where` over a grid."""
+        shape = self.shape(what)
+        count = shape[0] + self.shape(where)[0] * GRID**2
+        return self._append(
+            Layer(POOL, Kind.FEATURES, (what, where), shape, (count,), relu=True, scale=POOL, wide=True)
+        )
 
     def linear(self, name: str, x: str, channels: int, *, wide: bool = False) -> str:
         """A hidden linear layer with bias and ReLU."""

@@ -1,4 +1,4 @@
-"""ResNet18, and its variant for binary activations.
+"""ResNet18, and its variants for solved classifiers and for binary activations.
 
 K. He, X. Zhang, S. Ren, J. Sun, "Deep Residual Learning for Image Recognition", CVPR 2016, arXiv 1512.03385.
 
@@ -19,21 +19,35 @@ STAGES: Final = ((64, 1), (128, 2), (256, 2), (512, 2))
 BLOCKS: Final = 2
 
 LARGE: Final = "3x3s2"
+LAYOUT: Final = "layout"
+LAYOUT_SOURCE: Final = "layer3.1.add"
+LAYOUT_CHANNELS: Final = 32
+"""On a 4×4 grid, these give as many features as the last stage has channels."""
 
 
 def _resnet18(builder: Builder, options: Options, *, pinned: bool) -> str:
-    """Build ResNet18. With `pinned`, projection shortcuts keep 8-bit weights."""
+    return builder.avgpool(_blocks(builder, options, len(STAGES) * BLOCKS, pinned=pinned))
+
+
+def _with_layout(builder: Builder, options: Options) -> str:
+    what = _blocks(builder, options, len(STAGES) * BLOCKS - 1, pinned=True)
+    channels = scaled(LAYOUT_CHANNELS, options.width)
+    where = builder.conv(LAYOUT, LAYOUT_SOURCE, channels, 1, norm=False, relu=False, wide=True, pinned=True)
+    return builder.features(what, where)
+
+
+def _blocks(builder: Builder, options: Options, count: int, *, pinned: bool) -> str:
+    """Add the stem and the first `count` blocks. With `pinned`, projection shortcuts keep 8-bit weights."""
     channels = [scaled(base, options.width) for base, _ in STAGES]
     if options.stem == "3x3":
         x = builder.conv("stem.conv", INPUT, channels[0], 3, 1, scale="stream1", wide=True, pinned=True)
     else:
         x = builder.conv("stem.conv", INPUT, channels[0], 7, 2, scale="stream1", wide=True, pinned=True)
         x = builder.maxpool("stem.pool", x, 3, 2, padding=1)
-    for stage, (_, stride) in enumerate(STAGES, start=1):
-        for block in range(BLOCKS):
-            first = stride if block == 0 else 1
-            x = _basic_block(builder, x, f"layer{stage}.{block}", channels[stage - 1], first, pinned=pinned)
-    return builder.avgpool(x)
+    for stage, block in (divmod(number, BLOCKS) for number in range(count)):
+        stride = STAGES[stage][1] if block == 0 else 1
+        x = _basic_block(builder, x, f"layer{stage + 1}.{block}", channels[stage], stride, pinned=pinned)
+    return x
 
 
 def _basic_block(builder: Builder, x: str, name: str, channels: int, stride: int, *, pinned: bool) -> str:
@@ -60,6 +74,14 @@ resnet18_8: Final = register(Family("resnet18-8", partial(_resnet18, pinned=True
 
 At width 1/8 a shortcut sums only 8 to 32 products, so one weight changing level noticeably shifts the input of all
 later blocks.
+"""
+
+resnet18_layout: Final = register(Family("resnet18-layout", _with_layout, stems=("3x3", "7x7")))
+"""`resnet18-8` without its last block, and with features that suit a solved classifier.
+
+The last block of a pretrained network is specific to the classes that it was trained on. Half of the features tell what
+is in the picture: the roots of the last stage's means. The other half tell where: a few combinations of the third
+stage's channels, averaged over a grid.
 """
 
 

@@ -179,6 +179,12 @@ def parse(spec: str) -> Architecture:
     return network
 
 
+def variant(network: Architecture, *, input_shape: Shape | None = None, classes: int | None = None) -> Architecture:
+    """Return the same network for other pictures, or with another number of classes."""
+    shape = "x".join(map(str, input_shape or network.input_shape))
+    return parse(re.sub(r"input=\w+,classes=\d+", f"input={shape},classes={classes or network.classes}", network.spec))
+
+
 def _explain(spec: str) -> str:
     """Explain what is wrong with an invalid spec."""
     family, _, rest = spec.partition(":")

@@ -1,8 +1,7 @@
 """Runs a whole fleet on one machine: an aggregator, a broker and several agents, in separate processes.
 
-The pictures are split unevenly, and one agent is killed while it trains. At the end every device has an ONNX model, and
-each precision runs on at least one device. With photographs in class folders, the fleet starts from a pretrained
-network instead (`photo_demo`).
+By default it is the fleet that `serve` and `run` give (`photo_demo`). From scratch, the pictures are split unevenly,
+one agent is killed while it trains, and each precision runs on at least one device.
 """
 
 import json
@@ -19,28 +18,35 @@ import urllib3
 from launch import DemoError, DemoFleet, console, say
 from outcome import evaluate
 from photo_demo import photo_demo
-from pictures import SHAPE, gather
+from pictures import HELD_OUT, PACKAGED, SHAPE, gather, write_folders
 from processes import AggregatorApiError, ProcessFailed
 from report import render
 from rich import box
 from rich.table import Table
 
+from aggregator.errors import StartError
+from aggregator.pretrained import network as pretrained
+from edge.data import DataError
 from edge.data.idx import has_idx
 from protocol.architecture import Architecture
 from protocol.errors import ProtocolError
 from protocol.networks import resnet18
 from protocol.precision import Precision
 
-FROM_SCRATCH: Final = frozenset({"width", "rounds", "precisions"})
+FROM_SCRATCH: Final = frozenset({"scratch", "width", "rounds", "precisions"})
 """Options that imply training from scratch."""
+PACKAGED_HELD_OUT: Final = 2 / 3
 
 
 def demo(
     context: typer.Context,
     *,
-    devices: Annotated[int, typer.Option(min=1, max=64, help="Number of agents.")] = 6,
-    rounds: Annotated[int, typer.Option(min=1, max=1000, help="Rounds of training.")] = 8,
-    width: Annotated[float, typer.Option(help="Width multiplier of the ResNet18, 1 is the published one.")] = 0.125,
+    devices: Annotated[
+        int | None, typer.Option(min=1, max=64, help="Number of agents.", show_default="3; from scratch 6")
+    ] = None,
+    scratch: Annotated[bool, typer.Option("--scratch", help="Train from scratch, without a download.")] = False,  # noqa: ARG001
+    rounds: Annotated[int, typer.Option(min=1, max=1000, help="Rounds of training from scratch.")] = 8,
+    width: Annotated[float, typer.Option(help="Width multiplier of the ResNet18, 1 is the published one.")] = 0.5,
     data: Annotated[
         str,
         typer.Option(
@@ -56,7 +62,7 @@ def demo(
     ] = None,
     precisions: Annotated[
         str, typer.Option(help="Precisions to use, best first. Each runs on at least one device.")
-    ] = "W8A8,W4A8,W1A8",
+    ] = "W8A8,W4A4,W1A4",
     alpha: Annotated[
         float, typer.Option(min=0.01, help="Dirichlet alpha for splitting the pictures; smaller is more uneven.")
     ] = 1.0,
@@ -67,25 +73,35 @@ def demo(
 ) -> None:
     """Watch a fleet learn one model and run it at several precisions.
 
-    Starts an aggregator with its own broker and several agents, trains a quantized ResNet18 on real pictures,
-    kills one agent midway, and ends with a table, ONNX files and an HTML report. Everything stays on this machine.
+    Starts an aggregator with its own broker, and agents on mains power and on two tighter budgets. They solve a
+    classifier for a pretrained ResNet18, get a model that fits their budget, and train it with one-bit updates. A table
+    shows energy, accuracy and traffic. Everything but the download of the network stays on this machine.
 
-    With photographs (--data FOLDER) the fleet starts from a pretrained network, and ends with its predictions for
-    held-out photographs. --width, --rounds or --precisions train a network from scratch instead.
+    --scratch, --width, --rounds, --precisions, IDX files and .npz files train a network from scratch instead. That demo
+    kills one agent midway, and also writes an HTML report.
     """
     began_s = time.monotonic()
     with ExitStack() as stack:
         folder = _working_folder(keep, stack)
-        if _holds_photographs(data) and not any(_is_given(context, name) for name in FROM_SCRATCH):
-            answered = photo_demo(Path(data), devices, folder, broker=broker, alpha=alpha, seed=seed)
+        is_pretrained = data in PACKAGED or _holds_photographs(data)
+        if is_pretrained and not any(_is_given(context, name) for name in FROM_SCRATCH) and _has_network():
+            source, held_out = Path(data), HELD_OUT
+            if data in PACKAGED:
+                source, held_out = folder / "packaged", PACKAGED_HELD_OUT
+                say(f"the pictures are a sample of {_written(data, source, seed)}")
+            answered = photo_demo(
+                source, devices or 3, folder, broker=broker, alpha=alpha, seed=seed, held_out=held_out
+            )
             _write(json_file, answered | {"wall_s": time.monotonic() - began_s})
             return
+        devices = devices or 6
         try:
             fleet = gather(data, devices, alpha=alpha, seed=seed)
         except Exception as error:
             raise DemoError(f"--data {data}: {error}") from error
         network, names = _network(width, len(fleet.class_names)), _precisions(precisions)
         job = {"architecture": network.spec, "rounds": rounds, "precisions": names, "seed": seed}
+        job |= {} if _is_given(context, "width") else {"epochs": 1}
         job["min_per_precision"] = min(1, devices // len(names))
         say(f"{devices} devices share {len(fleet.train_N)} pictures of {fleet.name}; {len(fleet.held_out_N)} held out")
         running = stack.enter_context(DemoFleet(folder, fleet, job, broker))
@@ -98,6 +114,26 @@ def demo(
     say(f"report: {report}" + (f"; models, logs and state: {keep}" if keep else ""))
     if result["failures"]:
         raise DemoError("; ".join(result["failures"]))
+
+
+def _has_network() -> bool:
+    """Download the pretrained network unless it is cached. If the hub is out of reach, say so."""
+    try:
+        with console.status("downloading the pretrained network (47 MB, once)"):
+            pretrained.DEFAULT.fetch(pretrained.WEIGHTS, pretrained.DEFAULT_SHA256)
+    except pretrained.Unreachable:
+        say("the pretrained network cannot be downloaded from huggingface.co, so this fleet trains from scratch")
+        return False
+    except StartError as error:
+        raise DemoError(str(error)) from error
+    return True
+
+
+def _written(data: str, folder: Path, seed: int) -> str:
+    try:
+        return write_folders(data, folder, seed)
+    except DataError as error:
+        raise DemoError(f"--data {data}: {error}") from error
 
 
 def _holds_photographs(data: str) -> bool:

@@ -1,6 +1,6 @@
 # Sourced by the scripts. Creates the virtual environment if it is missing, and repairs it after an interruption.
 #
-#   environment edge|demo|dev|bench|fuzz   installs bitfleet with these extras in .venv; sets $PYTHON
+#   environment EXTRAS                     installs bitfleet with these extras in .venv; sets $PYTHON
 #   flower                                 creates a separate environment for Flower; sets BITFLEET_FLOWER
 #   return_to_caller                       goes back to where the script was started; sets $ROOT to the checkout
 #
@@ -25,7 +25,7 @@ environment() {
     if [ -e "$venv/bitfleet-$extras-$state" ]; then
         return
     fi
-    if [[ "$extras" =~ ^(edge|demo|fuzz)$ ]] && [ -e "$venv/bitfleet-dev-$state" ]; then
+    if [[ "$extras" =~ ^(edge|local-fleet|demo|fuzz)$ ]] && [ -e "$venv/bitfleet-dev-$state" ]; then
         return # dev includes everything that these have
     fi
     if [ -n "$wants_help" ]; then
@@ -34,7 +34,7 @@ environment() {
 
     [ -w . ] || stop "this folder is read-only, and the installation writes to it: copy it to a folder of your own"
     virtual_environment "$venv"
-    if [[ ! "$extras" =~ ^(edge|fuzz)$ ]] && ! has torch; then
+    if [[ ! "$extras" =~ ^(edge|local-fleet|fuzz)$ ]] && ! has torch; then
         install_torch
     fi
     say "installing bitfleet with the extras of '$extras' (a minute or two, once)"

@@ -133,6 +133,6 @@ def _facts(network: Architecture, fleet: Fleet, wall_s: float) -> dict[str, str]
         "accuracy": "of the exported files, run as integers by ONNX Runtime, on pictures no device has",
         "energy": "of 100,000 inferences a day, modelled: measured latency × power of a busy core",
         "machine": f"{platform.machine()}, Python {platform.python_version()}",
-        "versions": ", ".join(f"{name} {version(name)}" for name in ("torch", "onnxruntime", "numpy", "bitfleet")),
+        "versions": ", ".join(f"{name} {version(name)}" for name in ("onnxruntime", "numpy", "bitfleet")),
         "time": f"{wall_s:.0f} s",
     }

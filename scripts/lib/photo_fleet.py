@@ -3,18 +3,23 @@
 import json
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from processes import NOTHING, Child, ProcessFailed, ProcessFleet
+from processes import NOTHING, Child, ProcessFailed, ProcessFleet, configure
 
+from aggregator.api.words import alternatives
 from edge.data.labelled_files import labelled_files
 
 PATIENCE_S: Final = 900.0
 """The timeout for one version; the first one may have to download the network."""
+TRAINING_S: Final = 7_200.0
 POLL_S: Final = 1.0
 """Each poll is several requests, which take processor time from the fleet."""
+REST_S: Final = 6.0
+"""A fleet is at rest if nothing changes for this long. Devices report every two seconds, and may measure again."""
 OPEN_TASKS: Final = frozenset({"offered", "uploading"})
 WITHOUT_TORCH: Final = "import sys\nsys.modules['torch'] = None\n"
 
@@ -39,14 +44,23 @@ class PhotoFleet(ProcessFleet):
         self._tell = tell
         tell("the aggregator starts")
 
-    def join(self, name: str, photographs: Photographs, *, torch: bool = True) -> Child:
-        """Start a device with these photographs, optionally hiding PyTorch from it."""
+    def join(self, name: str, photographs: Photographs, *, torch: bool = True, **settings: Any) -> Child:
+        """Start a device with these photographs and settings, optionally hiding PyTorch from it."""
         self.add(name, photographs)
         environment = NOTHING
         if not torch:
             (self.folder / "sitecustomize.py").write_text(WITHOUT_TORCH)
             environment = {"PYTHONPATH": str(self.folder)}
-        return self.start_agent(name, environment, data=str(self.folder / "pictures" / name))
+        return self.start_agent(name, environment, data=str(self.folder / "pictures" / name), **settings)
+
+    def change(self, **settings: Any) -> None:
+        """Restart the aggregator with other job settings."""
+        self.aggregator.stop()
+        self.job = {**self.job, **settings}
+        configure(self.folder, self.settings, self.job)
+        self.aggregator.start()
+        self.until(self.api.answers, "the aggregator answers again", self.start_within_s)
+        self.wait(lambda: all(map(self.api.is_online, self.agents)), "the devices are back")
 
     def forget(self, name: str) -> None:
         """Remove a device and what the fleet learned from it."""
@@ -76,15 +90,39 @@ class PhotoFleet(ProcessFleet):
         judged = newest["evaluation"] or {}
         return judged.get("pictures") == pictures and self.running(newest["version"]) == set(self.agents)
 
-    def settled(self) -> Json:
-        """Wait until every device has answered and runs the resulting version, however many pictures were usable."""
-        self.wait(self._has_settled, "every device runs a model")
-        return self.newest()
+    def settled(self) -> dict[str, Json]:
+        """Wait until the fleet is at rest, with every device on the newest version of its rung. Return them by id."""
+        last: tuple[object, float] = None, 0.0
 
-    def _has_settled(self) -> bool:
-        rounds, newest = self.api.every("/api/v1/rounds"), self.newest()
+        def is_at_rest() -> bool:
+            nonlocal last
+            if (state := self._state()) is None or state != last[0]:
+                last = state, time.monotonic()
+            return time.monotonic() - last[1] >= REST_S
+
+        self.wait(is_at_rest, "the fleet is at rest", TRAINING_S)
+        return {name: self.api.get(f"/api/v1/devices/{name}") for name in self.agents}
+
+    def _state(self) -> object:
+        """Return what must stay the same in a fleet at rest, or None if it is at work."""
+        rounds, devices = self.api.every("/api/v1/rounds"), self.api.every("/api/v1/devices")
         is_busy = any(each["closed_at"] is None or OPEN_TASKS & each["tasks"].keys() for each in rounds)
-        return not is_busy and bool(newest["evaluation"]) and self.running(newest["version"]) == set(self.agents)
+        is_behind = any(each["versions_behind"] or not each["model_version"] for each in devices)
+        if is_busy or is_behind or "being quantized" in self.api.get("/api/v1/status")["activity"]:
+            return None
+        return len(rounds), [(each["precision"], each["model_version"], each["reason"]) for each in devices]
+
+    def set_budget(self, name: str, j_per_day: float) -> None:
+        self.api.put(f"/api/v1/devices/{name}/budget", {"joules_per_day": j_per_day})
+
+    def rung_files(self) -> dict[str, Path]:
+        """Download the newest file of each rung that has been measured, even if no device may run it."""
+        rungs = self.api.get("/api/v1/ladder")["rungs"]
+        return {each["precision"]: self.file(each["version"], each["precision"]) for each in rungs if each["version"]}
+
+    def file_of(self, device: Json) -> Path:
+        """Download the ONNX file that a device runs."""
+        return self.file(device["model_version"], device["precision"])
 
     def newest(self) -> Json:
         return max(self.api.every("/api/v1/models"), key=lambda model: int(model["version"]))
@@ -106,6 +144,13 @@ class PhotoFleet(ProcessFleet):
         path = self.folder / f"model-{version}-{precision}.onnx"
         path.write_bytes(self.api.blob(found[precision]))
         return path
+
+
+def need_of(device: Json, precision: str = "") -> Json:
+    """Return what the aggregator knows of a device's cost on a rung, by default its own."""
+    return next(
+        each for each in alternatives(device["decision"]) if each["precision"] == (precision or device["precision"])
+    )
 
 
 def found_in(source: Path) -> dict[str, list[Path]]:
@@ -132,3 +177,12 @@ def infer(pictures: Path, *options: str | Path) -> list[Json]:
     if '{"summary"' not in ran.stdout:  # the exit status is also 1 if a damaged picture was skipped
         raise ProcessFailed(f"infer failed: {ran.stderr}")
     return [json.loads(line) for line in ran.stdout.splitlines()]
+
+
+def tested(pictures: Path, file: Path) -> Json:
+    """Return the accuracy of an ONNX file on class folders, as `infer` reports it."""
+    return dict(infer(pictures, "--model", file)[-1]["summary"]["accuracy"])
+
+
+def percent(accuracy: Json) -> float:
+    return float(100 * accuracy["right"] / accuracy["pictures"])

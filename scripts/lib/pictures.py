@@ -17,6 +17,9 @@ FASHION_MNIST = Path("/usr/share/datasets/fashion-mnist")
 FASHION_PICTURES = 2000
 """As many of the 60,000 pictures as two cores can train on in two minutes."""
 HELD_OUT = 0.2
+PACKAGED = frozenset({"auto", "digits", "fashion-mnist"})
+PER_CLASS = 45
+"""Pictures of each class that `write_folders` takes."""
 
 
 @dataclass(frozen=True)
@@ -63,6 +66,17 @@ def gather(source: str, devices: int, *, alpha: float, seed: int) -> Fleet:
         held_out_NCHW=data.pictures_NCHW[held_N],
         held_out_N=data.labels_N[held_N],
     )
+
+
+def write_folders(source: str, folder: Path, seed: int) -> str:
+    """Save a random sample of a packaged set as files in class folders, and return the set's name."""
+    (name, data), rng = _load(source), np.random.default_rng(seed)
+    for label in np.unique(data.labels_N):
+        place = folder / (data.class_names[label].replace("/", " or ") if data.class_names else str(label))
+        place.mkdir(parents=True)
+        for at in rng.permutation(np.flatnonzero(data.labels_N == label))[:PER_CLASS]:
+            Image.fromarray(data.pictures_NCHW[at, 0]).save(place / f"{at}.png")
+    return name
 
 
 def deal(

@@ -116,6 +116,13 @@ class AggregatorApi:
         aggregator.until(endpoint.exists, "the aggregator answers", within_s)
         return cls(json.loads(endpoint.read_text())["http"], state)
 
+    def answers(self) -> bool:
+        try:
+            self.get("/api/v1/status")
+        except urllib3.exceptions.HTTPError:
+            return False
+        return True
+
     def is_online(self, device: str) -> bool:
         return any(row["id"] == device and row["status"] == "online" for row in self.get("/api/v1/devices"))
 

@@ -24,7 +24,7 @@ from protocol.architecture import Norm
 from protocol.codec import payload
 from protocol.codec.payload import Content, Header, decode, encode
 from protocol.errors import Refusal
-from protocol.messages import GUARDED_BY_SESSION, NUMBERS, TYPES, Birth, Message, Telemetry
+from protocol.messages import GUARDED_BY_SESSION, NUMBERS, TYPES, Birth, Message, ModelOffer, Offer
 from protocol.network_table import network_table
 from protocol.networks import FAMILIES, cnn4
 from protocol.precision import Precision, parse_several
@@ -123,9 +123,10 @@ def plain(value: Any) -> Any:
     return value.value if isinstance(value, Enum) else value
 
 
-OF_CAMERAS: Final = (
-    replace(_example(Birth), camera="https://pi-door.local:8710/"),
-    replace(_example(Telemetry), unlabelled=54),
+OF_RUNGS: Final = (
+    replace(_example(Birth), most_per_day=500),
+    replace(_example(Offer), backbone=golden.DIGEST, held_out=golden.DIGEST, held_out_bytes=840, most_steps=30),
+    replace(_example(ModelOffer), precision="W4A4@128", most_per_day=500),
 )
 
 
@@ -217,8 +218,8 @@ FILES: Final[Files] = {
     "3-payloads/payloads-6.json": payload_facts,
     **{f"3-payloads/{name}.bin": partial(data_of, name) for name in HEADERS},
     **{f"3-payloads/{name}.values.bin": partial(values_of, name) for name in HEADERS},
-    "4-messages/messages-8.json": partial(signed_messages, *OF_CAMERAS),
-    "tables/messages-14.json": messages,
+    "4-messages/messages-9.json": partial(signed_messages, *OF_RUNGS),
+    "tables/messages-15.json": messages,
     "tables/headers-4.json": headers,
     "tables/refusals-2.json": refusals,
     **{f"tables/networks/{GROWN.get(name, name)}.json": partial(family, name) for name in FAMILIES},

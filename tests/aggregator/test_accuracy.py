@@ -19,7 +19,7 @@ from aggregator.context import HoldOut
 from aggregator.errors import CommandRefused
 from aggregator.health import Kind, Severity
 from aggregator.models import ratings
-from aggregator.models.ratings import Rating
+from aggregator.models.falls import Rating
 from aggregator.rounds import gate
 from aggregator.rounds.gate import Size
 from aggregator.settings.defaults import NEW_FLEET

@@ -1,21 +1,23 @@
 """What the page and `status` show during a fleet's first minutes."""
 
-from fleet import TOPICS, Opener
+from dataclasses import replace
+
+from fleet import Opener
 from solved_fleet import SOLVED, joined, ready
 
 from aggregator.rounds.activity import activity
 from aggregator.rounds.solving import WAIT_S
-from protocol.messages import Telemetry
+from protocol.messages import ModelOffer
 
 
 def test_a_fleet_says_what_it_is_waiting_for(open_fleet: Opener) -> None:
-    fleet = open_fleet(SOLVED)
+    fleet = open_fleet(replace(SOLVED, training_share=0.0))
 
     def told() -> str:
         with fleet.context.store.reading() as session:
             return activity(session, fleet.context)
 
-    assert told() == "The network is being quantized for the devices, which takes a few seconds."
+    assert told() == "The network is being quantized at W8A8, which takes a few seconds."
     ready(fleet)
     assert told() == "The first round begins as soon as devices have pictures of two classes."
     a, _ = joined(fleet, "a", ant=range(20), bee=range(20)), joined(fleet, "b", ant=range(20))
@@ -30,6 +32,6 @@ def test_a_fleet_says_what_it_is_waiting_for(open_fleet: Opener) -> None:
     fleet.clock.pass_(WAIT_S + 1)
     fleet.run()
     assert told() == "Version 1 is on its way: 0 of 2 devices run it."
-    for name in ("a", "b"):
-        fleet.devices[name].send(TOPICS.device(name, "tele"), Telemetry("IDLE", "", 0.0, 1, 1, 1, 4.0, ""))
+    for device in fleet.devices.values():
+        device.say_birth(model_digest=device.take(ModelOffer)[-1].digest)
     assert told() == "The next version is made when pictures, classes or devices change."

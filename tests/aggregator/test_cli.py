@@ -378,7 +378,7 @@ def test_a_missing_aggregator_is_reported_with_how_to_start_one(tmp_path: Path) 
 def test_wrong_settings_and_a_port_in_use_are_one_line(tmp_path: Path) -> None:
     base = ("serve", "--state", str(tmp_path / "s"))
     network = ("--architecture", "resnet18:width=0.25,stem=3x3,input=1x32x32,classes=10")
-    assert "job.architecture is missing" in failed(*base, "--preset", "oqfl")
+    assert "job.features = 'layout': expected none" in failed(*base, *network, "--features", "layout")
     assert "http_port = 70000" in failed(*base, *network, "--port", "70000")
     assert "No such file" in failed(*base, "--config", str(tmp_path / "none.toml"))
     with socket.create_server(("127.0.0.1", 0)) as holder:

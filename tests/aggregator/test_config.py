@@ -112,9 +112,14 @@ def test_an_unknown_preset_is_reported() -> None:
         load(environment={}, overrides={"job": JOB | {"preset": ["oqfl"]}})
 
 
-def test_a_preset_without_a_network_is_rejected_with_an_example() -> None:
-    with pytest.raises(ConfigError, match=r"job.architecture is missing: .*resnet18:.* --architecture"):
-        load(environment={}, overrides={"job": {"preset": "oqfl"}})
+def test_a_preset_without_a_network_applies_to_the_pretrained_one() -> None:
+    job = load(environment={}, overrides={"job": {"preset": "fedzip"}}).job
+    assert (job.solves, job.recipe) == (True, "fedzip:z=0.2,k=3")
+
+
+@pytest.mark.parametrize(("features", "family"), [("layout", "resnet18-layout"), ("pooled", "resnet18")])
+def test_a_new_fleet_may_choose_its_features(features: str, family: str) -> None:
+    assert load(environment={}, overrides={"job": {"features": features}}).job.architecture.startswith(f"{family}:")
 
 
 def test_an_unknown_network_is_a_wrong_setting() -> None:
@@ -161,7 +166,7 @@ def test_secondary_jobs_have_their_own_settings(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ('[jobs.night]\npreset = "oqfl"\n', "jobs.night.architecture is missing"),
+        ('[jobs.night]\nfeatures = "deep"\n', "jobs.night.features = 'deep': expected 'layout' or 'pooled'"),
         (f'[jobs.night]\narchitecture = "{NETWORK}"\n', "jobs.night.groups is missing"),
         (f'[jobs.main]\narchitecture = "{NETWORK}"\ngroups = ["a"]\n', "jobs.main: expected another name"),
         (f'[jobs.Night]\narchitecture = "{NETWORK}"\ngroups = ["a"]\n', "jobs.Night: job 'Night'"),

@@ -114,7 +114,7 @@ def test_a_database_from_before_the_first_release_is_rejected_and_unchanged(tmp_
 def test_a_schema_from_the_future_is_rejected(fleet: Fleet) -> None:
     path = fleet.folder / DATABASE
     with closing(sqlite3.connect(path)) as connection:
-        connection.execute("UPDATE alembic_version SET version_num = '9'")
+        connection.execute("UPDATE alembic_version SET version_num = '99'")
         connection.commit()
-    with pytest.raises(StoreError, match=f"schema 9: this version reads {SCHEMA} and can upgrade from 4"):
+    with pytest.raises(StoreError, match=f"schema 99: this version reads {SCHEMA} and can upgrade from 4"):
         Store(path)

@@ -25,8 +25,9 @@ from strategies import SMALL, random_tensors
 from aggregator.config import ConfigError, load
 from aggregator.errors import StartError
 from aggregator.models.versions import JobMismatch
+from aggregator.pretrained.layout import layout_spec
 from aggregator.pretrained.network import DEFAULT_ARCHITECTURE, DEFAULT_CONFIG, SPARE
-from aggregator.settings.defaults import NEW_FLEET, STARTED
+from aggregator.settings.defaults import NEW_FLEET, SOLVED, STARTED
 from aggregator.settings.initial_model import USUAL, architecture_of, starting_model
 from aggregator.settings.job import Job
 from aggregator.storage.tables import Model
@@ -87,8 +88,10 @@ def test_a_folder_gives_layers_and_a_classifier_without_classes(folder: Path, ca
 def test_a_fleet_without_a_network_starts_from_the_default_one(tmp_path: Path) -> None:
     config = settings(tmp_path, epochs=7)
     assert config.start == USUAL
-    solved = {"classifier": "solved", "precisions": (Precision(8, 8), Precision(4, 8)), "calibrate_every": 0}
-    assert config.job == Job(DEFAULT_ARCHITECTURE, **{**NEW_FLEET, **solved, "learning_rate": 0.01, "epochs": 7})
+    ladder = ["W8A8", "W8A8@160", "W4A4@128", "W4A4@96", "W1A4@96"]
+    assert config.job == Job(
+        layout_spec(DEFAULT_ARCHITECTURE), **{**NEW_FLEET, **SOLVED, "epochs": 7}, precisions=ladder
+    )
     assert settings(tmp_path, precisions=["W8A8"]).job.precisions == (Precision(8, 8),)
     network, mean, deviation = networks.parse(DEFAULT_ARCHITECTURE), DEFAULT_CONFIG["mean"], DEFAULT_CONFIG["std"]
     assert (network.input_shape, network.crop) == (DEFAULT_CONFIG["input_size"], 100 * DEFAULT_CONFIG["crop_pct"])

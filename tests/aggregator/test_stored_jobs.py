@@ -11,6 +11,7 @@ from fleet import Fleet
 from strategies import SHALLOW
 
 from aggregator.config import Config, ConfigError, load
+from aggregator.pretrained.layout import layout_spec
 from aggregator.pretrained.network import DEFAULT_ARCHITECTURE
 from aggregator.settings import defaults
 from aggregator.settings.job import Job
@@ -46,7 +47,7 @@ def begun(folder: Path) -> None:
 def test_a_started_fleet_needs_no_architecture_whatever_else_is_given(
     tmp_path: Path, start: Start, job: dict[str, Any]
 ) -> None:
-    assert start(**job).job.architecture == DEFAULT_ARCHITECTURE
+    assert start(**job).job.architecture == layout_spec(DEFAULT_ARCHITECTURE)
     begun(tmp_path)
     assert start(**job).job == Job(SHALLOW.spec, **{**defaults.NEW_FLEET, **job})
 
@@ -54,10 +55,11 @@ def test_a_started_fleet_needs_no_architecture_whatever_else_is_given(
 def test_secondary_jobs_continue_too(tmp_path: Path, start: Start) -> None:
     night = '[jobs.night]\ngroups = ["cellar"]\n'
     begun(tmp_path)
-    assert start(night).jobs["night"].job.architecture == DEFAULT_ARCHITECTURE
+    assert start(night).jobs["night"].job.architecture == layout_spec(DEFAULT_ARCHITECTURE)
     with closing(sqlite3.connect(tmp_path / DATABASE)) as database, database:
         copied = "digest, made_at, precisions, backbone, held_out, released, rated_accuracy, rated_pictures"
-        database.execute(f"INSERT INTO models SELECT 'night', 7, {copied} FROM models")
+        copied += ", rung, on_trial, trained, scores"
+        database.execute(f"INSERT INTO models (job, version, {copied}) SELECT 'night', 7, {copied} FROM models")
     assert start(night).jobs["night"].job.architecture == SHALLOW.spec
     assert stored_jobs(tmp_path)["night"].version == 7
 

@@ -9,13 +9,14 @@ from aggregator import devices
 from aggregator.rounds import tuning
 from aggregator.settings.job import Job
 from aggregator.storage.tables import Device
+from protocol import rungs
 from protocol.messages import Offer
-from protocol.method import STORED
+from protocol.method import STORED, TUNE
 from protocol.training_memory import ENGINE
 
 ZERO_2_W, PI_3 = 416 << 20, 906 << 20
 SMALL = "resnet18:width=1,stem=3x3,input=3x{0}x{0},classes=10"
-PHOTOGRAPHS = "resnet18:width=1,stem=7x7,input=3x224x224,classes=10"
+PHOTOGRAPHS = "resnet18-layout:width=1,stem=7x7,input=3x224x224,classes=1000"
 
 
 def board(memory_bytes: int, *codecs: str) -> Device:
@@ -43,9 +44,11 @@ def test_small_boards_train_the_whole_network_on_small_pictures(
     assert devices.part(job, board(memory_bytes)).endswith("too little for PyTorch")
 
 
-def test_the_smallest_board_trains_only_the_last_stage_of_a_network_for_photographs() -> None:
-    job, rows = Job(architecture=PHOTOGRAPHS, batch=16), [board(ZERO_2_W, ENGINE), board(PI_3, ENGINE), board(PI_3)]
-    assert [tuning.trainers(job, rows, method) for method in tuning.METHODS] == [rows[:2], rows[1:2]]
+def test_the_smallest_board_trains_the_rungs_below_the_top() -> None:
+    job = Job(architecture=PHOTOGRAPHS, classifier="solved", batch=8)
+    for memory_bytes, able in ((ZERO_2_W, [False, True]), (PI_3, [True, True])):
+        device = board(memory_bytes, ENGINE, TUNE, rungs.CAPABILITY)
+        assert [not tuning.why_unable(job, device, rungs.parse_rung(name)) for name in ("W8A8", "W8A8@160")] == able
 
 
 def test_a_small_board_with_the_engine_is_offered_the_whole_network(open_fleet: Opener) -> None:

@@ -1,174 +1,211 @@
-"""The backbone of a solved classifier is trained if that may help, and is released only if it did."""
+"""Devices train the rungs in use at their own precision, and the result is released only if it is better."""
 
-import time
-from typing import Any
-
+import numpy as np
 import pytest
-from fleet import Fleet, Opener, ScriptedDevice
-from solved_fleet import SOLVED, joined, ready, round_of, sums_of
+from fleet import Opener
+from ladder_fleet import LADDER, PICTURES, Ladder
+from solved_fleet import joined
 
-from aggregator.api import queries
-from aggregator.api.models import model_views
-from aggregator.models import backbone, versions
-from aggregator.rounds import closing, retention, solving
-from aggregator.rounds.activity import activity
+from aggregator.api import fleet_commands, queries
+from aggregator.config import load
+from aggregator.models.trainable import trainable
+from aggregator.rounds import retention, solving, tuning
 from aggregator.storage.disk_space import Keep
 from aggregator.storage.tables import Model, Round
-from protocol import feature_sums
-from protocol.messages import Answers, ModelOffer, Offer
-from protocol.method import STORED
+from export.calibration import synthetic
+from export.calibration.calibrate import calibrated
+from export.reference import reference_of
+from export.weights import Weights
+from protocol.initial import initial_tensors
+from protocol.messages import Offer
+from protocol.networks import resnet18_layout
+from protocol.precision import FP32, Precision
 
-PICTURES = {"ant": range(40), "bee": range(40)}
-
-
-@pytest.fixture
-def device(open_fleet: Opener) -> ScriptedDevice:
-    """A device whose solved classifier makes some mistakes, and which has time to train."""
-    fleet = ready(open_fleet(SOLVED))
-    device = joined(fleet, "a", **PICTURES)
-    device.say_birth(codecs=(*device.birth["codecs"], STORED))
-    round_of(fleet)
-    judge(device)
-    return device
+BETTER = {"W8A8": (90, 94), "W4A4": (86, 92), "W1A4": (50, 90)}
 
 
-def judge(device: ScriptedDevice, **birth: Any) -> None:
-    found = (Answers(0, 0, 39), Answers(0, 1, 1), Answers(1, 1, 40))
-    rated = bytes.fromhex(device.fleet.rows(Model)[-1].held_out)
-    device.say_birth(**({"rated": rated, "answers": found} | birth))
+def notes(ladder: Ladder) -> str:
+    return "\n".join(row.note for row in ladder.fleet.rows(Round))
 
 
-def next_offer(fleet: Fleet, after_s: float = 100 * solving.PACE_S) -> Offer | None:
-    """Return the device's next offer, by default after its pause between trainings."""
-    (device,) = fleet.devices.values()
-    fleet.clock.pass_(after_s)
-    fleet.run()
-    return next((message for message in device.inbox if isinstance(message, Offer)), None)
+def test_training_starts_by_itself_and_ends_with_a_better_model(open_fleet: Opener) -> None:
+    """BF-157."""
+    ladder = Ladder.of(open_fleet, BETTER, "abc")
+    ladder.rest()
+    offers = ladder.trainings("a")
+    assert [(each.precision, each.recipe, each.method) for each in offers] == 4 * [
+        ("W8A8", "eden:1", "oqfl+stored+tune")
+    ]
+    assert sum(each.most_steps * each.batch for each in ladder.trainings()) <= LADDER.training_passes
+    assert [each.learning_rate for each in offers] == sorted((each.learning_rate for each in offers), reverse=True)
+    assert (ladder.rung("W8A8").trained, ladder.rung("W8A8").accuracy) == (True, 0.94)
+    assert len({offer.version for offer in ladder.models["a"]}) == 2, "no device runs a version between the two"
 
 
-def tried(fleet: Fleet, noise: float) -> str:
-    """Train a backbone whose features have this much noise, solve its classifier, and return the training method."""
-    (device,) = fleet.devices.values()
-    offer = next_offer(fleet)
-    assert offer is not None
+def test_a_rung_that_training_makes_worse_stays_as_it_was(open_fleet: Opener) -> None:
+    ladder = Ladder.of(open_fleet, {"W8A8": (90, 80)})
+    ladder.rest()
+    assert len(ladder.trainings()) == tuning.ROUNDS
+    assert "trained W8A8 is no better on 25 held-back pictures" in notes(ladder)
+    assert {offer.version for offer in ladder.models["a"]} == {1}
+    ladder.fleet.shared.keep = Keep(rounds=1, mb=0)
+    retention.remove_old(ladder.fleet.shared)
+    released = ladder.fleet.rows(Model)[1]
+    assert released.digest in ladder.fleet.shared.blobs
+    assert released.held_out in ladder.fleet.shared.blobs
+
+
+def test_one_bit_weights_are_offered_once_mains_devices_have_trained_them(open_fleet: Opener) -> None:
+    ladder = Ladder.of(open_fleet, BETTER | {"W8A8": (90, 80)}, "ab")
+    ladder.budget("a", 25)
+    fleet_commands.set_training_budget(ladder.fleet.shared, "a", 1.0)
+    ladder.rest()
+    assert ladder.runs("a") == "W1A4"
+    assert not ladder.trainings("a")
+    assert [each.precision for each in ladder.trainings("b")].count("W1A4") == 2 * tuning.ROUNDS
+    trained = {row.version for row in ladder.fleet.rows(Model) if row.trained}
+    assert {offer.version for offer in ladder.models["a"] if offer.precision == "W1A4"} <= trained
+
+
+def test_a_budget_that_changes_in_mid_round_is_followed(open_fleet: Opener) -> None:
+    ladder = Ladder.of(open_fleet, BETTER, "ab")
+    ladder.until_training()
+    ladder.budget("a", 60)
+    ladder.rest()
+    assert (ladder.runs("a"), ladder.rung("W4A4").trained, ladder.rung("W8A8").trained) == ("W4A4", True, True)
+
+
+def test_a_restart_after_every_step_changes_nothing(open_fleet: Opener) -> None:
+    ladder = Ladder.of(open_fleet, BETTER, "ab")
+    ladder.budget("a", 60)
+    for _ in range(30):
+        ladder.step()
+        ladder.fleet.restart()
+    ladder.rest()
+    assert (ladder.runs("a"), ladder.rung("W4A4").trained, ladder.rung("W8A8").trained) == ("W4A4", True, True)
+    assert len(ladder.trainings("a")) == 2 * tuning.ROUNDS
+
+
+@pytest.mark.parametrize("rule", ["median", "trimmed:0.25", "krum:1"])
+def test_robust_rules_merge_the_training(open_fleet: Opener, rule: str) -> None:
+    ladder = Ladder.of(open_fleet, BETTER, "abcde", merge=rule, min_devices=5)
+    ladder.rest()
+    assert ladder.rung("W8A8").trained
+
+
+@pytest.mark.parametrize("preset", ["fbq", "qrfl", "oqfl", "fedaq", "fedzip"])
+def test_a_preset_applies_to_this_training(open_fleet: Opener, tmp_path, preset: str) -> None:
+    job = load(environment={}, overrides={"state_dir": tmp_path / "other", "job": {"preset": preset}}).job
+    assert job.solves
+    names = ("method", "recipe", "rates", "downlink", "learning_rate", "merge", "calibrate_last")
+    ladder = Ladder.of(open_fleet, BETTER, "ab", **{name: getattr(job, name) for name in names})
+    ladder.rest()
+    assert ladder.rung("W8A8").trained
+    assert ("+kure" in ladder.trainings()[0].method) == (preset == "qrfl")
+    assert job.rates != "fixed" or ladder.trainings()[0].recipe == job.recipe
+
+
+@pytest.mark.parametrize("leave", ["offline", "revoked"])
+def test_training_goes_on_without_a_device(open_fleet: Opener, leave: str) -> None:
+    ladder = Ladder.of(open_fleet, BETTER, "abc")
+    ladder.step()
+    ladder.silent.add("c")
+    if leave == "offline":
+        ladder.fleet.devices["c"].say_state("offline")
+    else:
+        fleet_commands.revoke(ladder.fleet.shared, "c")
+    ladder.rest()
+    assert ladder.rung("W8A8").trained
+
+
+def test_training_says_that_it_waits_for_the_only_device_with_a_class(open_fleet: Opener) -> None:
+    ladder = Ladder.of(open_fleet, BETTER)
+    away = ladder.join("away", {"cat": range(30)})
+    ladder.step()
+    away.say_state("offline")
+    ladder.silent.add("away")
+    ladder.rest()
+    assert not ladder.trainings()
+    assert "Training of W8A8 waits for away" in ladder.says()
+    assert "bitfleet-aggregator forget away" in ladder.says()
+
+
+def test_a_board_too_small_to_train_is_named(open_fleet: Opener) -> None:
+    ladder = Ladder.of(open_fleet, BETTER, "")
+    ladder.join("small", memory_bytes=1 << 20)
+    ladder.rest()
+    assert ladder.runs("small") == "W8A8"
+    assert "small cannot, because" in ladder.says()
+    assert "memory" in ladder.says()
+
+
+def test_too_few_pictures_are_not_trained_on(open_fleet: Opener) -> None:
+    ladder = Ladder.of(open_fleet, BETTER, "")
+    ladder.join("a", {"ant": range(9), "bee": range(1)})
+    ladder.rest()
+    assert not ladder.trainings()
+    assert "needs about 32 pictures" in ladder.says()
+
+
+def test_nothing_is_trained_if_all_is_correct(open_fleet: Opener) -> None:
+    ladder = Ladder.of(open_fleet, {"W8A8": (100, 100)})
+    ladder.rest()
+    assert not ladder.trainings()
+
+
+def test_a_device_with_contradicting_labels_does_not_train(open_fleet: Opener) -> None:
+    ladder = Ladder.of(open_fleet, BETTER, "ab")
+    wrong = joined(ladder.fleet, "wrong", {"ant": "bee", "bee": "ant"}, ant=range(80, 90), bee=range(80, 90))
+    wrong.say_birth(codecs=ladder.fleet.devices["a"].birth["codecs"])
+    ladder.rest()
+    assert ladder.trainings("a")
+    assert not ladder.trainings("wrong")
+
+
+def test_training_pauses_after_rounds_have_failed(open_fleet: Opener) -> None:
+    ladder = Ladder.of(open_fleet, BETTER)
+    ladder.step()
+    ladder.step()
+    device, declined = ladder.fleet.devices["a"], 0
+    for _ in range(6):
+        ladder.fleet.run()
+        for offer in device.take(Offer):
+            device.decline(offer)
+            declined += 1
+        ladder.fleet.run()
+        ladder.fleet.clock.pass_(10 * solving.PACE_S)
+    assert declined == 3
+    assert "Training pauses for a day" in ladder.says()
+
+
+def test_new_pictures_do_not_wait_for_training(open_fleet: Opener) -> None:
+    ladder = Ladder.of(open_fleet, BETTER)
+    ladder.until_training()
+    ladder.fleet.run()
+    ladder.silent.add("a")
+    ladder.fleet.clock.pass_(solving.PACE_S)
+    ladder.join("b", PICTURES | {"cat": range(20)})
+    ladder.step()
+    assert tuning.NEWS in notes(ladder)
+    ladder.fleet.devices["a"].take(Offer)
+    ladder.silent.clear()
+    ladder.rest()
+    assert b"cat" in ladder.fleet.shared.blobs.get(ladder.models["a"][-1].digest.hex())
+
+
+def test_a_device_is_listed_between_joining_and_connecting(open_fleet: Opener) -> None:
+    fleet = Ladder.of(open_fleet, BETTER).fleet
+    fleet.join("new")
     with fleet.context.store.reading() as session:
-        assert "0 of 1 devices have sent trained layers" in activity(session, fleet.context)
-    device.deliver_update()
-    fleet.until("announced")  # stop here, since the next round opens as soon as a thread has quantized the layers
-    with fleet.context.store.reading() as session:
-        on_trial = versions.on_trial(session)
-        assert activity(session, fleet.context).startswith("Layers were trained.")
-        listed = model_views(session, fleet.context).rows
-    assert on_trial is not None
-    assert max(model.version for model in listed) == fleet.version()
-    with pytest.raises(KeyError):
-        closing.roll_back(fleet.context, on_trial.version, "tried out")
-    assert on_trial.version == offer.round > fleet.version(), "no device runs it yet"
-    source = device.birth["source"]
-    device.add_up = lambda offer: feature_sums.encode(
-        sums_of(PICTURES, offer.classes, {}, noise), offer.backbone, source
-    )
-    fleet.clock.pass_(solving.PACE_S)
-    while not next_offer(fleet, after_s=0):
-        time.sleep(0.01)  # the layers are quantized
-    assert device.deliver_update().outcome == "accepted"
-    fleet.run()
-    return offer.method
+        assert [view.id for view in queries.device_views(session, fleet.shared).rows] == ["a", "new"]
 
 
-def test_better_layers_are_released_and_trained_further(device: ScriptedDevice) -> None:
-    fleet = device.fleet
-    assert tried(fleet, noise=10) == "fp32+stored+last"
-    assert (fleet.version(), fleet.state()) == (3, "announced")
-    assert device.take(ModelOffer)[-1].version == 3
-    newest = fleet.rows(Model)[-1]
-    with fleet.context.store.reading() as session:
-        assert backbone.is_trained(session, newest.backbone)
-    judge(device)
-    assert tried(fleet, noise=5) == "fp32+stored+last"
-    assert fleet.version() == 5
-
-
-def test_layers_that_are_no_better_are_dropped_and_training_pauses(device: ScriptedDevice) -> None:
-    fleet, before = device.fleet, device.fleet.model().to_bytes()
-    assert [tried(fleet, noise=20), tried(fleet, noise=30)] == ["fp32+stored+last", "fp32+stored+body"]
-    assert (fleet.version(), fleet.model().to_bytes()) == (1, before)
-    assert "no better on held-back pictures" in fleet.rows(Round)[-1].note
-    assert next_offer(fleet) is None
-    assert {offer.version for offer in device.take(ModelOffer)} <= {1}
-
-
-def test_rejected_layers_do_not_displace_the_files_of_the_released_version(device: ScriptedDevice) -> None:
-    fleet = device.fleet
-    tried(fleet, noise=20)
-    tried(fleet, noise=30)
-    fleet.shared.keep = Keep(rounds=1, mb=0)
-    retention.remove_old(fleet.shared)
-    released = fleet.rows(Model)[1]
-    assert released.digest in fleet.shared.blobs
-    assert released.held_out in fleet.shared.blobs
-
-
-def test_a_device_with_contradicting_labels_trains_no_layers(device: ScriptedDevice) -> None:
-    fleet = device.fleet
-    joined(fleet, "b", ant=range(40, 80), bee=range(40, 80))
-    wrong = joined(fleet, "wrong", {"ant": "bee", "bee": "ant"}, ant=range(80, 90), bee=range(80, 90))
-    wrong.say_birth(codecs=device.birth["codecs"])
-    round_of(fleet)
-    judge(device)
-    fleet.clock.pass_(100 * solving.PACE_S)
-    fleet.run()
-    assert device.take(Offer)[-1].method == "fp32+stored+last"
-    assert not wrong.take(Offer)
-
-
-def test_nothing_is_trained_if_all_is_correct_or_a_device_is_away(device: ScriptedDevice) -> None:
-    judge(device, answers=(Answers(0, 0, 40), Answers(1, 1, 40)))
-    assert next_offer(device.fleet) is None
-    judge(device)
-    (other,) = device.fleet.join("b")
-    other.birth = device.birth | {"answers": (), "rated": b""}
-    other.add_up, other.samples = device.add_up, device.samples
-    other.connect()
-    round_of(device.fleet)
-    other.say_state("offline")
-    judge(device)
-    device.fleet.clock.pass_(100 * solving.PACE_S)
-    device.fleet.run()
-    assert not device.take(Offer)
-
-
-def test_a_fleet_that_cannot_train_layers_continues_with_what_it_has(device: ScriptedDevice) -> None:
-    fleet, methods = device.fleet, []
-    for _ in range(2):
-        offer = next_offer(fleet)
-        assert offer is not None
-        methods.append(offer.method)
-        device.decline(offer)
-        fleet.run()
-        device.take(Offer)
-        assert (fleet.state(), fleet.rows(Round)[-1].note) == ("aborted", "no device has trained layers")
-    assert methods == ["fp32+stored+last", "fp32+stored+body"]
-    assert next_offer(fleet) is None
-
-
-def test_new_pictures_do_not_wait_for_training(device: ScriptedDevice) -> None:
-    fleet = device.fleet
-    training = next_offer(fleet)
-    assert training is not None
-    assert training.method
-    device.take(Offer)
-    more = joined(fleet, "b", ant=range(40, 60), bee=range(40, 60))
-    judge(device)
-    fleet.clock.pass_(solving.PACE_S)
-    fleet.run()
-    assert "pictures have changed" in fleet.rows(Round)[training.round - 1].note
-    assert more.deliver_update().outcome == "accepted"
-    fleet.run()
-    assert fleet.version() == training.round + 1
-
-
-def test_a_device_is_listed_between_joining_and_connecting(device: ScriptedDevice) -> None:
-    device.fleet.join("new")
-    with device.fleet.context.store.reading() as session:
-        assert [view.id for view in queries.device_views(session, device.fleet.shared).rows] == ["a", "new"]
+@pytest.mark.parametrize("name", ["W8A8", "W4A4", "W1A4"])
+def test_preparing_a_network_for_training_does_not_change_its_answers(name: str) -> None:
+    network, precision = resnet18_layout(width=0.125, input_shape=(3, 16, 16), classes=4), Precision.parse(name)
+    pictures = synthetic.pictures(48, network.input_shape)
+    tensors = calibrated(Weights(network, (FP32,), initial_tensors(network, FP32, 0)), precision, pictures)
+    prepared = trainable(network, precision, tensors)
+    before, after = (reference_of(network, precision, each).logits(pictures) for each in (tensors, prepared))
+    assert np.abs(after - before).mean() < 0.02 * np.abs(before).mean()
+    assert not np.array_equal(prepared["layer1.0.conv1.weight"], tensors["layer1.0.conv1.weight"])

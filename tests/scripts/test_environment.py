@@ -67,13 +67,14 @@ class Place:
     def __init__(self, folder: Path) -> None:
         self.clone, self.venv = folder / "clone", folder / "clone" / ".venv"
         (self.clone / "scripts" / "lib").mkdir(parents=True)
-        for name in ("demo", "test", "lib/environment.sh", "lib/usage.py"):
+        for name in ("demo", "simulate", "test", "lib/environment.sh", "lib/usage.py"):
             shutil.copy(ROOT / "scripts" / name, self.clone / "scripts" / name)
         kernels = ("aggregator/merge/_kernel.c", "edge/training/quantizers/_kernel.c")
         for file in (*kernels, "protocol/operators/native/a.c", "protocol/operators/native/b/b.c"):
             (self.clone / file).parent.mkdir(parents=True, exist_ok=True)
             (self.clone / file).touch()
-        (self.clone / "scripts" / "lib" / "demo.py").write_text(f'"""A demo."""\n{SHOWS_TORCH}')
+        (self.clone / "scripts" / "lib" / "demo.py").write_text('"""A demo."""\n')
+        (self.clone / "scripts" / "lib" / "simulate.py").write_text(SHOWS_TORCH)
         (self.clone / "pyproject.toml").write_text(PYPROJECT)
         (self.clone / "backend.py").write_text(BACKEND + inspect.getsource(write))
         self.registry, self.pytorch, self.known = folder / "registry", folder / "pytorch", folder / "known"
@@ -112,10 +113,10 @@ class Place:
         return subprocess.run(command, env=self.environment, capture_output=True, text=True, check=False)
 
     def installs(self, torch: str) -> str:
-        """Check that the demo runs with this build of torch, and return its messages."""
-        demo = self.run("demo")
-        assert (demo.returncode, demo.stdout) == (0, f"torch {torch}\n"), demo.stderr
-        return demo.stderr
+        """Check that a simulation runs with this build of torch, and return its messages."""
+        ran = self.run("simulate")
+        assert (ran.returncode, ran.stdout) == (0, f"torch {torch}\n"), ran.stderr
+        return ran.stderr
 
     def keeps(self, torch: str) -> None:
         """Check that installing the suite's extras keeps this build of torch."""
@@ -123,11 +124,11 @@ class Place:
         assert (test.returncode, test.stdout) == (0, f"torch {torch}\n"), test.stderr
 
     def fails(self) -> str:
-        """Check that the demo fails with one sentence and leaves no new environment. Return that sentence."""
+        """Check that a simulation fails with one sentence and leaves no new environment. Return that sentence."""
         was_there = self.venv.exists()
-        demo = self.run("demo")
-        said = [line for line in demo.stderr.splitlines() if not line.startswith("[bitfleet] ")]
-        assert (demo.returncode, len(said)) == (1, 1), demo.stderr
+        ran = self.run("simulate")
+        said = [line for line in ran.stderr.splitlines() if not line.startswith("[bitfleet] ")]
+        assert (ran.returncode, len(said)) == (1, 1), ran.stderr
         assert self.venv.exists() == was_there
         return said[0]
 
@@ -200,10 +201,10 @@ def test_an_interrupted_installation_is_repaired(place: Place) -> None:
     """The script is killed at several moments. Then packages are damaged as an interrupted pip would leave them."""
     place.environment["BITFLEET_TORCH"] = "torch==2.13.0"  # other tests cover the search for a build
     for seconds in (1, 3):
-        command = ["timeout", "--signal=KILL", str(seconds), place.clone / "scripts" / "demo"]
+        command = ["timeout", "--signal=KILL", str(seconds), place.clone / "scripts" / "simulate"]
         subprocess.run(command, env=place.environment, capture_output=True, check=False)
     (site,) = place.venv.glob("lib/python*/site-packages")
-    assert place.run("demo").stdout == "torch 2.13.0\n"
+    assert place.run("simulate").stdout == "torch 2.13.0\n"
     for package in ("pip", "torch"):
         next(site.glob(f"{package}-*.dist-info/RECORD")).unlink()
     (site / "torch.py").unlink()
@@ -296,3 +297,9 @@ def test_paths_are_relative_to_where_a_script_was_started(script: str, tmp_path:
     assert told[0] == str(here)
     assert f"{clone}/scripts/lib" in told[1]
     assert told[1].endswith("cards.csv")
+
+
+def test_the_demo_installs_no_pytorch(place: Place) -> None:
+    assert place.run("demo").returncode == 0
+    assert list(place.venv.glob("lib/*/site-packages/bitfleet-*"))
+    assert not list(place.venv.glob("lib/*/site-packages/torch*"))

@@ -8,7 +8,7 @@ import numpy as np
 
 from edge.camera.learning import Learner
 from edge.camera.library import Picture
-from edge.camera.similarity import groups
+from edge.camera.similarity import appearance, groups
 from edge.camera.smoothing import SURE
 from protocol.feature_sums import Int64
 from protocol.precision import Float32
@@ -39,9 +39,10 @@ def rows_of(learner: Learner, waiting: Sequence[Picture]) -> list[Row]:
     pictures, x_NI, folds_N = learner.features.of(waiting)
     if not pictures:
         return []
+    looks_NI = appearance(x_NI, learner.features.roots)
     if classifier is None or classifier.layer_KJ is None:
         newest_M = np.arange(len(pictures))[-AT_ONCE:]
-        return [Row([pictures[at] for at in rows_M]) for rows_M in _grouped(x_NI, newest_M)]
+        return [Row([pictures[at] for at in rows_M]) for rows_M in _grouped(looks_NI, newest_M)]
     p_NK = np.concatenate([classifier.classify_features(part)[:, :-1] for part in _blocks(x_NI)])
     certainty_N = np.diff(np.sort(p_NK, axis=1)[:, -2:])[:, 0]  # 0 for unknown pictures
     order_M = np.argsort(certainty_N, kind="stable")[:AT_ONCE]
@@ -49,7 +50,9 @@ def rows_of(learner: Learner, waiting: Sequence[Picture]) -> list[Row]:
     singles_M = unsure_M[np.sort(np.unique(folds_N[unsure_M], return_index=True)[1])][:SINGLES]
     rows = [Row([pictures[at]], is_uncertain=True) for at in singles_M]
     sure = defaultdict[str, list[Picture]](list)
-    for rows_M in sorted(_grouped(x_NI, np.setdiff1d(order_M, singles_M)), key=lambda each: certainty_N[each].mean()):
+    for rows_M in sorted(
+        _grouped(looks_NI, np.setdiff1d(order_M, singles_M)), key=lambda each: certainty_N[each].mean()
+    ):
         best, group = p_NK[rows_M].mean(axis=0).argmax(), [pictures[at] for at in rows_M]
         if p_NK[rows_M, best].min() >= SURE:
             sure[classifier.classes[best]] += group

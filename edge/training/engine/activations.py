@@ -12,7 +12,9 @@ import numpy as np
 from edge.training.engine.model import Profile
 from edge.training.engine.weights import Gradients
 from edge.training.engine.workspace import Float64, Values
-from protocol.architecture import Kind, Layer, Role
+from edge.training.hyperparameters import ROOT_EPSILON
+from protocol.architecture import Architecture, Kind, Layer, Role
+from protocol.pooling import cell_weights
 from protocol.precision import Float32, UInt8, activation_range, step_of
 
 
@@ -82,6 +84,23 @@ class Signs:
         gradient *= np.maximum(distance, 0, out=distance)
         yield self.step_name, np.array([along_levels * self._step / sqrt(pixels * channels)])
         yield self._threshold_name, gradient.sum((0, 1), dtype=np.float64) / -sqrt(pixels)
+
+
+class Features:
+    """A `FEATURES` layer. `joined` is its output before the ReLU, float32[N, 1, I]."""
+
+    def __init__(self, rows: Architecture, layer: Layer, what: Values, where: Values) -> None:
+        self._weights_PG, self._pixels = cell_weights(rows.by_name[layer.inputs[1]].out_shape), what.array.shape[1]
+        self._means_N1C = what.real().mean(1, keepdims=True)
+        grid_NCG = where.real().swapaxes(1, 2) @ self._weights_PG
+        self.joined = np.concatenate([np.sqrt(self._means_N1C), grid_NCG.reshape(len(grid_NCG), 1, -1)], axis=2)
+
+    def pass_back(self, gradient: Float32) -> tuple[Float32, Float32]:
+        """Return the gradients of both inputs, given that of `joined`."""
+        of_roots, of_grid = np.split(gradient, [self._means_N1C.shape[2]], axis=2)
+        of_pixel = of_roots / (2 * self._pixels * np.sqrt(self._means_N1C + ROOT_EPSILON))
+        of_cells_NGC = of_grid.reshape(len(gradient), -1, self._weights_PG.shape[1]).swapaxes(1, 2)
+        return of_pixel.repeat(self._pixels, axis=1), self._weights_PG @ of_cells_NGC
 
 
 def prelu(profile: Profile, layer: Layer, x: Values) -> Float32:

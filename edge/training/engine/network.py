@@ -2,6 +2,7 @@
 
 from collections import defaultdict
 from collections.abc import Callable, Sequence
+from functools import reduce
 from math import inf
 from typing import Any
 
@@ -10,7 +11,7 @@ import numpy.typing as npt
 
 from edge.data import Pictures
 from edge.training.engine import _kernels
-from edge.training.engine.activations import Quantizer, Signs, prelu, prelu_back
+from edge.training.engine.activations import Features, Quantizer, Signs, prelu, prelu_back
 from edge.training.engine.model import Profile, filter_shape
 from edge.training.engine.normalisation import Scaling, over_batch, over_groups, sums_of
 from edge.training.engine.weights import Gradients, Weight
@@ -49,6 +50,7 @@ class Pass:
         self._scalings: dict[str, Scaling] = {}
         self._quantizers: dict[str, Quantizer] = {}
         self._signs: dict[str, Signs] = {}
+        self._features: dict[str, Features] = {}
         self._count, self._has_nan = 0, False
         self.means: dict[str, Float64] = {}
 
@@ -78,11 +80,17 @@ class Pass:
         arriving[self._rows.layers[-1].name].append(gradient_NK)
         for layer in reversed(self._rows.layers):
             if layer.name in self._layout.backward:
-                found = self._backward(layer, *arriving.pop(layer.name))
+                first, *others = arriving.pop(layer.name)
+                found = self._backward(layer, first, reduce(np.add, others) if others else None)
                 yield from ((name, gradient) for name, gradient in found if name in self._profile.model.trained)
-                back = self._own(layer, Buffer.BACK)
-                for name in layer.inputs:
-                    arriving[name].append(self._own(layer, Buffer.PASSED) if back is None else back)
+                for name, gradient in zip(layer.inputs, self._input_gradients(layer), strict=True):
+                    arriving[name].append(gradient)
+
+    def _input_gradients(self, layer: Layer) -> Sequence[Float32]:
+        passed, back = self._own(layer, Buffer.PASSED), self._own(layer, Buffer.BACK)
+        if layer.kind is Kind.FEATURES:
+            return self._features[layer.name].pass_back(passed)
+        return [passed if back is None else back] * len(layer.inputs)
 
     def _input(self, pictures_NCHW: Pictures) -> Outputs:
         count, zero = len(pictures_NCHW), self._rows.zero
@@ -111,6 +119,10 @@ class Pass:
                 return x._replace(array=out)
             case Kind.AVGPOOL:
                 x = Values(x.real().mean(1, keepdims=True))
+            case Kind.FEATURES:
+                assert other is not None
+                features = self._features[layer.name] = Features(self._rows, layer, x, other)
+                x, other = Values(features.joined), None
             case Kind.PRELU:
                 x = Values(prelu(self._profile, layer, x))
         return self._activate(layer, x, other, scaling, out)
@@ -176,8 +188,7 @@ class Pass:
         error_O = np.rint(constant_O / unit_O) * unit_O - constant_O
         return np.where(np.isfinite(error_O), error_O, 0).astype(np.float32)  # a unit of 0 keeps the constant
 
-    def _backward(self, layer: Layer, gradient: Float32, other: Float32 | None = None) -> Gradients:
-        """No output has more than two readers, so at most two gradients arrive."""
+    def _backward(self, layer: Layer, gradient: Float32, other: Float32 | None) -> Gradients:
         room, x, passed = self._space.room, self._outputs[layer.inputs[0]], self._own(layer, Buffer.PASSED)
         quantizer, scaling = self._quantizers.get(layer.name), self._scalings.get(layer.name)
         trace, sums = self._own(layer, Buffer.TRACE), self._own(layer, Buffer.SUMS)

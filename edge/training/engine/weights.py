@@ -76,6 +76,12 @@ class Weight:
         _kernels.magnitudes(self._space.room, self._latent(), sums_2O)
         return sums_2O[:, : self._outputs]
 
+    def range(self) -> float:
+        """Return how far the levels of a typical output reach from 0."""
+        if self.unit_O is None:
+            return float(np.median(self.magnitudes()[1]))
+        return float(np.median(self.unit_O)) * (max_code(self.bits) + 1)
+
     def pass_back(self, gradient_PXL: Float32) -> Gradients:
         """Turn the gradient of the levels into that of the latents, in place. Yield it after those of the steps."""
         room, raw_PXL = self._space.room, self._raw_PXL

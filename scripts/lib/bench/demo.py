@@ -1,4 +1,4 @@
-"""Accuracy and traffic of the demo over several partitions of the digits, each with a fleet of real processes.
+"""Accuracy and traffic of the demo from scratch over several partitions of the digits, in real fleets.
 
     scripts/bench/demo                             three partitions, each also at fp32, about ten minutes
     scripts/bench/demo --quick                     one partition
@@ -40,6 +40,7 @@ def _run(seed: int, broker: str, *more: str) -> dict[str, Any]:
     """Run one demo. It succeeds only if no update was lost or counted twice and all exports match the reference."""
     out = scratch() / "result.json"
     command = [sys.executable, str(ROOT / "scripts" / "lib" / "demo.py"), "--data", "digits", "--seed", str(seed)]
+    command += ["--width", "0.125", "--precisions", "W8A8,W4A8,W1A8"]
     subprocess.run([*command, "--broker", broker, *more, "--json", str(out)], cwd=scratch(), check=True)
     return json.loads(out.read_text())
 

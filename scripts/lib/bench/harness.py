@@ -105,7 +105,7 @@ def peak_mb(work: Callable[[], object]) -> float:
     return resident_peak_mb() - before_mb
 
 
-def resident_peak_mb() -> float:
-    """Return the peak resident memory of this process, in MB."""
-    (line,) = (line for line in Path("/proc/self/status").read_text().splitlines() if line.startswith("VmHWM:"))
+def resident_peak_mb(pid: int | str = "self") -> float:
+    """Return the peak resident memory of a process, in MB."""
+    (line,) = (line for line in Path(f"/proc/{pid}/status").read_text().splitlines() if line.startswith("VmHWM:"))
     return int(line.split()[1]) * 1024 / 1e6

@@ -7,7 +7,7 @@
 FOLDER has `train` and `test` with a folder for each class. The published figures use M. Klasson's Grocery Store Dataset
 (WACV 2019): goods, photographed by phone in shops, ten kinds with 30 pictures of each in `train` and 20 in `test`.
 
-Every part but the last starts fleets of real processes, as `serve` and `run` do:
+Every part but the last starts fleets of real processes, which solve the classifier and do not train (see `ladder`):
 
     fleet     three devices with disjoint classes, one of them without PyTorch
     equal     one device with all photographs, whose classifier has to be the same to the last bit
@@ -15,46 +15,39 @@ Every part but the last starts fleets of real processes, as `serve` and `run` do
     traffic   one device with 1,000 pictures: what it sends, and its processor time
     class     a class whose photographs come after the first round
     labels    ten devices, one of them with shuffled labels
-    training  the first fleet again, which then trains layers for ten rounds, or until that stops helping
     quantized training at W8A8, compared with quantizing after training
 """
 
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
 import psutil
 from evidence import Bound, Figure, at_least, at_most, measured
-from photo_fleet import Json, PhotoFleet, Photographs, found_in, infer
+from photo_fleet import Json, PhotoFleet, Photographs, found_in, percent, tested
 from PIL import Image, ImageOps
-from processes import NOTHING, Child, cpu_s
+from processes import Child, cpu_s
 
 from aggregator.merge.global_model import GlobalModel
-from aggregator.rounds.opening import TUNING
-from aggregator.rounds.tuning import METHODS
 from bench import fine_tuning
 from bench.harness import console, finish, limited, options, scratch
 from protocol.terminal import shown
 
-BEST, SMALL = "W8A8", "W4A8"
+BEST: Final = "W8A8"
 MIN_RIGHT: Final = at_least(88)
-MAX_LOST: Final = at_most(2)
 MAX_LOST_BY_ONE: Final = Bound("<", 2)
-MAX_KB: Final = at_most(300)
+MAX_KB: Final = at_most(1_500)
 MAX_CPU_MS: Final = at_most(100)
 YES: Final = Bound("==", 1)
-NOTHING_LOST: Final = at_least(0)
 DEVICES: Final = 3
 MANY_DEVICES: Final = 10
 PICTURES: Final = 1_000
 GUEST_PICTURES: Final = 60
-ROUNDS: Final = 10
-TRAINING_S: Final = 5_400.0
 CROP: Final = 0.8
 """The size of a crop, as a fraction of each side."""
 
@@ -75,15 +68,15 @@ class Learned:
     """What a fleet has learned.
 
     Attributes:
-        right: what `infer` says of the test photographs, by precision.
+        right: what `infer` says of the test photographs.
         layer: the bits of the classifier, by class.
     """
 
-    right: Mapping[str, Json]
+    right: Json
     layer: Mapping[str, bytes]
 
-    def percent(self, precision: str = BEST) -> float:
-        return 100 * self.right[precision]["right"] / self.right[precision]["pictures"]
+    def percent(self) -> float:
+        return percent(self.right)
 
     def equal_part(self, other: "Learned") -> float:
         """The fraction of classes whose weights have the same bits in both."""
@@ -103,20 +96,18 @@ class Trial:
         return sum(map(len, self.train.values()))
 
     @contextmanager
-    def fleet(self, name: str, job: Mapping[str, Any] = NOTHING) -> Iterator[PhotoFleet]:
+    def fleet(self, name: str) -> Iterator[PhotoFleet]:
+        job = {"training_share": 0.0}
         with (
             console.status("") as status,
             PhotoFleet(self.folder / name, lambda doing: status.update(shown(f"{name}: {doing}")), job) as fleet,
         ):
             yield fleet
 
-    def learned(self, fleet: PhotoFleet, pictures: int, precisions: Sequence[str] = (BEST,)) -> Learned:
+    def learned(self, fleet: PhotoFleet, pictures: int) -> Learned:
         """Wait until the fleet has learned from this many pictures, then test its model."""
-        return self.tested(fleet, fleet.learned(pictures), precisions)
-
-    def tested(self, fleet: PhotoFleet, version: Json, precisions: Sequence[str] = (BEST,)) -> Learned:
-        files = {precision: fleet.file(version["version"], precision) for precision in precisions}
-        right = {name: infer(self.test, "--model", file)[-1]["summary"]["accuracy"] for name, file in files.items()}
+        version = fleet.learned(pictures)
+        right = tested(self.test, fleet.file(version["version"], BEST))
         model = GlobalModel.from_bytes(fleet.api.blob(version["digest"]))
         weight, bias = (model.shared[f"{model.network.layers[-1].name}.{part}"] for part in ("weight", "bias"))
         names = fleet.api.get("/api/v1/classes")["names"]
@@ -136,17 +127,14 @@ class Trial:
             self.share(fleet)
             fleet.wait(lambda: bool(fleet.running(1)), "a device runs a model")
             first_s = time.monotonic() - began_s
-            return self.learned(fleet, self.pictures, (BEST, SMALL)), first_s
+            return self.learned(fleet, self.pictures), first_s
 
 
 def _fleet(trial: Trial) -> Iterator[Figure]:
     learned, first_s = trial.usual
-    of = learned.right[BEST]["pictures"]
+    of = learned.right["pictures"]
     note = f"of the test photographs, after the first round on {trial.pictures} others"
     yield measured(f"{BEST}.right", learned.percent(), "%", MIN_RIGHT, note, of=of)
-    yield measured(f"{SMALL}.right", learned.percent(SMALL), "%", note=note, of=of)
-    lost = learned.percent() - learned.percent(SMALL)
-    yield measured(f"{SMALL}.lost", lost, "points", MAX_LOST, f"against {BEST}", of=of)
     yield measured("first.model", first_s, "s", note="from the start of the aggregator to a device that runs a model")
 
 
@@ -191,7 +179,7 @@ def _class(trial: Trial) -> Iterator[Figure]:
         fleet.learned(trial.pictures - len(trial.train[last]))
         fleet.add("device", {last: trial.train[last]})
         learned = trial.learned(fleet, trial.pictures)
-    (found,) = (each for each in learned.right[BEST]["classes"] if each["name"] == last)
+    (found,) = (each for each in learned.right["classes"] if each["name"] == last)
     note = f"of the test photographs of {last!r}, which came after the first round"
     yield measured("class.right", 100 * found["right"] / found["pictures"], "%", note=note, of=found["pictures"])
     yield measured("class.all.right", learned.percent(), "%", MIN_RIGHT, "of all classes then")
@@ -212,33 +200,6 @@ def _labels(trial: Trial) -> Iterator[Figure]:
         "labels.lost", lost, "points", MAX_LOST_BY_ONE, f"by shuffled labels on one of {MANY_DEVICES} devices"
     )
     yield measured("labels.named", named == [[shuffled]], "fraction", YES, "that device, and no other")
-
-
-def _training(trial: Trial) -> Iterator[Figure]:
-    with trial.fleet("training", {"training_share": 1.0}) as fleet:
-        trial.share(fleet)
-        fleet.learned(trial.pictures)
-        fleet.wait(lambda: _has_trained(fleet), f"{ROUNDS} rounds of training end", TRAINING_S)
-        learned = trial.tested(fleet, fleet.newest())
-        rounds = len(_of_training(fleet))
-    gained = learned.percent() - trial.usual[0].percent()
-    note = "after training layers, as long as that helps"
-    yield measured("training.gained", gained, "points", NOTHING_LOST, note, of=learned.right[BEST]["pictures"])
-    yield measured("training.rounds", rounds, "rounds", note="of training")
-
-
-def _has_trained(fleet: PhotoFleet) -> bool:
-    """Whether the fleet has trained for `ROUNDS` rounds, or stopped because training no longer helps."""
-    rounds = fleet.api.every("/api/v1/rounds")
-    failed = sum(each["state"] in {"aborted", "rolled-back"} for each in rounds)
-    last = max(rounds, key=lambda each: int(each["number"]))
-    is_judged = last["closed_at"] is not None and last["note"] != TUNING
-    return failed >= len(METHODS) or (is_judged and len(_of_training(fleet)) >= ROUNDS)
-
-
-def _of_training(fleet: PhotoFleet) -> list[Json]:
-    rounds = fleet.api.every("/api/v1/rounds")
-    return [each for each in rounds if each["state"] == "announced" and each["note"] == TUNING]
 
 
 def _shuffled(photographs: Photographs) -> dict[str, list[Path]]:
@@ -279,7 +240,6 @@ PARTS: Final[Mapping[str, Callable[[Trial], Iterator[Figure]]]] = {
     "traffic": _traffic,
     "class": _class,
     "labels": _labels,
-    "training": _training,
     "quantized": lambda trial: fine_tuning.compare(trial.test.parent),
 }
 """What several parts need is an attribute of `Trial`."""

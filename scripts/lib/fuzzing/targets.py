@@ -320,6 +320,15 @@ def run_held_out(data: bytes) -> None:
         require_same(held_out.encode(ours), data, "held-out classifiers round trip")
 
 
+def run_score(data: bytes) -> None:
+    if (score := outcome(lambda: held_out.decode_score(data))) is not None:
+        require_same(held_out.encode_score(score), data, "score round trip")
+
+
+def score_seeds() -> Iterator[bytes]:
+    yield from (held_out.encode_score(held_out.Score(8**at, 7**at, 2**at, 1.5**at)) for at in range(8))
+
+
 def held_out_seeds() -> Iterator[bytes]:
     yield from map(bytes_of, [*kit.vectors("3-payloads/held-out.json"), *kit.vectors("5-refused/held-out.json")])
 
@@ -386,6 +395,7 @@ TARGETS: Final[dict[str, Target]] = {
     "feature-sums": Target(run_sums, sums_seeds),
     "masked-sums": Target(run_masked_sums, masked_sums_seeds),
     "held-out": Target(run_held_out, held_out_seeds),
+    "score": Target(run_score, score_seeds),
     "partial-sum": Target(run_partial_sum, partial_sum_seeds),
     "vote-sum": Target(run_vote_sum, vote_sum_seeds),
 }

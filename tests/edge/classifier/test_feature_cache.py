@@ -201,6 +201,7 @@ def test_a_source_without_a_usable_picture_is_rejected_with_its_reason(
 def test_files_of_former_precisions_are_removed(
     tmp_path: Path, pictures: Path, compute: Callable[..., tuple[Features, list[float]]]
 ) -> None:
-    for precision in ("W4A8", "W2A8", "W8A8"):
+    precisions = ["W1A8", "W2A8", "W3A8", "W4A8", "W5A8", "W6A8", "W8A8"]
+    for precision in precisions:
         compute(pictures, write_model(tmp_path / f"{precision}.onnx", precision))
-    assert sorted(path.stem for path in tmp_path.glob("*.features")) == ["W2A8", "W8A8"]
+    assert sorted(path.stem.partition("-")[0] for path in tmp_path.glob("*.features")) == precisions[1:]

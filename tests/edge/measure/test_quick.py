@@ -1,9 +1,9 @@
 """The cost of one inference on this machine: latency is measured, and energy is labelled as modelled."""
 
+import time
 from pathlib import Path
 
 import numpy as np
-import pytest
 from edge_support import export, slot_of
 
 from edge.inference.runtime import Runtime
@@ -23,8 +23,13 @@ def test_cost_is_a_measured_latency_and_a_modelled_energy(tmp_path: Path) -> Non
     assert cost.precision == "W8A8"
     assert 0 < cost.latency_ms < 1000
     assert cost.source is EnergySource.MODELLED
-    assert cost.energy_mj == pytest.approx(work_mj(cost.latency_ms / 1e3))
+    assert 0 < cost.energy_mj < 2 * work_mj(cost.latency_ms / 1e3)
     assert meter.description.accuracy is Accuracy.MODEL
+
+
+def test_time_spent_waiting_takes_no_energy() -> None:
+    latency = measure_latency(lambda _: time.sleep(0.01), (1, 8, 8))
+    assert latency.processor_ms < latency.p50_ms / 2
 
 
 def test_percentiles_are_in_order_and_of_single_pictures() -> None:

@@ -36,6 +36,8 @@ CASES = [
     (f"{RESNET},norm=group", "W1A4", "oqfl"),
     (f"{RESNET},codes=nested", "W3A8", "oqfl+stored"),
     ("resnet18-8:width=0.07,stem=3x3,input=1x19x19,classes=2", "W4A4", "oqfl"),
+    ("resnet18-layout:width=0.07,stem=3x3,input=1x22x19,classes=3", "W4A4", "oqfl+stored"),
+    ("resnet18-layout:width=0.07,stem=3x3,input=1x22x19,classes=3", "fp32", "fp32"),
     (PHOTOGRAPHS, "fp32", "fp32+stored+last"),
     (PHOTOGRAPHS, "fp32", "fp32+stored+body"),
     (PHOTOGRAPHS, "W4A8", "oqfl+stored"),

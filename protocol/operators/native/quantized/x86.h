@@ -7,6 +7,9 @@
  * are slower there. */
 static inline int multiplies_bytes(void)
 {
+#ifdef EVERY_PATH /* for checking the loops on such a processor */
+    return 0;
+#endif
     unsigned a, b, c, d;
     if (__get_cpuid_count(7, 0, &a, &b, &c, &d) && c >> 11 & 1)
         return 1;

@@ -81,6 +81,7 @@ static const struct field BIRTH_FIELDS[] = {
     [BIRTH_RATED] = {DIGEST, LATER},
     [BIRTH_ANSWERS] = {LIST_TO(4096, &ANSWERS), LATER},
     [BIRTH_CAMERA] = {TEXT_TO(300), LATER},
+    [BIRTH_MOST_PER_DAY] = {COUNT, LATER},
     {0},
 };
 static const struct field TELEMETRY_FIELDS[] = {
@@ -120,6 +121,9 @@ static const struct field OFFER_FIELDS[] = {
     [OFFER_LANE_BITS] = {INTEGER_IN(0, 16), LATER},
     [OFFER_ROUND_ID] = {BYTES_TO(16), LATER},
     [OFFER_BACKBONE] = {DIGEST, LATER},
+    [OFFER_HELD_OUT] = {DIGEST, LATER},
+    [OFFER_HELD_OUT_BYTES] = {INTEGER_IN(0, POWER(30)), LATER},
+    [OFFER_MOST_STEPS] = {COUNT, LATER},
     {0},
 };
 static const struct field DECLINE_FIELDS[] = {
@@ -156,6 +160,7 @@ static const struct field MODEL_OFFER_FIELDS[] = {
     [MODEL_OFFER_REASON] = {TEXT_TO(400)},
     [MODEL_OFFER_HELD_OUT] = {DIGEST, LATER},
     [MODEL_OFFER_HELD_OUT_BYTES] = {INTEGER_IN(0, POWER(30)), LATER},
+    [MODEL_OFFER_MOST_PER_DAY] = {COUNT, LATER},
     {0},
 };
 static const struct field AGENT_OFFER_FIELDS[] = {

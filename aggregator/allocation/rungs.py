@@ -1,0 +1,100 @@
+"""Allocate on a ladder, where a device may run only rungs whose accuracy is measured and close to the best."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Final
+
+from aggregator.allocation.accuracy import PRIOR_FP32, UNIT, Expected
+from aggregator.allocation.explain import figure
+from aggregator.allocation.limits import ENERGY
+from aggregator.allocation.options import ROOM, Common, Member, Option, options_of
+from aggregator.allocation.rules import Decision, need_of
+from protocol.energy import MJ_PER_J
+from protocol.precision import Precision
+from protocol.rungs import needs_training
+
+UNMEASURED: Final = "devices have not measured its accuracy yet"
+UNTRAINED: Final = "devices have not trained it yet, and so few bits need that"
+PENDING: Final = frozenset({UNMEASURED, UNTRAINED})
+"""Objections that go away by themselves when a device needs the rung."""
+
+
+def expected(rungs: Sequence[Precision], measured: Mapping[str, float]) -> dict[str, Expected]:
+    """Return the accuracy of rungs, given from the top. Unlike precisions of one model, a lower one may be better.
+
+    Of two with the same accuracy, the higher one wins.
+    """
+    unknown = max(measured.values(), default=PRIOR_FP32)
+    return {
+        name: Expected(measured.get(name, unknown) - place * UNIT, "rated" if name in measured else "prior")
+        for place, name in enumerate(map(str, rungs))
+    }
+
+
+def with_others(
+    decision: Decision, common: Common, member: Member, rungs: Sequence[Precision], objections: Mapping[str, str]
+) -> Decision:
+    """Add the rungs that a device may not run, and those that it waits for, to its decision.
+
+    Args:
+        decision: the choice among the rungs that it may run.
+        common: the fleet's inputs.
+        member: the device's inputs.
+        rungs: all that it could run, from the top.
+        objections: why no device may run a rung, by name.
+    """
+    options = options_of(common, replace(member, precisions=tuple(rungs)))
+    barred = [each for each in options if objections.get(str(each.precision))]
+    wanted = options if common.j_per_day is not None or common.least else _wanted(member, options, barred)
+    inputs: dict[str, object] = {
+        "barred": [need_of(member, each) | _why(objections[str(each.precision)]) for each in barred],
+        "wants": " ".join(str(each.precision) for each in wanted),
+    }
+    pending = [each.j_per_day for each in barred if objections[str(each.precision)] in PENDING]
+    if pending and (smallest := decision.inputs.get("smallest_j_per_day")):
+        inputs["smallest_j_per_day"] = min(smallest, *pending)
+    reason, exceeded = decision.reason, member.limits.broken(decision.option.needs)
+    if awaited := next((each for each in barred if each in wanted and not member.limits.broken(each.needs)), None):
+        why = f"{awaited.precision} would fit, but {objections[str(awaited.precision)]}"
+        reason = (
+            f"{decision.option.precision} exceeds its {' and '.join(exceeded)}; {why}"
+            if exceeded
+            else f"{reason}; {why}"
+        )
+    return replace(decision, reason=reason, inputs={**decision.inputs, **inputs})
+
+
+def _why(objection: str) -> dict[str, object]:
+    return {"objection": objection, "is_pending": objection in PENDING}
+
+
+def _wanted(member: Member, options: Sequence[Option], barred: Sequence[Option]) -> list[Option]:
+    """Return the highest rung that fits, or else the cheapest; and the next higher ones until one may be run.
+
+    A device that has not run any model yet waits, because its costs are only a guess.
+    """
+    if not (member.latency_ms and options):
+        return []
+    cheapest = min(range(len(options)), key=lambda at: options[at].energy_mj)
+    place = next((at for at, each in enumerate(options) if not member.limits.broken(each.needs)), cheapest)
+    wanted = [options[place]]
+    while place and wanted[-1] in barred and _is_doubtful(wanted[-1]):
+        place -= 1
+        wanted.append(options[place])
+    return wanted
+
+
+def _is_doubtful(option: Option) -> bool:
+    """Whether a barred rung may stay so: it was measured, or has so few bits that it needs training."""
+    return option.accuracy.source == "rated" or needs_training(option.precision)
+
+
+def with_pace(decision: Decision, member: Member) -> Decision:
+    """Let a camera that exceeds its energy budget look less often."""
+    budget_j = member.limits.j_per_day
+    if budget_j is None or ENERGY not in member.limits.broken(decision.option.needs):
+        return decision
+    exact = (1 - ROOM) * budget_j * MJ_PER_J / decision.option.energy_mj
+    most = max(1, int(float(f"{exact:.2g}")))  # rounded, so that it does not change with every measurement
+    reason = f"{decision.reason}; its camera looks less often, at most {figure(most)} times a day"
+    return replace(decision, reason=reason, inputs={**decision.inputs, "most_per_day": most})

@@ -1,0 +1,109 @@
+"""The ladder in the API: each rung's accuracy and energy, and where devices and their budgets stand."""
+
+from collections import Counter, defaultdict
+from statistics import median
+from typing import Final
+
+from pydantic import BaseModel, Field
+from sqlalchemy import select
+
+from aggregator import devices
+from aggregator.api.auth import JobApiDep
+from aggregator.api.device_schemas import limit_j
+from aggregator.api.routing import MISSING, reading_router
+from aggregator.api.words import Json, alternatives
+from aggregator.models import ladder, versions
+from aggregator.settings.job import TOP, Job
+from aggregator.storage.store import JobSession
+from aggregator.storage.tables import Device, Export
+from protocol.energy import MJ_PER_J
+from protocol.rungs import network_of
+
+SAMPLE: Final = 50
+"""Devices that are listed, and whose energy is used. More would not fit into a chart."""
+reading = reading_router()
+
+
+class RungView(BaseModel):
+    """A precision and an input size, with the newest version of it that devices have measured."""
+
+    precision: str
+    pixels: int = Field(description="width of the network's input")
+    version: int | None = Field(description="null until devices have measured it")
+    accuracy: float | None = Field(description="on the devices' pictures, by classifiers that had not seen them")
+    pictures: int
+    trained: bool
+    objection: str = Field(description="why no device may run it; empty if they may")
+    model_bytes: int | None
+    energy_mj: float | None = Field(description="of one inference, as the median over the listed devices")
+    source: str = Field(description="of the energy: measured, modelled or predicted")
+    devices: int = Field(description="number of devices that are assigned to it")
+
+
+class PlaceView(BaseModel):
+    """A device on its rung."""
+
+    device: str
+    precision: str
+    energy_mj: float = Field(description="of one inference")
+    budget_mj: float | None = Field(description="what its budget allows for one inference; null on mains power")
+
+
+class LadderView(BaseModel):
+    """The rungs from the top, and the first 50 devices. Both are empty if the job trains from scratch."""
+
+    rungs: list[RungView]
+    devices: list[PlaceView]
+
+
+def ladder_view(session: JobSession, job: Job, only: str | None = None) -> LadderView:
+    """Describe the ladder, with the energies of the fleet or of `only` one device."""
+    if not job.solves or versions.newest(session) is None:
+        return LadderView(rungs=[], devices=[])
+    members = devices.belongs(session) & (Device.precision != "")
+    rows = select(Device).where(members if only is None else Device.id == only).order_by(Device.id).limit(SAMPLE)
+    costs, places = defaultdict[str, list[Json]](list), []
+    for row in session.scalars(rows):
+        for need in alternatives(row.decision):
+            costs[need["precision"]].append(need)
+            if need["precision"] == row.precision:
+                places.append(_place(row, need))
+    counts, standings = (
+        Counter(session.scalars(select(Device.precision).where(members))),
+        ladder.standings(session, job),
+    )
+    rungs = []
+    for rung in (TOP, *job.lower_rungs):
+        name = str(rung)
+        rating, needs = standings[name].rating, costs[name]
+        file = session.get(Export, (rating.version, name)) if rating else None
+        rungs.append(
+            RungView(
+                precision=name,
+                pixels=network_of(rung, job.network).input_shape[2],
+                version=rating.version if rating else None,
+                accuracy=rating.accuracy if rating else None,
+                pictures=rating.pictures if rating else 0,
+                trained=standings[name].is_trained,
+                objection=standings[name].objection,
+                model_bytes=file.model_bytes if file else None,
+                energy_mj=median(need["energy_mj"] for need in needs) if needs else None,
+                source=" or ".join(sorted({need["source"] for need in needs})),
+                devices=counts[name],
+            )
+        )
+    return LadderView(rungs=rungs, devices=places)
+
+
+def _place(row: Device, need: Json) -> PlaceView:
+    budget_j = limit_j(row.budget_j_per_day, row.birth.get("budget_j_per_day", 0.0))
+    inferences = row.birth.get("inferences_per_day", 0)
+    budget_mj = budget_j * MJ_PER_J / inferences if budget_j is not None and inferences else None
+    return PlaceView(device=row.id, precision=row.precision, energy_mj=need["energy_mj"], budget_mj=budget_mj)
+
+
+@reading.get("/ladder", name="ladder", responses=MISSING)
+def get_ladder(api: JobApiDep) -> LadderView:
+    """The models that devices can choose from, with their accuracy and energy."""
+    with api.context.store.reading() as session:
+        return ladder_view(session, api.context.job)

@@ -1,0 +1,72 @@
+"""Convert a ResNet18 to `resnet18-layout`, whose features suit a solved classifier.
+
+The new layer projects the third stage onto its principal axes. They come from synthetic pictures, so they are the same
+whatever the fleet learns.
+
+Shapes: S samples, C channels, A axes.
+"""
+
+import re
+from typing import Final
+
+import numpy as np
+
+from export.calibration import synthetic
+from export.reference import FloatNetwork
+from export.weights import Weights
+from protocol import networks
+from protocol.architecture import Architecture, Role, Tensors
+from protocol.networks import resnet18, resnet18_8, resnet18_layout
+from protocol.networks.resnet import LAYOUT, LAYOUT_SOURCE
+from protocol.pooling import cell_weights
+from protocol.precision import FP32
+
+PICTURES: Final = 16
+REACH: Final = 3.0
+"""The features' range covers this many standard deviations of the first axis, on either side of its mean."""
+SOURCES: Final = frozenset({resnet18.name, resnet18_8.name})
+"""The families that can be converted."""
+
+
+def has_layout(network: Architecture) -> bool:
+    return LAYOUT in network.by_name
+
+
+def layout_spec(spec: str) -> str:
+    """Return the spec of a converted network, which sees the whole picture. Other families are unchanged."""
+    family, _, options = spec.partition(":")
+    return re.sub(r",crop=\d+", "", f"{resnet18_layout.name}:{options}") if family in SOURCES else spec
+
+
+def converts(source: str, target: str) -> bool:
+    """Whether `with_layout` turns the first network into the second."""
+    return source != target == layout_spec(source)
+
+
+def with_layout(weights: Weights) -> Weights:
+    """Convert a network at full precision. The new classifier is all 0."""
+    network, old = networks.parse(layout_spec(weights.architecture.spec)), weights.at(FP32)
+    new = {LAYOUT, network.layers[-1].name}
+    tensors = {
+        spec.name: np.zeros(spec.shape, np.float32) if spec.owner in new else old[spec.name]
+        for spec in network.tensors(FP32)
+    }
+    return Weights(network, (FP32,), tensors | _projection(network, tensors))
+
+
+def _projection(network: Architecture, tensors: Tensors) -> Tensors:
+    """Return the layout's weight and bias. Its means fill the same range as the roots, because they share a step."""
+    reference, pool = FloatNetwork.of(network, tensors), network.layers[-2]
+    shape, pixels, largest_root = network.by_name[LAYOUT_SOURCE].out_shape, [], 0.0
+    for picture_CHW in synthetic.pictures(PICTURES, network.input_shape):
+        found = reference.activations(picture_CHW[None])
+        pixels.append(found[LAYOUT_SOURCE].reshape(shape[0], -1))
+        largest_root = max(largest_root, float(found[pool.name].max()))
+    cells_SC = np.concatenate([(pixels_CP @ cell_weights(shape)).T for pixels_CP in pixels])
+    variances_C, axes_CC = np.linalg.eigh(np.cov(cells_SC.T))
+    gain = largest_root / (2 * REACH * np.sqrt(max(variances_C[-1], 1e-12)))
+    weight_AC = gain * axes_CC[:, ::-1].T[: network.by_name[LAYOUT].out_shape[0]]
+    return {
+        f"{LAYOUT}.{Role.WEIGHT}": weight_AC[:, :, None, None].astype(np.float32),
+        f"{LAYOUT}.{Role.BIAS}": (largest_root / 2 - weight_AC @ cells_SC.mean(axis=0)).astype(np.float32),
+    }

@@ -1,0 +1,136 @@
+"""Devices run the most accurate rung that fits their budget, and never one whose accuracy is unknown or poor."""
+
+from io import StringIO
+
+import pytest
+from fleet import Opener
+from ladder_fleet import Ladder
+from rich.console import Console
+
+from aggregator.api import queries
+from aggregator.commands.devices import explanation
+from aggregator.models.handout import Selection, hand_out
+from aggregator.rounds import closing
+from aggregator.storage.tables import Model
+from protocol import feature_sums
+from protocol.progress import ignore
+
+RIGHT = {"W8A8": (90, 90), "W4A4": (86, 86), "W1A4": (50, 50)}
+
+
+@pytest.fixture
+def ladder(open_fleet: Opener) -> Ladder:
+    made = Ladder.of(open_fleet, dict(RIGHT), "ab", training_share=0.0)
+    made.rest()
+    return made
+
+
+def explained(ladder: Ladder, name: str) -> str:
+    with ladder.fleet.context.store.reading() as session:
+        device = queries.device_detail(session, ladder.fleet.shared, name)
+    printed = Console(file=StringIO(), width=200)
+    printed.print(explanation(device.model_dump(mode="json")))
+    return printed.file.getvalue()
+
+
+def test_no_rung_is_made_until_a_device_needs_it(ladder: Ladder) -> None:
+    assert {row.rung for row in ladder.fleet.rows(Model)} == {""}
+    assert (ladder.runs("a"), ladder.runs("b")) == ("W8A8", "W8A8")
+
+
+def test_a_device_moves_down_only_after_the_rung_was_measured(ladder: Ladder) -> None:
+    """BF-154, BF-155."""
+    ladder.budget("a", 60)
+    assert "W4A4 would fit, but devices have not measured its accuracy yet" in ladder.fleet.device("a").reason
+    while ladder.rung("W4A4").accuracy is None:
+        assert ladder.runs("a") == "W8A8"
+        ladder.step()
+    ladder.rest()
+    assert (ladder.runs("a"), ladder.runs("b"), ladder.rung("W4A4").accuracy) == ("W4A4", "W8A8", 0.86)
+    assert ladder.rung("W1A4").version is None
+
+
+def test_a_rung_far_below_the_best_is_not_offered_and_explain_names_the_precision(ladder: Ladder) -> None:
+    ladder.budget("a", 25)
+    ladder.rest()
+    assert ladder.runs("a") == "W4A4"
+    assert "W1A4" not in {offer.precision for offer in ladder.models["a"]}
+    told = explained(ladder, "a")
+    assert "W1A4 is not offered: its precision is too low for these pictures: 50% accuracy" in told
+    assert "███│" in told
+
+
+def test_a_lower_rung_wins_where_it_is_more_accurate(ladder: Ladder) -> None:
+    ladder.right["W4A4"] = 97, 97
+    ladder.budget("a", 60)
+    ladder.rest()
+    assert ladder.runs("b") == "W4A4"
+
+
+def test_a_camera_with_almost_no_budget_looks_less_often(ladder: Ladder) -> None:
+    """BF-156."""
+    ladder.fleet.devices["a"].say_birth(camera="http://a.local/")
+    for name in "ab":
+        ladder.budget(name, 4)
+    ladder.rest()
+    offer = ladder.models["a"][-1]
+    assert offer.precision == "W4A4"
+    assert 80 <= offer.most_per_day <= 100
+    assert "its camera looks less often" in offer.reason
+    assert ladder.models["b"][-1].most_per_day == 0
+    assert "the smallest budget that works is" in ladder.fleet.device("b").reason
+
+
+def test_fewer_bits_are_not_used_where_they_save_nothing(ladder: Ladder) -> None:
+    ladder.join("slow", energy_mj=dict.fromkeys(RIGHT, 100.0))
+    ladder.budget("a", 60)
+    ladder.budget("slow", 60)
+    ladder.rest()
+    assert (ladder.runs("a"), ladder.runs("slow")) == ("W4A4", "W8A8")
+
+
+def test_an_agent_of_the_last_release_is_never_asked_for_a_score(ladder: Ladder) -> None:
+    ladder.join("old", codecs=("fp32", "eden", feature_sums.CAPABILITY))
+    for name in ("a", "old"):
+        ladder.budget(name, 60)
+    ladder.rest()
+    assert (ladder.runs("a"), ladder.runs("old")) == ("W4A4", "W4A4")
+    assert {offer.held_out for name, offer in ladder.offers if name == "old"} == {b""}
+
+
+def test_every_solved_version_reaches_the_devices(open_fleet: Opener) -> None:
+    ladder = Ladder.of(open_fleet, RIGHT, training_share=0.0, export_every=50, calibrate_every=4)
+    ladder.rest()
+    ladder.join("b", {"cat": range(30)})
+    ladder.rest()
+    assert ladder.models["a"][-1].version == ladder.fleet.version() > ladder.models["a"][0].version
+
+
+def test_a_lower_rung_learns_a_new_class(ladder: Ladder) -> None:
+    ladder.budget("a", 60)
+    ladder.rest()
+    ladder.join("c", {"cat": range(30)})
+    ladder.rest()
+    assert b"cat" in ladder.fleet.shared.blobs.get(ladder.models["a"][-1].digest.hex())
+    assert ladder.runs("a") == "W4A4"
+
+
+def test_export_writes_the_rung_of_each_device(ladder: Ladder) -> None:
+    ladder.budget("a", 60)
+    ladder.rest()
+    found = hand_out(ladder.fleet.context.store, ladder.fleet.shared.blobs, Selection(everyone=True), progress=ignore)
+    assert found.precisions == {"a": "W4A4", "b": "W8A8"}
+    for name, rung in found.precisions.items():
+        assert found.files[rung].digest == ladder.models[name][-1].digest.hex()
+
+
+def test_a_rung_can_be_rolled_back_on_its_own(open_fleet: Opener) -> None:
+    ladder = Ladder.of(open_fleet, RIGHT | {"W8A8": (100, 100), "W4A4": (92, 96)}, "ab")
+    ladder.budget("a", 60)
+    ladder.rest()
+    first, trained = (offer for offer in ladder.models["a"] if offer.precision == "W4A4" and offer.held_out)
+    closing.roll_back(ladder.fleet.context, first.version, "by an operator")
+    ladder.rest()
+    assert (ladder.runs("a"), ladder.runs("b")) == ("W4A4", "W8A8")
+    assert ladder.models["a"][-1].version > trained.version
+    assert not ladder.rung("W4A4").trained

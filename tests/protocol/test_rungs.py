@@ -1,0 +1,49 @@
+"""Names of rungs, and the scores by which devices rate them."""
+
+import numpy as np
+import pytest
+
+from protocol.errors import RemoteProtocolError, Unsupported
+from protocol.feature_sums import FOLDS
+from protocol.held_out import HeldOut, Score, decode_score, encode_score
+from protocol.networks import resnet18_layout
+from protocol.pooling import cells
+from protocol.rungs import network_of, parse_rung, precision_of
+
+
+def test_a_rung_is_a_precision_and_a_width() -> None:
+    """BF-154."""
+    rung = parse_rung("W4A4@96")
+    assert (str(rung), str(precision_of(rung))) == ("W4A4@96", "W4A4")
+    assert network_of(rung, resnet18_layout(input_shape=(3, 120, 160))).input_shape == (3, 72, 96)
+
+
+@pytest.mark.parametrize("name", ["W4A4@", "W4A4@7", "W4A4@1025", "W4A4@-96", "W4A4@٩٦", "W4A4@96@96", "@96"])
+def test_other_names_are_rejected(name: str) -> None:
+    with pytest.raises(Unsupported):
+        parse_rung(name)
+
+
+def test_the_cells_of_a_layout_overlap_where_four_does_not_divide_the_side() -> None:
+    """BF-158."""
+    rows = cells((1, 6, 1))[:, ::4].T
+    assert [np.flatnonzero(row).tolist() for row in rows] == [[0, 1], [1, 2], [3, 4], [4, 5]]
+
+
+def test_a_score_counts_right_answers_and_their_direction() -> None:
+    """BF-155."""
+    judges = HeldOut(np.array([3, 5]), np.tile(np.array([[1, 0], [-1, 0]], np.float32), (FOLDS, 1, 1)))
+    x_NI, labels_N, folds_N = (
+        np.array([[2], [-1], [1], [1]], np.float32),
+        np.array([3, 5, 5, 3]),
+        np.array([0, 1, 1, 7]),
+    )
+    score = Score.of(judges, x_NI, labels_N, folds_N)
+    assert (score.pictures, score.right, score.held_back, round(score.merit, 4)) == (4, 3, 3, 2 + 2 - 1)
+    assert encode_score(Score(4, 3, 3, 3.0)).hex() == "4246534301" + "04000000" + 2 * "03000000" + "00004040"
+
+
+@pytest.mark.parametrize("score", [Score(1, 2), Score(1, 1, 2), Score(4, 4, 1, 2.5), Score(4, 4, 1, float("nan"))])
+def test_an_impossible_score_is_rejected(score: Score) -> None:
+    with pytest.raises(RemoteProtocolError):
+        decode_score(encode_score(score))
