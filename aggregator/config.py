@@ -368,12 +368,15 @@ def _from_environment(environment: Mapping[str, str]) -> dict[str, Any]:
 
 
 def _job(given: dict[str, Any], start: Path | None, prefix: str, stored: StoredJob | None, *, has_leaves: bool) -> Job:
-    table = _preset(given.pop("preset", None), prefix) | given
+    preset = given.pop("preset", None)
+    table = _preset(preset, prefix) | given
     if "architecture" not in table:
         table["architecture"] = _begun_with(start, stored)
         if stored is None and start is not None and initial_model.is_pretrained(start):
             table.setdefault("features", LAYOUT)
     table["classifier"] = _classifier(table, start, prefix, stored)
+    if preset is not None and table["classifier"] == SOLVED and "rates" not in given:
+        table["rates"] = PRESETS[preset].pretrained_rates or table["rates"]
     moves = _apply_features(table, prefix) and stored is not None
     if moves and has_leaves:
         raise ConfigError(f"{prefix}features = {LAYOUT!r}: a fleet with leaf aggregators keeps its features")

@@ -4,6 +4,7 @@ import json
 import os
 import re
 import signal
+import socket
 import subprocess
 import sys
 import time
@@ -67,7 +68,7 @@ def test_photographs_start_from_a_pretrained_network(tmp_path: Path) -> None:
             (tmp_path / "pictures" / Path(kind).name / file.name).symlink_to(file)
     for number in range(8):  # enough for some to be held back, and some to go to devices
         (tmp_path / "pictures" / "birds" / f"damaged-{number}.jpg").write_bytes(b"\xff\xd8\xff")
-    command = [sys.executable, str(DEMO), "--data", str(tmp_path / "pictures"), "--devices", "3"]
+    command = [sys.executable, str(DEMO), "--data", str(tmp_path / "pictures"), "--devices", "2"]
     command += ["--json", str(tmp_path / "result.json")]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
@@ -75,9 +76,26 @@ def test_photographs_start_from_a_pretrained_network(tmp_path: Path) -> None:
     held_back = result["held_back"]
     assert held_back["right"] >= 0.8 * held_back["pictures"] > 0
     assert f"{held_back['right']} of {held_back['pictures']} held-back photographs are right" in done.stdout
+    mains, limited = result["devices"]
+    assert mains["budget_j_per_day"] is None
+    assert limited["needs_j_per_day"] <= limited["budget_j_per_day"] < mains["needs_j_per_day"]
+    assert limited["pixels"] < mains["pixels"]
     assert Path(result["answer"]["picture"]).exists()
     assert result["answer"]["label"] in Path(result["answer"]["picture"]).parts
     assert described(result["answer"]) in done.stdout
+    assert children_of(tmp_path) == []
+
+
+def test_without_the_hub_the_demo_says_so_and_trains_from_scratch(tmp_path: Path) -> None:
+    with socket.socket() as closed:  # bound, but not listening
+        closed.bind(("127.0.0.1", 0))
+        offline = {"HF_ENDPOINT": f"http://127.0.0.1:{closed.getsockname()[1]}", "HF_HUB_CACHE": str(tmp_path / "hub")}
+        command = [sys.executable, str(DEMO), "--data", "digits", "--devices", "1", "--keep", str(tmp_path / "kept")]
+        with subprocess.Popen(command, env=os.environ | offline, stdout=subprocess.PIPE, text=True) as running:
+            told = [running.stdout.readline(), running.stdout.readline()]
+            running.terminate()
+    assert "cannot be downloaded from huggingface.co, so this fleet trains from scratch" in told[0]
+    assert "share 1438 pictures" in told[1]
     assert children_of(tmp_path) == []
 
 

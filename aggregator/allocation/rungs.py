@@ -4,10 +4,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
-from aggregator.allocation.accuracy import PRIOR_FP32, UNIT, Expected
+from aggregator.allocation.accuracy import PRIOR_FP32, Expected
 from aggregator.allocation.explain import figure
 from aggregator.allocation.limits import ENERGY
-from aggregator.allocation.options import ROOM, Common, Member, Option, options_of
+from aggregator.allocation.options import ROOM, STAY, Common, Member, Option, has_room, options_of
 from aggregator.allocation.rules import Decision, need_of
 from protocol.energy import MJ_PER_J
 from protocol.precision import Precision
@@ -22,11 +22,11 @@ PENDING: Final = frozenset({UNMEASURED, UNTRAINED})
 def expected(rungs: Sequence[Precision], measured: Mapping[str, float]) -> dict[str, Expected]:
     """Return the accuracy of rungs, given from the top. Unlike precisions of one model, a lower one may be better.
 
-    Of two with the same accuracy, the higher one wins.
+    Of two with the same accuracy, the higher one wins, even against the one that a device runs now.
     """
     unknown = max(measured.values(), default=PRIOR_FP32)
     return {
-        name: Expected(measured.get(name, unknown) - place * UNIT, "rated" if name in measured else "prior")
+        name: Expected(measured.get(name, unknown) - place * 2 * STAY, "rated" if name in measured else "prior")
         for place, name in enumerate(map(str, rungs))
     }
 
@@ -45,7 +45,8 @@ def with_others(
     """
     options = options_of(common, replace(member, precisions=tuple(rungs)))
     barred = [each for each in options if objections.get(str(each.precision))]
-    wanted = options if common.j_per_day is not None or common.least else _wanted(member, options, barred)
+    is_shared = common.j_per_day is not None or common.least
+    wanted = options if is_shared else _wanted(member, options, barred, str(decision.option.precision))
     inputs: dict[str, object] = {
         "barred": [need_of(member, each) | _why(objections[str(each.precision)]) for each in barred],
         "wants": " ".join(str(each.precision) for each in wanted),
@@ -64,13 +65,23 @@ def with_others(
     return replace(decision, reason=reason, inputs={**decision.inputs, **inputs})
 
 
+def as_measured(decision: Decision, measured: Mapping[str, float]) -> Decision:
+    """Show the accuracy that devices measured, instead of the one by which rungs were ranked."""
+    shown = {
+        key: [need | {"accuracy": measured.get(need["precision"], need["accuracy"])} for need in decision.inputs[key]]
+        for key in ("needs", "barred")
+    }
+    return replace(decision, inputs={**decision.inputs, **shown})
+
+
 def _why(objection: str) -> dict[str, object]:
     return {"objection": objection, "is_pending": objection in PENDING}
 
 
-def _wanted(member: Member, options: Sequence[Option], barred: Sequence[Option]) -> list[Option]:
+def _wanted(member: Member, options: Sequence[Option], barred: Sequence[Option], runs: str) -> list[Option]:
     """Return the highest rung that fits, or else the cheapest; and the next higher ones until one may be run.
 
+    If it fits so narrowly that the device would not change to it, the next lower one is wanted too.
     A device that has not run any model yet waits, because its costs are only a guess.
     """
     if not (member.latency_ms and options):
@@ -78,6 +89,8 @@ def _wanted(member: Member, options: Sequence[Option], barred: Sequence[Option])
     cheapest = min(range(len(options)), key=lambda at: options[at].energy_mj)
     place = next((at for at, each in enumerate(options) if not member.limits.broken(each.needs)), cheapest)
     wanted = [options[place]]
+    if not has_room(wanted[0], options[cheapest], member.limits) and str(wanted[0].precision) != runs:
+        wanted[:0] = options[place + 1 : place + 2]
     while place and wanted[-1] in barred and _is_doubtful(wanted[-1]):
         place -= 1
         wanted.append(options[place])

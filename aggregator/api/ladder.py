@@ -16,6 +16,7 @@ from aggregator.models import ladder, versions
 from aggregator.settings.job import TOP, Job
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Export
+from export.prediction import Source
 from protocol.energy import MJ_PER_J
 from protocol.rungs import network_of
 
@@ -35,7 +36,9 @@ class RungView(BaseModel):
     trained: bool
     objection: str = Field(description="why no device may run it; empty if they may")
     model_bytes: int | None
-    energy_mj: float | None = Field(description="of one inference, as the median over the listed devices")
+    energy_mj: float | None = Field(
+        description="of one inference, as the median over the listed devices that have run it"
+    )
     source: str = Field(description="of the energy: measured, modelled or predicted")
     devices: int = Field(description="number of devices that are assigned to it")
 
@@ -75,7 +78,8 @@ def ladder_view(session: JobSession, job: Job, only: str | None = None) -> Ladde
     rungs = []
     for rung in (TOP, *job.lower_rungs):
         name = str(rung)
-        rating, needs = standings[name].rating, costs[name]
+        rating = standings[name].rating
+        needs = [need for need in costs[name] if need["source"] != Source.PREDICTED] or costs[name]
         file = session.get(Export, (rating.version, name)) if rating else None
         rungs.append(
             RungView(

@@ -30,8 +30,12 @@ from protocol.precision import FP32
 from protocol.rungs import precision_of
 
 TensorRow = tuple[str, list[int], str]
-HAS_CLASSES = (Model.backbone == "") | (Model.held_out != "")
-"""Whether a version is a complete model rather than just a backbone."""
+LISTED = (
+    Model.released.is_(True),
+    Model.version.in_(select(Export.version)),
+    (Model.backbone == "") | (Model.held_out != ""),
+)
+"""The conditions for a released version that has files, and is a complete model rather than just a backbone."""
 reading = reading_router()
 writing = writing_router()
 
@@ -173,9 +177,7 @@ def model_views(
     session: JobSession, context: JobContext, window: Window = ALL, *, exported: bool = False
 ) -> Page[ModelView]:
     """List released versions, newest first. With `exported`, list only those that have ONNX files."""
-    conditions: list[ColumnElement[bool]] = [Model.released.is_(True)]
-    if exported:
-        conditions += [Model.version.in_(select(Export.version)), HAS_CLASSES]
+    conditions: list[ColumnElement[bool]] = [*LISTED] if exported else [Model.released.is_(True)]
     rows = page_of(session, Model, conditions, [Model.version], window, newest_first=True)
     evaluated = evaluation.by_version(session, context)
     return rows.map(lambda row: _model(session, row, evaluated.get(row.version)))

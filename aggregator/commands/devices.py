@@ -135,7 +135,10 @@ def explanation(device: Json) -> RenderableType:
     needs = alternatives(decision)
     accuracies = expected_accuracies(needs)
     if "barred" in decision:
-        basis = "Devices measure each rung on their own pictures. The bars are energy, and │ is the budget."
+        basis = (
+            "Devices measure each rung on their own pictures; a lower one is preferred only if it is better by more"
+            " than chance. The bars are energy, and │ is the budget."
+        )
     elif accuracies:
         basis = (
             "Expected accuracy is the mean of the newest versions on held-out pictures, or estimated from it;"

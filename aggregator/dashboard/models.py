@@ -9,7 +9,15 @@ from sqlalchemy import func, select
 from aggregator.api import summaries
 from aggregator.api.client import API
 from aggregator.api.ladder import ladder_view
-from aggregator.api.models import ClassAccuracyView, EvaluationView, ExportView, ModelView, model_view, model_views
+from aggregator.api.models import (
+    LISTED,
+    ClassAccuracyView,
+    EvaluationView,
+    ExportView,
+    ModelView,
+    model_view,
+    model_views,
+)
 from aggregator.api.paging import Window
 from aggregator.dashboard import ladder, questions, timeline, words
 from aggregator.dashboard.devices import runs
@@ -52,7 +60,7 @@ class View:
         self.ladder = ladder_view(session, job.job)
         self.current = {row.version for row in released(session).values()} if self.ladder.rungs else {newest}
         self.rows = model_views(session, job, Window(context.shown(STEP)), exported=True).rows
-        self.whole = session.scalar(select(func.count(Export.version.distinct()))) or 0
+        self.whole = session.scalar(select(func.count()).select_from(Model).where(Model.of_job(session), *LISTED)) or 0
         version = int(asked) if asked.isdecimal() and len(asked) < 10 else self.rows[0].version if self.rows else 0
         chosen = model_view(session, job, version)
         self.chosen = chosen if chosen and chosen.exports else None

@@ -77,6 +77,17 @@ def standings(session: JobSession, job: Job) -> dict[str, Standing]:
     return found
 
 
+def credited(found: Mapping[str, Standing]) -> dict[str, float]:
+    """Return the accuracy by which measured rungs are ranked. A lower one counts as better only beyond chance."""
+    higher, accuracies = list[Rating](), dict[str, float]()
+    for name, each in found.items():
+        if (own := each.rating) is not None:
+            ties = (accuracies[other.precision] for other in higher if not Fall(own, other).exceeds(0))
+            accuracies[name] = min([own.accuracy, *ties])
+            higher += [] if each.objection else [own]
+    return accuracies
+
+
 def _objection(rung: Precision, rating: Rating | None, best: Rating | None, *, is_trained: bool) -> str:
     if rating is None or best is None:
         return UNMEASURED

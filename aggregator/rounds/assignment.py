@@ -109,7 +109,7 @@ def _on_ladder(
     objections = {name: each.objection for name, each in standings.items()}
     measured = {name: each.rating.accuracy for name, each in standings.items() if each.rating}
     listed = [each for each in job.precisions if str(each) in standings or each == FP32]
-    accuracy = rungs.expected(listed if TOP in listed else [TOP, *listed], measured)
+    accuracy = rungs.expected(listed if TOP in listed else [TOP, *listed], ladder.credited(standings))
     common, members = _common(job, [*rows, *others], others, least, accuracy), {}
     for row in (row for row in rows if devices.knows_network(job, row) and devices.runnable(row, [TOP])):
         usable = [each for each in devices.runnable(row, listed) if not objections.get(str(each))] or [TOP]
@@ -118,7 +118,8 @@ def _on_ladder(
     decided = _decided(job, common, list(members.values()))
     for row in (row for row in rows if row.id in decided):
         member = members[row.id]
-        decided[row.id] = rungs.with_others(decided[row.id], common, member, devices.runnable(row, listed), objections)
+        decision = rungs.with_others(decided[row.id], common, member, devices.runnable(row, listed), objections)
+        decided[row.id] = rungs.as_measured(decision, measured)
         if row.birth.get("camera") and devices.knows_rungs(row):
             decided[row.id] = rungs.with_pace(decided[row.id], member)
     return [

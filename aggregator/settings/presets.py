@@ -14,7 +14,10 @@ from protocol.precision import Precision
 
 @dataclass(frozen=True)
 class Preset:
-    """A published system's training method and codecs. Empty `precisions` leaves the choice to the job."""
+    """A published system's training method and codecs. Empty `precisions` leaves the choice to the job.
+
+    `pretrained_rates` replaces `rates` in a pretrained fleet, whose network is far larger than the published ones.
+    """
 
     about: str
     method: str = "fp32"
@@ -22,6 +25,7 @@ class Preset:
     downlink: str = "fp32"
     rates: str = "fixed"
     precisions: tuple[Precision, ...] = ()
+    pretrained_rates: str = ""
 
     @property
     def learns_steps(self) -> bool:
@@ -52,9 +56,10 @@ PRESETS: Final[Mapping[str, Preset]] = MappingProxyType(
         ),
         "oqfl": Preset("four-bit weights and activations with learned steps", "oqfl", precisions=(Precision(4, 4),)),
         "fedaq": Preset(
-            "adapts bits in both directions to a radio budget of 0.1 J per round; change it with --rates fedaq:J",
+            "adapts bits in both directions to a radio budget of 0.1 J per round, or 10 J if pretrained; see --rates",
             downlink="uniform:8",
             rates="fedaq:0.1",
+            pretrained_rates="fedaq:10",
         ),
         "fedzip": Preset("a fifth of the values in three clusters", recipe="fedzip:z=0.2,k=3"),
         "fedzip-best": Preset(

@@ -314,8 +314,6 @@ class Agent:
                     start()
                 elif self._evaluator.ready:
                     self._evaluator.start()
-                else:
-                    self._model_update.measure_if_quiet()
             case Lifecycle.UPLOADING | Lifecycle.AWAIT_RECEIPT:
                 self._uploader.advance()
             case Lifecycle.SAFE_MODE if self._agent_update.ready:

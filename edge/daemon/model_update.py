@@ -4,7 +4,6 @@ On most links the model download is the slowest part of a round. Only rounds tha
 """
 
 import logging
-import random
 import re
 import time
 from concurrent.futures import Future
@@ -15,21 +14,16 @@ from edge.camera import status
 from edge.daemon.context import AgentContext, Models
 from edge.inference.runtime import ModelSlot
 from edge.inference.session import ModelRefused
-from edge.measure.quick import Neighbours, measure_cost
+from edge.measure.quick import measure_cost
 from edge.meters.base import Meter
 from edge.storage.journal import Evaluation
 from edge.storage.lifecycle import Lifecycle
-from protocol.messages import Cost, EnergySource, ModelOffer
+from protocol.messages import Cost, ModelOffer
 
 log = logging.getLogger(__name__)
 
 REMEASURE_S: Final = 3600.0
 """How long a measurement is reused. New versions only change the weights, and measuring is slow on small boards."""
-RETRIES: Final = 4
-"""How often a modelled cost is measured again in a quiet moment, as long as other processes disturb that."""
-QUIET_S: Final = 1.0
-LEAST_MS: Final = 1.0
-"""A faster model is measured too briefly to tell whether it was disturbed."""
 
 
 class ModelUpdate:
@@ -40,8 +34,6 @@ class ModelUpdate:
         self._offer: ModelOffer | None = None
         self._downloaded: tuple[ModelOffer, Path] | None = None
         self._measured: dict[tuple[str, str], tuple[float, Cost]] = {}
-        self._retries, self._neighbours = dict[tuple[str, str], int](), Neighbours()
-        self._installed = "", ""
 
     def on_offer(self, offer: ModelOffer) -> None:
         self._offer = offer
@@ -84,37 +76,11 @@ class ModelUpdate:
         except MemoryError as error:
             raise ModelRefused(f"model version {slot.version}: not enough memory for its file") from error
         file.unlink()  # the runtime has its own copy
-        self._installed = re.sub(r"classes=\d+", "", slot.architecture), slot.precision
-        measured = self._measured.get(self._installed)
-        if measured is None or time.monotonic() - measured[0] >= REMEASURE_S:
-            self._retries[self._installed] = RETRIES
-            measured = self._measured[self._installed] = time.monotonic(), self._measure()
+        network, now_s = (re.sub(r"classes=\d+", "", slot.architecture), slot.precision), time.monotonic()
+        measured = self._measured.get(network)
+        if measured is None or now_s - measured[0] >= REMEASURE_S:
+            measured = self._measured[network] = now_s, measure_cost(self._models.runtime, self._meter)
         return measured[1]
-
-    def _measure(self) -> Cost:
-        neighbours = Neighbours()
-        cost = measure_cost(self._models.runtime, self._meter)
-        if neighbours.were_quiet or cost.source is EnergySource.MEASURED or cost.latency_ms < LEAST_MS:
-            self._retries[self._installed] = 0
-        return cost
-
-    def measure_if_quiet(self) -> None:
-        """Repeat a disturbed measurement if the machine is quiet now. The agent must be idle and the worker free."""
-        if not self._retries.get(self._installed) or self._neighbours.watched_s < QUIET_S:
-            return
-        is_quiet, self._neighbours = self._neighbours.were_quiet, Neighbours()
-        if is_quiet and random.getrandbits(1):  # agents on one machine would otherwise all start together
-            self._retries[self._installed] -= 1
-            self._context.worker.run(self._measure, self._on_measured)
-
-    def _on_measured(self, future: Future[Cost]) -> None:
-        if future.exception() is None and future.result().energy_mj < self._measured[self._installed][1].energy_mj:
-            self._measured[self._installed] = time.monotonic(), future.result()
-            self._context.journal.change(costs=self._costs_with(future.result()))
-            self._context.announce()
-
-    def _costs_with(self, cost: Cost) -> tuple[Cost, ...]:
-        return *(known for known in self._context.journal.record.costs if known.precision != cost.precision), cost
 
     def _on_fetched(self, offer: ModelOffer, future: Future[Path]) -> None:
         try:
@@ -132,9 +98,10 @@ class ModelUpdate:
             return
         device = self._context.device.name
         log.info("device %s: runs model version %d at %s: %s", device, offer.version, offer.precision, offer.reason)
+        others = (known for known in self._context.journal.record.costs if known.precision != cost.precision)
         held_out = offer.held_out.hex()
         judgement = Evaluation(offer.digest.hex(), held_out, offer.held_out_bytes) if held_out else None
-        self._context.move(Lifecycle.IDLE, costs=self._costs_with(cost), judgement=judgement)
+        self._context.move(Lifecycle.IDLE, costs=(*others, cost), judgement=judgement)
         self._context.announce()
 
     def _report_failure(self, offer: ModelOffer, error: Exception) -> None:

@@ -6,7 +6,6 @@ from dataclasses import dataclass
 from typing import Final
 
 import numpy as np
-import psutil
 
 from edge.inference.runtime import Runtime
 from edge.inference.session import Pictures
@@ -22,7 +21,6 @@ RUNS: Final = 50
 PATIENCE_S: Final = 3.0
 """Stops early on a slow board with a wide network, where latency varies relatively little."""
 MIN_RUNS: Final = 5
-QUIET_CORES: Final = 0.25
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,26 +32,6 @@ class Latency:
     p99_ms: float
     runs: int
     processor_ms: float = 0.0
-
-
-class Neighbours:
-    """Other processes, from now on. They can double the processor time of an inference by sharing caches and cores."""
-
-    def __init__(self) -> None:
-        self._began_s, self._busy_s = time.monotonic(), self._spent_s()
-
-    @property
-    def watched_s(self) -> float:
-        return time.monotonic() - self._began_s
-
-    @property
-    def were_quiet(self) -> bool:
-        return self._spent_s() - self._busy_s <= QUIET_CORES * self.watched_s
-
-    @staticmethod
-    def _spent_s() -> float:
-        everyone = psutil.cpu_times()
-        return float(everyone.user + everyone.nice + everyone.system) - time.process_time()
 
 
 def measure_latency(infer: Callable[[Pictures], Float32], input_shape: Shape) -> Latency:

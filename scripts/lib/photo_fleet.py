@@ -18,8 +18,8 @@ PATIENCE_S: Final = 900.0
 TRAINING_S: Final = 7_200.0
 POLL_S: Final = 1.0
 """Each poll is several requests, which take processor time from the fleet."""
-REST_S: Final = 6.0
-"""A fleet is at rest if nothing changes for this long. Devices report every two seconds, and may measure again."""
+REST_S: Final = 5.0
+"""A fleet is at rest if nothing changes for this long. Devices report every two seconds."""
 OPEN_TASKS: Final = frozenset({"offered", "uploading"})
 WITHOUT_TORCH: Final = "import sys\nsys.modules['torch'] = None\n"
 

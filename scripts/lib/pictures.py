@@ -70,7 +70,7 @@ def gather(source: str, devices: int, *, alpha: float, seed: int) -> Fleet:
 
 def write_folders(source: str, folder: Path, seed: int) -> str:
     """Save a random sample of a packaged set as files in class folders, and return the set's name."""
-    (name, data), rng = _load(source), np.random.default_rng(seed)
+    (name, data), rng = _load("digits" if source == "auto" else source), np.random.default_rng(seed)
     for label in np.unique(data.labels_N):
         place = folder / (data.class_names[label].replace("/", " or ") if data.class_names else str(label))
         place.mkdir(parents=True)

@@ -8,11 +8,15 @@ from ladder_fleet import Ladder
 from rich.console import Console
 
 from aggregator.api import queries
+from aggregator.api.ladder import ladder_view
 from aggregator.commands.devices import explanation
+from aggregator.dashboard.ladder import chart
+from aggregator.dashboard.virtual_dom import drawn
 from aggregator.models.handout import Selection, hand_out
 from aggregator.rounds import closing
 from aggregator.storage.tables import Model
 from protocol import feature_sums
+from protocol.messages import Cost, EnergySource
 from protocol.progress import ignore
 
 RIGHT = {"W8A8": (90, 90), "W4A4": (86, 86), "W1A4": (50, 50)}
@@ -60,11 +64,22 @@ def test_a_rung_far_below_the_best_is_not_offered_and_explain_names_the_precisio
     assert "███│" in told
 
 
-def test_a_lower_rung_wins_where_it_is_more_accurate(ladder: Ladder) -> None:
-    ladder.right["W4A4"] = 97, 97
+@pytest.mark.parametrize(("right", "winner"), [(97, "W4A4"), (93, "W8A8")])
+def test_a_lower_rung_wins_where_it_is_better_by_more_than_chance(ladder: Ladder, right: int, winner: str) -> None:
+    ladder.right["W4A4"] = right, right
     ladder.budget("a", 60)
     ladder.rest()
-    assert ladder.runs("b") == "W4A4"
+    assert ladder.runs("b") == winner
+    assert f"{right}.0% measured" in explained(ladder, "b")
+
+
+def test_a_device_climbs_to_a_higher_rung_of_the_same_accuracy(ladder: Ladder) -> None:
+    ladder.right["W4A4"] = 90, 90
+    ladder.budget("a", 60)
+    ladder.rest()
+    ladder.fleet.devices["a"].say_birth(costs=(Cost("W8A8", 50.0, 50.0, EnergySource.MEASURED),))
+    ladder.rest()
+    assert [offer.precision for offer in ladder.models["a"]] == ["W8A8", "W4A4", "W8A8"]
 
 
 def test_a_camera_with_almost_no_budget_looks_less_often(ladder: Ladder) -> None:
@@ -113,6 +128,17 @@ def test_a_lower_rung_learns_a_new_class(ladder: Ladder) -> None:
     ladder.rest()
     assert b"cat" in ladder.fleet.shared.blobs.get(ladder.models["a"][-1].digest.hex())
     assert ladder.runs("a") == "W4A4"
+
+
+def test_the_chart_has_each_device_on_its_rung_and_its_budget_as_a_line(ladder: Ladder) -> None:
+    ladder.budget("a", 60)
+    ladder.rest()
+    with ladder.fleet.context.store.reading() as session:
+        (box,) = drawn(lambda: chart(ladder_view(session, ladder.fleet.job)))
+    rungs, devices, budgets = box.children[0].props["options"]["series"]
+    assert [(each["name"], each["value"]) for each in rungs["data"]] == [("W4A4", (40, 0.86)), ("W8A8", (100, 0.9))]
+    assert [(each["name"], each["value"]) for each in devices["data"]] == [("a", (40, 0.86)), ("b", (100, 0.9))]
+    assert budgets["markLine"]["data"] == [{"name": "budget of a", "xAxis": 60}]
 
 
 def test_export_writes_the_rung_of_each_device(ladder: Ladder) -> None:

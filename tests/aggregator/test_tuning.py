@@ -102,7 +102,14 @@ def test_a_preset_applies_to_this_training(open_fleet: Opener, tmp_path, preset:
     ladder.rest()
     assert ladder.rung("W8A8").trained
     assert ("+kure" in ladder.trainings()[0].method) == (preset == "qrfl")
+    assert preset != "fedaq" or job.rates == "fedaq:10"
     assert job.rates != "fixed" or ladder.trainings()[0].recipe == job.recipe
+
+
+def test_a_fleet_with_only_a_low_precision_moves_there_after_training(open_fleet: Opener) -> None:
+    ladder = Ladder.of(open_fleet, BETTER, precisions=(Precision(1, 4),))
+    ladder.rest()
+    assert [offer.precision for offer in ladder.models["a"]] == ["W8A8", "W1A4"]
 
 
 @pytest.mark.parametrize("leave", ["offline", "revoked"])

@@ -12,7 +12,7 @@ FOLDER, and tests the files that the devices run on `test`. Figures are means ov
     small     devices train W4A4@96
     one-bit   devices train W1A4@96
     top       devices train W8A8
-    budgets   devices get 100, 60 and 30 % of the top rung's energy, and do not train; this needs a quiet machine
+    budgets   devices get 100, 60 and 30 % of the top rung's energy, and do not train
 """
 
 import threading
@@ -30,6 +30,8 @@ import psutil
 from evidence import Bound, Figure, at_least, at_most, measured, typical
 from photo_fleet import Json, PhotoFleet, Photographs, found_in, need_of, percent, tested
 
+from aggregator.allocation import options as allocation
+from aggregator.models.falls import Fall, Rating
 from aggregator.pretrained import network as pretrained
 from aggregator.rounds.tuning import ROUNDS
 from aggregator.settings.initial_model import USUAL
@@ -146,14 +148,22 @@ def _budgets(fleet: PhotoFleet, data: Path, _: str, results: Results) -> None:
         placed = fleet.settled().values()
     console.print(shown(f"{data.name}: devices run {', '.join(each['precision'] for each in placed)}"))
     results.add("budgets.used", data, max(need_of(each)["j_per_day"] / each["limit_j_per_day"] for each in placed))
-    results.add("budgets.best", data, fmean(map(_is_on_best, placed)))
+    results.add("budgets.best", data, fmean(_is_on_best(each, fleet.api.get("/api/v1/ladder")) for each in placed))
     results.add("aggregator.peak", data, resident_peak_mb(fleet.aggregator.pid))
     results.add("aggregator.together", data, max(together_mb))
 
 
-def _is_on_best(device: Json) -> bool:
-    fitting = [each["accuracy"] for each in device["decision"]["needs"] if not each["exceeds"]]
-    return bool(fitting) and bool(need_of(device)["accuracy"] == max(fitting))
+def _is_on_best(device: Json, ladder: Json) -> bool:
+    """Whether no higher rung that fits is as accurate as the device's own, and no lower one is better beyond chance."""
+    most_j = max(need_of(device)["j_per_day"], (1 - allocation.ROOM) * device["limit_j_per_day"])
+    fits = {each["precision"] for each in device["decision"]["needs"] if each["j_per_day"] <= most_j}
+    rungs = [each for each in ladder["rungs"] if each["precision"] in fits]
+    rated = {each["precision"]: Rating(0, "", each["accuracy"], each["pictures"]) for each in rungs}
+    if (own := rated.get(device["precision"])) is None:
+        return False
+    higher = list(rated.values())[: list(rated).index(device["precision"])]
+    is_passed_over = any(each.accuracy >= own.accuracy for each in higher)
+    return not is_passed_over and not any(Fall(each, own).exceeds(0) for each in list(rated.values())[len(higher) :])
 
 
 @contextmanager
