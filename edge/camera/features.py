@@ -10,7 +10,7 @@ import numpy as np
 from edge.camera.changes import is_grey
 from edge.camera.library import Picture
 from edge.camera.model import Model
-from edge.camera.similarity import appearance
+from edge.camera.similarity import ALIKE, appearance
 from edge.data import DataError
 from edge.data.picture_file import read_picture
 from edge.storage.arrays import DamagedArrays, read_arrays, write_arrays
@@ -24,8 +24,8 @@ SAVE_EVERY: Final = 100
 class Features:
     """Each picture's features for the model with this `key`, and its fold. One thread writes, and any may read."""
 
-    def __init__(self, file: Path, key: str, roots: int = 0) -> None:
-        self.key, self.roots, self._file, self._unsaved = key, roots, file, 0
+    def __init__(self, file: Path, key: str, roots: int = 0, alike: float = ALIKE) -> None:
+        self.key, self.roots, self.alike, self._file, self._unsaved = key, roots, alike, file, 0
         self._found: dict[str, tuple[Float32, int, bool]] = {}
         self._unreadable: set[str] = set()
         with suppress(OSError, DamagedArrays, KeyError):

@@ -21,8 +21,6 @@ HOUR_S: Final = 3600.0
 """One picture is kept this often in any case, so that the empty scene is known in every light."""
 RETRY_S: Final = 10.0
 """How soon to try again if a picture could not be stored, so that the warning ends once there is space."""
-ALIKE: Final = 0.015
-"""Noise alone moves features about this far. A different animal moves them by 0.04 or more."""
 COMPARED: Final = 500
 """A new picture is compared with this many of the newest."""
 UNSURE_EVERY_S: Final = 10.0
@@ -49,7 +47,7 @@ class Keeper:
             return False
         features = self._learner.features
         known, x_NI = features.appearances(self._learner.library.all()[-COMPARED:])
-        return not known or bool(distances(appearance(features_I[None], features.roots), x_NI).min() > ALIKE)
+        return not known or bool(distances(appearance(features_I[None], features.roots), x_NI).min() > features.alike)
 
     def note_change(self, now_s: float) -> None:
         """Record that the scene has changed, which starts or continues a visit."""

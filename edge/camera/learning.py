@@ -132,7 +132,7 @@ class Learner:
 
     def _switch(self, model: Model) -> None:
         if model.key != self.features.key:
-            self.features = Features(self._folder / "features", model.key, model.roots)
+            self.features = Features(self._folder / "features", model.key, model.roots, model.alike)
             self.knowledge = Knowledge()
         if self.model is not None and self.classifier is not None and self.classifier.layer_KJ is not None:
             self.model = model.share(self.model)

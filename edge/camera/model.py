@@ -10,6 +10,7 @@ from typing import Any, Final, NamedTuple, Self, cast
 
 import numpy as np
 
+from edge.camera.similarity import alike
 from edge.inference.runtime import SLOTS_FILE, model_path, read_slots
 from edge.inference.session import INPUT_NAME, OUTPUT_NAME, ModelRefused, class_names_in, identify, session_of
 from edge.machine.memory import release_memory
@@ -39,6 +40,7 @@ class Model:
     Attributes:
         key: the same for all files that compute the same features.
         roots: how many features come before the layout; 0 if there is none (`protocol.pooling`).
+        alike: the distance up to which two pictures show the same (`similarity`).
         titles: the class name of each output; empty for an output without a class.
         folds: how many folds can be used for evaluation. The backbone may have been trained on the others.
         has_logits: False if the model runs in the session of another, so that only its features are valid.
@@ -55,6 +57,7 @@ class Model:
         except (ValueError, LookupError) as error:
             raise ModelRefused("expected an ONNX file that bitfleet-export wrote") from error
         self.roots = roots_of(network)
+        self.alike = alike(self.roots, precision.activation_bits)
         spec = network.input_shape if self.roots else network.spec  # with a layout, a new class changes the spec
         self.key = f"{said.get('backbone') or (path, path.stat().st_mtime_ns)} {precision} {spec}"
         self.input_shape, self.titles = network.input_shape, class_names_in(said, network) or ()
