@@ -48,7 +48,7 @@ from edge.camera.learning import Learner
 from edge.camera.library import UNKNOWN, Library
 from edge.camera.model import Model
 from edge.camera.page.rows import PER_ROW
-from edge.camera.similarity import groups
+from edge.camera.similarity import appearance, groups
 from edge.camera.smoothing import WINDOW, Smoother
 from edge.camera.watching import SIDE, Watcher
 from edge.camera_config import WHOLE
@@ -108,7 +108,7 @@ class Trial:
         names, pictures = zip(*shown, strict=True)
         inputs = (fit_picture(each.resize((SIDE, SIDE)), self.model.input_shape) for each in pictures)
         x_NI = np.stack([self.model.run(each).features_I for each in inputs])
-        return Labelled(x_NI, names, np.arange(len(names)) % FOLDS)
+        return Labelled(x_NI, names, np.arange(len(names)) % FOLDS, self.model.roots)
 
     @cached_property
     def near(self) -> list[Labelled]:
@@ -146,7 +146,8 @@ def _groups(trial: Trial) -> Iterator[Figure]:
 
 def _wrong(pictures: Labelled, count: int) -> int:
     """Count the pictures that get a wrong label if each group is named after its most common class."""
-    classes = (Counter(np.array(pictures.names)[rows].tolist()) for rows in groups(pictures.x_NI, count))
+    found = groups(appearance(pictures.x_NI, pictures.roots), count)
+    classes = (Counter(np.array(pictures.names)[rows].tolist()) for rows in found)
     return sum(each.total() - max(each.values()) for each in classes)
 
 
@@ -160,7 +161,7 @@ def _histograms(shown: Iterable[Scene]) -> Labelled:
 def _fitted(pictures: Labelled, without: str = "") -> Classifier:
     rows_M = np.flatnonzero(np.array(pictures.names) != without)
     names = [pictures.names[at] for at in rows_M.tolist()]
-    classifier = fit(Labelled(pictures.x_NI[rows_M], names, pictures.folds_N[rows_M]), (), None)
+    classifier = fit(Labelled(pictures.x_NI[rows_M], names, pictures.folds_N[rows_M], pictures.roots), (), None)
     assert classifier is not None
     return classifier
 
@@ -213,7 +214,7 @@ def _homes(trial: Trial) -> Iterator[Figure]:
         layers_FKJ = np.stack([fleet.layer_KJ * (FOLDS - 1) / FOLDS] * FOLDS).astype(np.float32)
         held_out, candidates = HeldOut(np.arange(len(fleet.classes)), layers_FKJ), {"0": fleet}
         for count in FEW:
-            few = Labelled(own.x_NI[:count], own.names[:count], own.folds_N[:count])
+            few = Labelled(own.x_NI[:count], own.names[:count], own.folds_N[:count], own.roots)
             found = {f"{count}": fit(few, fleet.classes, held_out), f"{count}.alone": fit(few, (), None)}
             candidates |= {name: each for name, each in found.items() if each}
         for name, classifier in candidates.items():
