@@ -9,17 +9,17 @@ from protocol.precision import Float32
 
 ALIKE: Final = 0.015
 """Noise alone moves pooled features about this far. A different animal moves them by 0.04 or more."""
-ALIKE_WITH_LAYOUT: Final = 0.005
-"""In a trail camera's pictures, all distances are about a third as large with these features."""
+ALIKE_WITH_LAYOUT: Final = 0.008
+"""In a trail camera's pictures, all distances are about half as large with these features."""
 ALIKE_AT_FOUR_BITS: Final = 0.03
-"""With narrow activations, rounding alone moves features by 0.025."""
+"""With narrow activations, rounding alone moves features by 0.02."""
 _BLOCK: Final = 100
 """Rows compared at a time, which bounds memory."""
 
 
 def appearance(x_NI: Float32, roots: int) -> Float32:
-    """Return the means of the network's last stage. Without the layout, it does not matter where things are."""
-    return np.square(x_NI[..., :roots]) if roots else x_NI
+    """Leave out the layout, so that it does not matter where things are."""
+    return x_NI[..., :roots] if roots else x_NI
 
 
 def alike(roots: int, activation_bits: int) -> float:
