@@ -23,6 +23,10 @@ from protocol.precision import Precision
 from protocol.rungs import network_of, parse_rung
 from protocol.speed import ENGINE_STEP, FLOAT, relative_time
 
+LEAST_BUSY: Final = 0.02
+"""An inference keeps a core busy for at least this share of its latency. A lower energy was stored by the first
+release, whose model of energy gave a thousandth."""
+
 
 @dataclass(frozen=True, slots=True)
 class Inference:
@@ -57,6 +61,9 @@ def inferences(
         modelled_mj: energy that the device derived from processor time, by precision.
     """
     board = board_of(processor)
+    modelled_mj = {
+        name: mj for name, mj in modelled_mj.items() if mj >= LEAST_BUSY * board.core_w * measured_ms.get(name, 0.0)
+    }
     times_ms = [time_ms / relative[name] for name, time_ms in measured_ms.items() if name in relative]
     unit_ms = median(times_ms) if times_ms else 1e3 * multiply_adds / board.multiply_adds_per_s
     energies_mj = [mj / relative[name] for name, mj in (measured_mj or modelled_mj).items() if name in relative]
