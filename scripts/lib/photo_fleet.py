@@ -146,11 +146,9 @@ class PhotoFleet(ProcessFleet):
         return path
 
 
-def need_of(device: Json, precision: str = "") -> Json:
-    """Return what the aggregator knows of a device's cost on a rung, by default its own."""
-    return next(
-        each for each in alternatives(device["decision"]) if each["precision"] == (precision or device["precision"])
-    )
+def need_of(device: Json) -> Json:
+    """Return what the aggregator knows of a device's cost on its rung."""
+    return next(each for each in alternatives(device["decision"]) if each["precision"] == device["precision"])
 
 
 def found_in(source: Path) -> dict[str, list[Path]]:

@@ -77,7 +77,7 @@ def test_a_missing_export_that_fails_is_reported_once_and_not_tried_again(
         raise CheckFailed("differs")
 
     with monkeypatch.context() as broken:
-        broken.setattr("aggregator.models.exports.export_model", differ)
+        broken.setattr("export.batch.export_model", differ)
         with pytest.raises(CheckFailed):
             rounds.advance(fleet.context)
         assert not rounds.advance(fleet.context)
