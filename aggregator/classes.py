@@ -25,6 +25,7 @@ from aggregator.class_lists import ClassList, Proposal, agreed, own_names
 from aggregator.context import JobContext
 from aggregator.errors import AggregatorError, CommandRefused, Fault
 from aggregator.growing_classes import Doubt, GrowingList, begun
+from aggregator.settings.job import Job
 from aggregator.storage import outbox
 from aggregator.storage.store import per_job
 from aggregator.storage.tables import Device, KeyValue, Round
@@ -108,6 +109,11 @@ def for_models(session: Session) -> tuple[str, ...] | None:
     return None if found is None or found.names == positions(len(found.names)) else found.names
 
 
+def can_grow(job: Job) -> bool:
+    """Whether a job gets a list that grows. A trained classifier has one output for each class from the start."""
+    return job.solves
+
+
 def grows(session: Session) -> bool:
     """Whether classes can be added to the list of the session's job."""
     return isinstance(known(session), GrowingList)
@@ -116,7 +122,7 @@ def grows(session: Session) -> bool:
 def doubts(session: Session, context: JobContext) -> list[tuple[Proposal, Doubt]]:
     """List the class names that were not added automatically, each with the devices that use it."""
     found, said = known(session), _all_proposals(session, context)
-    if not context.job.solves:
+    if not can_grow(context.job):
         return []
     names = found if isinstance(found, GrowingList) else _with_all(said, context)
     told = {doubt: each for each in reversed(said) for doubt in names.doubts(each.names)}
@@ -151,7 +157,7 @@ def standing(session: Session, context: JobContext) -> ClassList | str:
 
 def _first(session: Session, context: JobContext) -> ClassList | str:
     """Derive the first list from all devices' names. Otherwise return a question, or an empty string."""
-    make = begun if context.job.solves else agreed
+    make = begun if can_grow(context.job) else agreed
     return make(_all_proposals(session, context), context.job.network.classes)
 
 
@@ -228,11 +234,11 @@ def name_classes(context: JobContext, names: Sequence[str]) -> None:
         CommandRefused: the network cannot have these classes, or one that was trained would move.
     """
     names, outputs = tuple(name.strip() for name in names), context.job.network.classes
-    if wrong := class_list_error(names, outputs, spare=context.job.solves):
+    if wrong := class_list_error(names, outputs, spare=can_grow(context.job)):
         raise CommandRefused(Fault.CONFLICT, f"classes: {wrong}")
     with context.store.reading() as session:
         before, has_begun = known(session), session.scalar(select(exists().select_from(Round)))
-    new = GrowingList.of(names, outputs, confirmed=True) if context.job.solves else ClassList(names, confirmed=True)
+    new = GrowingList.of(names, outputs, confirmed=True) if can_grow(context.job) else ClassList(names, confirmed=True)
     if isinstance(before, GrowingList):
         new = _allowed(partial(before.called, names))
     elif before and has_begun:
@@ -247,7 +253,7 @@ def change_class(context: JobContext, name: str, same_as: str = "", new_name: st
     Raises:
         CommandRefused: the job's list does not grow, no device has such a class, or the change is invalid.
     """
-    if not context.job.solves:
+    if not can_grow(context.job):
         raise CommandRefused(Fault.CONFLICT, "this job's classes are fixed: name all of them, in order")
     if context.fleet.root is not None:
         raise CommandRefused(Fault.CONFLICT, "this is a leaf aggregator: manage classes at its root")

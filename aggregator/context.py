@@ -24,7 +24,7 @@ from aggregator.settings.job import Job
 from aggregator.storage.blobs import Blobs
 from aggregator.storage.disk_space import Keep, Space
 from aggregator.storage.store import Store
-from aggregator.storage.tables import MAIN, RoundState
+from aggregator.storage.tables import MAIN, Round, RoundState
 from aggregator.storage.uploads import Uploads
 from protocol.architecture import Architecture
 from protocol.class_names import match
@@ -201,6 +201,7 @@ class JobContext:
         models: tensors of its versions.
         uploads: updates that are arriving.
         deadlines: time left for the current round.
+        newest_round: cached by `rounds.moves`.
         waits_for: why work on the ladder could not go on when the last round was planned, as a sentence.
     """
 
@@ -214,6 +215,7 @@ class JobContext:
         self.models = ModelFiles(self.fleet.blobs)
         self.uploads = Uploads()
         self.deadlines = Deadlines(self.fleet.clock, self.fleet.monotonic)
+        self.newest_round: Round | None = None
         self.waits_for = ""
         self.fleet.jobs[self.name] = self
 

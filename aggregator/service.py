@@ -40,8 +40,10 @@ from aggregator.monitoring.metrics import Metrics
 from aggregator.monitoring.notifications import notifying
 from aggregator.mqtt.broker import BrokerUrl, Guard, open_broker
 from aggregator.mqtt.connection import Link
-from aggregator.rounds import leaf, leaf_sums, new_features
+from aggregator.rounds import kinds, leaf, new_features
+from aggregator.rounds.paths import leaves
 from aggregator.security import secret_files
+from aggregator.settings import defaults
 from aggregator.storage import state_dir
 from aggregator.storage.blobs import Blobs
 from aggregator.storage.disk_space import Keep
@@ -116,7 +118,7 @@ def open_service(config: Config, *, on_transition: Listener = ignore) -> Iterato
     """
     jobs = {MAIN: SecondaryJob(config.job, config.holdout, config.start), **config.jobs}
     hold_outs = {
-        name: load_hold_out(each.holdout, each.job.network, by_name=each.job.solves)
+        name: load_hold_out(each.holdout, each.job.network, by_name=classes.can_grow(each.job))
         for name, each in jobs.items()
         if each.holdout
     }
@@ -246,8 +248,8 @@ def _other_aggregators(
             on_news=coordinator.wake,
         )
     if config.leaves:
-        jobs = {name: partial(leaf_sums.state, context) for name, context in fleet.jobs.items()}
-        take = partial(leaf_sums.take, fleet, coordinator.submit)
+        jobs = {name: partial(leaves.state, context) for name, context in fleet.jobs.items()}
+        take = partial(leaves.take, fleet, coordinator.submit)
         fleet.leaves = Leaves(Exchange(config.leaves), fleet.blobs, jobs, take, key)
     threads = [each for each in (fleet.root, fleet.leaves) if each is not None]
     for each in threads:
@@ -264,6 +266,9 @@ def _prepare(context: JobContext, start: Path | None) -> None:
     versions.prepare(context, start)
     classes.adopt_setting(context)
     ratings.record_settings(context)
+    with context.store.reading() as session:
+        for key in kinds.unread(context.job, defaults.noted(session, context.name)):
+            log.warning("job %s: %s has no effect on this kind of fleet (docs/settings.md)", context.name, key)
     context.models.release()
 
 

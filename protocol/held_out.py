@@ -11,9 +11,10 @@ A `Score` is `BFSC`, version byte 1, and its fields in order: three little-endia
 
 import struct
 from dataclasses import astuple, dataclass
-from typing import Final
+from typing import Any, Final
 
 import numpy as np
+import numpy.typing as npt
 
 from protocol.errors import Malformed, Unsupported
 from protocol.feature_sums import FOLDS, HELD_OUT_FOLDS, MAX_INPUTS, Int64
@@ -52,12 +53,14 @@ class HeldOut:
             logits_NK[folds_N == fold] = x_NJ[folds_N == fold] @ layer_KJ.T
         return logits_NK
 
-    def for_training(self) -> Float32:
-        """Return the classifier float32[K, I + 1] that has seen no label of the folds that training holds back.
+    def whole(self, dtype: type[np.floating] = np.float64) -> npt.NDArray[Any]:
+        """Return the fleet's own classifier [K, I + 1]: it is linear in the labels, and each is in all but one."""
+        layer_KJ: npt.NDArray[Any] = self.layers_FKJ.astype(dtype).sum(axis=0) / (FOLDS - 1)
+        return layer_KJ
 
-        The solution is linear in the labels, and each label is missing from exactly one fold's classifier.
-        """
-        whole_KJ = self.layers_FKJ.sum(axis=0) / (FOLDS - 1)
+    def for_training(self) -> Float32:
+        """Return the classifier float32[K, I + 1] that has seen no label of the folds that training holds back."""
+        whole_KJ = self.whole(np.float32)
         layer_KJ: Float32 = self.layers_FKJ[:HELD_OUT_FOLDS].sum(axis=0) - (HELD_OUT_FOLDS - 1) * whole_KJ
         return layer_KJ
 

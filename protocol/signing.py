@@ -1,14 +1,17 @@
-"""Ed25519 keys (RFC 8032), as thin wrappers around the `cryptography` package."""
+"""Ed25519 keys (RFC 8032), as thin wrappers around the `cryptography` package.
 
+It takes 8 MB, and is loaded with the first key: a camera reads the agent's journal, and has no key.
+"""
+
+from importlib import import_module
+from secrets import token_bytes
 from typing import Final, Self
-
-from cryptography.exceptions import InvalidSignature
-from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
 from protocol.errors import Forged, Malformed
 
 SIGNATURE_BYTES: Final = 64
 KEY_BYTES: Final = 32
+_ED25519: Final = "cryptography.hazmat.primitives.asymmetric.ed25519"
 
 
 class VerifyKey:
@@ -22,7 +25,7 @@ class VerifyKey:
         if len(raw) != KEY_BYTES:
             raise Malformed(f"public key of {len(raw)} bytes: expected {KEY_BYTES}")
         self.raw = raw
-        self._key = Ed25519PublicKey.from_public_bytes(raw)
+        self._key = import_module(_ED25519).Ed25519PublicKey.from_public_bytes(raw)
 
     def verify(self, signature: bytes, data: bytes) -> None:
         """Check a signature.
@@ -30,6 +33,8 @@ class VerifyKey:
         Raises:
             Forged: it is not this key's signature of `data`.
         """
+        from cryptography.exceptions import InvalidSignature  # noqa: PLC0415
+
         try:
             self._key.verify(signature, data)
         except InvalidSignature as error:
@@ -47,12 +52,12 @@ class SigningKey:
         if len(raw) != KEY_BYTES:
             raise Malformed(f"private key of {len(raw)} bytes: expected {KEY_BYTES}")
         self.raw = raw
-        self._key = Ed25519PrivateKey.from_private_bytes(raw)
+        self._key = import_module(_ED25519).Ed25519PrivateKey.from_private_bytes(raw)
 
     @classmethod
     def generate(cls) -> Self:
         """A new key from the operating system's randomness."""
-        return cls(Ed25519PrivateKey.generate().private_bytes_raw())
+        return cls(token_bytes(KEY_BYTES))
 
     @property
     def public(self) -> VerifyKey:

@@ -16,7 +16,7 @@ from sqlalchemy.dialects.sqlite.pysqlite import SQLiteDialect_pysqlite
 from strategies import SHALLOW, SMALL
 from virtual.agent import BIRTH, PRECISIONS, invented_tensors, key_of, manifest_of
 
-from aggregator import classes, rounds
+from aggregator import classes, retention, rounds
 from aggregator.context import FleetContext, JobContext
 from aggregator.members import joining, placing
 from aggregator.merge.global_model import GlobalModel
@@ -32,7 +32,7 @@ from edge.daemon.voting import masked_sums_of
 from protocol import networks
 from protocol.architecture import Architecture, Tensors
 from protocol.chunks import chunk_at, chunk_count, from_bitmap
-from protocol.codec.payload import Content, Header, decode, encode
+from protocol.codec.payload import Header, decode, encode
 from protocol.envelope import Stamp, seal
 from protocol.messages import (
     Cost,
@@ -49,6 +49,7 @@ from protocol.messages import (
 )
 from protocol.precision import Precision, parse_several
 from protocol.signing import SigningKey
+from protocol.tasks import TaskKind, base_content_of, content_of, kind_of
 from protocol.topics import Topics
 
 JOB = Job(architecture=SHALLOW.spec, rounds=1, deadline_s=100.0, extension_s=20.0, min_devices=1, recipe="sign")
@@ -175,8 +176,8 @@ class ScriptedDevice:
     def train(self, offer: Offer, spoil: Callable[[Tensors], object] = len, **header: Any) -> bytes:
         """Invent an update that depends only on the offer: small random deltas, and plausible moments."""
         base = decode(self.fleet.shared.blobs.get(offer.base.hex()))
-        assert base.header.content is (Content.HEAD if offer.features else Content.WEIGHTS)
-        content = Content.HEAD if offer.features else Content.DELTA if offer.epochs else Content.PROFILES
+        assert base.header.content is base_content_of(offer)
+        content = content_of(replace(offer, clip=0.0))
         fields = Header(offer.architecture, offer.recipe, offer.precision, content, self.samples, offer.codec_seed)
         precisions, network = parse_several(offer.precision), networks.parse(offer.architecture)
         tensors = delta_tensors(*precisions, seed=offer.seed, network=network)
@@ -203,7 +204,7 @@ class ScriptedDevice:
     def deliver_update(self) -> Receipt:
         """Take the offer, train or add up, upload, and return the receipt."""
         offer = self.offer()
-        if offer.backbone:
+        if kind_of(offer) is TaskKind.SUM:
             assert self.add_up is not None
             payload, changes = self.add_up(offer), dict[str, Any]()
             if offer.helpers:
@@ -322,7 +323,10 @@ class Fleet:
 
     def advance(self) -> bool:
         """Advance every job by one step, and return whether any did something."""
-        moved = [rounds.advance(context) for context in self.shared.jobs.values()]
+        moved = []
+        for context in self.shared.jobs.values():
+            retention.tidy(context)
+            moved.append(rounds.advance(context))
         return any(moved)
 
     def until(self, state: str) -> None:

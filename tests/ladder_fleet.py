@@ -9,8 +9,8 @@ from solved_fleet import SOLVED, joined, ready
 from aggregator.api import fleet_commands
 from aggregator.api.ladder import ladder_view
 from aggregator.models import quantizing
-from aggregator.rounds import solving
 from aggregator.rounds.activity import activity
+from aggregator.rounds.kinds import solve
 from aggregator.storage.tables import Model, Round
 from protocol import rungs
 from protocol.held_out import Score, encode_score
@@ -93,7 +93,7 @@ class Ladder:
         """Go on until the fleet has nothing left to do."""
         for _ in range(100):
             if not self.step():
-                self.fleet.clock.pass_(solving.PACE_S + 1)
+                self.fleet.clock.pass_(solve.PACE_S + 1)
                 if not self.step():
                     return
         raise AssertionError("the fleet does not come to rest")

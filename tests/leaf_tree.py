@@ -14,7 +14,7 @@ from aggregator.leaves.exchange import Exchange
 from aggregator.leaves.registry import Leaves
 from aggregator.members import joining
 from aggregator.monitoring import leaf_report
-from aggregator.rounds import leaf_sums
+from aggregator.rounds.paths import leaves
 from aggregator.settings import shared_job
 from aggregator.settings.job import Job
 
@@ -46,8 +46,8 @@ class Tree:
         """Connect to the other aggregators."""
         shared, exchange = self.fleets[name].shared, Exchange(self.url)
         if name == ROOT:
-            jobs = {name: partial(leaf_sums.state, context) for name, context in shared.jobs.items()}
-            take = partial(leaf_sums.take, shared, self.submit)
+            jobs = {name: partial(leaves.state, context) for name, context in shared.jobs.items()}
+            take = partial(leaves.take, shared, self.submit)
             shared.leaves = self.sides[name] = Leaves(exchange, shared.blobs, jobs, take, SERVER_KEY)
         else:
             report = partial(leaf_report.report, shared, "http://127.0.0.1:1", 0)

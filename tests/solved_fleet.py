@@ -11,7 +11,7 @@ from virtual.agent import BIRTH
 
 from aggregator import classes
 from aggregator.models import backbone, versions
-from aggregator.rounds import solving
+from aggregator.rounds.kinds import solve
 from aggregator.settings.job import TOP
 from aggregator.storage.tables import Model
 from protocol import feature_sums, held_out
@@ -92,7 +92,7 @@ def joined(fleet: Fleet, name: str, called: Mapping[str, str] | None = None, **p
 
 def round_of(fleet: Fleet) -> None:
     """Run one round, in which every selected device answers."""
-    fleet.clock.pass_(solving.PACE_S + 1)
+    fleet.clock.pass_(solve.PACE_S + 1)
     fleet.run()
     for device in fleet.devices.values():
         if device.has_offer:

@@ -28,11 +28,10 @@ from aggregator import ports
 from aggregator.cli import app as aggregator_commands
 from aggregator.config import load
 from aggregator.context import JobContext
-from aggregator.rounds.opening import CALIBRATION
-from aggregator.rounds.planning import offer_of
 from aggregator.settings.stored_jobs import stored_jobs
 from aggregator.storage.backup import tarfile
-from aggregator.storage.tables import MAIN, Round, Task
+from aggregator.storage.tables import CALIBRATION, MAIN, Round, Task
+from aggregator.tasks import offer_of
 from edge.inference.session import identify, metadata, session_of, verified_session
 from export.cli import app as export_commands
 from protocol.codec.payload import read

@@ -17,8 +17,8 @@ from aggregator.storage.tables import Device, Export, Update
 from edge.data import Dataset
 from edge.inference.runtime import ModelSlot, Runtime
 from edge.storage.outbox import Entry, Outbox
+from edge.training.reference.trainer import train
 from edge.training.task import TrainingTask
-from edge.training.trainer import train
 from export.reference import IntegerNetwork
 from protocol import networks
 from protocol.chunks import chunk_count
@@ -50,7 +50,7 @@ def test_a_trained_tensor_reaches_the_model_that_the_device_runs(tmp_path: Path)
     offer = device.offer()
     before = fleet.model().shared[NAME]
 
-    # 2. edge/training/trainer.py: from the base model, named by its SHA-256, and local pictures to a float32 delta.
+    # 2. training.
     base = decode(fleet.shared.blobs.get(offer.base.hex()))
     assert (base.tensors[NAME] == before).all()
     task = TrainingTask(offer.architecture, offer.precision, 1, 8, offer.learning_rate, offer.seed, held_out=0.0)

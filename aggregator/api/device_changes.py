@@ -8,7 +8,7 @@ from typing import Final
 from sqlalchemy import func, select
 from sqlalchemy.orm import Session
 
-from aggregator import classes, devices
+from aggregator import classes, devices, quarantine
 from aggregator.allocation.explain import figure
 from aggregator.allocation.limits import ENERGY
 from aggregator.api.bulk_schemas import (
@@ -23,13 +23,15 @@ from aggregator.api.bulk_schemas import (
     SetQuarantine,
 )
 from aggregator.api.words import Json, some_of
+from aggregator.budgets import assignment, training_budget
 from aggregator.context import FleetContext, JobContext
 from aggregator.errors import CommandRefused, Fault
 from aggregator.members import certificates, labels, placing
 from aggregator.models import exports
-from aggregator.rounds import assignment, forgetting, planning, quarantine, training_budget
+from aggregator.rounds import forgetting
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Export, Model, Task
+from aggregator.tasks import mark_missed
 from protocol.rungs import parse_rung
 from protocol.text import plural
 
@@ -208,7 +210,7 @@ def revoke(session: JobSession, fleet: FleetContext, row: Device) -> None:
     """Mark a device as removed; `disconnect` follows after the commit."""
     row.revoked, row.released_at = True, fleet.clock()
     certificates.revoke(session, row.id, fleet.clock())
-    planning.mark_missed(session, Task.device == row.id)
+    mark_missed(session, Task.device == row.id)
 
 
 def disconnect(fleet: FleetContext, rows: Sequence[Device]) -> None:

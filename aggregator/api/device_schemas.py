@@ -4,8 +4,8 @@ from typing import Any, Final
 
 from pydantic import BaseModel, Field, computed_field
 
+from aggregator.quarantine import Cause
 from aggregator.rounds.eligibility import Exclusion
-from aggregator.rounds.quarantine import Cause
 from aggregator.settings.mains import MAINS_J_PER_DAY
 
 DEVICE: Final = r"^[a-z0-9-]{1,64}$"

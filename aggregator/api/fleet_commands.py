@@ -5,13 +5,13 @@ from typing import Final
 from sqlalchemy import select
 from sqlalchemy.orm import Session
 
-from aggregator import rounds
+from aggregator import retention, rounds
 from aggregator.api import device_changes
 from aggregator.api.bulk_schemas import Release, Revoke, SetBudget, SetGroup, SetQuarantine
 from aggregator.context import LOG_WAIT_S, FleetContext, JobContext
 from aggregator.errors import CommandRefused, Fault
 from aggregator.members import labels, placing
-from aggregator.rounds import forgetting, retention
+from aggregator.rounds import forgetting
 from aggregator.storage import outbox
 from aggregator.storage.blobs import BlobError
 from aggregator.storage.tables import Device, Pause, RoundState

@@ -61,7 +61,7 @@ class LadderView(BaseModel):
 
 def ladder_view(session: JobSession, job: Job, only: str | None = None) -> LadderView:
     """Describe the ladder, with the energies of the fleet or of `only` one device."""
-    if not job.solves or versions.newest(session) is None:
+    if (newest := versions.newest(session)) is None or not newest.backbone:
         return LadderView(rungs=[], devices=[])
     members = devices.belongs(session) & (Device.precision != "")
     rows = select(Device).where(members if only is None else Device.id == only).order_by(Device.id).limit(SAMPLE)

@@ -8,7 +8,7 @@ from pydantic import BaseModel, ConfigDict, Field, model_validator
 from sqlalchemy import ColumnElement, select
 from sqlalchemy.orm import Session
 
-from aggregator import rounds
+from aggregator import quarantine, rounds
 from aggregator.api import fleet_commands
 from aggregator.api.auth import ApiDep, JobApiDep
 from aggregator.api.client import API
@@ -21,7 +21,7 @@ from aggregator.health import Kind, incidents
 from aggregator.health.incidents import Incident
 from aggregator.models import evaluation, ratings
 from aggregator.models.evaluation import Evaluation
-from aggregator.rounds import gate, quarantine
+from aggregator.rounds import gate
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Export, Model, Round
 from protocol.messages import MAX_CLASS_NAME, MAX_CLASSES

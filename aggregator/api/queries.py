@@ -9,24 +9,26 @@ from typing import Any
 from sqlalchemy import BigInteger, ColumnElement, cast, exists, func, or_, select
 from sqlalchemy.orm import InstrumentedAttribute, Session, defer
 
-from aggregator import classes, devices, health
+from aggregator import classes, devices, health, quarantine
 from aggregator.api import device_schemas, fleet_schemas
 from aggregator.api.members import device_agent_view
 from aggregator.api.models import ClassesView, ClassView, DoubtView
 from aggregator.api.paging import ALL, Page, Window, page_of, view
 from aggregator.api.rounds import update_bytes
+from aggregator.budgets import training_budget
+from aggregator.budgets.training_budget import DAY_S
 from aggregator.class_lists import ClassList
 from aggregator.context import FleetContext, JobContext
 from aggregator.health.reading import last_updates
 from aggregator.members import rollout
 from aggregator.models import versions
-from aggregator.rounds import collected_sums, eligibility, masked_solving, quarantine, training_budget, tuning
-from aggregator.rounds.planning import newest_round
-from aggregator.rounds.training_budget import DAY_S
+from aggregator.rounds import eligibility, kinds
+from aggregator.rounds.kinds import collected_sums, masked_solve, tune
 from aggregator.settings.job import TOP
 from aggregator.storage.blobs import BlobReader
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, DeviceSums, Energy, Export, Model, Pause, RefusalCount, Round, Update
+from aggregator.tasks import newest_round
 from protocol import feature_sums
 from protocol.messages import Purpose, Status
 
@@ -180,12 +182,12 @@ def classes_view(session: Session, context: JobContext) -> ClassesView:
         asked = {row.id: found.question(row) for row in devices.members(session)}
         questions = [f"{name}: {question}" for name, question in asked.items() if question]
     titles = listed.classes if listed else {}
-    pictures = _pictures(session, context) if context.job.solves else None
+    pictures = _pictures(session, context) if classes.can_grow(context.job) else None
     return ClassesView(
         names=list(titles.values()),
         confirmed=listed is not None and listed.confirmed,
         questions=questions,
-        grows=context.job.solves,
+        grows=pictures is not None,
         classes=[
             ClassView(position=at, name=name, pictures=None if pictures is None else pictures[at])
             for at, name in titles.items()
@@ -198,7 +200,7 @@ def _pictures(session: Session, context: JobContext) -> Counter[int]:
     """Count the pictures per class in the feature sums that the classifier is solved from."""
     joined, counts, newest = classes.joined(session), Counter[int](), versions.newest(session)
     if context.job.helpers:
-        return masked_solving.pictures(session)
+        return masked_solve.pictures(session)
     for sums in collected_sums.usable(session, newest) if newest else ():
         for label, pictures in _labels(context.fleet.blobs, sums.digest) if not sums.doubt else ():
             counts[joined.get(label, label)] += pictures
@@ -286,11 +288,12 @@ def _device(fleet: FleetContext, row: Device, excluded: eligibility.Exclusions) 
 
 
 def _trained_by(row: Device, context: JobContext) -> str:
-    if not context.job.solves:
+    own = kinds.of_job(context.job)
+    if not own[0].keeps_sums:
         return devices.part(context.job, row)
-    if not (tuning.is_possible(context) and row.birth):
+    if not (tune.TUNE in own and context.job.training_share and row.birth):
         return SUMS
-    reasons = [tuning.why_unable(context.job, row, rung) for rung in (TOP, *context.job.lower_rungs)]
+    reasons = [tune.why_unable(context.job, row, rung) for rung in (TOP, *context.job.lower_rungs)]
     return f"{SUMS} ({reasons[-1]})" if all(reasons) else LAYERS
 
 

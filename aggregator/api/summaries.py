@@ -10,7 +10,7 @@ from typing import Any
 from sqlalchemy import func, select
 from sqlalchemy.orm import Session
 
-from aggregator import health, rounds
+from aggregator import health, retention, rounds
 from aggregator.api import queries
 from aggregator.api.fleet_schemas import FilesView, PrivacyView, StatusView, StorageView, SummaryView
 from aggregator.api.models import LearningPoint, evaluation_view
@@ -18,16 +18,15 @@ from aggregator.api.rounds import EnergyTotal, energy_totals, update_bytes
 from aggregator.context import FleetContext, JobContext
 from aggregator.health import headline
 from aggregator.leaves.registry import Leaf
-from aggregator.models import deployed, evaluation, versions
+from aggregator.models import deployed, evaluation, release, versions
 from aggregator.models.deployed import Deployed
 from aggregator.models.evaluation import Evaluation
 from aggregator.privacy import accountant
-from aggregator.rounds import retention
 from aggregator.rounds.activity import activity
-from aggregator.rounds.planning import newest_round
 from aggregator.settings.job import Job
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import MAIN, Device, Energy, Export, Model, Pause, Update
+from aggregator.tasks import newest_round
 from export.version import installed_version
 from protocol.rungs import parse_rung
 from protocol.urls import without_login
@@ -77,7 +76,7 @@ def accuracy(session: Session, context: JobContext, judged: Evaluation | None, r
     version = versions.exported(session)
     if not version:
         return ""
-    if context.job.solves and not context.job.helpers:  # with secure aggregation, devices report no accuracy
+    if release.of(context.job).devices_evaluate:
         return f"Version {version}: not evaluated yet. Devices evaluate it on their own pictures once they run it."
     if advice := how_to_rate(context):
         return f"Version {version}: accuracy not measured yet. {advice}"
@@ -88,7 +87,7 @@ def how_to_rate(context: JobContext) -> str:
     """Explain how to get the job's models evaluated; empty if they already are, or on a leaf aggregator."""
     shown = context.hold_out
     has_labels = shown is not None and not (shown.labels_N is None and shown.names_N is None)
-    if has_labels or context.fleet.root is not None or (context.job.solves and not context.job.helpers):
+    if has_labels or context.fleet.root is not None or release.of(context.job).devices_evaluate:
         return ""
     setting = "serve --holdout FOLDER" if context.name == MAIN else f'holdout = "FOLDER" under [jobs.{context.name}]'
     return f"To measure it: {setting}."

@@ -14,7 +14,7 @@ from aggregator.api.fleet_commands import BY_OPERATOR
 from aggregator.api.members import AuditView
 from aggregator.api.paging import view
 from aggregator.context import JobContext
-from aggregator.models import evaluation
+from aggregator.models import evaluation, release
 from aggregator.storage.audit import DONE
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import MAIN, Audit, Device, Model, Round, RoundState
@@ -67,7 +67,7 @@ def revision(session: JobSession) -> object:
 
 def rated_by_devices(session: JobSession, context: JobContext) -> list[tuple[float, float]]:
     """When each version of a solved classifier was made, and its accuracy on the devices' own pictures."""
-    if not context.job.solves:
+    if not release.of(context.job).devices_evaluate:
         return []
     live = {
         version: each.accuracy.right / each.accuracy.pictures

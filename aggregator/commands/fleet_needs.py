@@ -13,7 +13,7 @@ from aggregator.allocation.ways import trial
 from aggregator.api.words import size
 from aggregator.devices import MAX_TELEMETRY_PER_S
 from aggregator.merge import MAX_UPDATES
-from aggregator.rounds.collected_sums import inputs_of
+from aggregator.rounds.kinds.collected_sums import inputs_of
 from aggregator.settings.defaults import NEW_FLEET
 from aggregator.settings.downlink import Downlink
 from aggregator.settings.job import Job
@@ -117,26 +117,25 @@ class PlannedFleet:
     def of_job(cls, devices: int, asked: int, hours: float, job: Job, update_bytes: int | None = None) -> Self:
         """Plan with a job's settings. `update_bytes` overrides the estimated update size."""
         cycle, down = 1 + job.calibrate_every, str(Downlink.parse(job.downlink).recipe)
+        if job.solves:  # feature sums are counted as if they were masked, which is their largest form
+            usual_bytes = lanes_of(inputs_of(job), len(job.classes) or job.network.classes).size_bytes
+            base_bytes = epochs = 0
+        else:
+            usual_bytes, base_bytes = (trial(job.architecture, each).payload_bytes for each in (job.recipe, down))
+            epochs = job.epochs
         return cls(
             devices=devices,
             asked=asked,
             hours=hours,
             architecture=job.architecture,
-            update_bytes=update_bytes or _update_bytes(job),
-            base_bytes=0 if job.solves else trial(job.architecture, down).payload_bytes,
+            update_bytes=update_bytes or usual_bytes,
+            base_bytes=base_bytes,
             model_bytes=model_bytes(job.network, job.precisions[0]),
             rounds_a_model=cycle * ceil(job.export_every / cycle),
-            epochs=0 if job.solves else job.epochs,
+            epochs=epochs,
             medium=job.medium,
             distance_km=job.distance_km,
         )
-
-
-def _update_bytes(job: Job) -> int:
-    """Feature sums are counted as if they were masked, which is their largest form."""
-    if job.solves:
-        return lanes_of(inputs_of(job), len(job.classes) or job.network.classes).size_bytes
-    return trial(job.architecture, job.recipe).payload_bytes
 
 
 @dataclass(frozen=True, slots=True)

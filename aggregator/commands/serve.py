@@ -224,11 +224,12 @@ def run(
 
     settings = load(file, environment=os.environ, overrides=overrides)
     check_folder(settings.broker, settings.state_dir)
+    from aggregator.models import release
     from aggregator.service import open_service
     from export import blas
     from protocol import heap
 
-    if settings.job.solves and not settings.jobs:  # it is idle most of the time, and merges little
+    if release.of(settings.job).is_rare and not settings.jobs:
         heap.keep_small()
         blas.one_thread()  # each thread would keep a buffer of its own
     logs.set_up(settings.log_format, settings.fleet)

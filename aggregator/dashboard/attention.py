@@ -8,6 +8,7 @@ from aggregator import classes, health
 from aggregator.api import queries
 from aggregator.api.context import ApiContext
 from aggregator.api.models import DoubtView, accept_fall, undo_fall
+from aggregator.budgets import training_budget
 from aggregator.dashboard import questions
 from aggregator.dashboard.dialogs import Field, Question, Values, offer
 from aggregator.dashboard.live import PageContext
@@ -16,7 +17,6 @@ from aggregator.health import Headline, Kind, Problem, Severity, incidents
 from aggregator.health.accuracy import describe_undo
 from aggregator.health.incidents import Incident
 from aggregator.health.wordings import NAMED
-from aggregator.rounds import training_budget
 from aggregator.security.roles import ANONYMOUS, least
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device

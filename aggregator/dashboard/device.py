@@ -40,8 +40,8 @@ from aggregator.dashboard.words import NOTHING
 from aggregator.health import Kind
 from aggregator.health.wordings import WORDINGS
 from aggregator.members.rollout import RolloutState
+from aggregator.quarantine import Cause
 from aggregator.rounds.eligibility import ENERGY, Exclusion
-from aggregator.rounds.quarantine import Cause
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Export, Round, Update
 from protocol.text import plural

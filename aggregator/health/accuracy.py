@@ -11,7 +11,7 @@ from aggregator.health import incidents
 from aggregator.health.incidents import Incident
 from aggregator.health.problem import Kind, Problem, Severity
 from aggregator.health.wordings import NAMED, subject
-from aggregator.models import exports, ratings, versions
+from aggregator.models import exports, ratings, release, versions
 from aggregator.models.falls import FALL_POINTS, Fall
 from aggregator.rounds import gate
 from aggregator.storage.store import JobSession
@@ -56,7 +56,7 @@ def _summary(context: JobContext, incident: Incident, elsewhere: Sequence[Proble
     if incident.kind is Kind.HARMFUL:
         effect = f"in round {incident.round}, accuracy would have fallen {fall}"
         return f"{subject(incident.suspects)} sent harmful updates, which were left out: {effect}"
-    did = "added or changed pictures" if context.job.solves else "sent updates unlike all others"
+    did = release.of(context.job).suspects_did
     causes = [f"{subject(incident.suspects)} {did}"] if incident.suspects else []
     causes += [f"{subject(each.devices)} at {each.leaf} {did}" for each in elsewhere]
     because = "; ".join([*causes, *incident.changes[:NAMED]]) or "the cause is unknown"

@@ -112,7 +112,7 @@ class JobFacts:
         paused_because: empty if it was paused by an operator (`paused_by`).
         question: what the operator must decide about class names before it can start, if anything.
         helpers: the secure aggregation helpers that its round is waiting for, each with the reason.
-        solves: whether its classifier is solved from feature sums, so that classes are added automatically.
+        classes_grow: whether classes are added automatically.
         unable: the devices that cannot take part, and why; set only until there is a model.
     """
 
@@ -127,7 +127,7 @@ class JobFacts:
     helpers: Mapping[str, str] = field(default_factory=dict)
     at_leaves: int | None = None
     refused_sums: Mapping[str, str] = field(default_factory=dict)
-    solves: bool = False
+    classes_grow: bool = False
     unable: Mapping[str, Exclusion] = field(default_factory=dict)
     paused_at: float = 0.0
     paused_by: str = ""

@@ -6,13 +6,13 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from aggregator.allocation.limits import ENERGY
+from aggregator.budgets.training_budget import DAY_S
 from aggregator.growing_classes import COMMAND
 from aggregator.health.facts import CLOCK_OFF_S, DeviceFacts, FleetFacts, GroupFacts, JobFacts
 from aggregator.health.problem import Kind, Problem, Severity
 from aggregator.health.wordings import FLEET_LIMIT, LIMIT_REMEDIES, WORDINGS, subject
 from aggregator.members.rollout import version_order
 from aggregator.rounds.moves import ACCEPTING
-from aggregator.rounds.training_budget import DAY_S
 from aggregator.storage.tables import MAIN, RoundState
 from protocol.messages import NEEDS_OPERATOR, DeclineReason, Status
 from protocol.release import release_of
@@ -83,7 +83,7 @@ def _rejected_sums(_: FleetFacts, job: JobFacts) -> Iterator[Problem]:
 
 
 def _unknown_classes(_: FleetFacts, job: JobFacts) -> Iterator[Problem]:
-    if job.question and job.solves:
+    if job.question and job.classes_grow:
         summary = f"There is no model yet: {job.question}"
         if COMMAND in job.question:
             yield Problem(Kind.CLASSES, Severity.CRITICAL, summary, "Answer the question.", COMMAND, "name_classes")
@@ -375,7 +375,7 @@ def _troubles_of_settings(device: DeviceFacts, known: FleetFacts) -> Iterator[_T
         yield _Trouble(Kind.BUDGET, (device.name,), device.reason)
     if device.contradicts:
         yield _Trouble(Kind.LABELS, (device.name,))
-    if device.one_class and not any(job.solves and job.name == device.job for job in known.jobs):
+    if device.one_class and not any(job.classes_grow and job.name == device.job for job in known.jobs):
         yield _Trouble(Kind.ONE_CLASS, (device.name,))
 
 

@@ -7,12 +7,12 @@ from typing import Final
 from sqlalchemy import ColumnElement, func, select
 
 from aggregator import classes, devices
+from aggregator.budgets.training_budget import DAY_S
 from aggregator.context import JobContext
 from aggregator.health.problem import Kind
 from aggregator.models import ratings, versions
 from aggregator.models.falls import Fall
 from aggregator.rounds import gate
-from aggregator.rounds.training_budget import DAY_S
 from aggregator.storage import audit
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import IS_OUTLIER, Audit, Device, Model, Round, RoundState, Update
@@ -90,7 +90,7 @@ def _explained(
     good, bad = session.get_one(Model, fall.before.version), session.get_one(Round, number)
     since = bad.closed_at or bad.opened_at
     changes = list(_changes(session, good.made_at, since))
-    if not context.job.solves:
+    if not good.backbone:
         names = _outliers(session, good.version, fall.after.version if kind is Kind.HELD_BACK else number)
         target = session.get_one(Model, versions.exported(session)) if kind is Kind.HELD_BACK else good
         helps = target.digest != versions.current(session).digest and target.digest in context.fleet.blobs

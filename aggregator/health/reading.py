@@ -13,14 +13,16 @@ from sqlalchemy import case, exists, func, or_, select
 from sqlalchemy.orm import Session, aliased, load_only
 
 from aggregator import classes, devices
+from aggregator.budgets import training_budget
+from aggregator.budgets.training_budget import DAY_S
 from aggregator.context import FleetContext, JobContext
 from aggregator.health.facts import CLOCK_OFF_S, DeviceFacts, FleetFacts, GroupFacts, JobFacts, LeafFacts, RoundFacts
 from aggregator.members import rollout
 from aggregator.merge import kernel
 from aggregator.models import versions
-from aggregator.rounds import eligibility, leaf_sums, masking, planning, training_budget
+from aggregator.rounds import eligibility, planning
 from aggregator.rounds.eligibility import Exclusion
-from aggregator.rounds.training_budget import DAY_S
+from aggregator.rounds.paths import leaves, masked
 from aggregator.storage import audit
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import (
@@ -37,6 +39,7 @@ from aggregator.storage.tables import (
     TaskState,
     Update,
 )
+from aggregator.tasks import declined, has_ended, newest_round
 from export.version import installed_version
 from protocol.messages import NEEDS_OPERATOR, Status
 from protocol.release import release_of
@@ -171,7 +174,7 @@ def _devices(session: Session, fleet: FleetContext, now: float) -> list[DeviceFa
     told_in_groups = (Device.status == Status.OFFLINE.value) & (Device.quarantined == "")
     rows = [DeviceFacts(*row) for row in session.execute(columns.where(~Device.revoked, ~told_in_groups, suspect))]
     found: dict[str, Mapping[str, Any]] = {
-        "declined": planning.declined(session, [row.name for row in rows if devices.rests(row.retry_at, now)]),
+        "declined": declined(session, [row.name for row in rows if devices.rests(row.retry_at, now)]),
         "delivered_at": last_updates(session, [row.name for row in rows if row.error_at > now - DAY_S]),
         "refused": refused,
         "exceeds": _exceeded(session, [row.name for row in rows if row.feasible is False]),
@@ -245,20 +248,20 @@ def _spent(session: Session, now: float, names: Collection[str]) -> dict[str, fl
 
 def _job(session: JobSession, context: JobContext, members: int) -> JobFacts:
     session.enter(context.name)
-    paused, newest = session.get(Pause, ()), planning.newest_round(session)
+    paused, newest = session.get(Pause, ()), newest_round(session)
     return JobFacts(
         context.name,
         members,
         context.job.least,
         _round(session, context, newest) if newest else None,
-        planning.has_ended(context.job, newest),
+        has_ended(context.job, newest),
         paused is not None,
         paused.because if paused else "",
         classes.open_question(session, context),
-        masking.late(session, context.job, newest, context.fleet.clock()),
+        masked.late(session, context.job, newest, context.fleet.clock()),
         _at_leaves(context),
         _refused_sums(session, newest.number if newest else 0),
-        context.job.solves,
+        classes.can_grow(context.job),
         _unable(session, context, newest, members),
         paused.since if paused else 0.0,
         _paused_by(session, paused) if paused and paused.since else "",
@@ -298,7 +301,7 @@ def _unable(session: JobSession, context: JobContext, newest: Round | None, memb
 
 
 def _refused_sums(session: Session, newest: int) -> dict[str, str]:
-    wrong = LeafSum.refusal.not_in(["", leaf_sums.TOO_LATE])
+    wrong = LeafSum.refusal.not_in(["", leaves.TOO_LATE])
     last = select(LeafSum).where(LeafSum.round > newest - ROUNDS, wrong).order_by(LeafSum.round)
     return {row.leaf: f"round {row.round}, {row.refusal}" for row in session.scalars(last)}
 
@@ -306,9 +309,9 @@ def _refused_sums(session: Session, newest: int) -> dict[str, str]:
 def _round(session: Session, context: JobContext, row: Round) -> RoundFacts:
     states = select(Task.state, func.count()).where(Task.round == row.number).group_by(Task.state)
     counts: dict[TaskState, int] = dict(session.execute(states).all())
-    leaves = leaf_sums.tally(session, context, row)
+    at_leaves = leaves.tally(session, context, row)
     due_at = row.opened_at + row.deadline_s + context.job.extension_s
-    asked = sum(counts.values()) - counts.get(TaskState.MISSED, 0) + leaves.devices
+    asked = sum(counts.values()) - counts.get(TaskState.MISSED, 0) + at_leaves.devices
     needed = max(row.votes.get("least", 1), context.job.quorum_of(asked))
-    accepted = counts.get(TaskState.ACCEPTED, 0) + leaves.updates
+    accepted = counts.get(TaskState.ACCEPTED, 0) + at_leaves.updates
     return RoundFacts(row.number, row.state.value, row.opened_at, due_at, accepted, needed)

@@ -164,10 +164,9 @@ class RootClient:
             )
 
     def _fetch(self, state: JobState) -> None:
-        for version in state.versions:
-            for digest in version.digests:
-                if digest not in self._blobs:
-                    self._blobs.put(self._exchange.get(digest), digest)
+        for digest in state.digests:
+            if digest not in self._blobs:
+                self._blobs.put(self._exchange.get(digest), digest)
 
     def fetch_again(self, job: str) -> None:
         """Download a job's files again, because they were deleted before they were used."""

@@ -25,7 +25,7 @@ class ModelFile:
 
 @dataclass(frozen=True, slots=True)
 class Version:
-    """A committed model; `backbone` and `held_out` as in `aggregator.storage.tables.Model`."""
+    """A committed model; `backbone`, `held_out` and `trained` as in `aggregator.storage.tables.Model`."""
 
     number: int
     digest: str
@@ -34,6 +34,7 @@ class Version:
     files: list[ModelFile]
     backbone: str = ""
     held_out: str = ""
+    trained: int = 0
 
     @property
     def digests(self) -> list[str]:
@@ -55,6 +56,11 @@ class RoundTerms:
         objection: the reason, if the result is not released.
         pictures: the number of pictures per class in masked sums; empty if each device's sums are known.
         calibrates: whether devices only calibrate, without training.
+        ladder: whether the round works on the ladder. Only the listed leaves take part in such a round.
+        scored: the backbone whose accuracy is measured; empty in other kinds of round.
+        rung, start, architecture, most_steps: what is tuned, from which model, with which network, and for how long.
+        trained_pictures, trained_classes: the size of the fleet's data when it was tuned.
+        trained: on a leaf, that of the version that the round has brought.
     """
 
     learning_rate: float = 0.0
@@ -67,6 +73,15 @@ class RoundTerms:
     objection: str = ""
     pictures: dict[str, int] = field(default_factory=dict)
     calibrates: bool = False
+    ladder: bool = False
+    scored: str = ""
+    rung: str = ""
+    start: str = ""
+    architecture: str = ""
+    most_steps: int = 0
+    trained_pictures: int = 0
+    trained_classes: int = 0
+    trained: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,12 +91,22 @@ class RootRound:
     Attributes:
         left_s: the seconds left to collect updates; 0 once the round has closed.
         failed: the reason, if the round ended without a new version.
+        trial: the version that it starts from, if that is not released.
+        is_done: whether it has ended well.
     """
 
     number: int
     terms: RoundTerms
     left_s: float
     failed: str
+    trial: Version | None = None
+    is_done: bool = False
+
+    @property
+    def digests(self) -> list[str]:
+        """The files that a leaf needs to take part, besides those of released versions."""
+        start = [self.terms.start] if self.terms.start and self.left_s else []
+        return [*start, *(self.trial.digests if self.trial else ())]
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,6 +128,11 @@ class JobState:
     round: RootRound | None
     root_key: str = ""
 
+    @property
+    def digests(self) -> set[str]:
+        """All files that leaves need."""
+        return {digest for each in (*self.versions, self.round) if each is not None for digest in each.digests}
+
 
 @dataclass(frozen=True, slots=True)
 class LeafJob:
@@ -115,6 +145,7 @@ class LeafJob:
         summary: its figures, as in `GET /api/v1/summary`.
         judged: its devices' evaluations of models (`aggregator.models.evaluation.reports`).
         stalled: whether it has lost the devices that it needs to submit a sum.
+        able: how many devices could take part in each kind of round; empty from a release without rounds on the ladder.
     """
 
     devices: int
@@ -123,6 +154,7 @@ class LeafJob:
     summary: dict[str, Any] = field(default_factory=dict)
     judged: list[dict[str, Any]] = field(default_factory=list)
     stalled: bool = False
+    able: dict[str, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,11 +12,11 @@ from typing import Final
 
 from sqlalchemy import delete, select
 
+from aggregator import quarantine
 from aggregator.context import MANUAL, FleetContext
 from aggregator.errors import CommandRefused, Fault
 from aggregator.leaves.exchange import Invitation
 from aggregator.members import certificates, labels, placing
-from aggregator.rounds import quarantine
 from aggregator.storage import audit
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Applicant, Device, Token, TokenUse

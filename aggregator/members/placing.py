@@ -3,9 +3,9 @@
 from sqlalchemy import select
 
 from aggregator.context import FleetContext, JobContext
-from aggregator.rounds import planning
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Task
+from aggregator.tasks import mark_missed
 
 
 def enter(session: JobSession, fleet: FleetContext, device: Device) -> JobContext:
@@ -23,7 +23,7 @@ def place(session: JobSession, fleet: FleetContext, device: Device) -> bool:
     job = fleet.job_of_group(device.group)
     if job == device.job:
         return False
-    planning.mark_missed(session, Task.device == device.id)
+    mark_missed(session, Task.device == device.id)
     if device.job in fleet.jobs:
         fleet.jobs[device.job].uploads.drop(device.id)
     device.job, device.precision, device.reason, device.decision = job, "", "", {}

@@ -9,7 +9,7 @@ from sqlalchemy import func, select
 
 from aggregator import devices
 from aggregator.context import JobContext
-from aggregator.models import evaluation
+from aggregator.models import evaluation, release
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Export
 from protocol.text import plural
@@ -46,11 +46,12 @@ def in_fleet(session: JobSession, context: JobContext) -> list[Deployed]:
     for leaf in context.fleet.leaves.all() if context.fleet.leaves else ():
         if report := leaf.report.jobs.get(context.name):
             found += (Deployed(**each) for each in report.summary.get("running", ()))
-    reported = evaluation.by_version(session, context) if context.job.solves else {}
+    policy = release.of(context.job)
+    reported = evaluation.by_version(session, context) if policy.devices_evaluate else {}
     by_devices = {version: each.accuracy.right / each.accuracy.pictures for version, each in reported.items()}
     counts = Counter[tuple[int, str]]()
     for each in found:
-        if each.version or not context.job.solves:  # cameras use the first version only for its features
+        if each.version or policy.can_classify(session, 0):
             counts[each.version, each.precision] += each.devices
     rated = {(each.version, each.precision): each.accuracy for each in found if each.accuracy is not None}
     return [Deployed(*file, count, rated.get(file, by_devices.get(file[0]))) for file, count in counts.most_common()]

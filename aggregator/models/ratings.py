@@ -15,7 +15,7 @@ from sqlalchemy import Subquery, func, literal, select
 
 from aggregator.context import HoldOut, JobContext
 from aggregator.leaves.messages import ModelFile
-from aggregator.models import evaluation, exports, versions
+from aggregator.models import evaluation, exports, release, versions
 from aggregator.models.falls import FALL_POINTS, Fall, Rating
 from aggregator.security.roles import Actor, Role
 from aggregator.settings import shared_job
@@ -90,7 +90,7 @@ def released_fall(session: JobSession, context: JobContext) -> Fall | None:
     """If the released version is much worse than the best one, return the drop since the last good version."""
     version = session.once(versions.exported) or 0
     now = of_files(version, exports.kept_of(session, version))
-    if not now and context.job.solves and (reported := _by_devices(session, context)):
+    if not now and (reported := _by_devices(session, context)):
         now = [reported]
     now = [rating for rating in now if _may_have_fallen(session, rating)]
     falls = (Fall(peak, rating) for rating in now if (peak := best(session, rating.precision)))
@@ -117,6 +117,8 @@ def limit(context: JobContext) -> float:
 
 def _by_devices(session: JobSession, context: JobContext) -> Rating | None:
     """Return the accuracy of the newest version of the top rung that enough devices have evaluated."""
+    if not release.of(context.job).devices_evaluate:
+        return None
     found = evaluation.by_version(session, context)
     models = {version: session.get_one(Model, version) for version in found}
     found = {version: each for version, each in found.items() if not models[version].rung}
@@ -130,7 +132,7 @@ def _by_devices(session: JobSession, context: JobContext) -> Rating | None:
 
 def save_reports(session: JobSession, context: JobContext) -> None:
     """Save the devices' evaluation of their version, before reports on a new version replace it."""
-    if context.job.solves and (rating := _by_devices(session, context)):
+    if rating := _by_devices(session, context):
         model = session.get_one(Model, rating.version)
         model.rated_accuracy, model.rated_pictures = rating.accuracy, rating.pictures
 

@@ -17,7 +17,7 @@ from aggregator.settings.initial_model import is_pretrained, origin_of, starting
 from aggregator.settings.job import Job
 from aggregator.storage.store import per_job
 from aggregator.storage.tables import MASKED, DeviceSums, Export, KeyValue, Model
-from protocol.precision import MAX_PROFILES
+from protocol.precision import MAX_PROFILES, Precision
 
 
 class JobMismatch(AggregatorError):
@@ -46,13 +46,14 @@ def prepare(context: JobContext, start: Path | None = None) -> None:
             )
         _forget_other_sums(context)
         return
-    first = _first(context.job, start)
+    solves = context.job.solves
+    first = _first(context.job, start, () if solves else context.job.precisions)
     digest = context.models.write(first)
     with context.store.transaction() as session:
-        trained = context.job.top_precisions if context.job.solves else sorted(first.profiles)
-        key = backbone.key_of(first) if context.job.solves else ""
+        trained = context.job.top_precisions if solves else sorted(first.profiles)
+        key = backbone.key_of(first) if solves else ""
         session.add(Model(version=0, digest=digest, made_at=context.fleet.clock(), precisions=trained, backbone=key))
-        initial = defaults.of_new(solves=context.job.solves, starts=start is not None, network=context.job.network)
+        initial = defaults.of_new(solves=solves, starts=start is not None, network=context.job.network)
         defaults.note(session, context.name, initial)
         if start is not None:
             session.merge(KeyValue(name=_start_fact(context), value=origin_of(start).encode()))
@@ -99,7 +100,7 @@ def on_trial(session: Session) -> Sequence[Model]:
     return session.scalars(select(Model).where(Model.on_trial).order_by(Model.version)).all()
 
 
-def _first(job: Job, start: Path | None) -> GlobalModel:
+def _first(job: Job, start: Path | None, trained: Sequence[Precision]) -> GlobalModel:
     if start is None:
         return GlobalModel.fresh(job.architecture, job.seed)
     model = starting_model(start, job.architecture)
@@ -108,7 +109,7 @@ def _first(job: Job, start: Path | None) -> GlobalModel:
             f"job architecture {job.architecture!r}: {start} holds {model.architecture!r}; leave the"
             " architecture out to take the file's, or start from another file"
         )
-    profiles = {*model.profiles, *(() if job.solves else map(str, job.precisions))}
+    profiles = {*model.profiles, *map(str, trained)}
     if len(profiles) > MAX_PROFILES:
         raise JobMismatch(
             f"job precisions and those of {start} are {len(profiles)} together, {', '.join(sorted(profiles))}:"

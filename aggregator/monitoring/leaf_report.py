@@ -9,7 +9,7 @@ from aggregator.api import summaries
 from aggregator.context import FleetContext, JobContext
 from aggregator.leaves.messages import LeafJob, LeafReport
 from aggregator.models import evaluation
-from aggregator.rounds import absence, opening, solving
+from aggregator.rounds import absence, eligibility, kinds, opening
 from aggregator.storage.tables import Device
 from export.version import installed_version
 from protocol.messages import Status
@@ -35,12 +35,8 @@ def report(fleet: FleetContext, advertised: str, port: int, host: str) -> LeafRe
 
 def _of_job(context: JobContext) -> LeafJob:
     with context.store.reading() as session:
-        ready = 0
-        if opening.have_gathered(session, context):
-            if context.job.solves:
-                ready = solving.news(session, context)
-            else:
-                ready = devices.may_be_available(session, context.fleet.clock())
+        now, own = eligibility.occasion(session, context, 0), kinds.of_job(context.job)
+        ready = own[0].news(now) if opening.have_gathered(session, context) else 0
         in_use = sorted(devices.precisions_in_use(session))
         named = [asdict(each) for each in classes.proposals(session)]
         return LeafJob(
@@ -50,4 +46,5 @@ def _of_job(context: JobContext) -> LeafJob:
             summaries.summary(session).model_dump(),
             evaluation.reports(session),
             stalled=absence.is_stalled(session, context, ready),
+            able={kind.name: kind.able(now) for kind in own},
         )

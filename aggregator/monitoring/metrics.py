@@ -24,9 +24,9 @@ from aggregator.api.models import model_view
 from aggregator.api.rounds import energy_totals, update_bytes
 from aggregator.context import FleetContext, JobContext
 from aggregator.models import deployed, evaluation, versions
-from aggregator.rounds.planning import newest_round
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Outgoing, RefusalCount, Round, Update
+from aggregator.tasks import newest_round
 from protocol.accuracy import Accuracy
 
 STEP_S: Final = (0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 20.0, 60.0, 300.0)

@@ -5,7 +5,7 @@
                  │          ↓  EXTENDED        ROLLED_BACK
                  └─────── STARVED ←┘             ABORTED from anywhere before COMMITTED
 
-If updates are masked, UNMASKING comes before MERGING.
+If updates are masked, UNMASKING comes before MERGING. What a round does in each state is up to its kind (`kinds`).
 
 Anything that must survive a crash is on disk before the transition that depends on it: first the blobs, then the rows
 that refer to them. After a restart, `advance` continues from the stored state. An interrupted step runs again with the
@@ -18,13 +18,15 @@ from typing import Final
 
 from aggregator.context import JobContext
 from aggregator.models import exports
-from aggregator.rounds import leaf, planning
+from aggregator.rounds import leaf
 from aggregator.rounds.closing import aborted_for, announce, merge, roll_back, validate
 from aggregator.rounds.collecting import close, collect, offer_rest
-from aggregator.rounds.masking import unmask
-from aggregator.rounds.moves import ACCEPTING, MOVES, IllegalMove, abort, end_rest, newest, resting_until
+from aggregator.rounds.failing import abort, end_rest, resting_until
+from aggregator.rounds.moves import ACCEPTING, MOVES, IllegalMove, newest
 from aggregator.rounds.opening import offer, outdated, plan
+from aggregator.rounds.paths.masked import unmask
 from aggregator.storage.tables import Round, RoundState, Task
+from aggregator.tasks import mark_missed
 
 __all__ = [
     "ACCEPTING",
@@ -50,7 +52,7 @@ def advance(context: JobContext) -> bool:
     current = newest(context)
     if current is not None and (why := outdated(context, current)):
         with context.store.transaction() as session:  # otherwise offers for feature sums would be repeated
-            planning.mark_missed(session, Task.round == current.number)
+            mark_missed(session, Task.round == current.number)
         abort(context, why)
         end_rest(context)
         return True
@@ -74,5 +76,6 @@ _STEPS: Final[Mapping[RoundState, Callable[[JobContext, Round], bool]]] = Mappin
 )
 """The step to run in each state. After a finished round, a new one is planned."""
 _LEAF_STEPS: Final = MappingProxyType(
-    {state: leaf.unless_over(step) for state, step in _STEPS.items()} | {RoundState.MERGING: leaf.merge}
+    {state: leaf.unless_over(step) for state, step in _STEPS.items()}
+    | {RoundState.MERGING: leaf.merge, RoundState.VALIDATING: leaf.validate}
 )

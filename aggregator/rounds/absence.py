@@ -8,8 +8,8 @@ from sqlalchemy.orm import Session
 from aggregator import devices
 from aggregator.context import JobContext
 from aggregator.rounds import eligibility
-from aggregator.rounds.planning import OPEN_TASKS, newest_round
 from aggregator.storage.tables import FINISHED, Device, Round, RoundState, Task, TaskState
+from aggregator.tasks import OPEN_TASKS, newest_round
 from protocol.messages import Status
 
 WENT_OFFLINE: Final = "went offline"

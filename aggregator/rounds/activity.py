@@ -9,12 +9,14 @@ from sqlalchemy import func, select
 from aggregator import classes, devices
 from aggregator.context import JobContext
 from aggregator.models import backbone, ladder, quantizing, versions
-from aggregator.rounds import absence, leaf_sums, masking, scoring, solving, tuning
+from aggregator.rounds import absence, kinds
 from aggregator.rounds.moves import ACCEPTING
-from aggregator.rounds.planning import OPEN_TASKS, has_ended, newest_round, resumes_at
+from aggregator.rounds.paths import leaves, masked
+from aggregator.rounds.planning import resumes_at, terms_of
 from aggregator.settings.job import TOP
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import FINISHED, Device, Export, Model, Pause, Round, RoundState, Task, TaskState
+from aggregator.tasks import OPEN_TASKS, has_ended, newest_round
 from protocol.text import plural, span
 
 FEW: Final = 2
@@ -30,7 +32,7 @@ def activity(session: JobSession, context: JobContext) -> str:
         return ""
     if context.fleet.presence.is_settling:
         return "The aggregator has just connected to its broker and is waiting to hear from its devices."
-    return _outside_hours(context) or (_between_rounds(session, context) if context.job.solves else "")
+    return _outside_hours(context) or _between_rounds(session, context)
 
 
 def _outside_hours(context: JobContext) -> str:
@@ -41,6 +43,8 @@ def _outside_hours(context: JobContext) -> str:
 
 def _between_rounds(session: JobSession, context: JobContext) -> str:
     model = versions.current(session)
+    if not model.backbone:
+        return ""
     if backbone.features_file(session, model.backbone) is None:
         return quantizing.progress(context, str(TOP))
     if not model.held_out:
@@ -58,7 +62,7 @@ def _between_rounds(session: JobSession, context: JobContext) -> str:
 
 
 def _of_round(session: JobSession, context: JobContext, current: Round) -> str:
-    if helpers := [asked.device for asked in masking.awaited(session, current)]:
+    if helpers := [asked.device for asked in masked.awaited(session, current)]:
         return f"Round {current.number} is waiting for the masks of {_named(helpers)}, without a deadline."
     if current.state is RoundState.PLANNED:
         return f"Round {current.number} is about to begin."
@@ -66,14 +70,10 @@ def _of_round(session: JobSession, context: JobContext, current: Round) -> str:
         return f"Round {current.number}: the next version is being made."
     tasks = select(Task.state, func.count()).where(Task.round == current.number).group_by(Task.state)
     counts: Counter[TaskState] = Counter(dict(session.execute(tasks).all()))
-    leaves = leaf_sums.tally(session, context, current)
-    sent, asked = counts[TaskState.ACCEPTED] + leaves.updates, counts.total() + leaves.devices
-    what = "sums over their pictures" if solving.is_solving(current) else "what they learned"
-    if tuning.is_tuning(current):
-        what = f"trained layers of {current.terms.get('rung')}"
-    elif scoring.is_scoring(current):
-        what = "the accuracy that they measured"
-    awaited = _awaited(session, context, current, leaves.awaited)
+    at_leaves = leaves.tally(session, context, current)
+    sent, asked = counts[TaskState.ACCEPTED] + at_leaves.updates, counts.total() + at_leaves.devices
+    what = kinds.of_round(current).sent.format(rung=terms_of(current).rung)
+    awaited = _awaited(session, context, current, at_leaves.awaited)
     return f"Round {current.number}: {sent:,} of {asked:,} devices have sent {what}.{awaited}"
 
 

@@ -26,9 +26,9 @@ from aggregator.rates.base import (
     spreads_of_model,
     to_plain,
 )
-from aggregator.rounds.planning import mean_loss, offer_of, profiles_of, tasks_of
 from aggregator.settings.job import Job
-from aggregator.storage.tables import Device, Model, Round, Update
+from aggregator.storage.tables import Device, Round, Update
+from aggregator.tasks import mean_loss, offer_of, tasks_of
 from protocol.channel import Channel
 
 CHANNEL = Channel()
@@ -36,25 +36,19 @@ SOME_PICTURES = 1
 """Any number above 0 means that an update has moments."""
 
 
-def for_version(context: JobContext, number: int, model: Model, invited: Sequence[Device]) -> dict[str, Any]:
-    """Like `decide`, for a round that trains a version from scratch.
-
-    Devices that train only the classifier are ignored: they send very little.
-    """
-    job = context.job
-    if job.rates == FIXED or job.calibrates(number):
-        return {}
-    invited = [device for device in invited if devices.trains_everything(job, device)]
-    names = max((profiles_of(job, number, device, model) for device in invited), key=len, default="")
-    return decide(context, number, context.models.read(model.digest), invited, names)
-
-
 def decide(
-    context: JobContext, number: int, model: GlobalModel, invited: Sequence[Device], names: str
+    context: JobContext,
+    number: int,
+    model: GlobalModel,
+    invited: Sequence[Device],
+    names: str,
+    *,
+    among_others: bool = False,
 ) -> dict[str, Any]:
     """Choose the codecs for round `number`, in the form stored with the round. Empty for fixed rates.
 
-    `names` are the precisions whose profiles an update has.
+    `names` are the precisions whose profiles an update has. `among_others` means that rounds without a decision do not
+    count towards the budget, since no policy can change the size of feature sums.
 
     Raises:
         BudgetError: nothing fits the budget.
@@ -64,7 +58,12 @@ def decide(
         return {}
     weights = spreads_of_model(model)
     with context.store.reading() as session:
-        seen = _seen(session, job, number, weights, invited, side_bytes(model.architecture, names, SOME_PICTURES))
+        rows = session.scalars(select(Round).where(Round.number < number).order_by(Round.number))
+        earlier, side = (
+            [row for row in rows if row.coding or not among_others],
+            side_bytes(model.architecture, names, SOME_PICTURES),
+        )
+        seen = _seen(session, job, number, earlier, weights, invited, side)
     rates = policy(job.rates, job.recipe, job.downlink).rates(seen)
     ups = dict(zip((device.id for device in invited), rates.up, strict=True))
     return {**asdict(rates), "up": ups, "weights": to_plain(weights)}
@@ -89,11 +88,14 @@ def air_mj(session: Session, job: Job, number: int) -> tuple[float, float]:
 
 
 def _seen(
-    session: Session, job: Job, number: int, weights: Spreads, invited: Sequence[Device], side: tuple[int, int]
+    session: Session,
+    job: Job,
+    number: int,
+    earlier: Sequence[Round],
+    weights: Spreads,
+    invited: Sequence[Device],
+    side: tuple[int, int],
 ) -> PolicyInput:
-    earlier = session.scalars(select(Round).where(Round.number < number).order_by(Round.number)).all()
-    if job.solves:  # no policy can change the size of feature sums
-        earlier = [row for row in earlier if row.coding]
     spent = {row.number: row.coding.get("air_mj") or air_mj(session, job, row.number) for row in earlier}
     merged = [row for row in earlier if "updates" in row.coding]
     samples = [device.birth["samples"] for device in invited]

@@ -18,19 +18,16 @@ from sqlalchemy.orm import Session
 
 from aggregator import classes, devices
 from aggregator.allocation.explain import figure
+from aggregator.budgets import training_budget
+from aggregator.budgets.assignment import TOO_OLD, UNTRAINED
+from aggregator.budgets.training_budget import Account
 from aggregator.context import FleetContext, JobContext
-from aggregator.rounds import classifier_only, training_budget
-from aggregator.rounds.assignment import TOO_OLD, UNTRAINED
-from aggregator.rounds.planning import OPEN_TASKS, at_work, declined, newest_round, tasks_of
-from aggregator.rounds.training_budget import Account
-from aggregator.settings.downlink import Downlink
+from aggregator.rounds import classifier_only, kinds
+from aggregator.rounds.kinds.base import Occasion
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import FINISHED, Device, Update
-from protocol import feature_sums
-from protocol.codec.recipe import Recipe
+from aggregator.tasks import OPEN_TASKS, at_work, declined, newest_round, tasks_of
 from protocol.messages import Status
-from protocol.method import STORED, Method
-from protocol.privacy import masked_sums, votes
 
 log = logging.getLogger(__name__)
 
@@ -88,7 +85,20 @@ def excluded_of_all_jobs(session: JobSession, fleet: FleetContext, rows: Iterabl
     return found
 
 
-def log_changes(context: JobContext, members: Iterable[Device], found: Mapping[str, Exclusion]) -> None:
+def eligible(session: Session, context: JobContext, number: int) -> list[Device]:
+    """List the devices that can take part in round `number`, including those still training for an earlier one."""
+    members = devices.members(session)
+    found = excluded(session, context, members, number)
+    _log_changes(context, members, found)
+    busy = {name for name, exclusion in found.items() if exclusion.code == AT_WORK}
+    return [device for device in members if device.id in busy or device.id not in found]
+
+
+def occasion(session: JobSession, context: JobContext, number: int) -> Occasion:
+    return Occasion(session, context, number, lambda: eligible(session, context, number))
+
+
+def _log_changes(context: JobContext, members: Iterable[Device], found: Mapping[str, Exclusion]) -> None:
     """Log the devices whose exclusion has begun, ended or changed its code."""
     before = _LOGGED.get(context, {})
     codes = {name: exclusion.code for name, exclusion in found.items() if exclusion.code not in ROUTINE}
@@ -170,29 +180,9 @@ def _training(row: Device) -> Exclusion | None:
 
 
 def _codecs(_: Session, context: JobContext, __: int, rows: Sequence[Device]) -> Exclusions:
-    """Exclude agents that lack one of the job's codecs. Training only the classifier needs none."""
-    job = context.job
-    recipes = [Recipe.parse(recipe).stages for recipe in job.all_recipes]
-    downlink = Downlink.parse(job.downlink).stages
-    found, keeps_moments = Exclusions(), Method.parse(job.method).stored
-    for row in rows:
-        codecs, why = set(row.birth["codecs"]), ""
-        if job.solves:
-            if (masked_sums.CAPABILITY if job.helpers else feature_sums.CAPABILITY) not in codecs:
-                how = " under masks" if job.helpers and feature_sums.CAPABILITY in codecs else ""
-                why = f"its agent cannot add up features{how}, which this fleet's classifier needs"
-        elif job.private and votes.CAPABILITY not in codecs:
-            why = "its agent cannot vote, which the job's `private` needs"
-        elif devices.trains_everything(job, row):
-            of_recipe = min((stages - codecs for stages in recipes), key=len)
-            if keeps_moments and STORED not in codecs:
-                why = f"its agent does not know the job's method {job.method}"
-            elif lacking := of_recipe or downlink - codecs:
-                unknown = f"recipe {job.recipe}" if of_recipe else f"downlink {job.downlink}"
-                why = f"its agent does not know {unknown}: its codecs lack {' and '.join(sorted(lacking))}"
-        if why:
-            found[row.id] = Exclusion("codecs", why, _NEWER)
-    return found
+    """Exclude agents that lack something that the job's main kind of round needs."""
+    kind = kinds.of_job(context.job)[0]
+    return {row.id: Exclusion("codecs", why, _NEWER) for row in rows if (why := kind.why_unable(context.job, row))}
 
 
 def _classes(session: Session, context: JobContext, _: int, rows: Sequence[Device]) -> Exclusions:
@@ -221,7 +211,7 @@ def _classifier_alone(session: Session, context: JobContext, number: int, rows: 
     """Exclude classifier-only devices from rounds that need all layers, or until there is a model file for them."""
     job = context.job
     light = [row for row in rows if job.trains_classifier_alone or devices.why_classifier(job, row)]
-    if not light or job.solves:
+    if not (light and kinds.of_job(job)[0].trains_classifier):
         return {}
     if job.private and not job.trains_classifier_alone:
         why = "it trains the classifier alone, and the job's `private` needs votes on all layers"

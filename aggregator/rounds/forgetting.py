@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from sqlalchemy import delete, func, select
 
 from aggregator.context import JobContext
-from aggregator.rounds import scoring, solving
+from aggregator.rounds.kinds import score, solve
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import MASKED, Device, DeviceSums, Model, Round, Update
 
@@ -34,7 +34,7 @@ def forget(session: JobSession, context: JobContext, member: Device) -> Forgotte
     unused = {row.digest for row in rows if not row.digest.startswith(MASKED)} - still_used  # masked sums have no file
     context.fleet.blobs.remove(digest for digest in unused if digest in context.fleet.blobs)
     merged = select(func.count(Round.number.distinct()), func.min(Round.number)).where(
-        Round.number == Update.merged, Update.device == member.id, ~solving.IS_SOLVING, ~scoring.IS_SCORING
+        Round.number == Update.merged, Update.device == member.id, ~solve.IS_SOLVING, ~score.IS_SCORING
     )
     trained, first = session.execute(merged).one()
     released = select(func.max(Model.version)).where(Model.released, Model.rung == "")

@@ -22,9 +22,8 @@ from aggregator.context import JobContext
 from aggregator.leaves.messages import ModelFile
 from aggregator.merge.global_model import GlobalModel
 from aggregator.merge.outliers import find_outliers
-from aggregator.models import ratings, versions
+from aggregator.models import ratings, release
 from aggregator.models.falls import Fall, Rating
-from aggregator.rounds import collected_sums
 from aggregator.settings.job import DEVICES, HOLD_OUT
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Model, Round, Update
@@ -61,9 +60,7 @@ def uses_hold_out(context: JobContext) -> bool:
 
 def lost_on_hold_out(context: JobContext, current: Round, kept: Iterable[ModelFile]) -> Fall | None:
     """Return the drop in accuracy that blocks a candidate's release, if any."""
-    if not uses_hold_out(context) or (current.terms.get("backbone") and _must_pass(context, current)):
-        return None
-    return lost(context, ratings.of_files(current.number, kept))
+    return lost(context, ratings.of_files(current.number, kept)) if uses_hold_out(context) else None
 
 
 def lost(context: JobContext, rated: Iterable[Rating]) -> Fall | None:
@@ -74,7 +71,7 @@ def lost(context: JobContext, rated: Iterable[Rating]) -> Fall | None:
             last, best = ratings.latest(session, rating.precision), ratings.best(session, rating.precision)
             if last and Fall(last, rating).points > context.job.gate_points:
                 falls.append(Fall(last, rating))
-            elif best and not context.job.solves and Fall(best, rating).exceeds(ratings.limit(context)):
+            elif best and release.of(context.job).drifts and Fall(best, rating).exceeds(ratings.limit(context)):
                 falls.append(Fall(best, rating))
     return ratings.worst(falls)
 
@@ -116,21 +113,6 @@ def rate(context: JobContext, model: GlobalModel, number: int) -> Rating | None:
     return Rating(number, str(widest), accuracy or 0.0, len(shown.labels_N))
 
 
-def _must_pass(context: JobContext, current: Round) -> bool:
-    """Whether a solved classifier has a new class, or lacks sums that the released one has.
-
-    Such sums were forgotten, quarantined, or replaced after somebody corrected labels or deleted pictures.
-    """
-    with context.store.reading() as session:
-        released = versions.current(session)
-        solved_by = select(Round).where(Round.candidate == released.digest, Round.terms["sums"].as_string() != "")
-        made = session.scalar(solved_by.where(Round.number <= released.version).order_by(Round.number.desc()).limit(1))
-        unchanged = [row for row in collected_sums.usable(session, released) if row.received_at <= released.made_at]
-        if made is None or collected_sums.fingerprint(session, unchanged) != made.terms["sums"]:
-            return True
-    return bool(new_labels(context, released, current))
-
-
 def new_labels(context: JobContext, before: Model, solved_by: Round) -> list[int]:
     """List the classes that a round added to an older classifier. Empty if their files are no longer stored."""
     digests = before.held_out, solved_by.terms.get("held_out", "")
@@ -143,7 +125,7 @@ def new_labels(context: JobContext, before: Model, solved_by: Round) -> list[int
 def voted_down(context: JobContext, current: Round) -> Regression | None:
     """Check whether devices report that the round's base version is worse than its predecessor."""
     limit = context.job.gate_points
-    if not limit or context.job.gate != DEVICES or current.calibrates or context.job.solves:
+    if not limit or context.job.gate != DEVICES or current.calibrates:
         return None
     with context.store.reading() as session:
         made_by = session.get(Round, current.base_version)

@@ -4,27 +4,29 @@
     MERGING                    the leaf submits its sum, then waits for the root's result
     MERGING → VALIDATING       with the root's version in place of a merged candidate
 
+A round on the ladder usually makes no version for devices, and then just ends.
 A leaf that was offline adopts the newest version and skips those in between.
 """
 
 from collections.abc import Callable
 from hashlib import sha256
-from typing import Final
+from typing import Any, Final
 
 from aggregator import classes
 from aggregator.context import JobContext
 from aggregator.errors import AggregatorError
 from aggregator.leaves.client import RootClient
-from aggregator.leaves.messages import JobState, SumNote, Version
-from aggregator.merge import MergeError
-from aggregator.merge.serialization import to_bytes
+from aggregator.leaves.messages import JobState, RootRound, SumNote, Version
 from aggregator.models import exports, versions
-from aggregator.rounds import closing, leaf_sums, merging, opening, planning, solving
-from aggregator.rounds.moves import ACCEPTING, abort, committed, move
+from aggregator.rounds import closing, kinds, opening, paths
+from aggregator.rounds.failing import abort
+from aggregator.rounds.kinds import trials
+from aggregator.rounds.moves import ACCEPTING, changed, committed, move
+from aggregator.rounds.paths import leaves
+from aggregator.rounds.planning import terms_of
 from aggregator.settings import defaults, shared_job
-from aggregator.storage.blobs import BlobError
-from aggregator.storage.tables import Model, Round, RoundState
-from protocol.errors import RemoteProtocolError
+from aggregator.storage.tables import Model, Round, RoundState, Task
+from aggregator.tasks import mark_missed, mean_loss
 
 COUNTS_LATER: Final = "these updates count in its next round"
 """Part of the note on a round that produced no version but lost no updates."""
@@ -41,9 +43,32 @@ def plan(context: JobContext, last: Round | None) -> bool:
     if _catch_up(context, root, state, is_new=last is None):
         return True
     given = state.round
-    if given is None or not given.left_s or (last is not None and last.number >= given.number):
+    if given is None or not given.left_s:
         return False
-    return opening.plan(context, last, given)
+    is_new = last is None or last.number < given.number
+    if given.terms.ladder:
+        return root.name in given.terms.leaves and _on_ladder(context, root, last, given, is_new=is_new)
+    return is_new and opening.plan(context, last, given)
+
+
+def _on_ladder(context: JobContext, root: RootClient, last: Round | None, given: RootRound, *, is_new: bool) -> bool:
+    """Open a round on the ladder. If that fails, or the round did, an empty sum tells the root not to wait."""
+    if root.is_known(context.name, given.number) or (is_new and not _adopt_trial(context, root, given)):
+        return False
+    if is_new and opening.plan(context, last, given):
+        return True
+    root.hand_in(SumNote(context.name, root.name, given.number, sha256().hexdigest(), 0, 0, 0.0, False), b"")
+    return False
+
+
+def _adopt_trial(context: JobContext, root: RootClient, given: RootRound) -> bool:
+    """Store the unreleased version that a round starts from. Return whether all of the round's files are here."""
+    if not _has_files(context, root, given):
+        return False
+    with context.store.transaction() as session:
+        if given.trial is not None and session.get(Model, given.trial.number) is None:
+            trials.adopt(session, context, _model(context, given.trial), given.trial.files)
+    return True
 
 
 def unless_over(step: Step) -> Step:
@@ -56,10 +81,12 @@ def unless_over(step: Step) -> Step:
             if not step(context, current):
                 abort(context, f"the root made version {state.versions[-1].number} without this leaf")
             return True
-        if given is None or given.number != current.number or not given.failed or current.state not in ACCEPTING:
-            return step(context, current)
-        abort(context, given.failed)
-        return True
+        if given is not None and current.state in ACCEPTING:
+            is_left = given.number > current.number and terms_of(current).ladder
+            if why := given.failed if given.number == current.number else "the root has gone on" * is_left:
+                abort(context, why)
+                return True
+        return step(context, current)
 
     return checked
 
@@ -70,60 +97,70 @@ def merge(context: JobContext, current: Round) -> bool:
     if not root.is_known(context.name, current.number):
         try:
             _hand_in(context, root, current)
-        except (BlobError, MergeError, RemoteProtocolError) as error:
+        except closing.UNUSABLE as error:
             abort(context, f"merging failed: {error}")
             return True
     state = root.state(context.name)
     if state is None or not root.has_sum(context.name, current.number):
         return False
-    newest = state.versions[-1]
+    newest, given = state.versions[-1], state.round
     if newest.number == current.number:
-        return _take(context, root, newest)
+        return _has_files(context, root, newest) and _take(context, newest)
+    if terms_of(current).ladder and given is not None and (given.is_done or given.number > current.number):
+        return _take(context, None)
+    why = ""
     if newest.number > current.number:
-        counts = newest.number - current.base_version <= leaf_sums.staleness(context.job)
-        left = COUNTS_LATER if counts else f"the sum {leaf_sums.TOO_LATE}"
-        abort(context, f"the root made version {newest.number} meanwhile; {left}")
-        return True
-    if state.round is not None and (state.round.number > current.number or state.round.failed):
-        abort(context, state.round.failed or f"the root has begun another round; {COUNTS_LATER}")
-        return True
-    return False
+        counts = newest.number - current.base_version <= leaves.staleness(context.job)
+        left = COUNTS_LATER if counts else f"the sum {leaves.TOO_LATE}"
+        why = f"the root made version {newest.number} meanwhile; {left}"
+    elif given is not None and (given.number > current.number or given.failed):
+        why = given.failed or f"the root has begun another round; {COUNTS_LATER}"
+    if why:
+        abort(context, why)
+    return bool(why)
 
 
 def _hand_in(context: JobContext, root: RootClient, current: Round) -> None:
-    if solving.is_solving(current):
-        root.hand_in(*solving.for_root(context, root.name, current))
-        return
-    summed = merging.summed(context, current)
-    data = to_bytes(summed.total)
-    with context.store.reading() as session:
-        loss = planning.mean_loss(session, current.number)
-    with context.store.transaction() as session:
-        closing.note_doubts(session, context, summed.doubts)
+    paths.collect(total := kinds.of_round(current).new_sum(context, current))
+    data = total.to_bytes()
+    with changed(context, current) as (session, handed_in):
+        total.record(session, handed_in)
+        loss = mean_loss(session, current.number)
     note = SumNote(
         job=context.name,
         leaf=root.name,
         round=current.number,
         digest=sha256(data).hexdigest(),
-        updates=summed.updates,
-        samples=summed.samples,
+        updates=len(total.parts),
+        samples=sum(part.samples for part in total.parts),
         loss=loss,
-        classifier_alone=bool(summed.alone),
+        classifier_alone=total.classifier_alone,
     )
     root.hand_in(note, data)
 
 
-def _take(context: JobContext, root: RootClient, version: Version) -> bool:
-    """MERGING → VALIDATING with the version that the root produced in this round."""
-    if not _has_files(context, root, version):
-        return False
-    with move(context, RoundState.VALIDATING) as (_, moved):
-        moved.candidate, moved.terms = version.digest, moved.terms | _learned(version)
+def _take(context: JobContext, version: Version | None) -> bool:
+    """MERGING → VALIDATING with the version that the root has released in this round, if any."""
+    with move(context, RoundState.VALIDATING) as (session, moved):
+        if not kinds.of_round(moved).keeps_sums and terms_of(moved).ladder:
+            mark_missed(session, Task.round == moved.number)
+        if version is not None:
+            moved.candidate, moved.terms = version.digest, moved.terms | _learned(version)
     return True
 
 
-def _learned(version: Version) -> dict[str, str]:
-    return {"backbone": version.backbone, "held_out": version.held_out} if version.backbone else {}
+def validate(context: JobContext, current: Round) -> bool:
+    """VALIDATING → COMMITTED. Whichever round made it, the root's version is released like any of the job."""
+    if current.candidate:
+        return closing.validate(context, current, kinds.of_job(context.job)[0])
+    with move(context, RoundState.COMMITTED) as (_, moved):
+        moved.closed_at = context.fleet.clock()
+    return True
+
+
+def _learned(version: Version) -> dict[str, Any]:
+    learned = {"backbone": version.backbone, "held_out": version.held_out, "trained": version.trained}
+    return learned if version.backbone else {}
 
 
 def _catch_up(context: JobContext, root: RootClient, state: JobState, *, is_new: bool) -> bool:
@@ -141,7 +178,7 @@ def _catch_up(context: JobContext, root: RootClient, state: JobState, *, is_new:
             " the root was restored from a backup, or is another fleet's; this leaf waits for a newer version"
         )
     if own.version == newest.number:
-        return context.job.solves and _take_files(context, root, newest)
+        return bool(newest.backbone) and _take_files(context, root, newest)
     if not all(_has_files(context, root, version) for version in state.versions):
         return False
     with context.store.transaction() as session:
@@ -188,12 +225,13 @@ def _model(context: JobContext, version: Version) -> Model:
         precisions=list(version.precisions),
         backbone=version.backbone,
         held_out=version.held_out,
+        trained=version.trained,
     )
 
 
-def _has_files(context: JobContext, root: RootClient, version: Version) -> bool:
-    """Whether all files of a version are still here. If not, they are fetched again."""
-    if all(digest in context.fleet.blobs for digest in version.digests):
+def _has_files(context: JobContext, root: RootClient, of: Version | RootRound) -> bool:
+    """Whether all files of a version or round are still here. If not, they are fetched again."""
+    if all(digest in context.fleet.blobs for digest in of.digests):
         return True
     root.fetch_again(context.name)
     return False

@@ -1,22 +1,20 @@
 """The state table of rounds, and the transaction that moves a round from one state to the next."""
 
-import logging
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from types import MappingProxyType
-from typing import Any, Final
-from weakref import WeakKeyDictionary
+from typing import Final
 
 from sqlalchemy.orm import Session
 
 from aggregator.context import JobContext
-from aggregator.rounds import planning
+from aggregator.leaves.messages import ModelFile
+from aggregator.models import exports, ratings
 from aggregator.storage import outbox
 from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Round, RoundState, Task
+from aggregator.storage.tables import Model, Round, RoundState
+from aggregator.tasks import newest_round
 from protocol import messages
-
-log = logging.getLogger("bitfleet.aggregator")
 
 MOVES: Final[Mapping[RoundState, frozenset[RoundState]]] = MappingProxyType(
     {
@@ -49,65 +47,16 @@ FAILED: Final = frozenset({RoundState.ABORTED, RoundState.ROLLED_BACK})
 """States after which the job pauses, since the next round may fail as well."""
 
 
-_NEWEST: Final = WeakKeyDictionary[JobContext, Round]()
-"""Caches each job's newest round. All transitions pass through this module, so one query is enough."""
-
-
 class IllegalMove(Exception):
     """A move that `MOVES` does not allow: a bug, or an abort that came too late."""
 
 
 def newest(context: JobContext) -> Round | None:
-    if context not in _NEWEST:
+    """Return the job's newest round. All transitions pass through this module, so one query is enough."""
+    if context.newest_round is None:
         with context.store.reading() as session:
-            found = planning.newest_round(session)
-        if found is None:
-            return None
-        _NEWEST[context] = found
-    return _NEWEST[context]
-
-
-def abort(context: JobContext, note: str) -> None:
-    """Abort the current round; the model stays as it is.
-
-    Raises:
-        IllegalMove: the round is already committed or aborted, or there is none.
-    """
-    fail(context, RoundState.ABORTED, note)
-
-
-def fail(context: JobContext, to: RoundState, note: str, harm: dict[str, Any] | None = None) -> None:
-    """End the current round without a model. The next one normally starts after a pause.
-
-    Tasks for feature sums stay open, because late sums count. Two kinds of job skip the pause:
-
-    - a job with a solved classifier, unless it uses masks and therefore needs all devices again;
-    - a calibrating job after the gate has found `harm`, because several rounds pass before the next evaluation.
-    """
-    with move(context, to) as (session, current):
-        current.note, current.closed_at = note[:400], context.fleet.clock()
-        current.deadline_at, adds_up = context.fleet.clock(), bool(current.terms.get("backbone"))
-        current.harm = harm or current.harm
-        if (current.masks or not context.job.solves) and not (harm and context.job.calibrate_every):
-            current.deadline_at += context.job.extension_s
-        if not adds_up:
-            planning.mark_missed(session, Task.round == current.number)
-    log.info("round %d, %s: %s", current.number, to, note)
-
-
-def resting_until(context: JobContext, last: Round | None) -> float:
-    """Return the wall-clock time at which the pause after a failed round ends, or 0 if there is none."""
-    if last is None or last.state not in FAILED or planning.has_ended(context.job, last):
-        return 0.0
-    return last.deadline_at if last.deadline_at > context.fleet.clock() else 0.0
-
-
-def end_rest(context: JobContext) -> None:
-    """End the pause after a failed round."""
-    last = newest(context)
-    if last is not None and resting_until(context, last):
-        with changed(context, last) as (_, rested):
-            rested.deadline_at = context.fleet.clock()
+            context.newest_round = newest_round(session)
+    return context.newest_round
 
 
 @contextmanager
@@ -116,7 +65,7 @@ def changed(context: JobContext, before: Round) -> Iterator[tuple[Session, Round
     with context.store.transaction() as session:
         current = session.merge(before, load=False)
         yield session, current
-    _NEWEST[context] = current
+    context.newest_round = current
 
 
 @contextmanager
@@ -141,7 +90,7 @@ def move(context: JobContext, to: RoundState) -> Iterator[tuple[JobSession, Roun
 
 def committed(context: JobContext, current: Round) -> None:
     """Cache a round's committed state, and notify the listener."""
-    _NEWEST[context] = current
+    context.newest_round = current
     context.fleet.on_transition(context.name, current.number, current.state)
 
 
@@ -149,3 +98,16 @@ def announce_state(session: Session, context: JobContext, current: Round, versio
     """Publish the state of a round and the newest version."""
     state = messages.RoundState(current.number, current.state.value, version, context.on_wire)
     outbox.post(session, context.fleet.topics.round_state(context.on_wire), state, retain=True)
+
+
+@contextmanager
+def releasing(context: JobContext, made: Model, files: Collection[ModelFile]) -> Iterator[JobSession]:
+    """VALIDATING → COMMITTED with a version for devices. The block offers it to them."""
+    with move(context, RoundState.COMMITTED) as (session, moved):
+        moved.closed_at = made.made_at = context.fleet.clock()
+        if not made.rung:
+            ratings.save_reports(session, context)
+        session.add(made)
+        session.flush()
+        exports.register(session, context, made.version, files)
+        yield session

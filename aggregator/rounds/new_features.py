@@ -9,15 +9,17 @@ import logging
 from sqlalchemy import update
 
 from aggregator import devices
+from aggregator.budgets import assignment
 from aggregator.context import JobContext
 from aggregator.models import backbone, ratings, versions
 from aggregator.pretrained import layout
-from aggregator.rounds import assignment, planning
-from aggregator.rounds.moves import MOVES, abort, committed, move, newest
+from aggregator.rounds.failing import abort
+from aggregator.rounds.moves import MOVES, committed, move, newest
 from aggregator.settings import defaults
 from aggregator.settings.initial_model import model_of
 from aggregator.settings.job import TOP
 from aggregator.storage.tables import Model, Round, RoundState, Task
+from aggregator.tasks import mark_missed
 from export.weights import Weights
 from protocol.precision import FP32
 
@@ -35,7 +37,7 @@ def move_if_asked(context: JobContext) -> None:
     job = context.job
     with context.store.reading() as session:
         current = versions.newest(session)
-        if current is None or not (job.solves and current.backbone):
+        if current is None or not current.backbone:
             return
         origin = backbone.origin(session)
         digest = backbone.quantized(session, origin.backbone).get(str(TOP), origin.digest)  # it has the float weights
@@ -53,7 +55,7 @@ def move_if_asked(context: JobContext) -> None:
         session.execute(update(Model).where(Model.on_trial).values(on_trial=False))
         key = backbone.key_of(model)
         session.add(Model(version=number, digest=digest, made_at=now, precisions=job.top_precisions, backbone=key))
-        planning.mark_missed(session, Task.round < number)
+        mark_missed(session, Task.round < number)
         defaults.note(session, context.name, defaults.of_new(solves=True, starts=True, network=job.network))
         ratings.set_baseline(session, number)
         session.flush()

@@ -18,13 +18,13 @@ from typing import Final
 from sqlalchemy import func, select
 from sqlalchemy.orm import Session
 
-from aggregator import devices
 from aggregator.allocation.rules import FLEET_UPLINK
 from aggregator.context import JobContext
 from aggregator.merge import MAX_UPDATES
-from aggregator.rounds import classifier_only, eligibility, planning
+from aggregator.rounds import classifier_only, planning
 from aggregator.settings.job import Job
 from aggregator.storage.tables import Device, Round, Task, TaskState, Update
+from aggregator.tasks import trains_everything
 
 REMEMBERED: Final = 20
 """The length of a device's history in rounds: long enough to be fair, and short enough to forget failures."""
@@ -77,11 +77,6 @@ def histories(session: Session, before: int) -> dict[str, History]:
     return {device: History(answered[device], asked[device], tuple(part_s[device])) for device in asked}
 
 
-def invited(session: Session, context: JobContext, number: int, known: Mapping[str, History]) -> list[Device]:
-    """Select the devices for round `number`, including any that are still training for an earlier round."""
-    return among(session, context, number, eligible(session, context, number), known)
-
-
 def among(
     session: Session,
     context: JobContext,
@@ -109,7 +104,7 @@ def _within_uplink(session: Session, job: Job, number: int, turns: Sequence[Devi
     sent = session.scalar(select(func.sum(Update.payload_bytes)).where(Update.round == number, Update.accepted)) or 0
 
     def update_bytes(device: Device) -> float:
-        whole = planning.trains_everything(job, device)
+        whole = trains_everything(job, device)
         recipe = job.recipe_for(number, device.decision.get("recipe", "")) if whole else classifier_only.RECIPE
         return measured.get(recipe) or float(device.decision.get("uses", {}).get(FLEET_UPLINK, 0))
 
@@ -118,15 +113,6 @@ def _within_uplink(session: Session, job: Job, number: int, turns: Sequence[Devi
 
 def _in_turn(devices: Sequence[Device], known: Mapping[str, History], draw: Mapping[str, int]) -> list[Device]:
     return sorted(devices, key=lambda device: (known.get(device.id, NEW).answered, draw[device.id]))
-
-
-def eligible(session: Session, context: JobContext, number: int) -> list[Device]:
-    """List the devices that can take part in round `number`, including those still training for an earlier one."""
-    members = devices.members(session)
-    excluded = eligibility.excluded(session, context, members, number)
-    eligibility.log_changes(context, members, excluded)
-    busy = {name for name, exclusion in excluded.items() if exclusion.code == eligibility.AT_WORK}
-    return [device for device in members if device.id in busy or device.id not in excluded]
 
 
 def choose(

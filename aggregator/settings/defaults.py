@@ -80,6 +80,12 @@ def note(session: Session, job: str, values: Mapping[str, Any]) -> None:
     session.merge(KeyValue(name=fact_name(job), value=json.dumps(dict(values)).encode()))
 
 
+def noted(session: Session, job: str) -> dict[str, Any]:
+    """Return what `note` has stored."""
+    found = session.get(KeyValue, fact_name(job))
+    return json.loads(found.value) if found else {}
+
+
 def fact_name(job: str) -> str:
     """The key under which a job's initial defaults are stored as JSON."""
     return f"defaults:{job}"

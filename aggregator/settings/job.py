@@ -168,13 +168,13 @@ class Job:
 
     def __post_init__(self) -> None:
         self._check_private()
-        self._check_helpers()
+        named = len(set(self.helpers)) == len(self.helpers) <= MAX_HELPERS
+        _require("helpers", list(self.helpers), named, f"at most {MAX_HELPERS} devices, each once")
         self._check_training()
+        (self._check_solved if self.solves else self._check_trained)()
         self._check_rounds()
         self._check_recipes()
         self._check_merging()
-        if self.solves:
-            self._check_features()
 
     def _check_training(self) -> None:
         method, precisions = Method.parse(self.method), ", ".join(map(str, self.precisions))
@@ -189,10 +189,6 @@ class Job:
                 require_supported(precision, nested=self.network.nested)
             except ExportError as error:
                 raise ValueError(f"job precisions: {error}") from error
-            if isinstance(precision, Resized):
-                self._check_size(precision)
-        if self.classes and (wrong := class_list_error(self.classes, self.network.classes, spare=self.solves)):
-            raise ValueError(f"job classes = {list(self.classes)}: {wrong}")
         _require("allocate", self.allocate, self.allocate in POLICIES, f"one of {', '.join(POLICIES)}")
         in_bounds = all(1 <= count <= 1000 for count in self.epoch_choices)
         _require("epoch_choices", self.epoch_choices, in_bounds, "each 1 to 1000")
@@ -200,22 +196,40 @@ class Job:
         alone = schedule == DECAY or self.learning_rate_decay == 1
         _require("learning_rate_schedule", schedule, alone, f"{DECAY} with a learning_rate_decay")
 
-    def _check_size(self, rung: Resized) -> None:
-        network, name = self.network, str(rung)
-        _require("precisions", name, self.solves, "no input size: only a fleet with a solved classifier has rungs")
-        _require("precisions", name, rung.activation_bits <= 8, "no input size, or activations of at most 8 bits")
-        width = network.input_shape[-1]
-        _require("precisions", name, rung.pixels < width, f"fewer pixels than the network's {width}")
-        fits = network_of(rung, network).layers[-1].weight_shape == network.layers[-1].weight_shape
-        _require("precisions", name, fits, f"no input size: the layers of {self.architecture} need its own")
+    def _check_trained(self) -> None:
+        self._check_classes(spare=False)
+        for rung in (each for each in self.precisions if isinstance(each, Resized)):
+            _require("precisions", str(rung), False, "no input size: only a fleet with a solved classifier has rungs")
+        if helpers := list(self.helpers):
+            words = "none without private, whose votes they add up, or a solved classifier"
+            _require("helpers", helpers, self.private is not None, words)
+            downlink = Downlink.parse(self.downlink)
+            alike = len(self.precisions) == 1 or (
+                str(downlink.recipe) in SAME_FOR_ALL and not (downlink.by_steps or self.trains_classifier_alone)
+            )
+            words = "none with several precisions and a separate base model for each: all must start from the same one"
+            _require("helpers", helpers, alike, words)
 
-    def _check_features(self) -> None:
-        """Reject networks whose features cannot be summed (`protocol.feature_sums`)."""
-        last = self.network.layers[-1]
+    def _check_solved(self) -> None:
+        """Also reject networks whose features cannot be summed (`protocol.feature_sums`)."""
+        self._check_classes(spare=True)
+        network, last = self.network, self.network.layers[-1]
+        for rung in (each for each in self.precisions if isinstance(each, Resized)):
+            name, width = str(rung), network.input_shape[-1]
+            _require("precisions", name, rung.activation_bits <= 8, "no input size, or activations of at most 8 bits")
+            _require("precisions", name, rung.pixels < width, f"fewer pixels than the network's {width}")
+            fits = network_of(rung, network).layers[-1].weight_shape == last.weight_shape
+            _require("precisions", name, fits, f"no input size: the layers of {self.architecture} need its own")
         inputs = last.weight_shape[1] if last.weight_shape else 0
-        fits = 0 < inputs <= MAX_INPUTS and not self.network.by_name[last.inputs[0]].signed
+        fits = 0 < inputs <= MAX_INPUTS and not network.by_name[last.inputs[0]].signed
         words = f"{TRAINED}: {self.architecture} has features below 0, or more than {MAX_INPUTS} of them"
         _require("classifier", self.classifier, fits, words)
+        several = not self.helpers or self.min_devices >= LEAST_MASKED
+        _require("min_devices", self.min_devices, several, f"{LEAST_MASKED} or more with helpers, to hide each device")
+
+    def _check_classes(self, *, spare: bool) -> None:
+        if self.classes and (wrong := class_list_error(self.classes, self.network.classes, spare=spare)):
+            raise ValueError(f"job classes = {list(self.classes)}: {wrong}")
 
     def _check_rounds(self) -> None:
         _require_parses("hours", self.hours, Hours.parse)
@@ -242,7 +256,11 @@ class Job:
             ("recipe", self.recipe == votes.RECIPE, f"{votes.RECIPE}: only its bits hide an update"),
             ("architecture", grouped, "norm=group: means and variances of pictures cannot be voted on"),
             ("classes", bool(self.classes), "the names of all classes: otherwise devices' folders would name them"),
-            ("classifier", not self.solves, f"{TRAINED}: it is solved from sums over pictures, which have no noise"),
+            (
+                "classifier",
+                self.classifier == TRAINED,
+                f"{TRAINED}: it is solved from sums over pictures, which have no noise",
+            ),
             ("merge", self.merge == MEAN, f"{MEAN}: other rules compare single updates, which are noise"),
             ("vote", not self.vote, "false: the sign of a majority is not what the noise was computed for"),
             ("recipes", not self.recipes, "none: all devices must use the same recipe"),
@@ -255,27 +273,6 @@ class Job:
             ("per_round", not 0 < self.per_round < private.least, f"0, or at least {private.least} (private.least)"),
         ):
             _require(name, getattr(self, name), ok, f"{expected} (private)")
-
-    def _check_helpers(self) -> None:
-        """Reject helpers if there is nothing to sum under masks, or if a device could be singled out."""
-        helpers, downlink = list(self.helpers), Downlink.parse(self.downlink)
-        if not helpers:
-            return
-        words = "none without private, whose votes they add up, or a solved classifier"
-        _require("helpers", helpers, self.private is not None or self.solves, words)
-        named = len(set(helpers)) == len(helpers) <= MAX_HELPERS
-        _require("helpers", helpers, named, f"at most {MAX_HELPERS} devices, each once")
-        if self.solves:
-            several = self.min_devices >= LEAST_MASKED
-            _require(
-                "min_devices", self.min_devices, several, f"{LEAST_MASKED} or more with helpers, to hide each device"
-            )
-            return
-        alike = len(self.precisions) == 1 or (
-            str(downlink.recipe) in SAME_FOR_ALL and not (downlink.by_steps or self.trains_classifier_alone)
-        )
-        words = "none with several precisions and a separate base model for each: all must start from the same one"
-        _require("helpers", helpers, alike, words)
 
     def _check_recipes(self) -> None:
         recipe, downlink = Recipe.parse(self.recipe), Downlink.parse(self.downlink)
@@ -368,23 +365,28 @@ class Job:
     def network(self) -> Architecture:
         return networks.parse(self.architecture)
 
+    @property
+    def _calibration(self) -> tuple[int, bool]:
+        """`calibrate_every` and `calibrate_last`. The moments under a solved classifier never change."""
+        return (0, False) if self.solves else (self.calibrate_every, self.calibrate_last)
+
     def trained_by(self, number: int) -> int:
         """Count the training rounds among the first `number` rounds."""
-        return number - number // (self.calibrate_every + 1) if self.calibrate_every and not self.solves else number
+        every, _ = self._calibration
+        return number - number // (every + 1) if every else number
 
     @property
     def last_round(self) -> int | None:
         """The number of the last round, counting calibration rounds. None if the job never ends."""
-        if not self.rounds or self.solves:
-            return self.rounds or None
-        return self.rounds + (ceil(self.rounds / self.calibrate_every) if self.calibrate_every else self.calibrate_last)
+        every, at_last = self._calibration
+        return self.rounds + (ceil(self.rounds / every) if every else at_last) if self.rounds else None
 
     def calibrates(self, number: int) -> bool:
         """Whether round `number` is a calibration round, in which devices measure and do not train."""
-        if self.solves:
-            return False
-        due = bool(self.calibrate_every) and number % (self.calibrate_every + 1) == 0
-        return due or (bool(self.rounds) and self.trained_by(number) > self.rounds)
+        every, _ = self._calibration
+        return (bool(every) and number % (every + 1) == 0) or (
+            bool(self.rounds) and self.trained_by(number) > self.rounds
+        )
 
     def _measures_all(self, number: int) -> bool:
         """Whether every device measures every precision on the full model in round `number`.

@@ -10,16 +10,19 @@ from sqlalchemy import select, tuple_
 from sqlalchemy.orm import Session
 
 from aggregator import classes, devices, rounds
+from aggregator.budgets import assignment
 from aggregator.context import FleetContext, JobContext
 from aggregator.members import liveness, placing, rollout
 from aggregator.models import exports
-from aggregator.rounds import assignment, masking, planning, solving
-from aggregator.rounds.masking import Masking
+from aggregator.rounds import kinds, planning
+from aggregator.rounds.paths import masked
+from aggregator.rounds.paths.masked import Masking
 from aggregator.security import duplicates
 from aggregator.storage import history, outbox
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, MaskSum, Round, Task, TaskState
 from aggregator.storage.uploads import Upload
+from aggregator.tasks import OPEN_TASKS
 from aggregator.uplink import ingest
 from protocol.envelope import Envelope, Stamp, only, open_envelope
 from protocol.errors import Malformed, Refusal, RemoteProtocolError
@@ -211,10 +214,10 @@ def _on_birth(session: JobSession, context: JobContext, device: Device, birth: B
         classes.send_class_names(session, context, device)
     if returned and not device.quarantined:
         planning.offer_again(session, context, device)
-        solving.offer_again(session, context, device)
+        kinds.of_job(context.job)[0].offer_again(session, context, device)
     if returned:
         rollout.remind(session, context.fleet, device)
-        masking.remind(session, context.fleet, device)
+        masked.remind(session, context.fleet, device)
 
 
 def _plain(values: dict[str, Any]) -> Any:
@@ -237,7 +240,7 @@ def _on_decline(session: JobSession, context: JobContext, device: Device, declin
     if task is None or task.device != device.id:
         raise RemoteProtocolError(f"task {decline.task} was not offered to {device.id}", Refusal.UNKNOWN_TASK)
     device.retry_at = context.fleet.clock() + min(decline.retry_after_s, devices.MAX_RETRY_S)
-    if task.state in planning.OPEN_TASKS and session.get_one(Round, task.round).state in rounds.ACCEPTING:
+    if task.state in OPEN_TASKS and session.get_one(Round, task.round).state in rounds.ACCEPTING:
         task.state, task.note = TaskState.DECLINED, f"{decline.reason}: {decline.detail}"
         context.uploads.drop(device.id)
 
@@ -291,12 +294,12 @@ def finish_mask_sum(session: Session, context: JobContext, asked: MaskSum, uploa
 
 
 def on_mask_decline(asked: MaskSum, decline: Decline) -> None:
-    """Record that a helper declined this set of devices. `masking.unmask` decides what happens next."""
+    """Record that a helper declined this set of devices. `masked.unmask` decides what happens next."""
     if not asked.digest:
         asked.refusal, asked.strangers = decline.detail or decline.reason.value, list(decline.devices)
 
 
 def _require_awaited(session: Session, fleet: FleetContext, asked: MaskSum) -> JobContext:
-    if asked.job not in fleet.jobs or not masking.is_awaited(session, asked):
+    if asked.job not in fleet.jobs or not masked.is_awaited(session, asked):
         raise RemoteProtocolError(f"round {asked.round} no longer waits for a sum of masks", Refusal.LATE)
     return fleet.jobs[asked.job]

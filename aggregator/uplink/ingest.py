@@ -12,24 +12,21 @@ Mask sums from helpers arrive like updates, and share `expect`, `payload_of` and
 
 from typing import Final
 
-import numpy as np
 from sqlalchemy.orm import Session
 
+from aggregator import quarantine
+from aggregator.budgets import energy_ledger
 from aggregator.context import FleetContext, JobContext
-from aggregator.merge import MergeError, check_headroom
-from aggregator.merge.robust.clipping import whole_norm
-from aggregator.rounds import ACCEPTING, collected_sums, collecting, energy_ledger, masked_solving, quarantine, scoring
-from aggregator.rounds.planning import OPEN_TASKS, offer_of
+from aggregator.rounds import ACCEPTING, kinds
+from aggregator.rounds.kinds.base import RoundKind
 from aggregator.storage import history, outbox
 from aggregator.storage.tables import Device, RefusalCount, Round, Task, TaskState, Update
 from aggregator.storage.uploads import Upload
-from protocol.codec.payload import CodedPayload, Content, Header, fp32_bytes, read, read_header
-from protocol.codec.recipe import Recipe
+from aggregator.tasks import OPEN_TASKS, offer_of
 from protocol.errors import Malformed, Refusal, RemoteProtocolError
 from protocol.messages import Manifest, Need, Outcome, Receipt
-from protocol.precision import parse_several
-from protocol.privacy import masked_sums, masked_update, votes
 from protocol.privacy.sealing import require_boxes
+from protocol.tasks import is_private
 
 JUDGED: Final = frozenset({TaskState.ACCEPTED, TaskState.REFUSED})
 """A task has a row in the journal if, and only if, it is in one of these states."""
@@ -48,11 +45,11 @@ def on_manifest(session: Session, context: JobContext, device: str, manifest: Ma
     task = _task_of(session, device, manifest)
     if _answer_again(session, context, task, manifest):
         return
-    _require_open(session, context, task)
+    kind = _require_open(session, context, task)
     _require_trusted(session, task.device)
     _check_energy(manifest)
     try:
-        _check_size(context, task, manifest)
+        _check_size(context, kind, task, manifest)
         if expect(session, context, device, manifest, at_s):
             task.state = TaskState.UPLOADING
     except RemoteProtocolError as error:
@@ -93,15 +90,17 @@ def _answer_again(session: Session, context: JobContext, task: Task, manifest: M
     return True
 
 
-def _require_open(session: Session, context: JobContext, task: Task) -> None:
+def _require_open(session: Session, context: JobContext, task: Task) -> RoundKind:
+    """Return the kind of the task's round."""
     current = session.get_one(Round, task.round)
-    late = current.state not in ACCEPTING
-    if late and not collecting.still_counts(session, context.job, current):
+    kind = kinds.of_round(current)
+    if current.state not in ACCEPTING and not kind.still_counts(session, context.job, current):
         if task.state in OPEN_TASKS:  # masked sums: frees the device for a new task
             task.state = TaskState.MISSED
         raise RemoteProtocolError(f"round {current.number} is {current.state}: too late for an update", Refusal.LATE)
     if task.state is TaskState.DECLINED:
         raise RemoteProtocolError(f"task {task.id} was declined: {task.note}", Refusal.UNKNOWN_TASK)
+    return kind
 
 
 def _require_trusted(session: Session, name: str) -> None:
@@ -118,12 +117,8 @@ def _check_energy(manifest: Manifest) -> None:
         raise Malformed(f"manifest reports energy for {', '.join(purposes)}: expected {expected}, once")
 
 
-def _check_size(context: JobContext, task: Task, manifest: Manifest) -> None:
-    network, offer = context.job.network, offer_of(task)
-    needed = 4 * sum(spec.size for spec in network.tensors(*parse_several(task.precision)))
-    if offer.backbone and offer.helpers:
-        needed = masked_sums.lanes_of(collected_sums.inputs_of(context.job), len(offer.classes)).size_bytes
-    limit = needed + OVERHEAD_BYTES
+def _check_size(context: JobContext, kind: RoundKind, task: Task, manifest: Manifest) -> None:
+    network, limit = context.job.network, kind.most_bytes(context.job, offer_of(task)) + OVERHEAD_BYTES
     if manifest.payload_bytes > limit:
         raise RemoteProtocolError(
             f"payload of {manifest.payload_bytes} bytes: {network.spec} needs at most {limit}", Refusal.TOO_LARGE
@@ -175,77 +170,17 @@ def finish(session: Session, context: JobContext, task: Task, upload: Upload) ->
         data = payload_of(session, context, task.device, upload)
         if data is None:
             return
-        _require_open(session, context, task)
-        offer, norm = offer_of(task), 0.0
-        if offer.held_out:
-            whole_bytes = scoring.check(upload.manifest, data)
-        elif offer.backbone:
-            check = masked_solving.check if offer.helpers else collected_sums.check
-            whole_bytes = check(context, task, upload.manifest, data)
-        else:
-            header, norm = _checked(context, task, upload.manifest, data)
-            whole_bytes = fp32_bytes(header)
+        kind, offer = _require_open(session, context, task), offer_of(task)
+        checked = kind.check(context, offer, upload.manifest, data)
+        if offer.helpers:
+            require_boxes(upload.manifest.seeds, len(offer.helpers), task.device)
     except RemoteProtocolError as error:
         if error.refusal is Refusal.LATE:
             raise
         _reject(session, context, task, upload.manifest, error)
     else:
         context.fleet.blobs.put(data, upload.manifest.digest.hex())
-        accepted = _accept(session, context, task, upload.manifest, whole_bytes, norm)
-        if offer.backbone and not (offer.helpers or offer.held_out):
-            collected_sums.keep(session, context, accepted, data)
-
-
-def _checked(context: JobContext, task: Task, manifest: Manifest, data: bytes) -> tuple[Header, float]:
-    """Check an update against its task and the limits. Return its header and norm (0 for votes)."""
-    header, _ = read_header(data)
-    offer = offer_of(task)
-    _require(header.architecture, offer.architecture, "architecture", Refusal.WRONG_SHAPE)
-    _require(header.precision, task.precision, "precision", Refusal.WRONG_PRECISION)
-    _require(header.recipe, task.recipe, "recipe", Refusal.WRONG_RECIPE)
-    _require(str(header.seed), str(offer.codec_seed), "seed", Refusal.WRONG_RECIPE)
-    expected = Content.DELTA if offer.epochs else Content.PROFILES
-    expected = Content.HEAD if offer.features else expected
-    if offer.clip:
-        expected = Content.HEAD_VOTES if offer.features else Content.VOTES
-    _require(header.content.name.lower(), expected.name.lower(), "content", Refusal.MALFORMED)
-    if offer.helpers:
-        masked_update.read(data, offer.lane_bits)
-        require_boxes(manifest.seeds, len(offer.helpers), task.device)
-    elif offer.clip:
-        votes.read(data)
-    if offer.clip:
-        return header, 0.0
-    payload = read(data)
-    _require_steps(task, payload)
-    norm = whole_norm(payload)
-    if not norm <= context.job.norm_limit:
-        raise RemoteProtocolError(
-            f"norm of the update is {norm:g}: expected at most {context.job.norm_limit:g}", Refusal.NORM
-        )
-    try:
-        check_headroom(payload, manifest.samples)
-    except MergeError as error:
-        raise RemoteProtocolError(str(error), Refusal.NORM) from error
-    return header, norm
-
-
-def _require(found: str, expected: str, what: str, refusal: Refusal) -> None:
-    if found != expected:
-        raise RemoteProtocolError(f"update has {what} {found!r}: the offer said {expected!r}", refusal)
-
-
-def _require_steps(task: Task, payload: CodedPayload) -> None:
-    """Reject an update that does not use the announced steps, since the sum must be a multiple of them."""
-    steps = offer_of(task).codec_steps
-    binding = Recipe.parse(task.recipe).takes_steps and payload.header.content is Content.DELTA
-    if not steps or not binding:
-        return
-    for (name, coded), step in zip(payload.weights.items(), steps, strict=True):
-        if coded.peak() != float(np.float32(step)):
-            raise RemoteProtocolError(
-                f"tensor {name} has step {coded.peak():g}: the offer announced {step:g}", Refusal.WRONG_RECIPE
-            )
+        kind.keep(session, context, _accept(session, context, task, upload.manifest, *checked), data)
 
 
 def _accept(
@@ -273,8 +208,7 @@ def _reject(session: Session, context: JobContext, task: Task, manifest: Manifes
 
 
 def _verdict(context: JobContext, task: Task, manifest: Manifest) -> Update:
-    offer = offer_of(task)
-    private = offer.clip > 0 or bool(offer.helpers)  # private updates must not reveal samples, loss or accuracy
+    private = is_private(offer_of(task))
     return Update(
         task=task.id,
         round=task.round,

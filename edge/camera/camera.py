@@ -61,7 +61,6 @@ class Camera:
                 yield self
         finally:
             self._connect("")
-            self.learner.save()
 
     @property
     def problems(self) -> list[str]:

@@ -5,7 +5,8 @@ from typing import Final
 import numpy as np
 from PIL import Image
 
-from protocol.precision import Float32, UInt8
+from edge.data.fit import is_grey
+from protocol.precision import Float32
 
 SIDE: Final = 64
 """Pictures are compared at this size, which averages out most noise."""
@@ -17,8 +18,6 @@ BRIGHT: Final = 110
 """Brighter pixels may average overexposed ones, so they follow the light only partly, or not at all."""
 MAX_GAIN: Final = 4.0
 """A larger step in brightness counts as a change, for example when a lamp is switched on."""
-GREY_TINT: Final = 1.5
-"""In an infrared picture, the colour channels differ by less than this on average."""
 SETTLE_S: Final = 5.0
 """After switching between day and infrared, a camera needs some seconds to adjust its exposure."""
 
@@ -39,11 +38,6 @@ class Changes:
                 self.settled_at_s = now_s + SETTLE_S
         self._last_HWC = small_HWC
         return True
-
-
-def is_grey(picture_HWC: Float32 | UInt8) -> bool:
-    """Whether a picture has no colour, as with infrared light."""
-    return bool(np.ptp(picture_HWC, axis=2).mean() < GREY_TINT)
 
 
 def _differ(before_HWC: Float32, now_HWC: Float32) -> bool:

@@ -1,14 +1,13 @@
 """The camera's classifier, which learns from new labels within seconds, and its cross-validation.
 
-There are two candidates. One is solved from the device's labels alone, in the same way as the fleet's
-(`aggregator.merge.solved_classifier`). The other corrects the fleet's classifier (`edge.classifier.personal`), and so
-also knows classes from other homes. The second is used unless the first is clearly more accurate.
+There are two candidates (`protocol.classifier.ridge`). One is solved from the device's labels alone. The other corrects
+the fleet's classifier, and so also knows classes from other homes. It is used unless the first is clearly better.
 
 Both are evaluated by the fleet's rule (`protocol.held_out`): each picture is classified without the labels of its fold.
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final, Self
 
 import numpy as np
@@ -18,18 +17,13 @@ from edge.camera.library import UNKNOWN
 from edge.camera.model import Outputs
 from edge.camera.similarity import appearance, distances
 from edge.inference.answers import softmax
+from protocol.classifier.ridge import Dual, Float64
 from protocol.feature_sums import FOLDS, Int64
 from protocol.held_out import HeldOut
-from protocol.pooling import balanced
 from protocol.precision import Float32
 
 Mask = npt.NDArray[np.bool_]
-Float64 = npt.NDArray[np.float64]
 
-RIDGE: Final = 0.1
-NEARNESS: Final = 3.0
-CERTAIN: Final = 12.0
-"""A test checks that all three match the two modules above. Importing `personal` would take 4 MB."""
 CLEARLY: Final = 3
 """The device's own classifier must be right on this many more pictures than the fleet's."""
 NEIGHBOURS: Final = 3
@@ -139,12 +133,12 @@ def fit(labelled: Labelled, titles: Sequence[str], fleet: HeldOut | None, folds:
         folds: how many folds to evaluate on.
     """
     own = tuple(sorted(set(labelled.names)))
-    candidates = [_Solver(labelled, own).classifier(folds)] if len(own) > 1 else []
+    candidates = [_candidate(labelled, own, folds)] if len(own) > 1 else []
     if fleet is not None and own:
         theirs = [titles[label] for label in fleet.labels_K.tolist()]
         classes = (*theirs, *(name for name in own if name not in theirs))
-        start_FKJ = np.pad(fleet.layers_FKJ.astype(np.float64), ((0, 0), (0, len(classes) - len(theirs)), (0, 0)))
-        candidates.append(_Solver(labelled, classes, start_FKJ).classifier(folds))
+        start_FKJ = np.pad(fleet.layers_FKJ, ((0, 0), (0, len(classes) - len(theirs)), (0, 0)))
+        candidates.append(_candidate(labelled, classes, folds, replace(fleet, layers_FKJ=start_FKJ)))
     return max(candidates, key=_merit) if candidates else Classifier.of_model(titles)
 
 
@@ -153,46 +147,23 @@ def _merit(classifier: Classifier) -> float:
     return right + classifier.uses_fleet * (CLEARLY - 0.5)
 
 
-class _Solver:
-    """Regularized least squares on subsets of the pictures, starting from zero or from the fleet's classifiers."""
-
-    def __init__(self, labelled: Labelled, classes: tuple[str, ...], start_FKJ: Float64 | None = None) -> None:
-        self._labelled, self._classes, self._start_FKJ = labelled, classes, start_FKJ
-        self._x_NJ = np.column_stack([labelled.x_NI, np.ones(len(labelled.names))])
-        self._labels_N = np.array([classes.index(name) for name in labelled.names])
-        self._v_NJ = balanced(self._x_NJ, labelled.roots)
-        self._products_NN = self._v_NJ @ self._x_NJ.T
-        ridge = (RIDGE if start_FKJ is None else NEARNESS) * np.trace(self._products_NN) / len(self._x_NJ)
-        self._products_NN[np.diag_indices(len(self._x_NJ))] += ridge
-
-    def classifier(self, folds: int) -> Classifier:
-        # Each label is missing from one fold's classifier and the solution is linear, so this is the fleet's own.
-        start_KJ = None if self._start_FKJ is None else self._start_FKJ.sum(axis=0) / (FOLDS - 1)
-        layer_KJ = self._solve(np.arange(len(self._x_NJ)), start_KJ)
-        familiar = Familiar.of(self._labelled, self._classes)
-        return Classifier(self._classes, layer_KJ, familiar, self._validate(folds), start_KJ is not None)
-
-    def _solve(self, rows_M: Int64, start_KJ: Float64 | None) -> Float64:
-        x_MJ, y_MK = self._x_NJ[rows_M], self._labels_N[rows_M, None] == np.arange(len(self._classes))
-        if start_KJ is None:
-            balance_K = np.sqrt(len(y_MK) / len(self._classes) / np.maximum(y_MK.sum(axis=0), 1))
-            missing_MK = CERTAIN * balance_K * y_MK
-        else:
-            missing_MK = CERTAIN * y_MK - x_MJ @ start_KJ.T
-        change_KJ = np.linalg.solve(self._products_NN[np.ix_(rows_M, rows_M)], missing_MK).T @ self._v_NJ[rows_M]
-        return change_KJ if start_KJ is None else start_KJ + change_KJ
-
-    def _validate(self, folds: int) -> Validation | None:
-        folds_N = self._labelled.folds_N
-        rows_M = np.flatnonzero(folds_N < folds)
-        if len(set(folds_N.tolist())) < 2 or not len(rows_M):
-            return None
-        scores_2NK = np.zeros((2, len(folds_N), len(self._classes)), np.float32)
+def _candidate(labelled: Labelled, classes: tuple[str, ...], folds: int, fleet: HeldOut | None = None) -> Classifier:
+    """Solve a classifier, from zero or from the `fleet`'s, and cross-validate it."""
+    x_NJ, folds_N = np.column_stack([labelled.x_NI, np.ones(len(labelled.names))]), labelled.folds_N
+    labels_N = np.array([classes.index(name) for name in labelled.names])
+    y_NK, dual = labels_N[:, None] == np.arange(len(classes)), Dual(x_NJ, labelled.roots, corrects=fleet is not None)
+    layer_KJ = dual.solve(y_NK, np.arange(len(x_NJ)), fleet.whole() if fleet else None)
+    rows_M, validation = np.flatnonzero(folds_N < folds), None
+    if len(set(folds_N.tolist())) > 1 and len(rows_M):
+        scores_2NK = np.zeros((2, len(folds_N), len(classes)), np.float32)
         for fold in set(folds_N[rows_M].tolist()):
-            start_KJ = None if self._start_FKJ is None else self._start_FKJ[fold]
-            others_M = np.flatnonzero(folds_N != fold)
+            start_KJ, others_M = (
+                fleet.layers_FKJ[fold].astype(np.float64) if fleet else None,
+                np.flatnonzero(folds_N != fold),
+            )
             by_fold_M = others_M[np.argsort((folds_N[others_M] - fold) % FOLDS, kind="stable")]
             for scores_NK, used_M in zip(scores_2NK, (others_M, by_fold_M[: (len(others_M) + 1) // 2]), strict=True):
-                scores_NK[folds_N == fold] = self._x_NJ[folds_N == fold] @ self._solve(used_M, start_KJ).T
-        right, with_half = (scores_2NK[:, rows_M].argmax(axis=2) == self._labels_N[rows_M]).sum(axis=1).tolist()
-        return Validation(rows_M, softmax(scores_2NK[0, rows_M]), right, with_half)
+                scores_NK[folds_N == fold] = x_NJ[folds_N == fold] @ dual.solve(y_NK[used_M], used_M, start_KJ).T
+        right, with_half = (scores_2NK[:, rows_M].argmax(axis=2) == labels_N[rows_M]).sum(axis=1).tolist()
+        validation = Validation(rows_M, softmax(scores_2NK[0, rows_M]), right, with_half)
+    return Classifier(classes, layer_KJ, Familiar.of(labelled, classes), validation, fleet is not None)

@@ -1,81 +1,94 @@
-"""The features of the library's pictures. They are saved now and then, because a small board needs 1 s for each."""
+"""The features of the library's pictures, in the cache that the agent uses too (`edge.classifier.feature_cache`)."""
 
 from collections.abc import Collection, Sequence
 from contextlib import suppress
+from hashlib import sha256
 from pathlib import Path
 from typing import Final
 
 import numpy as np
 
-from edge.camera.changes import is_grey
 from edge.camera.library import Picture
 from edge.camera.model import Model
 from edge.camera.similarity import ALIKE, appearance
+from edge.classifier.feature_cache import FeatureCache
 from edge.data import DataError
 from edge.data.picture_file import read_picture
-from edge.storage.arrays import DamagedArrays, read_arrays, write_arrays
-from protocol.feature_sums import Int64, fold_of
+from edge.data.source import STAMP_BYTES
+from edge.storage.files import CAMERA_FOLDER, WORK_FOLDER
+from protocol.feature_sums import Int64
 from protocol.precision import Float32, UInt8
 
-SAVE_EVERY: Final = 100
-"""New pictures between two saves."""
+TIDY_EVERY: Final = 100
+"""New pictures between two removals of those that are gone."""
 
 
 class Features:
-    """Each picture's features for the model with this `key`, and its fold. One thread writes, and any may read."""
+    """Each picture's features for one backbone, and its fold. One thread writes, and any may read."""
 
-    def __init__(self, file: Path, key: str, roots: int = 0, alike: float = ALIKE) -> None:
-        self.key, self.roots, self.alike, self._file, self._unsaved = key, roots, alike, file, 0
-        self._found: dict[str, tuple[Float32, int, bool]] = {}
-        self._unreadable: set[str] = set()
-        with suppress(OSError, DamagedArrays, KeyError):
-            arrays, values = read_arrays(file)
-            if values["key"] == key:
-                rows = zip(arrays["features"], values["folds"], values["night"], strict=True)
-                self._found = dict(zip(values["stamps"], rows, strict=True))
+    def __init__(self, state_dir: Path, model: Model | None = None) -> None:
+        self.key, self.roots, self.alike = (model.key, model.roots, model.alike) if model else (b"", 0, ALIKE)
+        self._scale, self._cache, self._added = model.scale if model else None, None, 0
+        self._failed: set[str] = set()
+        if model is not None:
+            with suppress(OSError):  # on a full card, the camera answers with the fleet's classifier
+                (state_dir / CAMERA_FOLDER).mkdir(parents=True, exist_ok=True)
+                (state_dir / CAMERA_FOLDER / "features").unlink(missing_ok=True)  # the cache of earlier releases
+                self._cache = FeatureCache(state_dir / CAMERA_FOLDER, model, state_dir / WORK_FOLDER)
+
+    @property
+    def is_open(self) -> bool:
+        return self._cache is not None
 
     def missing(self, pictures: Sequence[Picture]) -> list[Picture]:
-        return [each for each in pictures if each.stamp not in self._found and each.stamp not in self._unreadable]
+        if self._cache is None:
+            return []
+        return [each for each in pictures if _stamp(each) not in self._cache.rows and each.stamp not in self._failed]
 
     def compute(self, folder: Path, picture: Picture, model: Model) -> None:
         """Read the file as the agent does, so that both put the picture into the same fold."""
         try:
-            picture_CHW = read_picture(folder / picture.name, model.input_shape)
+            self.put(picture, read_picture(folder / picture.name, model.input_shape), model)
         except DataError:
             if (folder / picture.name).exists():  # otherwise it has just been labelled
-                self._unreadable.add(picture.stamp)
-            return
-        self.put(picture, model.run(picture_CHW).features_I, picture_CHW)
+                self._failed.add(picture.stamp)
 
-    def put(self, picture: Picture, features_I: Float32, picture_CHW: UInt8) -> None:
-        is_night = is_grey(picture_CHW[:, ::8, ::8].transpose(1, 2, 0))
-        self._found[picture.stamp] = features_I.astype(np.float16), fold_of(picture_CHW), is_night
-        self._unsaved += 1
+    def put(self, picture: Picture, picture_CHW: UInt8, model: Model, features_I: Float32 | None = None) -> None:
+        """Add a picture. `features_I` are those of the frame that it was saved from."""
+        similar_1I = None if features_I is None else model.stored(features_I)[None]
+        try:
+            if self._cache is not None:
+                self._cache.add([_stamp(picture)], picture_CHW[None], model, similar_1I)
+                self._added += 1
+        except OSError:
+            self._failed.add(picture.stamp)
 
     def of(self, pictures: Sequence[Picture]) -> tuple[list[Picture], Float32, Int64]:
         """Return the pictures whose features are known, with their features float32[N, I] and folds int64[N]."""
-        found = self._found
-        known = [each for each in pictures if each.stamp in found]
-        x_NI = np.array([found[each.stamp][0] for each in known], np.float32)
-        return known, x_NI, np.array([found[each.stamp][1] for each in known], np.int64)
+        if self._cache is None or self._scale is None:
+            return [], np.empty((0, 0), np.float32), np.empty(0, np.int64)
+        known, records = self._cache.find([_stamp(each) for each in pictures])
+        return [pictures[at] for at in known], self._scale.real(records["values"]), records["fold"].astype(np.int64)
 
     def appearances(self, pictures: Sequence[Picture]) -> tuple[list[Picture], Float32]:
         """Like `of`, but for comparing pictures with each other."""
         known, x_NI, _ = self.of(pictures)
         return known, appearance(x_NI, self.roots)
 
-    def is_night(self, picture: Picture) -> bool:
-        return self._found[picture.stamp][2]
+    def at_night(self, known: Sequence[Picture]) -> list[bool]:
+        return self._cache.find([_stamp(each) for each in known])[1]["grey"].tolist() if self._cache else []
 
     @property
-    def needs_saving(self) -> bool:
-        return self._unsaved >= SAVE_EVERY
+    def needs_tidying(self) -> bool:
+        return self._added >= TIDY_EVERY
 
-    def save(self, pictures: Collection[Picture]) -> None:
-        """Forget all other pictures, and save the rest if the disk has space."""
-        stamps = [each.stamp for each in pictures if each.stamp in self._found]
-        self._found, self._unsaved = {stamp: self._found[stamp] for stamp in stamps}, 0
-        rows, folds, night = ([each[column] for each in self._found.values()] for column in range(3))
-        values = {"key": self.key, "stamps": list(self._found), "folds": folds, "night": night}
+    def tidy(self, pictures: Collection[Picture]) -> None:
+        """Forget all other pictures, and give those that have failed another try."""
+        self._added, self._failed = 0, set()
         with suppress(OSError):
-            write_arrays(self._file, {"features": np.array(rows, np.float16)}, values, lasting=True)
+            if self._cache is not None:
+                self._cache.forget_all_but({_stamp(each) for each in pictures})
+
+
+def _stamp(picture: Picture) -> bytes:
+    return sha256(picture.stamp.encode(errors="surrogateescape")).digest()[:STAMP_BYTES]

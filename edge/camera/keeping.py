@@ -63,7 +63,7 @@ class Keeper:
         jpeg, picture_CHW = in_fold(picture, model.input_shape, self._fold)
         self._due_s = now_s + RETRY_S
         kept = self._learner.library.add(jpeg, self._learner.least_useful)
-        self._learner.features.put(kept, features_I, picture_CHW)
+        self._learner.features.put(kept, picture_CHW, model, features_I)
         self._kept_at_s, self._due_s, self._in_visit = now_s, now_s + HOUR_S, self._in_visit + 1
         return kept
 

@@ -51,11 +51,11 @@ class Learner:
     """
 
     def __init__(self, library: Library, state_dir: Path, model_file: Path | None = None, threads: int = 1) -> None:
-        self.library, self._folder, self._threads = library, state_dir / CAMERA_FOLDER, threads
-        self._installed = Installed(state_dir, model_file)
-        self.history = History(self._folder / "accuracy.json")
+        self.library, self._state_dir = library, state_dir
+        self._installed = Installed(state_dir, model_file, threads)
+        self.history = History(state_dir / CAMERA_FOLDER / "accuracy.json")
         self.model: Model | None = None
-        self.features = Features(self._folder / "features", "")
+        self.features = Features(state_dir)
         self.knowledge, self.problem = Knowledge(), NO_MODEL
         self.classes: tuple[str, ...] = ()
         self._paths: list[Path] = []
@@ -85,13 +85,9 @@ class Learner:
             self._fit(self.model)
         elif self._backlog:
             self.features.compute(self.library.folder, self._backlog.pop(), self.model)
-        elif self.features.needs_saving:
-            self.save()
+        elif self.features.needs_tidying:
+            self.features.tidy(self.library.all())
         return bool(self._backlog) or self._fitted != wanted
-
-    def save(self) -> None:
-        if self.model is not None:
-            self.features.save(self.library.all())
 
     def least_useful(self, waiting: Sequence[Picture]) -> list[Picture]:
         """Order waiting pictures for deletion: those that resemble a newer one come first."""
@@ -110,6 +106,8 @@ class Learner:
             self._paths, self._load_at_s = paths, now_s + RELOAD_S
             self._load(paths)
         if self.model is not None:
+            if not self.features.is_open:
+                self.features, self._fitted = Features(self._state_dir, self.model), None
             self._fleet, self._checked_labels = self._installed.fleet(self.model), self.library.label_changes
             labelled = sample(self.library.labelled())
             self._backlog = self.features.missing([*self.library.waiting(), *labelled])
@@ -132,14 +130,14 @@ class Learner:
 
     def _switch(self, model: Model) -> None:
         if model.key != self.features.key:
-            self.features = Features(self._folder / "features", model.key, model.roots, model.alike)
+            self.features = Features(self._state_dir, model)
             self.knowledge = Knowledge()
         if self.model is not None and self.classifier is not None and self.classifier.layer_KJ is not None:
             self.model = model.share(self.model)
             return
         self.model = None  # two sessions would not fit a small board
         release_memory()
-        self.model = model.load(self._threads)
+        self.model = model.load()
         self.knowledge = Knowledge(Classifier.of_model(model.titles))
 
     def _fit(self, model: Model) -> None:
@@ -148,7 +146,7 @@ class Learner:
         titles = [names.title(each.label) for each in pictures]
         fleet = fleet_classifiers(held_out, model.titles)
         classifier = fit(Labelled(x_NI, titles, folds_N, model.roots), model.titles, fleet, model.folds)
-        at_night = [self.features.is_night(each) for each in pictures]
+        at_night = self.features.at_night(pictures)
         review = Review.of(classifier, pictures, titles, at_night) if classifier else None
         if review is not None:
             self.history.add(review.accuracy, time.time())

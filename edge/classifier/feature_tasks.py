@@ -14,16 +14,16 @@ from typing import Any, Final, NamedTuple, cast
 import numpy as np
 import numpy.typing as npt
 
-from edge.classifier.feature_cache import FeatureModel, Features, features_of
+from edge.classifier.feature_cache import Features, features_of
+from edge.classifier.feature_model import FeatureModel, Scale
 from edge.classifier.personal import adapt
-from edge.classifier.trainer import Scale
 from edge.data.dataset import DataError
 from edge.data.load import open_source
 from edge.data.source import in_fleet
 from edge.inference.session import ModelRefused
 from edge.storage.arrays import write_arrays
 from edge.training.task import Progress, Report, Send, TrainerError, left_out, progress_sender, serve
-from protocol.feature_sums import FOLDS, HELD_OUT_FOLDS, FeatureSums, encode
+from protocol.feature_sums import FOLDS, FeatureSums, encode
 from protocol.held_out import HeldOut, Score, decode, encode_score
 from protocol.precision import UInt8
 
@@ -79,7 +79,7 @@ def answer(request: dict[str, Any], threads: int, send: Send) -> None:
     for note in (*left_out(features.contradictions), *left_out(features.skipped), *features.notes):
         send({"event": "note", "message": note})
     tensors: dict[str, npt.NDArray[Any]]
-    folds = HELD_OUT_FOLDS if model.is_trained else FOLDS
+    folds = model.folds
     if held_out is None:
         payload = encode(sums_of(features), bytes.fromhex(request["backbone"]), found.state)
         tensors = {"payload": np.frombuffer(payload, np.uint8)}

@@ -1,13 +1,7 @@
 """Adapts the fleet's classifier to a device's own pictures.
 
-I. Kuzborskij, F. Orabona, "Stability and Hypothesis Transfer Learning", ICML 2013: least squares regularized towards a
-given solution. Let x be a picture's features, y its one-hot class times `CERTAIN`, and W the fleet's classifier. The
-device's classifier is
-
-    argmin Σ |V·x − y|² + λ·|V − W|²    =    W + (Y − W·X)·(Xᵀ·X + λ·1)⁻¹·Xᵀ        λ = 3 · mean |x|²
-
-with one picture per column of X and Y. The correction weighs as much as the fleet's classifier on pictures that
-resemble the device's, and has no effect on others.
+The correction (`protocol.classifier.ridge`) weighs as much as the fleet's classifier on pictures that resemble the
+device's, and has no effect on others.
 
 It is evaluated like the fleet's classifier (`protocol.held_out`): neither the fleet nor the device uses the label of
 the picture being classified. On product photographs, with 30 per class on a device that has 4 of the fleet's 10
@@ -17,21 +11,17 @@ classes, accuracy on other photographs of those 4 rises from 85 % to 92 %. Accur
 from typing import Final, NamedTuple
 
 import numpy as np
-import numpy.typing as npt
 
-from edge.classifier.feature_cache import FeatureModel, Features
+from edge.classifier.feature_cache import Features
+from edge.classifier.feature_model import FeatureModel
 from edge.classifier.trainer import with_one
 from edge.inference.session import PersonalClassifier
-from protocol.feature_sums import FOLDS
+from protocol.classifier.ridge import NEARNESS as NEARNESS  # noqa: PLC0414 (its old place)
+from protocol.classifier.ridge import SHARPNESS, Dual, Float64
 from protocol.held_out import HeldOut
-from protocol.pooling import balanced, roots_of
+from protocol.pooling import roots_of
 
-Float64 = npt.NDArray[np.float64]
-
-NEARNESS: Final = 3.0
-"""Values from 1 to 10 work about equally well. Below that, classes that the device lacks are no longer recognised."""
-CERTAIN: Final = 12.0
-"""The target score of the correct class. A test checks that it equals the aggregator's `SHARPNESS`."""
+CERTAIN: Final = SHARPNESS
 MAX_PICTURES: Final = 1000
 """The most pictures to learn from; larger sets are sampled evenly. They take a few seconds on a small board."""
 
@@ -61,9 +51,7 @@ def adapt(features: Features, model: FeatureModel, held_out: HeldOut) -> Adapted
         own_KJ = nearby(w_KJ, x_NJ[~here_N], y_NK[~here_N], roots)
         right += _right(own_KJ, x_NJ[here_N], y_NK[here_N])
         right_before += _right(w_KJ, x_NJ[here_N], y_NK[here_N])
-    # Each label is left out of one fold and the solution is linear in the labels, so this is the full solution.
-    fleet_KJ = layers_FKJ.sum(axis=0) / (FOLDS - 1)
-    layer_KJ = nearby(fleet_KJ, x_NJ, y_NK, roots)
+    layer_KJ = nearby(held_out.whole(), x_NJ, y_NK, roots)
     layer_KJ[:, :-1] *= model.scale.step
     layer_KJ[:, -1] -= layer_KJ[:, :-1].sum(axis=1) * model.scale.zero
     classifier = PersonalClassifier(model.features, held_out.labels_K, layer_KJ.astype(np.float32))
@@ -72,14 +60,7 @@ def adapt(features: Features, model: FeatureModel, held_out: HeldOut) -> Adapted
 
 def nearby(w_KJ: Float64, x_NJ: Float64, y_NK: Float64, roots: int = 0) -> Float64:
     """Return a classifier close to `w_KJ` that fits these pictures better. `roots` is as in `protocol.pooling`."""
-    if not len(x_NJ):
-        return w_KJ
-    v_NJ = balanced(x_NJ, roots)
-    products_NN = v_NJ @ x_NJ.T
-    ridge = NEARNESS * np.trace(products_NN) / len(x_NJ)
-    found_NK = np.linalg.solve(products_NN + ridge * np.eye(len(x_NJ)), y_NK - x_NJ @ w_KJ.T)
-    moved_KJ: Float64 = w_KJ + found_NK.T @ v_NJ
-    return moved_KJ
+    return Dual(x_NJ, roots, corrects=True).solve(y_NK / CERTAIN, np.arange(len(x_NJ)), w_KJ) if len(x_NJ) else w_KJ
 
 
 def _right(w_KJ: Float64, x_NJ: Float64, y_NK: Float64) -> int:

@@ -1,6 +1,6 @@
 """Trains only the classifier, and returns how it changed.
 
-It holds out the same pictures as `edge.training.trainer`. Pictures are not augmented by shifting, because each shift
+It holds out the same pictures as `edge.training.session`. Pictures are not augmented by shifting, because each shift
 would cost another pass through the backbone, which takes nearly all the time. `python -m edge.classifier.trainer` is
 the trainer process on devices that cannot train more (`edge.training.process`).
 
@@ -15,16 +15,16 @@ This is Nesterov momentum as in PyTorch. λ·w is added to g, except for the bia
 
 import time
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
 from math import ceil
-from typing import Any, Final, Self
+from typing import Final
 
 import numpy as np
 import numpy.typing as npt
 
+from edge.classifier.feature_model import BATCH, Extractor, Scale  # noqa: F401 (their old place)
 from edge.data import Dataset
 from edge.data.dataset import split_numbers
-from edge.inference.session import INPUT_NAME, ModelRefused, Pictures, metadata, session_of
+from edge.inference.session import ModelRefused
 from edge.training.task import (
     SPLIT_SEED,
     Progress,
@@ -37,69 +37,17 @@ from edge.training.task import (
     serve_tasks,
 )
 from protocol import networks
-from protocol.architecture import Architecture
 from protocol.codec.layout import layout_of_head
-from protocol.operators.onnx_file import FLOAT, UINT8, with_output
-from protocol.precision import Float32, Precision, UInt8
+from protocol.operators.onnx_file import with_output
+from protocol.precision import Float32, Precision
 
-BATCH: Final = 8
-"""Pictures per inference. Their activations need less memory than a training step, even at 224×224."""
 MOMENTUM: Final = 0.9
 WEIGHT_DECAY: Final = 5e-4
-"""A test checks that both match `edge.training.optimizer`."""
+"""A test checks that both match `edge.training.reference.optimizer`."""
 
 Labels = npt.NDArray[np.int64]
 opened = with_output
 """The name used by earlier versions."""
-
-
-class Extractor:
-    """Runs a model's backbone with ONNX Runtime. Raises ModelRefused if the file cannot be used.
-
-    The file does not expose the classifier's input, because inference does not need it. It is added as an output here.
-    """
-
-    def __init__(self, model: bytes, network: Architecture, precision: Precision, threads: int = 1) -> None:
-        self._name = network.at(precision).layers[-1].inputs[0]
-        kind = FLOAT if precision.is_float else UINT8
-        self._session: Any = session_of(with_output(model, self._name, kind), threads)
-        self._scale = Scale.parse(metadata(self._session), self._name)
-
-    def features(self, pictures_NCHW: Pictures, progress: Callable[[float], None] = lambda _: None) -> Float32:
-        """Return the features float32[N, I] of N ≥ 1 uint8 pictures. `progress` is called with the fraction done."""
-        parts = []
-        for start in range(0, len(pictures_NCHW), BATCH):
-            batch = pictures_NCHW[start : start + BATCH]
-            parts.append(self._scale.real(self.stored(batch)))
-            progress((start + len(batch)) / len(pictures_NCHW))
-        return np.concatenate(parts)
-
-    def stored(self, pictures_NCHW: Pictures) -> UInt8 | Float32:
-        """Return the raw features [N, I] of at most `BATCH` pictures. For an integer model, these are codes."""
-        (values,) = self._session.run([self._name], {INPUT_NAME: pictures_NCHW})
-        found: UInt8 | Float32 = values.reshape(len(pictures_NCHW), -1)
-        return found
-
-
-@dataclass(frozen=True, slots=True)
-class Scale:
-    """The step and zero point that convert stored features to real numbers."""
-
-    step: np.float32
-    zero: np.float32
-
-    @classmethod
-    def parse(cls, said: Mapping[str, str], name: str) -> Self:
-        """Read the scale from a file's metadata. Raises ModelRefused if it is missing or invalid."""
-        scale = said.get("features", "")
-        try:
-            step, zero = map(np.float32, scale.split(" "))
-        except ValueError as error:
-            raise ModelRefused(f"its metadata has features = {scale!r}: expected step and zero of {name}") from error
-        return cls(step, zero)
-
-    def real(self, stored_NI: UInt8 | Float32) -> Float32:
-        return (stored_NI.astype(np.float32) - self.zero) * self.step
 
 
 def train(

@@ -16,7 +16,8 @@ from edge.connection.downloads import DownloadError
 from edge.daemon.classes import learn, objection
 from edge.daemon.context import AgentContext, Device, Health, Models, Work
 from edge.daemon.gates import first_closed
-from edge.daemon.local_update import TaskDeclined, Trained, has_model, make_update
+from edge.daemon.local_update import Trained, installed, make_update
+from edge.daemon.tasks import TaskDeclined
 from edge.daemon.uploader import Uploader
 from edge.daemon.voting import objection_to_helpers
 from edge.meters.base import Accuracy
@@ -31,6 +32,7 @@ from protocol.errors import LocalProtocolError, RemoteProtocolError
 from protocol.messages import REASON, Decline, DeclineReason, Offer, RoundState
 from protocol.method import Method
 from protocol.precision import parse_several
+from protocol.tasks import TaskKind, kind_of, trains_classifier_alone
 from protocol.topics import check_name
 
 log = logging.getLogger(__name__)
@@ -114,7 +116,7 @@ class TrainingTasks:
             return
         offer = task.offer
         is_over = state.round > offer.round or (state.round == offer.round and state.phase not in ACCEPTING)
-        if state.job == offer.job and is_over and Method.parse(offer.method).leaves_classifier:
+        if state.job == offer.job and is_over and kind_of(offer) is TaskKind.TUNE:
             self._stopped = offer.task
             self._work.trainer.stop()
 
@@ -141,7 +143,8 @@ class TrainingTasks:
         task = self._waiting
         if task is None or self._monotonic() < self._wait_until_s:
             return False
-        return has_model(self._models, task.offer) or task.left_s(self._clock()) <= 0
+        has_model = not trains_classifier_alone(task.offer) or installed(self._models, task.offer) is not None
+        return has_model or task.left_s(self._clock()) <= 0
 
     def start(self) -> None:
         """Start the waiting task. The agent must be idle and the worker free."""

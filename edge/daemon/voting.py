@@ -10,7 +10,7 @@ from os import urandom
 
 from protocol import feature_sums
 from protocol.architecture import Tensors
-from protocol.codec.payload import Content, Header
+from protocol.codec.payload import Header
 from protocol.errors import RemoteProtocolError
 from protocol.identity import Identity
 from protocol.messages import Offer
@@ -22,6 +22,7 @@ from protocol.privacy.masks import SEED_BYTES
 from protocol.privacy.sealing import LENGTHS, Origin, check_helper
 from protocol.privacy.terms import terms_of, terms_of_sums
 from protocol.signing import SigningKey
+from protocol.tasks import content_of
 
 
 def vote(offer: Offer, update: Tensors) -> bytes:
@@ -70,6 +71,5 @@ def objection_to_helpers(offer: Offer, fleet: str, trusted: Iterable[Identity]) 
 
 
 def _drawn(offer: Offer, update: Tensors) -> tuple[Header, UInt8]:
-    content = Content.HEAD_VOTES if offer.features else Content.VOTES
-    header = Header(offer.architecture, offer.recipe, offer.precision, content, pictures=0)
+    header = Header(offer.architecture, offer.recipe, offer.precision, content_of(offer), pictures=0)
     return header, votes.cast(header, update, offer.clip, offer.vote_step, urandom)

@@ -17,6 +17,7 @@ from PIL import Image, ImageCms
 
 from edge.data.dataset import DataError, Pictures
 from protocol.architecture import Shape, crop_of
+from protocol.precision import Float32, UInt8
 from protocol.text import plural
 
 MAX_PADDING: Final = 4
@@ -24,6 +25,8 @@ MAX_PADDING: Final = 4
 
 _MODES: Final = {1: "L", 3: "RGB"}
 _MIDDLE_GREY: Final = 127.5
+GREY_TINT: Final = 1.5
+"""In an infrared picture, the colour channels differ by less than this on average."""
 _GREY_MODES: Final = frozenset({"1", "L", "LA", "La"})
 _SAMPLED: Final = (32, 32)
 """The size of the thumbnail used to check whether a picture has colour."""
@@ -48,11 +51,11 @@ class Colours:
     missing: int = 0
 
     def count(self, picture: Image.Image, input_shape: Shape) -> None:
-        is_grey = picture.mode in _GREY_MODES
+        has_grey_mode = picture.mode in _GREY_MODES
         if input_shape[0] == 1:
-            self.lost += not is_grey and _has_colours(picture)
+            self.lost += not has_grey_mode and _has_colours(picture)
         else:
-            self.missing += is_grey
+            self.missing += has_grey_mode
 
     @property
     def notes(self) -> tuple[str, ...]:
@@ -216,3 +219,8 @@ def _strips(picture: Image.Image) -> Iterator[Values]:
     for top in range(0, picture.height, _ROWS):
         strip = picture.crop((0, top, picture.width, min(top + _ROWS, picture.height)))
         yield np.nan_to_num(np.asarray(strip).astype(np.float64), posinf=0, neginf=0)
+
+
+def is_grey(picture_HWC: Float32 | UInt8) -> bool:
+    """Whether a picture has no colour, as with infrared light."""
+    return bool(np.ptp(picture_HWC, axis=2).mean() < GREY_TINT)

@@ -86,7 +86,7 @@ class TrainingRequest:
     def module(self) -> str:
         if self.model is not None:
             return "edge.classifier.trainer"
-        return "edge.training.engine.trainer" if uses_engine(self.task.method) else "edge.training.trainer"
+        return "edge.training.engine.trainer" if uses_engine(self.task.method) else "edge.training.reference.trainer"
 
     def to_json(self) -> str:
         paths = {name: str(getattr(self, name).absolute()) for name in ("base", "data", "result")}

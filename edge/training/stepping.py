@@ -54,7 +54,7 @@ def _engine_learner(task: TrainingTask, base: Tensors, threads: int) -> Learner:
 
 
 def _torch_learner(task: TrainingTask, base: Tensors, threads: int = 0) -> Learner:
-    from edge.training.trainer import TorchLearner, use_threads  # noqa: PLC0415 (not installed everywhere)
+    from edge.training.reference.trainer import TorchLearner, use_threads  # noqa: PLC0415 (not installed everywhere)
 
     if threads:
         use_threads(threads)

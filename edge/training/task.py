@@ -242,7 +242,11 @@ Answer = Callable[[dict[str, Any], int, Send], None]
 
 def serve_tasks(train: Train) -> None:
     """The child's main function: train until standard input closes."""
-    serve(lambda request, threads, send: _train(request, threads, send, train))
+    serve(answer_with(train))
+
+
+def answer_with(train: Train) -> Answer:
+    return lambda request, threads, send: _train(request, threads, send, train)
 
 
 def serve(answer: Answer) -> None:

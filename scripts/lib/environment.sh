@@ -39,7 +39,7 @@ environment() {
     fi
     say "installing bitfleet with the extras of '$extras' (a minute or two, once)"
     quietly pip_install --editable ".[$extras]"
-    for module in edge.commands.app export.cli aggregator.service edge.training.trainer; do
+    for module in edge.commands.app export.cli aggregator.service edge.training.reference.trainer; do
         "$PYTHON" -c "import $module" >/dev/null 2>&1 || true # compiles what most commands use
     done
     touch "$venv/bitfleet-$extras-$state"

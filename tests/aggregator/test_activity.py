@@ -6,7 +6,7 @@ from fleet import Opener
 from solved_fleet import SOLVED, joined, ready
 
 from aggregator.rounds.activity import activity
-from aggregator.rounds.solving import WAIT_S
+from aggregator.rounds.kinds.solve import WAIT_S
 from protocol.messages import ModelOffer
 
 

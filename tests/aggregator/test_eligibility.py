@@ -11,11 +11,11 @@ from rich.console import Console
 from aggregator.api import fleet_commands, queries, summaries
 from aggregator.api.device_schemas import DeviceDetail
 from aggregator.api.words import not_asked
+from aggregator.budgets.training_budget import COST_KNOWN_S, DAY_S, Account
 from aggregator.commands.devices import explanation
 from aggregator.commands.fleet import status_table
 from aggregator.rounds import eligibility
 from aggregator.rounds.eligibility import Exclusion
-from aggregator.rounds.training_budget import COST_KNOWN_S, DAY_S, Account
 from aggregator.settings.mains import MAINS_J_PER_DAY
 from aggregator.storage.tables import Energy, Round, Task
 from protocol.messages import Status

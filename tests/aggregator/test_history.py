@@ -14,7 +14,7 @@ from sqlalchemy import create_engine
 from strategies import SMALL
 
 from aggregator.api.history import HistoryView, Step, history_view
-from aggregator.rounds import energy_ledger
+from aggregator.budgets import energy_ledger
 from aggregator.storage import history
 from aggregator.storage.history import DAY_S, HOUR_S
 from aggregator.storage.state_dir import DATABASE

@@ -20,7 +20,7 @@ from leaf_tree import ROOT, SHARED, Tree
 from programs import needs
 from sqlalchemy import create_engine, make_url, text
 
-from aggregator import classes, health
+from aggregator import classes, health, retention
 from aggregator.api import fleet_commands
 from aggregator.config import ConfigError, load
 from aggregator.errors import CommandRefused
@@ -34,7 +34,8 @@ from aggregator.merge import PartialSum
 from aggregator.merge.serialization import to_bytes
 from aggregator.models import deployed
 from aggregator.mqtt.presence import GRACE_S
-from aggregator.rounds import leaf_sums, retention, solving
+from aggregator.rounds.kinds import solve
+from aggregator.rounds.paths import leaves
 from aggregator.service import open_service
 from aggregator.settings import shared_job
 from aggregator.settings.job import Job
@@ -136,7 +137,7 @@ def test_devices_without_new_pictures_count_when_the_root_opens_a_round(tree):
 
     def next_layer() -> dict[str, bytes]:
         version = root.version() + 1
-        root.clock.pass_(solving.PACE_S)
+        root.clock.pass_(solve.PACE_S)
         grown.until(lambda: grown.have(version) and not root.shared.leaves.with_devices("main"))
         return solved_fleet.layer(north)
 
@@ -146,7 +147,7 @@ def test_devices_without_new_pictures_count_when_the_root_opens_a_round(tree):
     sums = solved_fleet.sums_of({"bee": range(9, 20)}, ("ant", "bee"), {})
     data = feature_sums.encode(sums, bytes.fromhex(root.rows(Model)[-1].backbone), bytes(32))
     late = SumNote("main", "east", 1, sha256(data).hexdigest(), 1, sums.count, 0.0, classifier_alone=False)
-    leaf_sums.take(root.shared, lambda run: run(), late, lambda: data)
+    leaves.take(root.shared, lambda run: run(), late, lambda: data)
     assert next_layer() != first
     solved_fleet.has(a, ant=range(20), cat=range(20))
     grown.until(lambda: "cat" in class_names(north))  # an earlier round would not ask for it
@@ -205,7 +206,7 @@ def test_a_sum_is_kept_while_old_files_are_removed(open_fleet):
         retention.remove_old(shared)
         run()
 
-    leaf_sums.take(shared, submit, note, lambda: data)
+    leaves.take(shared, submit, note, lambda: data)
     assert note.digest in shared.blobs
 
 
@@ -216,9 +217,9 @@ def test_a_sum_that_is_too_old_is_not_kept(tree):
     grown.until(lambda: root.version() == 4)
     data = to_bytes(PartialSum(SHARED.architecture))
     note = SumNote("main", "east", 1, sha256(data).hexdigest(), 1, 10, 1.0, classifier_alone=False)
-    leaf_sums.take(root.shared, lambda run: run(), note, lambda: data)
+    leaves.take(root.shared, lambda run: run(), note, lambda: data)
     grown.until(lambda: grown.have(6))
-    assert [row.refusal for row in root.rows(LeafSum) if row.leaf == "east"] == [leaf_sums.TOO_LATE]
+    assert [row.refusal for row in root.rows(LeafSum) if row.leaf == "east"] == [leaves.TOO_LATE]
     assert note.digest not in root.shared.blobs
 
 
@@ -261,7 +262,7 @@ def test_a_sum_counts_once_and_a_wrong_one_is_rejected(tree):
 
     def take(number: int, data: bytes) -> None:
         given = replace(note, round=number, digest=sha256(data).hexdigest())
-        leaf_sums.take(grown.fleets[ROOT].shared, lambda run: run(), given, lambda: data)
+        leaves.take(grown.fleets[ROOT].shared, lambda run: run(), given, lambda: data)
 
     take(1, good)
     take(1, good)

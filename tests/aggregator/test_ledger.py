@@ -7,7 +7,7 @@ import pytest
 from fleet import JOB, Fleet, Opener
 
 from aggregator.api.rounds import energy_view
-from aggregator.rounds import energy_ledger
+from aggregator.budgets import energy_ledger
 from aggregator.storage.tables import Energy, Task
 from protocol.channel import Channel
 from protocol.errors import Refusal

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from aggregator.merge.solved_classifier import contradicting, solve
+from protocol.classifier.ridge import contradicting, solve
 from protocol.feature_sums import FOLDS, FeatureSums
 
 CLASSES, INPUTS, STEP = 6, 24, 0.02

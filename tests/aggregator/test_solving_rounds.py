@@ -9,8 +9,8 @@ from solved_fleet import SOLVED, has, joined, layer, ready, right, round_of
 
 from aggregator import classes
 from aggregator.api import fleet_commands
-from aggregator.rounds import collected_sums, solving
 from aggregator.rounds.forgetting import Forgotten
+from aggregator.rounds.kinds import collected_sums, solve
 from aggregator.storage.tables import DeviceSums, Update
 from protocol.messages import ModelOffer
 
@@ -120,7 +120,7 @@ def test_a_device_that_leaves_blocks_nobody(fleet: Fleet) -> None:
     fleet.devices["a"].deliver_update()
     fleet.run()
     assert fleet.state() == "collecting"
-    fleet.clock.pass_(solving.WAIT_S + 1)
+    fleet.clock.pass_(solve.WAIT_S + 1)
     fleet.run()
     assert fleet.version() == 1
     slow.inbox.clear()
@@ -135,11 +135,11 @@ def test_a_device_that_leaves_blocks_nobody(fleet: Fleet) -> None:
 def test_a_lone_device_that_needs_longer_makes_a_model_as_soon_as_it_has_answered(fleet: Fleet) -> None:
     device = joined(fleet, "a", ant=range(20), bee=range(20))
     fleet.run()
-    fleet.clock.pass_(solving.WAIT_S + 1)
+    fleet.clock.pass_(solve.WAIT_S + 1)
     fleet.run()
     assert fleet.state() == "aborted"
     device.deliver_update()
-    fleet.clock.pass_(solving.PACE_S)
+    fleet.clock.pass_(solve.PACE_S)
     fleet.run()
     assert fleet.version() == 2
 

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 from fleet import JOB, Fleet, Opener, ScriptedDevice
 
-from aggregator.rounds.collecting import late_weight
+from aggregator.rounds.paths.direct import late_weight
 from aggregator.settings.job import Job
 from aggregator.storage.tables import Update
 from protocol.messages import Offer, Receipt

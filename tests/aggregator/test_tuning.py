@@ -6,10 +6,11 @@ from fleet import Opener
 from ladder_fleet import LADDER, PICTURES, Ladder
 from solved_fleet import joined
 
+from aggregator import retention
 from aggregator.api import fleet_commands, queries
 from aggregator.config import load
 from aggregator.models.trainable import trainable
-from aggregator.rounds import retention, solving, tuning
+from aggregator.rounds.kinds import solve, tune
 from aggregator.storage.disk_space import Keep
 from aggregator.storage.tables import Model, Round
 from export.calibration import synthetic
@@ -45,7 +46,7 @@ def test_training_starts_by_itself_and_ends_with_a_better_model(open_fleet: Open
 def test_a_rung_that_training_makes_worse_stays_as_it_was(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, {"W8A8": (90, 80)})
     ladder.rest()
-    assert len(ladder.trainings()) == tuning.ROUNDS
+    assert len(ladder.trainings()) == ROUNDS
     assert "trained W8A8 is no better on 25 held-back pictures" in notes(ladder)
     assert {offer.version for offer in ladder.models["a"]} == {1}
     ladder.fleet.shared.keep = Keep(rounds=1, mb=0)
@@ -62,7 +63,7 @@ def test_one_bit_weights_are_offered_once_mains_devices_have_trained_them(open_f
     ladder.rest()
     assert ladder.runs("a") == "W1A4"
     assert not ladder.trainings("a")
-    assert [each.precision for each in ladder.trainings("b")].count("W1A4") == 2 * tuning.ROUNDS
+    assert [each.precision for each in ladder.trainings("b")].count("W1A4") == 2 * ROUNDS
     trained = {row.version for row in ladder.fleet.rows(Model) if row.trained}
     assert {offer.version for offer in ladder.models["a"] if offer.precision == "W1A4"} <= trained
 
@@ -83,7 +84,7 @@ def test_a_restart_after_every_step_changes_nothing(open_fleet: Opener) -> None:
         ladder.fleet.restart()
     ladder.rest()
     assert (ladder.runs("a"), ladder.rung("W4A4").trained, ladder.rung("W8A8").trained) == ("W4A4", True, True)
-    assert len(ladder.trainings("a")) == 2 * tuning.ROUNDS
+    assert len(ladder.trainings("a")) == 2 * ROUNDS
 
 
 @pytest.mark.parametrize("rule", ["median", "trimmed:0.25", "krum:1"])
@@ -180,7 +181,7 @@ def test_training_pauses_after_rounds_have_failed(open_fleet: Opener) -> None:
             device.decline(offer)
             declined += 1
         ladder.fleet.run()
-        ladder.fleet.clock.pass_(10 * solving.PACE_S)
+        ladder.fleet.clock.pass_(10 * solve.PACE_S)
     assert declined == 3
     assert "Training pauses for a day" in ladder.says()
 
@@ -190,10 +191,10 @@ def test_new_pictures_do_not_wait_for_training(open_fleet: Opener) -> None:
     ladder.until_training()
     ladder.fleet.run()
     ladder.silent.add("a")
-    ladder.fleet.clock.pass_(solving.PACE_S)
+    ladder.fleet.clock.pass_(solve.PACE_S)
     ladder.join("b", PICTURES | {"cat": range(20)})
     ladder.step()
-    assert tuning.NEWS in notes(ladder)
+    assert tune.NEWS in notes(ladder)
     ladder.fleet.devices["a"].take(Offer)
     ladder.silent.clear()
     ladder.rest()

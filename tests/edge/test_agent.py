@@ -259,7 +259,7 @@ def test_no_failing_call_ends_the_agent(
         with failing_once("psutil.virtual_memory"):  # while it sends its birth message
             aggregator.offer_model(export(1), 2)
             aggregator.wait_for(Telemetry, lambda said: said.model_version == 2)
-        with failing_once("edge.daemon.local_update.train"):
+        with failing_once("edge.daemon.local_update.compute"):
             aggregator.offer()
             assert aggregator.wait_for(Decline).reason == DeclineReason.TRAINING_FAILED
 

@@ -21,8 +21,8 @@ from edge.inference.runtime import Runtime
 from edge.joining.membership import device_key
 from edge.storage.journal import load
 from edge.storage.lifecycle import Lifecycle
+from edge.training.reference.trainer import train
 from edge.training.task import TrainingTask, write_result
-from edge.training.trainer import train
 from protocol.identity import Identity
 from protocol.initial import initial_tensors
 from protocol.messages import Birth, State, Status, Telemetry

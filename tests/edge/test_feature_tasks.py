@@ -19,7 +19,6 @@ from photographs import photographs
 from PIL import Image
 from real_fleet import agent
 
-from aggregator.merge import solved_classifier
 from edge.classifier.feature_cache import BLOCK
 from edge.classifier.feature_tasks import answer
 from edge.classifier.trainer import Extractor
@@ -31,6 +30,7 @@ from edge.training.process import FeaturesRequest
 from edge.training.task import read_result
 from export.check import export_model
 from protocol import held_out
+from protocol.classifier import ridge
 from protocol.feature_sums import CAPABILITY, FeatureSums, SumsHeader, decode, fold_of
 from protocol.held_out import HeldOut
 from protocol.identity import Identity
@@ -224,7 +224,7 @@ def test_a_device_masks_its_sums_for_the_helpers_that_it_trusts(folder: Path, ag
         total.subtract(sum_of_masks([seeds_key.open(box, origin)], header.lanes))
         sums = masked_sums.total_of(total.totals(), header.inputs, len(FLEET))
         assert_equal(sums, expected(folder, model_of(0)))
-        judges = held_out.decode(held_out.encode(solved_classifier.solve(sums, 1.0).held_out))
+        judges = held_out.decode(held_out.encode(ridge.solve(sums, 1.0).held_out))
         offered = offer_model(aggregator, judges, 1)
         aggregator.wait_for(Birth, lambda birth: birth.model_digest == offered.digest)
         assert not aggregator.wait_for(Birth).answers
@@ -261,7 +261,7 @@ def test_a_device_reports_how_good_each_model_is(folder: Path, aggregator: Scrip
         aggregator.wait_for(Birth)
         ask(aggregator, model_of(0), "sums")
         _, _, sums = take_sums(aggregator)
-        solved = solved_classifier.solve(sums, 1.0).held_out
+        solved = ridge.solve(sums, 1.0).held_out
         judges = held_out.decode(held_out.encode(solved))
         for version, precision in ((1, "W8A8"), (2, "W4A8")):
             offered = offer_model(aggregator, judges, version, precision)

@@ -69,7 +69,7 @@ class Place:
         (self.clone / "scripts" / "lib").mkdir(parents=True)
         for name in ("demo", "simulate", "test", "lib/environment.sh", "lib/usage.py"):
             shutil.copy(ROOT / "scripts" / name, self.clone / "scripts" / name)
-        kernels = ("aggregator/merge/_kernel.c", "edge/training/quantizers/_kernel.c")
+        kernels = ("aggregator/merge/_kernel.c", "edge/training/engine/native/module.c")
         for file in (*kernels, "protocol/operators/native/a.c", "protocol/operators/native/b/b.c"):
             (self.clone / file).parent.mkdir(parents=True, exist_ok=True)
             (self.clone / file).touch()

@@ -54,7 +54,7 @@ def test_a_slot_is_a_python_path_for_the_device(own: Path):
     assert (own / "site/edge/cli.py").read_bytes() == (ROOT / "edge/cli.py").read_bytes()
     assert not list(own.rglob("__pycache__"))
     assert not (own / "site/aggregator").exists()
-    for kernel in ("protocol/operators/_binary", "edge/training/quantizers/_kernel"):
+    for kernel in ("protocol/operators/_binary", "edge/training/engine/_kernels"):
         machine = (own / f"site/{kernel}.abi3.so").read_bytes()[18:20]
         assert machine == b"\xb7\x00"  # EM_AARCH64
 

@@ -3,6 +3,6 @@
     trainer ── learner ── methods, exported ── network ── weights, activations, normalisation ── _kernels (native/)
                   └── optimizer, frozen
 
-It computes what `edge.training.trainer` computes, up to the order of sums; that package's docstrings hold the
+It computes what `edge.training.reference.trainer` computes, up to the order of sums; that package's docstrings hold the
 mathematics, and tests compare the two. Results have the same bits for any number of threads.
 """

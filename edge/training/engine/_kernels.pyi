@@ -87,7 +87,7 @@ def pass_back(
 ) -> None:
     """Set `passed` to gradient + other where `activate` did not clip, and to 0 elsewhere.
 
-    The float64 sums are Σ passed and Σ passed·(x − centre). The totals are those of `quantizers.kernel.pass_values`.
+    The float64 sums are Σ passed and Σ passed·(x − centre). The totals are those of `quantizers.twin.pass_values`.
     """
 
 def mix(

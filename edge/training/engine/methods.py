@@ -1,4 +1,4 @@
-"""What the training methods add to a plain step. `edge.training.methods.algorithms` describes them and their papers."""
+"""What the training methods add to a plain step. `reference.methods.algorithms` has their papers."""
 
 from math import prod
 
@@ -16,7 +16,7 @@ from protocol.precision import MIN_STEP, Float32, activation_range, max_code
 
 
 def step_search(profile: Profile) -> Watch:
-    """Set each group's step to the largest that any of its layers needs, as `edge.training.calibration` does."""
+    """Set each group's step to the largest that any of its layers needs, as `reference.calibration` does."""
     seen: set[str] = set()
 
     def search(layer: Layer, x: Float32) -> None:

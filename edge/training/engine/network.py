@@ -1,4 +1,4 @@
-"""One pass of some pictures through the layer table, and of their gradient back. It mirrors `edge.training.network`."""
+"""One pass of some pictures through the layer table, and of their gradient back. It mirrors `reference.network`."""
 
 from collections import defaultdict
 from collections.abc import Callable, Sequence

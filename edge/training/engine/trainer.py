@@ -8,7 +8,7 @@ from edge.data import Dataset
 from edge.data.memory_limit import usable_memory_bytes
 from edge.training.engine.learner import EngineLearner
 from edge.training.session import train_with
-from edge.training.task import Progress, TrainerError, TrainingResult, TrainingTask, Work, serve_tasks
+from edge.training.task import Progress, TrainerError, TrainingResult, TrainingTask, Work, answer_with, serve
 from protocol import networks
 from protocol.method import Method
 from protocol.precision import Float32, parse_several
@@ -46,5 +46,7 @@ def _train_work(work: Work, progress: Callable[[Progress], None]) -> TrainingRes
     return train(work.task, work.base, work.dataset, progress, work.threads, work.folder)
 
 
+answer = answer_with(_train_work)
+
 if __name__ == "__main__":
-    serve_tasks(_train_work)
+    serve(answer)

@@ -1,6 +1,6 @@
 """A layer's weight as the network computes with it, and the gradients of its latents and steps.
 
-`edge.training.quantizers.weights` has the mathematics. Quantized weights are not kept: the backward pass rounds again.
+`reference.quantizers.weights` has the mathematics. Quantized weights are not kept: the backward pass rounds again.
 """
 
 from collections.abc import Iterator

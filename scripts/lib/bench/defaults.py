@@ -28,10 +28,10 @@ from aggregator.settings.defaults import NEW_FLEET
 from aggregator.storage.tables import CALIBRATION
 from bench.harness import console, finish, options, progress, save, scratch
 from edge.data import Dataset
-from edge.training.methods import method_for
-from edge.training.model import Model
+from edge.training.reference.methods import method_for
+from edge.training.reference.model import Model
+from edge.training.reference.trainer import train as train_all
 from edge.training.task import TrainingTask
-from edge.training.trainer import train as train_all
 from protocol import networks
 from protocol.initial import initial_tensors
 from protocol.method import Method

@@ -17,9 +17,9 @@ from aggregator.settings import defaults
 from bench.harness import console
 from edge.data import Dataset
 from edge.data.load import load
-from edge.training.network import Network
+from edge.training.reference.network import Network
+from edge.training.reference.trainer import train
 from edge.training.task import TrainingTask
-from edge.training.trainer import train
 from export.calibration.calibrate import chosen, stepped
 from export.foreign.adopt import adopt
 from export.foreign.checkpoint import read_checkpoint

@@ -50,8 +50,8 @@ from aggregator.storage.state_dir import DATABASE
 from bench.harness import console, finish, limited, options, scratch
 from bench.turns import Player, take_turns
 from edge.data import Dataset, load
+from edge.training.reference.trainer import train
 from edge.training.task import TrainingTask
-from edge.training.trainer import train
 from protocol import networks
 from protocol.architecture import MOMENTS, Tensors
 from protocol.energy import MOMENT_PICTURES
@@ -174,7 +174,7 @@ def _plan(job: Job, folder: Path, device: int, file: Path, names: Sequence[str])
     specs = networks.parse(job.architecture).tensors(FP32)
     task = TrainingTask(job.architecture, "fp32", job.epochs, BATCH, LEARNING_RATE, 0, moment_pictures=MOMENT_PICTURES)
     plan = {
-        "trainer": [sys.executable, "-m", "edge.training.trainer"],
+        "trainer": [sys.executable, "-m", "edge.training.reference.trainer"],
         "task": {name: value for name, value in asdict(task).items() if name != "seed"},
         "learning_rate_decay": DECAY,
         "device": device,

@@ -17,7 +17,6 @@ from aggregator.context import FleetContext, JobContext
 from aggregator.coordinator import BATCH
 from aggregator.members.joining import create_token, join
 from aggregator.models import versions
-from aggregator.rounds.merging import merge_journal
 from aggregator.settings.job import Job
 from aggregator.storage import outbox
 from aggregator.storage.blobs import Blobs
@@ -62,7 +61,7 @@ def journal_cost(architecture: str, updates: int) -> Cost:
         payload_bytes = max(len(entry.payload) for agent in agents.values() for entry in agent.outbox.values())
         ingest_ms = 1e3 * sum(_upload(context, agents, agent) for agent in agents.values())
         rounds.advance(context)  # start merging, which fixes the round's set of updates
-        merge_ms = 1e3 * timed(merge_journal, context, rounds.newest(context))[1]
+        merge_ms = 1e3 * timed(rounds.advance, context)[1]
         reports = [agent.report() for _ in range(REPORTS) for agent in agents.values()]
         telemetry_ms = 1e3 * timed(_receive_in_batches, context, reports)[1] / len(reports)
     return Cost(architecture, updates, payload_bytes, ingest_ms / updates, merge_ms / updates, telemetry_ms)

@@ -33,7 +33,7 @@ from photo_fleet import Json, PhotoFleet, Photographs, found_in, need_of, percen
 from aggregator.allocation import options as allocation
 from aggregator.models.falls import Fall, Rating
 from aggregator.pretrained import network as pretrained
-from aggregator.rounds.tuning import ROUNDS
+from aggregator.rounds.kinds.rungs import ROUNDS
 from aggregator.settings.initial_model import USUAL
 from aggregator.settings.job import TOP
 from bench.harness import console, finish, inference_ms, limited, options, ratios, resident_peak_mb, scratch

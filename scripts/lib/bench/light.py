@@ -32,12 +32,12 @@ from aggregator.merge import PartialSum
 from aggregator.merge.global_model import GlobalModel
 from aggregator.rounds import classifier_only
 from bench.harness import console, finish, limited, options
-from edge.classifier.trainer import Extractor
+from edge.classifier.feature_model import Extractor
 from edge.classifier.trainer import train as train_classifier
 from edge.data import Dataset
 from edge.inference.session import session_of
+from edge.training.reference.trainer import train
 from edge.training.task import TrainingResult, TrainingTask
-from edge.training.trainer import train
 from export.check import export_model
 from export.writer import LOGITS, PICTURES
 from protocol import networks

@@ -38,10 +38,10 @@ from virtual import accountant, ledger
 from virtual.local_fleet import NETWORK, LocalFleet
 
 from aggregator.merge import MAX_UPDATES
-from aggregator.rounds.planning import newest_round
 from aggregator.storage.state_dir import DATABASE
 from aggregator.storage.store import StoreReader
 from aggregator.storage.tables import MAIN, Device, Outgoing
+from aggregator.tasks import newest_round
 from bench.harness import console, finish, options, scratch
 from bench.journal_cost import Cost, journal_cost
 from protocol.messages import Status

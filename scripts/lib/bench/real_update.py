@@ -5,8 +5,8 @@ from dataclasses import dataclass
 from pictures import SHAPE, gather
 
 from edge.data import Dataset
+from edge.training.reference.trainer import train
 from edge.training.task import TrainingTask
-from edge.training.trainer import train
 from protocol import networks
 from protocol.architecture import Tensors
 from protocol.initial import initial_tensors

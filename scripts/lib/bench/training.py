@@ -7,7 +7,7 @@
 
 In `steps`, every row is a process with one thread that trains ResNet18 on 32×32 pixels; the processes take turns, one
 step each. The result is the median over turns of the ratio to the fp32 step of the same turn, in CPU time. `fp32` and
-`brevitas` are plain `torch.nn`, `torch` is our trainer in PyTorch, and `simulation` adds the engine's gradients to it.
+`brevitas` are plain `torch.nn`, and `torch` is our reference trainer in PyTorch.
 All rows have the same layers, batch norm over batches, and SGD with Nesterov momentum.
 """
 
@@ -16,7 +16,6 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
-from functools import partial
 from itertools import product
 from multiprocessing import get_context
 from multiprocessing.connection import Connection
@@ -33,8 +32,8 @@ from bench import training_accuracy, training_tasks
 from bench.harness import finish, limited, options, progress, ratios
 from edge.training.engine.learner import EngineLearner
 from edge.training.hyperparameters import MOMENTUM
+from edge.training.reference.trainer import TorchLearner
 from edge.training.task import TrainingTask
-from edge.training.trainer import TorchLearner
 from protocol import networks
 from protocol.architecture import INPUT, INPUT_STEP, NORM_EPSILON, Architecture, Kind, Layer
 from protocol.initial import initial_tensors
@@ -50,7 +49,7 @@ REPEATS: Final = 7
 
 BASELINE: Final = "fp32"
 ROWS: Final = (BASELINE, "engine fp32", "engine W8A8")
-MORE_ROWS: Final = ("engine W4A4", "engine W1A8", "torch W8A8", "simulation W8A8", "brevitas W8A8")
+MORE_ROWS: Final = ("engine W4A4", "engine W1A8", "torch W8A8", "brevitas W8A8")
 """Measured only at the largest width, with the default batch."""
 
 Step = Callable[[Tensor, Tensor], object]
@@ -139,12 +138,11 @@ def _take_turns(pipe: Connection, spec: str, batch: int, name: str) -> None:
 
 def _step_of(architecture: Architecture, batch: int, name: str) -> Step:
     maker, _, precision = name.rpartition(" ")
-    if maker not in {"engine", "torch", "simulation"}:
+    if maker not in {"engine", "torch"}:
         return _plain(_Plain(architecture, _Floating() if name == BASELINE else _brevitas()))
     task = TrainingTask(architecture.spec, precision, 1, batch, LEARNING_RATE, 0)
     base = initial_tensors(architecture, Precision.parse(precision), 0)
-    in_torch = partial(TorchLearner, engine_gradients=maker == "simulation")
-    learner = EngineLearner(task, base) if maker == "engine" else in_torch(task, base)
+    learner = EngineLearner(task, base) if maker == "engine" else TorchLearner(task, base)
     return lambda pictures, labels: learner.step(pictures.numpy(), labels.numpy())
 
 

@@ -20,8 +20,8 @@ from aggregator.merge.global_model import GlobalModel
 from aggregator.settings.defaults import NEW_FLEET
 from bench.harness import progress
 from edge.data import Dataset
-from edge.training import trainer as in_torch
 from edge.training.engine import trainer as in_engine
+from edge.training.reference import trainer as in_torch
 from edge.training.task import Progress, TrainingResult, TrainingTask
 from protocol import networks
 from protocol.architecture import Tensors

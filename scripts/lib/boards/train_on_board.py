@@ -10,8 +10,8 @@ import torch
 
 from edge.data import Dataset
 from edge.training.engine.trainer import train as train_with_engine
+from edge.training.reference.trainer import train
 from edge.training.task import TrainingTask
-from edge.training.trainer import train
 from protocol import networks
 from protocol.initial import initial_tensors
 from protocol.precision import Precision

@@ -1,4 +1,4 @@
-"""A Flower client that trains with our trainer, in its own process (`edge.training.trainer`).
+"""A Flower client that trains with our trainer, in its own process (`edge.training.reference.trainer`).
 
     python client.py ADDRESS [PLAN.json]
 

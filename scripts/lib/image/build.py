@@ -29,7 +29,7 @@ SYSTEM: Final = (
     *("wpasupplicant", "e2fsprogs", "dosfstools", "fdisk", "ca-certificates", "python3", "libstdc++6"),
 )
 TRAINER: Final = ("python3-torch", "libopenblas0-pthread")
-"""Debian's PyTorch, which also runs on a Raspberry Pi 4, and OpenBLAS for its convolutions (`edge.training.blas`)."""
+"""Debian's PyTorch, which also runs on a Raspberry Pi 4, and OpenBLAS for its convolutions (`reference.blas`)."""
 PROGRAMS: Final = {
     "dpkg-deb": "dpkg",
     "unshare": "util-linux",

@@ -19,7 +19,7 @@ from simulation.setup import Setup
 
 from aggregator.merge import PartialSum
 from aggregator.merge.global_model import GlobalModel, base_payload
-from edge.training.model import Model
+from edge.training.reference.model import Model
 from export import ort
 from export.passes import to_onnx
 from export.reference import IntegerNetwork

@@ -17,9 +17,10 @@ from aggregator.merge.learning_rate import of_known_length
 from aggregator.merge.vote_sum import VoteSum
 from aggregator.privacy.accountant import Noise
 from aggregator.settings.private import Private
-from edge.classifier.trainer import MOMENTUM, WEIGHT_DECAY, Extractor, Labels, judge, with_one
+from edge.classifier.feature_model import Extractor
+from edge.classifier.trainer import MOMENTUM, WEIGHT_DECAY, Labels, judge, with_one
+from edge.training.reference.trainer import train
 from edge.training.task import TrainingTask
-from edge.training.trainer import train
 from export.check import export_model
 from protocol import networks
 from protocol.codec.layout import layout_of_head

@@ -9,8 +9,8 @@ from dataclasses import dataclass, replace
 
 from aggregator.privacy.accountant import Noise
 from edge.data import Dataset
+from edge.training.reference.trainer import train
 from edge.training.task import TrainingResult, TrainingTask
-from edge.training.trainer import train
 from protocol import networks
 from protocol.architecture import Tensors
 from protocol.codec.payload import Content, Header, Payload, decode, encode, encode_with_feedback, header_seed

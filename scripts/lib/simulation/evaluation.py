@@ -11,8 +11,8 @@ import torch
 
 from aggregator.merge.global_model import GlobalModel
 from edge.data import Pictures
-from edge.training.methods import method_for
-from edge.training.model import Model
+from edge.training.reference.methods import method_for
+from edge.training.reference.model import Model
 from export import ort
 from export.arithmetic import require_supported
 from export.compare import BATCH, logits

@@ -16,7 +16,7 @@ from typing import Final, ParamSpec, Protocol, TypeVar
 
 import torch
 
-PRELOADED: Final = ["edge.training.trainer", "aggregator.context", "export.passes"]
+PRELOADED: Final = ["edge.training.reference.trainer", "aggregator.context", "export.passes"]
 """Preloads the slowest imports: PyTorch, SQLAlchemy and ONNX.
 
 The fork server only finds installed modules. None of them may import ONNX Runtime, which cannot be forked.

@@ -21,11 +21,11 @@ from sqlalchemy import select
 
 from aggregator.mqtt.broker import open_broker
 from aggregator.ports import quiet_port
-from aggregator.rounds.planning import newest_round
 from aggregator.storage.databases import StoreError
 from aggregator.storage.state_dir import DATABASE
 from aggregator.storage.store import StoreReader
 from aggregator.storage.tables import Model
+from aggregator.tasks import newest_round
 from virtual import accountant, ledger
 from virtual.local_fleet import NETWORK, LocalFleet
 from virtual.service import RestartableService

@@ -5,7 +5,7 @@ from fleet import Fleet
 from sqlalchemy import select
 from virtual.agent import BIRTH
 
-from aggregator.rounds import assignment, training_budget
+from aggregator.budgets import assignment, training_budget
 from aggregator.storage.tables import (
     Applicant,
     Bundle,

@@ -8,7 +8,7 @@ from mask_helpers import add_up, answer, answer_all, request_of, with_helpers
 from solved_fleet import SOLVED, has, joined, layer, ready, right, round_of
 
 from aggregator.api import fleet_commands, queries
-from aggregator.rounds import solving
+from aggregator.rounds.kinds import solve
 from aggregator.storage.tables import DeviceSums, Model, Round, Update
 from protocol import feature_sums
 from protocol.messages import MaskRequest, Offer, Status
@@ -129,14 +129,14 @@ def test_a_device_that_leaves_blocks_nobody_and_counts_again_later(fleet: Fleet,
         fleet.devices[name].deliver_update()
     fleet.run()
     assert fleet.state() == "collecting"
-    fleet.clock.pass_(solving.WAIT_S + 1)
+    fleet.clock.pass_(solve.WAIT_S + 1)
     fleet.run()
     answer_all(helpers_of(fleet))
     fleet.run()
     without = plain_layer(open_fleet, {name: PICTURES[name] for name in "abc"})
     assert without.items() < layer(fleet).items(), "there are dogs, but no pictures of them"
     late = fleet.devices["d"]
-    fleet.clock.pass_(solving.PACE_S + 1)
+    fleet.clock.pass_(solve.PACE_S + 1)
     fleet.run()
     assert fleet.states(2) == [], "it is still at work, as far as anybody knows"
     assert late.deliver_update().refusal == "late"
@@ -148,7 +148,7 @@ def test_too_few_devices_make_no_version(fleet: Fleet) -> None:
     fleet.run()
     for name in "ab":
         fleet.devices[name].deliver_update()
-    for seconds in (solving.WAIT_S, MASKED.extension_s):
+    for seconds in (solve.WAIT_S, MASKED.extension_s):
         fleet.clock.pass_(seconds + 1)
         fleet.run()
     (row,) = fleet.rows(Round)
@@ -179,7 +179,7 @@ def test_a_round_without_new_pictures_makes_no_version(fleet: Fleet) -> None:
     """This happens if the only device with new pictures cannot answer."""
     masked_round(fleet)
     has(fleet.devices["a"], ant=range(3))
-    fleet.clock.pass_(solving.PACE_S + 1)
+    fleet.clock.pass_(solve.PACE_S + 1)
     fleet.run()
     fleet.devices["a"].decline(fleet.devices["a"].offer())
     for name in "bcd":
@@ -199,7 +199,7 @@ def test_masks_can_be_turned_on_and_off(fleet: Fleet) -> None:
         assert fleet.version() == number
     versions = {row.digest for row in fleet.rows(Model) if row.version}
     assert len(versions) == 1, "the same pictures make the same model"
-    fleet.clock.pass_(solving.PACE_S + 1)
+    fleet.clock.pass_(solve.PACE_S + 1)
     fleet.run()
     files = [fleet.shared.blobs.get(digest)[:4] for digest in fleet.shared.blobs.sizes()]
     assert not {feature_sums.MAGIC, masked_sums.MAGIC} & set(files)
@@ -210,7 +210,7 @@ def test_an_offer_from_before_masks_were_turned_on_is_not_repeated(open_fleet: O
     quick, slow = joined(fleet, "a", ant=range(20), bee=range(20)), joined(fleet, "b", cat=range(20))
     fleet.run()
     quick.deliver_update()
-    fleet.clock.pass_(solving.WAIT_S + 1)
+    fleet.clock.pass_(solve.WAIT_S + 1)
     fleet.run()
     assert fleet.version() == 1
     fleet.jobs["main"] = MASKED

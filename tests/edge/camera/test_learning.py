@@ -8,8 +8,7 @@ from camera_support import caught_up, fill, install, learner_in, picture
 from cameras.scenes import jpeg
 from scipy.cluster.hierarchy import fcluster, ward
 
-from aggregator.merge import solved_classifier
-from edge.camera.classifier import CERTAIN, NEARNESS, RIDGE, Labelled, fit
+from edge.camera.classifier import Labelled, fit
 from edge.camera.learning import NO_MODEL, Learner
 from edge.camera.library import Library
 from edge.camera.model import Names
@@ -19,6 +18,7 @@ from edge.camera.similarity import groups, unit
 from edge.classifier import personal
 from edge.data.fit import fit_picture
 from protocol.accuracy import Accuracy
+from protocol.classifier import ridge
 from protocol.held_out import HeldOut
 
 CENTRES = dict(zip("abcd", np.random.default_rng(0).uniform(0, 1, (4, 64)) ** 4, strict=True))
@@ -107,7 +107,7 @@ def test_rows_are_pure_at_first_and_later_start_with_strangers(tmp_path: Path) -
 def test_features_survive_a_restart_but_not_another_backbone(tmp_path: Path) -> None:
     learner = learner_in(tmp_path)
     fill(learner.library, labelled=True, red=3, blue=3)
-    caught_up(learner).save()
+    caught_up(learner)
     again = Learner(Library(tmp_path / "pictures", 10**9), tmp_path)
     assert not again.step(0)
     assert answer_of(again, "blue") == "blue"
@@ -139,7 +139,7 @@ def test_a_new_version_is_loaded_only_if_its_own_classifier_is_needed(tmp_path: 
 
 
 def test_the_constants_are_those_of_the_fleet() -> None:
-    theirs = solved_classifier.RIDGE, personal.NEARNESS, personal.CERTAIN
+    theirs = ridge.RIDGE, personal.NEARNESS, personal.CERTAIN
     assert theirs == (RIDGE, NEARNESS, CERTAIN)
 
 

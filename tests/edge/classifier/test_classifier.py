@@ -12,8 +12,8 @@ from torch.nn import functional
 from edge.classifier.trainer import MOMENTUM, WEIGHT_DECAY, Extractor, descend, judge, with_one
 from edge.data import Dataset
 from edge.inference.session import ModelRefused
-from edge.training import optimizer
 from edge.training.process import Trainer, TrainerLimits, TrainingRequest
+from edge.training.reference import optimizer
 from edge.training.task import TrainerError, TrainingTask, read_result, write_tensors
 from export.check import export_model
 from export.passes import to_onnx

@@ -2,8 +2,8 @@
 
 import numpy as np
 
-from aggregator.merge import solved_classifier
 from edge.classifier.personal import CERTAIN, NEARNESS, nearby
+from protocol.classifier import ridge
 from protocol.feature_sums import FOLDS, FeatureSums
 
 
@@ -21,7 +21,7 @@ def test_the_fleets_classifier_follows_from_the_held_out_ones() -> None:
     rng = np.random.default_rng(0)
     labels_N, folds_N = np.arange(240) % 3, rng.integers(0, FOLDS, 240)
     codes_NI = (rng.integers(0, 200, (240, 20)) + 20 * labels_N[:, None]).astype(np.uint8)
-    solved = solved_classifier.solve(FeatureSums.of(codes_NI, labels_N, folds_N), 0.5)
+    solved = ridge.solve(FeatureSums.of(codes_NI, labels_N, folds_N), 0.5)
     found_KJ = solved.held_out.layers_FKJ.sum(axis=0) / (FOLDS - 1)
     np.testing.assert_allclose(found_KJ, solved.layer_KJ, atol=1e-3 * np.abs(solved.layer_KJ).max())
-    assert CERTAIN == solved_classifier.SHARPNESS
+    assert CERTAIN == ridge.SHARPNESS

@@ -11,7 +11,6 @@ from PIL import Image
 from edge.data import Dataset
 from edge.training import step_search
 from edge.training.engine import _kernels
-from edge.training.quantizers import kernel
 from protocol.architecture import Architecture
 from protocol.networks import resnet18
 
@@ -19,14 +18,6 @@ from protocol.networks import resnet18
 @pytest.fixture(autouse=True)
 def one_thread() -> None:
     torch.set_num_threads(1)
-
-
-@pytest.fixture(scope="module", params=kernel.available())
-def each_kernel(request: pytest.FixtureRequest) -> Iterator[None]:
-    """Run the test once for each available quantizer kernel."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(kernel, "chosen", lambda: kernel.available()[request.param])
-        yield
 
 
 @pytest.fixture(params=["", "portable"] if _kernels.use() == "avx2" else [""])

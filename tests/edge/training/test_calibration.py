@@ -5,9 +5,9 @@ import pytest
 import torch
 
 from edge.data import Dataset
-from edge.training.calibration import StepSearch, best_log_step, best_log_step_and_offset
-from edge.training.network import Network
-from edge.training.quantizers import step_of
+from edge.training.reference.calibration import StepSearch, best_log_step, best_log_step_and_offset
+from edge.training.reference.network import Network
+from edge.training.reference.quantizers import step_of
 from protocol.architecture import Role
 from protocol.initial import initial_tensors
 from protocol.networks import binary18, resnet18

@@ -10,11 +10,11 @@ import pytest
 
 from aggregator.settings.job import EXPORTABLE
 from edge.data import Dataset
-from edge.training import trainer as in_torch
 from edge.training.engine import frozen
 from edge.training.engine.network import Pass
 from edge.training.engine.trainer import train
 from edge.training.process import ENGINE_METHODS
+from edge.training.reference import trainer as in_torch
 from edge.training.task import Progress, TrainerError, TrainingTask
 from protocol import networks, training_memory
 from protocol.architecture import MOMENTS, Tensors

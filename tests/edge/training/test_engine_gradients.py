@@ -14,8 +14,8 @@ from edge.training.engine.methods import step_search
 from edge.training.engine.model import Model, Profile, unpacked
 from edge.training.engine.network import Pass
 from edge.training.engine.workspace import Workspace
-from edge.training.methods import method_for
-from edge.training.model import Model as TorchModel
+from edge.training.reference.methods import method_for
+from edge.training.reference.model import Model as TorchModel
 from protocol import networks
 from protocol.architecture import LOG_STEPS, Architecture, Role, Tensors
 from protocol.initial import initial_tensors

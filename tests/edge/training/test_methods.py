@@ -7,11 +7,11 @@ import pytest
 import torch
 
 from edge.data import Dataset
-from edge.training.methods import method_for
-from edge.training.methods.algorithms import UNIFORM_KURTOSIS, Several, kurtosis
-from edge.training.model import Model
+from edge.training.reference.methods import method_for
+from edge.training.reference.methods.algorithms import UNIFORM_KURTOSIS, Several, kurtosis
+from edge.training.reference.model import Model
+from edge.training.reference.trainer import train
 from edge.training.task import TrainerError, TrainingTask
-from edge.training.trainer import train
 from protocol.architecture import MOMENTS, Architecture, Norm, Role, Tensors
 from protocol.initial import derive_profile, initial_tensors
 from protocol.method import METHODS, Method

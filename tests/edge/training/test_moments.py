@@ -4,8 +4,8 @@ import numpy as np
 import torch
 
 from edge.data import Dataset
-from edge.training.network import Network
-from edge.training.trainer import MomentPool
+from edge.training.reference.network import Network
+from edge.training.reference.trainer import MomentPool
 from protocol.architecture import Architecture, Layer, Norm
 from protocol.initial import initial_tensors
 from protocol.networks import resnet18

@@ -7,9 +7,9 @@ import pytest
 import torch
 
 from edge.data import Dataset
-from edge.training.calibration import StepSearch
-from edge.training.methods.algorithms import affine_weight
-from edge.training.network import Network, _convolve, _Flat
+from edge.training.reference.calibration import StepSearch
+from edge.training.reference.methods.algorithms import affine_weight
+from edge.training.reference.network import Network, _convolve, _Flat
 from edge.training.task import TrainerError
 from protocol.architecture import LOG_STEPS, Architecture, Kind, Layer, Norm, Role
 from protocol.errors import Unsupported

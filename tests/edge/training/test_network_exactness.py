@@ -5,13 +5,13 @@ import pytest
 import torch
 
 from edge.data import Dataset
-from edge.training.calibration import StepSearch
 from edge.training.engine import model as engine
 from edge.training.engine.exported import ExportedPass
 from edge.training.engine.workspace import Workspace
-from edge.training.network import Network
-from edge.training.quantizers import step_of
-from edge.training.trainer import MomentPool
+from edge.training.reference.calibration import StepSearch
+from edge.training.reference.network import Network
+from edge.training.reference.quantizers import step_of
+from edge.training.reference.trainer import MomentPool
 from export.passes import integer_numbers
 from export.reference import FloatNetwork, IntegerNetwork
 from protocol.architecture import Architecture, Layer, Norm, Role, Tensors

@@ -9,8 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import protocol.weights
-from edge.training.methods.algorithms import affine_weight, noisy_weight
-from edge.training.quantizers import (
+from edge.training.reference.methods.algorithms import affine_weight, noisy_weight
+from edge.training.reference.quantizers import (
     BINARY_CLIP,
     blocks,
     nested_weight,
@@ -21,8 +21,6 @@ from edge.training.quantizers import (
 from protocol import precision
 from protocol.errors import Unsupported
 from protocol.weights import NESTED_BITS, leading_bits
-
-pytestmark = pytest.mark.usefixtures("each_kernel")
 
 STEPPED = (2, 3, 4, 5, 6, 7, 8)
 

@@ -8,11 +8,9 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from edge.training.quantizers import blocks, quantize_activation, quantize_sign, quantize_with_offset, step_of
-from edge.training.quantizers.twin import KEPT
+from edge.training.reference.quantizers import blocks, quantize_activation, quantize_sign, quantize_with_offset, step_of
+from edge.training.reference.quantizers.twin import KEPT
 from protocol.precision import ACTIVATION_BITS, activation_range
-
-pytestmark = pytest.mark.usefixtures("each_kernel")
 
 QUANTIZED = ACTIVATION_BITS[:-1]
 LAYOUTS = (torch.contiguous_format, torch.channels_last)

@@ -6,10 +6,10 @@ import numpy as np
 import pytest
 
 from edge.data import Dataset
-from edge.training.model import Model
-from edge.training.optimizer import optimizer_for
+from edge.training.reference.model import Model
+from edge.training.reference.optimizer import optimizer_for
+from edge.training.reference.trainer import MAX_SHIFT, SMALLEST_CROP, cropped, shifted, train
 from edge.training.task import Progress, TrainerError, TrainingResult, TrainingTask
-from edge.training.trainer import MAX_SHIFT, SMALLEST_CROP, cropped, shifted, train
 from protocol.architecture import MOMENTS, Architecture, Role, Tensors
 from protocol.initial import initial_tensors
 from protocol.networks import cnn4

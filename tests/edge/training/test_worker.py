@@ -15,9 +15,9 @@ import psutil
 import pytest
 
 from edge.data import Dataset
-from edge.training import trainer as in_torch
 from edge.training.engine import trainer as in_engine
 from edge.training.process import Trainer, TrainerLimits, TrainingRequest
+from edge.training.reference import trainer as in_torch
 from edge.training.stored_tensors import StoredTensors
 from edge.training.task import (
     Progress,

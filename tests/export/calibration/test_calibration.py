@@ -8,7 +8,7 @@ import numpy.typing as npt
 import pytest
 import torch
 
-from edge.training.calibration import best_log_step
+from edge.training.reference.calibration import best_log_step
 from export.calibration import calibrated, chosen
 from export.calibration.calibrate import Moments, matched, measured
 from export.calibration.steps import SAMPLE, best_step

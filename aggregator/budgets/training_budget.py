@@ -1,0 +1,123 @@
+"""A device's daily energy budget for rounds: training, sending updates and receiving models.
+
+It is separate from the inference budget, which determines the precision (`devices.limits`). A device may declare a
+budget, and an operator may override it. Without one, the device takes part in every round.
+
+A device is eligible as long as its last 24 hours in the ledger (`aggregator.budgets.energy_ledger`) plus one typical
+round fit within the budget.
+"""
+
+from collections import defaultdict
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass
+from math import fsum
+from typing import Final, Self
+
+from sqlalchemy import func, select
+from sqlalchemy.orm import Session
+
+from aggregator.settings.mains import MAINS_J_PER_DAY
+from aggregator.storage.tables import Device, Energy, KeyValue, Round
+from protocol.energy import MJ_PER_J
+from protocol.messages import Purpose
+
+DAY_S: Final = 86_400.0
+COST_KNOWN_S: Final = 30 * DAY_S
+"""How long the cost of a round is remembered. Models and settings change, so a device for which a round was too
+expensive is tried again after it."""
+AHEAD_S: Final = 3600.0
+"""Rounds dated further in the future than this come from a wrong clock.
+
+They are ignored, so as not to block devices.
+"""
+COUNTED: Final = (Purpose.TRAINING, Purpose.UP, Purpose.DOWN)
+_FACT: Final = "training-budget/"
+"""The key prefix for limits set by operators."""
+
+
+@dataclass(frozen=True, slots=True)
+class Account:
+    """A device's limit and energy, in joules.
+
+    Attributes:
+        limit_j: the daily limit.
+        spent_j: in the last 24 hours.
+        round_j: expected for one more round; 0 if unknown.
+        until: when one more round fits again; 0 if it fits now, or never will.
+    """
+
+    limit_j: float
+    spent_j: float = 0.0
+    round_j: float = 0.0
+    until: float = 0.0
+
+    @property
+    def allows_a_round(self) -> bool:
+        return self.limit_j > 0 and self.needed_j <= self.limit_j
+
+    @property
+    def needed_j(self) -> float:
+        """The smallest limit that would allow one more round now."""
+        return self.spent_j + self.round_j
+
+    @classmethod
+    def of(cls, limit_j: float, rounds: Collection[tuple[float, float]], now: float) -> Self:
+        """Build the account from the device's rounds, given as (opening time, joules), oldest first."""
+        today = [(opened_at, joules) for opened_at, joules in rounds if opened_at > now - DAY_S]
+        usual = [joules for _, joules in today] or [joules for _, joules in rounds][-1:]
+        round_j = fsum(usual) / len(usual) if usual else 0.0
+        spent_j = left_j = fsum(joules for _, joules in today)
+        until = 0.0
+        if limit_j > 0 and round_j > limit_j:
+            until = max(opened_at for opened_at, _ in rounds) + COST_KNOWN_S
+        elif limit_j > 0:
+            for opened_at, joules in today:
+                if left_j + round_j <= limit_j:
+                    break
+                left_j, until = left_j - joules, opened_at + DAY_S
+        return cls(limit_j, spent_j, round_j, until)
+
+
+def set_by_operator(session: Session, device: str) -> float | None:
+    fact = session.get(KeyValue, _FACT + device)
+    return None if fact is None else float(fact.value)
+
+
+def set_limit(session: Session, device: str, joules: float | None) -> None:
+    """Set the operator's limit. None restores the device's own."""
+    if joules is not None:
+        session.merge(KeyValue(name=_FACT + device, value=repr(joules).encode()))
+    elif (fact := session.get(KeyValue, _FACT + device)) is not None:
+        session.delete(fact)
+
+
+def stated(device: Device) -> float:
+    joules: float = device.birth.get("training_budget_j_per_day", 0.0)  # older agents do not report one
+    return joules
+
+
+def set_by_operators(session: Session) -> dict[str, float]:
+    """Return the limits that operators have set, by device."""
+    rows = session.scalars(select(KeyValue).where(KeyValue.name.startswith(_FACT)))
+    return {row.name.removeprefix(_FACT): float(row.value) for row in rows}
+
+
+def accounts(session: Session, devices: Iterable[Device], now: float) -> dict[str, Account]:
+    """Return an account for each device that has a limit."""
+    operators = set_by_operators(session)
+    limits = {device.id: operators.get(device.id, stated(device) or MAINS_J_PER_DAY) for device in devices}
+    limits = {name: limit_j for name, limit_j in limits.items() if limit_j < MAINS_J_PER_DAY}
+    if not limits:
+        return {}
+    spent = (
+        select(Energy.device, Round.opened_at, func.sum(Energy.energy_mj))
+        .join(Round, (Round.job == Energy.job) & (Round.number == Energy.round))
+        .where(Energy.device.in_(list(limits)), Energy.purpose.in_(COUNTED), Round.opened_at > now - COST_KNOWN_S)
+        .where(Round.opened_at <= now + AHEAD_S)
+        .group_by(Energy.device, Round.number, Round.opened_at)
+        .order_by(Round.opened_at)
+    )
+    rounds = defaultdict[str, list[tuple[float, float]]](list)
+    for name, opened_at, energy_mj in session.execute(spent):
+        rounds[name].append((opened_at, energy_mj / MJ_PER_J))
+    return {name: Account.of(limit_j, rounds[name], now) for name, limit_j in limits.items()}

@@ -1,0 +1,175 @@
+"""Delete old files after a round, keeping those in use and as much history as the settings allow.
+
+    in use     the two newest models, and the two newest exported ones with their exports, since the older may still be
+               on its way to a device; files that devices run, and agents that can be rolled out; the base models of
+               open tasks, and the steps to them; updates that may still be merged; the newest version of each rung,
+               and those on trial; the round's candidate, and the
+               optimizer's memory; the last good version after a fall in accuracy
+    the past   models with their exports, and rejected candidates, newest first: of `keep_rounds` rounds, within
+               `keep_mb` together with the files in use
+
+All other files are removed. The folder itself is the list, so there is no state to lose, and files that a crash left
+without a row are removed too. Rows are kept forever, since only files are large.
+"""
+
+import logging
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import Final
+from weakref import WeakKeyDictionary
+
+from sqlalchemy import ColumnExpressionArgument, or_, select
+from sqlalchemy.orm import Session
+
+from aggregator import rounds
+from aggregator.context import FleetContext, JobContext
+from aggregator.models import backbone, base_models, ladder, ratings, versions
+from aggregator.rounds.paths import leaves, masked
+from aggregator.rounds.paths.direct import may_wait
+from aggregator.storage.disk_space import MB
+from aggregator.storage.store import JobSession
+from aggregator.storage.tables import (
+    FINISHED,
+    Bundle,
+    Device,
+    DeviceSums,
+    Export,
+    Model,
+    QuantizedBackbone,
+    Round,
+    RoundState,
+    Task,
+    Update,
+)
+from aggregator.tasks import OPEN_TASKS, newest_round
+
+log = logging.getLogger("bitfleet.aggregator")
+
+
+class Kind(StrEnum):
+    """What a file is for."""
+
+    MODEL = "models"
+    EXPORT = "exports"
+    BASE = "base models"
+    UPDATE = "updates"
+    MEMORY = "optimizer"
+    AGENT = "agents"
+
+
+_TIDIED: Final = WeakKeyDictionary[JobContext, int]()
+"""For each job, the round after which this process last removed old files."""
+
+Files = dict[str, Kind]
+"""Keyed by digest."""
+
+
+@dataclass(frozen=True, slots=True)
+class StoredFiles:
+    """The sizes of all stored files by digest, and the files to keep."""
+
+    sizes: Mapping[str, int]
+    staying: Files
+
+    @property
+    def old(self) -> list[str]:
+        return [digest for digest in self.sizes if digest not in self.staying]
+
+
+def tidy(context: JobContext) -> None:
+    """Remove old files, once after each round and once at startup."""
+    last = rounds.newest(context)
+    over = last.number if last else 0
+    if context.fleet.keep.rounds and _TIDIED.get(context) != over and (last is None or last.state in FINISHED):
+        _TIDIED[context] = over  # set first, so that a file that cannot be removed does not block rounds
+        remove_old(context.fleet)
+
+
+def remove_old(fleet: FleetContext) -> tuple[int, int]:
+    """Remove old files, unless another process is reading them. Return their number and total size."""
+    files, size_bytes = fleet.blobs.remove(stored_files(fleet).old)
+    if files:
+        log.info("%d old files removed, %d MB", files, size_bytes // MB)
+    return files, size_bytes
+
+
+def stored_files(fleet: FleetContext) -> StoredFiles:
+    """Classify the files of all jobs, including jobs that are no longer configured but may come back."""
+    sizes = fleet.blobs.sizes()
+    with fleet.store.of(None).reading() as session:
+        staying = dict.fromkeys(_run_by_devices(session), Kind.EXPORT)
+        staying |= dict.fromkeys(session.scalars(select(Bundle.digest)), Kind.AGENT)
+        jobs = session.scalars(select(Model.job).distinct()).all()
+    past = list[tuple[float, Files]]()
+    for job in jobs:
+        with fleet.store.of(job).reading() as session:
+            staying |= _in_use(session, fleet.jobs.get(job))
+            past += _past(session, fleet.keep.rounds or None)
+    total = sum(sizes.get(digest, 0) for digest in staying)
+    for _, files in sorted(past, key=lambda item: item[0], reverse=True):
+        more = {digest: kind for digest, kind in files.items() if digest not in staying}
+        total += sum(sizes.get(digest, 0) for digest in more)
+        if fleet.keep.mb and total > fleet.keep.mb * MB:
+            break
+        staying |= more
+    return StoredFiles(sizes, staying)
+
+
+def _in_use(session: JobSession, context: JobContext | None) -> Files:
+    """List the files that the session's job needs now."""
+    found = dict.fromkeys(base_models.awaited(session), Kind.BASE)
+    found |= dict.fromkeys(session.scalars(select(DeviceSums.digest)), Kind.UPDATE)
+    found |= dict.fromkeys(session.scalars(select(QuantizedBackbone.digest)), Kind.MODEL)
+    exported = select(Export.version).distinct().order_by(Export.version.desc()).limit(2)
+    released = _newest(session, 2, Model.released.is_(True))  # newer versions may all be on trial or rejected
+    models = [*released, *_newest(session, 2), *_newest(session, 2, Model.version.in_(exported))]
+    if any(model.backbone for model in released):
+        models += [*ladder.released(session).values(), *versions.on_trial(session)]
+        tried = (backbone.features_file(session, model.backbone) for model in models if model.on_trial)
+        found |= {file.digest: Kind.EXPORT for file in tried if file is not None}
+    memories = select(Round.memory).where(Round.number.in_({model.version for model in models}))
+    found |= dict.fromkeys(session.scalars(memories), Kind.MEMORY)
+    if context is not None and (fall := ratings.released_fall(session, context)):
+        models.append(session.get_one(Model, fall.before.version))
+    for _, files in _with_exports(session, models):
+        found |= files
+    current = newest_round(session)
+    if current is not None:
+        found |= {current.candidate: Kind.MODEL, current.memory: Kind.MEMORY, current.device_set: Kind.UPDATE}
+        found[current.terms.get("start", "")] = Kind.MODEL
+        found |= dict.fromkeys((asked.digest for asked in masked.sums(session, current)), Kind.UPDATE)
+        open_ = select(Task.base).where(or_(Task.round == current.number, Task.state.in_(OPEN_TASKS)))
+        found |= dict.fromkeys(session.scalars(open_.distinct()), Kind.BASE)
+        waiting = may_wait(context.job, current) if context else Update.round == current.number
+        unmerged = select(Update.digest).where(or_(Update.merged == current.number, waiting))
+        found |= dict.fromkeys(session.scalars(unmerged), Kind.UPDATE)
+        found |= dict.fromkeys(leaves.awaiting_merge(session, current.number), Kind.UPDATE)
+    return found
+
+
+def _newest(session: Session, count: int | None, *meant: ColumnExpressionArgument[bool]) -> Sequence[Model]:
+    return session.scalars(select(Model).where(*meant).order_by(Model.version.desc()).limit(count)).all()
+
+
+def _run_by_devices(session: Session) -> Iterable[str]:
+    running = Device.birth["model_digest"].as_string()
+    return session.scalars(select(running).where(~Device.revoked, running != "").distinct())
+
+
+def _with_exports(session: Session, models: Sequence[Model]) -> Iterator[tuple[float, Files]]:
+    """Yield the time and files of each model. A model and its exports are only useful together."""
+    oldest, exports = min((model.version for model in models), default=0), defaultdict[int, Files](dict)
+    for version, digest in session.execute(select(Export.version, Export.digest).where(Export.version >= oldest)):
+        exports[version][digest] = Kind.EXPORT
+    for model in models:
+        yield model.made_at, {model.digest: Kind.MODEL, model.held_out: Kind.MODEL, **exports[model.version]}
+
+
+def _past(session: Session, count: int | None) -> Iterator[tuple[float, Files]]:
+    """Yield the time and files of each recent version and rejected candidate."""
+    yield from _with_exports(session, _newest(session, count))
+    held_back = select(Round).where(Round.state == RoundState.ROLLED_BACK).order_by(Round.number.desc())
+    for row in session.scalars(held_back.limit(count)):
+        yield row.opened_at, {row.candidate: Kind.MODEL}

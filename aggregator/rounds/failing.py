@@ -1,0 +1,47 @@
+"""End a round without a model, and pause before the next one."""
+
+import logging
+from typing import Any
+
+from aggregator.context import JobContext
+from aggregator.rounds import kinds
+from aggregator.rounds.moves import FAILED, changed, move, newest
+from aggregator.storage.tables import Round, RoundState, Task
+from aggregator.tasks import has_ended, mark_missed
+
+log = logging.getLogger("bitfleet.aggregator")
+
+
+def abort(context: JobContext, note: str) -> None:
+    """Abort the current round; the model stays as it is.
+
+    Raises:
+        IllegalMove: the round is already committed or aborted, or there is none.
+    """
+    fail(context, RoundState.ABORTED, note)
+
+
+def fail(context: JobContext, to: RoundState, note: str, harm: dict[str, Any] | None = None) -> None:
+    """End the current round without a model. `harm` is the fall in accuracy that the gate prevented."""
+    with move(context, to) as (session, current):
+        kind, now = kinds.of_round(current), context.fleet.clock()
+        current.note, current.closed_at, current.harm = note[:400], now, harm or current.harm
+        current.deadline_at = now + kind.pause_s(context.job, was_harmful=bool(harm))
+        if not kind.keeps_sums:
+            mark_missed(session, Task.round == current.number)
+    log.info("round %d, %s: %s", current.number, to, note)
+
+
+def resting_until(context: JobContext, last: Round | None) -> float:
+    """Return the wall-clock time at which the pause after a failed round ends, or 0 if there is none."""
+    if last is None or last.state not in FAILED or has_ended(context.job, last):
+        return 0.0
+    return last.deadline_at if last.deadline_at > context.fleet.clock() else 0.0
+
+
+def end_rest(context: JobContext) -> None:
+    """End the pause after a failed round."""
+    last = newest(context)
+    if last is not None and resting_until(context, last):
+        with changed(context, last) as (_, rested):
+            rested.deadline_at = context.fleet.clock()

@@ -1,0 +1,52 @@
+"""The kinds of round, one in each file. To add one, derive it from `RoundKind` and list it here.
+
+from scratch    train, and now and then calibrate; or vote, if the job is private
+pretrained      solve the classifier; score and tune the rungs of the ladder
+"""
+
+from collections.abc import Mapping
+from dataclasses import fields
+from typing import Any, Final
+
+from aggregator.rounds.kinds.base import RoundKind
+from aggregator.rounds.kinds.calibrate import CALIBRATE
+from aggregator.rounds.kinds.masked_solve import MASKED_SOLVE
+from aggregator.rounds.kinds.score import SCORE
+from aggregator.rounds.kinds.solve import SOLVE
+from aggregator.rounds.kinds.train import TRAIN
+from aggregator.rounds.kinds.tune import TUNE
+from aggregator.rounds.kinds.vote import VOTE
+from aggregator.settings.job import Job
+from aggregator.storage.tables import Round
+
+SHARED: Final = frozenset(
+    {"architecture", "classifier", "classes", "groups", "private", "helpers", "seed", "rounds", "hours", "gather_s"}
+    | {"min_devices", "deadline_s", "extension_s", "gate", "gate_points", "quarantine", "quarantine_rest_s"}
+    | {"precisions", "allocate", "fleet_j_per_day", "min_per_precision", "medium", "distance_km"}
+)
+"""The settings that affect every job."""
+
+
+def of_job(job: Job) -> tuple[RoundKind, ...]:
+    """Return the kinds that a job runs, the most urgent first. The first is its main kind."""
+    if job.solves:
+        return (MASKED_SOLVE,) if job.helpers else (SOLVE, SCORE, TUNE)
+    return (VOTE,) if job.private else (TRAIN, CALIBRATE)
+
+
+def of_round(row: Round) -> RoundKind:
+    """Derive a round's kind from its row, regardless of the job's current settings."""
+    if row.terms.get("scored"):
+        return SCORE
+    if row.terms.get("method"):
+        return TUNE
+    if row.terms.get("backbone"):
+        return MASKED_SOLVE if row.masks else SOLVE
+    return VOTE if row.votes else CALIBRATE if row.calibrates else TRAIN
+
+
+def unread(job: Job, defaults: Mapping[str, Any]) -> list[str]:
+    """List the settings that have no effect on a job, and differ from the usual value and from its `defaults`."""
+    read = SHARED.union(*(kind.settings(job) for kind in of_job(job)))
+    values = ((each, getattr(job, each.name)) for each in fields(job) if each.name not in read)
+    return [each.name for each, value in values if value not in (each.default, defaults.get(each.name, each.default))]

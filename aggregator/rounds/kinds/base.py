@@ -1,0 +1,301 @@
+"""What the state machine asks of a kind of round, and what it provides for the answers."""
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import ClassVar, NamedTuple
+
+from sqlalchemy import ColumnElement, false, select
+from sqlalchemy.orm import Session
+
+from aggregator import classes, devices
+from aggregator.context import JobContext
+from aggregator.leaves.messages import RoundTerms
+from aggregator.merge import MergeError
+from aggregator.models.falls import Fall
+from aggregator.rounds import selection
+from aggregator.rounds.planning import Work
+from aggregator.settings.job import TOP, Job
+from aggregator.storage.store import JobSession
+from aggregator.storage.tables import Device, LeafSum, Model, Round, RoundState, Update
+from protocol.messages import Manifest, Offer
+from protocol.precision import Precision, parse_several
+from protocol.privacy.masks import Lanes, MaskedSum
+
+
+@dataclass
+class Occasion:
+    """The fleet as round `number` finds it. Each fact is read when a kind first needs it."""
+
+    session: JobSession
+    context: JobContext
+    number: int
+    find_ready: Callable[[], list[Device]]
+
+    @cached_property
+    def ready(self) -> list[Device]:
+        """The eligible devices, including those still training for an earlier round."""
+        return self.find_ready()
+
+    @cached_property
+    def with_pictures(self) -> list[Device]:
+        """The online devices that have pictures. This is cheaper to find than `ready`."""
+        there = select(Device).where(devices.are_there(self.session, self.context.fleet.clock()))
+        return [row for row in self.session.scalars(there) if row.birth["samples"]]
+
+    @cached_property
+    def histories(self) -> dict[str, selection.History]:
+        return selection.histories(self.session, self.number)
+
+    @cached_property
+    def leaves(self) -> dict[str, int]:
+        """The leaves that have news for the job's main kind of round, with their number of devices."""
+        leaves = self.context.fleet.leaves
+        if leaves is None or ((question := classes.standing(self.session, self.context)) and isinstance(question, str)):
+            return {}
+        return leaves.with_devices(self.context.name)
+
+    def leaves_for(self, kind: "RoundKind") -> dict[str, int]:
+        """Return the leaves that could take part in a round on the ladder, with their number of devices."""
+        leaves = self.context.fleet.leaves
+        return leaves.able(self.context.name, kind.name) if leaves else {}
+
+    def select(self, ready: Sequence[Device]) -> list[Device]:
+        """Select as many of these devices as the job wants in a round."""
+        return selection.among(self.session, self.context, self.number, ready, self.histories)
+
+
+@dataclass(frozen=True, slots=True)
+class Step:
+    """A round to open: its kind, the version that it starts from, its devices and its leaves."""
+
+    kind: "RoundKind"
+    model: Model
+    devices: Sequence[Device]
+    leaves: Mapping[str, int] = field(default_factory=dict)
+    rung: Precision = TOP
+
+
+Due = Step | Callable[[], None] | str
+"""A round, work that needs no devices, or a sentence that says what a round waits for."""
+
+
+@dataclass(frozen=True, slots=True)
+class Tally:
+    """The progress of a round. Devices and updates of leaves count like those here.
+
+    Attributes:
+        offered: selected devices; one that was selected twice counts once, and one that has left does not count.
+        ready: updates that can be merged; with `buffer`, late ones too.
+        open: tasks and leaves that the round waits for.
+        gone: devices that went offline. They count for the quorum, but once nobody else is awaited they are not `open`.
+        at_work: devices that are still training for an earlier round.
+    """
+
+    offered: int
+    ready: int
+    open: int
+    gone: int
+    at_work: int
+    open_leaves: int
+    time_is_up: bool
+
+    @property
+    def is_waiting(self) -> bool:
+        return bool(self.open) and not self.time_is_up
+
+
+@dataclass(frozen=True, slots=True)
+class Rejection:
+    """Why a round ends without a version. `harm` is the fall that this prevents; `back_to`, a version to restore."""
+
+    note: str
+    harm: Fall | None = None
+    back_to: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Part:
+    """An accepted update, or the sum of a `leaf`. `samples` is its weight, which is reduced if it is late."""
+
+    digest: str
+    samples: int
+    device: str = ""
+    leaf: str = ""
+    task: str = ""
+    precision: str = ""
+    norm: float = 0.0
+    doubt: str = ""
+    received_at: float = 0.0
+    classifier_alone: bool = False
+
+
+class Sum(ABC):
+    """What a round adds up. `rounds.paths` fill any sum, from updates, from masked updates or from leaves.
+
+    Methods raise MergeError, or BlobError, ModelError or RemoteProtocolError if a file is missing or damaged.
+
+    Attributes:
+        parts: those that count.
+        classifier_alone: whether any of them trained only the classifier.
+    """
+
+    def __init__(self, context: JobContext, current: Round) -> None:
+        self.context, self.current, self.read = context, current, context.fleet.blobs.get
+        self.parts, self.classifier_alone = list[Part](), False
+
+    @abstractmethod
+    def add(self, update: Part) -> None: ...
+
+    def merge(self, of_leaf: Part) -> None:
+        """Add what a leaf's `to_bytes` returned."""
+        raise MergeError(f"sum of leaf {of_leaf.leaf}: expected the updates themselves")
+
+    def to_bytes(self) -> bytes:
+        raise MergeError("these updates cannot be added up at a leaf")
+
+    def lanes_in(self, device: str, payload: bytes) -> memoryview:
+        """Return the masked numbers of a device's update."""
+        raise MergeError(f"masked update of {device}, {len(payload)} bytes: expected one without masks")
+
+    def add_unmasked(self, total: MaskedSum, count: int) -> None:
+        """Add the total of `count` masked updates."""
+        raise MergeError(f"total of {count} masked updates, {total.lanes.values} values: expected single updates")
+
+    def record(self, session: Session, current: Round) -> None:  # noqa: B027 (most sums find nothing)
+        """Store what adding up has found, such as outliers."""
+
+
+Collect = Callable[[Sum], None]
+"""Fills a sum with everything that the round has collected."""
+
+
+class Checked(NamedTuple):
+    """An update's size without compression, and its norm if it has one."""
+
+    whole_bytes: int
+    norm: float = 0.0
+
+
+class RoundKind(ABC):
+    """A kind of round. It has no state: everything about a round is in its row.
+
+    Attributes:
+        sent: what devices send, for the status.
+        failure: begins the note on a round whose sum was of no use.
+        keeps_sums: whether a device's answer stays in use until its next one, so that late answers count too.
+        carries_over: whether late updates can be merged in the next round.
+        trains_classifier: whether devices that can only train the classifier do so.
+        helpers_need: the capability that helpers need to unmask a total.
+        total_reveals: whether two unmasked totals together would reveal a device.
+    """
+
+    name: ClassVar[str]
+    sent: ClassVar[str]
+    failure: ClassVar[str]
+    keeps_sums: ClassVar[bool] = False
+    carries_over: ClassVar[bool] = False
+    trains_classifier: ClassVar[bool] = False
+    helpers_need: ClassVar[str] = ""
+    total_reveals: ClassVar[bool] = False
+
+    @abstractmethod
+    def settings(self, job: Job) -> frozenset[str]:
+        """Return the keys of the job that this kind reads, besides `kinds.SHARED`."""
+
+    # --- opening ---
+
+    @abstractmethod
+    def due(self, now: Occasion) -> Iterator[Due]:
+        """Yield what is due, the most urgent first."""
+
+    @abstractmethod
+    def terms(self, context: JobContext, number: int, step: Step) -> RoundTerms:
+        """Return the parameters that the devices of all aggregators share."""
+
+    def prepare(self, context: JobContext, current: Round, step: Step) -> None:  # noqa: B027 (most need nothing)
+        """Fill in the other columns of a new round. Raises BudgetError."""
+
+    @abstractmethod
+    def work_for(self, context: JobContext, current: Round, base: Model, rows: Sequence[Device]) -> dict[Device, Work]:
+        """Return each device's work, and store the files that it needs."""
+
+    def deadline(self, job: Job) -> tuple[float, float]:
+        """Return the `factor` and `longest_s` of `selection.deadline_s`."""
+        return job.deadline_factor, job.deadline_s
+
+    def lanes(self, session: Session, job: Job, count: int) -> Lanes | None:  # noqa: ARG002
+        """Return the layout of the masked updates of `count` devices, or None if they are not masked."""
+        return None
+
+    def why_unable(self, job: Job, device: Device) -> str:  # noqa: ARG002
+        """Say why a device's agent cannot take part. Empty if it can."""
+        return ""
+
+    def outdated(self, context: JobContext, current: Round) -> str:  # noqa: ARG002
+        """Say why an unfinished round cannot continue after a restart. Empty if it can."""
+        return ""
+
+    # --- collecting ---
+
+    def most_bytes(self, job: Job, offer: Offer) -> int:
+        """Return the size of the largest valid update, without its header."""
+        return 4 * sum(spec.size for spec in job.network.tensors(*parse_several(offer.precision)))
+
+    @abstractmethod
+    def check(self, context: JobContext, offer: Offer, manifest: Manifest, data: bytes) -> Checked:
+        """Check an update against its offer. Raises RemoteProtocolError."""
+
+    def keep(self, session: Session, context: JobContext, received: Update | LeafSum, data: bytes) -> None:  # noqa: B027
+        """Store an accepted update or sum for later rounds, if the kind `keeps_sums`."""
+
+    def offer_again(self, session: JobSession, context: JobContext, device: Device) -> None:  # noqa: B027
+        """Resend a device's offers from closed rounds whose answers would still count."""
+
+    def still_counts(self, session: Session, job: Job, over: Round) -> bool:  # noqa: ARG002
+        """Whether an update for a finished round is of use."""
+        return False
+
+    def late(self, job: Job, current: Round) -> ColumnElement[bool]:  # noqa: ARG002
+        """SQL condition for the updates of earlier rounds that this one can merge."""
+        return false()
+
+    @abstractmethod
+    def verdict(self, now: Occasion, current: Round, tally: Tally) -> RoundState | Rejection | None:
+        """Return the next state of a round that is collecting, or None to wait."""
+
+    # --- closing ---
+
+    @abstractmethod
+    def new_sum(self, context: JobContext, current: Round) -> Sum: ...
+
+    @abstractmethod
+    def finish(self, context: JobContext, current: Round, collect: Collect) -> Rejection | None:
+        """MERGING → VALIDATING with a candidate. Raises the errors of `Sum`."""
+
+    @abstractmethod
+    def commit(self, context: JobContext, current: Round, base: Model) -> Rejection | None:
+        """VALIDATING → COMMITTED. Raises BlobError, ModelError or ExportError."""
+
+    def pause_s(self, job: Job, *, was_harmful: bool) -> float:  # noqa: ARG002
+        """Return how long the job rests after such a round has failed."""
+        return 0.0
+
+    # --- leaf aggregators ---
+
+    @abstractmethod
+    def able(self, now: Occasion) -> int:
+        """Count a leaf's devices that could take part."""
+
+    def news(self, now: Occasion) -> int:
+        """Count a leaf's devices for which its root should open a round."""
+        return self.able(now)
+
+    def devices_for(self, now: Occasion, base: Model) -> Sequence[Device]:  # noqa: ARG002
+        """Select the devices for a round on the ladder. A leaf does so when its root has opened one."""
+        return now.ready
+
+    @abstractmethod
+    def check_sum(self, context: JobContext, terms: RoundTerms, data: bytes) -> None:
+        """Check what a leaf has submitted. Raises RemoteProtocolError."""

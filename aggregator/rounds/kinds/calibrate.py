@@ -1,0 +1,32 @@
+"""Rounds in which devices measure the moments and steps of the merged model, without training it."""
+
+from dataclasses import replace
+from typing import Final
+
+from aggregator.context import JobContext
+from aggregator.leaves.messages import RoundTerms
+from aggregator.rounds.kinds.base import Step
+from aggregator.rounds.kinds.train import Train
+from aggregator.settings.job import Job
+from aggregator.storage.tables import CALIBRATION, Round
+
+
+class Calibrate(Train):
+    """A measurement describes one version, so it never counts in a later round."""
+
+    name, carries_over = "calibrate", False
+
+    def settings(self, job: Job) -> frozenset[str]:  # noqa: ARG002
+        return frozenset({"calibrate_every", "calibrate_last"})
+
+    def _has_turn(self, job: Job, number: int) -> bool:
+        return job.calibrates(number)
+
+    def terms(self, context: JobContext, number: int, step: Step) -> RoundTerms:
+        return replace(super().terms(context, number, step), calibrates=True)
+
+    def prepare(self, context: JobContext, current: Round, step: Step) -> None:  # noqa: ARG002
+        current.note = CALIBRATION
+
+
+CALIBRATE: Final = Calibrate()

@@ -1,0 +1,171 @@
+"""Rounds that solve the classifier from masked feature sums. The aggregator can read only their total.
+
+No sums are stored, so every round involves all devices. `DeviceSums` records only which devices, with which pictures,
+went into the newest version.
+"""
+
+from collections import Counter
+from collections.abc import Iterator
+from functools import cached_property
+from hashlib import sha256
+from typing import Final
+
+from sqlalchemy import delete, select
+from sqlalchemy.orm import Session
+
+from aggregator import classes, devices
+from aggregator.context import JobContext
+from aggregator.merge import MAX_UPDATES
+from aggregator.models import versions
+from aggregator.rounds.kinds import collected_sums, solve
+from aggregator.rounds.kinds.base import Checked, Due, Occasion, Part, Rejection, Step, Tally
+from aggregator.rounds.kinds.solve import FeatureTotal, Solve
+from aggregator.settings.job import Job
+from aggregator.storage.store import JobSession
+from aggregator.storage.tables import MASKED, Device, DeviceSums, LeafSum, Model, Round, RoundState, Update
+from protocol.errors import Malformed
+from protocol.feature_sums import FeatureSums
+from protocol.messages import Manifest, Offer
+from protocol.privacy import masked_sums
+from protocol.privacy.masked_sums import MaskedSumsHeader
+from protocol.privacy.masks import Lanes, MaskedSum
+from protocol.text import plural
+
+
+class MaskedTotal(FeatureTotal):
+    """The total of all devices. No device's labels can be compared with the others'."""
+
+    def __init__(self, context: JobContext, current: Round) -> None:
+        super().__init__(context, current)
+        self._headers = dict[str, MaskedSumsHeader]()
+
+    def lanes_in(self, device: str, payload: bytes) -> memoryview:
+        self._headers[device], lanes = masked_sums.read(payload)
+        self.parts.append(Part(_state(device, self._headers[device]), 1, device))
+        return lanes
+
+    def add_unmasked(self, total: MaskedSum, count: int) -> None:  # noqa: ARG002
+        """Raises RemoteProtocolError if the total is impossible: a device or a helper has sent wrong numbers."""
+        first = next(iter(self._headers.values()))
+        self._unmasked = masked_sums.total_of(total.totals(), first.inputs, first.classes)
+
+    @cached_property
+    def sums(self) -> FeatureSums:
+        with self.context.store.reading() as session:
+            return classes.combining(session)(self._unmasked)
+
+    def record(self, session: Session, current: Round) -> None:
+        """Record which devices went into the new version, omitting any that have since been removed."""
+        counts = {str(label): self.sums.of_label(label) for label in self.sums.labels}
+        current.terms = current.terms | {"sums": collected_sums.fingerprint(session, self.parts), "pictures": counts}
+        session.execute(delete(DeviceSums))
+        for row in devices.members(session):
+            if header := self._headers.get(row.id):
+                session.add(
+                    DeviceSums(
+                        device=row.id,
+                        backbone=header.backbone.hex(),
+                        source=header.source.hex(),
+                        digest=_state(row.id, header),
+                        pictures=row.birth["samples"],
+                        classes=header.classes,
+                        received_at=self.context.fleet.clock(),
+                    )
+                )
+
+
+class MaskedSolve(Solve):
+    """Often only one device changes between two rounds, so the difference of their totals would reveal its sums."""
+
+    helpers_need, total_reveals = masked_sums.CAPABILITY, True
+
+    def settings(self, job: Job) -> frozenset[str]:
+        return super().settings(job) | {"quorum"}
+
+    def due(self, now: Occasion) -> Iterator[Due]:
+        """`quorum` applies to the devices behind the newest version: without them, the next would know less."""
+        session, job, model = now.session, now.context.job, versions.current(now.session)
+        if next(super().due(now), None) is not None:
+            invited = solve.at_rest(session, now.context, model, now.ready)[:MAX_UPDATES]
+            members = set(session.scalars(select(Device.id).where(devices.belongs(session))))
+            if len(invited) >= max(job.least, job.quorum_of(len(members & solve.senders(session, model)))):
+                yield Step(self, model, invited)
+
+    def lanes(self, session: Session, job: Job, count: int) -> Lanes:  # noqa: ARG002
+        known = classes.known(session)
+        assert known is not None, "devices are asked for sums over classes that are known"
+        return masked_sums.lanes_of(collected_sums.inputs_of(job), len(known.names))
+
+    def why_unable(self, job: Job, device: Device) -> str:
+        if masked_sums.CAPABILITY in device.birth["codecs"]:
+            return ""
+        why = "its agent cannot add up features under masks, which this fleet's classifier needs"
+        return super().why_unable(job, device) or why
+
+    def most_bytes(self, job: Job, offer: Offer) -> int:
+        return _lanes(job, offer).size_bytes
+
+    def check(self, context: JobContext, offer: Offer, manifest: Manifest, data: bytes) -> Checked:  # noqa: ARG002
+        header, _ = masked_sums.read(data)
+        if header.backbone != offer.backbone or header.lanes != _lanes(context.job, offer):
+            found = f"{header.inputs} features of {header.backbone.hex()[:12]} in {header.classes} classes"
+            raise Malformed(f"masked sums over {found}: the offer asked for others")
+        return Checked(len(data))
+
+    def keep(self, session: Session, context: JobContext, received: Update | LeafSum, data: bytes) -> None:
+        """Masked sums are of no use in another round."""
+
+    def offer_again(self, session: JobSession, context: JobContext, device: Device) -> None:
+        """An old offer could ask for unmasked sums."""
+
+    def still_counts(self, session: Session, job: Job, over: Round) -> bool:  # noqa: ARG002
+        return False
+
+    def verdict(self, now: Occasion, current: Round, tally: Tally) -> RoundState | Rejection | None:
+        job, extended = now.context.job, current.state is RoundState.EXTENDED
+        enough = tally.ready >= max(job.least, job.quorum_of(tally.offered))
+        if tally.is_waiting and not (extended and enough):
+            return None
+        model = now.session.get_one(Model, current.base_version)
+        if enough and (solve.is_changed(now.session, now.context, model) or _brings_news(now, current, model)):
+            return RoundState.MERGING
+        if tally.open and not (enough or extended):
+            return RoundState.EXTENDED
+        sent = f"{plural(tally.ready, 'device')} sent sums over pictures"
+        return Rejection(f"{sent}, all as before" if enough else f"{sent}, which are too few to hide each device")
+
+    def new_sum(self, context: JobContext, current: Round) -> MaskedTotal:
+        return MaskedTotal(context, current)
+
+    def pause_s(self, job: Job, *, was_harmful: bool) -> float:  # noqa: ARG002
+        """The next round needs all devices again."""
+        return job.extension_s
+
+
+MASKED_SOLVE: Final = MaskedSolve()
+
+
+def _lanes(job: Job, offer: Offer) -> Lanes:
+    return masked_sums.lanes_of(collected_sums.inputs_of(job), len(offer.classes))
+
+
+def _brings_news(now: Occasion, current: Round, model: Model) -> bool:
+    """Whether any of the received sums cover different pictures from those in the newest version."""
+    known = {row.digest for row in collected_sums.usable(now.session, model)}
+    arrived = select(Update.device, Update.digest).where(Update.round == current.number, Update.accepted)
+    return any(
+        _state(device, masked_sums.read(now.context.fleet.blobs.get(digest))[0]) not in known
+        for device, digest in now.session.execute(arrived)
+    )
+
+
+def _state(device: str, header: MaskedSumsHeader) -> str:
+    """Hash the state of a device's pictures and the number of classes in its sums."""
+    return MASKED + sha256(f"{device} {header.source.hex()} {header.classes}".encode()).hexdigest()
+
+
+def pictures(session: Session) -> Counter[int]:
+    """Count the pictures of each class behind the newest version."""
+    solved = select(Round.terms).where(Round.terms["sums"].as_string() != "").order_by(Round.number.desc())
+    terms = session.scalar(solved.limit(1)) or {}
+    return Counter({int(label): count for label, count in terms.get("pictures", {}).items()})

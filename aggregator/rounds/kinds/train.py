@@ -1,0 +1,255 @@
+"""Rounds in which devices train a whole model, or its classifier alone, and their updates are merged.
+
+J. Nguyen, K. Malik, H. Zhan, A. Yousefpour, M. Rabbat, M. Malek, D. Huba, "Federated Learning with Buffered
+Asynchronous Aggregation", AISTATS 2022, arXiv 2106.06639 (FedBuff). With `max_staleness`, a late update is merged with
+the next round's. With `buffer` K a round ends as soon as it has K updates, including late ones, and devices that are
+still training are not asked again, so no device waits for another.
+"""
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from typing import Any, Final
+
+from sqlalchemy import ColumnElement, false, select
+from sqlalchemy.orm import Session
+
+from aggregator import devices
+from aggregator.budgets import assignment
+from aggregator.context import JobContext
+from aggregator.leaves.messages import RoundTerms
+from aggregator.merge import MergeError, learning_rate
+from aggregator.merge.global_model import GlobalModel
+from aggregator.models import base_models, exports, release, versions
+from aggregator.models.falls import Fall
+from aggregator.rates import FIXED
+from aggregator.rounds import adaptive_rates, classifier_only, gate
+from aggregator.rounds.kinds import weights
+from aggregator.rounds.kinds.base import Collect, Due, Occasion, Rejection, Step, Sum, Tally
+from aggregator.rounds.kinds.weights import WeightKind, WeightSum, base_of
+from aggregator.rounds.moves import ACCEPTING, releasing
+from aggregator.rounds.planning import Coding, Work, seed_of, terms_of
+from aggregator.rounds.steps import announced
+from aggregator.settings.downlink import Downlink
+from aggregator.settings.job import SETTLE, Job
+from aggregator.storage.tables import Device, LeafSum, Model, Round, RoundState, Task, Update
+from aggregator.tasks import at_work, mark_missed, mean_loss, offer_of, trains_everything
+from protocol.codec.recipe import Recipe
+from protocol.method import STORED, Method
+from protocol.precision import Precision, join, parse_several
+
+
+class Train(WeightKind):
+    """The main kind of a job that trains its classifier."""
+
+    name, sent = "train", "what they learned"
+    carries_over = trains_classifier = True
+
+    def settings(self, job: Job) -> frozenset[str]:  # noqa: ARG002
+        return weights.SETTINGS.union(
+            {"learning_rate_decay", "learning_rate_schedule", "calibrate_first", "recipes", "epoch_choices"},
+            {"rounds_per_day", "quorum", "deadline_factor", "max_staleness", "buffer", "export_every"},
+        )
+
+    def due(self, now: Occasion) -> Iterator[Due]:
+        job = now.context.job
+        if self._has_turn(job, now.number):
+            busy = at_work(now.session, job, now.number)
+            invited = [device for device in now.select(now.ready) if device.id not in busy]
+            if len(invited) + len(busy) + sum(now.leaves.values()) >= job.least:
+                yield Step(self, versions.current(now.session), invited, now.leaves)
+
+    def _has_turn(self, job: Job, number: int) -> bool:
+        return not job.calibrates(number)
+
+    def terms(self, context: JobContext, number: int, step: Step) -> RoundTerms:
+        return RoundTerms(_learning_rate(context, number), list(_codec_steps(context, step.model)), dict(step.leaves))
+
+    def prepare(self, context: JobContext, current: Round, step: Step) -> None:
+        """Choose the codecs. Devices that train only the classifier are ignored: they send very little."""
+        job, number = context.job, current.number
+        if job.rates != FIXED:
+            whole = [device for device in step.devices if devices.trains_everything(job, device)]
+            names = max((_profiles_of(job, number, device, step.model) for device in whole), key=len, default="")
+            current.coding = adaptive_rates.decide(
+                context, number, context.models.read(step.model.digest), whole, names
+            )
+
+    def work_for(self, context: JobContext, current: Round, base: Model, rows: Sequence[Device]) -> dict[Device, Work]:
+        job, number, master = context.job, current.number, context.models.read(base.digest)
+        coding, steps = Coding.of(job, number, current.coding), tuple(terms_of(current).steps)
+        profiles = {row: _profiles_of(job, number, row, base) for row in rows if trains_everything(job, row)}
+        sharing, work = Counter(profiles.values()), dict[Device, Work]()
+        bases = {
+            names: base_models.make(context, number, names, master, seed_of(job, number, names), coding.downlink)
+            for names in sorted(sharing)
+        }
+
+        def fields(row: Device, names: str, **more: Any) -> dict[str, Any]:
+            is_fresh = job.calibrates_steps(number, base.precisions, parse_several(names))
+            epochs = job.epochs_for(number, row.decision.get("epochs", 0))
+            return {"epochs": epochs, "calibrate_steps": is_fresh, **self._fields(current), **more}
+
+        for row, names in profiles.items():
+            own = fields(row, names, codec_steps=steps)
+            work[row] = Work(names, bases[names], coding.recipe(row), sharing[names] > 1, own)
+        if light := [row for row in rows if row not in profiles]:
+            head, recipe = classifier_only.base(context, master), job.recipe if job.private else classifier_only.RECIPE
+            with context.store.reading() as session:
+                files = classifier_only.features(session)
+            for row in light:
+                own = fields(row, row.precision, features=files[row.precision])
+                work[row] = Work(row.precision, head, recipe, fields=own)
+        return {row: work[row] for row in rows}
+
+    def _fields(self, current: Round) -> dict[str, Any]:  # noqa: ARG002
+        """Return more fields for every offer."""
+        return {}
+
+    def why_unable(self, job: Job, device: Device) -> str:
+        """Training only the classifier needs no codec."""
+        if not devices.trains_everything(job, device):
+            return ""
+        codecs = set(device.birth["codecs"])
+        of_recipe = min((Recipe.parse(recipe).stages - codecs for recipe in job.all_recipes), key=len)
+        if Method.parse(job.method).stored and STORED not in codecs:
+            return f"its agent does not know the job's method {job.method}"
+        if lacking := of_recipe or Downlink.parse(job.downlink).stages - codecs:
+            unknown = f"recipe {job.recipe}" if of_recipe else f"downlink {job.downlink}"
+            return f"its agent does not know {unknown}: its codecs lack {' and '.join(sorted(lacking))}"
+        return ""
+
+    def outdated(self, context: JobContext, current: Round) -> str:
+        """Leaves and substitutes would get their work from the new settings."""
+        is_open = current.state is RoundState.STARVED or (
+            current.terms.get("leaves") and current.state in ACCEPTING | {RoundState.PLANNED}
+        )
+        has_changed = is_open and not self._has_turn(context.job, current.number)
+        return "the settings for calibration changed during the round" if has_changed else ""
+
+    def still_counts(self, session: Session, job: Job, over: Round) -> bool:
+        if over.state is RoundState.ABORTED or not (self.carries_over and job.max_staleness):
+            return False
+        return versions.current(session).version - over.base_version <= job.max_staleness
+
+    def late(self, job: Job, current: Round) -> ColumnElement[bool]:
+        if not (self.carries_over and job.max_staleness):
+            return false()
+        is_recent = Round.base_version >= current.base_version - job.max_staleness
+        return Update.round.in_(select(Round.number).where(is_recent, Round.state != RoundState.ABORTED))
+
+    def verdict(self, now: Occasion, current: Round, tally: Tally) -> RoundState | Rejection | None:
+        job, least, extended = now.context.job, current.votes.get("least", 1), current.state is RoundState.EXTENDED
+        enough = tally.ready >= max(least, job.quorum_of(tally.offered))
+        if not (tally.open or tally.at_work):
+            return RoundState.MERGING if enough or (tally.ready >= least and not tally.gone) else RoundState.STARVED
+        has_all = least <= tally.ready and 0 < (job.buffer or job.per_round) <= tally.ready and not tally.open_leaves
+        if has_all or (enough and (extended or tally.time_is_up)):
+            return RoundState.MERGING
+        if not tally.time_is_up:
+            return None
+        return RoundState.STARVED if extended else RoundState.EXTENDED
+
+    def new_sum(self, context: JobContext, current: Round) -> Sum:
+        return WeightSum(context, current, base_of(context, current))
+
+    def finish(self, context: JobContext, current: Round, collect: Collect) -> Rejection | None:
+        """If devices report that the base is worse than its predecessor, roll back instead."""
+        if (worse := gate.voted_down(context, current)) is not None:
+            return Rejection(worse.why, back_to=worse.better)
+        collect(total := WeightSum(context, current, base_of(context, current)))
+        merged, harm = _without_harm(total, total.model(), collect)
+        weights.propose(context, total, *weights.stepped(context, current, total.base, merged), harm)
+        return None
+
+    def commit(self, context: JobContext, current: Round, base: Model) -> Rejection | None:  # noqa: ARG002
+        """Export the candidate if it is its turn, and offer it to devices unless the gate holds it back."""
+        job, number, root, policy = context.job, current.number, context.fleet.root, release.of(context.job)
+        made = Model(version=number, digest=current.candidate, rung="", backbone="")
+        made.precisions = policy.precisions(context.models.read(made.digest))
+        with context.store.reading() as session:
+            choices = assignment.choose_all(session, job, made.precisions, over=number == job.last_round)
+            to_run = policy.to_run(session, number, made.precisions)
+        if root is not None and root.files(context.name, number):
+            to_run = number  # a version restored by the root is released immediately
+        chosen = {str(choice.option.precision) for _, choice in choices if not isinstance(choice, str)}
+        kept = exports.for_release(context, made, chosen) if to_run == number else []
+        if (fall := gate.lost_on_hold_out(context, current, kept)) is not None:
+            return Rejection(gate.note(context, fall), fall)
+        with releasing(context, made, kept) as session:
+            too_old = select(Round.number).where(Round.base_version < number - job.max_staleness)
+            mark_missed(session, Task.round.in_(too_old) if job.buffer else Task.round == number)
+            session.add_all(assignment.apply(choices))  # they were read outside of this transaction
+            session.flush()
+            exports.offer_to_members(session, context, to_run, round=number)
+        return None
+
+    def pause_s(self, job: Job, *, was_harmful: bool) -> float:
+        """A calibrating job goes on after the gate has found harm: several rounds pass before the next evaluation."""
+        return 0.0 if was_harmful and job.calibrate_every else job.extension_s
+
+    def able(self, now: Occasion) -> int:
+        return devices.may_be_available(now.session, now.context.fleet.clock())
+
+
+TRAIN: Final = Train()
+
+
+def _profiles_of(job: Job, number: int, device: Device, model: Model) -> str:
+    """Return the precisions for which a device sends profiles in round `number`, formatted for the offer."""
+    return join(job.precisions_for(number, Precision.parse(device.precision), model.precisions))
+
+
+def _learning_rate(context: JobContext, number: int) -> float:
+    """Return a round's learning rate. An endless job derives it from the training loss of earlier rounds."""
+    job, looked_at = context.job, 2 * learning_rate.WINDOW
+    if job.rounds or job.learning_rate_schedule != SETTLE:
+        return job.learning_rate_for(number)
+    with context.store.reading() as session:
+        trained = select(Update.round).where(Update.accepted).union(select(LeafSum.round)).subquery()
+        numbers = select(Round).where(Round.number.in_(select(trained)), Round.number < number)
+        recent = session.scalars(numbers.order_by(Round.number.desc()).limit(2 * looked_at))
+        rows = [earlier for earlier in recent if not earlier.calibrates][:looked_at]
+        last = _rate_of(session, rows[0]) if rows else 0.0
+        rounds = [row.number for row in rows]
+        return job.learning_rate_for(number, last, [mean_loss(session, earlier) for earlier in reversed(rounds)])
+
+
+def _rate_of(session: Session, earlier: Round) -> float:
+    """Look up an earlier round's learning rate. Older releases stored it only in the offers."""
+    if earlier.terms:
+        return float(earlier.terms["learning_rate"])
+    task = session.scalar(select(Task).where(Task.round == earlier.number).limit(1))
+    return offer_of(task).learning_rate if task is not None else 0.0
+
+
+def _codec_steps(context: JobContext, model: Model) -> tuple[float, ...]:
+    """Return the steps to announce, if the recipe needs them. There are none for the first round."""
+    takes_steps = Recipe.parse(context.job.recipe).takes_steps and context.job.private is None
+    if not takes_steps or not model.version:
+        return ()
+    with context.store.reading() as session:
+        before = session.scalar(select(Model).where(Model.version < model.version).order_by(Model.version.desc()))
+    return () if before is None else announced(context.models.read(before.digest), context.models.read(model.digest))
+
+
+def _without_harm(total: WeightSum, merged: GlobalModel, collect: Collect) -> tuple[GlobalModel, Fall | None]:
+    """Merge again without the outliers, and use that model if it is much more accurate."""
+    context, current, doubts = total.context, total.current, total.doubts
+    tasks = gate.most_suspect(doubts)
+    if not tasks or not gate.uses_hold_out(context):
+        return merged, None
+    with_them = gate.rate(context, merged, current.number)
+    if with_them is None or not (gate.FAR_LARGER in doubts.values() or gate.lost(context, [with_them])):
+        return merged, None
+    try:
+        collect(others := WeightSum(context, current, total.base, without=set(tasks)))
+        model = others.model()
+    except MergeError:  # too few are left for the merge rule
+        return merged, None
+    without_them = gate.rate(context, model, current.number)
+    if without_them is None or not Fall(without_them, with_them).exceeds(context.job.gate_points):
+        return merged, None
+    total.reach = others.reach
+    return model, Fall(
+        without_them, with_them, tuple(sorted({each.device for each in total.parts if each.task in tasks}))
+    )

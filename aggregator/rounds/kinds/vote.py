@@ -1,0 +1,108 @@
+"""Rounds of a private job, in which devices send one noisy bit for each weight (`protocol.privacy.votes`)."""
+
+from dataclasses import asdict
+from typing import Any, Final
+
+from sqlalchemy.orm import Session
+
+from aggregator.context import JobContext
+from aggregator.merge import MergeError
+from aggregator.merge.global_model import GlobalModel
+from aggregator.merge.vote_sum import VoteSum
+from aggregator.privacy import accountant
+from aggregator.privacy.accountant import Noise
+from aggregator.rounds import classifier_only
+from aggregator.rounds.kinds import weights
+from aggregator.rounds.kinds.base import Checked, Collect, Part, Step, Sum
+from aggregator.rounds.kinds.train import Train
+from aggregator.settings.job import Job
+from aggregator.storage.tables import Device, Round
+from protocol.codec.payload import Content, Header, fp32_bytes
+from protocol.initial import derive_profile
+from protocol.messages import Manifest, Offer
+from protocol.precision import FP32
+from protocol.privacy import masked_update, votes
+from protocol.privacy.masks import Lanes, MaskedSum, lane_bits
+from protocol.text import plural
+
+
+class Votes(Sum):
+    """How many devices voted 1 for each weight."""
+
+    def __init__(self, context: JobContext, current: Round) -> None:
+        super().__init__(context, current)
+        content = Content.HEAD_VOTES if context.job.trains_classifier_alone else Content.VOTES
+        self._counts = VoteSum(Header(context.job.architecture, votes.RECIPE, str(FP32), content, pictures=0).layout)
+
+    def add(self, update: Part) -> None:
+        self._counts.add(votes.read(self.read(update.digest))[1])
+
+    def lanes_in(self, device: str, payload: bytes) -> memoryview:  # noqa: ARG002
+        return masked_update.read(payload, self.current.masks["lane_bits"])[1]
+
+    def add_unmasked(self, total: MaskedSum, count: int) -> None:
+        self._counts.add_counts(total.counts(), count)
+
+    def model(self, base: GlobalModel) -> GlobalModel:
+        """Apply the votes to the base. Fewer votes than planned would weaken privacy, so they are not merged."""
+        job, noise = self.context.job, _noise(self.current)
+        if self._counts.devices < noise.least:
+            raise MergeError(f"{plural(self._counts.devices, 'vote')}: expected at least {noise.least}")
+        shared = base.shared | self._counts.moved(base.shared, noise.step)
+        if job.trains_classifier_alone:
+            return classifier_only.covered(GlobalModel(base.architecture, shared, base.profiles))
+        profiles = {  # profiles are not learned: weight steps are derived from the weights, and the rest is kept
+            str(precision): derive_profile(base.network, precision, shared, base.profiles.get(str(precision)))
+            for precision in job.precisions
+        }
+        return GlobalModel(base.architecture, shared, profiles)
+
+
+class Vote(Train):
+    """Each round spends a part of the job's privacy budget."""
+
+    name = "vote"
+
+    def settings(self, job: Job) -> frozenset[str]:
+        return super().settings(job) - {"norm_limit"}
+
+    def prepare(self, context: JobContext, current: Round, step: Step) -> None:  # noqa: ARG002
+        with context.store.reading() as session:
+            noise = accountant.require_budget(session, context.job, current.number)
+        current.votes = asdict(noise) if noise else {}
+
+    def _fields(self, current: Round) -> dict[str, Any]:
+        return {"clip": _noise(current).clip, "vote_step": _noise(current).step}
+
+    def lanes(self, session: Session, job: Job, count: int) -> Lanes | None:  # noqa: ARG002
+        return Lanes(accountant.values_of(job), lane_bits(count)) if job.helpers else None
+
+    def why_unable(self, job: Job, device: Device) -> str:
+        if votes.CAPABILITY not in device.birth["codecs"]:
+            return "its agent cannot vote, which the job's `private` needs"
+        return super().why_unable(job, device)
+
+    def check(self, context: JobContext, offer: Offer, manifest: Manifest, data: bytes) -> Checked:  # noqa: ARG002
+        header = weights.checked_header(offer, data)
+        if offer.helpers:
+            masked_update.read(data, offer.lane_bits)
+        else:
+            votes.read(data)
+        return Checked(fp32_bytes(header))
+
+    def new_sum(self, context: JobContext, current: Round) -> Votes:
+        return Votes(context, current)
+
+    def finish(self, context: JobContext, current: Round, collect: Collect) -> None:
+        collect(total := self.new_sum(context, current))
+        base = weights.base_of(context, current)
+        weights.propose(context, total, *weights.stepped(context, current, base, total.model(base)))
+
+
+VOTE: Final = Vote()
+
+
+def _noise(current: Round) -> Noise:
+    noise = Noise.stored(current.votes)
+    assert noise is not None, "`prepare` stores it"
+    return noise

@@ -1,0 +1,181 @@
+"""What the kinds of round that change weights have in common: checking updates, and merging them into a candidate."""
+
+from collections.abc import Collection, Mapping
+from dataclasses import asdict
+from typing import Final
+
+import numpy as np
+from sqlalchemy.orm import Session
+
+from aggregator import quarantine
+from aggregator.context import JobContext
+from aggregator.leaves.messages import RoundTerms
+from aggregator.merge import MergeError, PartialSum, check_headroom, optimizers
+from aggregator.merge.global_model import GlobalModel
+from aggregator.merge.robust import Entry, Merging, merge_robustly
+from aggregator.merge.robust.clipping import whole_norm
+from aggregator.merge.serialization import from_bytes, to_bytes
+from aggregator.models.falls import Fall
+from aggregator.rates.base import Reach
+from aggregator.rounds import adaptive_rates, classifier_only, gate
+from aggregator.rounds.kinds.base import Checked, Part, RoundKind, Sum
+from aggregator.rounds.moves import move
+from aggregator.storage.tables import Device, Model, Round, RoundState, Update
+from protocol.codec.payload import CodedPayload, Content, Header, fp32_bytes, read, read_header
+from protocol.codec.recipe import Recipe
+from protocol.errors import Malformed, Refusal, RemoteProtocolError
+from protocol.messages import Manifest, Offer
+from protocol.tasks import content_of
+
+SETTINGS: Final = frozenset(
+    {"method", "epochs", "batch", "learning_rate", "recipe", "downlink", "rates", "per_round", "fleet_uplink_bytes"}
+    | {"norm_limit", "merge", "vote", "optimizer"}
+)
+
+
+class WeightSum(Sum):
+    """Changes to the weights of `base`, except those of the tasks in `without`.
+
+    Updates are read from disk when the round closes, not added up as they arrive: a restart needs no partial sum, and
+    memory does not grow with the number of devices. A robust rule reads them later, since it needs all at once.
+    """
+
+    def __init__(self, context: JobContext, current: Round, base: GlobalModel, without: Collection[str] = ()) -> None:
+        super().__init__(context, current)
+        self.base, self.reach, self._without = base, Reach(), without
+        self._rule, self._total = Merging.parse(context.job.merge), PartialSum(base.architecture, vote=context.job.vote)
+        self._alone, self._distances = set[str](), dict[str, float]()
+
+    def add(self, update: Part) -> None:
+        if update.task in self._without:
+            return
+        self.parts.append(update)
+        if self._rule.is_plain:
+            payload = read(self.read(update.digest))
+            self._total.add(payload, update.samples)
+            self._measure(payload)
+            if payload.header.content is Content.HEAD:
+                self._alone.add(update.task)
+                self.classifier_alone = True
+
+    def merge(self, of_leaf: Part) -> None:
+        self._total.merge(from_bytes(self.read(of_leaf.digest)))
+        self.classifier_alone |= of_leaf.classifier_alone
+
+    def to_bytes(self) -> bytes:
+        if not self.parts:
+            raise MergeError("no update to add up: expected at least one")
+        return to_bytes(self._total)
+
+    def model(self) -> GlobalModel:
+        """Apply the changes to the base. Raises OSError if the disk is full; nothing is left on it."""
+        if self._rule.is_plain:
+            model = self._total.finish(self.base)
+        else:
+            entries = [Entry(part.task, part.digest, part.samples) for part in self.parts]
+            folder = self.context.fleet.blobs.folder
+            settled = merge_robustly(self.base, self._rule, entries, self.read, folder, self._measure)
+            model, self._alone, self._distances = settled.model, set(settled.alone), dict(settled.distances)
+        return classifier_only.covered(model) if self._alone or self.classifier_alone else model
+
+    def _measure(self, update: CodedPayload) -> None:
+        if self.current.coding and update.header.content is not Content.HEAD:
+            self.reach.add(update)
+
+    @property
+    def doubts(self) -> Mapping[str, str]:
+        """The reason for each outlier, by task."""
+        sizes = {
+            part.task: gate.Size(
+                part.norm, part.samples, gate.HEAD_KIND if part.task in self._alone else part.precision
+            )
+            for part in self.parts
+        }
+        return gate.outliers(sizes, self._distances)
+
+    def record(self, session: Session, current: Round) -> None:
+        """Record the outliers, and quarantine devices that sent too many."""
+        current.coding = adaptive_rates.with_updates(session, self.context.job, current, self.reach.mean)
+        for task, doubt in self.doubts.items():
+            judged = session.get_one(Update, task)
+            judged.doubt = doubt
+            quarantine.judge(session, self.context, session.get_one(Device, judged.device))
+
+
+class WeightKind(RoundKind):
+    """A kind of round in which devices send changes of weights."""
+
+    failure = "merging failed"
+
+    def check(self, context: JobContext, offer: Offer, manifest: Manifest, data: bytes) -> Checked:
+        header, payload = checked_header(offer, data), read(data)
+        _require_steps(offer, payload)
+        norm, limit = whole_norm(payload), context.job.norm_limit
+        if not norm <= limit:
+            raise RemoteProtocolError(f"norm of the update is {norm:g}: expected at most {limit:g}", Refusal.NORM)
+        try:
+            check_headroom(payload, manifest.samples)
+        except MergeError as error:
+            raise RemoteProtocolError(str(error), Refusal.NORM) from error
+        return Checked(fp32_bytes(header), norm)
+
+    def check_sum(self, context: JobContext, terms: RoundTerms, data: bytes) -> None:
+        total, architecture = from_bytes(data), terms.architecture or context.job.architecture
+        if total.architecture != architecture:
+            raise Malformed(f"sum of network {total.architecture}: expected {architecture}")
+        if total.vote != context.job.vote:
+            raise Malformed(f"sum with vote = {total.vote}: expected {context.job.vote}")
+
+
+def checked_header(offer: Offer, data: bytes) -> Header:
+    """Read an update's header. Raises RemoteProtocolError unless it is what the offer asked for."""
+    header, _ = read_header(data)
+    for found, expected, what, refusal in (
+        (header.architecture, offer.architecture, "architecture", Refusal.WRONG_SHAPE),
+        (header.precision, offer.precision, "precision", Refusal.WRONG_PRECISION),
+        (header.recipe, offer.recipe, "recipe", Refusal.WRONG_RECIPE),
+        (str(header.seed), str(offer.codec_seed), "seed", Refusal.WRONG_RECIPE),
+        (header.content.name.lower(), content_of(offer).name.lower(), "content", Refusal.MALFORMED),
+    ):
+        if found != expected:
+            raise RemoteProtocolError(f"update has {what} {found!r}: the offer said {expected!r}", refusal)
+    return header
+
+
+def _require_steps(offer: Offer, payload: CodedPayload) -> None:
+    """Reject an update that does not use the announced steps, since the sum must be a multiple of them."""
+    steps = offer.codec_steps
+    binding = Recipe.parse(offer.recipe).takes_steps and payload.header.content is Content.DELTA
+    if not steps or not binding:
+        return
+    for (name, coded), step in zip(payload.weights.items(), steps, strict=True):
+        if coded.peak() != float(np.float32(step)):
+            raise RemoteProtocolError(
+                f"tensor {name} has step {coded.peak():g}: the offer announced {step:g}", Refusal.WRONG_RECIPE
+            )
+
+
+def base_of(context: JobContext, current: Round) -> GlobalModel:
+    with context.store.reading() as session:
+        return context.models.read(session.get_one(Model, current.base_version).digest)
+
+
+def stepped(context: JobContext, current: Round, base: GlobalModel, merged: GlobalModel) -> tuple[GlobalModel, bytes]:
+    """Apply the job's optimizer, unless nobody has trained. Return the model and the optimizer's new state."""
+    optimizer = optimizers.parse(context.job.optimizer)
+    if not optimizer.slots:
+        return merged, b""
+    with context.store.reading() as session:
+        before = session.get(Round, current.base_version)
+    memory = context.fleet.blobs.get(before.memory) if before is not None and before.memory else b""
+    return (merged, memory) if current.calibrates else optimizers.stepped(base, merged, optimizer, memory)
+
+
+def propose(context: JobContext, total: Sum, model: GlobalModel, memory: bytes, harm: Fall | None = None) -> None:
+    """MERGING → VALIDATING with a merged model. `harm` is the fall that leaving out some updates has prevented."""
+    digest, remembered = context.models.write(model), context.fleet.blobs.put(memory) if memory else ""
+    with move(context, RoundState.VALIDATING) as (session, moved):
+        moved.candidate, moved.memory = digest, remembered
+        total.record(session, moved)
+        if harm is not None:
+            moved.harm, moved.note = asdict(harm), f"left out harmful updates of {', '.join(harm.left_out)}"[:400]

@@ -1,0 +1,47 @@
+"""Updates that devices have sent to this aggregator, without masks."""
+
+from math import sqrt
+
+from sqlalchemy import ColumnElement, select
+from sqlalchemy.orm import Session
+
+from aggregator.rounds import kinds
+from aggregator.rounds.kinds import collected_sums
+from aggregator.rounds.kinds.base import Part
+from aggregator.settings.job import Job
+from aggregator.storage.tables import Device, Model, Round, Task, Update
+
+
+def parts(session: Session, current: Round) -> list[Part]:
+    """List what a closed round adds up, except for devices that were quarantined since."""
+    if kinds.of_round(current).keeps_sums:
+        return [
+            Part(row.digest, row.pictures, row.device, row.leaf, doubt=row.doubt, received_at=row.received_at)
+            for row in collected_sums.usable(session, session.get_one(Model, current.base_version))
+        ]
+    columns = select(
+        Update.digest, Update.samples, Update.device, Update.task, Task.precision, Update.norm, Round.base_version
+    )
+    of_round = (Round.job == Update.job) & (Round.number == Update.round)
+    joined = columns.join(Task, Task.id == Update.task).join(Device, Device.id == Update.device).join(Round, of_round)
+    rows = joined.where(Update.merged == current.number, Device.quarantined == "").order_by(Update.task)
+    return [
+        Part(digest, late_weight(samples, current.base_version - version), device, "", task, precision, norm)
+        for digest, samples, device, task, precision, norm, version in session.execute(rows)
+    ]
+
+
+def late_weight(samples: int, staleness: int) -> int:
+    """Return n / √(1 + s), as in FedBuff. It is an integer, so that sums do not depend on their order."""
+    return max(1, round(samples / sqrt(1 + staleness)))
+
+
+def can_merge(job: Job, current: Round) -> ColumnElement[bool]:
+    """SQL condition for the accepted updates that this round can merge, including late ones."""
+    return may_wait(job, current) & Update.device.in_(select(Device.id).where(Device.quarantined == ""))
+
+
+def may_wait(job: Job, current: Round) -> ColumnElement[bool]:
+    """Like `can_merge`, but including updates from quarantined devices."""
+    is_own = Update.round == current.number
+    return Update.accepted & Update.merged.is_(None) & (is_own | kinds.of_round(current).late(job, current))

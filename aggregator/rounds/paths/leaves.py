@@ -1,0 +1,195 @@
+"""The root's side of a round with leaves: which leaves take part, which have responded, and their sums.
+
+A round waits only for leaves that are online. A late sum counts in the next round with its full weight, unless it is
+tied to its round, as calibrations, votes and announced steps are.
+"""
+
+from collections.abc import Callable
+from dataclasses import asdict, dataclass, replace
+from typing import Final
+
+from sqlalchemy import ColumnElement, select, update
+from sqlalchemy.orm import Session
+
+from aggregator import classes
+from aggregator.context import FleetContext, JobContext
+from aggregator.leaves.exchange import ExchangeError
+from aggregator.leaves.messages import JobState, ModelFile, RootRound, RoundTerms, SumNote, Version
+from aggregator.leaves.registry import SumRejected
+from aggregator.models import backbone, versions
+from aggregator.models.exports import kept_of
+from aggregator.rounds import kinds
+from aggregator.rounds.kinds.base import Occasion, Part, RoundKind
+from aggregator.rounds.moves import ACCEPTING, FAILED, MADE
+from aggregator.rounds.planning import terms_of
+from aggregator.settings import shared_job
+from aggregator.settings.job import Job
+from aggregator.storage.tables import LeafSum, Model, Round, RoundState
+from aggregator.tasks import newest_round
+from protocol.codec.recipe import Recipe
+from protocol.errors import RemoteProtocolError
+
+STALENESS: Final = 3
+"""How many versions a sum may lag. A calibration round and an aborted round may lie between two training rounds."""
+TOO_LATE: Final = "came too late to count"
+
+
+@dataclass(frozen=True, slots=True)
+class Tally:
+    """The number of devices at participating leaves, of updates they submitted, and of leaves still awaited."""
+
+    devices: int = 0
+    updates: int = 0
+    awaited: int = 0
+
+
+def available(now: Occasion) -> int:
+    """Count the leaves' devices towards `min_devices`.
+
+    If sums are kept, leaves offer only the devices that have new ones. The others count too: otherwise a sum that
+    arrived late, or the new pictures of a few devices, would never open a round.
+    """
+    context, leaves = now.context, now.context.fleet.leaves
+    if leaves is None or not kinds.of_job(context.job)[0].keeps_sums:
+        return sum(now.leaves.values())
+    return sum(max(online, now.leaves.get(name, 0)) for name, online in leaves.online_devices(context.name).items())
+
+
+def tally(session: Session, context: JobContext, current: Round) -> Tally:
+    leaves = context.fleet.leaves
+    if leaves is None or not current.terms:
+        return Tally()
+    devices = terms_of(current).leaves
+    answered = set(session.scalars(select(LeafSum.leaf).where(LeafSum.round == current.number)))
+    awaited = {leaf for leaf in devices if leaf not in answered and leaves.is_there(leaf)}
+    awaited = {leaf for leaf in awaited if not leaves.is_stalled(leaf, context.name)}
+    updates = session.scalars(select(LeafSum.updates).where(_waits(session, context.job, current))).all()
+    return Tally(sum(devices.get(leaf, 0) for leaf in answered | awaited), sum(updates), len(awaited))
+
+
+def _waits(session: Session, job: Job, current: Round) -> ColumnElement[bool]:
+    """SQL condition for the sums that a round can merge, including late ones."""
+    unmerged = LeafSum.merged.is_(None) & (LeafSum.digest != "")
+    own = LeafSum.round == current.number
+    if not (kinds.of_round(current).carries_over and staleness(job)):
+        return unmerged & own
+    oldest = current.base_version - staleness(job)
+    earlier = select(Round).where(Round.base_version >= oldest, Round.state != RoundState.ABORTED)
+    counted = [row.number for row in session.scalars(earlier) if kinds.of_round(row).carries_over]
+    return unmerged & (own | LeafSum.round.in_(counted))
+
+
+def staleness(job: Job) -> int:
+    """Return how many versions a sum may lag and still count."""
+    if job.vote or any(Recipe.parse(each).takes_steps for each in job.all_recipes):
+        return 0
+    return max(STALENESS, job.max_staleness)
+
+
+def fix(session: Session, job: Job, current: Round) -> None:
+    """Freeze the set of sums that the round merges. The others wait for the next round, unless they are too old."""
+    taken = update(LeafSum).where(_waits(session, job, current)).values(merged=current.number)
+    old = select(Round.number).where(Round.base_version < current.base_version - staleness(job))
+    left = update(LeafSum).where(LeafSum.merged.is_(None), LeafSum.refusal == "", LeafSum.round.in_(old))
+    for change in (taken, left.values(digest="", refusal=TOO_LATE)):
+        session.execute(change, execution_options={"synchronize_session": False})
+
+
+def parts(session: Session, current: Round) -> list[Part]:
+    """List the leaves' sums that a closed round merges. Those that are kept are stored like a device's instead."""
+    rows = session.scalars(select(LeafSum).where(LeafSum.merged == current.number))
+    return [Part(row.digest, row.samples, leaf=row.leaf, classifier_alone=row.classifier_alone) for row in rows]
+
+
+def awaiting_merge(session: Session, number: int) -> list[str]:
+    """List the digests of the sums that round `number` or a later round merges."""
+    return list(session.scalars(select(LeafSum.digest).where(LeafSum.merged.is_(None) | (LeafSum.merged == number))))
+
+
+def take(
+    fleet: FleetContext, submit: Callable[[Callable[[], None]], None], note: SumNote, fetch: Callable[[], bytes]
+) -> None:
+    """Store a sum from a leaf, ignoring duplicates. `submit` runs a function on the coordinator thread.
+
+    Raises:
+        SumRejected: it can never be merged; the round does not wait for it any more.
+    """
+    context = fleet.jobs.get(note.job)
+    if context is None:
+        raise SumRejected(f"leaf {note.leaf}: there is no job {note.job}")
+    with context.store.reading() as session:
+        if session.get(LeafSum, (note.round, note.leaf)) is not None:
+            return
+        asked = session.get(Round, note.round)
+    kind, terms = (kinds.of_round(asked), terms_of(asked)) if asked else (kinds.of_job(context.job)[0], RoundTerms())
+    data, digest, refusal = b"", "", ""
+    with fleet.blobs.held():  # prevents removal until a row refers to the blob
+        try:
+            data = fetch()
+            if data or not terms.ladder:  # otherwise the leaf only says that it cannot take part
+                kind.check_sum(context, terms, data)
+                digest = fleet.blobs.put(data, note.digest)
+        except (ExchangeError, RemoteProtocolError) as error:
+            refusal = str(error)
+        submit(lambda: _store(context, kind, replace(note, digest=digest), refusal, data))
+    if refusal:
+        raise SumRejected(f"leaf {note.leaf}, round {note.round}: {refusal}")
+
+
+def _store(context: JobContext, kind: RoundKind, note: SumNote, refusal: str, data: bytes) -> None:
+    row = LeafSum(**asdict(note), refusal=refusal, received_at=context.fleet.clock())
+    with context.store.transaction() as session:
+        if session.get(LeafSum, (note.round, note.leaf)) is not None:
+            return
+        if note.digest and kind.keeps_sums:
+            kind.keep(session, context, row, data)
+            row.digest = ""
+        session.add(row)
+
+
+# --- the state published to leaves ---
+
+
+def state(context: JobContext) -> JobState:
+    """Describe the job for its leaves."""
+    with context.store.reading() as session:
+        current, found = newest_round(session), classes.known(session)
+        latest = versions.current(session)
+        numbers = {latest.version, versions.exported(session) or latest.version}
+        rows = session.scalars(select(Model).where(Model.version.in_(numbers)).order_by(Model.version)).all()
+        made = [_version(row, kept_of(session, row.version)) for row in rows]
+        given = _round(session, context, current) if current is not None else None
+    return JobState(
+        fleet=context.fleet.topics.fleet,
+        settings=shared_job.to_plain(context.job),
+        classes=asdict(found) if found else {},
+        versions=made,
+        round=given,
+        root_key=context.fleet.server_key.raw.hex(),
+    )
+
+
+def _version(row: Model, files: list[ModelFile]) -> Version:
+    return Version(
+        number=row.version,
+        digest=row.digest,
+        made_at=row.made_at,
+        precisions=list(row.precisions),
+        files=files,
+        backbone=row.backbone,
+        held_out=row.held_out,
+        trained=row.trained,
+    )
+
+
+def _round(session: Session, context: JobContext, current: Round) -> RootRound:
+    """Describe the round using the wall clock, because only the coordinator thread may use `context.deadlines`."""
+    begins = current.state is RoundState.OFFERED
+    left_s = current.deadline_s if begins else max(0.0, current.deadline_at - context.fleet.clock())
+    left_s = left_s if current.state in ACCEPTING else 0.0
+    failed = (current.note or current.state.value) if current.state in FAILED else ""
+    base, trial = session.get_one(Model, current.base_version), None
+    if base.on_trial and current.state in ACCEPTING:
+        file = backbone.features_file(session, base.backbone)
+        trial = _version(base, kept_of(session, file.version) if file else [])
+    return RootRound(current.number, terms_of(current), left_s, failed, trial, is_done=current.state in MADE)

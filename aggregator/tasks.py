@@ -1,0 +1,75 @@
+"""Queries about a job's rounds and their tasks."""
+
+from collections.abc import Collection
+from typing import Final
+
+from sqlalchemy import ColumnElement, func, select
+from sqlalchemy.orm import Session
+
+from aggregator import devices
+from aggregator.settings.job import Job
+from aggregator.storage.store import per_job
+from aggregator.storage.tables import FINISHED, Device, LeafSum, Round, Task, TaskState, Update
+from protocol.messages import Offer
+from protocol.schema import from_map, unpack_map
+
+OPEN_TASKS: Final = frozenset({TaskState.OFFERED, TaskState.UPLOADING})
+_NEWEST: Final = per_job(
+    lambda session: select(Round).where(Round.of_job(session)).order_by(Round.number.desc()).limit(1)
+)
+
+
+def newest_round(session: Session) -> Round | None:
+    return session.scalar(_NEWEST(session))
+
+
+def tasks_of(session: Session, number: int, device: str | None = None) -> list[Task]:
+    rows = select(Task).where(Task.round == number)
+    if device is not None:
+        rows = rows.where(Task.device == device)
+    return list(session.scalars(rows.order_by(Task.device, Task.id)))
+
+
+def has_ended(job: Job, last: Round | None) -> bool:
+    """Whether the job has finished its final round. `last` is its newest round."""
+    limit = job.last_round
+    return limit is not None and last is not None and last.number >= limit and last.state in FINISHED
+
+
+def trains_everything(job: Job, device: Device) -> bool:
+    """Whether a device trains more than the classifier in this job."""
+    return devices.trains_everything(job, device) and not job.trains_classifier_alone
+
+
+def mean_loss(session: Session, number: int) -> float:
+    """Return a round's mean training loss over all pictures, in nats."""
+    own = select(Update.samples, Update.loss).where(Update.round == number, Update.accepted)
+    of_leaves = select(LeafSum.samples, LeafSum.loss).where(LeafSum.round == number)
+    rows = [*session.execute(own), *session.execute(of_leaves)]
+    return sum(samples * loss for samples, loss in rows) / max(1, sum(samples for samples, _ in rows))
+
+
+def offer_of(task: Task) -> Offer:
+    return from_map(Offer, unpack_map(task.offer))
+
+
+def at_work(session: Session, job: Job, number: int) -> set[str]:
+    """Find the devices that are still training for an earlier round. Empty unless the job has a `buffer`."""
+    if not job.buffer:
+        return set()
+    return set(session.scalars(select(Task.device).where(Task.round < number, Task.state.in_(OPEN_TASKS))))
+
+
+def declined(session: Session, names: Collection[str]) -> dict[str, str]:
+    """Return the reason for each of these devices that declined its last offer."""
+    if not names:
+        return {}
+    newest = select(Task.device, func.max(Task.round).label("round")).where(Task.device.in_(names))
+    last = newest.group_by(Task.device).subquery()
+    tasks = select(Task.device, Task.note).join(last, (Task.device == last.c.device) & (Task.round == last.c.round))
+    return dict(session.execute(tasks.where(Task.state == TaskState.DECLINED)).all())
+
+
+def mark_missed(session: Session, meant: ColumnElement[bool]) -> None:
+    for task in session.scalars(select(Task).where(meant, Task.state.in_(OPEN_TASKS))):
+        task.state = TaskState.MISSED

@@ -1,0 +1,192 @@
+"""What a device does for each kind of task: fetch its files, ask the trainer to compute, and encode the result.
+
+All randomness except votes derives from the offer's seed and the device's name. A task repeated after a crash therefore
+produces the same bytes, and the aggregator cannot count it twice. Simulations run the same code, on another `Site`.
+"""
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from hashlib import sha256
+from pathlib import Path
+from types import MappingProxyType
+from typing import Final, NamedTuple
+
+import numpy as np
+
+from edge.daemon.voting import masked_sums_of, masked_vote, vote
+from edge.training.process import FeaturesRequest, TrainingRequest
+from edge.training.task import TrainingResult, TrainingTask, read_tensors, write_tensors
+from protocol import networks
+from protocol.architecture import Tensors
+from protocol.codec.payload import Header, decode, encode_with_feedback
+from protocol.energy import MOMENT_PICTURES
+from protocol.errors import RemoteProtocolError
+from protocol.messages import DeclineReason, Offer
+from protocol.signing import SigningKey
+from protocol.tasks import TaskKind, base_content_of, content_of
+
+BASE_FILE: Final = "base.msgpack"
+"""The base model that a task begins from."""
+FEATURES_SUFFIX: Final = ".features.onnx"
+"""The suffix of a model file used only for features. The name starts with the backbone's and the file's digests."""
+FEATURES_FILES: Final = 4
+"""How many such files are kept: one for each other rung of the default ladder, and for a backbone on trial."""
+
+
+class TaskDeclined(Exception):
+    """The task cannot be done; `reason` is sent to the aggregator."""
+
+    def __init__(self, reason: DeclineReason, detail: str) -> None:
+        super().__init__(detail)
+        self.reason = reason
+
+
+@dataclass(frozen=True)
+class Site:
+    """What a task needs from its device.
+
+    Attributes:
+        data, classes: its pictures, and the names of their classes if its settings have them.
+        folder: where tasks keep their files.
+        download: fetches a file by its digest and size. Raises DownloadError, like `base_model`.
+        base_model: fetches the payload that an offer starts from.
+        installed: finds the model file that computes an offer's features, if the device has it.
+        residual: what the codec dropped from the last update of the same weights.
+    """
+
+    fleet: str
+    name: str
+    key: SigningKey
+    data: Path
+    classes: tuple[str, ...] | None
+    folder: Path
+    download: Callable[[bytes, int], Path]
+    base_model: Callable[[Offer], bytes]
+    installed: Callable[[Offer], Path | None]
+    residual: Callable[[Offer], Tensors]
+
+
+class Encoded(NamedTuple):
+    """An update, the residual to add to the next one, and the seeds of its masks."""
+
+    payload: bytes
+    residual: Tensors
+    seeds: bytes = b""
+
+
+class Steps(NamedTuple):
+    """A kind of task. `fetch` raises DownloadError or TaskDeclined, and `encode` LocalProtocolError."""
+
+    fetch: Callable[[Site, Offer], TrainingRequest | FeaturesRequest]
+    encode: Callable[[Site, Offer, TrainingResult], Encoded]
+
+
+# --- weights ---
+
+
+def _fetch_base(site: Site, offer: Offer) -> TrainingRequest:
+    """Download the base model, and write its tensors to a file for the trainer."""
+    model = site.installed(offer) if offer.features else None
+    if offer.features and model is None:
+        detail = f"cannot train the classifier: model {offer.features.hex()[:12]} is not installed here"
+        raise TaskDeclined(DeclineReason.DOWNLOAD_FAILED, detail)
+    data = site.base_model(offer)
+    try:
+        base = decode(data)
+    except RemoteProtocolError as error:
+        raise TaskDeclined(DeclineReason.UNSUPPORTED, f"base model: {error}") from error
+    header = base.header
+    found = (header.architecture, header.content, offer.precision if model else header.precision)
+    if found != (offer.architecture, base_content_of(offer), offer.precision):
+        raise TaskDeclined(DeclineReason.UNSUPPORTED, f"base model is {found}, not what the offer says")
+    write_tensors(site.folder / BASE_FILE, base.tensors)
+    task = TrainingTask(
+        architecture=offer.architecture,
+        precision=offer.precision,
+        epochs=offer.epochs,
+        batch=offer.batch,
+        learning_rate=offer.learning_rate,
+        seed=_seed(offer, site.name, "training"),
+        calibrate_steps=offer.calibrate_steps,
+        method=offer.method,
+        most_steps=offer.most_steps,
+        moment_pictures=MOMENT_PICTURES if offer.epochs else None,
+    )
+    # The last update that changed weights has its own file, which `bitfleet-edge codecs` reads.
+    name = "classifier" if offer.features else "result" if offer.epochs else "measured"
+    result = site.folder / f"{name}.msgpack"
+    return TrainingRequest(
+        task, site.folder / BASE_FILE, site.data, result, _classes(site, offer), model, offer.classes
+    )
+
+
+def _encode_weights(site: Site, offer: Offer, result: TrainingResult) -> Encoded:
+    samples = result.report.samples
+    header = Header(offer.architecture, offer.recipe, offer.precision, content_of(offer), samples, offer.codec_seed)
+    rng = np.random.default_rng(_seed(offer, site.name, "rounding"))
+    return Encoded(*encode_with_feedback(header, result.tensors, site.residual(offer), rng, offer.codec_steps))
+
+
+def _encode_votes(site: Site, offer: Offer, result: TrainingResult) -> Encoded:
+    """Votes must not be reproducible, so they are stored before anything is sent, and are never drawn again."""
+    if not offer.helpers:
+        return Encoded(vote(offer, result.tensors), {})
+    base = read_tensors(site.folder / BASE_FILE)
+    payload, seeds = masked_vote(offer, result.tensors, base, site.fleet, site.name, site.key)
+    return Encoded(payload, {}, seeds)
+
+
+# --- features ---
+
+
+def _fetch_features(site: Site, offer: Offer) -> FeaturesRequest:
+    model, held_out = site.installed(offer) or _features_file(site, offer), None
+    if offer.held_out:
+        held_out = site.download(offer.held_out, offer.held_out_bytes).replace(site.folder / "scored")
+    result = site.folder / "sums.msgpack"
+    return FeaturesRequest(model, site.data, result, _classes(site, offer), offer.classes, offer.backbone, held_out)
+
+
+def _features_file(site: Site, offer: Offer) -> Path:
+    """Download a model file for the offer's backbone. It is kept, because later versions have the same backbone."""
+    backbone = offer.backbone.hex()
+    kept = sorted(site.folder.glob(f"*{FEATURES_SUFFIX}"), key=lambda path: path.stat().st_mtime_ns, reverse=True)
+    for path in kept:
+        of, digest = path.name.removesuffix(FEATURES_SUFFIX).split("-")
+        if of == backbone and sha256(path.read_bytes()).hexdigest() == digest:
+            path.touch()
+            return path
+    fetched = site.download(offer.base, offer.base_bytes)
+    for path in kept[FEATURES_FILES - 1 :]:
+        path.unlink()
+    return fetched.replace(site.folder / f"{backbone}-{offer.base.hex()}{FEATURES_SUFFIX}")
+
+
+def _encode_features(site: Site, offer: Offer, result: TrainingResult) -> Encoded:
+    """The trainer has already encoded sums and scores."""
+    payload, seeds = result.tensors["payload"].tobytes(), b""
+    if offer.helpers:
+        payload, seeds = masked_sums_of(offer, payload, site.fleet, site.name, site.key)
+    return Encoded(payload, {}, seeds)
+
+
+STEPS: Final[Mapping[TaskKind, Steps]] = MappingProxyType(
+    {
+        TaskKind.TRAIN: Steps(_fetch_base, _encode_weights),
+        TaskKind.CALIBRATE: Steps(_fetch_base, _encode_weights),
+        TaskKind.TUNE: Steps(_fetch_base, _encode_weights),
+        TaskKind.VOTE: Steps(_fetch_base, _encode_votes),
+        TaskKind.SUM: Steps(_fetch_features, _encode_features),
+        TaskKind.SCORE: Steps(_fetch_features, _encode_features),
+    }
+)
+
+
+def _classes(site: Site, offer: Offer) -> int | tuple[str, ...]:
+    return site.classes or networks.parse(offer.architecture).classes
+
+
+def _seed(offer: Offer, device: str, purpose: str) -> int:
+    """Derive a 63-bit seed from the offer, the device and the purpose."""
+    text = f"{offer.seed} {device} {purpose}"
+    return int.from_bytes(sha256(text.encode()).digest()[:8]) >> 1

@@ -1,0 +1,82 @@
+"""SGD with Nesterov momentum, and the groups of tensors that it treats differently.
+
+Momentum restarts from zero in every round. The aggregator averages weights, and momentum from before the merge would
+pull the model back towards the device's own past. SGD also needs only one buffer per tensor, while Adam needs two.
+
+This uses PyTorch's functional `sgd`. The class `torch.optim.SGD` imports PyTorch's compiler on its first step, which
+doubles the load time and uses 72 MB.
+"""
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+import torch
+from torch import Tensor
+from torch.nn.utils.clip_grad import clip_grad_norm_
+from torch.optim.sgd import sgd
+
+from edge.training.hyperparameters import GROUPS, MOMENTUM, STEP_RATE, WEIGHT_DECAY, group_of
+from edge.training.reference.model import Model
+
+__all__ = ["MOMENTUM", "STEP_RATE", "WEIGHT_DECAY", "Group", "Optimizer", "optimizer_for"]
+
+
+@dataclass
+class Group:
+    """Tensors with the same learning rate and weight decay, and their momentum."""
+
+    learning_rate: float
+    weight_decay: float = 0.0
+    values: list[Tensor] = field(default_factory=list)
+    momentum: list[Tensor] = field(default_factory=list)
+
+    def add(self, value: Tensor) -> None:
+        self.values.append(value)
+        self.momentum.append(torch.zeros_like(value))
+
+
+@dataclass(frozen=True)
+class Optimizer:
+    """Applies `torch.optim.sgd.sgd` to groups of tensors.
+
+    The global gradient norm is clipped to `longest`.
+    """
+
+    groups: Sequence[Group]
+    longest: float = math.inf
+
+    def zero_grad(self) -> None:
+        for value in (value for group in self.groups for value in group.values):
+            value.grad = None
+
+    @torch.no_grad()
+    def step(self) -> None:
+        """Update all tensors that have a gradient. A width that was not sampled has none."""
+        if math.isfinite(self.longest):
+            clip_grad_norm_([value for group in self.groups for value in group.values], self.longest)
+        for group in self.groups:
+            pairs = zip(group.values, group.momentum, strict=True)
+            moved = [(value, value.grad, momentum) for value, momentum in pairs if value.grad is not None]
+            sgd(
+                [value for value, _, _ in moved],
+                [gradient for _, gradient, _ in moved],
+                [momentum for _, _, momentum in moved],
+                weight_decay=group.weight_decay,
+                momentum=MOMENTUM,
+                lr=group.learning_rate,
+                dampening=0.0,
+                nesterov=True,
+                maximize=False,
+                fused=True,
+            )
+
+
+def optimizer_for(model: Model, learning_rate: float, longest: float = math.inf) -> Optimizer:
+    """A new optimizer for all trained tensors."""
+    groups = [Group(learning_rate * rate, decay) for rate, decay in GROUPS]
+    for spec in model.specs:
+        value = model.values[spec.name]
+        if value.requires_grad:
+            groups[group_of(spec, model.architecture, model.precisions)].add(value)
+    return Optimizer(groups, longest)

@@ -1,0 +1,177 @@
+"""Local training with PyTorch: the engine's reference, for methods that it lacks, and for devices without it.
+
+Results are reproducible with one thread. `python -m edge.training.reference.trainer` is a trainer process
+(`edge.training.process`).
+"""
+
+import math
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping
+from functools import cached_property, partial
+
+import numpy as np
+import numpy.typing as npt
+import torch
+from torch import Tensor
+from torch.nn import functional
+
+from edge.data import Dataset, Pictures
+from edge.data.dataset import Labels
+from edge.training.augmentation import MAX_SHIFT, SMALLEST_CROP, cropped, shifted
+from edge.training.reference.blas import prefer_openblas
+from edge.training.reference.calibration import StepSearch
+from edge.training.reference.methods import method_for
+from edge.training.reference.model import Model
+from edge.training.reference.network import Network
+from edge.training.reference.optimizer import Optimizer, optimizer_for
+from edge.training.session import LONGEST_GRADIENT, LONGEST_TUNING_GRADIENT, Score, longest_gradient, train_with
+from edge.training.task import Progress, TrainingResult, TrainingTask, Work, serve_tasks
+from protocol import networks
+from protocol.architecture import Layer, Role, Tensors
+from protocol.method import Method
+from protocol.precision import Float32, parse_several
+from protocol.training_memory import MEASURE_BATCH
+
+__all__ = [
+    "LONGEST_GRADIENT",
+    "LONGEST_TUNING_GRADIENT",
+    "MAX_SHIFT",
+    "MEASURE_BATCH",
+    "SMALLEST_CROP",
+    "MomentPool",
+    "TorchLearner",
+    "cropped",
+    "shifted",
+    "train",
+]
+
+Float64 = npt.NDArray[np.float64]
+
+
+def train(
+    task: TrainingTask,
+    base: Mapping[str, Float32],
+    dataset: Dataset,
+    progress: Callable[[Progress], None],
+    device: str = "cpu",
+    **_: bool,
+) -> TrainingResult:
+    """Train with PyTorch (`edge.training.session`). Results are only reproducible on the `cpu` device.
+
+    `engine_gradients` is accepted for earlier callers, and changes nothing.
+    """
+    return train_with(partial(TorchLearner, task, base, device), task, base, dataset, progress)
+
+
+class TorchLearner:
+    """The `edge.training.session.Learner` in PyTorch."""
+
+    def __init__(self, task: TrainingTask, base: Mapping[str, Float32], device: str = "cpu", **_: bool) -> None:
+        method = Method.parse(task.method)
+        self.model = Model(networks.parse(task.architecture), parse_several(task.precision), base, device)
+        self.method = method_for(method, self.model, task.seed)
+        self._learning_rate, self._longest = task.learning_rate, longest_gradient(method)
+
+    @cached_property
+    def _optimizer(self) -> Optimizer:
+        """Made by the first step, because a task that only measures needs no momentum."""
+        return optimizer_for(self.model, self._learning_rate, self._longest)
+
+    @torch.no_grad()
+    def calibrate(self, pictures_NCHW: Pictures) -> None:
+        pictures = self._tensor(pictures_NCHW)
+        for network in self.model.networks.values():
+            self.method.logits(network, pictures, self.method.normaliser(network), StepSearch(network))
+
+    def step(self, pictures_NCHW: Pictures, labels_N: Labels) -> Score:
+        labels, score = self._tensor(labels_N), Score()
+        self._optimizer.zero_grad()
+        for term in self.method.terms(self._tensor(pictures_NCHW), labels):
+            if not math.isfinite(loss := float(term.loss.detach())):
+                return Score(loss, 0, 1)
+            if term.logits is not None:
+                score = _score(loss, term.logits, labels)
+            term.loss.backward()  # type: ignore[no-untyped-call]
+        self._optimizer.step()
+        self.method.settle()
+        return score
+
+    def check_steps(self) -> None:
+        self.model.check_steps()
+
+    @torch.no_grad()
+    def measure_moments(self, batches: Callable[[], Iterator[Pictures]]) -> None:
+        for precision, network in self.model.networks.items():
+            pool = MomentPool(network)
+            for pictures_NCHW in batches():
+                self.method.logits(network, self._tensor(pictures_NCHW), pool)
+            prefix = "" if network is self.model.own else f"{precision}/"
+            self.model.update({f"{prefix}{name}": value for name, value in pool.tensors().items()})
+
+    @torch.no_grad()
+    def evaluate(self, pictures_NCHW: Pictures, labels_N: Labels) -> Score:
+        logits, labels = self.method.logits(self.model.own, self._tensor(pictures_NCHW)), self._tensor(labels_N)
+        return _score(float(functional.cross_entropy(logits, labels)), logits, labels)
+
+    def tensors(self) -> Tensors:
+        return self.model.tensors()
+
+    def _tensor(self, array: Pictures | Labels) -> Tensor:
+        return torch.from_numpy(array).to(self.model.device)
+
+
+def _score(loss: float, logits: Tensor, labels: Tensor) -> Score:
+    return Score(loss * len(labels), int((logits.argmax(1) == labels).sum()), len(labels))
+
+
+class MomentPool:
+    """Means and variances of each normalised layer over many batches, exact up to float32 rounding within a batch.
+
+    Batch b has n_b values with mean μ_b and unbiased variance s²_b. Per channel, in float64:
+
+        n = Σ n_b        μ = Σ n_b·μ_b / n        σ² = Σ ((n_b − 1)·s²_b + n_b·μ_b²) / n − μ²
+
+    It is called as the normaliser of the network, and normalises each batch by its own statistics, as training does.
+    """
+
+    def __init__(self, network: Network) -> None:
+        self._network = network
+        self._count: dict[str, int] = defaultdict(int)
+        self._sum_C: dict[str, Float64 | float] = defaultdict(float)
+        self._square_C: dict[str, Float64 | float] = defaultdict(float)
+
+    def __call__(self, layer: Layer, x: Tensor) -> Tensor:
+        """Add the batch float32[N, C, H, W] to the sums and normalise it."""
+        found = x.new_zeros(2, x.shape[1])
+        normalised = self._network.by_batch(layer, x, (found[0], found[1]))
+        mean_C, variance_C = found.double().cpu().numpy()
+        count = x.numel() // x.shape[1]
+        self._count[layer.name] += count
+        self._sum_C[layer.name] += count * mean_C
+        self._square_C[layer.name] += (count - 1) * variance_C + count * mean_C**2
+        return normalised
+
+    def tensors(self) -> Tensors:
+        """float32 `<layer>.mean` and `<layer>.variance` of every layer seen."""
+        moments: Tensors = {}
+        for name, count in self._count.items():
+            mean_C = np.asarray(self._sum_C[name] / count)
+            variance_C = np.asarray(self._square_C[name] / count) - mean_C**2
+            moments[f"{name}.{Role.MEAN}"] = mean_C.astype(np.float32)
+            moments[f"{name}.{Role.VARIANCE}"] = np.maximum(variance_C, 0).astype(np.float32)
+        return moments
+
+
+def use_threads(threads: int) -> None:
+    """Set PyTorch up for a process that only trains."""
+    torch.set_num_threads(threads)
+    prefer_openblas()
+
+
+def _train_work(work: Work, progress: Callable[[Progress], None]) -> TrainingResult:
+    use_threads(work.threads)
+    return train(work.task, work.base, work.dataset, progress)
+
+
+if __name__ == "__main__":
+    serve_tasks(_train_work)

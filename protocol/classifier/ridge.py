@@ -1,0 +1,255 @@
+"""Compute the classifier from feature sums, in closed form.
+
+E. Fanì, R. Camoriano, B. Caputo, M. Ciccone, "Accelerating Heterogeneous Federated Learning with Closed-form
+Classifiers", ICML 2024, arXiv 2406.01116 (Fed3R). With P and T from `protocol.feature_sums`, and a 1 appended to every
+x for the bias,
+
+    W = (P + λ·I)⁻¹·T        λ = 0.1 · mean |x|², 0 for the bias
+
+is the best linear map from x to the one-hot label y. We add four things:
+
+**Classes with few pictures** hardly affect the squared error and would never be predicted. We therefore multiply the
+column of a class with n_c of N pictures by √(N/(K·n_c)). With 30 photographs in each of nine classes and 3 in the
+tenth, this raises accuracy from 17 % to 70 % on the tenth class, and from 86 % to 90 % overall.
+
+**Two kinds of features** (`resnet18-layout`) have unrelated scales, so each gets its own λ: 0.3 times its total
+variance, divided by its share. This equals scaling the roots to 60 % of the variance and the layout to 40 %.
+
+**Probabilities.** Class scores differ by about 1 at most, so their softmax would be almost uniform. Multiplying them by
+12 makes confidence match accuracy for 2 to 10 classes with 3 to 30 pictures each.
+
+**Held-out classifiers** (`protocol.held_out`) leave one fold's labels out of T, but use all of P. The unlabelled
+pictures shrink their own scores uniformly, which does not change the prediction.
+
+A device that has the pictures themselves solves the same problem in its dual form (`Dual`), which is far smaller for a
+few hundred pictures. It can also correct the fleet's classifier: I. Kuzborskij, F. Orabona, "Stability and Hypothesis
+Transfer Learning", ICML 2013. With one picture per column of X and Y, and W as the classifier to start from,
+
+    argmin Σ |V·x − y|² + λ·|V − W|²    =    W + (Y − W·X)·(Xᵀ·X + λ·1)⁻¹·Xᵀ        λ = 3 · mean |x|²
+"""
+
+from collections.abc import Callable, Hashable, Sequence
+from dataclasses import dataclass
+from typing import Any, Final, TypeVar
+
+import numpy as np
+import numpy.typing as npt
+
+from protocol.feature_sums import COARSENESS_BITS, FOLDS, HELD_OUT_FOLDS, FeatureSums
+from protocol.held_out import HeldOut
+
+RIDGE: Final = 0.1
+NEARNESS: Final = 3.0
+"""Takes the place of `RIDGE` in a correction. Below 1, classes that the device lacks are no longer recognised."""
+SHARPNESS: Final = 12.0
+LAYOUT_RIDGE: Final = 0.3
+LAYOUT_SHARE: Final = 0.4
+"""The layout's share of the features' variance, as a classifier sees them."""
+_LEAST_VARIANCE: Final = 1e-6
+_GRID: Final = 2.0**-16
+"""Results are rounded to this fraction of the largest value, as linear algebra libraries differ in the last bits."""
+LEAST_CLASSES: Final = 2
+NO_MATTER: Final = 50
+"""To save time, a device with under 1/50 of all pictures is evaluated without first removing it from the sums."""
+
+Float64 = npt.NDArray[np.float64]
+Part = TypeVar("Part", bound=Hashable)
+Load = Callable[[Part], FeatureSums]
+
+
+@dataclass(frozen=True)
+class Solved:
+    """A classifier, with the held-out classifiers that estimate its accuracy.
+
+    Attributes:
+        labels_K: the classes that have pictures.
+        layer_KJ: the weights for real-valued features, followed by the bias.
+        held_out: for each fold, the classifier computed without that fold's labels.
+    """
+
+    labels_K: npt.NDArray[np.int64]
+    layer_KJ: Float64
+    held_out: HeldOut
+
+
+def solve(sums: FeatureSums, step: float, roots: int = 0) -> Solved:
+    """Compute the classifier for features equal to codes × `step`. Equal sums give identical results.
+
+    If `roots` is set, the first this many features are roots, and the others are the layout.
+
+    Raises:
+        ValueError: there are fewer than two classes.
+    """
+    labels = sums.labels
+    if len(labels) < LEAST_CLASSES:
+        raise ValueError(f"pictures of {len(labels)} class: expected at least {LEAST_CLASSES}, to tell them apart")
+    seen_K = np.array([sums.of_label(label) for label in labels], np.float64)
+    targets_FJK = np.stack([_targets(sums, labels, fold) for fold in range(FOLDS)])
+    total_JK = targets_FJK.sum(axis=0)
+    every_JM = np.concatenate([total_JK, *(total_JK - targets_FJK)], axis=1)
+    balance_K = _balance(seen_K)
+    solved_JFK = np.linalg.solve(_products(sums, roots), every_JM).reshape(-1, FOLDS + 1, len(labels)) * balance_K
+    layers_FKJ = SHARPNESS * solved_JFK.transpose(1, 2, 0)
+    layers_FKJ[..., :-1] /= step * (1 << COARSENESS_BITS)
+    labels_K = np.array(labels, np.int64)
+    held_out = HeldOut(labels_K, np.stack([_rounded(layer) for layer in layers_FKJ[1:]]).astype(np.float32))
+    return Solved(labels_K, _rounded(layers_FKJ[0]), held_out)
+
+
+class Dual:
+    """Solves on subsets of some pictures, given their features `x_NJ` with a 1 appended. `roots` is as in `solve`."""
+
+    def __init__(self, x_NJ: Float64, roots: int = 0, *, corrects: bool = False) -> None:
+        self._x_NJ, self._v_NJ = x_NJ, _weighted(x_NJ, roots)
+        self._products_NN = self._v_NJ @ x_NJ.T
+        ridge = (NEARNESS if corrects else RIDGE) * np.trace(self._products_NN) / len(x_NJ)
+        self._products_NN[np.diag_indices(len(x_NJ))] += ridge
+
+    def solve(self, y_MK: npt.NDArray[Any], rows_M: npt.NDArray[np.int64], start_KJ: Float64 | None = None) -> Float64:
+        """Return the classifier for these pictures and their one-hot classes, or the corrected `start_KJ`."""
+        if start_KJ is None:
+            missing_MK = SHARPNESS * _balance(y_MK.sum(axis=0)) * y_MK
+        else:
+            missing_MK = SHARPNESS * y_MK - self._x_NJ[rows_M] @ start_KJ.T
+        found_MK = np.linalg.solve(self._products_NN[np.ix_(rows_M, rows_M)], missing_MK)
+        change_KJ: Float64 = found_MK.T @ self._v_NJ[rows_M]
+        return change_KJ if start_KJ is None else start_KJ + change_KJ
+
+
+def _balance(seen_K: Float64) -> Float64:
+    return np.sqrt(seen_K.sum() / (len(seen_K) * np.maximum(seen_K, 1)))
+
+
+def _layout_ridge(variance_I: Float64, roots: int) -> Float64:
+    """Return each feature's λ for ridge regression, given the features' variances."""
+    totals = variance_I[:roots].sum() / (1 - LAYOUT_SHARE), variance_I[roots:].sum() / LAYOUT_SHARE
+    return LAYOUT_RIDGE * np.repeat(np.maximum(totals, _LEAST_VARIANCE), [roots, len(variance_I) - roots])
+
+
+def _weighted(x_NJ: Float64, roots: int) -> Float64:
+    """Prepare features for the dual form. Unchanged without `roots`.
+
+    With v as the result, v·xᵀ replaces x·xᵀ, and a solution is a weighted sum of v. That equals centring the features
+    and scaling them by `_layout_ridge`, such that a tenth of the mean of v·x is the λ of the fleet's classifier.
+    """
+    if not roots:
+        return x_NJ
+    x_NI, mean_I = x_NJ[:, :-1], x_NJ[:, :-1].mean(axis=0)
+    v_NI = (x_NI - mean_I) / _layout_ridge(x_NI.var(axis=0), roots)
+    return np.column_stack([v_NI, 10 - 1 / LAYOUT_RIDGE - v_NI @ mean_I])
+
+
+def held_back_error(sums: FeatureSums) -> float:
+    """Return the squared error on the pictures excluded from training, using a classifier without their labels.
+
+    Scores are scaled optimally, so the result is between 0 and 1; it is 1 if no pictures are excluded. The pictures are
+    a random sample, so their Σ (w·x)² is estimated as a proportional share of the total.
+    """
+    held_back = sum(count for (_, fold), count in sums.pictures.items() if fold < HELD_OUT_FOLDS)
+    if not held_back:
+        return 1.0
+    folds_FJK = np.stack([_targets(sums, sums.labels, fold) for fold in range(FOLDS)])
+    w_JK = np.linalg.solve(_products(sums), folds_FJK[HELD_OUT_FOLDS:].sum(axis=0))
+    hit = float((w_JK * folds_FJK[:HELD_OUT_FOLDS].sum(axis=0)).sum())
+    scored = float((w_JK * (_augmented(sums) @ w_JK)).sum()) * held_back / sums.count
+    return 1 - max(hit, 0.0) ** 2 / (scored * held_back) if scored else 1.0
+
+
+def contradicting(
+    total: FeatureSums, devices: int, suspects: Sequence[Part], load: Load[Part], roots: int = 0
+) -> list[Part]:
+    """Return the suspects whose labels contradict the other devices', worst first.
+
+    These are always fewer than half of all devices: with two devices, either could be the wrong one.
+
+    Args:
+        total: the feature sums of all devices.
+        devices: the number of devices.
+        suspects: the devices to evaluate.
+        load: loads one device's feature sums, so that they need not all stay in memory.
+        roots: as in `solve`.
+    """
+    left, found = list(suspects), list[Part]()
+    while left and 2 * (len(found) + 1) < devices:
+        common = _Evaluator.of(total, roots)
+        errors = {each: _error(common, total, load(each)) for each in left}
+        worst = max(left, key=errors.__getitem__)
+        if errors[worst] <= 1:
+            break
+        total -= load(worst)
+        found.append(worst)
+        left = [each for each in left if errors[each] > 1 and each != worst]
+    return found
+
+
+def _error(common: "_Evaluator", total: FeatureSums, part: FeatureSums) -> float:
+    """Return the error on `part` of the classifier computed from the other devices."""
+    evaluator = common if part.count * NO_MATTER < total.count else _Evaluator.of(total - part, common.roots)
+    return evaluator.error(part)
+
+
+@dataclass(frozen=True)
+class _Evaluator:
+    """A classifier computed from some devices, used to evaluate another device's labels."""
+
+    labels_K: Sequence[int]
+    w_JK: Float64
+    roots: int
+
+    @classmethod
+    def of(cls, sums: FeatureSums, roots: int) -> "_Evaluator":
+        w_JK = np.linalg.solve(_products(sums, roots), _all_targets(sums, sums.labels))
+        return cls(sums.labels, w_JK.astype(np.float64), roots)
+
+    def error(self, part: FeatureSums) -> float:
+        """Return the squared error on the pictures of `part`, relative to a classifier that always outputs 0.
+
+        Only classes that both have are counted; without any, the result is 0. Good labels give 0.2 to 0.9, and
+        contradictory labels more than 1. For a class with column w, the error is wᵀPw − 2wᵀt + n.
+        """
+        shared = sorted(set(self.labels_K) & set(part.labels))
+        if not shared:
+            return 0.0
+        w_JK = self.w_JK[:, np.searchsorted(self.labels_K, shared)]
+        scored = float((w_JK * (_augmented(part) @ w_JK)).sum())
+        hit = float((w_JK * _all_targets(part, shared)).sum())
+        return (scored - 2 * hit) / sum(part.of_label(label) for label in shared) + 1
+
+
+def _all_targets(sums: FeatureSums, labels: Sequence[int]) -> Float64:
+    """T, with the number of pictures in its last row: float64[J, K]."""
+    return np.sum([_targets(sums, labels, fold) for fold in range(FOLDS)], axis=0)
+
+
+def _targets(sums: FeatureSums, labels: Sequence[int], fold: int) -> Float64:
+    """T of one fold, with the number of pictures in its last row: float64[J, K]."""
+    target_JK = np.zeros((sums.inputs + 1, len(labels)))
+    for column, label in enumerate(labels):
+        if (label, fold) in sums.pictures:
+            target_JK[:-1, column] = sums.labelled[label, fold]
+            target_JK[-1, column] = sums.pictures[label, fold]
+    return target_JK
+
+
+def _augmented(sums: FeatureSums) -> Float64:
+    """Return P with a 1 appended to every x: float64[J, J]."""
+    total_I = sum(sums.labelled.values(), np.zeros(sums.inputs, np.int64))
+    return np.block([[sums.products_II, total_I[:, None]], [total_I[None], np.array([[sums.count]])]]).astype(
+        np.float64
+    )
+
+
+def _products(sums: FeatureSums, roots: int = 0) -> Float64:
+    """P + λ·I."""
+    products_JJ, features = _augmented(sums), np.arange(sums.inputs)
+    if roots:
+        variance_I = products_JJ[features, features] / sums.count - (products_JJ[-1, :-1] / sums.count) ** 2
+        products_JJ[features, features] += _layout_ridge(variance_I, roots)
+    else:
+        products_JJ[features, features] += RIDGE * np.trace(sums.products_II) / sums.count
+    return products_JJ
+
+
+def _rounded(values: npt.NDArray[Any]) -> Float64:
+    unit = np.exp2(np.ceil(np.log2(np.abs(values).max() or 1.0))) * _GRID
+    return np.asarray(np.rint(values / unit) * unit)
