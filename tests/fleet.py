@@ -11,8 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from sqlalchemy import Connection, Engine, event, select
-from sqlalchemy.dialects.sqlite.pysqlite import SQLiteDialect_pysqlite
+from sqlalchemy import select
 from strategies import SHALLOW, SMALL
 from virtual.agent import BIRTH, PRECISIONS, invented_tensors, key_of, manifest_of
 
@@ -62,15 +61,6 @@ COSTS = tuple(
 """The costs of devices on which fewer bits are faster."""
 STRAIGHT = ["planned", "offered", "collecting", "merging", "validating", "committed", "announced"]
 """The states of a round in which everyone delivers."""
-STATEMENTS: dict[Any, Any] = {}
-"""Compiled SQL that the databases of all tests share. Compiling it for each would take a tenth of their time."""
-SQLiteDialect_pysqlite.__hash__ = lambda _: 0  # type: ignore[assignment, method-assign]
-SQLiteDialect_pysqlite.__eq__ = lambda one, other: type(one) is type(other)  # type: ignore[method-assign]
-
-
-@event.listens_for(Engine, "engine_connect")
-def _compile_once(connection: Connection) -> None:
-    connection.execution_options(compiled_cache=STATEMENTS)
 
 
 @dataclass

@@ -40,16 +40,14 @@ class Reader:
     Attributes:
         home: the home and working folder.
         instead: replacements for text that cannot run as written.
-        programs: the folder that contains our commands.
     """
 
     def __init__(
         self,
         home: Path,
         instead: Mapping[str, Callable[["Reader"], str]],
-        programs: Path = Path(sys.executable).parent,
     ) -> None:
-        self.home, self.instead, self.programs = home, instead, programs
+        self.home, self.instead = home, instead
         self.database = ""
         """URL of an empty PostgreSQL database."""
         self.port = ports.free_port("127.0.0.1")
@@ -147,7 +145,7 @@ class Reader:
     @property
     def _environment(self) -> dict[str, str]:
         kept = {name: value for name, value in os.environ.items() if not name.startswith("BITFLEET")}
-        path = os.pathsep.join([str(self.programs), str(Path(sys.executable).parent), os.environ["PATH"], "/usr/sbin"])
+        path = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"], "/usr/sbin"])
         return kept | {
             "HOME": str(self.home),
             "PATH": path,

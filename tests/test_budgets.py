@@ -10,8 +10,6 @@ from typer.testing import CliRunner
 
 from aggregator.cli import app
 
-pytestmark = [pytest.mark.preloaded, pytest.mark.long]
-
 
 def test_a_budget_for_inference_excludes_nobody_and_one_for_training_says_so(
     tmp_path: Path, caplog: pytest.LogCaptureFixture

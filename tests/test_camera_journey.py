@@ -13,7 +13,7 @@ from photographs import park, photographs
 from playwright.sync_api import expect
 from programs import needs
 
-pytestmark = [pytest.mark.preloaded, pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.timeout(600)]
 SHARES = {"nobody": 0.3, "badger": 0.35, "bird": 0.35}
 PICTURES = 40
 

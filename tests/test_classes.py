@@ -3,13 +3,10 @@
 import json
 from pathlib import Path
 
-import pytest
 from edge_command import edge
 from mqtt_client import eventually
 from PIL import Image
 from real_fleet import agent, config_of, running, token_of
-
-pytestmark = [pytest.mark.preloaded, pytest.mark.long]
 
 CLASSES = ("01", "02", "03")
 NETWORK = "cnn4:width=0.25,input=1x8x8,classes=3"

@@ -9,7 +9,7 @@ from mqtt_client import eventually
 from programs import needs_mosquitto
 from real_fleet import agent, config_of, running, token_of
 
-pytestmark = [pytest.mark.preloaded, needs_mosquitto, pytest.mark.long]
+pytestmark = [needs_mosquitto]
 
 
 def test_a_device_changes_fleets_is_revoked_replaced_and_leaves(tmp_path: Path) -> None:

@@ -20,7 +20,7 @@ from pictures import handwritten
 
 DEMO = Path(__file__).parent.parent / "scripts" / "lib" / "demo.py"
 
-pytestmark = [pytest.mark.preloaded, pytest.mark.demo, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.demo, pytest.mark.timeout(600)]
 
 
 def demo(folder: Path, *arguments: str) -> list[str]:

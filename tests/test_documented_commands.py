@@ -1,15 +1,15 @@
 """Run the commands in README.md and docs/ as a user would type them.
 
-The README runs first, with the installed commands, and creates a fleet. Every other page then runs with preloaded
-commands in its own copy of that home folder, so that no page depends on another. `INSTEAD` lists substitutions,
-`MEANWHILE` lists steps that a page assumes, and `NOT_RUN` lists the commands that are skipped.
+The README runs first and creates a fleet. Every other page then runs in its own copy of that home folder, so that no
+page depends on another. `INSTEAD` lists substitutions, `MEANWHILE` lists steps that a page assumes, and `NOT_RUN` lists
+the commands that are skipped.
 """
 
 import json
 import shutil
 import sys
-from collections.abc import Callable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
+from collections.abc import Callable
+from contextlib import ExitStack
 from pathlib import Path
 
 import numpy as np
@@ -23,7 +23,6 @@ from foreign_resnet import ResNet
 from programs import needs
 from reader import ROOT, Reader, move_in, take_pictures
 from safetensors.torch import save_file
-from shell_commands import shell_commands
 
 from export.foreign.preprocess import IMAGENET
 from export.weights import Weights, weights_file
@@ -31,7 +30,7 @@ from protocol import networks
 from protocol.initial import initial_tensors
 from protocol.precision import Precision
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.timeout(600)]
 
 NOT_RUN = {
     "scripts/demo": "tests/test_demo.py runs it",
@@ -99,14 +98,7 @@ MEANWHILE = {
 
 
 @pytest.fixture(scope="module")
-def programs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """The folder of the preloaded commands."""
-    with shell_commands(tmp_path_factory.mktemp("commands") / "bin") as folder:
-        yield folder
-
-
-@pytest.fixture(scope="module")
-def fleet(programs: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+def fleet(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Follow the README until both devices run a model, and return the home folder."""
     home = tmp_path_factory.mktemp("readme") / "home"
     take_pictures(home / "pictures")
@@ -116,7 +108,6 @@ def fleet(programs: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
         follow(reader, "README.md")
         for device in ("kitchen", "cellar"):
             reader.until("runs model version", of=f"--device {device}")
-        reader.programs = programs
         reader.type("bitfleet-aggregator models --download out")
         reader.type("bitfleet-export model --weights out/weights-*.bf --precision fp32,W8A8,W4A8 --out models")
     create_files(home)
@@ -165,43 +156,24 @@ def follow(reader: Reader, page: str) -> None:
                 reader.type(command)
 
 
-@pytest.fixture(scope="module")
-def followed(
-    request: pytest.FixtureRequest, fleet: Path, programs: Path, tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[dict[str, Future[None]]]:
-    """Run the selected pages in the background, two at a time."""
-    items = [item for item in request.session.items if isinstance(item, pytest.Function)]
-    chosen = [
-        str(item.callspec.params["page"]) for item in items if item.originalname == "test_the_commands_of_a_page_run"
-    ]
-
-    def read(page: str, home: Path, database: str) -> None:
-        move_in(home, fleet)
-        text = "".join(block.text for block in blocks(page))
-        if "https://10.0.0.2" in text:  # the page joins a new device, instead of using the README's `kitchen`
-            shutil.rmtree(home / ".local/state/bitfleet-edge")
-        with Reader(home, INSTEAD, programs) as reader:
-            reader.database = database
-            follow(reader, page)
-        shutil.rmtree(home)
-
-    with postgres.running(needs("initdb")) as server, ThreadPoolExecutor(2) as pool:
-        pages = {}
-        for page in chosen:
-            database = server.new_database() if any("postgresql" in command for command in commands(page)) else ""
-            pages[page] = pool.submit(read, page, tmp_path_factory.mktemp("reader") / "home", database)
-        yield pages
-
-
 def test_the_commands_of_the_readme_run(fleet: Path) -> None:
     assert (fleet / "out").is_dir()
 
 
 @pytest.mark.parametrize("page", [page for page in PAGES[1:] if commands(page)])
-def test_the_commands_of_a_page_run(page: str, followed: dict[str, Future[None]]) -> None:
+def test_the_commands_of_a_page_run(page: str, fleet: Path, tmp_path: Path) -> None:
+    home, text = tmp_path / "home", "".join(block.text for block in blocks(page))
     if any(command.startswith("curl ") for command in commands(page)):
         needs("curl")
-    followed[page].result()
+    move_in(home, fleet)
+    if "https://10.0.0.2" in text:  # the page joins a new device, instead of using the README's `kitchen`
+        shutil.rmtree(home / ".local/state/bitfleet-edge")
+    with ExitStack() as stack:
+        has_database = any("postgresql" in command for command in commands(page))
+        database = stack.enter_context(postgres.running(needs("initdb"))).new_database() if has_database else ""
+        reader = stack.enter_context(Reader(home, INSTEAD))
+        reader.database = database
+        follow(reader, page)
 
 
 def test_only_commands_that_are_documented_are_left_out() -> None:

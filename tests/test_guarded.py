@@ -23,7 +23,7 @@ from protocol.messages import Telemetry
 from protocol.signing import SigningKey
 from protocol.topics import Topics
 
-pytestmark = [pytest.mark.preloaded, needs_mosquitto]
+pytestmark = [needs_mosquitto]
 
 
 def test_an_agent_joins_by_fingerprint_trains_is_revoked_and_is_cut_off(tmp_path: Path) -> None:

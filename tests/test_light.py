@@ -7,7 +7,6 @@ from pathlib import Path
 
 import httpx
 import numpy as np
-import pytest
 from aedes import aedes
 from c_client import built, device, join, write_features
 from edge_support import NETWORK, write_digits
@@ -23,8 +22,6 @@ from edge.classifier.trainer import Extractor
 from protocol.codec.payload import Content, read
 from protocol.precision import Precision
 from protocol.topics import Topics
-
-pytestmark = pytest.mark.long
 
 WITHOUT_TORCH = "import sys\nsys.modules['torch'] = sys.modules['edge.training.engine._kernels'] = None\n"
 """A `sitecustomize` that hides PyTorch and the compiled training engine from an agent and its children."""

@@ -10,7 +10,6 @@ from typing import Any
 
 import numpy as np
 import psutil
-import pytest
 from edge_support import write_digits
 from mqtt_client import MqttClient, eventually
 from photographs import photographs
@@ -33,8 +32,6 @@ from protocol.privacy import masked_sums
 from protocol.privacy.device_set import DeviceSet, open_seeds
 from protocol.privacy.masked_update import read
 from protocol.privacy.masks import MaskedSum, sum_of_masks
-
-pytestmark = [pytest.mark.preloaded, pytest.mark.long]
 
 DEVICES = ("attic", "cellar", "kitchen")
 JOB = PLAIN_JOB | {

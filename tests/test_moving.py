@@ -25,7 +25,7 @@ from protocol.locating import decode_beacon, encode_beacon, prove_identity
 from protocol.progress import ignore
 from protocol.signing import SigningKey
 
-pytestmark = [needs_mosquitto, pytest.mark.preloaded]
+pytestmark = [needs_mosquitto]
 
 KEY = SigningKey(bytes(32))
 IN_NAMESPACE = """

@@ -22,8 +22,6 @@ from edge.joining.join import Pending, join
 from protocol.enrolment import join_bytes, split_token
 from protocol.signing import SigningKey
 
-pytestmark = pytest.mark.preloaded
-
 NOTHING = {"name": "ghost", "number": "99", "task": "none", "version": "99", "token": "none", "digest": "0" * 64}
 """Names that do not exist. An authorized caller gets "not found", and no request affects the next."""
 

@@ -1,11 +1,8 @@
 """A private job with real agents: they vote, the model is exported, and then the budget ends the rounds."""
 
-import pytest
 from mqtt_client import eventually
 from real_fleet import agent, config_of, running, token_of
 from test_classes import write_pictures
-
-pytestmark = [pytest.mark.preloaded, pytest.mark.long]
 
 CLASSES = ("cat", "dog", "owl")
 

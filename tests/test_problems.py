@@ -6,7 +6,6 @@ import time
 from pathlib import Path
 
 import httpx
-import pytest
 from chromium import chromium
 from mqtt_client import eventually
 from playwright.sync_api import expect
@@ -24,7 +23,7 @@ from aggregator.storage.tables import Certificate
 from protocol.envelope import Stamp, seal
 from protocol.messages import Decline, DeclineReason, Offer, Telemetry
 
-pytestmark = [pytest.mark.preloaded, needs_mosquitto]
+pytestmark = [needs_mosquitto]
 
 
 def problems_of(http: httpx.Client) -> dict[str, str]:

@@ -8,8 +8,6 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.preloaded
-
 
 @pytest.mark.parametrize(
     ("program", "typed", "completed"),

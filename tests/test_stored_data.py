@@ -37,7 +37,7 @@ from export.cli import app as export_commands
 from protocol.codec.payload import read
 from protocol.messages import Offer
 
-pytestmark = [pytest.mark.preloaded, pytest.mark.long, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.timeout(900)]
 
 COMPATIBILITY = Path(__file__).parent / "golden" / "compatibility"
 SNAPSHOTS = sorted(COMPATIBILITY.glob("*/stored.tar.xz"))

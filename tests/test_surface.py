@@ -11,7 +11,7 @@ from surface import missing
 from protocol.old_names import RENAMED
 
 ROOT = Path(__file__).parent.parent
-pytestmark = [pytest.mark.preloaded(torch=True), pytest.mark.timeout(600)]  # it imports every module
+pytestmark = [pytest.mark.timeout(600)]  # it imports every module
 
 SNAPSHOTS = sorted((ROOT / "tests" / "golden" / "compatibility").glob("*/surface.json"))
 EARLIER = {

@@ -16,8 +16,6 @@ from protocol.envelope import Stamp, seal
 from protocol.messages import State, Status
 from protocol.topics import Topics
 
-pytestmark = pytest.mark.preloaded
-
 ROOT = "bitfleet/v1/chaos"
 
 

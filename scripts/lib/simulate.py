@@ -1,6 +1,7 @@
 """Simulates a fleet on one machine, with the product's trainer, codec and merge but without a network.
 
     scripts/simulate                                        tier F1 at fp32: ten devices, 25 rounds, a few minutes
+    scripts/simulate --tier default --data FOLDER           the fleet that `serve` and `run` start, on your pictures
     scripts/simulate --precision W4A8 --seeds 0,1,2         the same at 4-bit weights, three times
     scripts/simulate --preset fedzip                        updates as FedZip sends them
     scripts/simulate --tier f2 --recipe ef+sign             fifty uneven devices, updates of one bit per weight
@@ -23,7 +24,7 @@ from typing import Annotated, Any, Final
 import typer
 from extension import in_checkout
 from rich.console import Console
-from simulation import Interrupted, Setup, SimulationError, forget, run
+from simulation import Interrupted, Setup, SimulationError, default_fleet, forget, run
 from simulation.report import plot, table
 from simulation.setup import TIERS, Tier
 
@@ -45,6 +46,9 @@ class Changes:
     network: Annotated[
         str | None,
         typer.Option(help="Spec of the network: family, width, input (C×H×W), classes; norm=group, codes=nested."),
+    ] = None
+    start: Annotated[
+        str | None, typer.Option(help="With --tier default: another pretrained network, as for `serve --start`.")
     ] = None
     precision: Annotated[
         str | None,
@@ -127,7 +131,7 @@ class Changes:
         str | None,
         typer.Option(
             help="Comma-separated precisions to evaluate at (default: the trained ones). One that was not"
-            " trained is quantized afterwards."
+            " trained is quantized afterwards. With --tier default: the rungs that devices take in turn."
         ),
     ] = None
     last: Annotated[int | None, typer.Option(help="Evaluate this many final rounds, and report their mean.")] = None
@@ -174,11 +178,19 @@ def simulate(
     exported integer file, if there is one) and averaged over the last rounds. The seed determines everything.
 
     Tiers: f1 is a small CNN, IID, 10 of 10 devices; f2 is Dirichlet 0.3, 10 of 50; z is FedZip's CNN; r is ResNet18, 3
-    of 10 (for an accelerator); smoke is r at one-eighth width for 3 rounds, and only shows that it works.
+    of 10 (for an accelerator); smoke is r at one-eighth width for 3 rounds, and only shows that it works; default
+    is a pretrained fleet of 3 devices.
     """
-    given = _preset(preset) | {name: value for name, value in vars(changes).items() if value not in {None, ""}}
+    given = {name: value for name, value in vars(changes).items() if value not in {None, ""}}
     if changes.evaluate:
         given["evaluate"] = tuple(changes.evaluate.split(","))
+    if tier is Tier.DEFAULT:
+        usual = {"start": TIERS[tier].start, "devices": TIERS[tier].devices} | ({"pictures": 0} if changes.data else {})
+        given = default_fleet.completed(usual | given, preset)
+    elif changes.start:
+        raise SimulationError(f"--start {changes.start}: expected --tier default with it")
+    else:
+        given = _preset(preset) | given
     setups = setups_of(TIERS[tier], seeds, given)
     if fresh:
         forget(setups, folder)

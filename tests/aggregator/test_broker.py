@@ -29,8 +29,6 @@ from aggregator.mqtt.broker import (
 )
 from aggregator.mqtt.supervisor import Child, ChildError
 
-pytestmark = pytest.mark.preloaded
-
 HOST = "127.0.0.1"
 CHUNK = os.urandom(64 * 1024)
 

@@ -19,8 +19,6 @@ from aggregator.api import device_changes, users
 from aggregator.api.bulk_schemas import SetBudget
 from aggregator.storage.tables import Applicant, Audit, Device, Export, Outgoing
 
-pytestmark = pytest.mark.preloaded
-
 ACCURACIES = {"W8A8": 0.986, "W4A8": 0.95, "W2A8": 0.8, "W1A8": 0.117}
 
 

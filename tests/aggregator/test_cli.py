@@ -36,8 +36,6 @@ from export.pictures import synthetic
 from export.weights import load_weights
 from protocol.errors import ProtocolError
 
-pytestmark = pytest.mark.preloaded
-
 ROOT = Path(__file__).parents[2]
 COMMANDS = [
     "serve",

@@ -26,8 +26,6 @@ from export.batch import ExportJob
 from export.cache import Cache
 from protocol.precision import Precision
 
-pytestmark = pytest.mark.preloaded
-
 ROOT = Path(__file__).parents[2]
 FIVE = ("fp32", "W8A8", "W4A8", "W2A8", "W1A8")
 

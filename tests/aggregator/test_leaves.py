@@ -46,8 +46,6 @@ from protocol.enrolment import join_bytes
 from protocol.messages import ModelOffer, Status
 from protocol.signing import SigningKey
 
-pytestmark = pytest.mark.long
-
 
 @cache
 def alone(names: str) -> bytes:

@@ -39,8 +39,6 @@ from protocol.networks import resnet18
 from protocol.networks.builder import CLASSIFIER
 from protocol.precision import FP32, Precision
 
-pytestmark = pytest.mark.preloaded
-
 NETWORK = resnet18(width=0.0625, stem="3x3", input_shape=(3, 8, 8), classes=5)
 ADOPTED = "resnet18:width=0.0625,stem=3x3,input=3x8x8,classes=1000,zero=114,crop=88"
 NAME = "someone/small"

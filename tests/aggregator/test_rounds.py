@@ -7,8 +7,8 @@ from fleet import JOB, STRAIGHT, Fleet, Opener, collecting
 
 from aggregator import rounds
 from aggregator.api import fleet_commands
+from aggregator.merge.global_model import GlobalModel
 from aggregator.rounds import MOVES, IllegalMove
-from aggregator.rounds.closing import merge_journal
 from aggregator.storage import outbox
 from aggregator.storage.tables import Export, Round, RoundState, Task
 from export.errors import CheckFailed
@@ -262,7 +262,7 @@ def test_a_candidate_that_is_not_finite_aborts_the_round(fleet: Fleet) -> None:
     fleet.run()
     fleet.devices["a"].deliver_update()
     fleet.until("validating")
-    candidate = merge_journal(fleet.context, fleet.rows(Round)[0]).candidate
+    candidate = GlobalModel.from_bytes(fleet.shared.blobs.get(fleet.rows(Round)[0].candidate))
     candidate.shared["classifier.bias"][:] = float("nan")
     broken = fleet.shared.blobs.put(candidate.to_bytes())
     with fleet.context.store.transaction() as session:

@@ -37,8 +37,6 @@ from protocol.messages import RoundState, ServerState
 from protocol.signing import VerifyKey
 from protocol.topics import Topics
 
-pytestmark = pytest.mark.preloaded
-
 ROOT = Path(__file__).parents[2]
 TOPICS = Topics("test")
 BROKERS = [

@@ -11,6 +11,7 @@ from aggregator.api import fleet_commands, queries
 from aggregator.config import load
 from aggregator.models.trainable import trainable
 from aggregator.rounds.kinds import solve, tune
+from aggregator.rounds.kinds.rungs import ROUNDS
 from aggregator.storage.disk_space import Keep
 from aggregator.storage.tables import Model, Round
 from export.calibration import synthetic

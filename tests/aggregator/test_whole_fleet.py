@@ -28,8 +28,6 @@ from aggregator.service import Service
 from aggregator.storage.tables import Device
 from protocol.signing import SigningKey
 
-pytestmark = pytest.mark.preloaded
-
 WITHIN_S = 40.0
 DEVICES = {"north": ["attic", "balcony", "cellar"], "east": ["dormer", "entrance"]}
 KEY, NOW = SigningKey(bytes(range(32))), 1e9

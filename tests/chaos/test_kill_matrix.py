@@ -15,7 +15,7 @@ from programs import needs
 from aggregator.storage.tables import RoundState
 from edge.storage.lifecycle import Lifecycle
 
-pytestmark = [pytest.mark.chaos, pytest.mark.preloaded, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.chaos, pytest.mark.timeout(300)]
 
 STRAIGHT = ["planned", "offered", "collecting", "merging", "validating", "committed", "announced"]
 ROUNDS = 3

@@ -14,7 +14,7 @@ from virtual.local_fleet import LocalFleet
 
 from protocol.messages import TELEMETRY_S
 
-pytestmark = [pytest.mark.preloaded, pytest.mark.chaos, pytest.mark.timeout(400), needs_mosquitto]
+pytestmark = [pytest.mark.chaos, pytest.mark.timeout(400), needs_mosquitto]
 
 JOB = {"architecture": "cnn4:width=0.25,input=1x8x8,classes=4", "rounds": 2, "precisions": ["W8A8"]}
 LOST = {name_of(index) for index in range(34, 40)}

@@ -11,7 +11,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-import preloaded
 import pytest
 from lossy import LossyNetwork, available
 from programs import needs_mosquitto
@@ -19,7 +18,7 @@ from virtual import accountant, ledger
 from virtual.killing import Kills, digests, job, killed, undisturbed
 from virtual.local_fleet import LocalFleet
 
-pytestmark = [pytest.mark.preloaded, pytest.mark.chaos, pytest.mark.timeout(240), needs_mosquitto]
+pytestmark = [pytest.mark.chaos, pytest.mark.timeout(240), needs_mosquitto]
 
 DEVICES, ROUNDS = 4, 2
 WITHIN_S = 90.0
@@ -48,7 +47,6 @@ def test_packets_are_delayed_and_lost_the_network_splits_and_the_broker_dies(
     tmp_path: Path, expected: dict[int, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """BF-020, BF-024, BF-025, BF-027: real packets between two namespaces."""
-    monkeypatch.setattr(subprocess, "Popen", preloaded.Fresh)  # a preloaded process would be in neither
     with LossyNetwork(delay_s=0.03, loss=0.05) as network:
         where = {"http_host": network.near, "broker_host": network.near, "tls": "off"}
         with LocalFleet(tmp_path, job(DEVICES, ROUNDS), where) as fleet:

@@ -7,6 +7,7 @@ short_of_memory.py MEGABYTES infer ...              runs bitfleet-edge infer wit
 import resource
 import sys
 from hashlib import sha256
+from importlib import import_module
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -67,5 +68,7 @@ def install(megabytes: int, folder: Path, spec: str) -> None:
 if sys.argv[2] == "install":
     install(int(sys.argv[1]), Path(sys.argv[3]), sys.argv[4])
 else:
+    for module in ("edge.commands.app", "onnxruntime"):  # the limit is for the model and the pictures
+        import_module(module)
     limit(int(sys.argv.pop(1)))
     main()

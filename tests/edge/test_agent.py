@@ -56,8 +56,6 @@ from protocol.messages import (
 from protocol.precision import Precision
 from protocol.signing import SigningKey
 
-pytestmark = [pytest.mark.preloaded, pytest.mark.long]
-
 ROUND_TRIP = [
     Lifecycle.DOWNLOADING,
     Lifecycle.TRAINING,

@@ -28,8 +28,6 @@ from protocol.initial import initial_tensors
 from protocol.messages import Birth, State, Status, Telemetry
 from protocol.precision import Precision
 
-pytestmark = [pytest.mark.preloaded, pytest.mark.long]
-
 
 @pytest.fixture
 def aggregator(tmp_path: Path) -> Iterator[ScriptedAggregator]:

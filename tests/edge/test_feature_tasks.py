@@ -44,8 +44,6 @@ from protocol.privacy.terms import terms_of_sums
 from protocol.schema import MAX_MAP_BYTES, to_map
 from protocol.signing import SigningKey, VerifyKey
 
-pytestmark = pytest.mark.preloaded
-
 BACKBONE = sha256(b"layers").digest()
 FLEET = ("flowers", "fruit", "birds")
 KINDS = {"birds": "animals/birds", "flowers": "plants/flowers", "fruit": "food/fruit"}

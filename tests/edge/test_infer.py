@@ -26,8 +26,6 @@ from edge.inference.runtime import Runtime
 from edge.inference.session import Pictures
 from protocol.messages import Birth
 
-pytestmark = pytest.mark.preloaded
-
 FRAMES = ("--frames", "32x32:gray", "-")
 SHORT_OF_MEMORY = Path(__file__).with_name("short_of_memory.py")
 

@@ -33,8 +33,6 @@ from protocol.envelope import AGGREGATOR, Stamp, open_envelope, seal
 from protocol.messages import Birth, Message, Need, RoundState, ServerState, State, Status, Telemetry
 from protocol.signing import SigningKey
 
-pytestmark = pytest.mark.preloaded
-
 DEVICE_KEY, SERVER_KEY = SigningKey.generate(), SigningKey.generate()
 STATE = TOPICS.device(DEVICE, "state")
 

@@ -16,8 +16,6 @@ from protocol.privacy.device_set import DeviceSet
 from protocol.privacy.masks import sum_of_masks
 from protocol.privacy.sealing import check_helper
 
-pytestmark = pytest.mark.preloaded
-
 
 @pytest.fixture
 def aggregator(tmp_path: Path) -> Iterator[ScriptedAggregator]:

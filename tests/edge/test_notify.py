@@ -12,8 +12,6 @@ from edge_support import DEVICE, ScriptedAggregator, broker
 
 from edge.machine.waiting import Watchdog, notify
 
-pytestmark = pytest.mark.preloaded
-
 
 @pytest.fixture
 def systemd(tmp_path: Path) -> Iterator[socket.socket]:

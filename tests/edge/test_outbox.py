@@ -13,7 +13,6 @@ import pytest
 from edge.storage.outbox import Entry, Outbox, OutboxFull
 from protocol.messages import EnergySource, Manifest
 
-pytestmark = pytest.mark.preloaded
 PAYLOAD = random.Random(0).randbytes(50_000)
 
 

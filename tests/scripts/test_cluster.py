@@ -17,7 +17,6 @@ import pytest
 from simulation import Setup, SimulationError, final_model, run
 
 pytestmark = [
-    pytest.mark.long,
     pytest.mark.skipif(
         find_spec("distributed") is None and os.environ.get("CI") != "true",
         reason="the package distributed is not installed",

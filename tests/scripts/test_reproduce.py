@@ -28,8 +28,6 @@ from aggregator.merge.global_model import GlobalModel
 from protocol.architecture import Role
 from protocol.precision import FP32, Precision
 
-pytestmark = [pytest.mark.long, pytest.mark.preloaded(torch=True)]
-
 ROOT = Path(__file__).parents[2]
 every_study = pytest.mark.parametrize("study", STUDIES.values(), ids=STUDIES)
 

@@ -20,7 +20,6 @@ from weakref import WeakSet
 
 import dask
 import distributed
-import torch
 from distributed.scheduler import KilledWorker
 
 from simulation.setup import SimulationError
@@ -136,7 +135,6 @@ def answer(expected: str, call: bytes, *shared: bytes) -> Any:
         raise SimulationError(f"it has {here()}: expected {expected}; {START}")
     function, args, kwargs = pickle.loads(call)  # noqa: S301 (any Dask client can already run code here)
     with _ONE_AT_A_TIME:
-        torch.set_num_threads(1)
         return function(*shared, *args, **kwargs)
 
 

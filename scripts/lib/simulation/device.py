@@ -1,5 +1,6 @@
-"""A simulated device: turns a base model payload into an update payload, with the product's trainer and codec.
+"""A simulated device: turns a base model payload into an update payload, with the agent's trainer and codec.
 
+PyTorch takes over on an accelerator, and for the methods and precisions that no fleet has.
 Both functions run in a worker process. Everything random follows from the run's seed, the round and the device, so
 results depend neither on the process nor on interruptions.
 """
@@ -9,7 +10,7 @@ from dataclasses import dataclass, replace
 
 from aggregator.privacy.accountant import Noise
 from edge.data import Dataset
-from edge.training.reference.trainer import train
+from edge.training.process import TRAINABLE, uses_engine
 from edge.training.task import TrainingResult, TrainingTask
 from protocol import networks
 from protocol.architecture import Tensors
@@ -126,4 +127,11 @@ def _train(
         moment_pictures=moment_pictures,
         augment=setup.augment,
     )
-    return train(task, base.tensors, pictures, lambda _: None, device=order.processor, engine_gradients=True)
+    if order.processor == "cpu" and uses_engine(task.method) and set(task.precision.split("+")) <= set(TRAINABLE):
+        from edge.training.engine import trainer as engine  # noqa: PLC0415 (not built everywhere)
+
+        return engine.train(task, base.tensors, pictures, lambda _: None)
+    from edge.training.reference import trainer  # noqa: PLC0415 (takes seconds to load)
+
+    trainer.use_threads(1)
+    return trainer.train(task, base.tensors, pictures, lambda _: None, device=order.processor)

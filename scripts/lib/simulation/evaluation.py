@@ -7,12 +7,8 @@ network evaluates everything else: float activations, 16-bit weights, and `fbq`,
 from collections.abc import Iterator
 from typing import Final
 
-import torch
-
 from aggregator.merge.global_model import GlobalModel
 from edge.data import Pictures
-from edge.training.reference.methods import method_for
-from edge.training.reference.model import Model
 from export import ort
 from export.arithmetic import require_supported
 from export.compare import BATCH, logits
@@ -62,14 +58,20 @@ def _is_exported(method: Method, precision: Precision) -> bool:
     return method.base != "fbq"
 
 
-@torch.no_grad()
 def _of_trainer(
     model: GlobalModel, precision: Precision, method: Method, pictures_NCHW: Pictures, processor: str
 ) -> Float32:
+    import torch  # noqa: PLC0415 (takes seconds to load)
+
+    from edge.training.reference import methods, trainer  # noqa: PLC0415
+    from edge.training.reference.model import Model  # noqa: PLC0415
+
+    trainer.use_threads(1)
     trained = Model(model.network, (precision,), model.tensors(precision), processor)
-    evaluated = method_for(method, trained, seed=0)  # only training uses the seed
+    evaluated = methods.method_for(method, trained, seed=0)  # only training uses the seed
     moved = (torch.from_numpy(batch).to(processor) for batch in batches(pictures_NCHW))
-    return torch.cat([evaluated.logits(trained.own, batch) for batch in moved]).cpu().numpy()
+    with torch.no_grad():
+        return torch.cat([evaluated.logits(trained.own, batch) for batch in moved]).cpu().numpy()
 
 
 def batches(pictures_NCHW: Pictures) -> Iterator[Pictures]:

@@ -1,4 +1,4 @@
-"""A pool of worker processes that all runs share. Each has one PyTorch thread and exits with this process.
+"""A pool of worker processes that all runs share. Each computes with one thread, and exits with this process.
 
 Workers watch a pipe whose other end only this process holds. When it closes, they exit immediately, even in the middle
 of a task. This process closes the pipe after Ctrl-C, and the kernel closes it after SIGKILL.
@@ -14,10 +14,8 @@ from contextlib import AbstractContextManager
 from multiprocessing.connection import Connection
 from typing import Final, ParamSpec, Protocol, TypeVar
 
-import torch
-
-PRELOADED: Final = ["edge.training.reference.trainer", "aggregator.context", "export.passes"]
-"""Preloads the slowest imports: PyTorch, SQLAlchemy and ONNX.
+PRELOADED: Final = ["aggregator.context", "export.passes"]
+"""Preloads the slowest imports: SQLAlchemy and ONNX.
 
 The fork server only finds installed modules. None of them may import ONNX Runtime, which cannot be forked.
 """
@@ -50,7 +48,6 @@ class Workers(Protocol):
 class WorkerPool(AbstractContextManager["WorkerPool"]):
     """A process pool that does not wait for its tasks on exit.
 
-    Workers are forked from a process that has imported PyTorch but not used it, so they can still use an accelerator.
     `processor` is their PyTorch device; several workers may share one.
     """
 
@@ -75,7 +72,6 @@ class WorkerPool(AbstractContextManager["WorkerPool"]):
 def _prepare(parent_pipe: Connection) -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # a terminal sends Ctrl-C to all processes; the parent decides
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
-    torch.set_num_threads(1)
     threading.Thread(target=_exit_when_closed, args=(parent_pipe,), name="leash", daemon=True).start()
 
 

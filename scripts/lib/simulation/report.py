@@ -24,6 +24,19 @@ def table(outcomes: Sequence[Outcome], label: str) -> Table:
     def row(name: str, unit: str, values: Sequence[float], form: str) -> None:
         shown.add_row(name, *(format(pick(values), form) for pick in (mean, min, max)), unit)
 
+    if setup.start:
+        for name in setup.evaluate:
+            for when, at in (("first", 0), ("last", -1)):
+                row(
+                    f"accuracy {name}",
+                    f"% of the test, {when} version",
+                    [100 * each.accuracy[name][at] for each in outcomes],
+                    ".2f",
+                )
+        row("bytes up", "in all", [sum(each.up_bytes) for each in outcomes], ",.0f")
+        row("bytes down", "in all, to train from", [sum(each.down_bytes) for each in outcomes], ",.0f")
+        row("time", "s", [outcome.wall_s for outcome in outcomes], ",.0f")
+        return shown
     for name in setup.evaluate:
         unit = f"% of the test, {outcomes[0].arithmetic[name]}, mean of {setup.last} rounds"
         row(f"accuracy {name}", unit, [100 * outcome.mean(name) for outcome in outcomes], ".2f")

@@ -13,10 +13,11 @@ from concurrent.futures.process import BrokenProcessPool
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
+from importlib import import_module
+from importlib.metadata import version
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypeVar
 
-import torch
 from evidence import commit, machine
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
@@ -24,9 +25,9 @@ from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
 from aggregator.merge.global_model import GlobalModel, ModelError
 from edge.storage.files import AlreadyRunning, exclusive_lock, set_aside
 from protocol.method import Method
-from protocol.precision import Precision
+from protocol.rungs import parse_rung, precision_of
 from protocol.terminal import shown
-from simulation import rounds
+from simulation import default_fleet, rounds
 from simulation.checkpoint import CheckpointFolder, State
 from simulation.evaluation import arithmetic_of
 from simulation.partition import test_pictures
@@ -122,10 +123,15 @@ def processor_of(device: str) -> str:
     """Return the name of the PyTorch device to use."""
     if device not in {"auto", "cpu", "cuda"}:
         raise SimulationError(f"device {device!r}: expected auto, cpu or cuda")
-    seen = torch.cuda.is_available()
+    seen = device != "cpu" and _has_accelerator()
     if device == "cuda" and not seen:
         raise SimulationError("device 'cuda': PyTorch found no accelerator; use cpu or auto")
-    return "cuda" if seen and device != "cpu" else "cpu"
+    return "cuda" if seen else "cpu"
+
+
+def _has_accelerator() -> bool:
+    """The CPU build of PyTorch is not imported to find out, since that takes seconds."""
+    return "+cpu" not in version("torch") and bool(import_module("torch").cuda.is_available())
 
 
 def _pool(workers: int, processor: str, cluster: str) -> "WorkerPool | ClusterPool":
@@ -182,7 +188,7 @@ def _run_locked(checkpoints: CheckpointFolder, pool: Workers, bars: Progress) ->
     name = f"run {checkpoints.setup.digest}"
     try:
         with exclusive_lock(checkpoints.lock):
-            _run_rounds(checkpoints, pool, bars)
+            (_run_fleet if checkpoints.setup.start else _run_rounds)(checkpoints, pool, bars)
     except AlreadyRunning as error:
         raise SimulationError(
             f"{name}: another process is running it in {checkpoints.folder}; expected one at a time"
@@ -194,6 +200,15 @@ def _run_locked(checkpoints: CheckpointFolder, pool: Workers, bars: Progress) ->
             f"{name}: a worker ended in round {_saved_rounds(checkpoints) + 1}, perhaps out of"
             " memory; the same command resumes from the previous round; use fewer workers if necessary"
         ) from error
+
+
+def _run_fleet(checkpoints: CheckpointFolder, pool: Workers, bars: Progress) -> None:
+    bar = bars.add_task(f"default fleet, seed {checkpoints.setup.seed}", total=None, status="")
+    try:
+        state = default_fleet.run(checkpoints.setup, pool, lambda status: bars.update(bar, status=status))
+    finally:
+        bars.remove_task(bar)
+    checkpoints.finish(_outcome(checkpoints.setup, state, pool), state.model)
 
 
 def _run_rounds(checkpoints: CheckpointFolder, pool: Workers, bars: Progress) -> None:
@@ -238,7 +253,7 @@ def _outcome(setup: Setup, state: State, pool: Workers) -> Outcome:
     return Outcome(
         setup=setup,
         accuracy=state.accuracy,
-        arithmetic={name: arithmetic_of(method, Precision.parse(name)) for name in setup.evaluate},
+        arithmetic={name: arithmetic_of(method, precision_of(parse_rung(name))) for name in setup.evaluate},
         loss=state.loss,
         up_bytes=state.up_bytes,
         down_bytes=state.down_bytes,

@@ -17,6 +17,7 @@ from aggregator.merge.robust import MEAN, Merging
 from aggregator.privacy.accountant import Noise
 from aggregator.rates import FIXED, policy
 from aggregator.settings.downlink import Downlink
+from aggregator.settings.initial_model import USUAL
 from aggregator.settings.private import Private
 from protocol import networks
 from protocol.architecture import Norm
@@ -25,6 +26,7 @@ from protocol.codec.recipe import Recipe
 from protocol.method import Method
 from protocol.precision import Precision, parse_several
 from protocol.privacy import votes
+from protocol.rungs import parse_rung
 from simulation.attack import Attack
 
 
@@ -42,7 +44,7 @@ class Setup:
 
     `pictures` = 0 uses all pictures, `judged` = 0 evaluates only the `last` rounds, an empty `attack` means none, and
     `private` = 0 turns differential privacy off (docs/privacy.md). Round n has the learning rate learning_rate ·
-    decay^(n−1).
+    decay^(n−1). With a pretrained network as `start`, the fleet decides on its own rounds (`default_fleet`).
     """
 
     network: str
@@ -72,6 +74,7 @@ class Setup:
     attack: str = ""
     private: float = 0.0
     clip: float = 1.0
+    start: str = ""
 
     def __post_init__(self) -> None:
         networks.parse(self.network)
@@ -81,7 +84,7 @@ class Setup:
         Downlink.parse(self.downlink)
         policy(self.rates, self.recipe, self.downlink)
         for name in self.evaluate:
-            Precision.parse(name)
+            (parse_rung if self.start else Precision.parse)(name)
         _check("rounds", self.rounds, self.rounds >= 1, "1 or more")
         _check("last", self.last, 1 <= self.last <= self.rounds, f"1 to the number of rounds, {self.rounds}")
         _check(
@@ -104,7 +107,7 @@ class Setup:
     @property
     def digest(self) -> str:
         """Twelve hex digits that name the run's files. Fields that were added later count only if they are set."""
-        later = {"merge": MEAN, "attack": "", "private": 0.0, "clip": 1.0}
+        later = {"merge": MEAN, "attack": "", "private": 0.0, "clip": 1.0, "start": ""}
         fields = {name: value for name, value in asdict(self).items() if value != later.get(name)}
         return hashlib.sha256(json.dumps(fields, sort_keys=True).encode()).hexdigest()[:12]
 
@@ -211,6 +214,7 @@ class Tier(StrEnum):
     Z = "z"
     R = "r"
     SMOKE = "smoke"
+    DEFAULT = "default"
 
 
 _F1 = Setup("cnn4:width=1,input=1x28x28,classes=10", learning_rate=0.2)
@@ -228,4 +232,5 @@ TIERS: Final[dict[Tier, Setup]] = {
     ),
     Tier.R: _R,
     Tier.SMOKE: replace(_R, network=_R.network.replace("width=1,", "width=0.125,"), rounds=3, last=3),
+    Tier.DEFAULT: replace(_F1, precision="W8A8", pictures=300, devices=3, sampled=3, last=1, start=str(USUAL)),
 }

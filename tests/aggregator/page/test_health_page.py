@@ -2,7 +2,6 @@
 
 from pathlib import Path
 
-import pytest
 from api_contexts import TOKEN
 from chromium import chromium
 from fleet import Opener
@@ -11,8 +10,6 @@ from rated_fleet import after_one_round, play
 from served import served
 
 from aggregator.members import joining
-
-pytestmark = [pytest.mark.preloaded, pytest.mark.long]
 
 
 def test_the_faulty_device_is_named_first_and_one_button_undoes_its_harm(open_fleet: Opener, tmp_path: Path) -> None:

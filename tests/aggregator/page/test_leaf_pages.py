@@ -5,7 +5,6 @@ from contextlib import suppress
 from pathlib import Path
 
 import postgres
-import pytest
 from chromium import chromium
 from plain_job import PLAIN_JOB
 from playwright.sync_api import expect
@@ -16,8 +15,6 @@ from aggregator.leaves.exchange import Exchange, ExchangeError
 from aggregator.storage.state_dir import DATABASE
 from aggregator.storage.store import Store
 from aggregator.storage.tables import Device
-
-pytestmark = [pytest.mark.preloaded, pytest.mark.long]
 
 NETWORK = "resnet18:width=0.0625,stem=3x3,input=1x8x8,classes=10"
 WITHIN_S = 60.0

@@ -50,8 +50,6 @@ PAGES = {
 }
 """Pages, and words that each shows once it is drawn."""
 
-pytestmark = [pytest.mark.preloaded, pytest.mark.long]
-
 
 @pytest.fixture(scope="module")
 def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Served]:

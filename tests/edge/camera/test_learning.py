@@ -15,10 +15,12 @@ from edge.camera.model import Names
 from edge.camera.page.rows import rows_of
 from edge.camera.review import DAY_S, History
 from edge.camera.similarity import groups, unit
-from edge.classifier import personal
+from edge.classifier.feature_cache import features_of
+from edge.classifier.feature_model import Extractor, FeatureModel
 from edge.data.fit import fit_picture
+from edge.data.load import open_source
+from edge.storage.files import WORK_FOLDER
 from protocol.accuracy import Accuracy
-from protocol.classifier import ridge
 from protocol.held_out import HeldOut
 
 CENTRES = dict(zip("abcd", np.random.default_rng(0).uniform(0, 1, (4, 64)) ** 4, strict=True))
@@ -138,9 +140,27 @@ def test_a_new_version_is_loaded_only_if_its_own_classifier_is_needed(tmp_path: 
     assert (caught_up(learner).model.has_logits, learner.classifier.classes) == (True, ("a", "b", "c", "d"))
 
 
-def test_the_constants_are_those_of_the_fleet() -> None:
-    theirs = ridge.RIDGE, personal.NEARNESS, personal.CERTAIN
-    assert theirs == (RIDGE, NEARNESS, CERTAIN)
+def test_camera_and_agent_run_the_network_once_for_each_picture(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    learner, seen, stored = learner_in(tmp_path), [], Extractor.stored
+    monkeypatch.setattr(Extractor, "stored", lambda self, pictures: seen.extend(pictures) or stored(self, pictures))
+    (tmp_path / WORK_FOLDER).mkdir(exist_ok=True)
+
+    def of_agent() -> list[bytes]:
+        found = open_source(learner.library.folder).labelled(None)
+        features = features_of(found, FeatureModel(learner.model.path), tmp_path / WORK_FOLDER)
+        return sorted(
+            row.tobytes() for values_BI, _, _ in features.blocks() for row in learner.model.scale.real(values_BI)
+        )
+
+    fill(learner.library, labelled=True, red=3, blue=3)
+    caught_up(learner)
+    assert (len(of_agent()), len(seen)) == (6, 6)
+    fill(learner.library, labelled=True, green=2)
+    theirs = of_agent()
+    _, ours_NI, _ = caught_up(learner).features.of(learner.library.labelled())
+    assert (sorted(row.tobytes() for row in ours_NI), len(seen)) == (theirs, 8)
 
 
 def test_a_damaged_model_falls_back_to_the_previous_one_and_is_retried(tmp_path: Path) -> None:

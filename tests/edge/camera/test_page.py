@@ -29,7 +29,6 @@ from edge.camera import status
 from edge.camera.library import Library
 from edge.camera.page.keys import digest_of
 
-pytestmark = [pytest.mark.preloaded, pytest.mark.long]
 MARKUP = "<img src=x onerror=alert(1)>&\"'"
 
 

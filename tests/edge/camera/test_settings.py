@@ -16,7 +16,6 @@ from edge.camera_config import CameraConfig
 from edge.config import ConfigError, read_config
 from edge.first_boot.takeover import take_over
 
-pytestmark = pytest.mark.preloaded
 SETTINGS = """
 [camera]
 source = "rtsp://admin:secret@10.0.0.5/stream"

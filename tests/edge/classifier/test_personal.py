@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from edge.classifier.personal import CERTAIN, NEARNESS, nearby
+from edge.classifier.personal import NEARNESS, nearby
 from protocol.classifier import ridge
 from protocol.feature_sums import FOLDS, FeatureSums
 
@@ -24,4 +24,3 @@ def test_the_fleets_classifier_follows_from_the_held_out_ones() -> None:
     solved = ridge.solve(FeatureSums.of(codes_NI, labels_N, folds_N), 0.5)
     found_KJ = solved.held_out.layers_FKJ.sum(axis=0) / (FOLDS - 1)
     np.testing.assert_allclose(found_KJ, solved.layer_KJ, atol=1e-3 * np.abs(solved.layer_KJ).max())
-    assert CERTAIN == ridge.SHARPNESS

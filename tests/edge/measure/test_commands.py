@@ -22,8 +22,6 @@ from edge.measure.history import read_history
 from edge.storage.journal import Journal
 from protocol.messages import EnergySource
 
-pytestmark = [pytest.mark.long, pytest.mark.preloaded]
-
 SHORT = ("--quick", "--windows", "4", "--seconds", "0.05")
 """Options for a short run. The warm-up takes at most three seconds, even on a busy machine."""
 

@@ -20,8 +20,6 @@ from protocol.energy import inference_energy, training_energy_mj
 from protocol.messages import EnergySource
 from protocol.precision import Precision
 
-pytestmark = pytest.mark.preloaded
-
 PLAN = Plan(windows=4, window_s=0.1, warm_up_s=0.5)
 
 

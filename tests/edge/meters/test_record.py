@@ -16,8 +16,6 @@ from edge.meters.raspberry import RaspberrySensor
 from edge.meters.record import power_sensor, record
 from edge.meters.replay import ReplayMeter, read_trace
 
-pytestmark = pytest.mark.preloaded
-
 ROOT = Path(__file__).parents[3]
 COMMAND = [sys.executable, "scripts/lib/record_meter.py"]
 ENVIRONMENT = {"PYTHONPATH": str(ROOT), "COLUMNS": "200"}

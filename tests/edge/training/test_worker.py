@@ -10,7 +10,6 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import numpy as np
-import preloaded
 import psutil
 import pytest
 
@@ -34,8 +33,6 @@ from protocol.architecture import Architecture
 from protocol.initial import initial_tensors
 from protocol.networks import resnet18
 from protocol.precision import Precision
-
-pytestmark = pytest.mark.preloaded
 
 TIMEOUT_S = 120.0
 LONG = 1000
@@ -188,7 +185,6 @@ def test_an_error_in_the_progress_listener_does_not_leave_a_busy_child(trainer: 
 
 
 def test_too_little_memory_is_reported_as_such(request_for: Requests, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(subprocess, "Popen", preloaded.Fresh)
     monkeypatch.setenv("BITFLEET_KERNEL", "plain")
     with (
         Trainer(TrainerLimits(memory_bytes=150_000_000)) as trainer,
@@ -200,7 +196,6 @@ def test_too_little_memory_is_reported_as_such(request_for: Requests, monkeypatc
 def test_the_engine_needs_no_torch_and_rejects_only_what_does_not_fit(
     request_for: Requests, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(subprocess, "Popen", preloaded.Fresh)
     wide = resnet18(width=1, input_shape=request_for.network.input_shape)
     with Trainer(TrainerLimits(memory_bytes=150_000_000)) as trainer:
         with pytest.raises(TrainerError, match=r"out of memory: training needs \d+ MB, and the trainer may use 143 MB"):

@@ -9,8 +9,6 @@ import pytest
 from extension import BINARY, QUANTIZED, flags, sources
 from programs import needs
 
-pytestmark = pytest.mark.long
-
 HERE = Path(__file__).parent
 BINDINGS = {"module.c", "onnxruntime.c", "operators.c"}
 """The bindings to Python and ONNX Runtime. The other files are plain C."""

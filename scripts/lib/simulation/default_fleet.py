@@ -1,0 +1,244 @@
+"""Simulates the default fleet: the real aggregator on a simulated clock, and the agent's tasks in the workers.
+
+Devices take the rungs of `Setup.evaluate` in turn, because each gets a budget that just covers its rung. The run ends
+when the fleet has nothing left to do. It has no checkpoints, so an interrupted run starts over.
+"""
+
+import json
+import os
+import time
+from collections import defaultdict
+from collections.abc import Callable, Mapping
+from contextlib import closing
+from dataclasses import replace
+from importlib import import_module
+from itertools import count
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any, Final
+
+import numpy as np
+from sqlalchemy import select
+from virtual.agent import BIRTH, key_of, manifest_of
+
+from aggregator import classes, config, retention, rounds
+from aggregator.context import FleetContext, JobContext
+from aggregator.errors import AggregatorError
+from aggregator.members import joining
+from aggregator.models import quantizing, versions
+from aggregator.rounds.kinds.solve import PACE_S
+from aggregator.storage import outbox
+from aggregator.storage.blobs import Blobs
+from aggregator.storage.store import Store
+from aggregator.storage.tables import Export, Model
+from aggregator.uplink import handlers
+from edge.daemon.tasks import STEPS, Encoded, Site
+from edge.training.process import TRAINABLE
+from edge.training.task import Report, TrainerError, read_result
+from export import ort
+from export.compare import logits
+from export.pictures import resized
+from protocol import feature_sums, networks, rungs
+from protocol.architecture import Tensors
+from protocol.chunks import chunk_at, chunk_count
+from protocol.envelope import Stamp, seal
+from protocol.messages import Cost, EnergySource, Message, Offer, State, Status
+from protocol.method import STORED, TUNE
+from protocol.tasks import kind_of
+from protocol.topics import Topics
+from protocol.training_memory import ENGINE
+from simulation import checkpoint
+from simulation.partition import gather
+from simulation.pool import Workers
+from simulation.setup import Setup, SimulationError
+
+TOPICS: Final = Topics("simulation")
+OF_JOB: Final = ("method", "epochs", "batch", "learning_rate", "recipe", "downlink", "rates", "merge", "vote")
+"""The fields of a `Setup` that are settings of the job."""
+OPTIONS: Final = frozenset({*OF_JOB, "start", "data", "pictures", "partition", "devices", "evaluate"})
+
+
+def settings_of(start: str, given: Mapping[str, Any], folder: Path) -> config.Config:
+    """Return the settings of `serve --start START` with these keys of [job]."""
+    try:
+        line = {"state_dir": folder, "start": start, "job": {**given, "classifier": "solved"}}
+        return config.load(environment={}, overrides=line)
+    except AggregatorError as error:
+        raise SimulationError(str(error)) from error
+
+
+def completed(given: Mapping[str, Any], preset: str | None) -> dict[str, Any]:
+    """Add the defaults of a new fleet to the given fields of a `Setup`."""
+    if others := sorted(given.keys() - OPTIONS):
+        raise SimulationError(f"--{others[0].replace('_', '-')}: expected none for a pretrained fleet")
+    of_job = {name: given.get(name) for name in OF_JOB} | {"preset": preset, "min_devices": given["devices"]}
+    with TemporaryDirectory() as folder:
+        job = settings_of(given["start"], of_job, Path(folder)).job
+    ladder, wanted = ["W8A8", *map(str, job.lower_rungs)], given.get("evaluate", ("W8A8",))
+    if not set(wanted) <= set(ladder) or len(wanted) > given["devices"]:
+        raise SimulationError(
+            f"evaluate {','.join(wanted)}: expected some of {','.join(ladder)}, with a device for each"
+        )
+    rest = {"network": job.architecture, "evaluate": tuple(name for name in ladder if name in wanted)}
+    return {name: getattr(job, name) for name in OF_JOB} | dict(given) | rest
+
+
+class Fleet:
+    """An aggregator in a folder, and what its devices need to talk to it."""
+
+    def __init__(self, setup: Setup, folder: Path) -> None:
+        of_job = {name: getattr(setup, name) for name in OF_JOB} | {"seed": setup.seed, "min_devices": setup.devices}
+        settings = settings_of(
+            setup.start, of_job | {"precisions": list(dict.fromkeys(["W8A8", *setup.evaluate]))}, folder
+        )
+        self.now_s, self._sequence, self.births = 1.8e9, count(1), dict[str, Any]()
+        store, key = Store(folder / "database"), key_of("aggregator").public
+        shared = FleetContext(store, Blobs(folder / "blobs"), TOPICS, key, lambda: self.now_s, lambda: self.now_s)
+        self.context = JobContext(shared, settings.job)
+        versions.prepare(self.context, settings.start)
+
+    def join(self, name: str, rung: str, samples: int, names: tuple[str, ...]) -> None:
+        """Add a device. Each rung costs it half as much as the one above."""
+        shared, energies_mj = (
+            self.context.fleet,
+            {str(each): 64 / 2**at for at, each in enumerate(self.context.job.precisions)},
+        )
+        token = joining.create_token(shared, uses=1, ttl_s=60.0)
+        joining.join(shared, device=name, public_key=key_of(name).public.raw, token=token)
+        self.births[name] = replace(
+            BIRTH,
+            codecs=(*BIRTH.codecs, feature_sums.CAPABILITY, rungs.CAPABILITY, STORED, TUNE, ENGINE),
+            precisions=TRAINABLE,
+            costs=tuple(Cost(each, mj, mj, EnergySource.MEASURED) for each, mj in energies_mj.items()),
+            budget_j_per_day=1.5 * energies_mj[rung] * BIRTH.inferences_per_day / 1000,
+            samples=samples,
+            classes=names,
+            class_source="folders",
+        )
+        self.send(name, TOPICS.device(name, "birth"), self.births[name])
+        self.send(name, TOPICS.device(name, "state"), State(Status.ONLINE, BIRTH.session))
+
+    def send(self, name: str, topic: str, message: Message) -> None:
+        data = seal(
+            message, topic=topic, sender=name, stamp=Stamp(1, next(self._sequence)), time_ms=0, key=key_of(name)
+        )
+        handlers.on_message(self.context.fleet, topic, data)
+
+    def upload(self, name: str, offer: Offer, payload: bytes, report: Report) -> None:
+        if report.source and bytes.fromhex(report.source) != self.births[name].source:
+            self.births[name] = replace(self.births[name], source=bytes.fromhex(report.source))
+            self.send(name, TOPICS.device(name, "birth"), self.births[name])
+        manifest = replace(manifest_of(offer, payload, report.samples), loss=report.loss, accuracy=report.accuracy)
+        self.send(name, TOPICS.manifest(offer.shard, name, offer.task), manifest)
+        for number in range(chunk_count(len(payload), manifest.chunk_bytes)):
+            topic = TOPICS.chunk(offer.shard, name, offer.task, number)
+            handlers.on_message(self.context.fleet, topic, chunk_at(payload, manifest.chunk_bytes, number))
+
+    def next_offers(self) -> dict[str, Offer]:
+        """Advance until a round is collecting, and return its offers by device. Empty if the fleet is at rest."""
+        offers, idle = dict[str, Offer](), 0
+        while idle < 2:
+            retention.tidy(self.context)
+            has_moved = rounds.advance(self.context)
+            with self.context.store.transaction() as session:
+                rows = outbox.pending(session)
+                sent = ((row.topic.split("/")[4], outbox.message_of(row)) for row in rows)
+                offers |= {name: message for name, message in sent if isinstance(message, Offer)}
+                outbox.done(session, *(row.id for row in rows))
+            if has_moved or rows:
+                idle = 0
+            elif offers:
+                break
+            elif quantizing.is_running(self.context):
+                time.sleep(0.1)
+            else:
+                self.now_s, idle = self.now_s + PACE_S + 1, idle + 1
+        return offers
+
+
+def run(setup: Setup, pool: Workers, on_round: Callable[[str], None]) -> checkpoint.State:
+    """Run a fleet until it is at rest. The accuracy of each rung has a value for each released version."""
+    began_s, residuals = time.monotonic(), dict[tuple[str, str], Tensors]()
+    loss, up_bytes, down_bytes, accuracy = (
+        list[float](),
+        list[int](),
+        list[int](),
+        defaultdict[str, dict[int, float]](dict),
+    )
+    with TemporaryDirectory() as folder, closing((fleet := Fleet(setup, Path(folder))).context.store):
+        context, blobs = fleet.context, fleet.context.fleet.blobs
+        for index, (samples, names) in enumerate(pool.submit(_shares, setup).result()):
+            fleet.join(str(index), setup.evaluate[index % len(setup.evaluate)], samples, names)
+        while True:
+            offers = fleet.next_offers()
+            with context.store.reading() as session:
+                files = session.scalars(select(Export).join(Model).where(Model.released, Model.held_out != "")).all()
+                titles, model = classes.for_models(session) or (), context.models.read(versions.current(session).digest)
+            for file in (file for file in files if file.version not in accuracy[file.precision]):
+                found = pool.submit(_accuracy, pool.share(blobs.get(file.digest)), setup, file.precision, titles)
+                accuracy[file.precision][file.version] = found.result()
+            if not offers:
+                break
+            first = next(iter(offers.values()))
+            on_round(f"round {first.round}: {kind_of(first).name.lower()} at {first.precision}")
+            base, rung = pool.share(blobs.get(first.base.hex())), f"{first.architecture} {first.precision}"
+            held_out = blobs.get(first.held_out.hex()) if first.held_out else b""
+            answers = {
+                name: pool.submit(_answer, base, setup, name, offer, held_out, residuals.get((name, rung), {}))
+                for name, offer in offers.items()
+            }
+            results = {name: answer.result() for name, answer in answers.items()}
+            for name, (encoded, report) in results.items():
+                residuals[name, rung] = encoded.residual
+                fleet.upload(name, offers[name], encoded.payload, report)
+            loss.append(float(np.mean([report.loss for _, report in results.values()])))
+            up_bytes.append(sum(len(encoded.payload) for encoded, _ in results.values()))
+            down_bytes.append(sum(offer.newest.payload_bytes * bool(offer.epochs) for offer in offers.values()))
+    if lacking := [name for name in setup.evaluate if not accuracy[name]]:
+        raise SimulationError(f"the fleet made no model at {lacking[0]}. {context.waits_for}".strip())
+    seen = {name: tuple(accuracy[name].values()) for name in setup.evaluate}
+    state = checkpoint.State(model, loss=tuple(loss), up_bytes=tuple(up_bytes), down_bytes=tuple(down_bytes))
+    return replace(state, accuracy=seen, wall_s=time.monotonic() - began_s)
+
+
+# --- in the workers ---
+
+
+def _shares(setup: Setup) -> list[tuple[int, tuple[str, ...]]]:
+    """Return each device's number of pictures, and its classes."""
+    deal = gather(setup)
+    names_K = np.array(deal.train.class_names)
+    return [(len(part), tuple(np.unique(names_K[deal.train.labels_N[part]]).tolist())) for part in deal.parts]
+
+
+def _answer(
+    base: bytes, setup: Setup, name: str, offer: Offer, held_out: bytes, residual: Tensors
+) -> tuple[Encoded, Report]:
+    """Do a task as the agent does, but in this process."""
+    deal = gather(setup)
+    own, steps = deal.train.take(deal.parts[int(name)]), STEPS[kind_of(offer)]
+    with TemporaryDirectory() as place:
+        folder, data = Path(place), Path(place, "data.npz")
+        np.savez(data, pictures=own.pictures_NCHW, labels=np.array(own.class_names)[own.labels_N])
+        os.utime(data, ns=(0, 0))  # its time identifies the pictures
+
+        def download(digest: bytes, _: int) -> Path:
+            (folder / digest.hex()).write_bytes(base if digest == offer.base else held_out)
+            return folder / digest.hex()
+
+        files = download, lambda _: base, lambda _: None
+        site = Site(TOPICS.fleet, name, key_of(name), data, None, folder, *files, lambda _: residual)
+        request = steps.fetch(site, offer)
+        try:
+            import_module(request.module).answer(json.loads(request.to_json()), 1, lambda _: None)
+        except TrainerError as error:
+            raise SimulationError(f"round {offer.round}, device {name}: {error}") from error
+        result = read_result(request.result)
+        return steps.encode(site, offer, result), result.report
+
+
+def _accuracy(model: bytes, setup: Setup, rung: str, titles: tuple[str, ...]) -> float:
+    """Run a device's model file on the test pictures."""
+    test, network = gather(setup).test, rungs.network_of(rungs.parse_rung(rung), networks.parse(setup.network))
+    answers_N = logits(ort.session(model), resized(test.pictures_NCHW, network.input_shape)).argmax(axis=1)
+    return float(np.mean(np.array(titles)[answers_N] == np.array(test.class_names)[test.labels_N]))
