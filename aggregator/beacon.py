@@ -10,8 +10,8 @@ from typing import Final
 import psutil
 
 from aggregator.ports import EVERY_ADDRESS
-from protocol.locating import BEACON_PORT, encode_beacon
-from protocol.signing import SigningKey
+from protocol.wire.locating import BEACON_PORT, encode_beacon
+from protocol.wire.signing import SigningKey
 
 INTERVAL_S: Final = 10.0
 

@@ -7,7 +7,7 @@ from functools import lru_cache
 from typing import Final
 
 from aggregator.storage.tables import Device
-from protocol.class_names import (
+from protocol.classifier.class_names import (
     class_list_error,
     is_number,
     listed,
@@ -19,7 +19,7 @@ from protocol.class_names import (
     same_names,
     simplified,
 )
-from protocol.messages import ClassSource
+from protocol.wire.messages import ClassSource
 
 COMPARED: Final = 100
 """The maximum number of names to search for typos."""

@@ -29,7 +29,7 @@ from aggregator.settings.job import Job
 from aggregator.storage import outbox
 from aggregator.storage.store import per_job
 from aggregator.storage.tables import Device, KeyValue, Round
-from protocol.class_names import (
+from protocol.classifier.class_names import (
     class_list_error,
     listed,
     positions,
@@ -37,8 +37,8 @@ from protocol.class_names import (
     same_names,
     simplified,
 )
-from protocol.feature_sums import FeatureSums
-from protocol.messages import Classes
+from protocol.classifier.feature_sums import FeatureSums
+from protocol.wire.messages import Classes
 
 __all__ = [
     "ClassList",

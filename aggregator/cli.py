@@ -23,8 +23,8 @@ from aggregator.commands.users import applicants, approve, reject, token, tokens
 from aggregator.errors import AggregatorError, sentence, storage_failure
 from export.errors import ExportError
 from export.version import VersionOption
+from protocol.cli.terminal import say
 from protocol.errors import ProtocolError
-from protocol.terminal import say
 
 EXPECTED_ERRORS: Final = (AggregatorError, ExportError, ProtocolError, OSError)
 """These errors are printed as one line. Anything else is a bug and keeps its traceback."""

@@ -44,11 +44,11 @@ from aggregator.storage.disk_space import KEEP_FREE_MB, Keep
 from aggregator.storage.state_dir import default_state_dir, reject_newer
 from aggregator.storage.tables import MAIN, SCHEMA
 from protocol import networks
+from protocol.cli.text_files import NotText, text_of
+from protocol.cli.urls import without_login
 from protocol.errors import ProtocolError
 from protocol.networks import resnet18_layout
-from protocol.text_files import NotText, text_of
-from protocol.topics import check_name
-from protocol.urls import without_login
+from protocol.wire.topics import check_name
 
 ON: Final = "on"
 OFF: Final = "off"

@@ -26,10 +26,10 @@ from aggregator.storage.disk_space import Keep, Space
 from aggregator.storage.store import Store
 from aggregator.storage.tables import MAIN, Round, RoundState
 from aggregator.storage.uploads import Uploads
-from protocol.architecture import Architecture
-from protocol.class_names import match
-from protocol.signing import VerifyKey
-from protocol.topics import Topics
+from protocol.classifier.class_names import match
+from protocol.model.architecture import Architecture
+from protocol.wire.signing import VerifyKey
+from protocol.wire.topics import Topics
 
 LOG_WAIT_S: Final = 15.0
 """How long to wait for a device's log. An agent that is writing to a slow SD card responds late."""

@@ -15,12 +15,13 @@ from aggregator.settings.job import Job
 from aggregator.settings.mains import MAINS_J_PER_DAY
 from aggregator.storage.store import per_job
 from aggregator.storage.tables import Device
-from protocol import networks, rungs
-from protocol.architecture import Architecture
-from protocol.messages import TELEMETRY_S, Birth, Cost, EnergySource, State, Status, Telemetry
-from protocol.method import Method
-from protocol.precision import FP32, Precision
-from protocol.training_memory import ENGINE, peak_bytes
+from protocol import networks
+from protocol.costs.training_memory import ENGINE, peak_bytes
+from protocol.model import rungs
+from protocol.model.architecture import Architecture
+from protocol.model.method import Method
+from protocol.model.precision import FP32, Precision
+from protocol.wire.messages import TELEMETRY_S, Birth, Cost, EnergySource, State, Status, Telemetry
 
 MODEL_MEMORY: Final = 0.5
 """The fraction of a device's memory that a model may use. The system, agent, trainer and pictures need the rest."""

@@ -15,7 +15,7 @@ from unicodedata import combining, normalize
 
 from aggregator.class_lists import ClassList, Proposal, own_names
 from aggregator.storage.tables import Device
-from protocol.class_names import (
+from protocol.classifier.class_names import (
     MAX_BYTES,
     class_list_error,
     is_number,
@@ -25,8 +25,8 @@ from protocol.class_names import (
     same_names,
     simplified,
 )
-from protocol.feature_sums import FeatureSums, Int64
-from protocol.messages import ClassSource
+from protocol.classifier.feature_sums import FeatureSums, Int64
+from protocol.wire.messages import ClassSource
 
 COMMAND: Final = "bitfleet-aggregator classes"
 NUMBERS: Final = f"classes have only numbers on {{}}: name them in order from 0, as in {COMMAND} zero one two"

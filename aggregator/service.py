@@ -53,12 +53,12 @@ from aggregator.storage.store import Store
 from aggregator.storage.tables import BOOT, MAIN, KeyValue, Model, RoundState
 from export.errors import ExportError
 from export.pictures import load_pictures
-from protocol.architecture import Architecture
-from protocol.envelope import AGGREGATOR
-from protocol.locating import prove_identity
-from protocol.signing import SigningKey
-from protocol.topics import Topics
-from protocol.urls import BROKER_PORTS
+from protocol.cli.urls import BROKER_PORTS
+from protocol.model.architecture import Architecture
+from protocol.wire.envelope import AGGREGATOR
+from protocol.wire.locating import prove_identity
+from protocol.wire.signing import SigningKey
+from protocol.wire.topics import Topics
 
 SWITCH_S: Final = 0.0005
 """The interpreter's thread switch interval.

@@ -10,8 +10,8 @@ from aggregator import devices
 from aggregator.settings.job import Job
 from aggregator.storage.store import per_job
 from aggregator.storage.tables import FINISHED, Device, LeafSum, Round, Task, TaskState, Update
-from protocol.messages import Offer
-from protocol.schema import from_map, unpack_map
+from protocol.wire.messages import Offer
+from protocol.wire.schema import from_map, unpack_map
 
 OPEN_TASKS: Final = frozenset({TaskState.OFFERED, TaskState.UPLOADING})
 _NEWEST: Final = per_job(

@@ -1,6 +1,6 @@
 """The entry point of `bitfleet-edge` and `python -m edge`."""
 
-from protocol.entry import run
+from protocol.cli.entry import run
 
 
 def main() -> None:

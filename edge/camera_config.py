@@ -8,9 +8,9 @@ from typing import Any, Final, Self
 from urllib.parse import urlsplit
 
 from edge.setting_checks import Checks, checked, integer, real
-from protocol.class_names import simplified
-from protocol.text import printable
-from protocol.urls import broker_parts
+from protocol.classifier.class_names import simplified
+from protocol.cli.text import printable
+from protocol.cli.urls import broker_parts
 
 Box = tuple[float, float, float, float]
 """Left, top, right and bottom, as fractions of the picture."""

@@ -21,8 +21,8 @@ from edge.measure.subject import MeasureError
 from edge.storage.files import AlreadyRunning
 from edge.training.task import TrainerError
 from edge.updating.slots import Launch, Role
+from protocol.cli.os_errors import describe
 from protocol.errors import ProtocolError
-from protocol.os_errors import describe
 
 NEEDS_PERSON: Final = (ConfigError, JoinError, MembershipError, Revoked, TrustError)
 """Errors that a restart does not fix."""
@@ -76,7 +76,7 @@ def _show_problem(error: Exception) -> int:
 
 
 def _fail(message: str, code: int = 1) -> NoReturn:
-    from protocol.terminal import say  # noqa: PLC0415
+    from protocol.cli.terminal import say  # noqa: PLC0415
 
     say(message, label="error", style="red", stderr=True)
     sys.exit(code)

@@ -20,10 +20,10 @@ from edge.setting_checks import Checks, checked, flag, integer, real
 from edge.setting_checks import ConfigError as ConfigError  # noqa: PLC0414 (callers import it from here)
 from edge.setting_checks import unknown as unknown  # noqa: PLC0414
 from edge.storage.files import CAMERA_FOLDER, FORMAT, state_format
+from protocol.cli.text_files import NotText, text_of
 from protocol.errors import LocalProtocolError
-from protocol.identity import Identity
-from protocol.text_files import NotText, text_of
-from protocol.topics import check_name
+from protocol.wire.identity import Identity
+from protocol.wire.topics import check_name
 
 GIGABYTE: Final = 1 << 30
 

@@ -4,8 +4,8 @@ import math
 from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
+from protocol.cli.urls import without_login
 from protocol.errors import LocalProtocolError
-from protocol.urls import without_login
 
 Checks = Mapping[str, Callable[[Any], Any]]
 

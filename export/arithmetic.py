@@ -26,10 +26,10 @@ import numpy as np
 import numpy.typing as npt
 
 from export.errors import ExportError
-from protocol.architecture import INPUT_STEP, Kind, Layer, Shape
-from protocol.pooling import cells
-from protocol.precision import Float32, Precision, activation_range
-from protocol.weights import NESTED_BITS
+from protocol.model.architecture import INPUT_STEP, Kind, Layer, Shape
+from protocol.model.pooling import cells
+from protocol.model.precision import Float32, Precision, activation_range
+from protocol.model.weights import NESTED_BITS
 
 Int32 = npt.NDArray[np.int32]
 UInt8 = npt.NDArray[np.uint8]

@@ -24,9 +24,9 @@ from export.check import Export, export_model
 from export.errors import ExportError
 from export.version import installed_version
 from export.workers import run_all
-from protocol.architecture import Architecture, Tensors
-from protocol.precision import Precision
-from protocol.progress import Progress, ignore
+from protocol.cli.progress import Progress, ignore
+from protocol.model.architecture import Architecture, Tensors
+from protocol.model.precision import Precision
 
 Outcome = Export | ExportError
 """A job's result; the error names its precision."""

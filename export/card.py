@@ -16,9 +16,9 @@ from export.describe import Description, describe, identify
 from export.errors import ExportError
 from export.usage import instructions, listed, read_class_names
 from export.writer import parse
-from protocol.architecture import Architecture
-from protocol.precision import Precision
-from protocol.text import markdown
+from protocol.cli.text import markdown
+from protocol.model.architecture import Architecture
+from protocol.model.precision import Precision
 
 
 def card(model: bytes) -> str:

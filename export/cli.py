@@ -31,10 +31,10 @@ from export.usage import read_class_names
 from export.version import VersionOption
 from export.weights import load_weights
 from export.writer import parse
+from protocol.cli.os_errors import describe
+from protocol.cli.terminal import progress_bar, say
 from protocol.errors import ProtocolError
-from protocol.os_errors import describe
-from protocol.signing import VerifyKey
-from protocol.terminal import progress_bar, say
+from protocol.wire.signing import VerifyKey
 
 app = typer.Typer(
     no_args_is_help=True,

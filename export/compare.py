@@ -17,8 +17,8 @@ from export.arithmetic import UInt8
 from export.errors import ExportError
 from export.usage import read_class_names
 from export.writer import LOGITS, parse, read_metadata
-from protocol.architecture import Architecture
-from protocol.precision import Float32
+from protocol.model.architecture import Architecture
+from protocol.model.precision import Float32
 
 BATCH: Final = 250
 """At this batch size, the activations of a full ResNet18 stay below 300 MB."""

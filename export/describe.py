@@ -8,10 +8,10 @@ from onnx import ModelProto
 from export.errors import ExportError
 from export.writer import parse, read_metadata
 from protocol import networks
-from protocol.architecture import Architecture, Layer, Shape
-from protocol.energy import bops, layer_bops
+from protocol.costs.energy import bops, layer_bops
 from protocol.errors import RemoteProtocolError
-from protocol.precision import Precision
+from protocol.model.architecture import Architecture, Layer, Shape
+from protocol.model.precision import Precision
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,7 +23,7 @@ class Row:
         activation_bits: the bit width of its output; None for logits.
         stored_bytes: the size of its constants in the file.
         multiply_adds: per picture.
-        bops: bit operations, as counted by `protocol.energy.bops`.
+        bops: bit operations, as counted by `protocol.costs.energy.bops`.
     """
 
     name: str

@@ -6,7 +6,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from tempfile import NamedTemporaryFile
 
-from protocol.os_errors import naming
+from protocol.cli.os_errors import naming
 
 
 def write_together(files: Mapping[Path, bytes], mode: int = 0o644) -> None:

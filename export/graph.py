@@ -5,8 +5,8 @@ A `Graph` holds one node per layer that has weights. Each step turns the nodes i
     build ──> After ── quantize_weights ──> Coded ── fold_integer ──> FoldedInteger
               After ── float_weights ─────> Latent ── fold_float ───> FoldedFloat
 
-Weights are exported exactly as trained: the trainer's fake quantization mirrors `protocol.weights.coded_weight`, and
-nothing is calibrated or adjusted here. Folding merges normalisation into the preceding convolution.
+Weights are exported exactly as trained: the trainer's fake quantization mirrors `protocol.model.weights.coded_weight`,
+and nothing is calibrated or adjusted here. Folding merges normalisation into the preceding convolution.
 
 B. Jacob et al., "Quantization and Training of Neural Networks for Efficient Integer-Arithmetic-Only Inference",
 CVPR 2018, arXiv 1712.05877, section 3.2. With the gain g = γ/√(σ² + ε),
@@ -50,7 +50,7 @@ from export.arithmetic import (
     require_supported,
 )
 from export.errors import ExportError
-from protocol.architecture import (
+from protocol.model.architecture import (
     INPUT,
     LOG_STEPS,
     NORM_EPSILON,
@@ -62,9 +62,9 @@ from protocol.architecture import (
     Tensors,
     TensorSpec,
 )
-from protocol.grids import Grid, grid_of
-from protocol.precision import MAX_BIAS, Float32, Int8, Precision, step_of
-from protocol.weights import coded_weight, latent_weight
+from protocol.model.grids import Grid, grid_of
+from protocol.model.precision import MAX_BIAS, Float32, Int8, Precision, step_of
+from protocol.model.weights import coded_weight, latent_weight
 
 MAX_LOG_STEP: Final = 25.0
 """Learned steps must be in [e^−25, e^25], or 1.4e−11 to 7.2e10, so that a product of three fits in float32."""

@@ -1,15 +1,15 @@
-"""Combine the exports of several precisions into one nested file (`protocol.nested`)."""
+"""Combine the exports of several precisions into one nested file (`protocol.model.nested`)."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from export.errors import ExportError
 from export.graph import build, fold, quantize_weights
 from export.writer import parse
-from protocol.architecture import Architecture, Layer, Tensors
-from protocol.grids import grid_of
-from protocol.nested import END, WIDEST, Nested, Rest, require_nestable, runs_of, weighted
-from protocol.precision import Int8, Precision
-from protocol.weights import coded_weight
+from protocol.model.architecture import Architecture, Layer, Tensors
+from protocol.model.grids import grid_of
+from protocol.model.nested import END, WIDEST, Nested, Rest, require_nestable, runs_of, weighted
+from protocol.model.precision import Int8, Precision
+from protocol.model.weights import coded_weight
 
 WORTH_TAKING_OUT = 16
 """The minimum run length in bytes. Shorter runs are not worth an entry and could match other data by chance."""

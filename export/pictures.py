@@ -20,9 +20,9 @@ from edge.data.load import open_source
 from edge.data.source import LabelledPictures, NoLabels, StoredFiles, class_names
 from export.arithmetic import UInt8
 from export.errors import ExportError
-from protocol.architecture import Architecture, Shape
-from protocol.class_names import match
-from protocol.progress import Progress, ignore
+from protocol.classifier.class_names import match
+from protocol.cli.progress import Progress, ignore
+from protocol.model.architecture import Architecture, Shape
 
 SYNTHETIC_COUNT: Final = 64
 SUFFIXES: Final = frozenset(

@@ -1,7 +1,7 @@
 """Estimate a model's latency and energy per picture on a device, from measurements if there are any.
 
 A prediction scales a measurement by the amount of work. Narrow weights are unpacked at load time, so all integer
-precisions of a network take the same time, except for low bit widths in wide networks (`protocol.speed`). Between
+precisions of a network take the same time, except for low bit widths in wide networks (`protocol.costs.speed`). Between
 float, integer and binary arithmetic, work is compared by bit operations. Between networks at the same precision, it is
 compared by multiply-adds. These rules are approximate, so the most similar measurement is used and named in the result.
 """
@@ -15,10 +15,10 @@ from typing import Any, Final
 
 from export.errors import ExportError
 from protocol import networks
-from protocol.architecture import Architecture
-from protocol.energy import bops, inference_energy
+from protocol.costs.energy import bops, inference_energy
 from protocol.errors import RemoteProtocolError
-from protocol.precision import Precision
+from protocol.model.architecture import Architecture
+from protocol.model.precision import Precision
 
 SCHEMA: Final = "bitfleet/measure/1"
 MEASURED: Final = "measured"

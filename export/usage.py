@@ -6,9 +6,9 @@ from typing import Final
 
 from export.errors import ExportError
 from export.writer import LOGITS, OPSET, PICTURES, RUNTIME, RUNTIME_FOR_BITS
-from protocol.architecture import Architecture
-from protocol.precision import Precision
-from protocol.text import printable
+from protocol.cli.text import printable
+from protocol.model.architecture import Architecture
+from protocol.model.precision import Precision
 
 CLASS_NAMES: Final = "class_names"
 """Metadata key of the classes' names: a JSON list of strings, in the order of the logits."""

@@ -7,11 +7,11 @@ import numpy as np
 
 from export.arithmetic import require_supported
 from export.errors import ExportError
-from protocol.architecture import PROFILE, Architecture, Tensors
 from protocol.codec import payload
 from protocol.errors import RemoteProtocolError
-from protocol.initial import derive_profile
-from protocol.precision import Precision, join
+from protocol.model.architecture import PROFILE, Architecture, Tensors
+from protocol.model.initial import derive_profile
+from protocol.model.precision import Precision, join
 
 
 @dataclass(frozen=True, slots=True)

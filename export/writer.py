@@ -24,11 +24,11 @@ from onnx import FunctionProto, ModelProto, NodeProto, TensorProto, ValueInfoPro
 
 from export.errors import ExportError
 from protocol import operators
-from protocol.architecture import INPUT, Architecture
 from protocol.codec.layout import MAGIC as WEIGHTS
-from protocol.grids import PLANES, Grid, grid_of
-from protocol.nested import MAGIC as NESTED
-from protocol.precision import Int8, Precision
+from protocol.model.architecture import INPUT, Architecture
+from protocol.model.grids import PLANES, Grid, grid_of
+from protocol.model.nested import MAGIC as NESTED
+from protocol.model.precision import Int8, Precision
 
 OPSET: Final = 21
 """The first opset with INT4."""

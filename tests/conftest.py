@@ -9,7 +9,7 @@ from collections.abc import Iterator
 import paho.mqtt.client
 import pytest
 from hypothesis import HealthCheck, settings
-from programs import PROGRAMS, find
+from support.servers.programs import PROGRAMS, find
 
 os.environ["ORT_DISABLE_TELEMETRY"] = "1"  # for tests that import onnxruntime before our packages do
 signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background job ignores it, and its children would

@@ -1,113 +1,124 @@
-"""Follows one update through the system, in one process with real bytes. docs/architecture.md has the same steps.
+"""Follows a photograph through the default fleet, with real bytes. docs/architecture.md has the same steps."""
 
-It traces one tensor, the weight of `layer1.0.conv1`, from the device's training to the model that the device runs.
-"""
-
-from hashlib import sha256
-from math import prod
+import json
+import shutil
+from importlib import import_module
 from pathlib import Path
 
 import numpy as np
-from fleet import Fleet
-from pictures import load_digits
+import pytest
+from PIL import Image
+from samples.pictures import load_digits
+from support.fleets.fleet import Fleet
+from support.fleets.ladder_fleet import Ladder
+from support.fleets.solved_fleet import ready
 
-from aggregator import rounds
+from aggregator.settings import defaults
 from aggregator.settings.job import Job
-from aggregator.storage.tables import Device, Export, Update
-from edge.data import Dataset
+from aggregator.storage.tables import Export, Model, Round
+from edge.daemon.tasks import STEPS, Site
+from edge.data.load import open_source
+from edge.data.picture_file import read_picture
 from edge.inference.runtime import ModelSlot, Runtime
 from edge.storage.outbox import Entry, Outbox
-from edge.training.reference.trainer import train
-from edge.training.task import TrainingTask
-from export.reference import IntegerNetwork
+from edge.training.task import read_result
+from export.calibration import synthetic
 from protocol import networks
-from protocol.chunks import chunk_count
-from protocol.codec.payload import Content, Header, decode, encode_with_feedback
-from protocol.messages import ModelOffer, Outcome
-from protocol.precision import Precision
+from protocol.classifier import feature_sums
+from protocol.codec.payload import decode
+from protocol.wire.messages import ModelOffer, Outcome
+from protocol.wire.tasks import TaskKind, kind_of
 
-NAME = "layer1.0.conv1.weight"
-NETWORK = networks.resnet18(width=0.0625, input_shape=(1, 8, 8), classes=10)
-
-
-def digits() -> Dataset:
-    """Forty real pictures at their original 8×8."""
-    data = load_digits()
-    pictures = (data.images[:40, None] * (255 / 16)).astype(np.uint8)
-    return Dataset(pictures, data.target[:40].astype(np.int64), tuple(map(str, range(10))), ())
+pytestmark = pytest.mark.quick
+NETWORK = networks.parse("resnet18-layout:width=0.125,stem=3x3,input=1x32x32,classes=10")
+CLASSES = ("one", "seven", "zero")
 
 
-def test_a_trained_tensor_reaches_the_model_that_the_device_runs(tmp_path: Path) -> None:
-    """Touches BF-020 to BF-026, each of which has its own test elsewhere."""
-    # The tensor's shape follows from the table of layers, protocol/architecture.py.
-    spec = next(spec for spec in NETWORK.tensors(Precision.parse("W4A8")) if spec.name == NAME)
-    assert spec.shape == (4, 4, 3, 3)
+def take_photographs(folder: Path) -> list[Path]:
+    """Real handwriting, as the JPEG files of a camera."""
+    digits, files = load_digits(), []
+    for name, digit in zip(CLASSES, (1, 7, 0), strict=True):
+        (folder / name).mkdir(parents=True)
+        for number, picture in enumerate(digits.images[digits.target == digit][:41]):
+            files.append(folder / name / f"{number}.jpg")
+            Image.fromarray((picture * 255 / 16).astype(np.uint8)).resize((96, 96)).save(files[-1])
+    return files
 
-    # 1. aggregator/rounds/opening.py: a round opens, and the device gets an offer.
-    fleet = Fleet(tmp_path, Job(architecture=NETWORK.spec, rounds=1, precisions=(Precision.parse("W4A8"),)))
-    (device,) = fleet.connected("pi-07", samples=40)
-    fleet.run()
-    offer = device.offer()
-    before = fleet.model().shared[NAME]
 
-    # 2. training.
-    base = decode(fleet.shared.blobs.get(offer.base.hex()))
-    assert (base.tensors[NAME] == before).all()
-    task = TrainingTask(offer.architecture, offer.precision, 1, 8, offer.learning_rate, offer.seed, held_out=0.0)
-    result = train(task, base.tensors, digits(), lambda _: None)
-    delta = result.tensors[NAME]
-    assert delta.dtype == np.float32
-    assert np.abs(delta).max() > 0
+def test_a_photograph_reaches_the_model_that_the_device_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Touches BF-020 to BF-026, each of which has its own test elsewhere. Function calls replace broker and HTTP."""
+    monkeypatch.setattr(synthetic, "ENOUGH", 8)
+    settings = defaults.of_new(solves=True, starts=True) | {
+        "precisions": ["W8A8"],
+        "gather_s": 0.0,
+        "training_passes": 1,
+    }
+    fleet, pictures, work = (
+        ready(Fleet(tmp_path, Job(NETWORK.spec, **settings))),
+        tmp_path / "pictures",
+        tmp_path / "work",
+    )
+    *files, unseen = take_photographs(pictures)
+    unseen = unseen.rename(tmp_path / "photo.jpg")
+    work.mkdir()
 
-    # 3. protocol/codec: one bit a value, and what was dropped is the next residual.
-    header = Header(offer.architecture, offer.recipe, offer.precision, Content.DELTA, result.report.samples)
-    payload, residual = encode_with_feedback(header, result.tensors, {}, np.random.default_rng(offer.seed))
-    sent = decode(payload).tensors[NAME]
-    assert len(np.unique(np.abs(sent))) == 1
-    assert np.allclose(sent + residual[NAME], delta, atol=1e-7)
-    values = sum(prod(spec.shape) for spec in NETWORK.tensors(Precision.parse("W4A8")))
-    assert len(payload) < 4 * values / 10
+    # 1. edge/daemon/birth.py: the device announces its classes, and the state of its pictures.
+    source = open_source(pictures).state(NETWORK.classes)
+    device = Ladder(fleet, {}).join("pi-07", {}, classes=CLASSES, source=source, samples=len(files))
 
-    # 4. edge/storage/outbox.py: on disk before it is sent. A manifest names the whole, chunks carry it.
-    manifest = device.manifest(offer, payload, samples=result.report.samples)
-    assert manifest.digest == sha256(payload).digest()
-    assert chunk_count(len(payload), manifest.chunk_bytes) > 1
-    outbox = Outbox(tmp_path / "outbox", quota_bytes=1 << 20)
-    outbox.put(Entry(offer.shard, manifest, payload))
-    (entry,) = outbox.pending()
-    assert entry.payload == payload
+    def download(digest: bytes, _: int) -> Path:
+        return Path(shutil.copy(fleet.shared.blobs.path(digest.hex()), work))
 
-    # 5. aggregator/uplink/ingest.py: checked, stored, confirmed by a receipt. A function call replaces the broker.
-    device.upload(offer, entry.payload, samples=result.report.samples)
-    receipt = device.receipt()
-    assert (receipt.outcome, receipt.digest) == (Outcome.ACCEPTED, manifest.digest)
-    outbox.remove(receipt.task)
-    assert list(outbox.pending()) == []
-    (journalled,) = fleet.rows(Update)
-    assert fleet.shared.blobs.get(journalled.digest) == payload
+    blobs = download, lambda offer: fleet.shared.blobs.get(offer.base.hex()), lambda _: None
+    site = Site("test", device.name, device.key, pictures, None, work, *blobs, lambda _: {})
 
-    # 6. aggregator/rounds/closing.py: the round closes, and its updates make the next version.
-    while rounds.advance(fleet.context):
-        fleet.deliver()
-    fleet.deliver()
-    after = fleet.model().shared[NAME]
-    assert np.allclose(after, before + sent, atol=2.0**-30)
+    def do_task(kind: TaskKind) -> bytes:
+        # 2. aggregator/rounds/opening.py: a round opens, and the device gets an offer.
+        fleet.run()
+        offer = device.offer()
+        assert kind_of(offer) is kind
 
-    # 7. aggregator/allocation: the device's precision, and why.
-    (member,) = fleet.rows(Device)
-    assert (member.precision, "W4A8" in member.reason) == ("W4A8", True)
+        # 3. edge/daemon/tasks.py: the device fetches its files, its trainer computes, and it encodes the result.
+        request = STEPS[kind].fetch(site, offer)
+        import_module(request.module).answer(json.loads(request.to_json()), 1, lambda _: None)
+        result = read_result(request.result)
+        payload = STEPS[kind].encode(site, offer, result).payload
 
-    # 8. export: integers at that precision. The file is kept only if it equals the reference in every bit.
-    (export,) = fleet.rows(Export)
-    (model_offer,) = device.take(ModelOffer)
-    assert model_offer.digest.hex() == export.digest
+        # 4. edge/storage/outbox.py: on disk before it is sent. aggregator/uplink/ingest.py checks and confirms it.
+        outbox = Outbox(tmp_path / "outbox", quota_bytes=1 << 22)
+        outbox.put(Entry(offer.shard, device.manifest(offer, payload), payload))
+        (entry,) = outbox.pending()
+        device.upload(offer, entry.payload, samples=result.report.samples)
+        receipt = device.receipt()
+        assert receipt.outcome is Outcome.ACCEPTED, receipt.reason
+        outbox.remove(receipt.task)
+        fleet.run()
+        return payload
 
-    # 9. edge/inference/runtime.py: verified, tested and installed. Its output matches the weights.
+    _, sums = feature_sums.read(do_task(TaskKind.SUM))
+    assert [sums.of_label(label) for label in sums.labels] == [41, 41, 40]
+
+    # 5. aggregator/rounds/kinds/solve.py: the classifier is solved, exported, and offered at the device's precision.
+    (offered,), export = device.take(ModelOffer), fleet.rows(Export)[-1]
+    assert (offered.digest.hex(), offered.precision) == (export.digest, "W8A8")
+
+    # 6. edge/inference/runtime.py: verified, tested and installed, it answers for a new photograph.
     runtime = Runtime(tmp_path / "models")
-    slot = ModelSlot(export.digest, export.version, offer.architecture, export.precision)
-    runtime.install(fleet.shared.blobs.get(export.digest), slot)
-    precision = Precision.parse(export.precision)
-    reference = IntegerNetwork.of(NETWORK, precision, fleet.model().tensors(precision))
-    pictures = digits().pictures_NCHW
-    assert (runtime.infer(pictures) == reference.logits(pictures)).all()
+    runtime.install(fleet.shared.blobs.get(export.digest), ModelSlot(export.digest, 1, offered.architecture, "W8A8"))
+    assert CLASSES[runtime.infer(read_picture(unseen, NETWORK.input_shape)[None]).argmax()] == "zero"
+
+    # 7. aggregator/rounds/kinds/score.py: the device measures it, with classifiers that have not seen each label.
+    do_task(TaskKind.SCORE)
+    score = fleet.rows(Model)[-1].scores[device.name]
+    assert 0.9 * len(files) < score["right"] < score["pictures"] == len(files)
+
+    # 8. aggregator/rounds/kinds/tune.py: it trains the quantized backbone, and sends about a bit for each weight.
+    payload, name = do_task(TaskKind.TUNE), "layer2.0.conv1.weight"
+    assert len(payload) < 1.5 * NETWORK.parameters / 8
+    trained = fleet.rows(Round)[2]
+    before, after = (
+        fleet.context.models.read(digest).shared[name] for digest in (trained.terms["start"], trained.candidate)
+    )
+    assert np.abs(after - before).max() > 0
+    assert np.allclose(after, before + decode(payload).tensors[name], atol=1e-6)
     fleet.context.store.close()

@@ -16,9 +16,9 @@ from typing import Final
 from aggregator.allocation.program import Choice, solve
 from aggregator.errors import AggregatorError
 from protocol import networks
-from protocol.architecture import Architecture, Layer
-from protocol.energy import layer_bops
-from protocol.precision import Precision
+from protocol.costs.energy import layer_bops
+from protocol.model.architecture import Architecture, Layer
+from protocol.model.precision import Precision
 
 BYTES: Final = "bytes of weights"
 BOPS: Final = "bit operations of an inference"
@@ -59,7 +59,7 @@ def plan(
         sensitivities: finite, non-negative losses for every layer that is not pinned to eight bits.
         activation_bits: the activation width of all layers.
         weight_bytes: the limit on the total size of the weights.
-        bops: the limit on bit operations per inference (`protocol.energy.bops`).
+        bops: the limit on bit operations per inference (`protocol.costs.energy.bops`).
 
     Raises:
         SensitivityError: a layer is missing or unknown, or a loss is invalid.

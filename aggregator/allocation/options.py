@@ -15,13 +15,13 @@ from aggregator.allocation.accuracy import Expected
 from aggregator.allocation.limits import ENERGY, LATENCY, MEMORY, Limits
 from aggregator.allocation.ways import TrainingOption, learning
 from export.prediction import Source
-from protocol.architecture import Architecture
-from protocol.boards import board_of
-from protocol.energy import MJ_PER_J, TRAINING_PASSES, inference_energy, model_bytes
-from protocol.messages import Cost, EnergySource
-from protocol.precision import Precision
-from protocol.rungs import network_of, parse_rung
-from protocol.speed import ENGINE_STEP, FLOAT, relative_time
+from protocol.costs.boards import board_of
+from protocol.costs.energy import MJ_PER_J, TRAINING_PASSES, inference_energy, model_bytes
+from protocol.costs.speed import ENGINE_STEP, FLOAT, relative_time
+from protocol.model.architecture import Architecture
+from protocol.model.precision import Precision
+from protocol.model.rungs import network_of, parse_rung
+from protocol.wire.messages import Cost, EnergySource
 
 LEAST_BUSY: Final = 0.02
 """An inference keeps a core busy for at least this share of its latency. A lower energy was stored by the first
@@ -33,7 +33,7 @@ class Inference:
     """The time and energy of one inference on a device, from the best available source.
 
     measured   by the device's meter
-    modelled   the measured processor time multiplied by the power of one busy core of the board (`protocol.boards`)
+    modelled   the measured processor time multiplied by the power of one busy core (`protocol.costs.boards`)
     predicted  extrapolated from other precisions that the device has run, or else from the speed of its board
     """
 
@@ -56,7 +56,7 @@ def inferences(
         processor: the name that the device reports.
         measured_mj: measured energy, by precision.
         measured_ms: measured latency, by precision.
-        relative: each precision's latency relative to W8A8 (`protocol.speed`).
+        relative: each precision's latency relative to W8A8 (`protocol.costs.speed`).
         multiply_adds: the network's operations per inference.
         modelled_mj: energy that the device derived from processor time, by precision.
     """

@@ -9,9 +9,9 @@ from aggregator.allocation.explain import figure
 from aggregator.allocation.limits import ENERGY
 from aggregator.allocation.options import ROOM, STAY, Common, Member, Option, has_room, options_of
 from aggregator.allocation.rules import Decision, need_of
-from protocol.energy import MJ_PER_J
-from protocol.precision import Precision
-from protocol.rungs import needs_training
+from protocol.costs.energy import MJ_PER_J
+from protocol.model.precision import Precision
+from protocol.model.rungs import needs_training
 
 UNMEASURED: Final = "devices have not measured its accuracy yet"
 UNTRAINED: Final = "devices have not trained it yet, and so few bits need that"

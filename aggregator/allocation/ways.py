@@ -17,10 +17,10 @@ from typing import Final
 import numpy as np
 
 from protocol import networks
-from protocol.architecture import Role
 from protocol.codec.payload import Content, Header, decode, encode
 from protocol.codec.recipe import Recipe
-from protocol.precision import FP32
+from protocol.model.architecture import Role
+from protocol.model.precision import FP32
 
 DRIFT: Final = 0.5
 """Each epoch is worth half of the one before it: an assumption, not measured."""

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from aggregator.api.words import Json, size, some_of
 from aggregator.settings.mains import MAINS_J_PER_DAY
-from protocol.text import printable, span
+from protocol.cli.text import printable, span
 
 ACTIONS: Final = {
     "abort_round": "aborted the round",

@@ -17,7 +17,7 @@ from aggregator.api.routing import MISSING
 from aggregator.security.roles import ANONYMOUS
 from aggregator.storage.blobs import BlobError
 from aggregator.storage.tables import Export, Model
-from protocol import feature_sums
+from protocol.classifier import feature_sums
 from protocol.codec.payload import MAX_HEADER_BYTES, VOTED, read_header
 from protocol.errors import RemoteProtocolError
 from protocol.privacy import masked_sums

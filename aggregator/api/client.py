@@ -17,8 +17,8 @@ from aggregator.security.authority import AUTHORITY
 from aggregator.security.keyring import CERTIFICATES
 from aggregator.storage import state_dir
 from aggregator.storage.state_dir import running
-from protocol.text_files import NotText, text_of
-from protocol.token_kinds import is_join_token
+from protocol.cli.text_files import NotText, text_of
+from protocol.wire.token_kinds import is_join_token
 
 API: Final = "/api/v1"
 """The prefix of the HTTP API's routes; defined here, since commands do not load the server."""

@@ -32,8 +32,8 @@ from aggregator.rounds import forgetting
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Export, Model, Task
 from aggregator.tasks import mark_missed
-from protocol.rungs import parse_rung
-from protocol.text import plural
+from protocol.cli.text import plural
+from protocol.model.rungs import parse_rung
 
 BATCH: Final = 100
 LARGE_LOSS: Final = 0.1

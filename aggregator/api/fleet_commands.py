@@ -15,7 +15,7 @@ from aggregator.rounds import forgetting
 from aggregator.storage import outbox
 from aggregator.storage.blobs import BlobError
 from aggregator.storage.tables import Device, Pause, RoundState
-from protocol.messages import LogRequest, Status
+from protocol.wire.messages import LogRequest, Status
 
 BY_OPERATOR: Final = "an operator restored it"
 

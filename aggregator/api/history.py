@@ -21,7 +21,7 @@ from aggregator.api.routing import MISSING, OfDevice, reading_router, require_de
 from aggregator.api.time_zones import zone_of
 from aggregator.storage.history import DAY_S, DAYS, FIGURES, FLEET, HOURS, hours_since
 from aggregator.storage.tables import Device
-from protocol.messages import EnergySource, Purpose
+from protocol.wire.messages import EnergySource, Purpose
 
 KINDS: Final = [
     (purpose, source) for purpose in Purpose for source in EnergySource if f"{purpose}_{source}_mj" in FIGURES

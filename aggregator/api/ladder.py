@@ -17,8 +17,8 @@ from aggregator.settings.job import TOP, Job
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Export
 from export.prediction import Source
-from protocol.energy import MJ_PER_J
-from protocol.rungs import network_of
+from protocol.costs.energy import MJ_PER_J
+from protocol.model.rungs import network_of
 
 SAMPLE: Final = 50
 """Devices that are listed, and whose energy is used. More would not fit into a chart."""

@@ -27,7 +27,7 @@ from aggregator.leaves import passes
 from aggregator.leaves.registry import Leaf, Leaves
 from aggregator.security.roles import ANONYMOUS, Actor, Role
 from aggregator.storage.tables import Device
-from protocol.enrolment import fingerprint
+from protocol.wire.enrolment import fingerprint
 
 CONNECTS_WITHIN_S: Final = 3.0
 ANSWERS_WITHIN_S: Final = 10.0

@@ -24,10 +24,10 @@ from aggregator.models.evaluation import Evaluation
 from aggregator.rounds import gate
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Export, Model, Round
-from protocol.messages import MAX_CLASS_NAME, MAX_CLASSES
-from protocol.network_table import network_table
-from protocol.precision import FP32
-from protocol.rungs import precision_of
+from protocol.model.network_table import network_table
+from protocol.model.precision import FP32
+from protocol.model.rungs import precision_of
+from protocol.wire.messages import MAX_CLASS_NAME, MAX_CLASSES
 
 TensorRow = tuple[str, list[int], str]
 LISTED = (

@@ -29,8 +29,8 @@ from aggregator.storage.blobs import BlobReader
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, DeviceSums, Energy, Export, Model, Pause, RefusalCount, Round, Update
 from aggregator.tasks import newest_round
-from protocol import feature_sums
-from protocol.messages import Purpose, Status
+from protocol.classifier import feature_sums
+from protocol.wire.messages import Purpose, Status
 
 RECEIPTS_SHOWN = 50
 SUMS = "nothing: it sends feature sums, from which the classifier is solved"

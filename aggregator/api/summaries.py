@@ -28,8 +28,8 @@ from aggregator.storage.store import JobSession
 from aggregator.storage.tables import MAIN, Device, Energy, Export, Model, Pause, Update
 from aggregator.tasks import newest_round
 from export.version import installed_version
-from protocol.rungs import parse_rung
-from protocol.urls import without_login
+from protocol.cli.urls import without_login
+from protocol.model.rungs import parse_rung
 
 
 def status(session: JobSession, context: JobContext, broker: str) -> StatusView:

@@ -18,8 +18,8 @@ from aggregator.models import evaluation, release
 from aggregator.storage.audit import DONE
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import MAIN, Audit, Device, Model, Round, RoundState
-from protocol.messages import Status
-from protocol.text import plural
+from protocol.cli.text import plural
+from protocol.wire.messages import Status
 
 BUDGETS: Final = "budgets"
 DEVICES: Final = "devices"

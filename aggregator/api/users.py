@@ -22,7 +22,7 @@ from aggregator.errors import CommandRefused, Fault
 from aggregator.security.roles import ANONYMOUS, GIVEN, LOCAL, Actor, Role
 from aggregator.storage.tables import User
 from protocol.errors import ProtocolError
-from protocol.topics import check_name
+from protocol.wire.topics import check_name
 
 WRONG_AT_MOST: Final = 20
 WITHIN_S: Final = 60.0

@@ -4,7 +4,7 @@ import time
 from collections.abc import Sequence
 from typing import Any, Final
 
-from protocol.text import span
+from protocol.cli.text import span
 
 Json = dict[str, Any]
 PURPOSES: Final = {

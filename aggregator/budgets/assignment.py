@@ -21,13 +21,13 @@ from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Export, Task, Update
 from aggregator.tasks import has_ended, newest_round, offer_of, trains_everything
 from export.prediction import Source
-from protocol.boards import board_of
 from protocol.codec.recipe import Recipe
-from protocol.energy import MJ_PER_J, passes_of
-from protocol.messages import EnergySource
-from protocol.precision import FP32, Precision
-from protocol.tasks import is_private
-from protocol.training_memory import ENGINE
+from protocol.costs.boards import board_of
+from protocol.costs.energy import MJ_PER_J, passes_of
+from protocol.costs.training_memory import ENGINE
+from protocol.model.precision import FP32, Precision
+from protocol.wire.messages import EnergySource
+from protocol.wire.tasks import is_private
 
 RATED_VERSIONS: Final = 3
 """Accuracy is averaged over this many versions. A single one is noisy, and older ones are less well trained."""

@@ -1,8 +1,9 @@
 """The energy ledger: an entry for each round, device, purpose and source.
 
 Devices report training, inference and idling with their updates. Communication is modelled from the bytes that were
-sent (`protocol.link`): updates and HTTP downloads for each device, broadcasts for all devices of the round. Measured
-and modelled energy of one purpose are separate entries. Each entry also counts in the history, by the hour.
+sent (`protocol.costs.link_energy`): updates and HTTP downloads for each device, broadcasts for all devices of the
+round. Measured and modelled energy of one purpose are separate entries. Each entry also counts in the history, by the
+hour.
 """
 
 from collections.abc import Iterable
@@ -15,7 +16,7 @@ from aggregator.settings.job import Job
 from aggregator.storage import history
 from aggregator.storage.tables import Energy, Task
 from aggregator.tasks import offer_of
-from protocol.messages import EnergySource, Manifest, Purpose
+from protocol.wire.messages import EnergySource, Manifest, Purpose
 
 AIR = frozenset({Purpose.UP, Purpose.DOWN})
 TOLD_BY_DEVICES = frozenset(Purpose) - AIR

@@ -18,8 +18,8 @@ from sqlalchemy.orm import Session
 
 from aggregator.settings.mains import MAINS_J_PER_DAY
 from aggregator.storage.tables import Device, Energy, KeyValue, Round
-from protocol.energy import MJ_PER_J
-from protocol.messages import Purpose
+from protocol.costs.energy import MJ_PER_J
+from protocol.wire.messages import Purpose
 
 DAY_S: Final = 86_400.0
 COST_KNOWN_S: Final = 30 * DAY_S

@@ -13,8 +13,8 @@ from aggregator.api.words import Json, ago, size
 from aggregator.commands.console import JsonOption, Server, show
 from aggregator.commands.option_groups import with_groups
 from aggregator.members.stages import SHARES, SOAK_S, TOLERANCE
-from protocol.terminal import say
-from protocol.text_files import text_of
+from protocol.cli.terminal import say
+from protocol.cli.text_files import text_of
 
 SIGNATURE: Final = ".sig"
 """The suffix of the file with a bundle's hex signature, written by `scripts/package bundle`."""

@@ -13,7 +13,7 @@ from aggregator.api import actions
 from aggregator.api.actions import as_csv
 from aggregator.api.words import Json, some_of
 from aggregator.commands.console import JsonOption, Server, id_of, query, show
-from protocol.terminal import Table
+from protocol.cli.terminal import Table
 
 SHOWN: Final = 50
 PAGE: Final = 1000

@@ -12,8 +12,8 @@ from rich.text import Text
 from aggregator.api.words import Json, size
 from aggregator.commands.console import JsonOption, Server, StateOption, show
 from aggregator.storage.state_dir import default_state_dir
-from protocol.terminal import Table, progress_bar, say, shown
-from protocol.text import plural
+from protocol.cli.terminal import Table, progress_bar, say, shown
+from protocol.cli.text import plural
 
 
 def backup(

@@ -12,9 +12,9 @@ from aggregator.mqtt.configurations import KINDS
 from aggregator.security.authority import AUTHORITY, Authority, backdated, check_names, private_key
 from aggregator.security.keyring import CERTIFICATES, REVOKED, SERVER
 from aggregator.security.secret_files import write_whole
-from protocol.terminal import say
-from protocol.topics import Topics
-from protocol.urls import BROKER_PORTS
+from protocol.cli.terminal import say
+from protocol.cli.urls import BROKER_PORTS
+from protocol.wire.topics import Topics
 
 
 def broker_config(

@@ -27,10 +27,10 @@ from aggregator.commands.console import (
 )
 from aggregator.commands.fleet import first_device
 from aggregator.settings.mains import MAINS_J_PER_DAY
-from protocol.messages import NEEDS_OPERATOR
-from protocol.rungs import parse_rung
-from protocol.terminal import console, say, shown
-from protocol.text import plural
+from protocol.cli.terminal import console, say, shown
+from protocol.cli.text import plural
+from protocol.model.rungs import parse_rung
+from protocol.wire.messages import NEEDS_OPERATOR
 
 
 class DeviceState(StrEnum):

@@ -14,7 +14,7 @@ from aggregator.api.time_zones import local_zone
 from aggregator.api.words import ENERGY_SOURCES, PURPOSES, Json, size
 from aggregator.commands.console import Bulk, JsonOption, Server, id_of, query, show
 from aggregator.settings.mains import MAINS, MAINS_J_PER_DAY
-from protocol.terminal import Table, shown
+from protocol.cli.terminal import Table, shown
 
 LENGTHS_S: Final = {"h": 3600.0, "d": 86400.0, "w": 7 * 86400.0}
 STEPS: Final = ("hour", "day", "week")

@@ -14,10 +14,10 @@ from aggregator.api.columns import Columns
 from aggregator.api.words import Json, ago, at, not_asked, presence
 from aggregator.commands.console import JobOption, JsonOption, Server, query, show, table_of
 from aggregator.ports import LOOPBACK
-from protocol.class_names import quoted
-from protocol.messages import Status
-from protocol.terminal import Table, say, shown
-from protocol.text import plural, span
+from protocol.classifier.class_names import quoted
+from protocol.cli.terminal import Table, say, shown
+from protocol.cli.text import plural, span
+from protocol.wire.messages import Status
 
 EXPECTED: Final = frozenset({"revoked", "at-work"})
 """Routine reasons for excluding a device from rounds, which `status` does not list."""

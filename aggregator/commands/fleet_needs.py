@@ -18,15 +18,15 @@ from aggregator.settings.defaults import NEW_FLEET
 from aggregator.settings.downlink import Downlink
 from aggregator.settings.job import Job
 from protocol import networks
-from protocol.boards import OTHER
-from protocol.channel import USUAL_KM
-from protocol.energy import MJ_PER_J, TRAINING_PASSES, model_bytes, passes_of
-from protocol.link import link_of
-from protocol.messages import TELEMETRY_S
-from protocol.precision import Precision
+from protocol.cli.terminal import shown
+from protocol.cli.text import plural, span
+from protocol.costs.boards import OTHER
+from protocol.costs.channel import USUAL_KM
+from protocol.costs.energy import MJ_PER_J, TRAINING_PASSES, model_bytes, passes_of
+from protocol.costs.link_energy import link_of
+from protocol.model.precision import Precision
 from protocol.privacy.masked_sums import lanes_of
-from protocol.terminal import shown
-from protocol.text import plural, span
+from protocol.wire.messages import TELEMETRY_S
 
 HOUR_S: Final = 3600.0
 MOST_DEVICES: Final = 10_000

@@ -12,8 +12,8 @@ from aggregator.api.columns import Columns
 from aggregator.api.words import Json, size
 from aggregator.commands.console import JobOption, JsonOption, Server, bar, query, show, table_of
 from aggregator.commands.fleet import findings
-from protocol.accuracy import ClassAccuracy
-from protocol.terminal import Table, class_table, say, shown
+from protocol.classifier.accuracy import ClassAccuracy
+from protocol.cli.terminal import Table, class_table, say, shown
 
 
 def models(
@@ -80,8 +80,8 @@ def _by_class(evaluation: Json) -> list[RenderableType]:
 def download_newest(client: Client, model: dict[str, Any], folder: Path) -> None:
     """Save a version's ONNX files and, unless it is a lower rung, its weights for `bitfleet-export`."""
     from aggregator.merge.global_model import GlobalModel, base_payload
-    from protocol.precision import Precision
-    from protocol.rungs import parse_rung
+    from protocol.model.precision import Precision
+    from protocol.model.rungs import parse_rung
 
     exports = {parse_rung(made["precision"]): made["digest"] for made in model["exports"]}
     files = {f"model-{int(model['version'])}-{precision}.onnx": digest for precision, digest in exports.items()}

@@ -14,8 +14,8 @@ from rich.console import Group, RenderableType
 from aggregator.api.client import Client
 from aggregator.api.words import Json, size
 from aggregator.commands.console import JsonOption, client, query, show
-from protocol.terminal import Table, shown
-from protocol.text_files import text_of
+from protocol.cli.terminal import Table, shown
+from protocol.cli.text_files import text_of
 
 if TYPE_CHECKING:
     from aggregator.settings.job import Job

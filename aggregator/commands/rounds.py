@@ -5,7 +5,7 @@ from rich.text import Text
 
 from aggregator.api.words import Json, at, size
 from aggregator.commands.console import JobOption, JsonOption, Server, query, show
-from protocol.terminal import Table, say, shown
+from protocol.cli.terminal import Table, say, shown
 
 
 def rounds(server: Server, as_json: JsonOption = False, job: JobOption = "main") -> None:

@@ -15,7 +15,7 @@ import typer
 
 from aggregator.settings.presets import PRESETS
 from export.version import installed_version
-from protocol.terminal import say
+from protocol.cli.terminal import say
 
 if TYPE_CHECKING:
     from aggregator.service import Service
@@ -227,7 +227,7 @@ def run(
     from aggregator.models import release
     from aggregator.service import open_service
     from export import blas
-    from protocol import heap
+    from protocol.cli import heap
 
     if release.of(settings.job).is_rare and not settings.jobs:
         heap.keep_small()

@@ -10,7 +10,7 @@ from aggregator.api.columns import APPLICANTS, TOKENS, USERS, Columns
 from aggregator.commands.console import DeviceArgument, JsonOption, Server, show
 from aggregator.commands.option_groups import with_groups
 from aggregator.security.roles import Role
-from protocol.terminal import say
+from protocol.cli.terminal import say
 
 UserArgument = Annotated[str, typer.Argument(help="Name of the user.")]
 

@@ -44,7 +44,7 @@ from aggregator.quarantine import Cause
 from aggregator.rounds.eligibility import ENERGY, Exclusion
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Export, Round, Update
-from protocol.text import plural
+from protocol.cli.text import plural
 
 PACE_ROUNDS: Final = 5
 PACE_SAMPLE: Final = 100

@@ -28,7 +28,7 @@ from aggregator.dashboard.sessions import Sessions
 from aggregator.dashboard.virtual_dom import Branch, Node, drawn
 from aggregator.errors import CommandRefused, storage_failure
 from aggregator.security.roles import ANONYMOUS, least
-from protocol.text import printable
+from protocol.cli.text import printable
 
 Values = Mapping[str, str]
 Act = Callable[[ApiContext, Values], Any]

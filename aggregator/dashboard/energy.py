@@ -12,7 +12,7 @@ from aggregator.dashboard.frame import Page
 from aggregator.dashboard.live import PageContext
 from aggregator.dashboard.parts import Column, box, card, choice, empty, heading, show_more, table, tabs
 from aggregator.storage.store import JobSession
-from protocol.messages import EnergySource
+from protocol.wire.messages import EnergySource
 
 STEP: Final = 20
 DAY_S: Final = 86400.0

@@ -6,7 +6,7 @@ from aggregator.api.ladder import LadderView, RungView
 from aggregator.dashboard import charts, words
 from aggregator.dashboard.devices import runs
 from aggregator.dashboard.parts import Column, box, card, link, small, table
-from protocol.text import plural
+from protocol.cli.text import plural
 
 BUDGETS: Final = 8
 """More lines would hide the rungs."""

@@ -42,9 +42,9 @@ from aggregator.models import deployed, versions
 from aggregator.models.ladder import released
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Export, Model
-from protocol.class_names import quoted
-from protocol.terminal import CLASSES_SHOWN
-from protocol.text import plural
+from protocol.classifier.class_names import quoted
+from protocol.cli.terminal import CLASSES_SHOWN
+from protocol.cli.text import plural
 
 STEP: Final = 10
 CHARTED: Final = 200

@@ -26,7 +26,7 @@ from aggregator.rounds import ACCEPTING
 from aggregator.rounds.activity import activity
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Task, TaskState
-from protocol.text import plural
+from protocol.cli.text import plural
 
 LATEST: Final = 5
 AWAITED: Final = 8

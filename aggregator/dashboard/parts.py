@@ -10,7 +10,7 @@ from urllib.parse import urlencode
 from aggregator.api.columns import LONG, Columns, Time, cell_of
 from aggregator.api.words import Json
 from aggregator.dashboard.virtual_dom import Node
-from protocol.text import printable
+from protocol.cli.text import printable
 
 Draw = Callable[[], object]
 Cell = str | Draw

@@ -9,7 +9,7 @@ from sqlalchemy import select
 from aggregator.dashboard.parts import badge, box, link, say, when
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device
-from protocol.messages import Status
+from protocol.wire.messages import Status
 
 
 @dataclass(frozen=True, slots=True)

@@ -30,7 +30,7 @@ from aggregator.members import joining, rollout
 from aggregator.ports import LOOPBACK
 from aggregator.security.roles import GIVEN
 from aggregator.settings.mains import MAINS, MAINS_J_PER_DAY
-from protocol.text import plural
+from protocol.cli.text import plural
 
 SIGNATURE: Final = re.compile("[0-9a-f]{128}")
 """The content of a bundle's signature file."""

@@ -34,7 +34,7 @@ from aggregator.dashboard.words import NOTHING
 from aggregator.rounds import ACCEPTING, MOVES
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Energy, RoundState
-from protocol.messages import EnergySource
+from protocol.wire.messages import EnergySource
 
 LANES: Final = 60
 """The number of devices shown initially."""

@@ -5,7 +5,7 @@ from typing import Final
 from aggregator.allocation.explain import figure
 from aggregator.api.words import PURPOSES, size
 from aggregator.dashboard.parts import NOTHING
-from protocol.rungs import parse_rung
+from protocol.model.rungs import parse_rung
 
 __all__ = ["NOTHING", "PURPOSES", "figure", "joules", "percent", "ratio", "seconds", "size"]
 

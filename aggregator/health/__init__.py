@@ -17,7 +17,7 @@ from aggregator.health.reading import read
 from aggregator.models import deployed
 from aggregator.models.deployed import Deployed
 from aggregator.storage.store import JobSession
-from protocol.text import plural
+from protocol.cli.text import plural
 
 __all__ = ["Headline", "Kind", "Problem", "Severity", "current", "find", "headline", "verdict", "watching"]
 

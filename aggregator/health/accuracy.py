@@ -12,7 +12,7 @@ from aggregator.health.incidents import Incident
 from aggregator.health.problem import Kind, Problem, Severity
 from aggregator.health.wordings import NAMED, subject
 from aggregator.models import exports, ratings, release, versions
-from aggregator.models.falls import FALL_POINTS, Fall
+from aggregator.models.falls import FALL_POINTS, Drop
 from aggregator.rounds import gate
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import IS_OUTLIER, MAIN, Device, Round, Update
@@ -114,7 +114,7 @@ def _weak_precisions(session: JobSession, context: JobContext) -> Iterator[Probl
     for low in rated[:-1]:
         best = rated[-1]
         is_weak = 2 * low.accuracy < best.accuracy + 1 / context.job.network.classes
-        if not (is_weak and Fall(best, low).exceeds(FALL_POINTS)):
+        if not (is_weak and Drop(best, low).exceeds(FALL_POINTS)):
             return
         assigned = select(Device.id).where(devices.belongs(session), Device.precision == low.precision)
         if names := tuple(sorted(session.scalars(assigned))):

@@ -6,7 +6,7 @@ from typing import Final
 
 from aggregator.rounds.eligibility import Exclusion
 from aggregator.storage.tables import FINISHED
-from protocol.messages import Status
+from protocol.wire.messages import Status
 
 CLOCK_OFF_S: Final = 300.0
 """The tolerated clock offset. Telemetry arrives seconds late; certificates and quiet hours tolerate a few minutes."""

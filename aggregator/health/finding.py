@@ -14,9 +14,9 @@ from aggregator.health.wordings import FLEET_LIMIT, LIMIT_REMEDIES, WORDINGS, su
 from aggregator.members.rollout import version_order
 from aggregator.rounds.moves import ACCEPTING
 from aggregator.storage.tables import MAIN, RoundState
-from protocol.messages import NEEDS_OPERATOR, DeclineReason, Status
-from protocol.release import release_of
-from protocol.text import plural, span
+from protocol.cli.text import plural, span
+from protocol.wire.messages import NEEDS_OPERATOR, DeclineReason, Status
+from protocol.wire.release import release_of
 
 ABSENCES: Final = frozenset({Kind.OFFLINE, Kind.TOO_FEW, Kind.STARVED, Kind.HELPER})
 """These problems are not reported until devices have had time to reconnect."""

@@ -11,12 +11,12 @@ from aggregator.budgets.training_budget import DAY_S
 from aggregator.context import JobContext
 from aggregator.health.problem import Kind
 from aggregator.models import ratings, versions
-from aggregator.models.falls import Fall
+from aggregator.models.falls import Drop
 from aggregator.rounds import gate
 from aggregator.storage import audit
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import IS_OUTLIER, Audit, Device, Model, Round, RoundState, Update
-from protocol.class_names import quoted
+from protocol.classifier.class_names import quoted
 
 RECENT_ROUNDS: Final = 100
 """Harmful updates are reported for this many rounds, because a device may be selected only rarely."""
@@ -36,7 +36,7 @@ class Incident:
     """
 
     kind: Kind
-    fall: Fall
+    fall: Drop
     round: int
     since: float
     suspects: tuple[str, ...]
@@ -63,7 +63,7 @@ def current(session: JobSession, context: JobContext) -> Incident | None:
     )
     rows = session.scalars(harmful.order_by(Round.number)).all()
     if held := [row for row in rows if row.state is RoundState.ROLLED_BACK and row.number > exported]:
-        return _explained(session, context, Kind.HELD_BACK, Fall.stored(held[-1].harm), held[0].number, len(held))
+        return _explained(session, context, Kind.HELD_BACK, Drop.stored(held[-1].harm), held[0].number, len(held))
     return _left_out(session, [row for row in rows if row.opened_at > context.fleet.clock() - DAY_S])
 
 
@@ -75,7 +75,7 @@ def _left_out(session: JobSession, rounds: list[Round]) -> Incident | None:
     if not harmful:
         return None
     first, names = by_number[harmful[0][0]], tuple(sorted({name for _, name in harmful}))
-    return Incident(Kind.HARMFUL, Fall.stored(first.harm), first.number, first.closed_at or first.opened_at, names)
+    return Incident(Kind.HARMFUL, Drop.stored(first.harm), first.number, first.closed_at or first.opened_at, names)
 
 
 def unhandled(session: JobSession) -> ColumnElement[bool]:
@@ -85,7 +85,7 @@ def unhandled(session: JobSession) -> ColumnElement[bool]:
 
 
 def _explained(
-    session: JobSession, context: JobContext, kind: Kind, fall: Fall, number: int, repeats: int = 0
+    session: JobSession, context: JobContext, kind: Kind, fall: Drop, number: int, repeats: int = 0
 ) -> Incident:
     good, bad = session.get_one(Model, fall.before.version), session.get_one(Round, number)
     since = bad.closed_at or bad.opened_at

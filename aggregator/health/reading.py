@@ -41,8 +41,8 @@ from aggregator.storage.tables import (
 )
 from aggregator.tasks import declined, has_ended, newest_round
 from export.version import installed_version
-from protocol.messages import NEEDS_OPERATOR, Status
-from protocol.release import release_of
+from protocol.wire.messages import NEEDS_OPERATOR, Status
+from protocol.wire.release import release_of
 
 ROUNDS: Final = 10
 """Rejected updates are counted over this many rounds."""

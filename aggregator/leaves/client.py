@@ -17,7 +17,7 @@ from aggregator.leaves.messages import JobState, LeafReport, ModelFile, SumNote
 from aggregator.security.roles import Actor, Role
 from aggregator.security.secret_files import read_or_create
 from aggregator.storage.blobs import Blobs
-from protocol.signing import VerifyKey
+from protocol.wire.signing import VerifyKey
 
 POLL_INTERVAL_S: Final = 1.0
 REPORT_EVERY: Final = 5

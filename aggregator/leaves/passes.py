@@ -13,7 +13,7 @@ from typing import Final
 
 from aggregator.security.roles import GIVEN, Actor, Role
 from protocol.errors import Forged
-from protocol.signing import SIGNATURE_BYTES, SigningKey, VerifyKey
+from protocol.wire.signing import SIGNATURE_BYTES, SigningKey, VerifyKey
 
 HEADER: Final = "x-bitfleet-pass"
 GOOD_FOR_S: Final = 30.0

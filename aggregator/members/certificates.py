@@ -28,7 +28,7 @@ from aggregator.security.keyring import CERTIFICATES, Keyring
 from aggregator.security.secret_files import write_whole
 from aggregator.storage import audit
 from aggregator.storage.tables import Certificate, Device
-from protocol.messages import Status
+from protocol.wire.messages import Status
 
 DAY_S: Final = 86_400.0
 HELD_AT_MOST: Final = 8

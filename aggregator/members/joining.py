@@ -20,10 +20,10 @@ from aggregator.members import certificates, labels, placing
 from aggregator.storage import audit
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Applicant, Device, Token, TokenUse
-from protocol.enrolment import join_bytes, join_token, proof_bytes, split_token
 from protocol.errors import Forged, ProtocolError
-from protocol.signing import VerifyKey
-from protocol.topics import check_name
+from protocol.wire.enrolment import join_bytes, join_token, proof_bytes, split_token
+from protocol.wire.signing import VerifyKey
+from protocol.wire.topics import check_name
 
 NAME_DIGITS: Final = 12
 """The number of hex digits in a token's name: enough to distinguish a million tokens, but useless for joining."""

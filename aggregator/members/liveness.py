@@ -8,7 +8,7 @@ from aggregator import devices
 from aggregator.context import FleetContext
 from aggregator.devices import telemetry_interval_s
 from aggregator.storage.tables import Device
-from protocol.messages import Birth, Message, State, Status, Telemetry
+from protocol.wire.messages import Birth, Message, State, Status, Telemetry
 
 EXPIRE_BATCH: Final = 1000
 """The number of devices marked offline per transaction."""

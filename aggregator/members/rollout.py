@@ -31,9 +31,9 @@ from aggregator.storage import audit, outbox
 from aggregator.storage.audit import AuditedCommand
 from aggregator.storage.tables import MAIN, Bundle, Device, Trial
 from protocol.errors import Malformed
-from protocol.messages import AgentOffer, Status
-from protocol.release import release_order
-from protocol.slot import SLOT_FILE, Contents
+from protocol.wire.messages import AgentOffer, Status
+from protocol.wire.release import release_order
+from protocol.wire.slot import SLOT_FILE, Contents
 
 SILENT_S: Final = 900.0
 """A device that is silent for this long is lost. An update takes seconds, or three minutes if it fails."""

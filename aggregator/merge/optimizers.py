@@ -20,7 +20,7 @@ import numpy as np
 
 from aggregator.merge.global_model import GlobalModel, shared_specs
 from aggregator.merge.partial_sum import split_tensors
-from protocol.precision import Float32
+from protocol.model.precision import Float32
 
 FEDAVG: Final = "fedavg"
 BETA_1: Final = 0.9

@@ -1,8 +1,8 @@
 """The backbone (all layers before a solved classifier) and its quantized weights.
 
-Feature sums (`protocol.feature_sums`) are valid only for the backbone that computed them, so its integers must not
-change until it is trained. It is quantized once for each rung (`quantizing`), and each version attaches its own
-classifier.
+Feature sums (`protocol.classifier.feature_sums`) are valid only for the backbone that computed them, so its integers
+must not change until it is trained. It is quantized once for each rung (`quantizing`), and each version attaches its
+own classifier.
 """
 
 from dataclasses import replace
@@ -19,10 +19,10 @@ from aggregator.pretrained.layout import has_layout
 from aggregator.settings.job import TOP
 from aggregator.storage.tables import Export, Model, QuantizedBackbone
 from protocol import networks
-from protocol.architecture import MOMENTS, Role
-from protocol.initial import derive_profile
-from protocol.precision import FP32, Precision, step_of
-from protocol.rungs import parse_rung, precision_of
+from protocol.model.architecture import MOMENTS, Role
+from protocol.model.initial import derive_profile
+from protocol.model.precision import FP32, Precision, step_of
+from protocol.model.rungs import parse_rung, precision_of
 
 UNUSED_BIAS: Final = -100.0
 """The bias of outputs that have no class. It is far below any score but still fits in 32 bits."""

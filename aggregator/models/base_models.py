@@ -15,8 +15,8 @@ from aggregator.merge.global_model import GlobalModel, base_payload
 from aggregator.settings.downlink import Downlink, next_step
 from aggregator.storage.blobs import BlobError
 from aggregator.storage.tables import BaseStep, Model, Round
-from protocol.messages import MAX_STEPS, Step
-from protocol.precision import parse_several
+from protocol.model.precision import parse_several
+from protocol.wire.messages import MAX_STEPS, Step
 
 log = logging.getLogger(__name__)
 

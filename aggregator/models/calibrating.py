@@ -8,9 +8,9 @@ from aggregator.storage.blobs import BlobReader
 from export.calibration import synthetic
 from export.calibration.calibrate import calibrated, stepped
 from export.weights import Weights
-from protocol.heap import keep_small
-from protocol.precision import FP32
-from protocol.rungs import network_of, parse_rung, precision_of
+from protocol.cli.heap import keep_small
+from protocol.model.precision import FP32
+from protocol.model.rungs import network_of, parse_rung, precision_of
 
 STEP_PICTURES: Final = 8
 """The number of pictures used to choose quantization steps, which is enough at eight bits."""

@@ -12,7 +12,7 @@ from aggregator.context import JobContext
 from aggregator.models import evaluation, release
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Export
-from protocol.text import plural
+from protocol.cli.text import plural
 
 LISTED: Final = 3
 """The maximum number of accuracies listed in a sentence."""

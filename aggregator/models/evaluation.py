@@ -1,4 +1,4 @@
-"""The accuracy of a solved classifier, summed over the devices' results on their pictures (`protocol.held_out`).
+"""The accuracy of a solved classifier, summed over the devices' results on their own pictures.
 
 Each picture is evaluated by a classifier that has not seen its label, so the total predicts accuracy on new pictures.
 
@@ -20,8 +20,8 @@ from aggregator import classes, devices
 from aggregator.context import JobContext
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, DeviceSums, Model
-from protocol.accuracy import Accuracy, ClassAccuracy
-from protocol.text import plural
+from protocol.classifier.accuracy import Accuracy, ClassAccuracy
+from protocol.cli.text import plural
 
 MORE: Final = 10
 """How many photographs of a class a user might be willing to add."""

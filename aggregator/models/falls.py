@@ -20,7 +20,7 @@ class Rating:
 
 
 @dataclass(frozen=True, slots=True)
-class Fall:
+class Drop:
     """A drop in accuracy. `left_out` lists the devices whose updates were discarded to prevent it."""
 
     before: Rating

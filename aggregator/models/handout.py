@@ -24,7 +24,7 @@ from export.batch import export_all
 from export.cache import Cache
 from export.errors import ExportError
 from export.writer import parse, read_metadata
-from protocol.progress import Progress
+from protocol.cli.progress import Progress
 
 
 class HandoutError(AggregatorError):

@@ -14,13 +14,13 @@ from sqlalchemy.orm import Session
 from aggregator import devices
 from aggregator.allocation.rungs import UNMEASURED, UNTRAINED
 from aggregator.models import backbone, versions
-from aggregator.models.falls import FALL_POINTS, Fall, Rating
+from aggregator.models.falls import FALL_POINTS, Drop, Rating
 from aggregator.settings.job import TOP, Job
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Model
-from protocol.held_out import Score
-from protocol.precision import Precision
-from protocol.rungs import needs_training
+from protocol.classifier.held_out import Score
+from protocol.model.precision import Precision
+from protocol.model.rungs import needs_training
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,7 +82,7 @@ def credited(found: Mapping[str, Standing]) -> dict[str, float]:
     higher, accuracies = list[Rating](), dict[str, float]()
     for name, each in found.items():
         if (own := each.rating) is not None:
-            ties = (accuracies[other.precision] for other in higher if not Fall(own, other).exceeds(0))
+            ties = (accuracies[other.precision] for other in higher if not Drop(own, other).exceeds(0))
             accuracies[name] = min([own.accuracy, *ties])
             higher += [] if each.objection else [own]
     return accuracies
@@ -91,7 +91,7 @@ def credited(found: Mapping[str, Standing]) -> dict[str, float]:
 def _objection(rung: Precision, rating: Rating | None, best: Rating | None, *, is_trained: bool) -> str:
     if rating is None or best is None:
         return UNMEASURED
-    if Fall(best, rating).exceeds(FALL_POINTS):
+    if Drop(best, rating).exceeds(FALL_POINTS):
         return (
             f"its precision is too low for these pictures: {rating.accuracy:.0%} accuracy"
             f" {'after' if is_trained else 'before'} training, against {best.accuracy:.0%} at {best.precision}"

@@ -16,7 +16,7 @@ from sqlalchemy import Subquery, func, literal, select
 from aggregator.context import HoldOut, JobContext
 from aggregator.leaves.messages import ModelFile
 from aggregator.models import evaluation, exports, release, versions
-from aggregator.models.falls import FALL_POINTS, Fall, Rating
+from aggregator.models.falls import FALL_POINTS, Drop, Rating
 from aggregator.security.roles import Actor, Role
 from aggregator.settings import shared_job
 from aggregator.storage import audit
@@ -33,7 +33,7 @@ SETTINGS_ACTION: Final = "change_settings"
 log = logging.getLogger("bitfleet.aggregator")
 
 
-def worst(falls: Iterable[Fall]) -> Fall | None:
+def worst(falls: Iterable[Drop]) -> Drop | None:
     return max(falls, key=lambda fall: fall.points, default=None)
 
 
@@ -65,7 +65,7 @@ def latest(session: JobSession, precision: str, at_least: float = 0.0) -> Rating
     return Rating(*row) if row else None
 
 
-def began_with(session: JobSession, fall: Fall) -> int:
+def began_with(session: JobSession, fall: Drop) -> int:
     """Find the first version that was clearly worse than `fall.before`."""
     rated = _history(session, fall.after.precision)
     is_worse = rated.c.accuracy < fall.before.accuracy - FALL_POINTS / 100
@@ -86,19 +86,19 @@ def _history(session: JobSession, precision: str) -> Subquery:
     return files.where(counts, Export.precision == precision, Export.accuracy.is_not(None)).subquery()
 
 
-def released_fall(session: JobSession, context: JobContext) -> Fall | None:
+def released_fall(session: JobSession, context: JobContext) -> Drop | None:
     """If the released version is much worse than the best one, return the drop since the last good version."""
     version = session.once(versions.exported) or 0
     now = of_files(version, exports.kept_of(session, version))
     if not now and (reported := _by_devices(session, context)):
         now = [reported]
     now = [rating for rating in now if _may_have_fallen(session, rating)]
-    falls = (Fall(peak, rating) for rating in now if (peak := best(session, rating.precision)))
+    falls = (Drop(peak, rating) for rating in now if (peak := best(session, rating.precision)))
     fall = worst(each for each in falls if each.before.version < each.after.version and each.exceeds(limit(context)))
     if fall is None:
         return None
     good = latest(session, fall.after.precision, at_least=fall.before.accuracy - FALL_POINTS / 200)
-    return Fall(good or fall.before, fall.after)
+    return Drop(good or fall.before, fall.after)
 
 
 def _may_have_fallen(session: JobSession, rating: Rating) -> bool:

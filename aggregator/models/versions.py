@@ -17,7 +17,7 @@ from aggregator.settings.initial_model import is_pretrained, origin_of, starting
 from aggregator.settings.job import Job
 from aggregator.storage.store import per_job
 from aggregator.storage.tables import MASKED, DeviceSums, Export, KeyValue, Model
-from protocol.precision import MAX_PROFILES, Precision
+from protocol.model.precision import MAX_PROFILES, Precision
 
 
 class JobMismatch(AggregatorError):

@@ -27,8 +27,8 @@ from aggregator.health import Problem, Severity
 from aggregator.models import evaluation
 from aggregator.storage.feed import Change
 from aggregator.storage.tables import Device, Energy, Export
-from protocol.envelope import AGGREGATOR
-from protocol.messages import TELEMETRY_S
+from protocol.wire.envelope import AGGREGATOR
+from protocol.wire.messages import TELEMETRY_S
 
 CALM_S: Final = 1.0
 """Changes within a second are published together."""

@@ -12,7 +12,7 @@ from aggregator.models import evaluation
 from aggregator.rounds import absence, eligibility, kinds, opening
 from aggregator.storage.tables import Device
 from export.version import installed_version
-from protocol.messages import Status
+from protocol.wire.messages import Status
 
 
 def report(fleet: FleetContext, advertised: str, port: int, host: str) -> LeafReport:

@@ -13,7 +13,7 @@ from pythonjsonlogger.json import JsonFormatter
 
 from aggregator.storage.feed import Change
 from aggregator.storage.tables import FINISHED, MAIN
-from protocol.text import OneLine
+from protocol.cli.text import OneLine
 
 TEXT: Final = "text"
 JSON: Final = "json"

@@ -27,7 +27,7 @@ from aggregator.models import deployed, evaluation, versions
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Outgoing, RefusalCount, Round, Update
 from aggregator.tasks import newest_round
-from protocol.accuracy import Accuracy
+from protocol.classifier.accuracy import Accuracy
 
 STEP_S: Final = (0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 20.0, 60.0, 300.0)
 """Histogram buckets, covering everything from a small test network to ResNet18 with a thousand devices."""

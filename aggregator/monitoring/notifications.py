@@ -22,7 +22,7 @@ from aggregator.health import Kind, Problem, Severity
 from aggregator.monitoring.recipients import TIMEOUT_S, Notification, NotificationError, Recipient, recipients_of
 from aggregator.security.secret_files import write_whole
 from aggregator.storage.databases import StoreError
-from protocol.text import printable, span
+from protocol.cli.text import printable, span
 
 FILE: Final = "notifications.json"
 CHECK_EVERY_S: Final = 15.0

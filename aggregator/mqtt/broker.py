@@ -19,9 +19,9 @@ from aggregator.errors import AggregatorError
 from aggregator.mqtt.supervisor import Child
 from aggregator.security.keyring import REVOKED, SERVER, Keyring
 from aggregator.security.secret_files import write_whole
-from protocol.envelope import AGGREGATOR
-from protocol.rights import DEVICE_RIGHTS, Act
-from protocol.urls import broker_parts
+from protocol.cli.urls import broker_parts
+from protocol.wire.envelope import AGGREGATOR
+from protocol.wire.rights import DEVICE_RIGHTS, Act
 
 AUTO: Final = "auto"
 MOSQUITTO: Final = "mosquitto"

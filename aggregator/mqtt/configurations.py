@@ -1,4 +1,4 @@
-"""Configurations for external brokers, all generated from one table of rights (`protocol/rights.py`).
+"""Configurations for external brokers, all generated from one table of rights (`protocol/wire/rights.py`).
 
 Each accepts only the fleet's certificates, uses the common name as user name and client id, grants devices the rights
 in the table, and limits packet and queue sizes. Only Mosquitto's is tested. The others follow their vendors'
@@ -14,8 +14,8 @@ from typing import Final
 from xml.sax.saxutils import escape
 
 from aggregator.mqtt.broker import NOT_IN_CONFIGURATION, PACKET_BYTES, QUEUED_MESSAGES, VERBS, mosquitto_access
-from protocol.envelope import AGGREGATOR
-from protocol.rights import DEVICE_RIGHTS, Act
+from protocol.wire.envelope import AGGREGATOR
+from protocol.wire.rights import DEVICE_RIGHTS, Act
 
 Files = dict[str, str]
 

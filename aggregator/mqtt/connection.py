@@ -37,11 +37,11 @@ from paho.mqtt.subscribeoptions import SubscribeOptions
 from aggregator.mqtt.broker import MQTT_5, PACKET_BYTES, BrokerUrl, NoBroker, protocol_level
 from aggregator.storage.outbox import message_of
 from aggregator.storage.tables import Outgoing
-from protocol.envelope import AGGREGATOR, Stamp, open_envelope, seal
 from protocol.errors import RemoteProtocolError
-from protocol.messages import TELEMETRY_S, Message, ServerState
-from protocol.signing import SigningKey, VerifyKey
-from protocol.topics import Topics
+from protocol.wire.envelope import AGGREGATOR, Stamp, open_envelope, seal
+from protocol.wire.messages import TELEMETRY_S, Message, ServerState
+from protocol.wire.signing import SigningKey, VerifyKey
+from protocol.wire.topics import Topics
 
 KEEP_ALIVE_S: Final = 30
 PAUSE_S: Final = 1.0

@@ -27,7 +27,7 @@ from typing import Any, Final
 from amqtt.broker import Broker
 from amqtt.plugins.base import BaseAuthPlugin
 
-from protocol.text import OneLine
+from protocol.cli.text import OneLine
 
 SESSION_EXPIRY_S: Final = 24 * 3600
 KEEP_ALIVE_GRACE_S: Final = 15

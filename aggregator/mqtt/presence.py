@@ -12,7 +12,7 @@ from math import inf
 from typing import Final
 
 from aggregator.errors import AggregatorError
-from protocol.messages import TELEMETRY_S
+from protocol.wire.messages import TELEMETRY_S
 
 SILENT_INTERVALS: Final = 2.5
 """A device is offline after this many silent telemetry intervals, which allows for one lost message."""

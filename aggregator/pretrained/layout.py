@@ -15,11 +15,11 @@ from export.calibration import synthetic
 from export.reference import FloatNetwork
 from export.weights import Weights
 from protocol import networks
-from protocol.architecture import Architecture, Role, Tensors
+from protocol.model.architecture import Architecture, Role, Tensors
+from protocol.model.pooling import cell_weights
+from protocol.model.precision import FP32
 from protocol.networks import resnet18, resnet18_8, resnet18_layout
 from protocol.networks.resnet import LAYOUT, LAYOUT_SOURCE
-from protocol.pooling import cell_weights
-from protocol.precision import FP32
 
 PICTURES: Final = 16
 REACH: Final = 3.0

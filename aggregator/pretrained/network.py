@@ -26,7 +26,7 @@ from export.foreign.adopt import adopt
 from export.foreign.checkpoint import read_checkpoint
 from export.foreign.preprocess import Preprocessing
 from export.weights import Weights
-from protocol.architecture import Role, Shape
+from protocol.model.architecture import Role, Shape
 from protocol.networks.builder import CLASSIFIER
 
 MAIN: Final = "main"

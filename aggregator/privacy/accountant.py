@@ -22,9 +22,9 @@ from aggregator.rates.base import BudgetError
 from aggregator.settings.job import Job
 from aggregator.settings.private import Private
 from aggregator.storage.tables import Round, Task
+from protocol.cli.text import plural
 from protocol.codec.layout import layout_of_head, layout_of_shared
 from protocol.privacy.votes import squared_limit
-from protocol.text import plural
 
 SPREAD: Final = 10.0
 """Minimum step, as a multiple of a clipped update's RMS. Values beyond a quarter of the step are clamped."""

@@ -10,11 +10,11 @@ from typing import Final, Protocol
 import numpy as np
 
 from aggregator.merge.global_model import GlobalModel
-from protocol.architecture import Role
-from protocol.channel import Channel
 from protocol.codec.payload import CodedPayload, Content, Header, encode
 from protocol.codec.recipe import Recipe
-from protocol.precision import FP32, Float32
+from protocol.costs.channel import Channel
+from protocol.model.architecture import Role
+from protocol.model.precision import FP32, Float32
 
 LOWEST: Final = 1
 HIGHEST: Final = 8

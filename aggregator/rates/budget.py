@@ -34,7 +34,7 @@ from aggregator.rates.base import (
     rms_of,
     step_recipe,
 )
-from protocol.text import plural
+from protocol.cli.text import plural
 
 GAP: Final = 1e-3
 """Relative optimality gap allowed for integer widths."""

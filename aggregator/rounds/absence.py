@@ -10,7 +10,7 @@ from aggregator.context import JobContext
 from aggregator.rounds import eligibility
 from aggregator.storage.tables import FINISHED, Device, Round, RoundState, Task, TaskState
 from aggregator.tasks import OPEN_TASKS, newest_round
-from protocol.messages import Status
+from protocol.wire.messages import Status
 
 WENT_OFFLINE: Final = "went offline"
 """The note on a task that a starved round has stopped waiting for."""

@@ -29,7 +29,7 @@ from aggregator.rates.base import (
 from aggregator.settings.job import Job
 from aggregator.storage.tables import Device, Round, Update
 from aggregator.tasks import mean_loss, offer_of, tasks_of
-from protocol.channel import Channel
+from protocol.costs.channel import Channel
 
 CHANNEL = Channel()
 SOME_PICTURES = 1

@@ -17,9 +17,9 @@ from aggregator.merge.global_model import GlobalModel
 from aggregator.models import versions
 from aggregator.models.base_models import BaseModel
 from aggregator.storage.tables import Export
-from protocol.architecture import Role, Tensors
 from protocol.codec.payload import Content, Header, encode
-from protocol.precision import FP32, MAX_WEIGHT_CODE, MIN_STEP
+from protocol.model.architecture import Role, Tensors
+from protocol.model.precision import FP32, MAX_WEIGHT_CODE, MIN_STEP
 
 RECIPE: Final = "half"
 """These updates are so small that two bytes per value cost little."""

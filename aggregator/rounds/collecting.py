@@ -20,7 +20,7 @@ from aggregator.storage import history, outbox
 from aggregator.storage.blobs import BlobError
 from aggregator.storage.tables import Device, Model, Round, RoundState, Task, TaskState, Update
 from aggregator.tasks import OPEN_TASKS, at_work, mark_missed, offer_of, tasks_of
-from protocol.chunks import DEFAULT_CHUNK_BYTES, chunk_at, chunk_count
+from protocol.wire.chunks import DEFAULT_CHUNK_BYTES, chunk_at, chunk_count
 
 SHORTEST_REST_S: Final = 5.0
 """The minimum delay before devices get another offer."""

@@ -27,7 +27,7 @@ from aggregator.rounds.kinds.base import Occasion
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import FINISHED, Device, Update
 from aggregator.tasks import OPEN_TASKS, at_work, declined, newest_round, tasks_of
-from protocol.messages import Status
+from protocol.wire.messages import Status
 
 log = logging.getLogger(__name__)
 

@@ -23,15 +23,15 @@ from aggregator.leaves.messages import ModelFile
 from aggregator.merge.global_model import GlobalModel
 from aggregator.merge.outliers import find_outliers
 from aggregator.models import ratings, release
-from aggregator.models.falls import Fall, Rating
+from aggregator.models.falls import Drop, Rating
 from aggregator.settings.job import DEVICES, HOLD_OUT
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Model, Round, Update
 from export.check import export_model
 from export.errors import ExportError
-from protocol import held_out
-from protocol.precision import Precision
-from protocol.text import plural
+from protocol.classifier import held_out
+from protocol.cli.text import plural
+from protocol.model.precision import Precision
 
 VOTERS: Final = 3
 """The minimum number of votes. With fewer, a single malicious device could decide."""
@@ -58,25 +58,25 @@ def uses_hold_out(context: JobContext) -> bool:
     return bool(context.job.gate_points) and context.job.gate == HOLD_OUT and context.hold_out is not None
 
 
-def lost_on_hold_out(context: JobContext, current: Round, kept: Iterable[ModelFile]) -> Fall | None:
+def lost_on_hold_out(context: JobContext, current: Round, kept: Iterable[ModelFile]) -> Drop | None:
     """Return the drop in accuracy that blocks a candidate's release, if any."""
     return lost(context, ratings.of_files(current.number, kept)) if uses_hold_out(context) else None
 
 
-def lost(context: JobContext, rated: Iterable[Rating]) -> Fall | None:
+def lost(context: JobContext, rated: Iterable[Rating]) -> Drop | None:
     """Find the worst drop beyond the limit, from the last release or (since small drops add up) the best one."""
     falls = []
     with context.store.reading() as session:
         for rating in rated:
             last, best = ratings.latest(session, rating.precision), ratings.best(session, rating.precision)
-            if last and Fall(last, rating).points > context.job.gate_points:
-                falls.append(Fall(last, rating))
-            elif best and release.of(context.job).drifts and Fall(best, rating).exceeds(ratings.limit(context)):
-                falls.append(Fall(best, rating))
+            if last and Drop(last, rating).points > context.job.gate_points:
+                falls.append(Drop(last, rating))
+            elif best and release.of(context.job).drifts and Drop(best, rating).exceeds(ratings.limit(context)):
+                falls.append(Drop(best, rating))
     return ratings.worst(falls)
 
 
-def note(context: JobContext, fall: Fall) -> str:
+def note(context: JobContext, fall: Drop) -> str:
     """Return the note for a round that the gate rolled back."""
     accuracies = f"from {fall.before.accuracy:.2%} to {fall.after.accuracy:.2%}"
     limit = context.job.gate_points

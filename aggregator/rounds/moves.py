@@ -14,7 +14,7 @@ from aggregator.storage import outbox
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Model, Round, RoundState
 from aggregator.tasks import newest_round
-from protocol import messages
+from protocol.wire import messages
 
 MOVES: Final[Mapping[RoundState, frozenset[RoundState]]] = MappingProxyType(
     {

@@ -21,7 +21,7 @@ from aggregator.settings.job import TOP
 from aggregator.storage.tables import Model, Round, RoundState, Task
 from aggregator.tasks import mark_missed
 from export.weights import Weights
-from protocol.precision import FP32
+from protocol.model.precision import FP32
 
 NOTE = "the fleet moves to new features"
 

@@ -19,11 +19,11 @@ from aggregator.storage import outbox
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Round, RoundState, Task, TaskState
 from aggregator.tasks import OPEN_TASKS, newest_round, offer_of, tasks_of
-from protocol.chunks import MAX_BROADCAST_BYTES
 from protocol.codec.recipe import Recipe
-from protocol.messages import Offer
-from protocol.schema import to_map
-from protocol.tasks import TaskKind, kind_of
+from protocol.wire.chunks import MAX_BROADCAST_BYTES
+from protocol.wire.messages import Offer
+from protocol.wire.schema import to_map
+from protocol.wire.tasks import TaskKind, kind_of
 
 
 @dataclass(frozen=True)

@@ -1,17 +1,12 @@
-"""Steps that the aggregator announces for `stosign`, so that all updates of a round are sums of the same whole numbers.
-
-A step has to cover most changes of a tensor, and no more: the variance of a bit is s² − v² (`protocol.codec.
-stochastic_sign`). It is estimated from the change of the tensor in the last round, times `REACH`, since single devices
-change it more than their mean.
-"""
+"""Steps that the aggregator announces for `stosign`."""
 
 from typing import Final
 
 import numpy as np
 
 from aggregator.merge.global_model import GlobalModel
-from protocol.architecture import Role
-from protocol.precision import FP32
+from protocol.model.architecture import Role
+from protocol.model.precision import FP32
 
 REACH: Final = 4.0
 """The ratio of a `stosign` step to the root mean square of the tensor's last change."""

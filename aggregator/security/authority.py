@@ -24,7 +24,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from aggregator.security.secret_files import SecretError, read_or_create, write_whole
-from protocol.enrolment import fingerprint
+from protocol.wire.enrolment import fingerprint
 
 AUTHORITY_KEY: Final = "ca.key"
 AUTHORITY: Final = "ca.crt"

@@ -7,8 +7,8 @@ earlier one but was signed later, it must come from a second device.
 import logging
 from typing import Final
 
-from protocol.envelope import Envelope, Stamp
-from protocol.messages import NEEDS_OPERATOR
+from protocol.wire.envelope import Envelope, Stamp
+from protocol.wire.messages import NEEDS_OPERATOR
 
 MARGIN_MS: Final = 2000
 """Messages that a device signs at the same moment may arrive in either order."""

@@ -18,7 +18,7 @@ from cryptography import x509
 
 from aggregator.security.authority import LOCAL_NAMES, SERVER_DAYS, Authority, backdated, general_name, private_key
 from aggregator.security.secret_files import write_whole
-from protocol.envelope import AGGREGATOR
+from protocol.wire.envelope import AGGREGATOR
 
 PROBE: Final = "_probe"
 """The probe's client name, which is not a valid device id."""

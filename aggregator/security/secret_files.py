@@ -10,8 +10,8 @@ from typing import Final
 
 from aggregator.errors import AggregatorError
 from export.files import write_together
-from protocol.signing import KEY_BYTES, SigningKey
-from protocol.text_files import NotText, text_of
+from protocol.cli.text_files import NotText, text_of
+from protocol.wire.signing import KEY_BYTES, SigningKey
 
 SERVER_KEY: Final = "server-key"
 ADMIN_TOKEN: Final = "admin-token"  # noqa: S105 (a file name)

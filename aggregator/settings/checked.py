@@ -8,10 +8,10 @@ from typing import Annotated, Any, Final, TypeVar, dataclass_transform, get_args
 from pydantic import BeforeValidator, ConfigDict, InstanceOf, Strict, ValidationError
 from pydantic.dataclasses import dataclass
 
+from protocol.cli.urls import without_login
 from protocol.errors import ProtocolError
-from protocol.precision import Precision
-from protocol.rungs import parse_rung
-from protocol.urls import without_login
+from protocol.model.precision import Precision
+from protocol.model.rungs import parse_rung
 
 T = TypeVar("T")
 WORDS: Final = {

@@ -15,7 +15,7 @@ from sqlalchemy.orm import Session
 
 from aggregator.pretrained.layout import has_layout
 from aggregator.storage.tables import KeyValue
-from protocol.architecture import Architecture
+from protocol.model.architecture import Architecture
 
 NEW_FLEET: Final[Mapping[str, Any]] = MappingProxyType(
     {

@@ -1,4 +1,4 @@
-"""How the base model is sent: in full each time, or as steps from the devices' state (`protocol.reference`).
+"""How the base model is sent: in full each time, or as steps from the devices' state (`protocol.model.base_model`).
 
 fp32, half                the whole model, as floats of 32 or 16 bits
 uniform:b, step:Δ         the whole model, quantized; devices train on the rounded weights
@@ -15,8 +15,8 @@ from aggregator.merge.global_model import GlobalModel, base_payload
 from protocol.codec.payload import Content, Header, decode, encode, header_seed
 from protocol.codec.recipe import Recipe
 from protocol.errors import Unsupported
-from protocol.precision import Precision, join
-from protocol.reference import apply_step, state_of
+from protocol.model.base_model import apply_step, state_of
+from protocol.model.precision import Precision, join
 
 WHOLE: Final = frozenset({"fp32", "half", "uniform", "step"})
 """The quantizers that suit full models, because they assume nothing about the mean of the values."""

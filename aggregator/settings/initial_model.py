@@ -17,8 +17,8 @@ from aggregator.pretrained import network as pretrained
 from aggregator.pretrained.network import Repository
 from export.errors import ExportError
 from export.weights import Weights, load_weights
-from protocol.architecture import Tensors
-from protocol.precision import Precision
+from protocol.model.architecture import Tensors
+from protocol.model.precision import Precision
 
 USUAL: Final = Path(pretrained.DEFAULT.name)
 """The starting point if the settings give neither `start` nor an architecture."""

@@ -20,17 +20,17 @@ from aggregator.settings.private import CLASSIFIER, PrivateTable
 from export.arithmetic import require_supported
 from export.errors import ExportError
 from protocol import networks
-from protocol.architecture import Architecture, Norm
-from protocol.channel import USUAL_KM
-from protocol.class_names import class_list_error
+from protocol.classifier.class_names import class_list_error
+from protocol.classifier.feature_sums import MAX_INPUTS
 from protocol.codec.recipe import DEFAULT_RECIPE, Recipe
-from protocol.feature_sums import MAX_INPUTS
-from protocol.link import CELL, Link, link_of
-from protocol.messages import MAX_HELPERS
-from protocol.method import DEFAULT_METHOD, Method
-from protocol.precision import FP32, MAX_PROFILES, Precision
+from protocol.costs.channel import USUAL_KM
+from protocol.costs.link_energy import CELL, Link, link_of
+from protocol.model.architecture import Architecture, Norm
+from protocol.model.method import DEFAULT_METHOD, Method
+from protocol.model.precision import FP32, MAX_PROFILES, Precision
+from protocol.model.rungs import Resized, network_of
 from protocol.privacy import votes
-from protocol.rungs import Resized, network_of
+from protocol.wire.messages import MAX_HELPERS
 
 _TIME: Final = r"([01]?[0-9]|2[0-3]|24(?=:00)):([0-5][0-9])"
 DAY_MIN: Final = 24 * 60
@@ -211,7 +211,7 @@ class Job:
             _require("helpers", helpers, alike, words)
 
     def _check_solved(self) -> None:
-        """Also reject networks whose features cannot be summed (`protocol.feature_sums`)."""
+        """Also reject networks whose features cannot be summed (`protocol.classifier.feature_sums`)."""
         self._check_classes(spare=True)
         network, last = self.network, self.network.layers[-1]
         for rung in (each for each in self.precisions if isinstance(each, Resized)):

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Any, Final
 
-from protocol.method import Method
-from protocol.precision import Precision
+from protocol.model.method import Method
+from protocol.model.precision import Precision
 
 
 @dataclass(frozen=True)

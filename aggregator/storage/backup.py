@@ -39,7 +39,7 @@ from aggregator.storage import state_dir
 from aggregator.storage.blobs import BlobReader
 from aggregator.storage.tables import BOOT, KeyValue, Pause, Round
 from export.files import sync_folder
-from protocol.os_errors import REMEDIES, naming
+from protocol.cli.os_errors import REMEDIES, naming
 
 INDEX: Final = "backup.json"
 FORMAT: Final = 1

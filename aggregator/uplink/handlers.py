@@ -24,13 +24,13 @@ from aggregator.storage.tables import Device, MaskSum, Round, Task, TaskState
 from aggregator.storage.uploads import Upload
 from aggregator.tasks import OPEN_TASKS
 from aggregator.uplink import ingest
-from protocol.envelope import Envelope, Stamp, only, open_envelope
 from protocol.errors import Malformed, Refusal, RemoteProtocolError
-from protocol.messages import TELEMETRY_S, Birth, Decline, Log, Manifest, Outcome, Receipt, State, Telemetry
 from protocol.privacy.masks import check_size
-from protocol.replay import admit
-from protocol.signing import VerifyKey
-from protocol.topics import TopicKind, UplinkTopic
+from protocol.wire.envelope import Envelope, Stamp, only, open_envelope
+from protocol.wire.messages import TELEMETRY_S, Birth, Decline, Log, Manifest, Outcome, Receipt, State, Telemetry
+from protocol.wire.replay import admit
+from protocol.wire.signing import VerifyKey
+from protocol.wire.topics import TopicKind, UplinkTopic
 
 NO_TASK: Final = "0" * 32
 _CARRIED: Final[dict[TopicKind, tuple[type, ...]]] = {

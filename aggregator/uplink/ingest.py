@@ -24,9 +24,9 @@ from aggregator.storage.tables import Device, RefusalCount, Round, Task, TaskSta
 from aggregator.storage.uploads import Upload
 from aggregator.tasks import OPEN_TASKS, offer_of
 from protocol.errors import Malformed, Refusal, RemoteProtocolError
-from protocol.messages import Manifest, Need, Outcome, Receipt
 from protocol.privacy.sealing import require_boxes
-from protocol.tasks import is_private
+from protocol.wire.messages import Manifest, Need, Outcome, Receipt
+from protocol.wire.tasks import is_private
 
 JUDGED: Final = frozenset({TaskState.ACCEPTED, TaskState.REFUSED})
 """A task has a row in the journal if, and only if, it is in one of these states."""

@@ -24,8 +24,8 @@ from edge.camera.sources.feed import Feed
 from edge.camera_config import CameraConfig
 from edge.data import DataError
 from edge.storage.files import CAMERA_FOLDER, AlreadyRunning, exclusive_lock
-from protocol.os_errors import describe
-from protocol.text import OneLine, printable
+from protocol.cli.os_errors import describe
+from protocol.cli.text import OneLine, printable
 
 log = logging.getLogger(__name__)
 

@@ -6,7 +6,7 @@ import numpy as np
 from PIL import Image
 
 from edge.data.fit import is_grey
-from protocol.precision import Float32
+from protocol.model.precision import Float32
 
 SIDE: Final = 64
 """Pictures are compared at this size, which averages out most noise."""

@@ -3,7 +3,8 @@
 There are two candidates (`protocol.classifier.ridge`). One is solved from the device's labels alone. The other corrects
 the fleet's classifier, and so also knows classes from other homes. It is used unless the first is clearly better.
 
-Both are evaluated by the fleet's rule (`protocol.held_out`): each picture is classified without the labels of its fold.
+Both are evaluated by the fleet's rule (`protocol.classifier.held_out`): each picture is classified without the labels
+of its fold.
 """
 
 from collections.abc import Sequence
@@ -17,10 +18,10 @@ from edge.camera.library import UNKNOWN
 from edge.camera.model import Outputs
 from edge.camera.similarity import appearance, distances
 from edge.inference.answers import softmax
+from protocol.classifier.feature_sums import FOLDS, Int64
+from protocol.classifier.held_out import HeldOut
 from protocol.classifier.ridge import Dual, Float64
-from protocol.feature_sums import FOLDS, Int64
-from protocol.held_out import HeldOut
-from protocol.precision import Float32
+from protocol.model.precision import Float32
 
 Mask = npt.NDArray[np.bool_]
 

@@ -16,8 +16,8 @@ from edge.data import DataError
 from edge.data.picture_file import read_picture
 from edge.data.source import STAMP_BYTES
 from edge.storage.files import CAMERA_FOLDER, WORK_FOLDER
-from protocol.feature_sums import Int64
-from protocol.precision import Float32, UInt8
+from protocol.classifier.feature_sums import Int64
+from protocol.model.precision import Float32, UInt8
 
 TIDY_EVERY: Final = 100
 """New pictures between two removals of those that are gone."""

@@ -13,9 +13,9 @@ from edge.camera.model import Model
 from edge.camera.similarity import appearance, distances
 from edge.data.fit import fit_picture
 from edge.data.picture_file import reduce_jpeg
-from protocol.architecture import Shape
-from protocol.feature_sums import FOLDS, fold_of
-from protocol.precision import Float32, UInt8
+from protocol.classifier.feature_sums import FOLDS, fold_of
+from protocol.model.architecture import Shape
+from protocol.model.precision import Float32, UInt8
 
 HOUR_S: Final = 3600.0
 """One picture is kept this often in any case, so that the empty scene is known in every light."""

@@ -18,8 +18,8 @@ from typing import Final
 from edge.data import DataError
 from edge.data.class_folders import SYSTEM, by_class, files_below, is_picture
 from edge.storage.files import NEW_PICTURES, sync_folder, write_atomic
-from protocol.class_names import quoted, simplified
-from protocol.text import printable
+from protocol.classifier.class_names import quoted, simplified
+from protocol.cli.text import printable
 
 UNKNOWN: Final = "unknown"
 """The answer for a picture that resembles no class."""

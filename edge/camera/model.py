@@ -15,12 +15,12 @@ from edge.inference.session import ModelRefused, class_names_in
 from edge.machine.memory import release_memory
 from edge.storage import journal
 from edge.storage.files import JOURNAL_FILE, MODELS_FOLDER, WORK_FOLDER
-from protocol import held_out
-from protocol.class_names import same_names
+from protocol.classifier import held_out
+from protocol.classifier.class_names import same_names
+from protocol.classifier.held_out import HeldOut
 from protocol.errors import ProtocolError
-from protocol.held_out import HeldOut
-from protocol.pooling import roots_of
-from protocol.precision import Float32, UInt8
+from protocol.model.pooling import roots_of
+from protocol.model.precision import Float32, UInt8
 
 HELD_OUT_FILE: Final = "held_out"
 
@@ -36,7 +36,7 @@ class Model(FeatureModel):
     """A model file, which is not loaded until `load` or `share` is called.
 
     Attributes:
-        roots: how many features come before the layout; 0 if there is none (`protocol.pooling`).
+        roots: how many features come before the layout; 0 if there is none (`protocol.model.pooling`).
         alike: the distance up to which two pictures show the same (`similarity`).
         titles: the class name of each output; empty for an output without a class.
         has_logits: False if the model runs in the session of another, so that only its features are valid.

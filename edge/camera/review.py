@@ -11,7 +11,7 @@ from typing import Final, NamedTuple, Self
 from edge.camera.classifier import Classifier
 from edge.camera.library import Picture
 from edge.storage.files import write_atomic
-from protocol.accuracy import Accuracy
+from protocol.classifier.accuracy import Accuracy
 
 MISLABELLED: Final = 0.8
 """If another class has this probability, the label is probably wrong."""

@@ -4,8 +4,8 @@ from typing import Final
 
 import numpy as np
 
-from protocol.feature_sums import Int64
-from protocol.precision import Float32
+from protocol.classifier.feature_sums import Int64
+from protocol.model.precision import Float32
 
 ALIKE: Final = 0.015
 """Noise alone moves pooled features about this far. A different animal moves them by 0.04 or more."""

@@ -8,7 +8,7 @@ from typing import Final
 import numpy as np
 
 from edge.camera.library import UNKNOWN
-from protocol.precision import Float32
+from protocol.model.precision import Float32
 
 WINDOW: Final = 4
 SURE: Final = 0.6

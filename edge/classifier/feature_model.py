@@ -15,10 +15,10 @@ import numpy as np
 from edge.data.source import STAMP_BYTES
 from edge.inference.session import INPUT_NAME, OUTPUT_NAME, ModelRefused, Pictures, identify, metadata, session_of
 from edge.machine.binaries import installed_version
-from protocol.architecture import Architecture
-from protocol.feature_sums import FOLDS, HELD_OUT_FOLDS
+from protocol.classifier.feature_sums import FOLDS, HELD_OUT_FOLDS
+from protocol.model.architecture import Architecture
+from protocol.model.precision import Float32, Precision, UInt8
 from protocol.operators import onnx_file
-from protocol.precision import Float32, Precision, UInt8
 
 BATCH: Final = 8
 """Pictures per inference. Their activations need less memory than a training step, even at 224×224."""

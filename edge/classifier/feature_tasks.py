@@ -23,9 +23,9 @@ from edge.data.source import in_fleet
 from edge.inference.session import ModelRefused
 from edge.storage.arrays import write_arrays
 from edge.training.task import Progress, Report, Send, TrainerError, left_out, progress_sender, serve
-from protocol.feature_sums import FOLDS, FeatureSums, encode
-from protocol.held_out import HeldOut, Score, decode, encode_score
-from protocol.precision import UInt8
+from protocol.classifier.feature_sums import FOLDS, FeatureSums, encode
+from protocol.classifier.held_out import HeldOut, Score, decode, encode_score
+from protocol.model.precision import UInt8
 
 ATTEMPTS: Final = 4
 """Attempts to read all pictures while none changes. Features are cached, so only the first attempt is slow."""

@@ -3,9 +3,9 @@
 The correction (`protocol.classifier.ridge`) weighs as much as the fleet's classifier on pictures that resemble the
 device's, and has no effect on others.
 
-It is evaluated like the fleet's classifier (`protocol.held_out`): neither the fleet nor the device uses the label of
-the picture being classified. On product photographs, with 30 per class on a device that has 4 of the fleet's 10
-classes, accuracy on other photographs of those 4 rises from 85 % to 92 %. Accuracy over all ten is unchanged.
+It is evaluated like the fleet's classifier (`protocol.classifier.held_out`): neither the fleet nor the device uses the
+label of the picture being classified. On product photographs, with 30 per class on a device that has 4 of the fleet's
+10 classes, accuracy on other photographs of those 4 rises from 85 % to 92 %. Accuracy over all ten is unchanged.
 """
 
 from typing import Final, NamedTuple
@@ -16,10 +16,10 @@ from edge.classifier.feature_cache import Features
 from edge.classifier.feature_model import FeatureModel
 from edge.classifier.trainer import with_one
 from edge.inference.session import PersonalClassifier
+from protocol.classifier.held_out import HeldOut
 from protocol.classifier.ridge import NEARNESS as NEARNESS  # noqa: PLC0414 (its old place)
 from protocol.classifier.ridge import SHARPNESS, Dual, Float64
-from protocol.held_out import HeldOut
-from protocol.pooling import roots_of
+from protocol.model.pooling import roots_of
 
 CERTAIN: Final = SHARPNESS
 MAX_PICTURES: Final = 1000
@@ -59,7 +59,7 @@ def adapt(features: Features, model: FeatureModel, held_out: HeldOut) -> Adapted
 
 
 def nearby(w_KJ: Float64, x_NJ: Float64, y_NK: Float64, roots: int = 0) -> Float64:
-    """Return a classifier close to `w_KJ` that fits these pictures better. `roots` is as in `protocol.pooling`."""
+    """Return a classifier close to `w_KJ` that fits these pictures better."""
     return Dual(x_NJ, roots, corrects=True).solve(y_NK / CERTAIN, np.arange(len(x_NJ)), w_KJ) if len(x_NJ) else w_KJ
 
 

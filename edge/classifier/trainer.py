@@ -38,8 +38,8 @@ from edge.training.task import (
 )
 from protocol import networks
 from protocol.codec.layout import layout_of_head
+from protocol.model.precision import Float32, Precision
 from protocol.operators.onnx_file import with_output
-from protocol.precision import Float32, Precision
 
 MOMENTUM: Final = 0.9
 WEIGHT_DECAY: Final = 5e-4

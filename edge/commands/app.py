@@ -27,8 +27,8 @@ from edge.inference.runtime import Runtime
 from edge.joining.membership import MEMBERSHIP_FILE, device_key, load_membership
 from edge.meters.choose import Look, probe_meters
 from edge.storage.files import MODELS_FOLDER, WORK_FOLDER, exclusive_lock
-from protocol.identity import Identity
-from protocol.terminal import Cell, Table, console, say, shown
+from protocol.cli.terminal import Cell, Table, console, say, shown
+from protocol.wire.identity import Identity
 
 COLOURS: Final = {Verdict.PASS: "green", Verdict.WARN: "yellow", Verdict.FAIL: "red"}
 app = typer.Typer(

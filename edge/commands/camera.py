@@ -17,8 +17,8 @@ from edge.config import Config, ConfigError
 from edge.daemon.service import settings_of
 from edge.joining.membership import load_membership
 from edge.storage.files import CAMERA_FOLDER
-from protocol.terminal import say
-from protocol.urls import is_loopback
+from protocol.cli.terminal import say
+from protocol.cli.urls import is_loopback
 
 
 def camera(

@@ -8,9 +8,9 @@ from typing import Final
 import numpy as np
 
 from edge.training.task import TrainerError, TrainingResult, read_result
-from protocol.architecture import Role, Tensors
 from protocol.codec.payload import Content, Header, decode, encode
 from protocol.codec.recipe import Recipe
+from protocol.model.architecture import Role, Tensors
 
 SHOWN: Final = (
     *("fp32", "half", "uniform:8", "uniform:4", "uniform:4+huffman", "uniform:4+rc", "sign", "stosign"),

@@ -45,12 +45,12 @@ from edge.training.process import can_train, has_engine
 from edge.updating.slots import Launch, Slots
 from edge.updating.updater import agent_info
 from protocol import networks
-from protocol.class_names import listed
+from protocol.classifier.class_names import listed
+from protocol.cli.terminal import progress_bar
+from protocol.cli.text import plural
 from protocol.errors import LocalProtocolError
-from protocol.identity import read_roster
 from protocol.operators import operators
-from protocol.terminal import progress_bar
-from protocol.text import plural
+from protocol.wire.identity import read_roster
 
 MIN_INFERENCE_MEMORY_BYTES: Final = 128 * MEGABYTE
 MIN_TRAINING_MEMORY_BYTES: Final = 512 * MEGABYTE

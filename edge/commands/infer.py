@@ -28,9 +28,9 @@ from edge.inference.session import metadata
 from edge.inference.sources import STANDARD_INPUT, FrameFormat, Source, stored, streamed
 from edge.storage.files import JOURNAL_FILE, MODELS_FOLDER
 from edge.storage.journal import read_record
-from protocol.class_names import is_number, positions
-from protocol.terminal import class_table, shown
-from protocol.text import printable
+from protocol.classifier.class_names import is_number, positions
+from protocol.cli.terminal import class_table, shown
+from protocol.cli.text import printable
 
 INTERRUPTED: Final = 128 + signal.SIGINT
 

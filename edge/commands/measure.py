@@ -28,8 +28,8 @@ from edge.measure.subject import MeasureError, ModelFile, Subject, TrainingStep,
 from edge.meters.base import Meter
 from edge.meters.choose import open_meter
 from edge.storage.files import JOURNAL_FILE, MODELS_FOLDER, write_atomic
-from protocol.precision import Precision
-from protocol.terminal import console, say
+from protocol.cli.terminal import console, say
+from protocol.model.precision import Precision
 
 QUICK: Final = Plan(windows=5, window_s=0.5, warm_up_s=3.0, baseline_s=10.0)
 STDOUT: Final = Path("-")

@@ -8,7 +8,7 @@ from typing import Annotated, Final
 
 import typer
 
-from protocol.token_kinds import is_user_token
+from protocol.wire.token_kinds import is_user_token
 
 
 def _show_version(context: typer.Context, wanted: bool) -> None:

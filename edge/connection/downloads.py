@@ -16,10 +16,10 @@ import urllib3
 
 from edge.backoff import delays_s
 from edge.storage.files import write_atomic
-from protocol.chunks import MAX_BROADCAST_BYTES
 from protocol.errors import RemoteProtocolError
-from protocol.messages import Offer, Step
-from protocol.reference import apply_step, cheapest, state_of
+from protocol.model.base_model import apply_step, cheapest, state_of
+from protocol.wire.chunks import MAX_BROADCAST_BYTES
+from protocol.wire.messages import Offer, Step
 
 CONNECT_TIMEOUT_S: Final = 10.0
 READ_TIMEOUT_S: Final = 30.0

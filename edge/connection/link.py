@@ -36,13 +36,13 @@ from edge.connection.mqtt import (
     Will,
 )
 from edge.storage.journal import Journal
-from protocol.chunks import DEFAULT_CHUNK_BYTES, MIN_CHUNK_BYTES
-from protocol.envelope import AGGREGATOR, Stamp, only, open_envelope, seal
 from protocol.errors import Refusal, RemoteProtocolError
-from protocol.messages import Birth, Message, RoundState, ServerState, State, Status, Telemetry
-from protocol.replay import admit
-from protocol.signing import SigningKey, VerifyKey
-from protocol.topics import Topics
+from protocol.wire.chunks import DEFAULT_CHUNK_BYTES, MIN_CHUNK_BYTES
+from protocol.wire.envelope import AGGREGATOR, Stamp, only, open_envelope, seal
+from protocol.wire.messages import Birth, Message, RoundState, ServerState, State, Status, Telemetry
+from protocol.wire.replay import admit
+from protocol.wire.signing import SigningKey, VerifyKey
+from protocol.wire.topics import Topics
 
 log = logging.getLogger(__name__)
 

@@ -18,7 +18,7 @@ from paho.mqtt.enums import CallbackAPIVersion, MQTTErrorCode, MQTTProtocolVersi
 from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties
 
-from protocol.urls import broker_parts, without_login
+from protocol.cli.urls import broker_parts, without_login
 
 log = logging.getLogger(__name__)
 

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final
 import urllib3
 
 from edge.storage.files import write_atomic
-from protocol.enrolment import fingerprint
+from protocol.wire.enrolment import fingerprint
 
 if TYPE_CHECKING:
     from edge.connection.certificates import Certificate, PrivateKey

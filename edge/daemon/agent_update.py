@@ -13,7 +13,7 @@ from edge.daemon.context import AgentContext
 from edge.storage.lifecycle import Lifecycle
 from edge.updating.slots import BundleRejected
 from edge.updating.updater import Updater
-from protocol.messages import AgentOffer
+from protocol.wire.messages import AgentOffer
 
 log = logging.getLogger(__name__)
 

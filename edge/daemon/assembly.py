@@ -40,8 +40,8 @@ from edge.storage.outbox import Outbox, Residuals
 from edge.training.process import Trainer
 from edge.updating.slots import Launch, Slots
 from edge.updating.updater import Updater
-from protocol.signing import VerifyKey
-from protocol.topics import Topics
+from protocol.wire.signing import VerifyKey
+from protocol.wire.topics import Topics
 
 log = logging.getLogger(__name__)
 

@@ -20,15 +20,16 @@ from edge.measure.history import costs_for_birth
 from edge.meters.base import Accuracy
 from edge.storage.opened_rounds import OpenedRounds
 from edge.training.process import TRAINABLE, can_train, has_engine
-from protocol import feature_sums, rungs
+from protocol.classifier import feature_sums
 from protocol.codec.recipe import STAGES
-from protocol.messages import MAX_ANSWERS, REASON, Answers, Birth, Fault
-from protocol.method import STORED, TUNE
+from protocol.costs.training_memory import ENGINE
+from protocol.model import rungs
+from protocol.model.method import STORED, TUNE
 from protocol.operators import kernels
 from protocol.privacy import masked_sums, votes
 from protocol.privacy.sealing import introduce
-from protocol.schema import MAX_MAP_BYTES, to_map
-from protocol.training_memory import ENGINE
+from protocol.wire.messages import MAX_ANSWERS, REASON, Answers, Birth, Fault
+from protocol.wire.schema import MAX_MAP_BYTES, to_map
 
 _MIN_PACKET_BYTES = 1024
 """The smallest packet size that a birth can state. A broker with a lower limit is unusable anyway."""

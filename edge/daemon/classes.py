@@ -8,8 +8,8 @@ from edge.data import DataError
 from edge.data.dataset import index_names
 from edge.storage.journal import Record
 from protocol import networks
-from protocol.class_names import listed, match, question, sendable
-from protocol.messages import ClassSource, Offer
+from protocol.classifier.class_names import listed, match, question, sendable
+from protocol.wire.messages import ClassSource, Offer
 
 log = logging.getLogger(__name__)
 

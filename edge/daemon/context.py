@@ -29,9 +29,9 @@ from edge.storage.journal import Journal
 from edge.storage.lifecycle import Lifecycle
 from edge.storage.outbox import Outbox, Residuals
 from edge.training.process import Trainer
-from protocol.messages import Decline
-from protocol.signing import SigningKey, VerifyKey
-from protocol.topics import Topics
+from protocol.wire.messages import Decline
+from protocol.wire.signing import SigningKey, VerifyKey
+from protocol.wire.topics import Topics
 
 log = logging.getLogger(__name__)
 

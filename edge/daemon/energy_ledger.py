@@ -8,7 +8,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from edge.meters.base import Energy, Meter, MeterError, Reading
-from protocol.messages import Cost, EnergySource, Purpose, Spent
+from protocol.wire.messages import Cost, EnergySource, Purpose, Spent
 
 
 @dataclass(frozen=True, slots=True)

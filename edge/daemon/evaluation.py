@@ -1,8 +1,8 @@
 """Evaluates the installed model on the device's pictures, in the background (BF-133).
 
-Each picture is classified by a classifier solved without its label (`protocol.held_out`). Features are cached: a device
-that runs the precision of the feature sums already has them, and other devices compute them once. Any other work takes
-priority and stops the trainer. Evaluation resumes later from the cached features.
+Each picture is classified by a classifier solved without its label (`protocol.classifier.held_out`). Features are
+cached: a device that runs the precision of the feature sums already has them, and other devices compute them once. Any
+other work takes priority and stops the trainer. Evaluation resumes later from the cached features.
 """
 
 import logging
@@ -19,7 +19,7 @@ from edge.inference.session import PersonalClassifier
 from edge.storage.journal import Evaluation
 from edge.training.process import FeaturesRequest
 from edge.training.task import TrainingResult
-from protocol.text import plural
+from protocol.cli.text import plural
 
 log = logging.getLogger(__name__)
 

@@ -12,7 +12,7 @@ from edge.config import QuietHours
 from edge.storage.journal import Journal
 from edge.storage.lifecycle import Lifecycle
 from edge.updating.slots import Role, Slots
-from protocol.messages import DeclineReason
+from protocol.wire.messages import DeclineReason
 
 MINUTE_S: Final = 60.0
 CRASHES: Final = 5

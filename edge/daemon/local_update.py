@@ -19,13 +19,13 @@ from edge.storage.lifecycle import Lifecycle
 from edge.storage.outbox import Entry
 from edge.training.process import FeaturesRequest, TrainingRequest
 from edge.training.task import Progress, TrainingResult, read_result
-from protocol.chunks import DEFAULT_CHUNK_BYTES
 from protocol.errors import LocalProtocolError
-from protocol.messages import DeclineReason, Manifest, Offer
-from protocol.method import Method
-from protocol.precision import Precision
-from protocol.rungs import parse_rung, precision_of
-from protocol.tasks import is_private, kind_of, trains_classifier_alone
+from protocol.model.method import Method
+from protocol.model.precision import Precision
+from protocol.model.rungs import parse_rung, precision_of
+from protocol.wire.chunks import DEFAULT_CHUNK_BYTES
+from protocol.wire.messages import DeclineReason, Manifest, Offer
+from protocol.wire.tasks import is_private, kind_of, trains_classifier_alone
 
 log = logging.getLogger(__name__)
 

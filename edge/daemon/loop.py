@@ -41,7 +41,7 @@ from edge.machine.waiting import Watchdog
 from edge.storage.lifecycle import GATED, Lifecycle
 from edge.training.task import Progress
 from protocol.errors import LocalProtocolError
-from protocol.messages import (
+from protocol.wire.messages import (
     AgentOffer,
     Classes,
     Log,
@@ -56,7 +56,7 @@ from protocol.messages import (
     ServerState,
     Status,
 )
-from protocol.topics import check_name
+from protocol.wire.topics import check_name
 
 log = logging.getLogger(__name__)
 

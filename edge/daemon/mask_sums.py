@@ -19,13 +19,13 @@ from edge.daemon.uploader import Uploader
 from edge.storage.lifecycle import Lifecycle
 from edge.storage.opened_rounds import OpenedRounds
 from edge.storage.outbox import Entry, OutboxFull
-from protocol.chunks import DEFAULT_CHUNK_BYTES
 from protocol.errors import LocalProtocolError, ProtocolError
-from protocol.identity import read_roster
-from protocol.messages import REASON, Decline, DeclineReason, EnergySource, Manifest, MaskRequest
 from protocol.privacy.device_set import DeviceSet, SetRefused, open_seeds
 from protocol.privacy.masks import sum_of_masks
-from protocol.topics import check_name
+from protocol.wire.chunks import DEFAULT_CHUNK_BYTES
+from protocol.wire.identity import read_roster
+from protocol.wire.messages import REASON, Decline, DeclineReason, EnergySource, Manifest, MaskRequest
+from protocol.wire.topics import check_name
 
 log = logging.getLogger(__name__)
 

@@ -18,7 +18,7 @@ from edge.measure.quick import measure_cost
 from edge.meters.base import Meter
 from edge.storage.journal import Evaluation
 from edge.storage.lifecycle import Lifecycle
-from protocol.messages import Cost, ModelOffer
+from protocol.wire.messages import Cost, ModelOffer
 
 log = logging.getLogger(__name__)
 

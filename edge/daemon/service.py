@@ -26,8 +26,8 @@ from edge.machine.waiting import ALIVE, READY, notify
 from edge.storage.files import JOURNAL_FILE, act_as_owner, close_to_others, exclusive_lock, write_atomic
 from edge.storage.journal import Journal, read_record
 from edge.updating.slots import Launch
-from protocol.text import OneLine
-from protocol.urls import without_login
+from protocol.cli.text import OneLine
+from protocol.cli.urls import without_login
 
 log = logging.getLogger(__name__)
 

@@ -17,13 +17,13 @@ from edge.daemon.voting import masked_sums_of, masked_vote, vote
 from edge.training.process import FeaturesRequest, TrainingRequest
 from edge.training.task import TrainingResult, TrainingTask, read_tensors, write_tensors
 from protocol import networks
-from protocol.architecture import Tensors
 from protocol.codec.payload import Header, decode, encode_with_feedback
-from protocol.energy import MOMENT_PICTURES
+from protocol.costs.energy import MOMENT_PICTURES
 from protocol.errors import RemoteProtocolError
-from protocol.messages import DeclineReason, Offer
-from protocol.signing import SigningKey
-from protocol.tasks import TaskKind, base_content_of, content_of
+from protocol.model.architecture import Tensors
+from protocol.wire.messages import DeclineReason, Offer
+from protocol.wire.signing import SigningKey
+from protocol.wire.tasks import TaskKind, base_content_of, content_of
 
 BASE_FILE: Final = "base.msgpack"
 """The base model that a task begins from."""

@@ -19,10 +19,10 @@ from edge.connection.mqtt import LinkError
 from edge.inference.runtime import Runtime
 from edge.machine.waiting import Waiting
 from edge.storage.journal import Journal
-from protocol.enrolment import TOKEN_MARK
-from protocol.messages import LOG_LINE, LOG_LINES, REASON, TELEMETRY_S, Cost, Telemetry
-from protocol.text import OneLine, printable
-from protocol.urls import without_login
+from protocol.cli.text import OneLine, printable
+from protocol.cli.urls import without_login
+from protocol.wire.enrolment import TOKEN_MARK
+from protocol.wire.messages import LOG_LINE, LOG_LINES, REASON, TELEMETRY_S, Cost, Telemetry
 
 MAX_BYTES: Final = 32 * 1024
 LINE_OVERHEAD: Final = 3

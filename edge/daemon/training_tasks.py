@@ -29,11 +29,11 @@ from edge.training.task import TrainerError
 from protocol import networks
 from protocol.codec.recipe import Recipe
 from protocol.errors import LocalProtocolError, RemoteProtocolError
-from protocol.messages import REASON, Decline, DeclineReason, Offer, RoundState
-from protocol.method import Method
-from protocol.precision import parse_several
-from protocol.tasks import TaskKind, kind_of, trains_classifier_alone
-from protocol.topics import check_name
+from protocol.model.method import Method
+from protocol.model.precision import parse_several
+from protocol.wire.messages import REASON, Decline, DeclineReason, Offer, RoundState
+from protocol.wire.tasks import TaskKind, kind_of, trains_classifier_alone
+from protocol.wire.topics import check_name
 
 log = logging.getLogger(__name__)
 

@@ -21,9 +21,9 @@ from edge.joining.join import rejoin
 from edge.joining.locator import Locator
 from edge.storage.lifecycle import Lifecycle
 from edge.storage.outbox import Entry
-from protocol.chunks import UNASKED_BYTES, chunk_at, chunk_count, from_bitmap
 from protocol.errors import Refusal, RemoteProtocolError
-from protocol.messages import Need, Outcome, Receipt
+from protocol.wire.chunks import UNASKED_BYTES, chunk_at, chunk_count, from_bitmap
+from protocol.wire.messages import Need, Outcome, Receipt
 
 log = logging.getLogger(__name__)
 

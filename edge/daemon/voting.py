@@ -8,21 +8,21 @@ Each call draws new votes and masks, so only the result of one call may ever be 
 from collections.abc import Iterable
 from os import urandom
 
-from protocol import feature_sums
-from protocol.architecture import Tensors
+from protocol.classifier import feature_sums
 from protocol.codec.payload import Header
 from protocol.errors import RemoteProtocolError
-from protocol.identity import Identity
-from protocol.messages import Offer
-from protocol.precision import UInt8
+from protocol.model.architecture import Tensors
+from protocol.model.precision import UInt8
 from protocol.privacy import masked_sums, votes
 from protocol.privacy.masked_sums import MaskedSumsHeader
 from protocol.privacy.masked_update import mask
 from protocol.privacy.masks import SEED_BYTES
 from protocol.privacy.sealing import LENGTHS, Origin, check_helper
 from protocol.privacy.terms import terms_of, terms_of_sums
-from protocol.signing import SigningKey
-from protocol.tasks import content_of
+from protocol.wire.identity import Identity
+from protocol.wire.messages import Offer
+from protocol.wire.signing import SigningKey
+from protocol.wire.tasks import content_of
 
 
 def vote(offer: Offer, update: Tensors) -> bytes:

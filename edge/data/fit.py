@@ -16,9 +16,9 @@ import numpy.typing as npt
 from PIL import Image, ImageCms
 
 from edge.data.dataset import DataError, Pictures
-from protocol.architecture import Shape, crop_of
-from protocol.precision import Float32, UInt8
-from protocol.text import plural
+from protocol.cli.text import plural
+from protocol.model.architecture import Shape, crop_of
+from protocol.model.precision import Float32, UInt8
 
 MAX_PADDING: Final = 4
 """A picture that is at most this many pixels too small, such as 28×28 for 32×32, is padded to avoid blurring."""

@@ -18,7 +18,7 @@ import numpy.typing as npt
 
 from edge.data.dataset import Classes, DataError, Dataset, Pictures
 from edge.data.source import LabelledPictures, StoredArray
-from protocol.architecture import Shape
+from protocol.model.architecture import Shape
 
 MAX_BYTES: Final = 1 << 31
 """Forty times MNIST; a header that asks for more is damaged or hostile."""

@@ -13,8 +13,8 @@ from typing import Final
 from edge.data.class_folders import PICTURES, part_of, part_order
 from edge.data.csv_text import numbered_rows
 from edge.data.dataset import DataError
-from protocol.text import plural
-from protocol.text_files import NotText, text_of
+from protocol.cli.text import plural
+from protocol.cli.text_files import NotText, text_of
 
 SEVERAL: Final = ""
 """Returned instead of a picture if the name is ambiguous."""

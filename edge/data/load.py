@@ -4,7 +4,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
 from edge.data.dataset import Classes, DataError, Dataset
-from protocol.architecture import Shape
+from protocol.model.architecture import Shape
 
 if TYPE_CHECKING:
     from edge.data.source import LabelledPictures

@@ -15,7 +15,7 @@ from numpy.lib.format import read_array_header_1_0, read_array_header_2_0, read_
 from edge.data.class_folders import HELD_OUT, TRAINING, part_order
 from edge.data.dataset import Classes, DataError, Dataset, Pictures
 from edge.data.source import LabelledPictures, StoredArray
-from protocol.architecture import Shape
+from protocol.model.architecture import Shape
 
 PICTURE_NAMES: Final = ("pictures", "x", "images", "image", "imgs", "data", "features", "inputs", "arr_0")
 LABEL_NAMES: Final = ("labels", "y", "label", "targets", "target", "classes", "class", "arr_1")

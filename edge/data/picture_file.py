@@ -15,7 +15,7 @@ from PIL.JpegImagePlugin import JpegImageFile
 from edge.data.dataset import DataError
 from edge.data.fit import Colours, colours_to_eight_bits, fit_picture
 from edge.data.memory_limit import usable_memory_bytes
-from protocol.architecture import Shape
+from protocol.model.architecture import Shape
 
 _ORIENTATIONS: Final[dict[Any, Image.Transpose]] = {
     2: Image.Transpose.FLIP_LEFT_RIGHT,

@@ -16,8 +16,8 @@ from edge.data.dataset import Numbers, Pictures
 from edge.data.fit import Colours
 from edge.data.source import LabelledPictures, Reasons, StoredFiles
 from edge.machine.binaries import installed_version
-from protocol.architecture import Shape, crop_of
-from protocol.progress import Progress
+from protocol.cli.progress import Progress
+from protocol.model.architecture import Shape, crop_of
 
 WORTH_S: Final = 5.0
 """Pictures are only cached if decoding them takes longer than this."""

@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, Self
 
 from edge.config import ConfigError, parse_config, unknown
-from protocol.text_files import NotText, text_of
+from protocol.cli.text_files import NotText, text_of
 
 NAME: Final = "bitfleet.toml"
 KEYS: Final = ("aggregator", "token", "device", "settings")

@@ -16,10 +16,10 @@ from edge.inference.session import Pictures
 from edge.inference.sources import Item
 from edge.machine.memory import MEGABYTE, memory
 from edge.machine.stopwatch import NS_PER_MS
-from protocol.accuracy import Accuracy
-from protocol.class_names import match, positions
-from protocol.precision import Float32
-from protocol.text import plural
+from protocol.classifier.accuracy import Accuracy
+from protocol.classifier.class_names import match, positions
+from protocol.cli.text import plural
+from protocol.model.precision import Float32
 
 NamesOf = Callable[[int], tuple[str, ...] | None]
 """Returns the class names for a given number of classes, or None if they are unknown."""

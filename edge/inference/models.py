@@ -9,7 +9,7 @@ from typing import Self
 from edge.inference.runtime import ModelSlot, Runtime, Serving
 from edge.inference.session import ModelRefused, identify, metadata, session_of, verified_session
 from protocol.errors import ProtocolError
-from protocol.nested import MAGIC, Nested
+from protocol.model.nested import MAGIC, Nested
 
 Models = Callable[[], Serving]
 """Called before every batch for the model to use."""

@@ -23,11 +23,11 @@ from edge.inference.session import (
 )
 from edge.storage.files import write_atomic
 from protocol import networks
-from protocol.architecture import Architecture
 from protocol.errors import ProtocolError
+from protocol.model.architecture import Architecture
+from protocol.model.precision import Float32
+from protocol.model.rungs import parse_rung
 from protocol.operators.onnx_file import FLOAT, UINT8, with_output
-from protocol.precision import Float32
-from protocol.rungs import parse_rung
 
 SLOTS_FILE: Final = "slots.json"
 REFUSED_FILE: Final = "refused"

@@ -16,9 +16,9 @@ import numpy.typing as npt
 from edge.machine.memory import release_memory
 from edge.storage.arrays import DamagedArrays, read_arrays, write_arrays
 from protocol import networks, operators
-from protocol.architecture import Architecture
 from protocol.errors import ProtocolError
-from protocol.precision import Float32, Precision
+from protocol.model.architecture import Architecture
+from protocol.model.precision import Float32, Precision
 
 PERSONAL_SUFFIX: Final = ".personal"
 os.environ["ORT_DISABLE_TELEMETRY"] = "1"  # read when the library loads: a privacy product must not send telemetry

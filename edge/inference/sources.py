@@ -21,7 +21,7 @@ from edge.data.idx import has_idx, load_idx_pictures
 from edge.data.labelled_files import labelled_files
 from edge.data.npz import load_npz_pictures
 from edge.data.picture_file import MAX_PIXELS, read_picture
-from protocol.architecture import Shape
+from protocol.model.architecture import Shape
 
 _BYTES_OF_A_PIXEL: Final = {"rgb24": 3, "gray": 1, "yuv420p": 1}
 """Bytes per pixel in the first plane."""

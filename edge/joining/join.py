@@ -22,8 +22,8 @@ from edge.config import Config, ConfigError, default_device, default_state_dir
 from edge.connection.connection_errors import UNKNOWN_AUTHORITY, explain
 from edge.connection.trust import Trust
 from edge.joining.membership import SYSTEM, Membership, MembershipError
-from protocol.enrolment import join_bytes, proof_bytes
-from protocol.signing import SigningKey
+from protocol.wire.enrolment import join_bytes, proof_bytes
+from protocol.wire.signing import SigningKey
 
 TIMEOUT_S: Final = 15.0
 MAX_ANSWER_BYTES: Final = 64 * 1024

@@ -23,10 +23,10 @@ from edge.config import Config
 from edge.connection.trust import Trust
 from edge.joining.join import MAX_ANSWER_BYTES, TIMEOUT_S, JoinError, TokenRefused, Unavailable, confirmed, unreachable
 from edge.joining.membership import Membership
+from protocol.cli.urls import is_loopback
 from protocol.errors import RemoteProtocolError
-from protocol.locating import BEACON_PORT, CHALLENGE_BYTES, MAX_BEACON_BYTES, check_identity, decode_beacon
-from protocol.signing import SigningKey, VerifyKey
-from protocol.urls import is_loopback
+from protocol.wire.locating import BEACON_PORT, CHALLENGE_BYTES, MAX_BEACON_BYTES, check_identity, decode_beacon
+from protocol.wire.signing import SigningKey, VerifyKey
 
 log = logging.getLogger(__name__)
 

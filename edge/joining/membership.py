@@ -25,8 +25,8 @@ from edge.storage.files import FLEET_FOLDERS, remove, write_atomic
 from edge.storage.journal import Journal
 from edge.storage.lifecycle import Lifecycle
 from protocol.errors import ProtocolError
-from protocol.signing import KEY_BYTES, SigningKey, VerifyKey
-from protocol.topics import check_name
+from protocol.wire.signing import KEY_BYTES, SigningKey, VerifyKey
+from protocol.wire.topics import check_name
 
 SYSTEM: Final = "system"
 KEY_FILE: Final = "device.key"

@@ -44,9 +44,9 @@ from edge.machine.waiting import Waiting
 from edge.storage.files import remove
 from edge.storage.journal import Journal
 from edge.storage.lifecycle import MEMBER, Lifecycle
-from protocol.enrolment import split_token
-from protocol.signing import SigningKey
-from protocol.text_files import NotText, text_of
+from protocol.cli.text_files import NotText, text_of
+from protocol.wire.enrolment import split_token
+from protocol.wire.signing import SigningKey
 
 log = logging.getLogger(__name__)
 

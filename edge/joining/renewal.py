@@ -19,7 +19,7 @@ from edge.config import Config
 from edge.connection.trust import Trust
 from edge.joining.join import TokenRefused, is_copied, join
 from edge.joining.membership import Membership
-from protocol.signing import SigningKey
+from protocol.wire.signing import SigningKey
 
 LOOK_EVERY_S: Final = 2.0
 FIRST_PAUSE_S: Final = 60.0

@@ -7,8 +7,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from protocol.boards import board_of
-from protocol.energy import MJ_PER_J
+from protocol.costs.boards import board_of
+from protocol.costs.energy import MJ_PER_J
 
 PAGE_BYTES: Final = 4096
 """The maximum size of a sysfs file."""

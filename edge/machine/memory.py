@@ -8,7 +8,7 @@ from typing import Final
 
 import psutil
 
-from protocol.heap import release_memory as release_memory  # noqa: PLC0414 (part of this module's interface)
+from protocol.cli.heap import release_memory as release_memory  # noqa: PLC0414 (part of this module's interface)
 
 MEGABYTE: Final = 1 << 20
 KILOBYTE: Final = 1 << 10

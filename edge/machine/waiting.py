@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final, Self
 
 from edge.storage.files import remove, write_atomic
-from protocol.text import printable
+from protocol.cli.text import printable
 
 READY: Final = "READY=1"
 ALIVE: Final = "WATCHDOG=1"

@@ -13,7 +13,7 @@ from edge.measure.per_call import Baseline, CallEnergy, Latency, WarmUp
 from edge.measure.subject import Facts
 from edge.meters.base import Description
 from edge.storage.files import write_atomic
-from protocol.messages import EnergySource
+from protocol.wire.messages import EnergySource
 
 SCHEMA: Final = "bitfleet/measure/1"
 SCHEMA_FILE: Final = Path(__file__).with_name("schema.json")

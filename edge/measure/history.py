@@ -21,7 +21,7 @@ from edge.measure.document import Document, Measured, from_plain
 from edge.measure.per_call import Latency
 from edge.measure.subject import Kind
 from edge.storage.files import set_aside, write_atomic
-from protocol.messages import Cost, EnergySource
+from protocol.wire.messages import Cost, EnergySource
 
 HISTORY_FILE: Final = "measured.json"
 SCHEMA: Final = "bitfleet/measured/1"

@@ -17,7 +17,7 @@ from edge.machine.board import work_mj
 from edge.machine.stopwatch import MS_PER_S, NS_PER_MS, Calls
 from edge.measure.subject import Subject
 from edge.meters.base import Accuracy, Description, Meter, Span
-from protocol.messages import EnergySource
+from protocol.wire.messages import EnergySource
 
 STEADY: Final = 0.02
 """Warm-up ends when the medians of the last pieces are within 2 % of each other."""
@@ -102,7 +102,7 @@ class Baseline:
 
 @dataclass(frozen=True, slots=True)
 class WindowEnergy:
-    """A window's energy, call count and length. The energy comes from `protocol.energy` if the meter failed."""
+    """A window's energy, call count and length. The energy comes from `protocol.costs.energy` if the meter failed."""
 
     gross_mj: float
     source: EnergySource

@@ -14,7 +14,7 @@ from xml.sax.saxutils import escape
 
 from edge.measure.document import Document
 from edge.measure.subject import MeasureError
-from protocol.text import printable
+from protocol.cli.text import printable
 
 FORMATS: Final = (".svg", ".png", ".pdf")
 COLOURS: Final = ("#5b6b7b", "#0b6e99", "#c8553d", "#2a9d8f", "#e09f3e", "#7b4b94")

@@ -12,9 +12,9 @@ from edge.inference.session import Pictures
 from edge.machine.board import work_mj
 from edge.machine.stopwatch import MS_PER_S, NS_PER_MS
 from edge.meters.base import Meter, Span
-from protocol.architecture import Shape
-from protocol.messages import Cost
-from protocol.precision import Float32
+from protocol.model.architecture import Shape
+from protocol.model.precision import Float32
+from protocol.wire.messages import Cost
 
 WARM_UP_RUNS: Final = 5
 RUNS: Final = 50

@@ -10,9 +10,9 @@ from edge.measure.compare import Comparison, Verdict, within
 from edge.measure.conditions import Moment
 from edge.measure.document import Document, Measured
 from edge.measure.per_call import CallEnergy, Latency
-from protocol.messages import EnergySource
-from protocol.terminal import Table, shown
-from protocol.text import markdown, plural
+from protocol.cli.terminal import Table, shown
+from protocol.cli.text import markdown, plural
+from protocol.wire.messages import EnergySource
 
 COLOURS = {Verdict.FASTER: "green", Verdict.SLOWER: "red", Verdict.UNKNOWN: "yellow"}
 MUCH_WAITING: Final = 0.1

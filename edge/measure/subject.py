@@ -18,10 +18,10 @@ from edge.machine.stopwatch import NS_PER_MS, Calls, repeat
 from edge.training.process import TRAINABLE, TrainerChild
 from edge.training.task import TrainerError
 from protocol import networks
-from protocol.architecture import Architecture
-from protocol.energy import inference_energy, training_energy_mj
+from protocol.costs.energy import inference_energy, training_energy_mj
 from protocol.errors import ProtocolError
-from protocol.precision import Precision
+from protocol.model.architecture import Architecture
+from protocol.model.precision import Precision
 
 PATIENCE_S: Final = 600.0
 """Allowed on top of the window length. Small boards run out of memory before a single step takes this long."""
@@ -44,7 +44,7 @@ class Kind(StrEnum):
 class Facts:
     """The description of a subject.
 
-    `modelled_mj` is the energy per call on a 45 nm reference chip (`protocol.energy`), not on this device.
+    `modelled_mj` is the energy per call on a 45 nm reference chip (`protocol.costs.energy`), not on this device.
     """
 
     kind: Kind

@@ -4,7 +4,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final, Protocol, Self
 
-from protocol.messages import EnergySource
+from protocol.wire.messages import EnergySource
 
 
 class MeterError(Exception):
@@ -129,7 +129,7 @@ DESCRIPTION: Final = Description(
 
 
 class ModelledMeter(Passive):
-    """The meter for devices without a sensor. It adds up the estimates given to `note_work` (`protocol.boards`)."""
+    """The meter for devices without a sensor. It adds up the estimates given to `note_work`."""
 
     description = DESCRIPTION
 

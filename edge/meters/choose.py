@@ -23,7 +23,7 @@ from typing import Any, Final
 
 from edge.machine.board import DEVICE_TREE
 from edge.meters.base import Absent, Accuracy, Description, Meter, MeterError, ModelledMeter, Reading
-from protocol import urls
+from protocol.cli import urls
 
 AUTO: Final = "auto"
 NONE: Final = "none"

@@ -15,7 +15,7 @@ from typing import Any, Final, Self, TypeGuard
 
 from edge.meters.base import Accuracy, Description, MeterError, Passive, Reading
 from edge.meters.sampled import MAX_GAP_PERIODS, Trapezoid
-from protocol.text_files import NotText, text_of
+from protocol.cli.text_files import NotText, text_of
 
 VERSION: Final = 1
 UNREADABLE: Final = (ValueError, KeyError, TypeError, AttributeError, OverflowError, RecursionError)

@@ -9,7 +9,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-from protocol.os_errors import naming
+from protocol.cli.os_errors import naming
 
 CAMERA_FOLDER: Final = "camera"
 NEW_PICTURES: Final = ".new"

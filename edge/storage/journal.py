@@ -19,11 +19,11 @@ from typing import Any, Self
 
 from edge.storage.files import set_aside, write_atomic
 from edge.storage.lifecycle import MEMBER, Lifecycle, check_move
-from protocol.envelope import Stamp
 from protocol.errors import ProtocolError
-from protocol.messages import Cost, Offer
-from protocol.replay import Seen
-from protocol.schema import from_map, to_map
+from protocol.wire.envelope import Stamp
+from protocol.wire.messages import Cost, Offer
+from protocol.wire.replay import Seen
+from protocol.wire.schema import from_map, to_map
 
 
 class JournalError(Exception):
@@ -49,7 +49,7 @@ class Evaluation:
     Attributes:
         model: the SHA-256 of the model file in hex.
         held_out: the SHA-256 of the held-out classifiers, whose size is `held_out_bytes`.
-        answers: the confusion counts (`protocol.messages.Answers`); None until evaluated, empty if that failed.
+        answers: the confusion counts (`protocol.wire.messages.Answers`); None until evaluated, empty if that failed.
         personal: the value of the `personal` setting during the evaluation.
     """
 

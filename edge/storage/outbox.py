@@ -16,11 +16,11 @@ import msgpack
 
 from edge.storage.arrays import DamagedArrays, read_arrays, write_arrays
 from edge.storage.files import remove, set_aside, sync_folder, write_atomic
-from protocol.architecture import Tensors
 from protocol.codec.payload import aged
 from protocol.errors import ProtocolError
-from protocol.messages import Manifest
-from protocol.schema import from_map, to_map
+from protocol.model.architecture import Tensors
+from protocol.wire.messages import Manifest
+from protocol.wire.schema import from_map, to_map
 
 _SUFFIX: Final = ".update"
 _DIGEST_BYTES: Final = 32

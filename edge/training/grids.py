@@ -1,11 +1,11 @@
-"""Integer codes of a weight from its position w/s: the grids of `protocol.precision` and `protocol.weights`."""
+"""Integer codes of a weight from its position w/s: the grids of `protocol.model.weights`."""
 
 from dataclasses import dataclass
 from enum import IntEnum
 from functools import cache
 from typing import TYPE_CHECKING, Final, Self
 
-from protocol.precision import MAX_WEIGHT_CODE, is_mid_rise, max_code
+from protocol.model.precision import MAX_WEIGHT_CODE, is_mid_rise, max_code
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -62,7 +62,7 @@ class Grid:
         return cls(Form.LEADING, limit, limit, 2.0 ** (6 - bits), 2.0 ** (bits - 7), 1 - (1 << bits))
 
     def encode_(self, position: "Tensor") -> "Tensor":
-        """`protocol.precision.quantize_weight` and `protocol.weights.leading_bits`, in place."""
+        """`protocol.model.precision.quantize_weight` and `protocol.model.weights.leading_bits`, in place."""
         if self.form is Form.RISE:
             return position.mul_(0.5).floor_().mul_(2).add_(1).clamp_(-self.limit, self.limit)
         position.round_().clamp_(-self.limit, self.limit)

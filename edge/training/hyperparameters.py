@@ -3,8 +3,8 @@
 from collections.abc import Iterable
 from typing import Final
 
-from protocol.architecture import LOG_STEPS, PROFILE, Architecture, Role, TensorSpec
-from protocol.precision import Precision
+from protocol.model.architecture import LOG_STEPS, PROFILE, Architecture, Role, TensorSpec
+from protocol.model.precision import Precision
 
 MOMENTUM: Final = 0.9
 SQUARES_MOMENTUM: Final = 0.99

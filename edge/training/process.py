@@ -31,7 +31,7 @@ from typing import Any, Final, Self
 from edge.config import TrainerLimits
 from edge.training.task import OUT_OF_MEMORY, Progress, TrainerError, TrainingTask
 from protocol.errors import ProtocolError
-from protocol.method import DEFAULT_METHOD, Method
+from protocol.model.method import DEFAULT_METHOD, Method
 
 _OF_8_BITS: Final = ("fp32", "W8A8", "W6A8", "W5A8", "W4A8", "W3A8", "W2A8", "W1A8")
 TRAINABLE: Final = (*_OF_8_BITS, "W4A4", "W2A4", "W1A4", "W3A3", "W2A2", "W1A1")

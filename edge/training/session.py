@@ -17,11 +17,11 @@ from edge.data.dataset import Labels, Numbers, split_numbers
 from edge.training.augmentation import cropped, shifted, varied
 from edge.training.task import SPLIT_SEED, Progress, Report, TrainerError, TrainingResult, TrainingTask, check_fit
 from protocol import networks
-from protocol.architecture import MOMENTS, Architecture, Norm, Tensors
-from protocol.feature_sums import HELD_OUT_FOLDS, fold_of
-from protocol.method import Method
-from protocol.precision import Float32, parse_several
-from protocol.training_memory import MEASURE_BATCH
+from protocol.classifier.feature_sums import HELD_OUT_FOLDS, fold_of
+from protocol.costs.training_memory import MEASURE_BATCH
+from protocol.model.architecture import MOMENTS, Architecture, Norm, Tensors
+from protocol.model.method import Method
+from protocol.model.precision import Float32, parse_several
 
 LONGEST_GRADIENT: Final = 10.0
 """The gradient norm limit with stored moments, which unlike batch statistics do not damp growing weights.

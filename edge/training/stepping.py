@@ -21,10 +21,10 @@ from edge.training.process import has_engine
 from edge.training.session import Learner
 from edge.training.task import TrainerError, TrainingTask, start_child
 from protocol import networks
-from protocol.architecture import Tensors
 from protocol.errors import ProtocolError
-from protocol.initial import initial_tensors
-from protocol.precision import Precision
+from protocol.model.architecture import Tensors
+from protocol.model.initial import initial_tensors
+from protocol.model.precision import Precision
 
 LEARNING_RATE: Final = 1e-6
 

@@ -7,7 +7,7 @@ import msgpack
 import numpy as np
 
 from edge.storage.arrays import DamagedArrays
-from protocol.precision import Float32
+from protocol.model.precision import Float32
 
 
 class StoredTensors(Mapping[str, Float32]):

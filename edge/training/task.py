@@ -26,10 +26,10 @@ from edge.data.load import open_source
 from edge.storage.arrays import Arrays, DamagedArrays, read_arrays, write_arrays
 from edge.training.stored_tensors import StoredTensors
 from protocol import networks
-from protocol.architecture import Architecture, Tensors, TensorSpec
 from protocol.errors import ProtocolError
-from protocol.method import DEFAULT_METHOD
-from protocol.precision import Float32, step_of
+from protocol.model.architecture import Architecture, Tensors, TensorSpec
+from protocol.model.method import DEFAULT_METHOD
+from protocol.model.precision import Float32, step_of
 
 SPLIT_SEED: Final = 0
 """A fixed seed holds out the same pictures in every round, so the model is never trained on them."""
@@ -69,7 +69,7 @@ class TrainingTask:
         seed: seeds shuffling and augmentation. The same task, base and pictures give identical results.
         calibrate_steps: whether to initialize activation steps from the first batches, for a new model.
         held_out: the fraction of each class that is held out for evaluation.
-        method: the training method (`protocol.method`).
+        method: the training method (`protocol.model.method`).
         moment_pictures: how many pictures to measure moments on; None for all, 0 to keep the base's moments.
         augment: whether to shift pictures by a few pixels, which helps with small sets.
         most_steps: if set, training ends after this many batches, even within an epoch.

@@ -15,9 +15,9 @@ from edge.inference.runtime import Runtime
 from edge.inference.session import ModelRefused, session_of
 from protocol.codec.payload import Content, Header, decode, encode
 from protocol.codec.recipe import DEFAULT_RECIPE
-from protocol.initial import initial_tensors
+from protocol.model.initial import initial_tensors
+from protocol.model.precision import Precision
 from protocol.networks import resnet18
-from protocol.precision import Precision
 
 PICTURES: Final = 8
 

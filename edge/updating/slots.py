@@ -23,7 +23,7 @@ except ModuleNotFoundError:
 
 from edge.storage.files import remove, sync_folder, write_atomic
 from protocol.errors import Malformed
-from protocol.slot import SLOT_FILE, Contents
+from protocol.wire.slot import SLOT_FILE, Contents
 
 BUNDLE_FILE: Final = "bundle.json"
 """Records which bundle a slot holds, and the attempt number."""

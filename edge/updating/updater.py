@@ -15,11 +15,11 @@ from typing import Final
 
 from edge.connection.downloads import DownloadError, Downloads
 from edge.updating.slots import BundleRejected, FailedBundle, Slots, contents_of
+from protocol.cli.text_files import text_of
 from protocol.errors import ProtocolError
-from protocol.messages import REASON, AgentOffer
-from protocol.release import check_release, release_order
-from protocol.signing import VerifyKey
-from protocol.text_files import text_of
+from protocol.wire.messages import REASON, AgentOffer
+from protocol.wire.release import check_release, release_order
+from protocol.wire.signing import VerifyKey
 
 SELF_TEST_S: Final = 120.0
 """A Raspberry Pi 3 loads the libraries in ten seconds, or thirty from a slow card."""

@@ -1,6 +1,6 @@
 """Post-training quantization without PyTorch. It derives the following from sample pictures.
 
-1. weight steps of least squared error, for each output channel (`protocol.precision.fitted_step`)
+1. weight steps of least squared error, for each output channel (`protocol.model.precision.fitted_step`)
 2. activation steps of least squared error, on the float network's activations
 3. weights rounded so that the sums of each layer change least (`rounding`)
 4. moments of the normalisations, adjusted to preserve the statistics of their outputs

@@ -29,11 +29,11 @@ from export.errors import ExportError
 from export.graph import codings_of, is_signed_recode
 from export.reference.windows import Values, per_channel
 from export.weights import Weights
-from protocol.architecture import NORM_EPSILON, PROFILE, Architecture, Kind, Layer, Role, Tensors
-from protocol.initial import derive_profile
-from protocol.precision import FP32, Float32, Precision, activation_range
-from protocol.progress import Progress, ignore
-from protocol.weights import coded_weight, latent_weight
+from protocol.cli.progress import Progress, ignore
+from protocol.model.architecture import NORM_EPSILON, PROFILE, Architecture, Kind, Layer, Role, Tensors
+from protocol.model.initial import derive_profile
+from protocol.model.precision import FP32, Float32, Precision, activation_range
+from protocol.model.weights import coded_weight, latent_weight
 
 PICTURES: Final = 256
 """Each picture gives every layer at least one window, and most layers hundreds. Time grows linearly with the count."""

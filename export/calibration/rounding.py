@@ -21,8 +21,8 @@ import numpy as np
 
 from export.calibration.walk import parts
 from export.reference.windows import Values, patches
-from protocol.architecture import Kind, Layer
-from protocol.precision import Float32, quantize_weight
+from protocol.model.architecture import Kind, Layer
+from protocol.model.precision import Float32, quantize_weight
 
 DAMPING: Final = 0.1
 """Added to the diagonal of X·Xᵀ, relative to its mean. A few hundred pictures barely exercise some inputs."""

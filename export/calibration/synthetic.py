@@ -14,7 +14,7 @@ import numpy as np
 import numpy.typing as npt
 
 from export.arithmetic import UInt8
-from protocol.architecture import Shape
+from protocol.model.architecture import Shape
 
 Values = npt.NDArray[np.float32]
 

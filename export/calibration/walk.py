@@ -17,9 +17,9 @@ from export.arithmetic import UInt8
 from export.graph import GroupNorm, Prelu
 from export.reference.networks import normalise_groups, prelu
 from export.reference.windows import Values, columns, features, maxpool, patch_elements, patches, per_channel, planes
-from protocol.architecture import INPUT, INPUT_STEP, Architecture, Kind, Layer, Norm, Role, Tensors
-from protocol.precision import Float32
-from protocol.progress import Progress, ignore
+from protocol.cli.progress import Progress, ignore
+from protocol.model.architecture import INPUT, INPUT_STEP, Architecture, Kind, Layer, Norm, Role, Tensors
+from protocol.model.precision import Float32
 
 PATCH_ELEMENTS: Final = 1 << 22
 """Values of one layer's patches held at once: 16 MB in float32."""

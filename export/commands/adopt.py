@@ -11,7 +11,7 @@ from export.foreign.adopt import adopt
 from export.foreign.checkpoint import READERS, read_checkpoint
 from export.foreign.preprocess import EXAMPLE, Preprocessing
 from export.weights import weights_file
-from protocol.architecture import Shape
+from protocol.model.architecture import Shape
 
 
 def adopt_checkpoint(

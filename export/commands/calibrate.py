@@ -11,10 +11,10 @@ from export.calibration.calibrate import calibrated, calibrated_weights, most_se
 from export.commands.console import JsonOption, WeightsOption, save, show
 from export.pictures import load_pictures
 from export.weights import Weights, load_weights, weights_file
-from protocol.architecture import Architecture, Tensors
-from protocol.pooling import roots_of
-from protocol.precision import Precision, join
-from protocol.terminal import progress_bar
+from protocol.cli.terminal import progress_bar
+from protocol.model.architecture import Architecture, Tensors
+from protocol.model.pooling import roots_of
+from protocol.model.precision import Precision, join
 
 
 def calibration_pictures(source: Path | None, network: Architecture) -> UInt8 | None:

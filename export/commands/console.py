@@ -15,10 +15,10 @@ import typer
 from export.errors import ExportError
 from export.files import write_together
 from export.pictures import Pictures, chosen
-from protocol.accuracy import Accuracy
-from protocol.architecture import Architecture
+from protocol.classifier.accuracy import Accuracy
+from protocol.cli.terminal import Table, class_table, console, progress_bar, say
 from protocol.errors import ProtocolError
-from protocol.terminal import Table, class_table, console, progress_bar, say
+from protocol.model.architecture import Architecture
 
 ModelArgument = Annotated[Path, typer.Argument(metavar="MODEL", help="An exported .onnx file, or a bundle's folder.")]
 WeightsOption = Annotated[

@@ -16,9 +16,9 @@ from export.errors import ExportError
 from export.prediction import Figure, Measurement, predict, read_measured
 from export.usage import read_class_names
 from export.writer import parse, read_metadata
-from protocol.architecture import Architecture
-from protocol.precision import Precision
-from protocol.terminal import Table, console, say
+from protocol.cli.terminal import Table, console, say
+from protocol.model.architecture import Architecture
+from protocol.model.precision import Precision
 
 FLIPS_SHOWN: Final = 10
 

@@ -29,12 +29,12 @@ from export.errors import ExportError
 from export.nested import write_nested
 from export.pictures import Pictures, names_of_folders
 from export.weights import Weights, load_weights
-from protocol.architecture import Architecture
-from protocol.nested import Nested, require_nestable
-from protocol.precision import Precision, join, parse_several
-from protocol.signing import SigningKey
-from protocol.terminal import progress_bar
-from protocol.text_files import text_of
+from protocol.cli.terminal import progress_bar
+from protocol.cli.text_files import text_of
+from protocol.model.architecture import Architecture
+from protocol.model.nested import Nested, require_nestable
+from protocol.model.precision import Precision, join, parse_several
+from protocol.wire.signing import SigningKey
 
 
 def export_models(

@@ -5,7 +5,7 @@ torch_file, safetensors, npz, onnx_file ──> arrays under torchvision's names
 
 from export.foreign.adopt import Adopted, adopt
 from export.foreign.checkpoint import read_checkpoint
-from export.foreign.found import Found
+from export.foreign.found import Checkpoint
 from export.foreign.preprocess import Preprocessing
 
-__all__ = ["Adopted", "Found", "Preprocessing", "adopt", "read_checkpoint"]
+__all__ = ["Adopted", "Checkpoint", "Preprocessing", "adopt", "read_checkpoint"]

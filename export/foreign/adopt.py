@@ -13,17 +13,17 @@ from typing import Final
 import numpy as np
 
 from export.errors import ExportError
-from export.foreign.found import Arrays, Found, shape_in_words
+from export.foreign.found import Arrays, Checkpoint, shape_in_words
 from export.foreign.names import Places, find_networks, foreign_name, module_of, network_at, plain
 from export.foreign.preprocess import Border, Preprocessing
 from export.passes import float_numbers
 from export.weights import Weights
-from protocol.architecture import Architecture, Role, Shape, Tensors
 from protocol.errors import RemoteProtocolError
-from protocol.initial import initial_tensors
+from protocol.model.architecture import Architecture, Role, Shape, Tensors
+from protocol.model.initial import initial_tensors
+from protocol.model.precision import FP32, Float32
 from protocol.networks import resnet18
 from protocol.networks.builder import CLASSIFIER
-from protocol.precision import FP32, Float32
 
 SEED: Final = 0
 """A fixed seed for new classifiers makes the output reproducible."""
@@ -61,7 +61,7 @@ class Adopted:
 
 
 def adopt(
-    found: Found,
+    found: Checkpoint,
     preprocessing: Preprocessing,
     *,
     input_shape: Shape | None = None,

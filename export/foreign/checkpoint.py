@@ -22,7 +22,7 @@ import numpy.typing as npt
 from numpy.lib.npyio import NpzFile
 
 from export.errors import ExportError
-from export.foreign.found import Found, widened
+from export.foreign.found import Checkpoint, widened
 from export.foreign.onnx_file import read_onnx
 from export.foreign.torch_file import read_torch
 
@@ -43,7 +43,7 @@ DTYPES: Final[dict[str, np.dtype[Any]]] = {
 }
 
 
-def read_safetensors(path: Path) -> Found:
+def read_safetensors(path: Path) -> Checkpoint:
     """Read every tensor in a safetensors file.
 
     Raises:
@@ -64,7 +64,7 @@ def read_safetensors(path: Path) -> Found:
         raise ExportError("safetensors header is not a JSON object")
     body = memoryview(data)[8 + length :]
     entries = {name: entry for name, entry in header.items() if name != METADATA}
-    return Found({name: _tensor(body, name, entry) for name, entry in entries.items()}, "safetensors")
+    return Checkpoint({name: _tensor(body, name, entry) for name, entry in entries.items()}, "safetensors")
 
 
 def _tensor(body: memoryview, name: str, entry: Any) -> npt.NDArray[Any]:
@@ -85,15 +85,15 @@ def _tensor(body: memoryview, name: str, entry: Any) -> npt.NDArray[Any]:
     return widened(values) if dtype == "BF16" else values
 
 
-def _read_npz(path: Path) -> Found:
+def _read_npz(path: Path) -> Checkpoint:
     try:
         with path.open("rb") as stream, NpzFile(stream, allow_pickle=False) as archive:
-            return Found({name: archive[name] for name in archive.files}, "numpy archive")
+            return Checkpoint({name: archive[name] for name in archive.files}, "numpy archive")
     except (ValueError, OSError, EOFError, zipfile.BadZipFile, AttributeError) as error:
         raise ExportError(f"not an .npz file of arrays: {error}") from error
 
 
-READERS: Final[dict[str, Callable[[Path], Found]]] = {
+READERS: Final[dict[str, Callable[[Path], Checkpoint]]] = {
     ".npz": _read_npz,
     ".onnx": read_onnx,
     ".pt": read_torch,
@@ -106,7 +106,7 @@ READERS: Final[dict[str, Callable[[Path], Found]]] = {
 """Readers by file suffix. Many training scripts use `.tar` for files from `torch.save`."""
 
 
-def read_checkpoint(path: Path) -> Found:
+def read_checkpoint(path: Path) -> Checkpoint:
     """Read a foreign file. Nothing in it is ever run.
 
     Raises:

@@ -7,14 +7,14 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from protocol.architecture import Shape
+from protocol.model.architecture import Shape
 
 Arrays = Mapping[str, npt.NDArray[Any]]
 """Arrays by the names their file gives them."""
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
+class Checkpoint:
     """The arrays in a checkpoint.
 
     Attributes:

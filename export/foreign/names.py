@@ -25,7 +25,7 @@ import numpy.typing as npt
 
 from export.errors import ExportError
 from export.foreign.found import Arrays, shape_in_words
-from protocol.architecture import Architecture, Layer, Role, TensorSpec
+from protocol.model.architecture import Architecture, Layer, Role, TensorSpec
 
 WRAPPERS: Final = ("state_dict", "model_state_dict", "model")
 """Keys under which training scripts keep the weights that they trained; they are preferred in this order."""

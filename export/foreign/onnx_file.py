@@ -21,9 +21,9 @@ import numpy.typing as npt
 from onnx import ModelProto, NodeProto, TensorProto, helper, numpy_helper
 
 from export.errors import ExportError
-from export.foreign.found import Found
+from export.foreign.found import Checkpoint
 from export.writer import parse
-from protocol.architecture import NORM_EPSILON, Shape
+from protocol.model.architecture import NORM_EPSILON, Shape
 
 DEFAULTS: Final[dict[str, Any]] = {
     "strides": [1, 1],
@@ -182,7 +182,7 @@ def _picture_shape(axes: list[int]) -> Shape | None:
     return tuple(axes[1:]) if len(axes) == 4 and all(edge > 0 for edge in axes[1:]) else None
 
 
-def read_onnx(path: Path) -> Found:
+def read_onnx(path: Path) -> Checkpoint:
     """Read the weights of an ONNX ResNet.
 
     Raises:
@@ -192,7 +192,7 @@ def read_onnx(path: Path) -> Found:
     graph = OnnxGraph(parse(path.read_bytes()), path.parent)
     reader = _Reader(graph)
     reader.network()
-    return Found(reader.arrays, "ONNX", graph.input_shape)
+    return Checkpoint(reader.arrays, "ONNX", graph.input_shape)
 
 
 @dataclass(frozen=True, slots=True)

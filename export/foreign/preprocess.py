@@ -23,8 +23,8 @@ import numpy.typing as npt
 
 from export.errors import ExportError
 from export.reference.windows import columns, patches, planes
-from protocol.architecture import NORM_EPSILON, Layer
-from protocol.precision import Float32
+from protocol.model.architecture import NORM_EPSILON, Layer
+from protocol.model.precision import Float32
 
 Float64 = npt.NDArray[np.float64]
 

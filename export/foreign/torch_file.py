@@ -24,7 +24,7 @@ import numpy as np
 import numpy.typing as npt
 
 from export.errors import ExportError
-from export.foreign.found import Found, widened
+from export.foreign.found import Checkpoint, widened
 
 MAX_ELEMENTS: Final = 1 << 26
 """The size limit of one tensor. The largest in a ResNet18 at width 4 has 38 million elements."""
@@ -98,7 +98,7 @@ class _StandIn:
     __call__ = __setstate__ = __setitem__ = append = extend = add = ignore
 
 
-def read_torch(path: Path) -> Found:
+def read_torch(path: Path) -> Checkpoint:
     """Read the tensors of all state dictionaries in a file, named by key path: `state_dict/conv1.weight`.
 
     Raises:
@@ -108,7 +108,7 @@ def read_torch(path: Path) -> Found:
         with zipfile.ZipFile(path) as archive:
             root = _root(archive)
             views = _unpickled(archive, f"{root}data.pkl")
-            return Found(
+            return Checkpoint(
                 {name: _read_view(archive, root, name, view) for name, view in views.items()}, "torch checkpoint"
             )
     except _DAMAGE as error:

@@ -10,8 +10,8 @@ the result of checking the finished graph.
 from export.graph import float_numbers, integer_numbers
 from export.passes.float_arithmetic import float_model
 from export.passes.integer_arithmetic import integer_model
-from protocol.architecture import Architecture, Tensors
-from protocol.precision import Precision
+from protocol.model.architecture import Architecture, Tensors
+from protocol.model.precision import Precision
 
 __all__ = ["float_model", "float_numbers", "integer_model", "integer_numbers", "to_onnx"]
 

@@ -23,7 +23,7 @@ from export.arithmetic import MAX_STORED, Int32, recode
 from export.graph import FoldedInteger, Graph
 from export.writer import OPSET
 from protocol import operators
-from protocol.architecture import INPUT, Kind, Layer
+from protocol.model.architecture import INPUT, Kind, Layer
 
 LARGEST_KERNEL: Final = 7
 LARGEST_WINDOW: Final = 65_535

@@ -30,9 +30,9 @@ from export.passes import binary
 from export.passes.binary import BINARY_CONV, BINARY_RESIDUAL
 from export.passes.pieces import by_cell, exact_sums, flat, group_norm, grouped_window, prelu, window
 from export.writer import Writer, check_valid, pack_weights, serialize, valid_file, value_name
-from protocol.architecture import Kind, Layer
-from protocol.grids import grid_of
-from protocol.pooling import cells
+from protocol.model.architecture import Kind, Layer
+from protocol.model.grids import grid_of
+from protocol.model.pooling import cells
 
 
 def integer_arithmetic(graph: Graph[FoldedInteger]) -> ModelProto:

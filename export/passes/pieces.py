@@ -12,8 +12,8 @@ from onnx import TensorProto
 from export.arithmetic import MAX_STORED, Coding
 from export.graph import FoldedInteger, GroupNorm, Prelu
 from export.writer import Writer
-from protocol.architecture import NORM_EPSILON, Layer
-from protocol.precision import Float32
+from protocol.model.architecture import NORM_EPSILON, Layer
+from protocol.model.precision import Float32
 
 EXACT_IN_FLOAT32 = 1 << 24
 """float32 represents all integers below this exactly."""

@@ -1,8 +1,8 @@
 """Compute the classifier from feature sums, in closed form.
 
 E. Fanì, R. Camoriano, B. Caputo, M. Ciccone, "Accelerating Heterogeneous Federated Learning with Closed-form
-Classifiers", ICML 2024, arXiv 2406.01116 (Fed3R). With P and T from `protocol.feature_sums`, and a 1 appended to every
-x for the bias,
+Classifiers", ICML 2024, arXiv 2406.01116 (Fed3R). With P and T from `protocol.classifier.feature_sums`, and a 1
+appended to every x for the bias,
 
     W = (P + λ·I)⁻¹·T        λ = 0.1 · mean |x|², 0 for the bias
 
@@ -18,8 +18,8 @@ variance, divided by its share. This equals scaling the roots to 60 % of the var
 **Probabilities.** Class scores differ by about 1 at most, so their softmax would be almost uniform. Multiplying them by
 12 makes confidence match accuracy for 2 to 10 classes with 3 to 30 pictures each.
 
-**Held-out classifiers** (`protocol.held_out`) leave one fold's labels out of T, but use all of P. The unlabelled
-pictures shrink their own scores uniformly, which does not change the prediction.
+**Held-out classifiers** (`protocol.classifier.held_out`) leave one fold's labels out of T, but use all of P. The
+unlabelled pictures shrink their own scores uniformly, which does not change the prediction.
 
 A device that has the pictures themselves solves the same problem in its dual form (`Dual`), which is far smaller for a
 few hundred pictures. It can also correct the fleet's classifier: I. Kuzborskij, F. Orabona, "Stability and Hypothesis
@@ -35,8 +35,8 @@ from typing import Any, Final, TypeVar
 import numpy as np
 import numpy.typing as npt
 
-from protocol.feature_sums import COARSENESS_BITS, FOLDS, HELD_OUT_FOLDS, FeatureSums
-from protocol.held_out import HeldOut
+from protocol.classifier.feature_sums import COARSENESS_BITS, FOLDS, HELD_OUT_FOLDS, FeatureSums
+from protocol.classifier.held_out import HeldOut
 
 RIDGE: Final = 0.1
 NEARNESS: Final = 3.0

@@ -1,4 +1,4 @@
-"""The codec and coder interfaces, tested by `tests/codec_contract.py` and `tests/coder_contract.py`.
+"""The codec and coder interfaces, tested by the contracts in `tests/support/contracts`.
 
     values float32[N] ── TensorCodec.encode ──▶ bytes ── TensorCodec.read ──▶ Coded ── values ──▶ float32[N]
                                                   head (scales, ranges, centroids), then codes
@@ -15,8 +15,8 @@ import numpy as np
 
 from protocol.codec.coded import Coded
 from protocol.codec.run import RunLayout
-from protocol.precision import Float32, UInt8
-from protocol.reader import Reader
+from protocol.model.precision import Float32, UInt8
+from protocol.wire.reader import Reader
 
 
 class TensorCodec(Protocol):

@@ -14,8 +14,8 @@ import numpy as np
 import numpy.typing as npt
 
 from protocol.errors import LocalProtocolError, Malformed
-from protocol.precision import Float32, UInt8
-from protocol.reader import Reader
+from protocol.model.precision import Float32, UInt8
+from protocol.wire.reader import Reader
 
 _BYTES: Final = np.unpackbits(np.arange(256, dtype=np.uint8)[:, None], axis=1, bitorder="little")
 """The bits of every byte."""

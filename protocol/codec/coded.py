@@ -11,7 +11,7 @@ import numpy as np
 
 from protocol.codec.bitpack import choose
 from protocol.codec.rotation import blocks, scaled_back, signs
-from protocol.precision import Float32, UInt8
+from protocol.model.precision import Float32, UInt8
 
 _BLOCK: Final = 1 << 16
 _ONES = np.array([-1, 1], dtype=np.float32)

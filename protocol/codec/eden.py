@@ -29,8 +29,8 @@ from protocol.codec.coded import Coded, Dense, RotatedSigns
 from protocol.codec.rotation import blocks, padded_size, rotated, scaled_back, signs, stream
 from protocol.codec.run import RunLayout
 from protocol.errors import Malformed
-from protocol.precision import Float32, UInt8
-from protocol.reader import Reader
+from protocol.model.precision import Float32, UInt8
+from protocol.wire.reader import Reader
 
 _POSITIVE: Final = {
     1: (0.7979,),

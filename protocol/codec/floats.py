@@ -14,8 +14,8 @@ import numpy.typing as npt
 
 from protocol.codec.coded import Dense, Raw, largest_of
 from protocol.errors import Malformed, Refusal
-from protocol.precision import Float32, Int8
-from protocol.reader import Reader, finite
+from protocol.model.precision import Float32, Int8
+from protocol.wire.reader import Reader, finite
 
 Float16 = npt.NDArray[np.float16]
 Sizes = npt.NDArray[np.int64]

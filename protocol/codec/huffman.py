@@ -21,8 +21,8 @@ import numpy.typing as npt
 from protocol.codec.bitpack import pack, unpack
 from protocol.codec.varint import read_varint, varint
 from protocol.errors import Malformed
-from protocol.precision import UInt8
-from protocol.reader import Reader
+from protocol.model.precision import UInt8
+from protocol.wire.reader import Reader
 
 Int64 = npt.NDArray[np.int64]
 

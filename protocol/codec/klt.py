@@ -31,8 +31,8 @@ from protocol.codec.coded import Dense
 from protocol.codec.range_coder import Model, packed, require_end, words_of
 from protocol.codec.range_queue import fastest_decoder, fastest_encoder
 from protocol.errors import Malformed
-from protocol.precision import Float32
-from protocol.reader import Reader, finite
+from protocol.model.precision import Float32
+from protocol.wire.reader import Reader, finite
 
 Float64 = npt.NDArray[np.float64]
 

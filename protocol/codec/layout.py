@@ -17,13 +17,13 @@ import msgpack
 import numpy as np
 
 from protocol import networks
-from protocol.architecture import MOMENTS, Architecture, Role, TensorSpec
 from protocol.codec.floats import Sizes
 from protocol.codec.recipe import Recipe
 from protocol.errors import Malformed, Unsupported
-from protocol.precision import FP32, Precision, join, parse_several
-from protocol.reader import Reader
-from protocol.schema import Choice, Int, Text, from_map, key, to_map, unpack_map
+from protocol.model.architecture import MOMENTS, Architecture, Role, TensorSpec
+from protocol.model.precision import FP32, Precision, join, parse_several
+from protocol.wire.reader import Reader
+from protocol.wire.schema import Choice, Int, Text, from_map, key, to_map, unpack_map
 
 MAGIC: Final = b"BF"
 VERSION: Final = 1

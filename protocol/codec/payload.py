@@ -33,7 +33,6 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from protocol.architecture import Role, Tensors, TensorSpec
 from protocol.codec.base import RowCodec, RunCodec, StepCodec, TensorCodec
 from protocol.codec.coded import Coded, Dense
 from protocol.codec.layout import (
@@ -59,8 +58,9 @@ from protocol.codec.run import RunLayout, SignRun
 from protocol.codec.sparse import thinned
 from protocol.codec.together import Grouped
 from protocol.errors import LocalProtocolError, Malformed, RemoteProtocolError
-from protocol.precision import Float32
-from protocol.reader import Reader
+from protocol.model.architecture import Role, Tensors, TensorSpec
+from protocol.model.precision import Float32
+from protocol.wire.reader import Reader
 
 __all__ = [
     "MAGIC",

@@ -23,7 +23,7 @@ import numpy as np
 import numpy.typing as npt
 
 from protocol.codec.bitpack import choose
-from protocol.precision import Float32
+from protocol.model.precision import Float32
 
 Floats = TypeVar("Floats", Float32, npt.NDArray[np.float64])
 UInt64 = npt.NDArray[np.uint64]

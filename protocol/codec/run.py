@@ -14,8 +14,8 @@ import numpy.typing as npt
 
 from protocol.codec.coded import Coded, RotatedSigns, Signs
 from protocol.codec.rotation import blocks
-from protocol.precision import Float32, UInt8
-from protocol.reader import Reader
+from protocol.model.precision import Float32, UInt8
+from protocol.wire.reader import Reader
 
 Places = npt.NDArray[np.int64]
 

@@ -24,8 +24,8 @@ from protocol.codec.coded import Signs
 from protocol.codec.run import RunLayout
 from protocol.codec.uniform import drawn
 from protocol.errors import Malformed
-from protocol.precision import Float32
-from protocol.reader import Reader
+from protocol.model.precision import Float32
+from protocol.wire.reader import Reader
 
 _MAX_SCALE: Final = float(np.finfo(np.float32).max)
 _BLOCK: Final = 1 << 14

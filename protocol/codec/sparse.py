@@ -33,8 +33,8 @@ from protocol.codec.base import Coder, TensorCodec
 from protocol.codec.coded import Dense
 from protocol.codec.golomb import Golomb
 from protocol.codec.range_coder import ContextCoder
-from protocol.precision import Float32, UInt8
-from protocol.reader import Reader
+from protocol.model.precision import Float32, UInt8
+from protocol.wire.reader import Reader
 
 LLOYD_STEPS: Final = 4
 

@@ -28,8 +28,8 @@ from protocol.codec.bitpack import Bitpack
 from protocol.codec.coded import Dense
 from protocol.codec.uniform import drawn
 from protocol.errors import Malformed
-from protocol.precision import Float32
-from protocol.reader import Reader, finite
+from protocol.model.precision import Float32
+from protocol.wire.reader import Reader, finite
 
 FARTHEST: Final = 1 << 24
 """The largest magnitude of a level. Above it, float32 cannot represent every integer."""

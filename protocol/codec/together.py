@@ -18,8 +18,8 @@ from protocol.codec.coded import Coded, Dense
 from protocol.codec.floats import Sizes, exponents_of, from_halves, to_halves
 from protocol.codec.uniform import drawn
 from protocol.errors import Malformed
-from protocol.precision import Float32, UInt8
-from protocol.reader import Reader
+from protocol.model.precision import Float32, UInt8
+from protocol.wire.reader import Reader
 
 _TOP = 255
 

@@ -18,8 +18,8 @@ from protocol.codec.base import Coder
 from protocol.codec.bitpack import Bitpack
 from protocol.codec.coded import Dense
 from protocol.errors import Malformed
-from protocol.precision import Float32
-from protocol.reader import Reader
+from protocol.model.precision import Float32
+from protocol.wire.reader import Reader
 
 _BLOCK: Final = 1 << 14
 _NARROW: Final = 1e-30

@@ -1,7 +1,7 @@
 """Variable-length integers (LEB128): seven bits per byte, lowest first, with the top bit set if more bytes follow."""
 
 from protocol.errors import Malformed
-from protocol.reader import Reader
+from protocol.wire.reader import Reader
 
 
 def varint(number: int) -> bytes:

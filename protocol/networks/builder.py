@@ -2,8 +2,8 @@
 
 from typing import Final
 
-from protocol.architecture import INPUT, Kind, Layer, Shape
-from protocol.pooling import GRID
+from protocol.model.architecture import INPUT, Kind, Layer, Shape
+from protocol.model.pooling import GRID
 
 POOL: Final = "pool"
 CLASSIFIER: Final = "classifier"

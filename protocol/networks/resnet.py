@@ -10,7 +10,7 @@ every sign and the shifts around every PReLU are learned per channel.
 from functools import partial
 from typing import Final
 
-from protocol.architecture import INPUT
+from protocol.model.architecture import INPUT
 from protocol.networks.builder import Builder, scaled
 from protocol.networks.spec import Family, Options, register
 

@@ -3,7 +3,7 @@
 from functools import partial
 from typing import Final
 
-from protocol.architecture import INPUT
+from protocol.model.architecture import INPUT
 from protocol.networks.builder import Builder, scaled
 from protocol.networks.spec import Family, Options, register
 

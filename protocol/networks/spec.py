@@ -7,8 +7,8 @@ from difflib import get_close_matches
 from functools import lru_cache
 from typing import Final
 
-from protocol.architecture import Architecture, Norm, Shape
 from protocol.errors import Malformed, Unsupported
+from protocol.model.architecture import Architecture, Norm, Shape
 from protocol.networks.builder import Builder
 
 MIN_WIDTH: Final = 0.01

@@ -9,11 +9,11 @@ from types import ModuleType
 from typing import Any, Final
 
 from protocol import networks
-from protocol.architecture import Architecture, Kind
 from protocol.errors import ProtocolError
+from protocol.model.architecture import Architecture, Kind
+from protocol.model.precision import Precision
 from protocol.operators.fusion import fused
 from protocol.operators.onnx_file import metadata
-from protocol.precision import Precision
 
 BINARY: Final = "protocol.operators._binary"
 QUANTIZED: Final = "protocol.operators._quantized"

@@ -1,4 +1,4 @@
-"""The wire format of feature sums (`protocol.feature_sums`) in a masked round.
+"""The wire format of feature sums (`protocol.classifier.feature_sums`) in a masked round.
 
 Layout: `BFMS`, version byte 1, little-endian uint32 header length, msgpack header with integer keys, and lanes of 32
 bits (`masks`): the upper triangle of P, row by row; then for every class of the offer and each of its folds Σ x, and
@@ -13,14 +13,22 @@ from typing import Final
 
 import numpy as np
 
-from protocol import feature_sums
+from protocol.classifier import feature_sums
+from protocol.classifier.feature_sums import (
+    FOLDS,
+    MAX_FEATURE,
+    MAX_INPUTS,
+    FeatureSums,
+    Int64,
+    require_possible,
+    symmetric,
+)
 from protocol.errors import Malformed
-from protocol.feature_sums import FOLDS, MAX_FEATURE, MAX_INPUTS, FeatureSums, Int64, require_possible, symmetric
-from protocol.messages import MAX_CLASSES, Helper
 from protocol.privacy.masks import Lanes, masked_numbers, seeds_of
 from protocol.privacy.sealing import Origin, seal_seeds
-from protocol.schema import Blob, Int, from_map, key, to_map
-from protocol.signing import SigningKey
+from protocol.wire.messages import MAX_CLASSES, Helper
+from protocol.wire.schema import Blob, Int, from_map, key, to_map
+from protocol.wire.signing import SigningKey
 
 CAPABILITY: Final = "masked-sums"
 """Devices and helpers that support masked feature sums list this among their codecs."""

@@ -4,11 +4,11 @@ from collections.abc import Sequence
 
 from protocol.codec.payload import VOTED, Header, header_bytes, read_header
 from protocol.errors import Malformed
-from protocol.messages import Helper
-from protocol.precision import UInt8
+from protocol.model.precision import UInt8
 from protocol.privacy.masks import Lanes, masked, seeds_of
 from protocol.privacy.sealing import Origin, seal_seeds
-from protocol.signing import SigningKey
+from protocol.wire.messages import Helper
+from protocol.wire.signing import SigningKey
 
 
 def mask(

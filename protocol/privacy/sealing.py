@@ -21,9 +21,9 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from protocol.errors import Forged, Malformed
-from protocol.messages import HELPER_KEY_BYTES, SEED_BOX_BYTES, Helper
 from protocol.privacy.masks import SEED_BYTES
-from protocol.signing import SIGNATURE_BYTES, SigningKey, VerifyKey, length_prefixed
+from protocol.wire.messages import HELPER_KEY_BYTES, SEED_BOX_BYTES, Helper
+from protocol.wire.signing import SIGNATURE_BYTES, SigningKey, VerifyKey, length_prefixed
 
 _SEED: Final = b"bitfleet/1 seed"
 _ORIGIN: Final = b"bitfleet/1 masked"

@@ -15,23 +15,23 @@ from typing import Annotated, Any, Final
 
 import typer
 import urllib3
-from launch import DemoError, DemoFleet, console, say
-from outcome import evaluate
-from photo_demo import photo_demo
-from pictures import HELD_OUT, PACKAGED, SHAPE, gather, write_folders
-from processes import AggregatorApiError, ProcessFailed
-from report import render
+from demos.launch import DemoError, DemoFleet, console, say
+from demos.outcome import evaluate
+from demos.photo_demo import photo_demo
+from demos.report import render
+from fleets.processes import AggregatorApiError, ProcessFailed
 from rich import box
 from rich.table import Table
+from samples.pictures import HELD_OUT, PACKAGED, SHAPE, gather, write_folders
 
 from aggregator.errors import StartError
 from aggregator.pretrained import network as pretrained
 from edge.data import DataError
 from edge.data.idx import has_idx
-from protocol.architecture import Architecture
 from protocol.errors import ProtocolError
+from protocol.model.architecture import Architecture
+from protocol.model.precision import Precision
 from protocol.networks import resnet18
-from protocol.precision import Precision
 
 FROM_SCRATCH: Final = frozenset({"scratch", "width", "rounds", "precisions"})
 """Options that imply training from scratch."""

@@ -34,7 +34,7 @@ from edge.meters.record import power_sensor, record
 from edge.meters.replay import Header, Sample, to_lines
 from edge.meters.sampled import Sensor
 from edge.storage.files import write_atomic
-from protocol.terminal import say
+from protocol.cli.terminal import say
 
 
 def record_meter(

@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Annotated, Any, Final
 
 import typer
-from extension import in_checkout
+from machine.extension import in_checkout
 from rich.console import Console
 from simulation import Interrupted, Setup, SimulationError, default_fleet, forget, run
 from simulation.report import plot, table
@@ -33,7 +33,7 @@ from aggregator.settings.presets import PRESETS
 from edge.storage.files import write_atomic
 from protocol import networks
 from protocol.errors import ProtocolError
-from protocol.precision import join, parse_several
+from protocol.model.precision import join, parse_several
 from protocol.privacy import votes
 
 FOLDER: Final = in_checkout("simulations")

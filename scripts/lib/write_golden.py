@@ -13,11 +13,8 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
-import golden
-import permissions
-import stored_fleet
-import surface
-import vectors
+from compatibility import golden, permissions, surface, vectors
+from fleets import stored_fleet
 
 FOLDER: Final = Path(__file__).parent.parent.parent / "tests" / "golden" / "compatibility"
 LEFT_OUT: Final = frozenset({"broker", "lock", "logs"})

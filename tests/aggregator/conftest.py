@@ -2,12 +2,17 @@
 
 import shutil
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
 import pytest
-from fleet import JOB, Fleet, Opener
+from fleets import postgres
+from support.fleets.fleet import JOB, Fleet, Opener
+from support.fleets.leaf_tree import Tree
+from support.servers.programs import needs
 
+from aggregator.leaves import client, registry
 from aggregator.settings.job import Job
 from aggregator.storage.state_dir import DATABASE
 from aggregator.storage.store import Store
@@ -45,3 +50,23 @@ def open_fleet(tmp_path: Path, empty_database: Path, monkeypatch: pytest.MonkeyP
 def fleet(open_fleet: Opener) -> Fleet:
     """One fleet with the standard job: one round."""
     return open_fleet()
+
+
+@pytest.fixture(scope="module")
+def server() -> Iterator[postgres.Server]:
+    with postgres.running(needs("initdb")) as running:
+        yield running
+
+
+@pytest.fixture
+def tree(server, tmp_path, monkeypatch):
+    for side in (client, registry):
+        monkeypatch.setattr(side, "POLL_INTERVAL_S", 0.05)
+    with ExitStack() as stack:
+
+        def open_(*names: str, **given) -> Tree:
+            found = Tree(tmp_path, server.new_database(), *names, **given)
+            stack.callback(found.close)
+            return found
+
+        yield open_

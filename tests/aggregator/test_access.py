@@ -7,19 +7,19 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import pytest
-from certificates import Pass, certificate_rejected, pass_for
-from mqtt_client import MqttClient, eventually
-from programs import needs_mosquitto
+from support.servers.certificates import Pass, certificate_rejected, pass_for
+from support.servers.mqtt_client import MqttClient, eventually
+from support.servers.programs import needs_mosquitto
 
 from aggregator import ports
 from aggregator.members.certificates import evict
 from aggregator.mqtt.broker import BrokerUrl, Guard, open_broker
 from aggregator.security.authority import Authority
 from aggregator.security.keyring import Keyring
-from protocol.envelope import AGGREGATOR
-from protocol.topics import Topics
+from protocol.wire.envelope import AGGREGATOR
+from protocol.wire.topics import Topics
 
-pytestmark = needs_mosquitto
+pytestmark = [pytest.mark.processes, needs_mosquitto]
 
 HOST = "127.0.0.1"
 TOPICS = Topics("test")

@@ -6,10 +6,10 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from fleet import Fleet, Opener
-from rated_fleet import LABELS, PICTURES, after_one_round, install, play, upload
 from rich.console import Console
 from sqlalchemy import update
+from support.fleets.fleet import Fleet, Opener
+from support.fleets.rated_fleet import LABELS, PICTURES, after_one_round, install, play, upload
 
 from aggregator.api import fleet_commands, summaries
 from aggregator.api.fleet_schemas import StatusView

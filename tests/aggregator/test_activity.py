@@ -2,12 +2,12 @@
 
 from dataclasses import replace
 
-from fleet import Opener
-from solved_fleet import SOLVED, joined, ready
+from support.fleets.fleet import Opener
+from support.fleets.solved_fleet import SOLVED, joined, ready
 
 from aggregator.rounds.activity import activity
 from aggregator.rounds.kinds.solve import WAIT_S
-from protocol.messages import ModelOffer
+from protocol.wire.messages import ModelOffer
 
 
 def test_a_fleet_says_what_it_is_waiting_for(open_fleet: Opener) -> None:

@@ -9,11 +9,11 @@ from pathlib import Path
 
 import httpx
 import pytest
-from api_contexts import ADMIN, api_context_of, client_of, run_command
-from bundles import small_bundle
-from fleet import Fleet
 from sqlalchemy import text
 from sqlalchemy.exc import OperationalError
+from support.fleets.api_contexts import ADMIN, api_context_of, client_of, run_command
+from support.fleets.fleet import Fleet
+from support.inputs.bundles import small_bundle
 
 from aggregator.api import actions
 from aggregator.api.users import DAY_S, ENTRIES_PER_DAY

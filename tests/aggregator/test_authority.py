@@ -6,14 +6,14 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
-from certificates import request_for
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
-from fleet import Fleet
 from hypothesis import given
 from hypothesis import strategies as st
+from support.fleets.fleet import Fleet
+from support.servers.certificates import request_for
 
 from aggregator.api import fleet_commands
 from aggregator.errors import CommandRefused, Fault
@@ -22,8 +22,8 @@ from aggregator.security.authority import Authority, RequestRefused, requested_k
 from aggregator.security.keyring import Keyring
 from aggregator.security.secret_files import SecretError
 from aggregator.storage.tables import Certificate
-from protocol.enrolment import proof_bytes, split_token
-from protocol.signing import SigningKey
+from protocol.wire.enrolment import proof_bytes, split_token
+from protocol.wire.signing import SigningKey
 
 NOW = 1.8e9
 DAY_S = 86_400.0

@@ -7,11 +7,13 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from fleet import JOB, Fleet, Opener
+from support.fleets.fleet import JOB, Fleet, Opener
 
 from aggregator.security import secret_files
 from aggregator.storage.backup import BackupError, back_up, restore
 from aggregator.storage.tables import BOOT, KeyValue
+
+pytestmark = pytest.mark.processes
 
 
 def nobody(*_: int) -> None:

@@ -3,16 +3,16 @@
 from dataclasses import replace
 
 import pytest
-from fleet import JOB, Fleet, Opener, collecting
-from golden import RECIPES
+from compatibility.golden import RECIPES
+from support.fleets.fleet import JOB, Fleet, Opener, collecting
 
 from aggregator.settings.downlink import Downlink, first
 from aggregator.storage.tables import BaseStep
 from protocol.codec.payload import Content, decode
 from protocol.codec.recipe import Recipe
 from protocol.errors import Unsupported
-from protocol.messages import Offer, Status
-from protocol.reference import apply_step, cheapest, state_of
+from protocol.model.base_model import apply_step, cheapest, state_of
+from protocol.wire.messages import Offer, Status
 
 DELTA = replace(JOB, downlink="delta:stc:0.01", rounds=0)
 

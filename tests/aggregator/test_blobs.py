@@ -9,6 +9,8 @@ import pytest
 
 from aggregator.storage.blobs import BlobError, Blobs
 
+pytestmark = pytest.mark.processes
+
 
 def files(folder: Path) -> list[Path]:
     return [path for path in folder.rglob("*") if path.is_file()]

@@ -4,10 +4,10 @@ from dataclasses import replace
 from hashlib import sha256
 
 import pytest
-from fleet import JOB, TOPICS, Fleet, Opener, ScriptedDevice
+from support.fleets.fleet import JOB, TOPICS, Fleet, Opener, ScriptedDevice
 
-from protocol.chunks import DEFAULT_CHUNK_BYTES
-from protocol.messages import Offer, Status
+from protocol.wire.chunks import DEFAULT_CHUNK_BYTES
+from protocol.wire.messages import Offer, Status
 
 DELTA = replace(JOB, downlink="delta:sign", rounds=0)
 Published = list[tuple[str, bytes]]

@@ -11,9 +11,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from mqtt_client import MqttClient, eventually
-from programs import needs_mosquitto
-from strategies import SMALL
+from support.inputs.strategies import SMALL
+from support.servers.mqtt_client import MqttClient, eventually
+from support.servers.programs import needs_mosquitto
 
 from aggregator import ports
 from aggregator.commands.serve import run
@@ -29,6 +29,7 @@ from aggregator.mqtt.broker import (
 )
 from aggregator.mqtt.supervisor import Child, ChildError
 
+pytestmark = pytest.mark.processes
 HOST = "127.0.0.1"
 CHUNK = os.urandom(64 * 1024)
 

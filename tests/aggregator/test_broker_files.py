@@ -12,9 +12,9 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import pytest
-from certificates import pass_for
-from mqtt_client import MqttClient, eventually
-from programs import needs, needs_mosquitto
+from support.servers.certificates import pass_for
+from support.servers.mqtt_client import MqttClient, eventually
+from support.servers.programs import needs, needs_mosquitto
 from typer.testing import CliRunner
 
 from aggregator import ports
@@ -24,9 +24,10 @@ from aggregator.mqtt.broker import BrokerUrl, NoBroker, protocol_level
 from aggregator.mqtt.configurations import KINDS
 from aggregator.security.keyring import Keyring
 from aggregator.service import open_service
-from protocol.rights import DEVICE_RIGHTS, Act
-from protocol.topics import Topics
+from protocol.wire.rights import DEVICE_RIGHTS, Act
+from protocol.wire.topics import Topics
 
+pytestmark = pytest.mark.processes
 TOPICS = Topics("test")
 ROOT = TOPICS.root
 Rights = set[tuple[str, str]]

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import httpx
 import pytest
-from mqtt_client import eventually
-from programs import needs, needs_mosquitto
+from support.servers.mqtt_client import eventually
+from support.servers.programs import needs, needs_mosquitto
 
 from aggregator import ports
 from aggregator.config import ConfigError, load
@@ -16,6 +16,7 @@ from aggregator.security.secret_files import admin_token
 from aggregator.service import open_service
 from edge.connection.mqtt import V5, Address, Connection, Unreachable
 
+pytestmark = pytest.mark.processes
 HOST = "127.0.0.1"
 NETWORK = "cnn4:width=0.5,input=1x8x8,classes=2"
 AGGREGATOR_PASSWORD, DEVICE_PASSWORD = "for-the-aggregator", "for-devices"

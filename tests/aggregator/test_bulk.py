@@ -11,14 +11,15 @@ from typing import Any
 
 import httpx
 import pytest
-from api_contexts import ADMIN, TOKEN, api_context_of, client_of, is_problem, run_command
-from fleet import JOB, Fleet, Opener
 from sqlalchemy import select
+from support.fleets.api_contexts import ADMIN, TOKEN, api_context_of, client_of, is_problem, run_command
+from support.fleets.fleet import JOB, Fleet, Opener
 
 from aggregator.api import device_changes, users
 from aggregator.api.bulk_schemas import SetBudget
 from aggregator.storage.tables import Applicant, Audit, Device, Export, Outgoing
 
+pytestmark = pytest.mark.processes
 ACCURACIES = {"W8A8": 0.986, "W4A8": 0.95, "W2A8": 0.8, "W1A8": 0.117}
 
 

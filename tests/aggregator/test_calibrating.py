@@ -3,11 +3,11 @@
 from dataclasses import replace
 
 import pytest
-from fleet import JOB, Opener
+from support.fleets.fleet import JOB, Opener
 
 from aggregator.storage.tables import BaseStep, Export, Round
-from protocol.messages import Offer
-from protocol.precision import Precision
+from protocol.model.precision import Precision
+from protocol.wire.messages import Offer
 
 ENDLESS = replace(JOB, rounds=0, calibrate_every=2, downlink="delta:eden:2")
 

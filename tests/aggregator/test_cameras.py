@@ -1,10 +1,10 @@
 """BF-153: a device with a camera gets the network before it can classify."""
 
-from fleet import Fleet, Opener
-from solved_fleet import SOLVED, has, ready, round_of
+from support.fleets.fleet import Fleet, Opener
+from support.fleets.solved_fleet import SOLVED, has, ready, round_of
 
 from aggregator.models import deployed
-from protocol.messages import ModelOffer
+from protocol.wire.messages import ModelOffer
 
 CAMERA = {"camera": "https://door.local:8710/", "samples": 0, "trains": False}
 

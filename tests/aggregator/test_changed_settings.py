@@ -7,8 +7,8 @@ from datetime import datetime
 from typing import Any
 
 import pytest
-from fleet import JOB, Fleet, Opener, collecting
-from solved_fleet import SOLVED, joined, ready
+from support.fleets.fleet import JOB, Fleet, Opener, collecting
+from support.fleets.solved_fleet import SOLVED, joined, ready
 
 from aggregator.rounds.activity import activity
 from aggregator.settings.job import Hours

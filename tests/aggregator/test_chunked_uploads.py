@@ -1,12 +1,12 @@
 """Chunked uploads: out of order, interrupted, damaged, and too many at the same time."""
 
 import pytest
-from fleet import TOPICS, Fleet, Opener, offered, refused
+from support.fleets.fleet import TOPICS, Fleet, Opener, offered, refused
 
 from aggregator.storage.uploads import MAX_FAILURES
 from aggregator.uplink import handlers
-from protocol.chunks import chunk_at, chunk_count
-from protocol.messages import Need
+from protocol.wire.chunks import chunk_at, chunk_count
+from protocol.wire.messages import Need
 
 
 def test_chunks_may_come_in_any_order_and_more_than_once(fleet: Fleet) -> None:

@@ -5,7 +5,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from fleet import JOB, Fleet, Opener, ScriptedDevice
+from support.fleets.fleet import JOB, Fleet, Opener, ScriptedDevice
 
 from aggregator.api import queries
 from aggregator.classes import Proposal, agreed, known, name_classes
@@ -16,7 +16,7 @@ from aggregator.settings.job import Job
 from aggregator.storage.tables import Export
 from export.usage import read_class_names
 from export.writer import parse, read_metadata
-from protocol.messages import Classes
+from protocol.wire.messages import Classes
 
 A, B, C = "apple", "banana", "cherry"
 """The network of these fleets has three classes."""

@@ -14,11 +14,11 @@ from pathlib import Path
 from typing import Any, cast
 
 import pytest
-from api_contexts import served
-from bundles import small_bundle
-from fleet import Fleet
 from rich.console import Console
-from strategies import SHALLOW
+from support.fleets.api_contexts import served
+from support.fleets.fleet import Fleet
+from support.inputs.bundles import small_bundle
+from support.inputs.strategies import SHALLOW
 from typer.testing import CliRunner
 
 from aggregator.api.app import MAX_BODY_BYTES
@@ -36,6 +36,7 @@ from export.pictures import synthetic
 from export.weights import load_weights
 from protocol.errors import ProtocolError
 
+pytestmark = pytest.mark.processes
 ROOT = Path(__file__).parents[2]
 COMMANDS = [
     "serve",

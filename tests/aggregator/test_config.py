@@ -11,8 +11,9 @@ from hypothesis import strategies as st
 
 from aggregator.config import Config, ConfigError, load
 from aggregator.settings.presets import PRESETS
-from protocol.precision import Precision
+from protocol.model.precision import Precision
 
+pytestmark = pytest.mark.quick
 NETWORK = "resnet18:width=0.25,stem=3x3,input=1x32x32,classes=10"
 JOB = {"architecture": NETWORK}
 

@@ -12,14 +12,14 @@ from queue import Queue
 from typing import Any
 
 import pytest
-from bundles import small_bundle
-from failing import failing_once
-from fleet import Fleet
-from mqtt_client import eventually
 from paho.mqtt.client import Client
 from paho.mqtt.enums import CallbackAPIVersion
 from sqlalchemy import event
 from sqlalchemy.exc import OperationalError
+from support.commands.failing import failing_once
+from support.fleets.fleet import Fleet
+from support.inputs.bundles import small_bundle
+from support.servers.mqtt_client import eventually
 
 from aggregator.context import FleetContext
 from aggregator.coordinator import POLL_INTERVAL_S, PREFETCH_ABOVE, SEND_BATCH, Busy, Coordinator, is_disk_full
@@ -31,8 +31,8 @@ from aggregator.storage import outbox
 from aggregator.storage.blobs import Blobs
 from aggregator.storage.tables import Device, Trial
 from aggregator.uplink import handlers
-from protocol.messages import Need
-from protocol.signing import SigningKey
+from protocol.wire.messages import Need
+from protocol.wire.signing import SigningKey
 
 
 @contextmanager

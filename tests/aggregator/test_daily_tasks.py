@@ -9,9 +9,9 @@ from pathlib import Path
 from zoneinfo import ZoneInfo
 
 import pytest
-from api_contexts import api_context_of, served
-from bundles import small_bundle
-from fleet import JOB, Fleet, Opener, ScriptedDevice
+from support.fleets.api_contexts import api_context_of, served
+from support.fleets.fleet import JOB, Fleet, Opener, ScriptedDevice
+from support.inputs.bundles import small_bundle
 from typer.testing import CliRunner
 
 from aggregator.cli import app

@@ -3,14 +3,14 @@
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from api_contexts import ADMIN, api_context_of, client_of, is_problem
-from fleet import TOPICS, Fleet, ScriptedDevice
-from mqtt_client import eventually
+from support.fleets.api_contexts import ADMIN, api_context_of, client_of, is_problem
+from support.fleets.fleet import TOPICS, Fleet, ScriptedDevice
+from support.servers.mqtt_client import eventually
 
 from aggregator.api import device_routes
 from aggregator.coordinator import Busy
 from aggregator.storage.tables import Audit
-from protocol.messages import Log, LogRequest, Status, Telemetry
+from protocol.wire.messages import Log, LogRequest, Status, Telemetry
 
 
 def tell(device: ScriptedDevice, error: str, age_s: float) -> tuple[str, float]:

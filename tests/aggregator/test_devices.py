@@ -4,11 +4,11 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from fleet import Fleet
+from support.fleets.fleet import Fleet
 
 from aggregator import devices
 from aggregator.rounds import selection
-from protocol.messages import Cost, EnergySource, Status
+from protocol.wire.messages import Cost, EnergySource, Status
 
 
 def available(fleet: Fleet) -> list[str]:

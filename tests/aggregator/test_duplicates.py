@@ -3,8 +3,8 @@
 import pytest
 
 from aggregator.security.duplicates import RECENT_S, Duplicates
-from protocol.envelope import Envelope, Stamp
-from protocol.messages import Birth
+from protocol.wire.envelope import Envelope, Stamp
+from protocol.wire.messages import Birth
 
 BIRTH = Birth(1, "0", "test", 1, 0, False, (), (), (), 0, 0.0, 0, b"", (), 1024)
 

@@ -5,8 +5,8 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from fleet import JOB, Fleet, Opener
 from rich.console import Console
+from support.fleets.fleet import JOB, Fleet, Opener
 
 from aggregator.api import fleet_commands, queries, summaries
 from aggregator.api.device_schemas import DeviceDetail
@@ -18,7 +18,7 @@ from aggregator.rounds import eligibility
 from aggregator.rounds.eligibility import Exclusion
 from aggregator.settings.mains import MAINS_J_PER_DAY
 from aggregator.storage.tables import Energy, Round, Task
-from protocol.messages import Status
+from protocol.wire.messages import Status
 
 
 def excluded(fleet: Fleet) -> dict[str, Exclusion]:

@@ -6,8 +6,8 @@ from hashlib import sha256
 from pathlib import Path
 
 import pytest
-from api_contexts import TOKEN, api_context_of, served
-from fleet import JOB, SERVER_KEY, Fleet, Opener, ScriptedDevice
+from support.fleets.api_contexts import TOKEN, api_context_of, served
+from support.fleets.fleet import JOB, SERVER_KEY, Fleet, Opener, ScriptedDevice
 from typer.testing import CliRunner
 
 from aggregator.api import fleet_commands
@@ -19,8 +19,8 @@ from aggregator.models.evaluation import Evaluation
 from aggregator.monitoring import home_assistant, leaf_report
 from aggregator.monitoring.metrics import Metrics
 from aggregator.storage.tables import DeviceSums, Export, Model
-from protocol.accuracy import Accuracy
-from protocol.messages import Answers
+from protocol.classifier.accuracy import Accuracy
+from protocol.wire.messages import Answers
 
 SOLVED = replace(
     JOB, architecture="resnet18:width=0.0625,stem=3x3,input=1x8x8,classes=12", classifier="solved", rounds=0

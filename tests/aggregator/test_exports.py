@@ -6,8 +6,8 @@ from dataclasses import replace
 import numpy as np
 import onnx
 import pytest
-from fleet import JOB, Fleet, Opener, ScriptedDevice, trained
-from pictures import load_digits
+from samples.pictures import load_digits
+from support.fleets.fleet import JOB, Fleet, Opener, ScriptedDevice, trained
 
 from aggregator import devices, rounds
 from aggregator.api import fleet_commands
@@ -20,8 +20,8 @@ from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Export, Model
 from export.errors import CheckFailed, ExportError
 from export.writer import read_metadata
-from protocol.messages import Message, ModelOffer
-from protocol.precision import Precision
+from protocol.model.precision import Precision
+from protocol.wire.messages import Message, ModelOffer
 
 
 def digits(count: int) -> HoldOut:

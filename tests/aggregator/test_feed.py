@@ -9,8 +9,8 @@ from typing import Any
 
 import httpx
 import pytest
-from api_contexts import ADMIN, api_context_of, is_problem
-from fleet import Fleet, trained
+from support.fleets.api_contexts import ADMIN, api_context_of, is_problem
+from support.fleets.fleet import Fleet, trained
 
 from aggregator.api import auth, fleet_commands, users
 from aggregator.api.app import GOODBYE_WITHIN_S, build_app, serve_http

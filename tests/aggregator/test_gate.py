@@ -4,15 +4,15 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from fleet import JOB, Fleet, Opener
 from sqlalchemy import update
+from support.fleets.fleet import JOB, Fleet, Opener
 
 from aggregator.api import fleet_commands
 from aggregator.context import HoldOut, noise
 from aggregator.errors import CommandRefused
 from aggregator.storage.tables import Export, Model, Round
 from protocol import networks
-from protocol.messages import ModelOffer
+from protocol.wire.messages import ModelOffer
 
 
 def rated(open_fleet: Opener, gate_points: float) -> Fleet:

@@ -8,9 +8,9 @@ from typing import Any
 import httpx
 import numpy as np
 import pytest
-from api_contexts import ADMIN, TOKEN, WITHOUT_TLS, api_context_of, served
-from fleet import JOB, SERVER_KEY, Fleet, Opener, ScriptedDevice
 from sqlalchemy import event
+from support.fleets.api_contexts import ADMIN, TOKEN, WITHOUT_TLS, api_context_of, served
+from support.fleets.fleet import JOB, SERVER_KEY, Fleet, Opener, ScriptedDevice
 from typer.testing import CliRunner
 
 from aggregator import classes, health
@@ -28,8 +28,8 @@ from aggregator.monitoring import leaf_report
 from aggregator.rounds import eligibility
 from aggregator.settings.job import Job
 from aggregator.storage.tables import Audit, DeviceSums, Outgoing, Round, RoundState
-from protocol.feature_sums import FeatureSums, encode
-from protocol.messages import MAX_CLASS_NAME, Classes
+from protocol.classifier.feature_sums import FeatureSums, encode
+from protocol.wire.messages import MAX_CLASS_NAME, Classes
 
 NETWORK = "resnet18:width=0.0625,stem=3x3,input=1x8x8,classes={}"
 SOLVED = replace(JOB, architecture=NETWORK.format(12), classifier="solved", rounds=0)

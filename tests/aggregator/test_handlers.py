@@ -4,10 +4,10 @@ from collections.abc import Callable
 from dataclasses import replace
 
 import pytest
-from fleet import JOB, TOPICS, Fleet, Opener, ScriptedDevice
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from sqlalchemy import func, select
+from support.fleets.fleet import JOB, TOPICS, Fleet, Opener, ScriptedDevice
 
 from aggregator import devices
 from aggregator.api import fleet_commands
@@ -15,7 +15,7 @@ from aggregator.errors import CommandRefused, Fault
 from aggregator.storage.tables import Outgoing, RefusalCount
 from aggregator.uplink import handlers
 from protocol.errors import Refusal
-from protocol.messages import ModelOffer, Offer, State, Status, Telemetry
+from protocol.wire.messages import ModelOffer, Offer, State, Status, Telemetry
 
 # --- what devices say ---
 

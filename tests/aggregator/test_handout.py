@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from fleet import Fleet, Opener, trained
-from solved_fleet import SOLVED, joined, ready, round_of
 from sqlalchemy.exc import OperationalError
+from support.fleets.fleet import Fleet, Opener, trained
+from support.fleets.solved_fleet import SOLVED, joined, ready, round_of
 
 from aggregator.models import exports
 from aggregator.models.handout import Handout, HandoutError, Selection, hand_out
@@ -24,8 +24,9 @@ from aggregator.storage.store import StoreReader
 from aggregator.storage.tables import MAIN, Device, Export, Model, Round, RoundState
 from export.batch import ExportJob
 from export.cache import Cache
-from protocol.precision import Precision
+from protocol.model.precision import Precision
 
+pytestmark = pytest.mark.processes
 ROOT = Path(__file__).parents[2]
 FIVE = ("fp32", "W8A8", "W4A8", "W2A8", "W1A8")
 

@@ -1,8 +1,8 @@
 """Uptime monitors and container health checks send HEAD."""
 
-from api_contexts import api_context_of, client_of
-from fleet import Fleet
-from mqtt_client import eventually
+from support.fleets.api_contexts import api_context_of, client_of
+from support.fleets.fleet import Fleet
+from support.servers.mqtt_client import eventually
 
 
 def test_head_has_the_status_and_type_of_get(fleet: Fleet) -> None:

@@ -4,16 +4,16 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from fleet import JOB, Fleet, Opener, ScriptedDevice
+from support.fleets.fleet import JOB, Fleet, Opener, ScriptedDevice
 
 from aggregator.api import queries
 from aggregator.merge.global_model import GlobalModel
 from aggregator.rounds import classifier_only
 from aggregator.storage.tables import Export, Update
 from protocol.codec.payload import Content, decode
-from protocol.messages import ModelOffer, Offer
-from protocol.precision import Precision
-from protocol.weights import coded_weight
+from protocol.model.precision import Precision
+from protocol.model.weights import coded_weight
+from protocol.wire.messages import ModelOffer, Offer
 
 CLASSIFIER = {"classifier.weight", "classifier.bias"}
 

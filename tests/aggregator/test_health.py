@@ -4,9 +4,9 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from api_contexts import api_context_of
-from fleet import JOB, Fleet, Opener, collecting
 from sqlalchemy import update
+from support.fleets.api_contexts import api_context_of
+from support.fleets.fleet import JOB, Fleet, Opener, collecting
 
 from aggregator import health
 from aggregator.api import fleet_commands, summaries
@@ -15,7 +15,7 @@ from aggregator.health.facts import DeviceFacts, FleetFacts, GroupFacts, JobFact
 from aggregator.members import joining, liveness
 from aggregator.security.roles import Actor, Role
 from aggregator.storage.tables import DeviceSums, Export, Model
-from protocol.messages import Decline, DeclineReason, Fault, ModelOffer, Status, Telemetry
+from protocol.wire.messages import Decline, DeclineReason, Fault, ModelOffer, Status, Telemetry
 
 LIGHT = {"trains": False, "trains_classifier": True}
 """A device without PyTorch."""

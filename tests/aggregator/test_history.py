@@ -8,10 +8,10 @@ from math import fsum
 from zoneinfo import ZoneInfo
 
 import pytest
-from fleet import JOB, TOPICS, Fleet, Opener
-from schema_4 import downgrade
 from sqlalchemy import create_engine
-from strategies import SMALL
+from support.fleets.fleet import JOB, TOPICS, Fleet, Opener
+from support.inputs.schema_4 import downgrade
+from support.inputs.strategies import SMALL
 
 from aggregator.api.history import HistoryView, Step, history_view
 from aggregator.budgets import energy_ledger
@@ -19,7 +19,7 @@ from aggregator.storage import history
 from aggregator.storage.history import DAY_S, HOUR_S
 from aggregator.storage.state_dir import DATABASE
 from aggregator.storage.tables import Energy, History, HistoryDay, Update
-from protocol.messages import EnergySource, Purpose, Spent, Telemetry
+from protocol.wire.messages import EnergySource, Purpose, Spent, Telemetry
 
 MIDNIGHT = datetime(2027, 1, 4, tzinfo=UTC).timestamp()
 """The start of a Monday in winter."""

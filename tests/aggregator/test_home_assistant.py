@@ -8,11 +8,11 @@ from typing import Any
 
 import httpx
 import pytest
-from mqtt_client import MqttClient, eventually
-from programs import needs_mosquitto
-from real_fleet import running
-from strategies import SMALL
-from wire_device import WireDevice
+from support.fleets.real_fleet import running
+from support.fleets.wire_device import WireDevice
+from support.inputs.strategies import SMALL
+from support.servers.mqtt_client import MqttClient, eventually
+from support.servers.programs import needs_mosquitto
 
 from aggregator import ports
 from aggregator.config import ConfigError, load
@@ -20,8 +20,9 @@ from aggregator.monitoring.home_assistant import SENSORS
 from aggregator.mqtt.broker import BrokerUrl, open_broker
 from aggregator.security.secret_files import admin_token
 from aggregator.service import open_service
-from protocol.topics import Topics
+from protocol.wire.topics import Topics
 
+pytestmark = pytest.mark.processes
 CONFIG = "homeassistant/device/bitfleet_test_pi-1/config"
 STATE = "bitfleet/v1/test/ha/pi-1"
 

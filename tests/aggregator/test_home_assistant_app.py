@@ -5,15 +5,15 @@ from pathlib import Path
 
 import pytest
 import yaml
-from edge_support import broker
-from fleet import Fleet
-from mqtt_client import MqttClient, eventually
-from programs import needs_mosquitto
 from release import supervisor as stand_in
 from starlette.applications import Starlette
 from starlette.responses import JSONResponse
 from starlette.routing import Route
 from starlette.testclient import TestClient
+from support.commands.edge_support import broker
+from support.fleets.fleet import Fleet
+from support.servers.mqtt_client import MqttClient, eventually
+from support.servers.programs import needs_mosquitto
 
 from aggregator import ports
 from aggregator.config import load
@@ -28,6 +28,7 @@ from aggregator.mqtt.broker import BrokerUrl
 from aggregator.security.roles import GIVEN, Role
 from aggregator.service import broker_address
 
+pytestmark = pytest.mark.processes
 FOLDER = Path(__file__).parents[2] / "scripts/deploy/home-assistant"
 CONFIG = yaml.safe_load((FOLDER / "config.yaml").read_text())
 

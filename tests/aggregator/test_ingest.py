@@ -2,18 +2,20 @@
 
 import numpy as np
 import pytest
-from fleet import TOPICS, Fleet, Opener, offered, refused
-from strategies import SHALLOW
+from support.fleets.fleet import TOPICS, Fleet, Opener, offered, refused
+from support.inputs.strategies import SHALLOW
 
 from aggregator.api import fleet_commands
 from aggregator.settings.job import Job
 from aggregator.storage.tables import Update
 from aggregator.uplink import handlers
-from protocol.architecture import Tensors
 from protocol.codec.payload import Content
-from protocol.messages import Need, Receipt, Status
-from protocol.precision import Precision
-from protocol.signing import SigningKey
+from protocol.model.architecture import Tensors
+from protocol.model.precision import Precision
+from protocol.wire.messages import Need, Receipt, Status
+from protocol.wire.signing import SigningKey
+
+pytestmark = pytest.mark.quick
 
 FP32_JOB = Job(architecture=SHALLOW.spec, rounds=1, recipe="fp32", deadline_s=100.0, extension_s=20.0)
 

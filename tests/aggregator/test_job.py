@@ -4,11 +4,13 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from fleet import JOB
+from support.fleets.fleet import JOB
 
 from aggregator.settings.job import Job
 from protocol.errors import RemoteProtocolError
-from protocol.precision import FP32, Precision
+from protocol.model.precision import FP32, Precision
+
+pytestmark = pytest.mark.quick
 
 
 @pytest.mark.parametrize(

@@ -5,15 +5,15 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from api_contexts import ADMIN, api_context_of, client_of, run_command
-from fleet import JOB, Fleet, Opener
 from sqlalchemy import delete, func, select
+from support.fleets.api_contexts import ADMIN, api_context_of, client_of, run_command
+from support.fleets.fleet import JOB, Fleet, Opener
 
 from aggregator import rounds
 from aggregator.api import fleet_commands
 from aggregator.storage.store import Store
 from aggregator.storage.tables import MAIN, InJob, Model, Outgoing, Pause, Round, RoundState, Task
-from protocol.messages import ModelOffer, Offer
+from protocol.wire.messages import ModelOffer, Offer
 
 NIGHT = replace(JOB, groups=("cellar",), rounds=2, seed=5)
 

@@ -5,7 +5,7 @@ from dataclasses import replace
 from hashlib import sha256
 
 import pytest
-from fleet import TOPICS, Fleet, ScriptedDevice
+from support.fleets.fleet import TOPICS, Fleet, ScriptedDevice
 
 from aggregator.api import fleet_commands
 from aggregator.context import JobContext
@@ -13,9 +13,9 @@ from aggregator.errors import CommandRefused, Fault
 from aggregator.members import joining
 from aggregator.storage.state_dir import DATABASE
 from aggregator.storage.tables import Applicant, Audit, Device, Token
-from protocol.enrolment import join_bytes
-from protocol.messages import Telemetry
-from protocol.signing import SigningKey
+from protocol.wire.enrolment import join_bytes
+from protocol.wire.messages import Telemetry
+from protocol.wire.signing import SigningKey
 
 SIGNING = SigningKey(bytes(range(32)))
 KEY = SIGNING.public.raw

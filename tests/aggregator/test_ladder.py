@@ -3,9 +3,9 @@
 from io import StringIO
 
 import pytest
-from fleet import Opener
-from ladder_fleet import Ladder
 from rich.console import Console
+from support.fleets.fleet import Opener
+from support.fleets.ladder_fleet import Ladder
 
 from aggregator.api import queries
 from aggregator.api.ladder import ladder_view
@@ -15,9 +15,9 @@ from aggregator.dashboard.virtual_dom import drawn
 from aggregator.models.handout import Selection, hand_out
 from aggregator.rounds import closing
 from aggregator.storage.tables import Model
-from protocol import feature_sums
-from protocol.messages import Cost, EnergySource
-from protocol.progress import ignore
+from protocol.classifier import feature_sums
+from protocol.cli.progress import ignore
+from protocol.wire.messages import Cost, EnergySource
 
 RIGHT = {"W8A8": (90, 90), "W4A4": (86, 86), "W1A4": (50, 50)}
 

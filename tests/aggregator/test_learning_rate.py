@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 import pytest
-from fleet import JOB, Opener
+from support.fleets.fleet import JOB, Opener
 
 from aggregator.merge.learning_rate import FALL, LEAST, by_progress, of_known_length
 

@@ -5,20 +5,19 @@ import os
 import re
 import subprocess
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import cache
 from hashlib import sha256
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-import postgres
 import pytest
-import solved_fleet
-from fleet import JOB, TOPICS, Fleet
-from leaf_tree import ROOT, SHARED, Tree
-from programs import needs
 from sqlalchemy import create_engine, make_url, text
+from support.fleets import solved_fleet
+from support.fleets.fleet import JOB, TOPICS, Fleet
+from support.fleets.ladder_fleet import LADDER, Ladder
+from support.fleets.leaf_tree import ROOT, SHARED
 
 from aggregator import classes, health, retention
 from aggregator.api import fleet_commands
@@ -33,6 +32,7 @@ from aggregator.members import joining
 from aggregator.merge import PartialSum
 from aggregator.merge.serialization import to_bytes
 from aggregator.models import deployed
+from aggregator.monitoring import leaf_report
 from aggregator.mqtt.presence import GRACE_S
 from aggregator.rounds.kinds import solve
 from aggregator.rounds.paths import leaves
@@ -40,11 +40,13 @@ from aggregator.service import open_service
 from aggregator.settings import shared_job
 from aggregator.settings.job import Job
 from aggregator.settings.presets import PRESETS
-from aggregator.storage.tables import Device, LeafSum, Model, Token
-from protocol import feature_sums
-from protocol.enrolment import join_bytes
-from protocol.messages import ModelOffer, Status
-from protocol.signing import SigningKey
+from aggregator.storage.tables import Device, LeafSum, Model, Round, Token
+from protocol.classifier import feature_sums
+from protocol.wire.enrolment import join_bytes
+from protocol.wire.messages import ModelOffer, Status
+from protocol.wire.signing import SigningKey
+
+pytestmark = pytest.mark.processes
 
 
 @cache
@@ -63,26 +65,6 @@ def alone(names: str) -> bytes:
 def class_names(fleet: Fleet) -> tuple[str, ...]:
     with fleet.context.store.reading() as session:
         return classes.known(session).names
-
-
-@pytest.fixture(scope="module")
-def server() -> Iterator[postgres.Server]:
-    with postgres.running(needs("initdb")) as running:
-        yield running
-
-
-@pytest.fixture
-def tree(server, tmp_path, monkeypatch):
-    for side in (client, registry):
-        monkeypatch.setattr(side, "POLL_INTERVAL_S", 0.5)
-    with ExitStack() as stack:
-
-        def open_(*names: str, **given) -> Tree:
-            found = Tree(tmp_path, server.new_database(), *names, **given)
-            stack.callback(found.close)
-            return found
-
-        yield open_
 
 
 def test_three_leaves_and_a_root_make_the_model_of_one_aggregator(tree, monkeypatch):
@@ -126,6 +108,40 @@ def test_leaves_and_a_root_solve_the_classifier_of_one_aggregator(tree, open_fle
     expect(ant=range(20), bee=range(20), cat=range(20))
     fleet_commands.forget(east.shared, "c")
     expect(ant=range(20), bee=range(9), cat=range(20))
+
+
+def test_leaves_train_the_backbone_of_one_aggregator(tree, open_fleet):
+    """A leaf restarts in the middle of the training."""
+    right, job = {"W8A8": (80, 90)}, replace(LADDER, precisions=LADDER.precisions[:1], min_devices=3)
+    single = Ladder.of(open_fleet, right, "abc", precisions=job.precisions, min_devices=3)
+    single.rest()
+    grown = tree("north", "east", devices=3, rounds=0, job=job)
+    root, north, east = grown.fleets.values()
+    ladders = {fleet: Ladder(fleet, right) for fleet in (north, east)}
+    grown.answer = lambda device: ladders[device.fleet].answer(device)
+    for fleet, name in ((north, "a"), (north, "b"), (east, "c")):
+        ladders[fleet].join(name)
+    grown.until(lambda: len(ladders[east].trainings()) == 2)
+    grown.restart("east")
+    grown.until(lambda: grown.have(single.fleet.version()) and {north.state(), east.state()} == {"announced"})
+    assert all(fleet.model().to_bytes() == single.fleet.model().to_bytes() for fleet in grown.fleets.values())
+    assert north.devices["a"].take(ModelOffer)[-1].digest == single.models["a"][-1].digest
+    assert Ladder(root, right).rung("W8A8").trained
+    assert {row.state for fleet in grown.fleets.values() for row in fleet.rows(Round)} == {"announced"}
+
+
+def test_training_waits_for_a_leaf_of_an_earlier_release(tree, monkeypatch):
+    report = leaf_report._of_job
+    monkeypatch.setattr(leaf_report, "_of_job", lambda context: replace(report(context), able={}))
+    grown = tree("north", rounds=0, job=replace(LADDER, precisions=LADDER.precisions[:1]))
+    Ladder(grown.fleets["north"], {}).join("a")
+    grown.until(
+        lambda: (
+            "waits for a newer release on leaf aggregator north" in grown.fleets[ROOT].context.waits_for
+            and grown.have(1)
+        )
+    )
+    assert len(grown.fleets[ROOT].rows(Round)) == 1
 
 
 def test_devices_without_new_pictures_count_when_the_root_opens_a_round(tree):

@@ -4,14 +4,14 @@ from dataclasses import replace
 from math import fsum
 
 import pytest
-from fleet import JOB, Fleet, Opener
+from support.fleets.fleet import JOB, Fleet, Opener
 
 from aggregator.api.rounds import energy_view
 from aggregator.budgets import energy_ledger
 from aggregator.storage.tables import Energy, Task
-from protocol.channel import Channel
+from protocol.costs.channel import Channel
 from protocol.errors import Refusal
-from protocol.messages import EnergySource, Purpose, Spent
+from protocol.wire.messages import EnergySource, Purpose, Spent
 
 MEASURED, MODELLED = EnergySource.MEASURED, EnergySource.MODELLED
 SPENT = (Spent(Purpose.INFERENCE, 30.0, MODELLED), Spent(Purpose.IDLE, 500.25, MEASURED))

@@ -13,20 +13,21 @@ from typing import Any
 
 import msgpack
 import pytest
-from mqtt_client import MqttClient, eventually
-from programs import needs, needs_mosquitto
+from support.servers.mqtt_client import MqttClient, eventually
+from support.servers.programs import needs, needs_mosquitto
 
 from aggregator import ports
 from aggregator.mqtt import broker, connection
 from aggregator.mqtt.broker import BrokerUrl, open_broker
 from aggregator.mqtt.connection import UNREAD, Connection, Link, PacketTooLarge, Received, Sent
 from aggregator.storage.tables import Outgoing
-from protocol.envelope import Envelope, open_envelope
-from protocol.messages import NUMBERS, TELEMETRY_S, Message, Need, RoundState, ServerState
-from protocol.schema import to_map
-from protocol.signing import SigningKey
-from protocol.topics import Topics
+from protocol.wire.envelope import Envelope, open_envelope
+from protocol.wire.messages import NUMBERS, TELEMETRY_S, Message, Need, RoundState, ServerState
+from protocol.wire.schema import to_map
+from protocol.wire.signing import SigningKey
+from protocol.wire.topics import Topics
 
+pytestmark = pytest.mark.processes
 HOST = "127.0.0.1"
 KEY = SigningKey(bytes(range(32)))
 TOPICS = Topics("test")

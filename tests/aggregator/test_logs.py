@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from fleet import Fleet, offered, trained
+from support.fleets.fleet import Fleet, offered, trained
 
 from aggregator.monitoring import logs
 from aggregator.storage.feed import Change, watch_changes

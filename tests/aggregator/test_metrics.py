@@ -7,10 +7,10 @@ import httpx
 import promql_parser
 import pytest
 import yaml
-from api_contexts import ADMIN, api_context_of, is_problem, served
-from fleet import Fleet, trained
 from prometheus_client.parser import text_string_to_metric_families as parse
 from prometheus_client.samples import Sample
+from support.fleets.api_contexts import ADMIN, api_context_of, is_problem, served
+from support.fleets.fleet import Fleet, trained
 
 from aggregator.api import fleet_commands
 from aggregator.api.rounds import energy_view, update_views

@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 from alembic.autogenerate import compare_metadata
 from alembic.migration import MigrationContext
-from edge_command import ROOT
-from fleet import Fleet
-from schema_4 import DEVICES, released_database
 from sqlalchemy import func, select
+from support.commands.edge_command import ROOT
+from support.fleets.fleet import Fleet
+from support.inputs.schema_4 import DEVICES, released_database
 
 from aggregator.storage import migrations
 from aggregator.storage.databases import StoreError
@@ -22,6 +22,8 @@ from aggregator.storage.history import FLEET
 from aggregator.storage.state_dir import DATABASE
 from aggregator.storage.store import Store
 from aggregator.storage.tables import MAIN, SCHEMA, Base, Device, History, HistoryDay, Model, Round, RoundState, Update
+
+pytestmark = pytest.mark.processes
 
 
 @pytest.fixture

@@ -2,12 +2,12 @@
 
 import numpy as np
 import pytest
-from fleet import delta_tensors
-from strategies import SMALL
+from support.fleets.fleet import delta_tensors
+from support.inputs.strategies import SMALL
 
 from aggregator.merge.global_model import GlobalModel, ModelError, base_payload, profile_specs
 from protocol.codec.payload import Content, decode
-from protocol.precision import Precision
+from protocol.model.precision import Precision
 
 W8, W4, W1 = Precision(8, 8), Precision(4, 8), Precision(1, 8)
 

@@ -10,11 +10,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from edge_support import reply, serving
-from fleet import Fleet
-from mqtt_client import eventually
-from real_fleet import config_of, running
 from sqlalchemy import delete, text
+from support.commands.edge_support import reply, serving
+from support.fleets.fleet import Fleet
+from support.fleets.real_fleet import config_of, running
+from support.servers.mqtt_client import eventually
 from typer.testing import CliRunner
 
 from aggregator.cli import app
@@ -25,7 +25,7 @@ from aggregator.monitoring.notifications import FILE, Notifier
 from aggregator.monitoring.recipients import NotificationError, recipients_of
 from aggregator.storage.tables import Pause
 
-pytestmark = pytest.mark.filterwarnings("ignore:.imghdr. is deprecated")  # Apprise imports it
+pytestmark = [pytest.mark.processes, pytest.mark.filterwarnings("ignore:.imghdr. is deprecated")]  # Apprise imports it
 
 SECRET = "s3cr3t"
 

@@ -5,12 +5,12 @@ from itertools import pairwise
 
 import numpy as np
 import pytest
-from fleet import JOB, Opener
+from support.fleets.fleet import JOB, Opener
 
 from aggregator.merge import optimizers
 from aggregator.merge.global_model import GlobalModel
 from aggregator.storage.tables import Round
-from protocol.precision import Float32
+from protocol.model.precision import Float32
 
 
 def run(text: str, deltas: list[float]) -> list[float]:

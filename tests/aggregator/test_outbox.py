@@ -5,13 +5,13 @@ from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, given, settings
-from strategies import messages
+from support.inputs.strategies import messages
 
 from aggregator.storage import outbox
 from aggregator.storage.store import Store
 from aggregator.storage.tables import MAIN
 from protocol.errors import LocalProtocolError
-from protocol.messages import Message, RoundState
+from protocol.wire.messages import Message, RoundState
 
 
 @pytest.fixture

@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 import pytest
-from fleet import JOB, STRAIGHT, Fleet, Opener
+from support.fleets.fleet import JOB, STRAIGHT, Fleet, Opener
 
 from aggregator.rates.base import from_plain
 from aggregator.rounds import adaptive_rates

@@ -7,8 +7,8 @@ from typing import Any
 
 import httpx
 import pytest
-from api_contexts import ADMIN, api_context_of, client_of, is_problem
-from fleet import Fleet
+from support.fleets.api_contexts import ADMIN, api_context_of, client_of, is_problem
+from support.fleets.fleet import Fleet
 
 from aggregator.api.client import Client, ClientError, following
 from aggregator.commands.rounds import round_table

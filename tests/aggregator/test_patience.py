@@ -3,9 +3,9 @@
 from dataclasses import replace
 
 import pytest
-from fleet import STRAIGHT, Opener, collecting
+from support.fleets.fleet import STRAIGHT, Opener, collecting
 
-from protocol.messages import Offer, Status
+from protocol.wire.messages import Offer, Status
 
 
 def test_a_quorum_at_the_deadline_is_enough_and_the_rest_is_missed(open_fleet: Opener) -> None:

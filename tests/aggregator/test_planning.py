@@ -4,21 +4,21 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from fleet import COSTS, JOB, STRAIGHT, Fleet, Opener
 from hypothesis import given
 from hypothesis import strategies as st
+from support.fleets.fleet import COSTS, JOB, STRAIGHT, Fleet, Opener
 
 from aggregator.context import HoldOut
 from aggregator.members import joining
 from aggregator.merge.global_model import GlobalModel
 from aggregator.rounds import planning, selection
 from aggregator.storage.tables import Export, Task
-from protocol.boards import board_of
 from protocol.codec.payload import decode
-from protocol.enrolment import join_bytes
-from protocol.messages import Cost, EnergySource, ModelOffer
+from protocol.costs.boards import board_of
+from protocol.model.precision import Precision
 from protocol.networks import parse
-from protocol.precision import Precision
+from protocol.wire.enrolment import join_bytes
+from protocol.wire.messages import Cost, EnergySource, ModelOffer
 
 
 def test_an_offer_contains_all_settings_of_the_job(open_fleet: Opener) -> None:

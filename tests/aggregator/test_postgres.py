@@ -1,19 +1,17 @@
 """A fleet on PostgreSQL: the store's contract, a round with all its views, and moving there and back by backup."""
 
-from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
-import postgres
 import pytest
 from alembic.autogenerate import compare_metadata
 from alembic.migration import MigrationContext
-from fleet import JOB, Fleet, Opener
-from programs import needs
-from schema_4 import downgrade
+from fleets import postgres
 from sqlalchemy import create_engine
-from store_contract import StoreContract
-from strategies import SHALLOW
+from support.contracts.store_contract import StoreContract
+from support.fleets.fleet import JOB, Fleet, Opener
+from support.inputs.schema_4 import downgrade
+from support.inputs.strategies import SHALLOW
 
 from aggregator.api import queries, summaries
 from aggregator.api.history import history_view
@@ -31,11 +29,7 @@ from aggregator.storage.databases.postgres import Postgres
 from aggregator.storage.store import Store
 from aggregator.storage.tables import MAIN, Base
 
-
-@pytest.fixture(scope="module")
-def server() -> Iterator[postgres.Server]:
-    with postgres.running(needs("initdb")) as running:
-        yield running
+pytestmark = pytest.mark.processes
 
 
 @pytest.fixture

@@ -14,15 +14,15 @@ from queue import Queue
 from threading import Thread, Timer
 from typing import Any, Self
 
-import postgres
 import psycopg
 import pytest
-from fleet import Opener
-from mqtt_client import WAIT_S, eventually
-from programs import needs
+from fleets import postgres
 from psycopg.types.json import Jsonb
 from sqlalchemy import event, make_url, text
 from sqlalchemy.exc import OperationalError
+from support.fleets.fleet import Opener
+from support.servers.mqtt_client import WAIT_S, eventually
+from support.servers.programs import needs
 
 from aggregator import ports
 from aggregator.coordinator import Coordinator
@@ -35,7 +35,9 @@ from aggregator.storage.databases import DatabaseTaken, StoreError
 from aggregator.storage.databases.postgres import Postgres
 from aggregator.storage.store import Store
 from aggregator.storage.tables import KeyValue
-from protocol.signing import SigningKey
+from protocol.wire.signing import SigningKey
+
+pytestmark = pytest.mark.processes
 
 
 @pytest.fixture(scope="module")

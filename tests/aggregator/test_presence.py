@@ -3,8 +3,8 @@
 from dataclasses import replace
 
 import pytest
-from fleet import JOB, TOPICS, Fleet, Opener, ScriptedDevice, collecting
-from solved_fleet import SOLVED, joined, ready
+from support.fleets.fleet import JOB, TOPICS, Fleet, Opener, ScriptedDevice, collecting
+from support.fleets.solved_fleet import SOLVED, joined, ready
 
 from aggregator.api import fleet_commands
 from aggregator.members import liveness
@@ -13,7 +13,7 @@ from aggregator.rounds import absence
 from aggregator.rounds.activity import activity
 from aggregator.uplink import handlers
 from protocol.errors import Refusal
-from protocol.messages import Offer, State, Status, Telemetry
+from protocol.wire.messages import Offer, State, Status, Telemetry
 
 PATIENT = {"deadline_s": 3600.0, "extension_s": 600.0}
 

@@ -17,10 +17,10 @@ from typing import Any
 
 import numpy as np
 import pytest
-from fleet import JOB, Opener
-from processes import AggregatorApi, Child
+from fleets.processes import AggregatorApi, Child
 from safetensors.numpy import save_file
-from strategies import SMALL, random_tensors
+from support.fleets.fleet import JOB, Opener
+from support.inputs.strategies import SMALL, random_tensors
 
 from aggregator.config import ConfigError, load
 from aggregator.errors import StartError
@@ -35,10 +35,11 @@ from export.foreign.names import foreign_name
 from export.foreign.preprocess import IMAGENET, Preprocessing
 from protocol import networks
 from protocol.codec.payload import Content, Header, encode
+from protocol.model.precision import FP32, Precision
 from protocol.networks import resnet18
 from protocol.networks.builder import CLASSIFIER
-from protocol.precision import FP32, Precision
 
+pytestmark = pytest.mark.processes
 NETWORK = resnet18(width=0.0625, stem="3x3", input_shape=(3, 8, 8), classes=5)
 ADOPTED = "resnet18:width=0.0625,stem=3x3,input=3x8x8,classes=1000,zero=114,crop=88"
 NAME = "someone/small"

@@ -12,10 +12,10 @@ from urllib.parse import urlsplit
 import grafana
 import httpx
 import pytest
-from api_contexts import TOKEN, api_context_of
-from fleet import JOB, Opener, trained
-from mqtt_client import eventually
-from programs import needs
+from support.fleets.api_contexts import TOKEN, api_context_of
+from support.fleets.fleet import JOB, Opener, trained
+from support.servers.mqtt_client import eventually
+from support.servers.programs import needs
 
 from aggregator import ports
 from aggregator.api.app import build_app, serve_http
@@ -23,6 +23,7 @@ from aggregator.monitoring.metrics import Metrics
 from aggregator.security.authority import AUTHORITY
 from aggregator.security.keyring import Keyring
 
+pytestmark = pytest.mark.processes
 HOST = "127.0.0.2"
 """An address that is not in the aggregator's certificate, like that of a machine on a LAN."""
 

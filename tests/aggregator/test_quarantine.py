@@ -5,13 +5,13 @@ from typing import Any
 
 import numpy as np
 import pytest
-from fleet import JOB, Fleet, Opener, collecting, refused
+from support.fleets.fleet import JOB, Fleet, Opener, collecting, refused
 
 from aggregator.api import fleet_commands, queries
 from aggregator.errors import CommandRefused, Fault
 from aggregator.storage.tables import Update
-from protocol.architecture import Tensors
-from protocol.messages import ModelOffer, Offer, Outcome
+from protocol.model.architecture import Tensors
+from protocol.wire.messages import ModelOffer, Offer, Outcome
 
 NAMES = ("a", "b", "c", "d", "e", "f")
 

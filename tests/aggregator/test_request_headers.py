@@ -6,8 +6,8 @@ from urllib.parse import urlsplit
 
 import httpx
 import pytest
-from api_contexts import api_context_of, served
-from fleet import Fleet
+from support.fleets.api_contexts import api_context_of, served
+from support.fleets.fleet import Fleet
 
 from aggregator.api.app import MAX_HEADERS_BYTES
 

@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 import pytest
-from fleet import JOB, Fleet, Opener
+from support.fleets.fleet import JOB, Fleet, Opener
 
 from aggregator.api import fleet_commands, summaries
 from aggregator.errors import CommandRefused

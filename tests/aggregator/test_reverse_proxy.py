@@ -5,12 +5,13 @@ from pathlib import Path
 
 import httpx
 import pytest
-from api_contexts import ADMIN, api_context_of, is_problem, served
-from fleet import Fleet
-from nginx import AGGREGATOR, PREFIX, proxied
+from support.fleets.api_contexts import ADMIN, api_context_of, is_problem, served
+from support.fleets.fleet import Fleet
+from support.servers.nginx import AGGREGATOR, PREFIX, proxied
 
 from aggregator.api.users import WRONG_AT_MOST
 
+pytestmark = pytest.mark.processes
 BARE = f"location {PREFIX}/ {{ proxy_pass {AGGREGATOR}/; }}"
 """Without header settings, nginx uses HTTP/1.0 and sends the aggregator's address as Host."""
 SUMMARY = "/api/v1/summary"

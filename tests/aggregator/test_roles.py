@@ -4,13 +4,13 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from typing import Any
 
-import api_contexts
 import httpx
 import pytest
-from api_contexts import ADMIN, BODIES, TOKEN, api_context_of, is_problem
-from bundles import small_bundle
 from fastapi.routing import APIRoute
-from fleet import Fleet
+from support.fleets import api_contexts
+from support.fleets.api_contexts import ADMIN, BODIES, TOKEN, api_context_of, is_problem
+from support.fleets.fleet import Fleet
+from support.inputs.bundles import small_bundle
 
 from aggregator.api import users
 from aggregator.api.app import ROUTERS
@@ -56,7 +56,7 @@ def ask(client: httpx.Client, route: APIRoute, token: str) -> int:
 
 
 def test_every_route_states_its_least_role() -> None:
-    """tests/test_permissions.py calls each route with every role."""
+    """tests/manual/test_permissions.py calls each route with every role."""
     assert {route.name for route in ROUTES} == set(LEAST)
 
 

@@ -1,8 +1,8 @@
 """Agent rollouts: which devices get the offer and when, and what stops a rollout."""
 
 import pytest
-from bundles import small_bundle
-from fleet import Fleet, ScriptedDevice
+from support.fleets.fleet import Fleet, ScriptedDevice
+from support.inputs.bundles import small_bundle
 
 from aggregator import devices
 from aggregator.api.members import agent_views, device_agent_views
@@ -11,7 +11,7 @@ from aggregator.errors import CommandRefused
 from aggregator.members import rollout
 from aggregator.members.stages import Plan
 from aggregator.storage.tables import Audit
-from protocol.messages import AgentOffer, Status
+from protocol.wire.messages import AgentOffer, Status
 
 BUILD = "arm64-3.13"
 STAGES = Plan(shares=(0.2, 0.6, 1.0), tolerance=0.4, soak_s=600.0)

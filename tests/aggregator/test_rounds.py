@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 import pytest
-from fleet import JOB, STRAIGHT, Fleet, Opener, collecting
+from support.fleets.fleet import JOB, STRAIGHT, Fleet, Opener, collecting
 
 from aggregator import rounds
 from aggregator.api import fleet_commands
@@ -12,8 +12,10 @@ from aggregator.rounds import MOVES, IllegalMove
 from aggregator.storage import outbox
 from aggregator.storage.tables import Export, Round, RoundState, Task
 from export.errors import CheckFailed
-from protocol.messages import ModelOffer, Offer, Outcome, Status
-from protocol.messages import RoundState as RoundMessage
+from protocol.wire.messages import ModelOffer, Offer, Outcome, Status
+from protocol.wire.messages import RoundState as RoundMessage
+
+pytestmark = pytest.mark.quick
 
 # --- the table ---
 

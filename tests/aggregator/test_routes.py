@@ -6,12 +6,12 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
-import api_contexts
 import httpx
 import pytest
-from api_contexts import ADMIN, TOKEN, api_context_of, is_problem, never
-from fleet import SERVER_KEY, Fleet
-from mqtt_client import eventually
+from support.fleets import api_contexts
+from support.fleets.api_contexts import ADMIN, TOKEN, api_context_of, is_problem, never
+from support.fleets.fleet import SERVER_KEY, Fleet
+from support.servers.mqtt_client import eventually
 
 from aggregator import rounds
 from aggregator.api.app import MAX_BODY_BYTES
@@ -21,10 +21,10 @@ from aggregator.members import joining
 from aggregator.mqtt.broker import BrokerUrl
 from aggregator.service import broker_address
 from aggregator.storage.tables import MAIN, Pause
-from protocol.enrolment import join_bytes
-from protocol.messages import Offer
-from protocol.precision import Precision
-from protocol.signing import SigningKey
+from protocol.model.precision import Precision
+from protocol.wire.enrolment import join_bytes
+from protocol.wire.messages import Offer
+from protocol.wire.signing import SigningKey
 
 OTHER = SigningKey(bytes(32))
 KEY = OTHER.public.raw.hex()

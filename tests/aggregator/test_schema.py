@@ -9,10 +9,10 @@ from importlib import import_module
 from typing import Any
 
 import pytest
-from api_contexts import ADMIN, api_context_of
-from fleet import Fleet
 from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis.errors import Unsatisfiable
+from support.fleets.api_contexts import ADMIN, api_context_of
+from support.fleets.fleet import Fleet
 
 from aggregator.api.app import build_app
 

@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 import pytest
-from fleet import JOB, Opener
+from support.fleets.fleet import JOB, Opener
 
 from aggregator.rounds import selection
 from aggregator.rounds.selection import History, choose, deadline_s

@@ -15,12 +15,12 @@ from typing import Any
 import httpx
 import numpy as np
 import pytest
-from fleet import STRAIGHT
-from mqtt_client import MqttClient, eventually
-from plain_job import PLAIN_JOB
-from programs import needs_mosquitto
-from strategies import SHALLOW
-from wire_device import WireDevice
+from fleets.plain_job import PLAIN_JOB
+from support.fleets.fleet import STRAIGHT
+from support.fleets.wire_device import WireDevice
+from support.inputs.strategies import SHALLOW
+from support.servers.mqtt_client import MqttClient, eventually
+from support.servers.programs import needs_mosquitto
 
 from aggregator import coordinator, ports
 from aggregator.config import Config, ConfigError, load
@@ -32,11 +32,12 @@ from aggregator.storage import state_dir
 from aggregator.storage.databases import StoreError
 from aggregator.storage.state_dir import StateDirError, locked
 from aggregator.storage.store import Store
-from protocol.envelope import open_envelope
-from protocol.messages import RoundState, ServerState
-from protocol.signing import VerifyKey
-from protocol.topics import Topics
+from protocol.wire.envelope import open_envelope
+from protocol.wire.messages import RoundState, ServerState
+from protocol.wire.signing import VerifyKey
+from protocol.wire.topics import Topics
 
+pytestmark = pytest.mark.processes
 ROOT = Path(__file__).parents[2]
 TOPICS = Topics("test")
 BROKERS = [
@@ -161,7 +162,6 @@ def ready_endpoint(folder: Path, child: subprocess.Popen[bytes]) -> state_dir.En
 
 
 @pytest.mark.parametrize("kind", BROKERS)
-@pytest.mark.chaos
 def test_an_aggregator_killed_in_mid_upload_comes_back_where_it_was(tmp_path: Path, kind: str) -> None:
     config = config_of(tmp_path, kind)
     with process(config) as (_, http):

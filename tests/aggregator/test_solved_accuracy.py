@@ -5,10 +5,10 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from api_contexts import TOKEN, api_context_of, served
-from fleet import Fleet, Opener
-from solved_fleet import SOLVED, has, joined, ready, round_of
 from sqlalchemy import update
+from support.fleets.api_contexts import TOKEN, api_context_of, served
+from support.fleets.fleet import Fleet, Opener
+from support.fleets.solved_fleet import SOLVED, has, joined, ready, round_of
 from typer.testing import CliRunner
 
 from aggregator import health
@@ -18,7 +18,7 @@ from aggregator.cli import app
 from aggregator.context import HoldOut
 from aggregator.health import Kind
 from aggregator.storage.tables import Export, Model
-from protocol.messages import Answers
+from protocol.wire.messages import Answers
 
 GATED = replace(SOLVED, gate_points=10.0, training_share=0.0)
 

@@ -4,9 +4,11 @@ import subprocess
 import sys
 
 import numpy as np
+import pytest
 
 from aggregator.allocation.solver import milp
 
+pytestmark = pytest.mark.processes
 PRINTS = """
 import ctypes
 from aggregator.allocation import solver

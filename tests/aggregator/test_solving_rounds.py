@@ -3,16 +3,18 @@
 from dataclasses import replace
 
 import pytest
-from api_contexts import api_context_of, client_of
-from fleet import JOB, STRAIGHT, Fleet, Opener, refused
-from solved_fleet import SOLVED, has, joined, layer, ready, right, round_of
+from support.fleets.api_contexts import api_context_of, client_of
+from support.fleets.fleet import JOB, STRAIGHT, Fleet, Opener, refused
+from support.fleets.solved_fleet import SOLVED, has, joined, layer, ready, right, round_of
 
 from aggregator import classes
 from aggregator.api import fleet_commands
 from aggregator.rounds.forgetting import Forgotten
 from aggregator.rounds.kinds import collected_sums, solve
 from aggregator.storage.tables import DeviceSums, Update
-from protocol.messages import ModelOffer
+from protocol.wire.messages import ModelOffer
+
+pytestmark = pytest.mark.quick
 
 
 @pytest.fixture

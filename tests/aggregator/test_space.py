@@ -4,7 +4,7 @@ import shutil
 from typing import Any
 
 import pytest
-from fleet import Fleet, Opener
+from support.fleets.fleet import Fleet, Opener
 
 from aggregator.api import summaries
 from aggregator.storage.disk_space import MB

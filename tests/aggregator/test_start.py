@@ -6,9 +6,9 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from fleet import JOB, STRAIGHT, Fleet, Opener
 from sqlalchemy import delete
-from strategies import SHALLOW, random_tensors
+from support.fleets.fleet import JOB, STRAIGHT, Fleet, Opener
+from support.inputs.strategies import SHALLOW, random_tensors
 
 from aggregator.config import ConfigError, load
 from aggregator.errors import StartError
@@ -16,9 +16,9 @@ from aggregator.merge.global_model import GlobalModel
 from aggregator.models.versions import JobMismatch
 from aggregator.settings.initial_model import starting_model
 from aggregator.storage.tables import KeyValue, Model
-from protocol.architecture import Role
 from protocol.codec.payload import Content, Header, decode, encode
-from protocol.precision import FP32, Precision, join
+from protocol.model.architecture import Role
+from protocol.model.precision import FP32, Precision, join
 
 W8A8, W4A8 = Precision(8, 8), Precision(4, 8)
 

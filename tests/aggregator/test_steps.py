@@ -4,14 +4,14 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from fleet import JOB, SHALLOW, Fleet, Opener, refused
+from support.fleets.fleet import JOB, SHALLOW, Fleet, Opener, refused
 
 from aggregator.merge.global_model import GlobalModel
 from aggregator.rounds.steps import REACH, announced
-from protocol.architecture import Role
 from protocol.codec.payload import Content, Header, decode, encode, read
 from protocol.errors import LocalProtocolError
-from protocol.messages import Offer
+from protocol.model.architecture import Role
+from protocol.wire.messages import Offer
 
 STOSIGN = replace(JOB, recipe="stosign", rounds=0)
 WEIGHTS = [spec.name for spec in SHALLOW.tensors(JOB.precisions[0]) if spec.role is Role.WEIGHT]

@@ -3,7 +3,7 @@
 from pathlib import Path
 
 import pytest
-from store_contract import StoreContract, filled
+from support.contracts.store_contract import StoreContract, filled
 
 from aggregator.storage.databases import StoreError
 from aggregator.storage.store import Store, StoreReader

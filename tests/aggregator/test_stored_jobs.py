@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from fleet import Fleet
-from strategies import SHALLOW
+from support.fleets.fleet import Fleet
+from support.inputs.strategies import SHALLOW
 
 from aggregator.config import Config, ConfigError, load
 from aggregator.pretrained.layout import layout_spec

@@ -16,11 +16,11 @@ from pathlib import Path
 import httpx
 import pytest
 from cryptography import x509
-from mqtt_client import MqttClient, eventually
-from programs import needs_mosquitto
-from real_fleet import config_of, running, token_of
-from strategies import SMALL
-from wire_device import WireDevice
+from support.fleets.real_fleet import config_of, running, token_of
+from support.fleets.wire_device import WireDevice
+from support.inputs.strategies import SMALL
+from support.servers.mqtt_client import MqttClient, eventually
+from support.servers.programs import needs_mosquitto
 
 from aggregator import ports
 from aggregator.config import Config
@@ -29,13 +29,13 @@ from aggregator.mqtt.presence import FleetNameTaken
 from aggregator.mqtt.supervisor import Child, ChildError
 from aggregator.security.keyring import REVOKED, Keyring
 from aggregator.service import Service, open_service
-from protocol.envelope import AGGREGATOR, Stamp, open_envelope, seal
 from protocol.errors import Forged
-from protocol.messages import ServerState
-from protocol.signing import SigningKey
-from protocol.topics import Topics
+from protocol.wire.envelope import AGGREGATOR, Stamp, open_envelope, seal
+from protocol.wire.messages import ServerState
+from protocol.wire.signing import SigningKey
+from protocol.wire.topics import Topics
 
-pytestmark = needs_mosquitto
+pytestmark = [pytest.mark.processes, needs_mosquitto]
 
 HOST, TOPICS = "127.0.0.1", Topics("test")
 

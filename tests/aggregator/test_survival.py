@@ -5,8 +5,8 @@ from contextlib import closing
 from dataclasses import replace
 
 import pytest
-from fleet import JOB, STRAIGHT, Fleet, Opener
 from sqlalchemy.exc import DBAPIError
+from support.fleets.fleet import JOB, STRAIGHT, Fleet, Opener
 
 from aggregator import rounds
 from aggregator.storage.state_dir import DATABASE

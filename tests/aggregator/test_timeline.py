@@ -2,15 +2,15 @@
 
 from dataclasses import replace
 
-from api_contexts import api_context_of
-from fleet import JOB, Fleet, Opener, collecting
-from solved_fleet import SOLVED, joined, ready, round_of
+from support.fleets.api_contexts import api_context_of
+from support.fleets.fleet import JOB, Fleet, Opener, collecting
+from support.fleets.solved_fleet import SOLVED, joined, ready, round_of
 
 from aggregator.api import fleet_commands, timeline
 from aggregator.dashboard.device import pace_of
 from aggregator.security.roles import LOCAL
 from aggregator.storage.tables import Model
-from protocol.messages import Answers, Status
+from protocol.wire.messages import Answers, Status
 
 
 def changes(fleet: Fleet, job: str) -> list[str]:

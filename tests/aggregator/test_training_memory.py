@@ -3,16 +3,16 @@
 from dataclasses import replace
 
 import pytest
-from fleet import BIRTH, JOB, Opener
+from support.fleets.fleet import BIRTH, JOB, Opener
 
 from aggregator import devices
 from aggregator.rounds.kinds import tune
 from aggregator.settings.job import Job
 from aggregator.storage.tables import Device
-from protocol import rungs
-from protocol.messages import Offer
-from protocol.method import STORED, TUNE
-from protocol.training_memory import ENGINE
+from protocol.costs.training_memory import ENGINE
+from protocol.model import rungs
+from protocol.model.method import STORED, TUNE
+from protocol.wire.messages import Offer
 
 ZERO_2_W, PI_3 = 416 << 20, 906 << 20
 SMALL = "resnet18:width=1,stem=3x3,input=3x{0}x{0},classes=10"

@@ -2,9 +2,9 @@
 
 import numpy as np
 import pytest
-from fleet import Opener
-from ladder_fleet import LADDER, PICTURES, Ladder
-from solved_fleet import joined
+from support.fleets.fleet import Opener
+from support.fleets.ladder_fleet import LADDER, PICTURES, Ladder
+from support.fleets.solved_fleet import joined
 
 from aggregator import retention
 from aggregator.api import fleet_commands, queries
@@ -18,10 +18,10 @@ from export.calibration import synthetic
 from export.calibration.calibrate import calibrated
 from export.reference import reference_of
 from export.weights import Weights
-from protocol.initial import initial_tensors
-from protocol.messages import Offer
+from protocol.model.initial import initial_tensors
+from protocol.model.precision import FP32, Precision
 from protocol.networks import resnet18_layout
-from protocol.precision import FP32, Precision
+from protocol.wire.messages import Offer
 
 BETTER = {"W8A8": (90, 94), "W4A4": (86, 92), "W1A4": (50, 90)}
 

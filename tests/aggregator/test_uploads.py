@@ -5,9 +5,9 @@ from hashlib import sha256
 import pytest
 
 from aggregator.storage.uploads import MAX_FAILURES, Uploads
-from protocol.chunks import from_bitmap
 from protocol.errors import Malformed, RemoteProtocolError
-from protocol.messages import EnergySource, Manifest
+from protocol.wire.chunks import from_bitmap
+from protocol.wire.messages import EnergySource, Manifest
 
 
 def manifest(payload: bytes, task: str = "t", chunk_bytes: int = 4) -> Manifest:

@@ -4,7 +4,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from fleet import JOB, Fleet
+from support.fleets.fleet import JOB, Fleet
 
 from aggregator.models import versions
 from aggregator.models.versions import JobMismatch

@@ -2,7 +2,7 @@
 
 import numpy as np
 import pytest
-from strategies import SMALL
+from support.inputs.strategies import SMALL
 
 from aggregator.merge import MergeError
 from aggregator.merge.global_model import GlobalModel

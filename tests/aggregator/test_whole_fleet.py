@@ -7,14 +7,14 @@ from functools import partial
 from typing import Any
 
 import httpx
-import mqtt_client
-import postgres
 import pytest
-from api_contexts import is_problem
-from plain_job import PLAIN_JOB
-from programs import needs
-from real_fleet import NETWORK, running
+from fleets import postgres
+from fleets.plain_job import PLAIN_JOB
 from sqlalchemy import create_engine, text
+from support.fleets.api_contexts import is_problem
+from support.fleets.real_fleet import NETWORK, running
+from support.servers import mqtt_client
+from support.servers.programs import needs
 
 from aggregator import ports
 from aggregator.api.client import following
@@ -26,8 +26,9 @@ from aggregator.leaves.passes import PassRefused, Request
 from aggregator.security.roles import ANONYMOUS, LOCAL, Actor, Role
 from aggregator.service import Service
 from aggregator.storage.tables import Device
-from protocol.signing import SigningKey
+from protocol.wire.signing import SigningKey
 
+pytestmark = pytest.mark.processes
 WITHIN_S = 40.0
 DEVICES = {"north": ["attic", "balcony", "cellar"], "east": ["dormer", "entrance"]}
 KEY, NOW = SigningKey(bytes(range(32))), 1e9

@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 from federation import DEVICES, Federation
-from programs import needs
+from support.servers.programs import needs
 
 from aggregator.storage.tables import RoundState
 from edge.storage.lifecycle import Lifecycle
 
-pytestmark = [pytest.mark.chaos, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(300)]
 
 STRAIGHT = ["planned", "offered", "collecting", "merging", "validating", "committed", "announced"]
 ROUNDS = 3
@@ -40,7 +40,7 @@ def test_the_schedules_name_every_state() -> None:
     """Any new state must be added to the kill schedules."""
     patience = {"extended", "starved"}
     ends = {"aborted", "rolled-back"}  # nothing happens in these states
-    with_helpers = {"unmasking"}  # killed in tests/test_masked_fleet.py
+    with_helpers = {"unmasking"}  # killed in tests/journeys/test_masked_fleet.py
     assert {*STRAIGHT, *patience, *ends, *with_helpers} == set(RoundState)
     not_on_the_way = {"unprovisioned", "pending", "sleeping", "throttled", "safe-mode", "revoked"}
     not_on_the_way |= {"updating"}  # killed before every change of a file in edge/updating/test_killed.py

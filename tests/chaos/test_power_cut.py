@@ -6,15 +6,15 @@ import time
 from pathlib import Path
 
 import pytest
-from mqtt_client import eventually
-from processes import AggregatorApi
-from programs import needs_mosquitto
+from fleets.processes import AggregatorApi
+from support.servers.mqtt_client import eventually
+from support.servers.programs import needs_mosquitto
 from virtual.agent import name_of
 from virtual.local_fleet import LocalFleet
 
-from protocol.messages import TELEMETRY_S
+from protocol.wire.messages import TELEMETRY_S
 
-pytestmark = [pytest.mark.chaos, pytest.mark.timeout(400), needs_mosquitto]
+pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(400), needs_mosquitto]
 
 JOB = {"architecture": "cnn4:width=0.25,input=1x8x8,classes=4", "rounds": 2, "precisions": ["W8A8"]}
 LOST = {name_of(index) for index in range(34, 40)}

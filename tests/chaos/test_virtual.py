@@ -13,12 +13,12 @@ from pathlib import Path
 
 import pytest
 from lossy import LossyNetwork, available
-from programs import needs_mosquitto
+from support.servers.programs import needs_mosquitto
 from virtual import accountant, ledger
 from virtual.killing import Kills, digests, job, killed, undisturbed
 from virtual.local_fleet import LocalFleet
 
-pytestmark = [pytest.mark.chaos, pytest.mark.timeout(240), needs_mosquitto]
+pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(240), needs_mosquitto]
 
 DEVICES, ROUNDS = 4, 2
 WITHIN_S = 90.0

@@ -11,20 +11,20 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
-import golden
 import httpx
 import msgpack
 import numpy as np
 import pytest
 import urllib3
 from c_client import NO_LEAKS, built, device, join, write_features
-from edge_support import DEVICE, NETWORK, ScriptedAggregator, broker, write_digits
+from compatibility import golden
 from kit import FOLDER, Vector, floats_of, payload_bytes, payload_values, vectors, vectors_of_all
-from mqtt_client import eventually
-from programs import HEADERS, needs, needs_mosquitto
-from real_fleet import config_of, running, token_of
+from support.commands.edge_support import DEVICE, NETWORK, ScriptedAggregator, broker, write_digits
+from support.fleets.real_fleet import config_of, running, token_of
+from support.fleets.wire_device import WireDevice
+from support.servers.mqtt_client import eventually
+from support.servers.programs import HEADERS, needs, needs_mosquitto
 from test_vectors import body_of
-from wire_device import WireDevice
 
 from aggregator.mqtt.broker import BrokerUrl
 from edge.classifier.trainer import Extractor
@@ -32,15 +32,16 @@ from edge.connection.trust import Trust
 from edge.joining.join import join as edge_join
 from protocol.codec.floats import Half
 from protocol.codec.payload import Content, decode
-from protocol.enrolment import split_token
-from protocol.envelope import DOMAIN, open_envelope
 from protocol.errors import RemoteProtocolError
-from protocol.messages import TYPES, Birth, Decline, DeclineReason, Manifest, State, Status
-from protocol.precision import Precision
-from protocol.schema import from_map
-from protocol.signing import SigningKey, VerifyKey
-from protocol.topics import Topics
+from protocol.model.precision import Precision
+from protocol.wire.enrolment import split_token
+from protocol.wire.envelope import DOMAIN, open_envelope
+from protocol.wire.messages import TYPES, Birth, Decline, DeclineReason, Manifest, State, Status
+from protocol.wire.schema import from_map
+from protocol.wire.signing import SigningKey, VerifyKey
+from protocol.wire.topics import Topics
 
+pytestmark = pytest.mark.processes
 SANITIZED = "-O0 -fsanitize=address,undefined -fno-sanitize-recover=all -DCHUNK_BYTES=256"
 KEY = golden.KEY.public.raw
 TOPIC = "bitfleet/v1/home/d/pi-07/state"

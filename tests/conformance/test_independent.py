@@ -9,8 +9,8 @@ from pathlib import Path
 import independent
 import numpy as np
 import pytest
-from golden import FOLDER as GOLDEN
-from golden import RECIPES, payload_name
+from compatibility.golden import FOLDER as GOLDEN
+from compatibility.golden import RECIPES, payload_name
 from kit import (
     Vector,
     close,
@@ -28,7 +28,7 @@ from kit import (
 )
 from test_vectors import CODEC_FILES, CODER_FILES
 
-from protocol import feature_sums
+from protocol.classifier import feature_sums
 from protocol.codec.payload import decode
 
 TABLES = tables()

@@ -9,7 +9,7 @@ import msgpack
 import numpy as np
 import pytest
 import vectors as kit_writer
-from golden import MESSAGES, ROTATED, is_drawn
+from compatibility.golden import MESSAGES, ROTATED, is_drawn
 from kit import (
     FOLDER,
     Vector,
@@ -29,10 +29,9 @@ from kit import (
 from PIL import Image
 
 from edge.data.fit import fit_picture
-from protocol import feature_sums, held_out
-from protocol.architecture import Architecture, InputShape
-from protocol.chunks import chunk_count, from_bitmap, to_bitmap
-from protocol.class_names import match
+from protocol.classifier import feature_sums, held_out
+from protocol.classifier.class_names import match
+from protocol.classifier.feature_sums import FeatureSums, fold_of
 from protocol.codec.base import Coder
 from protocol.codec.bitpack import Bitpack
 from protocol.codec.golomb import Golomb
@@ -43,22 +42,23 @@ from protocol.codec.recipe import Recipe
 from protocol.codec.rotation import blocks, signs, stream, unrotated
 from protocol.codec.together import Floats, GroupCodec, Halves, Ranges
 from protocol.codec.varint import read_varint, varint
-from protocol.envelope import Envelope, Stamp, only, open_envelope, seal
 from protocol.errors import Refusal, RemoteProtocolError, Replayed
-from protocol.feature_sums import FeatureSums, fold_of
-from protocol.messages import TYPES, Helper, Offer
+from protocol.model.architecture import Architecture, InputShape
+from protocol.model.base_model import apply_step
+from protocol.model.precision import Precision
 from protocol.networks import parse
-from protocol.precision import Precision
 from protocol.privacy import masked_sums, votes
 from protocol.privacy.device_set import DeviceSet, SetRefused, open_seeds
 from protocol.privacy.masks import Lanes, MaskedSum, masked, sum_of_masks
 from protocol.privacy.sealing import HelperKey, Origin, check_boxes, check_helper, introduce
 from protocol.privacy.terms import terms_of_sums
-from protocol.reader import Reader
-from protocol.reference import apply_step
-from protocol.replay import NOTHING_SEEN, admit
-from protocol.schema import from_map, to_map
-from protocol.signing import SigningKey, VerifyKey
+from protocol.wire.chunks import chunk_count, from_bitmap, to_bitmap
+from protocol.wire.envelope import Envelope, Stamp, only, open_envelope, seal
+from protocol.wire.messages import TYPES, Helper, Offer
+from protocol.wire.reader import Reader
+from protocol.wire.replay import NOTHING_SEEN, admit
+from protocol.wire.schema import from_map, to_map
+from protocol.wire.signing import SigningKey, VerifyKey
 
 CODERS: dict[str, Coder] = {"bitpack": Bitpack(), "golomb": Golomb(), "huffman": Huffman(), "rc": RangeCoder()}
 CODER_FILES = [f"1-coders/{name}.json" for name in CODERS]
@@ -88,7 +88,7 @@ def test_no_file_changed_since_its_sum_was_written() -> None:
 
 @pytest.mark.parametrize("name", kit_writer.FILES)
 def test_the_newest_files_have_what_is_on_the_wire_now(name: str) -> None:
-    """Additions go into a new file. Add its name to `scripts/lib/vectors.py`."""
+    """Additions go into a new file. Add its name to `scripts/lib/compatibility/vectors.py`."""
     assert kit_writer.made(name) == (FOLDER / name).read_bytes()
 
 

@@ -18,20 +18,24 @@ from pathlib import Path
 import httpx
 import psutil
 import pytest
-from chromium import chromium
-from extension import ROOT, modules
-from ingress_proxy import PATH, ingress
-from mqtt_client import MqttClient
+from machine.extension import ROOT, modules
 from playwright.sync_api import expect
-from programs import needs
 from release import app, fleet, programs, supervisor, wheel
 from release.containers import Container, private_network
 from release.fleet import Api, until
 from release.images import LIMITS_MB, NATIVE, Builder, Image, building
+from support.servers.chromium import chromium
+from support.servers.ingress_proxy import PATH, ingress
+from support.servers.mqtt_client import MqttClient
+from support.servers.programs import needs
 
 from aggregator.mqtt.broker import BrokerUrl
 
-pytestmark = pytest.mark.timeout(1500)  # in CI, the first test builds the images while the suite uses the processors
+pytestmark = [
+    pytest.mark.processes,
+    pytest.mark.slow,
+    pytest.mark.timeout(1500),
+]  # in CI, the first test builds the images while the suite uses the processors
 
 OLDER, NEWER = "0.2.0", "0.2.0.20270105.93012"
 OPEN = {"offered", "collecting"}

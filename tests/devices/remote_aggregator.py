@@ -10,14 +10,14 @@ from typing import Any, Final, Self
 
 import numpy as np
 import urllib3
-from narrow import quantized
-from pictures import handwritten
-from plain_job import PLAIN_JOB
-from processes import Child
+from fleets.plain_job import PLAIN_JOB
+from fleets.processes import Child
+from samples.narrow import quantized
+from samples.pictures import handwritten
 
 from protocol import networks
 from protocol.codec.payload import Content, Header, encode
-from protocol.precision import Precision
+from protocol.model.precision import Precision
 
 NETWORK: Final = "resnet18:width=0.0625,stem=3x3,input=1x8x8,classes=10"
 PRECISION: Final = "W4A8"

@@ -14,19 +14,19 @@ from pathlib import Path
 
 import pytest
 from board import HOST, Board, RaspberryPi3
-from device_folders import DIES, RELEASE_KEY, bundle, write_slot
-from evidence import Figure, write
-from extension import ROOT
 from flash.pi_os import give
 from flash.wifi import FILE, WiFi
 from image.build import ROOT_START
-from mqtt_client import eventually
-from programs import needs
+from machine.evidence import Figure, write
+from machine.extension import ROOT
 from remote_aggregator import RemoteAggregator, pictures
+from support.inputs.device_folders import DIES, RELEASE_KEY, bundle, write_slot
+from support.servers.mqtt_client import eventually
+from support.servers.programs import needs
 
 from edge.first_boot.boot_file import BootFile
 from edge.updating.slots import SILENT
-from protocol.release import sign_release
+from protocol.wire.release import sign_release
 
 pytestmark = [pytest.mark.devices, pytest.mark.timeout(5400)]
 DEVICE = "pi-attic"

@@ -7,16 +7,16 @@ from pathlib import Path
 
 import numpy as np
 from cameras.scenes import jpeg
-from photographs import photographs
 from PIL import Image
+from support.inputs.photographs import photographs
 
 from edge.camera.learning import RELOAD_S, Learner
 from edge.camera.library import Library
 from edge.inference.runtime import ModelSlot, Runtime
 from export.check import export_model
 from protocol import networks
-from protocol.initial import initial_tensors
-from protocol.precision import Precision
+from protocol.model.initial import initial_tensors
+from protocol.model.precision import Precision
 
 SPEC = "resnet18:width=0.125,stem=3x3,input=3x16x16,classes=4"
 COLOURS = {"red": (220, 30, 30), "green": (30, 200, 30), "blue": (30, 30, 220)}

@@ -2,8 +2,8 @@
 
 import numpy as np
 import onnx
-from edge_support import SPEC
 from onnx import TensorProto, helper
+from support.commands.edge_support import SPEC
 
 
 def constant_model(logits: list[float], shape: list[int | str], pictures: int = 2) -> bytes:

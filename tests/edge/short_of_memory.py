@@ -24,7 +24,7 @@ from edge.inference.session import ModelRefused
 from edge.measure import quick
 from edge.meters.base import ModelledMeter
 from protocol import networks
-from protocol.messages import ModelOffer
+from protocol.wire.messages import ModelOffer
 
 UNLIMITED = (resource.RLIM_INFINITY, resource.RLIM_INFINITY)
 

@@ -16,11 +16,21 @@ from pathlib import Path
 import numpy as np
 import pytest
 import urllib3
-from edge_support import DEVICE, NETWORK, SPEC, TOPICS, LowJitter, ScriptedAggregator, broker, export, write_digits
-from failing import failing_once
-from mqtt_client import eventually
 from pi5 import install
 from PIL import Image
+from support.commands.edge_support import (
+    DEVICE,
+    NETWORK,
+    SPEC,
+    TOPICS,
+    LowJitter,
+    ScriptedAggregator,
+    broker,
+    export,
+    write_digits,
+)
+from support.commands.failing import failing_once
+from support.servers.mqtt_client import eventually
 
 from aggregator.mqtt.broker import BrokerUrl
 from edge.config import Config, QuietHours
@@ -35,10 +45,11 @@ from edge.storage.lifecycle import Lifecycle
 from edge.storage.outbox import Outbox, Residuals
 from edge.training.process import Trainer, TrainerLimits, TrainingRequest
 from edge.training.task import Progress
-from protocol.chunks import DEFAULT_CHUNK_BYTES, chunk_at, to_bitmap
 from protocol.codec.payload import Content, Header, encode
-from protocol.initial import initial_tensors
-from protocol.messages import (
+from protocol.model.initial import initial_tensors
+from protocol.model.precision import Precision
+from protocol.wire.chunks import DEFAULT_CHUNK_BYTES, chunk_at, to_bitmap
+from protocol.wire.messages import (
     Birth,
     Classes,
     Decline,
@@ -53,9 +64,9 @@ from protocol.messages import (
     Status,
     Telemetry,
 )
-from protocol.precision import Precision
-from protocol.signing import SigningKey
+from protocol.wire.signing import SigningKey
 
+pytestmark = pytest.mark.processes
 ROUND_TRIP = [
     Lifecycle.DOWNLOADING,
     Lifecycle.TRAINING,

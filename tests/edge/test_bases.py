@@ -8,14 +8,14 @@ from pathlib import Path
 
 import pytest
 import urllib3
-from edge_support import LowJitter, reply, serving
+from support.commands.edge_support import LowJitter, reply, serving
 
 from aggregator.merge.global_model import GlobalModel
 from aggregator.settings.downlink import next_step
 from edge.connection.downloads import BaseModels, Broadcasts, Downloads
 from protocol.codec.recipe import Recipe
-from protocol.messages import Offer, Step
-from protocol.precision import Precision
+from protocol.model.precision import Precision
+from protocol.wire.messages import Offer, Step
 
 SPEC = "cnn4:width=0.25,input=1x8x8,classes=10"
 W8A8 = Precision(8, 8)

@@ -4,7 +4,7 @@ import threading
 from hashlib import sha256
 
 from edge.connection.downloads import Broadcasts
-from protocol.chunks import MAX_BROADCAST_BYTES
+from protocol.wire.chunks import MAX_BROADCAST_BYTES
 
 BLOB = bytes(range(256)) * 10
 DIGEST = sha256(BLOB).digest()

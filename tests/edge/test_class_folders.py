@@ -14,6 +14,7 @@ from edge.inference.sources import stored
 from export.pictures import load_pictures
 from protocol import networks
 
+pytestmark = pytest.mark.quick
 NETWORK = networks.parse("cnn4:width=0.25,input=1x8x8,classes=2")
 PAIR = ("cat/1.png", "dog/1.png")
 BY_FOLDER = {"cat/1.png": "cat", "dog/1.png": "dog"}

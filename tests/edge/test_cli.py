@@ -9,11 +9,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from edge_command import COMMAND, ENVIRONMENT, ROOT, edge
-from edge_support import DEVICE, NETWORK, ScriptedAggregator, broker, export, slot_of, write_digits
-from helped import helped
-from mqtt_client import eventually
 from pi5 import install
+from support.commands.edge_command import COMMAND, ENVIRONMENT, ROOT, edge
+from support.commands.edge_support import DEVICE, NETWORK, ScriptedAggregator, broker, export, slot_of, write_digits
+from support.commands.helped import helped
+from support.servers.mqtt_client import eventually
 
 from edge.commands.codecs import SHOWN
 from edge.data import load as load_pictures
@@ -23,10 +23,12 @@ from edge.storage.journal import load
 from edge.storage.lifecycle import Lifecycle
 from edge.training.reference.trainer import train
 from edge.training.task import TrainingTask, write_result
-from protocol.identity import Identity
-from protocol.initial import initial_tensors
-from protocol.messages import Birth, State, Status, Telemetry
-from protocol.precision import Precision
+from protocol.model.initial import initial_tensors
+from protocol.model.precision import Precision
+from protocol.wire.identity import Identity
+from protocol.wire.messages import Birth, State, Status, Telemetry
+
+pytestmark = pytest.mark.processes
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from edge.config import Config, ConfigError, QuietHours, default_device, read_config
-from protocol.topics import check_name
+from protocol.wire.topics import check_name
 
 
 def test_without_settings_there_are_defaults() -> None:

@@ -13,7 +13,7 @@ from edge.data.load import open_source
 from edge.data.remembered import remembering
 from edge.inference.sources import FrameFormat, stored, streamed
 from export.pictures import load_pictures
-from protocol.architecture import InputShape
+from protocol.model.architecture import InputShape
 from protocol.networks import cnn4
 
 NETWORK = cnn4(input_shape=(3, 32, 32), classes=2, crop=95)

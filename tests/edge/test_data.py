@@ -10,9 +10,9 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from pictures import load_digits
 from PIL import Image
 from PIL.PngImagePlugin import PngImageFile
+from samples.pictures import load_digits
 
 from edge.data import DataError, Dataset, load, split
 from edge.data.load import open_source

@@ -7,8 +7,8 @@ from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 
 import pytest
-from edge_support import HOST, broker, export, reply, serving, slot_of, write_digits
 from pi5 import install
+from support.commands.edge_support import HOST, broker, export, reply, serving, slot_of, write_digits
 
 from aggregator import ports
 from edge.camera_config import CameraConfig
@@ -17,9 +17,10 @@ from edge.commands.doctor import Finding, Verdict, examine
 from edge.config import Config
 from edge.inference.runtime import Runtime
 from edge.joining.membership import MEMBERSHIP_FILE, Membership, device_key, save_membership
-from protocol.identity import Identity
-from protocol.signing import SigningKey
+from protocol.wire.identity import Identity
+from protocol.wire.signing import SigningKey
 
+pytestmark = pytest.mark.processes
 SERVER = SigningKey.generate().public.raw.hex()
 
 

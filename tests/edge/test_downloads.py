@@ -9,10 +9,11 @@ from pathlib import Path
 
 import pytest
 import urllib3
-from edge_support import LowJitter, reply, serving
+from support.commands.edge_support import LowJitter, reply, serving
 
 from edge.connection.downloads import ATTEMPTS, DownloadError, Downloads
 
+pytestmark = pytest.mark.processes
 BLOB = random.Random(0).randbytes(300_000)
 DIGEST = sha256(BLOB).digest()
 

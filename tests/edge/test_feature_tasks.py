@@ -13,11 +13,11 @@ from typing import Any
 import msgpack
 import numpy as np
 import pytest
-from edge_support import DEVICE, NETWORK, PICTURES, TOPICS, ScriptedAggregator, broker
-from mqtt_client import eventually
-from photographs import photographs
 from PIL import Image
-from real_fleet import agent
+from support.commands.edge_support import DEVICE, NETWORK, PICTURES, TOPICS, ScriptedAggregator, broker
+from support.fleets.real_fleet import agent
+from support.inputs.photographs import photographs
+from support.servers.mqtt_client import eventually
 
 from edge.classifier.feature_cache import BLOCK
 from edge.classifier.feature_tasks import answer
@@ -29,21 +29,21 @@ from edge.inference.runtime import Runtime
 from edge.training.process import FeaturesRequest
 from edge.training.task import read_result
 from export.check import export_model
-from protocol import held_out
-from protocol.classifier import ridge
-from protocol.feature_sums import CAPABILITY, FeatureSums, SumsHeader, decode, fold_of
-from protocol.held_out import HeldOut
-from protocol.identity import Identity
-from protocol.initial import initial_tensors
-from protocol.messages import MAX_ANSWERS, Answers, Birth, Classes, Decline, Manifest, ModelOffer, Offer, Telemetry
-from protocol.precision import Precision
+from protocol.classifier import held_out, ridge
+from protocol.classifier.feature_sums import CAPABILITY, FeatureSums, SumsHeader, decode, fold_of
+from protocol.classifier.held_out import HeldOut
+from protocol.model.initial import initial_tensors
+from protocol.model.precision import Precision
 from protocol.privacy import masked_sums
 from protocol.privacy.masks import MaskedSum, sum_of_masks
 from protocol.privacy.sealing import HelperKey, Origin, check_boxes, introduce
 from protocol.privacy.terms import terms_of_sums
-from protocol.schema import MAX_MAP_BYTES, to_map
-from protocol.signing import SigningKey, VerifyKey
+from protocol.wire.identity import Identity
+from protocol.wire.messages import MAX_ANSWERS, Answers, Birth, Classes, Decline, Manifest, ModelOffer, Offer, Telemetry
+from protocol.wire.schema import MAX_MAP_BYTES, to_map
+from protocol.wire.signing import SigningKey, VerifyKey
 
+pytestmark = pytest.mark.processes
 BACKBONE = sha256(b"layers").digest()
 FLEET = ("flowers", "fruit", "birds")
 KINDS = {"birds": "animals/birds", "flowers": "plants/flowers", "fruit": "food/fruit"}

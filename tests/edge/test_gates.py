@@ -25,7 +25,9 @@ from edge.daemon.gates import (
 from edge.machine.board import read_temperature_c
 from edge.storage.journal import Journal
 from edge.storage.lifecycle import GATED, Lifecycle
-from protocol.messages import DeclineReason
+from protocol.wire.messages import DeclineReason
+
+pytestmark = pytest.mark.quick
 
 
 def test_quiet_hours_close_the_gate_until_they_end() -> None:

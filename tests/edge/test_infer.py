@@ -16,16 +16,17 @@ from typing import Any
 
 import numpy as np
 import pytest
-from edge_command import COMMAND, ENVIRONMENT, ROOT, edge
-from edge_support import DEVICE, ScriptedAggregator, broker, export, slot_of, write_digits
 from foreign_models import linear_model
-from mqtt_client import eventually
 from PIL import Image
+from support.commands.edge_command import COMMAND, ENVIRONMENT, ROOT, edge
+from support.commands.edge_support import DEVICE, ScriptedAggregator, broker, export, slot_of, write_digits
+from support.servers.mqtt_client import eventually
 
 from edge.inference.runtime import Runtime
 from edge.inference.session import Pictures
-from protocol.messages import Birth
+from protocol.wire.messages import Birth
 
+pytestmark = pytest.mark.processes
 FRAMES = ("--frames", "32x32:gray", "-")
 SHORT_OF_MEMORY = Path(__file__).with_name("short_of_memory.py")
 

@@ -6,7 +6,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from edge_support import SPEC, export
+from support.commands.edge_support import SPEC, export
 from urllib3 import PoolManager
 
 from edge.connection.downloads import Downloads
@@ -14,7 +14,7 @@ from edge.daemon.context import Models
 from edge.daemon.model_update import REMEASURE_S, ModelUpdate
 from edge.inference.runtime import Runtime
 from edge.meters.base import ModelledMeter
-from protocol.messages import Cost, ModelOffer
+from protocol.wire.messages import Cost, ModelOffer
 
 
 def test_a_cost_is_measured_once_for_each_precision_until_it_is_old(

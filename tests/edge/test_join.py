@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 import urllib3
-from edge_support import reply, serving
+from support.commands.edge_support import reply, serving
 
 from edge.config import Config, ConfigError
 from edge.daemon.service import settings_of
@@ -16,8 +16,8 @@ from edge.joining.membership import Membership, MembershipError, device_key, lea
 from edge.joining.provisioning import Provisioner
 from edge.storage.journal import Journal
 from edge.storage.lifecycle import Lifecycle
-from protocol.enrolment import join_bytes
-from protocol.signing import SigningKey
+from protocol.wire.enrolment import join_bytes
+from protocol.wire.signing import SigningKey
 
 SERVER = SigningKey.generate().public.raw.hex()
 ANSWER = {"fleet": "test", "server_key": SERVER, "broker": "mqtt://10.0.0.2:1883"}

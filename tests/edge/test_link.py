@@ -11,9 +11,9 @@ from pathlib import Path
 from queue import Empty, SimpleQueue
 
 import pytest
-from edge_support import DEVICE, HOST, TOPICS, LowJitter, broker
-from mqtt_client import MqttClient, eventually
-from programs import needs, needs_mosquitto
+from support.commands.edge_support import DEVICE, HOST, TOPICS, LowJitter, broker
+from support.servers.mqtt_client import MqttClient, eventually
+from support.servers.programs import needs, needs_mosquitto
 
 from aggregator import ports
 from aggregator.mqtt.broker import BrokerUrl, open_broker
@@ -29,10 +29,11 @@ from edge.connection.mqtt import (
     VersionRefused,
 )
 from edge.storage.journal import Journal
-from protocol.envelope import AGGREGATOR, Stamp, open_envelope, seal
-from protocol.messages import Birth, Message, Need, RoundState, ServerState, State, Status, Telemetry
-from protocol.signing import SigningKey
+from protocol.wire.envelope import AGGREGATOR, Stamp, open_envelope, seal
+from protocol.wire.messages import Birth, Message, Need, RoundState, ServerState, State, Status, Telemetry
+from protocol.wire.signing import SigningKey
 
+pytestmark = pytest.mark.processes
 DEVICE_KEY, SERVER_KEY = SigningKey.generate(), SigningKey.generate()
 STATE = TOPICS.device(DEVICE, "state")
 

@@ -5,16 +5,18 @@ from hashlib import sha256
 from pathlib import Path
 
 import pytest
-from edge_support import DEVICE, TOPICS, ScriptedAggregator, broker
-from masked_devices import key_of, member, seeds_of, set_of
-from real_fleet import agent
+from support.commands.edge_support import DEVICE, TOPICS, ScriptedAggregator, broker
+from support.fleets.masked_devices import key_of, member, seeds_of, set_of
+from support.fleets.real_fleet import agent
 
-from protocol.chunks import Assembly, to_bitmap
-from protocol.identity import Identity
-from protocol.messages import Birth, Decline, Helper, Manifest, MaskRequest, Need, Outcome, Receipt
 from protocol.privacy.device_set import DeviceSet
 from protocol.privacy.masks import sum_of_masks
 from protocol.privacy.sealing import check_helper
+from protocol.wire.chunks import Assembly, to_bitmap
+from protocol.wire.identity import Identity
+from protocol.wire.messages import Birth, Decline, Helper, Manifest, MaskRequest, Need, Outcome, Receipt
+
+pytestmark = pytest.mark.processes
 
 
 @pytest.fixture

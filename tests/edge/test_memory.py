@@ -4,8 +4,11 @@ import mmap
 import subprocess
 import sys
 
+import pytest
+
 from edge.machine.memory import MEGABYTE, memory
 
+pytestmark = pytest.mark.processes
 PEAK = "from edge.machine.memory import memory; print(memory().peak_bytes)"
 
 

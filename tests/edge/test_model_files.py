@@ -4,17 +4,17 @@ from hashlib import sha256
 from pathlib import Path
 
 import pytest
-from edge_support import PICTURES
+from support.commands.edge_support import PICTURES
 
 from edge.inference.models import from_file
 from edge.inference.session import ModelRefused
 from edge.measure.subject import MeasureError, models_in
 from export.check import export_model
 from export.nested import write_nested
-from protocol.architecture import Tensors
-from protocol.initial import initial_tensors
+from protocol.model.architecture import Tensors
+from protocol.model.initial import initial_tensors
+from protocol.model.precision import Precision, parse_several
 from protocol.networks import cnn4
-from protocol.precision import Precision, parse_several
 
 NETWORK = cnn4(width=0.25, input_shape=PICTURES.shape[1:], nested=True)
 

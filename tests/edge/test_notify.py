@@ -7,10 +7,12 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from edge_command import COMMAND, ENVIRONMENT, ROOT
-from edge_support import DEVICE, ScriptedAggregator, broker
+from support.commands.edge_command import COMMAND, ENVIRONMENT, ROOT
+from support.commands.edge_support import DEVICE, ScriptedAggregator, broker
 
 from edge.machine.waiting import Watchdog, notify
+
+pytestmark = pytest.mark.processes
 
 
 @pytest.fixture

@@ -11,8 +11,9 @@ from pathlib import Path
 import pytest
 
 from edge.storage.outbox import Entry, Outbox, OutboxFull
-from protocol.messages import EnergySource, Manifest
+from protocol.wire.messages import EnergySource, Manifest
 
+pytestmark = pytest.mark.processes
 PAYLOAD = random.Random(0).randbytes(50_000)
 
 

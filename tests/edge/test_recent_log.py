@@ -7,8 +7,8 @@ import msgpack
 import pytest
 
 from edge.daemon.telemetry import MAX_BYTES, RecentLog
-from protocol.messages import LOG_LINE, LOG_LINES, REASON, Log
-from protocol.schema import MAX_MAP_BYTES, to_map
+from protocol.wire.messages import LOG_LINE, LOG_LINES, REASON, Log
+from protocol.wire.schema import MAX_MAP_BYTES, to_map
 
 log = logging.getLogger("edge.test")
 

@@ -10,14 +10,15 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from edge_support import PICTURES, SPEC, export, slot_of
 from foreign_models import constant_model, half_precision_model, linear_model
 from onnx import TensorProto
-from programs import needs
+from support.commands.edge_support import PICTURES, SPEC, export, slot_of
+from support.servers.programs import needs
 
 from edge.inference.runtime import NoModel, Runtime
 from edge.inference.session import ModelRefused
 
+pytestmark = pytest.mark.processes
 ROOT = Path(__file__).parent.parent.parent
 
 

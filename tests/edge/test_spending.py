@@ -4,7 +4,7 @@ from dataclasses import dataclass, field
 
 from edge.daemon.energy_ledger import Counts, EnergyLedger
 from edge.meters.base import Accuracy, Description, Energy, MeterError, ModelledMeter, Passive, Reading
-from protocol.messages import Cost, EnergySource, Purpose, Spent
+from protocol.wire.messages import Cost, EnergySource, Purpose, Spent
 
 MEASURED, MODELLED = EnergySource.MEASURED, EnergySource.MODELLED
 

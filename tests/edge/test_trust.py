@@ -15,9 +15,9 @@ from pathlib import Path
 import pytest
 import urllib3
 from cryptography.hazmat.primitives.asymmetric import ec
-from edge_support import HOST, LowJitter, reply, serving
-from mqtt_client import eventually
-from programs import needs_mosquitto
+from support.commands.edge_support import HOST, LowJitter, reply, serving
+from support.servers.mqtt_client import eventually
+from support.servers.programs import needs_mosquitto
 
 from aggregator import ports
 from aggregator.mqtt.broker import BrokerUrl, Guard, open_broker
@@ -29,9 +29,10 @@ from edge.connection.mqtt import V311, Address, CertificateRejected, Connection
 from edge.connection.trust import Trust, TrustError
 from edge.joining.membership import Membership
 from edge.joining.renewal import Renewal
-from protocol.enrolment import join_token, split_token
-from protocol.signing import SigningKey
+from protocol.wire.enrolment import join_token, split_token
+from protocol.wire.signing import SigningKey
 
+pytestmark = pytest.mark.processes
 DAY_S = 86_400.0
 KEY = SigningKey(bytes(32))
 SERVER = SigningKey.generate().public.raw.hex()

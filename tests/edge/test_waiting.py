@@ -15,9 +15,9 @@ from pathlib import Path
 
 import pytest
 import urllib3
-from edge_command import COMMAND, ENVIRONMENT, ROOT
-from edge_support import HOST, reply, serving
-from mqtt_client import eventually
+from support.commands.edge_command import COMMAND, ENVIRONMENT, ROOT
+from support.commands.edge_support import HOST, reply, serving
+from support.servers.mqtt_client import eventually
 
 from aggregator.security.authority import Authority, private_key
 from edge import cli
@@ -29,8 +29,9 @@ from edge.machine.waiting import FILE
 from edge.storage.files import write_atomic
 from edge.storage.journal import Journal
 from edge.storage.lifecycle import Lifecycle
-from protocol.signing import SigningKey
+from protocol.wire.signing import SigningKey
 
+pytestmark = pytest.mark.processes
 SERVER = SigningKey(bytes(32)).public.raw.hex()
 JOINED = 201, {"fleet": "test", "server_key": SERVER, "broker": "mqtt://10.0.0.2:1883"}
 PROBLEM = {"detail": "the reason"}

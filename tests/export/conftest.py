@@ -5,13 +5,13 @@ from collections.abc import Callable
 import numpy as np
 import numpy.typing as npt
 import pytest
-from pictures import load_digits
+from samples.pictures import load_digits
 
 from export.cli import main
-from protocol.architecture import INPUT, LOG_STEPS, Architecture, Kind, Layer, Role, Tensors
-from protocol.initial import initial_tensors
+from protocol.model.architecture import INPUT, LOG_STEPS, Architecture, Kind, Layer, Role, Tensors
+from protocol.model.initial import initial_tensors
+from protocol.model.precision import Precision, activation_range
 from protocol.networks import resnet18
-from protocol.precision import Precision, activation_range
 
 MakeTensors = Callable[[Architecture, Precision], Tensors]
 Run = Callable[..., tuple[int, str, str]]

@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 from export import arithmetic
 from export.arithmetic import plain_coding
 from export.errors import ExportError
-from protocol.architecture import Architecture
-from protocol.precision import Precision
+from protocol.model.architecture import Architecture
+from protocol.model.precision import Precision
 
 UNIT = np.float32(1)
 UNSIGNED, SIGNED = plain_coding(UNIT, 8, signed=False), plain_coding(UNIT, 8, signed=True)

@@ -17,16 +17,17 @@ import numpy as np
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
-from strategies import SMALL, random_tensors
+from support.inputs.strategies import SMALL, random_tensors
 
 from export.batch import ExportJob, export_all
 from export.cache import DIGEST_BYTES, Cache
 from export.check import Export
 from export.errors import ExportError
 from export.workers import run_all
+from protocol.model.precision import Precision
 from protocol.networks import resnet18
-from protocol.precision import Precision
 
+pytestmark = pytest.mark.processes
 ROOT = Path(__file__).parents[2]
 FIVE = ("fp32", "W8A8", "W4A8", "W2A8", "W1A8")
 PICTURES = np.random.default_rng(0).integers(0, 256, (4, 1, 8, 8), dtype=np.uint8)

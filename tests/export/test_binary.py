@@ -16,10 +16,10 @@ from export.passes import binary, integer_numbers, to_onnx
 from export.reference import IntegerNetwork
 from export.writer import LOGITS, parse, serialize
 from protocol import operators
-from protocol.architecture import INPUT, Architecture, Kind, Norm, Tensors
+from protocol.model.architecture import INPUT, Architecture, Kind, Norm, Tensors
+from protocol.model.precision import Precision
 from protocol.networks import binary18, cnn4, mobile, resnet18
 from protocol.networks.builder import Builder
-from protocol.precision import Precision
 
 _binary = pytest.importorskip("protocol.operators._binary", reason="no C compiler was there at installation")
 

@@ -27,10 +27,12 @@ from export.bundle import (
 from export.card import card, class_accuracy
 from export.errors import BundleError, ExportError
 from export.writer import read_metadata
-from protocol.architecture import Architecture, Tensors
+from protocol.model.architecture import Architecture, Tensors
+from protocol.model.precision import Precision
 from protocol.networks import resnet18
-from protocol.precision import Precision
-from protocol.signing import SigningKey
+from protocol.wire.signing import SigningKey
+
+pytestmark = pytest.mark.processes
 
 MakeTensors = Callable[[Architecture, Precision], Tensors]
 Digits = tuple[npt.NDArray[np.uint8], npt.NDArray[np.int64]]

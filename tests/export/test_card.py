@@ -11,17 +11,17 @@ import numpy.typing as npt
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from strategies import SMALL, random_tensors
+from support.inputs.strategies import SMALL, random_tensors
 
 from export.card import card, class_accuracy, licence
 from export.check import export_model
 from export.errors import ExportError
 from export.passes import to_onnx
 from export.writer import attach_metadata
-from protocol.architecture import Architecture, Tensors
+from protocol.cli.text import printable
+from protocol.model.architecture import Architecture, Tensors
+from protocol.model.precision import Precision
 from protocol.networks import binary18
-from protocol.precision import Precision
-from protocol.text import printable
 
 MakeTensors = Callable[[Architecture, Precision], Tensors]
 Digits = tuple[npt.NDArray[np.uint8], npt.NDArray[np.int64]]

@@ -10,14 +10,16 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from onnx import ModelProto, TensorProto, helper, numpy_helper
-from strategies import SMALL, random_tensors
+from support.inputs.strategies import SMALL, random_tensors
 
 from export.check import check
 from export.errors import CheckFailed, ExportError
 from export.passes import to_onnx
 from export.writer import attach_metadata, parse, read_metadata, serialize
-from protocol.architecture import Architecture, Tensors
-from protocol.precision import FP32, Precision
+from protocol.model.architecture import Architecture, Tensors
+from protocol.model.precision import FP32, Precision
+
+pytestmark = pytest.mark.quick
 
 MakeTensors = Callable[[Architecture, Precision], Tensors]
 Digits = tuple[npt.NDArray[np.uint8], npt.NDArray[np.int64]]

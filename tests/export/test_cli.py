@@ -17,11 +17,11 @@ from export.check import Export
 from export.errors import CheckFailed
 from export.passes import to_onnx
 from export.writer import read_metadata
-from protocol.architecture import Architecture, Tensors
 from protocol.codec.payload import Content, Header, encode
+from protocol.model.architecture import Architecture, Tensors
+from protocol.model.precision import FP32, Precision
 from protocol.networks import cnn4, resnet18
-from protocol.precision import FP32, Precision
-from protocol.signing import SigningKey
+from protocol.wire.signing import SigningKey
 
 MakeTensors = Callable[[Architecture, Precision], Tensors]
 Digits = tuple[npt.NDArray[np.uint8], npt.NDArray[np.int64]]

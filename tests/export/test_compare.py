@@ -11,9 +11,9 @@ from export.check import export_model
 from export.compare import compare, require_alike
 from export.errors import ExportError
 from export.writer import LOGITS
-from protocol.architecture import Architecture, Tensors
+from protocol.model.architecture import Architecture, Tensors
+from protocol.model.precision import FP32, Precision
 from protocol.networks import resnet18
-from protocol.precision import FP32, Precision
 
 MakeTensors = Callable[[Architecture, Precision], Tensors]
 Digits = tuple[npt.NDArray[np.uint8], npt.NDArray[np.int64]]

@@ -13,12 +13,12 @@ from export.check import check
 from export.passes import to_onnx
 from export.writer import LOGITS, attach_metadata
 from protocol import operators
-from protocol.architecture import Architecture, Tensors
+from protocol.model.architecture import Architecture, Tensors
+from protocol.model.precision import Precision
 from protocol.networks import cnn4, mobile, parse, resnet18
 from protocol.operators.fusion import fused
 from protocol.operators.library import is_faster
 from protocol.operators.onnx_file import UINT8, metadata, with_output
-from protocol.precision import Precision
 
 _quantized = pytest.importorskip("protocol.operators._quantized", reason="no C compiler was there at installation")
 if not _quantized.paths():

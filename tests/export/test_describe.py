@@ -7,10 +7,10 @@ import pytest
 from export.describe import Description, describe
 from export.passes import to_onnx
 from export.writer import attach_metadata
-from protocol.architecture import Architecture, Tensors
-from protocol.energy import bops
+from protocol.costs.energy import bops
+from protocol.model.architecture import Architecture, Tensors
+from protocol.model.precision import Precision
 from protocol.networks import binary18, resnet18
-from protocol.precision import Precision
 
 MakeTensors = Callable[[Architecture, Precision], Tensors]
 Describe = Callable[[Architecture, str], Description]

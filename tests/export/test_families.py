@@ -6,16 +6,16 @@ import numpy as np
 import numpy.typing as npt
 import pytest
 from onnx import helper
-from strategies import usual_stem
+from support.inputs.strategies import usual_stem
 
 from export import writer
 from export.check import check
 from export.passes import to_onnx
 from export.reference import FloatNetwork, IntegerNetwork, reference_of
-from protocol.architecture import INPUT, Architecture, Kind, Layer, Norm, Tensors
+from protocol.model.architecture import INPUT, Architecture, Kind, Layer, Norm, Tensors
+from protocol.model.precision import FP32, Precision
 from protocol.networks import FAMILIES, cnn4, parse
 from protocol.networks.builder import Builder
-from protocol.precision import FP32, Precision
 
 MakeTensors = Callable[[Architecture, Precision], Tensors]
 Digits = tuple[npt.NDArray[np.uint8], npt.NDArray[np.int64]]

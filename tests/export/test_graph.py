@@ -8,9 +8,11 @@ import pytest
 
 from export.errors import ExportError
 from export.graph import BatchNorm, Bias, GroupNorm, build
-from protocol.architecture import INPUT, Architecture, Norm, Tensors
+from protocol.model.architecture import INPUT, Architecture, Norm, Tensors
+from protocol.model.precision import FP32, Precision
 from protocol.networks import binary18, cnn4
-from protocol.precision import FP32, Precision
+
+pytestmark = pytest.mark.quick
 
 MakeTensors = Callable[[Architecture, Precision], Tensors]
 

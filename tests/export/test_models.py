@@ -16,9 +16,9 @@ from export.passes import integer_numbers, to_onnx
 from export.passes.integer_arithmetic import integer_arithmetic
 from export.reference import FloatNetwork, IntegerNetwork
 from export.writer import LOGITS, OPSET, pack_weights, parse, serialize
-from protocol.architecture import Architecture, Tensors
+from protocol.model.architecture import Architecture, Tensors
+from protocol.model.precision import FP32, Precision
 from protocol.networks import resnet18
-from protocol.precision import FP32, Precision
 
 MakeTensors = Callable[[Architecture, Precision], Tensors]
 Pictures = npt.NDArray[np.uint8]

@@ -6,19 +6,19 @@ from collections.abc import Callable
 from contextlib import suppress
 
 import pytest
-from hostile import MULTIPLE, SLACK_BYTES, peak_bytes
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from strategies import usual_stem
+from support.contracts.hostile import MULTIPLE, SLACK_BYTES, peak_bytes
+from support.inputs.strategies import usual_stem
 
 from export.errors import ExportError
 from export.nested import write_nested
 from export.passes import to_onnx
-from protocol.architecture import Architecture, Tensors
 from protocol.errors import ProtocolError, RemoteProtocolError
-from protocol.nested import Nested
+from protocol.model.architecture import Architecture, Tensors
+from protocol.model.nested import Nested
+from protocol.model.precision import Precision, parse_several
 from protocol.networks import FAMILIES, cnn4, parse, resnet18
-from protocol.precision import Precision, parse_several
 
 MakeTensors = Callable[[Architecture, Precision], Tensors]
 Write = Callable[[Architecture, str], bytes]

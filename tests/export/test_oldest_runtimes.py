@@ -10,13 +10,13 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 import pytest
-from documents import rows, section
+from support.commands.documents import rows, section
 
 from export.check import export_model
 from export.reference import reference_of
 from export.usage import runtimes
-from protocol.architecture import Architecture, Tensors
-from protocol.precision import Precision
+from protocol.model.architecture import Architecture, Tensors
+from protocol.model.precision import Precision
 
 FOLDER = Path(sys.prefix) / "onnxruntime"
 INSTALL = f"{sys.executable} -m pip install --no-deps --target {FOLDER}/{{0}} onnxruntime=={{0}}"

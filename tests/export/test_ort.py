@@ -11,8 +11,10 @@ import export
 from export import ort
 from export.errors import ExportError
 from export.passes import to_onnx
-from protocol.architecture import Architecture, Tensors
-from protocol.precision import FP32, Precision
+from protocol.model.architecture import Architecture, Tensors
+from protocol.model.precision import FP32, Precision
+
+pytestmark = pytest.mark.processes
 
 MakeTensors = Callable[[Architecture, Precision], Tensors]
 

@@ -22,10 +22,12 @@ from export.graph import (
     fold_integer,
     quantize_weights,
 )
-from protocol.architecture import NORM_EPSILON, Architecture, Norm, Role, Tensors
+from protocol.model.architecture import NORM_EPSILON, Architecture, Norm, Role, Tensors
+from protocol.model.precision import FP32, Precision, code_book
+from protocol.model.weights import coded_weight, standardized
 from protocol.networks import cnn4
-from protocol.precision import FP32, Precision, code_book
-from protocol.weights import coded_weight, standardized
+
+pytestmark = pytest.mark.quick
 
 MakeTensors = Callable[[Architecture, Precision], Tensors]
 MakeCoded = Callable[..., Graph[Coded]]

@@ -13,7 +13,7 @@ from aggregator.service import load_hold_out
 from edge.data import load
 from export.pictures import load_pictures
 from protocol import networks
-from protocol.architecture import Architecture
+from protocol.model.architecture import Architecture
 
 NETWORK = networks.parse("cnn4:width=0.25,input=3x16x16,classes=3")
 GREY = networks.parse("cnn4:width=0.25,input=1x16x16,classes=3")

@@ -8,21 +8,23 @@ from typing import Any
 
 import numpy as np
 import pytest
-from edge_command import edge
 from hypothesis import given
 from hypothesis import strategies as st
-from measure_support import document, measured
-from strategies import SMALL, random_tensors
+from support.commands.edge_command import edge
+from support.inputs.measure_support import document, measured
+from support.inputs.strategies import SMALL, random_tensors
 
 from edge.measure.document import Document, Measured
 from edge.measure.per_call import CallEnergy
 from export.check import export_model
 from export.errors import ExportError
 from export.prediction import Figure, Measurement, Source, predict, read_measured
-from protocol.energy import bops, inference_energy
-from protocol.messages import EnergySource
+from protocol.costs.energy import bops, inference_energy
+from protocol.model.precision import FP32, Precision
 from protocol.networks import cnn4, resnet18
-from protocol.precision import FP32, Precision
+from protocol.wire.messages import EnergySource
+
+pytestmark = pytest.mark.processes
 
 Run = Callable[..., tuple[int, str, str]]
 W8A8, W4A8, W1A8 = Precision(8, 8), Precision(4, 8), Precision(1, 8)

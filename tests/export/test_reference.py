@@ -8,9 +8,9 @@ import pytest
 
 from export.passes import integer_numbers
 from export.reference import FloatNetwork, IntegerNetwork
-from protocol.architecture import Architecture, Layer, Tensors
+from protocol.model.architecture import Architecture, Layer, Tensors
+from protocol.model.precision import FP32, Precision
 from protocol.networks import resnet18
-from protocol.precision import FP32, Precision
 
 MakeTensors = Callable[[Architecture, Precision], Tensors]
 Values = npt.NDArray[np.int64]

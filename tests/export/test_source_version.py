@@ -10,12 +10,13 @@ from pathlib import Path
 
 import pytest
 from packaging.version import Version
-from programs import needs
+from support.servers.programs import needs
 
 from aggregator import health
 from aggregator.health.facts import FleetFacts, GroupFacts
-from protocol.release import release_of, release_order
+from protocol.wire.release import release_of, release_order
 
+pytestmark = pytest.mark.processes
 ROOT = Path(__file__).parents[2]
 SHOW = "import runpy; print(runpy.run_path('export/source_version.py')['version']())"
 

@@ -19,9 +19,9 @@ from export.check import export_model
 from export.compare import compare
 from export.errors import CheckFailed, ExportError
 from export.writer import parse
-from protocol.architecture import Architecture, Tensors
+from protocol.model.architecture import Architecture, Tensors
+from protocol.model.precision import FP32, Precision
 from protocol.networks import resnet18
-from protocol.precision import FP32, Precision
 
 W8A8 = Precision(8, 8)
 NETWORK = resnet18(width=0.0625, input_shape=(1, 32, 32), classes=12)

@@ -7,17 +7,17 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 import pytest
-from documents import blocks
 from PIL import Image
+from support.commands.documents import blocks
 
 from edge.data.fit import MAX_PADDING
 from edge.data.picture_file import read_picture
 from export.card import card
 from export.check import export_model
 from export.reference import reference_of
-from protocol.architecture import Architecture, Tensors
+from protocol.model.architecture import Architecture, Tensors
+from protocol.model.precision import FP32, Precision
 from protocol.networks import resnet18
-from protocol.precision import FP32, Precision
 
 MakeTensors = Callable[[Architecture, Precision], Tensors]
 

@@ -7,9 +7,9 @@ import pytest
 
 from export.errors import ExportError
 from export.weights import Weights
-from protocol.architecture import PROFILE, Architecture, Tensors
+from protocol.model.architecture import PROFILE, Architecture, Tensors
+from protocol.model.precision import FP32, Precision, parse_several
 from protocol.networks import cnn4
-from protocol.precision import FP32, Precision, parse_several
 
 MakeTensors = Callable[[Architecture, Precision], Tensors]
 Make = Callable[[str], Weights]

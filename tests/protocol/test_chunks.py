@@ -4,9 +4,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from protocol.chunks import Assembly, chunk_at, chunk_count, from_bitmap, to_bitmap
 from protocol.errors import LocalProtocolError, Malformed, Refusal, RemoteProtocolError
-from protocol.messages import MAX_CHUNKS, MAX_PAYLOAD_BYTES
+from protocol.wire.chunks import Assembly, chunk_at, chunk_count, from_bitmap, to_bitmap
+from protocol.wire.messages import MAX_CHUNKS, MAX_PAYLOAD_BYTES
 
 
 @given(st.binary(min_size=1, max_size=200), st.integers(1, 64), st.randoms())

@@ -1,7 +1,6 @@
 import pytest
 
-from protocol.architecture import Kind
-from protocol.energy import (
+from protocol.costs.energy import (
     DRAM_WORD_PJ,
     FP32_MULTIPLY_ADD_PJ,
     bops,
@@ -10,8 +9,9 @@ from protocol.energy import (
     passes_of,
     training_energy_mj,
 )
+from protocol.model.architecture import Kind
+from protocol.model.precision import FP32, Precision
 from protocol.networks import cnn4, fedzip_cnn, mobile, resnet18, vgg_small
-from protocol.precision import FP32, Precision
 
 NETWORK = resnet18()
 

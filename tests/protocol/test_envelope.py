@@ -5,9 +5,8 @@ import msgpack
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from strategies import messages
+from support.inputs.strategies import messages
 
-from protocol.envelope import Envelope, Stamp, open_envelope, seal
 from protocol.errors import (
     Forged,
     Incomplete,
@@ -18,10 +17,12 @@ from protocol.errors import (
     Replayed,
     Unsupported,
 )
-from protocol.messages import Decline, DeclineReason, Message, State, Status
-from protocol.replay import NOTHING_SEEN, admit
-from protocol.signing import SigningKey
+from protocol.wire.envelope import Envelope, Stamp, open_envelope, seal
+from protocol.wire.messages import Decline, DeclineReason, Message, State, Status
+from protocol.wire.replay import NOTHING_SEEN, admit
+from protocol.wire.signing import SigningKey
 
+pytestmark = pytest.mark.quick
 KEY, OTHER = SigningKey(bytes(range(32))), SigningKey(bytes(32))
 TOPIC = "bitfleet/v1/home/d/pi-07/state"
 STATE = State(Status.ONLINE, session=7)

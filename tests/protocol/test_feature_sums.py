@@ -3,11 +3,12 @@
 import numpy as np
 import pytest
 
-from protocol import feature_sums, held_out
+from protocol.classifier import feature_sums, held_out
+from protocol.classifier.feature_sums import FOLDS, FeatureSums
+from protocol.classifier.held_out import HeldOut
 from protocol.errors import LocalProtocolError, Malformed, RemoteProtocolError
-from protocol.feature_sums import FOLDS, FeatureSums
-from protocol.held_out import HeldOut
 
+pytestmark = pytest.mark.quick
 BACKBONE, SOURCE = b"b" * 32, b"s" * 32
 
 

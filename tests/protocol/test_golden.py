@@ -6,18 +6,19 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from protocol import feature_sums, held_out
+from protocol.classifier import feature_sums, held_out
 from protocol.codec.payload import decode, encode
-from protocol.envelope import open_envelope
-from protocol.precision import Precision
-from protocol.signing import VerifyKey
+from protocol.model.precision import Precision
+from protocol.wire.envelope import open_envelope
+from protocol.wire.signing import VerifyKey
 
 ROOT = Path(__file__).parent.parent.parent
 FOLDER = ROOT / "tests" / "golden" / "v1"
 
 sys.path.insert(0, str(ROOT / "scripts" / "lib"))
-import golden  # noqa: E402 (the script that wrote the files knows what went in)
+from compatibility import golden  # noqa: E402 (the script that wrote the files knows what went in)
 
+pytestmark = pytest.mark.quick
 FACTS = golden.facts()
 
 

@@ -3,8 +3,8 @@
 import pytest
 
 from protocol.errors import LocalProtocolError
-from protocol.identity import Identity, read_roster
-from protocol.signing import SigningKey
+from protocol.wire.identity import Identity, read_roster
+from protocol.wire.signing import SigningKey
 
 KEYS = {name: SigningKey(bytes([number] * 32)).public.raw for number, name in enumerate(("a", "pi-hall"))}
 LINES = [str(Identity(name, key)) for name, key in KEYS.items()]

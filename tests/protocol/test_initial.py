@@ -2,12 +2,12 @@
 
 import numpy as np
 import pytest
-from strategies import PRECISIONS, SMALL
+from support.inputs.strategies import PRECISIONS, SMALL
 
-from protocol.architecture import PROFILE, Role, Tensors
-from protocol.initial import derive_profile, initial_tensors
+from protocol.model.architecture import PROFILE, Role, Tensors
+from protocol.model.initial import derive_profile, initial_tensors
+from protocol.model.precision import Precision, fitted_step
 from protocol.networks import resnet18
-from protocol.precision import Precision, fitted_step
 
 
 def shared_of(tensors: Tensors, precision: Precision) -> Tensors:

@@ -1,8 +1,8 @@
 import pytest
 
 from protocol.errors import Unsupported
-from protocol.method import ALIASES, METHODS, Method
-from protocol.precision import FP32, MAX_PROFILES, Precision, join, parse_several
+from protocol.model.method import ALIASES, METHODS, Method
+from protocol.model.precision import FP32, MAX_PROFILES, Precision, join, parse_several
 
 FLEET = (Precision(4, 8), Precision(8, 8), Precision(1, 8))
 

@@ -5,8 +5,9 @@ from itertools import product
 
 import pytest
 
-from protocol.architecture import INPUT, Architecture, Kind, Norm, Role, crop_of
 from protocol.errors import Malformed, RemoteProtocolError, Unsupported
+from protocol.model.architecture import INPUT, Architecture, Kind, Norm, Role, crop_of
+from protocol.model.precision import FP32, Precision
 from protocol.networks import (
     FAMILIES,
     binary18,
@@ -19,7 +20,6 @@ from protocol.networks import (
     resnet18_8,
     vgg_small,
 )
-from protocol.precision import FP32, Precision
 
 W4A4, W1A1 = Precision(4, 4), Precision(1, 1)
 

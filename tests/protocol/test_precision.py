@@ -4,7 +4,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from protocol.errors import Unsupported
-from protocol.precision import Precision, binary_step, code_book, fitted_step, max_code, quantize_weight
+from protocol.model.precision import Precision, binary_step, code_book, fitted_step, max_code, quantize_weight
+
+pytestmark = pytest.mark.quick
 
 
 @pytest.mark.parametrize("name", ["fp32", "W8A8", "W4A8", "W2A8", "W1A8", "W1A1", "W16A32"])

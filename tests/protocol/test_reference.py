@@ -10,13 +10,13 @@ from hypothesis import strategies as st
 
 from aggregator.merge.global_model import GlobalModel
 from aggregator.settings.downlink import next_step
-from protocol.architecture import Role
 from protocol.codec.payload import Content, Header, decode, encode
 from protocol.codec.recipe import Recipe
 from protocol.errors import Malformed, RemoteProtocolError
-from protocol.messages import Step
-from protocol.precision import Precision, join
-from protocol.reference import apply_step, cheapest, length, state_of
+from protocol.model.architecture import Role
+from protocol.model.base_model import apply_step, cheapest, length, state_of
+from protocol.model.precision import Precision, join
+from protocol.wire.messages import Step
 
 SPEC = "cnn4:width=0.25,input=1x8x8,classes=10"
 PRECISIONS = (Precision(8, 8), Precision(2, 8))

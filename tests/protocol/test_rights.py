@@ -3,7 +3,7 @@
 import re
 from pathlib import Path
 
-from protocol.rights import ANY, DEVICE_RIGHTS, ID, Act
+from protocol.wire.rights import ANY, DEVICE_RIGHTS, ID, Act
 
 SPEC = Path(__file__).parents[2] / "protocol" / "SPEC.md"
 

@@ -3,12 +3,12 @@
 import numpy as np
 import pytest
 
+from protocol.classifier.feature_sums import FOLDS
+from protocol.classifier.held_out import HeldOut, Score, decode_score, encode_score
 from protocol.errors import RemoteProtocolError, Unsupported
-from protocol.feature_sums import FOLDS
-from protocol.held_out import HeldOut, Score, decode_score, encode_score
+from protocol.model.pooling import cells
+from protocol.model.rungs import network_of, parse_rung, precision_of
 from protocol.networks import resnet18_layout
-from protocol.pooling import cells
-from protocol.rungs import network_of, parse_rung, precision_of
 
 
 def test_a_rung_is_a_precision_and_a_width() -> None:

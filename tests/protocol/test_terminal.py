@@ -6,8 +6,8 @@ import pytest
 from rich.console import Console
 from rich.text import Text
 
-from protocol.terminal import Table, console, say
-from protocol.text import plural, printable
+from protocol.cli.terminal import Table, console, say
+from protocol.cli.text import plural, printable
 
 REASON = "refused twice: the lens is dirty, and every second picture is of the inside of the cupboard"
 HOSTILE = [

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from markdown_it import MarkdownIt
 
-from protocol.text import markdown, printable
+from protocol.cli.text import markdown, printable
 
 RENDERER = MarkdownIt("commonmark").enable("table")
 

@@ -10,7 +10,7 @@ from aggregator.config import load
 from aggregator.security.secret_files import admin_token
 from edge.config import ConfigError, read_config
 from edge.first_boot.boot_file import BootFile
-from protocol.text_files import NotText, text_of
+from protocol.cli.text_files import NotText, text_of
 
 ROOT = Path(__file__).parents[2]
 SAVED: dict[str, Callable[[str], bytes]] = {

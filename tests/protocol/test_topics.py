@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from protocol.errors import LocalProtocolError, Malformed
-from protocol.topics import TopicKind, Topics, UplinkTopic, check_name
+from protocol.wire.topics import TopicKind, Topics, UplinkTopic, check_name
 
 TOPICS = Topics("home")
 

@@ -11,14 +11,14 @@ from simulation import Setup, SimulationError
 from simulation.attack import Attack
 from simulation.device import Update
 from simulation.group import Answer, added, merged
-from strategies import SMALL, random_tensors
+from support.inputs.strategies import SMALL, random_tensors
 
 from aggregator.merge.global_model import GlobalModel
 from edge.data import Dataset
 from edge.training.task import TrainerError
 from protocol.codec.payload import Content, Header, decode, encode
 from protocol.errors import RemoteProtocolError
-from protocol.precision import FP32
+from protocol.model.precision import FP32
 
 SETUP = Setup(SMALL.spec, devices=10, sampled=10)
 BASE = GlobalModel.fresh(SMALL.spec, 0)

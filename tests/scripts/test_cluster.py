@@ -14,9 +14,18 @@ from importlib.util import find_spec
 
 import psutil
 import pytest
-from simulation import Setup, SimulationError, final_model, run
+from simulate import setups_of
+from simulation import Setup, SimulationError, default_fleet, final_model, run
+from simulation.setup import TIERS, Tier
+
+from aggregator.rounds.kinds.rungs import ROUNDS
+from export.weights import Weights, weights_file
+from protocol import networks
+from protocol.model.initial import initial_tensors
+from protocol.model.precision import FP32
 
 pytestmark = [
+    pytest.mark.processes,
     pytest.mark.skipif(
         find_spec("distributed") is None and os.environ.get("CI") != "true",
         reason="the package distributed is not installed",
@@ -84,6 +93,19 @@ def test_three_workers_that_are_all_killed_in_a_round(cluster, expected, tmp_pat
     assert len(killed) == 3
     assert not any(map(psutil.pid_exists, killed))
     assert not folder.exists()
+
+
+def test_the_default_fleet_learns_the_same_on_a_cluster(cluster, tmp_path):
+    network = networks.parse("resnet18-layout:width=0.125,stem=3x3,input=1x16x16,classes=10")
+    (tmp_path / "start.bf").write_bytes(weights_file(Weights(network, (FP32,), initial_tensors(network, FP32, seed=0))))
+    given = {"start": str(tmp_path / "start.bf"), "data": "digits", "pictures": 100, "devices": 2, "epochs": 1}
+    (setup,) = setups_of(TIERS[Tier.DEFAULT], "0", default_fleet.completed(given, None))
+    (local,) = run([setup], tmp_path / "local", 2, "cpu", show=False)
+    (remote,) = run([setup], tmp_path / "remote", 1, "cpu", show=False, cluster=cluster.scheduler_address)
+    assert (remote.accuracy, remote.up_bytes) == (local.accuracy, local.up_bytes)
+    assert final_model(setup, tmp_path / "remote").to_bytes() == final_model(setup, tmp_path / "local").to_bytes()
+    assert local.accuracy["W8A8"][0] > 0.7
+    assert sum(map(bool, local.down_bytes)) == ROUNDS
 
 
 def test_a_worker_of_another_version_is_reported(cluster, tmp_path, monkeypatch):

@@ -5,13 +5,15 @@ import tomllib
 from dataclasses import fields
 from pathlib import Path
 
+import pytest
 import yaml
-from programs import needs
+from support.servers.programs import needs
 
 from aggregator.config import ENVIRONMENT, Config, load
 from edge.cli import VARIABLES
-from protocol.urls import BROKER_PORTS
+from protocol.cli.urls import BROKER_PORTS
 
+pytestmark = pytest.mark.processes
 DEPLOY = Path(__file__).parents[2] / "scripts" / "deploy"
 
 

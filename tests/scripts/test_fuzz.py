@@ -12,8 +12,9 @@ import pytest
 from fuzzing.compare import Disagreement, require_same
 from fuzzing.targets import TARGETS
 
-from protocol.reader import Reader
+from protocol.wire.reader import Reader
 
+pytestmark = pytest.mark.processes
 ROOT = Path(__file__).parent.parent.parent
 CI = os.environ.get("CI") == "true"
 HAS_WHEELS = (sys.platform, platform.machine()) == ("linux", "x86_64")

@@ -10,18 +10,19 @@ import zipfile
 from pathlib import Path
 
 import pytest
-from extension import ROOT, flags
+from machine.extension import ROOT, flags
 from package import bundle, debian, slot
 from package.wheels import TARGETS, PackageError, pinned, unpack
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 from packaging.version import Version
-from programs import needs
+from support.servers.programs import needs
 
 from edge.updating.slots import FailedBundle, Launch, Role, Slots
-from protocol.release import check_release
-from protocol.signing import SigningKey, VerifyKey
+from protocol.wire.release import check_release
+from protocol.wire.signing import SigningKey, VerifyKey
 
+pytestmark = pytest.mark.processes
 ARM = TARGETS["arm64"]
 MAX_EXPOSURE = 2.5
 

@@ -4,10 +4,13 @@ import json
 import sys
 
 import numpy as np
-from evidence import measured, write
+import pytest
+from machine.evidence import measured, write
 from reproduce import privacy, private_classifier
 
 from edge.classifier.trainer import descend
+
+pytestmark = pytest.mark.processes
 
 
 def test_devices_learn_together_what_each_learns_alone():

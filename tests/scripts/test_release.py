@@ -7,11 +7,12 @@ from pathlib import Path
 import pytest
 import yaml
 from package.wheels import PackageError
-from programs import needs
 from release import app, documents
+from support.servers.programs import needs
 
-from protocol.signing import SigningKey
+from protocol.wire.signing import SigningKey
 
+pytestmark = pytest.mark.processes
 CHANGELOG = (
     "# Changelog\n\n## 0.3.0, not released yet\n\nNext.\n\n## 0.2.0, 7 January 2027\n\n### Models\n\n- Faster.\n"
 )

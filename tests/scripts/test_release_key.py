@@ -8,7 +8,7 @@ from package.release_key import make_key, read_private, read_public
 from package.wheels import PackageError
 
 from edge.updating.updater import read_key
-from protocol.signing import SigningKey
+from protocol.wire.signing import SigningKey
 
 
 @pytest.fixture

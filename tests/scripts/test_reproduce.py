@@ -12,7 +12,7 @@ from xml.etree import ElementTree as ET
 
 import numpy as np
 import pytest
-from evidence import Bound, at_least, at_most
+from machine.evidence import Bound, at_least, at_most
 from reproduce import cli, fedaq, latents, plots, post_training
 from reproduce.__main__ import STUDIES
 from reproduce.fedzip import FAITHFUL, FLOAT, Charged, charged, ratio, saved, to_target
@@ -25,9 +25,10 @@ from reproduce.tables import matrix
 from simulation.setup import Outcome
 
 from aggregator.merge.global_model import GlobalModel
-from protocol.architecture import Role
-from protocol.precision import FP32, Precision
+from protocol.model.architecture import Role
+from protocol.model.precision import FP32, Precision
 
+pytestmark = pytest.mark.processes
 ROOT = Path(__file__).parents[2]
 every_study = pytest.mark.parametrize("study", STUDIES.values(), ids=STUDIES)
 

@@ -19,8 +19,8 @@ import numpy as np
 import psutil
 import pytest
 import simulate
-from pictures import handwritten, load_digits
 from rich.console import Console
+from samples.pictures import handwritten, load_digits
 from simulation import Outcome, Setup, SimulationError, final_model, forget, rounds, run
 from simulation.checkpoint import CheckpointFolder, ResidualFolder, State
 from simulation.downlink import Chain, send_base
@@ -35,9 +35,10 @@ from edge.data import DataError
 from edge.storage.files import exclusive_lock
 from protocol import networks
 from protocol.codec.payload import Content, Header, encode
-from protocol.messages import Step
-from protocol.precision import Precision, parse_several
+from protocol.model.precision import Precision, parse_several
+from protocol.wire.messages import Step
 
+pytestmark = pytest.mark.processes
 SPEC = "cnn4:width=0.25,input=1x28x28,classes=10"
 ROUNDS = 6
 TINY = Setup(

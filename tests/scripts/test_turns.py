@@ -9,6 +9,7 @@ from itertools import chain, groupby
 import pytest
 from bench.turns import Player, take_turns
 
+pytestmark = pytest.mark.processes
 TICKING = "import time\nwhile True:\n    print(time.time(), flush=True)\n    time.sleep(0.01)"
 ROUNDS, TICKS = 4, 20
 

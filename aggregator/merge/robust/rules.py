@@ -26,7 +26,7 @@ import numpy as np
 from aggregator.merge import MergeError
 from aggregator.merge.fixed_point import Float64
 from protocol.codec.recipe import Recipe
-from protocol.precision import Float32
+from protocol.model.precision import Float32
 
 _TOLERANCE: Final = 1e-9
 """Tolerance for products such as 0.29 · 100, which fall just below an integer in floating point."""

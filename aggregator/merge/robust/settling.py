@@ -31,12 +31,12 @@ from aggregator.merge.global_model import GlobalModel
 from aggregator.merge.partial_sum import split_tensors
 from aggregator.merge.robust import clipping
 from aggregator.merge.robust.rules import MEAN, Coordinates, Merging, Selection
-from protocol.architecture import Tensors
 from protocol.codec.bitpack import choose
 from protocol.codec.coded import Coded, Dense, Raw, Signs
 from protocol.codec.layout import Segment, layout_of, layout_of_head
 from protocol.codec.payload import CodedPayload, Content, read
-from protocol.precision import FP32, Float32, Precision, UInt8
+from protocol.model.architecture import Tensors
+from protocol.model.precision import FP32, Float32, Precision, UInt8
 
 SLICE_BYTES: Final = 1 << 23
 """Size of a float32 slice across all devices. A rule needs several times as much memory."""

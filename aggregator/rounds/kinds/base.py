@@ -13,15 +13,15 @@ from aggregator import classes, devices
 from aggregator.context import JobContext
 from aggregator.leaves.messages import RoundTerms
 from aggregator.merge import MergeError
-from aggregator.models.falls import Fall
+from aggregator.models.falls import Drop
 from aggregator.rounds import selection
 from aggregator.rounds.planning import Work
 from aggregator.settings.job import TOP, Job
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, LeafSum, Model, Round, RoundState, Update
-from protocol.messages import Manifest, Offer
-from protocol.precision import Precision, parse_several
+from protocol.model.precision import Precision, parse_several
 from protocol.privacy.masks import Lanes, MaskedSum
+from protocol.wire.messages import Manifest, Offer
 
 
 @dataclass
@@ -111,7 +111,7 @@ class Rejection:
     """Why a round ends without a version. `harm` is the fall that this prevents; `back_to`, a version to restore."""
 
     note: str
-    harm: Fall | None = None
+    harm: Drop | None = None
     back_to: int | None = None
 
 

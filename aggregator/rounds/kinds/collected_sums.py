@@ -15,11 +15,11 @@ from aggregator.rounds.kinds.base import Part
 from aggregator.settings.job import Job
 from aggregator.storage.tables import Device, DeviceSums, LeafSum, Model, Task, Update
 from aggregator.tasks import offer_of
-from protocol import feature_sums
+from protocol.classifier import feature_sums
+from protocol.classifier.feature_sums import FeatureSums
 from protocol.classifier.ridge import contradicting
 from protocol.errors import Malformed
-from protocol.feature_sums import FeatureSums
-from protocol.pooling import roots_of
+from protocol.model.pooling import roots_of
 
 FEW: Final = 50
 """Up to this many devices are all rechecked in each round. Larger fleets save time by checking only new sums."""

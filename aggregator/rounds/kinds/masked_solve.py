@@ -23,13 +23,13 @@ from aggregator.rounds.kinds.solve import FeatureTotal, Solve
 from aggregator.settings.job import Job
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import MASKED, Device, DeviceSums, LeafSum, Model, Round, RoundState, Update
+from protocol.classifier.feature_sums import FeatureSums
+from protocol.cli.text import plural
 from protocol.errors import Malformed
-from protocol.feature_sums import FeatureSums
-from protocol.messages import Manifest, Offer
 from protocol.privacy import masked_sums
 from protocol.privacy.masked_sums import MaskedSumsHeader
 from protocol.privacy.masks import Lanes, MaskedSum
-from protocol.text import plural
+from protocol.wire.messages import Manifest, Offer
 
 
 class MaskedTotal(FeatureTotal):

@@ -19,8 +19,8 @@ from aggregator.rounds.kinds import solve
 from aggregator.rounds.kinds.base import Occasion
 from aggregator.settings.job import TOP
 from aggregator.storage.tables import Model, Round, RoundState
-from protocol.precision import Precision
-from protocol.rungs import needs_training
+from protocol.model.precision import Precision
+from protocol.model.rungs import needs_training
 
 ROUNDS: Final = 4
 """The rounds of one training."""

@@ -1,7 +1,7 @@
 """Rounds in which devices measure a rung's accuracy, before any device runs it.
 
-They classify their own pictures with the version's held-out classifiers (`protocol.held_out`). The features are still
-cached from the sums, so this takes a moment.
+They classify their own pictures with the version's held-out classifiers (`protocol.classifier.held_out`). The features
+are still cached from the sums, so this takes a moment.
 """
 
 from collections.abc import Iterator, Sequence
@@ -24,10 +24,10 @@ from aggregator.rounds.moves import move
 from aggregator.rounds.planning import Work, terms_of
 from aggregator.settings.job import TOP, Job
 from aggregator.storage.tables import Device, Model, Round, RoundState
-from protocol import held_out
+from protocol.classifier import held_out
 from protocol.errors import Malformed
-from protocol.messages import Manifest, Offer
-from protocol.precision import Precision
+from protocol.model.precision import Precision
+from protocol.wire.messages import Manifest, Offer
 
 MOST_DEVICES: Final = 100
 """More devices would not make the accuracy more certain."""

@@ -31,15 +31,14 @@ from aggregator.settings.job import Job
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, DeviceSums, LeafSum, Model, Round, RoundState, Task, Update
 from aggregator.tasks import OPEN_TASKS
-from protocol import feature_sums, held_out
-from protocol.class_names import match
-from protocol.classifier import ridge
+from protocol.classifier import feature_sums, held_out, ridge
+from protocol.classifier.class_names import match
+from protocol.classifier.feature_sums import FeatureSums
+from protocol.cli.text import plural
 from protocol.errors import Malformed
-from protocol.feature_sums import FeatureSums
-from protocol.messages import Manifest, Offer
-from protocol.pooling import roots_of
-from protocol.precision import FP32
-from protocol.text import plural
+from protocol.model.pooling import roots_of
+from protocol.model.precision import FP32
+from protocol.wire.messages import Manifest, Offer
 
 WAIT_S: Final = 120.0
 """How long a round waits for slow devices. A small board needs longer for 1,000 photographs; late sums still count."""

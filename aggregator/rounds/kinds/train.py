@@ -20,7 +20,7 @@ from aggregator.leaves.messages import RoundTerms
 from aggregator.merge import MergeError, learning_rate
 from aggregator.merge.global_model import GlobalModel
 from aggregator.models import base_models, exports, release, versions
-from aggregator.models.falls import Fall
+from aggregator.models.falls import Drop
 from aggregator.rates import FIXED
 from aggregator.rounds import adaptive_rates, classifier_only, gate
 from aggregator.rounds.kinds import weights
@@ -34,8 +34,8 @@ from aggregator.settings.job import SETTLE, Job
 from aggregator.storage.tables import Device, LeafSum, Model, Round, RoundState, Task, Update
 from aggregator.tasks import at_work, mark_missed, mean_loss, offer_of, trains_everything
 from protocol.codec.recipe import Recipe
-from protocol.method import STORED, Method
-from protocol.precision import Precision, join, parse_several
+from protocol.model.method import STORED, Method
+from protocol.model.precision import Precision, join, parse_several
 
 
 class Train(WeightKind):
@@ -232,7 +232,7 @@ def _codec_steps(context: JobContext, model: Model) -> tuple[float, ...]:
     return () if before is None else announced(context.models.read(before.digest), context.models.read(model.digest))
 
 
-def _without_harm(total: WeightSum, merged: GlobalModel, collect: Collect) -> tuple[GlobalModel, Fall | None]:
+def _without_harm(total: WeightSum, merged: GlobalModel, collect: Collect) -> tuple[GlobalModel, Drop | None]:
     """Merge again without the outliers, and use that model if it is much more accurate."""
     context, current, doubts = total.context, total.current, total.doubts
     tasks = gate.most_suspect(doubts)
@@ -247,9 +247,9 @@ def _without_harm(total: WeightSum, merged: GlobalModel, collect: Collect) -> tu
     except MergeError:  # too few are left for the merge rule
         return merged, None
     without_them = gate.rate(context, model, current.number)
-    if without_them is None or not Fall(without_them, with_them).exceeds(context.job.gate_points):
+    if without_them is None or not Drop(without_them, with_them).exceeds(context.job.gate_points):
         return merged, None
     total.reach = others.reach
-    return model, Fall(
+    return model, Drop(
         without_them, with_them, tuple(sorted({each.device for each in total.parts if each.task in tasks}))
     )

@@ -19,7 +19,7 @@ from aggregator.rounds.moves import announce_state, committed, move, releasing
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import DeviceSums, Model, QuantizedBackbone, Round, RoundState, Task
 from aggregator.tasks import mark_missed
-from protocol.precision import Precision
+from protocol.model.precision import Precision
 
 OF_EARLIER_RELEASE: Final = "this release trains layers in another way"
 

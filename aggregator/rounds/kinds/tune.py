@@ -31,15 +31,15 @@ from aggregator.rounds.planning import Coding, Work, seed_of, terms_of
 from aggregator.rounds.steps import announced
 from aggregator.settings.job import TOP, Job
 from aggregator.storage.tables import Device, DeviceSums, Model, Round, RoundState
-from protocol import held_out
+from protocol.classifier import held_out
 from protocol.classifier.ridge import SHARPNESS
+from protocol.cli.text import plural, span
 from protocol.codec.recipe import Recipe
-from protocol.energy import MJ_PER_J
-from protocol.method import TUNE as CAPABILITY
-from protocol.method import Method
-from protocol.precision import Precision
-from protocol.rungs import needs_training, network_of, parse_rung, precision_of
-from protocol.text import plural, span
+from protocol.costs.energy import MJ_PER_J
+from protocol.model.method import TUNE as CAPABILITY
+from protocol.model.method import Method
+from protocol.model.precision import Precision
+from protocol.model.rungs import needs_training, network_of, parse_rung, precision_of
 
 RATE: Final = 0.15
 """Adam's rate for a `learning_rate` of 1, as a fraction of the weights' range."""

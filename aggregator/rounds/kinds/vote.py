@@ -17,13 +17,13 @@ from aggregator.rounds.kinds.base import Checked, Collect, Part, Step, Sum
 from aggregator.rounds.kinds.train import Train
 from aggregator.settings.job import Job
 from aggregator.storage.tables import Device, Round
+from protocol.cli.text import plural
 from protocol.codec.payload import Content, Header, fp32_bytes
-from protocol.initial import derive_profile
-from protocol.messages import Manifest, Offer
-from protocol.precision import FP32
+from protocol.model.initial import derive_profile
+from protocol.model.precision import FP32
 from protocol.privacy import masked_update, votes
 from protocol.privacy.masks import Lanes, MaskedSum, lane_bits
-from protocol.text import plural
+from protocol.wire.messages import Manifest, Offer
 
 
 class Votes(Sum):

@@ -15,7 +15,7 @@ from aggregator.merge.global_model import GlobalModel
 from aggregator.merge.robust import Entry, Merging, merge_robustly
 from aggregator.merge.robust.clipping import whole_norm
 from aggregator.merge.serialization import from_bytes, to_bytes
-from aggregator.models.falls import Fall
+from aggregator.models.falls import Drop
 from aggregator.rates.base import Reach
 from aggregator.rounds import adaptive_rates, classifier_only, gate
 from aggregator.rounds.kinds.base import Checked, Part, RoundKind, Sum
@@ -24,8 +24,8 @@ from aggregator.storage.tables import Device, Model, Round, RoundState, Update
 from protocol.codec.payload import CodedPayload, Content, Header, fp32_bytes, read, read_header
 from protocol.codec.recipe import Recipe
 from protocol.errors import Malformed, Refusal, RemoteProtocolError
-from protocol.messages import Manifest, Offer
-from protocol.tasks import content_of
+from protocol.wire.messages import Manifest, Offer
+from protocol.wire.tasks import content_of
 
 SETTINGS: Final = frozenset(
     {"method", "epochs", "batch", "learning_rate", "recipe", "downlink", "rates", "per_round", "fleet_uplink_bytes"}
@@ -171,7 +171,7 @@ def stepped(context: JobContext, current: Round, base: GlobalModel, merged: Glob
     return (merged, memory) if current.calibrates else optimizers.stepped(base, merged, optimizer, memory)
 
 
-def propose(context: JobContext, total: Sum, model: GlobalModel, memory: bytes, harm: Fall | None = None) -> None:
+def propose(context: JobContext, total: Sum, model: GlobalModel, memory: bytes, harm: Drop | None = None) -> None:
     """MERGING → VALIDATING with a merged model. `harm` is the fall that leaving out some updates has prevented."""
     digest, remembered = context.models.write(model), context.fleet.blobs.put(memory) if memory else ""
     with move(context, RoundState.VALIDATING) as (session, moved):

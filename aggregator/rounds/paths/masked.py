@@ -31,12 +31,12 @@ from aggregator.storage.store import JobSession
 from aggregator.storage.tables import FINISHED, Device, MaskSum, Round, RoundState, Task, TaskState, Update
 from aggregator.tasks import offer_of
 from protocol.codec.payload import decode
-from protocol.messages import Helper, MaskRequest, Status
 from protocol.privacy.device_set import DeviceSet, Member
 from protocol.privacy.masks import Lanes, MaskedSum
 from protocol.privacy.terms import terms_of, terms_of_sums
-from protocol.schema import to_map
-from protocol.tasks import TaskKind, kind_of
+from protocol.wire.messages import Helper, MaskRequest, Status
+from protocol.wire.schema import to_map
+from protocol.wire.tasks import TaskKind, kind_of
 
 USUAL_S: Final = 60.0
 """An online helper responds within this time, unless it is training."""

@@ -16,7 +16,7 @@ from edge.camera.http_client import opener_for
 from edge.camera.model import Names
 from edge.camera.outputs.states import State
 from edge.camera_config import Rule
-from protocol.class_names import quoted, simplified
+from protocol.classifier.class_names import quoted, simplified
 
 POST_S: Final = 5.0
 RUN_S: Final = 30.0

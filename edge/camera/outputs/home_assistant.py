@@ -17,7 +17,7 @@ from edge.camera.model import Names
 from edge.camera.mqtt_client import client_for
 from edge.camera.outputs.states import State
 from edge.connection.mqtt import Address
-from protocol.class_names import simplified
+from protocol.classifier.class_names import simplified
 
 KEEP_ALIVE_S: Final = 20
 REPEAT_S: Final = 10.0

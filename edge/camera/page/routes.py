@@ -17,8 +17,8 @@ from edge.camera.page import views
 from edge.camera.page.rows import Row, rows_of
 from edge.camera.watching import SIDE
 from edge.data.picture_file import read_picture
-from protocol.text import plural, printable
-from protocol.urls import without_login
+from protocol.cli.text import plural, printable
+from protocol.cli.urls import without_login
 
 Json = dict[str, Any]
 

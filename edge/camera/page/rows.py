@@ -10,8 +10,8 @@ from edge.camera.learning import Learner
 from edge.camera.library import Picture
 from edge.camera.similarity import appearance, groups
 from edge.camera.smoothing import SURE
-from protocol.feature_sums import Int64
-from protocol.precision import Float32
+from protocol.classifier.feature_sums import Int64
+from protocol.model.precision import Float32
 
 AT_ONCE: Final = 200
 PER_ROW: Final = 10

@@ -8,9 +8,9 @@ from typing import Final
 from edge.camera.library import Picture
 from edge.camera.page.rows import Row
 from edge.camera.review import Confusion, Review
-from protocol.accuracy import Accuracy
-from protocol.class_names import quoted
-from protocol.text import plural, printable
+from protocol.classifier.accuracy import Accuracy
+from protocol.classifier.class_names import quoted
+from protocol.cli.text import plural, printable
 
 UrlOf = Callable[[Picture], str]
 

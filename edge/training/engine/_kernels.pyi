@@ -1,7 +1,7 @@
 # ruff: noqa: PYI021 (the module is written in C, and this is its specification)
 """The kernels in `native/`. Arrays are contiguous, results are written to arguments, and a wrong size is a ValueError.
 
-`room` is scratch memory: SHARED_ROOM floats, and ROOM more for each thread that may be used. Activations are
+`room` is scratch memory: SHARED_SCRATCH floats, and SCRATCH more for each thread that may be used. Activations are
 [pictures, height, width, channels], and weights are panels (`model.packed`).
 """
 
@@ -19,8 +19,8 @@ _Extent: TypeAlias = tuple[int, ...]
 _Grid: TypeAlias = tuple[int, float, float, float, float, float]
 """The fields of `edge.training.grids.Grid`."""
 
-ROOM: int
-SHARED_ROOM: int
+SCRATCH: int
+SHARED_SCRATCH: int
 LARGEST_WINDOW: int
 
 def use(name: str = ..., /) -> str:

@@ -13,9 +13,9 @@ from edge.training.engine.model import Profile
 from edge.training.engine.weights import Gradients
 from edge.training.engine.workspace import Float64, Values
 from edge.training.hyperparameters import ROOT_EPSILON
-from protocol.architecture import Architecture, Kind, Layer, Role
-from protocol.pooling import cell_weights
-from protocol.precision import Float32, UInt8, activation_range, step_of
+from protocol.model.architecture import Architecture, Kind, Layer, Role
+from protocol.model.pooling import cell_weights
+from protocol.model.precision import Float32, UInt8, activation_range, step_of
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,9 +9,9 @@ from edge.training.engine.model import Profile
 from edge.training.engine.network import Pass
 from edge.training.engine.weights import Weight
 from edge.training.engine.workspace import Float64, Values, Workspace
-from protocol.architecture import NORM_EPSILON, Kind, Layer, Norm, Role
-from protocol.precision import MAX_BIAS, Float32
-from protocol.training_memory import Buffer, layout
+from protocol.costs.training_memory import Buffer, layout
+from protocol.model.architecture import NORM_EPSILON, Kind, Layer, Norm, Role
+from protocol.model.precision import MAX_BIAS, Float32
 
 
 class ExportedPass(Pass):

@@ -11,8 +11,8 @@ from edge.training.engine.weights import Weight
 from edge.training.engine.workspace import Workspace
 from edge.training.hyperparameters import AVERAGING, STRENGTH, UNIFORM_KURTOSIS
 from edge.training.step_search import best_step, best_step_and_zero
-from protocol.architecture import Kind, Layer, Role
-from protocol.precision import MIN_STEP, Float32, activation_range, max_code
+from protocol.model.architecture import Kind, Layer, Role
+from protocol.model.precision import MIN_STEP, Float32, activation_range, max_code
 
 
 def step_search(profile: Profile) -> Watch:

@@ -8,9 +8,9 @@ import numpy as np
 
 from edge.training.engine.workspace import pages
 from edge.training.task import check_step, tensor_for
-from protocol.architecture import LOG_STEPS, MOMENTS, Architecture, Kind, Layer, Role, Tensors
-from protocol.precision import Float32, Precision
-from protocol.weights import require_nested
+from protocol.model.architecture import LOG_STEPS, MOMENTS, Architecture, Kind, Layer, Role, Tensors
+from protocol.model.precision import Float32, Precision
+from protocol.model.weights import require_nested
 
 PANEL: Final = 16
 

@@ -17,9 +17,9 @@ from edge.training.engine.normalisation import Scaling, over_batch, over_groups,
 from edge.training.engine.weights import Gradients, Weight
 from edge.training.engine.workspace import Buffers, Float64, Outputs, Values, Window, Workspace
 from edge.training.task import TrainerError
-from protocol.architecture import INPUT, INPUT_STEP, NORM_EPSILON, Kind, Layer, Norm, Role
-from protocol.precision import Float32, step_of
-from protocol.training_memory import Buffer, Layout, takes_signs
+from protocol.costs.training_memory import Buffer, Layout, takes_signs
+from protocol.model.architecture import INPUT, INPUT_STEP, NORM_EPSILON, Kind, Layer, Norm, Role
+from protocol.model.precision import Float32, step_of
 
 Watch = Callable[[Layer, Float32], None]
 """Is shown a layer's activations float32[pictures, pixels, channels] before they are quantized, and may set steps."""

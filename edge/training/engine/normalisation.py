@@ -14,7 +14,7 @@ import numpy as np
 
 from edge.training.engine import _kernels
 from edge.training.engine.workspace import Float64, Workspace
-from protocol.precision import Float32
+from protocol.model.precision import Float32
 
 Average = Callable[[Float64], Float64]
 """Averages numbers [pictures, channels] over those that share their statistics. The result may have one row."""

@@ -10,9 +10,9 @@ from edge.training.engine.learner import EngineLearner
 from edge.training.session import train_with
 from edge.training.task import Progress, TrainerError, TrainingResult, TrainingTask, Work, answer_with, serve
 from protocol import networks
-from protocol.method import Method
-from protocol.precision import Float32, parse_several
-from protocol.training_memory import peak_bytes
+from protocol.costs.training_memory import peak_bytes
+from protocol.model.method import Method
+from protocol.model.precision import Float32, parse_several
 
 
 def train(

@@ -13,9 +13,9 @@ from edge.training.engine.model import PANEL, Profile, padded
 from edge.training.engine.normalisation import Scaling, sums_of
 from edge.training.engine.workspace import Float64, Values, Window, Workspace
 from edge.training.grids import Grid
-from protocol.architecture import Layer, Role
-from protocol.precision import MIN_STEP, Float32, max_code, step_of
-from protocol.weights import STANDARD_EPSILON
+from protocol.model.architecture import Layer, Role
+from protocol.model.precision import MIN_STEP, Float32, max_code, step_of
+from protocol.model.weights import STANDARD_EPSILON
 
 Gradients = Iterator[tuple[str, Float32 | Float64]]
 """Gradients by the name of their tensor."""

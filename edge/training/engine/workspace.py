@@ -8,9 +8,9 @@ import numpy as np
 import numpy.typing as npt
 
 from edge.training.engine import _kernels
-from protocol.architecture import Architecture
-from protocol.precision import Float32
-from protocol.training_memory import Buffer, Layout
+from protocol.costs.training_memory import Buffer, Layout
+from protocol.model.architecture import Architecture
+from protocol.model.precision import Float32
 
 Float64 = npt.NDArray[np.float64]
 Window = tuple[int, int, int, int, int, int, int, int, int, bool]
@@ -51,7 +51,7 @@ def pages(count: int) -> Float32:
 
 def room_for(threads: int) -> Float32:
     """Return the kernels' scratch memory, whose size tells them how many threads to use."""
-    return pages(_kernels.SHARED_ROOM + max(threads, 1) * _kernels.ROOM)
+    return pages(_kernels.SHARED_SCRATCH + max(threads, 1) * _kernels.SCRATCH)
 
 
 class Workspace:

@@ -5,8 +5,8 @@ from torch import Tensor
 
 from edge.training.reference.network import Network
 from edge.training.step_search import best_step, best_step_and_zero
-from protocol.architecture import Kind, Layer, Role
-from protocol.precision import MIN_STEP
+from protocol.model.architecture import Kind, Layer, Role
+from protocol.model.precision import MIN_STEP
 
 
 class StepSearch:

@@ -7,8 +7,8 @@ import torch
 from torch import Tensor
 
 from edge.training.reference.network import Network, trained
-from protocol.architecture import Architecture, Tensors
-from protocol.precision import Float32, Precision
+from protocol.model.architecture import Architecture, Tensors
+from protocol.model.precision import Float32, Precision
 
 
 class Model:

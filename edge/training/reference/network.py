@@ -27,7 +27,7 @@ from edge.training.reference.quantizers import (
     unit_of,
 )
 from edge.training.task import check_step, tensor_for
-from protocol.architecture import (
+from protocol.model.architecture import (
     INPUT,
     INPUT_STEP,
     LOG_STEPS,
@@ -41,9 +41,9 @@ from protocol.architecture import (
     Tensors,
     TensorSpec,
 )
-from protocol.pooling import GRID
-from protocol.precision import Float32, Precision
-from protocol.weights import require_nested
+from protocol.model.pooling import GRID
+from protocol.model.precision import Float32, Precision
+from protocol.model.weights import require_nested
 
 Normalise = Callable[[Layer, Tensor], Tensor]
 """Batch-normalises float32[N, C, H, W], like `Network.by_batch` or `Network.by_moments`. GroupNorm does not use it."""
@@ -143,7 +143,7 @@ class Network:
         return activate(layer, x) if layer.scale else x
 
     def weight(self, layer: Layer) -> Tensor:
-        """A layer's fake-quantized weight: the codes of `protocol.weights.coded_weight` times their step."""
+        """A layer's fake-quantized weight: the codes of `protocol.model.weights.coded_weight` times their step."""
         bits, latent = self.weight_bits(layer.name), self.latent(layer)
         log_step_O, log_scale_O = self._weight_steps(layer)
         if self.architecture.nested and bits < 32:

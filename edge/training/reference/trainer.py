@@ -27,10 +27,10 @@ from edge.training.reference.optimizer import Optimizer, optimizer_for
 from edge.training.session import LONGEST_GRADIENT, LONGEST_TUNING_GRADIENT, Score, longest_gradient, train_with
 from edge.training.task import Progress, TrainingResult, TrainingTask, Work, serve_tasks
 from protocol import networks
-from protocol.architecture import Layer, Role, Tensors
-from protocol.method import Method
-from protocol.precision import Float32, parse_several
-from protocol.training_memory import MEASURE_BATCH
+from protocol.costs.training_memory import MEASURE_BATCH
+from protocol.model.architecture import Layer, Role, Tensors
+from protocol.model.method import Method
+from protocol.model.precision import Float32, parse_several
 
 __all__ = [
     "LONGEST_GRADIENT",

@@ -19,9 +19,9 @@ from typing import Any, Final
 
 import numpy as np
 import torch
-from evidence import Figure, at_least, measured
-from foreign_resnet import DEVIATION, MEAN, logits, normalised, trained
-from narrow import real_pictures
+from machine.evidence import Figure, at_least, measured
+from samples.foreign_resnet import DEVIATION, MEAN, logits, normalised, trained
+from samples.narrow import real_pictures
 
 from bench.harness import console, finish, limited, options, scratch
 from edge.data import Dataset

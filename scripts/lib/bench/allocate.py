@@ -23,7 +23,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
-from evidence import Bound, Figure, at_least, measured, typical
+from machine.evidence import Bound, Figure, at_least, measured, typical
 
 from aggregator.allocation import Program
 from aggregator.allocation.accuracy import UNIT, expected
@@ -32,8 +32,8 @@ from aggregator.allocation.options import Common, Member, Option, options_of
 from aggregator.allocation.program import Choice, Groups, brute_force, solve, whole
 from aggregator.allocation.ways import TrainingOption
 from bench.harness import console, finish, in_new_process, options, peak_mb, progress, ratios, timed
+from protocol.model.precision import Precision
 from protocol.networks import parse
-from protocol.precision import Precision
 
 NETWORK: Final = parse("resnet18:width=1,stem=3x3,input=3x32x32,classes=10")
 PRECISIONS: Final = tuple(Precision(bits, 8) for bits in (8, 6, 4, 3, 2, 1))

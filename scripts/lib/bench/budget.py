@@ -14,7 +14,7 @@ from dataclasses import replace
 from statistics import median
 from typing import Final
 
-from evidence import Figure, at_most, measured, typical
+from machine.evidence import Figure, at_most, measured, typical
 
 from aggregator.allocation import Decision, Program
 from aggregator.allocation.accuracy import expected
@@ -27,11 +27,11 @@ from export import ort
 from export.passes import to_onnx
 from export.pictures import synthetic
 from export.writer import LOGITS
-from protocol.initial import initial_tensors
+from protocol.costs.speed import relative_time
+from protocol.model.initial import initial_tensors
+from protocol.model.precision import Precision
 from protocol.networks import parse
 from protocol.operators import kernels
-from protocol.precision import Precision
-from protocol.speed import relative_time
 
 NETWORK: Final = parse("resnet18:width=1,stem=3x3,input=3x32x32,classes=10")
 PRECISIONS: Final = tuple(map(Precision.parse, ("W8A8", "W4A4", "W2A4", "W1A4", "W1A1")))

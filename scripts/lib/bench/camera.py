@@ -28,7 +28,6 @@ from pathlib import Path
 from statistics import mean
 from typing import Final
 
-import installed
 import numpy as np
 import psutil
 from cameras import scenes
@@ -36,11 +35,12 @@ from cameras.home import PHONE, Home
 from cameras.journey import Journey
 from cameras.network_camera import NetworkCamera, rtsp_camera
 from cameras.scenes import ANIMALS, NOBODY, Scene, Scenes
-from evidence import Bound, Figure, at_least, at_most, measured
-from photo_fleet import PhotoFleet, infer
+from fleets.photo_fleet import PhotoFleet, infer
+from fleets.processes import Children, cpu_s
+from machine import installed
+from machine.evidence import Bound, Figure, at_least, at_most, measured
 from PIL import Image
 from playwright.sync_api import sync_playwright
-from processes import Children, cpu_s
 
 from bench.harness import finish, limited, options, progress, scratch
 from edge.camera.classifier import Classifier, Labelled, fit
@@ -53,9 +53,9 @@ from edge.camera.smoothing import WINDOW, Smoother
 from edge.camera.watching import SIDE, Watcher
 from edge.camera_config import WHOLE
 from edge.data.fit import fit_picture
-from protocol.feature_sums import FOLDS
-from protocol.held_out import HeldOut
-from protocol.precision import Float32
+from protocol.classifier.feature_sums import FOLDS
+from protocol.classifier.held_out import HeldOut
+from protocol.model.precision import Float32
 
 PICTURES: Final = 200
 SEEDS: Final = range(3)

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Final
 
 from distributed import LocalCluster
-from evidence import Figure, at_least, at_most, measured
+from machine.evidence import Figure, at_least, at_most, measured
 from simulation import Setup, final_model, run
 
 from bench.harness import finish, in_new_process, options, progress, resident_peak_mb, scratch

@@ -19,12 +19,12 @@ from statistics import median
 from typing import Final, TypeVar
 
 import numpy as np
-from evidence import Figure, Table, at_most, measured, typical
+from machine.evidence import Figure, Table, at_most, measured, typical
 
 from bench.harness import console, finish, options, progress
 from bench.real_update import FULL_WIDTH, NARROW, PRECISION, RealUpdate, make
-from protocol.architecture import Role, Tensors
 from protocol.codec.payload import Content, Header, decode, encode
+from protocol.model.architecture import Role, Tensors
 
 T = TypeVar("T")
 

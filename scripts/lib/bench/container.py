@@ -15,8 +15,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from evidence import Figure, at_most, typical
-from extension import ROOT
+from machine.evidence import Figure, at_most, typical
+from machine.extension import ROOT
 from package.slot import version
 from package.wheels import PackageError
 from release import fleet, programs

@@ -19,9 +19,9 @@ from typing import Any, Final
 
 import numpy as np
 import torch
-from evidence import Figure, at_least, at_most, averaged, measured
+from fleets.processes import AggregatorApi, ProcessFleet
+from machine.evidence import Figure, at_least, at_most, averaged, measured
 from PIL import Image, ImageDraw, ImageFilter
-from processes import AggregatorApi, ProcessFleet
 
 from aggregator.merge.learning_rate import of_known_length
 from aggregator.settings.defaults import NEW_FLEET
@@ -33,9 +33,9 @@ from edge.training.reference.model import Model
 from edge.training.reference.trainer import train as train_all
 from edge.training.task import TrainingTask
 from protocol import networks
-from protocol.initial import initial_tensors
-from protocol.method import Method
-from protocol.precision import FP32
+from protocol.model.initial import initial_tensors
+from protocol.model.method import Method
+from protocol.model.precision import FP32
 
 NETWORK: Final = "resnet18:width=0.125,stem=3x3,input=3x32x32,classes=5"
 PICTURES: Final = 1500

@@ -15,8 +15,8 @@ from collections.abc import Iterator, Sequence
 from statistics import mean, median
 from typing import Any, Final
 
-from evidence import Bound, Figure, at_least, at_most, measured
-from extension import ROOT
+from machine.evidence import Bound, Figure, at_least, at_most, measured
+from machine.extension import ROOT
 
 from bench.harness import finish, options, scratch
 

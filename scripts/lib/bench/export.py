@@ -21,8 +21,8 @@ from typing import Final
 
 import numpy as np
 import psutil
-from evidence import Bound, Figure, at_most, measured
-from narrow import CALIBRATION, SPECS, quantized, real_pictures
+from machine.evidence import Bound, Figure, at_most, measured
+from samples.narrow import CALIBRATION, SPECS, quantized, real_pictures
 
 from bench.harness import finish, in_new_process, limited, options, progress, scratch, timed
 from export import ort
@@ -32,9 +32,9 @@ from export.passes import to_onnx
 from export.pictures import synthetic
 from export.writer import LOGITS
 from protocol import networks
-from protocol.initial import initial_tensors
+from protocol.model.initial import initial_tensors
+from protocol.model.precision import Precision, UInt8
 from protocol.networks import resnet18
-from protocol.precision import Precision, UInt8
 
 NESTED: Final = "nested"
 FILES: Final = ("fp32", "W8A8", "W6A8", "W5A8", "W4A8", "W4A4", "W3A8", "W2A8", "W2A2", "W1A8", "W1A1")

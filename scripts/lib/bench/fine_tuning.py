@@ -10,7 +10,7 @@ from typing import Final
 
 import numpy as np
 import torch
-from evidence import Figure, averaged
+from machine.evidence import Figure, averaged
 
 from aggregator.pretrained.network import DEFAULT, DEFAULT_SHA256, WEIGHTS
 from aggregator.settings import defaults
@@ -25,9 +25,9 @@ from export.foreign.adopt import adopt
 from export.foreign.checkpoint import read_checkpoint
 from export.foreign.preprocess import Preprocessing
 from export.weights import Weights
-from protocol.architecture import MOMENTS, Tensors
-from protocol.initial import derive_profile
-from protocol.precision import FP32, Precision
+from protocol.model.architecture import MOMENTS, Tensors
+from protocol.model.initial import derive_profile
+from protocol.model.precision import FP32, Precision
 
 W8A8: Final = Precision(8, 8)
 SHAPE: Final = (3, 64, 64)

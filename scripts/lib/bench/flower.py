@@ -39,10 +39,10 @@ from typing import Any, Final
 
 import numpy as np
 import psutil
-from evidence import Figure, at_least, at_most, averaged, measured
+from fleets.processes import cpu_s
 from flower.fleet import play
-from pictures import FASHION_MNIST, SHAPE, Fleet, gather
-from processes import cpu_s
+from machine.evidence import Figure, at_least, at_most, averaged, measured
+from samples.pictures import FASHION_MNIST, SHAPE, Fleet, gather
 from virtual.local_fleet import LocalFleet
 
 from aggregator.merge.global_model import GlobalModel
@@ -53,9 +53,9 @@ from edge.data import Dataset, load
 from edge.training.reference.trainer import train
 from edge.training.task import TrainingTask
 from protocol import networks
-from protocol.architecture import MOMENTS, Tensors
-from protocol.energy import MOMENT_PICTURES
-from protocol.precision import FP32
+from protocol.costs.energy import MOMENT_PICTURES
+from protocol.model.architecture import MOMENTS, Tensors
+from protocol.model.precision import FP32
 
 LAST: Final = 10
 TEST_PICTURES: Final = 4000

@@ -15,7 +15,7 @@ from multiprocessing import get_context
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
-from evidence import Figure, figure_table, write
+from machine.evidence import Figure, figure_table, write
 from rich.console import Console, RenderableType
 from rich.progress import track
 

@@ -26,17 +26,17 @@ from typing import Any, Final
 
 import numpy as np
 import numpy.typing as npt
-from evidence import Figure, Table, at_least, typical
+from machine.evidence import Figure, Table, at_least, typical
 
 from bench.harness import console, finish, inference_ms, limited, options, progress, ratios
 from export import ort
 from export.passes import to_onnx
 from export.pictures import synthetic
 from export.writer import LOGITS, PICTURES, attach_metadata
-from protocol.architecture import Architecture
-from protocol.initial import initial_tensors
+from protocol.model.architecture import Architecture
+from protocol.model.initial import initial_tensors
+from protocol.model.precision import Precision
 from protocol.networks import parse
-from protocol.precision import Precision
 
 Pictures = npt.NDArray[np.uint8]
 Infer = Callable[[Pictures], Any]

@@ -27,10 +27,10 @@ from aggregator.uplink import handlers
 from bench.harness import scratch, timed
 from bench.merge_round import PRECISION, base_of
 from protocol.codec.recipe import DEFAULT_RECIPE
-from protocol.messages import Need, Offer, Receipt
-from protocol.precision import Precision
-from protocol.signing import SigningKey
-from protocol.topics import Topics
+from protocol.model.precision import Precision
+from protocol.wire.messages import Need, Offer, Receipt
+from protocol.wire.signing import SigningKey
+from protocol.wire.topics import Topics
 
 FLEET: Final = Topics("cost")
 REPORTS: Final = 8

@@ -27,11 +27,11 @@ from typing import Final
 
 import numpy as np
 import psutil
-from evidence import Bound, Figure, at_least, at_most, measured, typical
-from photo_fleet import Json, PhotoFleet, Photographs, found_in, need_of, percent, tested
+from fleets.photo_fleet import Json, PhotoFleet, Photographs, found_in, need_of, percent, tested
+from machine.evidence import Bound, Figure, at_least, at_most, measured, typical
 
 from aggregator.allocation import options as allocation
-from aggregator.models.falls import Fall, Rating
+from aggregator.models.falls import Drop, Rating
 from aggregator.pretrained import network as pretrained
 from aggregator.rounds.kinds.rungs import ROUNDS
 from aggregator.settings.initial_model import USUAL
@@ -42,7 +42,7 @@ from export.calibration import synthetic
 from export.calibration.calibrate import stepped
 from export.check import export_model
 from export.writer import LOGITS
-from protocol.terminal import shown
+from protocol.cli.terminal import shown
 
 DEVICES: Final = ("a", "b", "c")
 SHARES: Final = (1.0, 0.6, 0.3)
@@ -163,7 +163,7 @@ def _is_on_best(device: Json, ladder: Json) -> bool:
         return False
     higher = list(rated.values())[: list(rated).index(device["precision"])]
     is_passed_over = any(each.accuracy >= own.accuracy for each in higher)
-    return not is_passed_over and not any(Fall(each, own).exceeds(0) for each in list(rated.values())[len(higher) :])
+    return not is_passed_over and not any(Drop(each, own).exceeds(0) for each in list(rated.values())[len(higher) :])
 
 
 @contextmanager

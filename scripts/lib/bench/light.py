@@ -21,9 +21,9 @@ from typing import Final
 
 import numpy as np
 import psutil
-from evidence import Bound, Figure, at_most, measured
-from narrow import real_pictures
-from processes import AggregatorApi, Child, Children
+from fleets.processes import AggregatorApi, Child, Children
+from machine.evidence import Bound, Figure, at_most, measured
+from samples.narrow import real_pictures
 from simulation.partition import parts_of
 from simulation.seeds import seed_of
 
@@ -43,8 +43,8 @@ from export.writer import LOGITS, PICTURES
 from protocol import networks
 from protocol.codec.payload import Content, Header, encode, encode_with_feedback, read
 from protocol.codec.recipe import DEFAULT_RECIPE
-from protocol.initial import initial_tensors
-from protocol.precision import Precision
+from protocol.model.initial import initial_tensors
+from protocol.model.precision import Precision
 
 NETWORK: Final = "cnn4:width=1,input=1x28x28,classes=10"
 AGENT_NETWORK: Final = "resnet18:width=0.25,stem=3x3,input=1x32x32,classes=10"

@@ -28,10 +28,10 @@ from statistics import median
 from typing import Any, Final
 
 import psutil
-from evidence import Figure, at_least, at_most, measured
+from demos.report import svg
+from fleets.processes import AggregatorApiError, cpu_s
+from machine.evidence import Figure, at_least, at_most, measured
 from matplotlib.figure import Figure as Plot
-from processes import AggregatorApiError, cpu_s
-from report import svg
 from rich.status import Status as StatusLine
 from sqlalchemy import func, select
 from virtual import accountant, ledger
@@ -44,7 +44,7 @@ from aggregator.storage.tables import MAIN, Device, Outgoing
 from aggregator.tasks import newest_round
 from bench.harness import console, finish, options, scratch
 from bench.journal_cost import Cost, journal_cost
-from protocol.messages import Status
+from protocol.wire.messages import Status
 
 WHOLE: Final = "resnet18:width=1,stem=3x3,input=3x32x32,classes=10"
 NARROW: Final = "resnet18:width=0.125,stem=3x3,input=3x32x32,classes=10"

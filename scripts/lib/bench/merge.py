@@ -21,16 +21,16 @@ from statistics import median
 from typing import Final
 
 import numpy as np
-from evidence import Figure, at_least, at_most, measured, typical
 from flower.fleet import Rounds
+from machine.evidence import Figure, at_least, at_most, measured, typical
 
 from aggregator.merge.global_model import GlobalModel
 from aggregator.merge.kernel import GROUP, chosen
 from bench.harness import console, finish, options, progress, ratios, timed
 from bench.merge_round import PICTURES, PRECISION, base_of, cost, merged
 from bench.real_update import FULL_WIDTH, NARROW, RealUpdate, make
-from protocol.architecture import Role, Tensors
 from protocol.codec.payload import Content, Header, decode, encode
+from protocol.model.architecture import Role, Tensors
 
 UPDATES: Final = 1000
 """Updates per bitfleet round (at most 1,024). The cost of finishing the round is spread over them."""

@@ -13,7 +13,7 @@ from aggregator.merge.global_model import GlobalModel
 from aggregator.merge.robust import Entry, Merging, merge_robustly
 from bench.harness import in_new_process, peak_mb, scratch, timed
 from protocol.codec.payload import read
-from protocol.precision import Precision
+from protocol.model.precision import Precision
 
 PRECISION: Final = "W4A8"
 PICTURES: Final = 500

@@ -27,9 +27,9 @@ from statistics import median
 from typing import Any, Final
 
 import psutil
-from evidence import Figure, at_most, measured, read
+from fleets.processes import AggregatorApi, ProcessFleet, cpu_s
+from machine.evidence import Figure, at_most, measured, read
 from playwright.sync_api import Page, sync_playwright
-from processes import AggregatorApi, ProcessFleet, cpu_s
 from sqlalchemy import insert, select
 from virtual.agent import BIRTH, PRECISIONS, name_of
 from virtual.local_fleet import NETWORK, LocalFleet
@@ -54,7 +54,7 @@ from aggregator.storage.tables import (
 )
 from bench.harness import console, finish, limited, options, progress, scratch, wait
 from export.version import installed_version
-from protocol.messages import TELEMETRY_S
+from protocol.wire.messages import TELEMETRY_S
 
 MAX_SHOWN_S: Final = at_most(1)
 MAX_CORE_PERCENT: Final = at_most(5)

@@ -28,15 +28,15 @@ from typing import Final
 
 import numpy as np
 import psutil
-from evidence import Bound, Figure, at_least, at_most, measured
-from photo_fleet import Json, PhotoFleet, Photographs, found_in, percent, tested
+from fleets.photo_fleet import Json, PhotoFleet, Photographs, found_in, percent, tested
+from fleets.processes import Child, cpu_s
+from machine.evidence import Bound, Figure, at_least, at_most, measured
 from PIL import Image, ImageOps
-from processes import Child, cpu_s
 
 from aggregator.merge.global_model import GlobalModel
 from bench import fine_tuning
 from bench.harness import console, finish, limited, options, scratch
-from protocol.terminal import shown
+from protocol.cli.terminal import shown
 
 BEST: Final = "W8A8"
 MIN_RIGHT: Final = at_least(88)

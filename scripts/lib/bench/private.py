@@ -22,19 +22,19 @@ from statistics import median
 from typing import Final
 
 import numpy as np
-from evidence import Figure, at_most, measured, typical
 from flower.fleet import Rounds
+from machine.evidence import Figure, at_most, measured, typical
 
 from bench.harness import finish, options, progress, ratios, timed
-from protocol.architecture import Tensors
 from protocol.codec.payload import Content, Header
-from protocol.envelope import Stamp, seal
-from protocol.messages import EnergySource, Manifest
+from protocol.model.architecture import Tensors
 from protocol.privacy.masked_update import mask
 from protocol.privacy.masks import SEED_BYTES, lane_bits
 from protocol.privacy.sealing import HelperKey, Origin, introduce
 from protocol.privacy.votes import BYTES_PER_VOTE, RECIPE, draw, leanings
-from protocol.signing import SigningKey
+from protocol.wire.envelope import Stamp, seal
+from protocol.wire.messages import EnergySource, Manifest
+from protocol.wire.signing import SigningKey
 
 ARCHITECTURE: Final = "resnet18:width={},stem=3x3,input=3x32x32,classes=10"
 DEVICES: Final = (10, 100, 1000)

@@ -2,15 +2,15 @@
 
 from dataclasses import dataclass
 
-from pictures import SHAPE, gather
+from samples.pictures import SHAPE, gather
 
 from edge.data import Dataset
 from edge.training.reference.trainer import train
 from edge.training.task import TrainingTask
 from protocol import networks
-from protocol.architecture import Tensors
-from protocol.initial import initial_tensors
-from protocol.precision import Precision
+from protocol.model.architecture import Tensors
+from protocol.model.initial import initial_tensors
+from protocol.model.precision import Precision
 
 PRECISION = "W4A8"
 FULL_WIDTH = f"resnet18:width=1,stem=3x3,input={'x'.join(map(str, SHAPE))},classes=10"

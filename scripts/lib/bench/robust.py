@@ -21,8 +21,8 @@ from statistics import fmean
 from typing import Final
 
 import numpy as np
-from evidence import Figure, Table, at_most, averaged, figure_table, measured
-from extension import in_checkout
+from machine.evidence import Figure, Table, at_most, averaged, figure_table, measured
+from machine.extension import in_checkout
 from reproduce.plots import Series, curves_beside
 from simulation import Outcome, Setup, forget, run
 from virtual.agent import invented_tensors
@@ -33,7 +33,7 @@ from bench.merge_round import PRECISION, cost
 from protocol import networks
 from protocol.codec.payload import Content, Header, encode
 from protocol.codec.recipe import DEFAULT_RECIPE
-from protocol.precision import Precision
+from protocol.model.precision import Precision
 
 FOLDER: Final = in_checkout("simulations")
 RULES: Final = (MEAN, "clip:median", "median", "trimmed:0.3", "krum:0.3", "multi-krum:0.3")

@@ -23,9 +23,9 @@ from pathlib import Path
 from typing import Final
 
 import numpy as np
-from evidence import Figure, Table, at_most, measured
+from fleets.processes import ProcessFleet
+from machine.evidence import Figure, Table, at_most, measured
 from PIL import Image
-from processes import ProcessFleet
 
 from bench.harness import finish, limited, options, peak_mb, progress, scratch, timed
 from edge.data import load
@@ -33,9 +33,9 @@ from edge.inference.sources import stored
 from export.commands.calibrate import calibration_pictures, tensors_for
 from export.pictures import load_pictures
 from export.weights import Weights
-from protocol.initial import initial_tensors
+from protocol.model.initial import initial_tensors
+from protocol.model.precision import FP32, Precision
 from protocol.networks import resnet18
-from protocol.precision import FP32, Precision
 
 NETWORK: Final = resnet18(width=0.25, input_shape=(3, 32, 32))
 COUNTS: Final = (1_000, 10_000, 100_000)

@@ -24,7 +24,7 @@ from typing import Any, Final
 
 import numpy as np
 import torch
-from evidence import Figure, at_most, measured
+from machine.evidence import Figure, at_most, measured
 from torch import Tensor, nn
 from torch.nn import functional
 
@@ -35,9 +35,9 @@ from edge.training.hyperparameters import MOMENTUM
 from edge.training.reference.trainer import TorchLearner
 from edge.training.task import TrainingTask
 from protocol import networks
-from protocol.architecture import INPUT, INPUT_STEP, NORM_EPSILON, Architecture, Kind, Layer
-from protocol.initial import initial_tensors
-from protocol.precision import Precision
+from protocol.model.architecture import INPUT, INPUT_STEP, NORM_EPSILON, Architecture, Kind, Layer
+from protocol.model.initial import initial_tensors
+from protocol.model.precision import Precision
 
 PARTS: Final = ("steps", "memory", "update", "accuracy")
 WIDTHS: Final = (0.25, 0.5, 1.0)

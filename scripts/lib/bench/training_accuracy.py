@@ -11,8 +11,8 @@ from statistics import fmean
 from typing import Final
 
 import numpy as np
-from evidence import Figure, at_most, measured
-from narrow import real_pictures
+from machine.evidence import Figure, at_most, measured
+from samples.narrow import real_pictures
 from simulation.seeds import seed_of
 
 from aggregator.merge import PartialSum, learning_rate
@@ -24,9 +24,9 @@ from edge.training.engine import trainer as in_engine
 from edge.training.reference import trainer as in_torch
 from edge.training.task import Progress, TrainingResult, TrainingTask
 from protocol import networks
-from protocol.architecture import Tensors
 from protocol.codec.payload import Content, Header, encode, read
-from protocol.precision import parse_several
+from protocol.model.architecture import Tensors
+from protocol.model.precision import parse_several
 
 DEVICES: Final = 2
 PICTURES: Final = 160

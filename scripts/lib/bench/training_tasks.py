@@ -11,7 +11,7 @@ from unittest.mock import patch
 
 import numpy as np
 import psutil
-from evidence import Figure, at_most, measured
+from machine.evidence import Figure, at_most, measured
 from PIL import Image
 
 from aggregator.settings.defaults import NEW_FLEET
@@ -20,13 +20,13 @@ from edge.config import TrainerLimits
 from edge.training.process import Trainer, TrainingRequest
 from edge.training.task import TrainingTask, read_result, write_tensors
 from protocol import networks
-from protocol.architecture import Tensors
 from protocol.codec.payload import Content, Header, decode, encode, encode_with_feedback
-from protocol.energy import MOMENT_PICTURES
-from protocol.initial import initial_tensors
-from protocol.method import Method
-from protocol.precision import FP32, Precision
-from protocol.training_memory import peak_bytes
+from protocol.costs.energy import MOMENT_PICTURES
+from protocol.costs.training_memory import peak_bytes
+from protocol.model.architecture import Tensors
+from protocol.model.initial import initial_tensors
+from protocol.model.method import Method
+from protocol.model.precision import FP32, Precision
 
 CLASSES: Final = 10
 SMALL: Final = f"resnet18:width={{}},stem=3x3,input=3x32x32,classes={CLASSES}"

@@ -26,19 +26,19 @@ from typing import Any, Final
 
 import numpy as np
 from bench.harness import console, finish, options, progress
-from debian_archive import RELEASE, Archive, mirror
-from evidence import Bound, Figure, measured
-from extension import ROOT
-from narrow import CALIBRATION, SPECS, quantized, real_pictures
+from machine.debian_archive import RELEASE, Archive, mirror
+from machine.evidence import Bound, Figure, measured
+from machine.extension import ROOT
 from package import slot
 from package.wheels import PYTHON, TARGETS
 from rich.table import Table
+from samples.narrow import CALIBRATION, SPECS, quantized, real_pictures
 
 from boards import speed, training_speed
 from export.passes import to_onnx
 from export.reference import IntegerNetwork
 from protocol import networks
-from protocol.precision import Precision
+from protocol.model.precision import Precision
 
 BOARDS: Final = ROOT / ".boards"
 PROCESSORS: Final = {

@@ -13,8 +13,8 @@ from edge.training.engine.trainer import train as train_with_engine
 from edge.training.reference.trainer import train
 from edge.training.task import TrainingTask
 from protocol import networks
-from protocol.initial import initial_tensors
-from protocol.precision import Precision
+from protocol.model.initial import initial_tensors
+from protocol.model.precision import Precision
 
 NETWORK = "resnet18:width=0.0625,stem=3x3,input=1x16x16,classes=2"
 PICTURES = 8

@@ -12,9 +12,9 @@ from urllib.parse import unquote
 
 import numpy as np
 import urllib3
+from fleets.processes import Children
 from PIL import Image
 from playwright.sync_api import Page, ViewportSize
-from processes import Children
 
 from cameras.network_camera import NetworkCamera
 from cameras.scenes import Scene
@@ -22,7 +22,7 @@ from edge.camera import status
 from edge.camera.changes import SETTLE_S
 from edge.first_boot.boot_file import to_toml
 from edge.storage.files import NEW_PICTURES
-from protocol.precision import Float32
+from protocol.model.precision import Float32
 
 PHONE: Final = ViewportSize(width=412, height=800)
 WITHIN_S: Final = 120.0

@@ -21,9 +21,9 @@ from edge.first_boot.boot_file import NAME, BootFile
 from edge.storage.files import write_atomic
 from flash import FlashError
 from flash.fleet import Fleet
+from protocol.cli.text_files import NotText, text_of
 from protocol.errors import LocalProtocolError
-from protocol.text_files import NotText, text_of
-from protocol.topics import check_name
+from protocol.wire.topics import check_name
 
 COLUMNS = ("device", "group")
 GROUP = "group"

@@ -25,9 +25,9 @@ from tempfile import TemporaryDirectory
 from typing import Annotated, Final
 
 import typer
-from debian_archive import ArchiveError
-from debian_archive import mirror as own_mirror
 from image.build import ARCHITECTURE, build, check_programs
+from machine.debian_archive import ArchiveError
+from machine.debian_archive import mirror as own_mirror
 from package import debian, slot
 from package.release_key import read_public
 from package.wheels import TARGETS, PackageError
@@ -60,9 +60,9 @@ from flash.options import (
 from flash.pi_os import give
 from flash.write import claimed, head_of, imager_manifest, verify
 from flash.write import write as write_image
-from protocol.signing import VerifyKey
-from protocol.terminal import say
-from protocol.text import printable
+from protocol.cli.terminal import say
+from protocol.cli.text import printable
+from protocol.wire.signing import VerifyKey
 
 EXPECTED = (FlashError, PackageError, ArchiveError, ConfigError, OSError)
 """Errors that are shown without a traceback."""

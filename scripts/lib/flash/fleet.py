@@ -13,8 +13,8 @@ from typing import Any, Self
 import urllib3
 
 from flash import FlashError
-from protocol.token_kinds import is_join_token
-from protocol.urls import is_loopback
+from protocol.cli.urls import is_loopback
+from protocol.wire.token_kinds import is_join_token
 
 TIMEOUT_S = 30.0
 

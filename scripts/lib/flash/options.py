@@ -19,8 +19,8 @@ from flash import FlashError
 from flash.fleet import Fleet
 from flash.pi_os import Person, read_public_keys
 from flash.wifi import WiFi
-from protocol.terminal import say
-from protocol.text import printable
+from protocol.cli.terminal import say
+from protocol.cli.text import printable
 
 ALL_ADDRESSES: Final = "0.0.0.0"  # noqa: S104 (the owner opens the page on a phone)
 

@@ -21,7 +21,7 @@ from edge.first_boot.boot_file import NAME, BootFile
 from flash import FlashError
 from flash.boot_partition import BootPartition
 from flash.wifi import FILE, WiFi
-from protocol.text_files import NotText, text_of
+from protocol.cli.text_files import NotText, text_of
 
 GROUPS: Final = "adm,dialout,gpio,i2c,netdev,plugdev,render,spi,sudo,users,video"
 MEMORY_LIMITS: Final = "cgroup_enable=memory"

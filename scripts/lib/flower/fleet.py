@@ -13,10 +13,10 @@ from typing import Any, Final, Self
 import numpy as np
 import psutil
 from bench.turns import Player
-from extension import ROOT
+from machine.extension import ROOT
 
 from aggregator.ports import free_port
-from protocol.architecture import Tensors
+from protocol.model.architecture import Tensors
 
 HOST: Final = "127.0.0.1"
 ENVIRONMENT: Final = "BITFLEET_FLOWER"

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from protocol.errors import RemoteProtocolError
-from protocol.reader import Reader
+from protocol.wire.reader import Reader
 
 KIT: Final = Path(__file__).parent.parent.parent.parent / "tests" / "conformance"
 T = TypeVar("T")

@@ -9,8 +9,8 @@ from types import MappingProxyType
 from typing import Final
 from zlib import crc32
 
-import golden
 import numpy as np
+from compatibility import golden
 
 from aggregator.merge import MergeError, PartialSum
 from aggregator.merge.global_model import GlobalModel
@@ -28,8 +28,7 @@ from fuzzing.compare import (
     require_same,
     whole,
 )
-from protocol import feature_sums, held_out
-from protocol.chunks import Assembly, chunk_count, from_bitmap, to_bitmap
+from protocol.classifier import feature_sums, held_out
 from protocol.codec.base import Coder
 from protocol.codec.bitpack import Bitpack
 from protocol.codec.golomb import Golomb
@@ -41,15 +40,16 @@ from protocol.codec.range_queue import PlainDecoder, PlainEncoder
 from protocol.codec.recipe import Recipe
 from protocol.codec.rotation import padded_size
 from protocol.codec.varint import read_varint, varint
-from protocol.envelope import DOMAIN, Stamp, open_envelope, seal
-from protocol.messages import MAX_CHUNKS, MAX_PAYLOAD_BYTES
+from protocol.model.precision import Precision, join, parse_several
 from protocol.networks import parse
-from protocol.precision import Precision, join, parse_several
 from protocol.privacy import masked_sums
 from protocol.privacy.device_set import DeviceSet, SetRefused, open_seeds
 from protocol.privacy.sealing import HelperKey
-from protocol.replay import NOTHING_SEEN, admit
-from protocol.topics import Topics
+from protocol.wire.chunks import Assembly, chunk_count, from_bitmap, to_bitmap
+from protocol.wire.envelope import DOMAIN, Stamp, open_envelope, seal
+from protocol.wire.messages import MAX_CHUNKS, MAX_PAYLOAD_BYTES
+from protocol.wire.replay import NOTHING_SEEN, admit
+from protocol.wire.topics import Topics
 
 MAX_SEED: Final = 20_000
 """Bytes of the largest seed; fuzzing makes no progress with larger ones."""

@@ -16,10 +16,10 @@ from tempfile import TemporaryDirectory
 from typing import Final
 from uuid import NAMESPACE_URL, uuid5
 
-import installed
-from debian_archive import RELEASE, Archive
 from flash import FlashError
 from flash.boot_partition import SECTOR_BYTES
+from machine import installed
+from machine.debian_archive import RELEASE, Archive
 
 HERE: Final = Path(__file__).parent
 ARCHITECTURE: Final = "arm64"

@@ -11,8 +11,8 @@ from typing import Final
 
 from package.slot import made_at, version
 from package.wheels import Target
-from protocol.release import sign_release
-from protocol.signing import SigningKey
+from protocol.wire.release import sign_release
+from protocol.wire.signing import SigningKey
 
 SIGNATURE: Final = ".sig"
 """Suffix of the signature's file, which holds 128 hex digits."""

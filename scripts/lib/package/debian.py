@@ -13,11 +13,11 @@ from string import Template
 from tempfile import TemporaryDirectory
 from typing import Final
 
-from extension import ROOT
+from machine.extension import ROOT
 
 from package.slot import made_at, version
 from package.wheels import PYTHON, PackageError, Target
-from protocol.signing import VerifyKey
+from protocol.wire.signing import VerifyKey
 
 SYSTEM: Final = ROOT / "edge" / "system"
 HOME: Final = "usr/lib/bitfleet-edge"

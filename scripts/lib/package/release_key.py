@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Final
 
 from package.wheels import PackageError
+from protocol.cli.text_files import text_of
 from protocol.errors import ProtocolError
-from protocol.signing import KEY_BYTES, SigningKey, VerifyKey
-from protocol.text_files import text_of
+from protocol.wire.signing import KEY_BYTES, SigningKey, VerifyKey
 
 PRIVATE: Final = "bitfleet-release-private-key"
 PUBLIC_SUFFIX: Final = ".pub"

@@ -16,7 +16,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any, Final
 
-from extension import ROOT, compile_into, in_checkout, modules
+from machine.extension import ROOT, compile_into, in_checkout, modules
 from packaging.requirements import Requirement
 
 from export import source_version

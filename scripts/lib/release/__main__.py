@@ -19,13 +19,13 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
 
-from extension import ROOT
+from machine.extension import ROOT
 from package import bundle, debian, slot
 from package.release_key import read_private
 from package.wheels import TARGETS, PackageError, Target
 
-from protocol.os_errors import describe
-from protocol.signing import SigningKey
+from protocol.cli.os_errors import describe
+from protocol.wire.signing import SigningKey
 from release import app, documents, fleet, programs, wheel
 from release.containers import private_network
 from release.images import LIMITS_MB, NATIVE, Builder, Image, building

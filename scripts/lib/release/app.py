@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
-from extension import ROOT
+from machine.extension import ROOT
 from package.slot import copy_source
 
 from release.images import CONTAINERFILE

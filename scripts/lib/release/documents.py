@@ -14,8 +14,8 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from package.wheels import PackageError
 from packaging.utils import canonicalize_name
 
-from protocol.release import release_of
-from protocol.signing import SigningKey
+from protocol.wire.release import release_of
+from protocol.wire.signing import SigningKey
 from release.programs import run
 
 CHECKSUMS: Final = "SHA256SUMS"

@@ -15,8 +15,8 @@ from PIL import Image as Picture
 
 from export.weights import Weights, weights_file
 from protocol import networks
-from protocol.initial import initial_tensors
-from protocol.precision import Precision
+from protocol.model.initial import initial_tensors
+from protocol.model.precision import Precision
 from release.containers import Container, Running
 from release.images import Image
 

@@ -15,8 +15,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Final
 
-from debian_archive import RELEASE
-from extension import ROOT
+from machine.debian_archive import RELEASE
+from machine.extension import ROOT
 from package.wheels import TARGETS, Target
 
 from release.programs import run

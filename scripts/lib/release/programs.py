@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Final
 
-import installed
+from machine import installed
 from package.wheels import PackageError, Target
 
 PACKAGES: Final = {"buildah": "buildah", "mmdebstrap": "mmdebstrap", "bwrap": "bubblewrap", "ip": "iproute2"}

@@ -12,7 +12,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
 
-from extension import ROOT, modules
+from machine.extension import ROOT, modules
 from package.slot import compile_for, copy_source, made_at
 from package.wheels import Target
 

@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from extension import in_checkout
+from machine.extension import in_checkout
 from rich.console import Console
 from rich.table import Table
 from simulation.checkpoint import CheckpointFolder
@@ -18,7 +18,7 @@ from simulation.run import final_model
 from simulation.run import run as simulate
 from simulation.setup import SimulationError
 
-from protocol.terminal import shown
+from protocol.cli.terminal import shown
 from reproduce.results import Results, RunTable, StoredRun
 from reproduce.run import Run, quick
 from reproduce.study import SEEDS, Examine, Study, write_report

@@ -9,14 +9,14 @@ from dataclasses import replace
 from typing import Any, Final
 
 import numpy as np
-from evidence import Table, at_least, at_most
+from machine.evidence import Table, at_least, at_most
 
 from aggregator.merge.global_model import GlobalModel
 from export.passes import to_onnx
 from protocol.codec.payload import Content, Header, encode
-from protocol.initial import initial_tensors
+from protocol.model.initial import initial_tensors
+from protocol.model.precision import FP32, Precision
 from protocol.networks import resnet18
-from protocol.precision import FP32, Precision
 from reproduce import plots
 from reproduce.figures import Gap, LargestDrop, PerSeed, Range, Spec, examined, fact, gap_limits, link_bits
 from reproduce.latents import level_counts, most_levels

@@ -11,7 +11,7 @@ from itertools import combinations
 from statistics import fmean
 from typing import Any, Protocol
 
-from evidence import Bound, Figure, at_least, averaged, measured
+from machine.evidence import Bound, Figure, at_least, averaged, measured
 from simulation.report import bits_per_parameter
 from simulation.setup import Outcome
 

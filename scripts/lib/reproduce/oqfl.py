@@ -8,12 +8,12 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Any, Final
 
-from evidence import Bound, Table, at_least
+from machine.evidence import Bound, Table, at_least
 
 from aggregator.merge.global_model import GlobalModel
-from protocol.energy import bops
+from protocol.costs.energy import bops
+from protocol.model.precision import FP32, Precision
 from protocol.networks import resnet18
-from protocol.precision import FP32, Precision
 from reproduce import plots, post_training
 from reproduce.figures import Gap, PerSeed, Spec, examined, fact, gap_limits
 from reproduce.results import Cell, Results

@@ -1,6 +1,6 @@
 """Post-training quantization, as a strong baseline for quantization-aware training.
 
-    1. weight steps of least squared error, by search, for each output channel (`protocol.precision.fitted_step`)
+    1. weight steps of least squared error, by search, for each output channel (`protocol.model.precision.fitted_step`)
     2. activation steps and moments of the quantized network from the devices' own pictures (federated calibration)
 
 Neither step trains anything. `searched` skips the second, as is common.
@@ -25,7 +25,7 @@ from export.passes import to_onnx
 from export.reference import IntegerNetwork
 from export.writer import LOGITS
 from protocol.codec.payload import read
-from protocol.precision import FP32, Precision
+from protocol.model.precision import FP32, Precision
 from reproduce.latents import only
 
 PROCESSOR: Final = "cpu"

@@ -7,10 +7,10 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Any, Final
 
-from evidence import Bound, Table, at_least
+from machine.evidence import Bound, Table, at_least
 
 from aggregator.merge.global_model import GlobalModel
-from protocol.precision import Precision, join
+from protocol.model.precision import Precision, join
 from reproduce import plots, post_training
 from reproduce.figures import Gap, PerSeed, Spec, examined
 from reproduce.results import Cell, Results

@@ -18,8 +18,8 @@ from pathlib import Path
 from statistics import fmean
 from typing import Final
 
-import evidence
-from evidence import Figure, Table, at_least, measured
+from machine import evidence
+from machine.evidence import Figure, Table, at_least, measured
 from simulation.run import run
 from simulation.setup import Setup
 

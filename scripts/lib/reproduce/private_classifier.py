@@ -24,8 +24,8 @@ from edge.training.task import TrainingTask
 from export.check import export_model
 from protocol import networks
 from protocol.codec.layout import layout_of_head
-from protocol.initial import initial_tensors
-from protocol.precision import FP32, Float32
+from protocol.model.initial import initial_tensors
+from protocol.model.precision import FP32, Float32
 from protocol.privacy import votes
 
 NETWORK: Final = "cnn4:width=0.5,input=1x28x28,classes=10,norm=group"

@@ -9,13 +9,13 @@ from collections.abc import Iterable, Iterator
 from functools import partial
 from typing import Any, Final
 
-from evidence import Bound, Table, at_least, at_most
+from machine.evidence import Bound, Table, at_least, at_most
 
 from aggregator.merge.global_model import GlobalModel
 from export.nested import write_nested
 from export.passes import to_onnx
-from protocol.nested import Nested
-from protocol.precision import Precision, join
+from protocol.model.nested import Nested
+from protocol.model.precision import Precision, join
 from reproduce import plots, post_training
 from reproduce.figures import Gap, PerSeed, Spec, examined, gap_limits
 from reproduce.latents import kurtoses, power_of_two, times, with_steps

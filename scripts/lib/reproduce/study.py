@@ -5,8 +5,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
-import evidence
-from evidence import Figure, Table, figure_table
+from machine import evidence
+from machine.evidence import Figure, Table, figure_table
 
 from aggregator.merge.global_model import GlobalModel
 from reproduce.figures import Spec, evaluate

@@ -19,8 +19,8 @@ from typing import Final, Self
 import numpy as np
 
 from edge.data import Dataset
-from protocol.architecture import Tensors
-from protocol.precision import Float32
+from protocol.model.architecture import Tensors
+from protocol.model.precision import Float32
 from simulation.seeds import generator
 
 DEFAULT_AMOUNTS: Final = {"sign-flip": 1.0, "label-flip": 0.0, "nan": 0.0}

@@ -28,9 +28,9 @@ import numpy as np
 from aggregator.merge.global_model import GlobalModel, ModelError
 from edge.storage.arrays import DamagedArrays, read_arrays, write_arrays
 from edge.storage.files import remove, write_atomic
-from protocol.architecture import Tensors
 from protocol.codec.payload import MAX_AGE_ROUNDS, aged
-from protocol.precision import Float32
+from protocol.model.architecture import Tensors
+from protocol.model.precision import Float32
 from simulation.downlink import Chain
 from simulation.rates import Past
 from simulation.setup import Outcome, Setup, SimulationError

@@ -38,15 +38,17 @@ from edge.training.task import Report, TrainerError, read_result
 from export import ort
 from export.compare import logits
 from export.pictures import resized
-from protocol import feature_sums, networks, rungs
-from protocol.architecture import Tensors
-from protocol.chunks import chunk_at, chunk_count
-from protocol.envelope import Stamp, seal
-from protocol.messages import Cost, EnergySource, Message, Offer, State, Status
-from protocol.method import STORED, TUNE
-from protocol.tasks import kind_of
-from protocol.topics import Topics
-from protocol.training_memory import ENGINE
+from protocol import networks
+from protocol.classifier import feature_sums
+from protocol.costs.training_memory import ENGINE
+from protocol.model import rungs
+from protocol.model.architecture import Tensors
+from protocol.model.method import STORED, TUNE
+from protocol.wire.chunks import chunk_at, chunk_count
+from protocol.wire.envelope import Stamp, seal
+from protocol.wire.messages import Cost, EnergySource, Message, Offer, State, Status
+from protocol.wire.tasks import kind_of
+from protocol.wire.topics import Topics
 from simulation import checkpoint
 from simulation.partition import gather
 from simulation.pool import Workers

@@ -13,9 +13,9 @@ from edge.data import Dataset
 from edge.training.process import TRAINABLE, uses_engine
 from edge.training.task import TrainingResult, TrainingTask
 from protocol import networks
-from protocol.architecture import Tensors
 from protocol.codec.payload import Content, Header, Payload, decode, encode, encode_with_feedback, header_seed
 from protocol.codec.recipe import Recipe
+from protocol.model.architecture import Tensors
 from protocol.privacy import votes
 from simulation.partition import gather
 from simulation.seeds import generator, seed_of

@@ -7,9 +7,9 @@ from typing import Any, Self
 
 from aggregator.merge.global_model import GlobalModel, base_payload
 from aggregator.settings.downlink import Downlink, next_step
-from protocol.messages import MAX_STEPS, Step
-from protocol.precision import Precision, join
-from protocol.reference import cheapest, length
+from protocol.model.base_model import cheapest, length
+from protocol.model.precision import Precision, join
+from protocol.wire.messages import MAX_STEPS, Step
 from simulation.seeds import seed_of
 from simulation.setup import Setup
 

@@ -14,8 +14,8 @@ from export.arithmetic import require_supported
 from export.compare import BATCH, logits
 from export.errors import ExportError
 from export.passes import to_onnx
-from protocol.method import Method
-from protocol.precision import Float32, Precision
+from protocol.model.method import Method
+from protocol.model.precision import Float32, Precision
 from simulation.partition import gather
 from simulation.setup import Setup
 

@@ -16,13 +16,13 @@ from typing import Final
 
 import numpy as np
 import numpy.typing as npt
-from pictures import FASHION_MNIST, deal, handwritten
+from samples.pictures import FASHION_MNIST, deal, handwritten
 
 from edge.data import DataError, Dataset, load, split
 from edge.data.fit import fit_array
 from edge.data.idx import read_idx
 from protocol import networks
-from protocol.architecture import Shape
+from protocol.model.architecture import Shape
 from simulation.seeds import generator
 from simulation.setup import Setup, SimulationError
 

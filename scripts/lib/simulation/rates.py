@@ -1,4 +1,4 @@
-"""Runs rate policies in a simulation, and models the radio energy of each round (`protocol.channel`).
+"""Runs rate policies in a simulation, and models the radio energy of each round (`protocol.costs.channel`).
 
 The run's seed determines how far away the devices are. Updates are sent one by one. Data that all devices of a round
 need is broadcast once, at the rate of the farthest device. Data that a device missed earlier is sent only to it.
@@ -11,8 +11,8 @@ from typing import Any, Final, Self
 from aggregator.rates import FIXED, policy
 from aggregator.rates.base import PolicyInput, Rates, Spreads, from_plain, prices_of, side_bytes, to_plain
 from aggregator.rates.uplink import Fixed
-from protocol.channel import FARTHEST_KM, NEAREST_KM, Channel
-from protocol.precision import join
+from protocol.costs.channel import FARTHEST_KM, NEAREST_KM, Channel
+from protocol.model.precision import join
 from simulation.downlink import Fetched
 from simulation.partition import gather
 from simulation.seeds import generator

@@ -19,9 +19,9 @@ from aggregator.rounds.steps import announced
 from export.errors import ExportError
 from protocol import networks
 from protocol.codec.recipe import Recipe
-from protocol.initial import derive_profile
-from protocol.method import Method
-from protocol.precision import MAX_PROFILES, Precision
+from protocol.model.initial import derive_profile
+from protocol.model.method import Method
+from protocol.model.precision import MAX_PROFILES, Precision
 from simulation import evaluation
 from simulation.checkpoint import ResidualFolder, State
 from simulation.device import Order

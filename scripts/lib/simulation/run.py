@@ -18,15 +18,15 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypeVar
 
-from evidence import commit, machine
+from machine.evidence import commit, machine
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
 
 from aggregator.merge.global_model import GlobalModel, ModelError
 from edge.storage.files import AlreadyRunning, exclusive_lock, set_aside
-from protocol.method import Method
-from protocol.rungs import parse_rung, precision_of
-from protocol.terminal import shown
+from protocol.cli.terminal import shown
+from protocol.model.method import Method
+from protocol.model.rungs import parse_rung, precision_of
 from simulation import default_fleet, rounds
 from simulation.checkpoint import CheckpointFolder, State
 from simulation.evaluation import arithmetic_of

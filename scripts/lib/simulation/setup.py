@@ -20,13 +20,13 @@ from aggregator.settings.downlink import Downlink
 from aggregator.settings.initial_model import USUAL
 from aggregator.settings.private import Private
 from protocol import networks
-from protocol.architecture import Norm
 from protocol.codec.layout import layout_of_shared
 from protocol.codec.recipe import Recipe
-from protocol.method import Method
-from protocol.precision import Precision, parse_several
+from protocol.model.architecture import Norm
+from protocol.model.method import Method
+from protocol.model.precision import Precision, parse_several
+from protocol.model.rungs import parse_rung
 from protocol.privacy import votes
-from protocol.rungs import parse_rung
 from simulation.attack import Attack
 
 

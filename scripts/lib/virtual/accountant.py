@@ -29,7 +29,7 @@ from aggregator.storage.store import StoreReader
 from aggregator.storage.tables import MAIN, Model, Update
 from protocol.codec.payload import read as read_payload
 from protocol.errors import Refusal
-from protocol.messages import Outcome
+from protocol.wire.messages import Outcome
 from virtual.ledger import Event
 
 NEVER: Final = "no receipt"

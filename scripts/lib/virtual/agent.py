@@ -13,12 +13,14 @@ from typing import Final
 import numpy as np
 
 from protocol import networks
-from protocol.architecture import Architecture, Role, Tensors
-from protocol.chunks import DEFAULT_CHUNK_BYTES, UNASKED_BYTES, chunk_at, chunk_count, from_bitmap
 from protocol.codec.payload import Content, Header, encode
 from protocol.codec.recipe import STAGES
-from protocol.envelope import Stamp, open_envelope, seal
-from protocol.messages import (
+from protocol.model.architecture import Architecture, Role, Tensors
+from protocol.model.precision import Precision, parse_several
+from protocol.privacy import votes
+from protocol.wire.chunks import DEFAULT_CHUNK_BYTES, UNASKED_BYTES, chunk_at, chunk_count, from_bitmap
+from protocol.wire.envelope import Stamp, open_envelope, seal
+from protocol.wire.messages import (
     TELEMETRY_S,
     Birth,
     EnergySource,
@@ -33,10 +35,8 @@ from protocol.messages import (
     Status,
     Telemetry,
 )
-from protocol.precision import Precision, parse_several
-from protocol.privacy import votes
-from protocol.signing import SigningKey, VerifyKey
-from protocol.topics import Topics
+from protocol.wire.signing import SigningKey, VerifyKey
+from protocol.wire.topics import Topics
 from virtual.ledger import Ledger
 
 PRECISIONS: Final = ("fp32", "W8A8", "W4A8", "W2A8", "W1A8")

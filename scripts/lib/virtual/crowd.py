@@ -28,8 +28,8 @@ from typing import Final
 
 import urllib3
 
-from protocol.signing import VerifyKey
-from protocol.topics import Topics
+from protocol.wire.signing import VerifyKey
+from protocol.wire.topics import Topics
 from virtual.agent import VirtualAgent, name_of
 from virtual.ledger import Ledger
 from virtual.member import Bases, Member

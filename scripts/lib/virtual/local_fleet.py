@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any, Final
 
 import psutil
-from plain_job import PLAIN_JOB
-from processes import EXIT_WITH_PARENT, NOTHING, ProcessFailed, ProcessFleet
+from fleets.plain_job import PLAIN_JOB
+from fleets.processes import EXIT_WITH_PARENT, NOTHING, ProcessFailed, ProcessFleet
 from sqlalchemy import insert
 
 from aggregator.storage.state_dir import DATABASE

@@ -16,7 +16,7 @@ import urllib3
 from paho.mqtt.enums import CallbackAPIVersion
 
 from protocol.errors import RemoteProtocolError
-from protocol.messages import Offer
+from protocol.wire.messages import Offer
 from virtual.agent import Outgoing, VirtualAgent
 
 BROADCAST_WAIT_S: Final = 2.0

@@ -3,7 +3,7 @@
 import pytest
 
 from aggregator.allocation.options import filter_measurements
-from protocol.messages import Cost, EnergySource
+from protocol.wire.messages import Cost, EnergySource
 
 
 def measured(energy_mj: float, precision: str = "W4A8") -> Cost:

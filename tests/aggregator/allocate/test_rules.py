@@ -7,7 +7,7 @@ from itertools import pairwise, product
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from strategies import SMALL
+from support.inputs.strategies import SMALL
 
 from aggregator.allocation import BestThatFits, Decision, Policy, Program
 from aggregator.allocation.accuracy import UNIT, expected
@@ -15,9 +15,9 @@ from aggregator.allocation.limits import Limits
 from aggregator.allocation.options import Common, Member, Previous, options_of
 from aggregator.allocation.rules import FLEET_ENERGY
 from aggregator.allocation.ways import TrainingOption
-from protocol.boards import board_of
+from protocol.costs.boards import board_of
+from protocol.model.precision import Precision
 from protocol.networks import parse
-from protocol.precision import Precision
 
 ALL = tuple(Precision.parse(name) for name in ("W8A8", "W4A8", "W2A8", "W1A8"))
 DAILY = 75_000

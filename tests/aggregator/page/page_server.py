@@ -14,10 +14,10 @@ from pathlib import Path
 from typing import Any
 
 import troubles
-from api_contexts import api_context_of
-from fleet import JOB, Fleet
 from sqlalchemy import select, text
 from sqlalchemy.orm import Session
+from support.fleets.api_contexts import api_context_of
+from support.fleets.fleet import JOB, Fleet
 from virtual.agent import BIRTH
 
 from aggregator import devices
@@ -38,7 +38,7 @@ from aggregator.storage.tables import (
     TaskState,
     Update,
 )
-from protocol.messages import Answers, Birth
+from protocol.wire.messages import Answers, Birth
 
 NAMES = [
     f"{place}-{number}" for place in ("pi-kitchen", "pi-hall", "jetson-yard", "cam-gate") for number in range(1, 7)

@@ -2,14 +2,17 @@
 
 from pathlib import Path
 
-from api_contexts import TOKEN
-from chromium import chromium
-from fleet import Opener
+import pytest
 from playwright.sync_api import expect
-from rated_fleet import after_one_round, play
 from served import served
+from support.fleets.api_contexts import TOKEN
+from support.fleets.fleet import Opener
+from support.fleets.rated_fleet import after_one_round, play
+from support.servers.chromium import chromium
 
 from aggregator.members import joining
+
+pytestmark = pytest.mark.processes
 
 
 def test_the_faulty_device_is_named_first_and_one_button_undoes_its_harm(open_fleet: Opener, tmp_path: Path) -> None:

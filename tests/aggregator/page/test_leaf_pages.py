@@ -4,18 +4,20 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-import postgres
-from chromium import chromium
-from plain_job import PLAIN_JOB
+import pytest
+from fleets import postgres
+from fleets.plain_job import PLAIN_JOB
+from fleets.processes import AggregatorApi, Children, configure
 from playwright.sync_api import expect
-from processes import AggregatorApi, Children, configure
-from programs import needs
+from support.servers.chromium import chromium
+from support.servers.programs import needs
 
 from aggregator.leaves.exchange import Exchange, ExchangeError
 from aggregator.storage.state_dir import DATABASE
 from aggregator.storage.store import Store
 from aggregator.storage.tables import Device
 
+pytestmark = pytest.mark.processes
 NETWORK = "resnet18:width=0.0625,stem=3x3,input=1x8x8,classes=10"
 WITHIN_S = 60.0
 

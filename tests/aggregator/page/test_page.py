@@ -16,19 +16,20 @@ from zoneinfo import ZoneInfo
 
 import httpx
 import pytest
-from api_contexts import ADMIN, TOKEN
 from axe_playwright_python.sync_playwright import Axe
-from bundles import small_bundle
-from chromium import chromium
-from nginx import PREFIX, proxied
 from playwright.sync_api import Browser, BrowserContext, ConsoleMessage, Locator, Page, expect
 from served import Served, served
+from support.fleets.api_contexts import ADMIN, TOKEN
+from support.inputs.bundles import small_bundle
+from support.servers.chromium import chromium
+from support.servers.nginx import PREFIX, proxied
 
 from aggregator.api.users import WRONG_AT_MOST
 from aggregator.dashboard.overview import AWAITED
 from aggregator.health import Kind
 from aggregator.security.keyring import Keyring
 
+pytestmark = pytest.mark.processes
 MAX_CLICKS = 4
 PHONE, DESKTOP = {"width": 390, "height": 844}, {"width": 1440, "height": 900}
 CLOSED = "fleet.test"

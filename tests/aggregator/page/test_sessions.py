@@ -6,11 +6,11 @@ from inspect import isfunction, signature
 from typing import cast
 
 import pytest
-from api_contexts import api_context_of
-from bundles import small_bundle
-from fleet import Fleet
 from nicegui import Client
 from starlette.requests import Request
+from support.fleets.api_contexts import api_context_of
+from support.fleets.fleet import Fleet
+from support.inputs.bundles import small_bundle
 
 from aggregator.api import fleet_commands, queries, users
 from aggregator.dashboard import devices, questions, sessions
@@ -23,7 +23,7 @@ from aggregator.security import roles
 from aggregator.security.roles import ANONYMOUS, Actor, Role
 from aggregator.settings.mains import MAINS_J_PER_DAY
 from aggregator.storage.tables import Audit, User
-from protocol.signing import SigningKey
+from protocol.wire.signing import SigningKey
 
 
 def signed_in(fleet: Fleet, role: str = "operator", token: str = "") -> PageContext:

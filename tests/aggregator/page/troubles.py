@@ -1,8 +1,8 @@
 """Creates a device for each problem that the overview can show, and a starved round."""
 
-from bundles import small_bundle
-from fleet import Fleet
 from sqlalchemy import select
+from support.fleets.fleet import Fleet
+from support.inputs.bundles import small_bundle
 from virtual.agent import BIRTH
 
 from aggregator.budgets import assignment, training_budget
@@ -18,7 +18,7 @@ from aggregator.storage.tables import (
     TaskState,
     Update,
 )
-from protocol.messages import NEEDS_OPERATOR, Fault, Status, Telemetry
+from protocol.wire.messages import NEEDS_OPERATOR, Fault, Status, Telemetry
 
 FAULTS = {
     "no-compiler": Fault("kernels", "fewer bits save no time"),

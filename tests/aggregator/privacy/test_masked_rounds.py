@@ -5,9 +5,9 @@ from os import urandom
 
 import numpy as np
 import pytest
-from fleet import JOB, TOPICS, Fleet, ScriptedDevice
-from mask_helpers import add_up, answer, answer_all, helper_key, request_of, with_helpers
-from strategies import random_tensors
+from support.fleets.fleet import JOB, TOPICS, Fleet, ScriptedDevice
+from support.fleets.mask_helpers import add_up, answer, answer_all, helper_key, request_of, with_helpers
+from support.inputs.strategies import random_tensors
 
 from aggregator.health import reading
 from aggregator.health.finding import find
@@ -16,14 +16,14 @@ from aggregator.settings.private import Private
 from aggregator.storage.tables import Round, Update
 from aggregator.storage.uploads import MAX_FAILURES
 from edge.daemon.voting import masked_vote, objection_to_helpers, vote
-from protocol.architecture import Norm
 from protocol.codec.payload import decode
-from protocol.identity import Identity
-from protocol.messages import Decline, DeclineReason, MaskRequest, Outcome, Status
+from protocol.model.architecture import Norm
+from protocol.model.precision import parse_several
 from protocol.networks import cnn4
-from protocol.precision import parse_several
 from protocol.privacy.device_set import SetRefused
 from protocol.privacy.masks import SEED_BYTES
+from protocol.wire.identity import Identity
+from protocol.wire.messages import Decline, DeclineReason, MaskRequest, Outcome, Status
 
 NETWORK = cnn4(width=0.125, input_shape=(1, 8, 8), classes=3, norm=Norm.GROUP)
 NAMES = ("a", "b", "c", "d")

@@ -3,16 +3,16 @@
 from dataclasses import replace
 
 import pytest
-from fleet import Fleet, Opener, ScriptedDevice, refused
-from mask_helpers import add_up, answer, answer_all, request_of, with_helpers
-from solved_fleet import SOLVED, has, joined, layer, ready, right, round_of
+from support.fleets.fleet import Fleet, Opener, ScriptedDevice, refused
+from support.fleets.mask_helpers import add_up, answer, answer_all, request_of, with_helpers
+from support.fleets.solved_fleet import SOLVED, has, joined, layer, ready, right, round_of
 
 from aggregator.api import fleet_commands, queries
 from aggregator.rounds.kinds import solve
 from aggregator.storage.tables import DeviceSums, Model, Round, Update
-from protocol import feature_sums
-from protocol.messages import MaskRequest, Offer, Status
+from protocol.classifier import feature_sums
 from protocol.privacy import masked_sums
+from protocol.wire.messages import MaskRequest, Offer, Status
 
 HELPERS = ("hall", "library")
 MASKED = replace(SOLVED, helpers=HELPERS, min_devices=3)

@@ -5,10 +5,10 @@ from io import StringIO
 
 import numpy as np
 import pytest
-from api_contexts import api_context_of, client_of
-from fleet import JOB, Fleet
 from rich.console import Console
-from strategies import SHALLOW, random_tensors
+from support.fleets.api_contexts import api_context_of, client_of
+from support.fleets.fleet import JOB, Fleet
+from support.inputs.strategies import SHALLOW, random_tensors
 
 from aggregator.api import fleet_commands, summaries
 from aggregator.commands.rounds import privacy_account
@@ -17,13 +17,13 @@ from aggregator.settings.private import Private
 from aggregator.storage.backup import back_up, restore
 from aggregator.storage.tables import Model, Pause, Round, Task, Update
 from edge.daemon.voting import vote
-from protocol.architecture import Norm
 from protocol.codec.layout import layout_of_head
 from protocol.codec.payload import Content, Header, encode
 from protocol.errors import Refusal
-from protocol.messages import Outcome
+from protocol.model.architecture import Norm
+from protocol.model.precision import parse_several
 from protocol.networks import cnn4
-from protocol.precision import parse_several
+from protocol.wire.messages import Outcome
 
 NETWORK = cnn4(width=0.125, input_shape=(1, 8, 8), classes=3, norm=Norm.GROUP)
 NAMES = ("a", "b", "c", "d")

@@ -6,10 +6,10 @@ from typing import Any
 
 import numpy as np
 import pytest
-from fleet import JOB, Fleet, Opener
-from pictures import load_digits
+from samples.pictures import load_digits
 from simulation.attack import Attack
-from strategies import SHALLOW
+from support.fleets.fleet import JOB, Fleet, Opener
+from support.inputs.strategies import SHALLOW
 
 from aggregator import rounds
 from aggregator.merge import PartialSum
@@ -18,11 +18,11 @@ from aggregator.storage.tables import Round, Update
 from edge.data import Dataset
 from edge.training.engine.trainer import train
 from edge.training.task import TrainingTask
-from protocol.architecture import Tensors
-from protocol.chunks import DEFAULT_CHUNK_BYTES
 from protocol.codec.payload import Content, Header, encode, read
-from protocol.messages import Offer
-from protocol.precision import Precision
+from protocol.model.architecture import Tensors
+from protocol.model.precision import Precision
+from protocol.wire.chunks import DEFAULT_CHUNK_BYTES
+from protocol.wire.messages import Offer
 
 W8A8 = Precision(8, 8)
 HONEST, LIARS = 7, 3

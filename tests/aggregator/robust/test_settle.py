@@ -8,19 +8,19 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from fleet import delta_tensors
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from strategies import SMALL
+from support.fleets.fleet import delta_tensors
+from support.inputs.strategies import SMALL
 
 from aggregator.merge import MergeError
 from aggregator.merge.global_model import GlobalModel
 from aggregator.merge.robust import Entry, MergeResult, Merging, merge_robustly, settling
 from aggregator.merge.robust.clipping import norm_of
 from protocol import networks
-from protocol.architecture import Tensors
 from protocol.codec.payload import Content, Header, Payload, decode, encode, read
-from protocol.precision import Precision
+from protocol.model.architecture import Tensors
+from protocol.model.precision import Precision
 
 BASE = GlobalModel.fresh(SMALL.spec, seed=3)
 WEIGHT = "layer1.0.conv1.weight"

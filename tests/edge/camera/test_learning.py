@@ -20,9 +20,10 @@ from edge.classifier.feature_model import Extractor, FeatureModel
 from edge.data.fit import fit_picture
 from edge.data.load import open_source
 from edge.storage.files import WORK_FOLDER
-from protocol.accuracy import Accuracy
-from protocol.held_out import HeldOut
+from protocol.classifier.accuracy import Accuracy
+from protocol.classifier.held_out import HeldOut
 
+pytestmark = pytest.mark.quick
 CENTRES = dict(zip("abcd", np.random.default_rng(0).uniform(0, 1, (4, 64)) ** 4, strict=True))
 
 
@@ -148,7 +149,7 @@ def test_camera_and_agent_run_the_network_once_for_each_picture(
     (tmp_path / WORK_FOLDER).mkdir(exist_ok=True)
 
     def of_agent() -> list[bytes]:
-        found = open_source(learner.library.folder).labelled(None)
+        found = open_source(learner.library.folder)
         features = features_of(found, FeatureModel(learner.model.path), tmp_path / WORK_FOLDER)
         return sorted(
             row.tobytes() for values_BI, _, _ in features.blocks() for row in learner.model.scale.real(values_BI)

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import jinja2
 import pytest
-from edge_support import HOST, reply, serving
-from mqtt_client import MqttClient, eventually
-from programs import needs_mosquitto
+from support.commands.edge_support import HOST, reply, serving
+from support.servers.mqtt_client import MqttClient, eventually
+from support.servers.programs import needs_mosquitto
 
 from aggregator import ports
 from aggregator.mqtt.broker import open_broker
@@ -20,6 +20,7 @@ from edge.camera.outputs.states import advanced
 from edge.camera.smoothing import Answer
 from edge.camera_config import Rule
 
+pytestmark = pytest.mark.processes
 CONFIG, ONLINE = "homeassistant/device/bitfleet-camera-door/config", "bitfleet-camera/door/online"
 MARKUP = "{{ 1 }}' <b>#+"
 

@@ -16,19 +16,20 @@ from axe_playwright_python.sync_playwright import Axe
 from camera_support import fill, install, picture
 from cameras.home import PHONE, Home
 from cameras.network_camera import NetworkCamera
-from chromium import chromium
-from edge_command import edge
-from edge_support import broker
-from mqtt_client import MqttClient
-from photographs import park
+from fleets.processes import Children
 from playwright.sync_api import Browser, Page, expect
-from processes import Children
-from programs import needs
+from support.commands.edge_command import edge
+from support.commands.edge_support import broker
+from support.inputs.photographs import park
+from support.servers.chromium import chromium
+from support.servers.mqtt_client import MqttClient
+from support.servers.programs import needs
 
 from edge.camera import status
 from edge.camera.library import Library
 from edge.camera.page.keys import digest_of
 
+pytestmark = pytest.mark.processes
 MARKUP = "<img src=x onerror=alert(1)>&\"'"
 
 

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 from camera_support import install, picture
-from edge_command import edge
-from flash_command import AGGREGATOR, flash
+from support.commands.edge_command import edge
+from support.commands.flash_command import AGGREGATOR, flash
 
 from edge.camera.choices import Choices
 from edge.camera.page.address import address_of, is_own
@@ -16,6 +16,7 @@ from edge.camera_config import CameraConfig
 from edge.config import ConfigError, read_config
 from edge.first_boot.takeover import take_over
 
+pytestmark = pytest.mark.processes
 SETTINGS = """
 [camera]
 source = "rtsp://admin:secret@10.0.0.5/stream"

@@ -15,17 +15,18 @@ import pytest
 from camera_support import COLOURS, picture
 from cameras.network_camera import NetworkCamera, rtsp_camera
 from cameras.scenes import jpeg
-from edge_support import broker, reply, serving
-from mqtt_client import MqttClient, eventually
-from photographs import park
 from PIL import Image
-from programs import needs
+from support.commands.edge_support import broker, reply, serving
+from support.inputs.photographs import park
+from support.servers.mqtt_client import MqttClient, eventually
+from support.servers.programs import needs
 
 from edge.camera.sources import choose, feed, folder, program, snapshot, stream
 from edge.camera.sources.feed import Feed
 from edge.camera.sources.frames import CameraError, DamagedFrame, decode
 from edge.camera_config import CameraConfig
 
+pytestmark = pytest.mark.processes
 RPICAM = f"""#!{sys.executable}
 import os, sys, time
 if "--list-cameras" in sys.argv:

@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 from camera_support import caught_up, fill, learner_in, picture
 from cameras.scenes import Scenes
-from photographs import park
 from PIL import Image
+from support.inputs.photographs import park
 
 from edge.camera.changes import Changes
 from edge.camera.keeping import RETRY_S
@@ -17,7 +17,7 @@ from edge.camera.smoothing import Smoother
 from edge.camera.watching import Watcher
 from edge.camera_config import WHOLE
 from edge.data.picture_file import read_picture
-from protocol.feature_sums import fold_of
+from protocol.classifier.feature_sums import fold_of
 
 GARDEN = park().resize((128, 96))
 

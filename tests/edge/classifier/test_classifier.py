@@ -18,11 +18,12 @@ from edge.training.task import TrainerError, TrainingTask, read_result, write_te
 from export.check import export_model
 from export.passes import to_onnx
 from export.reference import FloatNetwork, IntegerNetwork
-from protocol.architecture import Architecture
-from protocol.initial import initial_tensors
+from protocol.model.architecture import Architecture
+from protocol.model.initial import initial_tensors
+from protocol.model.precision import Precision
 from protocol.networks import binary18, cnn4, fedzip_cnn, resnet18, vgg_small
-from protocol.precision import Precision
 
+pytestmark = pytest.mark.processes
 RNG = np.random.default_rng(0)
 SHAPE = (1, 12, 12)
 NETWORKS = (

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from photographs import photographs
 from picture_kinds import turned
 from PIL import Image
+from support.inputs.photographs import photographs
 
 from edge.classifier.feature_cache import BLOCK, FeatureModel, Features, features_of
 from edge.classifier.trainer import Extractor
@@ -16,10 +16,10 @@ from edge.data import DataError, load
 from edge.data.load import open_source
 from edge.data.source import in_fleet
 from export.check import export_model
-from protocol.feature_sums import fold_of
-from protocol.initial import initial_tensors
+from protocol.classifier.feature_sums import fold_of
+from protocol.model.initial import initial_tensors
+from protocol.model.precision import Precision
 from protocol.networks import resnet18
-from protocol.precision import Precision
 
 SHAPE = (3, 32, 32)
 NETWORK = resnet18(width=0.0625, input_shape=SHAPE, classes=3)

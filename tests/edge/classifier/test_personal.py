@@ -4,7 +4,7 @@ import numpy as np
 
 from edge.classifier.personal import NEARNESS, nearby
 from protocol.classifier import ridge
-from protocol.feature_sums import FOLDS, FeatureSums
+from protocol.classifier.feature_sums import FOLDS, FeatureSums
 
 
 def test_it_minimizes_the_loss() -> None:

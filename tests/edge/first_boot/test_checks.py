@@ -10,6 +10,8 @@ from edge.commands.doctor import Verdict, check_boot_file, check_disk, check_wai
 from edge.config import Config
 from edge.machine.waiting import Waiting
 
+pytestmark = pytest.mark.processes
+
 
 def test_a_boot_file_that_was_not_applied_is_noticed(tmp_path: Path) -> None:
     assert check_boot_file((tmp_path,)).verdict is Verdict.PASS

@@ -3,6 +3,9 @@
 import subprocess
 import sys
 
+import pytest
+
+pytestmark = pytest.mark.processes
 LOADED = "import runpy, sys; runpy.run_module('edge.first_boot', run_name='__main__'); print(*sys.modules)"
 
 

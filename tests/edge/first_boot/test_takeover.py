@@ -17,6 +17,7 @@ from edge.first_boot.boot_file import BootFile
 from edge.first_boot.takeover import ERROR_FILE, TakeoverError, find, take_over
 from edge.joining.membership import MEMBERSHIP_FILE
 
+pytestmark = pytest.mark.processes
 TEXT = 'aggregator = "https://10.0.0.2:8700"\ntoken = "bf1.secret.print"\n'
 
 

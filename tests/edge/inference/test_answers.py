@@ -1,8 +1,8 @@
 """Every picture is answered once and in order, by the model of its batch, whatever that model's input size."""
 
 import numpy as np
-from edge_support import PICTURES, SPEC, export
 from PIL import Image
+from support.commands.edge_support import PICTURES, SPEC, export
 
 from edge.data import DataError
 from edge.data.fit import fit_picture
@@ -12,8 +12,8 @@ from edge.inference.session import session_of, verified_session
 from edge.inference.sources import Item
 from export.check import export_model
 from protocol import networks
-from protocol.initial import initial_tensors
-from protocol.precision import Precision
+from protocol.model.initial import initial_tensors
+from protocol.model.precision import Precision
 
 COLOUR = networks.parse("resnet18:width=0.0625,stem=3x3,input=3x48x48,classes=10")
 

@@ -10,11 +10,13 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from pictures import load_digits
 from PIL import Image
+from samples.pictures import load_digits
 
 from edge.data import DataError
 from edge.inference.sources import FrameFormat, TruncatedFrame, read_frames
+
+pytestmark = pytest.mark.processes
 
 
 class SlowPipe(RawIOBase):

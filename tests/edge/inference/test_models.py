@@ -3,8 +3,8 @@
 from pathlib import Path
 
 import pytest
-from edge_support import export, slot_of
-from mqtt_client import eventually
+from support.commands.edge_support import export, slot_of
+from support.servers.mqtt_client import eventually
 
 from edge.inference.models import Following
 from edge.inference.runtime import NoModel, Runtime

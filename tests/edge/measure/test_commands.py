@@ -11,17 +11,18 @@ from pathlib import Path
 
 import jsonschema
 import pytest
-from edge_command import COMMAND, ENVIRONMENT, ROOT, edge
-from edge_support import SPEC, export, slot_of
-from measure_support import document, measured
+from support.commands.edge_command import COMMAND, ENVIRONMENT, ROOT, edge
+from support.commands.edge_support import SPEC, export, slot_of
+from support.inputs.measure_support import document, measured
 
 from edge.cli import main
 from edge.inference.runtime import Runtime
 from edge.measure.document import SCHEMA_FILE, read_document, write_document
 from edge.measure.history import read_history
 from edge.storage.journal import Journal
-from protocol.messages import EnergySource
+from protocol.wire.messages import EnergySource
 
+pytestmark = pytest.mark.processes
 SHORT = ("--quick", "--windows", "4", "--seconds", "0.05")
 """Options for a short run. The warm-up takes at most three seconds, even on a busy machine."""
 

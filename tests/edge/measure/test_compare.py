@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from measure_support import CONDITIONS, document, measured
+from support.inputs.measure_support import CONDITIONS, document, measured
 
 from edge.measure.compare import Verdict, between, caveats, within
 from edge.measure.document import Document, DocumentError, Plan

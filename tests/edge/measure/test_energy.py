@@ -4,14 +4,14 @@ import time
 from statistics import median
 
 import pytest
-from edge_support import export
+from support.commands.edge_support import export
 
 from edge.measure.document import Plan
 from edge.measure.per_call import Baseline, WindowEnergy, baseline_of, energy_of, idle_power_mw
 from edge.measure.run import measure, steps_of
 from edge.measure.subject import ModelFile
 from edge.meters.base import DESCRIPTION, Accuracy, Description, MeterError, Passive, Reading
-from protocol.messages import EnergySource
+from protocol.wire.messages import EnergySource
 
 IDLE_MW, WORK_MW = 2000.0, 3000.0
 SENSOR = Description("clock", Accuracy.RAIL, 1.0, 1000.0, "the whole board")

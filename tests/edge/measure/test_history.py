@@ -5,14 +5,14 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from edge_support import SPEC
-from measure_support import document, measured
+from support.commands.edge_support import SPEC
+from support.inputs.measure_support import document, measured
 
 from edge.measure.document import Plan
 from edge.measure.history import HISTORY_FILE, KEPT, Entry, costs_for_birth, entries_of, read_history, remember
 from edge.measure.per_call import CallEnergy
 from edge.measure.subject import Kind
-from protocol.messages import Cost, EnergySource
+from protocol.wire.messages import Cost, EnergySource
 
 MODELLED, MEASURED = EnergySource.MODELLED, EnergySource.MEASURED
 ENTRY = Entry("2026-01-01T00:00:00+00:00", SPEC, "W8A8", 5.0, 2.0, MEASURED)

@@ -4,15 +4,15 @@ import time
 from pathlib import Path
 
 import numpy as np
-from edge_support import export, slot_of
+from support.commands.edge_support import export, slot_of
 
 from edge.inference.runtime import Runtime
 from edge.inference.session import Pictures
 from edge.machine.board import work_mj
 from edge.measure.quick import MIN_RUNS, measure_cost, measure_latency
 from edge.meters.base import Accuracy, ModelledMeter
-from protocol.messages import EnergySource
-from protocol.precision import Float32
+from protocol.model.precision import Float32
+from protocol.wire.messages import EnergySource
 
 
 def test_cost_is_a_measured_latency_and_a_modelled_energy(tmp_path: Path) -> None:

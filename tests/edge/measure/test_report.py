@@ -5,15 +5,15 @@ from pathlib import Path
 from xml.etree import ElementTree as ET
 
 import pytest
-from measure_support import document, measured
 from PIL import Image
 from rich.console import Console
+from support.inputs.measure_support import document, measured
 
 from edge.measure.per_call import Baseline, CallEnergy, WarmUp
 from edge.measure.plot import write_plot
 from edge.measure.report import notes_on, summary, table
 from edge.meters.base import Accuracy, Description
-from protocol.messages import EnergySource
+from protocol.wire.messages import EnergySource
 
 SENSOR = Description("ina3221", Accuracy.RAIL, 1.0, 100.0, "the module")
 

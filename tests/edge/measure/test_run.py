@@ -8,18 +8,19 @@ from pathlib import Path
 import jsonschema
 import numpy as np
 import pytest
-from edge_support import NETWORK, SPEC, export
-from strategies import SHALLOW, random_tensors
+from support.commands.edge_support import NETWORK, SPEC, export
+from support.inputs.strategies import SHALLOW, random_tensors
 
 from edge.measure.document import SCHEMA, SCHEMA_FILE, DocumentError, Plan, read_document, write_document
 from edge.measure.run import measure, steps_of
 from edge.measure.subject import Kind, MeasureError, ModelFile, TrainingStep
 from edge.meters.base import ModelledMeter
 from export.check import export_model
-from protocol.energy import inference_energy, training_energy_mj
-from protocol.messages import EnergySource
-from protocol.precision import Precision
+from protocol.costs.energy import inference_energy, training_energy_mj
+from protocol.model.precision import Precision
+from protocol.wire.messages import EnergySource
 
+pytestmark = pytest.mark.processes
 PLAN = Plan(windows=4, window_s=0.1, warm_up_s=0.5)
 
 

@@ -9,8 +9,9 @@ from pi5 import install
 
 from edge.meters.base import Accuracy, MeterError
 from edge.meters.choose import Host, open_meter, parse_meter, probe_meters, without_login
-from protocol.messages import EnergySource
+from protocol.wire.messages import EnergySource
 
+pytestmark = pytest.mark.processes
 TRACE = Path(__file__).parent / "traces" / "jetson.jsonl"
 
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from meter_contract import MeterContract, Rig
+from support.contracts.meter_contract import MeterContract, Rig
 
 from edge.meters import ina as module
 from edge.meters.base import Absent, MeterError

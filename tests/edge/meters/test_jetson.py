@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 import trees
-from meter_contract import MeterContract, Rig
+from support.contracts.meter_contract import MeterContract, Rig
 
 from edge.meters import jetson
 from edge.meters.base import Absent, Accuracy, MeterError

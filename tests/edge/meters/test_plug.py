@@ -7,11 +7,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from edge_support import HOST, broker
 from hypothesis import example, given
 from hypothesis import strategies as st
-from meter_contract import MeterContract, Rig
-from mqtt_client import MqttClient
+from support.commands.edge_support import HOST, broker
+from support.contracts.meter_contract import MeterContract, Rig
+from support.servers.mqtt_client import MqttClient
 
 from aggregator import ports
 from aggregator.mqtt.broker import BrokerUrl, open_broker
@@ -19,6 +19,7 @@ from edge.meters import plug as module
 from edge.meters.base import Accuracy, MeterError
 from edge.meters.plug import plug
 
+pytestmark = pytest.mark.processes
 ID = "shelly-a1b2c3"
 
 

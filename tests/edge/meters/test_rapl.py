@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 import trees
-from meter_contract import MeterContract, Rig
+from support.contracts.meter_contract import MeterContract, Rig
 
 from edge.meters import rapl
 from edge.meters.base import Absent, Accuracy, MeterError

@@ -6,13 +6,15 @@ from pathlib import Path
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
-from meter_contract import MeterContract, Rig
 from pi5 import PMIC, install
+from support.contracts.meter_contract import MeterContract, Rig
 
 from edge.meters import raspberry
 from edge.meters.base import Absent, MeterError
 from edge.meters.raspberry import RaspberrySensor, rails_mw
 from edge.meters.sampled import PowerMeter
+
+pytestmark = pytest.mark.processes
 
 # 74 + 330 + 360 + 11 + 0 + 220 + 240 + 1800 + 0 + 0 + 8 + 100, in rising order of the lines
 BOARD_MW = 3143.0

@@ -8,14 +8,15 @@ import time
 from pathlib import Path
 
 import pytest
-from mqtt_client import eventually
 from pi5 import PMIC, install
+from support.servers.mqtt_client import eventually
 
 from edge.meters.base import MeterError
 from edge.meters.raspberry import RaspberrySensor
 from edge.meters.record import power_sensor, record
 from edge.meters.replay import ReplayMeter, read_trace
 
+pytestmark = pytest.mark.processes
 ROOT = Path(__file__).parents[3]
 COMMAND = [sys.executable, "scripts/lib/record_meter.py"]
 ENVIRONMENT = {"PYTHONPATH": str(ROOT), "COLUMNS": "200"}

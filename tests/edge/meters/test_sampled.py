@@ -5,8 +5,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 import pytest
-from meter_contract import MeterContract, Rig
-from mqtt_client import eventually
+from support.contracts.meter_contract import MeterContract, Rig
+from support.servers.mqtt_client import eventually
 
 from edge.meters.base import Accuracy, Description, MeterError, Reading
 from edge.meters.sampled import PowerMeter

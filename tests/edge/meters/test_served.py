@@ -13,13 +13,15 @@ from pathlib import Path
 
 import pytest
 import trees
-from meter_contract import MeterContract, Rig
+from support.contracts.meter_contract import MeterContract, Rig
 
 from edge.meters import jetson, served
 from edge.meters.base import Absent, Accuracy, Description, MeterError
 from edge.meters.choose import Host, open_meter, parse_meter
 from edge.meters.sampler import Sampler
 from edge.meters.served import ServedMeter
+
+pytestmark = pytest.mark.processes
 
 
 @pytest.fixture

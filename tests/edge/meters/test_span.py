@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 import pytest
 
 from edge.meters.base import Accuracy, Description, Energy, Meter, MeterError, ModelledMeter, Passive, Reading, Span
-from protocol.messages import EnergySource
+from protocol.wire.messages import EnergySource
 
 
 @dataclass

@@ -128,13 +128,13 @@ static void check_convolution(Window w)
         }
     for (int which = 0; which < 3; which++) {
         float *found[2] = {bytes(4 * counts[which]), bytes(4 * counts[which])};
-        for (int turn = 0; turn < 2; turn++)
+        for (int transpose = 0; transpose < 2; transpose++)
             if (which == 0)
-                KERNELS.convolve(turn ? three : one, &w, x, weight, found[turn]);
+                KERNELS.convolve(transpose ? three : one, &w, x, weight, found[transpose]);
             else if (which == 1)
-                KERNELS.input_gradient(turn ? three : one, &w, gradient, weight, found[turn]);
+                KERNELS.input_gradient(transpose ? three : one, &w, gradient, weight, found[transpose]);
             else
-                KERNELS.weight_gradient(turn ? three : one, &w, x, gradient, found[turn]);
+                KERNELS.weight_gradient(transpose ? three : one, &w, x, gradient, found[transpose]);
         const char *names[] = {"a convolution", "the gradient of inputs", "the gradient of a weight"};
         expect_close(found[0], expected[which], counts[which], names[which]);
         expect(memcmp(found[0], found[1], 4 * counts[which]) == 0, "the result of three threads");
@@ -275,8 +275,8 @@ int main(int count, char **arguments)
         return 2;
     size_t cases = strtoul(arguments[1], NULL, 10);
     state = strtoul(arguments[2], NULL, 10);
-    one = (Team){1, malloc((SHARED_ROOM + ROOM) * sizeof(float))};
-    three = (Team){3, malloc((SHARED_ROOM + 3 * ROOM) * sizeof(float))};
+    one = (Team){1, malloc((SHARED_SCRATCH + SCRATCH) * sizeof(float))};
+    three = (Team){3, malloc((SHARED_SCRATCH + 3 * SCRATCH) * sizeof(float))};
     for (size_t number = 0; number < cases; number++) {
         Window w = any_window(number);
         check_convolution(w);

@@ -5,13 +5,13 @@ from collections.abc import Iterator
 import numpy as np
 import pytest
 import torch
-from pictures import load_digits
 from PIL import Image
+from samples.pictures import load_digits
 
 from edge.data import Dataset
 from edge.training import step_search
 from edge.training.engine import _kernels
-from protocol.architecture import Architecture
+from protocol.model.architecture import Architecture
 from protocol.networks import resnet18
 
 

@@ -8,10 +8,10 @@ from edge.data import Dataset
 from edge.training.reference.calibration import StepSearch, best_log_step, best_log_step_and_offset
 from edge.training.reference.network import Network
 from edge.training.reference.quantizers import step_of
-from protocol.architecture import Role
-from protocol.initial import initial_tensors
+from protocol.model.architecture import Role
+from protocol.model.initial import initial_tensors
+from protocol.model.precision import MIN_STEP, Precision, activation_range
 from protocol.networks import binary18, resnet18
-from protocol.precision import MIN_STEP, Precision, activation_range
 
 
 def normal(mean: float = 0.0) -> torch.Tensor:

@@ -16,12 +16,13 @@ from edge.training.engine.trainer import train
 from edge.training.process import ENGINE_METHODS
 from edge.training.reference import trainer as in_torch
 from edge.training.task import Progress, TrainerError, TrainingTask
-from protocol import networks, training_memory
-from protocol.architecture import MOMENTS, Tensors
-from protocol.initial import initial_tensors
-from protocol.method import Method
-from protocol.precision import parse_several
-from protocol.training_memory import Buffer, layout, plan, trained_owners
+from protocol import networks
+from protocol.costs import training_memory
+from protocol.costs.training_memory import Buffer, layout, plan, trained_owners
+from protocol.model.architecture import MOMENTS, Tensors
+from protocol.model.initial import initial_tensors
+from protocol.model.method import Method
+from protocol.model.precision import parse_several
 
 pytestmark = pytest.mark.usefixtures("rough_steps")
 

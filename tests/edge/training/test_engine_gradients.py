@@ -17,11 +17,11 @@ from edge.training.engine.workspace import Workspace
 from edge.training.reference.methods import method_for
 from edge.training.reference.model import Model as TorchModel
 from protocol import networks
-from protocol.architecture import LOG_STEPS, Architecture, Role, Tensors
-from protocol.initial import initial_tensors
-from protocol.method import Method
-from protocol.precision import Precision
-from protocol.training_memory import layout, trained_owners
+from protocol.costs.training_memory import layout, trained_owners
+from protocol.model.architecture import LOG_STEPS, Architecture, Role, Tensors
+from protocol.model.initial import initial_tensors
+from protocol.model.method import Method
+from protocol.model.precision import Precision
 
 TOLERANCE = 1e-4
 RESNET = "resnet18:width=0.125,stem=3x3,input=3x18x21,classes=5"

@@ -5,11 +5,13 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from extension import ENGINE, ROOT, flags, sources
-from programs import needs
+from machine.extension import ENGINE, ROOT, flags, sources
+from support.servers.programs import needs
 
 from edge.training.engine import _kernels
 from edge.training.engine.workspace import Values, Workspace
+
+pytestmark = pytest.mark.processes
 
 SANITIZED = ["-O0", "-g", "-fsanitize=address,undefined", "-fno-sanitize-recover=all"]
 """With optimization, the sanitizers take gcc six times as long."""
@@ -51,7 +53,7 @@ def test_the_devices_processors_match_the_definition(
 @pytest.mark.parametrize(
     ("position", "wrong", "message"),
     [
-        (0, np.zeros(9, np.float32), "expected room for at least one thread"),
+        (0, np.zeros(9, np.float32), "expected scratch for at least one thread"),
         (1, (1, 4, 4, 0, 16, 3, 3, 1, 1, False), "expected positive sizes"),
         (1, (1, 4, 4, 2, 16, 7, 7, 1, 1, False), "expected a window inside the picture"),
         (1, (1 << 30, 1 << 30, 1 << 30, 2, 16, 3, 3, 1, 1, False), "expected a smaller shape"),

@@ -12,11 +12,11 @@ from edge.training.reference.methods.algorithms import UNIFORM_KURTOSIS, Several
 from edge.training.reference.model import Model
 from edge.training.reference.trainer import train
 from edge.training.task import TrainerError, TrainingTask
-from protocol.architecture import MOMENTS, Architecture, Norm, Role, Tensors
-from protocol.initial import derive_profile, initial_tensors
-from protocol.method import METHODS, Method
+from protocol.model.architecture import MOMENTS, Architecture, Norm, Role, Tensors
+from protocol.model.initial import derive_profile, initial_tensors
+from protocol.model.method import METHODS, Method
+from protocol.model.precision import max_code, parse_several, quantize_weight, step_of
 from protocol.networks import cnn4
-from protocol.precision import max_code, parse_several, quantize_weight, step_of
 
 NETWORK = cnn4(width=0.5, input_shape=(1, 16, 16))
 NESTED = cnn4(width=0.5, input_shape=(1, 16, 16), nested=True)

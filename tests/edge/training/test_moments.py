@@ -6,10 +6,10 @@ import torch
 from edge.data import Dataset
 from edge.training.reference.network import Network
 from edge.training.reference.trainer import MomentPool
-from protocol.architecture import Architecture, Layer, Norm
-from protocol.initial import initial_tensors
+from protocol.model.architecture import Architecture, Layer, Norm
+from protocol.model.initial import initial_tensors
+from protocol.model.precision import Precision
 from protocol.networks import resnet18
-from protocol.precision import Precision
 
 FP32 = Precision.parse("fp32")
 

@@ -11,12 +11,12 @@ from edge.training.reference.calibration import StepSearch
 from edge.training.reference.methods.algorithms import affine_weight
 from edge.training.reference.network import Network, _convolve, _Flat
 from edge.training.task import TrainerError
-from protocol.architecture import LOG_STEPS, Architecture, Kind, Layer, Norm, Role
 from protocol.errors import Unsupported
-from protocol.initial import initial_tensors
+from protocol.model.architecture import LOG_STEPS, Architecture, Kind, Layer, Norm, Role
+from protocol.model.initial import initial_tensors
+from protocol.model.precision import Precision
+from protocol.model.weights import coded_weight
 from protocol.networks import binary18, cnn4, fedzip_cnn, mobile, resnet18, vgg_small
-from protocol.precision import Precision
-from protocol.weights import coded_weight
 
 PRECISIONS = ("fp32", "W8A8", "W4A8", "W3A8", "W2A8", "W1A8", "W4A32", "W16A32", "W4A4", "W3A3", "W2A2", "W1A1")
 SMALL = {

@@ -14,11 +14,11 @@ from edge.training.reference.quantizers import step_of
 from edge.training.reference.trainer import MomentPool
 from export.passes import integer_numbers
 from export.reference import FloatNetwork, IntegerNetwork
-from protocol.architecture import Architecture, Layer, Norm, Role, Tensors
-from protocol.initial import initial_tensors
+from protocol.costs.training_memory import layout
+from protocol.model.architecture import Architecture, Layer, Norm, Role, Tensors
+from protocol.model.initial import initial_tensors
+from protocol.model.precision import Precision
 from protocol.networks import binary18, cnn4, fedzip_cnn, mobile, resnet18, vgg_small
-from protocol.precision import Precision
-from protocol.training_memory import layout
 
 pytestmark = pytest.mark.usefixtures("rough_steps")
 

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from edge.training.reference.quantizers import blocks, quantize_activation, quantize_sign, quantize_with_offset, step_of
 from edge.training.reference.quantizers.twin import KEPT
-from protocol.precision import ACTIVATION_BITS, activation_range
+from protocol.model.precision import ACTIVATION_BITS, activation_range
 
 QUANTIZED = ACTIVATION_BITS[:-1]
 LAYOUTS = (torch.contiguous_format, torch.channels_last)

@@ -10,10 +10,10 @@ from edge.training.reference.model import Model
 from edge.training.reference.optimizer import optimizer_for
 from edge.training.reference.trainer import MAX_SHIFT, SMALLEST_CROP, cropped, shifted, train
 from edge.training.task import Progress, TrainerError, TrainingResult, TrainingTask
-from protocol.architecture import MOMENTS, Architecture, Role, Tensors
-from protocol.initial import initial_tensors
+from protocol.model.architecture import MOMENTS, Architecture, Role, Tensors
+from protocol.model.initial import initial_tensors
+from protocol.model.precision import Precision
 from protocol.networks import cnn4
-from protocol.precision import Precision
 
 PRECISIONS = ("fp32", "W2A8", "W1A8")
 """One precision for each quantizer of weights: none, a grid, and signs."""

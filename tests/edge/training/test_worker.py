@@ -29,11 +29,12 @@ from edge.training.task import (
     write_result,
     write_tensors,
 )
-from protocol.architecture import Architecture
-from protocol.initial import initial_tensors
+from protocol.model.architecture import Architecture
+from protocol.model.initial import initial_tensors
+from protocol.model.precision import Precision
 from protocol.networks import resnet18
-from protocol.precision import Precision
 
+pytestmark = pytest.mark.processes
 TIMEOUT_S = 120.0
 LONG = 1000
 """Epochs that take longer than any test waits."""
@@ -254,7 +255,6 @@ trainer.run(request, lambda _: print(trainer._child._process.pid, flush=True), t
 """
 
 
-@pytest.mark.chaos
 def test_the_child_ends_when_its_parent_is_killed_in_mid_task(request_for: Requests) -> None:
     command = [sys.executable, "-c", PARENT, str(request_for.folder), request_for.network.spec]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as parent:

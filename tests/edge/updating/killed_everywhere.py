@@ -16,11 +16,11 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
-from device_folders import LAUNCHER, RELEASE_KEY, Board, bundle, write_slot
+from support.inputs.device_folders import LAUNCHER, RELEASE_KEY, Board, bundle, write_slot
 
 from edge.updating.slots import Role
-from protocol.messages import AgentOffer
-from protocol.release import sign_release
+from protocol.wire.messages import AgentOffer
+from protocol.wire.release import sign_release
 
 CHANGES = {"os.mkdir", "os.rename", "os.remove", "os.rmdir", "os.symlink", "os.chmod", "os.utime", "subprocess.Popen"}
 WRITES = os.O_WRONLY | os.O_RDWR

@@ -5,6 +5,9 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
+pytestmark = pytest.mark.processes
 HERE = Path(__file__).parent
 TESTS = HERE.parent.parent
 

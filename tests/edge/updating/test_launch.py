@@ -5,7 +5,9 @@ import signal
 from pathlib import Path
 
 import pytest
-from device_folders import Board, write_slot
+from support.inputs.device_folders import Board, write_slot
+
+pytestmark = pytest.mark.processes
 
 
 @pytest.fixture

@@ -11,14 +11,16 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import numpy as np
-from device_folders import DIES, LAUNCHER, PYTHON, RELEASE_KEY, Board, bundle, write_slot
-from edge_support import DEVICE, TOPICS, ScriptedAggregator, broker
-from mqtt_client import eventually
+import pytest
+from support.commands.edge_support import DEVICE, TOPICS, ScriptedAggregator, broker
+from support.inputs.device_folders import DIES, LAUNCHER, PYTHON, RELEASE_KEY, Board, bundle, write_slot
+from support.servers.mqtt_client import eventually
 
 from edge.updating.slots import CRASH_LOOP, SILENT
-from protocol.messages import AgentOffer, Birth, State, Status
-from protocol.release import sign_release
+from protocol.wire.messages import AgentOffer, Birth, State, Status
+from protocol.wire.release import sign_release
 
+pytestmark = pytest.mark.processes
 ROOT = LAUNCHER.parent.parent.parent
 
 

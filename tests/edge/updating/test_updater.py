@@ -6,8 +6,8 @@ from hashlib import sha256
 from pathlib import Path
 
 import pytest
-from device_folders import PYTHON, RELEASE_KEY, Board, bundle, write_slot
-from edge_support import export, slot_of
+from support.commands.edge_support import export, slot_of
+from support.inputs.device_folders import PYTHON, RELEASE_KEY, Board, bundle, write_slot
 
 from edge.commands.doctor import Finding, Verdict, check_agent
 from edge.connection.downloads import DownloadError
@@ -17,10 +17,11 @@ from edge.storage.lifecycle import Lifecycle
 from edge.updating import self_test
 from edge.updating.slots import CRASH_LOOP, NO_CONTACT, SILENT, BundleRejected, FailedBundle, Launch, Role
 from edge.updating.updater import AgentInfo
-from protocol.messages import AgentOffer
-from protocol.release import sign_release
-from protocol.signing import SigningKey
+from protocol.wire.messages import AgentOffer
+from protocol.wire.release import sign_release
+from protocol.wire.signing import SigningKey
 
+pytestmark = pytest.mark.processes
 BUILD = f"arm64-{PYTHON}"
 NOTHING = sha256(b"").digest()
 UNSEEN = AgentOffer("1.1", BUILD, NOTHING, 1, sign_release(RELEASE_KEY, NOTHING), 1)

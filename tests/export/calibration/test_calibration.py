@@ -16,10 +16,10 @@ from export.calibration.walk import Walk
 from export.errors import ExportError
 from export.reference import FloatNetwork, IntegerNetwork
 from export.weights import Weights
-from protocol.architecture import NORM_EPSILON, PROFILE, Architecture, Kind, Layer, Norm, Role, Tensors
+from protocol.model.architecture import NORM_EPSILON, PROFILE, Architecture, Kind, Layer, Norm, Role, Tensors
+from protocol.model.precision import FP32, Precision
+from protocol.model.weights import latent_weight
 from protocol.networks import binary18, cnn4, mobile, resnet18, vgg_small
-from protocol.precision import FP32, Precision
-from protocol.weights import latent_weight
 
 MakeTensors = Callable[[Architecture, Precision], Tensors]
 Digits = tuple[npt.NDArray[np.uint8], npt.NDArray[np.int64]]

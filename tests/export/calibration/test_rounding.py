@@ -12,9 +12,9 @@ from export.calibration import calibrated
 from export.calibration.rounding import rounded, rounded_layer
 from export.reference.windows import columns, patches
 from export.weights import Weights
-from protocol.architecture import Architecture, Kind, Tensors
+from protocol.model.architecture import Architecture, Kind, Tensors
+from protocol.model.precision import FP32, Precision, binary_step, fitted_step, quantize_weight
 from protocol.networks import mobile
-from protocol.precision import FP32, Precision, binary_step, fitted_step, quantize_weight
 
 Values = npt.NDArray[Any]
 MakeTensors = Callable[[Architecture, Precision], Tensors]

@@ -7,7 +7,7 @@ import numpy.typing as npt
 import pytest
 
 from export.calibration.steps import SAMPLE, activations, best_step, shared_step
-from protocol.precision import activation_range
+from protocol.model.precision import activation_range
 
 Values = npt.NDArray[Any]
 UNSIGNED, SIGNED = (activation_range(8, signed=signed) for signed in (False, True))

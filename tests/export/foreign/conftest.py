@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 import torch
-from foreign_networks import lively
-from foreign_resnet import ResNet
+from samples.foreign_resnet import ResNet
+from support.inputs.foreign_networks import lively
 from torch import nn
 
 

@@ -10,7 +10,7 @@ import numpy as np
 import numpy.typing as npt
 import pytest
 import torch
-from foreign_resnet import DEVIATION, MEAN, logits, normalised, trained
+from samples.foreign_resnet import DEVIATION, MEAN, logits, normalised, trained
 
 Digits = tuple[npt.NDArray[np.uint8], npt.NDArray[np.int64]]
 Run = Callable[..., tuple[int, str, str]]

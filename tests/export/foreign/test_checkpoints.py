@@ -16,13 +16,13 @@ import numpy as np
 import numpy.typing as npt
 import pytest
 import torch
-from foreign_networks import Bottleneck, lively
-from foreign_resnet import Block, ResNet, logits
 from safetensors.torch import save_file
+from samples.foreign_resnet import Block, ResNet, logits
+from support.inputs.foreign_networks import Bottleneck, lively
 from torch import nn
 
 from export.errors import ExportError
-from export.foreign import Found, Preprocessing, adopt, read_checkpoint
+from export.foreign import Checkpoint, Preprocessing, adopt, read_checkpoint
 from export.reference import FloatNetwork
 from export.weights import load_weights, weights_file
 from protocol.networks import resnet18
@@ -216,7 +216,7 @@ def test_checkpoints_of_training_scripts_are_read(
     omegaconf.DictConfig = DictConfig  # type: ignore[attr-defined]
     monkeypatch.setattr(DictConfig, "__module__", "omegaconf")
     state = {name: values.clone() for name, values in small.state_dict().items()}
-    expected = adopt(Found({name: values.numpy() for name, values in state.items()}, "arrays"), NONE)
+    expected = adopt(Checkpoint({name: values.numpy() for name, values in state.items()}, "arrays"), NONE)
     for name, (content, options, taken, others) in SCRIPTS.items():
         torch.save(content(copy.deepcopy(small), state), tmp_path / "a.pt")
         made = adopt(read_checkpoint(tmp_path / "a.pt"), NONE, **options)

@@ -9,15 +9,15 @@ import numpy.typing as npt
 import onnx
 import pytest
 import torch
-from foreign_networks import Bottleneck, lively
-from foreign_resnet import ResNet, logits
 from onnx import ModelProto, NodeProto, helper
+from samples.foreign_resnet import ResNet, logits
+from support.inputs.foreign_networks import Bottleneck, lively
 from torch import nn
 
 from export.errors import ExportError
-from export.foreign import Found, Preprocessing, adopt, read_checkpoint
+from export.foreign import Checkpoint, Preprocessing, adopt, read_checkpoint
 from export.reference import FloatNetwork
-from protocol.architecture import Shape
+from protocol.model.architecture import Shape
 from protocol.networks import resnet18
 
 Digits = tuple[npt.NDArray[np.uint8], npt.NDArray[np.int64]]
@@ -107,7 +107,9 @@ def test_stem_and_picture_size_come_from_the_file(digits: Digits, tmp_path: Path
 
 def test_any_classifier_can_be_replaced(tmp_path: Path) -> None:
     network = lively(ResNet(width=4))
-    expected = adopt(Found({name: v.numpy() for name, v in network.state_dict().items()}, "arrays"), NONE, classes=5)
+    expected = adopt(
+        Checkpoint({name: v.numpy() for name, v in network.state_dict().items()}, "arrays"), NONE, classes=5
+    )
     heads = {
         "a single linear one": nn.Sequential(nn.Linear(32, 16), nn.ReLU(), nn.Dropout(), nn.Linear(16, 10)),
         "no fc.weight": nn.Identity(),

@@ -6,8 +6,8 @@ from hypothesis.extra.numpy import arrays
 
 from protocol.codec.bitpack import pack, packed_bytes, unpack
 from protocol.errors import LocalProtocolError, Malformed
-from protocol.precision import UInt8
-from protocol.reader import Reader
+from protocol.model.precision import UInt8
+from protocol.wire.reader import Reader
 
 
 def plain_pack(codes: list[int], bits: int) -> bytes:

@@ -3,10 +3,10 @@ from math import ceil
 
 import numpy as np
 import pytest
-from codec_contract import SEED, CodecContract
 from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.extra.numpy import arrays
+from support.contracts.codec_contract import SEED, CodecContract
 
 from protocol.codec.base import TensorCodec
 from protocol.codec.eden import LEVELS, Eden
@@ -20,8 +20,8 @@ from protocol.codec.step import Step
 from protocol.codec.together import Floats, GroupCodec, Halves, Ranges
 from protocol.codec.uniform import Uniform
 from protocol.errors import Incomplete, Malformed
-from protocol.precision import Float32
-from protocol.reader import Reader
+from protocol.model.precision import Float32
+from protocol.wire.reader import Reader
 
 RNG = np.random.default_rng(0)
 VALUES = RNG.normal(size=1000).astype(np.float32)

@@ -2,7 +2,7 @@
 
 import numpy as np
 import pytest
-from coder_contract import AWKWARD, CoderContract, ratio, zipf
+from support.contracts.coder_contract import AWKWARD, CoderContract, ratio, zipf
 
 from protocol.codec.bitpack import Bitpack
 from protocol.codec.golomb import Golomb
@@ -11,8 +11,8 @@ from protocol.codec.range_coder import ContextCoder, RangeCoder
 from protocol.codec.range_queue import LibraryDecoder, LibraryEncoder, PlainDecoder, PlainEncoder
 from protocol.codec.varint import read_varint, varint
 from protocol.errors import Malformed
-from protocol.precision import UInt8
-from protocol.reader import Reader
+from protocol.model.precision import UInt8
+from protocol.wire.reader import Reader
 
 
 def sparse(count: int, share: float, symbols: int) -> UInt8:

@@ -2,11 +2,11 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from strategies import SMALL, random_tensors
+from support.inputs.strategies import SMALL, random_tensors
 
-from protocol.architecture import Role, Tensors
 from protocol.codec.payload import MOMENTUM, Content, Header, decode, encode_with_feedback
-from protocol.precision import Precision
+from protocol.model.architecture import Role, Tensors
+from protocol.model.precision import Precision
 
 W4A8 = Precision.parse("W4A8")
 HEADER = Header(SMALL.spec, "ef+sign", "W4A8", Content.DELTA, pictures=40)

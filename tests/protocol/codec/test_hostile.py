@@ -5,11 +5,11 @@ from functools import cache, partial
 import msgpack
 import numpy as np
 import pytest
-from golden import RECIPES
-from hostile import assert_bounded, survives
+from compatibility.golden import RECIPES
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from strategies import SMALL, random_tensors
+from support.contracts.hostile import assert_bounded, survives
+from support.inputs.strategies import SMALL, random_tensors
 
 from protocol.codec.base import Coder
 from protocol.codec.bitpack import packed_bytes
@@ -21,10 +21,10 @@ from protocol.codec.range_queue import LibraryDecoder, LibraryEncoder, PlainDeco
 from protocol.codec.recipe import Recipe
 from protocol.codec.together import Floats, GroupCodec, Halves, Ranges, Sizes
 from protocol.codec.varint import varint
+from protocol.model.precision import Float32, Precision
 from protocol.networks import cnn4, resnet18
-from protocol.precision import Float32, Precision
-from protocol.reader import Reader
-from protocol.schema import to_map
+from protocol.wire.reader import Reader
+from protocol.wire.schema import to_map
 
 N = 1 << 15
 GOLOMB, HUFFMAN = Golomb(), Huffman()

@@ -2,15 +2,15 @@ import struct
 
 import numpy as np
 import pytest
-from codec_contract import SEED, CodecContract
 from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.extra.numpy import arrays
+from support.contracts.codec_contract import SEED, CodecContract
 
 from protocol.codec.klt import Klt
 from protocol.errors import Malformed
-from protocol.precision import Float32
-from protocol.reader import Reader
+from protocol.model.precision import Float32
+from protocol.wire.reader import Reader
 
 RNG = np.random.default_rng(0)
 ROWS, COLUMNS = 40, 300

@@ -6,17 +6,19 @@ from math import ceil
 import msgpack
 import numpy as np
 import pytest
-from golden import RECIPES
+from compatibility.golden import RECIPES
 from hypothesis import given
 from hypothesis import strategies as st
-from strategies import SMALL, random_tensors
+from support.inputs.strategies import SMALL, random_tensors
 
-from protocol.architecture import MOMENTS, Role
 from protocol.codec.payload import VOTED, Content, Header, decode, encode, fp32_bytes
 from protocol.codec.recipe import DEFAULT_RECIPE
 from protocol.errors import Incomplete, LocalProtocolError, Malformed, RemoteProtocolError, Unsupported
+from protocol.model.architecture import MOMENTS, Role
+from protocol.model.precision import Precision
 from protocol.networks import resnet18
-from protocol.precision import Precision
+
+pytestmark = pytest.mark.quick
 
 W4A8 = Precision.parse("W4A8")
 HEADER = Header(SMALL.spec, DEFAULT_RECIPE, "W4A8", Content.DELTA, pictures=40)

@@ -1,5 +1,5 @@
 import pytest
-from golden import RECIPES
+from compatibility.golden import RECIPES
 from hypothesis import given
 from hypothesis import strategies as st
 

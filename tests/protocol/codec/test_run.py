@@ -9,7 +9,7 @@ from protocol.codec.eden import Eden
 from protocol.codec.run import RunLayout, SignRun
 from protocol.codec.sign import Sign, StochasticSign
 from protocol.errors import RemoteProtocolError
-from protocol.reader import Reader
+from protocol.wire.reader import Reader
 
 COUNTS = (1, 64, 5000, 17, 4096, 71)
 SEEDS = tuple(range(100, 100 + len(COUNTS)))

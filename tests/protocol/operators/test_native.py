@@ -6,9 +6,10 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from extension import BINARY, QUANTIZED, flags, sources
-from programs import needs
+from machine.extension import BINARY, QUANTIZED, flags, sources
+from support.servers.programs import needs
 
+pytestmark = pytest.mark.processes
 HERE = Path(__file__).parent
 BINDINGS = {"module.c", "onnxruntime.c", "operators.c"}
 """The bindings to Python and ONNX Runtime. The other files are plain C."""

@@ -5,9 +5,9 @@ from dataclasses import replace
 from hashlib import sha256
 from typing import Any
 
-import masked_devices
 import pytest
-from masked_devices import LANE_BITS, ROUND_ID, TERMS, key_of, seeds_of
+from support.fleets import masked_devices
+from support.fleets.masked_devices import LANE_BITS, ROUND_ID, TERMS, key_of, seeds_of
 
 from protocol.errors import Forged, RemoteProtocolError
 from protocol.privacy.device_set import DeviceSet, Member, SetRefused, open_seeds

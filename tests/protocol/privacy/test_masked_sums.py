@@ -2,11 +2,11 @@
 
 import numpy as np
 import pytest
-from masked_devices import key_of
+from support.fleets.masked_devices import key_of
 
-from protocol import feature_sums
+from protocol.classifier import feature_sums
+from protocol.classifier.feature_sums import FOLDS, FeatureSums
 from protocol.errors import LocalProtocolError, Malformed, RemoteProtocolError
-from protocol.feature_sums import FOLDS, FeatureSums
 from protocol.privacy import masked_sums
 from protocol.privacy.masked_sums import LANE_BITS, MAX_PICTURES, MaskedSumsHeader
 from protocol.privacy.masks import MaskedSum, sum_of_masks

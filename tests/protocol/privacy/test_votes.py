@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.extra.numpy import arrays
-from strategies import SMALL
+from support.inputs.strategies import SMALL
 
 from protocol.codec.payload import Content, Header, encode, read
 from protocol.errors import LocalProtocolError, Malformed, RemoteProtocolError

@@ -5,14 +5,14 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from api_contexts import TOKEN, api_context_of, served
-from cards import PI_OS, card, listing, package
 from flash import FlashError
 from flash.batch import Card, read_cards
 from flash.boot_partition import find
 from flash.pi_os import Person
-from flash_command import AGGREGATOR, flash
-from fleet import Fleet
+from support.commands.flash_command import AGGREGATOR, flash
+from support.fleets.api_contexts import TOKEN, api_context_of, served
+from support.fleets.fleet import Fleet
+from support.inputs.cards import PI_OS, card, listing, package
 
 from aggregator.members import joining
 from aggregator.storage.tables import Token
@@ -20,6 +20,7 @@ from edge.config import read_config
 from edge.first_boot.boot_file import BootFile
 from edge.first_boot.takeover import take_over
 
+pytestmark = pytest.mark.processes
 IEEE_TEST_KEY = "f42c6fc52df0ebef9ebb4b90b38a5f902e83fe1b135a70e23aed762e9710a12e"
 """IEEE 802.11-2020, annex J.4.2, the first vector: the password `password` in the network `IEEE`."""
 

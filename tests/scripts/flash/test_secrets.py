@@ -7,14 +7,16 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from api_contexts import TOKEN, api_context_of, served
-from cards import PI_OS, package
-from flash_command import AGGREGATOR, flash
-from fleet import Fleet
-from programs import needs
+from support.commands.flash_command import AGGREGATOR, flash
+from support.fleets.api_contexts import TOKEN, api_context_of, served
+from support.fleets.fleet import Fleet
+from support.inputs.cards import PI_OS, package
+from support.servers.programs import needs
 
 from aggregator.storage.tables import Token
 from edge.first_boot.boot_file import BootFile
+
+pytestmark = pytest.mark.processes
 
 
 @pytest.fixture

@@ -5,13 +5,14 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from cards import MEGABYTE, table
 from flash import FlashError
 from flash.boot_partition import boot_partition, read_table
 from flash.disks import Disk
 from flash.write import claimed, opened, verify, write
-from programs import needs
+from support.inputs.cards import MEGABYTE, table
+from support.servers.programs import needs
 
+pytestmark = pytest.mark.processes
 CONTENT = table((0x0C, 2048, 4096), (0x83, 6144, 4096)) + (os.urandom(65_536) * 80)[: 5 * MEGABYTE - 512]
 """More than one block, and quick to compress."""
 

@@ -5,14 +5,15 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from debian_archive import file_of
 from flash.boot_partition import Inside, find, read_table
 from flash.pi_os import give
 from image.build import BOOT_BYTES, BOOT_START, HERE, LINUX, MEGABYTE, ROOT_START, finish
-from programs import needs
+from machine.debian_archive import file_of
+from support.servers.programs import needs
 
 from edge.first_boot.boot_file import BootFile
 
+pytestmark = pytest.mark.processes
 FILES = HERE / "files"
 EPOCH = 1_760_000_000
 

@@ -59,12 +59,12 @@ static float *floats_of(Call *call, PyObject *array, size_t count, int use)
     return array_of(call, array, count, sizeof(float), use);
 }
 
-static Team team_of(Call *call, PyObject *room)
+static Team team_of(Call *call, PyObject *scratch)
 {
-    float *at = either_size(call, room, 0, 0, WRITE);
+    float *at = either_size(call, scratch, 0, 0, WRITE);
     size_t floats = call->bytes / sizeof(float);
-    require(floats >= SHARED_ROOM + ROOM, "room for at least one thread");
-    return (Team){least((floats - SHARED_ROOM) / ROOM, MOST_THREADS), at};
+    require(floats >= SHARED_SCRATCH + SCRATCH, "scratch for at least one thread");
+    return (Team){least((floats - SHARED_SCRATCH) / SCRATCH, MOST_THREADS), at};
 }
 
 /* From a tuple (array, step, zero, border), or None if optional. The array's size says whether it holds codes. */

@@ -17,9 +17,9 @@ INLINED V of_channels(PerChannel numbers, size_t picture, size_t c, size_t n)
 }
 
 /* Two sums for each channel, interleaved by vectors. */
-static float *cleared_sums(float *room, size_t channels)
+static float *cleared_sums(float *scratch, size_t channels)
 {
-    return memset(room, 0, 2 * (channels + LANES) * sizeof *room);
+    return memset(scratch, 0, 2 * (channels + LANES) * sizeof *scratch);
 }
 
 INLINED void add_to_sums(float *sums, size_t c, V v, V factor)
@@ -45,12 +45,12 @@ typedef struct {
 } Measuring;
 
 /* Sums are taken around one of the values, because a large mean would drown the variance in rounding errors. */
-static void moments_task(const void *of, size_t picture, float *room)
+static void moments_task(const void *of, size_t picture, float *scratch)
 {
     const Measuring job = *(const Measuring *)of;
     const size_t pixels = job.extent.pixels, channels = job.extent.channels;
     const float *x = job.x + picture * pixels * channels, *origin = x + pixels / 2 * channels;
-    float *sums = cleared_sums(room, channels);
+    float *sums = cleared_sums(scratch, channels);
     for (size_t pixel = 0; pixel < pixels; pixel++, x += channels)
         ACROSS(channels, c, n, {
             V v = load_some(x + c, n) - load_some(origin + c, n);
@@ -70,7 +70,7 @@ static void moments(Team team, Extent extent, const float *x, double *sums)
 }
 
 /* Returns which lanes are NaN. */
-INLINED Whole activate_lanes(const Activation *job, size_t picture, size_t at, size_t c, size_t n)
+INLINED Ints activate_lanes(const Activation *job, size_t picture, size_t at, size_t c, size_t n)
 {
     V v = read_values(job->x, at, n), low = all(job->low);
     if (job->gain.at)
@@ -92,12 +92,12 @@ INLINED Whole activate_lanes(const Activation *job, size_t picture, size_t at, s
     return position != position;
 }
 
-static void activate_task(const void *of, size_t picture, float *room)
+static void activate_task(const void *of, size_t picture, float *scratch)
 {
-    (void)room;
+    (void)scratch;
     const Activation job = *(const Activation *)of;
     const size_t channels = job.extent.channels, size = job.extent.pixels * channels;
-    Whole nan = {0};
+    Ints nan = {0};
     for (size_t at = picture * size; at < (picture + 1) * size; at += channels)
         ACROSS(channels, c, n, nan |= activate_lanes(&job, picture, at + c, c, n));
     job.has_nan[picture] = total(floats(nan)) != 0;
@@ -108,11 +108,11 @@ static void activate(Team team, const Activation *job)
     in_parallel(team, activate_task, job, job->extent.pictures, 2 * values_of(job->extent));
 }
 
-static void pass_task(const void *of, size_t picture, float *room)
+static void pass_task(const void *of, size_t picture, float *scratch)
 {
     const Passing job = *(const Passing *)of;
     const size_t channels = job.extent.channels, size = job.extent.pixels * channels;
-    float *sums = cleared_sums(room, channels);
+    float *sums = cleared_sums(scratch, channels);
     V rounding = all(0), ends = all(0), clipped = all(0);
     for (size_t at = picture * size; at < (picture + 1) * size; at += channels)
         ACROSS(channels, c, n, {
@@ -143,9 +143,9 @@ static void pass(Team team, const Passing *job)
     in_parallel(team, pass_task, job, job->extent.pictures, 2 * values_of(job->extent));
 }
 
-static void mix_task(const void *of, size_t picture, float *room)
+static void mix_task(const void *of, size_t picture, float *scratch)
 {
-    (void)room;
+    (void)scratch;
     const Mixing job = *(const Mixing *)of;
     const size_t channels = job.extent.channels, size = job.extent.pixels * channels;
     for (size_t at = picture * size; at < (picture + 1) * size; at += channels)

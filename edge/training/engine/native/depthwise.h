@@ -13,9 +13,9 @@ INLINED V read_tap(Values x, size_t tap, size_t c, size_t n)
     return tap == OUTSIDE ? all(border_of(x)) : read_values(x, tap + c, n);
 }
 
-static void depthwise_forward_task(const void *of, size_t picture, float *room)
+static void depthwise_forward_task(const void *of, size_t picture, float *scratch)
 {
-    (void)room;
+    (void)scratch;
     const Convolution job = *(const Convolution *)of;
     const Window *w = &job.window;
     size_t taps[MOST_TAPS], count = w->rows * w->columns, area = w->out_height * w->out_width;
@@ -31,9 +31,9 @@ static void depthwise_forward_task(const void *of, size_t picture, float *room)
     }
 }
 
-static void depthwise_inputs_task(const void *of, size_t picture, float *room)
+static void depthwise_inputs_task(const void *of, size_t picture, float *scratch)
 {
-    (void)room;
+    (void)scratch;
     const Convolution job = *(const Convolution *)of;
     const Window *w = &job.window;
     size_t taps[MOST_TAPS], count = w->rows * w->columns, area = w->out_height * w->out_width;
@@ -52,9 +52,9 @@ static void depthwise_inputs_task(const void *of, size_t picture, float *room)
     }
 }
 
-static void depthwise_weights_task(const void *of, size_t slice, float *room)
+static void depthwise_weights_task(const void *of, size_t slice, float *scratch)
 {
-    (void)room;
+    (void)scratch;
     const Convolution job = *(const Convolution *)of;
     const Window *w = &job.window;
     size_t taps[MOST_TAPS], count = w->rows * w->columns, area = w->out_height * w->out_width;

@@ -76,14 +76,14 @@ static void gather_patches(const Convolution *job, size_t first, size_t pixels, 
     visit_patches(job, first, pixels, from, length, to, true);
 }
 
-static void direct_forward_task(const void *of, size_t number, float *room)
+static void direct_forward_task(const void *of, size_t number, float *scratch)
 {
     const Convolution *job = of;
     const size_t outputs = job->window.outputs, size = weights_per_output(&job->window);
     size_t first = number / job->groups * job->block, pixels = least(job->block, job->count - first);
     size_t group = number % job->groups, panels = parts_of(outputs, PANEL);
     size_t begin = first_of(group, job->groups, panels), end = first_of(group + 1, job->groups, panels);
-    float *out = job->out + first * outputs, *patches = room, *narrow = room + PIXELS * PATCH;
+    float *out = job->out + first * outputs, *patches = scratch, *narrow = scratch + PIXELS * PATCH;
     for (size_t from = 0; from < size; from += LENGTH) {
         size_t length = least(LENGTH, size - from);
         gather_patches(job, first, pixels, from, length, patches);
@@ -106,20 +106,20 @@ static void direct_forward(Team team, Convolution *job)
 }
 
 /* The gradient of 16 elements of some patches, from element `from` on. */
-static void patch_gradient(const Convolution *job, size_t first, size_t pixels, size_t from, float *to, float *turned)
+static void patch_gradient(const Convolution *job, size_t first, size_t pixels, size_t from, float *to, float *transposed)
 {
     const size_t outputs = job->window.outputs, size = weights_per_output(&job->window);
     for (size_t output = 0; output < outputs; output += DEPTH) {
         size_t depth = least(DEPTH, outputs - output);
         for (size_t o = 0; o < depth; o += PANEL)
-            turn_block(job->weight + (output + o) * size + from * PANEL, size - from, turned + o * PANEL);
+            transpose_block(job->weight + (output + o) * size + from * PANEL, size - from, transposed + o * PANEL);
         Matrix gradient = {job->gradient + first * outputs + output, outputs, 1};
-        multiply(gradient, pixels, turned, depth, to, PATCH, output > 0);
+        multiply(gradient, pixels, transposed, depth, to, PATCH, output > 0);
     }
 }
 
 /* A task has whole pictures, because the patches of a picture overlap. */
-static void direct_inputs_task(const void *of, size_t number, float *room)
+static void direct_inputs_task(const void *of, size_t number, float *scratch)
 {
     const Convolution *job = of;
     const Window *w = &job->window;
@@ -131,8 +131,8 @@ static void direct_inputs_task(const void *of, size_t number, float *room)
         for (size_t from = 0; from < size; from += LENGTH) {
             size_t length = least(LENGTH, size - from);
             for (size_t k = 0; k < length; k += PANEL)
-                patch_gradient(job, first, pixels, from + k, room + k, room + PIXELS * PATCH);
-            visit_patches(job, first, pixels, from, length, room, false);
+                patch_gradient(job, first, pixels, from + k, scratch + k, scratch + PIXELS * PATCH);
+            visit_patches(job, first, pixels, from, length, scratch, false);
         }
     }
 }
@@ -151,14 +151,14 @@ static void copy_panel(const float *from, size_t pixels, size_t outputs, size_t 
 }
 
 /* A task has one chunk of the patches' length, and one slice of the pixels. */
-static void direct_weights_task(const void *of, size_t number, float *room)
+static void direct_weights_task(const void *of, size_t number, float *scratch)
 {
     const Convolution *job = of;
     const size_t outputs = job->window.outputs, size = weights_per_output(&job->window);
     size_t from = number % job->groups * LENGTH, length = least(LENGTH, size - from);
     size_t slice = number / job->groups, blocks = parts_of(job->count, job->block);
     size_t begin = first_of(slice, job->slices, blocks), end = first_of(slice + 1, job->slices, blocks);
-    float *out = gradient_of_slice(job, slice) + from * PANEL, *patches = room, *panel = room + PIXELS * PATCH;
+    float *out = gradient_of_slice(job, slice) + from * PANEL, *patches = scratch, *panel = scratch + PIXELS * PATCH;
     for (size_t block = begin; block < end; block++) {
         size_t first = block * job->block, pixels = least(job->block, job->count - first);
         gather_patches(job, first, pixels, from, length, patches);

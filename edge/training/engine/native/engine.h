@@ -15,22 +15,22 @@
 
 enum {
     PANEL = 16,
-    MOST_CHANNELS = 1 << 17, /* two sums per channel must fit into a thread's room */
-    ROOM = 3 << 19,          /* floats of scratch memory for each thread */
-    SHARED_ROOM = 1 << 19,   /* and for all threads together */
+    MOST_CHANNELS = 1 << 17, /* two sums per channel must fit into a thread's scratch */
+    SCRATCH = 3 << 19,          /* floats of scratch memory for each thread */
+    SHARED_SCRATCH = 1 << 19,   /* and for all threads together */
     MOST_THREADS = 64,
-    MOST_STRIDE = 16,        /* what one output pixel reads must fit into a thread's room */
+    MOST_STRIDE = 16,        /* what one output pixel reads must fit into a thread's scratch */
     LARGEST_CODE = 64,       /* of a weight: two products with 255 must fit into 16 bits */
     LARGEST_WINDOW = 65535,  /* weights of an output whose sum of products fits into 32 bits */
 };
 
-/* Threads and their scratch memory: SHARED_ROOM floats, then ROOM floats for each thread. */
+/* Threads and their scratch memory: SHARED_SCRATCH floats, then SCRATCH floats for each thread. */
 typedef struct {
     size_t threads;
-    float *room;
+    float *scratch;
 } Team;
 
-typedef void Task(const void *job, size_t number, float *room);
+typedef void Task(const void *job, size_t number, float *scratch);
 
 /* Run tasks 0 to count - 1 in any order. `work` is the rough number of vector operations of all tasks. */
 void in_parallel(Team team, Task *task, const void *job, size_t count, size_t work);

@@ -34,9 +34,9 @@ static float *codes_of(const Coding *job, size_t panel)
     return job->rounding.out + panel * w->rows * steps_of(w) * PANEL;
 }
 
-static void code_task(const void *of, size_t panel, float *room)
+static void code_task(const void *of, size_t panel, float *scratch)
 {
-    (void)room;
+    (void)scratch;
     const Coding *job = of;
     const Rounding grid = job->rounding;
     const size_t run = run_of(&job->convolution.window);
@@ -104,7 +104,7 @@ static void multiply_codes(const Coding *job, const uint8_t *const *windows, siz
     const Window *w = &job->convolution.window;
     const size_t rows = w->rows, steps = steps_of(w), apart = copies_apart(w, job->convolution.block);
     const size_t outputs = w->outputs, rest = outputs - panel * PANEL;
-    Whole start[WIDE];
+    Ints start[WIDE];
     V factor[WIDE];
     UNROLL for (size_t v = 0; v < WIDE; v++) {
         V total = load(job->totals + panel * PANEL + v * LANES);
@@ -113,7 +113,7 @@ static void multiply_codes(const Coding *job, const uint8_t *const *windows, siz
     }
     for (size_t first = 0; first < pixels; first += TOGETHER, windows += TOGETHER) {
         const float *codes = codes_of(job, panel);
-        Whole sums[TOGETHER][WIDE];
+        Ints sums[TOGETHER][WIDE];
         UNROLL for (size_t p = 0; p < TOGETHER; p++)
             UNROLL for (size_t v = 0; v < WIDE; v++) sums[p][v] = start[v];
         for (size_t row = 0; row < rows; row++)
@@ -122,7 +122,7 @@ static void multiply_codes(const Coding *job, const uint8_t *const *windows, siz
                     int32_t four;
                     memcpy(&four, windows[p] + at, sizeof four);
                     UNROLL for (size_t v = 0; v < WIDE; v++)
-                        sums[p][v] = dotted(sums[p][v], four + (Whole){0}, (Whole)load(codes + v * LANES));
+                        sums[p][v] = dotted(sums[p][v], four + (Ints){0}, (Ints)load(codes + v * LANES));
                 }
         UNROLL for (size_t p = 0; p < TOGETHER; p++)
             UNROLL for (size_t v = 0; v < WIDE; v++)
@@ -131,22 +131,22 @@ static void multiply_codes(const Coding *job, const uint8_t *const *windows, siz
     }
 }
 
-static void codes_task(const void *of, size_t number, float *room)
+static void codes_task(const void *of, size_t number, float *scratch)
 {
     const Coding *job = of;
     const Convolution *c = &job->convolution;
     size_t first = number / c->groups * c->block, pixels = least(c->block, c->count - first);
     size_t group = number % c->groups, end = first_of(group + 1, c->groups, job->rounding.panels);
     const uint8_t *windows[MOST_PIXELS];
-    copy_windows(c, first, pixels, (uint8_t *)room, windows);
+    copy_windows(c, first, pixels, (uint8_t *)scratch, windows);
     for (size_t panel = first_of(group, c->groups, job->rounding.panels); panel < end; panel++)
         multiply_codes(job, windows, pixels, panel, c->out + first * c->window.outputs + panel * PANEL);
 }
 
 static void convolve_codes(Team team, const Window *w, Values x, const Rounding *rounding, float *out)
 {
-    Coding job = {{.window = *w, .x = x, .out = out}, *rounding, team.room};
-    size_t fitting = ROOM * sizeof(float) / (w->rows * copies_apart(w, 1));
+    Coding job = {{.window = *w, .x = x, .out = out}, *rounding, team.scratch};
+    size_t fitting = SCRATCH * sizeof(float) / (w->rows * copies_apart(w, 1));
     size_t blocks = divide(&job.convolution, output_pixels(w), least(MOST_PIXELS, fitting));
     job.convolution.groups = groups_for(team, blocks, rounding->panels);
     in_parallel(team, code_task, &job, rounding->panels, weight_floats(w));

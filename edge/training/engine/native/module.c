@@ -38,12 +38,12 @@ FUNCTION(has_fast_bytes)
 
 FUNCTION(convolve)
 {
-    PyObject *room, *x, *weight, *out;
+    PyObject *scratch, *x, *weight, *out;
     Window w;
-    if (!PyArg_ParseTuple(args, "OO&OOO", &room, window_from, &w, &x, &weight, &out))
+    if (!PyArg_ParseTuple(args, "OO&OOO", &scratch, window_from, &w, &x, &weight, &out))
         return NULL;
     Call call = {0};
-    Team team = team_of(&call, room);
+    Team team = team_of(&call, scratch);
     Values inputs = values_from(&call, x, inputs_in(&w), READ);
     const float *weights = floats_of(&call, weight, weights_in(&w), READ);
     float *to = floats_of(&call, out, outputs_in(&w), WRITE);
@@ -53,12 +53,12 @@ FUNCTION(convolve)
 
 FUNCTION(input_gradient)
 {
-    PyObject *room, *gradient, *weight, *out;
+    PyObject *scratch, *gradient, *weight, *out;
     Window w;
-    if (!PyArg_ParseTuple(args, "OO&OOO", &room, window_from, &w, &gradient, &weight, &out))
+    if (!PyArg_ParseTuple(args, "OO&OOO", &scratch, window_from, &w, &gradient, &weight, &out))
         return NULL;
     Call call = {0};
-    Team team = team_of(&call, room);
+    Team team = team_of(&call, scratch);
     const float *slopes = floats_of(&call, gradient, outputs_in(&w), READ);
     const float *weights = floats_of(&call, weight, weights_in(&w), READ);
     float *to = floats_of(&call, out, inputs_in(&w), WRITE);
@@ -68,12 +68,12 @@ FUNCTION(input_gradient)
 
 FUNCTION(weight_gradient)
 {
-    PyObject *room, *x, *gradient, *out;
+    PyObject *scratch, *x, *gradient, *out;
     Window w;
-    if (!PyArg_ParseTuple(args, "OO&OOO", &room, window_from, &w, &x, &gradient, &out))
+    if (!PyArg_ParseTuple(args, "OO&OOO", &scratch, window_from, &w, &x, &gradient, &out))
         return NULL;
     Call call = {0};
-    Team team = team_of(&call, room);
+    Team team = team_of(&call, scratch);
     Values inputs = values_from(&call, x, inputs_in(&w), READ);
     const float *slopes = floats_of(&call, gradient, outputs_in(&w), READ);
     float *to = floats_of(&call, out, weights_in(&w), WRITE);
@@ -83,13 +83,13 @@ FUNCTION(weight_gradient)
 
 FUNCTION(pool)
 {
-    PyObject *room, *x, *out, *chosen;
+    PyObject *scratch, *x, *out, *chosen;
     Window w;
-    if (!PyArg_ParseTuple(args, "OO&OOO", &room, window_from, &w, &x, &out, &chosen))
+    if (!PyArg_ParseTuple(args, "OO&OOO", &scratch, window_from, &w, &x, &out, &chosen))
         return NULL;
     require(w.depthwise, "a window for each channel");
     Call call = {0};
-    Team team = team_of(&call, room);
+    Team team = team_of(&call, scratch);
     Values inputs = values_from(&call, x, inputs_in(&w), READ);
     void *to = array_of(&call, out, outputs_in(&w), inputs.coded ? 1 : sizeof(float), WRITE);
     uint8_t *taps = array_of(&call, chosen, outputs_in(&w), 1, WRITE | OPTIONAL);
@@ -99,13 +99,13 @@ FUNCTION(pool)
 
 FUNCTION(unpool)
 {
-    PyObject *room, *gradient, *chosen, *out;
+    PyObject *scratch, *gradient, *chosen, *out;
     Window w;
-    if (!PyArg_ParseTuple(args, "OO&OOO", &room, window_from, &w, &gradient, &chosen, &out))
+    if (!PyArg_ParseTuple(args, "OO&OOO", &scratch, window_from, &w, &gradient, &chosen, &out))
         return NULL;
     require(w.depthwise, "a window for each channel");
     Call call = {0};
-    Team team = team_of(&call, room);
+    Team team = team_of(&call, scratch);
     const float *slopes = floats_of(&call, gradient, outputs_in(&w), READ);
     const uint8_t *taps = array_of(&call, chosen, outputs_in(&w), 1, READ);
     float *to = floats_of(&call, out, inputs_in(&w), WRITE);
@@ -120,12 +120,12 @@ static size_t count_in(Extent e)
 
 FUNCTION(moments)
 {
-    PyObject *room, *x, *sums;
+    PyObject *scratch, *x, *sums;
     Extent e;
-    if (!PyArg_ParseTuple(args, "OO&OO", &room, extent_from, &e, &x, &sums))
+    if (!PyArg_ParseTuple(args, "OO&OO", &scratch, extent_from, &e, &x, &sums))
         return NULL;
     Call call = {0};
-    Team team = team_of(&call, room);
+    Team team = team_of(&call, scratch);
     const float *from = floats_of(&call, x, count_in(e), READ);
     double *to = array_of(&call, sums, e.pictures * 2 * e.channels, sizeof(double), WRITE);
     RUN(kernels->moments(team, e, from, to))
@@ -134,13 +134,13 @@ FUNCTION(moments)
 
 FUNCTION(activate)
 {
-    PyObject *room, *x, *other, *gain, *offset, *out, *trace, *has_nan;
+    PyObject *scratch, *x, *other, *gain, *offset, *out, *trace, *has_nan;
     Activation job;
-    if (!PyArg_ParseTuple(args, "OO&OOOO(fff)OOO", &room, extent_from, &job.extent, &x, &other, &gain, &offset,
+    if (!PyArg_ParseTuple(args, "OO&OOOO(fff)OOO", &scratch, extent_from, &job.extent, &x, &other, &gain, &offset,
                           &job.step, &job.low, &job.high, &out, &trace, &has_nan))
         return NULL;
     Call call = {0};
-    Team team = team_of(&call, room);
+    Team team = team_of(&call, scratch);
     size_t count = count_in(job.extent);
     job.x = values_from(&call, x, count, READ);
     job.other = values_from(&call, other, count, OPTIONAL);
@@ -158,13 +158,13 @@ FUNCTION(activate)
 
 FUNCTION(pass_back)
 {
-    PyObject *room, *gradient, *other, *trace, *x, *centre, *passed, *sums, *totals;
+    PyObject *scratch, *gradient, *other, *trace, *x, *centre, *passed, *sums, *totals;
     Passing job;
-    if (!PyArg_ParseTuple(args, "OO&OOOOOOOO", &room, extent_from, &job.extent, &gradient, &other, &trace, &x, &centre,
+    if (!PyArg_ParseTuple(args, "OO&OOOOOOOO", &scratch, extent_from, &job.extent, &gradient, &other, &trace, &x, &centre,
                           &passed, &sums, &totals))
         return NULL;
     Call call = {0};
-    Team team = team_of(&call, room);
+    Team team = team_of(&call, scratch);
     size_t count = count_in(job.extent), pictures = job.extent.pictures;
     job.gradient = floats_of(&call, gradient, count, READ);
     job.other = floats_of(&call, other, count, OPTIONAL);
@@ -180,13 +180,13 @@ FUNCTION(pass_back)
 
 FUNCTION(mix)
 {
-    PyObject *room, *passed, *x, *centre, *gain, *slope, *offset;
+    PyObject *scratch, *passed, *x, *centre, *gain, *slope, *offset;
     Mixing job;
-    if (!PyArg_ParseTuple(args, "OO&OOOOOO", &room, extent_from, &job.extent, &passed, &x, &centre, &gain,
+    if (!PyArg_ParseTuple(args, "OO&OOOOOO", &scratch, extent_from, &job.extent, &passed, &x, &centre, &gain,
                           &slope, &offset))
         return NULL;
     Call call = {0};
-    Team team = team_of(&call, room);
+    Team team = team_of(&call, scratch);
     job.passed = floats_of(&call, passed, count_in(job.extent), WRITE);
     job.x = floats_of(&call, x, count_in(job.extent), READ);
     job.centre = per_channel(&call, centre, job.extent, READ);
@@ -219,16 +219,16 @@ static void take_rounding(Call *call, Rounding *job, PyObject *weight, PyObject 
 
 FUNCTION(convolve_codes)
 {
-    PyObject *room, *x, *weight, *step, *factor, *scratch, *out;
+    PyObject *scratch, *x, *weight, *step, *factor, *codes, *out;
     Window w;
     Rounding job = {0};
-    if (!PyArg_ParseTuple(args, "OO&OOOOO&OO", &room, window_from, &w, &x, &weight, &step, &factor, grid_from, &job,
-                          &scratch, &out))
+    if (!PyArg_ParseTuple(args, "OO&OOOOO&OO", &scratch, window_from, &w, &x, &weight, &step, &factor, grid_from, &job,
+                          &codes, &out))
         return NULL;
     Call call = {0};
-    Team team = team_of(&call, room);
+    Team team = team_of(&call, scratch);
     Values inputs = values_from(&call, x, inputs_in(&w), READ);
-    take_rounding(&call, &job, weight, step, factor, scratch);
+    take_rounding(&call, &job, weight, step, factor, codes);
     require(job.panels == parts_of(w.outputs, PANEL) && job.panels * PANEL * job.size == weights_in(&w),
             "the window's weights");
     require(inputs.coded && !w.depthwise && job.limit <= LARGEST_CODE, "codes, and a window over all channels");
@@ -240,12 +240,12 @@ FUNCTION(convolve_codes)
 
 static PyObject *on_grid(PyObject *args, bool back)
 {
-    PyObject *room, *weight, *step, *factor, *out, *sums = Py_None;
+    PyObject *scratch, *weight, *step, *factor, *out, *sums = Py_None;
     Rounding job = {0};
-    if (!PyArg_ParseTuple(args, "OOOOO&O|O", &room, &weight, &step, &factor, grid_from, &job, &out, &sums))
+    if (!PyArg_ParseTuple(args, "OOOOO&O|O", &scratch, &weight, &step, &factor, grid_from, &job, &out, &sums))
         return NULL;
     Call call = {0};
-    Team team = team_of(&call, room);
+    Team team = team_of(&call, scratch);
     take_rounding(&call, &job, weight, step, factor, out);
     job.sums = array_of(&call, sums, 2 * job.panels * PANEL, sizeof(double), back ? WRITE : OPTIONAL);
     RUN((back ? kernels->pass_weights : kernels->round_weights)(team, &job))
@@ -264,12 +264,12 @@ FUNCTION(pass_weights)
 
 FUNCTION(magnitudes)
 {
-    PyObject *room, *weight, *sums;
-    if (!PyArg_ParseTuple(args, "OOO", &room, &weight, &sums))
+    PyObject *scratch, *weight, *sums;
+    if (!PyArg_ParseTuple(args, "OOO", &scratch, &weight, &sums))
         return NULL;
     Rounding job = {0};
     Call call = {0};
-    Team team = team_of(&call, room);
+    Team team = team_of(&call, scratch);
     job.sums = either_size(&call, sums, 0, 0, WRITE);
     take_weight(&call, &job, weight, call.bytes / (2 * sizeof(double)));
     RUN(kernels->magnitudes(team, &job))
@@ -278,13 +278,13 @@ FUNCTION(magnitudes)
 
 FUNCTION(descend)
 {
-    PyObject *room, *value, *speed, *gradient;
+    PyObject *scratch, *value, *speed, *gradient;
     Descent job;
-    if (!PyArg_ParseTuple(args, "OOOOffff", &room, &value, &speed, &gradient, &job.scale, &job.rate, &job.momentum,
+    if (!PyArg_ParseTuple(args, "OOOOffff", &scratch, &value, &speed, &gradient, &job.scale, &job.rate, &job.momentum,
                           &job.decay))
         return NULL;
     Call call = {0};
-    Team team = team_of(&call, room);
+    Team team = team_of(&call, scratch);
     job.value = either_size(&call, value, 0, 0, WRITE);
     job.count = call.bytes / sizeof(float);
     job.speed = floats_of(&call, speed, job.count, WRITE);
@@ -330,7 +330,7 @@ PyMODINIT_FUNC PyInit__kernels(void)
         if ((*each)->runs_here())
             kernels = *each;
     PyObject *module = PyModule_Create(&definition);
-    if (module && (PyModule_AddIntMacro(module, ROOM) != 0 || PyModule_AddIntMacro(module, SHARED_ROOM) != 0 ||
+    if (module && (PyModule_AddIntMacro(module, SCRATCH) != 0 || PyModule_AddIntMacro(module, SHARED_SCRATCH) != 0 ||
                    PyModule_AddIntMacro(module, LARGEST_WINDOW) != 0))
         Py_CLEAR(module);
     return module;

@@ -12,9 +12,9 @@ typedef struct {
     uint8_t *chosen;
 } Pooling;
 
-static void pool_task(const void *of, size_t picture, float *room)
+static void pool_task(const void *of, size_t picture, float *scratch)
 {
-    (void)room;
+    (void)scratch;
     const Pooling job = *(const Pooling *)of;
     const Window *w = &job.window;
     const Values x = {.at = job.x.at, .coded = job.x.coded, .step = 1};
@@ -41,9 +41,9 @@ static void pool_task(const void *of, size_t picture, float *room)
     }
 }
 
-static void unpool_task(const void *of, size_t picture, float *room)
+static void unpool_task(const void *of, size_t picture, float *scratch)
 {
-    (void)room;
+    (void)scratch;
     const Pooling job = *(const Pooling *)of;
     const Window *w = &job.window;
     size_t taps[MOST_TAPS], count = w->rows * w->columns, area = w->out_height * w->out_width;
@@ -55,7 +55,7 @@ static void unpool_task(const void *of, size_t picture, float *room)
         find_taps(w, picture, pixel, taps);
         ACROSS(w->channels, c, n, {
             V gradient = read_values(job.x, at + c, n);
-            Whole chosen = load_some_bytes(job.chosen + at + c, n);
+            Ints chosen = load_some_bytes(job.chosen + at + c, n);
             for (size_t t = 0; t < count; t++)
                 if (taps[t] != OUTSIDE)
                     store_some(out + taps[t] + c, load_some(out + taps[t] + c, n) + only(chosen == (int)t, gradient), n);

@@ -19,7 +19,7 @@ typedef struct {
     size_t count, block;   /* pixels or tiles: all of them, and how many are worked on at a time */
     size_t groups, slices; /* into how many tasks the weight and the blocks are divided */
     float *partial;        /* the weight's gradients from the slices after the first */
-    bool turned;           /* whether the weight is applied backwards, from outputs to inputs */
+    bool transposed;           /* whether the weight is applied backwards, from outputs to inputs */
 } Convolution;
 
 /* Element (row, k) is at[row * down + k * along]. */
@@ -65,13 +65,13 @@ __attribute__((noinline)) static void multiply(Matrix a, size_t rows, const floa
 }
 
 /* Transpose from[rows][16] into to[16][16]. Missing rows count as zeros. */
-static void turn_block(const float *from, size_t rows, float *to)
+static void transpose_block(const float *from, size_t rows, float *to)
 {
     for (size_t i = 0; i < PANEL; i += LANES)
         for (size_t j = 0; j < PANEL; j += LANES) {
             V v[LANES];
             UNROLL for (size_t r = 0; r < LANES; r++) v[r] = i + r < rows ? load(from + (i + r) * PANEL + j) : all(0);
-            turn(v);
+            transpose(v);
             UNROLL for (size_t r = 0; r < LANES; r++) store(to + (j + r) * PANEL + i, v[r]);
         }
 }
@@ -118,8 +118,8 @@ static size_t groups_for(Team team, size_t tasks, size_t panels)
 
 static void choose_slices(Team team, Convolution *job, size_t blocks)
 {
-    job->slices = (SLICES - 1) * weight_floats(&job->window) <= SHARED_ROOM ? least(SLICES, blocks) : 1;
-    job->partial = team.room;
+    job->slices = (SLICES - 1) * weight_floats(&job->window) <= SHARED_SCRATCH ? least(SLICES, blocks) : 1;
+    job->partial = team.scratch;
 }
 
 static float *gradient_of_slice(const Convolution *job, size_t slice)

@@ -19,7 +19,7 @@ typedef struct {
 
 typedef struct {
     Queue *queue;
-    float *room;
+    float *scratch;
     pthread_t thread;
 } Worker;
 
@@ -28,7 +28,7 @@ static void *work_off(void *of)
     const Worker *worker = of;
     Queue *queue = worker->queue;
     for (size_t number; (number = atomic_fetch_add(&queue->next, 1)) < queue->count;)
-        queue->task(queue->job, number, worker->room);
+        queue->task(queue->job, number, worker->scratch);
     return NULL;
 }
 
@@ -37,12 +37,12 @@ void in_parallel(Team team, Task *task, const void *job, size_t count, size_t wo
     Queue queue = {task, job, count, 0};
     Worker workers[MOST_THREADS];
     size_t wanted = least(least(team.threads, count), 1 + work / WORTH_A_THREAD), started = 1;
-    workers[0] = (Worker){.queue = &queue, .room = team.room + SHARED_ROOM};
+    workers[0] = (Worker){.queue = &queue, .scratch = team.scratch + SHARED_SCRATCH};
     pthread_attr_t attributes;
     if (wanted > 1 && pthread_attr_init(&attributes) == 0) {
         pthread_attr_setstacksize(&attributes, STACK_BYTES);
         for (; started < wanted; started++) {
-            workers[started] = (Worker){.queue = &queue, .room = workers[0].room + started * ROOM};
+            workers[started] = (Worker){.queue = &queue, .scratch = workers[0].scratch + started * SCRATCH};
             if (pthread_create(&workers[started].thread, &attributes, work_off, &workers[started]) != 0)
                 break; /* the others do its share */
         }

@@ -18,7 +18,7 @@ enum { LANES = 4 };
 enum { WIDE = PANEL / LANES }; /* vectors across a panel */
 
 typedef float V __attribute__((vector_size(4 * LANES)));
-typedef int32_t Whole __attribute__((vector_size(4 * LANES))); /* integers, or the mask that a comparison gives */
+typedef int32_t Ints __attribute__((vector_size(4 * LANES))); /* integers, or the mask that a comparison gives */
 typedef uint32_t Unsigned __attribute__((vector_size(4 * LANES)));
 typedef uint8_t Bytes __attribute__((vector_size(4 * LANES), aligned(1), may_alias));
 typedef float Unaligned __attribute__((vector_size(4 * LANES), aligned(4), may_alias));
@@ -26,13 +26,13 @@ typedef float Unaligned __attribute__((vector_size(4 * LANES), aligned(4), may_a
 INLINED V load(const float *from) { return *(const Unaligned *)from; }
 INLINED void store(float *to, V v) { *(Unaligned *)to = v; }
 INLINED V all(float x) { return x - (V){0}; }
-INLINED V either(Whole mask, V yes, V no) { return (V)((mask & (Whole)yes) | (~mask & (Whole)no)); }
-INLINED V only(Whole mask, V v) { return (V)(mask & (Whole)v); }
-INLINED V magnitude(V v) { return (V)((Whole)v & INT32_MAX); }
-INLINED V floats(Whole v) { return __builtin_convertvector(v, V); }
+INLINED V either(Ints mask, V yes, V no) { return (V)((mask & (Ints)yes) | (~mask & (Ints)no)); }
+INLINED V only(Ints mask, V v) { return (V)(mask & (Ints)v); }
+INLINED V magnitude(V v) { return (V)((Ints)v & INT32_MAX); }
+INLINED V floats(Ints v) { return __builtin_convertvector(v, V); }
 
 /* fused(a, b, c) is a * b + c. `above` and `below` clip v, and keep a NaN. `truncated` gives anything for a NaN.
- * `rounded` rounds half to even. `turn` transposes LANES vectors.
+ * `rounded` rounds half to even. `transpose` transposes LANES vectors.
  *
  * `dotted` adds the four products of each lane's bytes to `sum`. The bytes of `x` are activations minus ORIGIN, and those
  * of `codes` are at most LARGEST_CODE in magnitude. HAS_FAST_BYTES says whether that keeps up with Winograd's method in
@@ -47,27 +47,27 @@ INLINED V above(V v, V low) { return _mm256_max_ps(low, v); }
 INLINED V below(V v, V high) { return _mm256_min_ps(high, v); }
 INLINED V rounded(V v) { return _mm256_round_ps(v, _MM_FROUND_TO_NEAREST_INT | _MM_FROUND_NO_EXC); }
 INLINED V floored(V v) { return _mm256_floor_ps(v); }
-INLINED Whole truncated(V v) { return (Whole)_mm256_cvttps_epi32(v); }
+INLINED Ints truncated(V v) { return (Ints)_mm256_cvttps_epi32(v); }
 
 enum { ORIGIN = 0, HAS_FAST_BYTES = true };
 
-INLINED Whole dotted(Whole sum, Whole x, Whole codes)
+INLINED Ints dotted(Ints sum, Ints x, Ints codes)
 {
-    return sum + (Whole)_mm256_madd_epi16(_mm256_maddubs_epi16((__m256i)x, (__m256i)codes), _mm256_set1_epi16(1));
+    return sum + (Ints)_mm256_madd_epi16(_mm256_maddubs_epi16((__m256i)x, (__m256i)codes), _mm256_set1_epi16(1));
 }
 
-INLINED Whole load_bytes(const uint8_t *from)
+INLINED Ints load_bytes(const uint8_t *from)
 {
-    return (Whole)_mm256_cvtepu8_epi32(_mm_loadl_epi64((const void *)from));
+    return (Ints)_mm256_cvtepu8_epi32(_mm_loadl_epi64((const void *)from));
 }
 
-INLINED void store_bytes(uint8_t *to, Whole v)
+INLINED void store_bytes(uint8_t *to, Ints v)
 {
     __m128i words = _mm_packs_epi32(_mm256_castsi256_si128((__m256i)v), _mm256_extracti128_si256((__m256i)v, 1));
     _mm_storel_epi64((void *)to, _mm_packus_epi16(words, words));
 }
 
-INLINED void turn(V v[LANES])
+INLINED void transpose(V v[LANES])
 {
     V pairs[8], fours[8];
     UNROLL for (int i = 0; i < 8; i += 2) {
@@ -93,12 +93,12 @@ INLINED void turn(V v[LANES])
 #define INSTRUCTIONS "neon-dot"
 enum { ORIGIN = 128, HAS_FAST_BYTES = true };
 
-INLINED Whole dotted(Whole sum, Whole x, Whole codes) { return vdotq_s32(sum, (int8x16_t)x, (int8x16_t)codes); }
+INLINED Ints dotted(Ints sum, Ints x, Ints codes) { return vdotq_s32(sum, (int8x16_t)x, (int8x16_t)codes); }
 #else
 #define INSTRUCTIONS "neon"
 enum { ORIGIN = 128, HAS_FAST_BYTES = false };
 
-INLINED Whole dotted(Whole sum, Whole x, Whole codes)
+INLINED Ints dotted(Ints sum, Ints x, Ints codes)
 {
     int8x16_t a = (int8x16_t)x, b = (int8x16_t)codes;
     return vpadalq_s16(sum, vpaddq_s16(vmull_s8(vget_low_s8(a), vget_low_s8(b)), vmull_high_s8(a, b)));
@@ -110,23 +110,23 @@ INLINED V above(V v, V low) { return vmaxq_f32(v, low); }
 INLINED V below(V v, V high) { return vminq_f32(v, high); }
 INLINED V rounded(V v) { return vrndnq_f32(v); }
 INLINED V floored(V v) { return vrndmq_f32(v); }
-INLINED Whole truncated(V v) { return vcvtq_s32_f32(v); }
+INLINED Ints truncated(V v) { return vcvtq_s32_f32(v); }
 
-INLINED Whole load_bytes(const uint8_t *from)
+INLINED Ints load_bytes(const uint8_t *from)
 {
     uint32_t four;
     memcpy(&four, from, 4);
-    return (Whole)vmovl_u16(vget_low_u16(vmovl_u8(vreinterpret_u8_u32(vdup_n_u32(four)))));
+    return (Ints)vmovl_u16(vget_low_u16(vmovl_u8(vreinterpret_u8_u32(vdup_n_u32(four)))));
 }
 
-INLINED void store_bytes(uint8_t *to, Whole v)
+INLINED void store_bytes(uint8_t *to, Ints v)
 {
     uint16x4_t words = vmovn_u32((uint32x4_t)v);
     uint32_t four = vget_lane_u32(vreinterpret_u32_u8(vmovn_u16(vcombine_u16(words, words))), 0);
     memcpy(to, &four, 4);
 }
 
-INLINED void turn(V v[LANES])
+INLINED void transpose(V v[LANES])
 {
     float32x4x2_t even = vzipq_f32(v[0], v[2]), odd = vzipq_f32(v[1], v[3]);
     UNROLL for (int i = 0; i < 2; i++) {
@@ -144,24 +144,24 @@ INLINED V above(V v, V low) { return either(v < low, low, v); }
 INLINED V below(V v, V high) { return either(v > high, high, v); }
 INLINED V rounded(V v) { return (v + 0x1.8p23f) - 0x1.8p23f; } /* for magnitudes below 2^22 */
 INLINED V floored(V v) { return rounded(v) - only(rounded(v) > v, all(1)); }
-INLINED Whole truncated(V v) { return __builtin_convertvector(only(v == v, v), Whole); }
-INLINED Whole load_bytes(const uint8_t *from) { return (Whole){from[0], from[1], from[2], from[3]}; }
+INLINED Ints truncated(V v) { return __builtin_convertvector(only(v == v, v), Ints); }
+INLINED Ints load_bytes(const uint8_t *from) { return (Ints){from[0], from[1], from[2], from[3]}; }
 
 enum { ORIGIN = 0, HAS_FAST_BYTES = false };
 
-INLINED Whole dotted(Whole sum, Whole x, Whole codes)
+INLINED Ints dotted(Ints sum, Ints x, Ints codes)
 {
     UNROLL for (int shift = 0; shift < 32; shift += 8)
-        sum += (x >> shift & 255) * ((Whole)((Unsigned)codes << (24 - shift)) >> 24);
+        sum += (x >> shift & 255) * ((Ints)((Unsigned)codes << (24 - shift)) >> 24);
     return sum;
 }
 
-INLINED void store_bytes(uint8_t *to, Whole v)
+INLINED void store_bytes(uint8_t *to, Ints v)
 {
     UNROLL for (int i = 0; i < LANES; i++) to[i] = (uint8_t)v[i];
 }
 
-INLINED void turn(V v[LANES])
+INLINED void transpose(V v[LANES])
 {
     V was[LANES] = {v[0], v[1], v[2], v[3]};
     UNROLL for (int i = 0; i < LANES; i++) v[i] = (V){was[0][i], was[1][i], was[2][i], was[3][i]};
@@ -178,7 +178,7 @@ static V load_few(const float *from, size_t n)
     return load(lanes);
 }
 
-static Whole load_few_bytes(const uint8_t *from, size_t n)
+static Ints load_few_bytes(const uint8_t *from, size_t n)
 {
     uint8_t lanes[LANES] = {0};
     memcpy(lanes, from, n);
@@ -190,7 +190,7 @@ static void store_few(float *to, V v, size_t n)
     memcpy(to, &v, n * sizeof *to);
 }
 
-static void store_few_bytes(uint8_t *to, Whole v, size_t n)
+static void store_few_bytes(uint8_t *to, Ints v, size_t n)
 {
     uint8_t lanes[LANES];
     store_bytes(lanes, v);
@@ -199,19 +199,19 @@ static void store_few_bytes(uint8_t *to, Whole v, size_t n)
 
 INLINED V load_some(const float *from, size_t n) { return n >= LANES ? load(from) : load_few(from, n); }
 
-INLINED Whole load_some_bytes(const uint8_t *from, size_t n)
+INLINED Ints load_some_bytes(const uint8_t *from, size_t n)
 {
     return n >= LANES ? load_bytes(from) : load_few_bytes(from, n);
 }
 
 INLINED void store_some(float *to, V v, size_t n) { n >= LANES ? store(to, v) : store_few(to, v, n); }
 
-INLINED void store_some_bytes(uint8_t *to, Whole v, size_t n)
+INLINED void store_some_bytes(uint8_t *to, Ints v, size_t n)
 {
     n >= LANES ? store_bytes(to, v) : store_few_bytes(to, v, n);
 }
 
-/* Runs `statement` for each vector of a row, with `c` its first index and `n` its lanes. Whole vectors get their own
+/* Runs `statement` for each vector of a row, with `c` its first index and `n` its lanes. Ints vectors get their own
  * copy of the statement, without the tests for a short one. */
 #define ACROSS(count, c, n, statement)                                                                                 \
     do {                                                                                                               \

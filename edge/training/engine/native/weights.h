@@ -1,4 +1,4 @@
-/* The quantizer of weights, its gradient, and the optimizer's update. Codes equal those of `protocol.weights`. */
+/* The quantizer of weights, its gradient, and the optimizer's update. Codes equal those of `protocol.model.weights`. */
 
 #ifndef BITFLEET_WEIGHTS_H
 #define BITFLEET_WEIGHTS_H
@@ -23,9 +23,9 @@ INLINED V code_of(V position, const Rounding *grid)
     return floored(from_lowest * grid->share) * 2 + grid->lowest;
 }
 
-static void round_task(const void *of, size_t panel, float *room)
+static void round_task(const void *of, size_t panel, float *scratch)
 {
-    (void)room;
+    (void)scratch;
     const Rounding job = *(const Rounding *)of;
     const float *step = job.step + panel * PANEL, *unit = job.factor + panel * PANEL;
     for (size_t at = panel * job.size * PANEL; at < (panel + 1) * job.size * PANEL; at += PANEL)
@@ -33,9 +33,9 @@ static void round_task(const void *of, size_t panel, float *room)
             store(job.out + at + o, code_of(load(job.weight + at + o) / load(step + o), &job) * load(unit + o));
 }
 
-static void pass_weights_task(const void *of, size_t panel, float *room)
+static void pass_weights_task(const void *of, size_t panel, float *scratch)
 {
-    (void)room;
+    (void)scratch;
     const Rounding job = *(const Rounding *)of;
     const float *step = job.step + panel * PANEL, *scale = job.factor + panel * PANEL;
     V along_code[WIDE] = {0}, along_error[WIDE] = {0};
@@ -43,7 +43,7 @@ static void pass_weights_task(const void *of, size_t panel, float *room)
         UNROLL for (size_t v = 0; v < WIDE; v++) {
             float *gradient = job.out + at + v * LANES;
             V position = load(job.weight + at + v * LANES) / load(step + v * LANES), slope = load(gradient);
-            Whole passes = magnitude(position) <= job.reach;
+            Ints passes = magnitude(position) <= job.reach;
             V code = code_of(position, &job);
             store(gradient, only(passes, slope) * load(scale + v * LANES));
             along_code[v] = fused(slope, code, along_code[v]);
@@ -55,10 +55,10 @@ static void pass_weights_task(const void *of, size_t panel, float *room)
     }
 }
 
-/* Sums are in double, as in `protocol.precision.binary_step`. */
-static void magnitudes_task(const void *of, size_t panel, float *room)
+/* Sums are in double, as in `protocol.model.precision.binary_step`. */
+static void magnitudes_task(const void *of, size_t panel, float *scratch)
 {
-    (void)room;
+    (void)scratch;
     const Rounding job = *(const Rounding *)of;
     double sum[PANEL] = {0};
     V largest[WIDE] = {0};
@@ -89,9 +89,9 @@ static void magnitudes(Team team, const Rounding *job)
     in_parallel(team, magnitudes_task, job, job->panels, job->panels * job->size * PANEL);
 }
 
-static void descend_task(const void *of, size_t piece, float *room)
+static void descend_task(const void *of, size_t piece, float *scratch)
 {
-    (void)room;
+    (void)scratch;
     const Descent job = *(const Descent *)of;
     const size_t first = piece * PIECE, count = least(PIECE, job.count - first);
     ACROSS(count, i, n, {

@@ -17,15 +17,15 @@ enum {
     SUMS = MOST_TILES * PANEL + APART, /* floats of one matrix of outputs */
 };
 
-/* A thread's room. */
+/* A thread's scratch. */
 typedef struct {
     float filters[POINTS * FILTERS];
     float sums[POINTS * SUMS];
-    float turned[9 * CHUNK * PANEL];
+    float transposed[9 * CHUNK * PANEL];
     float inputs[POINTS * (TILE_ROOM + (WIDEST / CHUNK + 1) * APART)]; /* [chunks][36][tiles][channels of a chunk] */
 } Tiles;
 
-_Static_assert(sizeof(Tiles) <= ROOM * sizeof(float), "the tiles must fit into a thread's room");
+_Static_assert(sizeof(Tiles) <= SCRATCH * sizeof(float), "the tiles must fit into a thread's scratch");
 
 typedef struct {
     size_t picture, top, left;
@@ -66,27 +66,27 @@ static size_t inputs_apart(const Convolution *job)
     return job->block * span_of(job) + APART;
 }
 
-static float *inputs_of(const Convolution *job, Tiles *room, size_t channel)
+static float *inputs_of(const Convolution *job, Tiles *scratch, size_t channel)
 {
-    return room->inputs + channel / CHUNK * POINTS * inputs_apart(job) + channel % CHUNK;
+    return scratch->inputs + channel / CHUNK * POINTS * inputs_apart(job) + channel % CHUNK;
 }
 
-static void transform_inputs(const Convolution *job, size_t first, size_t tiles, Tiles *room)
+static void transform_inputs(const Convolution *job, size_t first, size_t tiles, Tiles *scratch)
 {
     const Window w = job->window;
     const Values x = job->x;
     const size_t apart = inputs_apart(job), bytes = x.coded ? 1 : sizeof(float);
-    memset(room->turned, x.coded ? x.border : 0, w.channels * bytes); /* a pixel of the padding */
+    memset(scratch->transposed, x.coded ? x.border : 0, w.channels * bytes); /* a pixel of the padding */
     for (size_t tile = 0; tile < tiles; tile++) {
         Corner corner = corner_of(&w, first + tile);
         const void *pixel[SIDE][SIDE];
         for (size_t i = 0, y = corner.top - w.padding; i < SIDE; i++, y++)
             for (size_t j = 0, column = corner.left - w.padding; j < SIDE; j++, column++) {
                 size_t at = ((corner.picture * w.height + y) * w.width + column) * w.channels * bytes;
-                pixel[i][j] = y < w.height && column < w.width ? (const char *)x.at + at : (const void *)room->turned;
+                pixel[i][j] = y < w.height && column < w.width ? (const char *)x.at + at : (const void *)scratch->transposed;
             }
         for (size_t c = 0; c < w.channels; c += LANES) {
-            float *to = inputs_of(job, room, c) + tile * span_of(job);
+            float *to = inputs_of(job, scratch, c) + tile * span_of(job);
             if (x.coded)
                 TRANSFORM(by_b_transposed, SIDE, SIDE, floats(load_bytes((const uint8_t *)pixel[i][j] + c) - x.zero),
                           (store(to, value), to += apart));
@@ -104,24 +104,24 @@ static float step_of(const Convolution *job)
 }
 
 /* Transform the weights between one panel of outputs and `depth` channels, from `channel` on. */
-static void transform_weights(const Convolution *job, size_t output, size_t channel, size_t depth, Tiles *room)
+static void transform_weights(const Convolution *job, size_t output, size_t channel, size_t depth, Tiles *scratch)
 {
     const Window *w = &job->window;
-    const float *from = room->turned;
+    const float *from = scratch->transposed;
     size_t tap = CHUNK * PANEL;
-    if (job->turned) /* this convolution's channels are the weight's outputs, and its window is mirrored */
+    if (job->transposed) /* this convolution's channels are the weight's outputs, and its window is mirrored */
         for (size_t c = 0; c < depth; c += PANEL)
             for (size_t t = 0; t < 9; t++)
-                turn_block(job->weight + (channel + c) * 9 * w->outputs + (t * w->outputs + output) * PANEL,
-                           w->outputs - output, room->turned + (8 - t) * tap + c * PANEL);
+                transpose_block(job->weight + (channel + c) * 9 * w->outputs + (t * w->outputs + output) * PANEL,
+                           w->outputs - output, scratch->transposed + (8 - t) * tap + c * PANEL);
     else
         from = job->weight + output * 9 * w->channels + channel * PANEL, tap = w->channels * PANEL;
     for (size_t at = 0; at < depth * PANEL; at += LANES)
         TRANSFORM(by_g, 3, SIDE, load(from + (3 * i + j) * tap + at),
-                  store(room->filters + (SIDE * i + j) * FILTERS + at, value));
+                  store(scratch->filters + (SIDE * i + j) * FILTERS + at, value));
 }
 
-static void transform_outputs(const Convolution *job, size_t first, size_t tiles, size_t output, Tiles *room)
+static void transform_outputs(const Convolution *job, size_t first, size_t tiles, size_t output, Tiles *scratch)
 {
     const Window w = job->window;
     const float step = step_of(job);
@@ -130,7 +130,7 @@ static void transform_outputs(const Convolution *job, size_t first, size_t tiles
         size_t rows = w.out_height - corner.top, columns = w.out_width - corner.left;
         float *to = job->out + ((corner.picture * w.out_height + corner.top) * w.out_width + corner.left) * w.outputs;
         for (size_t o = 0; o < least(PANEL, w.outputs - output); o += LANES)
-            TRANSFORM(by_a_transposed, SIDE, TILE, load(room->sums + (SIDE * i + j) * SUMS + tile * PANEL + o), {
+            TRANSFORM(by_a_transposed, SIDE, TILE, load(scratch->sums + (SIDE * i + j) * SUMS + tile * PANEL + o), {
                 if (i < rows && j < columns)
                     store(to + (i * w.out_width + j) * w.outputs + output + o, value * step);
             });
@@ -154,21 +154,21 @@ static void winograd_forward_task(const void *of, size_t number, float *memory)
     const size_t channels = job->window.channels, panels = parts_of(job->window.outputs, PANEL);
     size_t first = number / job->groups * job->block, tiles = least(job->block, job->count - first);
     size_t group = number % job->groups, end_panel = first_of(group + 1, job->groups, panels);
-    Tiles *room = (Tiles *)memory;
-    transform_inputs(job, first, tiles, room);
+    Tiles *scratch = (Tiles *)memory;
+    transform_inputs(job, first, tiles, scratch);
     for (size_t panel = first_of(group, job->groups, panels); panel < end_panel; panel++) {
         for (size_t c = 0; c < channels; c += CHUNK) {
             size_t depth = least(CHUNK, channels - c);
-            transform_weights(job, panel * PANEL, c, depth, room);
+            transform_weights(job, panel * PANEL, c, depth, scratch);
             for (size_t point = 0; point < POINTS; point++) {
                 for (size_t tile = point; c + depth == channels && tile < tiles; tile += POINTS)
                     prefetch_outputs(job, first + tile, panel * PANEL);
-                Matrix inputs = {inputs_of(job, room, c) + point * inputs_apart(job), span_of(job), 1};
-                float *sums = room->sums + point * SUMS;
-                multiply(inputs, tiles, room->filters + point * FILTERS, depth, sums, PANEL, c > 0);
+                Matrix inputs = {inputs_of(job, scratch, c) + point * inputs_apart(job), span_of(job), 1};
+                float *sums = scratch->sums + point * SUMS;
+                multiply(inputs, tiles, scratch->filters + point * FILTERS, depth, sums, PANEL, c > 0);
             }
         }
-        transform_outputs(job, first, tiles, panel * PANEL, room);
+        transform_outputs(job, first, tiles, panel * PANEL, scratch);
     }
 }
 
@@ -188,11 +188,11 @@ static void winograd_inputs(Team team, Convolution *job)
     w->out_height = was.height, w->out_width = was.width, w->outputs = was.channels;
     w->padding = 2 - was.padding;
     job->x = (Values){.at = job->gradient};
-    job->turned = true;
+    job->transposed = true;
     winograd_forward(team, job);
 }
 
-static void transform_gradients(const Convolution *job, size_t first, size_t tiles, size_t output, Tiles *room)
+static void transform_gradients(const Convolution *job, size_t first, size_t tiles, size_t output, Tiles *scratch)
 {
     const Window w = job->window;
     for (size_t tile = 0; tile < tiles; tile++) {
@@ -203,18 +203,18 @@ static void transform_gradients(const Convolution *job, size_t first, size_t til
             size_t rows = output + o < w.outputs ? w.out_height - corner.top : 0, columns = w.out_width - corner.left;
             TRANSFORM(by_a, TILE, SIDE,
                       i < rows && j < columns ? load(from + (i * w.out_width + j) * w.outputs + o) : all(0),
-                      store(room->sums + (SIDE * i + j) * SUMS + tile * PANEL + o, value));
+                      store(scratch->sums + (SIDE * i + j) * SUMS + tile * PANEL + o, value));
         }
     }
 }
 
 /* Transform the gradients of `depth` channels' filters back, and add them to those of earlier blocks if `add`. */
-static void collect_filters(const Convolution *job, size_t depth, float *to, bool add, const Tiles *room)
+static void collect_filters(const Convolution *job, size_t depth, float *to, bool add, const Tiles *scratch)
 {
     const size_t tap = job->window.channels * PANEL;
     const float step = step_of(job);
     for (size_t at = 0; at < depth * PANEL; at += LANES)
-        TRANSFORM(by_g_transposed, SIDE, 3, load(room->filters + (SIDE * i + j) * FILTERS + at), {
+        TRANSFORM(by_g_transposed, SIDE, 3, load(scratch->filters + (SIDE * i + j) * FILTERS + at), {
             float *sum = to + (3 * i + j) * tap + at;
             store(sum, add ? plus(load(sum), step, value) : value * step);
         });
@@ -228,21 +228,21 @@ static void winograd_weights_task(const void *of, size_t number, float *memory)
     size_t group = number % job->groups, slice = number / job->groups, blocks = parts_of(job->count, job->block);
     size_t begin = first_of(slice, job->slices, blocks), end = first_of(slice + 1, job->slices, blocks);
     size_t end_panel = first_of(group + 1, job->groups, panels);
-    Tiles *room = (Tiles *)memory;
+    Tiles *scratch = (Tiles *)memory;
     for (size_t block = begin; block < end; block++) {
         size_t first = block * job->block, tiles = least(job->block, job->count - first);
-        transform_inputs(job, first, tiles, room);
+        transform_inputs(job, first, tiles, scratch);
         for (size_t panel = first_of(group, job->groups, panels); panel < end_panel; panel++) {
-            transform_gradients(job, first, tiles, panel * PANEL, room);
+            transform_gradients(job, first, tiles, panel * PANEL, scratch);
             for (size_t c = 0; c < channels; c += CHUNK) {
                 size_t depth = least(CHUNK, channels - c);
                 for (size_t point = 0; point < POINTS; point++) {
-                    Matrix inputs = {inputs_of(job, room, c) + point * inputs_apart(job), 1, span_of(job)};
-                    float *filters = room->filters + point * FILTERS;
-                    multiply(inputs, depth, room->sums + point * SUMS, tiles, filters, PANEL, false);
+                    Matrix inputs = {inputs_of(job, scratch, c) + point * inputs_apart(job), 1, span_of(job)};
+                    float *filters = scratch->filters + point * FILTERS;
+                    multiply(inputs, depth, scratch->sums + point * SUMS, tiles, filters, PANEL, false);
                 }
                 collect_filters(job, depth, gradient_of_slice(job, slice) + (panel * 9 * channels + c) * PANEL,
-                                block > begin, room);
+                                block > begin, scratch);
             }
         }
     }

@@ -1,11 +1,11 @@
-"""Selects the training method of a task. `protocol.method` defines the names used on the wire."""
+"""Selects the training method of a task. `protocol.model.method` defines the names used on the wire."""
 
 import torch
 
 from edge.training.reference.methods.algorithms import Affine, Kurtosis, Learned, MinMax, Noise, Several, TrainingMethod
 from edge.training.reference.model import Model
-from protocol.method import Method
-from protocol.training_memory import trained_owners
+from protocol.costs.training_memory import trained_owners
+from protocol.model.method import Method
 
 __all__ = ["TrainingMethod", "method_for"]
 

@@ -12,8 +12,8 @@ from torch.nn import functional
 from edge.training.hyperparameters import AVERAGING, STRENGTH, TAUGHT, UNIFORM_KURTOSIS
 from edge.training.reference.model import Model
 from edge.training.reference.network import Activate, Network, Normalise, Weigh
-from protocol.architecture import LOG_STEPS, Layer, Role
-from protocol.precision import MIN_STEP, Precision, activation_range, max_code
+from protocol.model.architecture import LOG_STEPS, Layer, Role
+from protocol.model.precision import MIN_STEP, Precision, activation_range, max_code
 
 
 @dataclass(frozen=True, slots=True)
@@ -187,7 +187,7 @@ class Affine(TrainingMethod):
         gradient      ∂ŵ/∂w = 1 everywhere, even outside the grid
 
     The grid's ends are not learned and have no gradient. The grid has no exact zero, so it is only used in training.
-    The exporter writes the codes of `protocol.weights`. Evaluation uses the affine weights too.
+    The exporter writes the codes of `protocol.model.weights`. Evaluation uses the affine weights too.
     """
 
     def weigh(self, network: Network) -> Weigh:

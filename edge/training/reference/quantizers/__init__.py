@@ -1,7 +1,8 @@
 """Fake quantization, with one fused autograd function per quantizer.
 
-Codes are those of `protocol.precision` and `protocol.weights` bit for bit; gradients are straight-through. Learned
-steps are natural logarithms λ = log s: they stay positive, and averaging λ over devices averages s geometrically.
+Codes are those of `protocol.model.precision` and `protocol.model.weights` bit for bit; gradients are straight-through.
+Learned steps are natural logarithms λ = log s: they stay positive, and averaging λ over devices averages s
+geometrically.
 """
 
 from edge.training.grids import BINARY_CLIP

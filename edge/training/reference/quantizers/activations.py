@@ -41,7 +41,7 @@ from torch.autograd.function import once_differentiable
 
 from edge.training.reference.quantizers import twin
 from edge.training.reference.quantizers.blocks import aligned, dense, step_of
-from protocol.precision import activation_range
+from protocol.model.precision import activation_range
 
 
 def quantize_activation(values_NX: Tensor, log_step: Tensor, bits: int, *, signed: bool) -> Tensor:

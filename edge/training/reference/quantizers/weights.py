@@ -12,7 +12,7 @@ Own grids, 2 to 8 and 16 bits: S. K. Esser et al., "Learned Step Size Quantizati
 ECCV 2016, arXiv 1603.05279, with the clip of I. Hubara et al., "Binarized Neural Networks", NeurIPS 2016, in units of
 the channel's own scale).
 
-Nested codes, 1 to 6 and 8 bits: `protocol.weights`. With λ = log s of the 8-bit code, ρ = log r of the width, and
+Nested codes, 1 to 6 and 8 bits: `protocol.model.weights`. With λ = log s of the 8-bit code, ρ = log r of the width, and
 q the odd code of the leading bits:
 
     forward       ŵ = r·s·2^(6−b)·q        at 8 bits ŵ = s·q, as above
@@ -27,7 +27,7 @@ Only the latents are saved, which the optimizer keeps anyway. Codes are recomput
 Weight standardization: S. Qiao et al., arXiv 1903.10520. With the filter w of one output channel, c = w − mean(w) and n
 = √(Σc² + ε):
 
-    forward       y = c/n                                         `protocol.weights.standardized`, sums in float64
+    forward       y = c/n                                         `protocol.model.weights.standardized`, sums in float64
     gradient      ∂L/∂w = (g − mean(g) − y·Σ(g·y))/n              g = ∂L/∂y; mean(y) is 0
 """
 
@@ -42,8 +42,8 @@ from torch.autograd.function import once_differentiable
 from edge.training.grids import Grid
 from edge.training.reference.quantizers import twin
 from edge.training.reference.quantizers.blocks import aligned, blocks, dense, rows, rows_at_once, step_of
-from protocol.precision import MIN_STEP, max_code
-from protocol.weights import STANDARD_EPSILON, require_nested
+from protocol.model.precision import MIN_STEP, max_code
+from protocol.model.weights import STANDARD_EPSILON, require_nested
 
 
 def quantize_weight(weight_OX: Tensor, log_step_O: Tensor | None, bits: int) -> Tensor:
@@ -117,7 +117,7 @@ class _Weight(Function):
 
 
 def binary_step(weight_OX: Tensor) -> Tensor:
-    """`protocol.precision.binary_step`, float32[O]: the mean magnitude in float64, then float32."""
+    """`protocol.model.precision.binary_step`, float32[O]: the mean magnitude in float64, then float32."""
     sum_O = torch.linalg.vector_norm(rows(dense(weight_OX)), ord=1, dim=1, dtype=torch.float64)
     return (sum_O / weight_OX[0].numel()).float().clamp_(min=float(MIN_STEP))
 

@@ -97,7 +97,7 @@ INLINED void tables_row(const uint8_t *const *x, const uint8_t *index, size_t st
 TARGET static void tables_register(const Layer *layer, size_t row_bytes, const uint8_t *const *window,
                                    const uint8_t *index, int shift, uint32_t (*sums)[BLOCK])
 {
-    size_t run = layer->steps, room = MOST_LOOKS;
+    size_t run = layer->steps, headroom = MOST_LOOKS;
     V words[TABLE_PIXELS], upper[TABLE_PIXELS];
     for (int p = 0; p < TABLE_PIXELS; p++)
         words[p] = upper[p] = ZERO();
@@ -106,12 +106,12 @@ TARGET static void tables_register(const Layer *layer, size_t row_bytes, const u
             const uint8_t *x[TABLE_PIXELS];
             for (int p = 0; p < TABLE_PIXELS; p++)
                 x[p] = window[p] + row * row_bytes + step * TABLE;
-            steps = room < run - step ? room : run - step;
+            steps = headroom < run - step ? headroom : run - step;
             tables_row(x, index, steps, words, upper);
-            room -= steps;
-            if (room > 0 && (step + steps < run || row + 1 < layer->rows))
+            headroom -= steps;
+            if (headroom > 0 && (step + steps < run || row + 1 < layer->rows))
                 continue;
-            room = MOST_LOOKS;
+            headroom = MOST_LOOKS;
             for (int p = 0; p < TABLE_PIXELS; p++) {
                 uint16_t found[LANES];
                 STORE(found, SUB16(words[p], TO_UPPER_BYTE(upper[p]))), STORE(found + LANES / 2, upper[p]);

@@ -116,12 +116,12 @@ TARGET static void products_sum(const Layer *layer, const Picture *picture, cons
                                 const uint8_t *weights, size_t outputs, uint32_t (*sums)[BLOCK])
 {
     const int pair = 2 * layer->x_high * layer->largest;
-    const size_t room = pair == 0 ? MOST_STEPS : (size_t)(INT16_MAX / pair), row_bytes = picture->row_bytes;
+    const size_t headroom = pair == 0 ? MOST_STEPS : (size_t)(INT16_MAX / pair), row_bytes = picture->row_bytes;
     if (layer->excess != NULL) {
         multiply_windows(layer, row_bytes, window, count, weights, outputs, MOST_STEPS, sums, PAIRS);
         add_excess(layer, (size_t)(weights - layer->packed) / layer->block_bytes, row_bytes, window, count, sums);
-    } else if (room > 1) {
-        multiply_windows(layer, row_bytes, window, count, weights, outputs, room < MOST_STEPS ? room : MOST_STEPS, sums,
+    } else if (headroom > 1) {
+        multiply_windows(layer, row_bytes, window, count, weights, outputs, headroom < MOST_STEPS ? headroom : MOST_STEPS, sums,
                          NARROW);
     } else {
         multiply_windows(layer, row_bytes, window, count, weights, outputs, MOST_STEPS, sums, SINGLE);

@@ -65,7 +65,7 @@ INLINED void prepare_activations(const Layer *layer, const Picture *picture, con
 }
 
 /* The number of steps whose sums fit in 16 bits. */
-static size_t room_of(const Layer *layer, size_t position)
+static size_t headroom_of(const Layer *layer, size_t position)
 {
     const int row = position / SIDE % 3 ? 3 : 1, column = position % SIDE % 3 ? 3 : 1, all = layer->largest_sum;
     const int weight = row * column * layer->largest < all ? row * column * layer->largest : all;
@@ -89,9 +89,9 @@ TARGET static void tiles_sum(const Layer *layer, const Picture *picture, const u
             tiles_prepare(layer, block, channel, weights);
         for (size_t position = 0; position < POSITIONS; position++) {
             const uint8_t *x = activations + position * (count * layer->channels + APART) + channel;
-            const size_t room = room_of(layer, position);
+            const size_t headroom = headroom_of(layer, position);
             for (size_t step = 0, some; step < steps; step += some) {
-                some = room < steps - step ? room : steps - step;
+                some = headroom < steps - step ? headroom : steps - step;
                 multiply_tiles(x + step * group, layer->channels, count,
                                chunk + position * TILE_BYTES + step * BLOCK * group, some, outputs, products[position],
                                channel + step == 0);

@@ -1,0 +1,64 @@
+"""A model's accuracy, overall and per class, and the classes it confuses."""
+
+from collections import Counter, defaultdict
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Final, Self
+
+from protocol.classifier.class_names import quoted
+from protocol.cli.text import plural
+
+CONFUSIONS_SHOWN: Final = 3
+
+
+@dataclass(frozen=True, slots=True)
+class ClassAccuracy:
+    """Accuracy on one class. The most common wrong answer is `taken_for`, given for `confused` pictures."""
+
+    name: str
+    pictures: int
+    right: int
+    taken_for: str = ""
+    confused: int = 0
+
+    def __str__(self) -> str:
+        """Describe the most common mistake."""
+        are = "is" if self.confused == 1 else "are"
+        return f"{self.confused:,} of {self.pictures:,} {quoted(self.name)} {are} mistaken for {quoted(self.taken_for)}"
+
+
+@dataclass(frozen=True, slots=True)
+class Accuracy:
+    """The number of correctly classified pictures. `classes` is sorted worst first."""
+
+    pictures: int
+    right: int
+    classes: tuple[ClassAccuracy, ...] = ()
+
+    @classmethod
+    def of(cls, answers: Mapping[tuple[str, str], int]) -> Self:
+        """Summarize a confusion matrix, given as picture counts by (true class, predicted class)."""
+        by_class = defaultdict[str, Counter[str]](Counter)
+        for (name, answer), count in answers.items():
+            by_class[name][answer] += count
+        classes = [_of_class(name, found) for name, found in by_class.items() if found.total()]
+        classes.sort(key=lambda each: (each.right / each.pictures, -each.pictures, each.name))
+        return cls(sum(each.pictures for each in classes), sum(each.right for each in classes), tuple(classes))
+
+    def __str__(self) -> str:
+        if not self.pictures:
+            return "no pictures"
+        percent = 100 if self.right == self.pictures else min(99, round(100 * self.right / self.pictures))
+        return f"{self.right:,} of {plural(self.pictures, 'picture')} right ({percent} %)"
+
+    @property
+    def confusions(self) -> str:
+        """A sentence listing the most common mistakes, or an empty string if there are none."""
+        confused = sorted((each for each in self.classes if each.confused), key=lambda each: -each.confused)
+        return "; ".join(map(str, confused[:CONFUSIONS_SHOWN]))
+
+
+def _of_class(name: str, found: Counter[str]) -> ClassAccuracy:
+    wrong = Counter({answer: count for answer, count in found.items() if answer != name and count})
+    (taken_for, confused), *_ = wrong.most_common(1) or [("", 0)]
+    return ClassAccuracy(name, found.total(), found[name], taken_for, confused)

@@ -1,0 +1,188 @@
+"""Match a device's class names against the fleet's class list (SPEC.md, BF-106).
+
+People type folder names by hand, on different systems. Names that differ only in case, accent encoding, spaces or
+leading zeros match automatically. A person must resolve all others, because a wrong label would corrupt the weights.
+"""
+
+import re
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import Final
+from unicodedata import category, normalize
+
+from protocol.cli.text import printable
+from protocol.wire.messages import MAX_CLASS_NAME, MAX_CLASSES
+
+MAX_BYTES: Final = 50_000
+"""The limit on the packed size of all names. A message holds 65,536 bytes. The numbers 0 to 9999 fit."""
+_NAMES_PER_QUESTION: Final = 3
+"""The maximum number of names in one question."""
+_MAX_DIGITS: Final = 18
+"""Longer digit strings are treated as codes, not numbers. Python rejects integers with thousands of digits."""
+_NOT_SHOWN: Final = frozenset({"Cc", "Cf"})
+"""Control and format characters."""
+
+
+@dataclass(frozen=True, slots=True)
+class Match:
+    """The result of matching a device's classes against the fleet's list.
+
+    Attributes:
+        index: position in the list, by the device's name.
+        unknown: names that are not in the list, or are ambiguous.
+        lacking: names in the list that the device does not have.
+    """
+
+    index: dict[str, int]
+    unknown: tuple[str, ...]
+    lacking: tuple[str, ...]
+
+
+@lru_cache(maxsize=256)
+def match(found: tuple[str, ...], fleet: tuple[str, ...]) -> Match:
+    """Look up a device's names in the fleet's list. Neither list may contain duplicates."""
+    matched = _matched(same_names(found, fleet), found, fleet)
+    if any(map(is_number, matched.unknown)) and any(map(is_number, matched.lacking)):
+        # If the device has 1 to 10 and the list has 0 to 9, then 3 could mean 3 or 2.
+        certain = {name: at for name, at in matched.index.items() if not is_number(name)}
+        matched = _matched(certain, found, fleet)
+    return matched
+
+
+def _matched(index: dict[str, int], found: Sequence[str], fleet: Sequence[str]) -> Match:
+    there = set(index.values())
+    unknown = tuple(name for name in found if name not in index)
+    return Match(index, unknown, tuple(name for at, name in enumerate(fleet) if at not in there))
+
+
+@lru_cache(maxsize=256)
+def same_names(found: tuple[str, ...], fleet: tuple[str, ...]) -> dict[str, int]:
+    """Map each name to its position in `fleet`, if it matches exactly or is the only similar name."""
+    exact = {_composed(name): at for at, name in enumerate(fleet)}
+    listed, here = Counter(map(simplified, fleet)), Counter(map(simplified, found))
+    similar = {simplified(name): at for at, name in enumerate(fleet)}
+    index = {}
+    for name in found:
+        plain = simplified(name)
+        if _composed(name) in exact:
+            index[name] = exact[_composed(name)]
+        elif listed[plain] == here[plain] == 1:
+            index[name] = similar[plain]
+    return index
+
+
+@lru_cache(maxsize=1 << 14)
+def simplified(name: str) -> str:
+    """Normalise a name so that equivalent spellings compare equal.
+
+    The first character and any trailing sign are kept, so that −5 differs from 5 and A- from A.
+    """
+    text = _composed(name)
+    if not text.isprintable():
+        text = "".join(one for one in text if one.isspace() or category(one) not in _NOT_SHOWN)
+    text = normalize("NFC", text.strip().lower())
+    if is_number(text):
+        return text.lstrip("0") or "0"
+    return text[:1] + re.sub(r"[\s_-]+", " ", text[1:])
+
+
+def is_number(name: str) -> bool:
+    return name.isascii() and name.isdigit() and len(name) <= _MAX_DIGITS
+
+
+def positions(classes: int) -> tuple[str, ...]:
+    """Return names for classes that are only numbered: "0", "1" and so on."""
+    return tuple(map(str, range(classes)))
+
+
+def _composed(name: str) -> str:
+    """Normalise to NFC. As on the wire, bytes of a file name that are not UTF-8 become question marks."""
+    return normalize("NFC", name.encode(errors="replace").decode())
+
+
+def sendable(names: Iterable[str]) -> tuple[str, ...]:
+    """Return as many names as fit in a message, each truncated to the length limit."""
+    result, left = list[str](), MAX_BYTES
+    for name in names:
+        cut = name[:MAX_CLASS_NAME]
+        left -= packed_bytes(cut)
+        if left < 0 or len(result) == MAX_CLASSES:
+            break
+        result.append(cut)
+    return tuple(result)
+
+
+def packed_bytes(name: str) -> int:
+    """Return an upper bound on the size of a name in a message."""
+    size = len(name.encode(errors="replace"))
+    return size + (1 if size < 32 else 3)
+
+
+def class_list_error(names: Sequence[str], classes: int, *, spare: bool = False) -> str:
+    """Explain why these names do not suit a network with this many classes. Return an empty string if they do.
+
+    With `spare` outputs there may be fewer names, but at least two.
+    """
+    if spare and len(names) == 1:
+        return f"{quoted(names[0])} is the only class: expected at least two"
+    if len(names) > classes or (len(names) < classes and not spare):
+        return f"{len(names)} names for a network with {classes} classes"
+    for name in names:
+        if not name.strip() or len(name) > MAX_CLASS_NAME or printable(name) != name:
+            return f"{quoted(name)}: expected a name of 1 to {MAX_CLASS_NAME} visible characters"
+    if twice := [name for name, count in Counter(map(_composed, names)).items() if count > 1]:
+        return f"{quoted(twice[0])} appears twice: expected different names"
+    if len(sendable(names)) < len(names):
+        return f"names of more than {MAX_BYTES:,} bytes in total: expected shorter ones, for example numbers"
+    return ""
+
+
+@lru_cache(maxsize=256)
+def question(found: tuple[str, ...], fleet: tuple[str, ...]) -> str:
+    """Word a question about the device's unknown class names. Return an empty string if there are none."""
+    unknown = match(found, fleet).unknown
+    if not unknown:
+        return ""
+    if all(map(is_number, (*unknown, *fleet))):
+        return (
+            f"classes are numbered {_span(found)} here and {_span(fleet)} in the fleet: which number is which class?"
+            " Rename the folders on this device to match the fleet."
+        )
+    asked = "; ".join(_question_about(name, fleet) for name in unknown[:_NAMES_PER_QUESTION])
+    more = f" ({len(unknown) - _NAMES_PER_QUESTION} more are unknown.)" if len(unknown) > _NAMES_PER_QUESTION else ""
+    return f"{asked}{more} Rename the folder to match the fleet's class, or remove it."
+
+
+def _question_about(name: str, fleet: Sequence[str]) -> str:
+    near = nearest(name, fleet)
+    if near:
+        return f"is class {quoted(name, beside=near)} the fleet's {quoted(near)}?"
+    return f"which class of the fleet is {quoted(name)}: {listed(fleet)}?"
+
+
+def nearest(name: str, others: Iterable[str]) -> str:
+    """Return the name in `others` that `name` is probably a typo of, or an empty string."""
+    from difflib import get_close_matches  # noqa: PLC0415 (only for questions)
+
+    plain = {simplified(other): other for other in others}
+    return next((plain[found] for found in get_close_matches(simplified(name), plain, 1)), "")
+
+
+def quoted(name: str, beside: str = "") -> str:
+    """Quote a name for a message. Escape non-ASCII letters if they could be mistaken for those in `beside`."""
+    shown = printable(name)
+    if beside.isascii() and not name.isascii() and len(name) == len(beside):
+        shown = name.encode("unicode_escape").decode()
+    return f"'{shown[:80]}'"
+
+
+def listed(names: Sequence[str], most: int = 12) -> str:
+    more = f" and {len(names) - most} more" if len(names) > most else ""
+    return ", ".join(map(quoted, names[:most])) + more
+
+
+def _span(names: Iterable[str]) -> str:
+    numbers = sorted(int(name) for name in names if is_number(name))
+    return f"{numbers[0]} to {numbers[-1]}"

@@ -1,0 +1,288 @@
+"""Feature sums: statistics of a device's pictures from which the aggregator solves for a linear classifier.
+
+E. Fanì, R. Camoriano, B. Caputo, M. Ciccone, "Accelerating Heterogeneous Federated Learning with Closed-form
+Classifiers", ICML 2024, arXiv 2406.01116 (Fed3R). Let x be a picture's features (the classifier's input) and y its
+one-hot class. The least-squares classifier depends only on
+
+    P = Σ x·xᵀ        T = Σ x·yᵀ
+
+Features are integers: the 8-bit codes of an exported model, divided by 8 and rounded half up. So the sums are exact, in
+any order and however the pictures are divided among devices. T is split into folds by a hash of the pixels, so that
+each picture can be evaluated by a classifier that has not seen its label (`held_out`).
+
+Layout: `BFFS`, version byte 1, little-endian uint32 header length, msgpack header with integer keys, and finally a
+zlib stream of int64 in byte planes, lowest first: the upper triangle of P, row by row, then Σ x of every row of
+`SumsHeader.rows`.
+"""
+
+import struct
+import zlib
+from collections.abc import Mapping
+from dataclasses import dataclass
+from hashlib import sha256
+from typing import Any, Final, Self
+
+import msgpack
+import numpy as np
+import numpy.typing as npt
+
+from protocol.errors import Incomplete, LocalProtocolError, Malformed, RemoteProtocolError, Unsupported
+from protocol.model.precision import UInt8
+from protocol.wire.messages import MAX_CLASSES
+from protocol.wire.reader import Reader
+from protocol.wire.schema import Blob, Int, Record, Sequence, from_map, key, to_map, unpack_map
+
+Int64 = npt.NDArray[np.int64]
+
+MAGIC: Final = b"BFFS"
+VERSION: Final = 1
+FOLDS: Final = 8
+"""The number of cross-validation folds. Each is evaluated by a classifier solved from the other 7/8 of the labels."""
+HELD_OUT_FOLDS: Final = 2
+"""The backbone is never trained on the first this many folds."""
+COARSENESS_BITS: Final = 3
+"""Low bits rounded off each code. This shrinks the sums to 60 % and costs no accuracy."""
+MAX_FEATURE: Final = (255 + (1 << COARSENESS_BITS - 1)) >> COARSENESS_BITS
+MAX_INPUTS: Final = 4096
+"""Twice the number of features of the widest network."""
+MAX_PICTURES: Final = 1 << 31
+MAX_HEADER_BYTES: Final = 1 << 20
+CAPABILITY: Final = "feature-sums"
+"""A device that can compute feature sums lists this among its codecs."""
+_START: Final = "<BI"
+
+
+@dataclass(frozen=True, slots=True)
+class Row:
+    """The pictures of one class in one fold."""
+
+    label: int = key(1, Int(0, MAX_CLASSES - 1))
+    fold: int = key(2, Int(0, FOLDS - 1))
+    pictures: int = key(3, Int(1, MAX_PICTURES))
+
+
+@dataclass(frozen=True, slots=True)
+class SumsHeader:
+    """The header of encoded feature sums.
+
+    Attributes:
+        backbone: which layers computed the features (`aggregator.models.backbone`).
+        source: the state of the device's pictures, as reported in its `Birth`.
+        inputs: the number of features.
+        rows: sorted by class and fold.
+    """
+
+    backbone: bytes = key(1, Blob(32))
+    source: bytes = key(2, Blob(32))
+    inputs: int = key(3, Int(1, MAX_INPUTS))
+    rows: tuple[Row, ...] = key(4, Sequence(Record(Row), MAX_CLASSES * FOLDS))
+
+
+@dataclass(frozen=True)
+class FeatureSums:
+    """Exact sums over any number of pictures.
+
+    Attributes:
+        products_II: P, int64[I, I].
+        labelled: Σ x by class and fold, int64[I] each.
+        pictures: picture counts by class and fold.
+    """
+
+    products_II: Int64
+    labelled: Mapping[tuple[int, int], Int64]
+    pictures: Mapping[tuple[int, int], int]
+
+    @classmethod
+    def none(cls, inputs: int) -> Self:
+        """Return empty sums."""
+        return cls(np.zeros((inputs, inputs), np.int64), {}, {})
+
+    @classmethod
+    def of(cls, codes_NI: UInt8, labels_N: Int64, folds_N: Int64) -> Self:
+        """Compute the sums of N ≥ 0 pictures from the codes that an 8-bit model feeds to its classifier."""
+        x_NI = coarse(codes_NI)
+        kinds = sorted(set(zip(labels_N.tolist(), folds_N.tolist(), strict=True)))
+        places = {kind: np.flatnonzero((labels_N == kind[0]) & (folds_N == kind[1])) for kind in kinds}
+        # float64 products are exact below 2⁵³, and BLAS is many times faster than NumPy's integer product.
+        products_II = (x_NI.astype(np.float64).T @ x_NI).astype(np.int64)
+        return cls(
+            products_II,
+            {kind: x_NI[place_M].sum(axis=0) for kind, place_M in places.items()},
+            {kind: len(place_M) for kind, place_M in places.items()},
+        )
+
+    def __add__(self, other: "FeatureSums") -> "FeatureSums":
+        return self._with(other, 1)
+
+    def __sub__(self, other: "FeatureSums") -> "FeatureSums":
+        """Remove sums that were added earlier."""
+        return self._with(other, -1)
+
+    def _with(self, other: "FeatureSums", sign: int) -> "FeatureSums":
+        labelled, pictures = dict(self.labelled), dict(self.pictures)
+        for kind, x_I in other.labelled.items():
+            labelled[kind] = labelled.get(kind, 0) + sign * x_I
+            pictures[kind] = pictures.get(kind, 0) + sign * other.pictures[kind]
+        kept = sorted(kind for kind, count in pictures.items() if count)
+        return FeatureSums(
+            self.products_II + sign * other.products_II,
+            {kind: labelled[kind] for kind in kept},
+            {kind: pictures[kind] for kind in kept},
+        )
+
+    @property
+    def inputs(self) -> int:
+        return len(self.products_II)
+
+    @property
+    def count(self) -> int:
+        """The total number of pictures."""
+        return sum(self.pictures.values())
+
+    @property
+    def labels(self) -> tuple[int, ...]:
+        """The classes that have at least one picture, in ascending order."""
+        return tuple(sorted({label for label, _ in self.pictures}))
+
+    def of_label(self, label: int) -> int:
+        """Count the pictures of one class."""
+        return sum(count for (found, _), count in self.pictures.items() if found == label)
+
+
+def fold_of(picture_CHW: UInt8) -> int:
+    """Derive a picture's fold from its pixels, so that copies on different devices end up in the same fold."""
+    return sha256(picture_CHW.tobytes()).digest()[0] % FOLDS
+
+
+def coarse(codes_NI: UInt8) -> Int64:
+    """Round 8-bit codes to the features that are summed, int64[N, I]."""
+    return (codes_NI.astype(np.int64) + (1 << COARSENESS_BITS - 1)) >> COARSENESS_BITS
+
+
+def encode(sums: FeatureSums, backbone: bytes, source: bytes) -> bytes:
+    """Encode the sums. The result is deterministic on a given machine.
+
+    Raises:
+        LocalProtocolError: there are no pictures, or too many.
+    """
+    if not sums.count:
+        raise LocalProtocolError("sums over no pictures: expected at least one")
+    rows = tuple(Row(label, fold, sums.pictures[label, fold]) for label, fold in sorted(sums.pictures))
+    header = SumsHeader(backbone, source, sums.inputs, rows)
+    upper = np.triu_indices(sums.inputs)
+    values_N = np.concatenate([sums.products_II[upper], *(sums.labelled[row.label, row.fold] for row in rows)])
+    planes = values_N.astype("<i8").view(np.uint8).reshape(-1, 8).T.tobytes()
+    return start(MAGIC, to_map(header)) + zlib.compress(planes, 9)
+
+
+def decode(data: bytes | memoryview) -> tuple[SumsHeader, FeatureSums]:
+    """Decode sums and check that real pictures could have produced them.
+
+    Raises:
+        RemoteProtocolError: for any bytes that `encode` does not produce.
+    """
+    header, sums = read(data)
+    require_possible(sums)
+    return header, sums
+
+
+def read(data: bytes | memoryview) -> tuple[SumsHeader, FeatureSums]:
+    """Decode sums that have already been checked.
+
+    Raises:
+        RemoteProtocolError: the bytes are damaged.
+    """
+    header, reader = read_header(data)
+    inputs, rows = header.inputs, header.rows
+    triangle = inputs * (inputs + 1) // 2
+    values_N = _unpacked(reader, triangle + len(rows) * inputs)
+    labelled = values_N[triangle:].reshape(-1, inputs)
+    kinds = [(row.label, row.fold) for row in rows]
+    sums = FeatureSums(
+        symmetric(values_N[:triangle], inputs),
+        dict(zip(kinds, labelled, strict=True)),
+        {kind: row.pictures for kind, row in zip(kinds, rows, strict=True)},
+    )
+    return header, sums
+
+
+def read_header(data: bytes | memoryview) -> tuple[SumsHeader, Reader]:
+    """Return the header and a reader positioned after it.
+
+    Raises:
+        RemoteProtocolError: the data is not in this format and version.
+    """
+    head, reader = read_start(data, MAGIC, MAX_HEADER_BYTES)
+    header = from_map(SumsHeader, head)
+    kinds = [(row.label, row.fold) for row in header.rows]
+    if not kinds or kinds != sorted(set(kinds)):
+        raise Malformed("rows of sums: expected at least one, each once, in ascending order")
+    return header, reader
+
+
+def start(magic: bytes, head: dict[int, Any]) -> bytes:
+    """Encode the preamble: a four-letter magic, the version and a length-prefixed header."""
+    header = msgpack.packb(head)
+    return magic + struct.pack(_START, VERSION, len(header)) + header
+
+
+def read_start(data: bytes | memoryview, magic: bytes, most_bytes: int) -> tuple[dict[int, Any], Reader]:
+    """Return the header that `start` wrote, up to `most_bytes` long, and a reader positioned after it.
+
+    Raises:
+        RemoteProtocolError: the data is not in this format and version.
+    """
+    reader = Reader(data)
+    found = bytes(reader.take(4, "magic"))
+    if found != magic:
+        raise Malformed(f"magic {found.hex()}: expected {magic.hex()} for sums of features")
+    version, length = struct.unpack(_START, reader.take(struct.calcsize(_START), "version"))
+    if version != VERSION:
+        raise Unsupported(f"sums of version {version}: this side reads {VERSION}")
+    if length > most_bytes:
+        raise Malformed(f"header of {length} bytes: expected at most {most_bytes}")
+    return unpack_map(bytes(reader.take(length, "header")), most_bytes), reader
+
+
+def _unpacked(reader: Reader, count: int) -> Int64:
+    """Decompress int64[count]. Memory use is bounded by `count`, whatever the stream contains."""
+    stream = zlib.decompressobj()
+    try:
+        planes = stream.decompress(reader.rest(), 8 * count + 1)
+    except zlib.error as error:
+        raise Malformed(f"sums: {error}") from error
+    if len(planes) <= 8 * count and not stream.eof:
+        raise Incomplete(f"sums: {8 * count} bytes expected, {len(planes)} found")
+    if len(planes) != 8 * count or stream.unused_data:
+        raise Malformed(f"sums: expected {8 * count} bytes in one zlib stream")
+    return np.frombuffer(planes, np.uint8).reshape(8, -1).T.copy().view("<i8").reshape(-1).astype(np.int64)
+
+
+def symmetric(triangle_N: Int64, inputs: int) -> Int64:
+    """Rebuild P, int64[I, I], from its upper triangle in row order."""
+    products_II = np.zeros((inputs, inputs), np.int64)
+    products_II[np.triu_indices(inputs)] = triangle_N
+    return products_II + np.triu(products_II, 1).T
+
+
+def require_possible(sums: FeatureSums) -> None:
+    """Raise Malformed if no set of pictures could produce these sums. Such sums would ruin the classifier.
+
+    With 0 ≤ x ≤ m and n pictures: Σx ≤ m·n, Σx ≤ Σx² ≤ m·Σx, and P is at least s·sᵀ/n, s being the sum of x.
+    """
+    total_I = np.zeros(sums.inputs, np.int64)
+    for kind, x_I in sums.labelled.items():
+        if int(x_I.min()) < 0 or int(x_I.max()) > MAX_FEATURE * sums.pictures[kind]:
+            raise _impossible(f"class {kind[0]} has a sum outside 0 to {MAX_FEATURE} per picture")
+        total_I += x_I
+    squares_I = sums.products_II.diagonal()
+    if (squares_I < total_I).any() or (squares_I > MAX_FEATURE * total_I).any() or int(sums.products_II.min()) < 0:
+        raise _impossible("squares are inconsistent with the sums")
+    spread_II = sums.products_II - np.outer(total_I / sums.count, total_I)
+    least = np.linalg.eigvalsh(spread_II)[0]
+    if least < -1e-6 * float(squares_I.sum()):
+        raise _impossible(f"a variance of {least:.3g}")
+
+
+def _impossible(why: str) -> RemoteProtocolError:
+    return Malformed(f"impossible feature sums: {why}")

@@ -1,0 +1,155 @@
+"""Held-out classifiers, which cross-validate a model on its own training pictures.
+
+Each fold of `feature_sums` has a classifier that was solved without that fold's labels and that evaluates its pictures.
+Every picture is therefore used for both training and evaluation.
+
+Layout: `BFHO`, version byte 1, little-endian uint16 number of inputs, uint16 number of classes, their labels as uint16,
+and float16[F, K, I + 1]: one weight per feature, and the bias.
+
+A `Score` is `BFSC`, version byte 1, and its fields in order: three little-endian uint32 and a float32.
+"""
+
+import struct
+from dataclasses import astuple, dataclass
+from typing import Any, Final
+
+import numpy as np
+import numpy.typing as npt
+
+from protocol.classifier.feature_sums import FOLDS, HELD_OUT_FOLDS, MAX_INPUTS, Int64
+from protocol.errors import Malformed, Unsupported
+from protocol.model.precision import Float32
+from protocol.wire.messages import MAX_CLASSES
+from protocol.wire.reader import Reader, finite
+
+MAGIC: Final = b"BFHO"
+VERSION: Final = 1
+_START: Final = "<BHH"
+SCORE_MAGIC: Final = b"BFSC"
+_SCORE: Final = "<IIIf"
+
+
+@dataclass(frozen=True)
+class HeldOut:
+    """A classifier for each fold.
+
+    Attributes:
+        labels_K: the classes that they predict.
+        layers_FKJ: float32[F, K, I + 1].
+    """
+
+    labels_K: Int64
+    layers_FKJ: Float32
+
+    def answers(self, x_NI: Float32, folds_N: Int64) -> Int64:
+        """Predict each picture's class, int64[N], from its dequantized features."""
+        return self.labels_K[self.logits(x_NI, folds_N).argmax(axis=1)]
+
+    def logits(self, x_NI: Float32, folds_N: Int64) -> Float32:
+        """Apply the classifier of each picture's fold to its dequantized features, float32[N, K]."""
+        x_NJ = np.column_stack([x_NI, np.ones(len(x_NI), np.float32)])
+        logits_NK = np.empty((len(x_NI), len(self.labels_K)), np.float32)
+        for fold, layer_KJ in enumerate(self.layers_FKJ):
+            logits_NK[folds_N == fold] = x_NJ[folds_N == fold] @ layer_KJ.T
+        return logits_NK
+
+    def whole(self, dtype: type[np.floating] = np.float64) -> npt.NDArray[Any]:
+        """Return the fleet's own classifier [K, I + 1]: it is linear in the labels, and each is in all but one."""
+        layer_KJ: npt.NDArray[Any] = self.layers_FKJ.astype(dtype).sum(axis=0) / (FOLDS - 1)
+        return layer_KJ
+
+    def for_training(self) -> Float32:
+        """Return the classifier float32[K, I + 1] that has seen no label of the folds that training holds back."""
+        whole_KJ = self.whole(np.float32)
+        layer_KJ: Float32 = self.layers_FKJ[:HELD_OUT_FOLDS].sum(axis=0) - (HELD_OUT_FOLDS - 1) * whole_KJ
+        return layer_KJ
+
+
+@dataclass(frozen=True, slots=True)
+class Score:
+    """How well held-out classifiers do on pictures that neither they nor the backbone have learned from.
+
+    Attributes:
+        pictures: how many such pictures there are; `right` of them were classified correctly.
+        held_back: how many are in the folds that training always holds back.
+        merit: the sum over those of a value from −1 to 2: 1 if the answer is right, plus the cosine between the centred
+            logits and the centred one-hot class. With few pictures, accuracy alone changes mostly by chance.
+    """
+
+    pictures: int = 0
+    right: int = 0
+    held_back: int = 0
+    merit: float = 0.0
+
+    def __add__(self, other: "Score") -> "Score":
+        return Score(*(one + more for one, more in zip(astuple(self), astuple(other), strict=True)))
+
+    @classmethod
+    def of(cls, held_out: HeldOut, x_NI: Float32, labels_N: Int64, folds_N: Int64) -> "Score":
+        """Score pictures of the classifiers' classes."""
+        logits_NK, truth_NK = held_out.logits(x_NI, folds_N), labels_N[:, None] == held_out.labels_K
+        is_right_N, is_held_back_N = logits_NK.argmax(axis=1) == truth_NK.argmax(axis=1), folds_N < HELD_OUT_FOLDS
+        cosine_N = (_direction(logits_NK) * _direction(truth_NK.astype(np.float32))).sum(axis=1).clip(-1, 1)
+        merit = float((is_right_N + cosine_N)[is_held_back_N].sum())
+        return cls(len(x_NI), int(is_right_N.sum()), int(is_held_back_N.sum()), merit)
+
+
+def _direction(values_NK: Float32) -> Float32:
+    centred_NK = values_NK - values_NK.mean(axis=1, keepdims=True)
+    direction_NK: Float32 = centred_NK / np.maximum(np.linalg.norm(centred_NK, axis=1, keepdims=True), 1e-9)
+    return direction_NK
+
+
+def encode_score(score: Score) -> bytes:
+    return SCORE_MAGIC + bytes([VERSION]) + struct.pack(_SCORE, *astuple(score))
+
+
+def decode_score(data: bytes | memoryview) -> Score:
+    """Read what `encode_score` wrote.
+
+    Raises:
+        RemoteProtocolError: for any other bytes, and for a score that no pictures could have.
+    """
+    reader = Reader(data)
+    magic = bytes(reader.take(4, "magic"))
+    if magic != SCORE_MAGIC:
+        raise Malformed(f"magic {magic.hex()}: expected {SCORE_MAGIC.hex()} for a score")
+    if (version := reader.byte("version")) != VERSION:
+        raise Unsupported(f"score of version {version}: this side reads {VERSION}")
+    score = Score(*struct.unpack(_SCORE, reader.take(struct.calcsize(_SCORE), "score")))
+    reader.finish()
+    if max(score.right, score.held_back) > score.pictures or not -score.held_back <= score.merit <= 2 * score.held_back:
+        raise Malformed(f"impossible score: {score}")
+    return score
+
+
+def encode(held_out: HeldOut) -> bytes:
+    """Encode the classifiers. Rounding to 16 bits rarely changes a prediction."""
+    _, classes, width = held_out.layers_FKJ.shape
+    start = MAGIC + struct.pack(_START, VERSION, width - 1, classes)
+    layers = held_out.layers_FKJ.astype("<f2")
+    return start + held_out.labels_K.astype("<u2").tobytes() + layers.tobytes()
+
+
+def decode(data: bytes | memoryview) -> HeldOut:
+    """Read what `encode` wrote.
+
+    Raises:
+        RemoteProtocolError: for any bytes that `encode` does not produce.
+    """
+    reader = Reader(data)
+    magic = bytes(reader.take(4, "magic"))
+    if magic != MAGIC:
+        raise Malformed(f"magic {magic.hex()}: expected {MAGIC.hex()} for held-out classifiers")
+    version, inputs, classes = struct.unpack(_START, reader.take(struct.calcsize(_START), "version"))
+    if version != VERSION:
+        raise Unsupported(f"held-out classifiers of version {version}: this side reads {VERSION}")
+    if not (0 < inputs <= MAX_INPUTS and 0 < classes <= MAX_CLASSES):
+        raise Malformed(f"held-out classifiers for {classes} classes and {inputs} inputs")
+    labels_K = np.frombuffer(reader.take(2 * classes, "labels"), "<u2").astype(np.int64)
+    shape = (FOLDS, classes, inputs + 1)
+    halves = np.frombuffer(reader.take(2 * int(np.prod(shape)), "classifiers"), "<f2").astype(np.float32)
+    reader.finish()
+    if int(labels_K[-1]) >= MAX_CLASSES or (np.diff(labels_K) <= 0).any():
+        raise Malformed(f"labels up to {int(labels_K.max())}: expected them in ascending order, below {MAX_CLASSES}")
+    return HeldOut(labels_K, finite(halves, "classifiers").reshape(shape))

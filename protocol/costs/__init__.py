@@ -1,0 +1,1 @@
+"""Models of what work costs on a board: time, memory and energy."""

@@ -1,0 +1,92 @@
+"""Training methods and their names in an offer: `fp32`, `oqfl`, `mqat+kure` and so on.
+
+| name | trains | published as |
+|---|---|---|
+| `fp32` | at full precision; other widths are calibrated afterwards | FedAvg, arXiv 1602.05629 |
+| `qat` | one precision, steps from minimum and maximum | arXiv 1712.05877 |
+| `oqfl` | one precision, steps learned with the weights and averaged | APNOMS 2020; LSQ, arXiv 1902.08153 |
+| `apqn` | full precision under noise of one precision's size | arXiv 2206.10844 |
+| `mqat` | every precision of the fleet in each step, the widest teaching the others | arXiv 2206.10844, 1903.05134 |
+| `fbq` | one precision, weights swapped for affine codes per tensor | Federated Binary Quantization |
+| `best` | `mqat+kure` | this project |
+
+`+kure` adds the kurtosis term to any method with full-precision latent weights; `kure` alone is `fp32+kure`.
+
+`+stored` normalises with the network's stored means and variances and freezes them. Pretrained networks need this,
+because statistics from the few pictures on a device would undo their training.
+
+`+tune` trains the backbone of a solved classifier: with Adam, on shifted and relit pictures, and without the first
+layer and the classifier. It holds out two folds of pictures to evaluate the result
+(`protocol.classifier.feature_sums`). Aggregators of earlier releases ask for `+body` or `+last` (only the last stage)
+instead, with SGD and random crops.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final, Self
+
+from protocol.errors import Unsupported
+from protocol.model.precision import FP32, Precision
+
+METHODS: Final = ("fp32", "qat", "oqfl", "apqn", "mqat", "fbq")
+DEFAULT_METHOD: Final = "oqfl"
+ALIASES: Final = {"kure": "fp32+kure", "best": "mqat+kure"}
+_OPTIONS: Final = ("kure", "stored", "body", "last", "tune")
+STORED: Final = "stored-moments"
+"""A device that supports `+stored`, `+body` and `+last` lists this among its codecs."""
+TUNE: Final = "tune"
+"""A device that supports `+tune` lists this among its codecs."""
+
+
+@dataclass(frozen=True, slots=True)
+class Method:
+    """A base method and its options."""
+
+    base: str
+    kure: bool = False
+    stored: bool = False
+    body: bool = False
+    last: bool = False
+    tune: bool = False
+
+    @classmethod
+    def parse(cls, text: str) -> Self:
+        """Parse a method name.
+
+        Raises:
+            Unsupported: the name is unknown.
+        """
+        first, *rest = text.split("+")
+        base, *options = [*ALIASES.get(first, first).split("+"), *rest]
+        if base not in METHODS or options != [each for each in _OPTIONS if each in options]:
+            known, more = ", ".join([*METHODS, *ALIASES]), " ".join(f"+{each}" for each in _OPTIONS)
+            raise Unsupported(f"method {text[:48]!r}: expected one of {known}, then any of {more}, in this order")
+        return cls(base, **dict.fromkeys(options, True))
+
+    def __str__(self) -> str:
+        return "+".join([self.base, *(each for each in _OPTIONS if getattr(self, each))])
+
+    @property
+    def leaves_classifier(self) -> bool:
+        """Whether only layers before the classifier are trained."""
+        return self.body or self.last or self.tune
+
+    @property
+    def learns_steps(self) -> bool:
+        """Whether training produces the steps, so that no calibration is needed afterwards."""
+        return self.base in {"qat", "oqfl", "mqat"}
+
+    def precisions(self, own: Precision, fleet: Sequence[Precision]) -> tuple[Precision, ...]:
+        """The precisions whose profiles a device trains.
+
+        Args:
+            own: the device's precision.
+            fleet: all precisions in the fleet.
+        """
+        if self.base == "fp32":
+            return (FP32,)
+        return tuple(sorted(fleet, key=_width, reverse=True)) if self.base == "mqat" else (own,)
+
+
+def _width(precision: Precision) -> tuple[int, int]:
+    return precision.weight_bits, precision.activation_bits

@@ -1,0 +1,57 @@
+"""A rung is a precision and an input size, such as `W4A4@128`. A plain precision has the network's own size."""
+
+from dataclasses import dataclass
+from typing import Final
+
+from protocol import networks
+from protocol.errors import Unsupported
+from protocol.model.architecture import Architecture
+from protocol.model.precision import Precision
+from protocol.networks.spec import MAX_EDGE, MIN_EDGE
+
+CAPABILITY: Final = "rungs"
+"""A device that runs and scores rungs, and knows `resnet18-layout`, lists this among its codecs."""
+LEAST_UNTRAINED_BITS: Final = 4
+
+
+@dataclass(frozen=True, slots=True)
+class Resized(Precision):
+    """A precision for pictures that are `pixels` wide."""
+
+    pixels: int
+
+    def __str__(self) -> str:
+        return f"{precision_of(self)}@{self.pixels}"
+
+
+def parse_rung(name: str) -> Precision:
+    """Read `W4A4@128` or a plain precision.
+
+    Raises:
+        Unsupported: there is no such precision or size.
+    """
+    first, has_size, size = name.partition("@")
+    precision = Precision.parse(first)
+    if not has_size:
+        return precision
+    if not (size.isascii() and size.isdigit() and len(size) < 6 and MIN_EDGE <= int(size) <= MAX_EDGE):
+        raise Unsupported(f"rung {name[:32]!r}: expected a width of {MIN_EDGE} to {MAX_EDGE} pixels, as in W4A4@128")
+    return Resized(precision.weight_bits, precision.activation_bits, int(size))
+
+
+def precision_of(rung: Precision) -> Precision:
+    return Precision(rung.weight_bits, rung.activation_bits)
+
+
+def network_of(rung: Precision, network: Architecture) -> Architecture:
+    """Return the network at a rung's input size. The aspect ratio is kept."""
+    if not isinstance(rung, Resized):
+        return network
+    channels, height, width = network.input_shape
+    shape = channels, max(MIN_EDGE, round(height * rung.pixels / width)), rung.pixels
+    return networks.variant(network, input_shape=shape)
+
+
+def needs_training(rung: Precision) -> bool:
+    """Whether a rung's weights have so few bits that a pretrained network is poor until it is trained with them."""
+    return rung.weight_bits < LEAST_UNTRAINED_BITS

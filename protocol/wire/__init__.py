@@ -1,0 +1,1 @@
+"""What travels between devices and aggregators: messages, their envelopes and signatures, topics, and releases."""

@@ -1,0 +1,57 @@
+"""The kinds of task. An offer does not name its kind, so both sides derive it from the offer's fields, here."""
+
+from enum import Enum, auto
+
+from protocol.codec.payload import Content
+from protocol.model.method import Method
+from protocol.wire.messages import Offer
+
+
+class TaskKind(Enum):
+    """What a device computes and sends."""
+
+    TRAIN = auto()
+    """The change of the weights, or of the classifier alone."""
+    CALIBRATE = auto()
+    """The moments and steps of an unchanged model."""
+    VOTE = auto()
+    """One noisy bit for each change."""
+    TUNE = auto()
+    """The change of the backbone under a solved classifier."""
+    SUM = auto()
+    """Feature sums."""
+    SCORE = auto()
+    """The accuracy of held-out classifiers."""
+
+
+def kind_of(offer: Offer) -> TaskKind:
+    """Derive the kind. Raises RemoteProtocolError for an unknown method."""
+    if offer.backbone:
+        return TaskKind.SCORE if offer.held_out else TaskKind.SUM
+    if offer.clip:
+        return TaskKind.VOTE
+    if Method.parse(offer.method).leaves_classifier:
+        return TaskKind.TUNE
+    return TaskKind.TRAIN if offer.epochs or offer.features else TaskKind.CALIBRATE
+
+
+def trains_classifier_alone(offer: Offer) -> bool:
+    """Whether the device trains the last layer, on the features of a model that it has installed."""
+    return bool(offer.features) and not offer.backbone
+
+
+def is_private(offer: Offer) -> bool:
+    """Whether the update must not reveal the number of pictures, the loss or the accuracy."""
+    return bool(offer.clip or offer.helpers)
+
+
+def base_content_of(offer: Offer) -> Content:
+    """Return what the base model holds. Sums and scores start from a model file instead."""
+    return Content.HEAD if offer.features else Content.WEIGHTS
+
+
+def content_of(offer: Offer) -> Content:
+    """Return what the update holds. Sums and scores have their own formats."""
+    if offer.clip:
+        return Content.HEAD_VOTES if offer.features else Content.VOTES
+    return Content.HEAD if offer.features else Content.DELTA if offer.epochs else Content.PROFILES

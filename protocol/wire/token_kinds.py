@@ -1,0 +1,22 @@
+"""Tell join tokens from user tokens by their format, so that neither is sent to the wrong place.
+
+A join token lets a device join the fleet. A user's or administrator's token grants access to the HTTP API.
+"""
+
+import re
+from typing import Final
+
+from protocol.wire.enrolment import TOKEN_MARK
+
+_USER: Final = re.compile(r"[A-Za-z0-9_-]{43}")
+"""32 random bytes in base64url; the secret of a join token has 24."""
+
+
+def is_user_token(token: str) -> bool:
+    """Whether this looks like an HTTP API token, which must never be sent in place of a join token."""
+    return _USER.fullmatch(token) is not None
+
+
+def is_join_token(token: str) -> bool:
+    """Whether this is a join token of a fleet with TLS. Without TLS, join tokens have no prefix to recognize."""
+    return token.startswith(f"{TOKEN_MARK}.")

@@ -1,0 +1,1 @@
+"""What scripts/golden writes: bytes, interfaces and tables that later versions must keep."""

@@ -1,0 +1,270 @@
+"""Describes the public interface of this checkout, and finds what it lacks compared with an earlier version.
+
+    python scripts/lib/compatibility/surface.py < SURFACE.json    prints one line for each thing that is missing
+
+`scripts/golden --snapshot VERSION` writes such files.
+"""
+
+import ast
+import json
+import sys
+import tempfile
+import warnings
+from collections.abc import Iterable, Iterator
+from dataclasses import MISSING, fields
+from importlib import import_module
+from inspect import Parameter, signature
+from math import isinf
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, Final
+
+import typer
+
+ROOT: Final = Path(__file__).parents[3]
+PACKAGES: Final = ("protocol", "export", "edge", "aggregator")
+PROGRAMS: Final = {
+    "bitfleet-edge": "edge.commands.app",
+    "bitfleet-aggregator": "aggregator.cli",
+    "bitfleet-export": "export.cli",
+}
+"""The module with each program's typer application."""
+LIBRARY: Final = (
+    *("protocol", "export"),
+    *(f"edge.{name}" for name in ("classifier", "config", "data", "inference", "measure", "meters", "training")),
+    *(f"aggregator.{name}" for name in ("allocation", "client", "config", "errors", "merge", "rates", "service")),
+    *(f"aggregator.settings.{name}" for name in ("job", "presets")),
+    *(f"aggregator.storage.{name}" for name in ("backup", "blobs", "store", "tables")),
+)
+"""Modules and packages whose names and arguments must stay; other modules need only stay importable."""
+INTERNAL: Final = tuple(
+    f"export.commands.{name}" for name in ("adopt", "calibrate", "compare", "console", "inspect", "model", "nested")
+)
+"""Modules of the library that only tests, commands or child processes use."""
+NETWORK: Final = "cnn4:width=0.25,input=1x28x28,classes=10"
+
+Surface = dict[str, dict[str, Any]]
+
+
+def surface() -> Surface:
+    return {
+        "commands": commands(),
+        "routes": routes(),
+        "settings": settings(),
+        "modules": dict.fromkeys(module for module, _ in _sources()),
+        "python": library(),
+    }
+
+
+def missing(earlier: Surface) -> Iterator[str]:
+    """Yield a line for everything that an earlier version offered and this checkout lacks."""
+    yield from _missing_commands(earlier["commands"])
+    yield from _missing_routes(earlier["routes"])
+    yield from _missing_settings(earlier["settings"])
+    yield from _missing_modules(earlier["modules"])
+    yield from _missing_names(earlier["python"])
+
+
+def as_json(surface: Surface) -> str:
+    """JSON with a line for each entry, for readable diffs."""
+    parts = []
+    for part, entries in surface.items():
+        lines = (f"{json.dumps(name)}: {json.dumps(entry)}" for name, entry in entries.items())
+        parts.append(f"{json.dumps(part)}: {{\n" + ",\n".join(lines) + "}")
+    return "{" + ",\n".join(parts) + "}\n"
+
+
+def commands() -> dict[str, list[str]]:
+    """The long options of every command."""
+    found = {}
+
+    def visit(name: str, command: Any) -> None:
+        parameters = command.get_params(command.make_context(name, [], resilient_parsing=True))
+        options = {option for parameter in parameters for option in (*parameter.opts, *parameter.secondary_opts)}
+        found[name] = sorted(option for option in options if option.startswith("--"))
+        for below, subcommand in getattr(command, "commands", {}).items():
+            visit(f"{name} {below}", subcommand)
+
+    for program, module in PROGRAMS.items():
+        visit(program, typer.main.get_command(import_module(module).app))
+    return found
+
+
+def _missing_commands(earlier: dict[str, list[str]]) -> Iterator[str]:
+    now = commands()
+    for name, options in earlier.items():
+        if name not in now:
+            yield f"command {name}"
+        else:
+            yield from _lacks(f"command {name}", options, now[name])
+
+
+def routes() -> dict[str, dict[str, Any]]:
+    """Return the parameters and response fields of every route, by method and path."""
+    from aggregator.api.app import build_app  # noqa: PLC0415
+
+    alone: Any = SimpleNamespace(fleet=SimpleNamespace(leaves=None, root=None))  # only requests need more
+    description = build_app(alone).openapi()
+    schemas = description["components"]["schemas"]
+
+    def fields_of(schema: dict[str, Any]) -> list[str]:
+        if "$ref" in schema:
+            schema = schemas[schema["$ref"].rsplit("/", 1)[1]]
+        return fields_of(schema["items"]) if schema.get("type") == "array" else sorted(schema.get("properties", {}))
+
+    return {
+        f"{method.upper()} {path}": {
+            "parameters": sorted(parameter["name"] for parameter in route.get("parameters", [])),
+            "answers": {
+                status: fields_of(body["schema"])
+                for status, answer in route["responses"].items()
+                for body in answer.get("content", {}).values()
+                if status.startswith("2") and "schema" in body
+            },
+        }
+        for path, methods in description["paths"].items()
+        for method, route in methods.items()
+    }
+
+
+def _missing_routes(earlier: dict[str, dict[str, Any]]) -> Iterator[str]:
+    now = routes()
+    for name, route in earlier.items():
+        if name not in now:
+            yield f"route {name}"
+            continue
+        yield from _lacks(f"route {name}: parameters", route["parameters"], now[name]["parameters"])
+        for status, answer in route["answers"].items():
+            yield from _lacks(f"route {name}: answer {status}", answer, now[name]["answers"].get(status, []))
+
+
+def settings() -> dict[str, dict[str, Any]]:
+    """Return each setting with its default, if that default can be written in a settings file."""
+    from aggregator.config import Config  # noqa: PLC0415
+    from aggregator.settings.job import Job  # noqa: PLC0415
+    from edge.config import Config as EdgeConfig  # noqa: PLC0415
+
+    def defaults(config: type[Any]) -> dict[str, Any]:
+        found = {field.name: _plain(field.default) for field in fields(config) if field.default is not MISSING}
+        return {key: value for key, value in found.items() if value not in (None, [], "")}
+
+    return {"aggregator": defaults(Config), "job": defaults(Job), "edge": defaults(EdgeConfig)}
+
+
+def _plain(value: Any) -> Any:
+    if isinstance(value, tuple | frozenset):
+        return [_plain(each) for each in value]
+    return value if value is None or isinstance(value, bool | int | float | str) else str(value)
+
+
+def _missing_settings(earlier: dict[str, dict[str, Any]]) -> Iterator[str]:
+    from aggregator.config import load  # noqa: PLC0415
+    from edge.config import read_config  # noqa: PLC0415
+
+    job = f'[job]\narchitecture = "{NETWORK}"\n'
+    with tempfile.TemporaryDirectory() as folder:
+        file = Path(folder) / "settings.toml"
+        for part, keys in earlier.items():
+            for key, value in keys.items():
+                line = f"{key} = {_toml(value)}\n"
+                file.write_text({"aggregator": line + job, "job": job + line, "edge": line}[part])
+                try:
+                    read_config(file) if part == "edge" else load(file, environment={})
+                except Exception as error:  # noqa: BLE001  # whatever it is, the program stops
+                    yield f"setting {line.strip()} of {part}: {error}"
+
+
+def _toml(value: Any) -> str:
+    return "inf" if isinstance(value, float) and isinf(value) else json.dumps(value)
+
+
+def _sources() -> Iterator[tuple[str, Path]]:
+    """Modules that others may import, and their files."""
+    for file in sorted(file for package in PACKAGES for file in (ROOT / package).rglob("*.py")):
+        module = ".".join(file.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__")
+        if "migrations" not in module and not module.endswith("__main__") and module not in INTERNAL:
+            yield module, file
+
+
+def _missing_modules(earlier: Iterable[str]) -> Iterator[str]:
+    for module in earlier:
+        try:
+            import_module(module)
+        except Exception as error:  # noqa: BLE001  # whatever it is, a program that imports it stops
+            yield f"module {module}: {type(error).__name__}: {error}"
+
+
+def library() -> dict[str, dict[str, Any]]:
+    """Names that the library's modules define: functions with arguments, classes with methods, and values."""
+    found = {}
+    for module, file in _sources():
+        if any(f"{module}.".startswith(f"{name}.") for name in LIBRARY):
+            names = dict(_names(ast.parse(file.read_text(encoding="utf-8"))))
+            if names:
+                found[module] = names
+    return found
+
+
+def _names(module: ast.Module) -> Iterator[tuple[str, Any]]:
+    for node in module.body:
+        match node:
+            case ast.FunctionDef(name=name):
+                members: Any = _arguments(node)
+            case ast.ClassDef(name=name):
+                methods = [method for method in node.body if isinstance(method, ast.FunctionDef)]
+                members = {
+                    each.name: _arguments(each) for each in methods if each.name[0] != "_" or each.name == "__init__"
+                }
+            case ast.AnnAssign(target=ast.Name(id=name)) | ast.Assign(targets=[ast.Name(id=name)]):
+                members = None
+            case _:
+                continue
+        if name[0] != "_":
+            yield name, members
+
+
+def _arguments(function: ast.FunctionDef) -> list[str]:
+    given = function.args
+    names = [argument.arg for argument in (*given.posonlyargs, *given.args, *given.kwonlyargs)]
+    return [name for name in names if name not in ("self", "cls")]
+
+
+def _missing_names(earlier: dict[str, dict[str, Any]]) -> Iterator[str]:
+    for module, names in earlier.items():
+        try:
+            here = import_module(module)
+        except Exception:  # noqa: BLE001, S112  # reported as a missing module
+            continue
+        for name, members in names.items():
+            if not hasattr(here, name):
+                yield f"name {module}.{name}"
+            elif isinstance(members, list):
+                yield from _missing_arguments(f"{module}.{name}", getattr(here, name), members)
+            else:
+                for method, arguments in (members or {}).items():
+                    if hasattr(getattr(here, name), method):
+                        function = getattr(getattr(here, name), method)
+                        yield from _missing_arguments(f"{module}.{name}.{method}", function, arguments)
+                    else:
+                        yield f"name {module}.{name}.{method}"
+
+
+def _missing_arguments(name: str, function: Any, earlier: list[str]) -> Iterator[str]:
+    try:
+        parameters = signature(function).parameters
+    except (TypeError, ValueError):  # it has none to show: a property, or compiled
+        return
+    if not any(parameter.kind is Parameter.VAR_KEYWORD for parameter in parameters.values()):
+        yield from _lacks(f"name {name}: arguments", earlier, parameters)
+
+
+def _lacks(what: str, earlier: Iterable[str], now: Iterable[str]) -> Iterator[str]:
+    if gone := sorted(set(earlier) - set(now)):
+        yield f"{what}: {', '.join(gone)}"
+
+
+if __name__ == "__main__":
+    warnings.simplefilter("ignore")
+    sys.path.insert(0, str(ROOT))
+    for line in missing(json.load(sys.stdin)):
+        print(line)

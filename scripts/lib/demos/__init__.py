@@ -1,0 +1,1 @@
+"""The parts of scripts/demo: its two fleets, their outcome and the report."""

@@ -1,0 +1,1 @@
+"""This machine: its programs, its compilers and packages, and the figures measured on it."""

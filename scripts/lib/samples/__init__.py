@@ -1,0 +1,1 @@
+"""Pictures and networks to try things on."""

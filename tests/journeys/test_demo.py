@@ -1,0 +1,155 @@
+"""scripts/demo as a user runs it: separate processes, a broker, real pictures; and what it leaves behind."""
+
+import json
+import os
+import re
+import signal
+import socket
+import subprocess
+import sys
+import time
+from importlib import import_module
+from pathlib import Path
+
+import numpy as np
+import psutil
+import pytest
+from demos.photo_demo import described
+from samples.pictures import handwritten
+from support.inputs.photographs import photographs
+
+DEMO = Path(__file__).parents[2] / "scripts" / "lib" / "demo.py"
+
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(600)]
+
+
+def demo(folder: Path, *arguments: str) -> list[str]:
+    keep = ["--keep", str(folder / "kept"), "--json", str(folder / "result.json")]
+    return [sys.executable, str(DEMO), "--data", "digits", "--width", "0.0625", *keep, *arguments]
+
+
+def children_of(folder: Path) -> list[str]:
+    """Processes that were started for a demo in `folder`."""
+    found = []
+    for process in psutil.process_iter():
+        try:
+            if any(str(folder) in part for part in process.cmdline()):
+                found.append(" ".join(process.cmdline()))
+        except psutil.Error:
+            continue
+    return found
+
+
+def test_the_demo_runs_to_its_end_and_leaves_no_process(tmp_path: Path) -> None:
+    """Uses the embedded broker; tests/chaos and the service's tests also cover Mosquitto."""
+    digits, data = handwritten(), tmp_path / "digits.npz"
+    np.savez(data, pictures=digits.pictures_NCHW[:900].repeat(4, 2).repeat(4, 3), labels=digits.labels_N[:900])
+    command = demo(tmp_path, "--devices", "3", "--rounds", "2", "--broker", "embedded", "--data", str(data))
+    command += ["--precisions", "W8A8,W2A4,W1A8"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    result = json.loads((tmp_path / "result.json").read_text())
+    assert result["failures"] == []
+    assert sorted(device["precision"] for device in result["devices"]) == ["W1A8", "W2A4", "W8A8"]
+    assert all(export["agree"] == export["pictures"] == 180 for export in result["exports"])
+    assert (result["killed"]["device"], result["killed"]["counted"]) == ("device-1", 1)
+    assert len(list((tmp_path / "kept").glob("*.onnx"))) == 3
+    report = (tmp_path / "kept" / "demo-report.html").read_text()
+    assert report.count("<svg") == 4
+    assert re.findall(r"""(?:src|href|url)\s*[=(]\s*["']?(?!#)[^"')\s]+""", report) == [], "it loads nothing"
+    assert children_of(tmp_path) == []
+
+
+def test_photographs_start_from_a_pretrained_network(tmp_path: Path) -> None:
+    """Uses the same network that users download."""
+    for kind in ("animals/birds", "food/fruit", "plants/flowers", "town/roadsigns"):
+        (tmp_path / "pictures" / Path(kind).name).mkdir(parents=True)
+        for file in photographs(kind):
+            (tmp_path / "pictures" / Path(kind).name / file.name).symlink_to(file)
+    for number in range(8):  # enough for some to be held back, and some to go to devices
+        (tmp_path / "pictures" / "birds" / f"damaged-{number}.jpg").write_bytes(b"\xff\xd8\xff")
+    command = [sys.executable, str(DEMO), "--data", str(tmp_path / "pictures"), "--devices", "2"]
+    command += ["--json", str(tmp_path / "result.json")]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    result = json.loads((tmp_path / "result.json").read_text())
+    held_back = result["held_back"]
+    assert held_back["right"] >= 0.8 * held_back["pictures"] > 0
+    assert f"{held_back['right']} of {held_back['pictures']} held-back photographs are right" in done.stdout
+    mains, limited = result["devices"]
+    assert mains["budget_j_per_day"] is None
+    assert limited["needs_j_per_day"] <= limited["budget_j_per_day"] < mains["needs_j_per_day"]
+    assert limited["pixels"] < mains["pixels"]
+    assert Path(result["answer"]["picture"]).exists()
+    assert result["answer"]["label"] in Path(result["answer"]["picture"]).parts
+    assert described(result["answer"]) in done.stdout
+    assert children_of(tmp_path) == []
+
+
+def test_without_the_hub_the_demo_says_so_and_trains_from_scratch(tmp_path: Path) -> None:
+    with socket.socket() as closed:  # bound, but not listening
+        closed.bind(("127.0.0.1", 0))
+        offline = {"HF_ENDPOINT": f"http://127.0.0.1:{closed.getsockname()[1]}", "HF_HUB_CACHE": str(tmp_path / "hub")}
+        command = [sys.executable, str(DEMO), "--data", "digits", "--devices", "1", "--keep", str(tmp_path / "kept")]
+        with subprocess.Popen(command, env=os.environ | offline, stdout=subprocess.PIPE, text=True) as running:
+            told = [running.stdout.readline(), running.stdout.readline()]
+            running.terminate()
+    assert "cannot be downloaded from huggingface.co, so this fleet trains from scratch" in told[0]
+    assert "share 1438 pictures" in told[1]
+    assert children_of(tmp_path) == []
+
+
+@pytest.mark.parametrize(("label", "verdict"), [("cat", "right"), ("Cat", "right"), ("dog", "wrong: its label is dog")])
+def test_the_sample_answer_says_whether_it_is_right(label: str, verdict: str) -> None:
+    answer = {"picture": "1.jpg", "class": "cat", "confidence": 0.9, "label": label}
+    assert described(answer) == f"1.jpg: the model says cat (90% sure), which is {verdict}"
+
+
+def test_control_c_leaves_no_process(tmp_path: Path) -> None:
+    running = subprocess.Popen(
+        demo(tmp_path, "--devices", "2", "--rounds", "50"),
+        cwd=tmp_path,
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL,
+    )
+    logs = tmp_path / "kept" / "logs" / "aggregator.log"
+    give_up_at = time.monotonic() + 90
+    while not (logs.exists() and "collecting" in logs.read_text()):
+        assert time.monotonic() < give_up_at
+        assert running.poll() is None
+        time.sleep(0.2)
+    assert children_of(tmp_path)
+    os.kill(running.pid, signal.SIGINT)
+    assert running.wait(60) == 130
+    assert children_of(tmp_path) == []
+
+
+@pytest.mark.parametrize(
+    ("arguments", "complaint"),
+    [
+        (["--data", "no-such-folder"], "no-such-folder"),
+        (["--devices", "0"], "devices"),
+        (["--width", "9"], "width 9"),
+        (["--broker", "ftp://x"], "broker = 'ftp://x'"),
+    ],
+)
+def test_a_wrong_option_is_reported(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capfd: pytest.CaptureFixture[str],
+    arguments: list[str],
+    complaint: str,
+) -> None:
+    """Calls the command's entry point directly, to avoid a process for each case."""
+    monkeypatch.setattr(sys, "argv", [*demo(tmp_path)[1:], *arguments])
+    handler = signal.getsignal(signal.SIGTERM)
+    try:
+        with pytest.raises(SystemExit) as ended:
+            import_module("demo").main()
+    finally:
+        signal.signal(signal.SIGTERM, handler)
+    told = "".join([*capfd.readouterr(), str(ended.value)])
+    assert ended.value.code not in {0, None}
+    assert complaint in told
+    assert "Traceback" not in told
+    assert children_of(tmp_path) == []

@@ -1,0 +1,242 @@
+"""Data stored by an earlier version still opens, and its fleet continues unchanged.
+
+`scripts/lib/fleets/stored_fleet.py` describes the data.
+"""
+
+import json
+import re
+import subprocess
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+
+import httpx
+import numpy as np
+import pytest
+from cameras.network_camera import NetworkCamera
+from fleets.processes import Children
+from fleets.stored_fleet import DEVICES, NETWORK, make
+from PIL import Image
+from sqlalchemy import func, select
+from support.commands.edge_command import COMMAND, ENVIRONMENT
+from support.fleets.real_fleet import agent, running
+from support.servers.mqtt_client import eventually
+from typer.testing import CliRunner
+
+from aggregator import ports
+from aggregator.cli import app as aggregator_commands
+from aggregator.config import load
+from aggregator.context import JobContext
+from aggregator.settings.stored_jobs import stored_jobs
+from aggregator.storage.backup import tarfile
+from aggregator.storage.tables import CALIBRATION, MAIN, Round, Task
+from aggregator.tasks import offer_of
+from edge.inference.session import identify, metadata, session_of, verified_session
+from export.cli import app as export_commands
+from protocol.codec.payload import read
+from protocol.wire.messages import Offer
+
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(900)]
+
+COMPATIBILITY = Path(__file__).parents[1] / "golden" / "compatibility"
+SNAPSHOTS = sorted(COMPATIBILITY.glob("*/stored.tar.xz"))
+SETTINGS = (
+    *("architecture", "precision", "recipe", "method", "epochs", "batch", "learning_rate", "deadline_s"),
+    *("calibrate_steps", "codec_steps", "broadcast"),
+)
+"""Fields of an offer that the job's settings decide."""
+
+
+@pytest.fixture(params=SNAPSHOTS, ids=lambda archive: archive.parent.name)
+def stored(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
+    """The folder of a stored fleet."""
+    with tarfile.open(request.param) as archive:
+        archive.extractall(tmp_path, filter="data")
+    return tmp_path
+
+
+def test_a_fleet_continues_with_the_settings_that_it_had(stored: Path) -> None:
+    use_free_ports(stored)
+    following = stored_jobs(stored / "aggregator")[MAIN].version + 1
+    overrides = {"state_dir": stored / "aggregator", "http_port": 0, "broker_port": 0, "job": {"rounds": following}}
+    with running(load(environment={}, overrides=overrides)) as (service, http), ExitStack() as agents:
+
+        def every_device(key: str, value: object) -> bool:
+            return [row[key] for row in http.get("/api/v1/devices").json()] == [value] * len(DEVICES)
+
+        context = service.api.context
+        job = context.job
+        assert job.last_round  # a later one than `following` if the fleet calibrates
+        before = settings_of(context, last_training_round(context))
+        assert {offer.learning_rate for offer in offers_of(context, 1).values()} == {job.learning_rate}
+        http.post("/api/v1/rounds/pause")
+        for name, budget in DEVICES.items():
+            joined = ("--aggregator", service.endpoint.http, "--device", name)
+            own = ("--data", stored / f"{name}.npz", "--meter", "none", *budget)
+            agents.enter_context(agent(stored / name, *joined, *own))
+        eventually(lambda: every_device("status", "online"), "both devices", within_s=300)
+        http.post("/api/v1/rounds/resume")
+        eventually(lambda: every_device("model_version", job.last_round), "the last round's model", within_s=600)
+        # Fewer bits are no faster on this device. Earlier versions counted them as cheaper, and so gave it W4A8.
+        before["pi-2"]["precision"] = "W8A8"
+        changed = {
+            "broadcast": True,  # both have one model now
+            "learning_rate": job.learning_rate_for(following),
+        }
+        assert settings_of(context, following) == {name: settings | changed for name, settings in before.items()}
+        updates = http.get("/api/v1/updates").json()
+    assert sorted((row["round"], row["device"], row["accepted"]) for row in updates) == [
+        (number, name, True) for number in range(1, job.last_round + 1) for name in sorted(DEVICES)
+    ]
+
+
+@pytest.mark.parametrize("features", ["pooled", "layout"])
+def test_a_pretrained_fleet_and_its_camera_go_on_learning(tmp_path: Path, features: str) -> None:
+    with tarfile.open(COMPATIBILITY / "bbac9d40" / "pretrained.tar.xz") as archive:
+        archive.extractall(tmp_path, filter="data")
+    expected = json.loads((tmp_path / "expected.json").read_text())
+    use_free_ports(tmp_path, "fleet")
+    assert answers(tmp_path, "door") == expected["answers"]
+    job = {"features": "layout"} if features == "layout" else {}
+    overrides = {"state_dir": tmp_path / "fleet", "http_port": 0, "broker_port": 0, "job": job}
+    with running(load(environment={}, overrides=overrides)) as (service, http), ExitStack() as agents:
+
+        def pictures() -> dict[str, int]:
+            return {each["name"]: each["pictures"] for each in http.get("/api/v1/classes").json()["classes"]}
+
+        def all_run_the_newest() -> bool:
+            rows = http.get("/api/v1/devices").json()
+            return all(row["model_version"] > max(expected["versions"]) and not row["versions_behind"] for row in rows)
+
+        assert {row["id"]: row["display_name"] for row in http.get("/api/v1/devices").json()} == expected["devices"]
+        assert list(pictures()) == list(expected["classes"])
+        (tmp_path / "kitchen-pictures" / "owl").mkdir()
+        for number in range(6):
+            Image.new("RGB", (64, 64), (250, 10 * number, 250)).save(tmp_path / f"kitchen-pictures/owl/{number}.png")
+        for name in expected["devices"]:
+            own = ("--device", name, "--data", tmp_path / f"{name}-pictures", "--meter", "none")
+            agents.enter_context(agent(tmp_path / name, "--aggregator", service.endpoint.http, *own))
+        eventually(lambda: pictures() == expected["classes"] | {"owl": 6}, "the new class", within_s=300)
+        eventually(all_run_the_newest, "both devices run the new version", within_s=300)
+        assert service.api.context.job.architecture.startswith("resnet18-layout") == (features == "layout")
+    assert answers(tmp_path, "door") == expected["answers"]
+    shown = camera_page(tmp_path)
+    assert {each["region"]: each["box"] for each in shown["regions"]} == expected["regions"]
+    assert shown["waiting"] >= expected["waiting"]
+    assert {place.name: len(list(place.glob("*.jpg"))) for place in tmp_path.glob("door-pictures/[a-z]*")} == expected[
+        "labels"
+    ]
+
+
+def camera_page(folder: Path) -> dict[str, Any]:
+    """Run the stored camera until it recognises a dog, and return what its page shows to the stored key."""
+    choices = folder / "door" / "camera" / "choices.json"
+    choices.write_text(json.dumps({"region": json.loads(choices.read_text())["region"]}))  # its broker is gone
+    headers = {"Authorization": f"Bearer {(folder / 'page-key').read_text().strip()}"}
+    own = ("--device", "door", "--state", folder / "door", "--data", folder / "door-pictures", "--port", "0")
+    with Children(folder) as children, NetworkCamera(Image.open(folder / "probe" / "4-900.png")) as source:
+        arguments = map(str, ("camera", source.snapshot, "--config", folder / "door.toml", *own))
+        camera = children.start("camera", "bitfleet-edge", *arguments)
+        camera.until(lambda: "page is at" in camera.log.read_text(), "the page is up", 120)
+        url = re.search(r"page is at (http://[\d.:]+)", camera.log.read_text())[1]
+
+        def now() -> dict[str, Any]:
+            return httpx.get(f"{url}/now", headers=headers, trust_env=False).json()
+
+        camera.until(lambda: now()["regions"][0].get("seen") == "dog", "it sees the dog", 120)
+        return now()
+
+
+def answers(folder: Path, device: str) -> list[str]:
+    command = [*COMMAND, "infer", folder / "probe", "--state", folder / device, "--json"]
+    ran = subprocess.run(command, env=ENVIRONMENT, capture_output=True, text=True, check=True)
+    return [row["class"] for row in map(json.loads, ran.stdout.splitlines()) if "class" in row]
+
+
+def use_free_ports(folder: Path, state: str = "aggregator") -> None:
+    """Move the fleet to free ports, since another program may be using its old ones."""
+    endpoint = folder / state / "endpoint.json"
+    known = json.loads(endpoint.read_text())
+    moves = {urlsplit(known[name]).port: ports.quiet_port("127.0.0.1") for name in ("http", "broker")}
+    for file in (endpoint, *folder.glob("*/membership.json")):
+        text = file.read_text()
+        for old, new in moves.items():
+            text = text.replace(f":{old}", f":{new}")
+        file.write_text(text)
+
+
+def last_training_round(context: JobContext) -> int:
+    with context.store.reading() as session:
+        number = session.scalar(select(func.max(Round.number)).where(Round.note != CALIBRATION))
+    assert number
+    return number
+
+
+def settings_of(context: JobContext, number: int) -> dict[str, dict[str, Any]]:
+    """How each device was asked to train in a round, and how its base model was coded."""
+    return {
+        device: {name: getattr(offer, name) for name in SETTINGS}
+        | {"downlink": read(context.fleet.blobs.get(offer.base.hex())).header.recipe, "in steps": bool(offer.steps)}
+        for device, offer in offers_of(context, number).items()
+    }
+
+
+def offers_of(context: JobContext, number: int) -> dict[str, Offer]:
+    with context.store.reading() as session:
+        offers = {task.device: offer_of(task) for task in session.scalars(select(Task).where(Task.round == number))}
+    assert offers.keys() == DEVICES.keys()
+    return offers
+
+
+def test_a_backup_restores(stored: Path, tmp_path: Path) -> None:
+    restored = tmp_path / "restored"
+    done = CliRunner().invoke(
+        aggregator_commands, ["restore-backup", str(stored / "backup.tar"), "--state", str(restored)]
+    )
+    assert done.exit_code == 0, done.output
+    before, after = (stored_jobs(folder)[MAIN] for folder in (stored / "aggregator", restored))
+    assert (after.version, after.digest, after.architecture) == (before.version, before.digest, NETWORK)
+    assert weights_of(stored).name == f"weights-{after.version}.bf"
+
+
+def test_exported_models_run_and_pass_their_check(stored: Path) -> None:
+    weights = weights_of(stored)
+    held_out = stored / "held-out.npz"
+    precisions = read(weights.read_bytes()).header.precision.split("+")
+    cuts = [stored / f"cut-{precision}.onnx" for precision in precisions]
+    for cut in cuts:
+        export("slice", stored / "nested.bfn", "--precision", cut.stem.removeprefix("cut-"), "--out", cut)
+    exported = sorted(stored.glob("models/*.onnx"))
+    assert sorted(file.stem.rpartition("-")[2] for file in exported) == sorted(precisions)
+    with np.load(held_out) as data:
+        pictures, labels = data["pictures"], data["labels"]
+    for file in (*exported, *cuts):
+        assert export("inspect", file)["file_bytes"] == file.stat().st_size
+        checked = export("check", file, "--weights", weights, "--pictures", held_out)
+        assert checked["bit_equal"]
+        session = session_of(file.read_bytes())
+        network, precision = identify(metadata(session))
+        assert str(precision) in file.name
+        correct = verified_session(session, network).infer(pictures).argmax(axis=1) == labels
+        assert correct.mean() == pytest.approx(checked["accuracy"])
+
+
+def test_the_fleet_of_a_snapshot_can_be_created(tmp_path: Path) -> None:
+    make(tmp_path)
+    version = stored_jobs(tmp_path / "aggregator")[MAIN].version
+    assert weights_of(tmp_path).name == f"weights-{version}.bf"
+    assert (tmp_path / "nested.bfn").stat().st_size
+
+
+def weights_of(folder: Path) -> Path:
+    (file,) = folder.glob("models/weights-*.bf")
+    return file
+
+
+def export(*arguments: str | Path) -> dict[str, Any]:
+    """Run a `bitfleet-export` command, and return its result."""
+    done = CliRunner().invoke(export_commands, [*map(str, arguments), "--json"])
+    assert done.exit_code == 0, done.output
+    answer: dict[str, Any] = json.loads(done.stdout)
+    return answer

@@ -1,0 +1,193 @@
+"""Run the commands in README.md and docs/ as a user would type them.
+
+The README runs first and creates a fleet. Every other page then runs in its own copy of that home folder, so that no
+page depends on another. `INSTEAD` lists substitutions, `MEANWHILE` lists steps that a page assumes, and `NOT_RUN` lists
+the commands that are skipped.
+"""
+
+import json
+import shutil
+import sys
+from collections.abc import Callable
+from contextlib import ExitStack
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from fleets import postgres
+from safetensors.torch import save_file
+from samples.foreign_resnet import ResNet
+from support.commands.documents import PAGES, blocks, commands
+from support.commands.reader import ROOT, Reader, move_in, take_pictures
+from support.inputs.bundles import small_bundle
+from support.inputs.foreign_networks import lively
+from support.servers.programs import needs
+
+from export.foreign.preprocess import IMAGENET
+from export.weights import Weights, weights_file
+from protocol import networks
+from protocol.model.initial import initial_tensors
+from protocol.model.precision import Precision
+
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(600)]
+
+NOT_RUN = {
+    "scripts/demo": "tests/journeys/test_demo.py runs it",
+    "scripts/test": "runs this test",
+    "scripts/flash ": "writes cards and sets up boards; tests/scripts/flash",
+    "scripts/package deb": "downloads libraries for other processors; tests/scripts/test_package.py",
+    "scripts/package bundle": "likewise",
+    "scripts/release ": "builds for half an hour; tests/scripts/test_release.py, and tests/containers",
+    "openssl pkeyutl -verify ": "needs a release; tests/scripts/test_release.py",
+    "sha256sum --check ": "likewise",
+    "docker ": "needs a container engine; tests/containers runs the images",
+    "VERSION=0.2.0 docker ": "likewise",
+    "apt install ": "installs a package of the system",
+    "bitfleet-edge join --config /etc/bitfleet/edge.toml": "needs that package",
+    "systemctl ": "needs that package",
+    "sudo ": "sets up Mosquitto and PostgreSQL; tests/aggregator/test_broker_files.py and postgres.py start them",
+    "scripts/simulate ": "trains for hours; tests/scripts/test_simulate.py",
+    "dask ": "listens for other machines; tests/scripts/test_cluster.py has a cluster on loopback",
+    "PYTHONPATH=scripts/lib dask ": "likewise",
+    "scripts/reproduce/": "takes a quarter of a minute to plan, and days to run; tests/scripts/test_reproduce.py",
+    "scripts/record_meter ": "needs a board with a meter, for ten minutes; tests/edge/meters/test_record.py",
+    "bitfleet-edge codecs": "needs an update of layers that the device has trained; tests/edge/test_cli.py has one",
+    "hf ": "downloads; `create_files` writes a file of the same kind",
+    "pip ": "downloads; tests/scripts/test_environment.py installs",
+    "python3 -m venv ": "as pip",
+    "source ": "as pip",
+}
+"""Prefixes of the commands that are skipped, with the reason."""
+
+PROGRAMS = ("bitfleet-aggregator", "bitfleet-edge", "bitfleet-export", "scripts/", "pip", "apt", "mosquitto")
+WAITS_FOR = {"bitfleet-edge infer": "runs model version"}
+"""Text that a running agent must log before the command starts."""
+SHORT = "--quick --windows 4 --seconds 0.05"
+"""Options that make `measure` finish quickly."""
+PYTHON_SCRIPTS = f"PYTHONPATH={ROOT}/scripts/lib:{ROOT} {sys.executable} -m"
+INSTEAD: dict[str, Callable[[Reader], str]] = {
+    "URL": lambda reader: reader.address(),
+    "http://127.0.0.1:8700": lambda reader: reader.address(),
+    "https://10.0.0.2:8700": lambda reader: reader.address("https"),
+    "TOKEN": lambda reader: reader.token,
+    "--host 0.0.0.0 --broker-host 0.0.0.0": lambda _: "--tls on",  # also uses TLS, but stays on loopback
+    "--data ~/pictures --host 0.0.0.0": lambda _: "--data ~/pictures --port 0 ~/photos",  # a folder, on loopback
+    "width=0.25,": lambda _: "width=0.0625,",  # trains in a second
+    "mqtt://127.0.0.1:1884": lambda reader: reader.broker(),
+    "postgresql+psycopg://bitfleet@127.0.0.1/bitfleet": lambda reader: f"'{reader.database}'",
+    "postgresql://bitfleet@127.0.0.1/leaves": lambda reader: f"'{reader.database}'",
+    "postgresql://bitfleet@10.0.0.2/leaves": lambda reader: f"'{reader.database}'",
+    "--name mqtt.lan --installed /etc/bitfleet": lambda reader: f"--name 127.0.0.1 --port {reader.port}",
+    "mqtt.lan:8883": lambda reader: f"127.0.0.1:{reader.port}",
+    "weights-9.bf": lambda reader: next((reader.home / "out").glob("weights-*.bf")).name,
+    "model-9-W8A8.onnx": lambda reader: next((reader.home / "out").glob("model-*-W8A8.onnx")).name,
+    "rpicam-vid -t 0 --width 640 --height 480 --codec yuv420 -o -": lambda _: "head -c 921600 /dev/zero",  # two frames
+    "bitfleet-edge measure --train": lambda _: f"bitfleet-edge measure {SHORT} --train",
+    "bitfleet-edge measure fp32.onnx": lambda _: f"bitfleet-edge measure {SHORT} fp32.onnx",
+    "scripts/package key": lambda _: f"{PYTHON_SCRIPTS} package key",  # scripts make an environment; tests have one
+}
+"""Replacements for placeholders, and for text that cannot run in a test."""
+
+MEANWHILE = {
+    "bitfleet-aggregator applicants": "bitfleet-edge run --aggregator URL --token TOKEN --device garage --state garage",
+    "bitfleet-edge measure --compare": "cp monday.json friday.json",
+    "bitfleet-aggregator serve --tls on --broker": "mosquitto -c <(echo user $(id -un); cat broker/mosquitto.conf)",
+}
+"""Commands that must run before a documented one."""
+
+
+@pytest.fixture(scope="module")
+def fleet(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Follow the README until both devices run a model, and return the home folder."""
+    home = tmp_path_factory.mktemp("readme") / "home"
+    take_pictures(home / "pictures")
+    (home / "photo.jpg").symlink_to(next((home / "pictures" / "cat").iterdir()))
+    write_network(home / "small")
+    with Reader(home, INSTEAD | {"aggregator serve": lambda _: "aggregator serve --start small"}) as reader:
+        follow(reader, "README.md")
+        for device in ("kitchen", "cellar"):
+            reader.until("runs model version", of=f"--device {device}")
+        reader.type("bitfleet-aggregator models --download out")
+        reader.type("bitfleet-export model --weights out/weights-*.bf --precision fp32,W8A8,W4A8 --out models")
+    create_files(home)
+    return home
+
+
+def write_network(folder: Path) -> None:
+    """Write a small network in the hub's format. tests/aggregator/test_pretrained.py tests the download."""
+    folder.mkdir()
+    save_file(lively(ResNet(width=8, colours=3, classes=1000)).state_dict(), folder / "model.safetensors")
+    usual = {"input_size": [3, 32, 32], "crop_pct": 0.95, "mean": IMAGENET[0], "std": IMAGENET[1]}
+    (folder / "config.json").write_text(json.dumps({"architecture": "resnet18", "pretrained_cfg": usual}))
+
+
+def create_files(home: Path) -> None:
+    """Create the files that the pages assume to exist."""
+    for name, precision in {"w8.onnx": "W8A8", "w4.onnx": "W4A8", "fp32.onnx": "fp32"}.items():
+        (home / "models" / f"{precision}.onnx").rename(home / name)
+    shutil.rmtree(home / "models")
+    pictures = np.random.default_rng(0).integers(0, 256, (20, 3, 32, 32), np.uint8)
+    np.savez(home / "test.npz", pictures=pictures, labels=np.arange(20) % 10)
+    nested = networks.parse("resnet18:width=0.0625,stem=3x3,input=3x32x32,classes=10,codes=nested")
+    w8a8 = Precision(8, 8)
+    (home / "nested.bf").write_bytes(weights_file(Weights(nested, (w8a8,), initial_tensors(nested, w8a8, seed=0))))
+    torch.save(lively(ResNet(width=8, colours=3)).state_dict(), home / "resnet18.pth")
+    save_file(lively(ResNet(width=8, kernel=7, colours=3)).state_dict(), home / "model.safetensors")
+    for other in ("test", "photos"):
+        (home / other).symlink_to("pictures")
+    (home / "bitfleet-edge_0.2.0_arm64.tar.xz").write_bytes(small_bundle("0.2.0"))
+    (home / "bitfleet-edge_0.2.0_arm64.tar.xz.sig").write_text(f"{bytes(64).hex()}\n")
+
+
+def follow(reader: Reader, page: str) -> None:
+    """Type the commands of a page, write its files and run its programs, in order."""
+    for block in blocks(page):
+        if block.file:
+            reader.write(block.file, block.text)
+        if block.language == "python":
+            reader.type(f"python {block.file}")
+        for command in block.commands if block.language == "sh" else ():
+            if not command.startswith(tuple(NOT_RUN)):
+                for start in (start for start in MEANWHILE if command.startswith(start)):
+                    reader.type(MEANWHILE[start])
+                for start in (start for start in WAITS_FOR if command.startswith(start)):
+                    reader.until(WAITS_FOR[start], of="bitfleet-edge run")
+                reader.type(command)
+
+
+def test_the_commands_of_the_readme_run(fleet: Path) -> None:
+    assert (fleet / "out").is_dir()
+
+
+@pytest.mark.parametrize("page", [page for page in PAGES[1:] if commands(page)])
+def test_the_commands_of_a_page_run(page: str, fleet: Path, tmp_path: Path) -> None:
+    home, text = tmp_path / "home", "".join(block.text for block in blocks(page))
+    if any(command.startswith("curl ") for command in commands(page)):
+        needs("curl")
+    move_in(home, fleet)
+    if "https://10.0.0.2" in text:  # the page joins a new device, instead of using the README's `kitchen`
+        shutil.rmtree(home / ".local/state/bitfleet-edge")
+    with ExitStack() as stack:
+        has_database = any("postgresql" in command for command in commands(page))
+        database = stack.enter_context(postgres.running(needs("initdb"))).new_database() if has_database else ""
+        reader = stack.enter_context(Reader(home, INSTEAD))
+        reader.database = database
+        follow(reader, page)
+
+
+def test_only_commands_that_are_documented_are_left_out() -> None:
+    documented = [command for page in PAGES for command in commands(page)]
+    assert [start for start in NOT_RUN if not any(command.startswith(start) for command in documented)] == []
+    programs = [block.text for page in PAGES for block in blocks(page, "python")]
+    typed = [*documented, *programs, *MEANWHILE.values()]
+    assert [text for text in INSTEAD if not any(text in each for each in typed)] == []
+
+
+@pytest.mark.parametrize("page", PAGES)
+def test_commands_are_in_blocks_that_are_run(page: str) -> None:
+    text = (ROOT / page).read_text()
+    for block in blocks(page):
+        text = text.replace(block.text, "")
+    loose = [line for line in text.splitlines() if line.startswith("    ") and line.split()[0] in PROGRAMS]
+    assert loose == [], "commands belong between ```sh and ```"

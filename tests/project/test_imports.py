@@ -1,0 +1,82 @@
+"""import-linter enforces the direction of imports. A broken contract prints its reason."""
+
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+
+import pytest
+
+pytestmark = pytest.mark.processes
+ROOT = Path(__file__).parents[2]
+LINT = "from importlinter.cli import lint_imports_command; lint_imports_command()"
+WRONG = (
+    ("protocol", "edge"),
+    ("export", "aggregator"),
+    ("edge", "aggregator"),
+    ("edge", "export"),
+    ("aggregator", "edge"),
+    ("protocol", "socket"),
+    ("aggregator", "torch"),
+)
+"""Importers, and what they must not import."""
+
+
+def lint(folder: Path) -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, "-c", LINT, "--no-cache", "--config", str(ROOT / "pyproject.toml")]
+    return subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
+
+
+def test_imports_point_down() -> None:
+    result = lint(ROOT)
+    assert result.returncode == 0, result.stdout
+
+
+def test_imports_that_point_up_are_caught(tmp_path: Path) -> None:
+    """The contracts themselves, on four bare packages with wrong imports planted."""
+    for package in ("protocol", "export", "edge", "aggregator"):
+        (tmp_path / package).mkdir()
+        (tmp_path / package / "__init__.py").write_text("")
+    contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
+    for module in (module for contract in contracts for module in contract.get("source_modules", ())):
+        folder = tmp_path.joinpath(*module.split("."))
+        folder.mkdir(parents=True, exist_ok=True)
+        for package in (folder, folder.parent):
+            if package != tmp_path:
+                (package / "__init__.py").touch()
+    assert lint(tmp_path).returncode == 0
+    for importer, imported in WRONG:
+        with (tmp_path / importer / "__init__.py").open("a") as file:
+            file.write(f"import {imported}\n")
+    result = lint(tmp_path)
+    assert result.returncode == 1
+    missed = [(one, other) for one, other in WRONG if f"{one} is not allowed to import {other}:" not in result.stdout]
+    assert missed == [], result.stdout
+
+
+def test_a_query_to_a_running_aggregator_loads_no_server_and_no_solver() -> None:
+    """Otherwise every command, even `--help`, would take seconds."""
+    loads = "import sys, aggregator.cli; print(*sys.modules)"
+    loaded = subprocess.run([sys.executable, "-c", loads], cwd=ROOT, capture_output=True, text=True, check=True)
+    assert {"fastapi", "onnx", "onnxruntime", "scipy", "sqlalchemy"}.isdisjoint(loaded.stdout.split())
+
+
+def test_a_service_does_not_load_the_solver_until_it_is_needed() -> None:
+    loads = "import sys, aggregator.service; print(*sys.modules)"
+    loaded = subprocess.run([sys.executable, "-c", loads], cwd=ROOT, capture_output=True, text=True, check=True)
+    assert "scipy" not in loaded.stdout.split()
+
+
+def test_an_agent_does_not_load_the_libraries_of_interactive_commands() -> None:
+    """It needs none of these while it is idle, which is most of the time."""
+    loads = "import sys, edge.cli; print(*sys.modules)"
+    loaded = subprocess.run([sys.executable, "-c", loads], cwd=ROOT, capture_output=True, text=True, check=True)
+    assert {"typer", "rich", "PIL", "cryptography.x509", "onnxruntime", "torch"}.isdisjoint(loaded.stdout.split())
+
+
+def test_a_trainer_does_not_load_torchs_compiler() -> None:
+    """torch loads its compiler as soon as one of its optimizers takes a step."""
+    step = "step_of('resnet18:width=0.0625,stem=3x3,input=1x8x8,classes=10', 'W4A8', 8)()"
+    loads = f"import sys; from edge.training.stepping import step_of; {step}; print(*sys.modules)"
+    loaded = subprocess.run([sys.executable, "-c", loads], cwd=ROOT, capture_output=True, text=True, check=True)
+    assert {"torch._dynamo", "torch._inductor", "sympy"}.isdisjoint(loaded.stdout.split())

@@ -1,0 +1,64 @@
+"""Programs written for an earlier version keep working, because its public interface still exists."""
+
+import subprocess
+import sys
+from importlib import import_module
+from pathlib import Path
+
+import pytest
+from compatibility.surface import missing
+
+from protocol.old_names import RENAMED
+
+ROOT = Path(__file__).parents[2]
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(600)]  # it imports every module
+
+SNAPSHOTS = sorted((ROOT / "tests" / "golden" / "compatibility").glob("*/surface.json"))
+EARLIER = {
+    "commands": {"bitfleet-edge fly": [], "bitfleet-edge run": ["--data", "--wings"]},
+    "routes": {
+        "GET /api/v1/wings": {"parameters": [], "answers": {}},
+        "GET /api/v1/rounds": {"parameters": ["wings"], "answers": {"200": ["number", "feathers"]}},
+    },
+    "settings": {"aggregator": {"fleet": "home", "wings": 2}, "job": {"recipe": "feathers"}, "edge": {}},
+    "modules": {"edge.config": None, "edge.wings": None},
+    "python": {"edge.config": {"WINGS": None, "read_config": ["path", "wings"], "Config": {"__init__": [], "fly": []}}},
+}
+"""Some existing things, and one missing thing of each kind."""
+MISSING = [
+    "command bitfleet-edge fly",
+    "command bitfleet-edge run: --wings",
+    "route GET /api/v1/wings",
+    "route GET /api/v1/rounds: parameters: wings",
+    "route GET /api/v1/rounds: answer 200: feathers",
+    "setting wings = 2 of aggregator: ",
+    'setting recipe = "feathers" of job: ',
+    "module edge.wings: ",
+    "name edge.config.WINGS",
+    "name edge.config.read_config: arguments: wings",
+    "name edge.config.Config.fly",
+]
+
+
+@pytest.mark.parametrize("file", SNAPSHOTS, ids=lambda file: file.parent.name)
+def test_nothing_is_missing_that_an_earlier_version_offered(file: Path) -> None:
+    """Runs in a separate process, since it imports every module."""
+    command = [sys.executable, ROOT / "scripts" / "lib" / "compatibility" / "surface.py"]
+    told = subprocess.run(command, cwd=ROOT, input=file.read_text(), capture_output=True, text=True, check=False)
+    assert (told.returncode, told.stdout) == (0, ""), told.stderr
+
+
+def test_an_old_name_gives_the_renamed_object_and_a_warning() -> None:
+    for name, pairs in RENAMED.items():
+        module = import_module(name)
+        assert not hasattr(module, "never_defined")
+        for old, new in pairs.items():
+            with pytest.warns(DeprecationWarning, match=f"{old} is now {new}"):
+                assert getattr(module, old) is getattr(module, new)
+
+
+def test_each_kind_of_thing_that_is_missing_is_reported() -> None:
+    lines = list(missing(EARLIER))
+    assert len(lines) == len(MISSING), lines
+    for line, expected in zip(lines, MISSING, strict=True):
+        assert line.startswith(expected)

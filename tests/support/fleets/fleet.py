@@ -1,0 +1,412 @@
+"""A whole fleet in one process: the real aggregator on a real disk, and scripted devices that sign and upload.
+
+Only the clocks and the broker are simulated: `Fleet.deliver` passes the outbox's rows to their devices.
+"""
+
+import shutil
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from sqlalchemy import select
+from support.inputs.strategies import SHALLOW, SMALL
+from virtual.agent import BIRTH, PRECISIONS, invented_tensors, key_of, manifest_of
+
+from aggregator import classes, retention, rounds
+from aggregator.context import FleetContext, JobContext
+from aggregator.members import joining, placing
+from aggregator.merge.global_model import GlobalModel
+from aggregator.models import versions
+from aggregator.settings.job import Job
+from aggregator.storage import outbox
+from aggregator.storage.blobs import Blobs
+from aggregator.storage.state_dir import BLOBS, database_of, note_database
+from aggregator.storage.store import Store
+from aggregator.storage.tables import MAIN, Device, RefusalCount, Round, Task, Update
+from aggregator.uplink import handlers
+from edge.daemon.voting import masked_sums_of
+from protocol import networks
+from protocol.codec.payload import Header, decode, encode
+from protocol.model.architecture import Architecture, Tensors
+from protocol.model.precision import Precision, parse_several
+from protocol.wire.chunks import chunk_at, chunk_count, from_bitmap
+from protocol.wire.envelope import Stamp, seal
+from protocol.wire.messages import (
+    Cost,
+    Decline,
+    DeclineReason,
+    EnergySource,
+    Manifest,
+    Message,
+    Need,
+    Offer,
+    Receipt,
+    State,
+    Status,
+)
+from protocol.wire.signing import SigningKey
+from protocol.wire.tasks import TaskKind, base_content_of, content_of, kind_of
+from protocol.wire.topics import Topics
+
+JOB = Job(architecture=SHALLOW.spec, rounds=1, deadline_s=100.0, extension_s=20.0, min_devices=1, recipe="sign")
+TOPICS = Topics("test")
+SERVER_KEY = SigningKey(bytes(range(32)))
+COSTS = tuple(
+    Cost(name, latency_ms, 1.0, EnergySource.MODELLED)
+    for name, latency_ms in (("W8A8", 8.0), ("W4A8", 4.0), ("W2A8", 2.0), ("W1A8", 1.0))
+)
+"""The costs of devices on which fewer bits are faster."""
+STRAIGHT = ["planned", "offered", "collecting", "merging", "validating", "committed", "announced"]
+"""The states of a round in which everyone delivers."""
+
+
+@dataclass
+class Clock:
+    """A wall clock that tests may set, and a monotonic one that only moves forward."""
+
+    wall_s: float = 1.8e9
+    steady_s: float = 50.0
+
+    def wall(self) -> float:
+        return self.wall_s
+
+    def steady(self) -> float:
+        return self.steady_s
+
+    def pass_(self, seconds: float) -> None:
+        self.wall_s += seconds
+        self.steady_s += seconds
+
+
+@dataclass
+class ScriptedDevice:
+    """A device with its own key and counters, which acts only when a test tells it to."""
+
+    name: str
+    fleet: "Fleet"
+    samples: int = 100
+    precisions: tuple[str, ...] = PRECISIONS
+    birth: dict[str, Any] = field(default_factory=dict)
+    inbox: list[Message] = field(default_factory=list)
+    session: int = 0
+    stamp: Stamp = field(default_factory=lambda: Stamp(1, 0))
+    add_up: Callable[[Offer], bytes] | None = None
+    """Computes the sums over its pictures (`solved_fleet`)."""
+
+    @property
+    def key(self) -> SigningKey:
+        return key_of(self.name)
+
+    def send(
+        self,
+        topic: str,
+        message: Message,
+        *,
+        sender: str = "",
+        key: SigningKey | None = None,
+        at_s: float | None = None,
+    ) -> bytes:
+        """Seal and deliver a message; returns the bytes, for replays."""
+        self.stamp = replace(self.stamp, sequence=self.stamp.sequence + 1)
+        data = seal(message, topic=topic, sender=sender or self.name, stamp=self.stamp, time_ms=0, key=key or self.key)
+        handlers.on_message(self.fleet.shared, topic, data, at_s)
+        return data
+
+    def connect(self) -> None:
+        """A new session: birth and state, as on every connect."""
+        self.session += 1
+        self.say_birth()
+        self.say_state(Status.ONLINE)
+
+    def say_birth(self, **changes: Any) -> None:
+        self.birth |= changes
+        standard = replace(
+            BIRTH,
+            session=self.session,
+            processor="test",
+            cores=1,
+            precisions=self.precisions,
+            costs=COSTS,
+            samples=self.samples,
+            packet_bytes=1 << 20,
+        )
+        self.send(TOPICS.device(self.name, "birth"), replace(standard, **self.birth))
+
+    def say_state(self, status: Status, session: int | None = None) -> None:
+        self.send(TOPICS.device(self.name, "state"), State(status, self.session if session is None else session))
+
+    def take(self, kind: type[Any]) -> list[Any]:
+        """Every message of a kind that has arrived, removed from the inbox."""
+        found = [message for message in self.inbox if isinstance(message, kind)]
+        self.inbox = [message for message in self.inbox if not isinstance(message, kind)]
+        return found
+
+    @property
+    def has_offer(self) -> bool:
+        return any(isinstance(message, Offer) for message in self.inbox)
+
+    def offer(self) -> Offer:
+        """The newest offer."""
+        offers = self.take(Offer)
+        assert offers, f"{self.name} has no offer"
+        newest: Offer = offers[-1]
+        return newest
+
+    def receipt(self) -> Receipt:
+        """The newest receipt, after delivery."""
+        self.fleet.deliver()
+        receipts = self.take(Receipt)
+        assert receipts, f"{self.name} has no receipt"
+        newest: Receipt = receipts[-1]
+        return newest
+
+    def train(self, offer: Offer, spoil: Callable[[Tensors], object] = len, **header: Any) -> bytes:
+        """Invent an update that depends only on the offer: small random deltas, and plausible moments."""
+        base = decode(self.fleet.shared.blobs.get(offer.base.hex()))
+        assert base.header.content is base_content_of(offer)
+        content = content_of(replace(offer, clip=0.0))
+        fields = Header(offer.architecture, offer.recipe, offer.precision, content, self.samples, offer.codec_seed)
+        precisions, network = parse_several(offer.precision), networks.parse(offer.architecture)
+        tensors = delta_tensors(*precisions, seed=offer.seed, network=network)
+        spoil(tensors)
+        return encode(replace(fields, **header), tensors, np.random.default_rng(offer.seed))
+
+    def manifest(self, offer: Offer, payload: bytes, **changes: Any) -> Manifest:
+        return replace(manifest_of(offer, payload, self.samples, chunk_bytes=1024), **changes)
+
+    def announce(self, manifest: Manifest, at_s: float | None = None) -> bytes:
+        return self.send(TOPICS.manifest("0", self.name, manifest.task), manifest, at_s=at_s)
+
+    def send_chunk(self, task: str, payload: bytes, number: int, chunk_bytes: int = 1024) -> None:
+        topic = TOPICS.chunk("0", self.name, task, number)
+        handlers.on_message(self.fleet.shared, topic, chunk_at(payload, chunk_bytes, number))
+
+    def upload(self, offer: Offer, payload: bytes, **changes: Any) -> None:
+        """Manifest and every chunk."""
+        manifest = self.manifest(offer, payload, **changes)
+        self.announce(manifest)
+        for number in range(chunk_count(len(payload), manifest.chunk_bytes)):
+            self.send_chunk(offer.task, payload, number, manifest.chunk_bytes)
+
+    def deliver_update(self) -> Receipt:
+        """Take the offer, train or add up, upload, and return the receipt."""
+        offer = self.offer()
+        if kind_of(offer) is TaskKind.SUM:
+            assert self.add_up is not None
+            payload, changes = self.add_up(offer), dict[str, Any]()
+            if offer.helpers:
+                payload, seeds = masked_sums_of(offer, payload, "test", self.name, self.key)
+                changes = {"samples": 1, "seeds": seeds}
+            self.upload(offer, payload, loss=0.0, accuracy=0.0, **changes)
+        else:
+            self.upload(offer, self.train(offer))
+        return self.receipt()
+
+    def decline(self, offer: Offer, retry_after_s: float = 0.0) -> None:
+        message = Decline(offer.task, DeclineReason.BUSY, "busy", retry_after_s)
+        self.send(TOPICS.response(self.name, offer.task), message)
+
+    def missing(self, payload: bytes) -> list[int]:
+        """The chunks the newest Need asks for."""
+        self.fleet.deliver()
+        return list(from_bitmap(self.take(Need)[-1].missing, chunk_count(len(payload), 1024)))
+
+
+def delta_tensors(*precisions: Precision, seed: int, network: Architecture = SMALL) -> Tensors:
+    return invented_tensors(network, precisions, np.random.default_rng(seed))
+
+
+class Fleet:
+    """An aggregator in a folder, without broker or HTTP, together with its devices and a record of its transitions."""
+
+    def __init__(
+        self,
+        folder: Path,
+        job: Job = JOB,
+        jobs: Mapping[str, Job] | None = None,
+        database: str = "",
+        **surroundings: Any,
+    ) -> None:
+        self.folder, self.job, self.surroundings = folder, job, surroundings
+        self.database = database
+        self.jobs = {MAIN: job, **(jobs or {})}
+        self.clock = Clock()
+        self.devices: dict[str, ScriptedDevice] = {}
+        self.transitions: list[tuple[int, str]] = []
+        self.context = self._open()
+
+    def _open(self) -> JobContext:
+        where = database_of(self.folder, self.database)
+        note_database(self.folder, where)
+        start, hold_out = self.surroundings.get("start"), self.surroundings.get("hold_out")
+        fleet = FleetContext(
+            store=Store(where),
+            blobs=Blobs(self.folder / BLOBS),
+            topics=TOPICS,
+            server_key=SERVER_KEY.public,
+            clock=self.clock.wall,
+            monotonic=self.clock.steady,
+            on_transition=lambda _, number, state: self.transitions.append((number, state.value)),
+            **{name: value for name, value in self.surroundings.items() if name not in {"start", "hold_out"}},
+        )
+        with ExitStack() as unless_it_opens:
+            unless_it_opens.callback(fleet.store.close)
+            for name, job in self.jobs.items():
+                context = JobContext(fleet, job, name, hold_out)
+                versions.prepare(context, start)
+                classes.adopt_setting(context)
+            placing.place_all(fleet)
+            unless_it_opens.pop_all()
+        return fleet.jobs[MAIN]
+
+    @property
+    def shared(self) -> FleetContext:
+        """What all jobs of the fleet share."""
+        return self.context.fleet
+
+    def restart(self) -> None:
+        """Simulate a crash and restart: only the disk survives, and the monotonic clock is reset."""
+        self.context.store.close()
+        self.clock.steady_s = 1.0
+        self.context = self._open()
+
+    def copied(self, folder: Path) -> "Fleet":
+        """Close this fleet, and return a copy that continues in another folder."""
+        self.context.store.close()
+        other = Fleet(Path(shutil.copytree(self.folder, folder)), self.job, self.jobs, **self.surroundings)
+        other.devices = {name: replace(device, fleet=other) for name, device in self.devices.items()}
+        return other
+
+    def join(self, *names: str, **options: Any) -> list[ScriptedDevice]:
+        """New devices that join with a token, but do not connect yet."""
+        token = joining.create_token(self.shared, uses=len(names), ttl_s=60.0)
+        for name in names:
+            device = ScriptedDevice(name, self, **options)
+            joining.join(self.shared, device=name, public_key=device.key.public.raw, token=token)
+            self.devices[name] = device
+        return [self.devices[name] for name in names]
+
+    def connected(self, *names: str, **options: Any) -> list[ScriptedDevice]:
+        """New devices that join and connect."""
+        devices = self.join(*names, **options)
+        for device in devices:
+            device.connect()
+        return devices
+
+    def deliver(self) -> bool:
+        """Pass every row of the outbox to its device. Returns whether there were any."""
+        with self.context.store.of(None).transaction() as session:
+            for row in (rows := outbox.pending(session)):
+                _, _, _, place, name, *_ = row.topic.split("/")
+                if place == "d" and name in self.devices:
+                    self.devices[name].inbox.append(outbox.message_of(row))
+            outbox.done(session, *(row.id for row in rows))
+        return bool(rows)
+
+    def run(self) -> None:
+        """Advance and deliver until nothing changes."""
+        while any([self.advance(), self.deliver()]):
+            pass
+
+    def advance(self) -> bool:
+        """Advance every job by one step, and return whether any did something."""
+        moved = []
+        for context in self.shared.jobs.values():
+            retention.tidy(context)
+            moved.append(rounds.advance(context))
+        return any(moved)
+
+    def until(self, state: str) -> None:
+        """Advance and deliver until the current round is in a state."""
+        for _ in range(20):
+            if self.state() == state:
+                return
+            rounds.advance(self.context)
+            if self.state() != state:
+                self.deliver()
+        raise AssertionError(f"the round is {self.state()}, and does not become {state}")
+
+    def complete(self) -> None:
+        """Let every device with an offer deliver its update, and run the round to its end."""
+        self.run()
+        for device in self.devices.values():
+            if device.has_offer:
+                device.deliver_update()
+        self.run()
+
+    def state(self) -> str:
+        """The current round's state."""
+        with self.context.store.reading() as session:
+            row = session.scalar(select(Round).order_by(Round.number.desc()).limit(1))
+            return row.state.value if row else "none"
+
+    def states(self, number: int = 1) -> list[str]:
+        """Every state that a round has been in."""
+        return [state for round_number, state in self.transitions if round_number == number]
+
+    def rows(self, table: type[Any]) -> list[Any]:
+        with self.context.store.reading() as session:
+            return list(session.scalars(select(table)))
+
+    def device(self, name: str) -> Device:
+        with self.context.store.reading() as session:
+            return session.get_one(Device, name)
+
+    def tasks(self) -> dict[str, str]:
+        """Task states by device. If a device had several tasks, the newest counts."""
+        return {task.device: task.state.value for task in self.rows(Task)}
+
+    def refusals(self) -> dict[tuple[str, str], int]:
+        return {(row.device, row.refusal): row.count for row in self.rows(RefusalCount)}
+
+    def accepted(self) -> list[str]:
+        return sorted(update.device for update in self.rows(Update) if update.accepted)
+
+    def model(self) -> GlobalModel:
+        with self.context.store.reading() as session:
+            return self.context.models.read(versions.current(session).digest)
+
+    def version(self) -> int:
+        with self.context.store.reading() as session:
+            return versions.current(session).version
+
+
+Opener = Callable[..., Fleet]
+"""The fixture `open_fleet`."""
+
+
+def trained(fleet: Fleet) -> None:
+    """Complete the only round with one device."""
+    fleet.connected("a")
+    fleet.run()
+    fleet.devices["a"].deliver_update()
+    fleet.run()
+    assert fleet.state() == "announced"
+
+
+def collecting(open_fleet: Opener, *names: str, **job: Any) -> tuple[Fleet, list[ScriptedDevice]]:
+    """A fleet whose first round is collecting, and its devices, which have their offers."""
+    fleet = open_fleet(replace(JOB, **job))
+    devices = fleet.connected(*names)
+    fleet.run()
+    assert fleet.state() == "collecting"
+    return fleet, devices
+
+
+def offered(fleet: Fleet, *names: str) -> list[tuple[ScriptedDevice, Offer]]:
+    """Return devices (by default only `a`) and their offers for the first round."""
+    devices = fleet.connected(*(names or ("a",)))
+    fleet.run()
+    return [(device, device.offer()) for device in devices]
+
+
+def refused(device: ScriptedDevice, code: str) -> Receipt:
+    """Return the newest receipt, and check that it is a rejection with `code` and a reason, and was counted."""
+    receipt = device.receipt()
+    assert (receipt.outcome, receipt.refusal) == ("refused", code), receipt.reason
+    assert receipt.reason
+    assert device.fleet.refusals()[device.name, code] >= 1
+    return receipt

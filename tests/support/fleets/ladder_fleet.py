@@ -1,0 +1,117 @@
+"""Scripted fleets with a ladder. A test says how accurate each rung is, and the devices report that."""
+
+import time
+from dataclasses import dataclass, field, replace
+
+from support.fleets.fleet import Fleet, Opener, ScriptedDevice
+from support.fleets.solved_fleet import SOLVED, joined, ready
+
+from aggregator.api import fleet_commands
+from aggregator.api.ladder import ladder_view
+from aggregator.models import quantizing
+from aggregator.rounds.activity import activity
+from aggregator.rounds.kinds import solve
+from aggregator.storage.tables import Model, Round
+from protocol.classifier.held_out import Score, encode_score
+from protocol.model import rungs
+from protocol.model.method import STORED, TUNE
+from protocol.model.rungs import parse_rung
+from protocol.wire.messages import Cost, EnergySource, ModelOffer, Offer
+
+ENERGY_MJ = {"W8A8": 100.0, "W4A4": 40.0, "W1A4": 20.0}
+"""With 1,000 inferences a day, these are also the joules per day."""
+LADDER = replace(SOLVED, precisions=tuple(map(parse_rung, ENERGY_MJ)), recipe="eden:1")
+PICTURES = {"ant": range(50), "bee": range(50)}
+
+
+@dataclass
+class Ladder:
+    """A fleet, and the percent right by rung before and after training."""
+
+    fleet: Fleet
+    right: dict[str, tuple[int, int]]
+    offers: list[tuple[str, Offer]] = field(default_factory=list)
+    models: dict[str, list[ModelOffer]] = field(default_factory=dict)
+    silent: set[str] = field(default_factory=set)
+
+    @classmethod
+    def of(cls, open_fleet: Opener, right: dict[str, tuple[int, int]], names: str = "a", **job) -> "Ladder":
+        made = cls(ready(open_fleet(replace(LADDER, **job))), right)
+        for name in names:
+            made.join(name)
+        return made
+
+    def join(self, name: str, pictures=PICTURES, energy_mj=ENERGY_MJ, **birth) -> ScriptedDevice:
+        device = joined(self.fleet, name, **pictures)
+        costs = tuple(Cost(rung, mj, mj, EnergySource.MEASURED) for rung, mj in energy_mj.items())
+        usual = {
+            "codecs": (*device.birth["codecs"], STORED, TUNE, rungs.CAPABILITY),
+            "precisions": tuple(ENERGY_MJ),
+            "costs": costs,
+            "inferences_per_day": 1000,
+        }
+        device.say_birth(**usual | birth)
+        return device
+
+    def budget(self, name: str, j_per_day: float) -> None:
+        fleet_commands.set_budget(self.fleet.shared, name, j_per_day)
+
+    def step(self) -> bool:
+        """Let the devices answer what they have been offered. Return whether there was anything."""
+        self.fleet.run()
+        while quantizing.is_running(self.fleet.context):
+            time.sleep(0.01)
+            self.fleet.run()
+        answered = False
+        for name, device in self.fleet.devices.items():
+            for model in device.take(ModelOffer):
+                self.models.setdefault(name, []).append(model)
+                device.say_birth(model_digest=model.digest, most_per_day=model.most_per_day)
+            if device.has_offer and name not in self.silent:
+                self.answer(device)
+                answered = True
+        return answered
+
+    def answer(self, device: ScriptedDevice) -> None:
+        offer = device.offer()
+        self.offers.append((device.name, offer))
+        if offer.held_out:
+            row = next(row for row in self.fleet.rows(Model) if row.version == self._round(offer).base_version)
+            right = self.right[row.rung or "W8A8"][bool(row.trained)] * device.samples // 100
+            score = Score(device.samples, right, device.samples // 4, right / 4)
+            device.upload(offer, encode_score(score), loss=0.0, accuracy=0.0)
+            receipt = device.receipt()
+        else:
+            device.inbox.append(offer)
+            receipt = device.deliver_update()
+        assert receipt.outcome == "accepted", receipt
+
+    def _round(self, offer: Offer) -> Round:
+        return next(row for row in self.fleet.rows(Round) if row.number == offer.round)
+
+    def rest(self) -> None:
+        """Go on until the fleet has nothing left to do."""
+        for _ in range(100):
+            if not self.step():
+                self.fleet.clock.pass_(solve.PACE_S + 1)
+                if not self.step():
+                    return
+        raise AssertionError("the fleet does not come to rest")
+
+    def until_training(self) -> None:
+        while not self.trainings():
+            assert self.step()
+
+    def trainings(self, name: str = "") -> list[Offer]:
+        return [offer for device, offer in self.offers if offer.epochs and name in {"", device}]
+
+    def runs(self, name: str) -> str:
+        return self.models[name][-1].precision
+
+    def rung(self, name: str):
+        with self.fleet.context.store.reading() as session:
+            return next(each for each in ladder_view(session, self.fleet.job).rungs if each.precision == name)
+
+    def says(self) -> str:
+        with self.fleet.context.store.reading() as session:
+            return activity(session, self.fleet.context)

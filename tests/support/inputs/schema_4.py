@@ -1,0 +1,60 @@
+"""The first released database schema: a real SQLite file, and a way to downgrade a current database to it."""
+
+from pathlib import Path
+
+from sqlalchemy import Connection, text
+
+from aggregator.storage.backup import tarfile
+
+STORED = Path(__file__).parents[2] / "golden" / "compatibility" / "fafb807" / "stored.tar.xz"
+DATABASE = "aggregator/bitfleet.db"
+DEVICES = ["pi-1", "pi-2"]
+LATER_TABLES = ("history", "history_days", "token_uses", "mask_sums", "leaf_sums", "quantized_backbones", "device_sums")
+LATER_COLUMNS = (
+    "devices.display_name",
+    "rounds.votes",
+    "rounds.masks",
+    "rounds.device_set",
+    "rounds.terms",
+    "updates.seeds",
+    "models.backbone",
+    "models.held_out",
+    "models.released",
+    "models.rated_accuracy",
+    "models.rated_pictures",
+    "pauses.since",
+    "rounds.harm",
+    "devices.model_digest",
+    "models.rung",
+    "models.on_trial",
+    "models.trained",
+    "models.scores",
+)
+LATER_INDEXES = (
+    "updates_device_received_at",
+    "updates_outliers",
+    "devices_counts",
+    "devices_models",
+    "exports_accuracy",
+    "exports_digest",
+)
+
+
+def released_database(folder: Path) -> Path:
+    """The database of a fleet with two devices and two rounds."""
+    with tarfile.open(STORED) as archive:
+        archive.extract(DATABASE, folder, filter="data")
+    return folder / DATABASE
+
+
+def downgrade(connection: Connection) -> None:
+    """Remove what later schemas added."""
+    for table in LATER_TABLES:
+        connection.execute(text(f"DROP TABLE {table}"))
+    for index in LATER_INDEXES:
+        connection.execute(text(f"DROP INDEX ix_{index}"))
+    for column in LATER_COLUMNS:
+        table, _, name = column.partition(".")
+        connection.execute(text(f"ALTER TABLE {table} DROP COLUMN {name}"))
+    connection.execute(text("CREATE INDEX ix_updates_device ON updates (device)"))
+    connection.execute(text("UPDATE alembic_version SET version_num = '4'"))
