@@ -78,6 +78,8 @@ ENVIRONMENT: Final = {
 
 
 EXAMPLE_NETWORK: Final = "resnet18:width=0.25,stem=3x3,input=1x32x32,classes=10"
+SHORT_NAMES: Final = {"resnet18-small": "resnet18:width=0.25,stem=3x3,input=3x32x32,classes=10"}
+"""Values of `architecture` that stand for a whole spec."""
 
 
 class ConfigError(AggregatorError):
@@ -370,7 +372,9 @@ def _from_environment(environment: Mapping[str, str]) -> dict[str, Any]:
 def _job(given: dict[str, Any], start: Path | None, prefix: str, stored: StoredJob | None, *, has_leaves: bool) -> Job:
     preset = given.pop("preset", None)
     table = _preset(preset, prefix) | given
-    if "architecture" not in table:
+    if short := SHORT_NAMES.get(str(table.get("architecture"))):
+        table["architecture"] = short
+    elif "architecture" not in table:
         table["architecture"] = _begun_with(start, stored)
         if stored is None and start is not None and initial_model.is_pretrained(start):
             table.setdefault("features", LAYOUT)

@@ -65,6 +65,7 @@ def test_a_photograph_reaches_the_model_that_the_device_runs(tmp_path: Path, mon
     # 1. edge/daemon/birth.py: the device announces its classes, and the state of its pictures.
     source = open_source(pictures).state(NETWORK.classes)
     device = Ladder(fleet, {}).join("pi-07", {}, classes=CLASSES, source=source, samples=len(files))
+    device.samples = len(files)
 
     def download(digest: bytes, _: int) -> Path:
         return Path(shutil.copy(fleet.shared.blobs.path(digest.hex()), work))

@@ -30,7 +30,7 @@ from protocol.wire.messages import TELEMETRY_S
 
 HOUR_S: Final = 3600.0
 MOST_DEVICES: Final = 10_000
-"""The limit per aggregator and broker that docs/leaf-aggregators.md recommends."""
+"""The limit per aggregator and broker that docs/scale.md recommends."""
 SOURCE: Final = "docs/results/bench/load-1000.json"
 
 

@@ -7,13 +7,13 @@ import pytest
 from support.fleets.fleet import Fleet
 
 from aggregator import devices
-from aggregator.rounds import selection
+from aggregator.rounds import eligibility
 from protocol.wire.messages import Cost, EnergySource, Status
 
 
 def available(fleet: Fleet) -> list[str]:
     with fleet.context.store.reading() as session:
-        return [device.id for device in selection.invited(session, fleet.context, 1, {})]
+        return [device.id for device in eligibility.eligible(session, fleet.context, 1)]
 
 
 @pytest.mark.parametrize(

@@ -162,7 +162,7 @@ def is_median(fleet: Fleet, row: Round, updates: list[Update]) -> bool:
     return np.allclose(after.shared[name] - before.shared[name], np.median(sent, axis=0), atol=1e-6)
 
 
-@pytest.mark.parametrize("pair", combinations(FEATURES, 2), ids="+".join)
+@pytest.mark.parametrize("pair", list(combinations(FEATURES, 2)), ids="+".join)
 def test_a_pair(pair: tuple[str, str], tmp_path: Path, tree, open_fleet: Opener) -> None:
     if pair not in WORK | WARN:
         with pytest.raises(config.ConfigError) as rejected:

@@ -11,7 +11,7 @@ from support.fleets.fleet import COSTS, JOB, STRAIGHT, Fleet, Opener
 from aggregator.context import HoldOut
 from aggregator.members import joining
 from aggregator.merge.global_model import GlobalModel
-from aggregator.rounds import planning, selection
+from aggregator.rounds import eligibility, planning, selection
 from aggregator.storage.tables import Export, Task
 from protocol.codec.payload import decode
 from protocol.costs.boards import board_of
@@ -100,7 +100,8 @@ def test_a_large_fleet_is_sampled_again_each_round(fleet: Fleet, monkeypatch: py
     monkeypatch.setattr(selection, "MAX_UPDATES", 3)
     fleet.connected(*"abcdefgh")
     with fleet.context.store.reading() as session:
-        drawn = [tuple(device.id for device in selection.invited(session, fleet.context, n, {})) for n in range(20)]
+        occasions = [eligibility.occasion(session, fleet.context, number) for number in range(20)]
+        drawn = [tuple(device.id for device in now.select(now.ready)) for now in occasions]
     assert {len(names) for names in drawn} == {3}
     assert set().union(*drawn) == set("abcdefgh")
     assert all(list(names) == sorted(names) for names in drawn)

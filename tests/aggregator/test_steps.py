@@ -80,7 +80,7 @@ def test_steps_are_not_enforced_for_a_recipe_that_may_double_them(
 ) -> None:
     """BF-077: the payload records which step each tensor used."""
     announced_steps = tuple(number / 1024 for number in range(1, 1 + len(WEIGHTS)))
-    monkeypatch.setattr("aggregator.rounds.train._codec_steps", lambda *_: announced_steps)
+    monkeypatch.setattr("aggregator.rounds.kinds.train._codec_steps", lambda *_: announced_steps)
     fleet = open_fleet(replace(JOB, recipe="step:0.002+rc", rounds=0))
     (a,) = fleet.connected("a")
     fleet.run()

@@ -61,6 +61,7 @@ def restore(fleet: LocalFleet) -> None:
     command(fleet, "restore-backup")
     fleet.aggregator = fleet.start_aggregator()
     fleet.api = AggregatorApi.awaited(fleet.state, fleet.aggregator, 60)
+    fleet.until(fleet.api.answers, "the aggregator answers", 60)  # its address came with the backup
 
 
 def command(fleet: LocalFleet, name: str) -> None:

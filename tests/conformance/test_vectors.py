@@ -8,7 +8,7 @@ from typing import Any
 import msgpack
 import numpy as np
 import pytest
-import vectors as kit_writer
+from compatibility import vectors as kit_writer
 from compatibility.golden import MESSAGES, ROTATED, is_drawn
 from kit import (
     FOLDER,

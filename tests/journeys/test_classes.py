@@ -4,23 +4,13 @@ import json
 from pathlib import Path
 
 import pytest
-from PIL import Image
 from support.commands.edge_command import edge
-from support.fleets.real_fleet import agent, config_of, running, token_of
+from support.fleets.real_fleet import agent, config_of, running, token_of, write_pictures
 from support.servers.mqtt_client import eventually
 
 pytestmark = pytest.mark.processes
 CLASSES = ("01", "02", "03")
 NETWORK = "cnn4:width=0.25,input=1x8x8,classes=3"
-
-
-def write_pictures(folder: Path, *names: str) -> Path:
-    """Four pictures in each folder."""
-    for shade, name in enumerate(names):
-        (folder / name).mkdir(parents=True)
-        for number in range(4):
-            Image.new("L", (8, 8), 60 * shade + number).save(folder / name / f"{number}.png")
-    return folder
 
 
 def test_a_device_that_lacks_a_class_learns_the_others_under_their_names(tmp_path: Path) -> None:

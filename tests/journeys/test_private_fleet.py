@@ -1,9 +1,8 @@
 """A private job with real agents: they vote, the model is exported, and then the budget ends the rounds."""
 
 import pytest
-from support.fleets.real_fleet import agent, config_of, running, token_of
+from support.fleets.real_fleet import agent, config_of, running, token_of, write_pictures
 from support.servers.mqtt_client import eventually
-from test_classes import write_pictures
 
 pytestmark = pytest.mark.processes
 CLASSES = ("cat", "dog", "owl")

@@ -38,7 +38,6 @@ NOT_RUN = {
     "scripts/flash ": "writes cards and sets up boards; tests/scripts/flash",
     "scripts/package deb": "downloads libraries for other processors; tests/scripts/test_package.py",
     "scripts/package bundle": "likewise",
-    "scripts/release ": "builds for half an hour; tests/scripts/test_release.py, and tests/containers",
     "openssl pkeyutl -verify ": "needs a release; tests/scripts/test_release.py",
     "sha256sum --check ": "likewise",
     "docker ": "needs a container engine; tests/containers runs the images",
@@ -74,6 +73,7 @@ INSTEAD: dict[str, Callable[[Reader], str]] = {
     "--host 0.0.0.0 --broker-host 0.0.0.0": lambda _: "--tls on",  # also uses TLS, but stays on loopback
     "--data ~/pictures --host 0.0.0.0": lambda _: "--data ~/pictures --port 0 ~/photos",  # a folder, on loopback
     "width=0.25,": lambda _: "width=0.0625,",  # trains in a second
+    "--architecture resnet18-small": lambda _: "--architecture resnet18:width=0.0625,stem=3x3,input=3x32x32,classes=10",
     "mqtt://127.0.0.1:1884": lambda reader: reader.broker(),
     "postgresql+psycopg://bitfleet@127.0.0.1/bitfleet": lambda reader: f"'{reader.database}'",
     "postgresql://bitfleet@127.0.0.1/leaves": lambda reader: f"'{reader.database}'",

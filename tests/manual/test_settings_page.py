@@ -10,6 +10,7 @@ import pytest
 from support.commands.documents import PAGES, Block, blocks, rows, section
 
 from aggregator import config as aggregator
+from aggregator.rounds import kinds
 from aggregator.settings.job import Job
 from edge import config as edge
 from edge.camera_config import CameraConfig
@@ -45,6 +46,14 @@ def as_file(path: Path, table: dict[str, str], first: str = "") -> Path:
 def test_every_key_is_listed(heading: str, settings: Any, elsewhere: set[str]) -> None:
     keys = {field.name for field in dataclasses.fields(settings)}
     assert set(documented(heading)) == keys - elsewhere
+
+
+def test_each_key_of_a_job_says_which_fleets_read_it() -> None:
+    trained = Job(**tomllib.loads(NETWORK))
+    solved = dataclasses.replace(trained, classifier="solved")
+    for job, word in ((trained, "scratch"), (solved, "backbone")):
+        listed = {cells[0].strip("`") for cells in rows(section(PAGE, "Job")) if cells[2] == "both" or word in cells[2]}
+        assert listed == kinds.SHARED.union(*(kind.settings(job) for kind in kinds.of_job(job)))
 
 
 def test_the_documented_defaults_are_those_of_the_aggregator(tmp_path: Path) -> None:

@@ -119,7 +119,9 @@ def test_only_what_a_dictionary_of_tensors_needs_may_be_named(tmp_path: Path, mo
 
 def test_a_whole_module_is_rejected_by_its_class(foreign: nn.Module, tmp_path: Path) -> None:
     torch.save(foreign, tmp_path / "module.pt")
-    with pytest.raises(ExportError, match=r"names foreign_resnet\.ResNet: expected only tensors, as torch\.save"):
+    with pytest.raises(
+        ExportError, match=r"names samples\.foreign_resnet\.ResNet: expected only tensors, as torch\.save"
+    ):
         read_checkpoint(tmp_path / "module.pt")
 
 

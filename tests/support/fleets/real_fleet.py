@@ -10,6 +10,7 @@ from typing import Any
 
 import httpx
 from fleets.plain_job import PLAIN_JOB
+from PIL import Image
 from support.commands.edge_command import COMMAND, ENVIRONMENT, ROOT
 
 from aggregator.config import Config, load
@@ -85,3 +86,12 @@ def agent(folder: Path, *arguments: str | Path, **environment: str) -> Iterator[
             if process.poll() is None:
                 process.send_signal(signal.SIGTERM)
             process.wait(20)
+
+
+def write_pictures(folder: Path, *names: str) -> Path:
+    """Four pictures in each folder."""
+    for shade, name in enumerate(names):
+        (folder / name).mkdir(parents=True)
+        for number in range(4):
+            Image.new("L", (8, 8), 60 * shade + number).save(folder / name / f"{number}.png")
+    return folder
