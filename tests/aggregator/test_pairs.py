@@ -16,6 +16,7 @@ from aggregator import config
 from aggregator.rounds import kinds
 from aggregator.settings import defaults
 from aggregator.settings.job import Job
+from aggregator.storage.disk_space import Keep
 from aggregator.storage.tables import Export, LeafSum, Model, Round, Update
 from edge.daemon.voting import masked_vote, vote
 from export.weights import Weights, weights_file
@@ -37,7 +38,7 @@ FEATURES = {
     "masks": {"helpers": [HELPER]},
     "private": {"private": {"epsilon": 20.0, "rounds": 2, "least": 3}, "recipe": "stosign", "classes": CLASSES},
     "buffer": {"buffer": 2, "max_staleness": 1},
-    "rates": {"rates": "feddq:0.01"},
+    "rates": {"rates": "adaquantfl:16"},
     "calibration": {"calibrate_every": 1},
     "robust": {"merge": "median"},
     "export_every": {"export_every": 10},
@@ -67,9 +68,12 @@ def job_of(pair: tuple[str, str], folder: Path) -> Job:
 
 
 def answer(ladder: Ladder, device: ScriptedDevice) -> None:
-    if not ladder.fleet.job.private:
-        return ladder.answer(device)
     offer = device.offer()
+    if next(row for row in device.fleet.rows(Round) if row.number == offer.round).state == "aborted":
+        return None  # the new class has interrupted the training
+    if not ladder.fleet.job.private:
+        device.inbox.append(offer)
+        return ladder.answer(device)
     base = decode(ladder.fleet.shared.blobs.get(offer.base.hex())).tensors
     update = delta_tensors(*ladder.fleet.job.precisions, seed=offer.seed, network=ladder.fleet.job.network)
     payload, seeds = (
@@ -83,7 +87,7 @@ def answer(ladder: Ladder, device: ScriptedDevice) -> None:
 def run(job: Job, *, has_leaves: bool, tree, open_fleet: Opener) -> tuple[Fleet, ScriptedDevice]:
     """Run a fleet until a device is offered a model with a class that came later, or a trained one. Return its root."""
     grown = tree("north", job=job, devices=job.min_devices, rounds=0) if has_leaves else None
-    root = grown.fleets[ROOT] if grown else open_fleet(job)
+    root = grown.fleets[ROOT] if grown else open_fleet(job, keep=Keep(rounds=0))
     ladder = Ladder(grown.fleets["north"] if grown else root, {"W8A8": (80, 90)})
     helpers = with_helpers(root, HELPER) if job.helpers else []
 
@@ -101,6 +105,7 @@ def run(job: Job, *, has_leaves: bool, tree, open_fleet: Opener) -> tuple[Fleet,
             root.run()
             for device in (each for each in root.devices.values() if each.has_offer):
                 answer(ladder, device)
+                root.run()
             if is_met():
                 return root.run()
         raise AssertionError(root.transitions)

@@ -149,5 +149,6 @@ def forget_others(session: Session) -> None:
 def adopt(session: Session, context: JobContext, row: Model, files: list[ModelFile]) -> None:
     """On a leaf, put a version of its root on trial in place of the one before."""
     session.execute(update(Model).where(Model.on_trial).values(on_trial=False))
-    _add(session, context, row, files[0] if files else None)
+    _add(session, context, row, None)
+    exports.register(session, context, row.version, files)
     forget_others(session)

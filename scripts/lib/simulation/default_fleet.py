@@ -5,7 +5,6 @@ when the fleet has nothing left to do. It has no checkpoints, so an interrupted 
 """
 
 import json
-import os
 import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping
@@ -47,7 +46,7 @@ from protocol.model.method import STORED, TUNE
 from protocol.wire.chunks import chunk_at, chunk_count
 from protocol.wire.envelope import Stamp, seal
 from protocol.wire.messages import Cost, EnergySource, Message, Offer, State, Status
-from protocol.wire.tasks import kind_of
+from protocol.wire.tasks import TaskKind, kind_of
 from protocol.wire.topics import Topics
 from simulation import checkpoint
 from simulation.partition import gather
@@ -55,6 +54,8 @@ from simulation.pool import Workers
 from simulation.setup import Setup, SimulationError
 
 TOPICS: Final = Topics("simulation")
+SOURCE: Final = bytes(32)
+"""The state of every device's pictures. They never change, although each task writes them to a new file."""
 OF_JOB: Final = ("method", "epochs", "batch", "learning_rate", "recipe", "downlink", "rates", "merge", "vote")
 """The fields of a `Setup` that are settings of the job."""
 OPTIONS: Final = frozenset({*OF_JOB, "start", "data", "pictures", "partition", "devices", "evaluate"})
@@ -93,7 +94,7 @@ class Fleet:
         settings = settings_of(
             setup.start, of_job | {"precisions": list(dict.fromkeys(["W8A8", *setup.evaluate]))}, folder
         )
-        self.now_s, self._sequence, self.births = 1.8e9, count(1), dict[str, Any]()
+        self.now_s, self._sequence = 1.8e9, count(1)
         store, key = Store(folder / "database"), key_of("aggregator").public
         shared = FleetContext(store, Blobs(folder / "blobs"), TOPICS, key, lambda: self.now_s, lambda: self.now_s)
         self.context = JobContext(shared, settings.job)
@@ -107,7 +108,7 @@ class Fleet:
         )
         token = joining.create_token(shared, uses=1, ttl_s=60.0)
         joining.join(shared, device=name, public_key=key_of(name).public.raw, token=token)
-        self.births[name] = replace(
+        birth = replace(
             BIRTH,
             codecs=(*BIRTH.codecs, feature_sums.CAPABILITY, rungs.CAPABILITY, STORED, TUNE, ENGINE),
             precisions=TRAINABLE,
@@ -116,8 +117,9 @@ class Fleet:
             samples=samples,
             classes=names,
             class_source="folders",
+            source=SOURCE,
         )
-        self.send(name, TOPICS.device(name, "birth"), self.births[name])
+        self.send(name, TOPICS.device(name, "birth"), birth)
         self.send(name, TOPICS.device(name, "state"), State(Status.ONLINE, BIRTH.session))
 
     def send(self, name: str, topic: str, message: Message) -> None:
@@ -127,9 +129,6 @@ class Fleet:
         handlers.on_message(self.context.fleet, topic, data)
 
     def upload(self, name: str, offer: Offer, payload: bytes, report: Report) -> None:
-        if report.source and bytes.fromhex(report.source) != self.births[name].source:
-            self.births[name] = replace(self.births[name], source=bytes.fromhex(report.source))
-            self.send(name, TOPICS.device(name, "birth"), self.births[name])
         manifest = replace(manifest_of(offer, payload, report.samples), loss=report.loss, accuracy=report.accuracy)
         self.send(name, TOPICS.manifest(offer.shard, name, offer.task), manifest)
         for number in range(chunk_count(len(payload), manifest.chunk_bytes)):
@@ -222,7 +221,6 @@ def _answer(
     with TemporaryDirectory() as place:
         folder, data = Path(place), Path(place, "data.npz")
         np.savez(data, pictures=own.pictures_NCHW, labels=np.array(own.class_names)[own.labels_N])
-        os.utime(data, ns=(0, 0))  # its time identifies the pictures
 
         def download(digest: bytes, _: int) -> Path:
             (folder / digest.hex()).write_bytes(base if digest == offer.base else held_out)
@@ -236,7 +234,11 @@ def _answer(
         except TrainerError as error:
             raise SimulationError(f"round {offer.round}, device {name}: {error}") from error
         result = read_result(request.result)
-        return steps.encode(site, offer, result), result.report
+        encoded = steps.encode(site, offer, result)
+    if kind_of(offer) is TaskKind.SUM:
+        _, sums = feature_sums.read(encoded.payload)
+        encoded = encoded._replace(payload=feature_sums.encode(sums, offer.backbone, SOURCE))
+    return encoded, result.report
 
 
 def _accuracy(model: bytes, setup: Setup, rung: str, titles: tuple[str, ...]) -> float:
