@@ -2,6 +2,7 @@
 
 import secrets
 import time
+from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, nullcontext
@@ -27,6 +28,7 @@ from aggregator.storage.store import Store
 from aggregator.storage.tables import MAIN, Round, RoundState
 from aggregator.storage.uploads import Uploads
 from protocol.classifier.class_names import match
+from protocol.classifier.feature_sums import FeatureSums
 from protocol.model.architecture import Architecture
 from protocol.wire.signing import VerifyKey
 from protocol.wire.topics import Topics
@@ -202,6 +204,11 @@ class JobContext:
         uploads: updates that are arriving.
         deadlines: time left for the current round.
         newest_round: cached by `rounds.moves`.
+        exclusions: the last reason why each device was not asked, so that only changes are logged.
+        feature_total: the digests of the sums that were added up last, and their total. The next differs in a few.
+        has_exports: whether no device is waiting for an export.
+        failed_exports: versions and precisions that failed their check. They are not retried until a restart.
+        tidied_after: the round after which this process last removed old files.
         waits_for: why work on the ladder could not go on when the last round was planned, as a sentence.
     """
 
@@ -216,7 +223,9 @@ class JobContext:
         self.uploads = Uploads()
         self.deadlines = Deadlines(self.fleet.clock, self.fleet.monotonic)
         self.newest_round: Round | None = None
-        self.waits_for = ""
+        self.exclusions, self.failed_exports = dict[str, str](), set[tuple[int, str]]()
+        self.feature_total: tuple[Counter[str], FeatureSums | None] = Counter(), None
+        self.has_exports, self.tidied_after, self.waits_for = False, -1, ""
         self.fleet.jobs[self.name] = self
 
     @cached_property

@@ -17,8 +17,6 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import Final
-from weakref import WeakKeyDictionary
 
 from sqlalchemy import ColumnExpressionArgument, or_, select
 from sqlalchemy.orm import Session
@@ -59,9 +57,6 @@ class Kind(StrEnum):
     AGENT = "agents"
 
 
-_TIDIED: Final = WeakKeyDictionary[JobContext, int]()
-"""For each job, the round after which this process last removed old files."""
-
 Files = dict[str, Kind]
 """Keyed by digest."""
 
@@ -82,8 +77,8 @@ def tidy(context: JobContext) -> None:
     """Remove old files, once after each round and once at startup."""
     last = rounds.newest(context)
     over = last.number if last else 0
-    if context.fleet.keep.rounds and _TIDIED.get(context) != over and (last is None or last.state in FINISHED):
-        _TIDIED[context] = over  # set first, so that a file that cannot be removed does not block rounds
+    if context.fleet.keep.rounds and context.tidied_after != over and (last is None or last.state in FINISHED):
+        context.tidied_after = over  # set first, so that a file that cannot be removed does not block rounds
         remove_old(context.fleet)
 
 

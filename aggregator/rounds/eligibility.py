@@ -10,7 +10,6 @@ from dataclasses import dataclass
 from itertools import groupby
 from operator import attrgetter
 from typing import Annotated, Final
-from weakref import WeakKeyDictionary
 
 from pydantic import Field
 from sqlalchemy import func, select
@@ -38,9 +37,6 @@ UNABLE: Final = frozenset({"no-precision", "no-trainer", "codecs", "classifier-a
 """Reasons that waiting cannot resolve as long as there is no model."""
 ROUTINE: Final = frozenset({AT_WORK, CALIBRATION})
 """Reasons that come and go with the rounds, and are not logged."""
-
-_LOGGED: Final = WeakKeyDictionary[JobContext, dict[str, str]]()
-"""Each job's last exclusion codes by device, so that only changes are logged."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,9 +96,8 @@ def occasion(session: JobSession, context: JobContext, number: int) -> Occasion:
 
 def _log_changes(context: JobContext, members: Iterable[Device], found: Mapping[str, Exclusion]) -> None:
     """Log the devices whose exclusion has begun, ended or changed its code."""
-    before = _LOGGED.get(context, {})
     codes = {name: exclusion.code for name, exclusion in found.items() if exclusion.code not in ROUTINE}
-    _LOGGED[context] = codes
+    before, context.exclusions = context.exclusions, codes
     for name in (member.id for member in members):
         now = codes.get(name)
         if now is None and name in before:

@@ -4,7 +4,6 @@ from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from hashlib import sha256
 from typing import Final
-from weakref import WeakKeyDictionary
 
 from sqlalchemy import or_, select
 from sqlalchemy.orm import Session
@@ -24,9 +23,6 @@ from protocol.model.pooling import roots_of
 FEW: Final = 50
 """Up to this many devices are all rechecked in each round. Larger fleets save time by checking only new sums."""
 CONTRADICTS: Final = "its labels contradict those of the other devices"
-
-_TOTALS: Final = WeakKeyDictionary[JobContext, tuple[Counter[str], FeatureSums]]()
-"""The last total and the digests of its sums. The next total usually differs in only a few."""
 
 
 def usable(session: Session, model: Model) -> Sequence[DeviceSums]:
@@ -139,7 +135,7 @@ def note_doubts(session: Session, doubted: Collection[tuple[str, str]]) -> None:
 
 def _total(context: JobContext, digests: Counter[str]) -> FeatureSums:
     """Add up these sums, incrementally from the previous total if possible. The result is exact either way."""
-    before, total = _TOTALS.get(context, (Counter[str](), None))
+    before, total = context.feature_total
     gone, added = before - digests, digests - before
     if (
         total is None
@@ -152,7 +148,7 @@ def _total(context: JobContext, digests: Counter[str]) -> FeatureSums:
     assert total is not None, "a round is merged with some sums"
     for digest in gone.elements():
         total -= _sums(context.fleet, digest)
-    _TOTALS[context] = digests, total
+    context.feature_total = digests, total
     return total
 
 

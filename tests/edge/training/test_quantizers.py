@@ -12,7 +12,6 @@ import protocol.model.weights
 from edge.training.reference.methods.algorithms import affine_weight, noisy_weight
 from edge.training.reference.quantizers import (
     BINARY_CLIP,
-    blocks,
     nested_weight,
     quantize_weight,
     standardized,
@@ -134,19 +133,6 @@ def test_gradients_of_nested_weights_are_those_of_the_plain_version(bits: int) -
 def test_a_width_that_nested_codes_lack_is_rejected(bits: int) -> None:
     with pytest.raises(Unsupported, match=f"nested codes of {bits} bits: expected one of"):
         nested_weight(weights(0), torch.zeros(6), None, bits)
-
-
-def test_weights_of_many_blocks_get_what_each_channel_alone_would() -> None:
-    weight = torch.randn(40, 64, 3, 3, generator=torch.Generator().manual_seed(0)).requires_grad_()
-    assert weight.numel() > blocks.BLOCK / 4
-    log_step = initial_log_step(weight, 4)
-    upstream = torch.randn(weight.shape, generator=torch.Generator().manual_seed(1))
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(blocks, "BLOCK", 2000)  # three channels and a bit
-        in_blocks = torch.autograd.grad(quantize_weight(weight, log_step, 4), (weight, log_step), upstream)
-    at_once = torch.autograd.grad(quantize_weight(weight, log_step, 4), (weight, log_step), upstream)
-    for some, all_ in zip(in_blocks, at_once, strict=True):
-        torch.testing.assert_close(some, all_)
 
 
 def test_the_gradient_passes_a_binary_weight_up_to_the_clip() -> None:

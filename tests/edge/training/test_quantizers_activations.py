@@ -8,7 +8,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from edge.training.reference.quantizers import blocks, quantize_activation, quantize_sign, quantize_with_offset, step_of
+from edge.training.reference.quantizers import quantize_activation, quantize_sign, quantize_with_offset, step_of
 from edge.training.reference.quantizers.twin import KEPT
 from protocol.model.precision import ACTIVATION_BITS, activation_range
 
@@ -132,19 +132,6 @@ def test_a_value_on_its_threshold_counts_as_above() -> None:
     x = torch.tensor([-0.5, 0.25, 0.0, -0.0]).view(1, 2, 1, 2)
     quantized = quantize_sign(x, torch.zeros(1), torch.tensor([0.25, 0.0]))
     assert quantized.flatten().tolist() == [-1.0, 1.0, 1.0, 1.0]
-
-
-def test_a_tensor_of_many_blocks_gets_the_same_result_as_in_one_piece() -> None:
-    x, log_step = values(1, torch.channels_last), torch.tensor([-2.0], requires_grad=True)
-    gradients = []
-    for size in (7, 64, x.numel()):
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(blocks, "BLOCK", size)
-            quantized = quantize_activation(x, log_step, 4, signed=True)
-            gradients.append((quantized, *torch.autograd.grad(quantized, (x, log_step), direction(x))))
-    for other in gradients[1:]:
-        for some, all_ in zip(gradients[0], other, strict=True):
-            torch.testing.assert_close(some, all_, rtol=1e-5, atol=1e-6)
 
 
 def test_a_gradient_in_another_layout_is_understood() -> None:

@@ -1,8 +1,4 @@
-"""Work on large tensors block by block, so that a chain of small operations runs in the processor's cache.
-
-A quantizer applies ten operations to every activation. On the whole tensor, each would read it from memory again and
-allocate a full-size temporary. On 64 kB blocks, the whole chain costs about one such pass.
-"""
+"""Views of tensors in memory order. The functions for blocks are kept for programs of earlier versions."""
 
 from collections.abc import Iterator
 from typing import Final

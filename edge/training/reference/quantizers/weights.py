@@ -41,7 +41,7 @@ from torch.autograd.function import once_differentiable
 
 from edge.training.grids import Grid
 from edge.training.reference.quantizers import twin
-from edge.training.reference.quantizers.blocks import aligned, blocks, dense, rows, rows_at_once, step_of
+from edge.training.reference.quantizers.blocks import aligned, dense, rows, step_of
 from protocol.model.precision import MIN_STEP, max_code
 from protocol.model.weights import STANDARD_EPSILON, require_nested
 
@@ -124,33 +124,6 @@ def binary_step(weight_OX: Tensor) -> Tensor:
 
 def standardized(weight_OX: Tensor) -> Tensor:
     """Standardize each filter of float32[O, …] to mean 0 and Euclidean norm 1."""
-    return _Standardized.apply(weight_OX)  # type: ignore[no-untyped-call]
-
-
-class _Standardized(Function):
-    """Saves one norm per channel, and its output, which the following quantizer saves anyway."""
-
-    @staticmethod
-    def forward(ctx: Any, weight_OX: Tensor) -> Tensor:
-        weight_OX = dense(weight_OX)
-        standard_OX = torch.empty_like(weight_OX)
-        count, norms = rows_at_once(weight_OX), []
-        for weight, standard in blocks(count, rows(weight_OX), rows(standard_OX)):
-            centred = weight.double()
-            centred.sub_(centred.mean(1, keepdim=True))
-            norm = centred.square().sum(1, keepdim=True).add_(STANDARD_EPSILON).sqrt_()
-            standard.copy_(centred.div_(norm))
-            norms.append(norm)
-        ctx.save_for_backward(standard_OX, torch.cat(norms).float())
-        return standard_OX
-
-    @staticmethod
-    @once_differentiable
-    def backward(ctx: Any, gradient_OX: Tensor) -> Tensor:
-        standard_OX, norm_O1 = ctx.saved_tensors
-        passed_OX, count = torch.empty_like(standard_OX), rows_at_once(standard_OX)
-        tensors = (rows(standard_OX), norm_O1, rows(aligned(gradient_OX, standard_OX)), rows(passed_OX))
-        for standard, norm, gradient, passed in blocks(count, *tensors):
-            along = (gradient * standard).sum(1, keepdim=True)
-            torch.addcmul(gradient - gradient.mean(1, keepdim=True), standard, along, value=-1, out=passed).div_(norm)
-        return passed_OX
+    axes = tuple(range(1, weight_OX.dim()))
+    centred_OX = weight_OX.double() - weight_OX.double().mean(axes, keepdim=True)
+    return (centred_OX / (centred_OX.square().sum(axes, keepdim=True) + STANDARD_EPSILON).sqrt()).to(weight_OX.dtype)
