@@ -121,18 +121,18 @@ def grows(session: Session) -> bool:
 
 def doubts(session: Session, context: JobContext) -> list[tuple[Proposal, Doubt]]:
     """List the class names that were not added automatically, each with the devices that use it."""
-    found, said = known(session), _all_proposals(session, context)
+    found, proposed = known(session), _all_proposals(session, context)
     if not can_grow(context.job):
         return []
-    names = found if isinstance(found, GrowingList) else _with_all(said, context)
-    told = {doubt: each for each in reversed(said) for doubt in names.doubts(each.names)}
-    return [(told[doubt], doubt) for doubt in sorted(told, key=lambda doubt: doubt.name)]
+    names = found if isinstance(found, GrowingList) else _with_all(proposed, context)
+    doubted = {doubt: each for each in reversed(proposed) for doubt in names.doubts(each.names)}
+    return [(doubted[doubt], doubt) for doubt in sorted(doubted, key=lambda doubt: doubt.name)]
 
 
-def _with_all(said: Sequence[Proposal], context: JobContext) -> GrowingList:
+def _with_all(proposed: Sequence[Proposal], context: JobContext) -> GrowingList:
     """Build a provisional list from all proposals, for when the first list needs an operator's decision."""
     found = GrowingList.of((), context.job.network.classes)
-    for each in said:
+    for each in proposed:
         found = found.with_names(each.names)
     return found
 
@@ -258,13 +258,13 @@ def change_class(context: JobContext, name: str, same_as: str = "", new_name: st
     if context.fleet.root is not None:
         raise CommandRefused(Fault.CONFLICT, "this is a leaf aggregator: manage classes at its root")
     with context.store.reading() as session:
-        before, said = known(session), _all_proposals(session, context)
-    found = before if isinstance(before, GrowingList) else _with_all(said, context)
+        before, proposed = known(session), _all_proposals(session, context)
+    found = before if isinstance(before, GrowingList) else _with_all(proposed, context)
     if found.place(name) is None:
-        own = {simplified(other): other for each in said for other in each.names}
+        own = {simplified(other): other for each in proposed for other in each.names}
         if simplified(name) not in own:
             raise CommandRefused(Fault.NOT_FOUND, f"no device has a class {quoted(name)}")
-        name = name if any(name in each.names for each in said) else own[simplified(name)]
+        name = name if any(name in each.names for each in proposed) else own[simplified(name)]
     if new_name:
         new = _allowed(partial(found.renamed, name, new_name))
     else:
@@ -381,10 +381,10 @@ def proposals(session: Session) -> tuple[Proposal, ...]:
 @per_job
 def _grouped_names(session: Session) -> Executable:
     birth = Device.birth
-    said = select(
+    proposed = select(
         Device.id,
         func.coalesce(birth["class_source"].as_string(), "").label("source"),
         func.coalesce(birth["classes"].as_string(), "[]").label("names"),
     )
-    each = said.where(devices.belongs(session)).subquery()
+    each = proposed.where(devices.belongs(session)).subquery()
     return select(func.min(each.c.id), each.c.source, each.c.names, func.count()).group_by(each.c.source, each.c.names)

@@ -255,7 +255,6 @@ RENAMED: Final[dict[str, dict[str, str]]] = {
     "aggregator.merge.robust.settling": {"settle": "merge_robustly", "Settled": "MergeResult"},
     "aggregator.rates.base": {"Seen": "PolicyInput"},
     "aggregator.rounds.closing": {"go_back": "roll_back"},
-    "aggregator.rounds.planning": {"miss": "mark_missed"},
     "aggregator.quarantine": {"let_in": "release", "let_in_rested": "release_expired"},
     "aggregator.security.authority": {"DAWN": "EPOCH"},
     "aggregator.security.roles": {"NOBODY": "ANONYMOUS"},

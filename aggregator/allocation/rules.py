@@ -135,7 +135,7 @@ def _solved(cases: Sequence[_Case], at_most: Mapping[str, float], at_least: Mapp
 
 
 def _least(cases: Sequence[_Case], at_most: Mapping[str, float]) -> _Found:
-    """Drop back to the options with the least energy, then bytes, and report the limits that they would need."""
+    """Fall back to the options with the least energy, then bytes, and report the limits that they would need."""
     options = [case.admitted for case in cases]
     picks = tuple(min(range(len(each)), key=lambda index: tuple(uses(each[index]).values())) for each in options)
     needed = {name: sum(min(uses(option)[name] for option in each) for each in options) for name in at_most}

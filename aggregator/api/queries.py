@@ -192,7 +192,7 @@ def classes_view(session: Session, context: JobContext) -> ClassesView:
             ClassView(position=at, name=name, pictures=None if pictures is None else pictures[at])
             for at, name in titles.items()
         ],
-        doubts=[DoubtView(name=doubt.name, near=doubt.near, device=said.device) for said, doubt in doubts],
+        doubts=[DoubtView(name=doubt.name, near=doubt.near, device=proposal.device) for proposal, doubt in doubts],
     )
 
 

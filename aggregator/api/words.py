@@ -42,8 +42,8 @@ def not_asked(exclusion: Json, now: float | None = None) -> str:
     now = time.time() if now is None else now
     times = [f"for {span(now - exclusion['since'])}"] if exclusion["since"] else []
     times += [f"ends in {span(exclusion['until'] - now)}"] if exclusion["until"] > now else []
-    told = exclusion["reason"] + (f" ({', '.join(times)})" if times else "")
-    return f"{told}. To change this: {exclusion['remedy']}" if exclusion["remedy"] else f"{told}."
+    reason = exclusion["reason"] + (f" ({', '.join(times)})" if times else "")
+    return f"{reason}. To change this: {exclusion['remedy']}" if exclusion["remedy"] else f"{reason}."
 
 
 def some_of(names: Sequence[str], most: int = 5) -> str:

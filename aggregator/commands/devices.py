@@ -125,12 +125,12 @@ def explanation(device: Json) -> RenderableType:
     called = device.get("display_name")
     name = Text(device["id"], "bold") + shown(f" ({called})" if called else "")
     excluded = device.get("not_asked")
-    told = [Text("It is not asked to train: ", "yellow") + shown(not_asked(excluded))] if excluded else []
+    lines = [Text("It is not asked to train: ", "yellow") + shown(not_asked(excluded))] if excluded else []
     if device.get("error"):
-        told.append(Text("Last error: ", "yellow") + shown(f"{device['error']} ({ago(device['error_at'])})"))
-        told.append(shown(f"Its log: bitfleet-aggregator logs {device['id']}"))
+        lines.append(Text("Last error: ", "yellow") + shown(f"{device['error']} ({ago(device['error_at'])})"))
+        lines.append(shown(f"Its log: bitfleet-aggregator logs {device['id']}"))
     if not device["precision"]:
-        return Group(name + shown(": no precision yet; one is chosen when the next round starts"), *told)
+        return Group(name + shown(": no precision yet; one is chosen when the next round starts"), *lines)
     decision = device["decision"]
     needs = alternatives(decision)
     accuracies = expected_accuracies(needs)
@@ -150,7 +150,7 @@ def explanation(device: Json) -> RenderableType:
         name + shown(f" runs {device['precision']}: {device['reason']}"),
         *_part(decision),
         shown(f"{'When asked, it' if excluded else 'It'} trains {device['trains']}."),
-        *told,
+        *lines,
         *(shown(f"round {cause['round']}: {cause['reason']}") for cause in device["quarantine"]["causes"][-5:]),
         table_of(needs, _columns(device, needs, accuracies)),
         *(shown(f"{need['precision']} is not offered: {need['objection']}.") for need in decision.get("barred", ())),

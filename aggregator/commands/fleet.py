@@ -91,11 +91,11 @@ def _fleet(answer: Json) -> Text:
     held = f", paused{why}" if answer["paused"] else ""
     if not held and answer.get("next_round_at"):
         held = f"; the next one starts {at(answer['next_round_at'])}, or immediately with 'resume'"
-    told = (
+    details = (
         f": {where}{held}; model {answer['model_version']}; {answer['online']} of {plural(answer['devices'], 'device')}"
         f" online; broker {answer['broker']}"
     )
-    return Text.assemble((answer["fleet"], "bold"), shown(told))
+    return Text.assemble((answer["fleet"], "bold"), shown(details))
 
 
 def _devices(live: list[Json], problems: list[Json], *, every: bool) -> list[RenderableType]:

@@ -68,8 +68,8 @@ def _model_table(answer: list[Json]) -> RenderableType:
     }
     table = table_of((model | export for model in answer for export in model["exports"]), columns)
     evaluated = [model["evaluation"] for model in answer if model.get("evaluation")]
-    told = [shown(f"Version {each['version']}: {each['summary']}.") for each in evaluated]
-    return Group(table, *told, *(_by_class(evaluated[0]) if evaluated else []))
+    lines = [shown(f"Version {each['version']}: {each['summary']}.") for each in evaluated]
+    return Group(table, *lines, *(_by_class(evaluated[0]) if evaluated else []))
 
 
 def _by_class(evaluation: Json) -> list[RenderableType]:

@@ -52,9 +52,9 @@ def privacy(*, job: JobOption = "main", server: Server, as_json: JsonOption = Fa
 
 
 def privacy_account(answer: Json) -> RenderableType:
-    told = [Text(answer["summary"], "bold"), *map(shown, filter(None, [answer["meaning"]]))]
+    lines = [Text(answer["summary"], "bold"), *map(shown, filter(None, [answer["meaning"]]))]
     if answer["warning"]:
-        told.append(shown(answer["warning"], "yellow"))
+        lines.append(shown(answer["warning"], "yellow"))
     if answer["assumptions"]:
-        told += [shown("This holds if"), *(shown(f"- {each}") for each in answer["assumptions"])]
-    return Group(*told)
+        lines += [shown("This holds if"), *(shown(f"- {each}") for each in answer["assumptions"])]
+    return Group(*lines)

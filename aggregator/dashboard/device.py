@@ -256,15 +256,15 @@ def _energy(context: PageContext, device: DeviceDetail) -> None:
     limit = device.limit_j_per_day
     need = next((need for need in alternatives(device.decision) if need["precision"] == device.precision), None)
     with card("Energy per day", classes="w4"):
-        told: dict[str, Cell] = {"Budget": budget(device), "Set by": _by(device)}
+        cells: dict[str, Cell] = {"Budget": budget(device), "Set by": _by(device)}
         rounds_j = _rounds_j(device)
         if need:
-            told["Running the model"] = _j_per_day(need | {"j_per_day": need["j_per_day"] - rounds_j})
+            cells["Running the model"] = _j_per_day(need | {"j_per_day": need["j_per_day"] - rounds_j})
         if rounds_j:
-            told["Planned rounds"] = f"~{words.figure(rounds_j)} J"
-        told["Training budget"] = _training_limit(device)
-        told["Training, 24 h"] = words.joules(device.trained_in_a_day_mj)
-        facts(told)
+            cells["Planned rounds"] = f"~{words.figure(rounds_j)} J"
+        cells["Training budget"] = _training_limit(device)
+        cells["Training, 24 h"] = words.joules(device.trained_in_a_day_mj)
+        facts(cells)
         if need and limit:
             share = need["j_per_day"] / limit
             with box("share"):

@@ -95,8 +95,8 @@ def answer_bar(row: RoundView, *, tall: bool = False) -> dict[str, int]:
     """Draw a bar of the offers by state, and return the counts."""
     counts = answer_counts(row)
     whole = sum(row.tasks.values()) or 1
-    told = ", ".join(f"{count} {words.ANSWERS[state]}" for state, count in counts.items())
-    bar([(count / whole, TONES[state]) for state, count in counts.items()], tall=tall, label=told)
+    summary = ", ".join(f"{count} {words.ANSWERS[state]}" for state, count in counts.items())
+    bar([(count / whole, TONES[state]) for state, count in counts.items()], tall=tall, label=summary)
     return counts
 
 

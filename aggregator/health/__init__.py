@@ -43,11 +43,11 @@ def current(session: JobSession, fleet: FleetContext) -> list[Problem]:
     return sorted(found, key=urgency)
 
 
-def _of_leaf(leaf: str, told: Mapping[str, Any]) -> Problem:
+def _of_leaf(leaf: str, reported: Mapping[str, Any]) -> Problem:
     """Parse a problem reported by a leaf, which may run a different version of bitfleet."""
-    values: dict[str, Any] = {name: told[name] for name in Problem.__dataclass_fields__ if name in told}
-    values["kind"] = Kind(told["kind"]) if told["kind"] in set(Kind) else Kind.ERROR
-    values |= {"severity": Severity(told["severity"]), "devices": tuple(told["devices"]), "leaf": leaf}
+    values: dict[str, Any] = {name: reported[name] for name in Problem.__dataclass_fields__ if name in reported}
+    values["kind"] = Kind(reported["kind"]) if reported["kind"] in set(Kind) else Kind.ERROR
+    values |= {"severity": Severity(reported["severity"]), "devices": tuple(reported["devices"]), "leaf": leaf}
     return Problem(**values)
 
 

@@ -40,10 +40,10 @@ def formatter(form: str, fleet: str) -> logging.Formatter:
     )
 
 
-def change(told: Change, last_rounds: Mapping[str, int | None] = MappingProxyType({})) -> None:
+def change(event: Change, last_rounds: Mapping[str, int | None] = MappingProxyType({})) -> None:
     """Log a change. `last_rounds` maps each job to its final round, or to None if it never ends."""
-    facts = told.facts
-    match told.kind:
+    facts = event.facts
+    match event.kind:
         case "round":
             log.info("%sround %d: %s", _job(facts), facts["round"], facts["state"], extra=_fields(facts))
             if facts["state"] in FINISHED and facts["round"] == last_rounds.get(facts["job"]):

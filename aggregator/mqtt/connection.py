@@ -241,17 +241,17 @@ class Link:
         return seal(message, topic=topic, sender=AGGREGATOR, stamp=stamp, time_ms=time_ms, key=self._key)
 
     def _keep_connected(self) -> None:
-        told: str | None = ""
+        reported: str | None = ""
         while not self._stopping.is_set():
             try:
                 client = self._connect()
             except OSError as error:
-                if told is not None and str(error) != told:
+                if reported is not None and str(error) != reported:
                     self._inbox.put(Connection(up=False, detail=str(error)))
-                told = str(error)
+                reported = str(error)
                 self._stopping.wait(PAUSE_S)
                 continue
-            told = None  # the lost connection is reported elsewhere
+            reported = None  # the lost connection is reported elsewhere
             self._lost.wait()
             client.disconnect()
             client.loop_stop()

@@ -153,9 +153,9 @@ def _connection(row: Device) -> Exclusion | None:
         return None
     if row.status not in _SETTINGS:
         return Exclusion("offline", "it is offline", _START, row.seen_at)
-    told = row.telemetry.get("note", "") if row.telemetry.get("lifecycle") == row.status else ""
+    detail = row.telemetry.get("note", "") if row.telemetry.get("lifecycle") == row.status else ""
     reason = f"it is {row.status.replace('-', ' ')}" if row.status != Status.SAFE_MODE else "it is in safe mode"
-    return Exclusion(row.status, f"{reason} ({told})" if told else reason, _SETTINGS[Status(row.status)])
+    return Exclusion(row.status, f"{reason} ({detail})" if detail else reason, _SETTINGS[Status(row.status)])
 
 
 def _training(row: Device) -> Exclusion | None:
@@ -195,9 +195,9 @@ def _classes(session: Session, context: JobContext, _: int, rows: Sequence[Devic
 def _declined(session: Session, context: JobContext, _: int, rows: Sequence[Device]) -> Exclusions:
     now = context.fleet.clock()
     waiting = {row.id: row.retry_at for row in rows if devices.rests(row.retry_at, now)}
-    told = {name: f"it declined the last offer ({why})" for name, why in declined(session, list(waiting)).items()}
+    detail = {name: f"it declined the last offer ({why})" for name, why in declined(session, list(waiting)).items()}
     return {
-        name: Exclusion("declined", told.get(name, "it asked to be skipped for a while"), until=retry_at)
+        name: Exclusion("declined", detail.get(name, "it asked to be skipped for a while"), until=retry_at)
         for name, retry_at in waiting.items()
     }
 

@@ -233,8 +233,8 @@ class Job:
 
     def _check_rounds(self) -> None:
         _require_parses("hours", self.hours, Hours.parse)
-        told = not self.gather_s or self.min_devices == 1
-        _require("gather_s", self.gather_s, told, "0 with min_devices, which says how many to wait for")
+        is_alone = not self.gather_s or self.min_devices == 1
+        _require("gather_s", self.gather_s, is_alone, "0 with min_devices, which says how many to wait for")
         buffered = not self.buffer or bool(self.max_staleness and not self.per_round)
         _require("buffer", self.buffer, buffered, "0 without max_staleness, and with per_round")
         whole = not self.buffer or self.rates == FIXED

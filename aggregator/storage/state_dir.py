@@ -155,7 +155,7 @@ def read_endpoint(folder: Path) -> Endpoint | None:
 
 
 def lasting_port(host: str, wanted: int, last_url: str) -> int:
-    """Return `wanted` or, if it is 0, the last run's port, which devices remember. Drop back to any free port."""
+    """Return `wanted` or, if it is 0, the last run's port, which devices remember. Fall back to any free port."""
     if wanted:
         return wanted
     last = urlsplit(last_url).port or 0

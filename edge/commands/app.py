@@ -89,8 +89,8 @@ def _row(look: Look) -> tuple[Cell, ...]:
     if what is None:
         return look.spec, "", "", "", "", problem
     watts = "–" if look.watts is None else f"{look.watts:.3f} W"
-    said = problem if look.problem else what.includes
-    return look.spec, what.accuracy, f"±{what.error_percent:g} %", f"{what.rate_hz:g} Hz", watts, said
+    detail = problem if look.problem else what.includes
+    return look.spec, what.accuracy, f"±{what.error_percent:g} %", f"{what.rate_hz:g} Hz", watts, detail
 
 
 def key(config: ConfigFile = None, state: StateDir = None, device: DeviceName = None) -> None:

@@ -62,8 +62,8 @@ class RecentLog(logging.Handler):
         lines = self.format(record).split("\n")
         self._lines.extend(without_secrets(line)[: LOG_LINE.limit] for line in lines)
         if record.levelno >= logging.ERROR:
-            told = re.sub(rf"^device {self._device}(: |, )", "", record.getMessage())
-            self.error, self._error_at_s = printable(without_secrets(told))[: REASON.limit], self._monotonic()
+            message = re.sub(rf"^device {self._device}(: |, )", "", record.getMessage())
+            self.error, self._error_at_s = printable(without_secrets(message))[: REASON.limit], self._monotonic()
 
     @property
     def error_age_s(self) -> float:

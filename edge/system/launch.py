@@ -33,8 +33,8 @@ def main() -> None:
     slot, role = chosen(serves=sys.argv[1:2] == ["run"])
     if role == "trial":
         signal.alarm(TRIAL_S)  # survives exec, and kills the agent unless it cancels the alarm
-    said = {"LAUNCHER": str(Path(__file__).resolve()), "SLOTS": str(SLOTS), "SLOT": str(slot), "ROLE": role}
-    environment = os.environ | {f"BITFLEET_{name}": value for name, value in said.items()}
+    variables = {"LAUNCHER": str(Path(__file__).resolve()), "SLOTS": str(SLOTS), "SLOT": str(slot), "ROLE": role}
+    environment = os.environ | {f"BITFLEET_{name}": value for name, value in variables.items()}
     environment |= {"PYTHONPATH": str(slot / "site"), "PYTHONSAFEPATH": "1", "PYTHONNOUSERSITE": "1"}
     os.execve(sys.executable, [sys.executable, "-m", "edge.cli", *sys.argv[1:]], environment)  # noqa: S606 (no shell)
 

@@ -253,8 +253,8 @@ def serve(answer: Answer) -> None:
     """Handle requests of any kind until standard input closes. Inputs and results are passed as files."""
     answers, requests, threads = start_child()
 
-    def send(said: dict[str, Any]) -> None:
-        answers.write(json.dumps(said) + "\n")
+    def send(event: dict[str, Any]) -> None:
+        answers.write(json.dumps(event) + "\n")
         answers.flush()
 
     while True:

@@ -185,6 +185,8 @@ def simulate(
     if changes.evaluate:
         given["evaluate"] = tuple(changes.evaluate.split(","))
     if tier is Tier.DEFAULT:
+        if plot_file:
+            raise SimulationError("--plot: expected none for a pretrained fleet, whose rounds are of several kinds")
         usual = {"start": TIERS[tier].start, "devices": TIERS[tier].devices} | ({"pictures": 0} if changes.data else {})
         given = default_fleet.completed(usual | given, preset)
     elif changes.start:

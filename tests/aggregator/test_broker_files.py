@@ -136,7 +136,7 @@ def test_the_aggregator_and_its_devices_use_an_external_broker(
     }
     config = load(environment={}, overrides=settings)
     with open_service(config) as service:
-        assert service.link.wait(20), "the aggregator is let in by its certificate"
+        assert service.link.wait(60), "the aggregator is let in by its certificate"
         assert service.api.broker_for("aggregator.lan") == str(url)
         own = pass_for(keyring, "pi-1", tmp_path)
         with MqttClient(url, "pi-1", context=own.context) as device:

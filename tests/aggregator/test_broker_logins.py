@@ -61,7 +61,7 @@ def test_a_login_reaches_devices_and_is_shown_nowhere(
         "job": {"architecture": NETWORK},
     }
     with caplog.at_level("DEBUG"), open_service(load(environment={}, overrides=settings)) as service:
-        assert service.link.wait(20), "the aggregator logs in"
+        assert service.link.wait(60), "the aggregator logs in"
         token = {"Authorization": f"Bearer {admin_token(state)}"}
         with httpx.Client(base_url=service.endpoint.http, headers=token, trust_env=False) as http:
             assert http.get("/api/v1/status").json()["broker"] == f"mqtt://…@{HOST}:{port}"

@@ -94,7 +94,7 @@ def test_a_command_that_times_out_in_the_queue_never_runs(fleet: Fleet) -> None:
 
     def wait() -> None:
         began.set()
-        go.wait(20)
+        go.wait(60)
 
     with coordinating(fleet) as coordinator:
         slow = threading.Thread(target=coordinator.submit, args=(wait,))

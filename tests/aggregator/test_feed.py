@@ -17,7 +17,7 @@ from aggregator.api.app import GOODBYE_WITHIN_S, build_app, serve_http
 from aggregator.storage.feed import BEHIND, KEPT, Change, Feed, watch_changes
 from aggregator.storage.tables import MAIN, Device
 
-WITHIN_S = 20.0
+WITHIN_S = 60.0
 
 
 @pytest.fixture

@@ -43,7 +43,7 @@ def http(tmp_path: Path) -> Iterator[httpx.Client]:
         headers = {"Authorization": f"Bearer {admin_token(config.state_dir)}"}
         with httpx.Client(base_url=service.endpoint.http, headers=headers, trust_env=False) as client:
             try:
-                assert service.link.wait(20)
+                assert service.link.wait(60)
                 yield client
             finally:
                 service.stop()

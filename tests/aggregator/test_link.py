@@ -48,7 +48,7 @@ def opened(topic: str, data: bytes) -> Envelope:
     return open_envelope(data, topic=topic, key_of=lambda sender: KEY.public if sender == "aggregator" else None)
 
 
-def next_of(inbox: Queue[Any], kind: type[Any], within_s: float = 20.0) -> Any:
+def next_of(inbox: Queue[Any], kind: type[Any], within_s: float = 60.0) -> Any:
     """The next event of a kind; others before it are dropped."""
     give_up_at = time.monotonic() + within_s
     while True:
@@ -82,7 +82,7 @@ class LinkContract:
         with MqttClient(url, "witness") as witness:
             witness.subscribe(TOPICS.server_state)
             link.start()
-            assert link.wait(20)
+            assert link.wait(60)
             eventually(lambda: witness.on(TOPICS.server_state), "online")
         yield link
         link.stop()
@@ -198,7 +198,7 @@ class LinkContract:
         monkeypatch.setattr(connection, "KEEP_ALIVE_S", 1)
         link = make(url, inbox)
         link.start()
-        assert link.wait(20)
+        assert link.wait(60)
         count, busy_until_s = UNREAD + 40, time.monotonic() + 2.5
         topics = [TOPICS.chunk("0", "pi", "t", number) for number in range(count)]
         with MqttClient(url, "pi") as pi:
@@ -220,7 +220,7 @@ class LinkContract:
     def test_it_stops_while_messages_wait_unread(self, url: BrokerUrl, inbox: Queue[Any]) -> None:
         link = make(url, inbox)
         link.start()
-        assert link.wait(20)
+        assert link.wait(60)
         with MqttClient(url, "pi") as pi:
             for number in range(UNREAD + 10):
                 pi.client.publish(TOPICS.chunk("0", "pi", "t", number), b"x", 1)

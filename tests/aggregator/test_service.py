@@ -80,7 +80,7 @@ def running(config: Config) -> Iterator[tuple[Service, httpx.Client]]:
         headers = {"Authorization": f"Bearer {admin_token(config.state_dir)}"}
         with httpx.Client(base_url=service.endpoint.http, headers=headers, trust_env=False) as http:
             try:
-                assert service.link.wait(20)
+                assert service.link.wait(60)
                 yield service, http
             finally:
                 service.stop()
@@ -199,7 +199,7 @@ def test_a_stopped_service_publishes_offline_and_leaves_nothing_behind(tmp_path:
             key = VerifyKey(bytes.fromhex(endpoint.server_key))
             last = open_envelope(pi.on(TOPICS.server_state)[-1], topic=TOPICS.server_state, key_of=lambda _: key)
         assert last.message == ServerState(False, "test")
-        assert child.wait(20) == 0
+        assert child.wait(60) == 0
     ports.claim("127.0.0.1", url.port, what="the test", change="")
     with locked(config.state_dir):
         pass

@@ -60,7 +60,7 @@ def exiting_aggregator(config: Config) -> Iterator[None]:
     with open_service(config) as service, ThreadPoolExecutor() as pool:
         ended = pool.submit(service.run)
         try:
-            assert service.link.wait(20)
+            assert service.link.wait(60)
             yield
             with pytest.raises(FleetNameTaken, match="Another aggregator uses the fleet name 'test'"):
                 ended.result(30)

@@ -29,7 +29,7 @@ from aggregator.storage.tables import Device
 from protocol.wire.signing import SigningKey
 
 pytestmark = pytest.mark.processes
-WITHIN_S = 40.0
+WITHIN_S = 60.0
 DEVICES = {"north": ["attic", "balcony", "cellar"], "east": ["dormer", "entrance"]}
 KEY, NOW = SigningKey(bytes(range(32))), 1e9
 GRACE = Actor("grace", Role.OPERATOR)

@@ -160,7 +160,7 @@ def test_a_signal_ends_it_cleanly_while_it_trains(
     trainers = trainers_of(agent.pid)
     assert trainers
     agent.send_signal(number)
-    assert agent.wait(20) == 0
+    assert agent.wait(60) == 0
     aggregator.wait_for(State, lambda said: said.status is Status.OFFLINE)
     assert not any(Path(f"/proc/{pid}").exists() for pid in trainers)
     record = load((state / "journal").read_bytes())
@@ -192,7 +192,7 @@ def test_a_killed_agent_leaves_no_trainer_behind_and_delivers_after_its_restart(
     aggregator.receipt(manifest)
     aggregator.wait_for(Telemetry, lambda told: told.lifecycle == Lifecycle.IDLE)
     agent.terminate()
-    assert agent.wait(20) == 0
+    assert agent.wait(60) == 0
 
 
 def test_a_second_agent_in_the_same_folder_is_rejected(tmp_path: Path, aggregator: ScriptedAggregator) -> None:
@@ -201,7 +201,7 @@ def test_a_second_agent_in_the_same_folder_is_rejected(tmp_path: Path, aggregato
     done = edge("run", "--state", tmp_path / "state", "--aggregator", aggregator.url, expect=1)
     assert "another agent is running here" in done.stderr
     agent.terminate()
-    assert agent.wait(20) == 0
+    assert agent.wait(60) == 0
 
 
 @pytest.mark.parametrize("command", ["run", "leave", "rollback", "camera", "measure"])

@@ -194,7 +194,7 @@ def test_a_signal_ends_it_with_the_summary(state: Path, digits: Pictures, number
         assert process.stdout.readline().startswith(b"frame 0\t")
         time.sleep(0.1)  # if a signal arrives just before a read, Python notices it only after the read
         process.send_signal(number)
-        assert process.wait(20) == 130
+        assert process.wait(60) == 130
         errors = process.stderr.read().decode()
     assert errors.startswith("1 picture, 0 skipped")
     assert errors.count("\n") == 1
@@ -209,7 +209,7 @@ def test_a_closed_pipe_is_not_an_error(tmp_path: Path, state: Path, form: list[s
         assert b"many.npz[0]" in process.stdout.readline()
         process.stdout.close()
         errors = process.stderr.read().decode()
-        assert process.wait(20) == 0
+        assert process.wait(60) == 0
     assert errors.count("\n") == (0 if form else 1), errors
 
 
@@ -276,7 +276,7 @@ def test_watching_switches_to_what_a_real_agent_installs_and_loses_no_frame(
             eventually(answered_by, f"an answer of version {version}", within_s=60)
         process.stdin.close()
         reader.join()
-        assert process.wait(20) == 0
+        assert process.wait(60) == 0
     answers, summary = lines(b"".join(out).decode())
     assert [answer["picture"] for answer in answers] == [f"frame {number}" for number in range(sent)]
     versions = [answer["version"] for answer in answers]

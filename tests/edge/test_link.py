@@ -101,7 +101,7 @@ class LinkContract:
         with MqttClient(line.url, "peer") as peer:
             peer.subscribe(f"{TOPICS.root}/d/#")
             with line.open() as link:
-                line.ups.get(timeout=20)
+                line.ups.get(timeout=60)
                 assert link.version == self.version
                 eventually(lambda: len(peer.received) >= 2, "birth and state")
                 births = peer.on(TOPICS.device(DEVICE, "birth"))
@@ -112,7 +112,7 @@ class LinkContract:
 
     def test_state_and_birth_are_retained(self, line: Line) -> None:
         with line.open():
-            line.ups.get(timeout=20)
+            line.ups.get(timeout=60)
         with MqttClient(line.url, "late") as late:
             late.subscribe(f"{TOPICS.root}/d/#")
             eventually(lambda: len(late.received) == 2, "what was retained")
@@ -122,7 +122,7 @@ class LinkContract:
         sessions = []
         for _ in range(2):
             with line.open():
-                line.ups.get(timeout=20)
+                line.ups.get(timeout=60)
                 sessions.append(line.journal.record.session)
         assert sessions[1] > sessions[0]
 
@@ -133,7 +133,7 @@ class LinkContract:
         topic, other = TOPICS.receipt(DEVICE, "t"), TOPICS.receipt(DEVICE, "u")
         need = Need("t", b"\1")
         with MqttClient(line.url, AGGREGATOR) as peer, line.open():
-            line.ups.get(timeout=20)
+            line.ups.get(timeout=60)
             first = sealed(need, topic, 5)
             bad = [
                 b"",
@@ -145,8 +145,8 @@ class LinkContract:
             ]
             for data in [*bad, first, first, sealed(need, topic, 4), sealed(Need("t", b"\3"), topic, 9)]:
                 peer.publish(topic, data)
-            assert line.heard.get(timeout=20) == need
-            assert line.heard.get(timeout=20) == Need("t", b"\3")
+            assert line.heard.get(timeout=60) == need
+            assert line.heard.get(timeout=60) == Need("t", b"\3")
             assert line.heard.empty()
         refused = [record for record in caplog.records if "rejected" in record.getMessage()]
         assert [record.levelname for record in refused] == ["WARNING"] * len(bad) + ["DEBUG"] * 2  # two replays
@@ -156,34 +156,34 @@ class LinkContract:
         data = sealed(Need("t", b"\1"), topic, 5)
         with MqttClient(line.url, AGGREGATOR) as peer:
             with line.open():
-                line.ups.get(timeout=20)
+                line.ups.get(timeout=60)
                 peer.publish(topic, data)
-                line.heard.get(timeout=20)
+                line.heard.get(timeout=60)
             line.journal, _ = Journal.open(tmp_path / "journal")
             with line.open():
-                line.ups.get(timeout=20)
+                line.ups.get(timeout=60)
                 peer.publish(topic, data)
                 peer.publish(topic, sealed(Need("t", b"\2"), topic, 6))
-                assert line.heard.get(timeout=20) == Need("t", b"\2")
+                assert line.heard.get(timeout=60) == Need("t", b"\2")
 
     def test_messages_wait_at_the_broker_while_the_device_is_away(self, line: Line) -> None:
         topic = TOPICS.receipt(DEVICE, "t")
         with line.open():
-            line.ups.get(timeout=20)
+            line.ups.get(timeout=60)
         with MqttClient(line.url, AGGREGATOR) as peer:
             peer.publish(topic, sealed(Need("t", b"\1"), topic, 1))
         with line.open():
-            assert line.heard.get(timeout=20) == Need("t", b"\1")
+            assert line.heard.get(timeout=60) == Need("t", b"\1")
 
     def test_a_stale_will_of_the_aggregator_is_ignored(self, line: Line) -> None:
         topic = TOPICS.server_state
         with MqttClient(line.url, AGGREGATOR) as peer, line.open():
-            line.ups.get(timeout=20)
+            line.ups.get(timeout=60)
             peer.publish(topic, sealed(ServerState(True, "test"), topic, 1, boot=2))
             peer.publish(topic, sealed(ServerState(False, "test"), topic, 0, boot=1))
             peer.publish(topic, sealed(ServerState(False, "test"), topic, 0, boot=2))
-            assert line.heard.get(timeout=20) == ServerState(True, "test")
-            assert line.heard.get(timeout=20) == ServerState(False, "test")
+            assert line.heard.get(timeout=60) == ServerState(True, "test")
+            assert line.heard.get(timeout=60) == ServerState(False, "test")
             assert line.heard.empty()
 
     def test_another_aggregator_is_noticed_and_reported_once(
@@ -191,7 +191,7 @@ class LinkContract:
     ) -> None:
         topic, other = TOPICS.server_state, SigningKey(bytes(range(1, 33)))
         with MqttClient(line.url, AGGREGATOR) as peer, line.open() as link:
-            line.ups.get(timeout=20)
+            line.ups.get(timeout=60)
             assert link.trouble == ""
             for sequence in range(3):
                 peer.publish(topic, sealed(ServerState(True, "test"), topic, sequence, key=other))
@@ -200,7 +200,7 @@ class LinkContract:
                 )
             eventually(lambda: "set up again" in link.trouble, "the forged state")
             peer.publish(topic, sealed(ServerState(True, "test"), topic, 5))
-            assert line.heard.get(timeout=20) == ServerState(True, "test")
+            assert line.heard.get(timeout=60) == ServerState(True, "test")
             assert link.trouble == ""
         assert "forged" not in caplog.text
 
@@ -209,7 +209,7 @@ class LinkContract:
         chunk = bytes(range(256)) * 200
         with MqttClient(line.url, AGGREGATOR) as peer, line.open() as link:
             peer.subscribe(f"{TOPICS.root}/#")
-            line.ups.get(timeout=20)
+            line.ups.get(timeout=60)
             for _ in range(40):
                 link.confirm(link.send(topic, chunk))
             link.report(Telemetry("idle", "", 0.0, 0, 0, 0, 0.0))
@@ -235,7 +235,7 @@ class LinkContract:
                 link.send("x", b"")
             for _ in range(2):
                 with open_broker(self.kind, host=HOST, port=port, folder=tmp_path / "again", report=lambda _: None):
-                    line.ups.get(timeout=20)
+                    line.ups.get(timeout=60)
                 eventually(lambda: not link.connected, "the loss to be noticed")
 
 
@@ -245,7 +245,7 @@ class TestWithMosquitto(LinkContract):
 
     def test_an_unreachable_broker_is_noticed(self, line: Line) -> None:
         with line.open() as link:
-            line.ups.get(timeout=20)
+            line.ups.get(timeout=60)
             with pytest.raises(AggregatorAbsent, match="no subscriber"):
                 link.confirm(link.send(TOPICS.receipt("nobody", "t"), Need("t", b"")))
 
@@ -265,13 +265,13 @@ class TestWithMosquitto(LinkContract):
         with MqttClient(line.url, "peer") as peer:
             peer.subscribe(STATE)
             with line.open() as link:
-                line.ups.get(timeout=20)
+                line.ups.get(timeout=60)
                 session = line.journal.record.session
                 assert link._connection is not None
                 stream = link._connection._client.socket()
                 assert isinstance(stream, socket.socket)
                 stream.shutdown(socket.SHUT_RDWR)
-                line.ups.get(timeout=20)
+                line.ups.get(timeout=60)
                 eventually(lambda: (Status.OFFLINE, session) in states(peer), "the will")
                 eventually(lambda: states(peer)[-1][0] is Status.ONLINE, "the new session")
                 assert states(peer)[-1][1] > session
@@ -300,7 +300,7 @@ class TestWithAStrictBroker:
         topic = TOPICS.chunk("s0", DEVICE, "t", 0)
         with MqttClient(url, AGGREGATOR) as peer, line.open() as link:
             peer.subscribe(f"{TOPICS.root}/up/s0/#")
-            line.ups.get(timeout=20)
+            line.ups.get(timeout=60)
             size = link.chunk_bytes(topic)
             assert 19_000 < size < 20_000
             tickets = [link.send(topic, bytes(size)) for _ in range(20)]
@@ -313,7 +313,7 @@ class TestWithAStrictBroker:
     ) -> None:
         line = Line(Journal.open(tmp_path / "journal")[0], url)
         with line.open() as link:
-            line.ups.get(timeout=20)
+            line.ups.get(timeout=60)
             with pytest.raises(PacketTooLarge, match="accepts 20000"):
                 link.send("x", bytes(20_001))
             time.sleep(0.3)

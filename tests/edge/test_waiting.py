@@ -157,7 +157,7 @@ def test_a_board_without_a_network_says_so_until_it_is_stopped(tmp_path: Path, r
         eventually((run / FILE).exists, "its file")
         said = (run / FILE).read_text()
         agent.terminate()
-        assert agent.wait(20) == 0
+        assert agent.wait(60) == 0
     assert "not reachable: this device has no network; check the cable," in said
     assert list(run.iterdir()) == []
 

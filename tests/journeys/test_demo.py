@@ -60,6 +60,7 @@ def test_the_demo_runs_to_its_end_and_leaves_no_process(tmp_path: Path) -> None:
     assert children_of(tmp_path) == []
 
 
+@pytest.mark.slow
 def test_photographs_start_from_a_pretrained_network(tmp_path: Path) -> None:
     """Uses the same network that users download."""
     for kind in ("animals/birds", "food/fruit", "plants/flowers", "town/roadsigns"):

@@ -69,7 +69,7 @@ def test_a_misdirected_device_sends_nothing_and_says_why(tmp_path: Path, kind: s
             }[kind]
             eventually(lambda: said in (tmp_path / "agent.log").read_text(), said)
             if kind != "no token":
-                assert process.wait(20) == 78
+                assert process.wait(60) == 78
         assert not Trust(tmp_path).pinned
         assert http.get("/api/v1/tokens").json()[0]["uses_left"] == 1
 

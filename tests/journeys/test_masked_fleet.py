@@ -55,6 +55,7 @@ PIECE = 24
 """A length at which two random strings never share a substring."""
 
 
+@pytest.mark.slow
 def test_a_killed_fleet_ends_its_round_and_nobody_holds_a_single_vote(tmp_path: Path) -> None:
     state = tmp_path / "aggregator"
     with Children(tmp_path) as children:

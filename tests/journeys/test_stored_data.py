@@ -92,7 +92,10 @@ def test_a_fleet_continues_with_the_settings_that_it_had(stored: Path) -> None:
 
 
 @pytest.mark.parametrize("features", ["pooled", "layout"])
-def test_a_pretrained_fleet_and_its_camera_go_on_learning(tmp_path: Path, features: str) -> None:
+def test_a_pretrained_fleet_and_its_camera_go_on_learning(
+    tmp_path: Path, features: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("aggregator.rounds.kinds.solve.PACE_S", 1.0)
     with tarfile.open(COMPATIBILITY / "bbac9d40" / "pretrained.tar.xz") as archive:
         archive.extractall(tmp_path, filter="data")
     expected = json.loads((tmp_path / "expected.json").read_text())

@@ -223,7 +223,7 @@ def test_an_environment_whose_python_is_gone_is_created_again(place: Place) -> N
     place.installs("2.13.0")
 
 
-@pytest.mark.parametrize(("script", "told"), [("demo", "A demo."), ("test", "Arguments go to pytest")])
+@pytest.mark.parametrize(("script", "told"), [("demo", "A demo."), ("test", "arguments go to pytest")])
 def test_help_installs_nothing(new: Place, script: str, told: str) -> None:
     helped = new.run(script, "--help")
     assert helped.returncode == 0

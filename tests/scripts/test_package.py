@@ -33,7 +33,7 @@ def own(tmp_path_factory: pytest.TempPathFactory) -> Path:
     needs(ARM.compiler)
     folder = tmp_path_factory.mktemp("slot")
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("extension.flags", lambda module: [*flags(module), "-O0"])
+        patch.setattr("machine.extension.flags", lambda module: [*flags(module), "-O0"])
         slot.build_own(folder, ARM)
     return folder
 

@@ -270,6 +270,9 @@ def _last_uses(rows: Architecture) -> dict[str, list[str]]:
     return spent
 
 
+Conv2d = Callable[[Tensor, Tensor, Tensor | None, int, int, int], Tensor]
+
+
 def conv2d(x: Tensor, weight_OIKK: Tensor, bias_O: Tensor | None, stride: int, padding: int, groups: int) -> Tensor:
     return functional.conv2d(x, weight_OIKK, bias_O, stride, padding, groups=groups)
 

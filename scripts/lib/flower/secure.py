@@ -90,12 +90,12 @@ def play(arrays: list[np.ndarray], devices: int, shares: int, threshold: int) ->
     SecAggPlusWorkflow(shares, threshold, max_weight=1.0)(Grid(clients, model_bytes), context)
     record = context.state.array_records[MAIN_PARAMS_RECORD]
     merged = parameters_to_ndarrays(compat.arrayrecord_to_parameters(record, True))
-    told = list(clients.values())
+    members = list(clients.values())
     return {
-        "cpu_ms": 1e3 * sum(client.cpu_s for client in told) / devices,
-        "up_bytes": sum(client.up_bytes for client in told) / devices,
-        "down_bytes": sum(client.down_bytes for client in told) / devices,
-        "times": told[0].times,
+        "cpu_ms": 1e3 * sum(client.cpu_s for client in members) / devices,
+        "up_bytes": sum(client.up_bytes for client in members) / devices,
+        "down_bytes": sum(client.down_bytes for client in members) / devices,
+        "times": members[0].times,
         "off": max(float(np.abs(one - other).max()) for one, other in zip(arrays, merged, strict=True)),
     }
 

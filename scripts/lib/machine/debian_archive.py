@@ -38,8 +38,8 @@ class Archive:
     def fetch(self, *wanted: str) -> list[str]:
         """Download packages with their dependencies, and return the file names."""
         self._apt("install", "--download-only", *wanted)
-        said = self._apt("install", "--simulate", *wanted).splitlines()
-        return sorted(file_of(line) for line in said if line.startswith("Inst "))
+        output = self._apt("install", "--simulate", *wanted).splitlines()
+        return sorted(file_of(line) for line in output if line.startswith("Inst "))
 
     def _apt(self, *command: str) -> str:
         settings = {

@@ -232,5 +232,7 @@ TIERS: Final[dict[Tier, Setup]] = {
     ),
     Tier.R: _R,
     Tier.SMOKE: replace(_R, network=_R.network.replace("width=1,", "width=0.125,"), rounds=3, last=3),
-    Tier.DEFAULT: replace(_F1, precision="W8A8", pictures=300, devices=3, sampled=3, last=1, start=str(USUAL)),
+    Tier.DEFAULT: replace(
+        _F1, precision="W8A8", data="digits", pictures=300, devices=3, sampled=3, last=1, start=str(USUAL)
+    ),
 }

@@ -240,13 +240,13 @@ class Crowd:
                 self._selector.unregister(known[0])
 
     def _report(self) -> None:
-        told = {
+        report = {
             "present": sum(member.present for member in self.members),
             "owed": sum(len(member.agent.outbox) for member in self.members),
             "agents": len(self.members),
             "departures": self._churn.departures,
         }
-        print(json.dumps(told), flush=True)
+        print(json.dumps(report), flush=True)
 
 
 def main(arguments: Sequence[str]) -> None:

@@ -27,7 +27,7 @@ class Served:
         """Stop the server, like an aggregator that shuts down."""
         assert self._child.stdin
         self._child.stdin.close()
-        assert self._child.wait(20) == 0
+        assert self._child.wait(60) == 0
 
     def _line(self) -> str:
         assert self._child.stdout

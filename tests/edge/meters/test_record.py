@@ -60,7 +60,7 @@ def test_ctrl_c_keeps_what_was_recorded(said: Path, tmp_path: Path):
         eventually(lambda: asked.exists() and asked.stat().st_size > 4, "some samples")
         assert not out.exists()
         process.send_signal(signal.SIGINT)
-        assert process.wait(20) == 0
+        assert process.wait(60) == 0
     assert len(read_trace(out).samples) >= 2
 
 

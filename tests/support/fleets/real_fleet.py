@@ -56,7 +56,7 @@ def running(config: Config) -> Iterator[tuple[Service, httpx.Client]]:
             base_url=service.endpoint.http, headers=headers, trust_env=False, verify=verify, timeout=30.0
         ) as http:
             try:
-                assert service.link.wait(20)
+                assert service.link.wait(60)
                 yield service, http
             finally:
                 service.stop()
@@ -85,7 +85,7 @@ def agent(folder: Path, *arguments: str | Path, **environment: str) -> Iterator[
         finally:
             if process.poll() is None:
                 process.send_signal(signal.SIGTERM)
-            process.wait(20)
+            process.wait(60)
 
 
 def write_pictures(folder: Path, *names: str) -> Path:

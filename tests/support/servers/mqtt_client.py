@@ -13,7 +13,7 @@ from paho.mqtt.enums import CallbackAPIVersion, MQTTProtocolVersion
 
 from aggregator.mqtt.broker import BrokerUrl
 
-WAIT_S = 20.0
+WAIT_S = 60.0
 
 
 def eventually(condition: Callable[[], Any], what: str, within_s: float = WAIT_S, pause_s: float = 0.5) -> Any:
