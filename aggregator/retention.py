@@ -130,6 +130,8 @@ def _in_use(session: JobSession, context: JobContext | None) -> Files:
         models.append(session.get_one(Model, fall.before.version))
     for _, files in _with_exports(session, models):
         found |= files
+    if context is not None and context.fleet.root is not None and (state := context.fleet.root.state(context.name)):
+        found = dict.fromkeys(state.digests, Kind.MODEL) | found  # fetched from the root, but not yet adopted
     current = newest_round(session)
     if current is not None:
         found |= {current.candidate: Kind.MODEL, current.memory: Kind.MEMORY, current.device_set: Kind.UPDATE}

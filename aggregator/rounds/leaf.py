@@ -43,7 +43,9 @@ def plan(context: JobContext, last: Round | None) -> bool:
     if _catch_up(context, root, state, is_new=last is None):
         return True
     given = state.round
-    if given is None or not given.left_s:
+    with context.store.reading() as session:
+        is_behind = versions.current(session).digest != state.versions[-1].digest  # its files are being fetched again
+    if given is None or not given.left_s or is_behind:
         return False
     is_new = last is None or last.number < given.number
     if given.terms.ladder:
@@ -82,9 +84,11 @@ def unless_over(step: Step) -> Step:
                 abort(context, f"the root made version {state.versions[-1].number} without this leaf")
             return True
         if given is not None and current.state in ACCEPTING:
-            is_left = given.number > current.number and terms_of(current).ladder
-            if why := given.failed if given.number == current.number else "the root has gone on" * is_left:
-                abort(context, why)
+            if given.number == current.number and given.failed:
+                abort(context, given.failed)
+                return True
+            if given.number > current.number and terms_of(current).ladder:
+                abort(context, "the root has begun another round")
                 return True
         return step(context, current)
 
@@ -168,7 +172,9 @@ def _catch_up(context: JobContext, root: RootClient, state: JobState, *, is_new:
     exported, newest = state.versions[0], state.versions[-1]
     with context.store.reading() as session:
         own, known = versions.current(session), session.get(Model, exported.number)
-    if is_new and own.version == newest.number and own.digest != newest.digest and _has_files(context, root, newest):
+    if is_new and own.version == newest.number and own.digest != newest.digest:
+        if not _has_files(context, root, newest):
+            return False
         with context.store.transaction() as session:  # the root started from a weights file
             session.merge(_model(context, newest))
         return True

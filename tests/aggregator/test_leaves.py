@@ -127,6 +127,7 @@ def test_leaves_train_the_backbone_of_one_aggregator(tree, open_fleet):
     assert all(fleet.model().to_bytes() == single.fleet.model().to_bytes() for fleet in grown.fleets.values())
     assert north.devices["a"].take(ModelOffer)[-1].digest == single.models["a"][-1].digest
     assert Ladder(root, right).rung("W8A8").trained
+    assert not any(row.refusal for row in root.rows(LeafSum))
     assert {row.state for fleet in grown.fleets.values() for row in fleet.rows(Round)} == {"announced"}
 
 

@@ -90,7 +90,7 @@ def fix(session: Session, job: Job, current: Round) -> None:
     """Freeze the set of sums that the round merges. The others wait for the next round, unless they are too old."""
     taken = update(LeafSum).where(_waits(session, job, current)).values(merged=current.number)
     old = select(Round.number).where(Round.base_version < current.base_version - staleness(job))
-    left = update(LeafSum).where(LeafSum.merged.is_(None), LeafSum.refusal == "", LeafSum.round.in_(old))
+    left = update(LeafSum).where(LeafSum.merged.is_(None), LeafSum.digest != "", LeafSum.round.in_(old))
     for change in (taken, left.values(digest="", refusal=TOO_LATE)):
         session.execute(change, execution_options={"synchronize_session": False})
 
