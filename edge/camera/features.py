@@ -38,7 +38,7 @@ class Features:
 
     @property
     def is_open(self) -> bool:
-        return self._cache is not None
+        return self._cache is not None and self._cache.is_intact
 
     def missing(self, pictures: Sequence[Picture]) -> list[Picture]:
         if self._cache is None:

@@ -11,6 +11,7 @@ from support.fleets.fleet import Fleet, Opener, ScriptedDevice, delta_tensors
 from support.fleets.ladder_fleet import Ladder
 from support.fleets.leaf_tree import ROOT
 from support.fleets.mask_helpers import answer_all, with_helpers
+from support.fleets.real_fleet import running
 
 from aggregator import config
 from aggregator.rounds import kinds
@@ -182,3 +183,11 @@ def test_a_pair(pair: tuple[str, str], tmp_path: Path, tree, open_fleet: Opener)
         unread = set(kinds.unread(job, defaults.noted(session, "main")))
     assert unread == (FEATURES[pair[1]].keys() if pair in WARN else set())
     assert all(has_effect(feature, root) for feature in pair[: 1 if pair in WARN else 2])
+
+
+def test_the_log_names_a_setting_without_effect(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    job = {"architecture": NETWORK, "preset": "fedzip", "training_passes": 5, "export_every": 2}
+    with running(
+        config.load(environment={}, overrides={"state_dir": tmp_path, "http_port": 0, "broker_port": 0, "job": job})
+    ):
+        assert re.findall(r"job main: (\w+) has no effect", caplog.text) == ["training_passes"]

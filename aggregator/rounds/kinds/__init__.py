@@ -18,6 +18,7 @@ from aggregator.rounds.kinds.tune import TUNE
 from aggregator.rounds.kinds.vote import VOTE
 from aggregator.settings.job import Job
 from aggregator.storage.tables import Round
+from protocol.model.method import Method
 
 SHARED: Final = frozenset(
     {"architecture", "classifier", "classes", "groups", "private", "helpers", "seed", "rounds", "hours", "gather_s"}
@@ -48,5 +49,7 @@ def of_round(row: Round) -> RoundKind:
 def unread(job: Job, defaults: Mapping[str, Any]) -> list[str]:
     """List the settings that have no effect on a job, and differ from the usual value and from its `defaults`."""
     read = SHARED.union(*(kind.settings(job) for kind in of_job(job)))
+    if not Method.parse(job.method).learns_steps:
+        read |= {"calibrate_last"}  # `Job` requires it, and presets set it
     values = ((each, getattr(job, each.name)) for each in fields(job) if each.name not in read)
     return [each.name for each, value in values if value not in (each.default, defaults.get(each.name, each.default))]

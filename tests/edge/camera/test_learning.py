@@ -122,6 +122,16 @@ def test_features_survive_a_restart_but_not_another_backbone(tmp_path: Path) -> 
     assert answer_of(again, "blue") == "blue"
 
 
+def test_features_that_are_deleted_while_it_runs_are_computed_again(tmp_path: Path) -> None:
+    learner = learner_in(tmp_path)
+    fill(learner.library, labelled=True, red=3, blue=3)
+    caught_up(learner)
+    next(tmp_path.glob("camera/*.features")).unlink()
+    assert learner.features.of(learner.library.labelled())[0] == []
+    assert len(caught_up(learner).features.of(learner.library.labelled())[0]) == 6
+    assert answer_of(learner, "blue") == "blue"
+
+
 def test_infrared_pictures_are_scored_separately(tmp_path: Path) -> None:
     learner = learner_in(tmp_path)
     fill(learner.library, labelled=True, red=6, blue=6)
