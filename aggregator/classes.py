@@ -10,14 +10,14 @@ new class connects. A root also adds the classes reported by its leaves before e
 
 import json
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import asdict, fields
 from functools import partial
 from typing import Any, Final
 from weakref import WeakKeyDictionary, WeakSet
 
 from pydantic import TypeAdapter
-from sqlalchemy import Executable, Select, exists, func, select
+from sqlalchemy import Executable, Select, delete, exists, func, select, update
 from sqlalchemy.orm import Session
 
 from aggregator import devices
@@ -28,10 +28,11 @@ from aggregator.growing_classes import Doubt, GrowingList, begun
 from aggregator.settings.job import Job
 from aggregator.storage import outbox
 from aggregator.storage.store import per_job
-from aggregator.storage.tables import Device, KeyValue, Round
+from aggregator.storage.tables import Device, DeviceSums, KeyValue, Round
 from protocol.classifier.class_names import (
     class_list_error,
     listed,
+    match,
     positions,
     quoted,
     same_names,
@@ -49,8 +50,10 @@ __all__ = [
     "change_class",
     "combining",
     "doubts",
+    "drop_unused",
     "for_models",
     "grows",
+    "ignored",
     "joined",
     "known",
     "name_classes",
@@ -85,7 +88,7 @@ def known(session: Session) -> ClassList | None:
 def _list_of(values: Mapping[str, Any]) -> ClassList:
     """Build a list from stored fields, ignoring any that a newer release added."""
     kind = GrowingList if "outputs" in values else ClassList
-    known = {each.name: values[each.name] for each in fields(kind)}
+    known = {each.name: values[each.name] for each in fields(kind) if each.name in values}
     return _FIELDS[kind].validate_python(known)
 
 
@@ -93,7 +96,7 @@ def names_of(context: JobContext) -> tuple[str, ...]:
     """Return the class names for offers. Empty if there is no list yet."""
     with context.store.reading() as session:
         found = known(session)
-    return found.names if found else ()
+    return found.summed() if isinstance(found, GrowingList) else found.names if found else ()
 
 
 def for_models(session: Session) -> tuple[str, ...] | None:
@@ -105,7 +108,7 @@ def for_models(session: Session) -> tuple[str, ...] | None:
     found = known(session)
     if isinstance(found, GrowingList):
         is_solved = exists().where(func.coalesce(Round.terms["held_out"].as_string(), "") != "")
-        return found.titles[: max(found.classes) + 1] if session.scalar(select(is_solved)) else None
+        return found.titles[: max(found.classes, default=-1) + 1] if session.scalar(select(is_solved)) else None
     return None if found is None or found.names == positions(len(found.names)) else found.names
 
 
@@ -147,6 +150,23 @@ def joined(session: Session) -> dict[int, int]:
     """Map the position of each alias to the position of its class."""
     found = known(session)
     return {at: to for at, to in enumerate(found.same) if at != to} if isinstance(found, GrowingList) else {}
+
+
+def ignored(session: Session) -> tuple[int, ...]:
+    """List the positions of removed classes that stored sums may still have."""
+    found = known(session)
+    return found.ignored if isinstance(found, GrowingList) else ()
+
+
+def drop_unused(context: JobContext, gone: Collection[int]) -> None:
+    """Erase the classes whose pictures are `gone`, and removed ones, unless a device or the settings name them."""
+    with context.store.reading() as session:
+        before = known(session)
+        if not isinstance(before, GrowingList) or not (gone or before.ignored):
+            return
+        in_use = {name for each in _all_proposals(session, context) for name in each.names}
+    if (found := before.without_unused(gone, sorted({*in_use, *context.job.classes}))) != before:
+        _store(context, found)
 
 
 def standing(session: Session, context: JobContext) -> ClassList | str:
@@ -247,8 +267,8 @@ def name_classes(context: JobContext, names: Sequence[str]) -> None:
         _store(context, new)
 
 
-def change_class(context: JobContext, name: str, same_as: str = "", new_name: str = "") -> None:
-    """Make a name in a growing list a separate class or an alias of another class, or rename it.
+def change_class(context: JobContext, name: str, same_as: str = "", new_name: str = "", remove: bool = False) -> None:
+    """Make a name in a growing list a separate class or an alias of another class, or rename or remove it.
 
     Raises:
         CommandRefused: the job's list does not grow, no device has such a class, or the change is invalid.
@@ -265,7 +285,9 @@ def change_class(context: JobContext, name: str, same_as: str = "", new_name: st
         if simplified(name) not in own:
             raise CommandRefused(Fault.NOT_FOUND, f"no device has a class {quoted(name)}")
         name = name if any(name in each.names for each in proposed) else own[simplified(name)]
-    if new_name:
+    if remove:
+        new = _allowed(partial(found.without, name))
+    elif new_name:
         new = _allowed(partial(found.renamed, name, new_name))
     else:
         new = _allowed(partial(found.joined, name, same_as) if same_as else partial(found.split, name))
@@ -327,6 +349,9 @@ def send_class_names(session: Session, context: JobContext, device: Device) -> N
 
 def _store(context: JobContext, found: ClassList) -> None:
     with context.store.transaction() as session:
+        before = known(session)
+        if isinstance(before, GrowingList) and isinstance(found, GrowingList):
+            _outdate_sums(session, before, found)
         _write(session, found)
         names = func.coalesce(Device.birth["classes"].as_string(), "[]")
         rows = session.execute(_listeners(session).add_columns(names))
@@ -334,7 +359,21 @@ def _store(context: JobContext, found: ClassList) -> None:
         messages = {topics.device(name, "offer"): _message(found, tuple(json.loads(own))) for name, own in rows}
         outbox.post_many(session, messages)
     _GROWN.discard(context)
-    log.info("the classes of job %s are %s", context.name, listed(found.names))
+    log.info("the classes of job %s are %s", context.name, listed(tuple(found.classes.values())))
+
+
+def _outdate_sums(session: Session, before: GrowingList, after: GrowingList) -> None:
+    """After a merge, all labels are checked again. After a removal or its undoing, its devices send new sums."""
+    if before.same != after.same[: len(before.same)]:
+        session.execute(update(DeviceSums).values(checked_at=0.0))
+    if not (changed := tuple(before.names[at] for at in set(before.removed) ^ set(after.removed))):
+        return
+    for name, own in session.execute(_listeners(session).add_columns(Device.birth["classes"].as_json())).all():
+        if match(tuple(own), changed).index:
+            if match(tuple(own), after.summed()).index:
+                session.execute(update(DeviceSums).where(DeviceSums.device == name).values(source=""))
+            else:
+                session.execute(delete(DeviceSums).where(DeviceSums.device == name))
 
 
 def _write(session: Session, found: ClassList) -> None:
@@ -343,7 +382,9 @@ def _write(session: Session, found: ClassList) -> None:
 
 def _message(found: ClassList, own: tuple[str, ...]) -> Classes:
     """Build the message for a device with these names. With a fixed list, the device finds ambiguities itself."""
-    return Classes(found.names, found.asked(own)[:400] if isinstance(found, GrowingList) else "")
+    return (
+        Classes(found.summed(own), found.asked(own)[:400]) if isinstance(found, GrowingList) else Classes(found.names)
+    )
 
 
 def _tell(session: Session, context: JobContext, device: str, message: Classes) -> None:

@@ -19,8 +19,6 @@ Later sources win. A wrong value stops the program with the key, the value and w
 """
 
 import difflib
-import re
-import tomllib
 from collections.abc import Callable, Mapping
 from dataclasses import field, fields, replace
 from pathlib import Path
@@ -44,8 +42,8 @@ from aggregator.storage.disk_space import KEEP_FREE_MB, Keep
 from aggregator.storage.state_dir import default_state_dir, reject_newer
 from aggregator.storage.tables import MAIN, SCHEMA
 from protocol import networks
-from protocol.cli.text_files import NotText, text_of
-from protocol.cli.urls import without_login
+from protocol.cli.text_files import NotText, toml_of
+from protocol.cli.urls import without_secrets
 from protocol.errors import ProtocolError
 from protocol.networks import resnet18_layout
 from protocol.wire.topics import check_name
@@ -230,7 +228,7 @@ def load(
     table = _read(path) if path else {}
     job = table.pop("job", {})
     if not isinstance(job, dict):
-        raise ConfigError(f"job = {_shown(job)}: expected a table, written as [job]")
+        raise ConfigError(f"job = {without_secrets(job)}: expected a table, written as [job]")
     beside = _tables(table.pop("jobs", {}), "jobs")
     line = _given(overrides or {})
     job |= _given(line.pop("job", {}))
@@ -296,7 +294,7 @@ def _check_leaves(config: Config) -> None:
 def _tables(given: object, key: str) -> dict[str, dict[str, Any]]:
     tables = given if isinstance(given, dict) else {}
     if tables != given or not all(isinstance(each, dict) for each in tables.values()):
-        raise ConfigError(f"{key} = {_shown(given)}: expected tables, written as [{key}.NAME]")
+        raise ConfigError(f"{key} = {without_secrets(given)}: expected tables, written as [{key}.NAME]")
     return tables
 
 
@@ -337,24 +335,17 @@ def _check_groups(config: Config) -> None:
                 raise ConfigError(f"jobs.{name}.groups: {group!r} works for job {taken[group]} already")
 
 
-def _shown(value: object) -> str:
-    """Format a value for a message that may be logged, hiding credentials and notification URLs."""
-    return without_login(re.sub(r"\b(?!mqtt|postgres|psycopg)(\w+://).*", r"\1…", repr(value)))
-
-
 def _given(options: Mapping[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in options.items() if value is not None}
 
 
 def _read(path: Path) -> dict[str, Any]:
     try:
-        return tomllib.loads(text_of(path.read_bytes()))
+        return toml_of(path.read_bytes())
     except OSError as error:
         raise ConfigError(f"configuration file {path}: {error.strerror}") from error
     except NotText as error:
         raise ConfigError(f"configuration file {path}: {error}") from error
-    except tomllib.TOMLDecodeError as error:
-        raise ConfigError(f"configuration file {path}: not TOML: {error}") from error
 
 
 def _from_environment(environment: Mapping[str, str]) -> dict[str, Any]:
@@ -454,4 +445,4 @@ def _require_known(cls: type[Any], table: Mapping[str, Any], prefix: str) -> Non
         if key not in known:
             close = difflib.get_close_matches(key, known, 1)
             hint = f"did you mean {prefix}{close[0]}?" if close else f"known keys: {', '.join(sorted(known))}"
-            raise ConfigError(f"{prefix}{key} = {_shown(value)}: unknown key; {hint}")
+            raise ConfigError(f"{prefix}{key} = {without_secrets(value)}: unknown key; {hint}")

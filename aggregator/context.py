@@ -8,8 +8,9 @@ from concurrent.futures import Future
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from functools import cached_property
-from threading import Lock
-from typing import Final
+from pathlib import Path
+from threading import Lock, Thread
+from typing import Any, Final, TypeVar, cast
 
 import numpy as np
 import numpy.typing as npt
@@ -33,6 +34,7 @@ from protocol.model.architecture import Architecture
 from protocol.wire.signing import VerifyKey
 from protocol.wire.topics import Topics
 
+T = TypeVar("T")
 LOG_WAIT_S: Final = 15.0
 """How long to wait for a device's log. An agent that is writing to a slow SD card responds late."""
 Clock = Callable[[], float]
@@ -41,6 +43,10 @@ AUTO = "auto"
 MANUAL = "manual"
 SYNTHETIC_PICTURES = 2
 """Enough to catch a wrong graph, since each picture uses every weight. The reference run dominates export time."""
+
+
+class NotYet(Exception):
+    """Work in the background has not finished."""
 
 
 class LogRequests:
@@ -142,6 +148,7 @@ class FleetContext:
         disconnect: ends the connections of the revoked devices that it is called with, without waiting.
         broadcast: publishes bytes on a topic, without delivery guarantee and without waiting.
         wake: makes the coordinator check the rounds soon; thread-safe.
+        has_background: whether long work runs in other threads, which then call `wake`.
         keep_free_mb: the free disk space required to open a round.
         keep: limits for old files.
         duplicates: detects two devices with one name and key.
@@ -179,6 +186,7 @@ class FleetContext:
     jobs: dict[str, "JobContext"] = field(default_factory=dict)
     broker_is_down: Callable[[], bool] = lambda: False
     well_since: float = 0.0
+    has_background: bool = False
 
     def __post_init__(self) -> None:
         self.presence = Presence(self.monotonic)
@@ -200,12 +208,16 @@ class JobContext:
     Attributes:
         store: sees only this job's rows and fleet-wide ones.
         hold_out: pictures for checking and evaluating exports; without them, exports are only checked on noise.
+        start: what its first version came from, if the settings name it.
         models: tensors of its versions.
         uploads: updates that are arriving.
         deadlines: time left for the current round.
         newest_round: cached by `rounds.moves`.
         exclusions: the last reason why each device was not asked, so that only changes are logged.
-        feature_total: the digests of the sums that were added up last, and their total. The next differs in a few.
+        feature_totals: by backbone, the digests of the sums that were added up last, and their total.
+        lost: the damaged files that cannot be rebuilt, by digest; `mended` is the last attempt (`aggregator.repair`).
+        chosen_for: the state of the ladder when all devices were last given their rungs.
+        failure: why its rounds have not moved, and since when; None if the last step worked.
         has_exports: whether no device is waiting for an export.
         failed_exports: versions and precisions that failed their check. They are not retried until a restart.
         tidied_after: the round after which this process last removed old files.
@@ -216,6 +228,7 @@ class JobContext:
     job: Job
     name: str = MAIN
     hold_out: HoldOut | None = None
+    start: Path | None = None
 
     def __post_init__(self) -> None:
         self.store = self.fleet.store.of(self.name)
@@ -224,9 +237,39 @@ class JobContext:
         self.deadlines = Deadlines(self.fleet.clock, self.fleet.monotonic)
         self.newest_round: Round | None = None
         self.exclusions, self.failed_exports = dict[str, str](), set[tuple[int, str]]()
-        self.feature_total: tuple[Counter[str], FeatureSums | None] = Counter(), None
+        self.feature_totals = dict[str, tuple[Counter[str], FeatureSums]]()
+        self.lost, self.mended = dict[str, str](), (set[str](), 0.0)
+        self.chosen_for: object = None
+        self.failure: tuple[str, float] | None = None
+        self._work: tuple[int, Future[Any]] | None = None
+        self._working = Lock()
         self.has_exports, self.tidied_after, self.waits_for = False, -1, ""
         self.fleet.jobs[self.name] = self
+
+    def in_background(self, number: int, work: Callable[[], T]) -> T:
+        """Return the result of round `number`'s long work, or raise its error. The first call starts it.
+
+        Raises:
+            NotYet: it is still running. The coordinator is woken when it ends.
+        """
+        if not self.fleet.has_background:
+            return work()
+        if self._work is None or self._work[0] != number:
+            self._work = number, Future[Any]()
+            # A daemon thread, so that shutdown does not wait for it.
+            Thread(target=self._run, args=(work, self._work[1]), name="merge", daemon=True).start()
+        if not (result := self._work[1]).done():
+            raise NotYet
+        self._work = None
+        return cast("T", result.result())
+
+    def _run(self, work: Callable[[], Any], result: Future[Any]) -> None:
+        with self._working:  # the work of an aborted round may still be running
+            try:
+                result.set_result(work())
+            except Exception as error:  # noqa: BLE001 (raised again in the coordinator)
+                result.set_exception(error)
+        self.fleet.wake()
 
     @cached_property
     def check_set(self) -> HoldOut:

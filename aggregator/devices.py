@@ -1,6 +1,6 @@
 """Properties of a device, from its birth message and telemetry."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import asdict
 from functools import lru_cache
 from math import prod
@@ -31,6 +31,8 @@ SYSTEM_BYTES: Final = 128 << 20
 """What the operating system and the agent take while the engine trains."""
 PICTURE_SHARE: Final = 4
 """A device loads pictures into at most a quarter of its memory."""
+PORTION: Final = 500
+"""Devices that are loaded at a time. Each takes about 20 kB."""
 _NO_REASON: Final = frozenset(
     {
         "session",
@@ -46,6 +48,11 @@ _NO_REASON: Final = frozenset(
         "class_source",
         "sends_log",
         "faults",
+        "source",
+        "rated",
+        "answers",
+        "held_back",
+        "groups",
     }
 )
 SAME_ERROR_S: Final = 30.0
@@ -93,7 +100,9 @@ def on_telemetry(device: Device, telemetry: Telemetry, now: float, clock_s: floa
     if telemetry.error and (telemetry.error != error or error_began_at > error_at + SAME_ERROR_S):
         error, error_at = telemetry.error, error_began_at
     known = {"received_at": now, "error": error, "error_at": error_at, "clock_ahead_s": clock_s and clock_s - now}
-    device.telemetry = {**asdict(telemetry), **known}
+    before = device.telemetry
+    has_moved = telemetry.task and (telemetry.task, telemetry.progress) != (before.get("task"), before.get("progress"))
+    device.telemetry = {**asdict(telemetry), **known, "moved_at": now if has_moved else before.get("moved_at", 0.0)}
 
 
 def last_error(device: Device) -> tuple[str, float]:
@@ -101,9 +110,16 @@ def last_error(device: Device) -> tuple[str, float]:
     return device.telemetry.get("error", ""), device.telemetry.get("error_at", 0.0)
 
 
-def members(session: Session) -> list[Device]:
-    """List the devices that match `belongs` and have sent a birth message, sorted by name."""
-    rows = session.scalars(select(Device).where(belongs(session)).order_by(Device.id))
+def in_portions(session: Session, size: int = PORTION) -> Iterator[list[Device]]:
+    """Yield `members` a few at a time. Python keeps much of the memory that loading all of a large fleet takes."""
+    names = session.scalars(select(Device.id).where(belongs(session)).order_by(Device.id)).all()
+    for start in range(0, len(names), size):
+        yield members(session, Device.id.between(names[start], names[start : start + size][-1]))
+
+
+def members(session: Session, *conditions: ColumnElement[bool]) -> list[Device]:
+    """List the devices that match `belongs` and `conditions`, and have sent a birth message, sorted by name."""
+    rows = session.scalars(select(Device).where(belongs(session), *conditions).order_by(Device.id))
     return [device for device in rows if device.birth]
 
 
@@ -131,9 +147,10 @@ def are_there(session: Session, now: float) -> ColumnElement[bool]:
     return belongs(session) & is_online & ~rests(Device.retry_at, now)
 
 
-def may_be_available(session: Session, now: float) -> int:
-    """Count the devices that are online and not pausing. This is an upper bound on the eligible ones."""
-    return session.scalar(select(func.count()).select_from(Device).where(are_there(session, now))) or 0
+def may_be_available(session: Session, now: float, most: int | None = None) -> int:
+    """Count up to `most` devices that are online and not pausing. This is an upper bound on the eligible ones."""
+    some = select(Device.id).where(are_there(session, now)).limit(most)
+    return session.scalar(select(func.count()).select_from(some.subquery())) or 0
 
 
 def newest_joined_at(session: Session) -> float:

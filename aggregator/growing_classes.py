@@ -3,6 +3,8 @@
 A solved classifier can add a class at any time, at the next free output. A name's position is its label in the devices'
 feature sums, so it never changes. If the operator declares two names to be one class, their sums are added
 (`GrowingList.combined`). This needs no action from devices and can be undone.
+
+A class that is removed keeps its position too. Its name is replaced by a placeholder once no device has it.
 """
 
 import shlex
@@ -61,12 +63,14 @@ class GrowingList(ClassList):
     Attributes:
         outputs: the number of network outputs.
         same: for each name, the position of its class: its own, unless a person decided otherwise.
-        titles: for each position, the display name of its class; empty for an alias.
+        titles: for each position, the display name of its class; empty for an alias, and for a removed class.
+        removed: the positions whose pictures are not learned.
     """
 
     outputs: int = 0
     same: tuple[int, ...] = ()
     titles: tuple[str, ...] = ()
+    removed: tuple[int, ...] = ()
 
     @classmethod
     def of(cls, names: Iterable[str], outputs: int, *, confirmed: bool = False) -> Self:
@@ -82,21 +86,39 @@ class GrowingList(ClassList):
         """Say what is missing before there is anything to learn. Empty if nothing."""
         if len(self.classes) > 1:
             return ""
+        if not self.classes:
+            return "there are no pictures: add folders with pictures of at least two classes"
         only = quoted(next(iter(self.classes.values())))
         return (
             f"all pictures are of one class, {only}, and a model needs at least two: add a folder with"
             " pictures of something else"
         )
 
+    @property
+    def ignored(self) -> tuple[int, ...]:
+        """The removed positions that devices may still have pictures of."""
+        return tuple(at for at in self.removed if self.names[at] != vacant(at))
+
+    def summed(self, own: tuple[str, ...] = ()) -> tuple[str, ...]:
+        """Return `names` with a placeholder for each removed one, except for a device's `own`."""
+        hidden = set(self.removed).difference(same_names(own, self.names).values()) if self.removed else ()
+        return (
+            tuple(vacant(at) if at in hidden else name for at, name in enumerate(self.names)) if hidden else self.names
+        )
+
     # --- devices ---
+
+    def has_place(self, device: Device) -> bool:
+        return bool(match(own, self.summed()).index) if (own := own_names(device)) else not self.question(device)
 
     def question(self, device: Device) -> str:
         own = own_names(device)
         if not own:
             return ClassList.question(self, device)
-        return self.asked(own) or (
-            "" if match(own, self.names).index else "the root aggregator has yet to add its classes"
-        )
+        if self.asked(own) or self.has_place(device):
+            return self.asked(own)
+        is_known = match(own, self.names).index
+        return "all its classes were removed" if is_known else "the root aggregator has yet to add its classes"
 
     def asked(self, own: tuple[str, ...]) -> str:
         """Return the question for the operator about a device's names, or an empty string."""
@@ -124,15 +146,27 @@ class GrowingList(ClassList):
         return self.same[label] if label < len(self.same) else label
 
     def combined(self, sums: FeatureSums) -> FeatureSums:
-        """Relabel feature sums so that all aliases of a class share one label."""
-        if all(self.class_of(label) == label for label in sums.labels):
+        """Relabel feature sums so that all aliases of a class share one label, and drop those of removed classes."""
+        if all(self.class_of(label) == label and label not in self.removed for label in sums.labels):
             return sums
         labelled, pictures = dict[tuple[int, int], Int64](), Counter[tuple[int, int]]()
         for (label, fold), x_I in sums.labelled.items():
-            kind = self.class_of(label), fold
-            labelled[kind] = labelled[kind] + x_I if kind in labelled else x_I
-            pictures[kind] += sums.pictures[label, fold]
-        return FeatureSums(sums.products_II, labelled, dict(pictures))
+            if label not in self.removed:
+                kind = self.class_of(label), fold
+                labelled[kind] = labelled[kind] + x_I if kind in labelled else x_I
+                pictures[kind] += sums.pictures[label, fold]
+        return replace(sums, labelled=labelled, pictures=dict(pictures))
+
+    def without_unused(self, gone: Collection[int], in_use: Iterable[str]) -> Self:
+        """Erase the names of removed classes and of those whose pictures are `gone`, unless they are `in_use`."""
+        used = {self.same[at] for at in same_names(tuple(in_use), self.names).values()}
+        erased = [at for at, to in enumerate(self.same) if to not in used and (to in gone or at in self.removed)]
+        found = self._without(erased)
+        return replace(found, names=tuple(vacant(at) if at in erased else name for at, name in enumerate(self.names)))
+
+    def _without(self, positions: Collection[int]) -> Self:
+        titles = tuple("" if at in positions else title for at, title in enumerate(self.titles))
+        return replace(self, titles=titles, removed=tuple(sorted({*self.removed, *positions})))
 
     # --- operator decisions ---
 
@@ -149,13 +183,31 @@ class GrowingList(ClassList):
         at = same_names((name,), self.names).get(name)
         if at is None:
             return self._with(_required(name, self))
+        if at in self.removed:
+            titles = tuple(self.names[at] if each == at else title for each, title in enumerate(self.titles))
+            same = tuple(each if at in {each, to} else to for each, to in enumerate(self.same))
+            return replace(self, same=same, titles=titles, removed=tuple(each for each in self.removed if each != at))
         if self.same[at] == at:
             return self
-        titles, whole = list(self.titles), self.same[at]
-        titles[at] = self.names[at]
-        if titles[whole] == titles[at]:  # the class was renamed to this
-            titles[whole] = self.names[whole]
-        return replace(self, same=_changed(self.same, at, at), titles=tuple(titles))
+        changed, whole = list(self.titles), self.same[at]
+        changed[at] = self.names[at]
+        if changed[whole] == changed[at]:  # the class was renamed to this
+            changed[whole] = self.names[whole]
+        return replace(self, same=_changed(self.same, at, at), titles=tuple(changed))
+
+    def without(self, name: str) -> Self:
+        """Remove a class with all its names. `split` brings a name back.
+
+        Raises:
+            ValueError: there is no such class.
+        """
+        whole = self.same[self._place_of_class(name)]
+        return self._without([at for at, to in enumerate(self.same) if to == whole])
+
+    def _place_of_class(self, name: str) -> int:
+        if (at := self.place(name)) is None or at in self.removed:
+            raise ValueError(f"there is no class {quoted(name)}")
+        return at
 
     def joined(self, name: str, other: str) -> Self:
         """Make a name an alias of another class.
@@ -163,9 +215,8 @@ class GrowingList(ClassList):
         Raises:
             ValueError: there is no such class, or no place for the name.
         """
-        if (to := self.place(other)) is None:
-            raise ValueError(f"there is no class {quoted(other)}")
-        found = self if self.place(name) is not None else self._with(_required(name, self))
+        to = self._place_of_class(other)
+        found = self.split(name) if self.place(name) in {None, *self.removed} else self
         at, to = found.place(name), found.same[to]
         if at is None or found.same[at] == to:
             return found
@@ -180,9 +231,7 @@ class GrowingList(ClassList):
         Raises:
             ValueError: there is no such class, or it cannot have this name.
         """
-        if (at := self.place(name)) is None:
-            raise ValueError(f"there is no class {quoted(name)}")
-        at, other = self.same[at], self.place(title)
+        at, other = self.same[self._place_of_class(name)], self.place(title)
         if other is not None and self.same[other] != at:
             raise ValueError(
                 f"{quoted(title)} is another class; if both are the same: {COMMAND} --same {shlex.quote(name)}"
@@ -203,6 +252,11 @@ class GrowingList(ClassList):
         for old, new in zip(self.classes.values(), titles, strict=True):
             found = found.renamed(old, new) if new != old else found
         return replace(found, confirmed=True)
+
+
+def vacant(position: int) -> str:
+    """Return the placeholder for the name of a removed class."""
+    return f"(removed {position})"
 
 
 def _changed(values: tuple[int, ...], at: int, new: int) -> tuple[int, ...]:

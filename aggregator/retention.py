@@ -26,10 +26,12 @@ from aggregator.context import FleetContext, JobContext
 from aggregator.models import backbone, base_models, ladder, ratings, versions
 from aggregator.rounds.paths import leaves, masked
 from aggregator.rounds.paths.direct import may_wait
+from aggregator.storage.blobs import BlobReader
 from aggregator.storage.disk_space import MB
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import (
     FINISHED,
+    MASKED,
     Bundle,
     Device,
     DeviceSums,
@@ -92,19 +94,15 @@ def remove_old(fleet: FleetContext) -> tuple[int, int]:
 
 def stored_files(fleet: FleetContext) -> StoredFiles:
     """Classify the files of all jobs, including jobs that are no longer configured but may come back."""
-    sizes = fleet.blobs.sizes()
-    with fleet.store.of(None).reading() as session:
-        staying = dict.fromkeys(_run_by_devices(session), Kind.EXPORT)
-        staying |= dict.fromkeys(session.scalars(select(Bundle.digest)), Kind.AGENT)
-        jobs = session.scalars(select(Model.job).distinct()).all()
-    past = list[tuple[float, Files]]()
-    for job in jobs:
+    sizes, staying, past = fleet.blobs.sizes(), _needed(fleet), list[tuple[float, Files]]()
+    for job in _jobs(fleet):
         with fleet.store.of(job).reading() as session:
-            staying |= _in_use(session, fleet.jobs.get(job))
             past += _past(session, fleet.keep.rounds or None)
+    with fleet.store.of(None).reading() as session:
+        staying = _with_bases(fleet.blobs, dict.fromkeys(_run_by_devices(session), Kind.EXPORT) | staying)
     total = sum(sizes.get(digest, 0) for digest in staying)
     for _, files in sorted(past, key=lambda item: item[0], reverse=True):
-        more = {digest: kind for digest, kind in files.items() if digest not in staying}
+        more = {digest: kind for digest, kind in _with_bases(fleet.blobs, files).items() if digest not in staying}
         total += sum(sizes.get(digest, 0) for digest in more)
         if fleet.keep.mb and total > fleet.keep.mb * MB:
             break
@@ -112,7 +110,36 @@ def stored_files(fleet: FleetContext) -> StoredFiles:
     return StoredFiles(sizes, staying)
 
 
-def _in_use(session: JobSession, context: JobContext | None) -> Files:
+def all_in_use(fleet: FleetContext) -> Files:
+    """List the files that are checked for damage: those that may be needed until they are replaced."""
+    lasting = {Kind.MODEL, Kind.EXPORT, Kind.AGENT}
+    files = {digest: kind for digest, kind in _needed(fleet).items() if digest and kind in lasting}
+    with fleet.store.of(None).reading() as session:
+        intact = select(DeviceSums.digest).where(~DeviceSums.is_damaged, ~DeviceSums.digest.startswith(MASKED))
+        return _with_bases(fleet.blobs, files) | dict.fromkeys(session.scalars(intact), Kind.UPDATE)
+
+
+def _jobs(fleet: FleetContext) -> Sequence[str]:
+    with fleet.store.of(None).reading() as session:
+        return session.scalars(select(Model.job).distinct()).all()
+
+
+def _needed(fleet: FleetContext) -> Files:
+    with fleet.store.of(None).reading() as session:
+        found = dict.fromkeys(session.scalars(select(Bundle.digest)), Kind.AGENT)
+    for job in _jobs(fleet):
+        with fleet.store.of(job).reading() as session:
+            found |= in_use(session, fleet.jobs.get(job))
+    return found
+
+
+def _with_bases(blobs: BlobReader, files: Files) -> Files:
+    """Add the files that patched models and exports need."""
+    patched = {digest: kind for digest, kind in files.items() if digest and kind in {Kind.MODEL, Kind.EXPORT}}
+    return {base: kind for digest, kind in patched.items() if (base := blobs.base_of(digest))} | files
+
+
+def in_use(session: JobSession, context: JobContext | None) -> Files:
     """List the files that the session's job needs now."""
     found = dict.fromkeys(base_models.awaited(session), Kind.BASE)
     found |= dict.fromkeys(session.scalars(select(DeviceSums.digest)), Kind.UPDATE)
@@ -121,6 +148,7 @@ def _in_use(session: JobSession, context: JobContext | None) -> Files:
     released = _newest(session, 2, Model.released.is_(True))  # newer versions may all be on trial or rejected
     models = [*released, *_newest(session, 2), *_newest(session, 2, Model.version.in_(exported))]
     if any(model.backbone for model in released):
+        found[backbone.origin(session).digest] = Kind.MODEL  # rungs are made from it
         models += [*ladder.released(session).values(), *versions.on_trial(session)]
         tried = (backbone.features_file(session, model.backbone) for model in models if model.on_trial)
         found |= {file.digest: Kind.EXPORT for file in tried if file is not None}
@@ -161,7 +189,7 @@ def _with_exports(session: Session, models: Sequence[Model]) -> Iterator[tuple[f
     for version, digest in session.execute(select(Export.version, Export.digest).where(Export.version >= oldest)):
         exports[version][digest] = Kind.EXPORT
     for model in models:
-        yield model.made_at, {model.digest: Kind.MODEL, model.held_out: Kind.MODEL, **exports[model.version]}
+        yield model.made_at, dict.fromkeys(model.files, Kind.MODEL) | exports[model.version]
 
 
 def _past(session: Session, count: int | None) -> Iterator[tuple[float, Files]]:

@@ -7,7 +7,7 @@ import re
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -45,12 +45,12 @@ from aggregator.rounds.paths import leaves
 from aggregator.security import secret_files
 from aggregator.settings import defaults
 from aggregator.storage import state_dir
-from aggregator.storage.blobs import Blobs
+from aggregator.storage.blobs import BlobError, Blobs
 from aggregator.storage.disk_space import Keep
 from aggregator.storage.feed import Feed, watch_changes
 from aggregator.storage.state_dir import Endpoint, StateDirError
 from aggregator.storage.store import Store
-from aggregator.storage.tables import BOOT, MAIN, KeyValue, Model, RoundState
+from aggregator.storage.tables import BOOT, MAIN, Device, KeyValue, Model, RoundState
 from export.errors import ExportError
 from export.pictures import load_pictures
 from protocol.cli.urls import BROKER_PORTS
@@ -129,6 +129,7 @@ def open_service(config: Config, *, on_transition: Listener = ignore) -> Iterato
         store = Store(where)
         stack.callback(store.close)
         state_dir.note_database(config.state_dir, where)
+        _require_key(store, config.state_dir)
         key = secret_files.server_key(config.state_dir)
         fleet = FleetContext(
             store=store,
@@ -143,7 +144,7 @@ def open_service(config: Config, *, on_transition: Listener = ignore) -> Iterato
         )
         _require_own(store, fleet.blobs, len(jobs))
         for name, each in jobs.items():
-            _prepare(JobContext(fleet, each.job, name, hold_outs.get(name)), each.start)
+            _prepare(JobContext(fleet, each.job, name, hold_outs.get(name), each.start))
         placing.place_all(fleet)
 
         http_port, broker_port = _free_ports(config, last)
@@ -194,6 +195,7 @@ def open_service(config: Config, *, on_transition: Listener = ignore) -> Iterato
             lag_s=lambda: coordinator.lag_s,
         )
         fleet.broadcast, fleet.timed, fleet.wake = link.broadcast, metrics.timed, coordinator.wake
+        fleet.has_background = True
         api = ApiContext(
             context=fleet.jobs[MAIN],
             submit=coordinator.submit,
@@ -261,9 +263,10 @@ def _other_aggregators(
             each.stop()
 
 
-def _prepare(context: JobContext, start: Path | None) -> None:
-    new_features.move_if_asked(context)
-    versions.prepare(context, start)
+def _prepare(context: JobContext) -> None:
+    with suppress(BlobError):  # `repair` replaces the file
+        new_features.move_if_asked(context)
+    versions.prepare(context, context.start)
     classes.adopt_setting(context)
     ratings.record_settings(context)
     with context.store.reading() as session:
@@ -283,6 +286,15 @@ def _free_ports(config: Config, last: Endpoint | None) -> tuple[int, int]:
         wanted[ports.BROKER] = config.broker_host, broker_port
     ports.claim_all(wanted)
     return http_port, broker_port
+
+
+def _require_key(store: Store, folder: Path) -> None:
+    """Do not replace a lost key, because the fleet's devices would ignore everything signed with a new one."""
+    path = folder / secret_files.SERVER_KEY
+    with store.of(None).reading() as session:
+        is_known = session.scalar(select(Device.id).limit(1)) is not None
+    if is_known and (folder / state_dir.VERSION).exists() and not path.exists():
+        raise StateDirError(f"server key {path} is missing, and devices trust no other: restore it from a backup")
 
 
 def _require_own(store: Store, blobs: Blobs, jobs: int) -> None:

@@ -1,16 +1,17 @@
 """The table `[camera]` of the agent's settings. See docs/cameras.md."""
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from ipaddress import ip_address
+from pathlib import Path
 from typing import Any, Final, Self
 from urllib.parse import urlsplit
 
 from edge.setting_checks import Checks, checked, integer, real
 from protocol.classifier.class_names import simplified
 from protocol.cli.text import printable
-from protocol.cli.urls import broker_parts
+from protocol.cli.urls import ESCAPES, broker_parts, split
 
 Box = tuple[float, float, float, float]
 """Left, top, right and bottom, as fractions of the picture."""
@@ -23,6 +24,9 @@ MAX_REGION_NAME: Final = 40
 MQTT: Final = ("mqtt", "mqtts")
 HTTP: Final = ("http", "https")
 SCHEMES: Final = (*MQTT, *HTTP, "rtsp", "rtsps")
+NAMED: Final = ("auto", "pi", "jetson")
+_WITHOUT_SCHEME: Final = r"[^/]*:[^/]*@|\d+(\.\d+){3}(:\d+)?(/|$)|[\w.-]+:\d+(/|$)"
+"""An address like `admin:secret@camera` or `10.0.0.5:554/stream`, which would be taken for a folder."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,7 +91,7 @@ def broker(value: Any) -> str:
         if _text(value):
             broker_parts(value)
     except ValueError:
-        raise ValueError("expected a URL like mqtt://user:password@homeassistant.local") from None
+        raise ValueError(f"expected a URL like mqtt://user:password@homeassistant.local; {ESCAPES}") from None
     return str(value)
 
 
@@ -123,26 +127,40 @@ def _matching(pattern: str, expected: str) -> Any:
 
 def _has_host(url: str, schemes: tuple[str, ...]) -> bool:
     try:
-        parts = urlsplit(url)
-        return parts.scheme in schemes and bool(parts.hostname) and parts.port != 0
-    except ValueError:  # its message may quote a password
+        parts = split(url)
+    except ValueError:
         return False
+    return parts.scheme in schemes and bool(parts.hostname) and parts.port != 0
+
+
+def program_name(command: Sequence[str]) -> str:
+    """Name a command's program. Somebody may have put the whole command line, with a password, into its first word."""
+    return re.split(r"[\s:?=]", command[0])[0]
 
 
 def _source(value: Any) -> str:
-    if not _text(value) or ("://" in value and not _has_host(value, SCHEMES)):
+    is_url = "://" in _text(value) or (re.match(_WITHOUT_SCHEME, value) and not Path(value).exists())
+    if not value or (is_url and not _has_host(value, SCHEMES)):
         raise ValueError(
             f"expected auto, pi, jetson, a device, a folder, or a URL that starts with one of {', '.join(SCHEMES)};"
-            " in a password, write # / ? as %23 %2F %3F"
+            f" {ESCAPES}"
         )
-    if urlsplit(value).scheme in MQTT and not urlsplit(value).path.strip("/"):
+    if is_url and urlsplit(value).scheme in MQTT and not urlsplit(value).path.strip("/"):
         raise ValueError("expected a topic after the broker, like mqtt://10.0.0.2/frigate/door/cat/snapshot")
-    return str(value)
+    return value.lower() if value.lower() in NAMED and not Path(value).is_dir() else str(value)
+
+
+def _switch(value: Any) -> str:
+    return (
+        ("on" if value else "off")
+        if isinstance(value, bool)
+        else str(_matching("auto|on|off", "auto, on or off")(value))
+    )
 
 
 def _post(value: Any) -> str:
     if _text(value) and not _has_host(value, HTTP):
-        raise ValueError("expected a URL like http://10.0.0.2:8123/api/webhook/cat")
+        raise ValueError(f"expected a URL like http://10.0.0.2:8123/api/webhook/cat; {ESCAPES}")
     return str(value)
 
 
@@ -180,7 +198,7 @@ _CHECKS: Final[Checks] = {
     "when": _rules,
     "page_host": lambda value: str(ip_address(_text(value))),
     "page_port": integer(0, 65_535, "(0 picks a free port)"),
-    "page_tls": _matching("auto|on|off", "auto, on or off"),
+    "page_tls": _switch,
     "page_names": lambda value: tuple(map(_matching(r"[\w.-]+", "host names"), _words(value))),
     "page_key_sha256": _matching("([0-9a-f]{64})?", "64 hexadecimal digits"),
 }

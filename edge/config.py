@@ -6,7 +6,6 @@ errors too, because a misspelled limit would otherwise be silently ignored.
 
 import re
 import socket
-import tomllib
 from collections.abc import Mapping
 from dataclasses import dataclass, fields, replace
 from datetime import time
@@ -20,7 +19,7 @@ from edge.setting_checks import Checks, checked, flag, integer, real
 from edge.setting_checks import ConfigError as ConfigError  # noqa: PLC0414 (callers import it from here)
 from edge.setting_checks import unknown as unknown  # noqa: PLC0414
 from edge.storage.files import CAMERA_FOLDER, FORMAT, state_format
-from protocol.cli.text_files import NotText, text_of
+from protocol.cli.text_files import NotText, toml_of
 from protocol.errors import LocalProtocolError
 from protocol.wire.identity import Identity
 from protocol.wire.topics import check_name
@@ -154,13 +153,11 @@ def default_device(hostname: str | None = None) -> str:
 def read_toml(path: Path) -> dict[str, Any]:
     """Read a settings file without validating it. Raises ConfigError if it is unreadable or not TOML."""
     try:
-        return tomllib.loads(text_of(path.read_bytes()))
+        return toml_of(path.read_bytes())
     except OSError as error:
         raise ConfigError(f"config file {path}: {error.strerror}") from error
     except NotText as error:
         raise ConfigError(f"config file {path}: {error}") from error
-    except tomllib.TOMLDecodeError as error:
-        raise ConfigError(f"config file {path}: not TOML: {error}") from error
 
 
 def _path(value: Any) -> Path:

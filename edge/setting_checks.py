@@ -2,16 +2,18 @@
 
 import math
 from collections.abc import Callable, Collection, Mapping
-from typing import Any
+from typing import Any, Final
 
-from protocol.cli.urls import without_login
+from protocol.cli.urls import without_secrets
 from protocol.errors import LocalProtocolError
 
 Checks = Mapping[str, Callable[[Any], Any]]
+SECRET: Final = frozenset({"source", "command", "mqtt", "post", "run", "when", "camera"})
+"""Settings whose values are never shown. Cameras and web hooks take passwords in any part of a URL."""
 
 
 class ConfigError(Exception):
-    """A setting is invalid. The message gives the key, the value and what was expected."""
+    """A setting is invalid. The message gives the key, the value unless it is `SECRET`, and what was expected."""
 
 
 def checked(values: Mapping[str, Any], checks: Checks, table: str = "") -> dict[str, Any]:
@@ -23,7 +25,8 @@ def checked(values: Mapping[str, Any], checks: Checks, table: str = "") -> dict[
         try:
             found[key] = checks[key](value)
         except (ValueError, LocalProtocolError) as error:
-            raise ConfigError(f"{table}{key} = {without_login(repr(value))}: {error}") from error
+            shown = "" if key in SECRET else f" = {without_secrets(value)}"
+            raise ConfigError(f"{table}{key}{shown}: {error}") from None
     return found
 
 

@@ -154,7 +154,7 @@ def _operators(model: ModelProto) -> list[str]:
 
 
 def _use(architecture: Architecture, precision: Precision, facts: Mapping[str, str]) -> list[str]:
-    sentences = instructions(architecture, precision, read_class_names(facts))
+    sentences = instructions(architecture, precision, read_class_names(facts), facts)
     return ["## Use", "", *(f"- {sentence}" for sentence in sentences)]
 
 

@@ -1,11 +1,13 @@
 """Instructions for running an exported model in any runtime, used in its metadata, doc string and card."""
 
 import json
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from types import MappingProxyType
 from typing import Final
 
 from export.errors import ExportError
-from export.writer import LOGITS, OPSET, PICTURES, RUNTIME, RUNTIME_FOR_BITS
+from export.writer import LOGITS, OPSET, PICTURES, PREFIX, RUNTIME, RUNTIME_FOR_BITS
+from protocol.classifier.confidence import CENTRES, SCALE, UNKNOWN, Centres
 from protocol.cli.text import printable
 from protocol.model.architecture import Architecture
 from protocol.model.precision import Precision
@@ -27,6 +29,7 @@ logits are equal in every bit. OpenVINO reads the scales of a QLinearConv's weig
 one scale per output channel.
 """
 
+_NONE: Final = MappingProxyType[str, str]({})
 _CHANNELS: Final = {1: "grayscale", 3: "RGB"}
 _VALUES: Final = "0 to 255, not normalized"
 _SQUEEZED: Final = "bicubic, aspect ratio not kept"
@@ -90,7 +93,21 @@ def runtimes(precision: Precision) -> str:
     return f"{text}; not in {', '.join(others)}, which loads fp32 models." if others else f"{text}."
 
 
-def instructions(architecture: Architecture, precision: Precision, names: Sequence[str] = ()) -> list[str]:
+def _confidence(architecture: Architecture, precision: Precision, facts: Mapping[str, str]) -> Iterator[str]:
+    if SCALE in facts:
+        yield "The softmax of the logits is the confidence, fitted on pictures that were held back."
+    if centres := Centres.parse(facts):
+        features = architecture.at(precision).layers[-1].inputs[0]
+        yield (
+            f"Answer {UNKNOWN} if the uint8 tensor {features}, added as an output, has a squared distance above"
+            f" {centres.limit:.0f} from every centre in the metadata {PREFIX}{CENTRES}. The centres are in"
+            " Base64, separated by spaces; compare as many values as a centre has."
+        )
+
+
+def instructions(
+    architecture: Architecture, precision: Precision, names: Sequence[str] = (), metadata: Mapping[str, str] = _NONE
+) -> list[str]:
     """Describe the runtime, the input and the output in a sentence or two each."""
     classes = sum(map(bool, names)) or architecture.classes
     spare = f", {classes:,} of them for classes" if classes < architecture.classes else ""
@@ -101,6 +118,7 @@ def instructions(architecture: Architecture, precision: Precision, names: Sequen
         runtimes(precision),
         f"Input {PICTURES}: uint8[N, {shape}], {pixels}. Resize pictures to this size ({facts['picture_resizing']}).",
         f"Output {LOGITS}: float32[N, {architecture.classes}]{spare}. The index of the largest value is the class.",
+        *_confidence(architecture, precision, metadata),
     ]
 
 
@@ -110,9 +128,15 @@ def listed(names: Sequence[str]) -> str:
     return ", ".join(f"{index} {name}" for index, name in enumerate(names[:MOST_LISTED]) if name) + more
 
 
-def doc_string(architecture: Architecture, precision: Precision, names: tuple[str, ...] | None) -> str:
+def doc_string(
+    architecture: Architecture, precision: Precision, names: tuple[str, ...] | None, metadata: Mapping[str, str] = _NONE
+) -> str:
     """Build the model's doc string, which viewers such as Netron display."""
     classes = [f"Classes: {listed([printable(name) for name in names])}."] if names else []
     return "\n".join(
-        ["Image classifier, exported by bitfleet.", *instructions(architecture, precision, names or ()), *classes]
+        [
+            "Image classifier, exported by bitfleet.",
+            *instructions(architecture, precision, names or (), metadata),
+            *classes,
+        ]
     )

@@ -1,11 +1,15 @@
-"""The route of the HTTP API for files: models and updates by the SHA-256 of their content."""
+"""The routes of the HTTP API for files: models and updates by the SHA-256 of their content, and patches."""
 
+import re
+from collections.abc import AsyncIterator
+from functools import lru_cache
 from http import HTTPStatus
 from pathlib import Path
+from threading import Lock
 from typing import Annotated, ClassVar, Final
 
 from fastapi import APIRouter, Header, HTTPException, Request, Response
-from fastapi.responses import FileResponse
+from fastapi.responses import FileResponse, StreamingResponse
 from sqlalchemy import select
 from starlette.background import BackgroundTask
 from starlette.types import Receive, Scope, Send
@@ -15,11 +19,13 @@ from aggregator.api.client import API
 from aggregator.api.context import ApiContext
 from aggregator.api.routing import MISSING
 from aggregator.security.roles import ANONYMOUS
-from aggregator.storage.blobs import BlobError
+from aggregator.storage.blobs import PATCH_SHARE, BlobError, BlobReader
+from aggregator.storage.store import Store
 from aggregator.storage.tables import Export, Model
 from protocol.classifier import feature_sums
 from protocol.codec.payload import MAX_HEADER_BYTES, VOTED, read_header
 from protocol.errors import RemoteProtocolError
+from protocol.model import patch
 from protocol.privacy import masked_sums
 
 blobs = APIRouter()
@@ -29,6 +35,10 @@ MAX_BEGINNING_BYTES: Final = MAX_HEADER_BYTES + 5
 """The size of a payload's header and the bytes before it."""
 MIN_PIECE_BYTES: Final = 64 * 1024
 MAX_PIECE_BYTES: Final = 1024 * 1024
+BINARY: Final = "application/octet-stream"
+_CONTENT: Final = {"content": {BINARY: {"schema": {"type": "string", "format": "binary"}}}}
+_ASSEMBLING: Final = Lock()
+"""All devices ask at the same moment, and only the first has to do the work."""
 
 
 class BlobResponse(FileResponse):
@@ -55,7 +65,7 @@ def piece_bytes(under_way: int) -> int:
     f"{API}/blobs/{{digest}}",
     response_class=BlobResponse,
     responses={
-        200: {"content": {"application/octet-stream": {"schema": {"type": "string", "format": "binary"}}}},
+        200: _CONTENT,
         206: {"description": "the requested range"},
         304: {"description": "the client's copy is current"},
         **MISSING,
@@ -64,7 +74,7 @@ def piece_bytes(under_way: int) -> int:
 def blob(api: ApiDep, request: Request, digest: str, if_none_match: Annotated[str, Header()] = "") -> Response:
     """Download a model or update by its SHA-256. Supports ranges and ETag."""
     try:
-        path = api.fleet.blobs.path(digest)
+        path = api.fleet.blobs.file(digest)
     except BlobError as error:
         raise HTTPException(HTTPStatus.NOT_FOUND, str(error)) from error
     if not path.is_file() or _is_private(path):
@@ -75,7 +85,61 @@ def blob(api: ApiDep, request: Request, digest: str, if_none_match: Annotated[st
         return Response(status_code=HTTPStatus.NOT_MODIFIED, headers=headers)
     user = known_user(request) if request.method == "GET" else ANONYMOUS
     afterwards = None if user is ANONYMOUS else BackgroundTask(_record_download, api.serving(user), digest)
-    return BlobResponse(path, media_type="application/octet-stream", headers=headers, background=afterwards)
+    if not path.suffix:
+        return BlobResponse(path, media_type=BINARY, headers=headers, background=afterwards)
+    try:
+        with _ASSEMBLING:
+            data = _assembled(api.fleet.blobs, digest)
+    except BlobError as error:
+        raise HTTPException(HTTPStatus.NOT_FOUND, f"blob {digest} is damaged") from error
+    return _from_memory(request, memoryview(data), headers, afterwards)
+
+
+@blobs.get(f"{API}/blobs/{{digest}}/patch/{{base}}", response_class=Response, responses={200: _CONTENT, **MISSING})
+def blob_patch(api: ApiDep, digest: str, base: str) -> Response:
+    """Download the patch that turns the ONNX file `base` into another. Not found if they differ too much."""
+    try:
+        with _ASSEMBLING:
+            found = _patch(api.fleet.store, api.fleet.blobs, digest, base)
+    except BlobError:
+        found = None
+    if found is None:
+        raise HTTPException(HTTPStatus.NOT_FOUND, "there is no such patch: download the whole file")
+    return Response(found, media_type=BINARY)
+
+
+@lru_cache(maxsize=64)
+def _patch(store: Store, files: BlobReader, digest: str, base: str) -> bytes | None:
+    with store.reading() as session:
+        known = set(session.scalars(select(Export.digest).where(Export.digest.in_([digest, base]))))
+    if known != {digest, base} or base not in files:
+        raise BlobError("not an export")  # not cached, so that made-up digests do not displace real ones
+    data = files.get(digest)
+    made = patch.make(files.get(base), bytes.fromhex(base), data)
+    return made if PATCH_SHARE * len(made) <= len(data) else None
+
+
+@lru_cache(maxsize=1)
+def _assembled(files: BlobReader, digest: str) -> bytes:
+    return files.get(digest)
+
+
+def _from_memory(request: Request, data: memoryview, headers: dict[str, str], after: BackgroundTask | None) -> Response:
+    """Send a blob, or one range of it. Like any server, this may ignore other kinds of range."""
+    status, headers = HTTPStatus.OK, headers | {"Accept-Ranges": "bytes"}
+    if wanted := re.fullmatch(r"bytes=(\d{1,12})-(\d{0,12})", request.headers.get("Range", "")):
+        first, last = int(wanted[1]), min(int(wanted[2] or len(data)), len(data) - 1)
+        if first > last:
+            headers["Content-Range"] = f"bytes */{len(data)}"
+            return Response(status_code=HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE, headers=headers)
+        status, headers["Content-Range"] = HTTPStatus.PARTIAL_CONTENT, f"bytes {first}-{last}/{len(data)}"
+        data = data[first : last + 1]
+
+    async def pieces() -> AsyncIterator[memoryview]:
+        for start in range(0, len(data) if request.method == "GET" else 0, MIN_PIECE_BYTES):
+            yield data[start : start + MIN_PIECE_BYTES]
+
+    return StreamingResponse(pieces(), status, headers | {"Content-Length": str(len(data))}, BINARY, after)
 
 
 def _record_download(api: ApiContext, digest: str) -> None:

@@ -71,7 +71,10 @@ class ClassAccuracyView(BaseModel):
 
 
 class EvaluationView(BaseModel):
-    """A version's accuracy on the devices' pictures, each tested with a classifier that had not seen its label."""
+    """A version's accuracy on the devices' pictures, each tested with a classifier that had not seen it.
+
+    `right` of `pictures` is an upper bound unless `applies_to` is set.
+    """
 
     version: int
     devices: int = Field(description="number of devices that evaluated it")
@@ -81,6 +84,11 @@ class EvaluationView(BaseModel):
     wanted: str = Field(description="the class that most needs more pictures; empty if none")
     summary: str = Field(description="the accuracy as text")
     confusions: str = Field(description="the most common mistakes as text; empty if none")
+    applies_to: str = Field(default="", description="such as `on other days`; empty if that is not known yet")
+    accuracy: float | None = Field(default=None, description="on whole days or objects that were held back")
+    range: tuple[float, float] | None = Field(default=None, description="holds that accuracy nine times out of ten")
+    new_site: float | None = Field(default=None, description="estimated for a device that the fleet does not know")
+    advice: str = Field(default="", description="which pictures it takes to know the accuracy; empty if none")
 
 
 class ModelView(BaseModel):
@@ -150,7 +158,7 @@ class ClassesRequest(BaseModel):
     """All class names in the order of the network's outputs, or a decision about one name.
 
     Decisions apply only to jobs that add classes automatically. `same_as` merges `name` into another class, and
-    `new_name` renames it. With neither, `name` becomes a separate class.
+    `new_name` renames it. With `remove`, the fleet no longer learns it. Otherwise `name` becomes a separate class.
     """
 
     model_config = ConfigDict(
@@ -165,6 +173,7 @@ class ClassesRequest(BaseModel):
     name: ClassName = ""
     same_as: ClassName = ""
     new_name: ClassName = ""
+    remove: bool = False
 
     @model_validator(mode="after")
     def _not_empty(self) -> Self:
@@ -200,6 +209,9 @@ def evaluation_view(found: Evaluation | None) -> EvaluationView | None:
         classes=classes,
         summary=str(found),
         confusions=found.accuracy.confusions,
+        applies_to=found.claim.applies_to if found.claim else "",
+        accuracy=found.claim and found.claim.accuracy,
+        range=found.claim and found.claim.range,
     )
 
 

@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any
@@ -30,6 +31,7 @@ from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, DeviceSums, Energy, Export, Model, Pause, RefusalCount, Round, Update
 from aggregator.tasks import newest_round
 from protocol.classifier import feature_sums
+from protocol.errors import RemoteProtocolError
 from protocol.wire.messages import Purpose, Status
 
 RECEIPTS_SHOWN = 50
@@ -179,7 +181,7 @@ def classes_view(session: Session, context: JobContext) -> ClassesView:
     if isinstance(found, str):
         questions = [found[:1].upper() + found[1:]] if found else []
     else:
-        asked = {row.id: found.question(row) for row in devices.members(session)}
+        asked = {row.id: found.question(row) for some in devices.in_portions(session) for row in some}
         questions = [f"{name}: {question}" for name, question in asked.items() if question]
     titles = listed.classes if listed else {}
     pictures = _pictures(session, context) if classes.can_grow(context.job) else None
@@ -202,15 +204,21 @@ def _pictures(session: Session, context: JobContext) -> Counter[int]:
     if context.job.helpers:
         return masked_solve.pictures(session)
     for sums in collected_sums.usable(session, newest) if newest else ():
-        for label, pictures in _labels(context.fleet.blobs, sums.digest) if not sums.doubt else ():
-            counts[joined.get(label, label)] += pictures
+        with suppress(OSError, RemoteProtocolError):  # `aggregator.repair` replaces the file
+            for label, pictures in _labels(context.fleet.blobs, sums.digest) if not sums.doubt else ():
+                counts[joined.get(label, label)] += pictures
     return counts
 
 
 @lru_cache(maxsize=10_000)
 def _labels(blobs: BlobReader, digest: str) -> tuple[tuple[int, int], ...]:
-    header, _ = feature_sums.read_header(blobs.get(digest))
-    return tuple((row.label, row.pictures) for row in header.rows)
+    with blobs.path(digest).open("rb") as file:  # the header alone: all files together may have gigabytes
+        start = file.read(feature_sums.START_BYTES)
+        rows = feature_sums.read_header(start + file.read(int.from_bytes(start[-4:], "little")))[0].rows
+    counts = Counter[int]()
+    for row in rows:
+        counts[row.label] += row.pictures
+    return tuple(counts.items())
 
 
 def live(session: JobSession, context: JobContext) -> list[device_schemas.Live]:

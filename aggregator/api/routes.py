@@ -136,7 +136,7 @@ async def events(
 def name_classes(api: JobApiDep, body: ClassesRequest) -> None:
     """Name the classes of a job, or decide about one. Once training has begun, a class can be renamed, not moved."""
     if body.name:
-        api.job_command(fleet_classes.change_class, body.name, body.same_as, body.new_name)
+        api.job_command(fleet_classes.change_class, body.name, body.same_as, body.new_name, body.remove)
     else:
         api.job_command(fleet_classes.name_classes, body.names)
 

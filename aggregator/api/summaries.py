@@ -77,7 +77,8 @@ def accuracy(session: Session, context: JobContext, judged: Evaluation | None, r
     if not version:
         return ""
     if release.of(context.job).devices_evaluate:
-        return f"Version {version}: not evaluated yet. Devices evaluate it on their own pictures once they run it."
+        how = "Devices evaluate it once they run it, on the classes that they have several days or visits of."
+        return f"Version {version}: not evaluated yet. {how}"
     if advice := how_to_rate(context):
         return f"Version {version}: accuracy not measured yet. {advice}"
     return f"Version {version}: no device runs an evaluated model yet."

@@ -5,7 +5,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final
 
-from sqlalchemy import select
+from sqlalchemy import func, select
 from sqlalchemy.orm import Session
 
 from aggregator import devices
@@ -15,6 +15,7 @@ from aggregator.allocation.limits import Limits
 from aggregator.allocation.options import Common, Member, Previous, filter_measurements, latencies, modelled
 from aggregator.allocation.rules import FLEET_ENERGY, FLEET_UPLINK, POLICIES, Decision
 from aggregator.allocation.ways import TrainingOption, trial
+from aggregator.context import JobContext
 from aggregator.models import ladder, versions
 from aggregator.settings.job import TOP, Job
 from aggregator.storage.store import JobSession
@@ -39,6 +40,10 @@ Choices = list[tuple[Device, Decision | str]]
 """The decision for each device, or the reason why it cannot run any of the fleet's precisions."""
 
 
+NOTICEABLE: Final = 0.02
+"""A change in a rung's accuracy that makes a large fleet choose again."""
+
+
 def choose_all(session: JobSession, job: Job, trained: Collection[str], *, over: bool) -> Choices:
     """Choose precisions for all devices together.
 
@@ -47,6 +52,34 @@ def choose_all(session: JobSession, job: Job, trained: Collection[str], *, over:
     """
     least = {str(precision): job.min_per_precision for precision in job.precisions if job.min_per_precision}
     return _chosen(session, job, devices.members(session), (), least, trained, over=over)
+
+
+def choose_rungs(session: JobSession, context: JobContext) -> set[str]:
+    """Choose every device's rung again, and return the rungs of those whose choice has changed.
+
+    A large fleet is loaded in portions, unless its devices share a limit, and only if the ladder has changed much.
+    """
+    job, found = context.job, set[str]()
+    count = session.scalar(select(func.count()).where(devices.belongs(session))) or 1
+    standings = ladder.standings(session, job)
+    shape = [(each.objection, each.rating and round(each.rating.accuracy / NOTICEABLE)) for each in standings.values()]
+    if count > devices.PORTION and shape == context.chosen_for:
+        return found
+    least = {str(precision): job.min_per_precision for precision in job.precisions if job.min_per_precision}
+    for rows in devices.in_portions(session, count if job.chooses_together else devices.PORTION):
+        before = {row.id: _offered_with(row) for row in rows}
+        found |= {
+            row.precision
+            for row in apply(_on_ladder(session, job, rows, (), least))
+            if _offered_with(row) != before[row.id]
+        }
+        session.flush()
+    context.chosen_for = shape
+    return found
+
+
+def _offered_with(row: Device) -> tuple[str, int]:
+    return row.precision, row.decision.get("most_per_day", 0)
 
 
 def assign(session: JobSession, job: Job, *rows: Device) -> None:

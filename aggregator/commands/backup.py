@@ -24,19 +24,32 @@ def backup(
 ) -> None:
     """Back up the fleet to one file, which also holds its keys; the aggregator may be running.
 
+    Every file is verified. Damaged ones are named, and the exit status is then 1.
+
     [bold]bitfleet-aggregator backup fleet-2026-11-25.tar.gz[/bold]
     """
     from aggregator.storage import audit
     from aggregator.storage.backup import back_up
 
+    damaged = list[str]()
     with progress_bar("backing up") as progress:
-        files = back_up(state, target, progress)
+        files = back_up(state, target, progress, damaged.append)
     audit.leave(state, "backup", file=str(target.absolute()))
     length = target.stat().st_size
     if as_json:
-        print(json.dumps({"file": str(target), "files": files, "bytes": length}))
+        print(json.dumps({"file": str(target), "files": files, "bytes": length, "damaged": damaged}))
     else:
         say(f"wrote {target}: {plural(files, 'file')}, {size(length)}")
+        _name_damaged(damaged)
+    if damaged:
+        raise typer.Exit(1)
+
+
+def _name_damaged(damaged: list[str]) -> None:
+    for name in damaged:
+        say(f"missing or damaged: {name}")
+    if damaged:
+        say("A running aggregator replaces such files if it can; 'bitfleet-aggregator status' shows the others.")
 
 
 def restore_backup(
@@ -66,13 +79,15 @@ def restore_backup(
     from aggregator.storage import audit
     from aggregator.storage.backup import restore
 
+    damaged = list[str]()
     with progress_bar("restoring") as progress:
-        files = restore(source, state, progress, database)
+        files = restore(source, state, progress, database, damaged.append)
     audit.leave(state, "restore_backup", file=str(source.absolute()))
     if as_json:
-        print(json.dumps({"state": str(state), "files": files}))
+        print(json.dumps({"state": str(state), "files": files, "damaged": damaged}))
     else:
         say(f"restored {plural(files, 'file')} to {state}")
+        _name_damaged(damaged)
 
 
 def storage(

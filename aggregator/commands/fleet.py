@@ -118,7 +118,9 @@ def _devices(live: list[Json], problems: list[Json], *, every: bool) -> list[Ren
 def findings(evaluation: Json) -> list[Text]:
     """Describe a model's most common mistakes, and which pictures would help."""
     lines = [f"{evaluation['confusions']}."] if evaluation["confusions"] else []
-    if evaluation["wanted"]:
+    if evaluation.get("advice"):
+        lines.append(evaluation["advice"])
+    elif evaluation["wanted"]:
         lines.append(f"More pictures of {quoted(evaluation['wanted'])} would help most.")
     return [shown(f"  {line}") for line in lines]
 

@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass
 from math import ceil
+from pathlib import Path
 from typing import Final, Self
 
 from rich.console import Group, RenderableType
@@ -32,16 +33,18 @@ HOUR_S: Final = 3600.0
 MOST_DEVICES: Final = 10_000
 """The limit per aggregator and broker that docs/scale.md recommends."""
 SOURCE: Final = "docs/results/bench/load-1000.json"
+SOLVED_SOURCE: Final = "docs/results/bench/load-default.json"
 
 
 @dataclass(frozen=True, slots=True)
 class Cost:
-    """A measured cost and its key in `SOURCE`."""
+    """A measured cost and its key in a file of results."""
 
     what: str
     value: float
     unit: str
     figure: str
+    source: str = SOURCE
 
 
 MEMBER: Final = Cost("CPU time per round and device, selected or not", 7.03, "ms", "service.cpu_per_device")
@@ -51,6 +54,14 @@ TELEMETRY: Final = Cost("to store a telemetry message", 0.806, "ms", "telemetry.
 AGGREGATOR: Final = Cost("memory of an aggregator", 247.0, "MB", "service.rss")
 DEVICE: Final = Cost("additional memory per device", 59.1, "kB", "service.rss_per_device")
 COSTS: Final = (MEMBER, INGEST, MERGE, TELEMETRY, AGGREGATOR, DEVICE)
+VERSION: Final = Cost("CPU time to make and offer a version", 3.58, "s", "default.10000.version", SOLVED_SOURCE)
+DELIVERY: Final = Cost("for each device that installs it", 13.1, "ms", "default.10000.delivery", SOLVED_SOURCE)
+PATCH: Final = Cost("fetched by a device, with ten classes", 173.0, "kB", "default.10000.down", SOLVED_SOURCE)
+PEAK: Final = Cost("memory of an aggregator with 10,000 devices", 388.0, "MB", "default.10000.rss", SOLVED_SOURCE)
+SOLVED_COSTS: Final = (VERSION, DELIVERY, PATCH, PEAK, TELEMETRY)
+SUMS_MS: Final = 120.0
+"""To receive a device's sums and check their labels, as in the first round of that benchmark."""
+MEASURED_CLASSES: Final = 10
 MERGED_BYTES: Final = 1_429_982
 
 CORES: Final = 4
@@ -74,7 +85,7 @@ class PlannedFleet:
 
     Attributes:
         devices: the size of the fleet.
-        asked: how many train in a round.
+        asked: how many train in a round, or have new pictures.
         hours: from one round to the next.
         update_bytes: what each selected device sends.
         base_bytes: what each selected device downloads before training.
@@ -94,6 +105,10 @@ class PlannedFleet:
     epochs: int = int(NEW_FLEET["epochs"])
     medium: str = str(NEW_FLEET["medium"])
     distance_km: float = USUAL_KM
+
+    @property
+    def costs(self) -> tuple[Cost, ...]:
+        return COSTS if self.epochs else SOLVED_COSTS
 
     @classmethod
     def of(cls, devices: int, asked: int, hours: float, architecture: str, update_bytes: int | None = None) -> Self:
@@ -117,12 +132,14 @@ class PlannedFleet:
     def of_job(cls, devices: int, asked: int, hours: float, job: Job, update_bytes: int | None = None) -> Self:
         """Plan with a job's settings. `update_bytes` overrides the estimated update size."""
         cycle, down = 1 + job.calibrate_every, str(Downlink.parse(job.downlink).recipe)
+        version_bytes = model_bytes(job.network, job.precisions[0])
         if job.solves:  # feature sums are counted as if they were masked, which is their largest form
-            usual_bytes = lanes_of(inputs_of(job), len(job.classes) or job.network.classes).size_bytes
-            base_bytes = epochs = 0
+            classes = len(job.classes) or min(job.network.classes, MEASURED_CLASSES)
+            usual_bytes, base_bytes, epochs = lanes_of(inputs_of(job), classes).size_bytes, 0, 0
+            cycle, version_bytes = 1, min(version_bytes, round(1e3 * PATCH.value * classes / MEASURED_CLASSES))
         else:
             usual_bytes, base_bytes = (trial(job.architecture, each).payload_bytes for each in (job.recipe, down))
-            epochs = job.epochs
+            epochs, cycle = job.epochs, cycle * ceil(job.export_every / cycle)
         return cls(
             devices=devices,
             asked=asked,
@@ -130,8 +147,8 @@ class PlannedFleet:
             architecture=job.architecture,
             update_bytes=update_bytes or usual_bytes,
             base_bytes=base_bytes,
-            model_bytes=model_bytes(job.network, job.precisions[0]),
-            rounds_a_model=cycle * ceil(job.export_every / cycle),
+            model_bytes=version_bytes,
+            rounds_a_model=cycle,
             epochs=epochs,
             medium=job.medium,
             distance_km=job.distance_km,
@@ -148,6 +165,7 @@ class Needs:
         machines: with `CORES`, `MEMORY_MB` and a link of `LINK_MB_PER_S`.
         bound_by: the resource that determines the number of machines: cores, memory or network.
         up_bytes, down_bytes, devices_j, aggregators_j: totals per round.
+        memory_mb: of all aggregators together.
     """
 
     aggregators: int
@@ -158,6 +176,7 @@ class Needs:
     down_bytes: int
     devices_j: float
     aggregators_j: float
+    memory_mb: float = 0.0
 
 
 def most_asked(devices: int) -> int:
@@ -169,15 +188,21 @@ def needs_of(fleet: PlannedFleet) -> Needs:
     round_s = fleet.hours * HOUR_S
     update_ms = INGEST.value + MERGE.value * fleet.update_bytes / MERGED_BYTES
     work_s = (fleet.devices * MEMBER.value + fleet.asked * update_ms) / 1e3
+    if not fleet.epochs:
+        making_s = ceil(fleet.devices / MOST_DEVICES) * VERSION.value
+        work_s = making_s + (fleet.devices * DELIVERY.value + fleet.asked * SUMS_MS) / 1e3
     aggregators = ceil(max(fleet.devices / MOST_DEVICES, fleet.asked / MAX_UPDATES, work_s / round_s / BUSY))
     telemetry_per_s = min(fleet.devices / TELEMETRY_S, aggregators * MAX_TELEMETRY_PER_S)
     cores = work_s / round_s + telemetry_per_s * TELEMETRY.value / 1e3
     up_bytes = fleet.asked * fleet.update_bytes
     down_bytes = fleet.asked * fleet.base_bytes + fleet.devices * fleet.model_bytes // fleet.rounds_a_model
     link = link_of(fleet.medium, fleet.distance_km)
+    memory_mb = aggregators * PEAK.value
+    if fleet.epochs:
+        memory_mb = aggregators * AGGREGATOR.value + fleet.devices * DEVICE.value / 1e3
     machines = {
         "cores": cores / BUSY / CORES,
-        "memory": (aggregators * AGGREGATOR.value + fleet.devices * DEVICE.value / 1e3) / MEMORY_MB,
+        "memory": memory_mb / MEMORY_MB,
         "network": max(up_bytes, down_bytes) / 1e6 / round_s / BUSY / LINK_MB_PER_S,
     }
     bound_by = max(machines, key=lambda name: machines[name])
@@ -190,6 +215,7 @@ def needs_of(fleet: PlannedFleet) -> Needs:
         down_bytes=down_bytes,
         devices_j=(fleet.asked * _training_mj(fleet) + link.up_mj(up_bytes) + link.down_mj(down_bytes)) / MJ_PER_J,
         aggregators_j=cores * round_s * OTHER.core_w,
+        memory_mb=memory_mb,
     )
 
 
@@ -209,22 +235,25 @@ def table(fleet: PlannedFleet, needs: Needs) -> RenderableType:
     decides = f"; limited by {needs.bound_by}" if needs.machines > 1 else ""
     found.add_row("machines", f"{needs.machines:,}", f"with {MACHINE}{decides}")
     found.add_row("cores", f"{needs.cores:,.2g}", "busy on average, across all machines")
+    found.add_row("memory", size(round(1e6 * needs.memory_mb)), "for the aggregators, without their brokers")
     found.add_row(
         "sent", size(needs.up_bytes), f"by devices in a round: {size(fleet.update_bytes)} per selected device"
     )
+    base = f"{size(fleet.base_bytes)} per selected device, and " if fleet.base_bytes else ""
     why = (
-        f"by devices in a round: {size(fleet.base_bytes)} per selected device, and {size(fleet.model_bytes)} per device"
+        f"by devices in a round: {base}{size(fleet.model_bytes)} per device"
         f" after {'each round' if fleet.rounds_a_model == 1 else f'one in {fleet.rounds_a_model} rounds'}"
     )
     found.add_row("received", size(needs.down_bytes), why)
     why = f"by devices in a round, if each selected device is a {BOARD} with {PICTURES} pictures"
     found.add_row("energy", _joules(needs.devices_j), why)
     found.add_row("", _joules(needs.aggregators_j), "by the aggregators' processors in a round")
-    costs = Table("measured cost", "", f"figure in {SOURCE}", box=None, padding=(0, 2, 0, 0))
-    for cost in COSTS:
-        costs.add_row(cost.what, f"{cost.value:g} {cost.unit}", cost.figure)
+    costs = Table("measured cost", "", f"figure in {Path(SOURCE).parent}", box=None, padding=(0, 2, 0, 0))
+    for cost in fleet.costs:
+        costs.add_row(cost.what, f"{cost.value:g} {cost.unit}", f"{Path(cost.source).name}: {cost.figure}")
     pace = f"{fleet.hours:.3g} h" if fleet.hours >= 1 else span(round(fleet.hours * HOUR_S))
-    begin = f"{plural(fleet.devices, 'device')}, of which {fleet.asked:,} train in each round, every {pace}:"
+    does = "train" if fleet.epochs else "have new pictures"
+    begin = f"{plural(fleet.devices, 'device')}, of which {fleet.asked:,} {does} in each round, every {pace}:"
     return Group(shown(begin), "", found, "", costs)
 
 

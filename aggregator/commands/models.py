@@ -157,6 +157,9 @@ def classes(
     rename: Annotated[
         tuple[str, str] | None, typer.Option("--rename", metavar="CLASS NAME", help="Rename a class.")
     ] = None,
+    remove: Annotated[
+        str | None, typer.Option("--remove", metavar="CLASS", help="Stop learning a class; --new undoes this.")
+    ] = None,
     job: JobOption = "main",
     server: Server,
     as_json: JsonOption = False,
@@ -177,6 +180,8 @@ def classes(
         server.put(path, {"name": same[0], "same_as": same[1]})
     if rename:
         server.put(path, {"name": rename[0], "new_name": rename[1]})
+    if remove:
+        server.put(path, {"name": remove, "remove": True})
     if confirm and not names:
         names = server.get(path)["names"]
         if not names:

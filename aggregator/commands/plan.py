@@ -20,7 +20,6 @@ from protocol.cli.text_files import text_of
 if TYPE_CHECKING:
     from aggregator.settings.job import Job
 
-FULL_WIDTH: Final = "resnet18:width=1,stem=3x3,input=3x32x32,classes=10"
 RECENT: Final = 20
 """The number of recent rounds used to measure a running fleet's pace and update size."""
 
@@ -39,14 +38,16 @@ def plan(
     devices: Annotated[int | None, typer.Option(min=1, help="Number of devices.", show_default="from --state")] = None,
     asked: Annotated[
         int | None,
-        typer.Option(min=1, help="Devices that train in a round.", show_default="per_round, or the maximum"),
+        typer.Option(
+            min=1, help="Devices that train or have new pictures in a round.", show_default="per_round, or the maximum"
+        ),
     ] = None,
     hours: Annotated[
         float | None, typer.Option(min=0.01, help="Hours from one round to the next.", show_default="as measured, or 1")
     ] = None,
     architecture: Annotated[
         str | None,
-        typer.Option(help="The network, which determines the model size.", show_default="the job's, or a ResNet18"),
+        typer.Option(help="A network that is trained from scratch.", show_default="the job's, or a pretrained one"),
     ] = None,
     update_bytes: Annotated[
         int | None, typer.Option(min=1, help="Size of an update.", show_default="as measured, or by the recipe")
@@ -65,7 +66,9 @@ def plan(
 
     [bold]bitfleet-aggregator plan --devices 1000000[/bold]
     """
-    from aggregator.commands.fleet_needs import COSTS, PlannedFleet, most_asked, needs_of, table
+    from aggregator.commands.fleet_needs import PlannedFleet, most_asked, needs_of, table
+    from aggregator.pretrained.network import DEFAULT_ARCHITECTURE
+    from aggregator.settings.job import Job
 
     measured = _measure(client(state), job) if state else _Measured()
     devices = devices or measured.devices
@@ -79,12 +82,13 @@ def plan(
         hours = hours or measured.hours or 24 / (settings.rounds_per_day or 24)
         update_bytes = update_bytes or (None if architecture else measured.update_bytes)
         fleet = PlannedFleet.of_job(devices, asked, hours, settings, update_bytes)
+    elif architecture:
+        fleet = PlannedFleet.of(devices, asked or most_asked(devices), hours or 1.0, architecture, update_bytes)
     else:
-        fleet = PlannedFleet.of(
-            devices, asked or most_asked(devices), hours or 1.0, architecture or FULL_WIDTH, update_bytes
-        )
+        usual = Job(DEFAULT_ARCHITECTURE, classifier="solved")
+        fleet = PlannedFleet.of_job(devices, asked or most_asked(devices), hours or 1.0, usual, update_bytes)
     needs = needs_of(fleet)
-    answer = {"fleet": asdict(fleet), "needs": asdict(needs), "costs": [asdict(cost) for cost in COSTS]}
+    answer = {"fleet": asdict(fleet), "needs": asdict(needs), "costs": [asdict(cost) for cost in fleet.costs]}
     show(answer, lambda _: table(fleet, needs), as_json=as_json)
 
 

@@ -171,7 +171,9 @@ def _accuracy(model: ModelView) -> str:
     rated = sorted(export.accuracy for export in model.exports if export.accuracy is not None)
     if rated:
         return " to ".join(dict.fromkeys(map(words.percent, (rated[0], rated[-1]))))
-    return words.percent(model.evaluation.right / model.evaluation.pictures if model.evaluation else None)
+    if model.evaluation is None:
+        return words.percent(None)
+    return " to ".join(f"{end:.0%}" for end in model.evaluation.range or ()) or "not known yet"
 
 
 def show_evaluation(found: EvaluationView) -> None:
@@ -179,7 +181,9 @@ def show_evaluation(found: EvaluationView) -> None:
     say(f"Version {found.version}: {found.summary}.", tag="p")
     if found.confusions:
         say(f"{found.confusions}.", "soft small", "p")
-    if found.wanted:
+    if found.advice:
+        say(found.advice, "soft small", "p")
+    elif found.wanted:
         say(f"More pictures of {quoted(found.wanted)} would help most.", "soft small", "p")
 
 

@@ -107,7 +107,7 @@ def _figures(view: View) -> None:
         stat("Devices run", "No model yet", target="/models")
         return
     accuracy = deployed.describe_accuracy(view.running)
-    notes = [f"{accuracy}."] if accuracy else ["Accuracy not measured yet.", view.how_to_rate]
+    notes = [f"{accuracy[0].upper()}{accuracy[1:]}."] if accuracy else ["Accuracy not measured yet.", view.how_to_rate]
     if view.version > max(each.version for each in view.running):
         notes.append(f"The newest version is {view.version}.")
     stat("Devices run", deployed.describe_versions(view.running).capitalize(), " ".join(filter(None, notes)), "/models")

@@ -10,13 +10,15 @@ from typing import Annotated, Any, Final
 from pydantic import Field
 
 from aggregator.context import FleetContext
-from aggregator.health import accuracy
+from aggregator.health import accuracy, breakdowns
 from aggregator.health.finding import find, of_job, urgency, verdict
 from aggregator.health.problem import Kind, Problem, Severity
 from aggregator.health.reading import read
 from aggregator.models import deployed
 from aggregator.models.deployed import Deployed
+from aggregator.repair import Scrubber
 from aggregator.storage.store import JobSession
+from protocol.classifier.accuracy import NOT_KNOWN
 from protocol.cli.text import plural
 
 __all__ = ["Headline", "Kind", "Problem", "Severity", "current", "find", "headline", "verdict", "watching"]
@@ -36,7 +38,8 @@ def current(session: JobSession, fleet: FleetContext) -> list[Problem]:
     found, before = [*find(read(session, fleet)), *of_leaves], session.job
     for name, context in fleet.jobs.items():
         session.enter(name)
-        found += (of_job(each, name, len(fleet.jobs)) for each in accuracy.problems(session, context, of_leaves))
+        own = *accuracy.problems(session, context, of_leaves), *breakdowns.problems(session, context)
+        found += (of_job(each, name, len(fleet.jobs)) for each in own)
     session.enter(before)
     is_well = not any(problem.needs_attention for problem in found)
     fleet.well_since = (fleet.well_since or fleet.clock()) if is_well else 0.0
@@ -71,18 +74,20 @@ def headline(
         return Headline("Waiting for a device to join")
     model = f"running {deployed.describe_versions(running)}" if running else "no model yet"
     quality = deployed.describe_accuracy(running)
-    state = f"{online:,} of {plural(devices, 'device')} online, {model}{f' with {quality}' if quality else ''}"
+    joined = "," if quality == NOT_KNOWN else " with"
+    state = f"{online:,} of {plural(devices, 'device')} online, {model}{f'{joined} {quality}' if quality else ''}"
     return Headline(f"All is well: {state}", since=well_since)
 
 
 @contextmanager
 def watching(fleet: FleetContext) -> Iterator[None]:
     """Check the fleet's health periodically in a thread, so that "all is well since" is accurate."""
-    stopping = threading.Event()
+    stopping, scrubber = threading.Event(), Scrubber(fleet)
 
     def watch() -> None:
         while not stopping.wait(CHECK_EVERY_S):
             try:
+                scrubber.run()
                 with fleet.store.reading() as session:
                     current(session, fleet)
             except Exception as error:  # noqa: BLE001 (the database may be back next time)

@@ -27,6 +27,8 @@ class Kind(StrEnum):
     OUTLIER = "unusual-updates"
     LOW_ACCURACY = "low-accuracy"
     DISK_FULL = "disk-full"
+    DAMAGED = "damaged-file"
+    FAILING = "rounds-failing"
     RIVAL = "second-aggregator"
     BROKER = "broker"
     RECONNECTING = "reconnecting"

@@ -295,8 +295,10 @@ def _unable(session: JobSession, context: JobContext, newest: Round | None, memb
     model = versions.newest(session)
     if model is None or model.version or (newest is not None and newest.state not in FINISHED):
         return {}
-    rows = [row for row in devices.members(session) if row.birth["samples"]]  # others are reported separately
-    found = eligibility.excluded(session, context, rows, newest.number + 1 if newest else 1)
+    found = dict[str, Exclusion]()
+    for some in devices.in_portions(session):
+        rows = [row for row in some if row.birth["samples"]]  # others are reported separately
+        found |= eligibility.excluded(session, context, rows, newest.number + 1 if newest else 1)
     return {name: exclusion for name, exclusion in found.items() if exclusion.code in eligibility.UNABLE}
 
 

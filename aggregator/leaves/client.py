@@ -17,6 +17,8 @@ from aggregator.leaves.messages import JobState, LeafReport, ModelFile, SumNote
 from aggregator.security.roles import Actor, Role
 from aggregator.security.secret_files import read_or_create
 from aggregator.storage.blobs import Blobs
+from protocol.model import patch
+from protocol.wire.messages import MAX_PAYLOAD_BYTES
 from protocol.wire.signing import VerifyKey
 
 POLL_INTERVAL_S: Final = 1.0
@@ -165,8 +167,17 @@ class RootClient:
 
     def _fetch(self, state: JobState) -> None:
         for digest in state.digests:
-            if digest not in self._blobs:
+            if digest in self._blobs:
+                continue
+            if digest not in state.patches:
                 self._blobs.put(self._exchange.get(digest), digest)
+                continue
+            base, changes = state.patches[digest]
+            if base not in self._blobs or base in self._blobs.damaged:
+                self._blobs.put(self._exchange.get(base), base)
+            data = patch.apply(self._blobs.get(base), self._exchange.get(changes), MAX_PAYLOAD_BYTES)
+            if self._blobs.put(data, like=[base]) != digest:
+                raise ExchangeError(f"{self._exchange}: the patch of file {digest} is damaged")
 
     def fetch_again(self, job: str) -> None:
         """Download a job's files again, because they were deleted before they were used."""

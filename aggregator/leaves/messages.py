@@ -25,7 +25,7 @@ class ModelFile:
 
 @dataclass(frozen=True, slots=True)
 class Version:
-    """A committed model; `backbone`, `held_out` and `trained` as in `aggregator.storage.tables.Model`."""
+    """A committed model; the fields from `backbone` on are as in `aggregator.storage.tables.Model`."""
 
     number: int
     digest: str
@@ -35,6 +35,7 @@ class Version:
     backbone: str = ""
     held_out: str = ""
     trained: int = 0
+    pictures: int = 0
 
     @property
     def digests(self) -> list[str]:
@@ -61,6 +62,7 @@ class RoundTerms:
         rung, start, architecture, most_steps: what is tuned, from which model, with which network, and for how long.
         trained_pictures, trained_classes: the size of the fleet's data when it was tuned.
         trained: on a leaf, that of the version that the round has brought.
+        solved: `Model.solved` of its classifier.
     """
 
     learning_rate: float = 0.0
@@ -82,6 +84,7 @@ class RoundTerms:
     trained_pictures: int = 0
     trained_classes: int = 0
     trained: int = 0
+    solved: dict[str, Any] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,6 +122,7 @@ class JobState:
         classes: the fields of its `ClassList`; empty until the classes are decided.
         versions: the latest version and the latest one with files, in ascending order.
         root_key: the root's public key in hex, for verifying passes (`aggregator.leaves.passes`).
+        patches: the files that come as patches, each with the digests of its base and its patch.
     """
 
     fleet: str
@@ -127,6 +131,12 @@ class JobState:
     versions: list[Version]
     round: RootRound | None
     root_key: str = ""
+    patches: dict[str, tuple[str, str]] = field(default_factory=dict)
+
+    @property
+    def exchanged(self) -> set[str]:
+        """The files that the exchange holds for this state."""
+        return {each for digest in self.digests for each in self.patches.get(digest, (digest,))}
 
     @property
     def digests(self) -> set[str]:
@@ -167,6 +177,7 @@ class LeafReport:
         version: its bitfleet version.
         problems: its problems, as in `GET /api/v1/problems`.
         objection: set by the root if it cannot work with this leaf, and says why.
+        reads_patches: whether it knows `JobState.patches`.
     """
 
     address: str
@@ -177,6 +188,7 @@ class LeafReport:
     version: str = ""
     problems: list[dict[str, Any]] = field(default_factory=list)
     objection: str = ""
+    reads_patches: bool = False
 
 
 @dataclass(frozen=True, slots=True)

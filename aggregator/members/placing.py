@@ -35,5 +35,6 @@ def place(session: JobSession, fleet: FleetContext, device: Device) -> bool:
 def place_all(fleet: FleetContext) -> None:
     """Reassign all devices, because the jobs may have changed since the last start."""
     with fleet.store.of(None).transaction() as session:
-        for device in session.scalars(select(Device)).all():
-            place(session, fleet, device)
+        for name, group, job in session.execute(select(Device.id, Device.group, Device.job)).all():
+            if fleet.job_of_group(group) != job:
+                place(session, fleet, session.get_one(Device, name))

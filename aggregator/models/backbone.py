@@ -5,6 +5,7 @@ must not change until it is trained. It is quantized once for each rung (`quanti
 own classifier.
 """
 
+from collections.abc import Collection
 from dataclasses import replace
 from hashlib import sha256
 from typing import Final
@@ -73,6 +74,13 @@ def integers_of(session: Session, row: Model) -> str:
     return quantized(session, row.backbone)[rung_of(row)]
 
 
+def weights_of(session: Session, row: Model, damaged: Collection[str]) -> str:
+    """Return the digest of a version's model or, if that is damaged, of another with the same backbone."""
+    if row.digest not in damaged:
+        return row.digest
+    return first.digest if (first := origin(session)).backbone == row.backbone else integers_of(session, row)
+
+
 def features_file(session: Session, backbone: str) -> Export | None:
     """Return the newest ONNX file that computes a backbone's features, if there is one."""
     of_job = (Model.job == Export.job) & (Model.version == Export.version)
@@ -119,14 +127,26 @@ def without_classes(model: GlobalModel) -> GlobalModel:
     return with_classifier(model, np.arange(0), classifier_of(model)[:0], model.network.classes)
 
 
-def for_export(integers: GlobalModel, model: GlobalModel, names: tuple[str, ...] | None) -> GlobalModel:
-    """Combine a quantized backbone with a model's classifier.
+def for_export(
+    integers: GlobalModel, model: GlobalModel, names: tuple[str, ...] | None, factor: float = 1.0
+) -> GlobalModel:
+    """Combine a quantized backbone with a model's classifier, whose scores are multiplied by `factor`.
 
     With a layout, there is one output for each of `names`. Agents that know only other networks expect all outputs.
     """
     layer_OJ = classifier_of(model)
     outputs = max(LEAST_OUTPUTS, len(names or ())) if has_layout(model.network) else len(layer_OJ)
-    return with_classifier(integers, np.arange(len(layer_OJ)), layer_OJ, outputs)
+    if not names:
+        return with_classifier(integers, np.arange(len(layer_OJ)), layer_OJ, outputs)
+    labels_K = np.flatnonzero([bool(name) for name in names])
+    return with_classifier(integers, labels_K, factor * layer_OJ[labels_K], outputs)
+
+
+def learned(model: GlobalModel, names: tuple[str, ...] | None) -> tuple[str, ...] | None:
+    """Leave out the names of classes that a solved classifier has no pictures of. None if that leaves none."""
+    layer_OJ = classifier_of(model)
+    found = [name if layer_OJ[at, :-1].any() else "" for at, name in enumerate((names or ())[: len(layer_OJ)])]
+    return tuple(found[: max(at for at, name in enumerate(found) if name) + 1]) if any(found) else None
 
 
 def with_frozen(model: GlobalModel, base: GlobalModel) -> GlobalModel:

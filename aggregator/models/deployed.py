@@ -12,6 +12,7 @@ from aggregator.context import JobContext
 from aggregator.models import evaluation, release
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Export
+from protocol.classifier.accuracy import NOT_KNOWN
 from protocol.cli.text import plural
 
 LISTED: Final = 3
@@ -20,12 +21,16 @@ LISTED: Final = 3
 
 @dataclass(frozen=True, slots=True)
 class Deployed:
-    """A model file and how many devices run it. Accuracy ranges from 0 to 1, and is null if not evaluated."""
+    """A model file and how many devices run it. Accuracy ranges from 0 to 1, and is null if not evaluated.
+
+    If devices have evaluated it, `claim` says what may be expected on new pictures, or that this is not known yet.
+    """
 
     version: int
     precision: str
     devices: int
     accuracy: float | None
+    claim: str = ""
 
 
 def here(session: JobSession) -> list[Deployed]:
@@ -48,13 +53,16 @@ def in_fleet(session: JobSession, context: JobContext) -> list[Deployed]:
             found += (Deployed(**each) for each in report.summary.get("running", ()))
     policy = release.of(context.job)
     reported = evaluation.by_version(session, context) if policy.devices_evaluate else {}
-    by_devices = {version: each.accuracy.right / each.accuracy.pictures for version, each in reported.items()}
+    by_devices = {version: (each.figure, str(each.claim or NOT_KNOWN)) for version, each in reported.items()}
     counts = Counter[tuple[int, str]]()
     for each in found:
         if each.version or policy.can_classify(session, 0):
             counts[each.version, each.precision] += each.devices
-    rated = {(each.version, each.precision): each.accuracy for each in found if each.accuracy is not None}
-    return [Deployed(*file, count, rated.get(file, by_devices.get(file[0]))) for file, count in counts.most_common()]
+    rated = {(each.version, each.precision): (each.accuracy, "") for each in found if each.accuracy is not None}
+    return [
+        Deployed(*file, count, *rated.get(file, by_devices.get(file[0], (None, ""))))
+        for file, count in counts.most_common()
+    ]
 
 
 def mean_accuracy(running: Sequence[Deployed]) -> float | None:
@@ -70,7 +78,13 @@ def describe_versions(running: Sequence[Deployed]) -> str:
 
 
 def describe_accuracy(running: Sequence[Deployed]) -> str:
-    """Return `98.6% accuracy` or `98.6% accuracy on 34 devices, 11.7% on 6`. Empty if nothing was evaluated."""
+    """Return `98.6% accuracy` or `98.6% accuracy on 34 devices, 11.7% on 6`. Empty if nothing was evaluated.
+
+    What devices have measured on their own pictures is given as its `claim`, for the file that most of them run.
+    """
+    if claims := [each for each in running if each.claim]:
+        has_others = len({each.precision for each in claims}) > 1
+        return f"{claims[0].claim}{f' at {claims[0].precision}' if has_others and claims[0].claim != NOT_KNOWN else ''}"
     counts = Counter[float]()
     for each in running:
         if each.accuracy is not None:

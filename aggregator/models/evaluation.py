@@ -1,6 +1,7 @@
 """The accuracy of a solved classifier, summed over the devices' results on their own pictures.
 
-Each picture is evaluated by a classifier that has not seen its label, so the total predicts accuracy on new pictures.
+Each picture is evaluated by a classifier that has not seen it. That predicts the accuracy on new pictures only if whole
+days or objects were held back (`edge.data.groups`); otherwise it is an upper bound.
 
 Whether a class needs more photographs follows from its errors e and its n pictures. Errors fall with √n: for ten kinds
 of goods, 20, 14 and 8 % were wrong with 5, 10 and 30 photographs each. Adding m photographs therefore removes about
@@ -8,8 +9,8 @@ e·(1 − √(n/(n + m))) errors.
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Collection, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
 from math import sqrt
 from typing import Any, Final
 
@@ -20,9 +21,15 @@ from aggregator import classes, devices
 from aggregator.context import JobContext
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, DeviceSums, Model
-from protocol.classifier.accuracy import Accuracy, ClassAccuracy
+from protocol.classifier.accuracy import APPLIES_TO, CURE, NOT_KNOWN, Accuracy, Claim, ClassAccuracy
+from protocol.classifier.class_names import listed
 from protocol.cli.text import plural
+from protocol.wire.messages import HeldBack
 
+MOST_DEVICES: Final = 1000
+"""The results of more devices would not change the accuracy, and would slow down every page."""
+GROUPED_SHARE: Final = 0.25
+"""Whole days or objects must cover this share of the pictures to stand for the fleet."""
 MORE: Final = 10
 """How many photographs of a class a user might be willing to add."""
 WORTH: Final = 0.1
@@ -35,12 +42,26 @@ photographs, and adding 10 to another class 0.3 %. If no class reached this thre
 
 @dataclass(frozen=True, slots=True)
 class Evaluation:
-    """A version's accuracy as reported by devices, with classes identified by name."""
+    """A version's accuracy as reported by devices, with classes identified by name.
+
+    Attributes:
+        claim: the part of it that is of whole days or objects; None if that is too small.
+        new_site: the estimate for a device that the fleet has not learned from, if there is one.
+        unjudged: the classes without a result, usually because all their pictures are in one fold.
+    """
 
     version: int
     devices: int
     accuracy: Accuracy
     rungs: int = 1
+    claim: Claim | None = None
+    new_site: float | None = None
+    unjudged: tuple[str, ...] = ()
+
+    @property
+    def figure(self) -> float:
+        """The accuracy on whole days or objects or, failing that, on similar pictures."""
+        return self.claim.accuracy if self.claim else self.accuracy.right / self.accuracy.pictures
 
     @property
     def wanted(self) -> str:
@@ -50,7 +71,23 @@ class Evaluation:
 
     def __str__(self) -> str:
         where = plural(self.devices, "device") + (f" at {self.rungs} precisions" if self.rungs > 1 else "")
-        return f"{self.accuracy}, judged by classifiers that had not seen them, on {where}"
+        if self.claim is None:
+            why = "the pictures are of one day or have no date"
+            text = f"{NOT_KNOWN}, as {why}. On similar pictures: {self.accuracy}, on {where}"
+        else:
+            found = Accuracy(self.claim.pictures, self.claim.right)
+            text = f"{self.claim}. With whole {self.claim.held_back} held back: {found}, on {where}"
+        if self.new_site is not None:
+            text += f". At a new site: about {self.new_site:.0%} or less, estimated by leaving out each device"
+        return text
+
+    @property
+    def advice(self) -> str:
+        """Say which pictures it takes to know the accuracy. Empty if it is known for all classes."""
+        if self.claim is None:
+            return CURE
+        of = "day" if self.claim.held_back == HeldBack.DAYS else "object or site"
+        return f"Not measured yet: {listed(self.unjudged)}. Add pictures of another {of}." if self.unjudged else ""
 
 
 def _expected_gain(found: ClassAccuracy) -> float:
@@ -59,26 +96,60 @@ def _expected_gain(found: ClassAccuracy) -> float:
     return wrong * (1 - sqrt(found.pictures / (found.pictures + MORE)))
 
 
+@dataclass
+class _Total:
+    """What devices have reported of some classifiers. `grouped` has the fields of a `Claim`, by what was held back."""
+
+    devices: int = 0
+    answers: Counter[tuple[int, int]] = field(default_factory=Counter)
+    grouped: defaultdict[str, Counter[str]] = field(default_factory=lambda: defaultdict(Counter))
+
+    def add(self, report: Mapping[str, Any]) -> None:
+        self.devices += report["devices"]
+        for label, answer, pictures in report["answers"]:
+            self.answers[label, answer] += pictures
+        for held_back, counts in report.get("grouped", {}).items():
+            self.grouped[held_back].update(counts)
+
+    @property
+    def claim(self) -> Claim | None:
+        """Days and objects are added up, and the claim is named after the more common of the two."""
+        known = {name: counts for name, counts in self.grouped.items() if name in APPLIES_TO}
+        total = sum(known.values(), Counter[str]())
+        if total["pictures"] < max(1, GROUPED_SHARE * self.answers.total()):
+            return None
+        held_back = max(sorted(known), key=lambda name: known[name]["pictures"])
+        return Claim(total["right"], total["pictures"], total["groups"], held_back)
+
+
 def by_version(session: JobSession, context: JobContext) -> dict[int, Evaluation]:
     """Sum up the latest evaluations from trusted devices by version, newest first."""
-    totals, devices_of = _totals(session, context)
-    return {
-        row.version: Evaluation(
-            row.version, devices_of[row.held_out], Accuracy.of(_named(session, totals[row.held_out]))
-        )
-        for row in _evaluated(session, totals)
-    }
+    found = _reports(session, context)
+    return {row.version: _evaluation(session, [row], found) for row in _evaluated(session, _held_out(found))}
 
 
-def _totals(session: JobSession, context: JobContext) -> tuple[dict[str, Counter[tuple[int, int]]], Counter[str]]:
-    """Return the confusion counts and the number of devices, by the digest of the held-out classifiers."""
-    leaves, devices_of = context.fleet.leaves, Counter[str]()
-    totals = defaultdict[str, Counter[tuple[int, int]]](Counter)
-    for found in [*session.once(reports), *(leaves.judged(context.name) if leaves is not None else ())]:
-        devices_of[found["held_out"]] += found["devices"]
-        for label, answer, pictures in found["answers"]:
-            totals[found["held_out"]][label, answer] += pictures
-    return totals, devices_of
+def _reports(session: JobSession, context: JobContext) -> list[dict[str, Any]]:
+    leaves = context.fleet.leaves
+    return [*session.once(reports), *(leaves.judged(context.name) if leaves is not None else ())]
+
+
+def _held_out(found: Iterable[Mapping[str, Any]]) -> set[str]:
+    return {report["held_out"] for report in found}
+
+
+def _evaluation(session: Session, rows: Sequence[Model], found: Iterable[Mapping[str, Any]]) -> Evaluation:
+    """Add up the reports on these versions, of which the first is the newest."""
+    total, wanted = _Total(), {row.held_out for row in rows}
+    for report in found:
+        if report["held_out"] in wanted:
+            total.add(report)
+    accuracy, claim, known = Accuracy.of(_named(session, total.answers)), total.claim, classes.known(session)
+    new_site = next((row.new_site for row in rows if row.new_site is not None), None)
+    if new_site is not None:  # it is no easier than the sites that are known
+        new_site = min(new_site, claim.accuracy if claim else accuracy.right / max(1, accuracy.pictures))
+    judged = {each.name for each in accuracy.classes}
+    unjudged = tuple(name for name in (known.classes.values() if known else ()) if name not in judged)
+    return Evaluation(rows[0].version, total.devices, accuracy, len(rows), claim, new_site, unjudged)
 
 
 def _evaluated(session: Session, held_out: Collection[str]) -> Sequence[Model]:
@@ -90,31 +161,35 @@ def reports(session: Session) -> list[dict[str, Any]]:
     """Sum up the results of trusted local devices by held-out classifiers. Answers are [label, answer, pictures]."""
     if not session.scalar(select(exists().where(Model.held_out != ""))):
         return []  # avoids scanning thousands of devices
-    rated, doubted = Device.birth["rated"].as_string(), select(DeviceSums.device).where(DeviceSums.doubt != "")
+    birth, doubted = Device.birth, select(DeviceSums.device).where(DeviceSums.doubt != "")
     trusted = devices.belongs(session) & (Device.quarantined == "") & Device.id.not_in(doubted)
-    rows = select(rated, Device.birth["answers"].as_json()).where(trusted, rated != "")
-    counted, totals = Counter[str](), defaultdict[str, Counter[tuple[int, int]]](Counter)
-    for judges, answers in session.execute(rows):
-        counted[judges] += any(each["pictures"] for each in answers)
-        for each in answers:
-            totals[judges][each["label"], each["answer"]] += each["pictures"]
+    rated, totals = birth["rated"].as_string(), defaultdict[str, _Total](_Total)
+    rows = select(rated, birth["answers"].as_json(), birth["held_back"].as_string(), birth["groups"].as_integer())
+    for judges, found, held_back, groups in session.execute(
+        rows.where(trusted, rated != "").order_by(Device.id).limit(MOST_DEVICES)
+    ):
+        answers = [(each["label"], each["answer"], each["pictures"]) for each in found]
+        pictures, right = sum(each[2] for each in answers), sum(n for label, answer, n in answers if label == answer)
+        grouped = {held_back: {"right": right, "pictures": pictures, "groups": groups}} if held_back else {}
+        totals[judges].add({"devices": int(pictures > 0), "answers": answers, "grouped": grouped})
     return [
-        {"held_out": judges, "devices": count, "answers": [[*pair, n] for pair, n in totals[judges].items()]}
-        for judges, count in counted.items()
-        if count
+        {
+            "held_out": judges,
+            "devices": total.devices,
+            "answers": [[*pair, count] for pair, count in total.answers.items()],
+            "grouped": {name: dict(counts) for name, counts in total.grouped.items()},
+        }
+        for judges, total in totals.items()
+        if total.devices
     ]
 
 
 def newest(session: JobSession, context: JobContext) -> Evaluation | None:
     """Return the evaluation of the newest version that has one, together with the newest of each other rung."""
-    (totals, devices_of), by_rung = _totals(session, context), dict[str, Model]()
-    for row in _evaluated(session, totals):
+    found, by_rung = _reports(session, context), dict[str, Model]()
+    for row in _evaluated(session, _held_out(found)):
         by_rung.setdefault(row.rung, row)
-    if not (rows := list(by_rung.values())):
-        return None
-    answers = sum((totals[row.held_out] for row in rows), Counter[tuple[int, int]]())
-    count = sum(devices_of[row.held_out] for row in rows)
-    return Evaluation(rows[0].version, count, Accuracy.of(_named(session, answers)), len(rows))
+    return _evaluation(session, list(by_rung.values()), found) if by_rung else None
 
 
 def on_device(device: Device) -> float | None:

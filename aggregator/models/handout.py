@@ -222,6 +222,7 @@ def _of_version(
     shown = (hold_out or noise(master.network)).in_fleet(class_names)
     for name in missing:
         facts = exports.metadata(fleet, version, name, model.backbone, trained=is_trained)
+        facts |= exports.confidence_facts(blobs, model, name)
         integers = GlobalModel.from_bytes(blobs.get(quantized[name])) if model.backbone else None
         jobs.append(exports.job_of(master, integers, name, shown, class_names, facts))
     made = dict(zip(missing, export_all(jobs, cache=cache, progress=progress), strict=True))

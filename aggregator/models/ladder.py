@@ -99,8 +99,12 @@ def _objection(rung: Precision, rating: Rating | None, best: Rating | None, *, i
     return UNTRAINED if needs_training(rung) and not is_trained else ""
 
 
-def in_demand(session: Session, job: Job, at_leaves: Iterable[str] = ()) -> list[Precision]:
+def in_demand(session: JobSession, job: Job, at_leaves: Iterable[str] = ()) -> list[Precision]:
     """List the rungs that devices run or wait for, from the lowest, which is the cheapest to work on."""
+    names = session.once(_run_or_wanted).union(at_leaves)
+    return [rung for rung in (*reversed(job.lower_rungs), TOP) if str(rung) in names]
+
+
+def _run_or_wanted(session: Session) -> set[str]:
     rows = select(Device.precision, Device.decision["wants"].as_string()).where(devices.belongs(session)).distinct()
-    names = {name for runs, wants in session.execute(rows) for name in (runs, *(wants or "").split())}
-    return [rung for rung in (*reversed(job.lower_rungs), TOP) if str(rung) in names.union(at_leaves)]
+    return {name for runs, wants in session.execute(rows) for name in (runs, *(wants or "").split())}

@@ -7,6 +7,7 @@ the kernel kills the child rather than the aggregator.
 import logging
 from concurrent.futures import Future
 from dataclasses import dataclass, field
+from hashlib import sha256
 from threading import Thread
 from typing import Final
 from weakref import WeakKeyDictionary
@@ -35,8 +36,11 @@ class _State:
 _STATES: Final = WeakKeyDictionary[JobContext, _State]()
 
 
-def request(context: JobContext, backbone: str, digest: str, rung: str) -> None:
-    """Start to quantize the model `digest` for a rung, unless another is being quantized or this one just failed."""
+def request(context: JobContext, backbone: str, digest: str, rung: str, expected: str = "") -> None:
+    """Start to quantize the model `digest` for a rung, unless another is being quantized or this one just failed.
+
+    A result that replaces a damaged file must have its `expected` digest, or the stored sums would not fit it.
+    """
     state = _STATES.setdefault(context, _State())
     if state.running is not None or context.fleet.monotonic() < state.failures.get(rung, ("", -float("inf")))[1]:
         return
@@ -45,18 +49,22 @@ def request(context: JobContext, backbone: str, digest: str, rung: str) -> None:
     result.add_done_callback(lambda _: context.fleet.wake())
     state.running = backbone, rung, result
     # A daemon thread, so that shutdown does not wait for it.
-    Thread(target=_work, args=(context, digest, rung, result), name="quantize", daemon=True).start()
+    Thread(target=_work, args=(context, digest, rung, expected, result), name="quantize", daemon=True).start()
 
 
-def _work(context: JobContext, digest: str, rung: str, result: Future[bytes]) -> None:
+def _work(context: JobContext, digest: str, rung: str, expected: str, result: Future[bytes]) -> None:
     task = context.fleet.blobs.folder, digest, rung
     try:
         if context.job.network.parameters < LARGE:
-            result.set_result(calibrating.quantize(task))
-        elif made := dict(run_all(calibrating.quantize_in_child, {rung: task}, workers=1))[rung]:
-            result.set_result(made)
+            made: bytes | None = calibrating.quantize(task)
         else:
+            made = dict(run_all(calibrating.quantize_in_child, {rung: task}, workers=1))[rung]
+        if not made:
             result.set_exception(AggregatorError("its process was killed, probably for lack of memory"))
+        elif expected not in {"", sha256(made).hexdigest()}:
+            result.set_exception(AggregatorError("the result differs from the damaged file"))
+        else:
+            result.set_result(made)
     except Exception as error:  # noqa: BLE001 (`collect` reports it)
         result.set_exception(error)
 
@@ -74,8 +82,13 @@ def collect(context: JobContext) -> bool:
     state.failures.pop(rung, None)
     digest = context.fleet.blobs.put(result.result())
     with context.store.transaction() as session:
-        session.merge(QuantizedBackbone(backbone=backbone, precision=rung, digest=digest))
+        session.merge(QuantizedBackbone(job=context.name, backbone=backbone, precision=rung, digest=digest))
     return True
+
+
+def has_failed(context: JobContext, rung: str) -> bool:
+    """Whether the last attempt for a rung failed."""
+    return rung in _STATES.get(context, _State()).failures
 
 
 def is_running(context: JobContext) -> bool:

@@ -2,7 +2,7 @@
 
 A version is evaluated at each precision on the aggregator's held-out pictures, or else by the devices (`evaluation`).
 Versions older than the job's baseline are ignored. The baseline moves when the held-out pictures change, after a
-rollback, and when an operator accepts a drop.
+rollback, when an operator accepts a drop, and when devices begin to hold back whole days or objects.
 """
 
 import json
@@ -16,6 +16,7 @@ from sqlalchemy import Subquery, func, literal, select
 from aggregator.context import HoldOut, JobContext
 from aggregator.leaves.messages import ModelFile
 from aggregator.models import evaluation, exports, release, versions
+from aggregator.models.evaluation import Evaluation
 from aggregator.models.falls import FALL_POINTS, Drop, Rating
 from aggregator.security.roles import Actor, Role
 from aggregator.settings import shared_job
@@ -116,7 +117,28 @@ def limit(context: JobContext) -> float:
 
 
 def _by_devices(session: JobSession, context: JobContext) -> Rating | None:
-    """Return the accuracy of the newest version of the top rung that enough devices have evaluated."""
+    """Return the accuracy that devices report, unless earlier versions were measured on other kinds of group."""
+    found = _reported(session, context)
+    if found is None:
+        return latest(session, BY_DEVICES) if release.of(context.job).devices_evaluate else None
+    return _rating(found) if _held_back(found) == _compared_on(session) else None
+
+
+def _rating(found: Evaluation) -> Rating:
+    pictures = max(1, round(found.claim.worth)) if found.claim else found.accuracy.pictures
+    return Rating(found.version, BY_DEVICES, found.figure, pictures)
+
+
+def _held_back(found: Evaluation) -> bytes:
+    return found.claim.held_back.encode() if found.claim else b""
+
+
+def _compared_on(session: JobSession) -> bytes:
+    return session.scalar(select(KeyValue.value).where(KeyValue.name == f"held-back:{session.job}")) or b""
+
+
+def _reported(session: JobSession, context: JobContext) -> Evaluation | None:
+    """Return the evaluation of the newest version of the top rung that enough devices have evaluated."""
     if not release.of(context.job).devices_evaluate:
         return None
     found = evaluation.by_version(session, context)
@@ -126,13 +148,18 @@ def _by_devices(session: JobSession, context: JobContext) -> Rating | None:
     for version, each in found.items():
         is_recent = context.fleet.clock() - models[version].made_at < REPORTING_S
         if each.accuracy.pictures >= pictures * (1.0 if is_recent else 0.5):
-            return Rating(version, BY_DEVICES, each.accuracy.right / each.accuracy.pictures, each.accuracy.pictures)
-    return latest(session, BY_DEVICES)
+            return each
+    return None
 
 
 def save_reports(session: JobSession, context: JobContext) -> None:
     """Save the devices' evaluation of their version, before reports on a new version replace it."""
-    if rating := _by_devices(session, context):
+    if found := _reported(session, context):
+        if _held_back(found) != _compared_on(session):  # a second day usually lowers the figure, and that is no fall
+            session.merge(KeyValue(name=f"held-back:{session.job}", value=_held_back(found)))
+            if context.hold_out is None:
+                set_baseline(session, max(baseline(session), found.version))
+        rating = _rating(found)
         model = session.get_one(Model, rating.version)
         model.rated_accuracy, model.rated_pictures = rating.accuracy, rating.pictures
 

@@ -1,6 +1,7 @@
 """The committed versions of the fleet's model."""
 
 from collections.abc import Sequence
+from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
 from typing import Final
@@ -15,6 +16,7 @@ from aggregator.models import backbone
 from aggregator.settings import defaults
 from aggregator.settings.initial_model import is_pretrained, origin_of, starting_model
 from aggregator.settings.job import Job
+from aggregator.storage.blobs import BlobError
 from aggregator.storage.store import per_job
 from aggregator.storage.tables import MASKED, DeviceSums, Export, KeyValue, Model
 from protocol.model.precision import MAX_PROFILES, Precision
@@ -33,12 +35,12 @@ def prepare(context: JobContext, start: Path | None = None) -> None:
         JobMismatch: the stored model, or the start, differs from the job in architecture; or the stored model started
             from something else.
         StartError: the start cannot be used.
-        BlobError: the stored model is missing or damaged.
     """
     with context.store.reading() as session:
         model = newest(session)
     if model is not None:
-        _check_architecture(context, context.models.read(model.digest))
+        with suppress(BlobError):  # `aggregator.repair` replaces the file
+            _check_architecture(context, context.models.read(model.digest))
         if start is not None and not _began_with(context, start):
             raise JobMismatch(
                 f"start = {str(start)!r}: this fleet began without it and keeps its own model; start a new fleet with"
@@ -57,6 +59,21 @@ def prepare(context: JobContext, start: Path | None = None) -> None:
         defaults.note(session, context.name, initial)
         if start is not None:
             session.merge(KeyValue(name=_start_fact(context), value=origin_of(start).encode()))
+
+
+def read_start_again(context: JobContext, origin: Model) -> None:
+    """Store the pretrained network again, from where the fleet got it.
+
+    Raises:
+        AggregatorError: it cannot be read, or is no longer the same.
+    """
+    with context.store.reading() as session:
+        noted = session.scalar(select(KeyValue.value).where(KeyValue.name == _start_fact(context))) or b""
+    start = context.start or (Path(noted.decode()) if noted else None)  # for a network from the hub, that is its name
+    data = _first(context.job, start, ()).to_bytes()
+    if sha256(data).hexdigest() != origin.digest:
+        raise StartError(f"{start} is not the network that this fleet began with")
+    context.fleet.blobs.put(data, origin.digest)
 
 
 def _forget_other_sums(context: JobContext) -> None:

@@ -29,8 +29,8 @@ EMBEDDED: Final = "embedded"
 ACCESS: Final = "access"
 PACKET_BYTES: Final = 256 * 1024
 """Fits a 64 kB chunk with room to spare, and limits what a client can make the broker buffer."""
-QUEUED_MESSAGES: Final = 20_000
-"""The queue length for a sleeping device. With its default of 1000, Mosquitto silently drops the rest."""
+QUEUED_MESSAGES: Final = 50_000
+"""A client's queue, beyond which brokers silently drop messages. 10,000 devices send 30,000 when they all connect."""
 NOT_IN_CONFIGURATION: Final = re.compile("[\x00-\x1f\x7f-\x9f\ud800-\udfff\ufdd0-\ufdef\ufffe\uffff]")
 """Characters that Mosquitto rejects in its configuration, which has no quoting."""
 

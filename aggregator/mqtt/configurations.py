@@ -56,7 +56,7 @@ def mosquitto(root: str, folder: str, port: int) -> Files:
         "# copy it here again after a revocation, and send SIGHUP",
         f"crlfile {folder}/revoked.pem",
         f"acl_file {folder}/access",
-        "# chunks are 64 kB; the queue is for one sleeping device",
+        "# chunks are 64 kB; the queue fits 10,000 devices that connect at once",
         f"max_packet_size {PACKET_BYTES}",
         f"max_queued_messages {QUEUED_MESSAGES}",
         f"max_inflight_messages {RECEIVE_MAXIMUM}",
@@ -85,7 +85,7 @@ def vernemq(root: str, folder: str, port: int) -> Files:
         f"vmq_acl.acl_file = {folder}/access",
         "plugins.vmq_diversity = on",
         f"vmq_diversity.bitfleet.file = {folder}/bitfleet.lua",
-        "## chunks are 64 kB; the queue is for one sleeping device",
+        "## chunks are 64 kB; the queue fits 10,000 devices that connect at once",
         f"max_message_size = {PACKET_BYTES}",
         f"max_offline_messages = {QUEUED_MESSAGES}",
         f"max_online_messages = {QUEUED_MESSAGES}",
@@ -134,7 +134,7 @@ mqtt {{
   ## clients are identified by their certificates only
   peer_cert_as_username = cn
   peer_cert_as_clientid = cn
-  ## chunks are 64 kB; the queue is for one sleeping device
+  ## chunks are 64 kB; the queue fits 10,000 devices that connect at once
   max_packet_size = {PACKET_BYTES // 1024}KB
   max_mqueue_len = {QUEUED_MESSAGES}
   mqueue_store_qos0 = false

@@ -7,13 +7,15 @@ from sqlalchemy.orm import Session
 
 from aggregator import devices
 from aggregator.context import JobContext
-from aggregator.rounds import eligibility
+from aggregator.rounds import eligibility, kinds
 from aggregator.storage.tables import FINISHED, Device, Round, RoundState, Task, TaskState
 from aggregator.tasks import OPEN_TASKS, newest_round
-from protocol.wire.messages import Status
+from protocol.wire.messages import TELEMETRY_S, Status
 
 WENT_OFFLINE: Final = "went offline"
 """The note on a task that a starved round has stopped waiting for."""
+REPORTS: Final = 3
+"""A device is stuck if this many reports in a row show no progress."""
 _IS_LOST: Final = (Task.state == TaskState.MISSED) | (Task.state.in_(OPEN_TASKS) & (Task.note == WENT_OFFLINE))
 
 
@@ -34,6 +36,24 @@ def all_offline(session: Session, tasks: ColumnElement[bool]) -> bool:
     status = select(Device.status).where(Device.id == Task.device).scalar_subquery()
     working = select(Task.id).where(tasks, Task.state.in_(OPEN_TASKS), status != Status.OFFLINE.value)
     return session.scalar(working.limit(1)) is None
+
+
+def progressing(session: Session, context: JobContext, current: Round) -> bool:
+    """Whether a round past its deadline goes on, because a device has just reported progress on its task.
+
+    It does so for the job's `deadline_s` at most. A leaf has to keep the deadline of its root.
+    """
+    now, telemetry = context.fleet.clock(), Device.telemetry
+    if not kinds.of_round(current).is_patient or context.fleet.root or now - current.opened_at > context.job.deadline_s:
+        return False
+    has_moved = telemetry["moved_at"].as_float() > now - REPORTS * max(TELEMETRY_S, context.fleet.presence.interval_s)
+    working = (
+        select(Task.id)
+        .join(Device, Device.id == Task.device)
+        .where(Task.round == current.number, Task.state.in_(OPEN_TASKS))
+    )
+    working = working.where(telemetry["task"].as_string() == Task.id, has_moved, Device.status == Status.ONLINE.value)
+    return session.scalar(working.limit(1)) is not None
 
 
 def note_offline(session: Session, current: Round) -> None:

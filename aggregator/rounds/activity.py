@@ -91,7 +91,8 @@ def _awaited(session: JobSession, context: JobContext, current: Round, leaves: i
     working = set(session.scalars(select(Task.device).where(own, Task.state.in_(OPEN_TASKS)))) - offline
     awaited = [_named(working)] * bool(working) + [plural(leaves, "leaf aggregator")] * bool(leaves)
     if awaited:
-        return f" It is waiting for {' and '.join(awaited)}, {span(left_s)} at most.{away}"
+        until = f"{span(left_s)} at most" if left_s > 0 else "as long as there is progress"
+        return f" It is waiting for {' and '.join(awaited)}, {until}.{away}"
     if offline:
         grace_s = max(map(context.fleet.presence.grace_left_s, offline))
         return f" It is waiting for {_named(offline)} to come back online, {span(min(left_s, grace_s))} at most."

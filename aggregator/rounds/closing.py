@@ -4,7 +4,7 @@ from dataclasses import asdict
 
 from aggregator import devices
 from aggregator.budgets import assignment
-from aggregator.context import JobContext
+from aggregator.context import JobContext, NotYet
 from aggregator.merge import MergeError
 from aggregator.merge.global_model import ModelError
 from aggregator.models import exports, ratings, release
@@ -31,6 +31,8 @@ def merge(context: JobContext, current: Round) -> bool:
     try:
         with context.fleet.timed("merge"):
             rejection = kind.finish(context, current, paths.collect)
+    except NotYet:
+        return False
     except UNUSABLE as error:
         masked.discard(context, current)
         abort(context, f"{kind.failure}: {error}")
@@ -102,7 +104,7 @@ def roll_back(context: JobContext, version: int, why: str) -> int:
         row.candidate, row.note = old.digest, f"back to version {version}: {why}"
         session.add(row)
         again = {"precisions": old.precisions, "backbone": old.backbone, "held_out": old.held_out}
-        again |= {"rung": old.rung, "trained": old.trained, "scores": old.scores}
+        again |= {"rung": old.rung, "trained": old.trained, "scores": old.scores, **old.solved}
         session.add(Model(version=number, digest=old.digest, made_at=now, **again))
         session.flush()
         exports.register(session, context, number, kept)

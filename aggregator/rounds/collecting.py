@@ -79,7 +79,7 @@ def _tally(session: Session, context: JobContext, current: Round) -> Tally:
         gone=gone,
         at_work=len(busy),
         open_leaves=of_leaves.awaited,
-        time_is_up=remaining_s(context, current) <= 0,
+        time_is_up=remaining_s(context, current) <= 0 and not absence.progressing(session, context, current),
     )
 
 

@@ -81,9 +81,9 @@ def excluded_of_all_jobs(session: JobSession, fleet: FleetContext, rows: Iterabl
     return found
 
 
-def eligible(session: Session, context: JobContext, number: int) -> list[Device]:
+def eligible(session: Session, context: JobContext, number: int, among: Sequence[Device] | None = None) -> list[Device]:
     """List the devices that can take part in round `number`, including those still training for an earlier one."""
-    members = devices.members(session)
+    members = devices.members(session) if among is None else among
     found = excluded(session, context, members, number)
     _log_changes(context, members, found)
     busy = {name for name, exclusion in found.items() if exclusion.code == AT_WORK}
@@ -91,19 +91,20 @@ def eligible(session: Session, context: JobContext, number: int) -> list[Device]
 
 
 def occasion(session: JobSession, context: JobContext, number: int) -> Occasion:
-    return Occasion(session, context, number, lambda: eligible(session, context, number))
+    return Occasion(session, context, number, lambda among: eligible(session, context, number, among))
 
 
 def _log_changes(context: JobContext, members: Iterable[Device], found: Mapping[str, Exclusion]) -> None:
     """Log the devices whose exclusion has begun, ended or changed its code."""
     codes = {name: exclusion.code for name, exclusion in found.items() if exclusion.code not in ROUTINE}
-    before, context.exclusions = context.exclusions, codes
     for name in (member.id for member in members):
-        now = codes.get(name)
-        if now is None and name in before:
+        before, now = context.exclusions.pop(name, None), codes.get(name)
+        if now is None and before is not None:
             log.info("device %s can be asked to train again", name)
-        elif now is not None and now != before.get(name):
-            log.info("device %s is not asked to train: %s", name, _sentence(found[name]))
+        elif now is not None:
+            context.exclusions[name] = now
+            if now != before:
+                log.info("device %s is not asked to train: %s", name, _sentence(found[name]))
 
 
 def _sentence(exclusion: Exclusion) -> str:

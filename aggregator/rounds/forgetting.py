@@ -25,18 +25,25 @@ class Forgotten:
     before: int | None
 
 
-def forget(session: JobSession, context: JobContext, member: Device) -> Forgotten:
-    """Delete a device's feature sums. The next round solves the classifier without them."""
+def delete_sums(session: JobSession, context: JobContext, member: Device) -> int:
+    """Delete a device's feature sums, and return their pictures. The next round solves the classifier without them."""
     own = DeviceSums.device == member.id
     rows = session.scalars(select(DeviceSums).where(own).order_by(DeviceSums.received_at.desc())).all()
+    if not rows:
+        return 0
     session.execute(delete(DeviceSums).where(own))
     still_used = set(session.scalars(select(DeviceSums.digest)))
     unused = {row.digest for row in rows if not row.digest.startswith(MASKED)} - still_used  # masked sums have no file
     context.fleet.blobs.remove(digest for digest in unused if digest in context.fleet.blobs)
+    return rows[0].pictures
+
+
+def forget(session: JobSession, context: JobContext, member: Device) -> Forgotten:
+    pictures = delete_sums(session, context, member)
     merged = select(func.count(Round.number.distinct()), func.min(Round.number)).where(
         Round.number == Update.merged, Update.device == member.id, ~solve.IS_SOLVING, ~score.IS_SCORING
     )
     trained, first = session.execute(merged).one()
     released = select(func.max(Model.version)).where(Model.released, Model.rung == "")
     before = session.scalar(released.where(Model.version < first)) if trained else None
-    return Forgotten(rows[0].pictures if rows else 0, trained, before)
+    return Forgotten(pictures, trained, before)

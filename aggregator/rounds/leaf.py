@@ -13,7 +13,7 @@ from hashlib import sha256
 from typing import Any, Final
 
 from aggregator import classes
-from aggregator.context import JobContext
+from aggregator.context import JobContext, NotYet
 from aggregator.errors import AggregatorError
 from aggregator.leaves.client import RootClient
 from aggregator.leaves.messages import JobState, RootRound, SumNote, Version
@@ -21,6 +21,7 @@ from aggregator.models import exports, versions
 from aggregator.rounds import closing, kinds, opening, paths
 from aggregator.rounds.failing import abort
 from aggregator.rounds.kinds import trials
+from aggregator.rounds.kinds.base import Sum
 from aggregator.rounds.moves import ACCEPTING, changed, committed, move
 from aggregator.rounds.paths import leaves
 from aggregator.rounds.planning import terms_of
@@ -101,6 +102,8 @@ def merge(context: JobContext, current: Round) -> bool:
     if not root.is_known(context.name, current.number):
         try:
             _hand_in(context, root, current)
+        except NotYet:
+            return False
         except closing.UNUSABLE as error:
             abort(context, f"merging failed: {error}")
             return True
@@ -125,8 +128,12 @@ def merge(context: JobContext, current: Round) -> bool:
 
 
 def _hand_in(context: JobContext, root: RootClient, current: Round) -> None:
-    paths.collect(total := kinds.of_round(current).new_sum(context, current))
-    data = total.to_bytes()
+    def added_up() -> tuple[Sum, bytes]:
+        paths.collect(total := kind.new_sum(context, current))
+        return total, total.to_bytes()
+
+    kind = kinds.of_round(current)
+    total, data = context.in_background(current.number, added_up) if kind.keeps_sums else added_up()
     with changed(context, current) as (session, handed_in):
         total.record(session, handed_in)
         loss = mean_loss(session, current.number)
@@ -163,7 +170,8 @@ def validate(context: JobContext, current: Round) -> bool:
 
 
 def _learned(version: Version) -> dict[str, Any]:
-    learned = {"backbone": version.backbone, "held_out": version.held_out, "trained": version.trained}
+    learned: dict[str, Any] = {"backbone": version.backbone, "held_out": version.held_out, "trained": version.trained}
+    learned["solved"] = {"pictures": version.pictures}
     return learned if version.backbone else {}
 
 
@@ -232,6 +240,7 @@ def _model(context: JobContext, version: Version) -> Model:
         backbone=version.backbone,
         held_out=version.held_out,
         trained=version.trained,
+        pictures=version.pictures,
     )
 
 

@@ -105,7 +105,7 @@ def _open(context: JobContext, current: Round, step: Step) -> bool:
 def _enough_are_there(session: JobSession, context: JobContext, number: int, last: Round | None) -> bool:
     """Whether enough devices are online; before the first round, also whether others have stopped joining."""
     at_leaves = leaves.available(eligibility.occasion(session, context, number))
-    there = devices.may_be_available(session, context.fleet.clock()) + at_leaves
+    there = devices.may_be_available(session, context.fleet.clock(), context.job.least) + at_leaves
     return there >= context.job.least and (last is not None or have_gathered(session, context))
 
 

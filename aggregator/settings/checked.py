@@ -8,7 +8,7 @@ from typing import Annotated, Any, Final, TypeVar, dataclass_transform, get_args
 from pydantic import BeforeValidator, ConfigDict, InstanceOf, Strict, ValidationError
 from pydantic.dataclasses import dataclass
 
-from protocol.cli.urls import without_login
+from protocol.cli.urls import without_secrets
 from protocol.errors import ProtocolError
 from protocol.model.precision import Precision
 from protocol.model.rungs import parse_rung
@@ -74,7 +74,7 @@ def _sentence(error: ValidationError, cls: Any, prefix: str) -> str:
     name, *places = first["loc"]
     key = f"{prefix}{name}{''.join(f'[{place}]' for place in places if isinstance(place, int))}"
     wanted = cause or f"expected {_expected(cls.__pydantic_fields__[name], first['type'], in_list=bool(places))}"
-    return f"{key} = {without_login(repr(first['input']))}: {wanted}"
+    return f"{key} = {without_secrets(first['input'])}: {wanted}"
 
 
 def _expected(info: Any, kind: str, *, in_list: bool) -> str:

@@ -12,7 +12,7 @@ from sqlalchemy.exc import DatabaseError
 from aggregator.merge.global_model import GlobalModel
 from aggregator.settings.defaults import fact_name
 from aggregator.storage import state_dir
-from aggregator.storage.blobs import BlobReader
+from aggregator.storage.blobs import BlobError, BlobReader
 from aggregator.storage.databases import StoreError, open_database
 
 # Plain SQL, because an older schema is upgraded only after the settings have been validated.
@@ -31,21 +31,28 @@ class StoredJob:
     Attributes:
         version, digest: identify the newest model.
         defaults: the job's initial defaults (`settings.defaults`); empty for jobs that predate them.
+        last_architecture: that of the last start, for when the model cannot be read.
     """
 
     version: int
     digest: str
     blobs: BlobReader
     defaults: Mapping[str, Any] = field(default_factory=dict)
+    last_architecture: str = ""
 
     @property
     def architecture(self) -> str:
         """The network that the job trains.
 
         Raises:
-            BlobError, ModelError: the model is missing or damaged.
+            BlobError, ModelError: the model is missing or damaged, and no start has noted it.
         """
-        return GlobalModel.from_bytes(self.blobs.get(self.digest)).architecture
+        try:
+            return GlobalModel.from_bytes(self.blobs.get(self.digest)).architecture
+        except BlobError:
+            if self.last_architecture:
+                return self.last_architecture
+            raise
 
 
 def stored_jobs(folder: Path, database: str = "") -> dict[str, StoredJob]:
@@ -79,11 +86,17 @@ def _read(connection: Connection, blobs: BlobReader) -> dict[str, StoredJob]:
         return {}
     has_rungs = any(column["name"] == "rung" for column in inspect(connection).get_columns("models"))
     return {
-        job: StoredJob(version, digest, blobs, _defaults(connection, job))
+        job: StoredJob(
+            version,
+            digest,
+            blobs,
+            _fact(connection, fact_name(job)),
+            _fact(connection, f"settings:{job}").get("architecture", ""),
+        )
         for job, version, digest in connection.execute(text(_NEWEST.format(main=_IS_MAIN if has_rungs else "")))
     }
 
 
-def _defaults(connection: Connection, job: str) -> dict[str, Any]:
-    noted = connection.execute(_FACT, {"name": fact_name(job)}).scalar()
+def _fact(connection: Connection, name: str) -> dict[str, Any]:
+    noted = connection.execute(_FACT, {"name": name}).scalar()
     return {} if noted is None else loads(noted)

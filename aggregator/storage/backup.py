@@ -34,12 +34,13 @@ import errno
 from sqlalchemy.exc import DBAPIError
 
 from aggregator.errors import AggregatorError
-from aggregator.security.secret_files import OWNER_ONLY
+from aggregator.security.secret_files import OWNER_ONLY, SERVER_KEY
 from aggregator.storage import state_dir
-from aggregator.storage.blobs import BlobReader
+from aggregator.storage.blobs import DIGEST_LENGTH, BlobReader
 from aggregator.storage.tables import BOOT, KeyValue, Pause, Round
 from export.files import sync_folder
 from protocol.cli.os_errors import REMEDIES, naming
+from protocol.wire.signing import KEY_BYTES
 
 INDEX: Final = "backup.json"
 FORMAT: Final = 1
@@ -50,6 +51,18 @@ UNCOUNTED: Final = (
 LEFT_OUT: Final = frozenset({state_dir.LOCK, state_dir.DATABASE_URL, "broker", "page"})
 """Not backed up: files that are recreated at startup, and the database URL."""
 
+BEFORE_DAMAGE: Final = ".before-damage"
+_NEWEST: Final = "SELECT {0} FROM {1} WHERE (job, version) IN (SELECT job, max(version) FROM {1} GROUP BY job)"
+_IN_USE: Final = (
+    "SELECT digest FROM device_sums",
+    "SELECT digest FROM quantized_backbones",
+    *(_NEWEST.format(column, "models") for column in ("digest", "held_out", "confidence")),
+    _NEWEST.format("digest", "exports"),
+)
+"""Plain SQL, because a backup may have any schema."""
+
+OnDamage = Callable[[str], object]
+"""Called with each missing or damaged file, as a path in the state folder."""
 Progress = Callable[[int, int], None]
 """Called with the number of files done and the total."""
 
@@ -58,11 +71,13 @@ class BackupError(AggregatorError):
     """A backup cannot be written or restored. The message names the file and says what to do."""
 
 
-def back_up(state: Path, target: Path, progress: Progress) -> int:
+def back_up(state: Path, target: Path, progress: Progress, on_damage: OnDamage = lambda _: None) -> int:
     """Back up a state folder, which may be in use, and return the number of files.
 
+    If stored files are missing or damaged, an earlier backup at `target` is kept with the suffix `BEFORE_DAMAGE`.
+
     Raises:
-        BackupError: there is no fleet in the directory.
+        BackupError: there is no fleet in the directory, or its database is damaged.
         StoreError: its database is on a server and cannot be read.
         OSError: the backup cannot be written; nothing is left behind.
     """
@@ -79,21 +94,47 @@ def back_up(state: Path, target: Path, progress: Progress) -> int:
         with blobs.held(), tempfile.TemporaryDirectory(dir=target.parent, prefix=".backup-") as folder:
             snapshot = Path(folder) / state_dir.DATABASE
             _copy(database, snapshot)
+            damaged = _damaged(snapshot, blobs, on_damage)
             members = [(snapshot, state_dir.DATABASE), *_members(state)]
             with part.open("wb") as file:
                 _write(file, _gzipped(target), members, progress)
                 file.flush()
                 os.fsync(file.fileno())
+        earlier = target.with_name(f"{target.name}{BEFORE_DAMAGE}")
+        if damaged and target.exists() and not earlier.exists():
+            target.replace(earlier)
         part.replace(target)
     except (OSError, sqlite3.Error, DBAPIError) as error:
         if is_disk_full(error):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(target)) from error
+        if getattr(error, "sqlite_errorname", "") in {"SQLITE_CORRUPT", "SQLITE_NOTADB"}:
+            raise BackupError(f"database {database} is damaged ({error}): restore a backup") from error
         raise
     finally:
         with suppress(OSError):
             part.unlink()
     sync_folder(target.parent)
     return len(members)
+
+
+def _damaged(database: Path, blobs: BlobReader, on_damage: OnDamage) -> int:
+    """Check a database, the key, all blobs, and that those in use exist. Count the missing or damaged files."""
+    with closing(sqlite3.connect(database)) as connection:
+        if (found := connection.execute("PRAGMA quick_check(1)").fetchone()[0]) != "ok":
+            raise BackupError(f"the database of {blobs.folder.parent} is damaged ({found}): restore a backup")
+        digests = {path.name.partition(".")[0] for path in blobs.folder.glob("??/[!.]*")}
+        for query in _IN_USE:
+            with suppress(sqlite3.OperationalError):  # an older schema lacks the table or column
+                digests |= {digest for (digest,) in connection.execute(query)}
+    for digest in sorted(each for each in digests if len(each) == DIGEST_LENGTH):
+        blobs.is_intact(digest)
+    state = blobs.folder.parent
+    names, key = [str(blobs.file(digest).relative_to(state)) for digest in sorted(blobs.damaged)], state / SERVER_KEY
+    if key.stat().st_size != KEY_BYTES if key.exists() else (state / state_dir.VERSION).exists():
+        names.append(SERVER_KEY)
+    for name in names:
+        on_damage(name)
+    return len(names)
 
 
 def _copy(database: Path | str, snapshot: Path) -> None:
@@ -133,7 +174,9 @@ def _write(file: IO[bytes], gzipped: bool, members: list[tuple[Path, str]], prog
     progress(len(members), len(members))
 
 
-def restore(source: Path, state: Path, progress: Progress, database: str = "") -> int:
+def restore(
+    source: Path, state: Path, progress: Progress, database: str = "", on_damage: OnDamage = lambda _: None
+) -> int:
     """Restore a backup, and return the number of files.
 
     Args:
@@ -141,6 +184,7 @@ def restore(source: Path, state: Path, progress: Progress, database: str = "") -
         state: the new state folder, which must be empty or not exist.
         progress: called after each file.
         database: the URL of an empty PostgreSQL database. By default, rows stay in a SQLite file in the folder.
+        on_damage: hears of files that were damaged before the backup was made.
 
     Raises:
         BackupError: the archive is invalid, damaged or incomplete, or the folder is not empty.
@@ -155,6 +199,7 @@ def restore(source: Path, state: Path, progress: Progress, database: str = "") -
     try:
         files = _unpack(source, fresh, progress)
         _prepare_restored(fresh / state_dir.DATABASE)
+        _damaged(fresh / state_dir.DATABASE, BlobReader(fresh / state_dir.BLOBS), on_damage)
         if database:
             _move(fresh, database)
         if state.exists():

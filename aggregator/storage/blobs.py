@@ -2,20 +2,30 @@
 
 A blob is written once and never changed: temporary file, fsync, rename, fsync of the folder. After a power cut a
 name either holds exactly its content or does not exist.
+
+A blob that resembles another is stored as `<digest>.patch` (`protocol.model.patch`). Its base is always a whole file.
 """
 
+import errno
 import fcntl
 import os
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from hashlib import sha256
 from pathlib import Path
 from typing import Final
 
 from aggregator.errors import AggregatorError
 from export.files import sync_folder, write_together
+from protocol.errors import RemoteProtocolError
+from protocol.model import patch
+from protocol.wire.messages import MAX_PAYLOAD_BYTES
 
 DIGEST_LENGTH: Final = 64
+PATCH_SUFFIX: Final = ".patch"
+_PIECE_BYTES: Final = 1 << 18
+PATCH_SHARE: Final = 4
+"""A patch is used if it has at most a quarter of the file's size."""
 
 
 class BlobError(AggregatorError):
@@ -23,16 +33,32 @@ class BlobError(AggregatorError):
 
 
 class BlobReader:
-    """Read-only access to files named by their SHA-256, in up to 256 subfolders. Safe while an aggregator runs."""
+    """Read-only access to files named by their SHA-256, in up to 256 subfolders. Safe while an aggregator runs.
+
+    Attributes:
+        damaged: the blobs that could not be read, until they are stored again (`aggregator.repair`).
+    """
 
     def __init__(self, folder: Path) -> None:
-        self.folder = folder
+        self.folder, self.damaged = folder, set[str]()
 
     def path(self, digest: str) -> Path:
-        """Return a blob's path, whether or not it exists; raise BlobError if the digest is malformed."""
+        """Return the path of a whole blob, whether or not it exists; raise BlobError if the digest is malformed."""
         if len(digest) != DIGEST_LENGTH or not set(digest) <= set("0123456789abcdef"):
             raise BlobError(f"blob {digest[:80]!r}: expected {DIGEST_LENGTH} lower-case hexadecimal digits")
         return self.folder / digest[:2] / digest
+
+    def file(self, digest: str) -> Path:
+        """Return the file in which a blob is stored: its patch, if it has one and no whole file."""
+        path = self.path(digest)
+        return patched if not path.is_file() and (patched := path.with_suffix(PATCH_SUFFIX)).is_file() else path
+
+    def base_of(self, digest: str) -> str:
+        """Return the blob that a patched one needs. Empty for any other."""
+        with suppress(OSError, RemoteProtocolError), self.file(digest).open("rb") as file:
+            if file.name.endswith(PATCH_SUFFIX):
+                return patch.base_of(file.read(patch.HEAD_BYTES)).hex()
+        return ""
 
     @contextmanager
     def held(self) -> Iterator[None]:
@@ -45,20 +71,54 @@ class BlobReader:
             yield
 
     def __contains__(self, digest: str) -> bool:
-        return self.path(digest).is_file()
+        return self.path(self.base_of(digest) or digest).is_file()
 
     def get(self, digest: str) -> bytes:
         """Return a blob's content; raise BlobError if it is missing or damaged."""
-        path = self.path(digest)
+        path = self.file(digest)
         try:
             data = path.read_bytes()
+            if path.suffix:
+                data = patch.apply(self.path(patch.base_of(data).hex()).read_bytes(), data, MAX_PAYLOAD_BYTES)
         except FileNotFoundError:
+            self.damaged.add(digest)
             raise BlobError(
                 f"blob {digest} is not in {self.folder}: it has expired or was lost; a backup may have it"
             ) from None
+        except (RemoteProtocolError, OSError) as error:
+            if isinstance(error, OSError) and error.errno != errno.EIO:  # a worn card reports EIO
+                raise
+            data = b"?"
         if sha256(data).hexdigest() != digest:
-            raise BlobError(f"blob {path} is damaged, its content does not match its digest: restore it from a backup")
+            self.damaged.add(digest)
+            raise BlobError(f"blob {path} is damaged: its content does not match its digest")
         return data
+
+    def is_intact(self, digest: str) -> bool:
+        """Like `get`, but need hardly any memory, and only say whether the blob could be read."""
+        whole = sha256()
+        with suppress(RemoteProtocolError, FileNotFoundError):
+            try:
+                for piece in self._pieces(digest):
+                    whole.update(piece)
+            except OSError as error:
+                if error.errno != errno.EIO:
+                    raise
+            if whole.hexdigest() == digest:
+                self.damaged.discard(digest)
+                return True
+        self.damaged.add(digest)
+        return False
+
+    def _pieces(self, digest: str) -> Iterator[bytes | memoryview]:
+        base = self.base_of(digest)
+        with self.path(base or digest).open("rb") as file:
+            size = os.fstat(file.fileno()).st_size
+            steps = patch.steps(self.file(digest).read_bytes(), size, MAX_PAYLOAD_BYTES) if base else [(b"", 0, size)]
+            for new, start, length in steps:
+                yield new
+                for at in range(start, start + length, _PIECE_BYTES):
+                    yield os.pread(file.fileno(), min(_PIECE_BYTES, start + length - at), at)
 
 
 class Blobs(BlobReader):
@@ -71,34 +131,50 @@ class Blobs(BlobReader):
         for leftover in folder.glob("*/.*"):
             leftover.unlink()
 
-    def put(self, data: bytes, digest: str = "") -> str:
+    def put(self, data: bytes, digest: str = "", like: Iterable[str] = ()) -> str:
         """Store `data` durably and return its SHA-256, which can be given as `digest` if it is known.
+
+        If it differs little from one of the blobs in `like`, only the difference is written.
 
         Raises:
             OSError: it cannot be written; nothing is left behind.
         """
         digest = digest or sha256(data).hexdigest()
-        path = self.path(digest)
-        if not _holds(path, data):
+        path, before = self.path(digest), self.file(digest)
+        if digest not in self or not self.is_intact(digest):
             if not path.parent.exists():
                 path.parent.mkdir(exist_ok=True)
                 sync_folder(self.folder)
-            write_together({path: data})
+            patched = None if path.exists() else self._patch_for(digest, data, like)
+            write_together({path.with_suffix(PATCH_SUFFIX): patched} if patched else {path: data})
+            if before.suffix and not patched:
+                before.unlink()
+        self.damaged.discard(digest)
         return digest
 
+    def _patch_for(self, digest: str, data: bytes, like: Iterable[str]) -> bytes | None:
+        """Return a small patch against the stored file that is closest in size, if there is one."""
+        bases = {self.base_of(each) or each for each in like if each and each in self} - {digest}
+        with suppress(BlobError, ValueError):
+            base = min(sorted(bases), key=lambda each: abs(self.path(each).stat().st_size - len(data)))
+            made = patch.make(self.get(base), bytes.fromhex(base), data)
+            return made if PATCH_SHARE * len(made) <= len(data) else None
+        return None
+
     def sizes(self) -> dict[str, int]:
+        """Return the bytes that each blob takes on disk."""
         found = {}
         for place in self.folder.iterdir():
             with os.scandir(place) as files:
-                found.update({file.name: file.stat().st_size for file in files if len(file.name) == DIGEST_LENGTH})
-        return found
+                found.update({_digest_of(file): file.stat().st_size for file in files if not file.name.startswith(".")})
+        return {name: size for name, size in found.items() if len(name) == DIGEST_LENGTH}
 
     def remove(self, digests: Iterable[str]) -> tuple[int, int]:
         """Delete blobs, unless a reader holds the folder. Return the number of files and bytes deleted."""
         files = size_bytes = 0
         try:
             with _locked(self.folder, fcntl.LOCK_EX | fcntl.LOCK_NB):
-                for path in map(self.path, digests):
+                for path in map(self.file, digests):
                     size_bytes += path.stat().st_size
                     path.unlink()
                     files += 1
@@ -119,6 +195,5 @@ def _locked(folder: Path, how: int) -> Iterator[None]:
         os.close(descriptor)
 
 
-def _holds(path: Path, data: bytes) -> bool:
-    """Return whether the file exists and is intact."""
-    return path.is_file() and path.stat().st_size == len(data) and path.read_bytes() == data
+def _digest_of(file: os.DirEntry[str]) -> str:
+    return file.name.removesuffix(PATCH_SUFFIX)

@@ -7,6 +7,7 @@ The broker drops an undelivered message after `expires_at`. A row that is sent l
 """
 
 from collections.abc import Mapping
+from functools import lru_cache
 from typing import Final
 
 import msgpack
@@ -88,7 +89,12 @@ def pending(session: Session, after: int = 0, most: int | None = None) -> list[O
 
 
 def message_of(row: Outgoing) -> Message:
-    message: Message = from_map(TYPES[row.message_type], unpack_map(row.body))
+    return _decoded(row.message_type, row.body)
+
+
+@lru_cache(maxsize=8)  # a version's offers are mostly equal
+def _decoded(message_type: int, body: bytes) -> Message:
+    message: Message = from_map(TYPES[message_type], unpack_map(body))
     return message
 
 

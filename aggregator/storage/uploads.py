@@ -14,18 +14,25 @@ from protocol.wire.messages import Manifest
 
 DEFAULT_QUOTA_BYTES: Final = 1 << 30
 """Enough for about twenty concurrent full-width ResNet18 updates at fp32, or several hundred at 1 bit."""
+BURST_BYTES: Final = 16_000_000
+BURST_S: Final = 5.0
+"""Paced uploads wait while this many bytes were requested this recently. Sums arrive faster than they are checked."""
 MAX_FAILURES: Final = 3
 """Number of digest mismatches after which an upload is rejected, so that a faulty device does not retry forever."""
 
 
 @dataclass
 class Upload:
-    """An incoming upload; `asked_s` is when its device was last asked for chunks, by the monotonic clock."""
+    """An incoming upload; `asked_s` is when its device was last asked for chunks, by the monotonic clock.
+
+    One that `waits` has not been asked yet, and is when others have finished.
+    """
 
     manifest: Manifest
     assembly: Assembly
     failures: int = 0
     asked_s: float = -math.inf
+    waits: bool = False
 
     def payload(self) -> bytes | None:
         """The whole payload; None if its digest was wrong and all chunks have to be sent again.
@@ -64,6 +71,15 @@ class Uploads:
             return None
         self._open[device] = upload
         return upload
+
+    def is_crowded(self, now_s: float) -> bool:
+        recent = (upload for upload in self._open.values() if now_s - upload.asked_s < BURST_S)
+        return sum(upload.manifest.payload_bytes for upload in recent) >= BURST_BYTES
+
+    def next_waiting(self, now_s: float) -> tuple[str, Upload] | None:
+        """Return the device and the upload that have waited longest, if there is room for it."""
+        waiting = next((each for each in self._open.items() if each[1].waits), None)
+        return None if waiting is None or self.is_crowded(now_s) else waiting
 
     def of(self, device: str, task: str) -> Upload | None:
         upload = self._open.get(device)

@@ -1,6 +1,7 @@
 """Validate MQTT messages from devices, and dispatch them by type."""
 
 import json
+import logging
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import replace
@@ -14,7 +15,7 @@ from aggregator.budgets import assignment
 from aggregator.context import FleetContext, JobContext
 from aggregator.members import liveness, placing, rollout
 from aggregator.models import exports
-from aggregator.rounds import kinds, planning
+from aggregator.rounds import forgetting, kinds, planning
 from aggregator.rounds.paths import masked
 from aggregator.rounds.paths.masked import Masking
 from aggregator.security import duplicates
@@ -27,10 +28,23 @@ from aggregator.uplink import ingest
 from protocol.errors import Malformed, Refusal, RemoteProtocolError
 from protocol.privacy.masks import check_size
 from protocol.wire.envelope import Envelope, Stamp, only, open_envelope
-from protocol.wire.messages import TELEMETRY_S, Birth, Decline, Log, Manifest, Outcome, Receipt, State, Telemetry
+from protocol.wire.messages import (
+    NO_PICTURES,
+    TELEMETRY_S,
+    Birth,
+    Decline,
+    Log,
+    Manifest,
+    Outcome,
+    Receipt,
+    State,
+    Telemetry,
+)
 from protocol.wire.replay import admit
 from protocol.wire.signing import VerifyKey
 from protocol.wire.topics import TopicKind, UplinkTopic
+
+log = logging.getLogger("bitfleet.aggregator")
 
 NO_TASK: Final = "0" * 32
 _CARRIED: Final[dict[TopicKind, tuple[type, ...]]] = {
@@ -207,6 +221,8 @@ def _on_birth(session: JobSession, context: JobContext, device: Device, birth: B
     named = classes.own_names(device)
     if not devices.on_birth(device, birth, context.fleet.clock()):
         return
+    if birth.source == NO_PICTURES and forgetting.delete_sums(session, context, device):
+        log.info("device %s has deleted all its pictures, so its sums are deleted too", device.id)
     if not device.decision or _plain(devices.facts(device.birth)) != before:
         assignment.assign(session, context.job, device)
     exports.offer_model(session, context, device)

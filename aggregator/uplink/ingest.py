@@ -10,6 +10,7 @@ device sends again and nothing is counted twice.
 Mask sums from helpers arrive like updates, and share `expect`, `payload_of` and `answer`.
 """
 
+import math
 from typing import Final
 
 from sqlalchemy.orm import Session
@@ -50,7 +51,7 @@ def on_manifest(session: Session, context: JobContext, device: str, manifest: Ma
     _check_energy(manifest)
     try:
         _check_size(context, kind, task, manifest)
-        if expect(session, context, device, manifest, at_s):
+        if expect(session, context, device, manifest, at_s, is_paced=kind.keeps_sums):
             task.state = TaskState.UPLOADING
     except RemoteProtocolError as error:
         _reject(session, context, task, manifest, error)
@@ -125,7 +126,9 @@ def _check_size(context: JobContext, kind: RoundKind, task: Task, manifest: Mani
         )
 
 
-def expect(session: Session, context: JobContext, device: str, manifest: Manifest, at_s: float) -> bool:
+def expect(
+    session: Session, context: JobContext, device: str, manifest: Manifest, at_s: float, *, is_paced: bool = False
+) -> bool:
     """Start or continue an upload, and request its missing chunks. Return False if memory is short right now.
 
     A waiting device repeats its manifest. Copies that arrived (`at_s`) before our last reply are not answered, because
@@ -133,7 +136,11 @@ def expect(session: Session, context: JobContext, device: str, manifest: Manifes
     """
     upload = context.uploads.begin(device, manifest)
     if upload is not None and at_s >= upload.asked_s and not manifest.unasked:
-        _ask(session, context, device, upload)
+        upload.waits = (
+            is_paced and upload.asked_s == -math.inf and context.uploads.is_crowded(context.fleet.monotonic())
+        )
+        if not upload.waits:
+            _ask(session, context, device, upload)
     return upload is not None
 
 
@@ -152,12 +159,14 @@ def payload_of(session: Session, context: JobContext, device: str, upload: Uploa
         _ask(session, context, device, upload)
     else:
         context.uploads.drop(device)
+        while waiting := context.uploads.next_waiting(context.fleet.monotonic()):
+            _ask(session, context, *waiting)
     return data
 
 
 def _ask(session: Session, context: JobContext, device: str, upload: Upload) -> None:
     """Ask a device for the chunks that have not arrived."""
-    upload.asked_s, task = context.fleet.monotonic(), upload.manifest.task
+    upload.asked_s, upload.waits, task = context.fleet.monotonic(), False, upload.manifest.task
     outbox.post(session, context.fleet.topics.receipt(device, task), Need(task, upload.assembly.missing))
 
 

@@ -15,20 +15,21 @@ from PIL import Image
 from edge.camera import status
 from edge.camera.choices import Choices
 from edge.camera.learning import Learner
-from edge.camera.library import UNKNOWN, NoSpace, Picture
+from edge.camera.library import NoSpace, Picture
 from edge.camera.outputs.actions import Action, why_never
 from edge.camera.outputs.home_assistant import HomeAssistant
 from edge.camera.outputs.states import State, advanced
 from edge.camera.sources.feed import Feed
 from edge.camera.watching import Watcher
 from edge.machine.waiting import Watchdog
+from protocol.classifier.confidence import UNKNOWN
 
 log = logging.getLogger(__name__)
 
 TICK_S: Final = 0.25
 """The longest wait for a frame, and the longest time spent learning before the next one."""
 KEEP_WITHIN_S: Final = 30.0
-QUIET_S: Final = 5.0
+QUIET_S: Final = 2.0
 """The agent hears of new labels after this long without another one."""
 
 

@@ -4,23 +4,24 @@ There are two candidates (`protocol.classifier.ridge`). One is solved from the d
 the fleet's classifier, and so also knows classes from other homes. It is used unless the first is clearly better.
 
 Both are evaluated by the fleet's rule (`protocol.classifier.held_out`): each picture is classified without the labels
-of its fold.
+of its fold. Decisions use probabilities at a fixed scale. The confidence that is shown is fitted on those folds.
 """
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
+from math import inf
 from typing import Final, Self
 
 import numpy as np
 import numpy.typing as npt
 
-from edge.camera.library import UNKNOWN
 from edge.camera.model import Outputs
 from edge.camera.similarity import appearance, distances
 from edge.inference.answers import softmax
+from protocol.classifier.confidence import UNKNOWN, fitted_scale, spans_folds, usual_scale
 from protocol.classifier.feature_sums import FOLDS, Int64
 from protocol.classifier.held_out import HeldOut
-from protocol.classifier.ridge import Dual, Float64
+from protocol.classifier.ridge import SHARPNESS, Dual, Float64
 from protocol.model.precision import Float32
 
 Mask = npt.NDArray[np.bool_]
@@ -28,46 +29,68 @@ Mask = npt.NDArray[np.bool_]
 CLEARLY: Final = 3
 """The device's own classifier must be right on this many more pictures than the fleet's."""
 NEIGHBOURS: Final = 3
-FAMILIAR_PERCENT: Final = 94
-"""A picture is unknown if it is further from its nearest labelled pictures than this share of the labelled ones."""
+FAMILIAR_PERCENT: Final = 97
+"""A picture is unknown if it looks less like its nearest labelled pictures than this share of the labelled ones look
+like those of other folds."""
+LAYOUT_PERCENT: Final = 85
+LAYOUT_TIMES: Final = 1.1
+"""It is also unknown if its layout differs this many times as much as that of this share."""
 MIN_FAMILIAR: Final = 20
 """With fewer labelled pictures, nothing is called unknown."""
 
 
 @dataclass(frozen=True)
 class Labelled:
-    """Labelled pictures: features, class names and folds. `roots` is that of the `Model`."""
+    """Labelled pictures: features, class names and folds. `roots` is that of the `Model`, `held_back` of `Groups`."""
 
     x_NI: Float32
     names: Sequence[str]
     folds_N: Int64
     roots: int = 0
+    held_back: str = ""
 
 
 @dataclass(frozen=True)
 class Familiar:
-    """Recognizes pictures that resemble nothing labelled. Softmax cannot: it gives most strangers over 80 %."""
+    """Recognizes pictures that resemble nothing labelled. Softmax cannot: it gives most strangers over 80 %.
+
+    Appearance finds a stranger that fills the picture. In a wide view the seasons change appearance more than a puma
+    does, so the layout is compared too, if the model has one.
+    """
 
     x_MI: Float32
     limit: float
     classes_K: Mask
     """The classes that have enough pictures on this device to compare with."""
     roots: int = 0
+    layout_limit: float = inf
 
     @classmethod
     def of(cls, labelled: Labelled, classes: Sequence[str]) -> Self | None:
         if len(labelled.names) < MIN_FAMILIAR:
             return None
-        x_NI = appearance(labelled.x_NI, labelled.roots)
-        between_NN = distances(x_NI, x_NI)
-        between_NN[labelled.folds_N[:, None] == labelled.folds_N] = 1  # pictures of one visit are twins
-        limit = float(np.percentile(_nearest(between_NN), FAMILIAR_PERCENT))
-        return cls(
-            x_NI, limit, np.array([labelled.names.count(name) >= NEIGHBOURS for name in classes]), labelled.roots
-        )
+        x_NI, roots = labelled.x_NI, labelled.roots
+        is_twin_NN = labelled.folds_N[:, None] == labelled.folds_N
+        looks_N, layouts_N = (_nearest(np.where(is_twin_NN, np.inf, each)) for each in _differences(x_NI, x_NI, roots))
+        if not np.isfinite(looks_N).all():
+            return None
+        has_enough_K = np.array([labelled.names.count(name) >= NEIGHBOURS for name in classes])
+        layout_limit = LAYOUT_TIMES * float(np.percentile(layouts_N, LAYOUT_PERCENT)) if roots else inf
+        return cls(x_NI, float(np.percentile(looks_N, FAMILIAR_PERCENT)), has_enough_K, roots, layout_limit)
 
     def strangers(self, x_NI: Float32, answers_N: Int64) -> Mask:
-        return (_nearest(distances(appearance(x_NI, self.roots), self.x_MI)) > self.limit) & self.classes_K[answers_N]
+        looks_N, layouts_N = map(_nearest, _differences(x_NI, self.x_MI, self.roots))
+        return ((looks_N > self.limit) | (layouts_N > self.layout_limit)) & self.classes_K[answers_N]
+
+
+def _differences(x_NI: Float32, others_MI: Float32, roots: int) -> tuple[Float32, Float32]:
+    """Return the distances [N, M] in appearance and in layout."""
+    looks_NM = distances(appearance(x_NI, roots), appearance(others_MI, roots))
+    return looks_NM, _squared_distances(x_NI[:, roots:], others_MI[:, roots:])
+
+
+def _squared_distances(x_NI: Float32, others_MI: Float32) -> Float32:
+    return np.asarray((x_NI**2).sum(axis=1)[:, None] - 2 * x_NI @ others_MI.T + (others_MI**2).sum(axis=1))
 
 
 def _nearest(distances_NM: Float32) -> Float32:
@@ -92,18 +115,22 @@ class Validation:
 
 @dataclass(frozen=True)
 class Classifier:
-    """Turns a model's outputs into probabilities. Without `layer_KJ`, it uses the model's own logits."""
+    """Turns a model's outputs into probabilities. Without `layer_KJ`, it uses the model's own logits.
+
+    Multiplying its logits by `factor` would make the probabilities match its accuracy.
+    """
 
     classes: tuple[str, ...]
     layer_KJ: Float64 | None = None
     familiar: Familiar | None = None
     validation: Validation | None = field(default=None, repr=False)
     uses_fleet: bool = True
+    factor: float = 1.0
 
     @classmethod
-    def of_model(cls, titles: Sequence[str]) -> Self | None:
+    def of_model(cls, titles: Sequence[str], factor: float = 1.0) -> Self | None:
         """Return the model's own classifier, or None if it has no classes yet."""
-        return cls(tuple(filter(None, titles))) if any(titles) else None
+        return cls(tuple(filter(None, titles)), factor=factor) if any(titles) else None
 
     @property
     def answers(self) -> tuple[str, ...]:
@@ -112,7 +139,7 @@ class Classifier:
     def classify(self, outputs: Outputs) -> Float32:
         """Return the probability of each of `answers`."""
         if self.layer_KJ is None:
-            return np.append(softmax(outputs.logits_C[None])[0], np.float32(0))
+            return np.append(softmax(outputs.logits_C[None] / self.factor)[0], np.float32(0))
         return self.classify_features(outputs.features_I[None])[0]
 
     def classify_features(self, x_NI: Float32) -> Float32:
@@ -124,7 +151,9 @@ class Classifier:
         return np.column_stack([p_NK * ~unknown_N[:, None], unknown_N])
 
 
-def fit(labelled: Labelled, titles: Sequence[str], fleet: HeldOut | None, folds: int = FOLDS) -> Classifier | None:
+def fit(
+    labelled: Labelled, titles: Sequence[str], fleet: HeldOut | None, folds: int = FOLDS, factor: float = 1.0
+) -> Classifier | None:
     """Return the best classifier, or None if fewer than two classes are known.
 
     Args:
@@ -132,6 +161,7 @@ def fit(labelled: Labelled, titles: Sequence[str], fleet: HeldOut | None, folds:
         titles: the class name of each of the model's outputs, or an empty string.
         fleet: the model's held-out classifiers, if the device has them.
         folds: how many folds to evaluate on.
+        factor: that of the model.
     """
     own = tuple(sorted(set(labelled.names)))
     candidates = [_candidate(labelled, own, folds)] if len(own) > 1 else []
@@ -140,7 +170,7 @@ def fit(labelled: Labelled, titles: Sequence[str], fleet: HeldOut | None, folds:
         classes = (*theirs, *(name for name in own if name not in theirs))
         start_FKJ = np.pad(fleet.layers_FKJ, ((0, 0), (0, len(classes) - len(theirs)), (0, 0)))
         candidates.append(_candidate(labelled, classes, folds, replace(fleet, layers_FKJ=start_FKJ)))
-    return max(candidates, key=_merit) if candidates else Classifier.of_model(titles)
+    return max(candidates, key=_merit) if candidates else Classifier.of_model(titles, factor)
 
 
 def _merit(classifier: Classifier) -> float:
@@ -154,7 +184,10 @@ def _candidate(labelled: Labelled, classes: tuple[str, ...], folds: int, fleet: 
     labels_N = np.array([classes.index(name) for name in labelled.names])
     y_NK, dual = labels_N[:, None] == np.arange(len(classes)), Dual(x_NJ, labelled.roots, corrects=fleet is not None)
     layer_KJ = dual.solve(y_NK, np.arange(len(x_NJ)), fleet.whole() if fleet else None)
-    rows_M, validation = np.flatnonzero(folds_N < folds), None
+    is_judged_N = spans_folds(labels_N, folds_N)
+    if fleet is not None:
+        is_judged_N |= fleet.has_weights_FK[folds_N, labels_N]
+    rows_M, validation, scale = np.flatnonzero(is_judged_N & (folds_N < folds)), None, usual_scale(len(classes))
     if len(set(folds_N.tolist())) > 1 and len(rows_M):
         scores_2NK = np.zeros((2, len(folds_N), len(classes)), np.float32)
         for fold in set(folds_N[rows_M].tolist()):
@@ -167,4 +200,8 @@ def _candidate(labelled: Labelled, classes: tuple[str, ...], folds: int, fleet: 
                 scores_NK[folds_N == fold] = x_NJ[folds_N == fold] @ dual.solve(y_NK[used_M], used_M, start_KJ).T
         right, with_half = (scores_2NK[:, rows_M].argmax(axis=2) == labels_N[rows_M]).sum(axis=1).tolist()
         validation = Validation(rows_M, softmax(scores_2NK[0, rows_M]), right, with_half)
-    return Classifier(classes, layer_KJ, Familiar.of(labelled, classes), validation, fleet is not None)
+        fitted = fitted_scale(scores_2NK[0, rows_M].astype(np.float64) / SHARPNESS, labels_N[rows_M])
+        scale = fitted if labelled.held_back else min(fitted, scale)
+    return Classifier(
+        classes, layer_KJ, Familiar.of(labelled, classes), validation, fleet is not None, scale / SHARPNESS
+    )

@@ -16,7 +16,6 @@ from edge.data import DataError
 from edge.data.picture_file import read_picture
 from edge.data.source import STAMP_BYTES
 from edge.storage.files import CAMERA_FOLDER, WORK_FOLDER
-from protocol.classifier.feature_sums import Int64
 from protocol.model.precision import Float32, UInt8
 
 TIDY_EVERY: Final = 100
@@ -24,7 +23,7 @@ TIDY_EVERY: Final = 100
 
 
 class Features:
-    """Each picture's features for one backbone, and its fold. One thread writes, and any may read."""
+    """Each picture's features for one backbone. One thread writes, and any may read."""
 
     def __init__(self, state_dir: Path, model: Model | None = None) -> None:
         self.key, self.roots, self.alike = (model.key, model.roots, model.alike) if model else (b"", 0, ALIKE)
@@ -46,7 +45,7 @@ class Features:
         return [each for each in pictures if _stamp(each) not in self._cache.rows and each.stamp not in self._failed]
 
     def compute(self, folder: Path, picture: Picture, model: Model) -> None:
-        """Read the file as the agent does, so that both put the picture into the same fold."""
+        """Read the file as the agent does, so that the two can share its features."""
         try:
             self.put(picture, read_picture(folder / picture.name, model.input_shape), model)
         except DataError:
@@ -63,16 +62,16 @@ class Features:
         except OSError:
             self._failed.add(picture.stamp)
 
-    def of(self, pictures: Sequence[Picture]) -> tuple[list[Picture], Float32, Int64]:
-        """Return the pictures whose features are known, with their features float32[N, I] and folds int64[N]."""
+    def of(self, pictures: Sequence[Picture]) -> tuple[list[Picture], Float32]:
+        """Return the pictures whose features are known, with their features float32[N, I]."""
         if self._cache is None or self._scale is None:
-            return [], np.empty((0, 0), np.float32), np.empty(0, np.int64)
+            return [], np.empty((0, 0), np.float32)
         known, records = self._cache.find([_stamp(each) for each in pictures])
-        return [pictures[at] for at in known], self._scale.real(records["values"]), records["fold"].astype(np.int64)
+        return [pictures[at] for at in known], self._scale.real(records["values"])
 
     def appearances(self, pictures: Sequence[Picture]) -> tuple[list[Picture], Float32]:
         """Like `of`, but for comparing pictures with each other."""
-        known, x_NI, _ = self.of(pictures)
+        known, x_NI = self.of(pictures)
         return known, appearance(x_NI, self.roots)
 
     def at_night(self, known: Sequence[Picture]) -> list[bool]:

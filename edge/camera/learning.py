@@ -9,15 +9,19 @@ from itertools import chain, count, islice, zip_longest
 from pathlib import Path
 from typing import Final
 
+import numpy as np
+
 from edge.camera.classifier import Classifier, Labelled, fit
 from edge.camera.features import Features
 from edge.camera.library import Library, Picture
 from edge.camera.model import Installed, Model, Names, fleet_classifiers
 from edge.camera.review import History, Review
 from edge.camera.similarity import redundant_first
+from edge.data import captures
+from edge.data.groups import Groups, groups_of
 from edge.inference.session import ModelRefused
 from edge.machine.memory import release_memory
-from edge.storage.files import CAMERA_FOLDER
+from edge.storage.files import CAMERA_FOLDER, WORK_FOLDER
 
 log = logging.getLogger(__name__)
 
@@ -138,22 +142,36 @@ class Learner:
         self.model = None  # two sessions would not fit a small board
         release_memory()
         self.model = model.load()
-        self.knowledge = Knowledge(Classifier.of_model(model.titles))
+        self.knowledge = Knowledge(Classifier.of_model(model.titles, model.factor))
 
     def _fit(self, model: Model) -> None:
         names, held_out = self._fleet
-        pictures, x_NI, folds_N = self.features.of(sample(self.library.labelled()))
-        titles = [names.title(each.label) for each in pictures]
+        every = self.library.labelled()
+        pictures, x_NI = self.features.of(sample(every))
+        titles, groups = [names.title(each.label) for each in pictures], self._groups(every, pictures)
         fleet = fleet_classifiers(held_out, model.titles)
-        classifier = fit(Labelled(x_NI, titles, folds_N, model.roots), model.titles, fleet, model.folds)
+        labelled = Labelled(x_NI, titles, groups.folds_N, model.roots, groups.held_back)
+        classifier = fit(labelled, model.titles, fleet, model.folds, model.factor)
         at_night = self.features.at_night(pictures)
-        review = Review.of(classifier, pictures, titles, at_night) if classifier else None
+        review = Review.of(classifier, pictures, titles, at_night, groups) if classifier else None
         if review is not None:
             self.history.add(review.accuracy, time.time())
         self.knowledge = Knowledge(classifier, review)
         if classifier is not None and classifier.layer_KJ is None and not model.has_logits:
             self._load(self._paths)
         release_memory()
+
+    def _groups(self, every: Sequence[Picture], some: Sequence[Picture]) -> Groups:
+        """Group all labelled pictures as the agent does, so that the fleet's folds fit. Return `some` of them."""
+        if not some:
+            return Groups(np.arange(0), np.arange(0))
+        paths, labels_N = (
+            [self.library.folder / each.name for each in every],
+            np.unique([each.label for each in every], return_inverse=True)[1],
+        )
+        found = groups_of(paths, labels_N, self._state_dir / WORK_FOLDER / captures.FILE, decodes=False)
+        wanted = {each: at for at, each in enumerate(every)}
+        return found.take(np.array([wanted[each] for each in some]))
 
 
 def sample(labelled: Sequence[Picture]) -> list[Picture]:

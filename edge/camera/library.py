@@ -5,7 +5,6 @@ board's clock may be wrong.
 """
 
 import os
-import re
 import shutil
 import threading
 from collections.abc import Callable, Iterable, Sequence
@@ -16,13 +15,13 @@ from pathlib import Path
 from typing import Final
 
 from edge.data import DataError
+from edge.data.captures import FROM_CAMERA
 from edge.data.class_folders import SYSTEM, by_class, files_below, is_picture
 from edge.storage.files import NEW_PICTURES, sync_folder, write_atomic
 from protocol.classifier.class_names import quoted, simplified
+from protocol.classifier.confidence import UNKNOWN
 from protocol.cli.text import printable
 
-UNKNOWN: Final = "unknown"
-"""The answer for a picture that resembles no class."""
 RESERVED: Final = frozenset({UNKNOWN, "unavailable"})
 """Home Assistant gives these states a meaning."""
 MAX_NAME: Final = 60
@@ -34,7 +33,6 @@ FREE_SHARE: Final = 0.1
 """The smaller of the two stays free on the disk."""
 BATCH_SHARE: Final = 0.05
 """When a limit is reached, this share of the waiting pictures is deleted, so that they are compared only rarely."""
-_COUNTED: Final = re.compile(r"(\d{8,18})-[0-9a-f]{8}\.jpg")
 
 
 class NoSpace(Exception):
@@ -97,7 +95,7 @@ class Library:
         except OSError:
             return None
         file = name.rpartition("/")[2]
-        counted = _COUNTED.fullmatch(file)
+        counted = FROM_CAMERA.fullmatch(file)
         stamp = file if counted else sha256(os.fsencode(f"{name} {found.st_size} {found.st_mtime_ns}")).hexdigest()
         return Picture(name, label, found.st_size, stamp, int(counted[1]) if counted else 0)
 

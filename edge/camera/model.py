@@ -2,9 +2,9 @@
 
 from contextlib import suppress
 from dataclasses import dataclass
-from hashlib import file_digest, sha256
+from hashlib import sha256
 from pathlib import Path
-from typing import Final, NamedTuple, Self
+from typing import NamedTuple, Self
 
 import numpy as np
 
@@ -14,15 +14,14 @@ from edge.inference.runtime import SLOTS_FILE, model_path, read_slots
 from edge.inference.session import ModelRefused, class_names_in
 from edge.machine.memory import release_memory
 from edge.storage import journal
-from edge.storage.files import JOURNAL_FILE, MODELS_FOLDER, WORK_FOLDER
+from edge.storage.files import HELD_OUT_FILE, JOURNAL_FILE, MODELS_FOLDER, WORK_FOLDER, has_digest
 from protocol.classifier import held_out
 from protocol.classifier.class_names import same_names
+from protocol.classifier.confidence import factor_of
 from protocol.classifier.held_out import HeldOut
 from protocol.errors import ProtocolError
 from protocol.model.pooling import roots_of
 from protocol.model.precision import Float32, UInt8
-
-HELD_OUT_FILE: Final = "held_out"
 
 
 class Outputs(NamedTuple):
@@ -39,6 +38,7 @@ class Model(FeatureModel):
         roots: how many features come before the layout; 0 if there is none (`protocol.model.pooling`).
         alike: the distance up to which two pictures show the same (`similarity`).
         titles: the class name of each output; empty for an output without a class.
+        factor: what the file's logits were multiplied by, to calibrate them (`protocol.classifier.confidence`).
         has_logits: False if the model runs in the session of another, so that only its features are valid.
     """
 
@@ -46,7 +46,7 @@ class Model(FeatureModel):
         super().__init__(path, threads)
         self.roots, self.input_shape, self.has_logits = roots_of(self.network), self.network.input_shape, False
         self.alike = alike(self.roots, self.precision.activation_bits)
-        self.titles = class_names_in(self.facts, self.network) or ()
+        self.titles, self.factor = class_names_in(self.facts, self.network) or (), factor_of(self.facts)
 
     def load(self) -> Self:
         _, self.has_logits = self.extractor, True
@@ -106,9 +106,8 @@ class Installed:
 
     def open(self, path: Path) -> Model:
         """Raises OSError or ModelRefused."""
-        with path.open("rb") as file:
-            if path != self._file and file_digest(file, "sha256").hexdigest() != path.stem:
-                raise ModelRefused("damaged, its SHA-256 does not match its name")
+        if path != self._file and path.exists() and not has_digest(path, path.stem):
+            raise ModelRefused("damaged, its SHA-256 does not match its name")
         return Model(path, self._threads)
 
     def fleet(self, model: Model) -> tuple[Names, bytes]:

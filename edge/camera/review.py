@@ -10,8 +10,9 @@ from typing import Final, NamedTuple, Self
 
 from edge.camera.classifier import Classifier
 from edge.camera.library import Picture
+from edge.data.groups import Groups
 from edge.storage.files import write_atomic
-from protocol.classifier.accuracy import Accuracy
+from protocol.classifier.accuracy import Accuracy, Claim
 
 MISLABELLED: Final = 0.8
 """If another class has this probability, the label is probably wrong."""
@@ -38,16 +39,25 @@ class Review:
     Attributes:
         gain: the accuracy that the second half of the labels added, in points.
         at_night: the accuracy on infrared pictures alone.
+        claim: the accuracy on other days; None until there are several.
+        unjudged: the classes whose pictures are all of one day or visit.
     """
 
     accuracy: Accuracy
     confusions: list[Confusion]
     gain: float
     at_night: Accuracy
+    claim: Claim | None = None
+    unjudged: tuple[str, ...] = ()
 
     @classmethod
     def of(
-        cls, classifier: Classifier, pictures: Sequence[Picture], names: Sequence[str], is_night: Sequence[bool]
+        cls,
+        classifier: Classifier,
+        pictures: Sequence[Picture],
+        names: Sequence[str],
+        is_night: Sequence[bool],
+        groups: Groups,
     ) -> Self | None:
         """Review a classifier that was fitted to these pictures. Returns None if it could not be validated."""
         found = classifier.validation
@@ -64,7 +74,10 @@ class Review:
         confusions = [Confusion(*kind, shown) for kind, shown in wrong.items()]
         confusions.sort(key=lambda each: (not each.is_mislabelled, -len(each.pictures)))
         gain = 100 * (found.right - found.right_with_half) / len(found.rows_M)
-        return cls(Accuracy.of(answers), confusions, gain, Accuracy.of(at_night))
+        count = len(set(groups.groups_N[found.rows_M].tolist()))
+        claim = Claim(found.right, len(found.rows_M), count, groups.held_back) if groups.held_back else None
+        unjudged = tuple(sorted(set(names) - {label for label, _ in answers}))
+        return cls(Accuracy.of(answers), confusions, gain, Accuracy.of(at_night), claim, unjudged)
 
 
 class History:

@@ -1,13 +1,13 @@
 """Turns the probabilities of single frames, which are often wrong for a moment, into a steady answer."""
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
 import numpy as np
 
-from edge.camera.library import UNKNOWN
+from protocol.classifier.confidence import UNKNOWN
 from protocol.model.precision import Float32
 
 WINDOW: Final = 4
@@ -35,8 +35,8 @@ class Smoother:
     def clear(self) -> None:
         self._frames.clear()
 
-    def add(self, answers: Sequence[str], probabilities_K: Float32) -> Answer | None:
-        """Add a frame, and return the answer. Returns None until the window is full."""
+    def add(self, answers: Sequence[str], probabilities_K: Float32, factor: float = 1.0) -> Answer | None:
+        """Add a frame, and return the answer. None until the window is full. `factor` is that of the `Classifier`."""
         self._frames.append(dict(zip(answers, probabilities_K.tolist(), strict=True)))
         if len(self._frames) != self._frames.maxlen:
             return None
@@ -46,4 +46,12 @@ class Smoother:
             self._seen = best
         elif mean.get(self._seen, 0.0) < UNLIKELY or len(self._frames) == 1:
             self._seen = UNKNOWN
-        return Answer(self._seen, mean.get(self._seen, 0.0))
+        return Answer(self._seen, _calibrated(mean, factor).get(self._seen, 0.0))
+
+
+def _calibrated(probabilities: Mapping[str, float], factor: float) -> dict[str, float]:
+    """Return the probabilities as if the logits of the classes had been multiplied by `factor`."""
+    unknown = probabilities.get(UNKNOWN, 0.0)
+    powers = {name: value**factor for name, value in probabilities.items() if name != UNKNOWN}
+    total = sum(powers.values()) or 1.0
+    return {name: (1 - unknown) * value / total for name, value in powers.items()} | {UNKNOWN: unknown}

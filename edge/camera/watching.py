@@ -46,8 +46,6 @@ class Region:
         if model is None:
             return False
         has_changed = self._changes.has_changed(self._picture, now_s)
-        if has_changed:
-            self._keeper.note_change(now_s)
         self._is_new |= has_changed
         if has_changed or model.path.name != self._model_name or now_s >= self._refresh_at_s:
             self._outputs, self._model_name, self._refresh_at_s = None, model.path.name, now_s + REFRESH_S
@@ -94,7 +92,7 @@ class Region:
             return
         probabilities_K = classifier.classify(outputs)
         self._is_unsure = bool(probabilities_K[:-1].max() < SURE)
-        self.answer = self._smoother.add(classifier.answers, probabilities_K)
+        self.answer = self._smoother.add(classifier.answers, probabilities_K, classifier.factor)
 
 
 class Watcher:

@@ -1,5 +1,6 @@
 """A model file as a source of features, which are the inputs of its classifier."""
 
+import fcntl
 import json
 import re
 from collections.abc import Callable, Mapping
@@ -91,6 +92,7 @@ class FeatureModel:
         self.path, self._threads = path, threads
         try:
             with path.open("rb") as file:  # mapped, so that it stays readable if the agent deletes it
+                fcntl.flock(file, fcntl.LOCK_SH)  # lasts as long as the mapping, and keeps `write_over` away
                 self._data = cast("bytes", mmap(file.fileno(), 0, access=ACCESS_READ))
             self.facts = {name.removeprefix("bitfleet."): each for name, each in onnx_file.metadata(self._data).items()}
         except (ValueError, LookupError) as error:

@@ -6,6 +6,7 @@ The agent runs these tasks in a child process, `python -m edge.classifier.featur
 """
 
 import time
+from base64 import b64encode
 from collections import Counter
 from dataclasses import asdict
 from pathlib import Path
@@ -16,15 +17,19 @@ import numpy.typing as npt
 
 from edge.classifier.feature_cache import Features, features_of
 from edge.classifier.feature_model import FeatureModel, Scale
-from edge.classifier.personal import adapt
+from edge.classifier.personal import MAX_PICTURES, adapt
+from edge.classifier.trainer import with_one
 from edge.data.dataset import DataError
 from edge.data.load import open_source
 from edge.data.source import in_fleet
 from edge.inference.session import ModelRefused
 from edge.storage.arrays import write_arrays
 from edge.training.task import Progress, Report, Send, TrainerError, left_out, progress_sender, serve
+from protocol.classifier.confidence import cross_validated_scale, usual_scale
+from protocol.classifier.estimates import without_own
 from protocol.classifier.feature_sums import FOLDS, FeatureSums, encode
 from protocol.classifier.held_out import HeldOut, Score, decode, encode_score
+from protocol.model.pooling import roots_of
 from protocol.model.precision import UInt8
 
 ATTEMPTS: Final = 4
@@ -42,27 +47,69 @@ def sums_of(features: Features) -> FeatureSums:
     return total
 
 
-def answers_of(features: Features, scale: Scale, held_out: HeldOut, folds: int = FOLDS) -> npt.NDArray[np.int64]:
-    """Return the confusion counts int64[M, 3], classifying each picture with a classifier that has not seen it.
+def scale_of(features: Features, model: FeatureModel, classes: int) -> float:
+    """Fit the scale of the classifier's scores. It is only raised above the usual one on whole days or objects."""
+    some = features.sample(MAX_PICTURES)
+    x_NJ = with_one(model.scale.real(some.records["values"][some.rows_N])).astype(np.float64)
+    fitted = cross_validated_scale(x_NJ, some.labels_N, some.folds_N, roots_of(model.network))
+    if fitted is None or (features.groups and features.groups.held_back):
+        return fitted or 0.0
+    return min(fitted, usual_scale(classes))
 
-    Pictures of classes that the classifiers do not know yet are skipped. So are pictures that the backbone was trained
-    on, which are those outside the first `folds` folds.
+
+def judged(features: Features, held_out: HeldOut, folds: int) -> Features:
+    """Select the pictures that the classifiers can be evaluated on.
+
+    Their class must be in another fold too. And they must be in the first `folds` folds, since the backbone may have
+    been trained on the others.
     """
+    is_judged_N = held_out.can_judge(features.labels_N, features.folds_N) & (features.folds_N < folds)
+    return features.take(np.flatnonzero(is_judged_N))
+
+
+def answers_of(features: Features, scale: Scale, held_out: HeldOut, folds: int = FOLDS) -> npt.NDArray[np.int64]:
+    """Return the confusion counts int64[M, 3] of the `judged` pictures."""
     counts = Counter[tuple[int, int]]()
-    for values_BI, labels_B, folds_B in features.blocks():
-        known_B = np.isin(labels_B, held_out.labels_K) & (folds_B < folds)
-        answers = held_out.answers(scale.real(values_BI[known_B]), folds_B[known_B])
-        counts.update(zip(labels_B[known_B].tolist(), answers.tolist(), strict=True))
+    for values_BI, labels_B, folds_B in judged(features, held_out, folds).blocks():
+        counts.update(zip(labels_B.tolist(), held_out.answers(scale.real(values_BI), folds_B).tolist(), strict=True))
     return np.array([(*kind, count) for kind, count in sorted(counts.items())], np.int64).reshape(-1, 3)
 
 
 def score_of(features: Features, scale: Scale, held_out: HeldOut, folds: int = FOLDS) -> Score:
-    """Score the classifiers on the pictures that `answers_of` counts."""
-    score = Score()
-    for values_BI, labels_B, folds_B in features.blocks():
-        known_B = np.isin(labels_B, held_out.labels_K) & (folds_B < folds)
-        score += Score.of(held_out, scale.real(values_BI[known_B]), labels_B[known_B], folds_B[known_B])
-    return score
+    """Score the classifiers on the `judged` pictures."""
+    blocks = judged(features, held_out, folds).blocks()
+    return sum((Score.of(held_out, scale.real(values_BI), *rest) for values_BI, *rest in blocks), Score())
+
+
+def _unseen(features: Features, model: FeatureModel, held_out: HeldOut, fleet_pictures: int) -> HeldOut:
+    """Make the classifiers forget the pictures that they are evaluated on."""
+    if not (fleet_pictures and features.groups):
+        return held_out
+
+    def of_fold(fold: int) -> FeatureSums:
+        return sums_of(features.take(np.flatnonzero(features.folds_N == fold)))
+
+    share, step = min(1.0, len(features) / fleet_pictures), float(model.scale.step)
+    return without_own(held_out, sums_of(features), of_fold, share, step, roots_of(model.network))
+
+
+def _results(
+    request: dict[str, Any], model: FeatureModel, found: "_Found", held_out: HeldOut | None
+) -> dict[str, npt.NDArray[Any]]:
+    features = found.features
+    if held_out is None:
+        sums = sums_of(features)
+        sums = sums.with_scale(scale_of(features, model, len(request["fleet"] or sums.labels)))
+        return {"payload": np.frombuffer(encode(sums, bytes.fromhex(request["backbone"]), found.state), np.uint8)}
+    unseen = _unseen(features, model, held_out, request.get("fleet_pictures", 0))
+    if request["backbone"]:
+        return {"payload": np.frombuffer(encode_score(score_of(features, model.scale, unseen, model.folds)), np.uint8)}
+    tensors = {"answers": answers_of(features, model.scale, unseen, model.folds)}
+    if request.get("personal") and (adapted := adapt(features, model, held_out)):
+        tensors["right"] = np.array([adapted.right, adapted.right_before, adapted.pictures])
+        if adapted.right > adapted.right_before:
+            adapted.classifier.write(Path(request["personal"]))
+    return tensors
 
 
 def answer(request: dict[str, Any], threads: int, send: Send) -> None:
@@ -78,19 +125,10 @@ def answer(request: dict[str, Any], threads: int, send: Send) -> None:
     features = found.features
     for note in (*left_out(features.contradictions), *left_out(features.skipped), *features.notes):
         send({"event": "note", "message": note})
-    tensors: dict[str, npt.NDArray[Any]]
-    folds = model.folds
-    if held_out is None:
-        payload = encode(sums_of(features), bytes.fromhex(request["backbone"]), found.state)
-        tensors = {"payload": np.frombuffer(payload, np.uint8)}
-    elif request["backbone"]:
-        tensors = {"payload": np.frombuffer(encode_score(score_of(features, model.scale, held_out, folds)), np.uint8)}
-    else:
-        tensors = {"answers": answers_of(features, model.scale, held_out, folds)}
-        if request.get("personal") and (adapted := adapt(features, model, held_out)):
-            tensors["right"] = np.array([adapted.right, adapted.right_before, adapted.pictures])
-            if adapted.right > adapted.right_before:
-                adapted.classifier.write(Path(request["personal"]))
+    tensors = _results(request, model, found, held_out)
+    if request.get("pipe") and "payload" in tensors:
+        send({"event": "payload", "data": b64encode(tensors.pop("payload").tobytes()).decode()})
+    groups = judged(features, held_out, model.folds).groups if held_out else None
     report = Report(
         samples=len(features),
         loss=0.0,
@@ -102,6 +140,8 @@ def answer(request: dict[str, Any], threads: int, send: Send) -> None:
         precision=str(model.precision),
         classes=found.class_names,
         source=found.state.hex(),
+        held_back=groups.held_back if groups else "",
+        groups=len(np.unique(groups.groups_N)) if groups and groups.held_back else 0,
     )
     write_arrays(result, tensors, {"report": asdict(report)}, lasting=False)
 
@@ -129,7 +169,7 @@ def _features(request: dict[str, Any], model: FeatureModel, folder: Path, send: 
     unreadable: tuple[str, ...] = ()
     for _ in range(ATTEMPTS):
         source = open_source(Path(request["data"]))
-        state, labelled = source.state(names), in_fleet(source, names, tuple(request["fleet"]))
+        state, labelled = source.state(names), in_fleet(source, names, tuple(request["fleet"])).grouped(folder)
         try:
             features = features_of(labelled, model, folder, lambda done: progress(Progress(done, 0, 0.0)))
         except DataError:

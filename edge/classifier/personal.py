@@ -16,6 +16,7 @@ from edge.classifier.feature_cache import Features
 from edge.classifier.feature_model import FeatureModel
 from edge.classifier.trainer import with_one
 from edge.inference.session import PersonalClassifier
+from protocol.classifier.confidence import factor_of
 from protocol.classifier.held_out import HeldOut
 from protocol.classifier.ridge import NEARNESS as NEARNESS  # noqa: PLC0414 (its old place)
 from protocol.classifier.ridge import SHARPNESS, Dual, Float64
@@ -37,21 +38,19 @@ class Adapted(NamedTuple):
 
 def adapt(features: Features, model: FeatureModel, held_out: HeldOut) -> Adapted | None:
     """Adapt the fleet's classifier. Returns None if the device has no picture of a class that the classifier knows."""
-    known_N = np.flatnonzero(np.isin(features.labels_N, held_out.labels_K))
-    if not len(known_N):
+    known = features.take(np.flatnonzero(np.isin(features.labels_N, held_out.labels_K))).sample(MAX_PICTURES)
+    if not len(known):
         return None
-    known_N = known_N[np.linspace(0, len(known_N) - 1, min(MAX_PICTURES, len(known_N))).astype(np.int64)]
-    records = features.records[features.rows_N[known_N]]
-    x_NJ = with_one(model.scale.real(records["values"])).astype(np.float64)
-    y_NK = CERTAIN * (features.labels_N[known_N, None] == held_out.labels_K)
+    x_NJ = with_one(model.scale.real(known.records["values"][known.rows_N])).astype(np.float64)
+    y_NK = CERTAIN * (known.labels_N[:, None] == held_out.labels_K)
     roots = roots_of(model.network)
     layers_FKJ, right, right_before = held_out.layers_FKJ.astype(np.float64), 0, 0
     for fold, w_KJ in enumerate(layers_FKJ):
-        here_N = records["fold"] == fold
+        here_N = known.folds_N == fold
         own_KJ = nearby(w_KJ, x_NJ[~here_N], y_NK[~here_N], roots)
         right += _right(own_KJ, x_NJ[here_N], y_NK[here_N])
         right_before += _right(w_KJ, x_NJ[here_N], y_NK[here_N])
-    layer_KJ = nearby(held_out.whole(), x_NJ, y_NK, roots)
+    layer_KJ = nearby(held_out.whole(), x_NJ, y_NK, roots) * factor_of(model.facts)
     layer_KJ[:, :-1] *= model.scale.step
     layer_KJ[:, -1] -= layer_KJ[:, :-1].sum(axis=1) * model.scale.zero
     classifier = PersonalClassifier(model.features, held_out.labels_K, layer_KJ.astype(np.float32))

@@ -29,6 +29,7 @@ from edge.inference.sources import STANDARD_INPUT, FrameFormat, Source, stored, 
 from edge.storage.files import JOURNAL_FILE, MODELS_FOLDER
 from edge.storage.journal import read_record
 from protocol.classifier.class_names import is_number, positions
+from protocol.classifier.confidence import UNKNOWN
 from protocol.cli.terminal import class_table, shown
 from protocol.cli.text import printable
 
@@ -59,8 +60,8 @@ def infer(
 ) -> None:
     """Classify pictures, one line each: name, class, confidence and time of the inference.
 
-    Works with or without a running agent. Ctrl-C stops and prints the summary. Exits with 1 if a picture could not be
-    read. For pictures in class folders, it also reports the accuracy.
+    A picture that resembles no class is 'unknown'. Works with or without a running agent. Ctrl-C stops and prints the
+    summary. Exits with 1 if a picture could not be read. For pictures in class folders, it also reports the accuracy.
 
     Examples:
         bitfleet-edge infer cat.jpg ~/pictures --top 3
@@ -88,7 +89,7 @@ def infer(
 
 def _require_classes(serving: Serving) -> None:
     """Raise NoModel for the network that a camera gets before the first round, which only computes features."""
-    if serving.slot.version == 0 and "backbone" in metadata(serving.session.native):
+    if serving.session.class_names is None and "backbone" in metadata(serving.session.native):
         raise NoModel("the model knows no classes yet: label pictures of two classes, and wait for the first round")
 
 
@@ -220,13 +221,14 @@ def _print_answer(one: Answer | Skipped, console: Console, *, as_json: bool) -> 
         console.print(Text("skipped: ", "yellow") + shown(one.reason), soft_wrap=True)
     else:
         guesses = ", ".join(f"{printable(str(guess.label))} {guess.confidence:.1%}" for guess in one.guesses)
+        guesses = f"{UNKNOWN} (closest: {printable(str(one.guesses[0].label))})" if one.is_unknown else guesses
         print(f"{printable(one.picture)}\t{guesses}\t{one.latency_ms:.2f} ms", flush=True)
 
 
 def _plain(one: Answer | Skipped) -> dict[str, Any]:
     if isinstance(one, Skipped):
         return {"picture": one.picture, "skipped": one.reason}
-    best = one.guesses[0]
+    best = one.best
     return {
         "picture": one.picture,
         "class": best.label,

@@ -6,6 +6,7 @@ import random
 import re
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from hashlib import file_digest, sha256
 from http import HTTPStatus
@@ -17,6 +18,7 @@ import urllib3
 from edge.backoff import delays_s
 from edge.storage.files import write_atomic
 from protocol.errors import RemoteProtocolError
+from protocol.model import patch
 from protocol.model.base_model import apply_step, cheapest, state_of
 from protocol.wire.chunks import MAX_BROADCAST_BYTES
 from protocol.wire.messages import Offer, Step
@@ -84,6 +86,20 @@ class Downloads:
             if self.stop.wait(delay_s):
                 break
         raise DownloadError(f"blob {digest.hex()} of {size_bytes} bytes from {self._url}: {reason}")
+
+    def patched(self, digest: bytes, size_bytes: int, base: Path) -> bytes | None:
+        """Build a model file from the one in `base` and a patch (BF-159). None if that fails for any reason."""
+        url = f"{self._url}/api/v1/blobs/{digest.hex()}/patch/{base.stem}"
+        timeout = urllib3.Timeout(connect=CONNECT_TIMEOUT_S, read=READ_TIMEOUT_S)
+        with suppress(urllib3.exceptions.HTTPError, RemoteProtocolError, OSError):
+            with closing(
+                self._http.request("GET", url, timeout=timeout, retries=False, preload_content=False)
+            ) as answer:
+                received = answer.read(size_bytes, decode_content=False) if answer.status == HTTPStatus.OK else b""
+            self.received_bytes += len(received)
+            data = patch.apply(base.read_bytes(), received, size_bytes)
+            return data if sha256(data).digest() == digest else None
+        return None
 
     def stored(self) -> dict[bytes, Path]:
         """The complete and undamaged blobs of the folder, by digest."""

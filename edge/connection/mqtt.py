@@ -18,7 +18,7 @@ from paho.mqtt.enums import CallbackAPIVersion, MQTTErrorCode, MQTTProtocolVersi
 from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties
 
-from protocol.cli.urls import broker_parts, without_login
+from protocol.cli.urls import broker_parts, without_secrets
 
 log = logging.getLogger(__name__)
 
@@ -87,7 +87,7 @@ class Address:
             return cls(*broker_parts(url))
         except ValueError:
             raise ValueError(
-                f"broker URL {without_login(url)!r}: expected mqtt://host[:port] or mqtts://host[:port]"
+                f"broker URL {without_secrets(url)}: expected mqtt://host[:port] or mqtts://host[:port]"
             ) from None
 
     def __str__(self) -> str:

@@ -34,7 +34,7 @@ from protocol.wire.schema import MAX_MAP_BYTES, to_map
 _MIN_PACKET_BYTES = 1024
 """The smallest packet size that a birth can state. A broker with a lower limit is unusable anyway."""
 _MAX_PACKET_BYTES = 1 << 28
-_ENVELOPE_BYTES = 500
+_ENVELOPE_BYTES = 530
 """An upper bound on what the envelope and `rated` add to a birth."""
 _ANSWER_BYTES = 15
 """The maximum size of one entry in `answers`."""
@@ -93,7 +93,13 @@ def describe(parts: AgentParts, session: int, packet_bytes: int) -> Birth:
         return birth
     room_bytes = min(packet_bytes, MAX_MAP_BYTES) - _ENVELOPE_BYTES - len(msgpack.packb(to_map(birth)))
     answers = fitting(tuple(starmap(Answers, judgement.answers)), room_bytes)
-    return replace(birth, rated=bytes.fromhex(judgement.held_out), answers=answers)
+    return replace(
+        birth,
+        rated=bytes.fromhex(judgement.held_out),
+        answers=answers,
+        held_back=record.held_back,
+        groups=record.groups,
+    )
 
 
 def fitting(answers: tuple[Answers, ...], room_bytes: int) -> tuple[Answers, ...]:

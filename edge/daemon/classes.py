@@ -8,8 +8,8 @@ from edge.data import DataError
 from edge.data.dataset import index_names
 from edge.storage.journal import Record
 from protocol import networks
-from protocol.classifier.class_names import listed, match, question, sendable
-from protocol.wire.messages import ClassSource, Offer
+from protocol.classifier.class_names import MAX_BYTES, listed, match, question, sendable
+from protocol.wire.messages import MAX_CLASSES, ClassSource, Offer
 
 log = logging.getLogger(__name__)
 
@@ -38,7 +38,15 @@ def learn(device: Device, names: tuple[str, ...], asked: str = "") -> None:
 
 def open_question(record: Record) -> str:
     """Return what the user has to decide about the device's classes, or an empty string."""
-    return question(record.own_classes or (), record.classes) if record.classes else record.question
+    own = record.own_classes or ()
+    if not record.classes:
+        return record.question
+    if not match(own, record.classes).unknown:
+        return ""
+    if unsent := own[len(sendable(own)) :]:
+        limit = f"a device can have {MAX_CLASSES:,} classes, whose names take up to {MAX_BYTES:,} bytes"
+        return f"not learned: {listed(unsent)}, because {limit}. Merge or remove some picture folders."
+    return record.question or question(own, record.classes)  # the aggregator knows more of the cause
 
 
 def objection(config: Config, record: Record, offer: Offer) -> str:

@@ -16,6 +16,7 @@ from edge.daemon.context import AgentContext, Models, Work
 from edge.daemon.local_update import compute
 from edge.inference.runtime import model_path
 from edge.inference.session import PersonalClassifier
+from edge.storage.files import HELD_OUT_FILE, SCORED_FILE, has_digest
 from edge.storage.journal import Evaluation
 from edge.training.process import FeaturesRequest
 from edge.training.task import TrainingResult
@@ -24,19 +25,30 @@ from protocol.cli.text import plural
 log = logging.getLogger(__name__)
 
 RETRY_S: Final = 600.0
-"""The delay before retrying a failed download."""
+"""The delay before retrying a failed download, and between two checks of the downloaded file."""
 TIMEOUT_S: Final = 1800.0
 """The time limit per model version. The next version continues from the cached features."""
+
+
+class ModelDamaged(Exception):
+    """The installed model's file no longer matches its digest."""
 
 
 class Evaluator:
     """Evaluates each model once, even across restarts."""
 
-    def __init__(self, context: AgentContext, work: Work, models: Models, monotonic: Callable[[], float]) -> None:
+    def __init__(
+        self,
+        context: AgentContext,
+        work: Work,
+        models: Models,
+        monotonic: Callable[[], float],
+        on_damage: Callable[[], None],
+    ) -> None:
         self._context, self._device, self._monotonic = context, context.device, monotonic
-        self._work, self._models = work, models
-        self._file, self._fetched = self._work.folder / "held_out", ""
-        self._due_s = monotonic()
+        self._work, self._models, self._on_damage = work, models, on_damage
+        self._file, self._fetched = self._work.folder / HELD_OUT_FILE, ""
+        self._tried, self._due_s = "", monotonic()
         self._interrupted = False
         self.running = False
 
@@ -51,22 +63,32 @@ class Evaluator:
         return judgement if not is_done and judgement.model == self._models.runtime.digest.hex() else None
 
     def download(self) -> None:
-        """Start downloading the held-out classifiers if they are missing."""
-        wanted = self._wanted
-        if wanted is None or self.ready or self._monotonic() < self._due_s or self._context.background.busy:
+        """Start downloading the held-out classifiers if they are missing or damaged. A camera needs them too."""
+        record = self._context.journal.record
+        wanted = record.judgement if record.samples and not self.running else None
+        if wanted is None or self._context.background.busy:
             return
+        if wanted.held_out == self._tried and self._monotonic() < self._due_s:
+            return
+        self._tried, self._due_s = wanted.held_out, self._monotonic() + RETRY_S
         self._context.background.run(lambda: self._fetch(wanted), lambda future: self._on_fetched(wanted, future))
 
     def _fetch(self, wanted: Evaluation) -> None:
-        digest = bytes.fromhex(wanted.held_out)
-        self._models.downloads.fetch(digest, wanted.held_out_bytes).replace(self._file)
+        if has_digest(self._file, wanted.held_out):
+            return
+        if has_digest(scored := self._work.folder / SCORED_FILE, wanted.held_out):
+            link = self._file.with_suffix(".link")  # a task may be reading it
+            link.unlink(missing_ok=True)
+            link.hardlink_to(scored)
+            link.replace(self._file)
+        else:
+            self._models.downloads.fetch(bytes.fromhex(wanted.held_out), wanted.held_out_bytes).replace(self._file)
 
     def _on_fetched(self, wanted: Evaluation, future: Future[None]) -> None:
         try:
             future.result()
         except (DownloadError, OSError) as error:
             log.warning("device %s: cannot evaluate the model yet: %s", self._device.name, error)
-            self._due_s = self._monotonic() + RETRY_S
         else:
             self._fetched = wanted.held_out
 
@@ -96,6 +118,8 @@ class Evaluator:
         assert config.data is not None
         personal = self._work.folder / "personal"
         personal.unlink(missing_ok=True)
+        if not has_digest(model_path(self._models.folder, wanted.model), wanted.model):
+            raise ModelDamaged
         request = FeaturesRequest(
             model_path(self._models.folder, wanted.model),
             config.data,
@@ -104,6 +128,7 @@ class Evaluator:
             self._device.journal.record.classes,
             held_out=self._file,
             personal=personal if config.personal else None,
+            fleet_pictures=self._device.journal.record.fleet_pictures,
         )
         result = compute(self._work, request, TIMEOUT_S).result
         self._models.runtime.personalize(PersonalClassifier.read(personal))
@@ -118,12 +143,17 @@ class Evaluator:
         self.running = False
         try:
             answers = [(label, answer, count) for label, answer, count in future.result().tensors["answers"].tolist()]
+        except ModelDamaged:
+            self._on_damage()
+            return
         except Exception as error:  # noqa: BLE001 (library errors too; the next version is evaluated anyway)
             if self._interrupted:
                 return
             log.warning("device %s: cannot evaluate the model: %s", self._device.name, error)
             answers = []
         else:
+            report = future.result().report
+            self._context.journal.note(held_back=report.held_back, groups=report.groups)
             right = sum(count for label, answer, count in answers if label == answer)
             total = plural(sum(count for _, _, count in answers), "picture")
             log.info("device %s: the model is right for %d of its %s", self._device.name, right, total)

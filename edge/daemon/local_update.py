@@ -8,6 +8,8 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Final
 
+import numpy as np
+
 from edge.connection.downloads import BaseModels
 from edge.daemon.context import Device, Models, Work
 from edge.daemon.tasks import STEPS, Encoded, Site, TaskDeclined
@@ -15,6 +17,7 @@ from edge.inference.runtime import model_path
 from edge.inference.session import metadata
 from edge.machine.board import work_mj
 from edge.meters.base import Energy, Span
+from edge.storage.files import has_digest
 from edge.storage.lifecycle import Lifecycle
 from edge.storage.outbox import Entry
 from edge.training.process import FeaturesRequest, TrainingRequest
@@ -25,7 +28,7 @@ from protocol.model.precision import Precision
 from protocol.model.rungs import parse_rung, precision_of
 from protocol.wire.chunks import DEFAULT_CHUNK_BYTES
 from protocol.wire.messages import DeclineReason, Manifest, Offer
-from protocol.wire.tasks import is_private, kind_of, trains_classifier_alone
+from protocol.wire.tasks import TaskKind, is_private, kind_of, trains_classifier_alone
 
 log = logging.getLogger(__name__)
 
@@ -99,7 +102,8 @@ def installed(models: Models, offer: Offer) -> Path | None:
     if slot is None or precision_of(parse_rung(slot.precision)) != Precision.parse(offer.precision):
         return None
     is_same = metadata(models.runtime.serving.session.native).get("backbone") == offer.backbone.hex()
-    return model_path(models.folder, slot.digest) if is_same else None
+    path = model_path(models.folder, slot.digest)
+    return path if is_same and has_digest(path, slot.digest) else None
 
 
 def compute(
@@ -109,8 +113,10 @@ def compute(
     on_progress: Callable[[Progress], None] = lambda _: None,
 ) -> Trained:
     """Run a request in the trainer process and measure its energy. Raises TrainerError."""
-    span = Span(work.meter)
-    result = read_result(work.trainer.run(request, on_progress, timeout_s=timeout_s))
+    span, piped = Span(work.meter), list[bytes]()
+    result = read_result(work.trainer.run(request, on_progress, timeout_s=timeout_s, on_payload=piped.append))
+    if piped:
+        result = TrainingResult({"payload": np.frombuffer(piped[0], np.uint8)}, result.report)
     energy = span.end(work_mj(result.report.cpu_s))
     work.energy_ledger.note(energy)
     return Trained(result, energy)
@@ -141,7 +147,7 @@ def _store(work: Work, offer: Offer, trained: Trained, encoded: Encoded) -> Entr
     entry = Entry(offer.shard, manifest, payload)
     if residual:  # store this first, because an update in the outbox is never trained or encoded again
         work.residuals.propose(offer.task, _trained(offer), offer.round, residual)
-    work.outbox.put(entry)
+    work.outbox.put(entry, lasting=is_hidden or kind_of(offer) is not TaskKind.SUM)
     return entry
 
 

@@ -127,7 +127,7 @@ class Agent:
         self._mask_sums = MaskSums(self._context, work, parts.opened_rounds, self._uploader, monotonic)
         self._agent_update = AgentUpdate(self._context, parts.updater, self.stop, monotonic)
         self._model_update = ModelUpdate(self._context, models, work.meter)
-        self._evaluator = Evaluator(self._context, work, models, monotonic)
+        self._evaluator = Evaluator(self._context, work, models, monotonic, self._model_update.verify)
         self._folder_watch = FolderWatch(self._context, parts.pictures, monotonic)
         self._watchdog = Watchdog(monotonic)
         self._resumed, self._logged = False, ""
@@ -263,6 +263,7 @@ class Agent:
             self._resume()
             if self._resumed:
                 self._check_gates()
+                self._model_update.verify_if_due()
                 self._next_step()
             if not worker.busy:
                 self._work.trainer.stop_if_idle()

@@ -1,6 +1,6 @@
 """Downloads a new model in the background, then tests, installs and measures it between tasks.
 
-On most links the model download is the slowest part of a round. Only rounds that train just the classifier wait for it.
+Only a patch is fetched if the device has a similar model. Only rounds that train just the classifier wait for a model.
 """
 
 import logging
@@ -12,7 +12,7 @@ from typing import Final
 
 from edge.camera import status
 from edge.daemon.context import AgentContext, Models
-from edge.inference.runtime import ModelSlot
+from edge.inference.runtime import ModelSlot, model_path
 from edge.inference.session import ModelRefused
 from edge.measure.quick import measure_cost
 from edge.meters.base import Meter
@@ -24,6 +24,10 @@ log = logging.getLogger(__name__)
 
 REMEASURE_S: Final = 3600.0
 """How long a measurement is reused. New versions only change the weights, and measuring is slow on small boards."""
+RETRY_S: Final = 30.0
+"""The pause after a failed download, which doubles up to `REMEASURE_S`."""
+VERIFY_S: Final = 60.0
+"""How often the installed file is hashed. Tasks check it too, before they read it."""
 
 
 class ModelUpdate:
@@ -32,11 +36,12 @@ class ModelUpdate:
     def __init__(self, context: AgentContext, models: Models, meter: Meter) -> None:
         self._context, self._models, self._meter = context, models, meter
         self._offer: ModelOffer | None = None
-        self._downloaded: tuple[ModelOffer, Path] | None = None
+        self._downloaded: tuple[ModelOffer, Path | bytes] | None = None
         self._measured: dict[tuple[str, str], tuple[float, Cost]] = {}
+        self._due_s, self._pause_s, self._verify_at_s = 0.0, RETRY_S, time.monotonic() + VERIFY_S
 
     def on_offer(self, offer: ModelOffer) -> None:
-        self._offer = offer
+        self._offer, self._due_s, self._pause_s = offer, 0.0, RETRY_S
         if status.write_pace(self._context.device.config.state_dir, offer.most_per_day):
             self._context.announce()
 
@@ -44,9 +49,22 @@ class ModelUpdate:
         """Start downloading the offered model, unless another is being downloaded or waiting to be installed."""
         if self._offer is None or self._downloaded is not None or self._context.background.busy:
             return
+        if time.monotonic() < self._due_s:
+            return
         offer, self._offer = self._offer, None
         if offer.digest != self._models.runtime.digest:
             self._context.background.run(lambda: self.fetch(offer), lambda future: self._on_fetched(offer, future))
+
+    def verify_if_due(self) -> None:
+        if time.monotonic() >= self._verify_at_s:
+            self.verify()
+
+    def verify(self) -> None:
+        """Check the installed file. If it is damaged, the new birth makes the aggregator offer it again."""
+        self._verify_at_s = time.monotonic() + VERIFY_S
+        if note := self._models.runtime.drop_damaged():
+            log.warning("device %s: %s", self._context.device.name, note)
+            self._context.announce()
 
     @property
     def ready(self) -> bool:
@@ -59,12 +77,17 @@ class ModelUpdate:
         self._context.move(Lifecycle.DOWNLOADING)
         self._context.worker.run(lambda: self.install(offer, file), lambda future: self._on_installed(offer, future))
 
-    def fetch(self, offer: ModelOffer) -> Path:
-        """Download the file of an offered model; earlier downloads are removed. Raises DownloadError."""
-        self._models.downloads.forget_all_but({offer.digest})
-        return self._models.downloads.fetch(offer.digest, offer.model_bytes)
+    def fetch(self, offer: ModelOffer) -> Path | bytes:
+        """Patch the current model or, failing that, download the whole file. Raises DownloadError."""
+        downloads, current = self._models.downloads, self._models.runtime.current
+        downloads.forget_all_but({offer.digest})
+        if current is not None and current.precision == offer.precision:
+            base = model_path(self._models.folder, current.digest)
+            if (data := downloads.patched(offer.digest, offer.model_bytes, base)) is not None:
+                return data
+        return downloads.fetch(offer.digest, offer.model_bytes)
 
-    def install(self, offer: ModelOffer, file: Path) -> Cost:
+    def install(self, offer: ModelOffer, file: Path | bytes) -> Cost:
         """Install the downloaded model and return the cost of one inference on this device.
 
         Raises ModelRefused or RemoteProtocolError if the model does not run or fails its self-test. The previous model
@@ -72,21 +95,30 @@ class ModelUpdate:
         """
         slot = ModelSlot(offer.digest.hex(), offer.version, offer.architecture, offer.precision)
         try:
-            self._models.runtime.install(file.read_bytes(), slot)
+            self._models.runtime.install(file if isinstance(file, bytes) else file.read_bytes(), slot)
         except MemoryError as error:
             raise ModelRefused(f"model version {slot.version}: not enough memory for its file") from error
-        file.unlink()  # the runtime has its own copy
+        if isinstance(file, Path) and offer.held_out:
+            self._models.runtime.keep_spare(file)
+        elif isinstance(file, Path):  # the next version of a trained model shares nothing with it
+            file.unlink()
         network, now_s = (re.sub(r"classes=\d+", "", slot.architecture), slot.precision), time.monotonic()
         measured = self._measured.get(network)
         if measured is None or now_s - measured[0] >= REMEASURE_S:
             measured = self._measured[network] = now_s, measure_cost(self._models.runtime, self._meter)
         return measured[1]
 
-    def _on_fetched(self, offer: ModelOffer, future: Future[Path]) -> None:
+    def _on_fetched(self, offer: ModelOffer, future: Future[Path | bytes]) -> None:
         try:
             self._downloaded = offer, future.result()
         except Exception as error:  # noqa: BLE001 (library errors too; the previous model stays in use)
             self._report_failure(offer, error)
+            self._retry(offer)
+
+    def _retry(self, offer: ModelOffer) -> None:
+        if self._offer is None:
+            self._offer, self._due_s = offer, time.monotonic() + self._pause_s
+            self._pause_s = min(2 * self._pause_s, REMEASURE_S)
 
     def _on_installed(self, offer: ModelOffer, future: Future[Cost]) -> None:
         self._downloaded = None  # not earlier, because the same model may be offered during installation
@@ -94,6 +126,8 @@ class ModelUpdate:
             cost = future.result()
         except Exception as error:  # noqa: BLE001 (as above)
             self._report_failure(offer, error)
+            if isinstance(error, OSError):
+                self._retry(offer)
             self._context.move(Lifecycle.IDLE)
             return
         device = self._context.device.name
@@ -101,7 +135,7 @@ class ModelUpdate:
         others = (known for known in self._context.journal.record.costs if known.precision != cost.precision)
         held_out = offer.held_out.hex()
         judgement = Evaluation(offer.digest.hex(), held_out, offer.held_out_bytes) if held_out else None
-        self._context.move(Lifecycle.IDLE, costs=(*others, cost), judgement=judgement)
+        self._context.move(Lifecycle.IDLE, costs=(*others, cost), judgement=judgement, fleet_pictures=offer.pictures)
         self._context.announce()
 
     def _report_failure(self, offer: ModelOffer, error: Exception) -> None:

@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from edge.daemon.voting import masked_sums_of, masked_vote, vote
+from edge.storage.files import HELD_OUT_FILE, SCORED_FILE, has_digest
 from edge.training.process import FeaturesRequest, TrainingRequest
 from edge.training.task import TrainingResult, TrainingTask, read_tensors, write_tensors
 from protocol import networks
@@ -142,9 +143,13 @@ def _encode_votes(site: Site, offer: Offer, result: TrainingResult) -> Encoded:
 def _fetch_features(site: Site, offer: Offer) -> FeaturesRequest:
     model, held_out = site.installed(offer) or _features_file(site, offer), None
     if offer.held_out:
-        held_out = site.download(offer.held_out, offer.held_out_bytes).replace(site.folder / "scored")
+        held_out = site.folder / HELD_OUT_FILE  # those of the installed model
+        if not has_digest(held_out, offer.held_out.hex()):
+            held_out = site.download(offer.held_out, offer.held_out_bytes).replace(site.folder / SCORED_FILE)
     result = site.folder / "sums.msgpack"
-    return FeaturesRequest(model, site.data, result, _classes(site, offer), offer.classes, offer.backbone, held_out)
+    return FeaturesRequest(
+        model, site.data, result, _classes(site, offer), offer.classes, offer.backbone, held_out, None, offer.pictures
+    )
 
 
 def _features_file(site: Site, offer: Offer) -> Path:
@@ -153,7 +158,7 @@ def _features_file(site: Site, offer: Offer) -> Path:
     kept = sorted(site.folder.glob(f"*{FEATURES_SUFFIX}"), key=lambda path: path.stat().st_mtime_ns, reverse=True)
     for path in kept:
         of, digest = path.name.removesuffix(FEATURES_SUFFIX).split("-")
-        if of == backbone and sha256(path.read_bytes()).hexdigest() == digest:
+        if of == backbone and has_digest(path, digest):
             path.touch()
             return path
     fetched = site.download(offer.base, offer.base_bytes)

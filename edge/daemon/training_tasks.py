@@ -208,7 +208,7 @@ class TrainingTasks:
         precision = "" if offer.features else offer.precision  # classifiers are never broadcast
         if precision != self._journal.record.precision:
             self._context.link.listen(precision)
-        if offer.classes:
+        if offer.classes not in {(), self._journal.record.classes}:  # the same list keeps its open question
             learn(self._context.device, offer.classes)
         is_rung = Method.parse(offer.method).tune  # with its own input size, and no outputs for new classes
         architecture = self._journal.record.architecture if is_rung else offer.architecture

@@ -33,6 +33,7 @@ class Dataset:
         class_names: all of the fleet's classes, including those with no local picture.
         skipped: a message for each unusable picture.
         notes: other messages for the user, for example that colours are discarded.
+        folds_N: each picture's fold (`edge.data.groups`); None if folds follow from the pixels.
     """
 
     pictures_NCHW: Pictures
@@ -40,13 +41,17 @@ class Dataset:
     class_names: tuple[str, ...]
     skipped: tuple[str, ...] = ()
     notes: tuple[str, ...] = ()
+    folds_N: Numbers | None = None
 
     def __len__(self) -> int:
         return len(self.labels_N)
 
     def take(self, indices: Numbers) -> "Dataset":
         """The pictures at `indices`, in that order."""
-        return replace(self, pictures_NCHW=self.pictures_NCHW[indices], labels_N=self.labels_N[indices])
+        folds_N = None if self.folds_N is None else self.folds_N[indices]
+        return replace(
+            self, pictures_NCHW=self.pictures_NCHW[indices], labels_N=self.labels_N[indices], folds_N=folds_N
+        )
 
     @property
     def counts(self) -> tuple[int, ...]:

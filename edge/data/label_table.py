@@ -274,7 +274,9 @@ def is_one_to_one(pairs: set[tuple[str, str]]) -> bool:
 
 
 def _class_name(label: str) -> str:
-    """Remove the `.0` that spreadsheets append to integers."""
+    """Remove the `.0` that spreadsheets append to integers. Their error values, like `#N/A`, are no class."""
+    if re.fullmatch(r"#(N/A|NV|[A-ZÄÖÜ0-9/¡¿]+[!?])|Err:\d+", label):
+        return ""
     return re.sub(r"^(\d+)\.0+$", r"\1", label)
 
 

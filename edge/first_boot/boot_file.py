@@ -11,13 +11,12 @@ The partition is FAT, readable by anyone who has the card, so the token is remov
 """
 
 import json
-import tomllib
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, Self
 
 from edge.config import ConfigError, parse_config, unknown
-from protocol.cli.text_files import NotText, text_of
+from protocol.cli.text_files import NotText, toml_of
 
 NAME: Final = "bitfleet.toml"
 KEYS: Final = ("aggregator", "token", "device", "settings")
@@ -47,11 +46,9 @@ class BootFile:
     def parse(cls, data: bytes) -> Self:
         """Read the file. Raises ConfigError if it is not TOML, or a key or value is wrong."""
         try:
-            values = tomllib.loads(text_of(data))
+            values = toml_of(data)
         except NotText as error:
             raise ConfigError(f"{NAME}: {error}") from error
-        except tomllib.TOMLDecodeError as error:
-            raise ConfigError(f"{NAME}: not TOML: {error}") from error
         try:
             return cls._checked(values)
         except ConfigError as error:

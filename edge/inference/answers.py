@@ -18,6 +18,7 @@ from edge.machine.memory import MEGABYTE, memory
 from edge.machine.stopwatch import NS_PER_MS
 from protocol.classifier.accuracy import Accuracy
 from protocol.classifier.class_names import match, positions
+from protocol.classifier.confidence import UNKNOWN
 from protocol.cli.text import plural
 from protocol.model.precision import Float32
 
@@ -40,6 +41,7 @@ class Answer:
     """The most probable classes of one picture. The latency is that of its whole batch.
 
     `label` is the class given by the picture's folder, if any. `classes` lists all of the model's classes.
+    `is_unknown` means that the picture resembles none of them, so that the guesses are probably all wrong.
     """
 
     picture: str
@@ -48,6 +50,11 @@ class Answer:
     slot: ModelSlot
     label: str = ""
     classes: tuple[str, ...] = ()
+    is_unknown: bool = False
+
+    @property
+    def best(self) -> Guess:
+        return Guess(UNKNOWN, 0.0) if self.is_unknown else self.guesses[0]
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,17 +103,17 @@ class Classifier:
             return
         pictures_NCHW = np.stack(pictures)
         started_ns = time.perf_counter_ns()
-        logits_NC = serving.session.infer(pictures_NCHW)
+        logits_NC, is_unknown_N = serving.session.answer(pictures_NCHW)
         latency_ms = (time.perf_counter_ns() - started_ns) / NS_PER_MS
         labels = serving.session.class_names or self.names_of(serving.slot.network.classes)
         if labels:
             logits_NC = logits_NC[:, [index for index, label in enumerate(labels) if label]]
             labels = tuple(filter(None, labels))
         classes = labels or positions(serving.slot.network.classes)
-        for item, probabilities_C in zip(items, softmax(logits_NC), strict=True):
+        for item, probabilities_C, is_unknown in zip(items, softmax(logits_NC), is_unknown_N.tolist(), strict=True):
             best = np.argsort(-probabilities_C, kind="stable")[: self.top].tolist()
             guesses = (Guess(labels[index] if labels else index, float(probabilities_C[index])) for index in best)
-            yield Answer(item.name, tuple(guesses), latency_ms, serving.slot, item.label, classes)
+            yield Answer(item.name, tuple(guesses), latency_ms, serving.slot, item.label, classes, is_unknown)
 
 
 def softmax(logits_NC: Float32) -> Float32:
@@ -175,7 +182,7 @@ class Tally:
         self.skipped += len(batch) - len(answers)
         self._pictures.update(answer.slot for answer in answers)
         self._latencies_ms.extend(answer.latency_ms for answer in answers[:1])
-        self._named.update((answer.label, str(answer.guesses[0].label)) for answer in answers if answer.label)
+        self._named.update((answer.label, str(answer.best.label)) for answer in answers if answer.label)
         self._classes = answers[0].classes if answers else self._classes
 
     def summary(self) -> Summary:

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Self
 
 from edge.inference.runtime import ModelSlot, Runtime, Serving
-from edge.inference.session import ModelRefused, identify, metadata, session_of, verified_session
+from edge.inference.session import ModelRefused, identify, metadata, session_of, verified_session, with_features
 from protocol.errors import ProtocolError
 from protocol.model.nested import MAGIC, Nested
 
@@ -80,7 +80,7 @@ def _serving(path: Path, precision: str | None, batch: int, threads: int) -> Ser
     _, data = next(read_models(path, () if precision is None else (precision,)), ("", None))
     if data is None:
         raise ModelRefused(f"has no {precision} model")
-    session = session_of(data, threads)
+    session = session_of(with_features(data), threads)
     values = metadata(session)
     network, found = identify(values)
     if precision not in {None, str(found)}:

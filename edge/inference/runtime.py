@@ -3,10 +3,14 @@
 The folder holds `<digest>.onnx` files and `slots.json`, which names both models and is replaced atomically. A model is
 only used if its digest matches, it loads, and a self-test gives finite logits. Only the agent changes the folder, but
 other processes may watch it.
+
+A new model is written over the one that it pushes out, so that only the pages of its classifier wear the card. The
+current model is never touched.
 """
 
 import json
 import threading
+from contextlib import suppress
 from dataclasses import asdict, dataclass
 from hashlib import sha256
 from pathlib import Path
@@ -20,16 +24,18 @@ from edge.inference.session import (
     Session,
     session_of,
     verified_session,
+    with_features,
 )
-from edge.storage.files import write_atomic
+from edge.storage.files import has_digest, write_atomic, write_over
 from protocol import networks
 from protocol.errors import ProtocolError
 from protocol.model.architecture import Architecture
 from protocol.model.precision import Float32
 from protocol.model.rungs import parse_rung
-from protocol.operators.onnx_file import FLOAT, UINT8, with_output
 
 SLOTS_FILE: Final = "slots.json"
+SPARE_FILE: Final = "spare"
+"""A file that the next model is written over. Its content does not matter."""
 REFUSED_FILE: Final = "refused"
 """Holds the SHA-256 of the last model that was rolled back."""
 
@@ -135,8 +141,8 @@ class Runtime:
     def install(self, data: bytes, slot: ModelSlot) -> None:
         """Make `data` the current model if it passes its self-test.
 
-        Raises ModelRefused if it fails, has the wrong digest, or was rolled back before. Nothing changes in that case,
-        or after an OSError.
+        Raises ModelRefused if it fails, has the wrong digest, or was rolled back before. Nothing changes in that case.
+        After an OSError the current model stays in use, but the previous one may be lost.
         """
         if self._is_refused(slot.digest):
             raise ModelRefused(
@@ -147,10 +153,34 @@ class Runtime:
             raise ModelRefused(f"model version {slot.version}: SHA-256 {found}, expected {slot.digest}")
         serving = self._proven(data, slot)
         self._folder.mkdir(parents=True, exist_ok=True)
-        write_atomic(self._path(slot), data, mode=0o644)
+        self._write(self._path(slot), data)
         # A model offered again under a new version is the same model: keep the older one to roll back to.
         previous = self._previous if self.current and self.current.digest == slot.digest else self.current
         self._switch(serving, previous)
+
+    def _write(self, path: Path, data: bytes) -> None:
+        spare = self._folder / SPARE_FILE
+        if self._previous and self.current and path != self._path(self.current) and not spare.exists():
+            with suppress(FileNotFoundError):
+                self._path(self._previous).replace(spare)
+        if not write_over(spare, path, data):
+            spare.unlink(missing_ok=True)
+            write_atomic(path, data, mode=0o644)
+
+    def keep_spare(self, file: Path) -> None:
+        """Move a copy of the current model here, so that the first of its successors need not be written whole."""
+        file.chmod(0o644)
+        file.replace(self._folder / SPARE_FILE)
+
+    def drop_damaged(self) -> str:
+        """Stop using the current model if its file is damaged, and return a message. The previous one takes over."""
+        slot = self.current
+        if slot is None or has_digest(self._path(slot), slot.digest):
+            return ""
+        previous, self._serving, self._previous = self._previous, None, None
+        with suppress(ModelRefused):
+            self._serving = self._load(previous) if previous else None
+        return f"model {self._path(slot)}: missing or damaged; fetching it again"
 
     def personalize(self, personal: PersonalClassifier | None) -> None:
         """Use this classifier until the next model is installed. None restores the model's own.
@@ -218,7 +248,7 @@ class Runtime:
 
     def _is_refused(self, digest: str) -> bool:
         path = self._folder / REFUSED_FILE
-        return path.exists() and path.read_text(encoding="utf-8") == digest
+        return path.exists() and path.read_bytes() == digest.encode()
 
     def infer(self, pictures_NCHW: Pictures) -> Float32:
         """Logits float32[N, classes] of uint8[N, C, H, W].
@@ -254,11 +284,9 @@ class Runtime:
 
     def _proven(self, data: bytes, slot: ModelSlot) -> Serving:
         personal = PersonalClassifier.read(self._path(slot).with_suffix(PERSONAL_SUFFIX))
-        if personal is not None:
-            is_float = parse_rung(slot.precision).is_float
-            data = with_output(data, personal.reads, FLOAT if is_float else UINT8)
         try:
-            return Serving(slot, verified_session(session_of(data, self._threads), slot.network, self._batch, personal))
+            session = session_of(with_features(data, personal), self._threads)
+            return Serving(slot, verified_session(session, slot.network, self._batch, personal))
         except ModelRefused as error:
             raise ModelRefused(f"model version {slot.version}: {error}") from error
 

@@ -5,6 +5,7 @@ The library uses 16 MB, so it is only imported for the first model, which may ta
 
 import json
 import os
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
@@ -16,9 +17,11 @@ import numpy.typing as npt
 from edge.machine.memory import release_memory
 from edge.storage.arrays import DamagedArrays, read_arrays, write_arrays
 from protocol import networks, operators
+from protocol.classifier.confidence import Centres
 from protocol.errors import ProtocolError
 from protocol.model.architecture import Architecture
 from protocol.model.precision import Float32, Precision
+from protocol.operators import onnx_file
 
 PERSONAL_SUFFIX: Final = ".personal"
 os.environ["ORT_DISABLE_TELEMETRY"] = "1"  # read when the library loads: a privacy product must not send telemetry
@@ -112,6 +115,7 @@ class Session:
     class_names: tuple[str, ...] | None = None
     """The class names in the file, in logit order. A logit with an empty or missing name has no class."""
     personal: PersonalClassifier | None = None
+    centres: Centres | None = None
 
     def infer(self, pictures_NCHW: Pictures) -> Float32:
         """Logits float32[N, classes] of uint8 pictures in the network's (C, H, W).
@@ -119,20 +123,39 @@ class Session:
         Raises ValueError for another shape or type, and InferenceFailed if ONNX Runtime fails, usually for lack of
         memory.
         """
+        return self._run(pictures_NCHW, with_features=self.personal is not None)[0]
+
+    def answer(self, pictures_NCHW: Pictures) -> tuple[Float32, npt.NDArray[np.bool_]]:
+        """Like `infer`, but also mark the pictures that resemble no class, if the model can tell."""
+        if self.centres is None:
+            return self.infer(pictures_NCHW), np.zeros(len(pictures_NCHW), bool)
+        logits_NC, stored = self._run(pictures_NCHW, with_features=True)
+        return logits_NC, self.centres.strangers(stored)
+
+    def _run(self, pictures_NCHW: Pictures, *, with_features: bool) -> tuple[Float32, Any]:
         expected = self.network.input_shape
         if pictures_NCHW.dtype != np.uint8 or pictures_NCHW.shape[1:] != expected:
             found = f"{pictures_NCHW.dtype}{list(pictures_NCHW.shape)}"
             raise ValueError(f"pictures {found}: expected uint8[N, {', '.join(map(str, expected))}]")
+        names = [OUTPUT_NAME, self.native.get_outputs()[-1].name] if with_features else [OUTPUT_NAME]
         try:
-            logits_NC: Float32
-            if self.personal is None:
-                logits_NC = self.native.run([OUTPUT_NAME], {INPUT_NAME: pictures_NCHW})[0]
-            else:
-                logits_NC, stored = self.native.run([OUTPUT_NAME, self.personal.reads], {INPUT_NAME: pictures_NCHW})
-                self.personal.replace_in(logits_NC, stored)
+            outputs = self.native.run(names, {INPUT_NAME: pictures_NCHW})
         except _runtime_errors() as error:
             raise InferenceFailed(f"inference of {len(pictures_NCHW)} pictures at once: {_why(error)}") from error
-        return logits_NC
+        if self.personal is not None:
+            self.personal.replace_in(*outputs)
+        return outputs[0], outputs[-1]
+
+
+def with_features(model: bytes, personal: PersonalClassifier | None = None) -> bytes:
+    """Make the features an output of a model file, if a personal classifier or the test for `unknown` reads them."""
+    with suppress(ValueError, LookupError, ModelRefused):  # ONNX Runtime gives the better message
+        facts = {name.removeprefix(_PREFIX): value for name, value in onnx_file.metadata(model).items()}
+        if personal is not None or Centres.parse(facts) is not None:
+            network, precision = identify(facts)
+            name = personal.reads if personal else network.at(precision).layers[-1].inputs[0]
+            return onnx_file.with_output(model, name, onnx_file.FLOAT if precision.is_float else onnx_file.UINT8)
+    return model
 
 
 def verified_session(
@@ -144,7 +167,9 @@ def verified_session(
     Raises ModelRefused if the model fails the test.
     """
     _check_signature(session, network)
-    found = Session(network, session, class_names_in(metadata(session), network), personal)
+    facts = metadata(session)
+    centres = Centres.parse(facts) if len(session.get_outputs()) > 1 else None
+    found = Session(network, session, class_names_in(facts, network), personal, centres)
     for pictures in dict.fromkeys((SELF_TEST_PICTURES, batch)):
         _self_test(found, pictures)
     release_memory()

@@ -1,11 +1,13 @@
 """Atomic writes that survive power cuts, and the layout and permissions of the state folder."""
 
+import errno
 import fcntl
 import os
 import pwd
 import stat
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from hashlib import file_digest
 from pathlib import Path
 from typing import Final
 
@@ -20,7 +22,11 @@ FORMAT: Final = 1
 HELPER_FOLDER: Final = "helper"
 JOURNAL_FILE: Final = "journal"
 MODELS_FOLDER: Final = "models"
+PAGE_BYTES: Final = 4096
 WORK_FOLDER: Final = "work"
+HELD_OUT_FILE: Final = "held_out"
+SCORED_FILE: Final = "scored"
+"""In the work folder: the held-out classifiers of the installed model, and those that a task has scored."""
 FLEET_FOLDERS: Final = ("arriving", "downloads", MODELS_FOLDER, "outbox", "residuals", WORK_FOLDER)
 """Removed when the device leaves the fleet."""
 
@@ -59,6 +65,41 @@ def write_atomic(path: Path, *pieces: bytes | memoryview, mode: int = 0o600, las
         raise
     if lasting:
         sync_folder(path.parent)
+
+
+def write_over(spare: Path, path: Path, data: bytes) -> bool:
+    """Turn the file `spare` into `path`, writing only the pages in which it differs from `data`.
+
+    Returns False if there is no such file, or if something else is using it. `path` appears only when it is complete.
+    """
+    try:
+        file = spare.open("r+b", buffering=0)
+    except OSError:
+        return False
+    with naming(path), file:
+        try:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)  # processes that map it hold a shared lock
+        except OSError:
+            return False
+        if os.fstat(file.fileno()).st_nlink > 1:
+            return False
+        for at in range(0, len(data), PAGE_BYTES):
+            page = data[at : at + PAGE_BYTES]
+            if os.pread(file.fileno(), len(page), at) != page and os.pwrite(file.fileno(), page, at) < len(page):
+                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        file.truncate(len(data))
+        os.fsync(file.fileno())
+        spare.replace(path)
+    sync_folder(path.parent)
+    return True
+
+
+def has_digest(path: Path, digest: str) -> bool:
+    try:
+        with path.open("rb") as file:
+            return file_digest(file, "sha256").hexdigest() == digest
+    except OSError:
+        return False
 
 
 def remove(path: Path) -> None:

@@ -72,12 +72,14 @@ class Record:
         server_boot: the newest boot number in a `ServerState`. Older ones come from stale wills.
         costs: the latency and energy of each precision that has run on this device.
         judgement: the evaluation of the latest model; None if the aggregator did not request one.
+        fleet_pictures, held_back, groups: belong to `judgement`, as in `ModelOffer` and `Birth`.
         architecture: the network of the last offer, if any. It determines the input shape of pictures.
         precision: the precision of the last offer, whose broadcasts the device subscribes to.
         done: the last task with a receipt. A late offer for it is ignored.
         sent_bytes: the total since the device joined, like `received_bytes`.
         samples: the number of training pictures at the last count.
         source: their state at that time, in hex (`edge.data.source.LabelledPictures.state`); empty if there are none.
+        folder: identifies the folder in which pictures were last found, to tell an emptied one from a missing share.
         own_classes: the local class names; empty if the labels are only numbers, None before the first count.
         classes: the fleet's classes in order; empty until the aggregator names them.
         question: what the user has to decide before the aggregator can name them.
@@ -110,6 +112,10 @@ class Record:
     aggregator: str = ""
     token_digest: str = ""
     leaf: str = ""
+    fleet_pictures: int = 0
+    held_back: str = ""
+    groups: int = 0
+    folder: str = ""
 
     def home(self, aggregator: str) -> str:
         """Return the URL that the device actually uses if its settings name this aggregator."""

@@ -3,6 +3,8 @@
 Each update is a file `<task>.update`: the SHA-256 of the rest, then a msgpack map {1: shard, 2: manifest map, 3:
 payload}. Files are written atomically before sending. Only the aggregator's signed receipt removes one, because the
 broker may lose messages that it has acknowledged.
+
+Feature sums stay in memory. They take a second to compute again, and the aggregator repeats its offer after a restart.
 """
 
 import errno
@@ -53,12 +55,16 @@ class Outbox:
     def __init__(self, folder: Path, quota_bytes: int, *, on_damaged: Callable[[str], None] = lambda _: None) -> None:
         folder.mkdir(parents=True, exist_ok=True)
         self._folder, self._quota_bytes, self._on_damaged = folder, quota_bytes, on_damaged
+        self._in_memory: Entry | None = None
 
-    def put(self, entry: Entry) -> None:
-        """Store an update durably, replacing any other for the same task.
+    def put(self, entry: Entry, *, lasting: bool = True) -> None:
+        """Store an update durably, replacing any other for the same task. One that is not `lasting` stays in memory.
 
         Raises OutboxFull without changing anything.
         """
+        if not lasting:
+            self._in_memory = entry
+            return
         path = self._path(entry.task)
         body = msgpack.packb({_SHARD: entry.shard, _MANIFEST: to_map(entry.manifest), _PAYLOAD: entry.payload})
         held = sum(other.stat().st_size for other in self._files() if other != path)
@@ -85,6 +91,8 @@ class Outbox:
             except ValueError as error:
                 aside = set_aside(path)
                 self._on_damaged(f"outbox file {path}: {error}; kept as {aside.name}, not sent")
+        if self._in_memory is not None:
+            yield self._in_memory
 
     def get(self, task: str) -> Entry | None:
         return next((entry for entry in self.pending() if entry.task == task), None)
@@ -95,6 +103,8 @@ class Outbox:
         There is no fsync. If the update reappears after a power cut, it just receives the same receipt again.
         """
         self._path(task).unlink(missing_ok=True)
+        if self._in_memory is not None and self._in_memory.task == task:
+            self._in_memory = None
 
     def _path(self, task: str) -> Path:
         return self._folder / f"{task}{_SUFFIX}"

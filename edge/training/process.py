@@ -20,6 +20,7 @@ import subprocess
 import sys
 import threading
 import time
+from base64 import b64decode
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
@@ -101,7 +102,8 @@ class FeaturesRequest:
 
     `backbone` identifies the layers that compute the features. If `held_out` names a file of classifiers, the model is
     evaluated instead: with `backbone` as a score, and otherwise as a confusion matrix. An adapted classifier is then
-    written to `personal` if it does better. Features are cached in the result's folder.
+    written to `personal` if it does better. `fleet_pictures` is how many pictures those classifiers were solved from,
+    or 0 if that is unknown. Features are cached in the result's folder.
     """
 
     model: Path
@@ -112,6 +114,7 @@ class FeaturesRequest:
     backbone: bytes = b""
     held_out: Path | None = None
     personal: Path | None = None
+    fleet_pictures: int = 0
 
     @property
     def module(self) -> str:
@@ -122,7 +125,7 @@ class FeaturesRequest:
         optional = {"held_out": self.held_out, "personal": self.personal}
         paths |= {name: "" if path is None else str(path.absolute()) for name, path in optional.items()}
         names = {"classes": self.classes, "fleet": self.fleet}
-        return json.dumps({"backbone": self.backbone.hex(), **names, **paths})
+        return json.dumps({"backbone": self.backbone.hex(), "fleet_pictures": self.fleet_pictures, **names, **paths})
 
 
 class Trainer:
@@ -146,19 +149,28 @@ class Trainer:
         self.stop()
 
     def run(
-        self, request: TrainingRequest | FeaturesRequest, on_progress: Callable[[Progress], None], *, timeout_s: float
+        self,
+        request: TrainingRequest | FeaturesRequest,
+        on_progress: Callable[[Progress], None],
+        *,
+        timeout_s: float,
+        on_payload: Callable[[bytes], None] | None = None,
     ) -> Path:
         """Do one task, and return the path of its result. The timeout includes the start of the child.
+
+        With `on_payload`, feature sums come through the pipe instead of the result file, which spares the card.
 
         Raises TrainerError if there is no trainer, or if it fails, crashes, is stopped or times out.
         """
         deadline_s = time.monotonic() + timeout_s
         child = self._running_child(request.module)
         try:
-            child.send(request.to_json())
-            while (answer := child.answer(deadline_s - time.monotonic()))["event"] in {"progress", "note"}:
+            child.send(json.dumps(json.loads(request.to_json()) | {"pipe": on_payload is not None}))
+            while (answer := child.answer(deadline_s - time.monotonic()))["event"] in {"progress", "note", "payload"}:
                 if answer["event"] == "progress":
                     on_progress(Progress(answer["fraction"], answer["epoch"], answer["loss"]))
+                elif on_payload and answer["event"] == "payload":
+                    on_payload(b64decode(answer["data"]))
                 elif answer["message"] not in self._told:
                     self._told.add(answer["message"])
                     self._tell(answer["message"])

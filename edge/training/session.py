@@ -195,7 +195,8 @@ def longest_gradient(method: Method) -> float:
 
 def _without_held_back(dataset: Dataset) -> tuple[Numbers, Numbers]:
     """Return the training pictures, and those held out to evaluate the backbone with a solved classifier."""
-    held_back_N = np.array([fold_of(picture) < HELD_OUT_FOLDS for picture in dataset.pictures_NCHW])
+    folds_N = np.array(list(map(fold_of, dataset.pictures_NCHW))) if dataset.folds_N is None else dataset.folds_N
+    held_back_N = folds_N < HELD_OUT_FOLDS
     if held_back_N.all():
         raise TrainerError(f"{len(dataset)} pictures, all held out for evaluation: expected more pictures")
     return np.flatnonzero(~held_back_N), np.flatnonzero(held_back_N)

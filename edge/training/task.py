@@ -28,7 +28,7 @@ from edge.training.stored_tensors import StoredTensors
 from protocol import networks
 from protocol.errors import ProtocolError
 from protocol.model.architecture import Architecture, Tensors, TensorSpec
-from protocol.model.method import DEFAULT_METHOD
+from protocol.model.method import DEFAULT_METHOD, Method
 from protocol.model.precision import Float32, step_of
 
 SPLIT_SEED: Final = 0
@@ -122,6 +122,7 @@ class Report:
         wall_s: elapsed time; `cpu_s` is CPU time.
         classes: the local class names; empty if the labels are only numbers.
         source: the state of the pictures in hex, if the result reports it to the aggregator.
+        held_back, groups: as in `Birth`, for an evaluation.
     """
 
     samples: int
@@ -134,6 +135,8 @@ class Report:
     precision: str
     classes: tuple[str, ...] = ()
     source: str = ""
+    held_back: str = ""
+    groups: int = 0
 
     @property
     def accuracy(self) -> float:
@@ -329,7 +332,10 @@ def _train(request: dict[str, Any], threads: int, send: Send, train: Train) -> N
     task, source, classes = TrainingTask(**request["task"]), Path(request["data"]), request["classes"]
     found, fleet, result_path = open_source(source), tuple(request["fleet"]), Path(request["result"])
     names = tuple(classes) if isinstance(classes, list) else classes
-    labelled = remembering(in_fleet(found, names, fleet), result_path.with_name("pictures.npz"))
+    labelled = in_fleet(found, names, fleet)
+    if Method.parse(task.method).leaves_classifier:
+        labelled = labelled.grouped(result_path.parent)
+    labelled = remembering(labelled, result_path.with_name("pictures.npz"))
     dataset = labelled.dataset(networks.parse(task.architecture).input_shape, fleet or names)
     for note in _notes(dataset):
         send({"event": "note", "message": note})

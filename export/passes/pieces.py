@@ -89,8 +89,8 @@ def group_norm(writer: Writer, layer: Layer, norm: GroupNorm, x: str, output: st
 
 def largest_sum(node: FoldedInteger) -> int:
     """Return an upper bound on any sum of stored activations times weight codes."""
-    rows_OX = np.abs(node.codes_OX.reshape(len(node.codes_OX), -1).astype(np.int64))
-    return MAX_STORED * int(rows_OX.sum(axis=1).max())
+    rows_OX = np.abs(node.codes_OX.reshape(len(node.codes_OX), -1).astype(np.int16))
+    return MAX_STORED * int(rows_OX.sum(axis=1, dtype=np.int64).max())
 
 
 def exact_sums(writer: Writer, layer: Layer, node: FoldedInteger, x: str, coding: Coding, padding: int) -> str:

@@ -3,12 +3,21 @@
 from collections import Counter, defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass
+from math import sqrt
 from typing import Final, Self
 
 from protocol.classifier.class_names import quoted
 from protocol.cli.text import plural
+from protocol.wire.messages import HeldBack
 
 CONFUSIONS_SHOWN: Final = 3
+APPLIES_TO: Final = {HeldBack.DAYS.value: "on other days", HeldBack.OBJECTS.value: "on other objects or sites"}
+NOT_KNOWN: Final = "accuracy on other days not known yet"
+CURE: Final = "To measure it, add pictures of another day, or sort them into a subfolder for each object or site."
+ALIKE: Final = 0.15
+"""The correlation between the results of two pictures of one day or object. This much was seen among meters."""
+_Z: Final = 1.645
+"""A range of this many standard errors is right nine times out of ten."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +65,40 @@ class Accuracy:
         """A sentence listing the most common mistakes, or an empty string if there are none."""
         confused = sorted((each for each in self.classes if each.confused), key=lambda each: -each.confused)
         return "; ".join(map(str, confused[:CONFUSIONS_SHOWN]))
+
+
+@dataclass(frozen=True, slots=True)
+class Claim:
+    """The accuracy on `groups` whole days or objects that were held back. `held_back` is a `HeldBack`."""
+
+    right: int
+    pictures: int
+    groups: int
+    held_back: str
+
+    @property
+    def accuracy(self) -> float:
+        return self.right / self.pictures
+
+    @property
+    def worth(self) -> float:
+        """How many unrelated pictures would make the accuracy as certain (Kish's design effect)."""
+        return self.pictures / (1 + ALIKE * max(0.0, self.pictures / max(1, self.groups) - 1))
+
+    @property
+    def range(self) -> tuple[float, float]:
+        """Wilson's score interval."""
+        p, extra = self.accuracy, _Z**2 / self.worth
+        middle, half = p + extra / 2, sqrt(extra * (p * (1 - p) + extra / 4))
+        return max(0.0, (middle - half) / (1 + extra)), min(1.0, (middle + half) / (1 + extra))
+
+    @property
+    def applies_to(self) -> str:
+        return APPLIES_TO[self.held_back]
+
+    def __str__(self) -> str:
+        low, high = self.range
+        return f"{100 * low:.0f} to {high:.0%} accuracy {self.applies_to}"
 
 
 def _of_class(name: str, found: Counter[str]) -> ClassAccuracy:

@@ -7,8 +7,8 @@ one-hot class. The least-squares classifier depends only on
     P = Σ x·xᵀ        T = Σ x·yᵀ
 
 Features are integers: the 8-bit codes of an exported model, divided by 8 and rounded half up. So the sums are exact, in
-any order and however the pictures are divided among devices. T is split into folds by a hash of the pixels, so that
-each picture can be evaluated by a classifier that has not seen its label (`held_out`).
+any order and however the pictures are divided among devices. T is split into folds, such as days, so that each
+picture can be evaluated by a classifier that has not seen its label (`held_out`).
 
 Layout: `BFFS`, version byte 1, little-endian uint32 header length, msgpack header with integer keys, and finally a
 zlib stream of int64 in byte planes, lowest first: the upper triangle of P, row by row, then Σ x of every row of
@@ -18,7 +18,7 @@ zlib stream of int64 in byte planes, lowest first: the upper triangle of P, row 
 import struct
 import zlib
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from hashlib import sha256
 from typing import Any, Final, Self
 
@@ -47,9 +47,13 @@ MAX_INPUTS: Final = 4096
 """Twice the number of features of the widest network."""
 MAX_PICTURES: Final = 1 << 31
 MAX_HEADER_BYTES: Final = 1 << 20
+MAX_SCALE: Final = 20
+"""The largest scale of a classifier's scores (`confidence`)."""
 CAPABILITY: Final = "feature-sums"
 """A device that can compute feature sums lists this among its codecs."""
 _START: Final = "<BI"
+START_BYTES: Final = len(MAGIC) + struct.calcsize(_START)
+"""The bytes before the header, which end with its length."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,12 +74,14 @@ class SumsHeader:
         source: the state of the device's pictures, as reported in its `Birth`.
         inputs: the number of features.
         rows: sorted by class and fold.
+        scale_tenths: ten times the `scale` of the sums.
     """
 
     backbone: bytes = key(1, Blob(32))
     source: bytes = key(2, Blob(32))
     inputs: int = key(3, Int(1, MAX_INPUTS))
     rows: tuple[Row, ...] = key(4, Sequence(Record(Row), MAX_CLASSES * FOLDS))
+    scale_tenths: int = key(5, Int(0, 10 * MAX_SCALE), default=0)
 
 
 @dataclass(frozen=True)
@@ -86,11 +92,14 @@ class FeatureSums:
         products_II: P, int64[I, I].
         labelled: Σ x by class and fold, int64[I] each.
         pictures: picture counts by class and fold.
+        scaled: how many of the pictures a scale was fitted on, and `tenths` the sum of ten times their scale.
     """
 
     products_II: Int64
     labelled: Mapping[tuple[int, int], Int64]
     pictures: Mapping[tuple[int, int], int]
+    scaled: int = 0
+    tenths: int = 0
 
     @classmethod
     def none(cls, inputs: int) -> Self:
@@ -125,10 +134,22 @@ class FeatureSums:
             pictures[kind] = pictures.get(kind, 0) + sign * other.pictures[kind]
         kept = sorted(kind for kind, count in pictures.items() if count)
         return FeatureSums(
-            self.products_II + sign * other.products_II,
+            self.products_II + other.products_II if sign > 0 else self.products_II - other.products_II,
             {kind: labelled[kind] for kind in kept},
             {kind: pictures[kind] for kind in kept},
+            self.scaled + sign * other.scaled,
+            self.tenths + sign * other.tenths,
         )
+
+    def with_scale(self, scale: float) -> "FeatureSums":
+        """Note the scale that was fitted on these pictures, or 0 for none."""
+        scaled = self.count if scale else 0
+        return replace(self, scaled=scaled, tenths=round(10 * scale) * scaled)
+
+    @property
+    def scale(self) -> float:
+        """The mean of the scales that devices have fitted; 0 if none has."""
+        return self.tenths / self.scaled / 10 if self.scaled else 0.0
 
     @property
     def inputs(self) -> int:
@@ -150,7 +171,7 @@ class FeatureSums:
 
 
 def fold_of(picture_CHW: UInt8) -> int:
-    """Derive a picture's fold from its pixels, so that copies on different devices end up in the same fold."""
+    """Derive the fold of a picture that has no file of its own, so that its copies end up in the same fold."""
     return sha256(picture_CHW.tobytes()).digest()[0] % FOLDS
 
 
@@ -168,9 +189,10 @@ def encode(sums: FeatureSums, backbone: bytes, source: bytes) -> bytes:
     if not sums.count:
         raise LocalProtocolError("sums over no pictures: expected at least one")
     rows = tuple(Row(label, fold, sums.pictures[label, fold]) for label, fold in sorted(sums.pictures))
-    header = SumsHeader(backbone, source, sums.inputs, rows)
-    upper = np.triu_indices(sums.inputs)
-    values_N = np.concatenate([sums.products_II[upper], *(sums.labelled[row.label, row.fold] for row in rows)])
+    header = SumsHeader(backbone, source, sums.inputs, rows, round(10 * sums.scale))
+    values_N = np.concatenate(
+        [sums.products_II[_upper(sums.inputs)], *(sums.labelled[row.label, row.fold] for row in rows)]
+    )
     planes = values_N.astype("<i8").view(np.uint8).reshape(-1, 8).T.tobytes()
     return start(MAGIC, to_map(header)) + zlib.compress(planes, 9)
 
@@ -203,7 +225,7 @@ def read(data: bytes | memoryview) -> tuple[SumsHeader, FeatureSums]:
         dict(zip(kinds, labelled, strict=True)),
         {kind: row.pictures for kind, row in zip(kinds, rows, strict=True)},
     )
-    return header, sums
+    return header, sums.with_scale(header.scale_tenths / 10)
 
 
 def read_header(data: bytes | memoryview) -> tuple[SumsHeader, Reader]:
@@ -255,14 +277,22 @@ def _unpacked(reader: Reader, count: int) -> Int64:
         raise Incomplete(f"sums: {8 * count} bytes expected, {len(planes)} found")
     if len(planes) != 8 * count or stream.unused_data:
         raise Malformed(f"sums: expected {8 * count} bytes in one zlib stream")
-    return np.frombuffer(planes, np.uint8).reshape(8, -1).T.copy().view("<i8").reshape(-1).astype(np.int64)
+    bytes_N8 = np.zeros((count, 8), np.uint8)
+    for at, plane_N in enumerate(np.frombuffer(planes, np.uint8).reshape(8, -1)):
+        if plane_N.any():  # most are zero
+            bytes_N8[:, at] = plane_N
+    return bytes_N8.view("<i8").reshape(-1).astype(np.int64, copy=False)
+
+
+def _upper(inputs: int) -> npt.NDArray[np.bool_]:
+    return ~np.tri(inputs, k=-1, dtype=bool)
 
 
 def symmetric(triangle_N: Int64, inputs: int) -> Int64:
     """Rebuild P, int64[I, I], from its upper triangle in row order."""
-    products_II = np.zeros((inputs, inputs), np.int64)
-    products_II[np.triu_indices(inputs)] = triangle_N
-    return products_II + np.triu(products_II, 1).T
+    products_II, is_upper_II = np.empty((inputs, inputs), np.int64), _upper(inputs)
+    products_II[is_upper_II] = products_II.T[is_upper_II] = triangle_N
+    return products_II
 
 
 def require_possible(sums: FeatureSums) -> None:
@@ -279,9 +309,11 @@ def require_possible(sums: FeatureSums) -> None:
     if (squares_I < total_I).any() or (squares_I > MAX_FEATURE * total_I).any() or int(sums.products_II.min()) < 0:
         raise _impossible("squares are inconsistent with the sums")
     spread_II = sums.products_II - np.outer(total_I / sums.count, total_I)
-    least = np.linalg.eigvalsh(spread_II)[0]
-    if least < -1e-6 * float(squares_I.sum()):
-        raise _impossible(f"a variance of {least:.3g}")
+    spread_II[np.diag_indices(sums.inputs)] += 1e-6 * max(1.0, float(squares_I.sum()))
+    try:
+        np.linalg.cholesky(spread_II)  # a tenth of the time that eigenvalues take
+    except np.linalg.LinAlgError:
+        raise _impossible("a variance below 0") from None
 
 
 def _impossible(why: str) -> RemoteProtocolError:

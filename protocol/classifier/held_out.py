@@ -53,6 +53,15 @@ class HeldOut:
             logits_NK[folds_N == fold] = x_NJ[folds_N == fold] @ layer_KJ.T
         return logits_NK
 
+    @property
+    def has_weights_FK(self) -> npt.NDArray[np.bool_]:
+        return np.asarray(self.layers_FKJ.any(axis=2))
+
+    def can_judge(self, labels_N: Int64, folds_N: Int64) -> npt.NDArray[np.bool_]:
+        """Mark the pictures whose class is also in another fold. Otherwise their classifier has no weights for it."""
+        at_N = np.searchsorted(self.labels_K, labels_N).clip(max=len(self.labels_K) - 1)
+        return np.asarray((self.labels_K[at_N] == labels_N) & self.has_weights_FK[folds_N, at_N])
+
     def whole(self, dtype: type[np.floating] = np.float64) -> npt.NDArray[Any]:
         """Return the fleet's own classifier [K, I + 1]: it is linear in the labels, and each is in all but one."""
         layer_KJ: npt.NDArray[Any] = self.layers_FKJ.astype(dtype).sum(axis=0) / (FOLDS - 1)

@@ -15,11 +15,11 @@ tenth, this raises accuracy from 17 % to 70 % on the tenth class, and from 86 % 
 **Two kinds of features** (`resnet18-layout`) have unrelated scales, so each gets its own λ: 0.3 times its total
 variance, divided by its share. This equals scaling the roots to 60 % of the variance and the layout to 40 %.
 
-**Probabilities.** Class scores differ by about 1 at most, so their softmax would be almost uniform. Multiplying them by
-12 makes confidence match accuracy for 2 to 10 classes with 3 to 30 pictures each.
+**Probabilities.** Class scores differ by about 1 at most, so their softmax would be almost uniform. They are stored
+times 12, and a model file has the scale that suits the fleet's pictures (`protocol.classifier.confidence`).
 
-**Held-out classifiers** (`protocol.classifier.held_out`) leave one fold's labels out of T, but use all of P. The
-unlabelled pictures shrink their own scores uniformly, which does not change the prediction.
+**Held-out classifiers** (`protocol.classifier.held_out`) leave one fold's labels out of T, but use all of P, which is
+not split into folds. Devices correct for that (`protocol.classifier.estimates`).
 
 A device that has the pictures themselves solves the same problem in its dual form (`Dual`), which is far smaller for a
 few hundred pictures. It can also correct the fleet's classifier: I. Kuzborskij, F. Orabona, "Stability and Hypothesis
@@ -51,6 +51,12 @@ _GRID: Final = 2.0**-16
 LEAST_CLASSES: Final = 2
 NO_MATTER: Final = 50
 """To save time, a device with under 1/50 of all pictures is evaluated without first removing it from the sums."""
+AGREEMENT: Final = 0.1
+"""Correct labels from another site agree with the fleet by 0.25 or more, shuffled ones by 0, and swapped ones less."""
+HARM: Final = 0.1
+"""On photographs, shuffled or swapped labels cost the others 0.13 to 0.4 of their fit, and a catch-all class 0.08."""
+WEIGHED: Final = 10
+"""Harm is measured as if both sides had this many pictures, which are too few to learn wrong labels by heart."""
 
 Float64 = npt.NDArray[np.float64]
 Part = TypeVar("Part", bound=Hashable)
@@ -84,11 +90,11 @@ def solve(sums: FeatureSums, step: float, roots: int = 0) -> Solved:
     if len(labels) < LEAST_CLASSES:
         raise ValueError(f"pictures of {len(labels)} class: expected at least {LEAST_CLASSES}, to tell them apart")
     seen_K = np.array([sums.of_label(label) for label in labels], np.float64)
-    targets_FJK = np.stack([_targets(sums, labels, fold) for fold in range(FOLDS)])
+    targets_FJK = np.stack([_fold_targets(sums, labels, fold) for fold in range(FOLDS)])
     total_JK = targets_FJK.sum(axis=0)
     every_JM = np.concatenate([total_JK, *(total_JK - targets_FJK)], axis=1)
-    balance_K = _balance(seen_K)
-    solved_JFK = np.linalg.solve(_products(sums, roots), every_JM).reshape(-1, FOLDS + 1, len(labels)) * balance_K
+    balance_K = balance(seen_K)
+    solved_JFK = np.linalg.solve(products(sums, roots), every_JM).reshape(-1, FOLDS + 1, len(labels)) * balance_K
     layers_FKJ = SHARPNESS * solved_JFK.transpose(1, 2, 0)
     layers_FKJ[..., :-1] /= step * (1 << COARSENESS_BITS)
     labels_K = np.array(labels, np.int64)
@@ -108,7 +114,7 @@ class Dual:
     def solve(self, y_MK: npt.NDArray[Any], rows_M: npt.NDArray[np.int64], start_KJ: Float64 | None = None) -> Float64:
         """Return the classifier for these pictures and their one-hot classes, or the corrected `start_KJ`."""
         if start_KJ is None:
-            missing_MK = SHARPNESS * _balance(y_MK.sum(axis=0)) * y_MK
+            missing_MK = SHARPNESS * balance(y_MK.sum(axis=0)) * y_MK
         else:
             missing_MK = SHARPNESS * y_MK - self._x_NJ[rows_M] @ start_KJ.T
         found_MK = np.linalg.solve(self._products_NN[np.ix_(rows_M, rows_M)], missing_MK)
@@ -116,7 +122,7 @@ class Dual:
         return change_KJ if start_KJ is None else start_KJ + change_KJ
 
 
-def _balance(seen_K: Float64) -> Float64:
+def balance(seen_K: Float64) -> Float64:
     return np.sqrt(seen_K.sum() / (len(seen_K) * np.maximum(seen_K, 1)))
 
 
@@ -148,19 +154,20 @@ def held_back_error(sums: FeatureSums) -> float:
     held_back = sum(count for (_, fold), count in sums.pictures.items() if fold < HELD_OUT_FOLDS)
     if not held_back:
         return 1.0
-    folds_FJK = np.stack([_targets(sums, sums.labels, fold) for fold in range(FOLDS)])
-    w_JK = np.linalg.solve(_products(sums), folds_FJK[HELD_OUT_FOLDS:].sum(axis=0))
+    folds_FJK = np.stack([_fold_targets(sums, sums.labels, fold) for fold in range(FOLDS)])
+    w_JK = np.linalg.solve(products(sums), folds_FJK[HELD_OUT_FOLDS:].sum(axis=0))
     hit = float((w_JK * folds_FJK[:HELD_OUT_FOLDS].sum(axis=0)).sum())
-    scored = float((w_JK * (_augmented(sums) @ w_JK)).sum()) * held_back / sums.count
+    scored = float((w_JK * (augmented(sums) @ w_JK)).sum()) * held_back / sums.count
     return 1 - max(hit, 0.0) ** 2 / (scored * held_back) if scored else 1.0
 
 
 def contradicting(
     total: FeatureSums, devices: int, suspects: Sequence[Part], load: Load[Part], roots: int = 0
 ) -> list[Part]:
-    """Return the suspects whose labels contradict the other devices', worst first.
+    """Return the suspects whose labels contradict the other devices' and harm them, worst first.
 
-    These are always fewer than half of all devices: with two devices, either could be the wrong one.
+    These are always fewer than half of all devices: with two devices, either could be the wrong one. Each suspect is
+    loaded at most twice.
 
     Args:
         total: the feature sums of all devices.
@@ -169,16 +176,18 @@ def contradicting(
         load: loads one device's feature sums, so that they need not all stay in memory.
         roots: as in `solve`.
     """
-    left, found = list(suspects), list[Part]()
-    while left and 2 * (len(found) + 1) < devices:
-        common = _Evaluator.of(total, roots)
-        errors = {each: _error(common, total, load(each)) for each in left}
-        worst = max(left, key=errors.__getitem__)
-        if errors[worst] <= 1:
+    if devices <= 2 or not suspects:
+        return []
+    common, found = _Evaluator.of(total, roots), list[Part]()
+    errors = {each: _error(common, total, load(each)) for each in suspects}
+    for each in sorted((each for each in suspects if errors[each] > 1), key=errors.__getitem__, reverse=True):
+        if 2 * (len(found) + 1) >= devices:
             break
-        total -= load(worst)
-        found.append(worst)
-        left = [each for each in left if errors[each] > 1 and each != worst]
+        others = total - (part := load(each))
+        evaluator = common if part.count * NO_MATTER < total.count else _Evaluator.of(others, roots)
+        if evaluator.error(part) > 1 and evaluator.agreement(part) < AGREEMENT and _harm(others, part, roots) > HARM:
+            total = others
+            found.append(each)
     return found
 
 
@@ -186,6 +195,20 @@ def _error(common: "_Evaluator", total: FeatureSums, part: FeatureSums) -> float
     """Return the error on `part` of the classifier computed from the other devices."""
     evaluator = common if part.count * NO_MATTER < total.count else _Evaluator.of(total - part, common.roots)
     return evaluator.error(part)
+
+
+def _harm(others: FeatureSums, part: FeatureSums, roots: int) -> float:
+    """Return the share of their fit that the other devices lose if `part` counts as much as they do."""
+    labels, others_JJ = others.labels, augmented(others)
+    ridge_JJ, others_JK = products(others, roots) - others_JJ, targets(others, labels)
+
+    def fit(second: FeatureSums) -> float:
+        one, two = WEIGHED / others.count, WEIGHED / second.count
+        a_JJ = ridge_JJ + one * others_JJ + two * augmented(second)
+        w_JK = np.linalg.solve(a_JJ, one * others_JK + two * targets(second, labels))
+        return float((w_JK * (2 * others_JK - others_JJ @ w_JK)).sum())
+
+    return 1 - fit(part) / fit(others)
 
 
 @dataclass(frozen=True)
@@ -198,8 +221,13 @@ class _Evaluator:
 
     @classmethod
     def of(cls, sums: FeatureSums, roots: int) -> "_Evaluator":
-        w_JK = np.linalg.solve(_products(sums, roots), _all_targets(sums, sums.labels))
+        w_JK = np.linalg.solve(products(sums, roots), targets(sums, sums.labels))
         return cls(sums.labels, w_JK.astype(np.float64), roots)
+
+    def _shared(self, part: FeatureSums) -> tuple[Float64, Float64]:
+        """Return the weights and the part's T for the classes that both have."""
+        shared = sorted(set(self.labels_K) & set(part.labels))
+        return self.w_JK[:, np.searchsorted(self.labels_K, shared)], targets(part, shared)
 
     def error(self, part: FeatureSums) -> float:
         """Return the squared error on the pictures of `part`, relative to a classifier that always outputs 0.
@@ -207,21 +235,25 @@ class _Evaluator:
         Only classes that both have are counted; without any, the result is 0. Good labels give 0.2 to 0.9, and
         contradictory labels more than 1. For a class with column w, the error is wᵀPw − 2wᵀt + n.
         """
-        shared = sorted(set(self.labels_K) & set(part.labels))
-        if not shared:
+        w_JK, targets_JK = self._shared(part)
+        if not w_JK.size:
             return 0.0
-        w_JK = self.w_JK[:, np.searchsorted(self.labels_K, shared)]
-        scored = float((w_JK * (_augmented(part) @ w_JK)).sum())
-        hit = float((w_JK * _all_targets(part, shared)).sum())
-        return (scored - 2 * hit) / sum(part.of_label(label) for label in shared) + 1
+        return float((w_JK * (augmented(part) @ w_JK - 2 * targets_JK)).sum() / targets_JK[-1].sum()) + 1
+
+    def agreement(self, part: FeatureSums) -> float:
+        """Return by how much a class scores higher on its own pictures than on the part's other pictures."""
+        w_JK, targets_JK = self._shared(part)
+        shares_K, total_J = targets_JK[-1] / part.count, targets(part, part.labels).sum(axis=1)
+        spread = float(targets_JK[-1] @ (1 - shares_K))
+        return float((w_JK * (targets_JK - np.outer(total_J, shares_K))).sum()) / spread if spread else 0.0
 
 
-def _all_targets(sums: FeatureSums, labels: Sequence[int]) -> Float64:
+def targets(sums: FeatureSums, labels: Sequence[int]) -> Float64:
     """T, with the number of pictures in its last row: float64[J, K]."""
-    return np.sum([_targets(sums, labels, fold) for fold in range(FOLDS)], axis=0)
+    return np.sum([_fold_targets(sums, labels, fold) for fold in range(FOLDS)], axis=0)
 
 
-def _targets(sums: FeatureSums, labels: Sequence[int], fold: int) -> Float64:
+def _fold_targets(sums: FeatureSums, labels: Sequence[int], fold: int) -> Float64:
     """T of one fold, with the number of pictures in its last row: float64[J, K]."""
     target_JK = np.zeros((sums.inputs + 1, len(labels)))
     for column, label in enumerate(labels):
@@ -231,22 +263,22 @@ def _targets(sums: FeatureSums, labels: Sequence[int], fold: int) -> Float64:
     return target_JK
 
 
-def _augmented(sums: FeatureSums) -> Float64:
+def augmented(sums: FeatureSums) -> Float64:
     """Return P with a 1 appended to every x: float64[J, J]."""
-    total_I = sum(sums.labelled.values(), np.zeros(sums.inputs, np.int64))
-    return np.block([[sums.products_II, total_I[:, None]], [total_I[None], np.array([[sums.count]])]]).astype(
-        np.float64
-    )
+    products_JJ = np.empty((sums.inputs + 1, sums.inputs + 1))
+    products_JJ[:-1, :-1], products_JJ[-1, -1] = sums.products_II, sums.count
+    products_JJ[-1, :-1] = products_JJ[:-1, -1] = sum(sums.labelled.values(), np.zeros(sums.inputs, np.int64))
+    return products_JJ
 
 
-def _products(sums: FeatureSums, roots: int = 0) -> Float64:
-    """P + λ·I."""
-    products_JJ, features = _augmented(sums), np.arange(sums.inputs)
+def products(sums: FeatureSums, roots: int = 0, strength: float = 1.0) -> Float64:
+    """P + λ·I, with λ multiplied by `strength`."""
+    products_JJ, features = augmented(sums), np.arange(sums.inputs)
     if roots:
         variance_I = products_JJ[features, features] / sums.count - (products_JJ[-1, :-1] / sums.count) ** 2
-        products_JJ[features, features] += _layout_ridge(variance_I, roots)
+        products_JJ[features, features] += strength * _layout_ridge(variance_I, roots)
     else:
-        products_JJ[features, features] += RIDGE * np.trace(sums.products_II) / sums.count
+        products_JJ[features, features] += strength * RIDGE * np.trace(sums.products_II) / sums.count
     return products_JJ
 
 

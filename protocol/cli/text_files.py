@@ -4,7 +4,10 @@ Standards: Unicode 16, section 23.8 "Byte Order Mark"; RFC 3629 for UTF-8.
 """
 
 import codecs
-from typing import Final
+import re
+import tomllib
+import unicodedata
+from typing import Any, Final
 
 from protocol.errors import ProtocolError
 
@@ -17,7 +20,7 @@ _MARKS: Final = (
 
 
 class NotText(ProtocolError):
-    """A file's encoding is unknown. The message gives the line and the fix."""
+    """A file's encoding is unknown, or it is not TOML. The message gives the line and the fix."""
 
 
 def text_of(data: bytes) -> str:
@@ -39,3 +42,24 @@ def text_of(data: bytes) -> str:
             f"line {line} has the byte {found}, which is not {encoding.upper()}: save the file as UTF-8"
         ) from error
     return text.replace("\r\n", "\n").replace("\r", "\n")
+
+
+def toml_of(data: bytes) -> dict[str, Any]:
+    """Parse a settings file. Raises NotText, with the cure if a word processor or a keyboard is the likely cause."""
+    text = text_of(data)
+    try:
+        return tomllib.loads(text)
+    except tomllib.TOMLDecodeError as error:
+        place = re.search(r"at line (\d+), column (\d+)", str(error))
+        found = text.split("\n")[int(place[1]) - 1][int(place[2]) - 1 :][:1] if place else ""
+        raise NotText(f"not TOML: {error}{_cure(found)}") from None
+
+
+def _cure(found: str) -> str:
+    if found and found in "“”„‘’‚«»":
+        return f'; replace the curly quotes with straight ones: {found} with "'
+    if found.isascii():
+        return ""
+    if found.isalnum():
+        return f'; put a name with {found} in quotes, as in region."tür"'
+    return f"; replace the character U+{ord(found):04X} ({unicodedata.name(found, 'unnamed').lower()}) with a plain one"

@@ -6,6 +6,7 @@ seconds, never clock readings. Energy is in millijoules and is marked as measure
 
 from dataclasses import dataclass
 from enum import StrEnum
+from hashlib import sha256
 from typing import Any, Final
 
 from protocol.errors import Refusal
@@ -49,6 +50,8 @@ MAX_LANE_BITS: Final = 16
 ROUND_ID: Final = Blob(16)
 MAX_ANSWERS: Final = 4096
 """The maximum number of confusion matrix entries in a `Birth`. Those with the most pictures are sent."""
+NO_PICTURES: Final = sha256().digest()
+"""The `source` of a device whose owner has deleted all of its pictures."""
 
 
 class EnergySource(StrEnum):
@@ -74,6 +77,13 @@ class ClassSource(StrEnum):
     FOLDERS = "folders"
     SETTINGS = "settings"
     NUMBERS = "numbers"
+
+
+class HeldBack(StrEnum):
+    """The groups of pictures that a device holds back together. Wire format: only add."""
+
+    DAYS = "days"
+    OBJECTS = "objects"
 
 
 class Status(StrEnum):
@@ -159,6 +169,7 @@ class Birth:
         answers: the confusion matrix of the held-out classifiers in the blob `rated` (`ModelOffer.held_out`).
         camera: the URL of its camera's page, without the key; empty if it has no camera.
         most_per_day: that of the last `ModelOffer`.
+        held_back: what was held back as a whole for `answers`, a `HeldBack`; `groups` is how many of them count.
     """
 
     session: int = key(1, COUNT)
@@ -197,6 +208,8 @@ class Birth:
     answers: tuple[Answers, ...] = key(34, Sequence(Record(Answers), MAX_ANSWERS), default=())
     camera: str = key(35, Text(300), default="")
     most_per_day: int = key(36, COUNT, default=0)
+    held_back: str = key(37, Text(16), default="")
+    groups: int = key(38, COUNT, default=0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -292,6 +305,7 @@ class Offer:
             other file with this backbone, and masks them if there are `helpers` (`privacy.masked_sums`).
         held_out: if set with `backbone`, the device sends the score of that blob's classifiers instead of sums.
         most_steps: if set, training ends after this many batches, even within an epoch.
+        pictures: how many pictures `held_out` was solved from; 0 if unknown.
     """
 
     task: str = key(1, TASK)
@@ -327,6 +341,7 @@ class Offer:
     held_out: bytes = key(31, DIGEST, default=b"")
     held_out_bytes: int = key(32, Int(0, MAX_PAYLOAD_BYTES), default=0)
     most_steps: int = key(33, COUNT, default=0)
+    pictures: int = key(34, COUNT, default=0)
 
     @property
     def newest(self) -> Step:
@@ -423,7 +438,7 @@ class ModelOffer:
 
     If `held_out` is set, the device evaluates that blob's classifiers on its pictures (`protocol.classifier.held_out`).
     `precision` may name a rung (`protocol.model.rungs`). If `most_per_day` is set, even this model exceeds the budget,
-    and a camera classifies at most that many pictures a day.
+    and a camera classifies at most that many pictures a day. `pictures` is as in `Offer`.
     """
 
     version: int = key(1, ROUND)
@@ -435,6 +450,7 @@ class ModelOffer:
     held_out: bytes = key(7, DIGEST, default=b"")
     held_out_bytes: int = key(8, Int(0, MAX_PAYLOAD_BYTES), default=0)
     most_per_day: int = key(9, COUNT, default=0)
+    pictures: int = key(10, COUNT, default=0)
 
 
 @dataclass(frozen=True, slots=True)

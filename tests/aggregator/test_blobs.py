@@ -1,5 +1,6 @@
 """A blob is either complete or missing."""
 
+import random
 import subprocess
 import sys
 from hashlib import sha256
@@ -82,3 +83,18 @@ def test_leftovers_of_a_killed_writer_are_removed_at_start(tmp_path: Path) -> No
     (next(tmp_path.iterdir()) / ".leftover.abc").write_bytes(b"half")
     Blobs(tmp_path)
     assert [path.name for path in files(tmp_path)] == [sha256(b"content").hexdigest()]
+
+
+def test_similar_blobs_are_patches_of_one_whole_file(tmp_path: Path) -> None:
+    blobs, data = Blobs(tmp_path), random.Random(0).randbytes(100_000)
+    first = blobs.put(data)
+    second = blobs.put(b"2" + data, like=[first])
+    third = blobs.put(b"3" + data, like=[second])
+    unrelated = blobs.put(data[::-1], like=[first])
+    assert [blobs.base_of(each) for each in (first, second, third, unrelated)] == ["", first, first, ""]
+    assert blobs.sizes()[third] < 100
+    blobs.remove([second])
+    assert Blobs(tmp_path).get(third) == b"3" + data
+    blobs.path(first).unlink()
+    assert third not in blobs
+    assert blobs.get(blobs.put(b"3" + data, like=[first])) == b"3" + data

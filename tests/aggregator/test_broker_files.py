@@ -76,7 +76,7 @@ def test_every_broker_requires_certificates_takes_names_from_them_and_sets_limit
         "emqx": ["fail_if_no_peer_cert = true", "peer_cert_as_clientid = cn", "max_packet_size = 256KB"],
         "hivemq": ["<client-authentication-mode>REQUIRED", "subject-common-name", "<max-packet-size>262144"],
     }[kind]
-    for line in (*asked, "20000", "8883", "/etc/bitfleet/server."):
+    for line in (*asked, "50000", "8883", "/etc/bitfleet/server."):
         assert line in text
     for file, content in KINDS[kind](ROOT, "/etc/bitfleet", 8883).items():
         if file.endswith(".xml"):

@@ -14,7 +14,7 @@ from aggregator.api import fleet_commands
 from aggregator.classes import change_class, settle
 from aggregator.cli import app
 from aggregator.leaves.registry import Leaf, Leaves
-from aggregator.models import evaluation
+from aggregator.models import evaluation, ratings
 from aggregator.models.evaluation import Evaluation
 from aggregator.monitoring import home_assistant, leaf_report
 from aggregator.monitoring.metrics import Metrics
@@ -50,13 +50,13 @@ def with_versions(open_fleet: Opener) -> Fleet:
     return fleet
 
 
-def judges(device: ScriptedDevice, version: int, answers: Mapping[tuple[str, str], int]) -> None:
+def judges(device: ScriptedDevice, version: int, answers: Mapping[tuple[str, str], int], **more: object) -> None:
     """Make a device report its evaluation."""
     counts = tuple(
         Answers(NAMES.index(label), NAMES.index(answer), count) for (label, answer), count in answers.items()
     )
     device.connect()
-    device.say_birth(rated=sha256(HELD_OUT[version]).digest(), answers=counts)
+    device.say_birth(rated=sha256(HELD_OUT[version]).digest(), answers=counts, **more)
 
 
 def newest(fleet: Fleet) -> Evaluation:
@@ -74,11 +74,20 @@ def typed(fleet: Fleet, folder: Path, *arguments: str) -> str:
     return result.stdout
 
 
+def test_only_whole_days_or_objects_make_a_claim(fleet: Fleet, tmp_path: Path) -> None:
+    """BF-160. A class without a result gets advice, and lowers nothing."""
+    a, b = fleet.join("a", "b")
+    judges(a, 2, {("cup", "cup"): 50, ("bowl", "bowl"): 50})
+    assert "accuracy on other days not known yet" in typed(fleet, tmp_path, "status")
+    judges(b, 2, {("cup", "cup"): 30, ("cup", "bowl"): 20, ("bowl", "bowl"): 50}, held_back="days", groups=10)
+    told = " ".join(typed(fleet, tmp_path, "status").split())
+    assert "68 to 88% accuracy on other days. With whole days held back: 80 of 100 pictures right" in told
+    assert "Not measured yet: 'plate'. Add pictures of another day." in told
+
+
 def test_the_evaluations_of_devices_are_added_up(fleet: Fleet, tmp_path: Path) -> None:
     a, b, c = fleet.join("a", "b", "c")
-    assert "Version 2: not evaluated yet. Devices evaluate it on their own pictures once they run it." in typed(
-        fleet, tmp_path, "status"
-    )
+    assert "Version 2: not evaluated yet. Devices evaluate it once they run it" in typed(fleet, tmp_path, "status")
     judges(a, 1, {("cup", "cup"): 18, ("cup", "bowl"): 12, ("bowl", "bowl"): 60})
     judges(b, 1, {("bowl", "bowl"): 39, ("bowl", "plate"): 1, ("plate", "plate"): 67, ("plate", "cup"): 3})
     judges(c, 2, {("cup", "cup"): 5})
@@ -86,7 +95,8 @@ def test_the_evaluations_of_devices_are_added_up(fleet: Fleet, tmp_path: Path) -
     fleet_commands.revoke(fleet.shared, "c")
     found = newest(fleet)
     assert str(found) == (
-        "184 of 200 pictures right (92 %), judged by classifiers that had not seen them, on 2 devices"
+        "accuracy on other days not known yet, as the pictures are of one day or have no date."
+        " On similar pictures: 184 of 200 pictures right (92 %), on 2 devices"
     )
     assert found.accuracy.confusions == (
         "12 of 30 'cup' are mistaken for 'bowl'; 3 of 70 'plate' are mistaken for 'cup';"
@@ -98,6 +108,32 @@ def test_the_evaluations_of_devices_are_added_up(fleet: Fleet, tmp_path: Path) -
     table = [line.split() for line in typed(fleet, tmp_path, "models").splitlines()]
     assert ["cup", "30", "18", "bowl", "(12)"] in table
     assert ["bowl", "100", "99", "plate", "(1)"] in table
+
+
+def test_accuracy_is_only_claimed_on_whole_days(fleet: Fleet, tmp_path: Path) -> None:
+    a, b = fleet.join("a", "b")
+    fleet.shared.well_since = 1.0
+    judges(a, 2, {("cup", "cup"): 60, ("bowl", "bowl"): 40})
+    assert newest(fleet).claim is None
+    assert "add pictures of another day" in typed(fleet, tmp_path, "status")
+    judges(b, 2, {("cup", "cup"): 70, ("cup", "bowl"): 20, ("bowl", "bowl"): 10}, held_back="days", groups=10)
+    told = typed(fleet, tmp_path, "status")
+    assert "Version 2: 68 to 88% accuracy on other days. With whole days held back: 80 of 100 pictures" in told
+    assert "Not measured yet: 'plate'. Add pictures of another day." in told
+
+
+def test_a_second_day_that_lowers_the_figure_is_no_fall(fleet: Fleet) -> None:
+    def fall(version: int, right: int, **more: object) -> object:
+        judges(a, version, {("cup", "cup"): right, ("cup", "bowl"): 200 - right}, **more)
+        with fleet.context.store.transaction() as session:
+            found = ratings.released_fall(session, fleet.context)
+            ratings.save_reports(session, fleet.context)
+        return found
+
+    (a,) = fleet.join("a")
+    assert fall(1, 198) is None
+    assert fall(2, 120, held_back="days", groups=50) is None
+    assert fall(2, 120, held_back="days", groups=50) is None
 
 
 def test_untrusted_devices_do_not_count(fleet: Fleet) -> None:

@@ -119,7 +119,7 @@ def test_a_solved_classifier_is_handed_out_behind_the_quantized_network(open_fle
     round_of(fleet)
     found = handed(fleet, "a").files["W8A8"]
     assert found.kept
-    fleet.shared.blobs.path(found.digest).unlink()
+    fleet.shared.blobs.file(found.digest).unlink()
     again = handed(fleet, "a", fleet="test").files["W8A8"]
     assert (again.kept, again.model) == (False, found.model)
 

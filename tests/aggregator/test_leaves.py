@@ -19,7 +19,7 @@ from support.fleets.fleet import JOB, TOPICS, Fleet
 from support.fleets.ladder_fleet import LADDER, Ladder
 from support.fleets.leaf_tree import ROOT, SHARED
 
-from aggregator import classes, health, retention
+from aggregator import classes, health, repair, retention
 from aggregator.api import fleet_commands
 from aggregator.config import ConfigError, load
 from aggregator.errors import CommandRefused
@@ -40,7 +40,7 @@ from aggregator.service import open_service
 from aggregator.settings import shared_job
 from aggregator.settings.job import Job
 from aggregator.settings.presets import PRESETS
-from aggregator.storage.tables import Device, LeafSum, Model, Round, Token
+from aggregator.storage.tables import Device, DeviceSums, Export, LeafSum, Model, Round, Token
 from protocol.classifier import feature_sums
 from protocol.wire.enrolment import join_bytes
 from protocol.wire.messages import ModelOffer, Status
@@ -108,6 +108,39 @@ def test_leaves_and_a_root_solve_the_classifier_of_one_aggregator(tree, open_fle
     expect(ant=range(20), bee=range(20), cat=range(20))
     fleet_commands.forget(east.shared, "c")
     expect(ant=range(20), bee=range(9), cat=range(20))
+
+
+@pytest.mark.parametrize("reads_patches", [True, False])
+def test_leaves_get_patches_unless_one_has_an_earlier_release(tree, monkeypatch, reads_patches):
+    report = leaf_report.report
+    monkeypatch.setattr(leaf_report, "report", lambda *of: replace(report(*of), reads_patches=reads_patches))
+    grown = tree("north", rounds=0, job=replace(solved_fleet.SOLVED, training_share=0.0))
+    root, north = grown.fleets.values()
+    solved_fleet.joined(north, "a", ant=range(20), bee=range(20))
+    grown.until(lambda: grown.have(1))
+    assert (root.rows(Model)[1].digest in grown.sides["north"].state("main").patches) == reads_patches
+    assert solved_fleet.layer(north) == solved_fleet.layer(root)
+
+
+def test_damaged_files_are_exchanged_again_between_root_and_leaf(tree):
+    grown = tree("north", rounds=0, job=replace(solved_fleet.SOLVED, training_share=0.0))
+    root, north = grown.fleets.values()
+    solved_fleet.joined(north, "a", ant=range(20), bee=range(20))
+
+    def is_whole() -> bool:
+        for fleet in (root, north):
+            fleet.clock.pass_(4)
+            repair.Scrubber(fleet.shared).run()
+        sums = root.rows(DeviceSums)
+        is_solved = root.version() == north.version() > 0 and sums and not sums[0].is_damaged
+        return is_solved and not (root.shared.blobs.damaged or north.shared.blobs.damaged)
+
+    grown.until(is_whole)
+    for fleet, table in ((root, DeviceSums), (north, Export), (north, Model)):
+        digest = fleet.rows(table)[-1].digest
+        fleet.shared.blobs.file(digest).write_bytes(b"")
+        grown.until(is_whole)
+        assert fleet.shared.blobs.get(digest)
 
 
 def test_leaves_train_the_backbone_of_one_aggregator(tree, open_fleet):

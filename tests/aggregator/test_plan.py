@@ -13,7 +13,7 @@ from aggregator.commands.fleet_needs import (
     INGEST,
     MEMBER,
     MERGE,
-    SOURCE,
+    SOLVED_COSTS,
     TELEMETRY,
     Cost,
     PlannedFleet,
@@ -33,9 +33,9 @@ FLEET = PlannedFleet(
 )
 
 
-@pytest.mark.parametrize("cost", COSTS, ids=lambda cost: cost.figure)
+@pytest.mark.parametrize("cost", dict.fromkeys(COSTS + SOLVED_COSTS), ids=lambda cost: cost.figure)
 def test_costs_match_the_recorded_results(cost: Cost) -> None:
-    figures = json.loads((ROOT / SOURCE).read_text())["figures"]
+    figures = json.loads((ROOT / cost.source).read_text())["figures"]
     (value,) = (figure["value"] for figure in figures if figure["name"] == cost.figure)
     assert cost.value == pytest.approx(value, rel=0.01)
 
@@ -84,3 +84,10 @@ def test_a_solved_classifier_needs_no_base_model_and_less_energy() -> None:
     )
     assert solved.base_bytes == 0 < trained.base_bytes
     assert needs_of(replace(solved, update_bytes=1)).devices_j < needs_of(replace(trained, update_bytes=1)).devices_j
+
+
+def test_the_default_fleet_is_planned_with_its_patches_and_its_memory() -> None:
+    plan = json.loads(CliRunner().invoke(app, ["plan", "--devices", "10000", "--json"]).stdout)
+    assert (plan["needs"]["aggregators"], plan["needs"]["machines"]) == (1, 1)
+    assert plan["needs"]["down_bytes"] < 10_000 * 200_000
+    assert 300 < plan["needs"]["memory_mb"] < 500

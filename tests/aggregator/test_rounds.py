@@ -331,7 +331,7 @@ def test_a_disk_that_is_full_while_merging_leaves_the_round_to_be_tried_again(
     a.deliver_update()
     fleet.until("merging")
 
-    def full(_: bytes) -> str:
+    def full(*_: object, **__: object) -> str:
         raise OSError(28, "No space left on device")
 
     with monkeypatch.context() as broken:

@@ -1,18 +1,21 @@
 """Rounds in which devices send sums over their pictures, and the resulting models with and without some of them."""
 
 from dataclasses import replace
+from hashlib import sha256
 
 import pytest
 from support.fleets.api_contexts import api_context_of, client_of
-from support.fleets.fleet import JOB, STRAIGHT, Fleet, Opener, refused
+from support.fleets.fleet import JOB, STRAIGHT, TOPICS, Fleet, Opener, refused
 from support.fleets.solved_fleet import SOLVED, has, joined, layer, ready, right, round_of
 
 from aggregator import classes
 from aggregator.api import fleet_commands
 from aggregator.rounds.forgetting import Forgotten
-from aggregator.rounds.kinds import collected_sums, solve
-from aggregator.storage.tables import DeviceSums, Update
-from protocol.wire.messages import ModelOffer
+from aggregator.rounds.kinds import solve, total_sums
+from aggregator.storage import uploads
+from aggregator.storage.tables import DeviceSums, Model, Update
+from protocol.model import patch
+from protocol.wire.messages import TELEMETRY_S, ModelOffer, Need, Telemetry
 
 pytestmark = pytest.mark.quick
 
@@ -86,9 +89,7 @@ def test_contradicting_labels_are_left_out_and_named(fleet: Fleet, open_fleet: O
         joined(fleet, name, ant=range(20), bee=range(20), cat=range(20))
     joined(fleet, "wrong", {"ant": "bee", "bee": "cat", "cat": "ant"}, ant=range(20), bee=range(20), cat=range(20))
     round_of(fleet)
-    assert {row.device: row.doubt for row in fleet.rows(DeviceSums) if row.doubt} == {
-        "wrong": collected_sums.CONTRADICTS
-    }
+    assert {row.device: row.doubt for row in fleet.rows(DeviceSums) if row.doubt} == {"wrong": total_sums.CONTRADICTS}
     other = ready(open_fleet(SOLVED))
     for name in ("a", "b", "c"):
         joined(other, name, ant=range(20), bee=range(20), cat=range(20))
@@ -183,3 +184,65 @@ def test_two_names_of_one_class_are_learned_as_one(fleet: Fleet, open_fleet: Ope
     joined(other, "b", ant=range(20, 30))
     round_of(other)
     assert layer(fleet) == layer(other)
+
+
+def test_a_round_waits_while_a_slow_device_reports_progress(fleet: Fleet) -> None:
+    joined(fleet, "a", ant=range(20), bee=range(20))
+    slow = joined(fleet, "slow", cat=range(20))
+    fleet.run()
+    fleet.devices["a"].deliver_update()
+    task = slow.offer().task
+
+    def report(*fractions: float) -> str:
+        for fraction in fractions:
+            slow.send(TOPICS.device("slow", "tele"), Telemetry("TRAINING", task, fraction, 0, 0, 0, 0.0))
+            fleet.clock.pass_(TELEMETRY_S)
+            fleet.run()
+        return fleet.state()
+
+    assert report(*(tenths / 10 for tenths in range(10))) == "collecting"
+    assert report(0.9, 0.9, 0.9) == "announced"
+
+
+def test_many_sums_are_requested_a_few_at_a_time(fleet: Fleet, monkeypatch) -> None:
+    monkeypatch.setattr(uploads, "BURST_BYTES", 1)
+    devices = [joined(fleet, name, ant=range(20), bee=range(20)) for name in "abc"]
+    fleet.run()
+    offers = {device.name: device.offer() for device in devices}
+
+    def asked() -> str:
+        fleet.deliver()
+        return "".join(device.name for device in devices if device.take(Need))
+
+    def announce(device) -> None:
+        device.announce(device.manifest(offers[device.name], device.add_up(offers[device.name])))
+
+    for device in devices:
+        announce(device)
+    assert asked() == "a"
+    devices[0].upload(offers["a"], devices[0].add_up(offers["a"]), loss=0.0, accuracy=0.0)
+    assert asked() == "ab"
+    fleet.clock.pass_(uploads.BURST_S)
+    announce(devices[2])
+    assert asked() == "c", "a device that does not send holds nobody up"
+
+
+def test_a_version_stores_and_sends_only_what_has_changed(open_fleet: Opener) -> None:
+    """BF-159."""
+    fleet = ready(open_fleet(replace(SOLVED, architecture="cnn4:width=0.25,input=1x32x32,classes=12")))
+    device = joined(fleet, "a", ant=range(20), bee=range(20))
+    round_of(fleet)
+    has(device, ant=range(21), bee=range(20))
+    round_of(fleet)
+    old, new = (offer.digest.hex() for offer in device.take(ModelOffer)[-2:])
+    assert fleet.shared.blobs.file(fleet.rows(Model)[-1].digest).suffix == ".patch"
+    with client_of(api_context_of(fleet)) as client:
+        base, whole, small = (client.get(f"/api/v1/blobs/{path}").content for path in (old, new, f"{new}/patch/{old}"))
+        assert sha256(whole).hexdigest() == new, "older agents get the whole file"
+        assert patch.apply(base, small, len(whole)) == whole
+        assert len(small) < len(whole) / 4
+        assert client.get(f"/api/v1/blobs/{new}", headers={"Range": "bytes=100-"}).content == whole[100:]
+        assert client.get(f"/api/v1/blobs/{new}", headers={"Range": f"bytes={len(whole)}-"}).status_code == 416
+        sums = fleet.rows(DeviceSums)[0].digest
+        for path in (f"{new}/patch/{'0' * 64}", f"{sums}/patch/{old}", f"{new}/patch/{sums}", f"{new}/patch/x"):
+            assert client.get(f"/api/v1/blobs/{path}").status_code == 404

@@ -1,14 +1,12 @@
 """Committed versions: the first is created once, and later starts must match the job."""
 
 from dataclasses import replace
-from pathlib import Path
 
 import pytest
 from support.fleets.fleet import JOB, Fleet
 
 from aggregator.models import versions
 from aggregator.models.versions import JobMismatch
-from aggregator.storage.blobs import BlobError
 from aggregator.storage.tables import MAIN, Model
 
 
@@ -26,11 +24,11 @@ def test_a_job_for_another_network_is_rejected_with_both_names(fleet: Fleet) -> 
         fleet.restart()
 
 
-def test_a_damaged_model_is_noticed_at_start(fleet: Fleet, tmp_path: Path) -> None:
+def test_a_damaged_model_is_noticed_at_start(fleet: Fleet) -> None:
     digest = fleet.rows(Model)[0].digest
     fleet.shared.blobs.path(digest).write_bytes(b"damaged")
-    with pytest.raises(BlobError, match=digest):
-        fleet.restart()
+    fleet.restart()
+    assert fleet.shared.blobs.damaged == {digest}
 
 
 def test_a_store_that_was_not_prepared_says_so(fleet: Fleet) -> None:

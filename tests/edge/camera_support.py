@@ -1,5 +1,6 @@
 """Small parts for the camera's tests: a fast model, and photographs on a plain background."""
 
+import os
 from functools import cache
 from hashlib import sha256
 from itertools import count
@@ -48,9 +49,11 @@ def picture(colour: str, number: int = 0) -> Image.Image:
 
 
 def fill(library: Library, *, labelled: bool, **counts: int) -> None:
+    """Add pictures of one day, each from a visit of its own."""
     for colour, many in counts.items():
         for number in range(many):
             kept = library.add(jpeg(picture(colour, number)), list)
+            os.utime(library.folder / kept.name, (1.7e9 + 60 * kept.number,) * 2)
             if labelled:
                 library.label([kept.name], colour)
 

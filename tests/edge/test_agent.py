@@ -12,6 +12,7 @@ from dataclasses import dataclass, field, replace
 from hashlib import sha256
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import pytest
@@ -153,10 +154,10 @@ class SharedTrainer(Trainer):
 
     at_work = False
 
-    def run(self, request: TrainingRequest, on_progress: Callable[[Progress], None], *, timeout_s: float) -> Path:
+    def run(self, request: TrainingRequest, on_progress: Callable[[Progress], None], **options: Any) -> Path:
         self.at_work = True
         try:
-            return super().run(request, on_progress, timeout_s=timeout_s)
+            return super().run(request, on_progress, **options)
         finally:
             self.at_work = False
 
@@ -336,7 +337,7 @@ def test_pictures_may_arrive_while_the_agent_runs(
 ) -> None:
     """This happens with a network share that is mounted late, or a folder that a camera fills."""
     monkeypatch.setattr("edge.daemon.pictures.LOOK_EVERY_S", 0.1)
-    monkeypatch.setattr("edge.daemon.pictures.EMPTY_EVERY_S", 0.1)
+    monkeypatch.setattr("edge.daemon.pictures.SETTLE_S", 0.1)
     pictures = device.folder / "pictures"
     with device.running(replace(device.config, data=pictures)):
         birth = aggregator.wait_for(Birth)

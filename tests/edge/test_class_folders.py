@@ -208,6 +208,12 @@ def test_a_table_may_be_next_to_the_picture_folder_and_among_other_files(tmp_pat
     assert classes_in(tmp_path) == classes_in(tmp_path / "notes" / "labels.csv", tmp_path) == expected
 
 
+def test_error_values_of_spreadsheets_are_no_classes(tmp_path: Path) -> None:
+    rows = f"{TABLE}c.png,#N/A\nd.png,#REF!\ne.png,#1\n"
+    write(tmp_path, table(rows, *FLAT, "c.png", "d.png", "e.png"))
+    assert classes_in(tmp_path) == BY_TABLE | {"e.png": "#1"}
+
+
 def test_a_column_may_divide_the_pictures(tmp_path: Path) -> None:
     rows = "file,labels,data set\na.png,cat,train\nb.png,dog,test\nc.png,dog,train\nd.png,cat,valid\n"
     write(tmp_path, table(rows, "a.png", "b.png", "c.png", "d.png"))

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from edge.config import Config, ConfigError, QuietHours, default_device, read_config
+from protocol.cli.urls import without_secrets
 from protocol.wire.topics import check_name
 
 
@@ -67,7 +68,7 @@ def test_a_file_is_read_and_overridden_key_by_key(tmp_path: Path) -> None:
 def test_a_wrong_value_is_reported_with_key_and_expectation(key: str, value: Any, expectation: str) -> None:
     with pytest.raises(ConfigError) as caught:
         read_config(None, {key: value})
-    assert str(caught.value).startswith(f"{key} = {value!r}: ")
+    assert str(caught.value).startswith(f"{key} = {without_secrets(value)}: ")
     assert expectation in str(caught.value)
 
 

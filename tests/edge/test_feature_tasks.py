@@ -5,7 +5,7 @@ import shutil
 import subprocess
 import sys
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from hashlib import sha256
 from pathlib import Path
 from typing import Any
@@ -23,15 +23,19 @@ from edge.classifier.feature_cache import BLOCK
 from edge.classifier.feature_tasks import answer
 from edge.classifier.trainer import Extractor
 from edge.daemon.birth import fitting
-from edge.data import load
+from edge.daemon.classes import open_question
+from edge.data.dataset import Dataset
 from edge.data.load import open_source
+from edge.data.source import in_fleet
 from edge.inference.runtime import Runtime
+from edge.storage.journal import Journal
 from edge.training.process import FeaturesRequest
 from edge.training.task import read_result
 from export.check import export_model
 from protocol.classifier import held_out, ridge
-from protocol.classifier.feature_sums import CAPABILITY, FeatureSums, SumsHeader, decode, fold_of
+from protocol.classifier.feature_sums import CAPABILITY, FeatureSums, SumsHeader, decode
 from protocol.classifier.held_out import HeldOut
+from protocol.model import patch
 from protocol.model.initial import initial_tensors
 from protocol.model.precision import Precision
 from protocol.privacy import masked_sums
@@ -97,12 +101,15 @@ def take_sums(aggregator: ScriptedAggregator) -> tuple[Manifest, SumsHeader, Fea
     return manifest, *decode(aggregator.payload)
 
 
+def dataset_of(folder: Path, fleet: tuple[str, ...] = FLEET) -> Dataset:
+    return in_fleet(open_source(folder / "pictures"), None, fleet).grouped(folder).dataset(NETWORK.input_shape, fleet)
+
+
 def expected(folder: Path, model: bytes, fleet: tuple[str, ...] = FLEET) -> FeatureSums:
     """Computed for all pictures in one batch."""
-    dataset = load(folder / "pictures", input_shape=NETWORK.input_shape, classes=fleet)
+    dataset = dataset_of(folder, fleet)
     codes_NI = Extractor(model, NETWORK, W8A8).stored(dataset.pictures_NCHW)
-    folds = np.array([fold_of(picture) for picture in dataset.pictures_NCHW])
-    return FeatureSums.of(codes_NI, dataset.labels_N, folds)
+    return FeatureSums.of(codes_NI, dataset.labels_N, dataset.folds_N)
 
 
 def assert_equal(found: FeatureSums, other: FeatureSums) -> None:
@@ -246,10 +253,9 @@ def offer_model(aggregator: ScriptedAggregator, judges: HeldOut, version: int, p
 
 def expected_answers(folder: Path, judges: HeldOut, precision: str) -> set[Answers]:
     """Computed for all pictures in one batch."""
-    dataset = load(folder / "pictures", input_shape=NETWORK.input_shape, classes=FLEET)
+    dataset = dataset_of(folder)
     extractor = Extractor(model_of(0, precision), NETWORK, Precision.parse(precision))
-    folds_N = np.array([fold_of(picture) for picture in dataset.pictures_NCHW])
-    answers_N = judges.answers(extractor.features(dataset.pictures_NCHW), folds_N)
+    answers_N = judges.answers(extractor.features(dataset.pictures_NCHW), dataset.folds_N)
     counts = Counter(zip(dataset.labels_N.tolist(), answers_N.tolist(), strict=True))
     return {Answers(*kind, count) for kind, count in counts.items()}
 
@@ -269,6 +275,58 @@ def test_a_device_reports_how_good_each_model_is(folder: Path, aggregator: Scrip
             assert set(birth.answers) == expected_answers(folder, judges, precision)
     with agent(folder, *options(folder, aggregator)):
         assert aggregator.wait_for(Birth).answers == birth.answers, "it is not judged again"
+
+
+def test_a_class_of_one_visit_is_not_evaluated(tmp_path: Path, folder: Path) -> None:
+    """Held back as a whole, it would always be wrong."""
+    for name, paths in ((name, sorted((folder / "pictures" / name).iterdir())) for name in FLEET):
+        for at, path in enumerate(paths):
+            path.rename(path.with_name(f"2026-05-0{1 if name == 'birds' else 1 + at} {at}.png"))
+    (tmp_path / "model.onnx").write_bytes(model_of(0))
+    (tmp_path / "judges").write_bytes(held_out.encode(ridge.solve(expected(folder, model_of(0)), 1.0).held_out))
+    paths = tmp_path / "model.onnx", folder / "pictures", folder / "result"
+    answer(json.loads(FeaturesRequest(*paths, None, FLEET, held_out=tmp_path / "judges").to_json()), 1, len)
+    result = read_result(folder / "result")
+    assert set(result.tensors["answers"][:, 0].tolist()) == {FLEET.index("flowers"), FLEET.index("fruit")}
+    assert (result.report.held_back, result.report.groups) == ("days", 5)
+
+
+def test_a_device_fetches_a_patch_and_otherwise_the_whole_file(folder: Path, aggregator: ScriptedAggregator) -> None:
+    """BF-159. The scripted aggregator serves a patch under the digest of its base."""
+
+    def install(version: int, served: Callable[[bytes, bytes], bytes]) -> None:
+        base, model = model_of(version - 1), model_of(version)
+        aggregator.blobs[sha256(base).hexdigest()] = served(base, model)
+        offered = aggregator.offer_model(model, version)
+        aggregator.wait_for(Birth, lambda birth: birth.model_digest == offered.digest)
+        assert (folder / "models" / f"{offered.digest.hex()}.onnx").read_bytes() == model
+
+    def patched(base: bytes, model: bytes) -> bytes:
+        return patch.make(base, sha256(base).digest(), model)
+
+    def of_a_lost_base(base: bytes, model: bytes) -> bytes:
+        (folder / "models" / f"{sha256(base).hexdigest()}.onnx").unlink()
+        return patched(base, model)
+
+    with agent(folder, *options(folder, aggregator)):
+        aggregator.wait_for(Birth)
+        install(1, patched)
+        install(2, lambda base, model: patched(base, model)[:-1])
+        install(3, lambda base, model: patched(base, model + b"x"))
+        install(4, of_a_lost_base)
+        aggregator.keep = lambda data: sha256(data).digest()  # no whole files any more
+        install(5, patched)
+
+
+def test_a_class_too_many_keeps_the_aggregators_explanation(folder: Path, aggregator: ScriptedAggregator) -> None:
+    """The device itself would ask whether the name is a typo."""
+    why = "'birds' is not learned: the network has 2 outputs, and all are in use"
+    with agent(folder, *options(folder, aggregator)):
+        aggregator.wait_for(Birth)
+        aggregator.say(TOPICS.device(DEVICE, "offer"), Classes(FLEET[:2], why))
+        ask(aggregator, model_of(0), "sums", classes=FLEET[:2])
+        take_sums(aggregator)
+    assert open_question(Journal.open(folder / "journal")[0].record) == why
 
 
 def test_a_device_without_pictures_reports_nothing(folder: Path, aggregator: ScriptedAggregator) -> None:
@@ -305,6 +363,7 @@ def test_a_device_may_adapt_the_classifier_to_its_pictures(folder: Path, aggrega
     pictures_NHW = (noise + 100 * labels_N[:, None, None]).astype(np.uint8)
     np.savez(folder / "pictures.npz", pictures=pictures_NHW, labels=labels_N)
     judges = HeldOut(np.arange(3), np.zeros((8, 3, 33), np.float32))
+    judges.layers_FKJ[..., -1] = 0.01
 
     run = (*options(folder, aggregator), "--data", folder / "pictures.npz")
     with agent(folder, *run, "--personal"):

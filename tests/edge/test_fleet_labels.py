@@ -1,15 +1,19 @@
 """Labels are positions in the fleet's class list, whichever classes a device has."""
 
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
 import pytest
 from PIL import Image
 
+from edge.daemon.classes import open_question
 from edge.data import DataError, Dataset
 from edge.data.dataset import Classes
 from edge.data.load import open_source
 from edge.data.source import in_fleet
+from edge.storage.journal import Journal
+from protocol.classifier.class_names import sendable
 
 FLEET = ("01", "02", "03")
 
@@ -70,3 +74,9 @@ def test_an_older_aggregator_names_no_classes(tmp_path: Path) -> None:
     assert labelled(tmp_path, 2, ()).labels_N.tolist() == [0, 1]
     with pytest.raises(DataError, match="classes cat, dog of a fleet with 3"):
         labelled(tmp_path, 3, ())
+
+
+def test_classes_whose_names_do_not_fit_in_a_message_are_reported_with_the_limit(tmp_path: Path) -> None:
+    names = tuple(f"{number:04} {'x' * 55}" for number in range(1001))
+    record = replace(Journal.open(tmp_path / "journal")[0].record, own_classes=names, classes=sendable(names))
+    assert "whose names take up to 50,000 bytes" in open_question(record)

@@ -8,8 +8,9 @@ import pytest
 from PIL import Image
 
 from edge.config import Config
-from edge.daemon.pictures import EMPTY_EVERY_S, LOOK_EVERY_S, OwnPictures, pause_s
+from edge.daemon.pictures import LOOK_EVERY_S, OwnPictures, pause_s
 from edge.storage.journal import Journal, Record
+from protocol.wire.messages import NO_PICTURES
 
 
 def add_picture(file: Path, side: int = 8) -> None:
@@ -55,9 +56,27 @@ def test_pictures_are_counted_after_each_change(
     assert caplog.text.count("left out of training") == 2, "once under each name"
 
 
-@pytest.mark.parametrize(
-    ("samples", "took_s", "expected_s"),
-    [(0, 0.0, EMPTY_EVERY_S), (9, 0.1, LOOK_EVERY_S), (9, 5.0, 500.0), (0, 5.0, 500.0)],
-)
-def test_scanning_takes_a_small_share_of_the_time(samples: int, took_s: float, expected_s: float) -> None:
-    assert pause_s(samples, took_s) == expected_s
+def test_an_emptied_folder_is_a_deletion_and_a_missing_share_is_not(
+    data: Path, look: Callable[[], tuple[bool, Record]]
+) -> None:
+    add_picture(data / "cat" / "1.png")
+    look()
+    mounted = data.rename(data.with_name("share"))
+    assert look()[1].source == ""
+    data.mkdir()  # the mount point
+    assert look()[1].source == ""
+    data.rmdir()
+    mounted.rename(data)
+    assert look()[1].samples == 1
+    (data / "cat").rename(linked := data.with_name("cats"))
+    (data / "cat").symlink_to(data.with_name("gone"))
+    assert look()[1].source != NO_PICTURES.hex()
+    (data / "cat").unlink()
+    linked.rename(data / "cat")
+    (data / "cat" / "1.png").unlink()
+    assert (look()[1].samples, look()[1].source) == (0, NO_PICTURES.hex())
+
+
+@pytest.mark.parametrize(("took_s", "expected_s"), [(0.0, LOOK_EVERY_S), (5.0, 1000.0)])
+def test_scanning_takes_a_small_share_of_the_time(took_s: float, expected_s: float) -> None:
+    assert pause_s(took_s) == expected_s

@@ -8,7 +8,6 @@ import pytest
 from picture_kinds import SIDE, Kind, idx_files, kinds, saved, scene, unreadable
 from PIL import Image
 
-from edge.camera.keeping import in_fold
 from edge.data import DataError, load, picture_file
 from edge.data.fit import fit_picture
 from edge.data.load import open_source
@@ -113,11 +112,10 @@ def test_colours_that_a_network_does_not_read_are_mentioned_once(written: dict[P
 @pytest.mark.parametrize(("size", "is_reduced"), [((640, 480), True), ((640, 427), False), ((248, 248), False)])
 def test_a_cameras_jpeg_is_reduced_without_shifting_it(tmp_path: Path, size: tuple[int, int], is_reduced: bool) -> None:
     coarse = Image.fromarray(np.random.default_rng(0).integers(0, 256, (12, 16, 3), dtype=np.uint8))
-    jpeg, kept_CHW = in_fold(coarse.resize(size, Image.Resampling.BICUBIC), NETWORK.input_shape, 0)
-    (path := tmp_path / "frame.jpg").write_bytes(jpeg)
+    coarse.resize(size, Image.Resampling.BICUBIC).save(path := tmp_path / "frame.jpg", quality=90)
+    kept_CHW = read_picture(path, NETWORK.input_shape)
     with Image.open(path) as whole:
         apart_CHW = np.abs(fit_picture(whole, NETWORK.input_shape).astype(int) - kept_CHW)
-    np.testing.assert_array_equal(read_picture(path, NETWORK.input_shape), kept_CHW)
     assert apart_CHW.any() == is_reduced
     assert apart_CHW.max() <= 3
 

@@ -1,7 +1,10 @@
 """A model goes live only after it passes its checks, and there is always one to fall back on."""
 
+import fcntl
 import os
+import pickle
 import re
+import signal
 import subprocess
 import sys
 import threading
@@ -17,6 +20,7 @@ from support.servers.programs import needs
 
 from edge.inference.runtime import NoModel, Runtime
 from edge.inference.session import ModelRefused
+from edge.storage.files import write_over
 
 pytestmark = pytest.mark.processes
 ROOT = Path(__file__).parent.parent.parent
@@ -54,6 +58,15 @@ session_of(Path(sys.argv[1]).read_bytes()).run(None, {"pictures": np.zeros((1, 1
 print("inferred", flush=True)
 socket.socket()
 """
+CUT_OFF = """
+import os, pickle, sys
+from pathlib import Path
+from edge.inference.runtime import Runtime
+folder, left, write = Path(sys.argv[1]), iter(range(int(sys.argv[2]), -1, -1)), os.pwrite
+os.pwrite = lambda *arguments: write(*arguments) if next(left) else os.kill(os.getpid(), 9)
+Runtime.restore(folder)[0].install(*pickle.loads((folder.parent / "next.pickle").read_bytes()))
+"""
+"""Installs a model, and dies after writing some of its pages."""
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="LD_PRELOAD is Linux's")
@@ -296,3 +309,52 @@ def test_a_model_too_large_for_memory_is_rejected_and_the_running_one_stays(
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     assert re.fullmatch(r"model version 2: .*not enough memory( for its file)?\n", done.stdout)
+
+
+def test_a_new_model_rewrites_only_the_pages_that_differ(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    data, written, write = bytes(range(256)) * 160, [], os.pwrite
+    (tmp_path / "spare").write_bytes(data + b"tail")
+    monkeypatch.setattr(os, "pwrite", lambda file, page, at: written.append(at) or write(file, page, at))
+    changed = data[:9000] + b"x" + data[9001:]
+    assert write_over(tmp_path / "spare", tmp_path / "new", changed)
+    assert ((tmp_path / "new").read_bytes(), written) == (changed, [8192])
+
+
+def test_a_file_that_another_process_has_mapped_is_not_written_over(tmp_path: Path, models: list[bytes]) -> None:
+    runtime = Runtime(tmp_path)
+    runtime.install(models[0], slot_of(models[0], 0))
+    with next(tmp_path.glob("*.onnx")).open("rb") as file:
+        fcntl.flock(file, fcntl.LOCK_SH)
+        for version in (1, 2):
+            runtime.install(models[version], slot_of(models[version], version))
+        assert file.read() == models[0]
+
+
+@pytest.mark.parametrize("pages", [0, 1, 5])
+def test_a_power_cut_while_patching_leaves_the_current_model(tmp_path: Path, models: list[bytes], pages: int) -> None:
+    runtime = Runtime(tmp_path)
+    for version in (0, 1):
+        runtime.install(models[version], slot_of(models[version], version))
+    for _ in range(2):
+        (tmp_path.parent / "next.pickle").write_bytes(pickle.dumps((models[2], slot_of(models[2], 2))))
+        ran = subprocess.run([sys.executable, "-c", CUT_OFF, tmp_path, str(pages)], cwd=ROOT, check=False)
+        assert ran.returncode == -signal.SIGKILL
+        assert Runtime.restore(tmp_path)[0].current == slot_of(models[1], 1)
+    Runtime.restore(tmp_path)[0].install(models[2], slot_of(models[2], 2))
+    again, notes = Runtime.restore(tmp_path)
+    assert (again.current, notes) == (slot_of(models[2], 2), [])
+
+
+@pytest.mark.parametrize(
+    "damage", [Path.unlink, lambda path: path.write_bytes(b""), lambda path: os.truncate(path, 99)]
+)
+def test_a_model_that_is_damaged_while_it_runs_is_replaced(tmp_path: Path, models: list[bytes], damage) -> None:
+    runtime = Runtime(tmp_path)
+    for version in (0, 1):
+        runtime.install(models[version], slot_of(models[version], version))
+    assert not runtime.drop_damaged()
+    damage(tmp_path / f"{runtime.current.digest}.onnx")
+    assert "fetching it again" in runtime.drop_damaged()
+    assert runtime.current == slot_of(models[0], 0)
+    runtime.install(models[1], slot_of(models[1], 1))
+    assert Runtime.restore(tmp_path)[0].current == slot_of(models[1], 1)

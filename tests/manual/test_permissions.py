@@ -24,6 +24,7 @@ from protocol.wire.signing import SigningKey
 
 pytestmark = pytest.mark.processes
 NOTHING = {"name": "ghost", "number": "99", "task": "none", "version": "99", "token": "none", "digest": "0" * 64}
+NOTHING["base"] = NOTHING["digest"]
 """Names that do not exist. An authorized caller gets "not found", and no request affects the next."""
 
 

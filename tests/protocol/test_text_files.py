@@ -48,6 +48,20 @@ def test_a_legacy_code_page_is_reported_with_its_line_and_the_remedy(tmp_path: P
         read_config(file)
 
 
+@pytest.mark.parametrize(
+    ("line", "cure"),
+    [
+        ("device = “pi”", "replace the curly quotes"),
+        ('device =\u00a0"pi"', r"U\+00A0 \(no-break space\)"),
+        ("camera.region.tür = [0, 0, 1, 1]", "put a name with ü in quotes"),
+    ],
+)
+def test_what_word_processors_and_keyboards_do_to_toml_is_explained(tmp_path: Path, line: str, cure: str) -> None:
+    (tmp_path / "edge.toml").write_text(line, encoding="utf-8")
+    with pytest.raises(ConfigError, match=f"line 1.*{cure}"):
+        read_config(tmp_path / "edge.toml")
+
+
 def test_no_text_file_is_read_or_written_in_the_encoding_of_the_locale() -> None:
     """On other machines that encoding may be ASCII or Windows-1252."""
     files = [path for package in ("aggregator", "edge", "export") for path in (ROOT / package).rglob("*.py")]

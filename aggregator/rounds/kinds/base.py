@@ -1,9 +1,10 @@
 """What the state machine asks of a kind of round, and what it provides for the answers."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
+from itertools import islice
 from typing import ClassVar, NamedTuple
 
 from sqlalchemy import ColumnElement, false, select
@@ -31,18 +32,38 @@ class Occasion:
     session: JobSession
     context: JobContext
     number: int
-    find_ready: Callable[[], list[Device]]
+    find_ready: Callable[[Sequence[Device] | None], list[Device]]
+    """Returns those of some devices, or of all, that are eligible."""
 
     @cached_property
     def ready(self) -> list[Device]:
         """The eligible devices, including those still training for an earlier round."""
-        return self.find_ready()
+        return self.find_ready(None)
+
+    def first(self, most: int, names: Iterable[str] | None = None) -> list[Device]:
+        """Like `ready`, but load no more than it takes to find `most`, among `names` if those are given."""
+        found, left = list[Device](), iter(sorted(self.names_there if names is None else names))
+        while len(found) < most and (some := list(islice(left, min(most, devices.PORTION)))):
+            found += self.find_ready(devices.members(self.session, Device.id.in_(some)))
+        return found[:most]
 
     @cached_property
-    def with_pictures(self) -> list[Device]:
+    def _is_there(self) -> ColumnElement[bool]:
+        return devices.are_there(self.session, self.context.fleet.clock()) & (Device.birth["samples"].as_integer() > 0)
+
+    @cached_property
+    def names_there(self) -> set[str]:
         """The online devices that have pictures. This is cheaper to find than `ready`."""
-        there = select(Device).where(devices.are_there(self.session, self.context.fleet.clock()))
-        return [row for row in self.session.scalars(there) if row.birth["samples"]]
+        return set(self.session.scalars(select(Device.id).where(self._is_there)))
+
+    def names_that_can(self, capability: str) -> set[str]:
+        """Return those of `names_there` that list something among their codecs."""
+        can = Device.birth["codecs"].as_string().contains(f'"{capability}"')
+        return set(self.session.scalars(select(Device.id).where(self._is_there, can)))
+
+    def with_pictures(self, most: int) -> Sequence[Device]:
+        """Load up to `most` of `names_there`."""
+        return self.session.scalars(select(Device).where(self._is_there).order_by(Device.id).limit(most)).all()
 
     @cached_property
     def histories(self) -> dict[str, selection.History]:
@@ -129,6 +150,7 @@ class Part:
     doubt: str = ""
     received_at: float = 0.0
     classifier_alone: bool = False
+    checked_at: float = 0.0
 
 
 class Sum(ABC):
@@ -185,6 +207,7 @@ class RoundKind(ABC):
         sent: what devices send, for the status.
         failure: begins the note on a round whose sum was of no use.
         keeps_sums: whether a device's answer stays in use until its next one, so that late answers count too.
+        is_patient: whether a round goes on past its deadline while a device reports progress.
         carries_over: whether late updates can be merged in the next round.
         trains_classifier: whether devices that can only train the classifier do so.
         helpers_need: the capability that helpers need to unmask a total.
@@ -195,6 +218,7 @@ class RoundKind(ABC):
     sent: ClassVar[str]
     failure: ClassVar[str]
     keeps_sums: ClassVar[bool] = False
+    is_patient: ClassVar[bool] = False
     carries_over: ClassVar[bool] = False
     trains_classifier: ClassVar[bool] = False
     helpers_need: ClassVar[str] = ""
@@ -272,7 +296,7 @@ class RoundKind(ABC):
 
     @abstractmethod
     def finish(self, context: JobContext, current: Round, collect: Collect) -> Rejection | None:
-        """MERGING → VALIDATING with a candidate. Raises the errors of `Sum`."""
+        """MERGING → VALIDATING with a candidate. Raises the errors of `Sum`, or NotYet."""
 
     @abstractmethod
     def commit(self, context: JobContext, current: Round, base: Model) -> Rejection | None:

@@ -54,6 +54,9 @@ class MaskedTotal(FeatureTotal):
         with self.context.store.reading() as session:
             return classes.combining(session)(self._unmasked)
 
+    def at_new_site(self, before: float | None) -> None:
+        """No device can be left out."""
+
     def record(self, session: Session, current: Round) -> None:
         """Record which devices went into the new version, omitting any that have since been removed."""
         counts = {str(label): self.sums.of_label(label) for label in self.sums.labels}
@@ -77,7 +80,7 @@ class MaskedTotal(FeatureTotal):
 class MaskedSolve(Solve):
     """Often only one device changes between two rounds, so the difference of their totals would reveal its sums."""
 
-    helpers_need, total_reveals = masked_sums.CAPABILITY, True
+    helpers_need, total_reveals, is_patient = masked_sums.CAPABILITY, True, False
 
     def settings(self, job: Job) -> frozenset[str]:
         return super().settings(job) | {"quorum"}

@@ -13,9 +13,9 @@ from pydantic import TypeAdapter
 from sqlalchemy import func
 from sqlalchemy.orm import Session
 
-from aggregator import devices
 from aggregator.context import JobContext
 from aggregator.leaves.messages import RoundTerms
+from aggregator.merge import MAX_UPDATES
 from aggregator.models import backbone, ladder, quantizing, versions
 from aggregator.rounds.kinds import collected_sums, rungs, solve, trials
 from aggregator.rounds.kinds.base import Checked, Collect, Due, Occasion, Part, Rejection, RoundKind, Step, Sum, Tally
@@ -27,6 +27,7 @@ from aggregator.storage.tables import Device, Model, Round, RoundState
 from protocol.classifier import held_out
 from protocol.errors import Malformed
 from protocol.model.precision import Precision
+from protocol.model.rungs import CAPABILITY
 from protocol.wire.messages import Manifest, Offer
 
 MOST_DEVICES: Final = 100
@@ -64,6 +65,7 @@ class Score(RoundKind):
     """A version on trial is released if it does well enough."""
 
     name, sent, failure = "score", "the accuracy that they measured", "the accuracy was not measured"
+    is_patient = True
 
     def settings(self, job: Job) -> frozenset[str]:  # noqa: ARG002
         return frozenset({"deadline_factor"})
@@ -91,15 +93,16 @@ class Score(RoundKind):
         if not (invited or leaves):
             return f"{rung} waits for a device that can measure its accuracy: one with pictures and a current agent."
         has_file = backbone.features_file(now.session, model.backbone) is not None
+        has_file = has_file and model.held_out not in now.context.fleet.blobs.damaged
         return Step(self, model, invited, leaves, rung) if has_file and not rungs.just_failed(now, model) else ""
 
     def devices_for(self, now: Occasion, base: Model) -> Sequence[Device]:
         """Select devices whose sums the classifier was solved from. Their fixed order lets versions be compared."""
         trusted = {row.device for row in collected_sums.usable(now.session, base) if not row.doubt}
-        return [row for row in now.ready if row.id in trusted and devices.knows_rungs(row)][:MOST_DEVICES]
+        return now.first(MOST_DEVICES, trusted & now.names_that_can(CAPABILITY))
 
     def able(self, now: Occasion) -> int:
-        return min(MOST_DEVICES, sum(map(devices.knows_rungs, now.with_pictures)))
+        return min(MOST_DEVICES, len(now.names_that_can(CAPABILITY)))
 
     def terms(self, context: JobContext, number: int, step: Step) -> RoundTerms:  # noqa: ARG002
         return RoundTerms(leaves=dict(step.leaves), scored=step.model.backbone, ladder=True)
@@ -108,8 +111,13 @@ class Score(RoundKind):
         current.note = f"{step.rung} is measured"
 
     def work_for(self, context: JobContext, current: Round, base: Model, rows: Sequence[Device]) -> dict[Device, Work]:  # noqa: ARG002
-        work, size_bytes = solve.with_features(context, base), context.fleet.blobs.path(base.held_out).stat().st_size
-        fields = {**work.fields, "held_out": bytes.fromhex(base.held_out), "held_out_bytes": size_bytes}
+        work, size_bytes = solve.with_features(context, base), len(context.fleet.blobs.get(base.held_out))
+        fields = {
+            **work.fields,
+            "held_out": bytes.fromhex(base.held_out),
+            "held_out_bytes": size_bytes,
+            "pictures": base.pictures,
+        }
         return dict.fromkeys(rows, replace(work, fields=fields))
 
     def deadline(self, job: Job) -> tuple[float, float]:
@@ -145,7 +153,7 @@ class Score(RoundKind):
         if why := terms_of(current).objection:
             return trials.drop(context, current, why)
         if not base.released:
-            made = trials.successor(current, base, backbone=base.backbone, held_out=base.held_out)
+            made = trials.successor(current, base, backbone=base.backbone, held_out=base.held_out, **base.solved)
             made.scores = base.scores
             return trials.release(context, current, made, base)
         with move(context, RoundState.COMMITTED) as (session, moved):
@@ -168,9 +176,12 @@ def _make(now: Occasion, rung: Precision) -> Due:
 def _solve(now: Occasion, model: Model, rung: Precision) -> Due:
     due, stored = SOLVE.devices_for(now, model), solve.senders(now.session, model)
     leaves = {name: count for name, count in now.leaves_for(SOLVE).items() if solve.leaf_names([name]) - stored}
-    if lacking := solve.lacking(now.session, stored | {row.id for row in due} | solve.leaf_names(leaves)):
+    coming = {row.id for row in due} if len(due) < MAX_UPDATES else now.names_there
+    if lacking := solve.lacking(now.session, stored | coming | solve.leaf_names(leaves)):
         return rungs.waiting(f"The classifier of {rung}", lacking)
-    is_useful = solve.is_useful(now.session, now.context, model, len(due) + len(leaves))
+    is_useful = not solve.is_paced(now.session, now.context, model) and solve.is_useful(
+        now.session, now.context, model, len(due) + len(leaves)
+    )
     return Step(SOLVE, model, due, leaves, rung) if is_useful else ""
 
 

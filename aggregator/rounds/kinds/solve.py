@@ -3,37 +3,46 @@
     due        a device's sums are missing, or its pictures, the classes or the backbone have changed since
     changed    the stored sums differ from those that the newest version was solved from
 
-A round opens only in one of these two cases. It ends when all selected devices have answered, or after `WAIT_S`; sums
-that arrive later go into the next version. A device's sums are kept until it sends new ones or is forgotten.
+A round opens only in one of these two cases. It ends when all selected devices have answered, or after `WAIT_S` once
+none reports progress; sums that arrive later go into the next version. A device's sums are kept until it sends new
+ones, deletes its pictures or is forgotten.
 """
 
+import json
 import logging
+import math
+import random
 from collections.abc import Collection, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import replace
-from functools import cached_property
-from typing import Final
+from functools import cached_property, lru_cache
+from typing import Final, NamedTuple
 
-from sqlalchemy import ColumnElement, delete, func, select
+from sqlalchemy import ColumnElement, delete, false, func, select
 from sqlalchemy.orm import Session
 
-from aggregator import classes
+from aggregator import classes, devices
 from aggregator.context import JobContext
 from aggregator.leaves.messages import RoundTerms
-from aggregator.merge import MAX_UPDATES, MergeError
+from aggregator.merge import MAX_UPDATES
 from aggregator.models import backbone, ladder, versions
 from aggregator.models.base_models import BaseModel
-from aggregator.rounds import gate, planning
-from aggregator.rounds.kinds import collected_sums, trials
+from aggregator.rounds import failures, gate, planning
+from aggregator.rounds.kinds import collected_sums, total_sums, trials
 from aggregator.rounds.kinds.base import Checked, Collect, Due, Occasion, Part, Rejection, RoundKind, Step, Sum, Tally
-from aggregator.rounds.moves import move
+from aggregator.rounds.kinds.total_sums import Combine, Trusted
+from aggregator.rounds.moves import changed, move
 from aggregator.rounds.planning import Work, terms_of
 from aggregator.settings.job import Job
+from aggregator.storage.blobs import BlobError
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, DeviceSums, LeafSum, Model, Round, RoundState, Task, Update
 from aggregator.tasks import OPEN_TASKS
-from protocol.classifier import feature_sums, held_out, ridge
+from protocol.classifier import confidence, feature_sums, held_out, ridge
 from protocol.classifier.class_names import match
+from protocol.classifier.estimates import MOST_SITES, at_new_site
 from protocol.classifier.feature_sums import FeatureSums
+from protocol.cli.heap import release_memory
 from protocol.cli.text import plural
 from protocol.errors import Malformed
 from protocol.model.pooling import roots_of
@@ -41,9 +50,16 @@ from protocol.model.precision import FP32
 from protocol.wire.messages import Manifest, Offer
 
 WAIT_S: Final = 120.0
-"""How long a round waits for slow devices. A small board needs longer for 1,000 photographs; late sums still count."""
+"""How long a round waits for devices that report no progress. Late sums still count."""
 PACE_S: Final = 60.0
-"""The minimum time between versions, because every device downloads each one."""
+"""The longest pause after rounds that have failed."""
+LEAST_PACE_S: Final = 3.0
+DEVICE_PACE_S: Final = 0.03
+"""The least time between versions, and what each device adds: all of them fetch and evaluate each one."""
+MANY_SITES: Final = 100
+TOO_FEW: Final = "the fleet no longer has pictures of two classes"
+NO_SUMS: Final = "none"
+"""The fingerprint of no sums."""
 LEAF: Final = "leaf aggregator "
 """Tells the name of a leaf from that of a device."""
 
@@ -59,7 +75,7 @@ class FeatureTotal(Sum):
 
     def __init__(self, context: JobContext, current: Round) -> None:
         super().__init__(context, current)
-        self._all = list[Part]()
+        self._all, self._fingerprint = list[Part](), ""
 
     def add(self, update: Part) -> None:
         self._all.append(update)
@@ -68,29 +84,61 @@ class FeatureTotal(Sum):
         self._all.append(of_leaf)
 
     @cached_property
+    def _trusted(self) -> Trusted:
+        if not self._all:
+            return Trusted(FeatureSums.none(1), (), {})
+        found = total_sums.trusted(self.context, terms_of(self.current).backbone, self._all, self.combined)
+        self.parts = list(found.parts)
+        return found
+
+    @cached_property
+    def combined(self) -> Combine:
+        with self.context.store.reading() as session:
+            self._fingerprint = collected_sums.fingerprint(session, self._all)
+            return classes.combining(session)
+
+    @property
     def sums(self) -> FeatureSums:
         """The total, in which all aliases of a class share one label."""
-        with self.context.store.reading() as session:
-            combined = classes.combining(session)
-        total, wrong = collected_sums.trusted(self.context, self._all, self.current.opened_at, combined)
-        self.parts = [part for part in self._all if (part.leaf, part.device) not in wrong]
-        return total
+        return self._trusted.sums
+
+    def at_new_site(self, before: float | None) -> float | None:
+        """Estimate the accuracy on a new device, by leaving out some of the present ones in turn.
+
+        A version hardly changes a large fleet, so there one device is left out, and moves the estimate from `before`.
+        """
+        if before is None or len(self.parts) <= MANY_SITES:
+            return self._without_each(self.parts[:: math.ceil(len(self.parts) / MOST_SITES)])
+        found = self._without_each([random.Random(self.current.number).choice(self.parts)])
+        return before if found is None else before + (found - before) / MOST_SITES
+
+    def _without_each(self, some: Sequence[Part]) -> float | None:
+        sites = (self.combined(total_sums.read(self.context, part.digest)) for part in some)
+        return at_new_site(self.sums, sites, roots_of(self.context.job.network))
 
     def to_bytes(self) -> bytes:
         """Empty if the leaf has no sums."""
         key = bytes.fromhex(terms_of(self.current).backbone)
-        return feature_sums.encode(self.sums, key, bytes(32)) if self._all else b""
+        return feature_sums.encode(self.sums, key, bytes(32)) if self.sums.count else b""
 
     def record(self, session: Session, current: Round) -> None:
-        current.terms = current.terms | {"sums": collected_sums.fingerprint(session, self._all)}
-        collected_sums.note_doubts(session, {(part.leaf, part.device) for part in set(self._all) - set(self.parts)})
+        current.terms = current.terms | {"sums": self._fingerprint or NO_SUMS}
+        total_sums.note_verdicts(session, self.context, terms_of(current).backbone, self._trusted)
+
+
+class _Solution(NamedTuple):
+    """What a round finds in the background. `solved` is None if there are fewer than two classes."""
+
+    total: FeatureTotal
+    solved: ridge.Solved | None
+    new_site: float | None = None
 
 
 class Solve(RoundKind):
     """The main kind of a job with a solved classifier."""
 
     name, sent, failure = "solve", "sums over their pictures", "the classifier was not solved"
-    keeps_sums = True
+    keeps_sums = is_patient = True
 
     def settings(self, job: Job) -> frozenset[str]:  # noqa: ARG002
         return frozenset({"deadline_factor"})
@@ -98,12 +146,17 @@ class Solve(RoundKind):
     def due(self, now: Occasion) -> Iterator[Due]:
         """Only for the top rung; `score` asks for the sums of other backbones."""
         model = versions.current(now.session)
-        invited = lacking_sums(now.session, now.context, model, now.ready)
-        if is_useful(now.session, now.context, model, len(invited) + len(now.leaves)):
-            yield Step(self, model, invited, now.leaves)
+        if is_paced(now.session, now.context, model):
+            return
+        invited, leaves = self.devices_for(now, model), now.leaves | _lost_leaves(now, model)
+        if is_useful(now.session, now.context, model, len(invited) + len(leaves)):
+            yield Step(self, model, invited, leaves)
 
     def terms(self, context: JobContext, number: int, step: Step) -> RoundTerms:  # noqa: ARG002
-        return RoundTerms(leaves=dict(step.leaves), backbone=step.model.backbone, ladder=_is_for_trial(step.model))
+        """On the ladder, leaves send their sums even if those have not changed."""
+        with context.store.reading() as session:
+            is_asked = _is_for_trial(step.model) or not _lost_at_leaves(session, step.model).isdisjoint(step.leaves)
+        return RoundTerms(leaves=dict(step.leaves), backbone=step.model.backbone, ladder=is_asked)
 
     def work_for(self, context: JobContext, current: Round, base: Model, rows: Sequence[Device]) -> dict[Device, Work]:
         work = with_features(context, base)
@@ -169,18 +222,16 @@ class Solve(RoundKind):
     def new_sum(self, context: JobContext, current: Round) -> FeatureTotal:
         return FeatureTotal(context, current)
 
-    def finish(self, context: JobContext, current: Round, collect: Collect) -> None:
+    def finish(self, context: JobContext, current: Round, collect: Collect) -> Rejection | None:
         """Solve the classifier, and attach it to the base."""
-        collect(total := self.new_sum(context, current))
+        total, solved, new_site = context.in_background(current.number, lambda: self._solve(context, current, collect))
         with context.store.reading() as session:
             base = session.get_one(Model, current.base_version)
-            integers = backbone.integers_of(session, base)
-        sums, network = total.sums, context.job.network
-        step = backbone.features_step(context.models.read(integers), backbone.precision_at(base))
-        try:
-            solved = ridge.solve(sums, step, roots_of(network))
-        except ValueError as error:
-            raise MergeError(str(error)) from error
+            weights = backbone.weights_of(session, base, context.fleet.blobs.damaged)
+        if solved is None:
+            return _without_classes(context, current, base, total)
+        release_memory()
+        sums, network, blobs = total.sums, context.job.network, context.fleet.blobs
         log.info(
             "the classifier%s was solved from %s in %d classes, on %s",
             base.rung and f" of {base.rung}",
@@ -188,43 +239,58 @@ class Solve(RoundKind):
             len(solved.labels_K),
             plural(len(total.parts), "device"),
         )
-        model = context.models.read(base.digest)
-        digest = context.models.write(
-            backbone.with_classifier(model, solved.labels_K, solved.layer_KJ, network.classes)
+        model = backbone.with_classifier(
+            context.models.read(weights), solved.labels_K, solved.layer_KJ, network.classes
         )
-        classifiers = context.fleet.blobs.put(held_out.encode(solved.held_out))
+        digest, classifiers = context.models.write(model, like=weights), blobs.put(held_out.encode(solved.held_out))
+        facts = blobs.put(confidence.encode(sums, roots_of(network)))
+        found = Model(pictures=sums.count, confidence=facts, new_site=new_site).solved
         with move(context, RoundState.VALIDATING) as (session, moved):
-            moved.candidate, moved.terms = digest, moved.terms | {"held_out": classifiers}
+            moved.candidate, moved.terms = digest, moved.terms | {"held_out": classifiers, "solved": found}
             total.record(session, moved)
+        return None
+
+    def _solve(self, context: JobContext, current: Round, collect: Collect) -> _Solution:
+        collect(total := self.new_sum(context, current))
+        if len(total.sums.labels) < ridge.LEAST_CLASSES:
+            return _Solution(total, None)
+        with context.store.reading() as session:
+            base = session.get_one(Model, current.base_version)
+            integers = backbone.integers_of(session, base)
+        step = backbone.features_step(context.models.read(integers), backbone.precision_at(base))
+        solved = ridge.solve(total.sums, step, roots_of(context.job.network))
+        return _Solution(total, solved, None if base.rung else total.at_new_site(base.new_site))
 
     def commit(self, context: JobContext, current: Round, base: Model) -> Rejection | None:
         """Release the top rung. Any other version goes on trial, until devices have measured it."""
         terms, is_leaf = terms_of(current), context.fleet.root is not None
-        made = trials.successor(current, base, backbone=terms.backbone, held_out=terms.held_out)
+        made = trials.successor(current, base, backbone=terms.backbone, held_out=terms.held_out, **terms.solved)
         if is_leaf:
             made.trained = terms.trained
         elif _is_for_trial(base):
             trials.keep(context, made, base)
             return None
+        else:
+            _drop_unused_classes(context, base, made)
         return trials.release(context, current, made, base, lambda: _must_pass(context, current))
 
     def able(self, now: Occasion) -> int:
         """A leaf that lacks some of its devices cannot send the sums for another backbone."""
-        there = self._summing(now)
-        return 0 if lacking(now.session, {row.id for row in there}) else len(there)
+        there = now.names_that_can(feature_sums.CAPABILITY)
+        return 0 if lacking(now.session, there) else len(there)
 
     def news(self, now: Occasion) -> int:
         """At least 1 if the leaf's stored sums have changed."""
-        session, context, model, there = now.session, now.context, versions.current(now.session), self._summing(now)
+        session, context, model = now.session, now.context, versions.current(now.session)
         if classes.known(session) is None:
-            return len(there)  # the root needs their class names
-        return len(lacking_sums(session, context, model, there)) or int(is_changed(session, context, model))
-
-    def _summing(self, now: Occasion) -> list[Device]:
-        return [row for row in now.with_pictures if not self.why_unable(now.context.job, row)]
+            return len(now.names_that_can(feature_sums.CAPABILITY))  # the root needs their class names
+        due = outdated_devices(session, context, model)
+        return min(MAX_UPDATES, len(due and due & now.names_that_can(feature_sums.CAPABILITY))) or int(
+            is_changed(session, context, model)
+        )
 
     def devices_for(self, now: Occasion, base: Model) -> Sequence[Device]:
-        return lacking_sums(now.session, now.context, base, now.ready)
+        return now.first(MAX_UPDATES, outdated_devices(now.session, now.context, base))
 
 
 SOLVE: Final = Solve()
@@ -243,27 +309,69 @@ def _is_for_trial(base: Model) -> bool:
     return bool(base.rung or base.on_trial)
 
 
-def lacking_sums(session: Session, context: JobContext, model: Model, rows: Sequence[Device]) -> list[Device]:
-    """Return the devices whose sums are missing or out of date."""
-    names = classes.known(session)
-    if names is None:
-        return []
-    found = {sums.device: sums for sums in collected_sums.usable(session, model)}
-    idle = at_rest(session, context, model, rows)
-    return [row for row in idle if _is_due(row, found.get(row.id), names.names)][:MAX_UPDATES]
+def _without_classes(context: JobContext, current: Round, base: Model, total: FeatureTotal) -> Rejection:
+    """End a round without a classifier. If pictures were deleted, the model that knows them is withdrawn."""
+    with changed(context, current) as (session, moved):
+        total.record(session, moved)
+        stored = session.scalar(select(func.count()).where(DeviceSums.backbone == base.backbone))
+        is_deleted = bool(base.held_out) and not _is_for_trial(base) and stored == len(total.parts)
+        origin = backbone.origin(session).version
+    if not is_deleted:
+        return Rejection(f"pictures of {len(total.sums.labels)} class: expected at least two, to tell them apart")
+    classes.drop_unused(context, _labels(context, base) - set(total.sums.labels))
+    return Rejection(TOO_FEW, back_to=origin)
+
+
+def _drop_unused_classes(context: JobContext, before: Model, made: Model) -> None:
+    classes.drop_unused(context, _labels(context, before) - _labels(context, made))
+
+
+def _labels(context: JobContext, row: Model) -> set[int]:
+    with suppress(BlobError):
+        return set(held_out.decode(context.fleet.blobs.get(row.held_out)).labels_K.tolist()) if row.held_out else set()
+    return set()
+
+
+def _lost_at_leaves(session: Session, model: Model) -> set[str]:
+    lost = select(DeviceSums.leaf).where(DeviceSums.is_damaged, DeviceSums.backbone == model.backbone)
+    return set(session.scalars(lost)) - {""}
+
+
+def _lost_leaves(now: Occasion, model: Model) -> dict[str, int]:
+    """Return the leaves that have to send their sums again, with their number of devices."""
+    lost = _lost_at_leaves(now.session, model)
+    return {name: count for name, count in now.leaves_for(SOLVE).items() if name in lost} if lost else {}
+
+
+def outdated_devices(session: Session, context: JobContext, model: Model) -> set[str]:
+    """Name the devices with pictures whose sums are missing or out of date, and that are not computing new ones."""
+    known = classes.known(session)
+    if known is None:
+        return set()
+    birth, sums = Device.birth, DeviceSums
+    own = (sums.device == Device.id) & (sums.job == Device.job) & (sums.backbone == model.backbone) & ~sums.is_damaged
+    is_current = func.coalesce(sums.source == func.coalesce(birth["source"].as_string(), ""), false())
+    rows = select(Device.id, is_current, sums.classes, birth["classes"].as_string()).outerjoin(sums, own)
+    rows = rows.where(devices.belongs(session), ~is_current | (sums.classes < len(known.names)))
+    found = session.execute(rows.where(birth["samples"].as_integer() > 0))
+    due = {
+        name
+        for name, is_same, summed, own in found
+        if not is_same or max(_positions(own, known.names), default=-1) >= summed
+    }
+    return due and due - set(session.scalars(select(Task.device).where(_is_open(context, model))))
+
+
+@lru_cache(maxsize=1024)
+def _positions(own: str | None, names: tuple[str, ...]) -> frozenset[int]:
+    """Return the positions of a device's classes, which are given as JSON."""
+    return frozenset(match(tuple(json.loads(own or "[]")), names).index.values())
 
 
 def at_rest(session: Session, context: JobContext, model: Model, rows: Sequence[Device]) -> list[Device]:
     """Return the devices that are not computing sums. Masked sums are not kept, so masked rounds select them all."""
     working = set(session.scalars(select(Task.device).where(_is_open(context, model))))
     return [row for row in rows if row.id not in working]
-
-
-def _is_due(device: Device, sums: DeviceSums | None, names: tuple[str, ...]) -> bool:
-    if sums is None or sums.source != device.birth.get("source", ""):
-        return True
-    index = match(classes.own_names(device), names).index
-    return any(position >= sums.classes for position in index.values())
 
 
 def _is_open(context: JobContext, model: Model) -> ColumnElement[bool]:
@@ -274,24 +382,33 @@ def _is_open(context: JobContext, model: Model) -> ColumnElement[bool]:
 
 
 def is_changed(session: Session, context: JobContext, model: Model) -> bool:
-    """Whether the sums have changed since the classifier was last solved."""
+    """Whether the sums have changed since the classifier was last solved, or its files are damaged."""
     of_these = model.backbone == _BACKBONE
     before = select(Round.terms["sums"].as_string()).where(of_these, Round.terms["sums"].as_string() != "")
-    last = session.scalar(before.order_by(Round.number.desc()).limit(1)) or ""
-    now = collected_sums.fingerprint(session, collected_sums.usable(session, model))
-    return now != last and (bool(now) or context.fleet.root is not None)
+    last = session.scalar(before.order_by(Round.number.desc()).limit(1)) or NO_SUMS
+    now = collected_sums.fingerprint(session, collected_sums.usable(session, model)) or NO_SUMS
+    if context.fleet.root is not None:
+        return now != last
+    if now == NO_SUMS:
+        return now != last and bool(model.held_out) and not (_is_for_trial(model) or context.job.helpers)
+    return now != last or (bool(model.held_out) and not context.fleet.blobs.damaged.isdisjoint(model.files))
+
+
+def is_paced(session: Session, context: JobContext, model: Model) -> bool:
+    """Whether it is too soon for another round on this backbone. A leaf takes part whenever it has sums to send."""
+    of_these = select(Round.closed_at).where(model.backbone == _BACKBONE)
+    solved_at = session.scalar(of_these.order_by(Round.number.desc()).limit(1))
+    if solved_at is None or context.fleet.root is not None:
+        return False
+    leaves = context.fleet.leaves.all() if context.fleet.leaves else ()
+    members = session.scalar(select(func.count()).where(devices.belongs(session))) or 0
+    pace_s = max(LEAST_PACE_S, DEVICE_PACE_S * max([members, *(leaf.report.members for leaf in leaves)]))
+    backoff_s = min(PACE_S, LEAST_PACE_S * 2 ** len(failures.in_a_row(session)))
+    return 0 <= context.fleet.clock() - solved_at < max(pace_s, backoff_s)
 
 
 def is_useful(session: Session, context: JobContext, model: Model, due: int) -> bool:
-    """Whether a round would change anything now. `due` counts the devices and leaves that have new sums.
-
-    A leaf aggregator takes part whenever it has sums to send.
-    """
-    of_these = select(Round.closed_at).where(model.backbone == _BACKBONE)
-    solved_at = session.scalar(of_these.order_by(Round.number.desc()).limit(1))
-    is_soon = solved_at is not None and 0 <= context.fleet.clock() - solved_at < PACE_S
-    if is_soon and context.fleet.root is None:
-        return False
+    """Whether a round would change anything. `due` counts the devices and leaves that have new sums."""
     if backbone.features_file(session, model.backbone) is None:
         return False
     return bool(due) or is_changed(session, context, model)
@@ -300,7 +417,9 @@ def is_useful(session: Session, context: JobContext, model: Model, due: int) -> 
 def has_news(now: Occasion) -> bool:
     """Whether the top rung is out of date: devices or leaves have new sums, or stored ones have come or gone."""
     session, context, model = now.session, now.context, versions.current(now.session)
-    return bool(now.leaves or lacking_sums(session, context, model, now.ready)) or is_changed(session, context, model)
+    return bool(now.leaves or now.first(1, outdated_devices(session, context, model))) or is_changed(
+        session, context, model
+    )
 
 
 def senders(session: Session, model: Model) -> set[str]:
@@ -312,7 +431,7 @@ def leaf_names(leaves: Collection[str]) -> set[str]:
     return {f"{LEAF}{name}" for name in leaves}
 
 
-def _sender(row: DeviceSums) -> str:
+def _sender(row: collected_sums.Stored) -> str:
     return row.device or f"{LEAF}{row.leaf}"
 
 
@@ -328,9 +447,11 @@ def lacking(session: Session, answered: Collection[str]) -> list[str]:
     if not absent or is_much or any(row.leaf for row in missing):
         return sorted(absent)
     known, same = classes.known(session), classes.joined(session)
-    rows = session.scalars(select(Device).where(Device.id.in_([row.device for row in sums])))
-    indices = {row.id: match(classes.own_names(row), known.names if known else ()).index for row in rows}
-    labels = {name: {same.get(at, at) for at in index.values()} for name, index in indices.items()}
+    summed, own = {row.device for row in sums}, select(Device.id, Device.birth["classes"].as_string())
+    positions = {
+        name: _positions(each, known.names if known else ()) for name, each in session.execute(own) if name in summed
+    }
+    labels = {name: {same.get(at, at) for at in found} for name, found in positions.items()}
     present = {label for name in labels.keys() - absent for label in labels[name]}
     return sorted(name for name in absent if labels.get(name, set()) - present)
 

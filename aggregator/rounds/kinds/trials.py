@@ -4,7 +4,7 @@ A version on trial is never changed. Each round stores its result as a new versi
 """
 
 from collections.abc import Callable
-from typing import Final
+from typing import Any, Final
 
 from sqlalchemy import delete, update
 from sqlalchemy.orm import Session
@@ -62,9 +62,9 @@ def _add(session: Session, context: JobContext, row: Model, file: ModelFile | No
         exports.register(session, context, row.version, [file])
 
 
-def successor(current: Round, base: Model, *, backbone: str, held_out: str) -> Model:
-    """Return the version that a round makes of its base."""
-    made = Model(version=current.number, digest=current.candidate, backbone=backbone, held_out=held_out)
+def successor(current: Round, base: Model, *, backbone: str, held_out: str, **solved: Any) -> Model:
+    """Return the version that a round makes of its base. `solved` is as in `Model`."""
+    made = Model(version=current.number, digest=current.candidate, backbone=backbone, held_out=held_out, **solved)
     made.rung, made.precisions, made.trained = base.rung, base.precisions, base.trained
     return made
 
@@ -96,19 +96,19 @@ def release(
         if must_pass:
             _outdate_unused(session, context)
         forget_others(session)
-        serve(session, context, current)
+        serve(session, context, current, made)
     return None
 
 
-def serve(session: JobSession, context: JobContext, current: Round) -> None:
-    """Choose every device's rung again, and offer each the newest version of its rung."""
+def serve(session: JobSession, context: JobContext, current: Round, made: Model | None = None) -> None:
+    """Offer a version that was just `made`. If the ladder has changed, choose every device's rung again."""
     if current.terms.get("scored"):
         mark_missed(session, Task.round == current.number)
     session.flush()
-    assignment.apply(assignment.choose_all(session, context.job, (), over=False))
-    session.flush()
+    moved = assignment.choose_rungs(session, context)
     for row in ladder.released(session).values():
-        exports.offer_to_members(session, context, row.version, round=current.number)
+        if row is made or not moved.isdisjoint(row.precisions):
+            exports.offer_to_members(session, context, row.version, round=current.number)
 
 
 def end(session: Session, version: int) -> None:
@@ -131,11 +131,12 @@ def restore(session: Session, old: Model) -> None:
         session.add(QuantizedBackbone(backbone=old.backbone, precision=backbone.rung_of(old), digest=old.digest))
 
 
-def _outdate_unused(session: Session, context: JobContext) -> None:
+def _outdate_unused(session: JobSession, context: JobContext) -> None:
     """Forget the accuracy of rungs that no device needs, since they do not learn the top rung's new pictures."""
-    wanted = set(map(str, ladder.in_demand(session, context.job)))
-    for row in ladder.released(session).values():
-        if row.rung and row.rung not in wanted:
+    measured = [row for row in ladder.released(session).values() if row.rung and row.scores]
+    wanted = set(map(str, ladder.in_demand(session, context.job))) if measured else set()
+    for row in measured:
+        if row.rung not in wanted:
             row.scores = {}
 
 

@@ -23,6 +23,7 @@ from aggregator.merge.global_model import GlobalModel, profile_specs, shared_spe
 from aggregator.models import backbone, base_models, ladder, quantizing, versions
 from aggregator.models.trainable import trainable
 from aggregator.rounds import adaptive_rates
+from aggregator.rounds.failures import NEWS
 from aggregator.rounds.kinds import collected_sums, rungs, solve, trials, weights
 from aggregator.rounds.kinds.base import Collect, Due, Occasion, Rejection, Step, Tally
 from aggregator.rounds.kinds.solve import SOLVE
@@ -57,8 +58,6 @@ GROWTH: Final = 0.25
 """A rung is trained again when the number of pictures has changed by this fraction, or there is a new class."""
 MOST_FAILURES: Final = 3
 """Training rounds that may fail in a day. Each one costs the devices energy."""
-NEWS: Final = "pictures have changed: the classifier is solved again before layers are trained"
-"""The note on a round that made way for new pictures."""
 IS_TUNING: Final = func.coalesce(Round.terms["method"].as_string(), "") != ""
 
 
@@ -82,14 +81,16 @@ class Tune(WeightKind):
                 yield "" if isinstance(found, Step) and solve.has_news(now) else found
 
     def _train(self, now: Occasion, rung: Precision, row: Model, on_trial: Sequence[Model]) -> Due:
-        session, context, job, ready = now.session, now.context, now.context.job, now.ready[:MAX_UPDATES]
+        session, context, job = now.session, now.context, now.context.job
         trial = next((each for each in on_trial if each.backbone != row.backbone), None)
         if trial is None:
             if (why_not := _why_not_begin(session, context, rung, row)) is not None:
                 return why_not
         elif not rungs.is_in_training(trial, rung):
             return ""
-        if lacking := solve.lacking(session, {each.id for each in ready} | solve.leaf_names(now.leaves_for(SOLVE))):
+        ready = now.first(MAX_UPDATES)
+        there = {each.id for each in ready} if len(ready) < MAX_UPDATES else now.names_there
+        if lacking := solve.lacking(session, there | solve.leaf_names(now.leaves_for(SOLVE))):
             return rungs.waiting(f"Training of {rung}", lacking)
         invited, leaves = _trainers(session, context, ready, rung), now.leaves_for(self)
         if len(invited) + sum(leaves.values()) < job.least:
@@ -107,10 +108,10 @@ class Tune(WeightKind):
         )
 
     def devices_for(self, now: Occasion, base: Model) -> Sequence[Device]:  # noqa: ARG002
-        return now.select(_trainers(now.session, now.context, now.ready[:MAX_UPDATES], TOP))
+        return now.select(_trainers(now.session, now.context, now.first(MAX_UPDATES), TOP))
 
     def able(self, now: Occasion) -> int:
-        return len(_trainers(now.session, now.context, now.with_pictures, TOP))
+        return len(_trainers(now.session, now.context, now.with_pictures(MAX_UPDATES), TOP))
 
     def terms(self, context: JobContext, number: int, step: Step) -> RoundTerms:  # noqa: ARG002
         """Also store the model that devices start from."""
@@ -251,7 +252,8 @@ def _why_not_begin(session: Session, context: JobContext, rung: Precision, row: 
     if score.right == score.pictures and (row.trained or not needs_training(rung)):
         return ""
     if score.held_back < LEAST_HELD_BACK:
-        return f"Training of {rung} needs about {4 * LEAST_HELD_BACK} pictures, to hold back a quarter for checking."
+        needed = f"about {4 * LEAST_HELD_BACK} pictures, or more days or objects"
+        return f"Training of {rung} needs {needed}, to hold back a quarter for checking."
     done = select(Round).where(Round.terms["rung"].as_string() == str(rung), Round.state == RoundState.ANNOUNCED)
     done = done.where(IS_TUNING, Round.number > backbone.origin(session).version).order_by(Round.number.desc())
     rounds = session.scalars(done.limit(rungs.rounds_of(rung))).all()

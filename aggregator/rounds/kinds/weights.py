@@ -20,6 +20,7 @@ from aggregator.rates.base import Reach
 from aggregator.rounds import adaptive_rates, classifier_only, gate
 from aggregator.rounds.kinds.base import Checked, Part, RoundKind, Sum
 from aggregator.rounds.moves import move
+from aggregator.storage.blobs import BlobError
 from aggregator.storage.tables import Device, Model, Round, RoundState, Update
 from protocol.codec.payload import CodedPayload, Content, Header, fp32_bytes, read, read_header
 from protocol.codec.recipe import Recipe
@@ -167,7 +168,10 @@ def stepped(context: JobContext, current: Round, base: GlobalModel, merged: Glob
         return merged, b""
     with context.store.reading() as session:
         before = session.get(Round, current.base_version)
-    memory = context.fleet.blobs.get(before.memory) if before is not None and before.memory else b""
+    try:
+        memory = context.fleet.blobs.get(before.memory) if before is not None and before.memory else b""
+    except BlobError:  # it builds up again within a few rounds
+        memory = b""
     return (merged, memory) if current.calibrates else optimizers.stepped(base, merged, optimizer, memory)
 
 

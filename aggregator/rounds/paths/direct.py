@@ -16,7 +16,15 @@ def parts(session: Session, current: Round) -> list[Part]:
     """List what a closed round adds up, except for devices that were quarantined since."""
     if kinds.of_round(current).keeps_sums:
         return [
-            Part(row.digest, row.pictures, row.device, row.leaf, doubt=row.doubt, received_at=row.received_at)
+            Part(
+                row.digest,
+                row.pictures,
+                row.device,
+                row.leaf,
+                doubt=row.doubt,
+                received_at=row.received_at,
+                checked_at=row.checked_at,
+            )
             for row in collected_sums.usable(session, session.get_one(Model, current.base_version))
         ]
     columns = select(

@@ -179,6 +179,7 @@ def _version(row: Model, files: list[ModelFile]) -> Version:
         backbone=row.backbone,
         held_out=row.held_out,
         trained=row.trained,
+        pictures=row.pictures,
     )
 
 

@@ -15,7 +15,7 @@ from urllib.request import Request
 from edge.camera.http_client import opener_for
 from edge.camera.model import Names
 from edge.camera.outputs.states import State
-from edge.camera_config import Rule
+from edge.camera_config import Rule, program_name
 from protocol.classifier.class_names import quoted, simplified
 
 POST_S: Final = 5.0
@@ -102,11 +102,11 @@ class Action:
         environment = {name: value for name, value in os.environ.items() if not name.startswith("BITFLEET_")}
         facts = {"device": self._device} | state.as_json()
         environment |= {f"BITFLEET_{name.upper()}": "" if each is None else str(each) for name, each in facts.items()}
-        program = self._rule.run[0]
+        program = program_name(self._rule.run)
         try:
             child = subprocess.Popen(self._rule.run, stdin=subprocess.DEVNULL, env=environment, process_group=0)
         except (OSError, ValueError) as error:
-            return f"cannot run {program}: {getattr(error, 'strerror', error)}"
+            return f"cannot run {program}: {getattr(error, 'strerror', type(error).__name__)}"
         try:
             return f"{program} exited with status {child.returncode}" if child.wait(RUN_S) else ""
         except subprocess.TimeoutExpired:

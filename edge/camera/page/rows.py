@@ -10,6 +10,7 @@ from edge.camera.learning import Learner
 from edge.camera.library import Picture
 from edge.camera.similarity import appearance, groups
 from edge.camera.smoothing import SURE
+from edge.data.groups import VISIT_PICTURES
 from protocol.classifier.feature_sums import Int64
 from protocol.model.precision import Float32
 
@@ -36,7 +37,7 @@ def rows_of(learner: Learner, waiting: Sequence[Picture]) -> list[Row]:
     last, in one row per class.
     """
     classifier = learner.classifier
-    pictures, x_NI, folds_N = learner.features.of(waiting)
+    pictures, x_NI = learner.features.of(waiting)
     if not pictures:
         return []
     looks_NI = appearance(x_NI, learner.features.roots)
@@ -47,7 +48,8 @@ def rows_of(learner: Learner, waiting: Sequence[Picture]) -> list[Row]:
     certainty_N = np.diff(np.sort(p_NK, axis=1)[:, -2:])[:, 0]  # 0 for unknown pictures
     order_M = np.argsort(certainty_N, kind="stable")[:AT_ONCE]
     unsure_M = order_M[p_NK[order_M].max(axis=1) < SURE]
-    singles_M = unsure_M[np.sort(np.unique(folds_N[unsure_M], return_index=True)[1])][:SINGLES]
+    visits_M = [pictures[at].number // VISIT_PICTURES if pictures[at].number else -at for at in unsure_M]
+    singles_M = unsure_M[np.sort(np.unique(visits_M, return_index=True)[1])][:SINGLES]
     rows = [Row([pictures[at]], is_uncertain=True) for at in singles_M]
     sure = defaultdict[str, list[Picture]](list)
     for rows_M in sorted(

@@ -8,8 +8,8 @@ from typing import Final
 from edge.camera.library import Picture
 from edge.camera.page.rows import Row
 from edge.camera.review import Confusion, Review
-from protocol.classifier.accuracy import Accuracy
-from protocol.classifier.class_names import quoted
+from protocol.classifier.accuracy import NOT_KNOWN, Accuracy
+from protocol.classifier.class_names import listed, quoted
 from protocol.cli.text import plural, printable
 
 UrlOf = Callable[[Picture], str]
@@ -53,12 +53,19 @@ def accuracy(review: Review | None, last_week: Accuracy | None, labels: Counter[
         return _paragraphs(lines)
     before = f"A week ago: {last_week}." if last_week else "There is no result from a week ago yet."
     night = f" At night: {review.at_night}." if 0 < review.at_night.pictures < review.accuracy.pictures else ""
-    now = f"Now: {review.accuracy}, each judged without the labels of its visit.{night} {before}"
+    if review.claim:
+        now = f"Expect {review.claim}. Now: {review.accuracy}, with whole {review.claim.held_back} held back."
+    else:
+        now = f"{NOT_KNOWN.capitalize()}: label pictures of another day. Now: {review.accuracy}, on other visits."
+    if review.unjudged:
+        lines.append(
+            f"Not measured until it has another {'day' if review.claim else 'visit'}: {listed(review.unjudged)}."
+        )
     rows = (
         _row(_confusion(each), each.pictures[:CONFUSED_SHOWN], url_of, each.answer if each.is_mislabelled else "")
         for each in review.confusions
     )
-    return _paragraphs([now, _advice(review, labels), *lines]) + "".join(rows)
+    return _paragraphs([f"{now}{night} {before}", _advice(review, labels), *lines]) + "".join(rows)
 
 
 def _advice(review: Review, labels: Counter[str]) -> str:

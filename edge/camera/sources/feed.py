@@ -1,12 +1,12 @@
 """Reads a source in its own thread, opens it again after a failure, and reports why frames are missing."""
 
 import logging
-import re
 import threading
 import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from queue import Empty, Full, Queue
+from traceback import format_tb
 from typing import Final, Self
 
 from PIL import Image
@@ -23,8 +23,6 @@ QUEUED: Final = 8
 """Pictures from a source that is not continuous wait for their turn. With more, the source waits."""
 DAMAGED_IN_A_ROW: Final = 3
 """This many damaged frames are reported as a problem."""
-_SECRET: Final = re.compile(r"[^\s(]\S*@|\?\S+")
-"""The login or query of a URL that a program prints. Problems are sent to the aggregator."""
 
 
 class Feed:
@@ -80,10 +78,10 @@ class Feed:
             try:
                 self._read()
             except CameraError as error:
-                self._failure = _SECRET.sub("…", str(error))
-            except Exception as error:
+                self._failure = str(error)
+            except Exception as error:  # noqa: BLE001 (its text may quote a password, so only its place is logged)
                 if not self._failure:
-                    log.exception("unexpected error while reading the camera")
+                    log.error("unexpected error while reading the camera:\n%s", "".join(format_tb(error.__traceback__)))  # noqa: TRY400
                 self._failure = f"cannot read the camera: {type(error).__name__}"
             failures = 0 if self._heard_s - began_s > RETRY_S[-1] else failures
             self._stopping.wait(RETRY_S[min(failures, len(RETRY_S) - 1)])

@@ -42,7 +42,9 @@ def _scan(path: Path) -> Stamps:
         names = [""] if path.is_file() else files_below(path, partial(_fail_at, path))
         found = {name: _stamp(path / name) for name in names if not name or name.lower().endswith(PICTURES)}
     except OSError as error:
-        raise CameraError(f"{path}: {error.strerror}") from error
+        raise CameraError(
+            f"the folder in camera.source: {error.strerror}"
+        ) from None  # it may be a URL without a scheme
     return {name: stamp for name, stamp in found.items() if stamp[1]}
 
 

@@ -13,6 +13,8 @@ from pathlib import Path
 from typing import IO, Final
 
 from edge.camera.sources.frames import FIRST_FRAME_S, STALL_S, CameraError, Frames
+from edge.camera.sources.reasons import reason_for
+from edge.camera_config import program_name
 from edge.inference.sources import FrameFormat
 
 BOARD_FORMAT: Final = FrameFormat(640, 480, "yuv420p")
@@ -33,7 +35,7 @@ _ERROR_BYTES: Final = 300
 
 def frames(command: Sequence[str], frame_format: FrameFormat, warm_up_s: float = 0.0, name: str = "") -> Frames:
     """Run a program and yield its frames. It writes them to standard output, or to the descriptor `{fd}`."""
-    name = name or command[0]
+    is_ours, name = bool(name) or command in (PI, JETSON), name or program_name(command)
     reading, writing = os.pipe()
     with os.fdopen(reading, "rb", buffering=0) as pipe:
         child = _start(command, writing)
@@ -47,7 +49,8 @@ def frames(command: Sequence[str], frame_format: FrameFormat, warm_up_s: float =
                 frame = reader.frame(STALL_S)
         finally:
             _end(child, name)
-    raise CameraError(f"{name} {reader.failure}{_users()}")
+    why = reader.last_line if is_ours else reason_for(reader.last_line)  # the owner's command may hold a password
+    raise CameraError(f"{name} {reader.failure}{f' ({why})' if why else ''}{_users()}")
 
 
 def _users() -> str:
@@ -74,7 +77,7 @@ def _start(command: Sequence[str], writing: int) -> "subprocess.Popen[bytes]":
             process_group=0,
         )
     except OSError as error:
-        raise CameraError(f"cannot run {command[0]}: {error.strerror}") from error
+        raise CameraError(f"cannot run {program_name(command)}: {error.strerror}") from error
     finally:
         os.close(writing)
 
@@ -96,7 +99,7 @@ class _Reader:
     def __init__(self, pipe: IO[bytes], errors: IO[bytes], frame_bytes: int) -> None:
         self._pipe, self._frame_bytes = pipe.fileno(), frame_bytes
         self._open, self._errors = [pipe.fileno(), errors.fileno()], b""
-        self.failure = ""
+        self.failure = self.last_line = ""
 
     def frame(self, within_s: float) -> bytearray | None:
         """Return the next frame. If there is none in time, return None and set `failure`."""
@@ -112,8 +115,7 @@ class _Reader:
                 else:
                     self._errors = (self._errors + data)[-_ERROR_BYTES:]
             if not self._open or time.monotonic() > end_s:
-                last = self._errors.decode(errors="replace").strip().rpartition("\n")[2]
-                what = f"sent no frame for {within_s:g} s" if self._open else "exited"
-                self.failure = f"{what} ({last})" if last else what
+                self.last_line = self._errors.decode(errors="replace").strip().rpartition("\n")[2]
+                self.failure = f"sent no frame for {within_s:g} s" if self._open else "exited"
                 return None
         return frame

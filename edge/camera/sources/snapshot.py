@@ -9,6 +9,7 @@ from urllib.error import HTTPError, URLError
 from edge.camera.http_client import opener_for
 from edge.camera.sources import stream
 from edge.camera.sources.frames import FIRST_FRAME_S, MAX_BYTES, STALL_S, CameraError, Frames, decode
+from edge.camera.sources.reasons import reason_for
 
 STREAMS: Final = ("multipart/", "video/", "mpegurl")
 """Parts of the content types of streams."""
@@ -52,5 +53,5 @@ def _download(url: str, timeout_s: float) -> bytes | None:
         raise CameraError(f"{host} responds with status {error.code}{advice}") from None
     except (OSError, HTTPException, ValueError) as error:
         reason = error.reason if isinstance(error, URLError) else error
-        raise CameraError(f"{host}: {getattr(reason, 'strerror', None) or reason}") from None
+        raise CameraError(f"{host}: {reason_for(reason, type(reason).__name__)}") from None
     return bytes(data)

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 from urllib.parse import urlsplit
 
 from edge.camera.sources.frames import FIRST_FRAME_S, STALL_S, CameraError, Frames
+from edge.camera.sources.reasons import reason_for
 
 if TYPE_CHECKING:
     from av import VideoFrame
@@ -43,7 +44,7 @@ def frames(url: str) -> Frames:
     except av.ExitError:
         raise CameraError(f"{name} stopped sending frames") from None
     except av.FFmpegError as error:  # its text contains the URL, and with it the password
-        raise CameraError(f"{name}: {error.strerror}") from None
+        raise CameraError(f"{name}: {reason_for(error.strerror, type(error).__name__)}") from None
     raise CameraError(f"{name} ended the stream")
 
 

@@ -9,6 +9,7 @@ from paho.mqtt.enums import MQTTErrorCode
 
 from edge.camera.mqtt_client import client_for
 from edge.camera.sources.frames import MAX_BYTES, CameraError, Frames, decode
+from edge.camera.sources.reasons import reason_for
 from edge.connection.mqtt import Address
 
 KEEP_ALIVE_S: Final = 4
@@ -27,7 +28,7 @@ def frames(url: str) -> Frames:
 
     def check(_client: Any, _data: Any, _mid: int, reasons: Any, _properties: Any) -> None:
         if reasons[0].is_failure:
-            raise CameraError(f"broker {address} rejected the subscription to {topic}")
+            raise CameraError(f"broker {address} rejected the subscription to the topic")
 
     client.on_connect, client.on_subscribe = subscribe, check
     client.on_message = lambda _client, _data, message: arrived.append(bytes(message.payload[:MAX_BYTES]))
@@ -39,7 +40,7 @@ def frames(url: str) -> Frames:
             if client.is_connected():
                 yield None
     except (OSError, ValueError) as error:
-        raise CameraError(f"broker {address}: {getattr(error, 'strerror', None) or error}") from error
+        raise CameraError(f"broker {address}: {reason_for(error, type(error).__name__)}") from None
     finally:
         client.disconnect()
     raise CameraError(f"the connection to broker {address} was lost")

@@ -4,6 +4,8 @@
     scripts/bench/load --quick                               50 devices, 3 rounds
     scripts/bench/load --json docs/results/bench/load.json   and a plot beside it
     scripts/bench/load --agents 10000 --rounds 10 --asked 0.1     each round selects a tenth of them
+    scripts/bench/load --default                             a default fleet of 1,000 and of 10,000 (`default_load`)
+    scripts/bench/load --default --leaves                    the same with leaf aggregators, which need PostgreSQL
 
 The devices (`virtual`) have a key, a connection and an outbox, but no trainer. They are members from the start. They
 receive broadcasts, answer offers with updates from the real codec, send telemetry, and keep updates without a receipt
@@ -42,6 +44,7 @@ from aggregator.storage.state_dir import DATABASE
 from aggregator.storage.store import StoreReader
 from aggregator.storage.tables import MAIN, Device, Outgoing
 from aggregator.tasks import newest_round
+from bench import default_load
 from bench.harness import console, finish, options, scratch
 from bench.journal_cost import Cost, journal_cost
 from protocol.wire.messages import Status
@@ -73,6 +76,9 @@ class Sample:
 
 def main() -> None:
     arguments = _arguments()
+    if arguments.default:
+        found = default_load.figures(arguments.agents, with_leaves=arguments.leaves, is_limited=not arguments.quick)
+        finish(arguments, found, ("numpy", "sqlalchemy", "paho-mqtt"))
     commit_ms = _commit_ms(scratch())
     with console.status("connecting") as status:
         fleet, samples = _run(arguments, status)
@@ -269,7 +275,9 @@ def _plot(samples: Sequence[Sample], path: Path) -> None:
 
 def _arguments() -> Namespace:
     parser = options(__doc__, quick="50 devices, 3 rounds, a narrow network for the cost")
-    parser.add_argument("--agents", type=int, help="virtual devices (default 1000)")
+    parser.add_argument("--agents", type=int, help="virtual devices (default 1000, with --default 10000)")
+    parser.add_argument("--default", action="store_true", help="a pretrained fleet with a solved classifier")
+    parser.add_argument("--leaves", action="store_true", help="with --default: a root and leaf aggregators")
     parser.add_argument("--rounds", type=int, help="rounds (default 30)")
     parser.add_argument("--asked", type=float, default=0.0, help="share selected per round (default: all, up to 1,024)")
     parser.add_argument("--churn", type=float, default=0.2, help="share of devices offline at any time (default 0.2)")
@@ -278,7 +286,7 @@ def _arguments() -> Namespace:
     parser.add_argument("--patience", type=float, default=7200, help="timeout of the run, in seconds")
     parser.add_argument("--keep", type=Path, metavar="FOLDER", help="copy the aggregator's folder and the ledgers here")
     arguments = parser.parse_args()
-    arguments.agents = arguments.agents or (50 if arguments.quick else 1000)
+    arguments.agents = arguments.agents or (50 if arguments.quick else 1000) * (10 if arguments.default else 1)
     arguments.rounds = arguments.rounds or (3 if arguments.quick else ROUNDS)
     arguments.absence = arguments.absence or (5.0 if arguments.quick else 60.0)
     arguments.deadline = arguments.deadline or (5.0 if arguments.quick else 30.0)

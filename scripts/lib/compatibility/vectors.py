@@ -125,10 +125,10 @@ def plain(value: Any) -> Any:
     return value.value if isinstance(value, Enum) else value
 
 
-OF_RUNGS: Final = (
-    replace(_example(Birth), most_per_day=500),
-    replace(_example(Offer), backbone=golden.DIGEST, held_out=golden.DIGEST, held_out_bytes=840, most_steps=30),
-    replace(_example(ModelOffer), precision="W4A4@128", most_per_day=500),
+OF_GROUPS: Final = (
+    replace(_example(Birth), held_back="days", groups=12),
+    replace(_example(Offer), backbone=golden.DIGEST, held_out=golden.DIGEST, held_out_bytes=840, pictures=300),
+    replace(_example(ModelOffer), pictures=300),
 )
 
 
@@ -220,9 +220,9 @@ FILES: Final[Files] = {
     "3-payloads/payloads-6.json": payload_facts,
     **{f"3-payloads/{name}.bin": partial(data_of, name) for name in HEADERS},
     **{f"3-payloads/{name}.values.bin": partial(values_of, name) for name in HEADERS},
-    "4-messages/messages-9.json": partial(signed_messages, *OF_RUNGS),
-    "tables/messages-15.json": messages,
-    "tables/headers-4.json": headers,
+    "4-messages/messages-10.json": partial(signed_messages, *OF_GROUPS),
+    "tables/messages-16.json": messages,
+    "tables/headers-5.json": headers,
     "tables/refusals-2.json": refusals,
     **{f"tables/networks/{GROWN.get(name, name)}.json": partial(family, name) for name in FAMILIES},
 }

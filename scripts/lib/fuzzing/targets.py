@@ -40,6 +40,7 @@ from protocol.codec.range_queue import PlainDecoder, PlainEncoder
 from protocol.codec.recipe import Recipe
 from protocol.codec.rotation import padded_size
 from protocol.codec.varint import read_varint, varint
+from protocol.model import patch
 from protocol.model.precision import Precision, join, parse_several
 from protocol.networks import parse
 from protocol.privacy import masked_sums
@@ -333,6 +334,24 @@ def held_out_seeds() -> Iterator[bytes]:
     yield from map(bytes_of, [*kit.vectors("3-payloads/held-out.json"), *kit.vectors("5-refused/held-out.json")])
 
 
+# --- patches ---
+
+_PATCHED: Final = bytes(range(256)) * 4
+
+
+def run_patch(data: bytes) -> None:
+    """Apply the data as a patch, and as the steps of one, which a fuzzer could hardly compress itself."""
+    start = patch.make(_PATCHED, bytes(32), b"")[: patch.HEAD_BYTES]
+    for each in (data, start + data[:1] + zlib.compress(data[1:])):
+        outcome(partial(patch.apply, _PATCHED, each, 4096))
+    require_same(patch.apply(_PATCHED, patch.make(_PATCHED, bytes(32), data), len(data)), data, "patch round trip")
+
+
+def patch_seeds() -> Iterator[bytes]:
+    yield b"\x06\x02hi\x01\x03\x01!\x00\x00"
+    yield from (patch.make(_PATCHED, bytes(32), _PATCHED[:at] + b"new" + _PATCHED[2 * at :]) for at in (0, 100, 600))
+
+
 # --- partial sums ---
 
 
@@ -396,6 +415,7 @@ TARGETS: Final[dict[str, Target]] = {
     "masked-sums": Target(run_masked_sums, masked_sums_seeds),
     "held-out": Target(run_held_out, held_out_seeds),
     "score": Target(run_score, score_seeds),
+    "patch": Target(run_patch, patch_seeds),
     "partial-sum": Target(run_partial_sum, partial_sum_seeds),
     "vote-sum": Target(run_vote_sum, vote_sum_seeds),
 }

@@ -20,7 +20,9 @@ from samples.pictures import FASHION_MNIST, deal, handwritten
 
 from edge.data import DataError, Dataset, load, split
 from edge.data.fit import fit_array
-from edge.data.idx import read_idx
+from edge.data.idx import has_idx, read_idx
+from edge.data.load import open_source
+from edge.data.source import in_fleet
 from protocol import networks
 from protocol.model.architecture import Shape
 from simulation.seeds import generator
@@ -124,7 +126,11 @@ def load_both(source: str, input_shape: Shape) -> tuple[Dataset, Dataset]:
 
 
 def _published_test(folder: Path, train: Dataset) -> Dataset | None:
-    """The t10k part of a folder of IDX files; `load` reads the train part."""
+    """The held-out split of class folders, or the t10k part of IDX files; `load` reads the train part."""
+    if folder.is_dir() and not has_idx(folder):
+        held_out, shape = open_source(folder, held_out=True), train.pictures_NCHW.shape[1:]
+        is_split = held_out.pictures != open_source(folder).pictures
+        return in_fleet(held_out, None, train.class_names).dataset(shape, None) if is_split else None
     if not list(folder.glob("train-images-idx3-ubyte*")):
         return None
     pictures, labels = (_one(folder, name) for name in ("t10k-images-idx3-ubyte", "t10k-labels-idx1-ubyte"))

@@ -164,8 +164,11 @@ class VirtualAgent:
     def train(self, offer: Offer) -> None:
         """Put the update that an offer asks for into the outbox."""
         del self.working[offer.task]
-        payload = update_for(offer, self.samples)
+        payload = self.payload_for(offer)
         self.outbox[offer.task] = Entry(manifest_of(offer, payload, self.samples), payload, offer.shard, due_s=0.0)
+
+    def payload_for(self, offer: Offer) -> bytes:
+        return update_for(offer, self.samples)
 
     def due(self, now_s: float) -> Iterator[Outgoing]:
         """Yield the manifests that are due, and the chunks that are sent without a request."""
@@ -190,9 +193,11 @@ class VirtualAgent:
         sent_bytes = 1000 * self.reports
         return self.sealed(self.topics.device(self.name, "tele"), Telemetry("IDLE", "", 0.0, sent_bytes, 0, 0, 0.0))
 
+    def birth(self) -> Birth:
+        return replace(BIRTH, session=self.session, samples=self.samples, model_digest=self.model_digest)
+
     def _presence(self) -> Iterator[Outgoing]:
-        birth = replace(BIRTH, session=self.session, samples=self.samples, model_digest=self.model_digest)
-        yield self._retained("birth", birth)
+        yield self._retained("birth", self.birth())
         yield self._retained("state", State(Status.ONLINE, self.session))
 
     def _retained(self, leaf: str, message: Message) -> Outgoing:

@@ -2,8 +2,9 @@
 
     python -m virtual.crowd PLAN.json
 
-It reads commands from standard input: `churn` makes devices come and go, and `settle` brings them all back. It exits at
-the end of the input. Once a second it prints its state:
+It reads commands from standard input: `churn` makes devices come and go, and `settle` brings them all back. With
+`Plan.sums`, `relabel` changes the first device's pictures, `install` makes all run the offered model, and `fetch`
+downloads its patch and classifiers first. It exits at the end of the input. Once a second it prints its state:
 
     {"present": 480, "owed": 12, "agents": 500, "departures": 31}
 
@@ -33,6 +34,7 @@ from protocol.wire.topics import Topics
 from virtual.agent import VirtualAgent, name_of
 from virtual.ledger import Ledger
 from virtual.member import Bases, Member
+from virtual.summing import SummingAgent
 
 TICK_S: Final = 0.1
 """How often devices check what is due."""
@@ -112,6 +114,8 @@ class Plan:
     seed: int = 0
     reports: bool = False
     """Whether devices send telemetry, as often as the aggregator asks."""
+    sums: bool = False
+    """Whether they are devices of a default fleet."""
 
 
 class Crowd:
@@ -124,14 +128,17 @@ class Crowd:
         )
         self._bases = Bases(plan.http, self._http)
         self._selector = selectors.DefaultSelector()
-        self._ping_at_s = 0.0
+        self._ping_at_s, self._fetched_bytes = 0.0, 0
+        self._installing, self._fetches = list[tuple[Member, SummingAgent]](), False
         self._watched: dict[int, tuple[socket.socket, int]] = {}
         self._churn = Churn(plan.churn, plan.absence_s, plan.seed + plan.first)
         self.members = [self._member(index, ledger) for index in range(plan.first, plan.first + plan.count)]
 
     def _member(self, index: int, ledger: Ledger) -> Member:
         plan, key = self._plan, VerifyKey(bytes.fromhex(self._plan.server_key))
-        agent = VirtualAgent(name_of(index), index, Topics(plan.fleet), ledger, server_key=key)
+        agent = (SummingAgent if plan.sums else VirtualAgent)(
+            name_of(index), index, Topics(plan.fleet), ledger, server_key=key
+        )
         return Member(agent, (plan.broker_host, plan.broker_port), self._bases, random.Random(index), plan.training_s)
 
     def join(self) -> None:
@@ -184,7 +191,23 @@ class Crowd:
             self._churn.begin(self.members, now_s)
         if command == "settle":
             self._churn.end(self.members, now_s)
+        summing = [(member, member.agent) for member in self.members if isinstance(member.agent, SummingAgent)]
+        if command == "relabel":
+            summing[0][0].send(summing[0][1].relabel())
+            self._watch(summing[0][0])
+        if command in {"install", "fetch"}:
+            self._installing, self._fetches = summing, command == "fetch"
         return bool(command)
+
+    def _install(self, member: Member, agent: SummingAgent) -> None:
+        offer, agent.offered = agent.offered, None
+        if offer is not None:
+            paths = f"{offer.digest.hex()}/patch/{agent.model_digest.hex()}", offer.held_out.hex()
+            for path in paths if self._fetches else ():
+                answer = self._http.request("GET", f"{self._plan.http}/api/v1/blobs/{path}")
+                self._fetched_bytes += len(answer.data) if answer.status == 200 else offer.model_bytes
+            member.send(agent.install(offer))
+            self._watch(member)
 
     def _tick(self, now_s: float) -> None:
         for member in self._churn.move(self.members, now_s):
@@ -203,6 +226,8 @@ class Crowd:
                 self._watch(member)
             if time.monotonic() > now_s + TICK_S:
                 break  # large updates are slow to make: read the sockets first, and continue in the next tick
+        while self._installing and time.monotonic() < now_s + TICK_S:
+            self._install(*self._installing.pop())
         if now_s >= self._ping_at_s:
             self._ping_at_s = now_s + PING_INTERVAL_S
             self._ping()
@@ -245,6 +270,8 @@ class Crowd:
             "owed": sum(len(member.agent.outbox) for member in self.members),
             "agents": len(self.members),
             "departures": self._churn.departures,
+            "offered": sum(getattr(member.agent, "offered", None) is not None for member in self.members),
+            "fetched_bytes": self._fetched_bytes,
         }
         print(json.dumps(report), flush=True)
 

@@ -49,7 +49,7 @@ class CrowdProcess:
         self._listener.start()
 
     def command(self, word: str) -> None:
-        """Send `churn` or `settle`."""
+        """Send one of the commands of `virtual.crowd`."""
         assert self.process.stdin is not None
         self.process.stdin.write(f"{word}\n")
         self.process.stdin.flush()
@@ -71,18 +71,23 @@ class CrowdProcess:
 class LocalFleet(ProcessFleet):
     """A fleet with crowds of virtual devices.
 
-    The first `members` devices are enrolled in advance, because thousands are slow to join over HTTP.
+    `members` devices, numbered from `first`, are enrolled in advance, because thousands are slow to join over HTTP.
     """
 
     def __init__(
-        self, folder: Path, job: Mapping[str, Any], settings: Mapping[str, Any] = NOTHING, members: int = 0
+        self,
+        folder: Path,
+        job: Mapping[str, Any],
+        settings: Mapping[str, Any] = NOTHING,
+        members: int = 0,
+        first: int = 0,
     ) -> None:
         # The accountant merges every round again, so none may be removed. A leaf gets its job from the root.
         usual = {"fleet": FLEET, "broker": "mosquitto", "keep_rounds": 0}
         super().__init__(folder, {} if "root" in settings else {**PLAIN_JOB, **job}, {**usual, **settings})
         self.members, self.crowds = members, list[CrowdProcess]()
         if members:
-            self._enrol()
+            self._enrol(range(first, first + members))
 
     def __exit__(self, *_: object) -> None:
         for crowd in self.crowds:
@@ -90,9 +95,9 @@ class LocalFleet(ProcessFleet):
             crowd.end()
         super().__exit__()
 
-    def _enrol(self) -> None:
+    def _enrol(self, indices: range) -> None:
         self.state.mkdir(mode=0o700, parents=True)
-        store, names = Store(self.state / DATABASE), map(name_of, range(self.members))
+        store, names = Store(self.state / DATABASE), map(name_of, indices)
         rows = [{"id": name, "public_key": key_of(name).public.raw, "joined_at": time.time()} for name in names]
         with store.transaction() as session:
             session.execute(insert(Device), rows)

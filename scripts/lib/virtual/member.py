@@ -134,7 +134,7 @@ class Member:
     def _on_up(self, *_: Any) -> None:
         if not self.silent:
             self.present, self._pause_s = True, FIRST_PAUSE_S
-            self._send(self.agent.introduce())
+            self.send(self.agent.introduce())
 
     # --- work ---
 
@@ -146,7 +146,7 @@ class Member:
             if piece := self.agent.topics.parse_model(message.topic):
                 self._received_bytes[piece[0]] = self._received_bytes.get(piece[0], 0) + len(message.payload)
             else:
-                self._send(self.agent.on_message(message.topic, bytes(message.payload), now_s))
+                self.send(self.agent.on_message(message.topic, bytes(message.payload), now_s))
         for offer in self.agent.working.values():
             self._begin(offer, now_s)
 
@@ -157,13 +157,13 @@ class Member:
     def tick(self, now_s: float) -> None:
         for offer in list(self.agent.working.values()):
             self._work(offer, now_s)
-        self._send(self.agent.due(now_s))
+        self.send(self.agent.due(now_s))
 
     def report(self, now_s: float) -> None:
         """Send telemetry if it is due."""
         if self.present and now_s >= self._reports_at_s:
             if self._reports_at_s:
-                self._send([self.agent.report()])
+                self.send([self.agent.report()])
             self._reports_at_s = now_s + self.agent.telemetry_s * (1.0 if self._reports_at_s else self.rng.random())
 
     def _begin(self, offer: Offer, now_s: float) -> None:
@@ -188,7 +188,7 @@ class Member:
             return True
         return now_s >= self._begun[offer.task] and self.bases.has(newest.digest)
 
-    def _send(self, messages: Iterable[Outgoing]) -> None:
+    def send(self, messages: Iterable[Outgoing]) -> None:
         for message in messages:
             if self.client:
                 self.client.publish(message.topic, message.data, 1, message.retain)

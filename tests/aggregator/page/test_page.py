@@ -190,7 +190,8 @@ def test_it_shows_what_the_api_says(window: Window, fleet: Served) -> None:
 
 def test_it_says_how_good_the_model_is(window: Window) -> None:
     window.open("/")
-    window.sees("418 of 440 pictures right (95 %), judged by classifiers that had not seen them, on 22 devices.")
+    window.sees("On similar pictures: 418 of 440 pictures right (95 %), on 22 devices.")
+    window.sees("To measure it, add pictures of another day")
     window.sees("22 of 220 '0' are mistaken for '1'")
     window.follow("All classes")
     expect(window.page.get_by_role("row").filter(has_text="1 (")).to_contain_text("198 of 220")
@@ -581,7 +582,7 @@ def test_every_problem_is_on_the_overview_with_its_remedy(window: Window, fleet:
         Kind.LEAF_AWAY,
         Kind.REFUSED_SUM,
         *(Kind.ACCURACY_FELL, Kind.HELD_BACK, Kind.HARMFUL, Kind.OUTLIER, Kind.LOW_ACCURACY),
-        *(Kind.RIVAL, Kind.BROKER, Kind.RECONNECTING),
+        *(Kind.RIVAL, Kind.BROKER, Kind.RECONNECTING, Kind.DAMAGED, Kind.FAILING),
     }  # these rule out other problems, or need a different fleet
     assert {problem["kind"] for problem in problems} >= set(Kind) - others
     window.open("/login")

@@ -1,5 +1,7 @@
 """From labels to a classifier, its review, and the rows that the page shows."""
 
+import os
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -55,6 +57,12 @@ def test_groups_match_those_of_scipy(seed: int) -> None:
     assert {frozenset(rows.tolist()) for rows in groups(x_NI, 9)} == expected
 
 
+def test_a_stranger_that_looks_alike_is_unknown_by_its_layout() -> None:
+    known, stranger = labelled(1, a=40, b=40), labelled(2, a=50)
+    stranger.x_NI[:, 32:40] += 1
+    assert set(answers(fit(replace(known, roots=32), (), None), stranger)) == {"unknown"}
+
+
 def test_a_stranger_is_unknown() -> None:
     classifier = fit(labelled(1, a=40, b=40), (), None)
     assert set(answers(classifier, labelled(2, c=50))) == {"unknown"}
@@ -92,6 +100,27 @@ def test_labels_give_answers_and_a_wrong_one_is_found(tmp_path: Path) -> None:
     assert (review.accuracy.right, review.accuracy.pictures) == (17, 18)
     ((label, answer, is_mislabelled, pictures),) = review.confusions
     assert (label, answer, is_mislabelled, [each.name for each in pictures]) == ("red", "blue", True, [wrong])
+
+
+def test_a_class_of_one_visit_is_not_counted_as_wrong(tmp_path: Path) -> None:
+    learner = learner_in(tmp_path)
+    fill(learner.library, labelled=True, red=9, blue=9)
+    visit = [learner.library.add(jpeg(picture("green", number)), list).name for number in range(10)]
+    for name in visit:
+        os.utime(learner.library.folder / name, (1.7e9, 1.7e9))
+    learner.library.label(visit, "green")
+    review = caught_up(learner).knowledge.review
+    assert (review.accuracy.right, review.accuracy.pictures, review.unjudged) == (18, 18, ("green",))
+    assert review.claim is None
+    assert answer_of(learner, "green") == "green"
+
+
+def test_pictures_of_several_days_give_a_range(tmp_path: Path) -> None:
+    learner = learner_in(tmp_path)
+    fill(learner.library, labelled=True, red=9, blue=9)
+    for each in learner.library.labelled():
+        os.utime(learner.library.folder / each.name, (1.7e9 + DAY_S * (each.number % 3),) * 2)
+    assert str(caught_up(learner).knowledge.review.claim) == "79 to 100% accuracy on other days"
 
 
 def test_rows_are_pure_at_first_and_later_start_with_strangers(tmp_path: Path) -> None:
@@ -136,6 +165,8 @@ def test_infrared_pictures_are_scored_separately(tmp_path: Path) -> None:
     learner = learner_in(tmp_path)
     fill(learner.library, labelled=True, red=6, blue=6)
     night = [learner.library.add(jpeg(picture("red", number).convert("L")), list).name for number in range(5)]
+    for name in night:
+        os.utime(learner.library.folder / name, (1.7e9, 1.7e9))
     learner.library.label(night, "red")
     review = caught_up(learner).knowledge.review
     assert (review.at_night.pictures, review.accuracy.pictures) == (5, 17)
@@ -170,7 +201,7 @@ def test_camera_and_agent_run_the_network_once_for_each_picture(
     assert (len(of_agent()), len(seen)) == (6, 6)
     fill(learner.library, labelled=True, green=2)
     theirs = of_agent()
-    _, ours_NI, _ = caught_up(learner).features.of(learner.library.labelled())
+    _, ours_NI = caught_up(learner).features.of(learner.library.labelled())
     assert (sorted(row.tobytes() for row in ours_NI), len(seen)) == (theirs, 8)
 
 

@@ -31,13 +31,19 @@ run = ["light", "on"]
     ("line", "message"),
     [
         ("sorce = 'pi'", "camera.sorce: no such setting; did you mean source"),
-        ("source = 'rtsp://admin:se#cret@10.0.0.5/stream'", "write # / ? as %23"),
+        ("source = 'rtsp://admin:se#cret@10.0.0.5/stream'", "as %40 %23"),
+        ("source = 'rtsp://admin:a@secret#1@10.0.0.5/stream'", "as %40 %23"),
+        ("source = 'admin:secret@10.0.0.5/stream'", "a URL that starts with"),
+        ("source = '10.0.0.5:554/user=admin&password=secret'", "a URL that starts with"),
+        ("source = 'rtmp://10.0.0.5/live?password=secret'", "a URL that starts with"),
+        ("command = 'ffmpeg -i rtsp://10.0.0.5/pwd=secret'", "expected a list"),
+        ("mqtt = 'admin:secret@broker'", "expected a URL like mqtt://"),
         ("source = 'mqtt://admin:secret@broker'", "expected a topic"),
         ("region = [0, 0, 640, 480]", "expected 0 to 1"),
         ("region = [0.5, 0.5, 0.1, 0.9]", "at least 2%"),
         ("region = {Door = [0, 0, 1, 1], door = [0, 0, 1, 1]}", "a different name"),
         ("mqtt = 'http://admin:secret@broker'", "expected a URL like mqtt://"),
-        ("when = [{run = 'light on'}]", "camera.when.run = 'light on': expected a list"),
+        ("when = [{run = 'light on'}]", "camera.when.run: expected a list"),
         ("when = [{seen = 'cat'}]", "either run or post"),
         ("page_host = 'network'", "camera.page_host"),
     ],
@@ -47,6 +53,11 @@ def test_a_wrong_setting_is_reported_without_its_password(line: str, message: st
         read_config(overrides=tomllib.loads(f"[camera]\n{line}"))
     assert message in str(raised.value)
     assert "cret" not in str(raised.value)
+
+
+def test_settings_may_be_written_as_people_expect() -> None:
+    found = CameraConfig.parse({"source": "Pi", "page_tls": False})
+    assert (found.source, found.page_tls) == ("pi", "off")
 
 
 def test_a_card_with_a_camera_has_its_settings_but_not_the_key(tmp_path: Path) -> None:

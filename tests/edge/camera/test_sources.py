@@ -168,9 +168,18 @@ def test_a_program_may_write_frames_to_another_descriptor() -> None:
         sees(running, "green")
 
 
-def test_passwords_in_a_programs_errors_are_hidden() -> None:
-    with reading(command=["sh", "-c", "echo 'http://me:secret@cam/video?key=secret: refused' >&2"]) as running:
-        assert says(running, "refused").startswith("sh exited (…cam/video… refused)")
+@pytest.mark.parametrize("url", ["http://me:secret@cam/video?key=secret", "rtsp://cam/user=me&password=secret"])
+def test_a_programs_errors_become_fixed_reasons(url: str, caplog: pytest.LogCaptureFixture) -> None:
+    with reading(command=["sh", "-c", f"echo '{url}: Connection refused' >&2"]) as running:
+        assert says(running, "refused").startswith("sh exited (connection refused)")
+    with reading(command=[f"ffmpeg -i {url}"]) as running:
+        assert "secret" not in says(running, "cannot run ffmpeg") + caplog.text
+
+
+def test_a_password_in_the_path_of_a_url_is_not_reported(caplog: pytest.LogCaptureFixture) -> None:
+    for scheme in ("http", "rtsp", "mqtt"):
+        with reading(f"{scheme}://127.0.0.1:1/user=me&password=secret") as running:
+            assert "secret" not in says(running, "connection refused") + caplog.text
 
 
 def test_a_usb_camera_is_found_under_another_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -209,7 +218,7 @@ def test_a_folder_gives_its_newest_picture_and_then_each_complete_new_one(tmp_pa
 def test_pictures_arrive_over_mqtt(tmp_path: Path) -> None:
     needs("mosquitto")
     with reading("mqtt://user:secret@127.0.0.1:1/cat") as running:
-        assert "secret" not in says(running, "Connection refused")
+        assert "secret" not in says(running, "connection refused")
     with broker("mosquitto", tmp_path) as url, MqttClient(url, "frigate") as frigate:
         frigate.publish("frigate/door/cat/snapshot", jpeg(picture("red")), retain=True)
         with reading(f"mqtt://{url.host}:{url.port}/frigate/+/cat/#") as running:

@@ -1,6 +1,5 @@
 """Which frames are kept, and how frames become answers."""
 
-from itertools import pairwise
 from math import inf
 from pathlib import Path
 
@@ -16,8 +15,6 @@ from edge.camera.keeping import RETRY_S
 from edge.camera.smoothing import Smoother
 from edge.camera.watching import Watcher
 from edge.camera_config import WHOLE
-from edge.data.picture_file import read_picture
-from protocol.classifier.feature_sums import fold_of
 
 GARDEN = park().resize((128, 96))
 
@@ -61,18 +58,6 @@ def test_nothing_is_kept_while_the_camera_switches_to_infrared(tmp_path: Path) -
         watcher.see(frame, now_s)
         kept.append(len(learner.library.waiting()))
     assert kept == [1, 1, 1, 2, 2]
-
-
-def test_the_pictures_of_a_visit_share_a_fold_by_the_fleets_rule(tmp_path: Path) -> None:
-    learner = learner_in(tmp_path)
-    watcher = Watcher(learner, WHOLE)
-    for now_s in (0, 1, 2, 60, 61, 62):
-        watcher.see(picture("red", now_s), now_s)
-        watcher.keep(now_s)
-    files = [learner.library.folder / each.name for each in learner.library.waiting()]
-    folds = [fold_of(read_picture(file, learner.model.input_shape)) for file in files]
-    assert folds == learner.features.of(learner.library.waiting())[2].tolist()
-    assert sum(one != other for one, other in pairwise(folds)) == 1
 
 
 def test_each_region_has_its_own_answer_and_a_stranger_is_kept(tmp_path: Path) -> None:

@@ -1,17 +1,20 @@
 """Every picture is answered once and in order, by the model of its batch, whatever that model's input size."""
 
 import numpy as np
+import onnx
 from PIL import Image
-from support.commands.edge_support import PICTURES, SPEC, export
+from support.commands.edge_support import PICTURES, SPEC, export, slot_of
 
+from edge.classifier.trainer import Extractor
 from edge.data import DataError
 from edge.data.fit import fit_picture
 from edge.inference.answers import Answer, Classifier, Skipped, Tally, softmax
-from edge.inference.runtime import ModelSlot, Serving
+from edge.inference.runtime import ModelSlot, Runtime, Serving
 from edge.inference.session import session_of, verified_session
 from edge.inference.sources import Item
 from export.check import export_model
 from protocol import networks
+from protocol.classifier.confidence import Centres
 from protocol.model.initial import initial_tensors
 from protocol.model.precision import Precision
 
@@ -71,3 +74,17 @@ def test_unreadable_pictures_keep_their_position_and_the_tally_counts_inferences
 def test_softmax_by_hand_and_without_overflow() -> None:
     logits_NC = np.array([[0, np.log(3)], [1000, 1000]], np.float32)
     assert np.allclose(softmax(logits_NC), [[0.25, 0.75], [0.5, 0.5]])
+
+
+def test_a_picture_far_from_the_centres_in_the_file_is_unknown(tmp_path) -> None:
+    """BF-161."""
+    precision, network = Precision.parse("W8A8"), networks.parse(SPEC)
+    tensors = initial_tensors(network, precision, 0)
+    codes_NI = Extractor(export(), network, precision).stored(PICTURES)
+    facts = Centres(codes_NI[:2], 1).facts()
+    model = export_model(network, precision, tensors, pictures_NCHW=PICTURES, metadata=facts).model
+    assert "Answer unknown if" in onnx.load_from_string(model).doc_string
+    runtime = Runtime(tmp_path)
+    runtime.install(model, slot_of(model))
+    (batch,) = Classifier(lambda: runtime.serving, lambda _: None, batch=4, top=1).answers(iter(items(4)))
+    assert [one.best.label == "unknown" for one in batch] == [False, False, True, True]

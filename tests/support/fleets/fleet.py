@@ -15,7 +15,7 @@ from sqlalchemy import select
 from support.inputs.strategies import SHALLOW, SMALL
 from virtual.agent import BIRTH, PRECISIONS, invented_tensors, key_of, manifest_of
 
-from aggregator import classes, retention, rounds
+from aggregator import classes, repair, retention, rounds
 from aggregator.context import FleetContext, JobContext
 from aggregator.members import joining, placing
 from aggregator.merge.global_model import GlobalModel
@@ -315,6 +315,7 @@ class Fleet:
         """Advance every job by one step, and return whether any did something."""
         moved = []
         for context in self.shared.jobs.values():
+            repair.mend(context)
             retention.tidy(context)
             moved.append(rounds.advance(context))
         return any(moved)

@@ -9,7 +9,8 @@ import numpy as np
 from support.fleets.fleet import JOB, Fleet, ScriptedDevice
 from virtual.agent import BIRTH
 
-from aggregator import classes
+from aggregator import classes, health
+from aggregator.health import Kind, Problem
 from aggregator.models import backbone, versions
 from aggregator.rounds.kinds import solve
 from aggregator.settings.job import TOP
@@ -127,3 +128,8 @@ def step(fleet: Fleet, row: Model) -> float:
     """Return the real value of one feature code."""
     with fleet.context.store.reading() as session:
         return backbone.features_step(fleet.context.models.read(backbone.integers_of(session, row)), TOP)
+
+
+def problems(fleet: Fleet) -> dict[Kind, Problem]:
+    with fleet.shared.store.reading() as session:
+        return {problem.kind: problem for problem in health.current(session, fleet.shared)}

@@ -29,6 +29,9 @@ LATER_COLUMNS = (
     "models.on_trial",
     "models.trained",
     "models.scores",
+    "models.pictures",
+    "models.confidence",
+    "models.new_site",
 )
 LATER_INDEXES = (
     "updates_device_received_at",

@@ -82,6 +82,8 @@ static const struct field BIRTH_FIELDS[] = {
     [BIRTH_ANSWERS] = {LIST_TO(4096, &ANSWERS), LATER},
     [BIRTH_CAMERA] = {TEXT_TO(300), LATER},
     [BIRTH_MOST_PER_DAY] = {COUNT, LATER},
+    [BIRTH_HELD_BACK] = {TEXT_TO(16), LATER},
+    [BIRTH_GROUPS] = {COUNT, LATER},
     {0},
 };
 static const struct field TELEMETRY_FIELDS[] = {
@@ -124,6 +126,7 @@ static const struct field OFFER_FIELDS[] = {
     [OFFER_HELD_OUT] = {DIGEST, LATER},
     [OFFER_HELD_OUT_BYTES] = {INTEGER_IN(0, POWER(30)), LATER},
     [OFFER_MOST_STEPS] = {COUNT, LATER},
+    [OFFER_PICTURES] = {COUNT, LATER},
     {0},
 };
 static const struct field DECLINE_FIELDS[] = {
@@ -161,6 +164,7 @@ static const struct field MODEL_OFFER_FIELDS[] = {
     [MODEL_OFFER_HELD_OUT] = {DIGEST, LATER},
     [MODEL_OFFER_HELD_OUT_BYTES] = {INTEGER_IN(0, POWER(30)), LATER},
     [MODEL_OFFER_MOST_PER_DAY] = {COUNT, LATER},
+    [MODEL_OFFER_PICTURES] = {COUNT, LATER},
     {0},
 };
 static const struct field AGENT_OFFER_FIELDS[] = {

@@ -2,7 +2,7 @@
 #pragma once
 #include "msgpack.h"
 
-enum { KEYS = 37 }; /* one more than the largest key */
+enum { KEYS = 39 }; /* one more than the largest key */
 
 /* A field's value. A list holds its packed items, with their number in `integer`. An enumeration holds its word, with
  * that word's index in `integer`. */
@@ -80,7 +80,9 @@ enum {
     BIRTH_RATED,
     BIRTH_ANSWERS,
     BIRTH_CAMERA,
-    BIRTH_MOST_PER_DAY
+    BIRTH_MOST_PER_DAY,
+    BIRTH_HELD_BACK,
+    BIRTH_GROUPS
 };
 enum { SERVER_STATE_ONLINE = 1, SERVER_STATE_FLEET, SERVER_STATE_TELEMETRY_S };
 enum {
@@ -116,7 +118,8 @@ enum {
     OFFER_BACKBONE,
     OFFER_HELD_OUT,
     OFFER_HELD_OUT_BYTES,
-    OFFER_MOST_STEPS
+    OFFER_MOST_STEPS,
+    OFFER_PICTURES
 };
 enum { DECLINE_TASK = 1, DECLINE_REASON, DECLINE_DETAIL, DECLINE_RETRY_AFTER_S, DECLINE_DEVICES };
 enum {
@@ -149,7 +152,8 @@ enum {
     MODEL_OFFER_REASON,
     MODEL_OFFER_HELD_OUT,
     MODEL_OFFER_HELD_OUT_BYTES,
-    MODEL_OFFER_MOST_PER_DAY
+    MODEL_OFFER_MOST_PER_DAY,
+    MODEL_OFFER_PICTURES
 };
 enum { HEAD_VERSION = 1, HEAD_TYPE, HEAD_SENDER, HEAD_BOOT, HEAD_SEQUENCE, HEAD_TIME_MS, HEAD_BODY };
 enum { PAYLOAD_ARCHITECTURE = 1, PAYLOAD_RECIPE, PAYLOAD_PRECISION, PAYLOAD_CONTENT, PAYLOAD_PICTURES, PAYLOAD_SEED };

@@ -1,0 +1,85 @@
+"""Problems that stop a job from learning: rounds that keep failing, and files that cannot be rebuilt."""
+
+from collections.abc import Iterator
+from typing import Final
+
+from sqlalchemy import select
+
+from aggregator import devices
+from aggregator.context import JobContext
+from aggregator.health.problem import Kind, Problem, Severity
+from aggregator.health.wordings import subject
+from aggregator.models import quantizing, versions
+from aggregator.rounds import failures
+from aggregator.settings.job import TOP
+from aggregator.storage.store import JobSession
+from aggregator.storage.tables import MAIN, Bundle, Device, DeviceSums, Pause
+
+REPEATS: Final = 3
+"""This many failed rounds in a row are not a coincidence."""
+STUCK_S: Final = 10.0
+"""How long a round may fail to move. It is tried about four times meanwhile."""
+CHECK_LOG: Final = "Check the aggregator's log. Devices keep running their models."
+
+
+def problems(session: JobSession, context: JobContext) -> Iterator[Problem]:
+    yield from _lost_files(session, context)
+    yield from _lost_sums(session, context)
+    if not (context.lost or session.get(Pause, ())):
+        yield from _failing(session, context)
+
+
+def _lost_files(session: JobSession, context: JobContext) -> Iterator[Problem]:
+    blobs = context.fleet.blobs
+    if lost := dict(context.lost):
+        digest, what = next(iter(lost.items()))
+        more = f", and {len(lost) - 1} more" if len(lost) > 1 else ""
+        summary = f"A stored file is missing or damaged, and cannot be rebuilt: {what} ({blobs.file(digest)}){more}"
+        remedy = "Check the disk. Then copy the file from a backup, or restore the whole backup."
+        yield Problem(Kind.DAMAGED, Severity.CRITICAL, summary, remedy)
+    if blobs.damaged and context.name == MAIN:
+        bundles = select(Bundle.version).where(Bundle.digest.in_(list(blobs.damaged)))
+        for version in session.scalars(bundles.distinct()):
+            summary = f"The file of agent {version} is missing or damaged"
+            yield Problem(Kind.DAMAGED, Severity.CRITICAL, summary, "Add it again.", "bitfleet-aggregator agents add")
+
+
+def _lost_sums(session: JobSession, context: JobContext) -> Iterator[Problem]:
+    """Damaged sums are only a problem if their sender cannot send them again."""
+    is_there = select(Device.id).where(
+        devices.are_there(session, context.fleet.clock()), Device.birth["samples"].as_integer() > 0
+    )
+    lost = select(DeviceSums.device, DeviceSums.leaf).where(DeviceSums.is_damaged, DeviceSums.device.not_in(is_there))
+    rows = session.execute(lost.where(DeviceSums.backbone == session.once(versions.current).backbone)).all()
+    if rows and not context.fleet.presence.is_settling:
+        names = tuple(sorted(device or f"leaf aggregator {leaf}" for device, leaf in rows))
+        yield Problem(
+            Kind.DAMAGED,
+            Severity.CRITICAL,
+            f"The stored sums of {subject(names)} are missing or damaged: new versions lack those pictures",
+            "Bring the device back, so that it sends them again. If it is gone for good, forget it.",
+            next((f"bitfleet-aggregator forget {device}" for device, _ in rows if device), ""),
+            devices=tuple(sorted(device for device, _ in rows if device)),
+        )
+
+
+def _failing(session: JobSession, context: JobContext) -> Iterator[Problem]:
+    why, since = context.failure or ("", 0.0)
+    failed = failures.in_a_row(session)
+    if why and abs(context.fleet.clock() - since) >= STUCK_S:
+        yield Problem(Kind.FAILING, Severity.CRITICAL, f"Rounds do not move on: {why}", CHECK_LOG, since=since)
+    elif quantizing.has_failed(context, str(TOP)):
+        yield Problem(Kind.FAILING, Severity.CRITICAL, quantizing.progress(context, str(TOP)).rstrip("."), CHECK_LOG)
+    elif len(failed) >= REPEATS and context.fleet.root is None:
+        count = f"{len(failed)}{' or more' * (len(failed) == failures.COUNTED)}"
+        summary = f"{count} rounds in a row have failed; the last: {failed[0].note}"
+        command = "bitfleet-aggregator rounds"
+        yield Problem(
+            Kind.FAILING,
+            Severity.CRITICAL,
+            summary,
+            CHECK_LOG,
+            command,
+            since=failed[-1].opened_at,
+            round=failed[0].number,
+        )

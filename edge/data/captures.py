@@ -1,0 +1,116 @@
+"""What a picture file reveals about when and where it was taken: its name, its EXIF time, and how it looks."""
+
+import os
+import re
+import warnings
+from collections.abc import Sequence
+from contextlib import suppress
+from datetime import UTC, datetime
+from hashlib import blake2b
+from math import nan
+from pathlib import Path
+from typing import Any, Final
+
+import numpy as np
+import numpy.typing as npt
+from PIL import ExifTags, Image
+
+from edge.data.dataset import DataError
+from edge.data.picture_file import read_picture
+from edge.storage.files import write_atomic
+
+DAY_S: Final = 86_400
+FILE: Final = "captures"
+"""The cache of `Looks`, in the agent's work folder."""
+FROM_CAMERA: Final = re.compile(r"(\d{8,18})-[0-9a-f]{8}\.jpg")
+"""The name that the camera gives a picture. Its file's time is when it was taken."""
+_DATE: Final = re.compile(
+    r"(?<!\d)((?:19|20)\d\d)[-_.:/]?(0[1-9]|1[0-2])[-_.:/]?(0[1-9]|[12]\d|3[01])"
+    r"(?:[-_. T]?([01]\d|2[0-3])[-_.:]?([0-5]\d)(?:[-_.:]?([0-5]\d))?|(?!\d))"
+)
+_UNIX_TIME: Final = re.compile(r"(?<![0-9a-z])(1[5-9]\d{8})(?:\d{3})?(?![0-9a-z])")
+_DAY_NUMBER: Final = re.compile(r"(?<![a-z])day[-_ ]?(\d{1,5})(?!\d)")
+_PREFIX: Final = re.compile(r"([^\W\d_][^\W_]*)[-_ ]")
+_SIDE: Final = 8
+_RECORD: Final = np.dtype([("key", "V16"), ("taken_s", "<f8"), ("look", "u1", _SIDE * _SIDE), ("check", "V4")])
+
+
+def time_in(name: str) -> float:
+    """Return the local time in a name, in seconds since 1970, or NaN. A day without a time gives its midnight."""
+    if found := _DATE.search(name):
+        with suppress(ValueError):
+            year, month, day, hour, minute, second = (int(part or 0) for part in found.groups())
+            return datetime(year, month, day, hour, minute, second, tzinfo=UTC).timestamp()
+    if found := _UNIX_TIME.search(name.lower()):
+        return float(found[1])
+    return float(int(found[1]) * DAY_S) if (found := _DAY_NUMBER.search(name.lower())) else nan
+
+
+def prefix_of(name: str) -> str:
+    """Return the first word of a name like `gate2_0815.jpg`, unless it is a date."""
+    return found[1].lower() if (found := _PREFIX.match(name)) and np.isnan(time_in(found[1])) else ""
+
+
+class Looks:
+    """The EXIF time and a grey thumbnail of each picture, cached in a file because that takes a decoding.
+
+    Without `decodes`, only the cache is read, and other pictures have no time and a thumbnail of noise.
+
+    Attributes:
+        taken_N: NaN where there is no EXIF time.
+        looks_NL: uint8[N, 64].
+    """
+
+    def __init__(self, paths: Sequence[Path], cache: Path | None, *, decodes: bool = True) -> None:
+        known, records = {each["key"].tobytes(): each for each in _read(cache)}, np.zeros(len(paths), _RECORD)
+        keys = list(map(_key, paths))
+        for at, (path, key) in enumerate(zip(paths, keys, strict=True)):
+            records[at] = known[key] if key in known else _record(path if decodes else None, key)
+        if decodes and cache is not None and known.keys() != set(keys):
+            with suppress(OSError):  # a full disk must not fail the task
+                write_atomic(cache, records.tobytes(), lasting=False)
+        self.taken_N, self.looks_NL = records["taken_s"], records["look"]
+
+
+def _key(path: Path) -> bytes:
+    """Identify a picture by what stays the same when it moves to another class folder."""
+    try:
+        found = os.stat(path)  # noqa: PTH116 (twice as fast)
+    except OSError:
+        return bytes(16)
+    return blake2b(
+        os.fsencode(f"{path.name} {found.st_size} {found.st_mtime_ns} {found.st_ino}"), digest_size=16
+    ).digest()
+
+
+def _read(cache: Path | None) -> list[np.void]:
+    try:
+        data = cache.read_bytes() if cache else b""
+    except OSError:
+        return []
+    records = np.frombuffer(data, _RECORD, len(data) // _RECORD.itemsize)
+    return [each for each in records if _check(each) == each["check"].tobytes()]
+
+
+def _check(record: np.void | npt.NDArray[Any]) -> bytes:
+    return blake2b(record.tobytes()[:-4], digest_size=4).digest()
+
+
+def _record(path: Path | None, key: bytes) -> npt.NDArray[Any]:
+    record = np.zeros((), _RECORD)
+    record["key"], record["taken_s"], record["look"] = key, nan, np.frombuffer(blake2b(key).digest(), np.uint8)
+    if path is not None:
+        with suppress(DataError):
+            record["look"] = read_picture(path, (1, _SIDE, _SIDE)).ravel()
+            record["taken_s"] = _exif_time(path)
+    record["check"] = _check(record)
+    return record
+
+
+def _exif_time(path: Path) -> float:
+    try:
+        with warnings.catch_warnings(action="ignore"), Image.open(path) as picture:
+            exif = picture.getexif() if "exif" in picture.info or picture.format == "TIFF" else Image.Exif()
+            return time_in(str(exif.get_ifd(ExifTags.IFD.Exif).get(ExifTags.Base.DateTimeOriginal, "")))
+    except Exception:  # noqa: BLE001 (damaged tags raise all kinds, and the picture is usable without them)
+        return nan

@@ -1,0 +1,130 @@
+"""How sure a solved classifier may be, and when it answers `unknown` (BF-161).
+
+**The scale** of its scores decides how large the softmax gets: C. Guo, G. Pleiss, Y. Sun, K. Q. Weinberger, "On
+Calibration of Modern Neural Networks", ICML 2017, arXiv 1706.04599. Each device fits it on groups of pictures that it
+holds back, and the fleet uses their mean.
+
+**Unknown** pictures often get a high softmax, so they are recognized by their features: they are further from every
+class's mean than labelled pictures are from their own.
+"""
+
+import json
+from base64 import b64decode, b64encode
+from collections.abc import Mapping
+from dataclasses import dataclass
+from math import sqrt
+from typing import Final, Self
+
+import numpy as np
+import numpy.typing as npt
+
+from protocol.classifier import ridge
+from protocol.classifier.feature_sums import COARSENESS_BITS, MAX_SCALE, FeatureSums, Int64
+from protocol.classifier.ridge import SHARPNESS, Dual, Float64
+from protocol.model.precision import UInt8
+
+UNKNOWN: Final = "unknown"
+"""The answer for a picture that resembles no class."""
+SCALE: Final = "logit_scale"
+CENTRES: Final = "class_centres"
+LIMIT: Final = "unknown_above"
+"""The keys in a model file's metadata."""
+STRANGE: Final = 2.0
+"""Times the mean squared distance. Of photographs from other days and sites, about 1 % are further away."""
+LEAST_SHARE: Final = 0.3
+"""The least limit, as a share of the features' mean square. A fixed camera's pictures hardly vary: another view of the
+same lawn is 0.28 away from them, and noise 0.4 or more."""
+LEAST_PICTURES: Final = 20
+"""With fewer pictures than this beyond one for each class, nothing is called unknown."""
+_SCALES: Final = np.geomspace(1, MAX_SCALE, 64)
+
+
+def usual_scale(classes: int) -> float:
+    """Return a scale that suits pictures of other days, for when there are none to fit it on."""
+    return min(3 * sqrt(classes), MAX_SCALE)
+
+
+def fitted_scale(scores_NK: Float64, labels_N: Int64) -> float:
+    """Return the scale whose softmax explains held-out scores best. Smoothed targets keep it finite."""
+    doubt = 1 / (len(labels_N) + 2)
+    targets_NK = (1 - doubt) * (labels_N[:, None] == np.arange(scores_NK.shape[1])) + doubt / scores_NK.shape[1]
+    losses = [
+        np.logaddexp.reduce(each * scores_NK, axis=1).sum() - each * (targets_NK * scores_NK).sum() for each in _SCALES
+    ]
+    return float(_SCALES[np.argmin(losses)])
+
+
+def cross_validated_scale(x_NJ: Float64, labels_N: Int64, folds_N: Int64, roots: int) -> float | None:
+    """Fit the scale by holding back each fold of these pictures. None unless two classes span several folds."""
+    classes_K, labels_N = np.unique(labels_N, return_inverse=True)
+    y_NK, is_judged_N = labels_N[:, None] == np.arange(len(classes_K)), spans_folds(labels_N, folds_N)
+    if len(set(labels_N[is_judged_N].tolist())) < ridge.LEAST_CLASSES:
+        return None
+    dual, scores_NK = Dual(x_NJ, roots), np.zeros(y_NK.shape)
+    for fold in set(folds_N.tolist()):
+        others_M = np.flatnonzero(folds_N != fold)
+        scores_NK[folds_N == fold] = x_NJ[folds_N == fold] @ dual.solve(y_NK[others_M], others_M).T / SHARPNESS
+    return fitted_scale(scores_NK[is_judged_N], labels_N[is_judged_N])
+
+
+def spans_folds(labels_N: Int64, folds_N: Int64) -> npt.NDArray[np.bool_]:
+    """Mark the pictures whose class is also in another fold. The others are always wrong when they are held back."""
+    labels_C = np.unique(np.column_stack([labels_N, folds_N]), axis=0)[:, 0]
+    return np.isin(labels_N, labels_C[1:][np.diff(labels_C) == 0])
+
+
+@dataclass(frozen=True)
+class Centres:
+    """The mean of each class over the first I feature codes, and the squared distance beyond which it is unknown."""
+
+    codes_KI: UInt8
+    limit: float
+
+    @classmethod
+    def of(cls, sums: FeatureSums, roots: int) -> Self | None:
+        """Leave out the layout, so that it does not matter where things are. None for too few pictures."""
+        targets_JK, unit = ridge.targets(sums, sums.labels), 1 << COARSENESS_BITS
+        seen_K, sums_IK = targets_JK[-1], targets_JK[: roots or sums.inputs]
+        if sums.count - len(seen_K) < LEAST_PICTURES:
+            return None
+        squares = float(sums.products_II.diagonal()[: len(sums_IK)].sum())
+        scatter = squares - float((sums_IK**2 / seen_K).sum())
+        expected = scatter / (sums.count - len(seen_K)) * (1 + len(seen_K) / sums.count)  # the means are uncertain too
+        codes_KI = np.rint(unit * sums_IK / seen_K).T.clip(0, 255).astype(np.uint8)
+        return cls(codes_KI, round(unit**2 * max(STRANGE * expected, LEAST_SHARE * squares / sums.count)))
+
+    @classmethod
+    def parse(cls, facts: Mapping[str, str]) -> Self | None:
+        """Read a file's metadata. None if it has no centres, or unusable ones."""
+        try:
+            rows = [np.frombuffer(b64decode(row, validate=True), np.uint8) for row in facts[CENTRES].split(" ")]
+            return cls(np.stack(rows), float(facts[LIMIT]))
+        except (KeyError, ValueError):
+            return None
+
+    def facts(self) -> dict[str, str]:
+        return {
+            CENTRES: " ".join(b64encode(row.tobytes()).decode() for row in self.codes_KI),
+            LIMIT: f"{self.limit:.0f}",
+        }
+
+    def strangers(self, codes_NI: UInt8) -> npt.NDArray[np.bool_]:
+        centres_KI = self.codes_KI.astype(np.float64)
+        x_NI = codes_NI.reshape(len(codes_NI), -1)[:, : centres_KI.shape[1]].astype(np.float64)
+        nearest_N = ((centres_KI**2).sum(axis=1) - 2 * x_NI @ centres_KI.T).min(axis=1) + (x_NI**2).sum(axis=1)
+        return np.asarray(nearest_N > self.limit)
+
+
+def encode(sums: FeatureSums, roots: int) -> bytes:
+    """Return the metadata for the model files of a classifier solved from these sums, as JSON."""
+    centres, scale = Centres.of(sums, roots), sums.scale or usual_scale(len(sums.labels))
+    return json.dumps({SCALE: f"{scale:.1f}"} | (centres.facts() if centres else {})).encode()
+
+
+def decode(data: bytes) -> dict[str, str]:
+    return dict(json.loads(data))
+
+
+def factor_of(facts: Mapping[str, str]) -> float:
+    """Return the factor from a solved classifier's scores to the logits of a file with this metadata."""
+    return float(facts.get(SCALE, SHARPNESS)) / SHARPNESS

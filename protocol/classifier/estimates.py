@@ -1,0 +1,88 @@
+"""Estimates of how a solved classifier does on pictures unlike its own, computed from feature sums."""
+
+from collections.abc import Callable, Iterable
+from dataclasses import replace
+from typing import Final
+
+import numpy as np
+
+from protocol.classifier import ridge
+from protocol.classifier.feature_sums import COARSENESS_BITS, FeatureSums
+from protocol.classifier.held_out import HeldOut
+from protocol.classifier.ridge import LEAST_CLASSES, NO_MATTER, Float64
+
+MOST_SITES: Final = 6
+"""How many devices are left out in turn. Each takes a tenth of a second."""
+DRAWS: Final = 200
+MOST_CLASSES: Final = 50
+"""Scores are drawn for at most this many of a device's classes."""
+_BIAS_WEIGHT: Final = 0.1
+"""How firmly other pictures, as many as the device's own, fix the mean score."""
+
+
+def without_own(
+    held_out: HeldOut, own: FeatureSums, of_fold: Callable[[int], FeatureSums], share: float, step: float, roots: int
+) -> HeldOut:
+    """Remove each fold's pictures from its classifier, which so far lacks only their labels.
+
+    A whole day or object without labels still changes the classifier: on digits of other meters it makes the accuracy
+    12 points too high, and on other days of a camera trap 8 too low. With A = P + λ and P_f over the fold alone,
+
+        w' = (A − P_f)⁻¹·A·w
+
+    This is exact if the device has all pictures. Otherwise it does not know A, and takes the others for a larger λ.
+
+    Args:
+        held_out: the fleet's classifiers.
+        own: the sums of the device's pictures.
+        of_fold: returns the sums of those in one fold.
+        share: the fraction of the fleet's pictures that the device has.
+        step: as in `ridge.solve`.
+        roots: as in `ridge.solve`.
+    """
+    folds = sorted({fold for _, fold in own.pictures})
+    if len(folds) < 2 or share * NO_MATTER < 1:
+        return held_out
+    a_JJ, mean_J = ridge.products(own, roots, 1 / share), ridge.augmented(own)[-1] / own.count
+    a_JJ += _BIAS_WEIGHT * (1 / share - 1) * np.outer(mean_J, mean_J)
+    unit_J = np.append(np.full(own.inputs, step * (1 << COARSENESS_BITS)), 1.0)
+    labels, layers_FKJ = held_out.labels_K.tolist(), held_out.layers_FKJ.copy()
+    seen_K = np.array([max(1, own.of_label(label)) for label in labels])
+    for fold in folds:
+        w_JK = np.linalg.solve(a_JJ - ridge.augmented(of_fold(fold)), a_JJ @ (layers_FKJ[fold] * unit_J).T)
+        left_K = 1 - share * np.array([own.pictures.get((label, fold), 0) for label in labels]) / seen_K
+        layers_FKJ[fold] = w_JK.T / unit_J / np.sqrt(np.where(left_K > 0, left_K, 1))[:, None]  # classes balanced again
+    return replace(held_out, layers_FKJ=layers_FKJ)
+
+
+def at_new_site(total: FeatureSums, sites: Iterable[FeatureSums], roots: int) -> float | None:
+    """Estimate each site's accuracy with a classifier solved from the others. None without shared classes.
+
+    The sums give the mean and covariance of a site's scores, which are taken to be normally distributed. On seven sets
+    of photographs, that was 3 points too high on average.
+    """
+    right = pictures = 0.0
+    for site in sites:
+        others = total - site
+        shared = sorted(set(others.labels) & set(site.labels))
+        if shared and len(others.labels) >= LEAST_CLASSES:
+            targets_JK = ridge.targets(others, others.labels)
+            w_JK = np.linalg.solve(ridge.products(others, roots), targets_JK) * ridge.balance(targets_JK[-1])
+            noise_DK = _noise(w_JK, site)
+            for label in shared[:: 1 + len(shared) // MOST_CLASSES]:
+                sum_J = ridge.targets(site, [label])[:, 0]
+                answers_D = (sum_J @ w_JK / sum_J[-1] + noise_DK).argmax(axis=1)
+                right += sum_J[-1] * float(np.mean(answers_D == others.labels.index(label)))
+                pictures += sum_J[-1]
+    return float(right / pictures) if pictures else None
+
+
+def _noise(w_JK: Float64, site: FeatureSums) -> Float64:
+    """Draw deviations of a site's scores from their class means."""
+    targets_JC = ridge.targets(site, site.labels)
+    scores_KC = w_JK.T @ targets_JC
+    scatter_KK = w_JK.T @ ridge.augmented(site) @ w_JK - (scores_KC / targets_JC[-1]) @ scores_KC.T
+    variance_K, axes_KK = np.linalg.eigh(scatter_KK / max(1, site.count - len(site.labels)))
+    normal_DK = np.random.default_rng(0).standard_normal((DRAWS, len(variance_K)))
+    noise_DK: Float64 = (normal_DK * np.sqrt(variance_K.clip(0))) @ axes_KK.T
+    return noise_DK

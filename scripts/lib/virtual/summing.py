@@ -1,0 +1,89 @@
+"""A virtual device of a default fleet: it sends feature sums and scores, and reports how well each model does."""
+
+from collections.abc import Iterator
+from dataclasses import dataclass, field, replace
+from functools import cache
+from hashlib import sha256
+from typing import Final
+
+import numpy as np
+
+from protocol.classifier import feature_sums
+from protocol.classifier.feature_sums import FOLDS, FeatureSums
+from protocol.classifier.held_out import Score, encode_score
+from protocol.model import rungs
+from protocol.wire.messages import Answers, Birth, HeldBack, Message, ModelOffer, Offer
+from virtual.agent import BIRTH, Outgoing, VirtualAgent
+
+CLASSES: Final = tuple(f"class {letter}" for letter in "abcdefghij")
+INPUTS: Final = 1024
+PICTURES: Final = 100
+KINDS: Final = 20
+"""Devices share this many sets of pictures, because 10,000 different sums would take an hour to make."""
+
+
+def source_of(kind: int) -> bytes:
+    return sha256(b"%d" % kind).digest()
+
+
+@cache
+def sums_of(kind: int, backbone: bytes) -> bytes:
+    """Encode the sums of a set of pictures. Their features scatter like those of photographs."""
+    centres_KI, rng = np.random.default_rng(0).uniform(50, 90, (len(CLASSES), INPUTS)), np.random.default_rng(kind + 1)
+    labels_N = np.arange(PICTURES) % len(CLASSES)
+    codes_NI = rng.normal(centres_KI[labels_N], 20).clip(0, 255).astype(np.uint8)
+    sums = FeatureSums.of(codes_NI, labels_N, rng.integers(0, FOLDS, PICTURES))
+    return feature_sums.encode(sums, backbone, source_of(kind))
+
+
+@dataclass
+class SummingAgent(VirtualAgent):
+    """It keeps an offered model in `offered` until `install` is called, so that the cost of that can be told apart."""
+
+    offered: ModelOffer | None = None
+    kind: int = field(init=False)
+    _rated: bytes = b""
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self.kind = self.index % KINDS
+
+    @property
+    def samples(self) -> int:
+        return PICTURES
+
+    def on_opened(self, message: Message, now_s: float) -> Iterator[Outgoing]:
+        if isinstance(message, ModelOffer):
+            self.offered = message if message.digest != self.model_digest else None
+        else:
+            yield from super().on_opened(message, now_s)
+
+    def relabel(self) -> Iterator[Outgoing]:
+        self.kind += KINDS
+        yield self._retained("birth", self.birth())
+
+    def install(self, offer: ModelOffer) -> Iterator[Outgoing]:
+        """Announce the model, and then its evaluation."""
+        self.model_digest, self._rated = offer.digest, b""
+        yield self._retained("birth", self.birth())
+        self._rated = offer.held_out
+        yield self._retained("birth", self.birth())
+
+    def payload_for(self, offer: Offer) -> bytes:
+        if offer.held_out:  # without mistakes, so that the fleet does not begin to train
+            return encode_score(Score(PICTURES, PICTURES, PICTURES // 4, PICTURES / 4))
+        return sums_of(self.kind, offer.backbone)
+
+    def birth(self) -> Birth:
+        codecs = (*BIRTH.codecs, feature_sums.CAPABILITY, rungs.CAPABILITY)
+        birth = replace(
+            super().birth(), codecs=codecs, classes=CLASSES, class_source="folders", source=source_of(self.kind)
+        )
+        if not self._rated:
+            return birth
+        answers = (
+            Answers(at, (at + off) % len(CLASSES), count)
+            for at in range(len(CLASSES))
+            for off, count in ((0, 9), (1, 1))
+        )
+        return replace(birth, rated=self._rated, answers=tuple(answers), held_back=HeldBack.DAYS, groups=10)
