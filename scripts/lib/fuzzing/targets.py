@@ -349,7 +349,8 @@ def run_patch(data: bytes) -> None:
 
 def patch_seeds() -> Iterator[bytes]:
     yield b"\x06\x02hi\x01\x03\x01!\x00\x00"
-    yield from (patch.make(_PATCHED, bytes(32), _PATCHED[:at] + b"new" + _PATCHED[2 * at :]) for at in (0, 100, 600))
+    for at in (0, 1, 64, 100, 300, 600):
+        yield patch.make(_PATCHED, bytes(32), _PATCHED[:at] + b"new" + _PATCHED[2 * at :])
 
 
 # --- partial sums ---
