@@ -24,7 +24,7 @@ def announcing(key: SigningKey, scheme: str, host: str, port: int) -> Iterator[N
     def run() -> None:
         while not stopping.is_set():
             with suppress(OSError):
-                for interface in _interfaces(host):  # read each time: DHCP can change them
+                for interface in interfaces(host):  # read each time: DHCP can change them
                     _send(encode_beacon(key, f"{scheme}://{interface.ip}:{port}"), interface)
             stopping.wait(INTERVAL_S)
 
@@ -37,7 +37,8 @@ def announcing(key: SigningKey, scheme: str, host: str, port: int) -> Iterator[N
         thread.join()
 
 
-def _interfaces(host: str) -> Iterator[IPv4Interface]:
+def interfaces(host: str = "0.0.0.0") -> Iterator[IPv4Interface]:  # noqa: S104 (nothing is bound here)
+    """Yield the networks on which a server with this address can be reached."""
     for addresses in psutil.net_if_addrs().values():
         for each in addresses:
             if each.family == socket.AF_INET and each.broadcast and host in {each.address, *EVERY_ADDRESS}:

@@ -2,6 +2,7 @@
 
 import signal
 import sys
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 import typer
@@ -14,6 +15,7 @@ from aggregator.commands.devices import devices, explain, forget, group, logs, q
 from aggregator.commands.energy import budget, energy, training_budget
 from aggregator.commands.export import export
 from aggregator.commands.fleet import leaves, open_page, status
+from aggregator.commands.jobs import job
 from aggregator.commands.models import accept, classes, models, restore, undo
 from aggregator.commands.option_groups import with_groups
 from aggregator.commands.plan import mixed, plan
@@ -46,16 +48,21 @@ def _program(version: VersionOption = False) -> None:
     pass
 
 
-for command in (
-    *(serve, leaves, token, tokens, rename, group, classes, applicants, approve, reject, audit, broker_config),
-    *(open_page, status, devices, privacy, rounds, energy, models, export, backup, restore_backup, storage, explain),
-    *(mixed, budget, training_budget, logs, plan, revoke, forget, quarantine, release, restore, pause, resume, abort),
-    *(undo, accept, notify_test),
-):
-    app.command("open" if command is open_page else None)(with_groups(command))
+PANELS: Final[Mapping[str | None, Sequence[Callable[..., None]]]] = {
+    None: (serve, token, open_page, status, budget, export),
+    "Devices": (devices, explain, logs, rename, group, energy, training_budget, quarantine, release, revoke, forget),
+    "Models": (models, classes, restore, undo, accept, mixed),
+    "Rounds": (rounds, pause, resume, abort, privacy),
+    "Access": (tokens, applicants, approve, reject, audit),
+    "Service": (backup, restore_backup, storage, notify_test, broker_config, leaves, plan),
+}
+for panel, commands in PANELS.items():
+    for command in commands:
+        app.command("open" if command is open_page else None, rich_help_panel=panel)(with_groups(command))
 app.command("start", hidden=True)(with_groups(serve))
-app.add_typer(user, name="user")
-app.add_typer(agents, name="agents")
+app.add_typer(agents, name="agents", rich_help_panel="Devices")
+app.add_typer(job, name="job", rich_help_panel="Rounds")
+app.add_typer(user, name="user", rich_help_panel="Access")
 
 
 def main() -> None:

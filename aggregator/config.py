@@ -244,6 +244,7 @@ def load(
         return replace(config, job=jobs.pop(MAIN), jobs={name: SecondaryJob(each) for name, each in jobs.items()})
     start = _start(config.start, job, stored.get(MAIN))
     has_leaves = bool(config.leaves)
+    beside = _added(stored, beside) | beside
     return replace(
         config,
         start=start,
@@ -296,6 +297,28 @@ def _tables(given: object, key: str) -> dict[str, dict[str, Any]]:
     if tables != given or not all(isinstance(each, dict) for each in tables.values()):
         raise ConfigError(f"{key} = {without_secrets(given)}: expected tables, written as [{key}.NAME]")
     return tables
+
+
+def _added(stored: Mapping[str, StoredJob], in_file: Mapping[str, Mapping[str, Any]]) -> dict[str, dict[str, Any]]:
+    """Return the settings of the jobs that operators have added. Groups that the file uses stay with the file."""
+    named = [given.get("groups") for given in in_file.values()]
+    taken = [group for groups in named if isinstance(groups, list) for group in groups]
+    left = {name: [group for group in each.groups if group not in taken] for name, each in stored.items()}
+    return {name: {"groups": groups} for name, groups in left.items() if groups}
+
+
+def usual_job(given: Mapping[str, Any]) -> Job:
+    """Return a new job that starts from the usual pretrained network."""
+    return _job(dict(given), initial_model.USUAL, "", None, has_leaves=False)
+
+
+def job_like(given: Mapping[str, Any], architecture: str, noted: Mapping[str, Any] | None = None) -> Job:
+    """Return a job with the defaults that were `noted` for it, or else with those of a new pretrained one."""
+    filling = (
+        defaults.of_new(solves=True, starts=True, network=networks.parse(architecture)) if noted is None else noted
+    )
+    table = {**given, "architecture": architecture}
+    return defaults.fill(table, filling, lambda every: Job(**every), (ValueError, ProtocolError))
 
 
 def _beside(name: str, given: dict[str, Any], stored: StoredJob | None, *, has_leaves: bool) -> SecondaryJob:

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass, field
+from dataclasses import InitVar, dataclass, field
 from functools import cached_property
 from pathlib import Path
 from threading import Lock, Thread
@@ -155,7 +155,7 @@ class FleetContext:
         log_requests: pending requests for device logs.
         root: the root aggregator, if this is one of its leaves.
         leaves: the leaf aggregators, if this is their root.
-        jobs: by name; each `JobContext` adds itself.
+        jobs: by name; each `JobContext` adds itself, unless `is_listed` is false.
         presence: when devices were last heard from.
         rival: detects another aggregator of this name on the broker.
         broker_is_down: whether the connection to the broker is lost, or was not made in time.
@@ -229,8 +229,9 @@ class JobContext:
     name: str = MAIN
     hold_out: HoldOut | None = None
     start: Path | None = None
+    is_listed: InitVar[bool] = True
 
-    def __post_init__(self) -> None:
+    def __post_init__(self, is_listed: bool) -> None:
         self.store = self.fleet.store.of(self.name)
         self.models = ModelFiles(self.fleet.blobs)
         self.uploads = Uploads()
@@ -244,7 +245,8 @@ class JobContext:
         self._work: tuple[int, Future[Any]] | None = None
         self._working = Lock()
         self.has_exports, self.tidied_after, self.waits_for = False, -1, ""
-        self.fleet.jobs[self.name] = self
+        if is_listed:
+            self.fleet.jobs[self.name] = self
 
     def in_background(self, number: int, work: Callable[[], T]) -> T:
         """Return the result of round `number`'s long work, or raise its error. The first call starts it.

@@ -82,6 +82,7 @@ class Service:
     api: ApiContext
     link: Link
     coordinator: Coordinator
+    config: Config
 
     def run(self) -> None:
         sys.setswitchinterval(SWITCH_S)
@@ -228,7 +229,7 @@ def open_service(config: Config, *, on_transition: Listener = ignore) -> Iterato
         endpoint = Endpoint(http, str(broker), key.public.raw.hex())
         state_dir.write_endpoint(config.state_dir, endpoint)
         _warn_of_openness(config)
-        yield Service(endpoint, api, link, coordinator)
+        yield Service(endpoint, api, link, coordinator, config)
 
 
 @contextmanager

@@ -2,6 +2,7 @@
 
 import os
 import sys
+from collections.abc import Callable
 from pathlib import Path
 from typing import Final, NoReturn
 
@@ -47,9 +48,9 @@ VARIABLES: Final = {"BITFLEET_AGGREGATOR", "BITFLEET_EDGE_STATE", "BITFLEET_JOIN
 """Environment variables that set options of `run`."""
 
 
-def main() -> None:
+def main(run: Callable[[], object] = lambda: _run_command(sys.argv[1:])) -> None:
     try:
-        _run_command(sys.argv[1:])
+        run()
     except NEEDS_PERSON as error:
         _fail(str(error), _show_problem(error) if sys.argv[1:2] == ["run"] else 1)
     except EXPECTED as error:

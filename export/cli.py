@@ -113,11 +113,11 @@ def write_card(
     save(out, text.encode())
 
 
-app.command()(nested)
-app.command("slice")(cut)
 app.command("compare")(compare_models)
-app.command("adopt")(adopt_checkpoint)
-app.command()(calibrate)
+app.command(rich_help_panel="Nested files")(nested)
+app.command("slice", rich_help_panel="Nested files")(cut)
+app.command("adopt", rich_help_panel="Networks trained elsewhere")(adopt_checkpoint)
+app.command(rich_help_panel="Networks trained elsewhere")(calibrate)
 
 
 def _read_model(path: Path, public_key: str | None) -> bytes:

@@ -62,7 +62,7 @@ def _worker(function: Callable[[Any], Any]) -> Iterator[Connection]:
     ours, theirs = context.Pipe()
     process = context.Process(target=_serve, args=(function, theirs))
     with ours:
-        with theirs, _own_modules_first():
+        with theirs, own_modules_first():
             process.start()
         try:
             yield ours
@@ -72,7 +72,7 @@ def _worker(function: Callable[[Any], Any]) -> Iterator[Connection]:
 
 
 @contextmanager
-def _own_modules_first() -> Iterator[None]:
+def own_modules_first() -> Iterator[None]:
     """Keep processes started in this block from importing modules from the current folder."""
     with _STARTING:
         before = os.environ.get("PYTHONSAFEPATH")

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from bitfleet.samples import load_digits
 from PIL import Image
-from samples.pictures import load_digits
 from support.fleets.fleet import Fleet
 from support.fleets.ladder_fleet import Ladder
 from support.fleets.solved_fleet import ready

@@ -22,6 +22,8 @@ from protocol.wire.token_kinds import is_join_token
 
 API: Final = "/api/v1"
 """The prefix of the HTTP API's routes; defined here, since commands do not load the server."""
+SIGN_IN_CODES: Final = "/sign-in-codes"
+"""A route of the web page, and so not in the API's schema."""
 DEFAULT_URL: Final = "http://127.0.0.1:8700"
 TIMEOUT_S: Final = 40.0
 """A little more than the aggregator itself waits for a command (`coordinator.PATIENCE_S`)."""
@@ -89,6 +91,10 @@ class Client:
 
     def delete(self, path: str) -> None:
         self._call("DELETE", path, None)
+
+    def sign_in_link(self, url: str = "") -> str:
+        """Return a link that signs this client's user in to the web page, once. `url` is another address of it."""
+        return f"{url or self.url}/login?code={self.post(SIGN_IN_CODES)['code']}"
 
     def blob(self, digest: str) -> bytes:
         """A blob, checked against its digest."""

@@ -94,15 +94,15 @@ class ApiContext:
         now = self.fleet.clock()
         if self.quota.admits(ANONYMOUS.name, (address, now // HOUR_S), now):
             stranger = Actor(address[:64], Role.ANYONE)
-            self._record(audit.AuditedCommand(stranger, "wrong_token"), "no user has this token")
+            self.record_outcome(audit.AuditedCommand(stranger, "wrong_token"), "no user has this token")
 
     def record(self, action: str, **detail: str | int) -> None:
         """Record a user action that is not a command, such as signing in, in the audit log."""
         now = self.fleet.clock()
         if self.quota.admits(f"{self.actor.name} {action}", (int(now), *detail.values()), now):
-            self._record(audit.AuditedCommand(self.actor, action, "", detail))
+            self.record_outcome(audit.AuditedCommand(self.actor, action, "", detail))
 
-    def _record(self, command: audit.AuditedCommand, outcome: str = audit.DONE) -> None:
+    def record_outcome(self, command: audit.AuditedCommand, outcome: str = audit.DONE) -> None:
         """People must be able to sign in while the disk is full, so a failure is only logged."""
         try:
             self.submit(partial(self._write, command, outcome))

@@ -2,7 +2,8 @@
 
 from pydantic import BaseModel, Field
 
-from aggregator.api.device_schemas import Live
+from aggregator.api.device_schemas import DEVICE, Live
+from aggregator.api.members import Label
 from aggregator.api.models import EvaluationView
 from aggregator.api.rounds import EnergyTotal
 from aggregator.health import Headline, Problem
@@ -25,6 +26,13 @@ class SummaryView(BaseModel):
     update_fp32_bytes: int = Field(description="the same updates as 32-bit floats")
     energy: list[EnergyTotal]
     running: list[Deployed] = Field(default=[], description="the model files that devices run, by aggregator")
+
+
+class JobRequest(BaseModel):
+    """A new job."""
+
+    name: str = Field(pattern=DEVICE, examples=["door"])
+    groups: list[Label] = Field(default=[], max_length=100, description="default: one group with the job's name")
 
 
 class JobView(BaseModel):

@@ -9,13 +9,16 @@ from fastapi.responses import PlainTextResponse
 from fastapi.sse import EventSourceResponse, ServerSentEvent
 from prometheus_client.exposition import choose_encoder
 
+from aggregator import added_jobs
 from aggregator import classes as fleet_classes
 from aggregator.api import fleet_commands, fleet_schemas, queries, summaries
 from aggregator.api.auth import ApiDep, JobApiDep, authorized, still_authorized, watching
 from aggregator.api.context import ApiContext
 from aggregator.api.models import ClassesRequest, ClassesView, LearningPoint
 from aggregator.api.problems import documented
-from aggregator.api.routing import MISSING, REFUSED, open_to_all, reading_router, writing_router
+from aggregator.api.routing import MISSING, REFUSED, DeviceName, open_to_all, reading_router, writing_router
+from aggregator.errors import CommandRefused
+from aggregator.storage.audit import AuditedCommand
 from aggregator.storage.tables import KeyValue
 
 figures = APIRouter(dependencies=[Depends(authorized)], responses=documented(*REFUSED))
@@ -130,6 +133,25 @@ async def events(
     with api.feed.listening(last_event_id) as listener, watching(allowed, listener.end):
         async for item in listener:
             yield ServerSentEvent(data=item.change.facts, event=item.change.kind, id=item.id)
+
+
+@writing.post("/jobs", status_code=HTTPStatus.CREATED)
+def add_job(api: ApiDep, body: fleet_schemas.JobRequest) -> fleet_schemas.JobView:
+    """Add a job that starts from a pretrained network, for the devices of some groups. It survives restarts."""
+    command = AuditedCommand(api.actor, "add_job", body.name, {"groups": body.groups or [body.name]})
+    try:
+        new = added_jobs.prepare(api.fleet, body.name, body.groups)  # too slow for the coordinator's thread
+    except CommandRefused as error:
+        api.record_outcome(command, str(error))
+        raise
+    api.audited(command, lambda: added_jobs.add_job(api.fleet, body.name, new))
+    return queries.job_view(api.fleet.jobs[body.name])
+
+
+@writing.delete("/jobs/{name}", status_code=HTTPStatus.NO_CONTENT, responses=MISSING)
+def remove_job(api: ApiDep, name: DeviceName) -> None:
+    """Stop a job that was added, and move its devices to the main job. Its models are kept."""
+    api.command(added_jobs.remove_job, name)
 
 
 @writing.put("/classes", status_code=HTTPStatus.NO_CONTENT, responses=MISSING)

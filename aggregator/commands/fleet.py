@@ -10,6 +10,7 @@ import typer
 from rich.console import Group, RenderableType
 from rich.text import Text
 
+from aggregator.api.client import ClientError
 from aggregator.api.columns import Columns
 from aggregator.api.words import Json, ago, at, not_asked, presence
 from aggregator.commands.console import JobOption, JsonOption, Server, query, show, table_of
@@ -40,9 +41,13 @@ SEVERITIES: Final = {"critical": "red", "warning": "yellow", "info": "blue"}
 
 
 def open_page(server: Server) -> None:
-    """Print the address of the web page, and open it if there is a browser."""
-    say(server.url)
-    webbrowser.open(server.url)
+    """Print a link that signs you in to the web page, and open it if there is a browser. It works once."""
+    try:
+        link = server.sign_in_link()
+    except ClientError:  # without a token, or with an older aggregator, the page asks
+        link = server.url
+    say(link)
+    webbrowser.open(link)
 
 
 def status(
@@ -170,7 +175,7 @@ def first_device(url: str) -> list[Text]:
     if urlsplit(url).hostname in LOOPBACK:
         lines.append(
             "This address works only on this machine. Other devices need its network address, and an aggregator"
-            " started with --host 0.0.0.0 --broker-host 0.0.0.0."
+            " started with --lan."
         )
     return [shown(line) for line in lines]
 

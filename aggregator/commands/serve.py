@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
 import typer
 
@@ -20,10 +20,14 @@ from protocol.cli.terminal import say
 if TYPE_CHECKING:
     from aggregator.service import Service
 
+ConfigOption = Annotated[Path | None, typer.Option(help="TOML file with settings; docs/settings.md lists its keys.")]
+
 
 @dataclass(frozen=True, kw_only=True)
 class ServiceOptions:
     """Options that override the settings of the same names."""
+
+    PANEL: ClassVar = "Service"
 
     state_dir: Annotated[
         Path | None,
@@ -62,6 +66,9 @@ class ServiceOptions:
     http_port: Annotated[
         int | None, typer.Option("--port", help="Port for HTTP; 0 for any free one.", show_default="8700")
     ] = None
+    lan: Annotated[
+        bool, typer.Option("--lan", help="Accept other machines: short for --host 0.0.0.0 --broker-host 0.0.0.0.")
+    ] = False
     broker: Annotated[
         str | None, typer.Option(help="auto, mosquitto, embedded, or a URL mqtt://host:port.", show_default="auto")
     ] = None
@@ -92,6 +99,8 @@ class ServiceOptions:
 @dataclass(frozen=True, kw_only=True)
 class JobOptions:
     """Options that override the settings of the same names in `[job]`."""
+
+    PANEL: ClassVar = "Training"
 
     architecture: Annotated[
         str | None, typer.Option(help="Train this network from scratch.", show_default="from --start")
@@ -182,9 +191,7 @@ class JobOptions:
 
 def serve(
     *,
-    config: Annotated[
-        Path | None, typer.Option(help="TOML file with settings; docs/settings.md lists its keys.")
-    ] = None,
+    config: ConfigOption = None,
     service: ServiceOptions,
     job: JobOptions,
 ) -> None:
@@ -196,10 +203,22 @@ def serve(
 
     [bold]bitfleet-aggregator serve --architecture resnet18:width=0.25,stem=3x3,input=1x32x32,classes=10[/bold]
 
-    [bold]bitfleet-aggregator serve --config fleet.toml --host 0.0.0.0 --broker-host 0.0.0.0[/bold]
+    [bold]bitfleet-aggregator serve --config fleet.toml --lan[/bold]
     """
+    run(config, overrides_of(service, job), _with_hint)
+
+
+def overrides_of(service: ServiceOptions, job: JobOptions) -> dict[str, Any]:
     precisions = job.precisions.split(",") if job.precisions else None
-    run(config, vars(service) | {"job": vars(job) | {"precisions": precisions}})
+    given = {name: value for name, value in vars(service).items() if name != "lan" and value is not None}
+    hosts = dict.fromkeys(("http_host", "broker_host") if service.lan else (), "0.0.0.0")  # noqa: S104 (as asked)
+    return hosts | given | {"job": vars(job) | {"precisions": precisions}}
+
+
+def _with_hint(_: "Service") -> AbstractContextManager[object]:
+    """This command often writes to a log, so it prints no secrets."""
+    logging.getLogger("bitfleet.aggregator").info("'bitfleet open' signs you in, and 'bitfleet token' adds a device")
+    return nullcontext()
 
 
 def run(

@@ -1,6 +1,7 @@
 """Commands of `bitfleet-aggregator` that control access: users, join tokens and the approval of devices."""
 
 import json
+import sys
 from typing import Annotated
 from urllib.parse import quote
 
@@ -8,6 +9,7 @@ import typer
 
 from aggregator.api.columns import APPLICANTS, TOKENS, USERS, Columns
 from aggregator.commands.console import DeviceArgument, JsonOption, Server, show
+from aggregator.commands.invitation import invitation
 from aggregator.commands.option_groups import with_groups
 from aggregator.security.roles import Role
 from protocol.cli.terminal import say
@@ -92,6 +94,9 @@ def token(
         return
     answer = server.post("/tokens", {"uses": uses, "ttl_s": ttl, "note": note, "group": group})
     print(json.dumps(answer) if as_json else answer["token"])
+    if sys.stdout.isatty() and not as_json:
+        for line in ("On the device, run:", *invitation(server, answer["token"])):
+            say(line, stderr=True)
 
 
 def tokens(server: Server, as_json: JsonOption = False) -> None:

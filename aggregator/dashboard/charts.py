@@ -23,7 +23,11 @@ AS_TEXT: Final = """({ name, value }) => Object.assign(document.createElement("d
 })"""
 """The tooltip of a mark. ECharts would read a string as HTML, and marks quote what people wrote."""
 NAME_AS_TEXT: Final = '({ name }) => Object.assign(document.createElement("div"), { textContent: name })'
-PERCENT: Final = {"axisLabel": {"color": GREY, ":formatter": "share => (100 * share).toFixed(0) + ' %'"}, "scale": True}
+PERCENT: Final = {
+    "axisLabel": {"color": GREY, ":formatter": "share => (100 * share).toFixed(0) + ' %'"},
+    "scale": True,
+    "minInterval": 0.01,  # closer ticks would all have the same label
+}
 
 Point = tuple[float, float]
 Points = Sequence[Point]

@@ -8,13 +8,15 @@ from urllib.parse import urlsplit
 
 import nicegui
 from fastapi import APIRouter, FastAPI, Form, Request, Response
-from fastapi.responses import FileResponse, HTMLResponse, RedirectResponse
+from fastapi.responses import FileResponse, HTMLResponse, JSONResponse, RedirectResponse
 from nicegui import ui
 from starlette.datastructures import URL, Headers, MutableHeaders
 from starlette.requests import HTTPConnection
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from aggregator.api import problems
+from aggregator.api.auth import Bearer
+from aggregator.api.client import API, SIGN_IN_CODES
 from aggregator.api.context import ApiContext
 from aggregator.api.leaf_routes import METHODS
 from aggregator.api.users import TooManyWrongTokens
@@ -35,7 +37,9 @@ from aggregator.dashboard import (
 from aggregator.dashboard.ingress import visit_of
 from aggregator.dashboard.reverse_proxy import UnderPath, inside
 from aggregator.dashboard.sessions import LIVES_S, Sessions
-from aggregator.security.roles import ANONYMOUS
+from aggregator.security.roles import ANONYMOUS, Role
+from aggregator.security.secret_files import ADMIN_TOKEN
+from protocol.cli.text import printable
 
 FOLDER: Final = Path(__file__).parent
 ICON: Final = (
@@ -67,8 +71,8 @@ _LOGIN_PAGE = """<!doctype html>
 <body style="margin: 0">
 <main class="login card">
 <h1>Sign in</h1>
-<p class="soft">Enter the token from the file <code>admin-token</code> in the aggregator's state directory,
-or your user token.</p>
+<p class="soft">Run <code>bitfleet open</code> on the aggregator's machine. Or enter your user token, or the one in
+the file <code style="overflow-wrap: anywhere">{file}</code>.</p>
 {trouble}
 <form method="post" action="login">
 <input type="hidden" name="next" value="{target}">
@@ -86,6 +90,7 @@ def install(app: FastAPI, api: ApiContext) -> None:
     """Serve the page alongside the API. NiceGUI supports only one service at a time in a process."""
     sessions = Sessions(api)
     app.state.browser_user = sessions.actor
+    app.include_router(_page_routes(api, sessions))
     app.include_router(_sign_in_routes(api, sessions))
     app.include_router(dialogs.upload_routes(api, sessions))
     app.add_api_route("/api/{rest:path}", _no_such_path, include_in_schema=False, methods=list(METHODS))
@@ -113,8 +118,8 @@ def _no_such_path(rest: str) -> Response:
     return problems.problem(HTTPStatus.NOT_FOUND, f"/api/{rest} is not known; /openapi.json lists all routes")
 
 
-def _sign_in_routes(api: ApiContext, sessions: Sessions) -> APIRouter:
-    """Create the routes for static files, signing in and out, and switching jobs."""
+def _page_routes(api: ApiContext, sessions: Sessions) -> APIRouter:
+    """Create the routes for static files, old addresses, the codes of links, and switching jobs."""
     router = APIRouter(include_in_schema=False)
 
     @router.get("/style.css")
@@ -127,9 +132,46 @@ def _sign_in_routes(api: ApiContext, sessions: Sessions) -> APIRouter:
     def moved(request: Request) -> RedirectResponse:
         return RedirectResponse(MOVED[inside(request)])
 
+    @router.post(f"{API}{SIGN_IN_CODES}")
+    def create_code(request: Request, authorization: Bearer = "") -> Response:
+        try:
+            code = sessions.new_code(authorization.partition(" ")[2].strip(), _address(request))
+        except TooManyWrongTokens as error:
+            return problems.problem(HTTPStatus.TOO_MANY_REQUESTS, str(error))
+        return JSONResponse({"code": code}) if code else problems.problem(HTTPStatus.UNAUTHORIZED, "expected a token")
+
+    @router.get("/job/{name}")
+    def choose_job(name: str, next: str = "/") -> Response:  # noqa: A002
+        if name not in api.fleet.jobs:
+            return problems.problem(HTTPStatus.NOT_FOUND, f"job {name!r} is not known")
+        return RedirectResponse(URL(_local_path(next)).include_query_params(job=name), HTTPStatus.SEE_OTHER)
+
+    return router
+
+
+def _sign_in_routes(api: ApiContext, sessions: Sessions) -> APIRouter:
+    router = APIRouter(include_in_schema=False)
+
+    def form(request: Request, target: str, trouble: str = "", status: int = HTTPStatus.OK) -> HTMLResponse:
+        is_near = api.allows(ANONYMOUS, Role.VIEWER, request)  # strangers learn no paths
+        return HTMLResponse(login_page(target, trouble, api.fleet.blobs.folder.parent if is_near else None), status)
+
+    def signed_in(request: Request, cookie: str, target: str) -> Response:
+        sessions.end(request)  # end the old session, or signing out later would leave it open
+        answer = RedirectResponse(_local_path(target), HTTPStatus.SEE_OTHER)
+        secure = request.url.scheme == "https"
+        answer.set_cookie(sessions.cookie, cookie, max_age=LIVES_S, httponly=True, samesite="strict", secure=secure)
+        return answer
+
     @router.get("/login")
-    def login(next: str = "/") -> HTMLResponse:  # noqa: A002 (name of the query parameter)
-        return HTMLResponse(login_page(next))
+    def login(request: Request, next: str = "/", code: str = "") -> Response:  # noqa: A002 (name of the parameter)
+        if not code:
+            return form(request, next)
+        if cookie := sessions.begin_by_code(code, _address(request)):
+            return signed_in(request, cookie, next)
+        if sessions.actor(request) is not ANONYMOUS:
+            return RedirectResponse(_local_path(next), HTTPStatus.SEE_OTHER)
+        return form(request, next, "This link has expired, or was used before.", HTTPStatus.FORBIDDEN)
 
     @router.post("/login")
     def sign_in(
@@ -137,25 +179,15 @@ def _sign_in_routes(api: ApiContext, sessions: Sessions) -> APIRouter:
         token: Annotated[str, Form(max_length=200)],
         next: Annotated[str, Form(max_length=400)] = "/",  # noqa: A002
     ) -> Response:
-        address = request.client.host if request.client else ""
         try:
-            cookie = sessions.begin(token, address)
+            cookie = sessions.begin(token, _address(request))
         except TooManyWrongTokens as error:
-            headers = {"Retry-After": str(error.wait_s)}
-            return HTMLResponse(login_page(next, f"Invalid token; {error}."), HTTPStatus.TOO_MANY_REQUESTS, headers)
-        if cookie is None:
-            return HTMLResponse(login_page(next, "Invalid token."), HTTPStatus.FORBIDDEN)
-        sessions.end(request)  # end the old session, or signing out later would leave it open
-        answer = RedirectResponse(_local_path(next), HTTPStatus.SEE_OTHER)
-        secure = request.url.scheme == "https"
-        answer.set_cookie(sessions.cookie, cookie, max_age=LIVES_S, httponly=True, samesite="strict", secure=secure)
-        return answer
-
-    @router.get("/job/{name}")
-    def choose_job(name: str, next: str = "/") -> Response:  # noqa: A002
-        if name not in api.fleet.jobs:
-            return problems.problem(HTTPStatus.NOT_FOUND, f"job {name!r} is not known")
-        return RedirectResponse(URL(_local_path(next)).include_query_params(job=name), HTTPStatus.SEE_OTHER)
+            answer = form(request, next, f"Invalid token; {error}.", HTTPStatus.TOO_MANY_REQUESTS)
+            answer.headers["Retry-After"] = str(error.wait_s)
+            return answer
+        return (
+            signed_in(request, cookie, next) if cookie else form(request, next, "Invalid token.", HTTPStatus.FORBIDDEN)
+        )
 
     @router.post("/logout")
     def sign_out(request: Request) -> Response:
@@ -168,6 +200,10 @@ def _sign_in_routes(api: ApiContext, sessions: Sessions) -> APIRouter:
         return answer
 
     return router
+
+
+def _address(request: Request) -> str:
+    return request.client.host if request.client else ""
 
 
 def _local_path(target: str) -> str:
@@ -213,7 +249,8 @@ class RequireSameOrigin:
             await problems.problem(HTTPStatus.FORBIDDEN, words)(scope, receive, send)
 
 
-def login_page(target: str, trouble: str = "") -> str:
+def login_page(target: str, trouble: str = "", state: Path | None = None) -> str:
     """Render a plain form, which needs no scripts and suits password managers. It redirects to `target`."""
     notice = f'<p class="notice" role="alert">{escape(trouble)}</p>' if trouble else ""
-    return _LOGIN_PAGE.format(target=escape(target, quote=True), trouble=notice, nicegui=nicegui.__version__)
+    file = escape(printable(str(state.absolute() / ADMIN_TOKEN))) if state else f"STATE/{ADMIN_TOKEN}"
+    return _LOGIN_PAGE.format(file=file, target=escape(target, quote=True), trouble=notice, nicegui=nicegui.__version__)

@@ -8,11 +8,13 @@ from sqlalchemy import select
 
 from aggregator.api import queries, summaries
 from aggregator.api.fleet_schemas import PrivacyView
+from aggregator.api.ladder import ladder_view
 from aggregator.api.models import evaluation_view
 from aggregator.api.paging import Window
 from aggregator.api.rounds import RoundView, round_views
-from aggregator.dashboard import attention, rounds, words
+from aggregator.dashboard import attention, ladder, questions, rounds, words
 from aggregator.dashboard.devices import offer_devices
+from aggregator.dashboard.dialogs import offer
 from aggregator.dashboard.frame import Page
 from aggregator.dashboard.leaves import show_leaves
 from aggregator.dashboard.live import PageContext
@@ -43,6 +45,7 @@ class View:
         self.attention, self.activity = attention.View(session, context), activity(session, job)
         self.version, self.running = queries.newest_version(session), deployed.in_fleet(session, job)
         self.evaluation = evaluation_view(evaluation.newest(session, job))
+        self.ladder = ladder_view(session, job.job)
         self.how_to_rate = summaries.how_to_rate(job)
         self.privacy = summaries.privacy(session, job.job)
         self.groups, self.leaves = summaries.groups(session), queries.leaf_views(fleet)
@@ -65,11 +68,16 @@ def show(context: PageContext, view: View) -> None:
     if not (view.devices.get("") or view.leaves or view.rounds):
         _without_devices(context, view)
         return
-    heading("Overview", view.activity)
+    with heading("Overview", view.activity):
+        _offer_job(context, view)
     with box("grid"):
         attention.show_well(view.headline)
         attention.show(context, view.attention)
         _figures(view)
+        if any(rung.devices and rung.accuracy is not None for rung in view.ladder.rungs[1:]):
+            with card("Ladder", "accuracy against energy per picture", "w12 flush") as element:
+                element.key = "ladder"
+                ladder.chart(view.ladder)
         if view.evaluation:
             with card("How good is the model?"):
                 show_evaluation(view.evaluation)
@@ -83,8 +91,14 @@ def show(context: PageContext, view: View) -> None:
             _latest(view.rounds)
 
 
+def _offer_job(context: PageContext, view: View) -> None:
+    if context.may("add_job") and not (context.api.fleet.root or context.api.fleet.leaves):
+        offer(context, "add_job", "Add job", questions.add_job(view.groups))
+
+
 def _without_devices(context: PageContext, view: View) -> None:
-    heading("Overview")
+    with heading("Overview"):
+        _offer_job(context, view)
     with box("stack"):
         attention.show(context, view.attention)
         if not any(problem.kind is Kind.APPROVAL for problem in view.attention.problems):

@@ -8,7 +8,7 @@ from typing import Any, Final
 from urllib.parse import urlsplit
 
 from aggregator import classes
-from aggregator.api import bulk, device_routes, fleet_commands, users
+from aggregator.api import bulk, device_routes, fleet_commands, routes, users
 from aggregator.api.agent_routes import roll_out
 from aggregator.api.bulk_schemas import (
     Change,
@@ -21,6 +21,7 @@ from aggregator.api.bulk_schemas import (
     SetQuarantine,
 )
 from aggregator.api.context import ApiContext
+from aggregator.api.fleet_schemas import JobRequest, JobView
 from aggregator.api.members import AgentAnswer, RolloutRequest
 from aggregator.api.words import size, some_of
 from aggregator.dashboard.dialogs import Field, Question, Values
@@ -101,6 +102,24 @@ def name_classes(names: Sequence[str]) -> Question:
     )
 
 
+def add_job(groups: Sequence[str]) -> Question:
+    def add(api: ApiContext, values: Values) -> JobView:
+        chosen = [values["group"]] if values["group"] else []
+        return routes.add_job(api, JobRequest.model_construct(name=values["name"], groups=chosen))
+
+    return Question(
+        "Add a job",
+        "A job is a second purpose, with its own classes and model. The devices of its group work for it.",
+        "Add job",
+        add,
+        lambda job: f"Job {job.name} is ready for devices of the group {job.groups[0]}",
+        [
+            Field("name", "Name", below="Lower-case letters, digits and hyphens, such as door."),
+            Field("group", "Group (optional)", known=groups, below="By default, a group with the job's name."),
+        ],
+    )
+
+
 # --- devices ---
 
 
@@ -137,7 +156,7 @@ def _how_to_join(url: str, token: str) -> None:
         tag="p",
     )
     command("bitfleet-edge run --data ~/pictures")
-    say("For a Raspberry Pi's SD card, bitfleet.toml and scripts/flash need only the token.", "soft small", "p")
+    say("For a Raspberry Pi's SD card, bitfleet.toml and bitfleet flash need only the token.", "soft small", "p")
     command(token)
     if urlsplit(url).hostname in LOOPBACK:
         words = "works only on this machine. For other devices, open this page at the machine's network address."

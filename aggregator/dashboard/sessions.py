@@ -26,6 +26,8 @@ from aggregator.storage.tables import KeyValue
 
 LIVES_S: Final = 12 * 3600
 """A working day."""
+LINK_LIVES_S: Final = 900
+"""A link may stay in a terminal or a browser's history, so it is soon worthless."""
 MOST: Final = 1000
 """The session limit. Beyond it, the oldest session ends."""
 _FACT: Final = "session "
@@ -52,6 +54,7 @@ class Sessions:
         with api.fleet.store.reading() as session:
             facts = session.scalars(select(KeyValue).where(KeyValue.name.startswith(_FACT)))
             self._known = {fact.name.removeprefix(_FACT): Session(**json.loads(fact.value)) for fact in facts}
+        self._links = dict[str, Session]()
         self.cookie = f"bitfleet-{sha256(api.fleet.server_key.raw).hexdigest()[:12]}"
 
     def begin(self, token: str, address: str) -> str | None:
@@ -61,7 +64,26 @@ class Sessions:
             TooManyWrongTokens: the address has sent too many invalid tokens.
         """
         token = token.strip()
-        actor = self._api.identify(token, address)
+        return self._begin(self._api.identify(token, address), digest_of(token), address)
+
+    def new_code(self, token: str, address: str) -> str | None:
+        """Return the code of a link that signs the token's user in once. Raises like `begin`."""
+        if self._api.identify(token, address) is ANONYMOUS:
+            return None
+        code = secrets.token_urlsafe(24)
+        self._links[_key(code)] = Session(digest_of(token).hex(), self._api.fleet.monotonic() + LINK_LIVES_S)
+        for key in list(self._links)[:-MOST]:
+            self._links.pop(key, None)
+        return code
+
+    def begin_by_code(self, code: str, address: str) -> str | None:
+        """Like `begin`, for a link. Its user's rights are those of this moment."""
+        link = self._links.pop(_key(code), None)
+        if link is None or link.ends_at < self._api.fleet.monotonic():
+            return None
+        return self._begin(self._api.holder(digest := bytes.fromhex(link.token)), digest, address)
+
+    def _begin(self, actor: Actor, token_digest: bytes, address: str) -> str | None:
         if actor is ANONYMOUS:
             return None
         self._api.serving(actor).record("sign_in", address=address)
@@ -70,7 +92,7 @@ class Sessions:
         over = [
             key for place, key in enumerate(newest_first) if place >= MOST - 1 or not self._is_valid(self._known[key])
         ]
-        self._known[_key(cookie)] = Session(digest_of(token).hex(), self._api.fleet.clock() + LIVES_S)
+        self._known[_key(cookie)] = Session(token_digest.hex(), self._api.fleet.clock() + LIVES_S)
         self._store(_key(cookie), without=over)
         return cookie
 

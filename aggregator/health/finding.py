@@ -155,9 +155,12 @@ def _too_few(known: FleetFacts, job: JobFacts) -> Iterator[Problem]:
     else:
         summary = f"The next round needs {needed}, {ready} {_is(ready)} ready{_because(absent)}"
         remedy = "Bring devices back or add some, or lower min_devices (in a private job, least) in the job's settings."
+        severity = Severity.CRITICAL
         if ready + absent[_NO_PICTURES] >= job.min_devices:
             remedy = "Give devices pictures: set their 'data' folder, or label pictures on a camera's page."
-        yield Problem(Kind.TOO_FEW, Severity.CRITICAL, summary, remedy, round=job.due_round)
+            if job.due_round == 1:  # every new camera begins without labels
+                summary, severity = f"The first round waits for pictures on {needed}", Severity.WARNING
+        yield Problem(Kind.TOO_FEW, severity, summary, remedy, round=job.due_round)
 
 
 def _absent(known: FleetFacts, job: JobFacts) -> Counter[str]:

@@ -1,7 +1,7 @@
 """Quantize backbones in the background, one at a time.
 
 A large network is quantized in a child process. Its memory then goes back to the system, and if there is too little,
-the kernel kills the child rather than the aggregator.
+the kernel kills the child rather than the aggregator. Only a service does so: a child would run a user's script again.
 """
 
 import logging
@@ -16,6 +16,7 @@ from aggregator.context import JobContext
 from aggregator.errors import AggregatorError
 from aggregator.models import calibrating
 from aggregator.storage.tables import QuantizedBackbone
+from export.blas import one_thread
 from export.workers import run_all
 
 LARGE: Final = 1_000_000
@@ -55,8 +56,9 @@ def request(context: JobContext, backbone: str, digest: str, rung: str, expected
 def _work(context: JobContext, digest: str, rung: str, expected: str, result: Future[bytes]) -> None:
     task = context.fleet.blobs.folder, digest, rung
     try:
-        if context.job.network.parameters < LARGE:
-            made: bytes | None = calibrating.quantize(task)
+        if context.job.network.parameters < LARGE or not context.fleet.has_background:
+            with one_thread():
+                made: bytes | None = calibrating.quantize(task)
         else:
             made = dict(run_all(calibrating.quantize_in_child, {rung: task}, workers=1))[rung]
         if not made:

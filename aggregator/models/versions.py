@@ -26,10 +26,10 @@ class JobMismatch(AggregatorError):
     """The job cannot train the stored model. The message says what to change."""
 
 
-def prepare(context: JobContext, start: Path | None = None) -> None:
+def prepare(context: JobContext, start: Path | None = None, first: GlobalModel | None = None) -> None:
     """Create version 0 in an empty store, or check that the stored model fits the job. Call once at startup.
 
-    `start` is what version 0 comes from: a weights file, or a pretrained network.
+    `start` is what version 0 comes from: a weights file, or a pretrained network. `first` is that model, if loaded.
 
     Raises:
         JobMismatch: the stored model, or the start, differs from the job in architecture; or the stored model started
@@ -49,7 +49,7 @@ def prepare(context: JobContext, start: Path | None = None) -> None:
         _forget_other_sums(context)
         return
     solves = context.job.solves
-    first = _first(context.job, start, () if solves else context.job.precisions)
+    first = first or _first(context.job, start, () if solves else context.job.precisions)
     digest = context.models.write(first)
     with context.store.transaction() as session:
         trained = context.job.top_precisions if solves else sorted(first.profiles)

@@ -215,7 +215,8 @@ def _default_weights() -> Path:
         with suppress(OSError):
             place.parent.mkdir(parents=True, exist_ok=True)
         raise StartError(
-            f"{error}: download that file on a machine with internet, copy it to {place}, and start again"
+            f"{error}: download that file on a machine with internet, copy it to {place}, and start again. Or put it"
+            f" into any folder with its {CONFIG}, and give that as --start, or as start in the settings"
         ) from error
 
 

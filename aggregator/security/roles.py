@@ -86,6 +86,8 @@ LEAST: Final[Mapping[str, Role]] = {
     "change_devices": Role.OPERATOR,
     "stop_agent": Role.OPERATOR,
     "resume_agent": Role.OPERATOR,
+    "add_job": Role.OPERATOR,
+    "remove_job": Role.OPERATOR,
     "add_agent": Role.ADMIN,
     "revoke": Role.ADMIN,
     "revoke_devices": Role.ADMIN,

@@ -32,6 +32,7 @@ class StoredJob:
         version, digest: identify the newest model.
         defaults: the job's initial defaults (`settings.defaults`); empty for jobs that predate them.
         last_architecture: that of the last start, for when the model cannot be read.
+        groups: those of a job that an operator has added (`aggregator.added_jobs`); otherwise empty.
     """
 
     version: int
@@ -39,6 +40,7 @@ class StoredJob:
     blobs: BlobReader
     defaults: Mapping[str, Any] = field(default_factory=dict)
     last_architecture: str = ""
+    groups: tuple[str, ...] = ()
 
     @property
     def architecture(self) -> str:
@@ -92,11 +94,16 @@ def _read(connection: Connection, blobs: BlobReader) -> dict[str, StoredJob]:
             blobs,
             _fact(connection, fact_name(job)),
             _fact(connection, f"settings:{job}").get("architecture", ""),
+            tuple(_fact(connection, groups_fact(job))),
         )
         for job, version, digest in connection.execute(text(_NEWEST.format(main=_IS_MAIN if has_rungs else "")))
     }
 
 
-def _fact(connection: Connection, name: str) -> dict[str, Any]:
+def groups_fact(job: str) -> str:
+    return f"groups:{job}"
+
+
+def _fact(connection: Connection, name: str) -> Any:
     noted = connection.execute(_FACT, {"name": name}).scalar()
     return {} if noted is None else loads(noted)

@@ -31,6 +31,8 @@ from protocol.cli.terminal import Cell, Table, console, say, shown
 from protocol.wire.identity import Identity
 
 COLOURS: Final = {Verdict.PASS: "green", Verdict.WARN: "yellow", Verdict.FAIL: "red"}
+FLEET: Final = "Fleet"
+CHECKS: Final = "Checks"
 app = typer.Typer(
     help="""The bitfleet agent: joins a fleet, trains on this device's pictures, runs the model that fits it.
 
@@ -180,7 +182,7 @@ def run(
     service.serve(settings, token)
 
 
-@app.command()
+@app.command(rich_help_panel=FLEET)
 def join(
     config: ConfigFile = None,
     state: StateDir = None,
@@ -207,7 +209,7 @@ def join(
         say(f"device {membership.device} is a member of fleet {membership.fleet}")
 
 
-@app.command()
+@app.command(rich_help_panel=FLEET)
 def leave(
     config: ConfigFile = None,
     state: StateDir = None,
@@ -235,7 +237,7 @@ def leave(
     )
 
 
-@app.command()
+@app.command(rich_help_panel=FLEET)
 def rollback(config: ConfigFile = None, state: StateDir = None) -> None:
     """Roll back to the previous model. The device rejects the newer one, but installs the fleet's next model.
 
@@ -252,7 +254,7 @@ def rollback(config: ConfigFile = None, state: StateDir = None) -> None:
     say(f"runs model version {slot.version} at {slot.precision} again")
 
 
-@app.command()
+@app.command(rich_help_panel=CHECKS)
 def codecs(
     recipes: Annotated[
         list[str] | None, typer.Argument(help="Recipes to measure; default: one or two of each kind.")
@@ -286,7 +288,7 @@ def codecs(
     console().print(table)
 
 
-@app.command()
+@app.command(rich_help_panel=CHECKS)
 def doctor(
     config: ConfigFile = None,
     state: StateDir = None,
@@ -312,10 +314,13 @@ def doctor(
         raise typer.Exit(1)
 
 
+app.command()(infer)
 app.command(cls=MeasureCommand)(measure)
+app.command()(camera)
 app.command("open")(open_page)
-for further in (camera, infer, meters, key, first_boot):
-    app.command()(further)
+app.command(rich_help_panel=CHECKS)(meters)
+app.command(rich_help_panel=FLEET)(key)
+app.command(rich_help_panel=FLEET)(first_boot)
 
 
 def _report(findings: list[Finding]) -> Table:

@@ -83,6 +83,9 @@ def measure(
         tuple[Path, Path] | None,
         typer.Option("--compare", help="Compare two earlier measurements instead of measuring."),
     ] = None,
+    markdown: Annotated[
+        bool, typer.Option("--markdown", help="Print Markdown with the conditions, to paste into a report.")
+    ] = False,
     believe: Annotated[
         bool, typer.Option("--believe", help="Accept the results even if they contradict this device's history.")
     ] = False,
@@ -134,7 +137,7 @@ def measure(
     if json_file == STDOUT:
         _print_json(asdict(document))
     else:
-        _show(document)  # first, since writing a file may fail
+        _show(document, as_markdown=markdown)  # first, since writing a file may fail
         if json_file is not None:
             write_document(json_file, document)
     if plot is not None:
@@ -199,14 +202,15 @@ def _measured(subjects: list[Subject], meter: Meter, plan: Plan) -> Document:
         return measure_all(subjects, meter, plan, tell)
 
 
-def _show(document: Document) -> None:
+def _show(document: Document, *, as_markdown: bool) -> None:
+    if as_markdown:
+        print(summary(document))
+        return
     console().print(table(document))
     if comparisons := within(document):
         console().print(comparison_table(comparisons))
     for note in notes_on(document):
         say(note, label="note", style="yellow")
-    print("\nTo paste into a report:\n")
-    print(summary(document))
 
 
 def _print_json(plain: dict[str, Any]) -> None:

@@ -8,7 +8,7 @@ from typing import Annotated, Final
 
 import typer
 
-from protocol.wire.token_kinds import is_user_token
+from protocol.wire.token_kinds import is_placeholder, is_user_token
 
 
 def _show_version(context: typer.Context, wanted: bool) -> None:
@@ -66,6 +66,8 @@ def join_token(token: str | None) -> str | None:
         token = sys.stdin.readline().strip()
         if not token:
             raise typer.BadParameter("expected a token on standard input")
+    if token and is_placeholder(token):
+        raise typer.BadParameter(f"{token} stands for a join token: 'bitfleet-aggregator token' prints a real one")
     if token and is_user_token(token):
         if token == os.environ.get(ANY_TOKEN):
             return None

@@ -46,25 +46,10 @@ def describe(parts: AgentParts, session: int, packet_bytes: int) -> Birth:
     meter, slot = parts.work.meter.description, runtime.current
     architecture = record.architecture if slot is None else slot.network.spec
     classes, class_source = announced(config, record)
-    engine = (ENGINE, TUNE) if has_engine() else ()
     faults = {**parts.health.faults, "kernels": cost_of_missing_kernels()}
     birth = Birth(
         session=session,
-        version=installed_version("bitfleet"),
-        processor=processor()[:128],
-        cores=os.cpu_count() or 1,
-        memory_bytes=usable_memory_bytes(),
         trains=record.samples > 0 and can_train(),
-        codecs=(
-            *STAGES,
-            votes.CAPABILITY,
-            feature_sums.CAPABILITY,
-            masked_sums.CAPABILITY,
-            rungs.CAPABILITY,
-            STORED,
-            *engine,
-        ),
-        precisions=TRAINABLE,
         meters=() if meter.accuracy is Accuracy.MODEL else (meter.name,),
         samples=record.samples,
         budget_j_per_day=config.budget_j_per_day,
@@ -77,12 +62,12 @@ def describe(parts: AgentParts, session: int, packet_bytes: int) -> Birth:
         training_budget_j_per_day=config.training_budget_j_per_day,
         classes=classes,
         class_source=class_source,
-        kernels=kernels(installed_version("onnxruntime")),
         sends_log=True,
         source=bytes.fromhex(record.source),
         faults=tuple(Fault(part, reason[: REASON.limit]) for part, reason in faults.items() if reason),
         camera=parts.pictures.camera_page,
         most_per_day=status.read_pace(config.state_dir),
+        **abilities(),
         **_helper(parts.device, parts.opened_rounds),
         **asdict(parts.updater.agent_info),
     )
@@ -100,6 +85,21 @@ def describe(parts: AgentParts, session: int, packet_bytes: int) -> Birth:
         held_back=record.held_back,
         groups=record.groups,
     )
+
+
+def abilities() -> dict[str, Any]:
+    """Return the birth fields that depend only on this machine and its software."""
+    engine = (ENGINE, TUNE) if has_engine() else ()
+    tasks = votes.CAPABILITY, feature_sums.CAPABILITY, masked_sums.CAPABILITY, rungs.CAPABILITY, STORED
+    return {
+        "version": installed_version("bitfleet"),
+        "processor": processor()[:128],
+        "cores": os.cpu_count() or 1,
+        "memory_bytes": usable_memory_bytes(),
+        "codecs": (*STAGES, *tasks, *engine),
+        "precisions": TRAINABLE,
+        "kernels": kernels(installed_version("onnxruntime")),
+    }
 
 
 def fitting(answers: tuple[Answers, ...], room_bytes: int) -> tuple[Answers, ...]:

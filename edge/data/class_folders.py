@@ -34,8 +34,11 @@ PICTURES: Final = (
     *(".tif", ".tiff", ".webp"),
 )
 """Usual suffixes; pictures may have others, or none."""
-TABLES: Final = (".csv", ".tsv")
-DESCRIPTIONS: Final = (*TABLES, ".json", ".xml", ".md", ".html", ".txt", ".aae", ".xmp", ".pp3", ".dop", ".thm", ".srt")
+EDGE_IMPULSE: Final = "info.labels"
+"""The table of labels in an export from Edge Impulse, which is JSON."""
+TABLES: Final = (".csv", ".tsv", EDGE_IMPULSE)
+ANNOTATIONS: Final = (".json", ".xml", ".labels")
+DESCRIPTIONS: Final = (*TABLES, *ANNOTATIONS, ".md", ".html", ".txt", ".aae", ".xmp", ".pp3", ".dop", ".thm", ".srt")
 """Suffixes of sidecar files, which are ignored. Other files that are not pictures are reported as unreadable."""
 RECORDINGS: Final = (
     *(".3gp", ".avi", ".h264", ".lrv", ".m2ts", ".m4v", ".mkv", ".mov", ".mp", ".mp4", ".mpeg", ".mpg", ".mts"),

@@ -1,6 +1,7 @@
 """Tables that name pictures and their classes, such as `labels.csv`."""
 
 import csv
+import json
 import re
 import unicodedata
 from collections.abc import Callable, Mapping, Sequence
@@ -10,7 +11,7 @@ from os.path import commonprefix
 from pathlib import Path
 from typing import Final
 
-from edge.data.class_folders import PICTURES, part_of, part_order
+from edge.data.class_folders import EDGE_IMPULSE, HELD_OUT, PICTURES, TRAINING, part_of, part_order
 from edge.data.csv_text import numbered_rows
 from edge.data.dataset import DataError
 from protocol.cli.text import plural
@@ -164,9 +165,24 @@ def _read_rows(path: Path, pictures: PictureIndex) -> list[list[str]]:
         if path.stat().st_size > MAX_BYTES:
             raise DataError(f"{path}: {path.stat().st_size} bytes, expected at most {MAX_BYTES}")
         text = unicodedata.normalize("NFC", _text(path.read_bytes(), pictures))  # macOS may decompose accents
+        if path.name.lower().endswith(EDGE_IMPULSE):
+            return _of_edge_impulse(path, text)
         return [row for _, row in numbered_rows(text) if sum(map(bool, row)) > 1]
     except (NotText, csv.Error, OSError) as error:
         raise DataError(f"{path}: {error}") from error
+
+
+def _of_edge_impulse(path: Path, text: str) -> list[list[str]]:
+    """Turn the list of files into rows. Those with bounding boxes, or without a label, are left out."""
+    try:
+        files = [each for each in json.loads(text)["files"] if not each.get("boundingBoxes")]
+        rows = [[each["path"], each["label"].get("label") or "", each.get("category")] for each in files]
+    except (ValueError, LookupError, TypeError, AttributeError, RecursionError) as error:
+        raise DataError(f"{path}: expected JSON with a list of files and labels, as Edge Impulse writes it") from error
+    rows = [[str(file), str(label), HELD_OUT[0] if part in HELD_OUT else TRAINING[0]] for file, label, part in rows]
+    if not any(label for _, label, _ in rows):
+        raise DataError(f"{path}: expected one label for each picture; bounding boxes cannot be used")
+    return [["path", "label", "split"], *rows]
 
 
 def _text(data: bytes, pictures: PictureIndex) -> str:

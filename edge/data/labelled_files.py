@@ -2,12 +2,13 @@
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from functools import cache
+from functools import cache, partial
 from itertools import islice
 from pathlib import Path
 from typing import Final
 
 from edge.data.class_folders import (
+    ANNOTATIONS,
     HELD_OUT,
     PICTURES,
     TABLES,
@@ -78,6 +79,7 @@ def labelled_files(source: Path, *, held_out: bool = False) -> LabelledFiles:
     else:
         table = read_label_table(source, PictureIndex(pictures), held_out=held_out)
     if table is None:
+        _reject_splits(folder, classes, files)
         if loose := [name for name in pictures if "/" not in name and name.lower().endswith(PICTURES)]:
             notes.append(f"{folder}: {counted(loose, 'picture', 'outside the class folders')}")
         labels = {name: label for label, names in classes.items() for name in names}
@@ -85,6 +87,18 @@ def labelled_files(source: Path, *, held_out: bool = False) -> LabelledFiles:
     names = sorted(_outside(TRAINING if held_out else HELD_OUT, table.labels))
     labels_of = [table.labels[name] for name in names]
     return LabelledFiles([folder / name for name in names], labels_of, table.class_names, [*notes, *table.notes])
+
+
+def _reject_splits(folder: Path, classes: dict[str, list[str]], files: Sequence[str]) -> None:
+    """Do not take splits for classes. A single `train` without annotations may be a device's only class."""
+    parts = [part_of(name) for name in classes]
+    is_annotated = any(name.lower().endswith((*ANNOTATIONS, ".txt")) for name in files)
+    if all(parts) and set(parts) & set(TRAINING) and (len(parts) > 1 or (is_annotated and [*classes] == parts)):
+        raise DataError(
+            f"{folder}: its folders are splits ({', '.join(classes)}), but hold no classes: expected a folder for each"
+            f" class, as in {min(classes, key=partial(part_order, held_out=False))}/cat/1.jpg, or a table of labels."
+            " Bounding boxes cannot be used"
+        )
 
 
 def _folder_of_pictures(table: Path) -> Path:

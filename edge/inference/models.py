@@ -80,6 +80,11 @@ def _serving(path: Path, precision: str | None, batch: int, threads: int) -> Ser
     _, data = next(read_models(path, () if precision is None else (precision,)), ("", None))
     if data is None:
         raise ModelRefused(f"has no {precision} model")
+    return from_bytes(data, precision, batch=batch, threads=threads)
+
+
+def from_bytes(data: bytes, precision: str | None = None, *, batch: int, threads: int) -> Serving:
+    """Load the bytes of an ONNX file. Raises ModelRefused like `from_file`."""
     session = session_of(with_features(data), threads)
     values = metadata(session)
     network, found = identify(values)

@@ -129,8 +129,8 @@ class Runtime:
         """
         if self._serving is None:
             raise NoModel(
-                f"no model in {self._folder}: it arrives after the fleet's first round; if the agent was started with"
-                " --state, give the same here"
+                f"no model in {self._folder}: it arrives after the fleet's first round, whose progress"
+                " 'bitfleet-aggregator status' shows; if the agent was started with --state, give the same here"
             )
         return self._serving
 

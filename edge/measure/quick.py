@@ -56,8 +56,12 @@ def measure_latency(infer: Callable[[Pictures], Float32], input_shape: Shape) ->
 def measure_cost(runtime: Runtime, meter: Meter) -> Cost:
     """Latency and energy of one inference with the current model. Raises NoModel if none is installed."""
     slot = runtime.require_current()
+    return cost_of(runtime.infer, slot.network.input_shape, slot.precision, meter)
+
+
+def cost_of(infer: Callable[[Pictures], Float32], input_shape: Shape, precision: str, meter: Meter) -> Cost:
     span = Span(meter)
-    latency = measure_latency(runtime.infer, slot.network.input_shape)
+    latency = measure_latency(infer, input_shape)
     inferences = latency.runs + WARM_UP_RUNS
     energy = span.end(inferences * work_mj(latency.processor_ms / MS_PER_S))  # waiting for a core costs nothing
-    return Cost(slot.precision, latency.p50_ms, energy.mj / inferences, energy.source)
+    return Cost(precision, latency.p50_ms, energy.mj / inferences, energy.source)

@@ -245,7 +245,7 @@ def _smbus(number: int) -> Bus:
     try:
         from smbus2 import SMBus  # noqa: PLC0415 (only devices with such a chip need it)
     except ImportError:
-        raise Absent("smbus2 is not installed: bitfleet[edge]") from None
+        raise Absent("smbus2 is not installed: it comes with the extra 'edge'") from None
     bus: Any = SMBus(number)
     return bus
 

@@ -40,7 +40,7 @@ TRAINABLE: Final = (*_OF_8_BITS, "W4A4", "W2A4", "W1A4", "W3A3", "W2A2", "W1A1")
 ENGINE_METHODS: Final = frozenset({"fp32", "qat", "oqfl", "mqat"})
 """Every base method that a fleet can use. The others exist for comparison in simulations."""
 NO_TRAINER: Final = (
-    "training needs the compiled engine or torch, which is not installed: install bitfleet[edge-train], or reinstall"
+    "training needs the compiled engine or torch, which is not installed: add the extra 'edge-train', or reinstall"
     " bitfleet with a C compiler"
 )
 _STOP_S: Final = 5.0

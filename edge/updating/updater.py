@@ -116,7 +116,7 @@ class Updater:
         assert self.slots is not None
         path = os.environ["PYTHONPATH"].replace(str(self.slots.launch.slot), str(slot))
         environment = os.environ | {"PYTHONPATH": path, "PYTHONSAFEPATH": "1"}  # never import from the current folder
-        command = [sys.executable, "-m", "edge.updating.self_test", str(self.models)]
+        command = [sys.executable, "-P", "-m", "edge.updating.self_test", str(self.models)]
         give_up_at = time.monotonic() + SELF_TEST_S
         with TemporaryFile() as log:
             with subprocess.Popen(command, env=environment, stdout=subprocess.DEVNULL, stderr=log) as process:

@@ -1,27 +1,57 @@
-"""Start one of the three programs. Imports no library, so that it can report a missing one."""
+"""Start one of the programs. Imports no library, so that it can report a missing one."""
 
 import signal
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from importlib import import_module
 from typing import Final
 
 PACKAGES: Final = frozenset({"aggregator", "edge", "export", "protocol"})
 EXTRAS: Final = {"torch": "edge-train", "psycopg": "postgres"}
-"""Libraries that are not in the extra named after the program."""
+"""Libraries that are not in a command's usual extra."""
 
 
 def run(program: str) -> None:
-    """Run `bitfleet-<program>`. Exit without a traceback if an extra is missing or on Ctrl-C during start-up."""
-    try:
+    """Run `bitfleet-<program>`."""
+    with starting(f"bitfleet-{program}", program):
         import_module(f"{program}.cli").main()
+
+
+@contextmanager
+def starting(command: str, extra: str) -> Iterator[None]:
+    """Exit without a traceback if an extra is missing, or on Ctrl-C."""
+    try:
+        yield
     except KeyboardInterrupt:
         sys.exit(128 + signal.SIGINT)
     except ModuleNotFoundError as error:
-        library = (error.name or program).partition(".")[0]
-        if library in PACKAGES | sys.stdlib_module_names:
+        if not (sentence := lacking(error, command, extra)):
             raise
-        extra = EXTRAS.get(library, program)
-        sys.exit(
-            f"error: bitfleet-{program} needs the extra '{extra}' ({library} is not installed)."
-            f" In a clone of bitfleet, run: pip install '.[{extra}]'"
-        )
+        sys.exit(f"error: {sentence}")
+
+
+def lacking(error: ModuleNotFoundError, user: str, extra: str) -> str:
+    """Say which extra `user` needs, and how to install it. Empty if no library is to blame."""
+    library = (error.name or "bitfleet").partition(".")[0]
+    if library in {"bitfleet", *PACKAGES, *sys.stdlib_module_names}:
+        return ""
+    extra = EXTRAS.get(library, extra)
+    return f"{user} needs the extra '{extra}' ({library} is not installed); {how_to_install(extra)}"
+
+
+def how_to_install(extra: str) -> str:
+    """Name the command that adds an extra from where bitfleet came. The name alone could fetch a stranger's package."""
+    import json  # noqa: PLC0415 (only for errors)
+    from importlib.metadata import distributions  # noqa: PLC0415
+    from shlex import quote  # noqa: PLC0415
+
+    recorded = next((found.read_text("direct_url.json") for found in distributions(name="bitfleet")), None)
+    origin = json.loads(recorded or "{}")
+    if "vcs_info" in origin:
+        url = f"git+{origin['url']}@{origin['vcs_info']['commit_id']}"
+    elif "archive_info" in origin:
+        url = origin["url"]
+    else:
+        return f"in a clone of bitfleet, run: pip install '.[{extra}]'"
+    return f"run: pip install {quote(f'bitfleet[{extra}] @ {url}')}"

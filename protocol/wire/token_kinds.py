@@ -20,3 +20,8 @@ def is_user_token(token: str) -> bool:
 def is_join_token(token: str) -> bool:
     """Whether this is a join token of a fleet with TLS. Without TLS, join tokens have no prefix to recognize."""
     return token.startswith(f"{TOKEN_MARK}.")
+
+
+def is_placeholder(token: str) -> bool:
+    """Whether this is what the manual writes in place of a token, such as TOKEN, <token> or bf1.…."""
+    return re.sub(r"[\W_]", "", token).lower() in {"", "token", "jointoken", "yourtoken", TOKEN_MARK}

@@ -21,8 +21,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
 
+from bitfleet.machine.extension import in_checkout
 from fuzzing.targets import TARGETS
-from machine.extension import in_checkout
 from rich.console import Console
 from rich.table import Table
 

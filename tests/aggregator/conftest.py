@@ -13,6 +13,7 @@ from support.fleets.leaf_tree import Tree
 from support.servers.programs import needs
 
 from aggregator.leaves import client, registry
+from aggregator.settings import initial_model
 from aggregator.settings.job import Job
 from aggregator.storage.state_dir import DATABASE
 from aggregator.storage.store import Store
@@ -70,3 +71,11 @@ def tree(server, tmp_path, monkeypatch):
             return found
 
         yield open_
+
+
+@pytest.fixture
+def small_usual(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let new jobs start from a small network, instead of downloading the usual one."""
+    from support.inputs.foreign_networks import write_network  # noqa: PLC0415 (loads PyTorch)
+
+    monkeypatch.setattr(initial_model, "USUAL", write_network(tmp_path_factory.mktemp("usual") / "small"))

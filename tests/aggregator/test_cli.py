@@ -335,7 +335,7 @@ def test_a_fleet_without_devices_says_how_the_first_one_joins() -> None:
     Console(file=told, width=80).print(device_table([], "http://127.0.0.1:8700"))
     assert "bitfleet-aggregator token\n" in told.getvalue()
     assert "bitfleet-edge join --aggregator http://127.0.0.1:8700 --token TOKEN\n" in told.getvalue()
-    assert "--host 0.0.0.0 --broker-host 0.0.0.0" in " ".join(told.getvalue().split())
+    assert "started with --lan" in " ".join(told.getvalue().split())
 
 
 def test_a_newer_agent_is_handed_out(state: Path, fleet: Fleet, tmp_path: Path) -> None:

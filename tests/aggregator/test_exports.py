@@ -6,7 +6,7 @@ from dataclasses import replace
 import numpy as np
 import onnx
 import pytest
-from samples.pictures import load_digits
+from bitfleet.samples import load_digits
 from support.fleets.fleet import JOB, Fleet, Opener, ScriptedDevice, trained
 
 from aggregator import devices, rounds

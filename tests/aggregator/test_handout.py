@@ -244,8 +244,8 @@ def test_the_command_fails_in_one_line_and_writes_the_rest(fleet: Fleet, tmp_pat
     assert (ran.stdout, ran.stderr) == ("", "error: device 'who' is not known\n")
     ran = command(fleet, "--state", tmp_path / "nowhere", "--all", "--out", out, code=1)
     assert ran.stderr == (
-        f"error: database {tmp_path / 'nowhere' / 'bitfleet.db'}: no such file;"
-        " expected the state directory of an aggregator\n"
+        f"error: no fleet in {tmp_path / 'nowhere'}: give its --state."
+        " Without a fleet, 'bitfleet learn' writes the file\n"
     )
 
 

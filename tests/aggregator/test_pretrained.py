@@ -17,7 +17,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from fleets.processes import AggregatorApi, Child
+from bitfleet.local.processes import AggregatorApi, Child
 from safetensors.numpy import save_file
 from support.fleets.fleet import JOB, Opener
 from support.inputs.strategies import SMALL, random_tensors

@@ -50,6 +50,7 @@ def app(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
 
 
 @pytest.mark.parametrize("good", [True, False])
+@pytest.mark.usefixtures("small_usual")
 def test_every_response_matches_the_description(app: Any, *, good: bool) -> None:
     schemathesis = import_module("schemathesis")  # imported late, since it would cost every worker seconds
     mode = schemathesis.GenerationMode.POSITIVE if good else schemathesis.GenerationMode.NEGATIVE

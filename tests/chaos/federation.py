@@ -18,8 +18,8 @@ from typing import Any, Self
 import numpy as np
 import psutil
 import urllib3
+from bitfleet.samples import load_digits
 from fleets.plain_job import PLAIN_JOB
-from samples.pictures import load_digits
 
 HERE = Path(__file__).parent
 NETWORK = "cnn4:width=0.5,input=1x8x8,classes=10"

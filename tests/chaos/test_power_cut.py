@@ -6,7 +6,7 @@ import time
 from pathlib import Path
 
 import pytest
-from fleets.processes import AggregatorApi
+from bitfleet.local.processes import AggregatorApi
 from support.servers.mqtt_client import eventually
 from support.servers.programs import needs_mosquitto
 from virtual.agent import name_of

@@ -18,7 +18,8 @@ from pathlib import Path
 import httpx
 import psutil
 import pytest
-from machine.extension import ROOT, modules
+from bitfleet.machine.extension import modules
+from bitfleet.package.source import ROOT
 from playwright.sync_api import expect
 from release import app, fleet, programs, supervisor, wheel
 from release.containers import Container, private_network

@@ -10,10 +10,10 @@ from typing import Any, Final, Self
 
 import numpy as np
 import urllib3
+from bitfleet.local.processes import Child
+from bitfleet.samples import handwritten
 from fleets.plain_job import PLAIN_JOB
-from fleets.processes import Child
 from samples.narrow import quantized
-from samples.pictures import handwritten
 
 from protocol import networks
 from protocol.codec.payload import Content, Header, encode

@@ -13,12 +13,12 @@ from hashlib import sha256
 from pathlib import Path
 
 import pytest
+from bitfleet.flash.pi_os import give
+from bitfleet.flash.wifi import FILE, WiFi
+from bitfleet.image.build import ROOT_START
+from bitfleet.machine.evidence import Figure, write
+from bitfleet.package.source import ROOT
 from board import HOST, Board, RaspberryPi3
-from flash.pi_os import give
-from flash.wifi import FILE, WiFi
-from image.build import ROOT_START
-from machine.evidence import Figure, write
-from machine.extension import ROOT
 from remote_aggregator import RemoteAggregator, pictures
 from support.inputs.device_folders import DIES, RELEASE_KEY, bundle, write_slot
 from support.servers.mqtt_client import eventually

@@ -1,6 +1,7 @@
 """Common folder layouts: training, inference and the exporter see the same pictures and classes."""
 
 import io
+import json
 import os
 import unicodedata
 from pathlib import Path
@@ -73,10 +74,6 @@ KINDS: dict[str, tuple[dict[str, bytes], dict[str, str]]] = {
     "test without classes": (
         folders("training_set/cat/1.png", "training_set/dog/1.png", "test1/1.png"),
         {"training_set/cat/1.png": "cat", "training_set/dog/1.png": "dog"},
-    ),
-    "classes called train and test": (
-        folders("test/1.png", "train/1.png"),
-        {"test/1.png": "test", "train/1.png": "train"},
     ),
     "any script": (folders("猫/一.png", "собака/№ 1.png"), {"собака/№ 1.png": "собака", "猫/一.png": "猫"}),
     "capital suffixes and none": (
@@ -298,3 +295,53 @@ def test_an_unclear_layout_becomes_one_question(tmp_path: Path, files: dict[str,
     write(tmp_path, files)
     with pytest.raises(DataError, match=message):
         load(tmp_path, input_shape=NETWORK.input_shape)
+
+
+def edge_impulse(*, at_top: bool = False, **more: object) -> dict[str, bytes]:
+    """An export as Edge Impulse writes it: a list of files in each split, and in newer ones also at the top."""
+    rows = [
+        {"path": f"{name}.{split}.jpg", "category": split, "label": {"type": "label", "label": name}} | more
+        for split in ("training", "testing")
+        for name in ("cat", "dog")
+    ]
+    lists = {f"{split}/": [row for row in rows if row["category"] == split] for split in ("training", "testing")}
+    lists |= {"": [row | {"path": f"{row['category']}/{row['path']}"} for row in rows]} if at_top else {}
+    tables = {
+        f"{place}info.labels": json.dumps({"version": 1, "files": files}).encode() for place, files in lists.items()
+    }
+    return {f"{row['category']}/{row['path']}": PICTURE for row in rows} | tables
+
+
+def written(folder: Path, files: dict[str, bytes]) -> Path:
+    for name, data in files.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_bytes(data)
+    return folder
+
+
+@pytest.mark.parametrize("at_top", [False, True])
+@pytest.mark.parametrize("split", ["training", "testing"])
+def test_the_labels_of_edge_impulse_are_read(split: str, at_top: bool, tmp_path: Path) -> None:
+    found = labelled_files(written(tmp_path, edge_impulse(at_top=at_top)), held_out=split == "testing")
+    assert [path.name for path in found.paths] == [f"cat.{split}.jpg", f"dog.{split}.jpg"]
+    assert found.labels == ["cat", "dog"]
+
+
+@pytest.mark.parametrize(
+    ("files", "message"),
+    [
+        (dict.fromkeys(("training/cat.1.jpg", "testing/cat.2.jpg"), PICTURE), "as in training/cat/1.jpg"),
+        (dict.fromkeys(("train/a.jpg", "valid/b.jpg", "test/c.jpg"), PICTURE), "its folders are splits"),
+        ({"train/a.jpg": PICTURE, "train/_annotations.coco.json": b"{}"}, "Bounding boxes cannot be used"),
+        (edge_impulse(boundingBoxes=[{"label": "cat"}]), "bounding boxes cannot be used"),
+        (edge_impulse() | dict.fromkeys(("training/info.labels", "testing/info.labels"), b"[1]"), "expected JSON"),
+    ],
+)
+def test_splits_are_never_taken_for_classes(files: dict[str, bytes], message: str, tmp_path: Path) -> None:
+    with pytest.raises(DataError, match=message):
+        labelled_files(written(tmp_path, files))
+
+
+@pytest.mark.parametrize("classes", [["train"], ["bus", "train"]])
+def test_a_train_is_a_class(classes: list[str], tmp_path: Path) -> None:
+    assert labelled_files(written(tmp_path, {f"{name}/1.png": PICTURE for name in classes})).class_names == classes

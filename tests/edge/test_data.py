@@ -8,11 +8,11 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from bitfleet.samples import load_digits
 from hypothesis import given
 from hypothesis import strategies as st
 from PIL import Image
 from PIL.PngImagePlugin import PngImageFile
-from samples.pictures import load_digits
 
 from edge.data import DataError, Dataset, load, split
 from edge.data.load import open_source

@@ -5,7 +5,7 @@ from collections.abc import Callable
 import numpy as np
 import numpy.typing as npt
 import pytest
-from samples.pictures import load_digits
+from bitfleet.samples import load_digits
 
 from export.cli import main
 from protocol.model.architecture import INPUT, LOG_STEPS, Architecture, Kind, Layer, Role, Tensors

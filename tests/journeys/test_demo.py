@@ -8,17 +8,17 @@ import socket
 import subprocess
 import sys
 import time
-from importlib import import_module
 from pathlib import Path
 
 import numpy as np
 import psutil
 import pytest
-from demos.photo_demo import described
-from samples.pictures import handwritten
+from bitfleet.demo import cli
+from bitfleet.demo.photo_demo import described
+from bitfleet.samples import handwritten
 from support.inputs.photographs import photographs
 
-DEMO = Path(__file__).parents[2] / "scripts" / "lib" / "demo.py"
+DEMO = Path(cli.__file__)
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(600)]
 
@@ -143,12 +143,8 @@ def test_a_wrong_option_is_reported(
 ) -> None:
     """Calls the command's entry point directly, to avoid a process for each case."""
     monkeypatch.setattr(sys, "argv", [*demo(tmp_path)[1:], *arguments])
-    handler = signal.getsignal(signal.SIGTERM)
-    try:
-        with pytest.raises(SystemExit) as ended:
-            import_module("demo").main()
-    finally:
-        signal.signal(signal.SIGTERM, handler)
+    with pytest.raises(SystemExit) as ended:
+        cli.main()
     told = "".join([*capfd.readouterr(), str(ended.value)])
     assert ended.value.code not in {0, None}
     assert complaint in told

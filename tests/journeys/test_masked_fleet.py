@@ -11,8 +11,8 @@ from typing import Any
 import numpy as np
 import psutil
 import pytest
+from bitfleet.local.processes import AggregatorApi, Children
 from fleets.plain_job import PLAIN_JOB
-from fleets.processes import AggregatorApi, Children
 from support.commands.edge_support import write_digits
 from support.inputs.photographs import photographs
 from support.inputs.strategies import random_tensors

@@ -14,8 +14,8 @@ from urllib.parse import urlsplit
 import httpx
 import numpy as np
 import pytest
+from bitfleet.local.processes import Children
 from cameras.network_camera import NetworkCamera
-from fleets.processes import Children
 from fleets.stored_fleet import DEVICES, NETWORK, make
 from PIL import Image
 from sqlalchemy import func, select

@@ -1,11 +1,10 @@
 """Run the commands in README.md and docs/ as a user would type them.
 
-The README runs first and creates a fleet. Every other page then runs in its own copy of that home folder, so that no
-page depends on another. `INSTEAD` lists substitutions, `MEANWHILE` lists steps that a page assumes, and `NOT_RUN` lists
+Each page runs in its own copy of a home folder with a small fleet, so that no page depends on
+another. `INSTEAD` lists substitutions, `MEANWHILE` lists steps that a page assumes, and `NOT_RUN` lists
 the commands that are skipped.
 """
 
-import json
 import shutil
 import sys
 from collections.abc import Callable
@@ -21,10 +20,9 @@ from samples.foreign_resnet import ResNet
 from support.commands.documents import PAGES, blocks, commands
 from support.commands.reader import ROOT, Reader, move_in, take_pictures
 from support.inputs.bundles import small_bundle
-from support.inputs.foreign_networks import lively
+from support.inputs.foreign_networks import lively, write_network
 from support.servers.programs import needs
 
-from export.foreign.preprocess import IMAGENET
 from export.weights import Weights, weights_file
 from protocol import networks
 from protocol.model.initial import initial_tensors
@@ -35,7 +33,9 @@ pytestmark = [pytest.mark.processes, pytest.mark.timeout(600)]
 NOT_RUN = {
     "scripts/demo": "tests/journeys/test_demo.py runs it",
     "scripts/test": "runs this test",
-    "scripts/flash ": "writes cards and sets up boards; tests/scripts/flash",
+    "bitfleet service install": "needs systemd; tests/scripts/test_service.py",
+    "bitfleet compare ": "trains for minutes or hours; tests/scripts/test_compare.py",
+    "bitfleet flash ": "writes cards and sets up boards; tests/scripts/flash",
     "scripts/package deb": "downloads libraries for other processors; tests/scripts/test_package.py",
     "scripts/package bundle": "likewise",
     "openssl pkeyutl -verify ": "needs a release; tests/scripts/test_release.py",
@@ -48,7 +48,6 @@ NOT_RUN = {
     "sudo ": "sets up Mosquitto and PostgreSQL; tests/aggregator/test_broker_files.py and postgres.py start them",
     "scripts/simulate ": "trains for hours; tests/scripts/test_simulate.py",
     "dask ": "listens for other machines; tests/scripts/test_cluster.py has a cluster on loopback",
-    "PYTHONPATH=scripts/lib dask ": "likewise",
     "scripts/reproduce/": "takes a quarter of a minute to plan, and days to run; tests/scripts/test_reproduce.py",
     "scripts/record_meter ": "needs a board with a meter, for ten minutes; tests/edge/meters/test_record.py",
     "bitfleet-edge codecs": "needs an update of layers that the device has trained; tests/edge/test_cli.py has one",
@@ -59,18 +58,29 @@ NOT_RUN = {
 }
 """Prefixes of the commands that are skipped, with the reason."""
 
-PROGRAMS = ("bitfleet-aggregator", "bitfleet-edge", "bitfleet-export", "scripts/", "pip", "apt", "mosquitto")
+PROGRAMS = (
+    "bitfleet",
+    "bitfleet-aggregator",
+    "bitfleet-edge",
+    "bitfleet-export",
+    "scripts/",
+    "pip",
+    "apt",
+    "mosquitto",
+)
 WAITS_FOR = {"bitfleet-edge infer": "runs model version"}
 """Text that a running agent must log before the command starts."""
 SHORT = "--quick --windows 4 --seconds 0.05"
 """Options that make `measure` finish quickly."""
-PYTHON_SCRIPTS = f"PYTHONPATH={ROOT}/scripts/lib:{ROOT} {sys.executable} -m"
 INSTEAD: dict[str, Callable[[Reader], str]] = {
     "URL": lambda reader: reader.address(),
+    "bitfleet learn ~/pictures": lambda _: "bitfleet learn ~/pictures --start small",
+    'learn("pictures"': lambda _: 'learn("pictures", start="small"',
+    "bitfleet measure": lambda _: f"bitfleet measure {SHORT}",
     "http://127.0.0.1:8700": lambda reader: reader.address(),
     "https://10.0.0.2:8700": lambda reader: reader.address("https"),
     "TOKEN": lambda reader: reader.token,
-    "--host 0.0.0.0 --broker-host 0.0.0.0": lambda _: "--tls on",  # also uses TLS, but stays on loopback
+    "--lan": lambda _: "--tls on",  # also uses TLS, but stays on loopback
     "--data ~/pictures --host 0.0.0.0": lambda _: "--data ~/pictures --port 0 ~/photos",  # a folder, on loopback
     "width=0.25,": lambda _: "width=0.0625,",  # trains in a second
     "--architecture resnet18-small": lambda _: "--architecture resnet18:width=0.0625,stem=3x3,input=3x32x32,classes=10",
@@ -85,7 +95,7 @@ INSTEAD: dict[str, Callable[[Reader], str]] = {
     "rpicam-vid -t 0 --width 640 --height 480 --codec yuv420 -o -": lambda _: "head -c 921600 /dev/zero",  # two frames
     "bitfleet-edge measure --train": lambda _: f"bitfleet-edge measure {SHORT} --train",
     "bitfleet-edge measure fp32.onnx": lambda _: f"bitfleet-edge measure {SHORT} fp32.onnx",
-    "scripts/package key": lambda _: f"{PYTHON_SCRIPTS} package key",  # scripts make an environment; tests have one
+    "scripts/package key": lambda _: f"{sys.executable} -m bitfleet.package key",  # scripts make an environment
 }
 """Replacements for placeholders, and for text that cannot run in a test."""
 
@@ -99,27 +109,23 @@ MEANWHILE = {
 
 @pytest.fixture(scope="module")
 def fleet(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Follow the README until both devices run a model, and return the home folder."""
+    """Return a home folder with a fleet whose two devices run a model."""
     home = tmp_path_factory.mktemp("readme") / "home"
     take_pictures(home / "pictures")
     (home / "photo.jpg").symlink_to(next((home / "pictures" / "cat").iterdir()))
     write_network(home / "small")
-    with Reader(home, INSTEAD | {"aggregator serve": lambda _: "aggregator serve --start small"}) as reader:
-        follow(reader, "README.md")
+    with Reader(home, INSTEAD) as reader:
+        reader.type("bitfleet-aggregator serve --start small")
+        reader.type("bitfleet-aggregator token --uses 2")
+        for options in ("--device kitchen", "--device cellar --state cellar"):
+            reader.type(f"bitfleet-edge run --aggregator URL --token TOKEN --data ~/pictures {options}")
+        reader.type("bitfleet-aggregator budget cellar 20")
         for device in ("kitchen", "cellar"):
             reader.until("runs model version", of=f"--device {device}")
         reader.type("bitfleet-aggregator models --download out")
         reader.type("bitfleet-export model --weights out/weights-*.bf --precision fp32,W8A8,W4A8 --out models")
     create_files(home)
     return home
-
-
-def write_network(folder: Path) -> None:
-    """Write a small network in the hub's format. tests/aggregator/test_pretrained.py tests the download."""
-    folder.mkdir()
-    save_file(lively(ResNet(width=8, colours=3, classes=1000)).state_dict(), folder / "model.safetensors")
-    usual = {"input_size": [3, 32, 32], "crop_pct": 0.95, "mean": IMAGENET[0], "std": IMAGENET[1]}
-    (folder / "config.json").write_text(json.dumps({"architecture": "resnet18", "pretrained_cfg": usual}))
 
 
 def create_files(home: Path) -> None:
@@ -143,10 +149,13 @@ def create_files(home: Path) -> None:
 def follow(reader: Reader, page: str) -> None:
     """Type the commands of a page, write its files and run its programs, in order."""
     for block in blocks(page):
-        if block.file:
+        if block.file and block.language != "python":
             reader.write(block.file, block.text)
         if block.language == "python":
-            reader.type(f"python {block.file}")
+            if "bitfleet.connect(" in block.text:
+                reader.address()
+            reader.write(file := block.file or "example.py", block.text)
+            reader.type(f"python {file}")
         for command in block.commands if block.language == "sh" else ():
             if not command.startswith(tuple(NOT_RUN)):
                 for start in (start for start in MEANWHILE if command.startswith(start)):
@@ -156,11 +165,7 @@ def follow(reader: Reader, page: str) -> None:
                 reader.type(command)
 
 
-def test_the_commands_of_the_readme_run(fleet: Path) -> None:
-    assert (fleet / "out").is_dir()
-
-
-@pytest.mark.parametrize("page", [page for page in PAGES[1:] if commands(page)])
+@pytest.mark.parametrize("page", [page for page in PAGES if commands(page)])
 def test_the_commands_of_a_page_run(page: str, fleet: Path, tmp_path: Path) -> None:
     home, text = tmp_path / "home", "".join(block.text for block in blocks(page))
     if any(command.startswith("curl ") for command in commands(page)):

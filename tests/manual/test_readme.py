@@ -8,14 +8,14 @@ import pytest
 from support.commands.documents import PAGES, ROOT, anchors, commands, links
 from support.commands.helped import helped
 
-GROUPS = {"user", "agents"}
+GROUPS = {"user", "agents", "flash", "device", "model", "job", "service", "agent"}
 """Commands that have subcommands."""
 COMMANDS = sorted({command for page in PAGES for command in commands(page)})
 
 
 def test_the_readme_shows_all_commands_and_fits_on_a_screen_or_two() -> None:
     first_words = {command.split()[0] for command in commands("README.md")}
-    assert first_words >= {"scripts/demo", "scripts/test", "bitfleet-aggregator", "bitfleet-edge"}
+    assert first_words >= {"scripts/demo", "scripts/test", "bitfleet"}
     assert len((ROOT / "README.md").read_text().splitlines()) <= 90
 
 
@@ -23,9 +23,9 @@ def test_commands_have_the_options_that_pages_give_them(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     options: dict[tuple[str, ...], set[str]] = {}
-    for command in (command for command in COMMANDS if command.startswith("bitfleet-")):
+    for command in (command for command in COMMANDS if command.startswith("bitfleet")):
         program, subcommand, *rest = shlex.split(command, comments=True)
-        words = (program, subcommand, *rest[: subcommand in GROUPS])
+        words = (program, subcommand, *rest[: subcommand in GROUPS and program != "bitfleet-export"])
         options.setdefault(words, set()).update(word for word in rest if word.startswith("--"))
     for words, given in options.items():
         shown = helped(monkeypatch, capsys, *words)
@@ -38,7 +38,8 @@ def test_a_script_exists_and_knows_its_options(command: str) -> None:
     assert (ROOT / script).stat().st_mode & 0o111
     library = ROOT / "scripts" / "lib"
     studies = Path(script).parent.name == "reproduce"
-    folder = library / ("reproduce" if studies else Path(script).name)
+    installed = ROOT / "scripts" / "bitfleet" / Path(script).name.replace("simulate", "simulation")
+    folder = library / "reproduce" if studies else installed if installed.is_dir() else library / Path(script).name
     files = folder.glob("*.py") if folder.is_dir() else [folder.with_suffix(".py")]
     source = "".join(file.read_text() for file in files if file.exists())
     for option in (word for word in rest if word.startswith("--")):

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 import yaml
-from demos import launch
-from flash import FlashError
-from flash.pi_os import network_config
-from flash.wifi import WiFi
+from bitfleet.demo import launch
+from bitfleet.flash import FlashError
+from bitfleet.flash.pi_os import network_config
+from bitfleet.flash.wifi import WiFi
 from hypothesis import Phase, example, given, settings
 from hypothesis import strategies as st
 from markdown_it import MarkdownIt

@@ -16,6 +16,7 @@ WRONG = (
     ("edge", "aggregator"),
     ("edge", "export"),
     ("aggregator", "edge"),
+    ("aggregator", "bitfleet"),
     ("protocol", "socket"),
     ("aggregator", "torch"),
 )
@@ -33,8 +34,8 @@ def test_imports_point_down() -> None:
 
 
 def test_imports_that_point_up_are_caught(tmp_path: Path) -> None:
-    """The contracts themselves, on four bare packages with wrong imports planted."""
-    for package in ("protocol", "export", "edge", "aggregator"):
+    """The contracts themselves, on bare packages with wrong imports planted."""
+    for package in ("protocol", "export", "edge", "aggregator", "bitfleet"):
         (tmp_path / package).mkdir()
         (tmp_path / package / "__init__.py").write_text("")
     contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]

@@ -1,4 +1,4 @@
-"""What all three programs share: a version, short help, and shell completion."""
+"""What all programs share: a version, short help, and shell completion."""
 
 import os
 import subprocess
@@ -13,7 +13,12 @@ pytestmark = pytest.mark.processes
 
 @pytest.mark.parametrize(
     ("program", "typed", "completed"),
-    [("bitfleet-edge", "do", "doctor"), ("bitfleet-aggregator", "se", "serve"), ("bitfleet-export", "ad", "adopt")],
+    [
+        ("bitfleet", "le", "learn"),
+        ("bitfleet-edge", "do", "doctor"),
+        ("bitfleet-aggregator", "se", "serve"),
+        ("bitfleet-export", "ad", "adopt"),
+    ],
 )
 def test_a_program_has_a_version_short_help_and_completion(program: str, typed: str, completed: str) -> None:
     def said(*words: str, **environment: str) -> str:

@@ -7,10 +7,10 @@ from functools import partial
 
 import numpy as np
 import pytest
-from simulation import Setup, SimulationError
-from simulation.attack import Attack
-from simulation.device import Update
-from simulation.group import Answer, added, merged
+from bitfleet.simulation import Setup, SimulationError
+from bitfleet.simulation.attack import Attack
+from bitfleet.simulation.device import Update
+from bitfleet.simulation.group import Answer, added, merged
 from support.inputs.strategies import SMALL, random_tensors
 
 from aggregator.merge.global_model import GlobalModel

@@ -14,9 +14,9 @@ from importlib.util import find_spec
 
 import psutil
 import pytest
-from simulate import setups_of
-from simulation import Setup, SimulationError, default_fleet, final_model, run
-from simulation.setup import TIERS, Tier
+from bitfleet.simulation import Setup, SimulationError, default_fleet, final_model, run
+from bitfleet.simulation.cli import setups_of
+from bitfleet.simulation.setup import TIERS, Tier
 
 from aggregator.rounds.kinds.rungs import ROUNDS
 from export.weights import Weights, weights_file
@@ -109,7 +109,7 @@ def test_the_default_fleet_learns_the_same_on_a_cluster(cluster, tmp_path):
 
 
 def test_a_worker_of_another_version_is_reported(cluster, tmp_path, monkeypatch):
-    monkeypatch.setattr(import_module("simulation.cluster"), "here", lambda: "bitfleet 9.9")
+    monkeypatch.setattr(import_module("bitfleet.simulation.cluster"), "here", lambda: "bitfleet 9.9")
     with pytest.raises(
         SimulationError, match=r"worker tcp://127\.0\.0\.1:\d+: it has bitfleet .*: expected bitfleet 9"
     ):
@@ -117,7 +117,7 @@ def test_a_worker_of_another_version_is_reported(cluster, tmp_path, monkeypatch)
 
 
 def test_shutdown_does_not_wait_for_running_tasks(cluster):
-    with import_module("simulation.cluster").ClusterPool(cluster.scheduler_address, "cpu") as workers:
+    with import_module("bitfleet.simulation.cluster").ClusterPool(cluster.scheduler_address, "cpu") as workers:
         answer = workers.submit(time.sleep, 1)
     with pytest.raises((CancelledError, SimulationError)):
         answer.result(timeout=60)
@@ -134,7 +134,7 @@ def test_a_cluster_without_workers_is_reported(tmp_path):
 
 
 def test_a_scheduler_that_does_not_answer_is_reported(tmp_path, monkeypatch):
-    monkeypatch.setattr(import_module("simulation.cluster"), "CONNECT_S", 0.3)
+    monkeypatch.setattr(import_module("bitfleet.simulation.cluster"), "CONNECT_S", 0.3)
     with socket.socket() as silent:
         silent.bind(("127.0.0.1", 0))
         address = f"tcp://127.0.0.1:{silent.getsockname()[1]}"
@@ -149,7 +149,7 @@ def test_an_invalid_address_is_reported(address, tmp_path):
 
 
 def test_without_dask_the_message_says_how_to_install_it(tmp_path, monkeypatch):
-    monkeypatch.delitem(sys.modules, "simulation.cluster", raising=False)
+    monkeypatch.delitem(sys.modules, "bitfleet.simulation.cluster", raising=False)
     monkeypatch.setitem(sys.modules, "distributed", None)
     with pytest.raises(SimulationError, match=r"--cluster needs Dask .* -m pip install distributed"):
         run([replace(SETUP, seed=1)], tmp_path, 1, "auto", show=False, cluster="tcp://head:8786")

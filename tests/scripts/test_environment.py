@@ -73,8 +73,9 @@ class Place:
         for file in (*kernels, "protocol/operators/native/a.c", "protocol/operators/native/b/b.c"):
             (self.clone / file).parent.mkdir(parents=True, exist_ok=True)
             (self.clone / file).touch()
-        (self.clone / "scripts" / "lib" / "demo.py").write_text('"""A demo."""\n')
-        (self.clone / "scripts" / "lib" / "simulate.py").write_text(SHOWS_TORCH)
+        for name, source in {"demo": '"""A demo."""\n', "simulation": SHOWS_TORCH}.items():
+            (self.clone / "scripts" / "bitfleet" / name).mkdir(parents=True)
+            (self.clone / "scripts" / "bitfleet" / name / "cli.py").write_text(source)
         (self.clone / "pyproject.toml").write_text(PYPROJECT)
         (self.clone / "backend.py").write_text(BACKEND + inspect.getsource(write))
         self.registry, self.pytorch, self.known = folder / "registry", folder / "pytorch", folder / "known"
@@ -295,7 +296,7 @@ def test_paths_are_relative_to_where_a_script_was_started(script: str, tmp_path:
     command = ["../clone/scripts/" + script, "cards.csv"]
     told = subprocess.run(command, cwd=here, capture_output=True, text=True, check=True).stdout.splitlines()
     assert told[0] == str(here)
-    assert f"{clone}/scripts/lib" in told[1]
+    assert f"{clone}/scripts/" in told[1]
     assert told[1].endswith("cards.csv")
 
 

@@ -10,9 +10,10 @@ import zipfile
 from pathlib import Path
 
 import pytest
-from machine.extension import ROOT, flags
-from package import bundle, debian, slot
-from package.wheels import TARGETS, PackageError, pinned, unpack
+from bitfleet.machine.extension import flags
+from bitfleet.package import bundle, debian, slot, source
+from bitfleet.package.source import ROOT
+from bitfleet.package.wheels import TARGETS, PackageError, pinned, unpack
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 from packaging.version import Version
@@ -33,7 +34,7 @@ def own(tmp_path_factory: pytest.TempPathFactory) -> Path:
     needs(ARM.compiler)
     folder = tmp_path_factory.mktemp("slot")
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("machine.extension.flags", lambda module: [*flags(module), "-O0"])
+        patch.setattr("bitfleet.machine.extension.flags", lambda module: [*flags(module), "-O0"])
         slot.build_own(folder, ARM)
     return folder
 
@@ -50,7 +51,7 @@ def installed(own: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def test_a_slot_is_a_python_path_for_the_device(own: Path):
     said = json.loads((own / "slot.json").read_text())
-    assert (said["version"], said["architecture"], said["python"]) == (slot.version(), "arm64", "3.13")
+    assert (said["version"], said["architecture"], said["python"]) == (source.version(), "arm64", "3.13")
     assert len(said["commit"].removesuffix("-dirty")) == 40
     assert (own / "site/edge/cli.py").read_bytes() == (ROOT / "edge/cli.py").read_bytes()
     assert not list(own.rglob("__pycache__"))
@@ -95,7 +96,7 @@ def test_a_bundle_is_a_slot_that_the_release_key_signed(own: Path, tmp_path: Pat
     signature = bytes.fromhex(path.with_name(path.name + bundle.SIGNATURE).read_text())
     check_release(key.public, hashlib.sha256(path.read_bytes()).digest(), signature)
     with tarfile.open(path) as archive:
-        assert {(member.uid, member.uname, member.mtime) for member in archive} == {(0, "", slot.made_at())}
+        assert {(member.uid, member.uname, member.mtime) for member in archive} == {(0, "", source.made_at())}
     device = Slots(Launch(tmp_path / "launch", tmp_path / "agent", own, Role.PROVEN))
     assert (device.unpack(path, FailedBundle()) / "slot.json").read_bytes() == (own / "slot.json").read_bytes()
 

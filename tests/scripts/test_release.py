@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 import yaml
-from package.wheels import PackageError
+from bitfleet.package.wheels import PackageError
 from release import app, documents
 from support.servers.programs import needs
 

@@ -3,9 +3,9 @@
 from pathlib import Path
 
 import pytest
-from package.__main__ import main
-from package.release_key import make_key, read_private, read_public
-from package.wheels import PackageError
+from bitfleet.package.__main__ import main
+from bitfleet.package.release_key import make_key, read_private, read_public
+from bitfleet.package.wheels import PackageError
 
 from edge.updating.updater import read_key
 from protocol.wire.signing import SigningKey

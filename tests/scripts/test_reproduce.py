@@ -12,7 +12,8 @@ from xml.etree import ElementTree as ET
 
 import numpy as np
 import pytest
-from machine.evidence import Bound, at_least, at_most
+from bitfleet.machine.evidence import Bound, at_least, at_most
+from bitfleet.simulation.setup import Outcome
 from reproduce import cli, fedaq, latents, plots, post_training
 from reproduce.__main__ import STUDIES
 from reproduce.fedzip import FAITHFUL, FLOAT, Charged, charged, ratio, saved, to_target
@@ -22,7 +23,6 @@ from reproduce.results import FINAL, Cell, Results, RunTable, StoredRun
 from reproduce.run import CNN4, Run, quick, tier_setup
 from reproduce.study import Study, write_report
 from reproduce.tables import matrix
-from simulation.setup import Outcome
 
 from aggregator.merge.global_model import GlobalModel
 from protocol.model.architecture import Role

@@ -3,6 +3,7 @@
 import io
 import json
 import os
+import re
 import resource
 import signal
 import subprocess
@@ -18,17 +19,17 @@ from pathlib import Path
 import numpy as np
 import psutil
 import pytest
-import simulate
+from bitfleet.samples import handwritten, load_digits
+from bitfleet.simulation import Outcome, Setup, SimulationError, final_model, forget, rounds, run
+from bitfleet.simulation import cli as simulate
+from bitfleet.simulation.checkpoint import CheckpointFolder, ResidualFolder, State
+from bitfleet.simulation.downlink import Chain, send_base
+from bitfleet.simulation.group import Answer, merged
+from bitfleet.simulation.partition import MIN_SHARD, gather, load_both, parts_of, with_minimum
+from bitfleet.simulation.pool import WorkerPool
+from bitfleet.simulation.report import bits_per_parameter, plot, table
+from bitfleet.simulation.setup import TIERS, Tier
 from rich.console import Console
-from samples.pictures import handwritten, load_digits
-from simulation import Outcome, Setup, SimulationError, final_model, forget, rounds, run
-from simulation.checkpoint import CheckpointFolder, ResidualFolder, State
-from simulation.downlink import Chain, send_base
-from simulation.group import Answer, merged
-from simulation.partition import MIN_SHARD, gather, load_both, parts_of, with_minimum
-from simulation.pool import WorkerPool
-from simulation.report import bits_per_parameter, plot, table
-from simulation.setup import TIERS, Tier
 
 from aggregator.merge.global_model import GlobalModel
 from edge.data import DataError
@@ -421,7 +422,7 @@ def test_a_round_stops_waiting_when_the_pool_cancels_a_task() -> None:
 
 
 def command_of(setup: Setup, folder: Path) -> list[str]:
-    program = Path(__file__).parent.parent.parent / "scripts" / "lib" / "simulate.py"
+    program = Path(simulate.__file__)
     options = [option(name, getattr(setup, name)) for name in Setup.__dataclass_fields__ if name != "seed"]
     options += [f"--seeds={setup.seed}", f"--folder={folder}", "--workers=1", "--device=cpu"]
     return [sys.executable, str(program), *options]
@@ -512,19 +513,16 @@ def test_options_replace_the_tier_and_what_follows_from_it() -> None:
     ],
 )
 def test_a_wrong_option_is_reported(
-    options: dict[str, str], complaint: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    options: dict[str, str], complaint: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys
 ) -> None:
     spelled = [
         f"--{name}={value}" if value is not None else f"--{name}"
         for name, value in {"folder": tmp_path, **options}.items()
     ]
     monkeypatch.setattr(sys, "argv", ["simulate", *spelled])
-    handler = signal.getsignal(signal.SIGTERM)
-    try:
-        with pytest.raises(SystemExit, match=complaint):
-            simulate.main()
-    finally:
-        signal.signal(signal.SIGTERM, handler)
+    with pytest.raises(SystemExit, match="1"):
+        simulate.main()
+    assert re.search(f"(?m)^error: .*{complaint}", capsys.readouterr().err)
 
 
 # --- tables and curves ---

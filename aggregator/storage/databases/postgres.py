@@ -13,6 +13,7 @@ from sqlalchemy.pool import NullPool
 
 from aggregator.storage.databases.base import Database, DatabaseTaken, StoreError
 from aggregator.storage.tables import BOOT, KeyValue
+from protocol.cli.entry import how_to_install
 
 DRIVER: Final = "postgresql+psycopg"
 SCHEMES: Final = frozenset({"postgresql", DRIVER})
@@ -119,7 +120,7 @@ class Postgres(Database):
         except (ArgumentError, ValueError) as error:
             raise StoreError(f"database: invalid URL; expected {EXAMPLE}") from error
         except ModuleNotFoundError as error:
-            raise StoreError("database: no driver for PostgreSQL; pip install 'bitfleet[postgres]'") from error
+            raise StoreError(f"database: no driver for PostgreSQL; {how_to_install('postgres')}") from error
         event.listen(self.engine, "connect", _adapt)
         self._claiming, self._checked_at = Lock(), time.monotonic()
         self._claim: Connection | None = None

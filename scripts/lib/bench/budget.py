@@ -14,7 +14,7 @@ from dataclasses import replace
 from statistics import median
 from typing import Final
 
-from machine.evidence import Figure, at_most, measured, typical
+from bitfleet.machine.evidence import Figure, at_most, measured, typical
 
 from aggregator.allocation import Decision, Program
 from aggregator.allocation.accuracy import expected

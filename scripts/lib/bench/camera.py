@@ -31,15 +31,15 @@ from typing import Final
 
 import numpy as np
 import psutil
+from bitfleet.local.photo_fleet import PhotoFleet, infer
+from bitfleet.local.processes import Children, cpu_s
+from bitfleet.machine import installed
+from bitfleet.machine.evidence import Bound, Figure, at_least, at_most, measured
 from cameras import scenes
 from cameras.home import PHONE, Home
 from cameras.journey import Journey
 from cameras.network_camera import NetworkCamera, rtsp_camera
 from cameras.scenes import ANIMALS, NOBODY, Scene, Scenes
-from fleets.photo_fleet import PhotoFleet, infer
-from fleets.processes import Children, cpu_s
-from machine import installed
-from machine.evidence import Bound, Figure, at_least, at_most, measured
 from PIL import Image
 from playwright.sync_api import sync_playwright
 

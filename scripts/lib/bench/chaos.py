@@ -14,7 +14,7 @@ import time
 from argparse import Namespace
 from collections.abc import Iterator
 
-from machine.evidence import Figure, at_least, at_most, measured
+from bitfleet.machine.evidence import Figure, at_least, at_most, measured
 from virtual.killing import Kills, Outcome, killed, killed_with_leaves, undisturbed
 
 from bench.harness import BEGAN_S, console, finish, options, scratch

@@ -15,8 +15,8 @@ from statistics import mean
 from typing import Final
 
 import numpy as np
-from fleets.photo_fleet import Json, PhotoFleet, infer, percent
-from machine.evidence import Figure, at_least, at_most, measured
+from bitfleet.local.photo_fleet import Json, PhotoFleet, infer, percent
+from bitfleet.machine.evidence import Figure, at_least, at_most, measured
 from PIL import Image
 
 from bench.harness import console, finish, limited, options, scratch

@@ -19,7 +19,7 @@ from statistics import median
 from typing import Final, TypeVar
 
 import numpy as np
-from machine.evidence import Figure, Table, at_most, measured, typical
+from bitfleet.machine.evidence import Figure, Table, at_most, measured, typical
 
 from bench.harness import console, finish, options, progress
 from bench.real_update import FULL_WIDTH, NARROW, PRECISION, RealUpdate, make

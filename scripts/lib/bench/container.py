@@ -15,10 +15,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from machine.evidence import Figure, at_most, typical
-from machine.extension import ROOT
-from package.slot import version
-from package.wheels import PackageError
+from bitfleet.machine.evidence import Figure, at_most, typical
+from bitfleet.package.source import ROOT, version
+from bitfleet.package.wheels import PackageError
 from release import fleet, programs
 from release.containers import Container, private_network
 from release.images import NATIVE, Image, building

@@ -17,9 +17,9 @@ from statistics import median
 from typing import Any, Final, Self
 
 import psutil
+from bitfleet.local.processes import cpu_s
+from bitfleet.machine.evidence import Figure, at_most, measured
 from fleets import postgres
-from fleets.processes import cpu_s
-from machine.evidence import Figure, at_most, measured
 from sqlalchemy import func, insert, select
 from virtual.agent import name_of
 from virtual.local_fleet import LocalFleet

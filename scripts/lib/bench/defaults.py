@@ -19,8 +19,8 @@ from typing import Any, Final
 
 import numpy as np
 import torch
-from fleets.processes import AggregatorApi, ProcessFleet
-from machine.evidence import Figure, at_least, at_most, averaged, measured
+from bitfleet.local.processes import AggregatorApi, ProcessFleet
+from bitfleet.machine.evidence import Figure, at_least, at_most, averaged, measured
 from PIL import Image, ImageDraw, ImageFilter
 
 from aggregator.merge.learning_rate import of_known_length

@@ -15,8 +15,7 @@ from collections.abc import Iterator, Sequence
 from statistics import mean, median
 from typing import Any, Final
 
-from machine.evidence import Bound, Figure, at_least, at_most, measured
-from machine.extension import ROOT
+from bitfleet.machine.evidence import Bound, Figure, at_least, at_most, measured
 
 from bench.harness import finish, options, scratch
 
@@ -39,7 +38,7 @@ def main() -> None:
 def _run(seed: int, broker: str, *more: str) -> dict[str, Any]:
     """Run one demo. It succeeds only if no update was lost or counted twice and all exports match the reference."""
     out = scratch() / "result.json"
-    command = [sys.executable, str(ROOT / "scripts" / "lib" / "demo.py"), "--data", "digits", "--seed", str(seed)]
+    command = [sys.executable, "-Pm", "bitfleet", "demo", "--data", "digits", "--seed", str(seed)]
     command += ["--width", "0.125", "--precisions", "W8A8,W4A8,W1A8"]
     subprocess.run([*command, "--broker", broker, *more, "--json", str(out)], cwd=scratch(), check=True)
     return json.loads(out.read_text())

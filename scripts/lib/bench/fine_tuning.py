@@ -10,7 +10,7 @@ from typing import Final
 
 import numpy as np
 import torch
-from machine.evidence import Figure, averaged
+from bitfleet.machine.evidence import Figure, averaged
 
 from aggregator.pretrained.network import DEFAULT, DEFAULT_SHA256, WEIGHTS
 from aggregator.settings import defaults

@@ -39,10 +39,10 @@ from typing import Any, Final
 
 import numpy as np
 import psutil
-from fleets.processes import cpu_s
+from bitfleet.local.processes import cpu_s
+from bitfleet.machine.evidence import Figure, at_least, at_most, averaged, measured
+from bitfleet.samples import FASHION_MNIST, SHAPE, Fleet, gather
 from flower.fleet import play
-from machine.evidence import Figure, at_least, at_most, averaged, measured
-from samples.pictures import FASHION_MNIST, SHAPE, Fleet, gather
 from virtual.local_fleet import LocalFleet
 
 from aggregator.merge.global_model import GlobalModel

@@ -15,7 +15,7 @@ from multiprocessing import get_context
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
-from machine.evidence import Figure, figure_table, write
+from bitfleet.machine.evidence import Figure, figure_table, write
 from rich.console import Console, RenderableType
 from rich.progress import track
 

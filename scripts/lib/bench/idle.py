@@ -15,8 +15,8 @@ from dataclasses import dataclass
 from typing import Final, Self
 
 import psutil
-from fleets.processes import Child, ProcessFleet, cpu_s
-from machine.evidence import Figure, at_most, measured
+from bitfleet.local.processes import Child, ProcessFleet, cpu_s
+from bitfleet.machine.evidence import Figure, at_most, measured
 
 from bench.harness import finish, options, scratch, wait
 

@@ -26,7 +26,7 @@ from typing import Any, Final
 
 import numpy as np
 import numpy.typing as npt
-from machine.evidence import Figure, Table, at_least, typical
+from bitfleet.machine.evidence import Figure, Table, at_least, typical
 
 from bench.harness import console, finish, inference_ms, limited, options, progress, ratios
 from export import ort

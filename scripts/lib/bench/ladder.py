@@ -27,8 +27,8 @@ from typing import Final
 
 import numpy as np
 import psutil
-from fleets.photo_fleet import Json, PhotoFleet, Photographs, found_in, need_of, percent, tested
-from machine.evidence import Bound, Figure, at_least, at_most, measured, typical
+from bitfleet.local.photo_fleet import Json, PhotoFleet, Photographs, found_in, need_of, percent, tested
+from bitfleet.machine.evidence import Bound, Figure, at_least, at_most, measured, typical
 
 from aggregator.allocation import options as allocation
 from aggregator.models.falls import Drop, Rating

@@ -21,11 +21,11 @@ from typing import Final
 
 import numpy as np
 import psutil
-from fleets.processes import AggregatorApi, Child, Children
-from machine.evidence import Bound, Figure, at_most, measured
+from bitfleet.local.processes import AggregatorApi, Child, Children
+from bitfleet.machine.evidence import Bound, Figure, at_most, measured
+from bitfleet.simulation.partition import parts_of
+from bitfleet.simulation.seeds import seed_of
 from samples.narrow import real_pictures
-from simulation.partition import parts_of
-from simulation.seeds import seed_of
 
 from aggregator.context import noise
 from aggregator.merge import PartialSum

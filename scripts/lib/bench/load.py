@@ -30,9 +30,9 @@ from statistics import median
 from typing import Any, Final
 
 import psutil
-from demos.report import svg
-from fleets.processes import AggregatorApiError, cpu_s
-from machine.evidence import Figure, at_least, at_most, measured
+from bitfleet.demo.report import svg
+from bitfleet.local.processes import AggregatorApiError, cpu_s
+from bitfleet.machine.evidence import Figure, at_least, at_most, measured
 from matplotlib.figure import Figure as Plot
 from rich.status import Status as StatusLine
 from sqlalchemy import func, select

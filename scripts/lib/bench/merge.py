@@ -21,8 +21,8 @@ from statistics import median
 from typing import Final
 
 import numpy as np
+from bitfleet.machine.evidence import Figure, at_least, at_most, measured, typical
 from flower.fleet import Rounds
-from machine.evidence import Figure, at_least, at_most, measured, typical
 
 from aggregator.merge.global_model import GlobalModel
 from aggregator.merge.kernel import GROUP, chosen

@@ -27,11 +27,12 @@ from statistics import median
 from typing import Any, Final
 
 import psutil
-from fleets.processes import AggregatorApi, ProcessFleet, cpu_s
-from machine.evidence import Figure, at_most, measured, read
+from bitfleet.local.processes import AggregatorApi, ProcessFleet, cpu_s
+from bitfleet.local.stand_in import BIRTH, PRECISIONS
+from bitfleet.machine.evidence import Figure, at_most, measured, read
 from playwright.sync_api import Page, sync_playwright
 from sqlalchemy import insert, select
-from virtual.agent import BIRTH, PRECISIONS, name_of
+from virtual.agent import name_of
 from virtual.local_fleet import NETWORK, LocalFleet
 
 from aggregator.classes import ClassList

@@ -30,9 +30,9 @@ from typing import Final
 
 import numpy as np
 import psutil
-from fleets.photo_fleet import PATIENCE_S, Json, PhotoFleet, Photographs, found_in, percent, tested
-from fleets.processes import Child, cpu_s
-from machine.evidence import Bound, Figure, at_least, at_most, measured
+from bitfleet.local.photo_fleet import PATIENCE_S, Json, PhotoFleet, Photographs, found_in, percent, tested
+from bitfleet.local.processes import Child, cpu_s
+from bitfleet.machine.evidence import Bound, Figure, at_least, at_most, measured
 from PIL import Image, ImageOps
 
 from aggregator.merge.global_model import GlobalModel

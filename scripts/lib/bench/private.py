@@ -22,8 +22,8 @@ from statistics import median
 from typing import Final
 
 import numpy as np
+from bitfleet.machine.evidence import Figure, at_most, measured, typical
 from flower.fleet import Rounds
-from machine.evidence import Figure, at_most, measured, typical
 
 from bench.harness import finish, options, progress, ratios, timed
 from protocol.codec.payload import Content, Header

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from samples.pictures import SHAPE, gather
+from bitfleet.samples import SHAPE, gather
 
 from edge.data import Dataset
 from edge.training.reference.trainer import train

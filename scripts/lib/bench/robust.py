@@ -21,10 +21,10 @@ from statistics import fmean
 from typing import Final
 
 import numpy as np
-from machine.evidence import Figure, Table, at_most, averaged, figure_table, measured
-from machine.extension import in_checkout
+from bitfleet.machine.evidence import Figure, Table, at_most, averaged, figure_table, measured
+from bitfleet.machine.extension import in_checkout
+from bitfleet.simulation import Outcome, Setup, forget, run
 from reproduce.plots import Series, curves_beside
-from simulation import Outcome, Setup, forget, run
 from virtual.agent import invented_tensors
 
 from aggregator.merge.robust import MEAN

@@ -23,8 +23,8 @@ from pathlib import Path
 from typing import Final
 
 import numpy as np
-from fleets.processes import ProcessFleet
-from machine.evidence import Figure, Table, at_most, measured
+from bitfleet.local.processes import ProcessFleet
+from bitfleet.machine.evidence import Figure, Table, at_most, measured
 from PIL import Image
 
 from bench.harness import finish, limited, options, peak_mb, progress, scratch, timed

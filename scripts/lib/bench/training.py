@@ -24,7 +24,7 @@ from typing import Any, Final
 
 import numpy as np
 import torch
-from machine.evidence import Figure, at_most, measured
+from bitfleet.machine.evidence import Figure, at_most, measured
 from torch import Tensor, nn
 from torch.nn import functional
 

@@ -11,9 +11,9 @@ from statistics import fmean
 from typing import Final
 
 import numpy as np
-from machine.evidence import Figure, at_most, measured
+from bitfleet.machine.evidence import Figure, at_most, measured
+from bitfleet.simulation.seeds import seed_of
 from samples.narrow import real_pictures
-from simulation.seeds import seed_of
 
 from aggregator.merge import PartialSum, learning_rate
 from aggregator.merge.global_model import GlobalModel

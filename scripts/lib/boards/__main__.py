@@ -26,11 +26,11 @@ from typing import Any, Final
 
 import numpy as np
 from bench.harness import console, finish, options, progress
-from machine.debian_archive import RELEASE, Archive, mirror
-from machine.evidence import Bound, Figure, measured
-from machine.extension import ROOT
-from package import slot
-from package.wheels import PYTHON, TARGETS
+from bitfleet.machine.debian_archive import RELEASE, Archive, mirror
+from bitfleet.machine.evidence import Bound, Figure, measured
+from bitfleet.package import slot
+from bitfleet.package.source import ROOT
+from bitfleet.package.wheels import PYTHON, TARGETS
 from rich.table import Table
 from samples.narrow import CALIBRATION, SPECS, quantized, real_pictures
 

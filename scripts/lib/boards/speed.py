@@ -12,8 +12,8 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
-from machine.evidence import Figure, measured
-from machine.extension import QUANTIZED, flags, sources
+from bitfleet.machine.evidence import Figure, measured
+from bitfleet.machine.extension import QUANTIZED, flags, sources
 
 COMPILER: Final = "aarch64-linux-gnu-gcc"
 MODEL: Final = "llvm-mca"

@@ -12,7 +12,7 @@ from urllib.parse import unquote
 
 import numpy as np
 import urllib3
-from fleets.processes import Children
+from bitfleet.local.processes import Children
 from PIL import Image
 from playwright.sync_api import Page, ViewportSize
 

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import psycopg
-from machine import installed
+from bitfleet.machine import installed
 
 READY_WITHIN_S: Final = 30.0
 MIN_FREE_BYTES: Final = 1 << 29

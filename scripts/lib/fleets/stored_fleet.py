@@ -12,9 +12,8 @@ from pathlib import Path
 from typing import Final
 
 import numpy as np
-from samples.pictures import handwritten
-
-from fleets.processes import AggregatorApi, Children
+from bitfleet.local.processes import AggregatorApi, Children
+from bitfleet.samples import handwritten
 
 NETWORK: Final = "cnn4:width=0.25,input=1x8x8,classes=10,codes=nested"
 DEVICES: Final = {"pi-1": (), "pi-2": ("--budget", "8", "--inferences", "10000000")}

@@ -13,7 +13,7 @@ from typing import Any, Final, Self
 import numpy as np
 import psutil
 from bench.turns import Player
-from machine.extension import ROOT
+from bitfleet.package.source import ROOT
 
 from aggregator.ports import free_port
 from protocol.model.architecture import Tensors

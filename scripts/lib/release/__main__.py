@@ -19,10 +19,10 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
 
-from machine.extension import ROOT
-from package import bundle, debian, slot
-from package.release_key import read_private
-from package.wheels import TARGETS, PackageError, Target
+from bitfleet.package import bundle, debian, slot, source
+from bitfleet.package.release_key import read_private
+from bitfleet.package.source import ROOT
+from bitfleet.package.wheels import TARGETS, PackageError, Target
 
 from protocol.cli.os_errors import describe
 from protocol.wire.signing import SigningKey
@@ -155,7 +155,7 @@ class Release:
 
 def release(arguments: argparse.Namespace) -> Path:
     """Return the release's folder, which appears only when it is complete."""
-    key, version = read_private(arguments.key), slot.version()
+    key, version = read_private(arguments.key), source.version()
     if not (ROOT / ".git").exists():
         raise PackageError("a release is made from a commit: run this in a clone")
     if changed := programs.run("git", "-C", ROOT, "status", "--porcelain", "--", ".", ":!*.pub"):
@@ -169,7 +169,7 @@ def release(arguments: argparse.Namespace) -> Path:
     arguments.output.mkdir(parents=True, exist_ok=True)
     with (
         TemporaryDirectory(dir=arguments.output.absolute(), prefix=".release-") as name,
-        building(arguments.base, version=version, revision=slot.commit()) as builder,
+        building(arguments.base, version=version, revision=source.commit()) as builder,
     ):
         folder = Path(name, "files")
         folder.mkdir()

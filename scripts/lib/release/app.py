@@ -8,8 +8,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
-from machine.extension import ROOT
-from package.slot import copy_source
+from bitfleet.package.source import ROOT, copy_source
 
 from release.images import CONTAINERFILE
 
@@ -17,9 +16,9 @@ FOLDER: Final = "bitfleet"
 DOCKERFILE: Final = "Dockerfile"
 BUILT_WITH: Final = (
     "scripts/deploy/container",
-    "scripts/lib/package/libraries.py",
-    "scripts/lib/package/wheels.py",
-    "scripts/lib/package/locks",
+    "scripts/bitfleet/package/libraries.py",
+    "scripts/bitfleet/package/wheels.py",
+    "scripts/bitfleet/package/locks",
 )
 
 

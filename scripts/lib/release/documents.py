@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import quote
 
+from bitfleet.package.wheels import PackageError
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
-from package.wheels import PackageError
 from packaging.utils import canonicalize_name
 
 from protocol.wire.release import release_of

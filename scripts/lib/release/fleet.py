@@ -10,7 +10,7 @@ from typing import Any, Final, TypeVar
 
 import numpy as np
 import urllib3
-from package.wheels import PackageError
+from bitfleet.package.wheels import PackageError
 from PIL import Image as Picture
 
 from export.weights import Weights, weights_file

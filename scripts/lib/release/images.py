@@ -15,9 +15,9 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Final
 
-from machine.debian_archive import RELEASE
-from machine.extension import ROOT
-from package.wheels import TARGETS, Target
+from bitfleet.machine.debian_archive import RELEASE
+from bitfleet.package.source import ROOT
+from bitfleet.package.wheels import TARGETS, Target
 
 from release.programs import run
 

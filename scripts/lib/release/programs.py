@@ -6,8 +6,8 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Final
 
-from machine import installed
-from package.wheels import PackageError, Target
+from bitfleet.machine import installed
+from bitfleet.package.wheels import PackageError, Target
 
 PACKAGES: Final = {"buildah": "buildah", "mmdebstrap": "mmdebstrap", "bwrap": "bubblewrap", "ip": "iproute2"}
 """Debian's packages, by program."""

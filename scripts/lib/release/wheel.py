@@ -12,9 +12,10 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
 
-from machine.extension import ROOT, modules
-from package.slot import compile_for, copy_source, made_at
-from package.wheels import Target
+from bitfleet.machine.extension import modules
+from bitfleet.package.slot import compile_for
+from bitfleet.package.source import ROOT, copy_source, made_at
+from bitfleet.package.wheels import Target
 
 from export.source_version import INSTALLED
 from release.programs import run

@@ -9,14 +9,14 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from machine.extension import in_checkout
+from bitfleet.machine.extension import in_checkout
+from bitfleet.simulation.checkpoint import CheckpointFolder
+from bitfleet.simulation.pool import WorkerPool
+from bitfleet.simulation.run import final_model
+from bitfleet.simulation.run import run as simulate
+from bitfleet.simulation.setup import SimulationError
 from rich.console import Console
 from rich.table import Table
-from simulation.checkpoint import CheckpointFolder
-from simulation.pool import WorkerPool
-from simulation.run import final_model
-from simulation.run import run as simulate
-from simulation.setup import SimulationError
 
 from protocol.cli.terminal import shown
 from reproduce.results import Results, RunTable, StoredRun

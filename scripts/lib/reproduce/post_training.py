@@ -11,11 +11,11 @@ from typing import Any, Final
 
 import numpy as np
 import torch
-from simulation import device, evaluation
-from simulation.device import Order
-from simulation.partition import gather
-from simulation.rounds import sampled
-from simulation.setup import Setup
+from bitfleet.simulation import device, evaluation
+from bitfleet.simulation.device import Order
+from bitfleet.simulation.partition import gather
+from bitfleet.simulation.rounds import sampled
+from bitfleet.simulation.setup import Setup
 
 from aggregator.merge import PartialSum
 from aggregator.merge.global_model import GlobalModel, base_payload

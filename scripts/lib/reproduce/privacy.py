@@ -18,10 +18,10 @@ from pathlib import Path
 from statistics import fmean
 from typing import Final
 
-from machine import evidence
-from machine.evidence import Figure, Table, at_least, measured
-from simulation.run import run
-from simulation.setup import Setup
+from bitfleet.machine import evidence
+from bitfleet.machine.evidence import Figure, Table, at_least, measured
+from bitfleet.simulation.run import run
+from bitfleet.simulation.setup import Setup
 
 from reproduce import private_classifier, reconstruction
 from reproduce.cli import FOLDER, RESULTS, numbers, some_of

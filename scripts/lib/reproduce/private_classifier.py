@@ -10,8 +10,8 @@ from math import ceil
 from typing import Final
 
 import numpy as np
-from simulation.partition import load_both
-from simulation.seeds import generator
+from bitfleet.simulation.partition import load_both
+from bitfleet.simulation.seeds import generator
 
 from aggregator.merge.learning_rate import of_known_length
 from aggregator.merge.vote_sum import VoteSum

@@ -15,8 +15,8 @@ from typing import Final
 
 import numpy as np
 import torch
+from bitfleet.simulation.partition import load_both
 from PIL import Image
-from simulation.partition import load_both
 from torch import Tensor, nn
 from torch.nn import functional
 

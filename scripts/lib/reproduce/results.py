@@ -11,7 +11,7 @@ from math import inf
 from pathlib import Path
 from typing import Any, Final
 
-from simulation.setup import Outcome
+from bitfleet.simulation.setup import Outcome
 
 from edge.storage.files import write_atomic
 from reproduce.run import Run

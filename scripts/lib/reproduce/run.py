@@ -6,8 +6,8 @@ from functools import cache
 from typing import Any, Final
 
 import torch
-from simulation.setup import TIERS as SIMULATED_TIERS
-from simulation.setup import Setup
+from bitfleet.simulation.setup import TIERS as SIMULATED_TIERS
+from bitfleet.simulation.setup import Setup
 
 from edge.machine.stopwatch import repeat
 from edge.training.stepping import step_of

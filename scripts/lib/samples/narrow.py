@@ -2,7 +2,8 @@
 
 from typing import Final
 
-from simulation.partition import load_both
+from bitfleet.samples import FASHION_MNIST
+from bitfleet.simulation.partition import load_both
 
 from edge.data import Dataset
 from export.arithmetic import UInt8
@@ -11,7 +12,6 @@ from export.weights import Weights
 from protocol.model.architecture import PROFILE, Architecture, Kind, Tensors
 from protocol.model.initial import derive_profile, initial_tensors
 from protocol.model.precision import FP32, Precision
-from samples.pictures import FASHION_MNIST
 
 CALIBRATION: Final = 128
 SPECS: Final = {

@@ -7,23 +7,21 @@ two runs of the same job send the same ones. Its outbox survives absences, as on
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace
-from hashlib import sha256
 from typing import Final
 
 import numpy as np
+from bitfleet.local.stand_in import BIRTH, key_of, manifest_of
 
 from protocol import networks
 from protocol.codec.payload import Content, Header, encode
-from protocol.codec.recipe import STAGES
 from protocol.model.architecture import Architecture, Role, Tensors
 from protocol.model.precision import Precision, parse_several
 from protocol.privacy import votes
-from protocol.wire.chunks import DEFAULT_CHUNK_BYTES, UNASKED_BYTES, chunk_at, chunk_count, from_bitmap
+from protocol.wire.chunks import UNASKED_BYTES, chunk_at, chunk_count, from_bitmap
 from protocol.wire.envelope import Stamp, open_envelope, seal
 from protocol.wire.messages import (
     TELEMETRY_S,
     Birth,
-    EnergySource,
     Manifest,
     Message,
     ModelOffer,
@@ -35,11 +33,10 @@ from protocol.wire.messages import (
     Status,
     Telemetry,
 )
-from protocol.wire.signing import SigningKey, VerifyKey
+from protocol.wire.signing import VerifyKey
 from protocol.wire.topics import Topics
 from virtual.ledger import Ledger
 
-PRECISIONS: Final = ("fp32", "W8A8", "W4A8", "W2A8", "W1A8")
 REPEAT_AFTER_S: Final = 2.0
 """Pause before a manifest is repeated; it doubles each time."""
 LONGEST_REPEAT_S: Final = 60.0
@@ -49,10 +46,6 @@ DELTA: Final = 0.01
 
 def name_of(index: int) -> str:
     return f"v-{index:04d}"
-
-
-def key_of(name: str) -> SigningKey:
-    return SigningKey(sha256(name.encode()).digest())
 
 
 @dataclass(frozen=True, slots=True)
@@ -210,44 +203,6 @@ class VirtualAgent:
 
     def opened(self, topic: str, data: bytes) -> Message:
         return open_envelope(data, topic=topic, key_of=lambda _: self.server_key).message
-
-
-BIRTH: Final = Birth(
-    session=0,
-    version="0.1.0",
-    processor="virtual",
-    cores=4,
-    memory_bytes=1 << 30,
-    trains=True,
-    codecs=(*STAGES, votes.CAPABILITY),
-    precisions=PRECISIONS,
-    meters=(),
-    samples=1,
-    budget_j_per_day=0.0,
-    inferences_per_day=1000,
-    model_digest=b"",
-    costs=(),
-    packet_bytes=1 << 18,
-)
-
-
-def manifest_of(offer: Offer, payload: bytes, samples: int, chunk_bytes: int = DEFAULT_CHUNK_BYTES) -> Manifest:
-    """The manifest of an update, with invented loss, accuracy, time and energy."""
-    return Manifest(
-        task=offer.task,
-        nonce=offer.nonce,
-        round=offer.round,
-        base=offer.base,
-        digest=sha256(payload).digest(),
-        payload_bytes=len(payload),
-        chunk_bytes=chunk_bytes,
-        samples=samples,
-        loss=1.0,
-        accuracy=0.5,
-        train_s=1.0,
-        energy_mj=2.0,
-        energy_source=EnergySource.MODELLED,
-    )
 
 
 def update_for(offer: Offer, samples: int) -> bytes:

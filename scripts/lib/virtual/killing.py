@@ -15,8 +15,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+from bitfleet.local.processes import Child, configure
 from fleets import postgres
-from fleets.processes import Child, configure
 from sqlalchemy import select
 
 from aggregator.mqtt.broker import open_broker

@@ -13,14 +13,15 @@ from pathlib import Path
 from typing import Any, Final
 
 import psutil
+from bitfleet.local.processes import EXIT_WITH_PARENT, NOTHING, ProcessFailed, ProcessFleet
+from bitfleet.local.stand_in import key_of
 from fleets.plain_job import PLAIN_JOB
-from fleets.processes import EXIT_WITH_PARENT, NOTHING, ProcessFailed, ProcessFleet
 from sqlalchemy import insert
 
 from aggregator.storage.state_dir import DATABASE
 from aggregator.storage.store import Store
 from aggregator.storage.tables import Device
-from virtual.agent import key_of, name_of
+from virtual.agent import name_of
 from virtual.crowd import Plan
 
 HERE: Final = Path(__file__).parent.parent

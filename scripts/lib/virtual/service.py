@@ -13,7 +13,7 @@ from multiprocessing.context import ForkServerProcess
 from pathlib import Path
 from typing import Final
 
-from fleets.processes import Child
+from bitfleet.local.processes import Child
 
 PRELOADED: Final = ["aggregator.service", "aggregator.config", "scipy.optimize", "virtual.service"]
 

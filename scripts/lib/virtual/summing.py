@@ -7,13 +7,14 @@ from hashlib import sha256
 from typing import Final
 
 import numpy as np
+from bitfleet.local.stand_in import BIRTH
 
 from protocol.classifier import feature_sums
 from protocol.classifier.feature_sums import FOLDS, FeatureSums
 from protocol.classifier.held_out import Score, encode_score
 from protocol.model import rungs
 from protocol.wire.messages import Answers, Birth, HeldBack, Message, ModelOffer, Offer
-from virtual.agent import BIRTH, Outgoing, VirtualAgent
+from virtual.agent import Outgoing, VirtualAgent
 
 CLASSES: Final = tuple(f"class {letter}" for letter in "abcdefghij")
 INPUTS: Final = 1024

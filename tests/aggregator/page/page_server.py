@@ -14,11 +14,11 @@ from pathlib import Path
 from typing import Any
 
 import troubles
+from bitfleet.local.stand_in import BIRTH
 from sqlalchemy import select, text
 from sqlalchemy.orm import Session
 from support.fleets.api_contexts import api_context_of
 from support.fleets.fleet import JOB, Fleet
-from virtual.agent import BIRTH
 
 from aggregator import devices
 from aggregator.api import fleet_commands

@@ -5,9 +5,9 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
+from bitfleet.local.processes import AggregatorApi, Children, configure
 from fleets import postgres
 from fleets.plain_job import PLAIN_JOB
-from fleets.processes import AggregatorApi, Children, configure
 from playwright.sync_api import expect
 from support.servers.chromium import chromium
 from support.servers.programs import needs

@@ -117,6 +117,7 @@ GIVEN = {
 @pytest.mark.parametrize(
     "name", [name for name, each in vars(questions).items() if _is_question(each) and name[0] != "_"]
 )
+@pytest.mark.usefixtures("small_usual")
 def test_every_dialog_does_what_the_route_of_its_name_does_for_the_same_roles(fleet: Fleet, name: str) -> None:
     fleet.join("pi-1")
     ask = getattr(questions, name)

@@ -1,9 +1,9 @@
 """Creates a device for each problem that the overview can show, and a starved round."""
 
+from bitfleet.local.stand_in import BIRTH
 from sqlalchemy import select
 from support.fleets.fleet import Fleet
 from support.inputs.bundles import small_bundle
-from virtual.agent import BIRTH
 
 from aggregator.budgets import assignment, training_budget
 from aggregator.storage.tables import (

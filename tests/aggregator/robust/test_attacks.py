@@ -6,8 +6,8 @@ from typing import Any
 
 import numpy as np
 import pytest
-from samples.pictures import load_digits
-from simulation.attack import Attack
+from bitfleet.samples import load_digits
+from bitfleet.simulation.attack import Attack
 from support.fleets.fleet import JOB, Fleet, Opener
 from support.inputs.strategies import SHALLOW
 

@@ -13,10 +13,10 @@ from pathlib import Path
 import httpx
 import pytest
 from axe_playwright_python.sync_playwright import Axe
+from bitfleet.local.processes import Children
 from camera_support import fill, install, picture
 from cameras.home import PHONE, Home
 from cameras.network_camera import NetworkCamera
-from fleets.processes import Children
 from playwright.sync_api import Browser, Page, expect
 from support.commands.edge_command import edge
 from support.commands.edge_support import broker

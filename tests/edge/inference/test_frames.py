@@ -8,10 +8,10 @@ from itertools import islice
 
 import numpy as np
 import pytest
+from bitfleet.samples import load_digits
 from hypothesis import given
 from hypothesis import strategies as st
 from PIL import Image
-from samples.pictures import load_digits
 
 from edge.data import DataError
 from edge.inference.sources import FrameFormat, TruncatedFrame, read_frames

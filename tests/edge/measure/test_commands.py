@@ -37,7 +37,8 @@ def models(tmp_path: Path) -> list[Path]:
 
 def test_a_table_a_summary_a_document_and_a_plot(tmp_path: Path, models: list[Path]) -> None:
     out, plot = tmp_path / "run.json", tmp_path / "run.svg"
-    told = edge("measure", *models, "--batch", "1,2", *SHORT, "--json", out, "--plot", plot, "--state", tmp_path / "s")
+    outputs = ("--markdown", "--json", out, "--plot", plot)
+    told = edge("measure", *models, "--batch", "1,2", *SHORT, *outputs, "--state", tmp_path / "s")
     jsonschema.validate(json.loads(out.read_bytes()), json.loads(SCHEMA_FILE.read_bytes()))
     found = read_document(out)
     labels = [one.label for one in found.subjects]
@@ -156,7 +157,7 @@ def test_ctrl_c_keeps_finished_results_and_marks_them_as_incomplete(tmp_path: Pa
     assert all(len(one.windows) >= 3 for one in found.subjects)
     assert read_history(tmp_path) == [], "half a measurement is for its reader, not for the aggregator"
     assert "interrupted: the results cover only the finished windows" in told
-    assert "| W8A8, batch 1 | " in told
+    assert "\nW8A8, batch 1 " in told
 
 
 def test_every_error_is_one_line(

@@ -5,8 +5,8 @@ from collections.abc import Iterator
 import numpy as np
 import pytest
 import torch
+from bitfleet.samples import load_digits
 from PIL import Image
-from samples.pictures import load_digits
 
 from edge.data import Dataset
 from edge.training import step_search

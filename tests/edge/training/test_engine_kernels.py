@@ -5,7 +5,8 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from machine.extension import ENGINE, ROOT, flags, sources
+from bitfleet.machine.extension import ENGINE, flags, sources
+from bitfleet.package.source import ROOT
 from support.servers.programs import needs
 
 from edge.training.engine import _kernels

@@ -220,7 +220,7 @@ def test_a_missing_torch_is_reported_with_what_to_install(
     monkeypatch.setattr("edge.training.process.find_spec", lambda _: None)
     with (
         Trainer(TrainerLimits()) as trainer,
-        pytest.raises(TrainerError, match=r"not installed: install bitfleet\[edge-train\]"),
+        pytest.raises(TrainerError, match=r"not installed: add the extra 'edge-train'"),
     ):
         trainer.run(request_for(), ignore, timeout_s=TIMEOUT_S)
 

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from machine.extension import BINARY, QUANTIZED, flags, sources
+from bitfleet.machine.extension import BINARY, QUANTIZED, flags, sources
 from support.servers.programs import needs
 
 pytestmark = pytest.mark.processes

@@ -5,10 +5,10 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from flash import FlashError
-from flash.batch import Card, read_cards
-from flash.boot_partition import find
-from flash.pi_os import Person
+from bitfleet.flash import FlashError
+from bitfleet.flash.batch import Card, read_cards
+from bitfleet.flash.boot_partition import find
+from bitfleet.flash.pi_os import Person
 from support.commands.flash_command import AGGREGATOR, flash
 from support.fleets.api_contexts import TOKEN, api_context_of, served
 from support.fleets.fleet import Fleet
@@ -131,7 +131,9 @@ def test_the_list_for_imager_has_the_checksum_that_it_insists_on(tmp_path: Path)
     image = card(tmp_path / "pi-os.img", PI_OS)
     package(tmp_path / "a.deb")
     flash("pi-os", "--image", image, "--package", tmp_path / "a.deb", "--manifest", tmp_path / "list.json")
-    (entry,) = json.loads((tmp_path / "list.json").read_text())["os_list"]
+    manifest = json.loads((tmp_path / "list.json").read_text())
+    (entry,) = manifest["os_list"]
+    assert [tag for board in manifest["imager"]["devices"] for tag in board["tags"]] == entry["devices"] != []
     told = subprocess.run(["sha256sum", image], capture_output=True, text=True, check=True).stdout.split()[0]
     assert (entry["extract_sha256"], entry["extract_size"]) == (told, image.stat().st_size)
     assert entry["url"] == image.as_uri()
@@ -147,7 +149,7 @@ def test_a_batch_has_a_token_for_each_card_and_resumes(tmp_path: Path) -> None:
         arguments = ("batch", table, "--aggregator", url, "--allow-loopback", "--out", out)
         table.write_text("device,group\npi-1,kitchen\n")
         assert "set BITFLEET_TOKEN" in flash(*arguments, expect=1)
-        assert "is BITFLEET_TOKEN right?" in flash(*arguments, more={"BITFLEET_TOKEN": "wrong"}, expect=1)
+        assert "expected header" in flash(*arguments, more={"BITFLEET_TOKEN": "wrong"}, expect=1)
         flash(*arguments, more=operator)
         table.write_text("device,group\npi-1,kitchen\npi-2,Küche\npi-3,\n")
         flash(*arguments, "--image", image, "--disk", reader, sent="\ny\n" * 3, more=operator)
@@ -213,3 +215,46 @@ def test_the_jetson_installer_stops_on_other_machines(tmp_path: Path) -> None:
     assert ran.returncode == 1
     assert "run it as root" in ran.stderr or "this is not a Jetson" in ran.stderr
     assert "expected a name" in flash("jetson", *AGGREGATOR, "--token", "x", "--source", "a'; rm b", expect=1)
+
+
+def test_the_jetson_installer_carries_the_agent_and_names_no_index(tmp_path: Path) -> None:
+    """Runs the script's own step. tests/journeys/test_installed.py installs the archive."""
+    script = flash("jetson", *AGGREGATOR, "--token", "bf1.secret.print").removesuffix("main\n")
+    unpack = 'unpack; echo "$SOURCE"; tar tzf "$work/bitfleet.tar.gz"'
+    source, *names = subprocess.run(
+        ["bash"], input=script + unpack, capture_output=True, text=True, check=False
+    ).stdout.split()
+    assert source == "./bitfleet.tar.gz[edge]"
+    assert {"bitfleet/pyproject.toml", "bitfleet/edge/cli.py", "bitfleet/aggregator/merge/_kernel.c"} <= set(names)
+    assert not [name for name in names if name.endswith((".so", ".pyc"))]
+    with_source = ("jetson", *AGGREGATOR, "--token", "bf1.secret.print", "--source")
+    assert "SOURCE='bitfleet[edge]@https://a.lan/b.whl'" in flash(*with_source, "https://a.lan/b.whl")
+    assert "in no package index" in flash(*with_source, "bitfleet[edge]", expect=1)
+
+
+@pytest.mark.parametrize("token", ["TOKEN", "<token>", "$TOKEN", "bf1.…"])
+def test_a_placeholder_is_not_a_token(token: str, tmp_path: Path) -> None:
+    image = card(tmp_path / "pi-os.img", PI_OS)
+    assert "stands for a join token" in flash("identity", "--image", image, *AGGREGATOR, "--token", token, expect=2)
+    assert "bitfleet.toml" not in listing(image)
+
+
+@pytest.mark.parametrize(
+    ("files", "megabytes", "checksum", "message"),
+    [
+        (PI_OS | {"kernel7.img": ""}, 0, "", "not a 64-bit"),
+        ({"kernel8.img": ""}, 0, "", "no cloud-init"),
+        (PI_OS, 7, "", "full"),
+        (PI_OS, 0, "0" * 64, "does not match SHA256SUMS"),
+    ],
+)
+def test_a_card_is_left_alone_if_a_later_step_would_fail(files, megabytes, checksum, message, tmp_path: Path) -> None:
+    image, reader, release = card(tmp_path / "pi-os.img", files), tmp_path / "card", tmp_path / "release"
+    reader.write_bytes(before := b"holidays" * (9 << 17))
+    release.mkdir()
+    with (agent := package(release / "bitfleet-edge_1_arm64.deb")).open("ab") as file:
+        file.write(bytes(megabytes << 20))
+    (release / "SHA256SUMS").write_text(f"{checksum}  {agent.name}\n" if checksum else "")
+    who = (*AGGREGATOR, "--token", "bf1.secret.print")
+    assert message in flash("card", image, reader, "--package", release, *who, "--yes", expect=1)
+    assert reader.read_bytes() == before

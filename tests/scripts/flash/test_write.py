@@ -5,10 +5,10 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from flash import FlashError
-from flash.boot_partition import boot_partition, read_table
-from flash.disks import Disk
-from flash.write import claimed, opened, verify, write
+from bitfleet.flash import FlashError
+from bitfleet.flash.boot_partition import boot_partition, read_table
+from bitfleet.flash.disks import Disk
+from bitfleet.flash.write import claimed, opened, verify, write
 from support.inputs.cards import MEGABYTE, table
 from support.servers.programs import needs
 

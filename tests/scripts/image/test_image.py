@@ -5,10 +5,10 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from flash.boot_partition import Inside, find, read_table
-from flash.pi_os import give
-from image.build import BOOT_BYTES, BOOT_START, HERE, LINUX, MEGABYTE, ROOT_START, finish
-from machine.debian_archive import file_of
+from bitfleet.flash.boot_partition import Inside, find, read_table
+from bitfleet.flash.pi_os import give
+from bitfleet.image.build import BOOT_BYTES, BOOT_START, HERE, LINUX, MEGABYTE, ROOT_START, finish
+from bitfleet.machine.debian_archive import file_of
 from support.servers.programs import needs
 
 from edge.first_boot.boot_file import BootFile

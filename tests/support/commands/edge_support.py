@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+from bitfleet.samples import load_digits
 from PIL import Image
-from samples.pictures import load_digits
 from support.servers.mqtt_client import MqttClient, eventually
 
 from aggregator import ports

@@ -34,6 +34,12 @@ ASKING: Final = "bitfleet-aggregator "
 ALONE: Final = tuple(f"{ASKING}{word}" for word in ("serve", "plan", "mixed", "restore-backup", "broker-config"))
 
 
+def _of_program(command: str) -> str:
+    """Rewrite the start of a command of `bitfleet` as that of the program behind it."""
+    command = re.sub(r"^bitfleet (?=run|camera)", "bitfleet-edge ", command)
+    return re.sub(r"^bitfleet (?=serve|token|open|status|budget|export|device|job)", ASKING, command)
+
+
 class Reader:
     """Runs commands, and stops the long-running ones when the `with` block ends.
 
@@ -66,9 +72,9 @@ class Reader:
     def type(self, command: str) -> None:
         """Run a command until it succeeds or, if it is long-running, until it is ready."""
         command = self._substitute(command)
-        if command.startswith(ASKING) and not command.startswith(ALONE):
+        if _of_program(command).startswith(ASKING) and not _of_program(command).startswith(ALONE):
             self.address()
-        kind = next((kind for kind in LONG_RUNNING if command.startswith(kind)), "")
+        kind = next((kind for kind in LONG_RUNNING if _of_program(command).startswith(kind)), "")
         if kind:
             self._start(kind, command)
             return
@@ -77,7 +83,7 @@ class Reader:
         )
         assert done.returncode == 0, f"{command}\nended with {done.returncode}:\n{done.stdout}\n{done.stderr}"
         assert "Traceback" not in done.stderr, f"{command}\n{done.stderr}"
-        if command.split()[:2] == ["bitfleet-aggregator", "token"]:
+        if _of_program(command).split()[:2] == ["bitfleet-aggregator", "token"]:
             self._token = done.stdout.split()[0]
 
     def broker(self) -> str:
@@ -131,7 +137,7 @@ class Reader:
 
     def _start(self, kind: str, command: str) -> None:
         for other in list(self._running):
-            if other.startswith(kind) and kind != "bitfleet-edge run":
+            if _of_program(other).startswith(kind) and kind != "bitfleet-edge run":
                 self.stop(other)
         self._started += 1
         log = self.home / f"log-{self._started}"

@@ -20,6 +20,7 @@ TOKEN = "the-admin-token"
 ADMIN = {"Authorization": f"Bearer {TOKEN}"}
 BODIES = {
     "create_token": {},
+    "add_job": {"name": "main"},
     "name_classes": {"names": ["cat", "dog", "fox"]},
     "set_group": {"group": "kitchen"},
     "rename": {"name": "Küche"},

@@ -11,9 +11,10 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+from bitfleet.local.stand_in import BIRTH, PRECISIONS, key_of, manifest_of
 from sqlalchemy import select
 from support.inputs.strategies import SHALLOW, SMALL
-from virtual.agent import BIRTH, PRECISIONS, invented_tensors, key_of, manifest_of
+from virtual.agent import invented_tensors
 
 from aggregator import classes, repair, retention, rounds
 from aggregator.context import FleetContext, JobContext

@@ -3,8 +3,8 @@
 from dataclasses import replace
 from hashlib import sha256
 
+from bitfleet.local.stand_in import BIRTH
 from support.fleets.fleet import Fleet, ScriptedDevice
-from virtual.agent import BIRTH
 
 from protocol.privacy import masked_sums
 from protocol.privacy.device_set import DeviceSet, open_seeds

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from samples.pictures import load_digits
+from bitfleet.samples import load_digits
 from support.fleets.fleet import JOB, Fleet, Opener
 from support.inputs.strategies import SHALLOW
 

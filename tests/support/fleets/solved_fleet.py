@@ -6,8 +6,8 @@ from dataclasses import replace
 from hashlib import sha256
 
 import numpy as np
+from bitfleet.local.stand_in import BIRTH
 from support.fleets.fleet import JOB, Fleet, ScriptedDevice
-from virtual.agent import BIRTH
 
 from aggregator import classes, health
 from aggregator.health import Kind, Problem

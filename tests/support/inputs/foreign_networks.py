@@ -1,7 +1,14 @@
 """Third-party networks other than the plain `foreign_resnet.ResNet`."""
 
+import json
+from pathlib import Path
+
 import torch
+from safetensors.torch import save_file
+from samples.foreign_resnet import ResNet
 from torch import Tensor, nn
+
+from export.foreign.preprocess import IMAGENET
 
 
 class Bottleneck(nn.Module):
@@ -38,3 +45,12 @@ def lively(network: nn.Module) -> nn.Module:
                 assert values is not None  # true for layers that track their statistics
                 values.data = torch.rand(values.shape, generator=generator) * (high - low) + low
     return network.eval()
+
+
+def write_network(folder: Path) -> Path:
+    """Write a small network in the hub's format. tests/aggregator/test_pretrained.py tests the download."""
+    folder.mkdir()
+    save_file(lively(ResNet(width=8, colours=3, classes=1000)).state_dict(), folder / "model.safetensors")
+    usual = {"input_size": [3, 32, 32], "crop_pct": 0.95, "mean": IMAGENET[0], "std": IMAGENET[1]}
+    (folder / "config.json").write_text(json.dumps({"architecture": "resnet18", "pretrained_cfg": usual}))
+    return folder

@@ -3,7 +3,7 @@
 from pathlib import Path
 
 import pytest
-from machine import installed
+from bitfleet.machine import installed
 
 HEADERS = ("mosquitto.h", "curl/curl.h", "cjson/cJSON.h", "sodium.h", "openssl/evp.h")
 """Headers of C libraries, which are looked up like programs."""

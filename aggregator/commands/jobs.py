@@ -1,0 +1,56 @@
+"""Commands of `bitfleet-aggregator` that list, add and remove jobs."""
+
+from typing import Annotated, Final
+from urllib.parse import quote
+
+import typer
+
+from aggregator.api.columns import Columns
+from aggregator.commands.console import JsonOption, Server, show
+from aggregator.commands.invitation import invitation
+from aggregator.commands.option_groups import with_groups
+from protocol.cli.terminal import say
+
+JobArgument = Annotated[str, typer.Argument(help="Name of the job: a–z, 0–9 and -.")]
+JOBS: Final[Columns] = {
+    "job": "name",
+    "groups": lambda row: ", ".join(row["groups"]) or "all others",
+    "devices": "devices",
+    "round": "round",
+    "state": lambda row: "paused" if row["paused"] else row["state"],
+}
+
+
+def jobs(server: Server, as_json: JsonOption = False) -> None:
+    """List the jobs. Each has its own classes, model and devices."""
+    show(server.get("/jobs"), JOBS, as_json=as_json)
+
+
+def add(
+    name: JobArgument,
+    *,
+    group: Annotated[
+        list[str] | None, typer.Option(help="A group that works for it; may be repeated.", show_default="its name")
+    ] = None,
+    server: Server,
+) -> None:
+    """Add a job for a second purpose, and print the line that makes a device join it.
+
+    [bold]bitfleet-aggregator job add door[/bold]
+    """
+    groups = server.post("/jobs", {"name": name, "groups": group or []})["groups"]
+    token = server.post("/tokens", {"group": groups[0], "note": f"for job {name}"})["token"]
+    say(f"Job {name} has the devices of the group {', '.join(groups)}. To add one, run this on it within an hour:")
+    for line in invitation(server, token):
+        say(line)
+
+
+def remove(name: JobArgument, server: Server) -> None:
+    """Stop a job that was added, and move its devices to the main job. Adding it again resumes it."""
+    server.delete(f"/jobs/{quote(name, '')}")
+    say(f"job {name} is removed")
+
+
+job = typer.Typer(no_args_is_help=True, help="List the fleet's jobs, and add one for a second purpose.")
+for command in (jobs, add, remove):
+    job.command("list" if command is jobs else None)(with_groups(command))

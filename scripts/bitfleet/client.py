@@ -1,0 +1,109 @@
+"""A running fleet in the Python API: a typed part of its HTTP API (docs/api.md)."""
+
+import os
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from aggregator.api.client import Client, find
+from aggregator.commands.console import device_path, query
+from aggregator.settings.mains import MAINS_J_PER_DAY
+from aggregator.storage.state_dir import likely_state_dir
+from bitfleet.errors import Error, as_error
+
+if TYPE_CHECKING:
+    from bitfleet.model import Model
+
+
+@dataclass(frozen=True)
+class Status:
+    """A job's state. `problems` has a sentence for each, the most urgent first."""
+
+    headline: str
+    is_well: bool
+    version: int
+    accuracy: str
+    problems: tuple[str, ...]
+
+
+@dataclass(frozen=True)
+class Device:
+    """A member of the fleet. `rung` is empty until it is decided, and `budget` is None on mains power."""
+
+    id: str
+    job: str
+    group: str
+    is_online: bool
+    pictures: int
+    rung: str
+    version: int
+    budget: float | None
+
+
+class Fleet:
+    """An aggregator, as `connect` finds it. Every method raises `Error` if it does not answer or says no."""
+
+    def __init__(self, server: Client) -> None:
+        self._server = server
+
+    def status(self, job: str = "main") -> Status:
+        with as_error():
+            found = self._server.get(query("/status", job=job))
+        headline, problems = found["headline"], tuple(problem["summary"] for problem in found["problems"])
+        return Status(headline["text"], not headline["severity"], found["model_version"], found["accuracy"], problems)
+
+    def devices(self) -> list[Device]:
+        with as_error():
+            return [_device(row) for row in self._server.every("/devices") if not row["revoked"]]
+
+    def set_budget(self, device: str, joules_per_day: float | None) -> None:
+        """Limit a device's energy for inference. None removes the limit."""
+        joules = MAINS_J_PER_DAY if joules_per_day is None else joules_per_day
+        with as_error():
+            self._server.put(f"{device_path(self._server, device)}/budget", {"joules_per_day": joules})
+
+    def join_token(self, *, uses: int = 1, hours: float = 1.0, group: str = "") -> str:
+        """Create a token that lets devices join."""
+        with as_error():
+            return str(self._server.post("/tokens", {"uses": uses, "ttl_s": 3600 * hours, "group": group})["token"])
+
+    def model(self, device: str) -> "Model":
+        """Download the model that a device runs. This also needs the extra `edge`."""
+        from bitfleet import Model  # noqa: PLC0415 (says which extra is missing)
+
+        with as_error():
+            row = self._server.get(device_path(self._server, device))
+            if not row["model_version"]:
+                raise Error(f"device {device} runs no model yet")
+            files = self._server.get(query(f"/models/{row['model_version']}", job=row["job"]))["exports"]
+            if not files:
+                raise Error(f"device {device} runs version {row['model_version']}, whose files are no longer kept")
+            file = next((each for each in files if each["precision"] == row["precision"]), files[0])
+            return Model(self._server.blob(file["digest"]))
+
+
+def connect(url: str | None = None, *, token: str | None = None, ca: str | os.PathLike[str] | None = None) -> Fleet:
+    """Find an aggregator as the commands do: the one on this machine, unless arguments or BITFLEET_… name another.
+
+    Args:
+        url: its address.
+        token: a user's token, from `bitfleet service user add`.
+        ca: a copy of its tls/ca.crt.
+    """
+    given = {"BITFLEET_TOKEN": token, "BITFLEET_CA": ca and os.fspath(ca)}
+    environment = {**os.environ, **{name: value for name, value in given.items() if value}}
+    with as_error():
+        return Fleet(find(url, Path(environment.get("BITFLEET_STATE") or likely_state_dir()), environment))
+
+
+def _device(row: dict[str, Any]) -> Device:
+    return Device(
+        id=row["id"],
+        job=row["job"],
+        group=row["group"],
+        is_online=row["status"] != "offline",
+        pictures=row["samples"],
+        rung=row["precision"],
+        version=row["model_version"],
+        budget=row["limit_j_per_day"],
+    )

@@ -1,0 +1,1 @@
+"""Commands of `bitfleet` that none of the three programs has."""

@@ -1,0 +1,106 @@
+"""`bitfleet learn`: make a model from a folder, without a server."""
+
+import json
+import logging
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import asdict
+from pathlib import Path
+from shlex import quote
+from typing import Annotated
+
+import typer
+from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, TimeElapsedColumn
+
+from bitfleet import learning
+from bitfleet.commands.with_model import LEARNED
+from bitfleet.errors import Error
+from bitfleet.model import Model
+from export.writer import PREFIX
+from protocol.cli.terminal import Table, console, say
+from protocol.costs.energy import MJ_PER_J
+
+
+def learn(
+    pictures: Annotated[Path, typer.Argument(help="A folder with a folder of pictures for each class.")],
+    *,
+    out: Annotated[Path | None, typer.Option(help="The ONNX file to write.", show_default=str(LEARNED))] = None,
+    budget: Annotated[float | None, typer.Option(help="Joules per day that the model may use.")] = None,
+    inferences: Annotated[int, typer.Option(help="Pictures per day that the budget must cover.")] = 1000,
+    max_ms: Annotated[float | None, typer.Option(help="Milliseconds that one picture may take.")] = None,
+    train: Annotated[bool, typer.Option("--train", help="Also train the other layers; takes minutes.")] = False,
+    start: Annotated[
+        Path | None, typer.Option(help="Another pretrained ResNet18: its name on huggingface.co, or a folder.")
+    ] = None,
+    as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
+) -> None:
+    """Learn to tell your classes apart, and write the model as an ONNX file.
+
+    A rung is a precision and an input size. Each is measured on this machine, and the most accurate one within your
+    limits is chosen. The first run downloads a pretrained network of 47 MB.
+
+    Examples:
+        bitfleet learn ~/pictures
+
+        bitfleet learn ~/pictures --max-ms 5 --train --out small.onnx
+    """
+    file = _checked(out)
+    with _bar() as progress:
+        model = learning.learn(
+            pictures, budget=budget, inferences=inferences, max_ms=max_ms, train=train, start=start, progress=progress
+        )
+    model.export(file)
+    assert model.accuracy is not None
+    if as_json:
+        facts = {"file": str(file), "precision": model.precision, "pixels": model.pixels, "classes": model.classes}
+        print(json.dumps(facts | {"accuracy": asdict(model.accuracy), "rungs": list(map(asdict, model.rungs))}))
+        return
+    console().print(_table(model, inferences))
+    say(f"{model.accuracy}. {model.accuracy.advice}".strip(), label="result")
+    option = "" if file == LEARNED else f" --model {quote(str(file))}"
+    say(
+        f"{len(model.classes):,} classes. Try it: bitfleet classify photo.jpg{option}",
+        label=str(file),
+    )
+
+
+def _checked(out: Path | None) -> Path:
+    """Return the file to write, after checking what would otherwise fail only at the end."""
+    file = out or LEARNED
+    if file.is_dir() or not os.access(file.absolute().parent, os.W_OK):
+        raise Error(f"--out {file}: expected a file in a folder that exists and can be written")
+    if out is None and file.exists() and f"{PREFIX}architecture".encode() not in file.read_bytes():
+        raise Error(f"{file} exists, and bitfleet did not write it: choose the file with --out")
+    return file
+
+
+class _Warnings(logging.Handler):
+    def emit(self, record: logging.LogRecord) -> None:
+        say(record.getMessage(), label="warning", style="yellow", stderr=True)
+
+
+@contextmanager
+def _bar() -> Iterator[learning.OnProgress]:
+    columns = TextColumn("{task.description:36}"), BarColumn(24), TaskProgressColumn(), TimeElapsedColumn()
+    stderr, handler = console(stderr=True), _Warnings(logging.WARNING)
+    learning.log.addHandler(handler)
+    with Progress(
+        *columns, console=stderr, transient=True, disable=not stderr.is_terminal, refresh_per_second=4
+    ) as bar:
+        task = bar.add_task("looking at the pictures", total=1.0)
+        try:
+            # A task that is complete would stop its clock.
+            yield lambda step, done: bar.update(task, description=step, completed=min(done or 0.0, 0.999))
+        finally:
+            learning.log.removeHandler(handler)
+
+
+def _table(model: Model, inferences: int) -> Table:
+    source = model.rungs[0].cost.energy_source
+    table = Table("rung", "pixels", "MB", "ms", f"mJ, {source}", f"J per {inferences:,}", "")
+    for rung in model.rungs:
+        cost, is_chosen = rung.cost, (rung.precision, rung.pixels) == (model.precision, model.pixels)
+        figures = rung.size_bytes / 1e6, cost.latency_ms, cost.energy_mj, cost.energy_mj * inferences / MJ_PER_J
+        table.add_row(rung.precision, str(rung.pixels), *(f"{each:,.1f}" for each in figures), "chosen" * is_chosen)
+    return table

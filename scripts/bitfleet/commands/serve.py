@@ -1,0 +1,113 @@
+"""`bitfleet serve`: the aggregator, the next steps for its owner, and optionally an agent on this machine."""
+
+import logging
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from threading import Event, Thread
+from typing import TYPE_CHECKING, Annotated, Final
+
+import typer
+
+from aggregator.api.client import Client, ClientError, find
+from aggregator.commands.invitation import invitation, url_for_devices
+from aggregator.commands.serve import ConfigOption, JobOptions, ServiceOptions, overrides_of, run
+from aggregator.mqtt import exit_with_parent
+from aggregator.storage.state_dir import LOCAL_AGENT
+from bitfleet.errors import Error
+from protocol.cli.terminal import say
+
+if TYPE_CHECKING:
+    from aggregator.service import Service
+
+DataOption = Annotated[Path | None, typer.Option(help="Also run an agent here, on this folder of pictures.")]
+STOPS_WITHIN_S: Final = 10.0
+
+log = logging.getLogger("bitfleet.aggregator")
+
+
+def serve(*, data: DataOption = None, config: ConfigOption = None, service: ServiceOptions, job: JobOptions) -> None:
+    """Run the aggregator until it is stopped.
+
+    It prints a link that signs you in to the web page, and the line that makes a device join. Each works once. Options
+    override environment variables (BITFLEET_…), which override the settings file.
+
+    Examples:
+        bitfleet serve --lan
+
+        bitfleet serve --data ~/pictures
+    """
+    if data is not None:
+        check_pictures(data)
+    run(config, overrides_of(service, job), partial(_accompanied, data))
+
+
+def check_pictures(data: Path) -> None:
+    from edge.data.load import open_source
+
+    open_source(data)
+
+
+@contextmanager
+def _accompanied(data: Path | None, service: "Service") -> Iterator[None]:
+    """Use the API from another thread, as any client would. It answers as soon as the service runs."""
+    stopping = Event()
+    thread = Thread(target=_accompany, args=(data, service, stopping), name="invitation", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        stopping.set()
+        thread.join(STOPS_WITHIN_S + 1)
+
+
+def _accompany(data: Path | None, service: "Service", stopping: Event) -> None:
+    settings = service.config
+    try:
+        server = find(service.endpoint.http, settings.state_dir, {})
+        if "JOURNAL_STREAM" in os.environ or settings.log_format != "text" or settings.root:
+            log.info("'bitfleet open' signs you in, and 'bitfleet token' adds a device")  # no secrets in a log
+        else:
+            _invite(server, has_page=settings.page, url=settings.advertise_http)
+        if data is not None:
+            _run_agent(server, data, settings.state_dir / LOCAL_AGENT, stopping)
+    except (ClientError, Error, OSError) as error:
+        if not stopping.is_set():
+            log.error("%s", error)  # noqa: TRY400 (the fleet goes on)
+
+
+def _invite(server: Client, *, has_page: bool, url: str) -> None:
+    """`url` is the address for other machines, if the settings have one. The owner's browser may be on one too."""
+    url, token = url or url_for_devices(server.url), server.post("/tokens", {"note": "printed by serve"})["token"]
+    if has_page:
+        say("Sign in to the web page, within 15 minutes ('bitfleet open' makes a new link):")
+        say(f"  {server.sign_in_link(url if url.startswith('https:') else '')}")
+    say("Paste this on a device, within an hour ('bitfleet token' makes the line for the next):")
+    for line in invitation(server, token, url):
+        say(line)
+
+
+def _run_agent(server: Client, data: Path, state: Path, stopping: Event) -> None:
+    """Run an agent until the service stops. It gets a token at every start, in case TLS was turned on or off."""
+    token = server.post("/tokens", {"ttl_s": 600, "note": "the agent of serve --data"})["token"]
+    agent = [sys.executable, "-P", "-m", "edge", "run", "--aggregator", server.url, "--token", "-"]
+    agent += ["--state", str(state), "--data", str(data.absolute())]
+    with subprocess.Popen(
+        [sys.executable, "-I", exit_with_parent.__file__, str(os.getpid()), *agent],
+        stdin=subprocess.PIPE,
+        start_new_session=True,  # Ctrl-C stops the service, which then stops the agent
+    ) as process:
+        assert process.stdin is not None
+        with process.stdin as pipe:
+            pipe.write(f"{token}\n".encode())
+        while not stopping.wait(1.0):
+            if process.poll() is not None:
+                raise Error(f"the agent on {data} ended with status {process.returncode}; the aggregator goes on")
+        process.terminate()
+        with suppress(subprocess.TimeoutExpired):
+            process.wait(STOPS_WITHIN_S)
+        process.kill()

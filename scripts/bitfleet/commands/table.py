@@ -1,0 +1,98 @@
+"""The commands of `bitfleet`, and the functions behind them. Only the one that is called is imported."""
+
+from collections.abc import Mapping
+from typing import Final, NamedTuple
+
+HERE: Final = "On this machine"
+FLEET: Final = "A fleet"
+MORE: Final = "More commands"
+
+
+class Entry(NamedTuple):
+    """A command, or a noun with several. A target is `module:name` of a function or a Typer application."""
+
+    panel: str
+    summary: str
+    extra: str
+    targets: str | Mapping[str, str]
+
+
+def _of(module: str, names: str, **renamed: str) -> dict[str, str]:
+    """List targets in one module. `renamed` gives the function of a command that is called differently."""
+    functions = renamed | {name: name for name in names.split()}
+    return {command.replace("_", "-"): f"{module}:{function}" for command, function in functions.items()}
+
+
+_A: Final = "aggregator.commands"
+_DEVICE: Final = (
+    _of(f"{_A}.devices", "explain logs rename group quarantine release revoke forget", list="devices")
+    | _of(f"{_A}.energy", "energy training_budget")
+    | _of(f"{_A}.users", "applicants approve reject tokens")
+    | _of(f"{_A}.agents", "agents")
+)
+_MODEL: Final = (
+    _of(f"{_A}.models", "classes restore undo accept", list="models")
+    | _of("export.commands.inspect", "", inspect="inspect_model", diff="compare_models")
+    | _of("export.cli", "check", card="write_card")
+    | _of("export.commands.model", "nested", build="export_models", slice="cut")
+    | _of("export.commands.adopt", "", adopt="adopt_checkpoint")
+    | _of("export.commands.calibrate", "calibrate")
+    | _of(f"{_A}.plan", "mixed")
+)
+_JOB: Final = _of(f"{_A}.jobs", "add remove", list="jobs") | _of(f"{_A}.rounds", "rounds pause resume abort privacy")
+_SERVICE: Final = (
+    _of("bitfleet.commands.service", "install uninstall")
+    | _of(f"{_A}.backup", "backup restore_backup storage")
+    | _of(f"{_A}.users", "user")
+    | _of(f"{_A}.audit", "audit")
+    | _of(f"{_A}.serve", "notify_test")
+    | _of(f"{_A}.broker", "broker_config")
+    | _of(f"{_A}.fleet", "leaves")
+    | _of(f"{_A}.plan", "plan")
+)
+_AGENT: Final = _of("edge.commands.app", "join leave doctor meters rollback codecs key first_boot") | _of(
+    "edge.commands.camera", "", open="open_page"
+)
+
+COMMANDS: Final[Mapping[str, Entry]] = {
+    "demo": Entry(HERE, "Watch a fleet learn one model at several precisions.", "all", "bitfleet.demo.cli:demo"),
+    "learn": Entry(HERE, "Make an ONNX model from folders of pictures.", "all", "bitfleet.commands.learn:learn"),
+    "classify": Entry(HERE, "Say what pictures show.", "edge", "bitfleet.commands.with_model:classify"),
+    "measure": Entry(HERE, "Measure a model's latency and energy.", "edge", "bitfleet.commands.with_model:measure"),
+    "compare": Entry(HERE, "Compare published systems on your data.", "all", "bitfleet.commands.compare:compare"),
+    "simulate": Entry(HERE, "Simulate a fleet with any settings.", "all", "bitfleet.simulation.cli:simulate"),
+    "serve": Entry(
+        FLEET, "Run the aggregator, its broker and its page.", "aggregator", "bitfleet.commands.serve:serve"
+    ),
+    "run": Entry(FLEET, "Run the agent on a device.", "edge", "edge.commands.app:run"),
+    "camera": Entry(FLEET, "Label and classify a camera's pictures.", "edge", "edge.commands.camera:camera"),
+    "flash": Entry(FLEET, "Set up SD cards and Jetsons that join the fleet.", "edge", "bitfleet.flash.cli:app"),
+    "token": Entry(FLEET, "Create a token for new devices.", "aggregator", f"{_A}.users:token"),
+    "open": Entry(FLEET, "Sign in to the web page.", "aggregator", f"{_A}.fleet:open_page"),
+    "status": Entry(FLEET, "Show whether all is well.", "aggregator", f"{_A}.fleet:status"),
+    "budget": Entry(FLEET, "Limit a device's energy.", "aggregator", f"{_A}.energy:budget"),
+    "export": Entry(FLEET, "Write each device's ONNX file.", "aggregator", f"{_A}.export:export"),
+    "device": Entry(MORE, "List, group, update and remove devices.", "aggregator", _DEVICE),
+    "model": Entry(MORE, "Versions, classes and model files.", "aggregator", _MODEL),
+    "job": Entry(MORE, "Add a second purpose; show and pause rounds.", "aggregator", _JOB),
+    "service": Entry(MORE, "Install and back up the aggregator; manage users.", "aggregator", _SERVICE),
+    "agent": Entry(MORE, "Check this device; join or leave a fleet.", "edge", _AGENT),
+}
+
+_RENAMED: Final = {
+    "infer": "classify",
+    "devices": "device list",
+    "models": "model list",
+    "model": "model build",
+    "compare": "model diff",
+}
+
+
+def spelling(program: str, command: str) -> str:
+    """Return what to type after `bitfleet` for a command of one of the three programs. Empty if there is none."""
+    if (program, command) == ("edge", "open"):
+        return "agent open"
+    if command in _RENAMED or command in COMMANDS:
+        return _RENAMED.get(command, command)
+    nouns = ((noun, entry.targets) for noun, entry in COMMANDS.items() if not isinstance(entry.targets, str))
+    return next((f"{noun} {command}" for noun, targets in nouns if command in targets), "")

@@ -1,0 +1,221 @@
+"""Runs a whole fleet on one machine: an aggregator, a broker and several agents, in separate processes.
+
+By default it is the fleet that `serve` and `run` give (`photo_demo`). From scratch, the pictures are split unevenly,
+one agent is killed while it trains, and each precision runs on at least one device.
+"""
+
+import json
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Annotated, Any, Final
+
+import typer
+import urllib3
+from rich import box
+from rich.table import Table
+
+from aggregator.errors import StartError
+from aggregator.pretrained import network as pretrained
+from bitfleet.cli import as_script
+from bitfleet.demo.launch import DemoError, DemoFleet, console, say
+from bitfleet.demo.outcome import evaluate
+from bitfleet.demo.photo_demo import photo_demo
+from bitfleet.demo.report import render
+from bitfleet.samples import HELD_OUT, PACKAGED, SHAPE, gather, write_folders
+from edge.data import DataError
+from edge.data.idx import has_idx
+from protocol.errors import ProtocolError
+from protocol.model.architecture import Architecture
+from protocol.model.precision import Precision
+from protocol.networks import resnet18
+
+FROM_SCRATCH: Final = frozenset({"scratch", "width", "rounds", "precisions"})
+"""Options that imply training from scratch."""
+PACKAGED_HELD_OUT: Final = 2 / 3
+
+
+def demo(
+    context: typer.Context,
+    *,
+    devices: Annotated[
+        int | None, typer.Option(min=1, max=64, help="Number of agents.", show_default="3; from scratch 6")
+    ] = None,
+    scratch: Annotated[bool, typer.Option("--scratch", help="Train from scratch, without a download.")] = False,  # noqa: ARG001
+    rounds: Annotated[int, typer.Option(min=1, max=1000, help="Rounds of training from scratch.")] = 8,
+    width: Annotated[float, typer.Option(help="Width multiplier of the ResNet18, 1 is the published one.")] = 0.5,
+    data: Annotated[
+        str,
+        typer.Option(
+            help="A folder with a folder of photographs for each class; or auto, digits, fashion-mnist, IDX files or an"
+            " .npz file."
+        ),
+    ] = "auto",
+    broker: Annotated[
+        str, typer.Option(help="auto, mosquitto, embedded, or the URL of a broker, like mqtt://host:1883.")
+    ] = "auto",
+    keep: Annotated[
+        Path | None, typer.Option(help="Keep everything (logs, state, models, report) in this folder.")
+    ] = None,
+    precisions: Annotated[
+        str, typer.Option(help="Precisions to use, best first. Each runs on at least one device.")
+    ] = "W8A8,W4A4,W1A4",
+    alpha: Annotated[
+        float, typer.Option(min=0.01, help="Dirichlet alpha for splitting the pictures; smaller is more uneven.")
+    ] = 1.0,
+    seed: Annotated[int, typer.Option(min=0, help="Seed for the split and for training.")] = 1,
+    json_file: Annotated[
+        Path | None, typer.Option("--json", help="Also write the result as JSON to this file.")
+    ] = None,
+) -> None:
+    """Watch a fleet learn one model and run it at several precisions.
+
+    Starts an aggregator with its own broker, and agents on mains power and on two tighter budgets. They solve a
+    classifier for a pretrained ResNet18, get a model that fits their budget, and train it with one-bit updates. A table
+    shows energy, accuracy and traffic. Everything but the download of the network stays on this machine.
+
+    --scratch, --width, --rounds, --precisions, IDX files and .npz files train a network from scratch instead. That demo
+    kills one agent midway, and also writes an HTML report.
+    """
+    began_s = time.monotonic()
+    with _answering(), ExitStack() as stack:
+        folder = _working_folder(keep, stack)
+        is_pretrained = data in PACKAGED or _holds_photographs(data)
+        if is_pretrained and not any(_is_given(context, name) for name in FROM_SCRATCH) and _has_network():
+            source, held_out = Path(data), HELD_OUT
+            if data in PACKAGED:
+                source, held_out = folder / "packaged", PACKAGED_HELD_OUT
+                say(f"the pictures are a sample of {_written(data, source, seed)}")
+            answered = photo_demo(
+                source, devices or 3, folder, broker=broker, alpha=alpha, seed=seed, held_out=held_out
+            )
+            _write(json_file, answered | {"wall_s": time.monotonic() - began_s})
+            return
+        devices = devices or 6
+        try:
+            fleet = gather(data, devices, alpha=alpha, seed=seed)
+        except Exception as error:
+            raise DemoError(f"--data {data}: {error}") from error
+        network, names = _network(width, len(fleet.class_names)), _precisions(precisions)
+        job = {"architecture": network.spec, "rounds": rounds, "precisions": names, "seed": seed}
+        job |= {} if _is_given(context, "width") else {"epochs": 1}
+        job["min_per_precision"] = min(1, devices // len(names))
+        say(f"{devices} devices share {len(fleet.train_N)} pictures of {fleet.name}; {len(fleet.held_out_N)} held out")
+        running = stack.enter_context(DemoFleet(folder, fleet, job, broker))
+        running.train()
+        result = evaluate(running, began_s)
+    _show(result)
+    report = (keep or Path.cwd()) / "demo-report.html"
+    report.write_text(render(result))
+    _write(json_file, result)
+    say(f"report: {report}" + (f"; models, logs and state: {keep}" if keep else ""))
+    if result["failures"]:
+        raise DemoError("; ".join(result["failures"]))
+
+
+@contextmanager
+def _answering() -> Iterator[None]:
+    try:
+        yield
+    except urllib3.exceptions.HTTPError as error:
+        raise DemoError(f"the aggregator does not answer: {error}") from error
+
+
+def _has_network() -> bool:
+    """Download the pretrained network unless it is cached. If the hub is out of reach, say so."""
+    try:
+        with console.status("downloading the pretrained network (47 MB, once)"):
+            pretrained.DEFAULT.fetch(pretrained.WEIGHTS, pretrained.DEFAULT_SHA256)
+    except pretrained.Unreachable:
+        say("the pretrained network cannot be downloaded from huggingface.co, so this fleet trains from scratch")
+        return False
+    except StartError as error:
+        raise DemoError(str(error)) from error
+    return True
+
+
+def _written(data: str, folder: Path, seed: int) -> str:
+    try:
+        return write_folders(data, folder, seed)
+    except DataError as error:
+        raise DemoError(f"--data {data}: {error}") from error
+
+
+def _holds_photographs(data: str) -> bool:
+    return Path(data).is_dir() and not has_idx(Path(data))
+
+
+def _is_given(context: typer.Context, option: str) -> bool:
+    source = context.get_parameter_source(option)
+    return source is not None and source.name != "DEFAULT"
+
+
+def _write(json_file: Path | None, result: dict[str, Any]) -> None:
+    if json_file:
+        json_file.write_text(json.dumps(result, indent=1) + "\n")
+
+
+def _network(width: float, classes: int) -> Architecture:
+    try:
+        return resnet18(width=width, input_shape=SHAPE, classes=classes)
+    except ProtocolError as error:
+        raise DemoError(f"--width {width}: {error}") from error
+
+
+def _precisions(text: str) -> list[str]:
+    try:
+        return [str(Precision.parse(name.strip())) for name in text.split(",")]
+    except ProtocolError as error:
+        raise DemoError(f"--precisions {text}: {error}") from error
+
+
+def _working_folder(keep: Path | None, stack: ExitStack) -> Path:
+    if keep is None:
+        return Path(stack.enter_context(TemporaryDirectory(prefix="bitfleet-demo-", ignore_cleanup_errors=True)))
+    if keep.exists() and any(keep.iterdir()):
+        raise DemoError(f"--keep {keep}: expected a new or empty folder")
+    keep.mkdir(parents=True, exist_ok=True)
+    return keep.absolute()
+
+
+def _show(result: dict[str, Any]) -> None:
+    table = Table(title="Results by device", title_justify="left", box=box.SIMPLE_HEAD, padding=(0, 1, 0, 0))
+    table.add_column("device")
+    table.add_column("\nruns")
+    table.add_column("takes\nJ/day", justify="right")
+    headers = ("accu-\nracy", "model\nkB", "p50\nms", "sent\nkB", "of\nfp32", "recvd\nkB", "of\nfp32")
+    for header in headers:
+        table.add_column(header, justify="right", no_wrap=True)
+    for device in result["devices"]:
+        table.add_row(
+            device["name"],
+            device["precision"],
+            f"{device['needs_j_per_day']:.0f}",
+            f"{100 * device['accuracy']:.1f} %",
+            f"{device['model_bytes'] / 1000:.0f}",
+            f"{device['p50_ms']:.2f}",
+            f"{device['update_bytes'] / 1000:.0f}",
+            f"1/{device['up_ratio']:.1f}",
+            f"{device['received_bytes'] / 1000:.0f}",
+            f"1/{device['down_ratio']:.1f}",
+        )
+    console.print(table)
+    for reason in dict.fromkeys(device["reason"] for device in result["devices"]):
+        say(reason)
+    for export in result["exports"]:
+        equal = f"{export['agree']} of {export['pictures']} pictures"
+        say(f"{export['precision']}: the exported file computes the same as the integer reference on {equal}")
+    if killed := result["killed"]:
+        say(
+            f"{killed['device']} was killed in round {killed['round']}: its update was counted {killed['counted']} time"
+        )
+
+
+def main() -> None:
+    as_script("demo")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,120 @@
+"""Prepares many cards from a table of names and groups. Each card gets its own token.
+
+    device,group
+    pi-01,kitchen
+    pi-02,cellar
+
+`<folder>/<device>/bitfleet.toml` goes onto the boot partition of each card. After an interruption, run the same command
+again: a device that has its file keeps its token, unless its group or the aggregator changed.
+"""
+
+import csv
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from aggregator.errors import CommandRefused
+from aggregator.members.labels import checked
+from bitfleet.flash import FlashError
+from bitfleet.flash.fleet import Fleet
+from edge.data.csv_text import DELIMITERS, numbered_rows
+from edge.first_boot.boot_file import NAME, BootFile
+from edge.storage.files import write_atomic
+from protocol.cli.text_files import NotText, text_of
+from protocol.errors import LocalProtocolError
+from protocol.wire.topics import check_name
+
+COLUMNS = ("device", "group")
+GROUP = "group"
+"""The file that records which group a card's token is for."""
+WRITTEN = "written"
+"""The marker file of a card that has been written."""
+
+
+@dataclass(frozen=True, slots=True)
+class Card:
+    """One row of the table."""
+
+    device: str
+    group: str
+
+
+def read_cards(table: Path) -> list[Card]:
+    """Read and check the table. It may use any common spreadsheet delimiter and have extra columns."""
+    cards: dict[str, Card] = {}
+    try:
+        for number, row in _rows(table):
+            check_name(row["device"], "device")
+            group = checked(row["group"], "group")
+            if row["device"] in cards:
+                raise FlashError(f"{table}, line {number}: device {row['device']} is listed twice")
+            cards[row["device"]] = Card(row["device"], group)
+    except (LocalProtocolError, CommandRefused) as error:
+        raise FlashError(f"{table}, line {number}: {error}") from error
+    except (NotText, csv.Error) as error:
+        raise FlashError(f"{table}: {error}") from error
+    if not cards:
+        raise FlashError(f"{table} has only a header: expected a row for each card")
+    return list(cards.values())
+
+
+def _rows(table: Path) -> Iterator[tuple[int, dict[str, str]]]:
+    """Yield the line number of each row below the header, and its cells by column name."""
+    data, legacy = table.read_bytes(), False
+    try:
+        text = text_of(data)
+    except NotText:
+        text, legacy = text_of(data.decode("latin-1").encode()), True
+    for delimiter in DELIMITERS:
+        rows = numbered_rows(text, delimiter)
+        headers = ([cell.lower() for cell in cells] for _, cells in rows)
+        if names := next((header for header in headers if set(COLUMNS) <= set(header)), None):
+            break
+    else:
+        raise FlashError(f"{table}: {'no header' if text.strip() else 'the file is empty'}: expected device,group")
+    for number, cells in rows:
+        row = dict.fromkeys(names, "") | dict(zip(names, cells, strict=False))
+        if legacy and not _is_unambiguous(row["group"]):
+            raise FlashError(f"{table}, line {number}: the group's letters are ambiguous: save the file as UTF-8")
+        if [cell.lower() for cell in cells] != names:  # tables that were joined repeat their header
+            yield number, row
+
+
+def _is_unambiguous(latin1: str) -> bool:
+    """Whether text is mostly ASCII, with other letters on which the Latin code pages of Windows agree."""
+    data = latin1.encode("latin-1")
+    others = [letter for letter in latin1 if not letter.isascii()]
+    is_latin = len(others) <= len(latin1) / 2 and all(map(str.isalpha, others))
+    return is_latin and all(data.decode(page, "replace") == latin1 for page in ("cp1250", "cp1252", "cp1254"))
+
+
+def identities(
+    cards: list[Card], folder: Path, fleet: Fleet, days: float, settings: Mapping[str, Any]
+) -> Iterator[tuple[Card, Path]]:
+    """Yield each card with its boot file. Write the file if it is missing, or if the table or an option changed."""
+    for card in cards:
+        path = folder / card.device / NAME
+        token = _kept_token(path, card, fleet)
+        if not token or BootFile(fleet.url, token, card.device, settings).dump() != path.read_bytes():
+            if path.with_name(WRITTEN).exists():
+                raise FlashError(
+                    f"{card.device}: its card was already written for another group, aggregator or other settings:"
+                    f" remove {path.parent} to write it again; to move a device that has joined, run"
+                    f" 'bitfleet-aggregator group {card.device} GROUP'"
+                )
+            token = token or fleet.join_token(days=days, group=card.group, note=f"card of {card.device}")
+            path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+            write_atomic(path.with_name(".gitignore"), b"*\n")  # the token must not get into a repository
+            write_atomic(path, BootFile(fleet.url, token, card.device, settings).dump())
+            write_atomic(path.with_name(GROUP), card.group.encode())
+        yield card, path
+
+
+def _kept_token(path: Path, card: Card, fleet: Fleet) -> str:
+    """The token of a boot file that an earlier run wrote for the same group and aggregator; empty if there is none."""
+    if not path.exists():
+        return ""
+    group, before = path.with_name(GROUP), BootFile.parse(path.read_bytes())
+    moved = group.exists() and group.read_text(encoding="utf-8") != card.group
+    return "" if moved or before.aggregator != fleet.url else before.token

@@ -1,0 +1,343 @@
+"""Turn a blank card or a new Jetson into a device that joins the fleet. See docs/devices.md.
+
+A card for a Raspberry Pi:
+
+    bitfleet flash card raspios-lite-arm64.img.xz /dev/sdb --device pi-attic --wifi Attic --country DE
+
+A Jetson:
+
+    bitfleet flash jetson --device orin-1 | ssh jetson sudo bash
+
+On the aggregator's machine, this finds its address and creates the token. Elsewhere, give --aggregator and --token.
+"""
+
+import base64
+import os
+import re
+import subprocess
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from hashlib import file_digest
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Annotated, Final
+
+import typer
+from rich.console import Console
+from rich.progress import BarColumn, DownloadColumn, Progress, TimeRemainingColumn, TransferSpeedColumn
+
+from aggregator.commands.option_groups import with_groups
+from bitfleet.cli import as_script
+from bitfleet.flash import FlashError, agent_package
+from bitfleet.flash import pi_os as pi
+from bitfleet.flash.batch import WRITTEN, identities, read_cards
+from bitfleet.flash.boot_partition import BootPartition, boot_partition, find, read_table
+from bitfleet.flash.disks import Disk
+from bitfleet.flash.fleet import Fleet
+from bitfleet.flash.options import (
+    Aggregator,
+    AllowLoopback,
+    Days,
+    Identity,
+    Login,
+    Network,
+    Packages,
+    Reader,
+    Settings,
+    Source,
+    Target,
+    Yes,
+)
+from bitfleet.flash.pi_os import give
+from bitfleet.flash.write import claimed, copy_start, head_of, imager_manifest, verify
+from bitfleet.flash.write import write as write_image
+from bitfleet.image.build import build, check_programs
+from bitfleet.machine.debian_archive import mirror as own_mirror
+from bitfleet.package import slot
+from bitfleet.package.release_key import read_public
+from bitfleet.package.source import archive, made_at
+from edge.config import read_toml
+from edge.first_boot.boot_file import BootFile
+from protocol.cli.terminal import say
+from protocol.cli.text import printable
+
+app = typer.Typer(help=__doc__, no_args_is_help=True, add_completion=False, pretty_exceptions_enable=False)
+console = Console(stderr=True)
+
+CACHE: Final = agent_package.cache()
+STEPS: Final = "Single steps"
+PACKED: Final = ".zst"
+IMAGE: Final = slot.OUTPUT / f"bitfleet.img{PACKED}"
+
+Output = Annotated[Path, typer.Argument(help="Output file; compressed if it ends in .zst.")]
+Agent = Annotated[
+    Path | None, typer.Option("--package", help="The agent's .deb; default: built from this installation.")
+]
+ReleaseKey = Annotated[Path | None, typer.Option(help="Public key that devices verify agent updates with.")]
+Trains = Annotated[bool, typer.Option(help="Include PyTorch (1 GB), which only older agents need for training.")]
+Cache = Annotated[Path, typer.Option(help="Cache folder for Debian's packages and the base system.")]
+Mirror = Annotated[str, typer.Option(help="Debian mirror; default: this machine's.")]
+
+CONTAINER: Final = "python:3.12"
+"""JetPack 6 has only Python 3.10. This image also has a compiler, for a source that is not a wheel."""
+
+
+@app.command(rich_help_panel=STEPS)
+def image(
+    output: Output = IMAGE,
+    package: Agent = None,
+    release_key: ReleaseKey = None,
+    trains: Trains = False,
+    cache: Cache = CACHE,
+    mirror: Mirror = "",
+) -> None:
+    """Build the reference image for Raspberry Pi 3 and 4: Debian 13 with the agent, for sites without internet.
+
+    The first build downloads and sets up Debian, which takes a few minutes; the result is cached. Use `identity` to
+    name a board, and `write` to put the image on a card. A mirror like
+    http://snapshot.debian.org/archive/debian/20261201T000000Z/ always serves the same packages.
+
+    Examples:
+        bitfleet flash image
+
+        bitfleet flash image dist/bitfleet.img --release-key release.pub
+    """
+    if package is not None and release_key is not None:
+        raise FlashError("--release-key: cannot be combined with --package, which has its own key")
+    key = read_public(release_key) if release_key else None
+    check_programs()
+    for folder in (cache, output.parent):
+        folder.mkdir(parents=True, exist_ok=True)
+    with console.status("…") as status, TemporaryDirectory(dir=output.parent) as name:
+        agent, plain = package or agent_package.build(Path(name), key, status.update), Path(name) / "card.img"
+        build(plain, agent, cache, mirror or own_mirror(), made_at(), trains=trains, on_step=status.update)
+        if output.suffix == PACKED:
+            status.update("compressing")
+            made = plain.with_name(output.name)
+            subprocess.run(["zstd", "-q", "-T0", "-10", str(plain), "-o", str(made)], check=True)  # noqa: S607
+        else:
+            made = plain
+        made.replace(output)
+        with output.open("rb") as file:
+            digest = file_digest(file, "sha256").hexdigest()
+    output.with_name(f"{output.name}.sha256").write_text(f"{digest}  {output.name}\n")
+    say(f"{output}: {output.stat().st_size / 1e6:.0f} MB, SHA-256 {digest}", stderr=True)
+
+
+def _packages(given: list[Path] | None) -> list[Path]:
+    with console.status("looking for the agent's package") as status:
+        found = agent_package.obtain(given or [], status.update)
+    if not given:
+        say(f"the agent is {found[0]}", stderr=True)
+    return found
+
+
+@app.command()
+@with_groups
+def card(
+    image: Source,
+    disk: Reader,
+    *,
+    package: Packages = None,
+    who: Identity,
+    network: Network,
+    login: Login,
+    yes: Yes = False,
+) -> None:
+    """Prepare a Raspberry Pi card from a stock Raspberry Pi OS: runs write, pi-os and identity.
+
+    Nothing is written until the card, the image, the agent's package and the token are known to be good.
+
+    Example:
+        bitfleet flash card raspios-lite-arm64.img.xz /dev/sdb --device pi-attic
+    """
+    wifi, person, target = network.chosen(), login.chosen(), _checked(image, disk)
+    draft = who.draft()
+    packages = _packages(package)
+
+    def fill(boot: BootPartition, file: BootFile = draft) -> None:
+        pi.prepare(boot, packages, wifi=wifi, person=person)
+        give(boot, file)
+
+    _rehearse(image, fill)
+    file = who.boot_file()
+    with _written(image, target, yes=yes):
+        fill(find(disk), file)
+    say(f"{disk}: ready; the board asks to join as {who}", stderr=True)
+    who.print_camera_link(file)
+
+
+@app.command(rich_help_panel=STEPS)
+def write(image: Source, disk: Reader, yes: Yes = False) -> None:
+    """Write an image onto a card, and read it back.
+
+    Example:
+        bitfleet flash write raspios-lite-arm64.img.xz /dev/sdb
+    """
+    with _written(image, _checked(image, disk), yes=yes):
+        pass
+
+
+@app.command("pi-os", rich_help_panel=STEPS)
+@with_groups
+def pi_os(
+    *,
+    image: Target,
+    package: Packages = None,
+    network: Network,
+    login: Login,
+    manifest: Annotated[Path | None, typer.Option(help="Also write a manifest for Raspberry Pi Imager.")] = None,
+) -> None:
+    """Make a stock Raspberry Pi OS (64-bit, 2025-11-24 or later) install the agent on first boot.
+
+    Example:
+        bitfleet flash pi-os --image raspios.img --manifest bitfleet.json
+    """
+    if manifest is not None and not image.is_file():
+        raise FlashError(f"--manifest: Raspberry Pi Imager writes image files, and {image} is not one")
+    wifi, person, boot = network.chosen(), login.chosen(), find(image)
+    pi.check_system(boot)
+    pi.prepare(boot, packages := _packages(package), wifi=wifi, person=person)
+    say(f"{image}: installs {', '.join(one.name for one in packages)} at its first boot", stderr=True)
+    if manifest is not None:
+        manifest.write_bytes(imager_manifest(image))
+        say(f"rpi-imager --repo {manifest.resolve()} offers it", stderr=True)
+
+
+@app.command()
+@with_groups
+def identity(image: Target, who: Identity, network: Network) -> None:
+    """Write a board's name, aggregator and token to its boot partition. The first boot erases the token.
+
+    Examples:
+        bitfleet flash identity --image /dev/sdb --aggregator https://10.0.0.2:8700 --token TOKEN --device pi-attic
+
+        bitfleet flash identity --image /dev/sdb --aggregator https://10.0.0.2:8700 --wifi Attic --country DE
+    """
+    boot, wifi = find(image), network.chosen()
+    who.draft()
+    pi.check_boots(boot)  # before a token is created
+    file = who.boot_file()
+    give(boot, file, wifi)
+    say(f"{image}: joins as {who}", stderr=True)
+    who.print_camera_link(file)
+
+
+@app.command()
+@with_groups
+def jetson(
+    who: Identity,
+    source: Annotated[str, typer.Option(help="A wheel for aarch64, as a file or URL; default: these files.")] = "",
+    container: Annotated[str, typer.Option(help="Container image with Python, for JetPack 6.")] = CONTAINER,
+) -> None:
+    """Print an installer for one Jetson with JetPack 6 or 7. It holds the token: do not keep it.
+
+    Example:
+        bitfleet flash jetson --aggregator https://10.0.0.2:8700 --token TOKEN | ssh jetson sudo bash
+    """
+    if who.camera:
+        raise FlashError("--camera is for cards: on a Jetson, start 'bitfleet-edge camera' after the installation")
+    _check_words(source, container)
+    print(installer(who.boot_file(), source, container), end="")
+
+
+@app.command()
+def batch(
+    table: Annotated[Path, typer.Argument(help="CSV with the columns device and group.")],
+    aggregator: Aggregator = "",
+    out: Annotated[Path, typer.Option(help="Output folder, with a subfolder for each card.")] = Path("cards"),
+    days: Days = 30.0,
+    settings: Settings = None,
+    image: Annotated[Path | None, typer.Option(help="Also write this image to each card. Needs --disk.")] = None,
+    disk: Annotated[Path | None, typer.Option(help="The card reader, such as /dev/sdb.")] = None,
+    allow_loopback: AllowLoopback = False,
+) -> None:
+    """Create identities for many cards, each with its own token. Run it again to resume after an interruption.
+
+    Examples:
+        bitfleet flash batch cards.csv --aggregator https://10.0.0.2:8700
+
+        bitfleet flash batch cards.csv --aggregator https://10.0.0.2:8700 --image prepared.img --disk /dev/sdb
+    """
+    if (image is None) != (disk is None):
+        raise FlashError("--image and --disk go together: what to write, and where")
+    cards, more = read_cards(table), read_toml(settings) if settings else {}
+    fleet = Fleet.of(aggregator, os.environ)
+    if not allow_loopback:
+        fleet.check_reachable()
+    if image is not None:
+        _rehearse(image, pi.check_boots)
+    for number, (row, path) in enumerate(identities(cards, out, fleet, days, more), 1):
+        done = path.with_name(WRITTEN)
+        if image is None or disk is None:
+            say(f"{path}: {row.device}, {row.group or 'no group'}", stderr=True)
+        elif not done.exists():
+            typer.prompt(f"{number}/{len(cards)}: insert the card of {row.device}, press Enter", "", show_default=False)
+            with _written(
+                image, _checked(image, disk), yes=False
+            ):  # asked every time: another disk may have that name now
+                give(find(disk), BootFile.parse(path.read_bytes()))
+            done.touch()
+
+
+def _checked(image: Path, disk: Path) -> Disk:
+    card = Disk.look(disk)
+    card.check(max(part.end for part in read_table(head_of(image), str(image))))
+    if not os.access(disk, os.W_OK):
+        raise FlashError(f"{disk}: not allowed to write: sudo chown $USER {disk} allows it until the card is removed")
+    return card
+
+
+def _rehearse(image: Path, fill: Callable[[BootPartition], None]) -> None:
+    """Fill a copy of the image's boot partition, so that whatever fails does so before a card is erased."""
+    with console.status(f"checking {image.name}"), TemporaryDirectory() as folder:
+        copy_start(image, copy := Path(folder, "boot.img"), boot_partition(head_of(image), str(image)).end)
+        fill(find(copy))
+
+
+@contextmanager
+def _written(image: Path, card: Disk, *, yes: bool) -> Iterator[None]:
+    """Write the image, and keep the card open exclusively during the block, so that no desktop mounts it."""
+    disk = card.path
+    if not yes:
+        typer.confirm(printable(f"Erase {card} and write {image.name} onto it?"), abort=True, err=True)
+    columns = ("{task.description}", BarColumn(), DownloadColumn(), TransferSpeedColumn(), TimeRemainingColumn())
+    with claimed(disk) as target:
+        with Progress(*columns, console=console) as progress:
+            writing = progress.add_task("writing", total=image.stat().st_size)
+            size, digest = write_image(image, target, lambda done: progress.update(writing, completed=done))
+            reading = progress.add_task("verifying", total=size)
+            verify(target, size, digest, lambda done: progress.update(reading, completed=done))
+        say(f"{disk}: holds {image.name}, SHA-256 {digest}", stderr=True)
+        yield
+
+
+def _check_words(source: str, container: str) -> None:
+    is_file = Path(source).is_file()
+    for word in filter(None, (Path(source).name if is_file else source, container)):
+        if not re.fullmatch(r"[\w./:@+=%\[\],-]+", word):
+            raise FlashError(f"{word!r}: expected a name or an address without spaces and quotes")
+    if source and not (is_file or re.search(r"://|^/", source)):
+        raise FlashError(f"--source {source}: expected a file or a URL, since bitfleet is in no package index")
+
+
+def installer(file: BootFile, source: str = "", container: str = CONTAINER) -> str:
+    """Return the script for one Jetson. It carries bitfleet, unless `source` is a URL or a path on the Jetson."""
+    carried, name = b"", ""
+    if not source or Path(source).is_file():
+        carried, name = (Path(source).read_bytes(), Path(source).name) if source else (archive(), "bitfleet.tar.gz")
+        source = f"./{name}"
+    if "[" not in source:
+        source = f"bitfleet[edge]@{source}" if "://" in source else f"{source}[edge]"
+    script = Path(__file__).with_name("jetson.sh").read_text()
+    values = {"BOOT_FILE": file.dump().decode().rstrip(), "SOURCE": source, "CONTAINER": container}
+    values |= {"CARRIED": name, "ARCHIVE": base64.encodebytes(carried).decode()}
+    return re.sub("@([A-Z_]+)@", lambda found: values[found[1]], script)
+
+
+def main() -> None:
+    as_script("flash")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,111 @@
+"""Inspects a disk such as /dev/sdb through /sys, and decides whether it is safe to overwrite.
+
+In addition, `write.py` opens disks exclusively, which fails for any disk that is in use.
+"""
+
+import re
+import stat
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final, Self
+
+from bitfleet.flash import FlashError
+
+SECTOR_BYTES: Final = 512
+"""The unit of sizes in sysfs, regardless of the disk's own sector size."""
+GIGABYTE: Final = 1_000_000_000
+MEDIA: Final = ("/media/", "/run/media/", "/mnt/")
+"""Where cards are mounted; anything mounted elsewhere belongs to the system."""
+PLUGGED: Final = ("/usb", "/mmc", "/devices/virtual/")
+"""Parts of the sysfs paths of removable disks, and of loop devices, which people create on purpose."""
+
+
+@dataclass(frozen=True, slots=True)
+class Disk:
+    """A block device, or a file that stands in for one.
+
+    Attributes:
+        mounts: where the disk, its partitions and their volumes are mounted; `swap` for swap.
+        built_in: whether it is an internal disk rather than a card or USB drive.
+    """
+
+    path: Path
+    size_bytes: int
+    model: str
+    mounts: tuple[str, ...] = ()
+    built_in: bool = False
+
+    @classmethod
+    def look(cls, path: Path, sysfs: Path = Path("/sys"), proc: Path = Path("/proc")) -> Self:
+        """Query the kernel about a device. Reject anything that is neither a whole disk nor a file."""
+        if path.is_file():
+            return cls(path, path.stat().st_size, "a file")
+        blocks = sysfs / "class" / "block"
+        name = path.resolve().name
+        known = ", ".join(f"/dev/{one.name}" for one in sorted(blocks.glob("*")) if (one / "device").exists())
+        if not (blocks / name).exists():
+            raise FlashError(f"{path}: not a disk; this machine has {known or 'none'}")
+        if (blocks / name / "partition").exists():
+            whole = (blocks / name).resolve().parent.name
+            raise FlashError(f"{path}: a partition; expected the whole card, /dev/{whole}")
+        size_bytes = int((blocks / name / "size").read_text()) * SECTOR_BYTES
+        built_in = not any(way in str((blocks / name).resolve()) for way in PLUGGED)
+        return cls(path, size_bytes, _model(blocks / name), tuple(sorted(_mounts(blocks, name, proc))), built_in)
+
+    def __str__(self) -> str:
+        return f"{self.path} ({self.model}, {self.size_bytes / GIGABYTE:.1f} GB)"
+
+    def check(self, needed_bytes: int) -> None:
+        """Reject a disk that is in use, internal, or smaller than the image."""
+        foreign = [mount for mount in self.mounts if not mount.startswith(MEDIA)]
+        if foreign:
+            raise FlashError(f"{self}: a system disk that holds {', '.join(foreign)}; expected a card")
+        if self.mounts:
+            raise FlashError(f"{self}: in use; first umount {' '.join(self.mounts)}")
+        if self.built_in:
+            raise FlashError(f"{self}: built into this machine; expected a card, or a disk on USB")
+        if self.size_bytes < needed_bytes:
+            raise FlashError(f"{self}: too small, the image needs {needed_bytes / GIGABYTE:.1f} GB")
+
+
+def is_block(path: Path) -> bool:
+    return path.exists() and stat.S_ISBLK(path.stat().st_mode)
+
+
+def _model(block: Path) -> str:
+    """Return the vendor and model of a USB or SATA disk, or the name of a card in a slot."""
+    words = [_read(block / "device" / name) for name in ("vendor", "model", "name")]
+    return " ".join(word for word in words if word) or "unknown model"
+
+
+def _mounts(blocks: Path, name: str, proc: Path) -> Iterator[str]:
+    """Yield the mount points of a disk, its partitions, and the volumes on them (encrypted, LVM, RAID)."""
+    names = set(_built_on(blocks, name))
+    numbers = {_read(blocks / one / "dev") for one in names}
+    for line in (proc / "self" / "mountinfo").read_text().splitlines():
+        fields, _, source = line.partition(" - ")
+        number, place = fields.split()[2], fields.split()[4]
+        # btrfs uses its own device numbers, but names its disk.
+        if number in numbers or Path(source.split()[1]).name in names:
+            yield re.sub(r"\\(\d{3})", lambda found: chr(int(found[1], 8)), place)
+    for line in (proc / "swaps").read_text().splitlines()[1:]:
+        if Path(line.split()[0]).name in names:
+            yield "swap"
+
+
+def _built_on(blocks: Path, name: str) -> Iterator[str]:
+    yield name
+    if mapped := _read(blocks / name / "dm" / "name"):
+        yield mapped
+    parts = [part.parent.name for part in (blocks / name).glob("*/partition")]
+    holders = [holder.name for holder in (blocks / name / "holders").glob("*")]
+    for other in (*parts, *holders):
+        yield from _built_on(blocks, other)
+
+
+def _read(path: Path) -> str:
+    try:
+        return path.read_text().strip()
+    except OSError:
+        return ""

@@ -1,0 +1,60 @@
+"""The aggregator that new boards join: its address as they see it, and join tokens for them.
+
+Like the other commands, this finds an aggregator on this machine. For another, it reads BITFLEET_URL, BITFLEET_TOKEN
+(an operator's or administrator's token) and BITFLEET_CA (the aggregator's `tls/ca.crt`).
+"""
+
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Self
+
+from aggregator.api.client import ClientError, find
+from aggregator.commands.invitation import url_for_devices
+from aggregator.storage.state_dir import likely_state_dir, read_endpoint
+from bitfleet.flash import FlashError
+from protocol.cli.urls import is_loopback
+
+
+@dataclass(frozen=True)
+class Fleet:
+    """An aggregator's address for boards, its address from here, and the variables that say how to sign in."""
+
+    url: str
+    from_here: str
+    environment: Mapping[str, str]
+
+    @classmethod
+    def of(cls, url: str, environment: Mapping[str, str]) -> Self:
+        """The aggregator at `url`, or else the one that the environment names, or else this machine's."""
+        if url := (url or environment.get("BITFLEET_URL", "")).rstrip("/"):
+            return cls(url, url, environment)
+        if endpoint := read_endpoint(_state(environment)):
+            return cls(url_for_devices(endpoint.http), endpoint.http, environment)
+        raise FlashError("no aggregator: give its address as devices see it, --aggregator https://10.0.0.2:8700")
+
+    def check_reachable(self) -> None:
+        """Reject a loopback address, which would point the board at itself."""
+        with suppress(ValueError):  # the boot file reports a malformed URL
+            if is_loopback(self.url):
+                raise FlashError(
+                    f"on the board, {self.url} is the board itself. Start the aggregator with --lan, or give its"
+                    " network address. If the aggregator runs on the board, add --allow-loopback"
+                )
+
+    def join_token(self, *, days: float, group: str, note: str) -> str:
+        """Request a token for one device."""
+        body = {"uses": 1, "ttl_s": days * 86_400, "group": group, "note": note}
+        try:
+            server = find(self.from_here, _state(self.environment), self.environment)
+            return str(server.post("/tokens", body)["token"])
+        except ClientError as error:
+            raise FlashError(
+                f"no join token: {error}. On another machine than the aggregator's, give --token, or set BITFLEET_TOKEN"
+                " to an operator's token and BITFLEET_CA to the aggregator's tls/ca.crt"
+            ) from error
+
+
+def _state(environment: Mapping[str, str]) -> Path:
+    return Path(environment.get("BITFLEET_STATE") or likely_state_dir())

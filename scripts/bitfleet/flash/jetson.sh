@@ -1,0 +1,105 @@
+#!/usr/bin/env bash
+# Makes a Jetson a member of a bitfleet fleet. Written by bitfleet flash jetson; run it there as root, once:
+#
+#     ssh jetson sudo bash < install.sh
+#
+# On JetPack 7 the agent runs in a virtual environment. JetPack 6 has only Python 3.10, so it uses a container.
+# Run the script again to repair or upgrade. It carries bitfleet itself, and downloads only its libraries.
+set -euo pipefail
+
+BOOT_FILE=$(cat <<'IDENTITY'
+@BOOT_FILE@
+IDENTITY
+)
+SOURCE='@SOURCE@'
+CARRIED='@CARRIED@'
+CONTAINER='@CONTAINER@'
+STATE=/var/lib/bitfleet-edge
+PREFIX=/opt/bitfleet
+
+main() {
+    [ "$(id -u)" = 0 ] || fail "run it as root: sudo bash $0"
+    [ -r /etc/nv_tegra_release ] || fail "this is not a Jetson with JetPack: /etc/nv_tegra_release is missing"
+    local release
+    release=$(sed -n 's/^# R\([0-9]*\) .*/\1/p' /etc/nv_tegra_release)
+    case "$release" in
+    36) way=container ;;
+    38 | 39) way=environment ;;
+    *) fail "JetPack with L4T R$release: expected R36 (JetPack 6) or R38 and later (JetPack 7); older ones are not supported" ;;
+    esac
+    id bitfleet >/dev/null 2>&1 || useradd --system --home-dir "$STATE" --shell /usr/sbin/nologin bitfleet
+    for group in i2c video render; do # sensors and the GPU, if this JetPack has groups for them
+        if getent group "$group" >/dev/null; then usermod --append --groups "$group" bitfleet; fi
+    done
+    install -d -m 700 -o bitfleet -g bitfleet "$STATE"
+    install -d /etc/bitfleet
+    [ -e /etc/bitfleet/edge.toml ] || echo "state_dir = \"$STATE\"" >/etc/bitfleet/edge.toml
+    unpack
+    "by_$way"
+    join
+    systemctl daemon-reload
+    systemctl enable bitfleet-edge.service
+    systemctl restart bitfleet-edge.service
+    echo "bitfleet: installed; journalctl -fu bitfleet-edge shows what it does"
+}
+
+# pip runs in $work, where $SOURCE finds the file that this script carries.
+unpack() {
+    work=$(mktemp -d)
+    trap 'rm -rf "$work"' EXIT
+    [ -z "$CARRIED" ] || archive | base64 --decode >"$work/$CARRIED"
+}
+
+by_environment() {
+    apt-get update -qq
+    apt-get install -y -qq python3-venv python3-dev gcc # a source that is not a wheel compiles its kernels
+    [ -x "$PREFIX/bin/python" ] || python3 -m venv "$PREFIX"
+    (cd "$work" && "$PREFIX/bin/pip" install --quiet --upgrade "$SOURCE")
+    edge=("$PREFIX/bin/bitfleet-edge")
+    unit "User=bitfleet" "ExecStart=${edge[*]} run --config /etc/bitfleet/edge.toml"
+}
+
+by_container() {
+    command -v docker >/dev/null || fail "docker is missing: apt-get install nvidia-container docker.io"
+    docker build --quiet --tag bitfleet-edge --file - "$work" <<RECIPE
+FROM $CONTAINER
+COPY . /source
+RUN cd /source && pip install --no-cache-dir '$SOURCE'
+ENV ORT_DISABLE_TELEMETRY=1
+ENTRYPOINT ["bitfleet-edge"]
+RECIPE
+    local folders="--volume $STATE:$STATE --volume /etc/bitfleet:/etc/bitfleet --volume /sys:/sys:ro"
+    edge=(docker run --rm --network host --runtime nvidia $folders --volume /run/bitfleet-join:/run/bitfleet-join bitfleet-edge)
+    unit "ExecStartPre=-/usr/bin/docker rm --force bitfleet-edge" \
+        "ExecStart=/usr/bin/docker run --rm --name bitfleet-edge --network host --runtime nvidia --user $(id -u bitfleet):$(id -g bitfleet) $folders bitfleet-edge run --config /etc/bitfleet/edge.toml" \
+        "ExecStop=/usr/bin/docker stop bitfleet-edge"
+}
+
+# The agent imports the identity as it does from a card: settings to edge.toml, the token to its state.
+join() {
+    install -d -m 700 /run/bitfleet-join
+    (umask 077 && printf '%s\n' "$BOOT_FILE" >/run/bitfleet-join/bitfleet.toml)
+    "${edge[@]}" first-boot --boot /run/bitfleet-join
+}
+
+unit() {
+    {
+        printf '[Unit]\nDescription=bitfleet agent\nWants=network-online.target\nAfter=network-online.target\n\n[Service]\n'
+        printf '%s\n' "$@" Environment=ORT_DISABLE_TELEMETRY=1 RuntimeDirectory=bitfleet-edge RuntimeDirectoryPreserve=yes \
+            Restart=always RestartSec=10 RestartPreventExitStatus=78 NoNewPrivileges=yes
+        printf '\n[Install]\nWantedBy=multi-user.target\n'
+    } >/etc/systemd/system/bitfleet-edge.service
+}
+
+fail() {
+    echo "bitfleet: $*" >&2
+    exit 1
+}
+
+archive() {
+    cat <<'ARCHIVE'
+@ARCHIVE@
+ARCHIVE
+}
+
+main

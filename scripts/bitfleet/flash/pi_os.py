@@ -1,0 +1,212 @@
+"""Prepares a boot partition: the board's identity, and cloud-init files that install the agent on Raspberry Pi OS.
+
+Raspberry Pi OS has had cloud-init since Debian 13. The first boot reads `user-data`, `network-config` and `meta-data`
+as YAML. They are written as JSON, which is valid YAML and never mistakes a password for a number. The packages are on
+the partition too, so a board needs no internet.
+"""
+
+import base64
+import json
+import re
+import shutil
+import subprocess
+from collections.abc import Sequence
+from dataclasses import dataclass
+from hashlib import sha256
+from itertools import pairwise
+from pathlib import Path
+from typing import Any, Final
+
+from bitfleet.flash import FlashError
+from bitfleet.flash.boot_partition import BootPartition
+from bitfleet.flash.wifi import FILE, WiFi
+from edge.first_boot.boot_file import NAME, BootFile
+from protocol.cli.text_files import NotText, text_of
+
+GROUPS: Final = "adm,dialout,gpio,i2c,netdev,plugdev,render,spi,sudo,users,video"
+MEMORY_LIMITS: Final = "cgroup_enable=memory"
+"""Off by default in Raspberry Pi OS; without it, a trainer that runs out of memory stops the whole board."""
+PACKAGE_HEAD: Final = b"!<arch>\ndebian-binary"
+"""The first bytes of every Debian package (deb(5))."""
+FITTING: Final = frozenset({"arm64", "all"})
+BOARD_FOLDER: Final = "/boot/firmware"
+RADIO_ON: Final = (["rfkill", "unblock", "wifi"], ["nmcli", "radio", "wifi", "on"])
+"""Images come with the radio off, and netplan does not turn it on."""
+LOCK_S: Final = 600
+"""How long to wait for the dpkg lock, which the system holds while it checks for updates on first boot."""
+SYSTEM_USERS: Final = (
+    "backup,bin,bitfleet,bitfleet-sensors,daemon,games,irc,list,lp,mail,man,messagebus,news,nobody,proxy,sshd,sync,sys,"
+    "uucp,www-data"
+)
+"""These exist already, and have no shell."""
+
+BOOTS: Final = ("cmdline.txt", "config.txt", "extlinux", "grub", "vmlinuz")
+"""Prefixes of file names; every boot partition of a Raspberry Pi, a Jetson or a PC has one of them."""
+
+
+@dataclass(frozen=True)
+class Person:
+    """A new user who may log in over SSH. `ssh_key` holds one public key per line."""
+
+    name: str
+    ssh_key: str
+
+    def __post_init__(self) -> None:
+        if not re.fullmatch("[a-z_][a-z0-9_-]{0,31}", self.name):
+            raise FlashError(f"--user {self.name!r}: expected 1 to 32 of a-z, 0-9, _ and -, beginning with a letter")
+        if self.name in f"{SYSTEM_USERS},{GROUPS}".split(","):
+            raise FlashError(f"--user {self.name}: this name is reserved by the system and cannot be used to log in")
+
+
+def prepare(
+    boot: BootPartition, packages: Sequence[Path], *, wifi: WiFi | None = None, person: Person | None = None
+) -> None:
+    """Put everything onto the boot partition of a Raspberry Pi OS that has not started yet."""
+    check_system(boot)
+    for package in packages:
+        check_package(package)
+    for package in packages:
+        boot.write(package.name, package)
+    user, network = user_data(packages, person), network_config(wifi)
+    boot.write("user-data", user)
+    boot.write("network-config", network)
+    boot.write("meta-data", meta_data("", sha256(user + network).hexdigest()))
+    add_to_command_line(boot, MEMORY_LIMITS)
+    if wifi is not None:
+        add_to_command_line(boot, radio_rules(wifi))
+
+
+def check_system(boot: BootPartition) -> None:
+    names = boot.names()
+    if "kernel8.img" not in names or "kernel7.img" in names:  # 32-bit images have both
+        raise FlashError("not a 64-bit Raspberry Pi OS: use the arm64 image")
+    if "user-data" not in names:
+        raise FlashError("this Raspberry Pi OS has no cloud-init: use an image from 2025-11-24 or later")
+
+
+def add_to_command_line(boot: BootPartition, word: str) -> None:
+    """Add a parameter to the kernel command line."""
+    words = boot.read("cmdline.txt").decode().split()
+    if word not in words:
+        boot.write("cmdline.txt", f"{' '.join([*words, word])}\n".encode())
+
+
+def radio_rules(wifi: WiFi) -> str:
+    """Return the kernel parameter for the regulatory domain. Without it, some channels are unavailable."""
+    return f"cfg80211.ieee80211_regdom={wifi.country}"
+
+
+def user_data(packages: Sequence[Path], person: Person | None) -> bytes:
+    """Return cloud-init's instructions for the first boot."""
+    waiting = ["-o", f"DPkg::Lock::Timeout={LOCK_S}"]
+    install = ["apt-get", "install", "--yes", *waiting, *(f"{BOARD_FOLDER}/{package.name}" for package in packages)]
+    wanted: dict[str, Any] = {
+        "manage_etc_hosts": True,
+        "ssh_pwauth": False,
+        # Otherwise the setup wizard waits for a user name at the console and blocks the later steps.
+        "bootcmd": [["systemctl", "mask", "--now", "userconfig.service"]],
+        "runcmd": [*RADIO_ON, install],
+    }
+    if person is not None:  # otherwise only the default user exists, with neither password nor key
+        wanted["users"] = [_user(person)]
+        wanted["runcmd"].append(["systemctl", "enable", "--now", "ssh"])
+    return b"#cloud-config\n" + _json(wanted)
+
+
+def network_config(wifi: WiFi | None) -> bytes:
+    """Configure DHCP on Ethernet and Wi-Fi. Both are `optional`, so that booting waits for neither."""
+    either: dict[str, Any] = {"dhcp4": True, "optional": True}
+    network: dict[str, Any] = {"version": 2, "ethernets": {"eth0": either}}
+    if wifi is not None:
+        points = {wifi.name: {"password": wifi.key}}
+        network["wifis"] = {"wlan0": {**either, "regulatory-domain": wifi.country, "access-points": points}}
+    return _json({"network": network})
+
+
+def meta_data(host: str, instance: str) -> bytes:
+    """Return metadata with the host name, if any. A new `instance` makes cloud-init run again."""
+    named = {"local-hostname": host} if host else {}
+    return _json({"dsmode": "local", "instance-id": f"bitfleet-{instance[:16]}", **named})
+
+
+def _user(person: Person) -> dict[str, Any]:
+    return {
+        "name": person.name,
+        "groups": GROUPS,
+        "shell": "/bin/bash",
+        "lock_passwd": True,
+        "sudo": "ALL=(ALL) NOPASSWD:ALL",
+        "ssh_authorized_keys": person.ssh_key.splitlines(),
+    }
+
+
+def _json(values: dict[str, Any]) -> bytes:
+    return (json.dumps(values, indent=1, ensure_ascii=False) + "\n").encode()
+
+
+def check_package(path: Path) -> None:
+    """Reject a file that a 64-bit board cannot install."""
+    with path.open("rb") as file:
+        if file.read(len(PACKAGE_HEAD)) != PACKAGE_HEAD:
+            raise FlashError(f"--package {path}: not a Debian package: expected the agent's .deb")
+    found = _architecture(path)
+    if found not in FITTING:
+        raise FlashError(f"--package {path}: made for {found}, and boards need arm64")
+
+
+def _architecture(path: Path) -> str:
+    """Read the architecture from the package, or from its file name if dpkg is missing."""
+    if shutil.which("dpkg-deb") is None:
+        return path.stem.rpartition("_")[2]
+    command = ["dpkg-deb", "--field", str(path), "Architecture"]
+    ran = subprocess.run(command, capture_output=True, text=True, check=False)
+    if ran.returncode != 0:
+        raise FlashError(f"--package {path}: damaged ({ran.stderr.strip()}): build it again")
+    return ran.stdout.strip()
+
+
+def read_public_keys(path: Path) -> str:
+    """Read public keys, one per line. Reject private keys, which must never end up on a card."""
+    try:
+        text = text_of(path.read_bytes())
+    except NotText as error:
+        raise FlashError(f"--ssh-key {path}: {error}") from error
+    if "PRIVATE KEY" in text or text.startswith("PuTTY-User-Key-File"):
+        raise FlashError(f"--ssh-key {path}: a private key must not go on a card: use the public key, {path}.pub")
+    lines = [line.strip() for line in text.splitlines() if line.strip() and not line.startswith("#")]
+    if not lines or not all(_has_key(line) for line in lines):
+        raise FlashError(f"--ssh-key {path}: expected public keys, one per line, like: ssh-ed25519 AAAA… name")
+    return "\n".join(lines)
+
+
+def _has_key(line: str) -> bool:
+    """Whether the line has a key type followed by a key of that type. Options may precede them."""
+    return any(_is_of_kind(kind.encode(), key) for kind, key in pairwise(line.split()))
+
+
+def _is_of_kind(kind: bytes, key: str) -> bool:
+    """Whether `key`, in base64, begins with the length of its kind and the kind (RFC 4253, section 6.6)."""
+    try:
+        return base64.b64decode(key, validate=True).startswith(len(kind).to_bytes(4) + kind)
+    except ValueError:
+        return False
+
+
+def check_boots(boot: BootPartition) -> None:
+    """Reject a folder that is not a boot partition, because nothing would ever erase the token from it."""
+    if not any(name.startswith(BOOTS) for name in boot.names()):
+        raise FlashError(f"not a boot partition, it has none of {', '.join(BOOTS)}: is the card mounted?")
+
+
+def give(boot: BootPartition, file: BootFile, wifi: WiFi | None = None) -> None:
+    """Write the boot file and the Wi-Fi settings. If the image has cloud-init, also set the host name."""
+    check_boots(boot)
+    content, names = file.dump(), boot.names()
+    if wifi is not None and "network-config" in names:
+        boot.write("network-config", network_config(wifi))
+        add_to_command_line(boot, radio_rules(wifi))
+    elif wifi is not None:
+        boot.write(FILE, wifi.supplicant)
+    if file.device and "meta-data" in names:
+        boot.write("meta-data", meta_data(file.device, sha256(content).hexdigest()))
+    boot.write(NAME, content)

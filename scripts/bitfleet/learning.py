@@ -1,0 +1,210 @@
+"""Learn from a folder without a server. The fleet's own code runs in this process, as a fleet of one device."""
+
+import logging
+import re
+import shutil
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager
+from dataclasses import replace
+from math import inf, isfinite
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any, Final
+
+from aggregator import config
+from aggregator.errors import DISK_FULL, storage_failure
+from aggregator.models.evaluation import Evaluation
+from aggregator.settings.job import TOP, Job
+from bitfleet.errors import Error, as_error
+from bitfleet.local.in_process import Aggregator
+from bitfleet.local.lone_device import LoneDevice
+from bitfleet.local.stand_in import BIRTH
+from bitfleet.model import Accuracy, Measurement, Model, Rung, StrPath
+from edge.daemon.birth import abilities
+from edge.daemon.pictures import TRY_S
+from edge.data.load import open_source
+from edge.training.process import NO_TRAINER, can_train
+from export.blas import one_thread
+from export.passes import to_onnx
+from export.writer import attach_metadata
+from protocol import networks
+from protocol.classifier.accuracy import NOT_KNOWN
+from protocol.classifier.class_names import listed, sendable
+from protocol.costs.energy import MJ_PER_J
+from protocol.model.architecture import Architecture
+from protocol.model.initial import derive_profile, initial_tensors
+from protocol.model.precision import FP32, Precision
+from protocol.model.rungs import network_of, precision_of
+from protocol.wire.messages import Birth, ClassSource, Cost, EnergySource, Offer
+from protocol.wire.tasks import TaskKind, kind_of
+
+OnProgress = Callable[[str, float | None], object]
+"""Called with the current step, and the fraction of it that is done if that is known."""
+DOING: Final = {TaskKind.SUM: "reading the pictures", TaskKind.SCORE: "testing", TaskKind.TUNE: "training"}
+FULL_BYTES: Final = 1 << 20
+"""A disk with less free space than this is the likely cause of an error."""
+FITTED_INPUTS: Final = 4
+
+log = logging.getLogger("bitfleet")
+
+
+def learn(
+    pictures: StrPath,
+    *,
+    budget: float | None = None,
+    inferences: int = 1000,
+    max_ms: float | None = None,
+    train: bool = False,
+    start: StrPath | None = None,
+    progress: OnProgress | None = None,
+) -> Model:
+    """Learn a classifier from pictures. Skipped pictures are logged as warnings.
+
+    Args:
+        pictures: a folder with a folder for each class, or any other source that an agent reads.
+        budget: joules per day for `inferences` pictures. The most accurate rung within the limits is chosen.
+        inferences: pictures per day.
+        max_ms: the longest time for one picture.
+        train: also train the network's other layers. The result is kept only if it is better.
+        start: another pretrained network, by its name on huggingface.co or its folder.
+        progress: called as the work goes on.
+
+    Raises:
+        Error: the pictures or the network are unusable, no rung fits, or the disk is full.
+    """
+    for name, value in {"budget": budget, "inferences": inferences, "max_ms": max_ms}.items():
+        if value is not None and not (isfinite(value) and 0 < value < 1e9):
+            raise Error(f"{name} = {value}: expected more than 0, and less than a billion")
+    if train and not can_train():
+        raise Error(NO_TRAINER)
+    data, steps = Path(pictures).expanduser().absolute(), _Steps(progress)
+    with as_error(), one_thread(), _temporary_folder() as folder:
+        birth = replace(_birth(data), budget_j_per_day=budget or 0.0, max_latency_ms=max_ms or 0.0)
+        birth = replace(birth, inferences_per_day=inferences)
+        steps.begin("loading the pretrained network")
+        with closing(Aggregator(_settings(folder, start, train=train))) as fleet:
+            rungs = _measured(fleet.context.job, len(birth.classes), steps)
+            _require_a_fit(list(rungs.values()), birth)
+            birth = replace(birth, costs=tuple(_cost(name, rung.cost) for name, rung in rungs.items()))
+            device = LoneDevice(fleet, data, folder, birth, steps.on_event)
+            while offer := fleet.next_offers(lambda: steps.begin("quantizing the network")).get(device.name):
+                steps.begin(_describe(offer))
+                device.work(offer)
+            row, version, file = device.assigned()
+            if not _fits(rungs[row.precision], birth):
+                raise Error(f"no rung that fits is good enough: {row.reason}{'' if train else '. Training may help'}")
+            if train and not version.trained:
+                log.warning("the layers are unchanged: training was not needed, not possible, or made them no better")
+            steps.begin("testing")
+            model = Model(fleet.blobs.get(file.digest))
+            model.accuracy, model.rungs = _accuracy(device.evaluate(version, file)), tuple(rungs.values())
+    return model
+
+
+@contextmanager
+def _temporary_folder() -> Iterator[Path]:
+    """Yield a temporary folder. If its disk fills up, say so: the aggregator's advice is about a running fleet."""
+    with TemporaryDirectory(prefix="bitfleet-", ignore_cleanup_errors=True) as name:
+        try:
+            yield Path(name)
+        except Exception as error:
+            if shutil.disk_usage(name).free < FULL_BYTES or storage_failure(error) == DISK_FULL:
+                place = Path(name).parent
+                raise Error(f"the disk of {place} is full: free 300 MB, or set TMPDIR to another folder") from error
+            raise
+
+
+class _Steps:
+    """Passes on the progress of the steps, and logs each note of the trainer once."""
+
+    def __init__(self, progress: OnProgress | None) -> None:
+        self._progress, self._step, self._noted = progress or (lambda *_: None), "", set[str]()
+
+    def begin(self, step: str) -> None:
+        self._step = step
+        self._progress(step, None)
+
+    def on_event(self, event: dict[str, Any]) -> None:
+        if event["event"] == "progress":
+            self._progress(self._step, event["fraction"])
+        elif event["event"] == "note" and event["message"] not in self._noted:
+            self._noted.add(event["message"])
+            log.warning("%s", event["message"])
+
+
+def _describe(offer: Offer) -> str:
+    return f"{DOING.get(kind_of(offer), 'training')} at {offer.precision}, round {offer.round}"
+
+
+def _birth(data: Path) -> Birth:
+    """Describe this machine and its pictures, as an agent would."""
+    source = open_source(data)
+    labels_N = source.counted(None, TRY_S).labels_N
+    names = tuple(source.class_names)
+    if not names:
+        raise Error(f"{data}: its classes are only numbers: expected a folder or a name for each class")
+    if len(found := sorted({names[label] for label in labels_N.tolist()})) < 2:
+        raise Error(f"{data}: it has readable pictures only of {listed(found)}: expected at least two classes")
+    birth = replace(BIRTH, trains=can_train(), samples=len(labels_N), source=source.state(None), **abilities())
+    return replace(birth, classes=sendable(names), class_source=ClassSource.FOLDERS)
+
+
+def _settings(folder: Path, start: StrPath | None, *, train: bool) -> config.Config:
+    job = {"gather_s": 0.0, "training_share": float(train), "classifier": "solved"}
+    given = {"state_dir": folder, "start": start and Path(start).expanduser(), "job": job}
+    return config.load(environment={}, overrides=given)
+
+
+def _measured(job: Job, classes: int, steps: _Steps) -> dict[str, Rung]:
+    """Measure every rung. Time does not depend on the weights, and random ones save half a minute of quantizing."""
+    if classes > job.network.classes:
+        raise Error(f"{classes:,} classes: expected at most {job.network.classes:,}")
+    found = {}
+    for rung in (TOP, *job.lower_rungs):
+        steps.begin(f"measuring {rung}")
+        network, precision = network_of(rung, job.network), precision_of(rung)
+        onnx = _with_random_weights(network, precision, classes)
+        found[str(rung)] = Rung(str(precision), network.input_shape[-1], len(onnx), Model(onnx).measure())
+    return found
+
+
+def _with_random_weights(network: Architecture, precision: Precision, classes: int) -> bytes:
+    network = networks.parse(re.sub(r"classes=\d+", f"classes={classes}", network.spec))
+    plain = initial_tensors(network, FP32, seed=0)
+    # Fitting the steps to all weights would take longer than measuring.
+    few = {name: values[:, :FITTED_INPUTS] if values.ndim > 1 else values for name, values in plain.items()}
+    tensors = plain | derive_profile(network, precision, few)
+    onnx = to_onnx(network, precision, {spec.name: tensors[spec.name] for spec in network.tensors(precision)})
+    return attach_metadata(onnx, {"architecture": network.spec, "precision": str(precision)})
+
+
+def _cost(rung: str, measured: Measurement) -> Cost:
+    return Cost(rung, measured.latency_ms, measured.energy_mj, EnergySource(measured.energy_source))
+
+
+def _j_per_day(rung: Rung, birth: Birth) -> float:
+    return rung.cost.energy_mj * birth.inferences_per_day / MJ_PER_J
+
+
+def _fits(rung: Rung, birth: Birth) -> bool:
+    """A limit of 0 means none, as on the wire."""
+    is_quick = rung.cost.latency_ms <= (birth.max_latency_ms or inf)
+    return is_quick and _j_per_day(rung, birth) <= (birth.budget_j_per_day or inf)
+
+
+def _require_a_fit(rungs: Sequence[Rung], birth: Birth) -> None:
+    if not any(_fits(rung, birth) for rung in rungs):
+        least = min(rungs, key=lambda rung: rung.cost.latency_ms)
+        raise Error(
+            f"no rung fits: the cheapest, {least.precision} at {least.pixels} pixels, takes"
+            f" {least.cost.latency_ms:.3g} ms here, and {_j_per_day(least, birth):.3g} J for"
+            f" {birth.inferences_per_day:,} pictures a day"
+        )
+
+
+def _accuracy(found: Evaluation | None) -> Accuracy:
+    if found is None:
+        return Accuracy(None, None, NOT_KNOWN, "To measure it, add more pictures of each class.")
+    claim, mistakes = found.claim, found.accuracy.confusions
+    summary = str(found).removesuffix(", on 1 device") + (f". {mistakes}" if mistakes else "")
+    return Accuracy(claim.accuracy if claim else None, claim.range if claim else None, summary, found.advice)

@@ -1,0 +1,1 @@
+"""Fleets on one machine: as separate processes, or within this one."""

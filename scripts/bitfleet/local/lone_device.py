@@ -1,0 +1,102 @@
+"""The only device of a fleet within this process. It does the agent's tasks on a folder of pictures."""
+
+from dataclasses import replace
+from itertools import starmap
+from pathlib import Path
+
+from aggregator import classes, health
+from aggregator.models import evaluation, ladder
+from aggregator.storage.tables import Device, Export, Model
+from bitfleet.errors import Error
+from bitfleet.local.in_process import Aggregator, answer, compute
+from bitfleet.local.stand_in import key_of
+from edge.config import default_device
+from edge.daemon.birth import fitting
+from edge.daemon.tasks import Site
+from edge.training.process import FeaturesRequest
+from edge.training.task import Send
+from protocol.classifier.class_names import sendable
+from protocol.model.architecture import Tensors
+from protocol.wire.messages import Answers, Birth, Offer
+from protocol.wire.schema import MAX_MAP_BYTES
+from protocol.wire.tasks import TaskKind, kind_of
+
+
+class LoneDevice:
+    """It has the name that an agent would take here, because the randomness of training follows from the name."""
+
+    def __init__(self, fleet: Aggregator, data: Path, folder: Path, birth: Birth, send: Send) -> None:
+        self._fleet, self._birth, self._send = fleet, birth, send
+        self._residuals = dict[tuple[str, str], Tensors]()
+        self.name = default_device()
+        self._site = Site(
+            fleet=fleet.context.fleet.topics.fleet,
+            name=self.name,
+            key=key_of(self.name),
+            data=data,
+            classes=None,
+            folder=folder,
+            download=lambda digest, _: self._download(digest.hex()),
+            base_model=lambda offer: fleet.blobs.get(offer.base.hex()),
+            installed=lambda _: None,
+            residual=lambda offer: self._residuals.get((offer.architecture, offer.precision), {}),
+        )
+        fleet.join(self.name, birth)
+
+    def _download(self, digest: str) -> Path:
+        (path := self._site.folder / digest).write_bytes(self._fleet.blobs.get(digest))
+        return path
+
+    def work(self, offer: Offer) -> None:
+        encoded, report = answer(self._site, offer, self._send)
+        if encoded.residual:
+            self._residuals[offer.architecture, offer.precision] = encoded.residual
+        if kind_of(offer) is TaskKind.SUM and (source := bytes.fromhex(report.source)) != self._birth.source:
+            # The pictures have changed, and the aggregator would ask for the old ones again and again.
+            self._birth = replace(self._birth, source=source, samples=report.samples, classes=sendable(report.classes))
+            self._fleet.announce(self.name, self._birth)
+        self._fleet.upload(self.name, offer, encoded.payload, report)
+
+    def assigned(self) -> tuple[Device, Model, Export]:
+        """Return the device's row, and the version and file that it may run. Raises Error if there is none."""
+        context = self._fleet.context
+        with context.store.reading() as session:
+            device, released = session.get_one(Device, self.name), ladder.released(session)
+            version = released.get(device.precision, released[""])
+            file = session.get(Export, (version.version, device.precision))
+            if file is None or not version.held_out:
+                raise Error(f"{self._site.data}: no model could be made. {self._obstacle()}".strip())
+        return device, version, file
+
+    def _obstacle(self) -> str:
+        context = self._fleet.context
+        with context.store.reading() as session:
+            found = (problem.summary for problem in health.current(session, context.fleet) if problem.needs_attention)
+            return next(found, context.waits_for)
+
+    def evaluate(self, version: Model, file: Export) -> evaluation.Evaluation | None:
+        """Evaluate a model as the agent does after installing it. None if there are too few pictures."""
+        context, site = self._fleet.context, self._site
+        with context.store.reading() as session:
+            known = classes.known(session)
+        request = FeaturesRequest(
+            self._download(file.digest),
+            site.data,
+            site.folder / "answers.msgpack",
+            context.job.network.classes,
+            known.names if known else (),
+            held_out=self._download(version.held_out),
+            fleet_pictures=self._birth.samples,
+        )
+        result = compute(request, self._send)
+        birth = replace(
+            self._birth,
+            model_digest=bytes.fromhex(file.digest),
+            rated=bytes.fromhex(version.held_out),
+            answers=fitting(tuple(starmap(Answers, result.tensors["answers"].tolist())), MAX_MAP_BYTES // 2),
+            held_back=result.report.held_back,
+            groups=result.report.groups,
+        )
+        self._fleet.announce(self.name, birth)
+        with context.store.reading() as session:
+            return evaluation.newest(session, context)

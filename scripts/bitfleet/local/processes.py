@@ -1,0 +1,277 @@
+"""Starts an aggregator and agents as local processes, each with settings and a log, and stops them together."""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack
+from math import inf
+from pathlib import Path
+from types import MappingProxyType
+from typing import Any, Final, Self
+
+import psutil
+import urllib3
+
+from aggregator.api.client import following
+from aggregator.mqtt import exit_with_parent
+from bitfleet.errors import Error
+
+EXIT_WITH_PARENT: Final = Path(exit_with_parent.__file__)
+"""Ends a child when this process dies, even by SIGKILL."""
+GRACE_S: Final = 8.0
+NOTHING: Final[Mapping[str, str]] = MappingProxyType({})
+
+
+class ProcessFailed(SystemExit):
+    """A process exited or does not answer. If this is not caught, the program exits with the message."""
+
+
+def cpu_s(process: psutil.Process) -> float:
+    """Return the CPU time that a process has used so far, excluding its children."""
+    times = process.cpu_times()
+    return float(times.user + times.system)
+
+
+def command_of(program: str) -> list[str]:
+    """Return what starts one of our programs. Outside a virtual environment, it may not be next to Python."""
+    script = Path(sys.executable).with_name(program)
+    return [str(script)] if script.exists() else [sys.executable, "-P", "-m", program.removeprefix("bitfleet-")]
+
+
+class Child:
+    """A child process that writes its output to `log`. `environment` adds to the inherited variables."""
+
+    def __init__(self, name: str, command: Sequence[str], log: Path, environment: Mapping[str, str] = NOTHING) -> None:
+        self.name, self.command, self.log = name, tuple(command), log
+        self._environment = environment
+        self._process: subprocess.Popen[bytes] | None = None
+
+    def start(self) -> None:
+        """Start or restart the process."""
+        with self.log.open("ab") as output:
+            self._process = subprocess.Popen(
+                (sys.executable, "-I", str(EXIT_WITH_PARENT), str(os.getpid()), *self.command),
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=subprocess.STDOUT,
+                env=os.environ | self._environment,
+                start_new_session=True,  # a Ctrl-C reaches this process alone, which then ends all children in order
+            )
+
+    @property
+    def pid(self) -> int:
+        """The process id, or 0 before the first start."""
+        return self._process.pid if self._process else 0
+
+    @property
+    def exit_code(self) -> int | None:
+        """The exit code, or None while the process is running."""
+        return self._process.poll() if self._process else None
+
+    def check(self) -> None:
+        """Raise ProcessFailed if the child has ended."""
+        if self.exit_code is not None:
+            raise ProcessFailed(f"{self.name} ended with exit code {self.exit_code}:\n{self.last_lines()}")
+
+    def kill(self) -> None:
+        """Send SIGKILL, which is like a power cut."""
+        if self._process:
+            self._process.kill()
+            self._process.wait()
+
+    def stop(self) -> None:
+        """Send SIGTERM, then SIGKILL if the process does not exit in time."""
+        if self._process is None or self._process.poll() is not None:
+            return
+        self._process.terminate()
+        try:
+            self._process.wait(GRACE_S)
+        except subprocess.TimeoutExpired:
+            self.kill()
+
+    def last_lines(self, count: int = 12) -> str:
+        return "\n".join(self.log.read_text(errors="replace").splitlines()[-count:]) if self.log.exists() else ""
+
+    def until(self, condition: Callable[[], object], what: str, within_s: float = inf, every_s: float = 0.1) -> None:
+        """Wait for a condition. Raises ProcessFailed on a timeout, or if the process exits first."""
+        give_up_at_s = time.monotonic() + within_s
+        while not condition():
+            self.check()
+            if time.monotonic() > give_up_at_s:
+                raise ProcessFailed(f"timed out after {within_s:.0f} s waiting until {what}\n{self.last_lines(20)}")
+            time.sleep(every_s)
+
+
+class AggregatorApiError(Error):
+    """The aggregator rejected a request. The message contains its response."""
+
+
+class AggregatorApi:
+    """A client for the HTTP API of a local aggregator, which is found through its state folder."""
+
+    def __init__(self, url: str, state: Path) -> None:
+        self.url, self._state = url, state
+        self._http = urllib3.PoolManager(timeout=40.0, retries=urllib3.Retry(3, backoff_factor=0.2))
+
+    @classmethod
+    def awaited(cls, state: Path, aggregator: Child, within_s: float = inf) -> Self:
+        """Wait until the API is listening. Raises ProcessFailed on a timeout, or if the aggregator exits."""
+        endpoint = state / "endpoint.json"
+        aggregator.until(endpoint.exists, "the aggregator answers", within_s)
+        return cls(json.loads(endpoint.read_text())["http"], state)
+
+    def answers(self) -> bool:
+        try:
+            self.get("/api/v1/status")
+        except urllib3.exceptions.HTTPError:
+            return False
+        return True
+
+    def is_online(self, device: str) -> bool:
+        return any(row["id"] == device and row["status"] == "online" for row in self.get("/api/v1/devices"))
+
+    def get(self, path: str) -> Any:
+        return self._request("GET", path).json()
+
+    def every(self, path: str) -> list[Any]:
+        """Read all pages of a list."""
+        rows: list[Any] = []
+        while path:
+            response = self._request("GET", path)
+            rows += response.json()
+            path = following(path, response.headers.get("Link", ""))
+        return rows
+
+    def post(self, path: str, body: Mapping[str, Any] = NOTHING, method: str = "POST") -> Any:
+        """Send a command as the administrator. Return None if the response is empty."""
+        token = (self._state / "admin-token").read_text().strip()
+        answer = self._request(method, path, json=dict(body), headers={"Authorization": f"Bearer {token}"})
+        return answer.json() if answer.data else None
+
+    def put(self, path: str, body: Mapping[str, Any]) -> Any:
+        return self.post(path, body, "PUT")
+
+    def join_token(self) -> str:
+        """A new token for one device."""
+        return str(self.post("/api/v1/tokens", {"uses": 1})["token"])
+
+    def blob(self, digest: str) -> bytes:
+        return bytes(self._request("GET", f"/api/v1/blobs/{digest}").data)
+
+    def _request(self, method: str, path: str, **arguments: Any) -> urllib3.BaseHTTPResponse:
+        response = self._http.request(method, self.url + path, **arguments)
+        if response.status >= 400:
+            raise AggregatorApiError(
+                f"aggregator answered {response.status} for {path}: {response.data.decode()[:300]}"
+            )
+        return response
+
+
+class Children(AbstractContextManager["Children"]):
+    """A group of child processes. Leaving the block stops them in reverse order."""
+
+    def __init__(self, logs: Path) -> None:
+        self._logs, self._children = logs, list[Child]()
+
+    def start(self, name: str, program: str, *arguments: str, environment: Mapping[str, str] = NOTHING) -> Child:
+        """Start one of our programs."""
+        command = (*command_of(program), *arguments)
+        return self.add(Child(name, command, self._logs / f"{name}.log", environment))
+
+    def add(self, child: Child) -> Child:
+        """Start a child as part of the group."""
+        self._children.append(child)
+        child.start()
+        return child
+
+    def start_aggregator(self, folder: Path, settings: Mapping[str, Any], job: Mapping[str, Any]) -> Child:
+        """Start an aggregator on free ports whose state is in `folder / "aggregator"`."""
+        path = configure(folder, settings, job)
+        return self.start("aggregator", "bitfleet-aggregator", "serve", "--config", str(path))
+
+    def start_agent(
+        self, api: AggregatorApi, name: str, folder: Path, environment: Mapping[str, str] = NOTHING, **settings: Any
+    ) -> Child:
+        """Start an agent that joins with a new token and keeps its state in `folder`."""
+        folder.mkdir()
+        token = folder / "join-token"
+        token.write_text(api.join_token())
+        token.chmod(0o600)
+        place = {"state_dir": str(folder), "device": name, "aggregator": api.url, "token_file": str(token)}
+        path = folder / "edge.toml"
+        path.write_text(_toml(place | settings), encoding="utf-8")
+        return self.start(name, "bitfleet-edge", "run", "--config", str(path), environment=environment)
+
+    @property
+    def pids(self) -> list[int]:
+        return [child.pid for child in self._children]
+
+    def __exit__(self, *_: object) -> None:
+        previous = signal.signal(signal.SIGINT, signal.SIG_IGN)  # a second Ctrl-C must leave no process behind
+        try:
+            for child in reversed(self._children):
+                child.stop()
+        finally:
+            signal.signal(signal.SIGINT, previous)
+
+
+class ProcessFleet:
+    """An aggregator and its agents, which run for the duration of a `with` block. All their files are in `folder`."""
+
+    start_within_s = 60.0
+
+    def __init__(self, folder: Path, job: Mapping[str, Any] = NOTHING, settings: Mapping[str, Any] = NOTHING) -> None:
+        self.folder, self.job, self.settings, self.state = folder, job, settings, folder / "aggregator"
+        self.children, self.agents = Children(folder / "logs"), dict[str, Child]()
+
+    def __enter__(self) -> Self:
+        (self.folder / "logs").mkdir(parents=True, exist_ok=True)
+        with ExitStack() as stack:
+            stack.enter_context(self.children)
+            self.aggregator = self.start_aggregator()
+            self.api = AggregatorApi.awaited(self.state, self.aggregator, self.start_within_s)
+            self._stop = stack.pop_all()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._stop.close()
+
+    def start_aggregator(self) -> Child:
+        return self.children.start_aggregator(self.folder, self.settings, self.job)
+
+    def start_agent(self, name: str, environment: Mapping[str, str] = NOTHING, **settings: Any) -> Child:
+        """Start an agent whose state is in `folder / name`."""
+        self.agents[name] = self.children.start_agent(self.api, name, self.folder / name, environment, **settings)
+        return self.agents[name]
+
+    def check(self) -> None:
+        """Raise ProcessFailed if a process has ended."""
+        for child in (self.aggregator, *self.agents.values()):
+            child.check()
+
+    def until(self, condition: Callable[[], object], what: str, within_s: float = inf, every_s: float = 0.2) -> None:
+        """Wait for a condition. Raises ProcessFailed on a timeout, or if a process exits first."""
+
+        def is_met() -> object:
+            if not (met := condition()):
+                self.check()
+            return met
+
+        self.aggregator.until(is_met, what, within_s, every_s)
+
+
+def configure(folder: Path, settings: Mapping[str, Any], job: Mapping[str, Any]) -> Path:
+    """Write an aggregator's configuration file into `folder`: free ports, and its state beside the file."""
+    usual = {"state_dir": str(folder / "aggregator"), "http_port": 0, "broker_port": 0}
+    path = folder / "aggregator.toml"
+    path.write_text(f"{_toml({**usual, **settings})}\n[job]\n{_toml(job)}", encoding="utf-8")
+    return path
+
+
+def _toml(table: Mapping[str, Any]) -> str:
+    """Format simple values, which look the same in TOML and JSON."""
+    return "".join(f"{key} = {json.dumps(value, ensure_ascii=False)}\n" for key, value in table.items())

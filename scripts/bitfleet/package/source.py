@@ -1,0 +1,93 @@
+"""bitfleet's own source files, in a clone or in an installation. Packages for devices are built from them."""
+
+import io
+import os
+import shutil
+import subprocess
+import tarfile
+import tomllib
+from collections.abc import Iterator
+from functools import cache
+from importlib import metadata
+from pathlib import Path
+from typing import Any, Final
+
+import edge
+from export import source_version
+
+ROOT: Final = Path(edge.__file__).resolve().parents[1]
+"""The folder that holds the packages: a clone, or site-packages."""
+OWN: Final = Path(__file__).resolve().parents[1]
+"""The package `bitfleet`, which a clone keeps in scripts."""
+IS_CLONE: Final = OWN.parent != ROOT
+PROJECT: Final = Path(__file__).with_name("project.toml")
+"""A link to pyproject.toml, so that wheels have a copy."""
+PACKAGES: Final = ("aggregator", "edge", "export", "protocol")
+_BUILT: Final = (".so", ".pyc")
+
+
+def project() -> dict[str, Any]:
+    return tomllib.loads(PROJECT.read_text(encoding="utf-8"))
+
+
+def files(*paths: str) -> Iterator[tuple[str, Path]]:
+    """Yield the source files below these paths of a clone, each with its name there."""
+    if _has_git():
+        names = _git("ls-files", "--cached", "--others", "--exclude-standard", *paths).splitlines()
+        yield from ((name, ROOT / name) for name in names if (ROOT / name).is_file())  # one may be deleted
+        return
+    for path in paths:
+        place = {"scripts/bitfleet": OWN, "pyproject.toml": PROJECT}.get(path, ROOT / path)
+        for file in [place] if place.is_file() else sorted(place.rglob("*")):
+            if file.is_file() and file.suffix not in _BUILT:
+                yield Path(path, file.relative_to(place)).as_posix(), file
+
+
+def copy_source(folder: Path, *paths: str) -> None:
+    for name, file in files(*paths):
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copyfile(file, folder / name)
+
+
+def licence() -> str:
+    if IS_CLONE:
+        return (ROOT / "LICENSE").read_text(encoding="utf-8")
+    return metadata.distribution("bitfleet").read_text("licenses/LICENSE") or ""
+
+
+def archive() -> bytes:
+    """Return a source distribution that pip can install, as a .tar.gz."""
+    contents = {name: file.read_bytes() for name, file in files(*source_version.INSTALLED)}
+    about = f"Metadata-Version: 2.1\nName: bitfleet\nVersion: {version()}\n"
+    contents |= {"PKG-INFO": about.encode(), "LICENSE": licence().encode(), "README.md": b"# bitfleet\n"}
+    with tarfile.open(fileobj=(packed := io.BytesIO()), mode="w:gz") as written:
+        for name, data in contents.items():
+            entry = tarfile.TarInfo(f"bitfleet/{name}")
+            entry.size, entry.mtime = len(data), made_at()
+            written.addfile(entry, io.BytesIO(data))
+    return packed.getvalue()
+
+
+@cache
+def version() -> str:
+    return source_version.version() if IS_CLONE else metadata.version("bitfleet")
+
+
+@cache
+def made_at() -> int:
+    """Return the time of all built files: SOURCE_DATE_EPOCH, or else that of the commit or the installation."""
+    given = os.environ.get("SOURCE_DATE_EPOCH")
+    return int(given or (_git("log", "-1", "--format=%ct") if _has_git() else PROJECT.stat().st_mtime))
+
+
+def commit() -> str:
+    """The working tree's commit, marked if files were changed since."""
+    return _git("describe", "--always", "--dirty", "--abbrev=40", "--exclude=*") if _has_git() else "unknown"
+
+
+def _has_git() -> bool:
+    return IS_CLONE and (ROOT / ".git").exists()
+
+
+def _git(*arguments: str) -> str:
+    return subprocess.run(["git", *arguments], cwd=ROOT, capture_output=True, text=True, check=True).stdout.strip()  # noqa: S607

@@ -1,0 +1,248 @@
+"""Stores a run's state after every round, and its outcome and model at the end. All writes are atomic.
+
+    <digest>.checkpoint   everything that round n + 1 needs; removed when the run is finished
+    <digest>.residuals    a folder with the devices' residuals; also removed at the end
+    <digest>.model        the final calibrated model, a `GlobalModel` file
+    <digest>.json         the outcome; a run that has one is finished
+
+A checkpoint is an uncompressed `.npz` archive, whose checksums detect damage.
+
+A residual is the part of an update that the codec dropped; the device adds it to its next update. Residual files are
+named by device and round. The previous one remains until the new checkpoint is written, so a run resumes exactly.
+"""
+
+import io
+import json
+import os
+import shutil
+import socket
+import zipfile
+import zlib
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Final, Self
+
+import numpy as np
+
+from aggregator.merge.global_model import GlobalModel, ModelError
+from bitfleet.simulation.downlink import Chain
+from bitfleet.simulation.rates import Past
+from bitfleet.simulation.setup import Outcome, Setup, SimulationError
+from edge.storage.arrays import DamagedArrays, read_arrays, write_arrays
+from edge.storage.files import remove, write_atomic
+from protocol.codec.payload import MAX_AGE_ROUNDS, aged
+from protocol.model.architecture import Tensors
+from protocol.model.precision import Float32
+
+_MODEL: Final = "model"
+_STATE: Final = "state"
+_HISTORY: Final = "history"
+"""Older checkpoints have residuals too, named `<device>/<tensor>`."""
+_SEQUENCES: Final = ("loss", "up_bytes", "down_bytes", "steps")
+_DAMAGED: Final = (ValueError, KeyError, TypeError, EOFError, zipfile.BadZipFile, zlib.error, ModelError)
+
+
+@dataclass(frozen=True, slots=True)
+class ResidualFolder:
+    """The residuals of one run. Workers on other machines must see the folder under the same path."""
+
+    folder: Path
+
+    def make(self) -> None:
+        self.folder.mkdir(exist_ok=True)
+
+    def keep(self, device: int, number: int, residual: Tensors) -> None:
+        """Store a device's residual of round `number`.
+
+        A cluster may give one group to two workers. Both write the same data, each through its own temporary file.
+        """
+        own = self.folder / f"{socket.gethostname()}-{os.getpid()}"
+        try:
+            write_arrays(own, residual, {}, lasting=False)
+            own.replace(self._path(device, number))
+        except OSError as error:
+            raise SimulationError(
+                f"residual of device {device}: {self.folder}: {error.strerror}; expected a folder that all workers"
+                " share, with space left"
+            ) from error
+
+    def aged(self, device: int, number: int, now: int) -> Tensors:
+        """Return the residual of round `number`, decayed to round `now`. It is empty if `number` is 0."""
+        if not number or now - number > MAX_AGE_ROUNDS:
+            return {}
+        try:
+            arrays, _ = read_arrays(self._path(device, number))
+        except (OSError, DamagedArrays) as error:
+            raise SimulationError(
+                f"residual of device {device} after round {number}: {error}; expected a folder that all workers share,"
+                " as the run left it; --fresh starts the run over"
+            ) from error
+        return aged(arrays, now - number)
+
+    def remove(self, rounds: Mapping[int, int]) -> None:
+        """Remove the residuals of these rounds, by device."""
+        for device, number in rounds.items():
+            self._path(device, number).unlink(missing_ok=True)
+
+    def clear(self) -> None:
+        shutil.rmtree(self.folder, ignore_errors=True)
+
+    def _path(self, device: int, number: int) -> Path:
+        return self.folder / f"{device}-{number}"
+
+
+@dataclass(frozen=True)
+class State:
+    """A run between two rounds; sequences have a value for each round so far.
+
+    Attributes:
+        residuals: the round of each device's last residual, if it has one.
+        accuracy: by precision, one for each evaluated round.
+        calibration_bytes: the size of all updates in one calibration.
+        chain: the base models that devices hold, with a delta downlink.
+        steps: the quantization steps announced for the next round, if the recipe uses them.
+    """
+
+    model: GlobalModel
+    residuals: Mapping[int, int] = field(default_factory=dict)
+    accuracy: Mapping[str, tuple[float, ...]] = field(default_factory=dict)
+    loss: tuple[float, ...] = ()
+    up_bytes: tuple[int, ...] = ()
+    down_bytes: tuple[int, ...] = ()
+    calibration_bytes: int = 0
+    wall_s: float = 0.0
+    chain: Chain = field(default_factory=Chain)
+    steps: tuple[float, ...] = ()
+    past: Past = field(default_factory=Past)
+
+    @property
+    def number(self) -> int:
+        """The number of finished rounds."""
+        return len(self.loss)
+
+    def to_bytes(self) -> bytes:
+        history = {name: getattr(self, name) for name in ("accuracy", "calibration_bytes", "wall_s", *_SEQUENCES)} | {
+            "chain": self.chain.to_json(),
+            "past": self.past.to_json(),
+            "residual_of": {str(device): number for device, number in self.residuals.items()},
+        }
+        arrays: dict[str, Any] = {
+            _MODEL: np.frombuffer(self.model.to_bytes(), dtype=np.uint8),
+            _STATE: np.frombuffer(self.chain.state, dtype=np.uint8),
+            _HISTORY: np.array(json.dumps(history)),
+        }
+        archive = io.BytesIO()
+        np.savez(archive, allow_pickle=False, **arrays)
+        return archive.getvalue()
+
+    @classmethod
+    def from_bytes(cls, data: bytes, residuals: ResidualFolder | None = None) -> Self:
+        """Read a checkpoint. If an older checkpoint contains residuals, move them to the folder."""
+        try:
+            with np.load(io.BytesIO(data), allow_pickle=False) as archive:
+                arrays = {name: archive[name] for name in archive.files}
+            model = GlobalModel.from_bytes(arrays.pop(_MODEL).tobytes())
+            history = json.loads(str(arrays.pop(_HISTORY)))
+            chain = Chain.from_json(arrays.pop(_STATE).tobytes(), history.pop("chain"))
+            left = {int(device): int(number) for device, number in history.pop("residual_of").items()}
+            if residuals is not None:
+                _move(arrays, left, residuals)
+            accuracy = {name: tuple(values) for name, values in history.pop("accuracy").items()}
+            sequences = {name: tuple(history.pop(name)) for name in _SEQUENCES}
+            past = Past.from_json(history.pop("past"))
+            return cls(model, left, accuracy, chain=chain, past=past, **history | sequences)
+        except _DAMAGED as error:
+            raise SimulationError(f"checkpoint of {len(data)} bytes cannot be read: {error}") from error
+
+
+def _move(arrays: Mapping[str, Float32], rounds: Mapping[int, int], residuals: ResidualFolder) -> None:
+    """Write the residuals of an older checkpoint into files."""
+    found: dict[int, Tensors] = {}
+    for name, values in arrays.items():
+        device, _, tensor = name.partition("/")
+        found.setdefault(int(device), {})[tensor] = values
+    for index, tensors in found.items():
+        residuals.keep(index, rounds[index], tensors)
+
+
+@dataclass(frozen=True)
+class CheckpointFolder:
+    """The files of one run."""
+
+    folder: Path
+    setup: Setup
+
+    @property
+    def checkpoint(self) -> Path:
+        return self.folder / f"{self.setup.digest}.checkpoint"
+
+    @property
+    def model(self) -> Path:
+        return self.folder / f"{self.setup.digest}.model"
+
+    @property
+    def residuals(self) -> ResidualFolder:
+        return ResidualFolder(self.folder.absolute() / f"{self.setup.digest}.residuals")
+
+    @property
+    def outcome(self) -> Path:
+        return self.folder / f"{self.setup.digest}.json"
+
+    @property
+    def lock(self) -> Path:
+        """Locked by the process that runs the setup."""
+        return self.folder / f".{self.setup.digest}.lock"
+
+    def load(self) -> State | None:
+        """Return the last checkpoint, or None before the first round."""
+        try:
+            return State.from_bytes(self.checkpoint.read_bytes(), self.residuals)
+        except FileNotFoundError:
+            return None
+        except SimulationError as error:
+            raise SimulationError(f"{self.checkpoint}: {error}") from error
+
+    def keep(self, state: State, before: State) -> None:
+        """Replace the checkpoint, and remove the residuals that only the previous one needed.
+
+        If the disk is full, the previous checkpoint remains.
+        """
+        self._write(self.checkpoint, state.to_bytes())
+        self.residuals.remove(
+            {device: number for device, number in before.residuals.items() if state.residuals[device] != number}
+        )
+
+    def finished(self) -> Outcome | None:
+        """Return the outcome, or None if the run has not finished."""
+        try:
+            outcome = Outcome.from_json(json.loads(self.outcome.read_bytes()))
+        except FileNotFoundError:
+            return None
+        except _DAMAGED as error:
+            raise SimulationError(f"{self.outcome}: cannot be read as an outcome: {error}") from error
+        if outcome.setup != self.setup:
+            raise SimulationError(f"{self.outcome}: outcome of another setup, {outcome.setup.digest}")
+        return outcome
+
+    def finish(self, outcome: Outcome, model: GlobalModel) -> None:
+        """Store the outcome and the model, then remove the checkpoint. A crash in between repeats the last round."""
+        self._write(self.model, model.to_bytes())
+        self._write(self.outcome, (json.dumps(outcome.to_json(), indent=1, ensure_ascii=False) + "\n").encode())
+        remove(self.checkpoint)
+        self.residuals.clear()
+        self.lock.unlink(missing_ok=True)
+
+    def clear(self) -> None:
+        for path in (self.outcome, self.model, self.checkpoint):
+            path.unlink(missing_ok=True)
+        self.residuals.clear()
+
+    def _write(self, path: Path, data: bytes) -> None:
+        try:
+            write_atomic(path, data, mode=0o644)
+        except OSError as error:
+            raise SimulationError(
+                f"{path}: {len(data)} bytes cannot be written: {error.strerror}; the previous file is intact, and the"
+                " same command resumes from it"
+            ) from error

@@ -1,0 +1,262 @@
+"""Simulates a fleet on one machine, with the product's trainer, codec and merge but without a network.
+
+    scripts/simulate                                        tier F1 at fp32: ten devices, 25 rounds, a few minutes
+    scripts/simulate --tier default --data FOLDER           the fleet that `serve` and `run` start, on your pictures
+    scripts/simulate --precision W4A8 --seeds 0,1,2         the same at 4-bit weights, three times
+    scripts/simulate --preset fedzip                        updates as FedZip sends them
+    scripts/simulate --tier f2 --recipe ef+sign             fifty uneven devices, updates of one bit per weight
+    scripts/simulate --method mqat --precision W8A8+W4A8+W1A8 --json many.json
+    scripts/simulate --attack sign-flip:4:0.3 --merge trimmed:0.3      three of the ten send -4 times what they learned
+    scripts/simulate --method fp32 --evaluate fp32,W8A8,W4A8,W1A8      quantized after training
+
+To resume after an interruption, run the same command again.
+"""
+
+import json
+import os
+import re
+import sys
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+from typing import Annotated, Any, ClassVar, Final
+
+import typer
+from rich.console import Console
+
+from aggregator.settings.presets import PRESETS
+from bitfleet.cli import as_script
+from bitfleet.machine.extension import in_checkout
+from bitfleet.samples import PACKAGED
+from bitfleet.simulation import Interrupted, Setup, SimulationError, default_fleet, forget, run
+from bitfleet.simulation.report import plot, table
+from bitfleet.simulation.setup import TIERS, Tier
+from edge.storage.files import write_atomic
+from protocol import networks
+from protocol.model.precision import join, parse_several
+from protocol.privacy import votes
+
+FOLDER: Final = in_checkout("simulations")
+
+
+@dataclass(frozen=True, kw_only=True)
+class Changes:
+    """Options that override fields of the tier's `Setup`. They are None unless given."""
+
+    PANEL: ClassVar = "Changes to the tier"
+
+    network: Annotated[
+        str | None,
+        typer.Option(help="Spec of the network: family, width, input (C×H×W), classes; norm=group, codes=nested."),
+    ] = None
+    start: Annotated[
+        str | None, typer.Option(help="With --tier default: another pretrained network, as for `serve --start`.")
+    ] = None
+    precision: Annotated[
+        str | None,
+        typer.Option(
+            help="Training precision: fp32, W4A8 (4-bit weights, 8-bit activations; A32: float), or several"
+            " joined by + with method mqat."
+        ),
+    ] = None
+    method: Annotated[
+        str | None,
+        typer.Option(
+            help="Training method: fp32, qat (steps from min and max), oqfl (learned steps), apqn (noise), mqat"
+            " (all precisions in every step), fbq (affine swap), kure, best; +kure adds the kurtosis term."
+        ),
+    ] = None
+    data: Annotated[
+        str | None, typer.Option(help="fashion-mnist, digits, a folder of class folders or IDX files, or an .npz file.")
+    ] = None
+    pictures: Annotated[int | None, typer.Option(help="Number of training pictures; 0 uses all.")] = None
+    partition: Annotated[
+        str | None,
+        typer.Option(
+            help="iid; dirichlet:ALPHA splits every class unevenly (0.3 is hard, 100 nearly even); drawn:COUNT gives"
+            " each device COUNT random pictures, which may overlap."
+        ),
+    ] = None
+    devices: Annotated[int | None, typer.Option(help="Number of devices.")] = None
+    sampled: Annotated[int | None, typer.Option(help="Devices selected at random for each round.")] = None
+    rounds: Annotated[int | None, typer.Option(help="Rounds of training.")] = None
+    epochs: Annotated[int | None, typer.Option(help="Passes over a device's pictures in one round.")] = None
+    batch: Annotated[int | None, typer.Option(help="Pictures per training step.")] = None
+    learning_rate: Annotated[float | None, typer.Option(help="Learning rate of the first round.")] = None
+    decay: Annotated[float | None, typer.Option(help="Factor applied to the learning rate after each round.")] = None
+    augment: Annotated[
+        bool | None,
+        typer.Option("--augment/--no-augment", help="Shift training pictures by a few pixels, as agents do."),
+    ] = None
+    recipe: Annotated[
+        str | None,
+        typer.Option(help="Encoding of updates: fp32, sign, eden:1, stc:0.01, …; ef+ adds error feedback."),
+    ] = None
+    vote: Annotated[
+        bool | None,
+        typer.Option("--vote/--no-vote", help="Move by the majority's sign, with recipes sign and stosign."),
+    ] = None
+    downlink: Annotated[
+        str | None,
+        typer.Option(help="Encoding of the base model: fp32, half, uniform:8, or delta:RECIPE for changes only."),
+    ] = None
+    rates: Annotated[
+        str | None,
+        typer.Option(
+            help="Policy that picks each round's recipe and downlink: fixed, feddq:STEP, adaquantfl:LEVELS,"
+            " dadaquant:LEVELS, fedaq:JOULES or best:JOULES per round; +rc adds an entropy coder."
+        ),
+    ] = None
+    merge: Annotated[
+        str | None,
+        typer.Option(
+            help="How updates are merged: mean, clip:NORM or clip:median, median, trimmed:SHARE, krum:F or"
+            " multi-krum:F, or clip:… + one of these."
+        ),
+    ] = None
+    attack: Annotated[
+        str | None,
+        typer.Option(
+            help="Attack by a share of the devices: sign-flip:0.3, sign-flip:4:0.3, scale:10:0.3,"
+            " gaussian:0.1:0.3, label-flip:0.3 or nan:0.1."
+        ),
+    ] = None
+    private: Annotated[
+        float | None,
+        typer.Option(
+            help="Privacy budget ε for the whole run, with δ = 1e-5 (docs/privacy.md). Updates become votes, and the"
+            " network uses norm=group. 8 is typical, but a small fleet learns nothing with it."
+        ),
+    ] = None
+    clip: Annotated[float | None, typer.Option(help="With --private: the largest norm of an update.")] = None
+    evaluate: Annotated[
+        str | None,
+        typer.Option(
+            help="Comma-separated precisions to evaluate at (default: the trained ones). One that was not"
+            " trained is quantized afterwards. With --tier default: the rungs that devices take in turn."
+        ),
+    ] = None
+    last: Annotated[int | None, typer.Option(help="Evaluate this many final rounds, and report their mean.")] = None
+    judged: Annotated[
+        int | None, typer.Option(help="Evaluate at least this many final rounds, for a longer curve.")
+    ] = None
+    calibration_pictures: Annotated[
+        int | None, typer.Option(help="Pictures per device for the calibration before each evaluation.")
+    ] = None
+
+
+def simulate(
+    *,
+    tier: Annotated[Tier, typer.Option(help="Set of defaults, which the other options override.")] = Tier.F1,
+    preset: Annotated[
+        str | None, typer.Option(help=f"A published system's method, precisions and recipes: {', '.join(PRESETS)}.")
+    ] = None,
+    changes: Changes,
+    seeds: Annotated[str, typer.Option(help="Comma-separated seeds, one run each: 0,1,2.")] = "0",
+    workers: Annotated[
+        int, typer.Option(min=1, help="Number of single-threaded workers. It does not affect the results.")
+    ] = os.cpu_count() or 1,
+    cluster: Annotated[
+        str,
+        typer.Option(
+            metavar="ADDRESS",
+            help="Run on the Dask cluster with this scheduler, such as tcp://head:8786. The results are the same.",
+        ),
+    ] = "",
+    device: Annotated[
+        str, typer.Option(help="PyTorch device: cpu, cuda, or auto for an accelerator if there is one.")
+    ] = "auto",
+    folder: Annotated[Path, typer.Option(help="Folder for checkpoints, outcomes and models.")] = FOLDER,
+    fresh: Annotated[bool, typer.Option("--fresh", help="Discard saved progress and start over.")] = False,
+    json_file: Annotated[Path | None, typer.Option("--json", help="Write the outcomes to this file.")] = None,
+    plot_file: Annotated[
+        Path | None, typer.Option("--plot", help="Draw accuracy over rounds into this .svg or .png file.")
+    ] = None,
+) -> None:
+    """Simulate fleets on this machine, without a network, and print the results.
+
+    Byte counts come from real payloads. Accuracy is measured on held-out pictures with the calibrated global model (the
+    exported integer file, if there is one) and averaged over the last rounds. The seed determines everything.
+
+    Tiers: f1 is a small CNN, IID, 10 of 10 devices; f2 is Dirichlet 0.3, 10 of 50; z is FedZip's CNN; r is ResNet18, 3
+    of 10 (for an accelerator); smoke is r at one-eighth width for 3 rounds, and only shows that it works; default
+    is a pretrained fleet of 3 devices.
+    """
+    given = {name: value for name, value in vars(changes).items() if value not in {None, ""}}
+    if changes.evaluate:
+        given["evaluate"] = tuple(changes.evaluate.split(","))
+    if tier is Tier.DEFAULT:
+        if plot_file:
+            raise SimulationError("--plot: expected none for a pretrained fleet, whose rounds are of several kinds")
+        usual = {"start": TIERS[tier].start, "devices": TIERS[tier].devices} | ({"pictures": 0} if changes.data else {})
+        given = default_fleet.completed(usual | given, preset)
+    elif changes.start:
+        raise SimulationError(f"--start {changes.start}: expected --tier default with it")
+    else:
+        given = _preset(preset) | ({"pictures": 0} if changes.data not in PACKAGED | {None} else {}) | given
+    setups = setups_of(TIERS[tier], seeds, given)
+    if fresh:
+        forget(setups, folder)
+    try:
+        outcomes = run(setups, folder, workers, device, show=True, cluster=cluster)
+    except Interrupted as interrupted:
+        print(f"simulate: {interrupted}", file=sys.stderr)
+        raise typer.Exit(130) from None
+    label = "smoke run, not tier r" if tier is Tier.SMOKE else f"tier {tier}"
+    Console().print(table(outcomes, label))
+    if json_file:
+        _write(json_file, (json.dumps([outcome.to_json() for outcome in outcomes], indent=1) + "\n").encode())
+    if plot_file:
+        _write(plot_file, plot(outcomes, label, plot_file.suffix.removeprefix(".")))
+
+
+def setups_of(base: Setup, seeds: str, given: dict[str, Any]) -> list[Setup]:
+    """Make a setup for each seed: apply the given values (unless None) to the tier, and adjust dependent fields."""
+    fields = asdict(base) | {name: value for name, value in given.items() if value is not None}
+    if given.get("evaluate") is None:
+        fields["evaluate"] = tuple(str(precision) for precision in parse_several(fields["precision"]))
+    if fields["private"]:
+        network = networks.parse(fields["network"]).spec
+        fields["network"] = (
+            network if "norm=group" in network else re.sub(r"(,codes=|$)", r",norm=group\1", network, count=1)
+        )
+        fields["recipe"] = votes.RECIPE
+    for name, bound in (("last", "rounds"), ("judged", "rounds"), ("sampled", "devices")):
+        if given.get(name) is None:
+            fields[name] = min(fields[name], fields[bound])
+    try:
+        return [replace(Setup(**fields), seed=seed) for seed in seeds_of(seeds)]
+    except ValueError as error:
+        raise SimulationError(str(error)) from error
+
+
+def seeds_of(seeds: str) -> list[int]:
+    if not all(seed.isascii() and seed.isdigit() for seed in seeds.split(",")):
+        raise SimulationError(f"seeds {seeds}: expected comma-separated numbers, such as 0,1,2")
+    return list(map(int, seeds.split(",")))
+
+
+def _preset(name: str | None) -> dict[str, Any]:
+    """Return the setup fields that a preset defines."""
+    if name is None:
+        return {}
+    if "," in name:
+        raise SimulationError(f"preset {name!r}: expected one; 'bitfleet compare' takes several")
+    if name not in PRESETS:
+        raise SimulationError(f"preset {name!r}: expected one of {', '.join(PRESETS)}")
+    preset = PRESETS[name]
+    return preset.ways | ({"precision": join(preset.precisions)} if preset.learns_steps else {})
+
+
+def _write(path: Path, data: bytes) -> None:
+    try:
+        write_atomic(path, data, mode=0o644)
+    except OSError as error:
+        raise SimulationError(f"{path}: cannot be written: {error.strerror}; the outcomes are kept") from error
+
+
+def main() -> None:
+    as_script("simulate")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,137 @@
+"""A simulated device: turns a base model payload into an update payload, with the agent's trainer and codec.
+
+PyTorch takes over on an accelerator, and for the methods and precisions that no fleet has.
+Both functions run in a worker process. Everything random follows from the run's seed, the round and the device, so
+results depend neither on the process nor on interruptions.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+from aggregator.privacy.accountant import Noise
+from bitfleet.simulation.partition import gather
+from bitfleet.simulation.seeds import generator, seed_of
+from bitfleet.simulation.setup import Setup
+from edge.data import Dataset
+from edge.training.process import TRAINABLE, uses_engine
+from edge.training.task import TrainingResult, TrainingTask
+from protocol import networks
+from protocol.codec.payload import Content, Header, Payload, decode, encode, encode_with_feedback, header_seed
+from protocol.codec.recipe import Recipe
+from protocol.model.architecture import Tensors
+from protocol.privacy import votes
+
+
+@dataclass(frozen=True, slots=True)
+class Order:
+    """A task for one device.
+
+    Attributes:
+        number: the round number, starting at 1.
+        base: payload of the model to start from; its header names the precisions.
+        fresh: whether activation steps are set from the first pictures.
+        processor: the PyTorch device, such as `cpu`.
+        recipe: the encoding of the update, if the task is to train.
+    """
+
+    setup: Setup
+    number: int
+    device: int
+    base: bytes
+    fresh: bool
+    processor: str
+    recipe: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Update:
+    """A device's answer: a payload, plus values that only the simulation sees.
+
+    Attributes:
+        samples: the number of pictures used.
+        loss: mean training loss, in nats.
+        residual: what the codec dropped, which the device keeps; empty without error feedback.
+    """
+
+    payload: bytes
+    samples: int
+    loss: float
+    residual: Tensors
+
+
+def learn(order: Order, residual: Tensors, steps: Sequence[float] = ()) -> Update:
+    """Train one round and encode the update, with the steps that were announced, if any.
+
+    Moments are not measured: nothing reads them before the calibration that precedes an evaluation.
+    """
+    setup, base = order.setup, decode(order.base)
+    result = _train(order, base, _pictures(order), epochs=setup.epochs, moment_pictures=0)
+    noise = setup.noise(order.number)
+    if noise is not None:
+        return Update(_voted(order, base.header, result.tensors, noise), 1, result.report.loss, {})
+    recipe = Recipe.parse(order.recipe).in_round(order.number)
+    seed = header_seed(recipe, seed_of(setup.seed, order.number, "codec"))
+    header = replace(base.header, recipe=str(recipe), content=Content.DELTA, pictures=0, seed=seed)
+    rng = generator(setup.seed, order.number, f"rounding {order.device}")
+    attack = setup.attack_of(order.device)
+    payload, residual = encode_with_feedback(header, attack.tensors(result.tensors, rng), residual, rng, steps)
+    return Update(attack.payload(payload), result.report.samples, result.report.loss, residual)
+
+
+def _voted(order: Order, base: Header, update: Tensors, noise: Noise) -> bytes:
+    """Draw votes like an agent, but from the run's seed."""
+    header = replace(base, recipe=votes.RECIPE, content=Content.VOTES, pictures=0, seed=0)
+    random = generator(order.setup.seed, order.number, f"votes {order.device}").bytes
+    return votes.encode(header, votes.cast(header, update, noise.clip, noise.step, random))
+
+
+def measure(order: Order) -> Update:
+    """Measure the base model's moments on a sample of pictures, and its activation steps if `order.fresh`."""
+    setup, base = order.setup, decode(order.base)
+    pictures = _pictures(order)
+    rng = generator(setup.seed, order.number, f"calibration {order.device}")
+    drawn = pictures.take(rng.permutation(len(pictures))[: setup.calibration_pictures])
+    result = _train(order, base, drawn, epochs=0, moment_pictures=None)
+    header = _calibration_header(base.header, setup.recipe, result.report.samples)
+    attack = setup.attack_of(order.device)
+    payload = attack.payload(encode(header, attack.tensors(result.tensors, rng), rng))
+    return Update(payload, result.report.samples, result.report.loss, {})
+
+
+def _calibration_header(base: Header, recipe: str, pictures: int) -> Header:
+    """Make a header without error feedback: that applies to weights, and a calibration sends none."""
+    plain = str(Recipe.parse(recipe).without_feedback)
+    return replace(base, recipe=plain, content=Content.PROFILES, pictures=pictures)
+
+
+def _pictures(order: Order) -> Dataset:
+    deal = gather(order.setup)
+    pictures, classes = deal.train.take(deal.parts[order.device]), networks.parse(order.setup.network).classes
+    return order.setup.attack_of(order.device).pictures(pictures, classes)
+
+
+def _train(
+    order: Order, base: Payload, pictures: Dataset, *, epochs: int, moment_pictures: int | None
+) -> TrainingResult:
+    setup = order.setup
+    task = TrainingTask(
+        architecture=base.header.architecture,
+        precision=base.header.precision,
+        epochs=epochs,
+        batch=setup.batch,
+        learning_rate=setup.learning_rate * setup.decay ** (order.number - 1),
+        seed=seed_of(setup.seed, order.number, f"training {order.device}"),
+        calibrate_steps=order.fresh,
+        held_out=0.0,
+        method=setup.method,
+        moment_pictures=moment_pictures,
+        augment=setup.augment,
+    )
+    if order.processor == "cpu" and uses_engine(task.method) and set(task.precision.split("+")) <= set(TRAINABLE):
+        from edge.training.engine import trainer as engine  # noqa: PLC0415 (not built everywhere)
+
+        return engine.train(task, base.tensors, pictures, lambda _: None)
+    from edge.training.reference import trainer  # noqa: PLC0415 (takes seconds to load)
+
+    trainer.use_threads(1)
+    return trainer.train(task, base.tensors, pictures, lambda _: None, device=order.processor)

@@ -1,0 +1,78 @@
+"""Evaluates a global model at one precision, on held-out pictures.
+
+If the exporter supports the precision, ONNX Runtime runs the exported integer file, as on a device. The trainer's
+network evaluates everything else: float activations, 16-bit weights, and `fbq`, which uses different codes.
+"""
+
+from collections.abc import Iterator
+from typing import Final
+
+from aggregator.merge.global_model import GlobalModel
+from bitfleet.simulation.partition import gather
+from bitfleet.simulation.setup import Setup
+from edge.data import Pictures
+from export import ort
+from export.arithmetic import require_supported
+from export.compare import BATCH, logits
+from export.errors import ExportError
+from export.passes import to_onnx
+from protocol.model.method import Method
+from protocol.model.precision import Float32, Precision
+
+INTEGER: Final = "integer"
+FLOAT: Final = "float"
+PICTURES_PER_TASK: Final = 2500
+"""Test pictures per task: a quarter of the usual test set, so that several workers can evaluate one precision."""
+
+
+def arithmetic_of(method: Method, precision: Precision) -> str:
+    """Return `integer` if an exported integer file is evaluated, otherwise `float`."""
+    return INTEGER if _is_exported(method, precision) and not precision.is_float else FLOAT
+
+
+def test_slices(pictures: int) -> list[slice]:
+    """Split the test pictures into parts that do not depend on the number of workers."""
+    return [slice(start, min(start + PICTURES_PER_TASK, pictures)) for start in range(0, pictures, PICTURES_PER_TASK)]
+
+
+def count_correct(setup: Setup, model: bytes, precision: Precision, test_slice: slice, processor: str) -> int:
+    """Count the test pictures in `test_slice` that the model classifies correctly.
+
+    `model` is a `GlobalModel` file with a calibrated profile for `precision`. `processor` is the PyTorch device to use
+    if the precision cannot be exported.
+    """
+    network, test = GlobalModel.from_bytes(model), gather(setup).test
+    pictures_NCHW, method = test.pictures_NCHW[test_slice], Method.parse(setup.method)
+    if _is_exported(method, precision):
+        logits_NL = logits(ort.session(to_onnx(network.network, precision, network.tensors(precision))), pictures_NCHW)
+    else:
+        logits_NL = _of_trainer(network, precision, method, pictures_NCHW, processor)
+    return int((logits_NL.argmax(axis=1) == test.labels_N[test_slice]).sum())
+
+
+def _is_exported(method: Method, precision: Precision) -> bool:
+    try:
+        require_supported(precision)
+    except ExportError:
+        return False
+    return method.base != "fbq"
+
+
+def _of_trainer(
+    model: GlobalModel, precision: Precision, method: Method, pictures_NCHW: Pictures, processor: str
+) -> Float32:
+    import torch  # noqa: PLC0415 (takes seconds to load)
+
+    from edge.training.reference import methods, trainer  # noqa: PLC0415
+    from edge.training.reference.model import Model  # noqa: PLC0415
+
+    trainer.use_threads(1)
+    trained = Model(model.network, (precision,), model.tensors(precision), processor)
+    evaluated = methods.method_for(method, trained, seed=0)  # only training uses the seed
+    moved = (torch.from_numpy(batch).to(processor) for batch in batches(pictures_NCHW))
+    with torch.no_grad():
+        return torch.cat([evaluated.logits(trained.own, batch) for batch in moved]).cpu().numpy()
+
+
+def batches(pictures_NCHW: Pictures) -> Iterator[Pictures]:
+    return (pictures_NCHW[start : start + BATCH] for start in range(0, len(pictures_NCHW), BATCH))

@@ -1,0 +1,151 @@
+"""A round as the aggregator sees it: select devices, send a base model, merge the updates, and evaluate.
+
+    state = learn(setup, state, …)                 every round
+    state, calibrated = evaluated(setup, state, …) after each of the last ones
+
+Training continues from the merged model. Evaluation uses a copy that the same devices have calibrated first, as the
+product's last round does (`aggregator.settings.job.Job.calibrate_last`).
+"""
+
+from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import Future
+from dataclasses import replace
+from functools import partial
+from typing import Final
+
+from aggregator.merge.global_model import GlobalModel
+from aggregator.rates.base import BudgetError, spreads_of_model
+from aggregator.rounds.steps import announced
+from bitfleet.simulation import evaluation
+from bitfleet.simulation.checkpoint import ResidualFolder, State
+from bitfleet.simulation.device import Order
+from bitfleet.simulation.downlink import send_base, whole
+from bitfleet.simulation.group import Answer, Report, merged
+from bitfleet.simulation.group import learn as learn_together
+from bitfleet.simulation.group import measure as measure_together
+from bitfleet.simulation.pool import Workers
+from bitfleet.simulation.rates import decide, spent_mj
+from bitfleet.simulation.seeds import generator
+from bitfleet.simulation.setup import Setup, SimulationError
+from export.errors import ExportError
+from protocol import networks
+from protocol.codec.recipe import Recipe
+from protocol.model.initial import derive_profile
+from protocol.model.method import Method
+from protocol.model.precision import MAX_PROFILES, Precision
+
+GROUPS_PER_WORKER: Final = 4
+MAX_GROUP_SIZE: Final = 50
+"""The largest group. A group is redone if its worker dies, but must be far more work than sending its sum."""
+
+
+def start(setup: Setup) -> State:
+    return State(GlobalModel.fresh(networks.parse(setup.network).spec, setup.seed))
+
+
+def learn(setup: Setup, state: State, pool: Workers, tick: Callable[[int], None], residuals: ResidualFolder) -> State:
+    """Train the next round. `tick` is called with the number of devices in each group that finishes."""
+    number = state.number + 1
+    devices = sampled(setup, number)
+    weights = spreads_of_model(state.model)
+    try:
+        rates = decide(setup, state.past, state.loss, weights, devices)
+    except BudgetError as error:
+        raise SimulationError(f"round {number}: {error}") from error
+    base, chain, fetched = send_base(setup, rates.down, state.model, state.chain, number, devices)
+    fresh = number == 1 and Method.parse(setup.method).learns_steps
+    orders = [
+        Order(setup, number, index, b"", fresh, pool.processor, recipe)
+        for index, recipe in zip(devices, rates.up, strict=True)
+    ]
+    answers, shared = [], pool.share(base)
+    for group in _groups(orders, pool.workers):
+        left = [state.residuals.get(order.device, 0) for order in group]
+        answer = pool.submit(learn_together, shared, group, left, residuals, state.steps)
+        answer.add_done_callback(partial(_tick, tick, len(group)))
+        answers.append(answer)
+    del answer  # otherwise its result would stay in memory
+    model, reach, reports = merged(setup, state.model, answers, number)
+    sent_bytes = {report.device: report.payload_bytes for report in reports}
+    return replace(
+        state,
+        model=model,
+        steps=announced(state.model, model) if Recipe.parse(setup.recipe).takes_steps else (),
+        residuals={**state.residuals, **{report.device: number for report in reports if report.has_residual}},
+        loss=(*state.loss, _loss(reports, state.loss)),
+        up_bytes=(*state.up_bytes, sum(sent_bytes.values())),
+        down_bytes=(*state.down_bytes, fetched.total_bytes),
+        chain=chain,
+        past=state.past.then(rates, weights, reach.mean, *spent_mj(setup, sent_bytes, fetched)),
+    )
+
+
+def evaluated(setup: Setup, state: State, pictures: int, pool: Workers) -> tuple[State, GlobalModel]:
+    """Evaluate the model at every precision. Return the new state and the calibrated copy that was evaluated."""
+    model, sent_bytes = calibrated(setup, state.model, state.number, pool)
+    data, slices = model.to_bytes(), evaluation.test_slices(pictures)
+    answers = {
+        name: [
+            pool.submit(evaluation.count_correct, setup, data, Precision.parse(name), test_slice, pool.processor)
+            for test_slice in slices
+        ]
+        for name in setup.evaluate
+    }
+    try:
+        accuracy = {name: sum(answer.result() for answer in parts) / pictures for name, parts in answers.items()}
+    except ExportError as error:
+        raise SimulationError(f"round {state.number}: the model cannot be exported for evaluation: {error}") from error
+    seen = {name: (*state.accuracy.get(name, ()), value) for name, value in accuracy.items()}
+    return replace(state, accuracy=seen, calibration_bytes=sent_bytes), model
+
+
+def calibrated(setup: Setup, model: GlobalModel, number: int, pool: Workers) -> tuple[GlobalModel, int]:
+    """Have the devices of round `number` calibrate `model`. Return the result and the bytes that they sent.
+
+    A precision whose steps were learned keeps them and gets moments. Any other is quantized after training: its
+    weight steps follow from the weights as they are now, its activation steps from the devices' pictures.
+    """
+    if setup.private:  # a calibration would leak information about the pictures
+        own = {name: derive_profile(model.network, Precision.parse(name), model.shared) for name in setup.evaluate}
+        return replace(model, profiles=own), 0
+    learned = set(setup.precisions) if Method.parse(setup.method).learns_steps else set[Precision]()
+    model = replace(model, profiles={str(p): model.profiles[str(p)] for p in learned})
+    wanted = [Precision.parse(name) for name in setup.evaluate]
+    answers = []
+    for fresh in (False, True):
+        orders = [Order(setup, number, index, b"", fresh, pool.processor) for index in sampled(setup, number)]
+        for part in _parts([p for p in wanted if (p not in learned) is fresh]):
+            shared = pool.share(whole(setup, model, part, number))
+            answers += [pool.submit(measure_together, shared, group) for group in _groups(orders, pool.workers)]
+    measured, _, reports = merged(setup, model, answers, number)
+    for precision in wanted:  # a precision that no device could calibrate is evaluated as it is
+        measured = measured.with_profile(precision)
+    return measured, sum(report.payload_bytes for report in reports)
+
+
+def sampled(setup: Setup, number: int) -> list[int]:
+    """The devices of a round, drawn uniformly, in ascending order."""
+    drawn = generator(setup.seed, number, "sampling").choice(setup.devices, setup.sampled, replace=False)
+    return sorted(int(index) for index in drawn)
+
+
+def _tick(tick: Callable[[int], None], devices: int, _: "Future[Answer]") -> None:
+    tick(devices)
+
+
+def _groups(orders: Sequence[Order], workers: int) -> list[Sequence[Order]]:
+    """Split orders into several groups per worker, so that no worker waits long for the last one."""
+    size = min(max(len(orders) // (GROUPS_PER_WORKER * workers), 1), MAX_GROUP_SIZE)
+    return [orders[start : start + size] for start in range(0, len(orders), size)]
+
+
+def _parts(precisions: Sequence[Precision]) -> list[Sequence[Precision]]:
+    """Split precisions into groups that fit into one payload."""
+    return [precisions[start : start + MAX_PROFILES] for start in range(0, len(precisions), MAX_PROFILES)]
+
+
+def _loss(reports: Iterable[Report], before: Sequence[float]) -> float:
+    """Return the mean loss over a round's pictures, or the previous round's loss if no update arrived."""
+    pairs = [(report.loss, report.samples) for report in reports]
+    samples = sum(count for _, count in pairs)
+    return sum(loss * count for loss, count in pairs) / samples if samples else before[-1] if before else 0.0

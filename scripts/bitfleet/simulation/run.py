@@ -1,0 +1,266 @@
+"""Runs several setups at once with one pool of workers, each from its last checkpoint to its outcome.
+
+The devices of a round train in parallel, so one run keeps all workers busy; with as many runs as workers, they are also
+busy while models are merged and evaluated. Results do not depend on the number of workers: tasks do not depend on the
+worker, and sums are exact.
+"""
+
+import sys
+import time
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor, wait
+from concurrent.futures.process import BrokenProcessPool
+from contextlib import ExitStack, suppress
+from dataclasses import replace
+from functools import partial
+from importlib import import_module
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, TypeVar
+
+from rich.console import Console
+from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
+
+from aggregator.merge.global_model import GlobalModel, ModelError
+from bitfleet.machine.evidence import machine, versions
+from bitfleet.package.source import commit
+from bitfleet.simulation import default_fleet, rounds
+from bitfleet.simulation.checkpoint import CheckpointFolder, State
+from bitfleet.simulation.evaluation import arithmetic_of
+from bitfleet.simulation.partition import test_pictures
+from bitfleet.simulation.pool import WorkerPool, Workers
+from bitfleet.simulation.setup import Interrupted, Outcome, Setup, SimulationError
+from edge.storage.files import AlreadyRunning, exclusive_lock, set_aside
+from protocol.cli.terminal import shown
+from protocol.model.method import Method
+from protocol.model.rungs import parse_rung, precision_of
+
+if TYPE_CHECKING:
+    from bitfleet.simulation.cluster import ClusterPool
+
+PACKAGES: Final = ("bitfleet", "numpy", "onnxruntime", "torch")
+T = TypeVar("T")
+
+SPEED_WINDOW_S: Final = 600.0
+"""The window for estimating the time left. It must cover at least one round, which can take minutes."""
+
+
+def _bars(show: bool) -> Progress:
+    """Make the display on standard error: a bar for each run, counted in updates, with messages above them."""
+    return Progress(
+        TextColumn("{task.description}", markup=False),
+        BarColumn(bar_width=20),
+        TextColumn("{task.fields[status]}", markup=False),
+        TimeRemainingColumn(compact=True),
+        console=Console(stderr=True, highlight=False),
+        speed_estimate_period=SPEED_WINDOW_S,
+        disable=not show,
+    )
+
+
+def _say(bars: Progress, text: str) -> None:
+    bars.console.print(shown(f"[simulate] {text}"), soft_wrap=True)
+
+
+def _status(setup: Setup, state: State) -> str:
+    words = [f"round {state.number}/{setup.rounds}"]
+    if state.loss:
+        words.append(f"loss {state.loss[-1]:.3f}")
+    words += [f"{name} {100 * values[-1]:.1f} %" for name, values in list(state.accuracy.items())[:1]]
+    return "  ".join(words)
+
+
+def run(
+    setups: Sequence[Setup], folder: Path, workers: int, device: str, show: bool, cluster: str = ""
+) -> list[Outcome]:
+    """Run all setups to completion, each from its last checkpoint. Finished runs are not repeated.
+
+    Args:
+        setups: what to run.
+        folder: for checkpoints, outcomes and models; created if missing.
+        workers: the number of processes, and of concurrent runs.
+        device: `cpu`, `cuda`, or `auto` for an accelerator if PyTorch finds one.
+        show: whether to draw a bar for every run in progress.
+        cluster: address of a Dask scheduler to use instead of local processes.
+
+    Raises:
+        SimulationError: a run failed; the others were completed first.
+        Interrupted: Ctrl-C; the message says what was saved.
+    """
+    processor = "cpu" if cluster and device == "auto" else processor_of(device)
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise SimulationError(f"folder {folder}: cannot be created: {error.strerror}") from error
+    folders = [CheckpointFolder(folder, setup) for setup in dict.fromkeys(setups)]
+    with _bars(show) as bars:
+        waiting = [
+            checkpoints for checkpoints in folders if _readable(checkpoints.finished, checkpoints.outcome, bars) is None
+        ]
+        if waiting:
+            _run_all(waiting, partial(_pool, workers, processor, cluster), bars)
+    return [outcome for setup in setups if (outcome := CheckpointFolder(folder, setup).finished())]
+
+
+def final_model(setup: Setup, folder: Path) -> GlobalModel:
+    """Load the final model of a finished run, calibrated at every precision it was evaluated at."""
+    checkpoints = CheckpointFolder(folder, setup)
+    try:
+        return GlobalModel.from_bytes(checkpoints.model.read_bytes())
+    except FileNotFoundError as error:
+        raise SimulationError(
+            f"{checkpoints.model}: expected the model of a finished run; run it in {folder} first"
+        ) from error
+    except ModelError as error:
+        raise SimulationError(f"{checkpoints.model}: {error}") from error
+
+
+def forget(setups: Sequence[Setup], folder: Path) -> None:
+    for setup in setups:
+        CheckpointFolder(folder, setup).clear()
+
+
+def processor_of(device: str) -> str:
+    """Return the name of the PyTorch device to use."""
+    if device not in {"auto", "cpu", "cuda"}:
+        raise SimulationError(f"device {device!r}: expected auto, cpu or cuda")
+    seen = device != "cpu" and _has_accelerator()
+    if device == "cuda" and not seen:
+        raise SimulationError("device 'cuda': PyTorch found no accelerator; use cpu or auto")
+    return "cuda" if seen else "cpu"
+
+
+def _has_accelerator() -> bool:
+    """The CPU build of PyTorch is not imported to find out, since that takes seconds."""
+    return "+cpu" not in versions(["torch"]).get("torch", "+cpu") and bool(import_module("torch").cuda.is_available())
+
+
+def _pool(workers: int, processor: str, cluster: str) -> "WorkerPool | ClusterPool":
+    if not cluster:
+        return WorkerPool(workers, processor)
+    try:
+        from bitfleet.simulation.cluster import ClusterPool  # noqa: PLC0415 (Dask is an extra)
+    except ImportError as error:
+        raise SimulationError(f"--cluster needs Dask ({error}): {sys.executable} -m pip install distributed") from error
+    return ClusterPool(cluster, processor)
+
+
+def _run_all(
+    folders: Sequence[CheckpointFolder], start: "Callable[[], WorkerPool | ClusterPool]", bars: Progress
+) -> None:
+    """Run as many setups concurrently as there are workers. The workers stop first, which ends the threads."""
+    try:
+        with ExitStack() as stack:
+            pool = start()
+            threads = stack.enter_context(ThreadPoolExecutor(min(pool.workers, len(folders))))
+            stack.enter_context(pool)
+            futures = [threads.submit(_run_locked, checkpoints, pool, bars) for checkpoints in folders]
+            try:
+                wait(futures)
+            except KeyboardInterrupt:
+                for future in futures:
+                    future.cancel()
+                raise
+    except KeyboardInterrupt:
+        raise Interrupted(_saved_progress(folders)) from None
+    errors = [error for future in futures if (error := future.exception())]
+    for error in errors[1:]:
+        _say(bars, str(error))
+    if errors:
+        raise errors[0]
+
+
+def _saved_progress(folders: Sequence[CheckpointFolder]) -> str:
+    """Describe what an interrupted command has saved. Call this after all workers have stopped."""
+    saved = [(checkpoints.setup, _saved_rounds(checkpoints)) for checkpoints in folders]
+    names = [f"run {setup.digest} was saved after round {count} of {setup.rounds}" for setup, count in saved if count]
+    return "; ".join(["interrupted", *names, "the same command resumes from there"])
+
+
+def _saved_rounds(checkpoints: CheckpointFolder) -> int:
+    with suppress(SimulationError):
+        if state := checkpoints.load():
+            return state.number
+    return 0
+
+
+def _run_locked(checkpoints: CheckpointFolder, pool: Workers, bars: Progress) -> None:
+    """Run one setup, unless another process is already running it."""
+    name = f"run {checkpoints.setup.digest}"
+    try:
+        with exclusive_lock(checkpoints.lock):
+            (_run_fleet if checkpoints.setup.start else _run_rounds)(checkpoints, pool, bars)
+    except AlreadyRunning as error:
+        raise SimulationError(
+            f"{name}: another process is running it in {checkpoints.folder}; expected one at a time"
+        ) from error
+    except SimulationError as error:
+        raise SimulationError(f"{name}: {error}") from error
+    except BrokenProcessPool as error:
+        raise SimulationError(
+            f"{name}: a worker ended in round {_saved_rounds(checkpoints) + 1}, perhaps out of"
+            " memory; the same command resumes from the previous round; use fewer workers if necessary"
+        ) from error
+
+
+def _run_fleet(checkpoints: CheckpointFolder, pool: Workers, bars: Progress) -> None:
+    bar = bars.add_task(f"default fleet, seed {checkpoints.setup.seed}", total=None, status="")
+    try:
+        state = default_fleet.run(checkpoints.setup, pool, lambda status: bars.update(bar, status=status))
+    finally:
+        bars.remove_task(bar)
+    checkpoints.finish(_outcome(checkpoints.setup, state, pool), state.model)
+
+
+def _run_rounds(checkpoints: CheckpointFolder, pool: Workers, bars: Progress) -> None:
+    setup = checkpoints.setup
+    pictures = pool.submit(test_pictures, setup).result()
+    checkpoints.residuals.make()
+    state = _readable(checkpoints.load, checkpoints.checkpoint, bars) or rounds.start(setup)
+    title = f"{setup.network.partition(':')[0]} {setup.method} {setup.precision} {setup.recipe} seed {setup.seed}"
+    bar = bars.add_task(title, total=setup.rounds * setup.sampled, completed=state.number * setup.sampled, status="")
+
+    def tick(devices: int) -> None:
+        with suppress(KeyError):  # the bar is gone if the run has failed
+            bars.advance(bar, devices)
+
+    try:
+        while True:
+            bars.update(bar, completed=state.number * setup.sampled, status=_status(setup, state))
+            began_s, model, before = time.monotonic(), None, state
+            state = rounds.learn(setup, state, pool, tick, checkpoints.residuals)
+            if state.number > setup.rounds - setup.evaluated_rounds:
+                state, model = rounds.evaluated(setup, state, pictures, pool)
+            state = replace(state, wall_s=state.wall_s + time.monotonic() - began_s)
+            if model is not None and state.number == setup.rounds:
+                checkpoints.finish(_outcome(setup, state, pool), model)
+                return
+            checkpoints.keep(state, before)
+    finally:
+        bars.remove_task(bar)
+
+
+def _readable(read: Callable[[], T], path: Path, bars: Progress) -> T | None:
+    """Call `read`. If the file is damaged, set it aside and return None."""
+    try:
+        return read()
+    except SimulationError as error:
+        _say(bars, f"{error}; set aside as {set_aside(path).name}, the run starts over")
+        return None
+
+
+def _outcome(setup: Setup, state: State, pool: Workers) -> Outcome:
+    method = Method.parse(setup.method)
+    return Outcome(
+        setup=setup,
+        accuracy=state.accuracy,
+        arithmetic={name: arithmetic_of(method, precision_of(parse_rung(name))) for name in setup.evaluate},
+        loss=state.loss,
+        up_bytes=state.up_bytes,
+        down_bytes=state.down_bytes,
+        calibration_bytes=state.calibration_bytes,
+        wall_s=round(state.wall_s, 1),
+        up_mj=list(state.past.up_mj),
+        down_mj=list(state.past.down_mj),
+        rates=[[rates.up[0], rates.down] for rates in state.past.rates],
+        machine={**machine(PACKAGES), "commit": commit(), "processor": pool.processor, "workers": pool.workers},
+    )

@@ -1,0 +1,239 @@
+"""The settings and the outcome of a simulated run. Equal settings give equal outcomes, bit for bit.
+
+A tier is a network, a data set and their settings. All methods use the learning rate that is best for plain averaging
+at fp32: 0.2 on F1 (of 0.05, 0.1, 0.2 and 0.4), 0.1 on F2 (of 0.05, 0.1 and 0.2), and 0.05 on Z, whose network has no
+normalisation and learns nothing at 0.1. Z has fewer pictures and rounds, because a step costs as much as 14 on F1.
+"""
+
+import hashlib
+import json
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import asdict, dataclass, field, replace
+from enum import StrEnum
+from functools import cache
+from typing import Any, Final, Self
+
+from aggregator.merge.robust import MEAN, Merging
+from aggregator.privacy.accountant import Noise
+from aggregator.rates import FIXED, policy
+from aggregator.settings.downlink import Downlink
+from aggregator.settings.initial_model import USUAL
+from aggregator.settings.private import Private
+from bitfleet.errors import Error
+from bitfleet.simulation.attack import Attack
+from protocol import networks
+from protocol.codec.layout import layout_of_shared
+from protocol.codec.recipe import Recipe
+from protocol.model.architecture import Norm
+from protocol.model.method import Method
+from protocol.model.precision import Precision, parse_several
+from protocol.model.rungs import parse_rung
+from protocol.privacy import votes
+
+
+class SimulationError(Error):
+    """A run cannot continue. The message names the setting or file, its value and what was expected."""
+
+
+class Interrupted(KeyboardInterrupt):
+    """The user pressed Ctrl-C. The message says what was saved and how to resume."""
+
+
+@dataclass(frozen=True)
+class Setup:
+    """The settings of one run. The options of scripts/simulate explain the fields.
+
+    `pictures` = 0 uses all pictures, `judged` = 0 evaluates only the `last` rounds, an empty `attack` means none, and
+    `private` = 0 turns differential privacy off (docs/privacy.md). Round n has the learning rate learning_rate ·
+    decay^(n−1). With a pretrained network as `start`, the fleet decides on its own rounds (`default_fleet`).
+    """
+
+    network: str
+    precision: str = "fp32"
+    method: str = "oqfl"
+    data: str = "fashion-mnist"
+    pictures: int = 20_000
+    partition: str = "iid"
+    devices: int = 10
+    sampled: int = 10
+    rounds: int = 25
+    epochs: int = 1
+    batch: int = 32
+    learning_rate: float = 0.05
+    decay: float = 0.97
+    augment: bool = False
+    recipe: str = "fp32"
+    downlink: str = "fp32"
+    evaluate: tuple[str, ...] = ("fp32",)
+    last: int = 10
+    calibration_pictures: int = 256
+    seed: int = 0
+    judged: int = 0
+    vote: bool = False
+    rates: str = FIXED
+    merge: str = MEAN
+    attack: str = ""
+    private: float = 0.0
+    clip: float = 1.0
+    start: str = ""
+
+    def __post_init__(self) -> None:
+        networks.parse(self.network)
+        parse_several(self.precision)
+        Method.parse(self.method)
+        Recipe.parse(self.recipe)
+        Downlink.parse(self.downlink)
+        policy(self.rates, self.recipe, self.downlink)
+        for name in self.evaluate:
+            (parse_rung if self.start else Precision.parse)(name)
+        _check("rounds", self.rounds, self.rounds >= 1, "1 or more")
+        _check("last", self.last, 1 <= self.last <= self.rounds, f"1 to the number of rounds, {self.rounds}")
+        _check(
+            "vote", self.vote, Recipe.parse(self.recipe).is_one_bit or not self.vote, "false, or recipe sign or stosign"
+        )
+        _checked("merge", self.merge, Merging.parse)
+        _checked("attack", self.attack, Attack.parse)
+        objection = Merging.parse(self.merge).objection(Recipe.parse(self.recipe))
+        _check("merge", self.merge, not objection, f"mean, a clip or Krum: {objection}")
+        _check("merge", self.merge, self.merge == MEAN or not self.vote, "mean with a vote")
+        self._check_private()
+        _check("judged", self.judged, 0 <= self.judged <= self.rounds, f"0 to the number of rounds, {self.rounds}")
+        _check("devices", self.devices, self.devices >= 1, "1 or more")
+        _check("sampled", self.sampled, 1 <= self.sampled <= self.devices, f"1 to the devices, {self.devices}")
+        _check("pictures", self.pictures, self.pictures >= 0, "0 (all) or more")
+        each_once = 0 < len(set(self.evaluate)) == len(self.evaluate)
+        _check("evaluate", self.evaluate, each_once, "at least one precision, each once")
+        _check("calibration_pictures", self.calibration_pictures, self.calibration_pictures >= 2, "2 or more")
+
+    @property
+    def digest(self) -> str:
+        """Twelve hex digits that name the run's files. Fields that were added later count only if they are set."""
+        later = {"merge": MEAN, "attack": "", "private": 0.0, "clip": 1.0, "start": ""}
+        fields = {name: value for name, value in asdict(self).items() if value != later.get(name)}
+        return hashlib.sha256(json.dumps(fields, sort_keys=True).encode()).hexdigest()[:12]
+
+    def _check_private(self) -> None:
+        _check("private", self.private, self.private >= 0, "0 (no limit) or more")
+        _check("clip", self.clip, self.clip > 0, "above 0")
+        if self.private:
+            grouped = networks.parse(self.network).norm is Norm.GROUP
+            _check("network", self.network, grouped, "norm=group with private")
+            _check("recipe", self.recipe, self.recipe == votes.RECIPE, f"{votes.RECIPE} with private")
+            plain = self.merge == MEAN and not (self.vote or self.attack) and self.rates == FIXED
+            _check("private", self.private, plain, "0 with a robust merge rule, a vote, rates or an attack")
+            _check("sampled", self.sampled, self.sampled >= 2, "2 or more with private")
+
+    def noise(self, number: int) -> Noise | None:
+        """Return the noise parameters for a round's votes, or None if the run is not private."""
+        if not self.private:
+            return None
+        values = sum(spec.size for spec in layout_of_shared(self.network).specs)
+        budget = Private(epsilon=self.private, rounds=self.rounds, least=self.sampled, clip=self.clip)
+        return _noise_within(budget, values).scaled(self.decay ** (number - 1))
+
+    @property
+    def evaluated_rounds(self) -> int:
+        return max(self.last, self.judged)
+
+    def attack_of(self, device: int) -> Attack:
+        """The attack of a device, which is empty if it is honest."""
+        attack = Attack.parse(self.attack)
+        if not attack.kind:
+            return attack
+        return attack if device in attack.attackers(self.seed, self.devices) else Attack()
+
+    @property
+    def precisions(self) -> tuple[Precision, ...]:
+        return parse_several(self.precision)
+
+
+@dataclass(frozen=True)
+class Outcome:
+    """The result of a run; sequences have a value for each round, all devices together.
+
+    Attributes:
+        accuracy: test accuracy as a fraction, by precision, for each evaluated round.
+        arithmetic: by precision, `integer` (the exported ONNX file) or `float` (the trainer's network).
+        loss: mean training loss.
+        up_mj: modelled radio energy of the updates. Like the next two, it is empty in older files.
+        down_mj: the same for the base models.
+        rates: recipe of the first device's update, and of the downlink.
+        calibration_bytes: the bytes sent in one calibration round.
+        wall_s: elapsed time without interruptions.
+    """
+
+    setup: Setup
+    accuracy: Mapping[str, Sequence[float]]
+    arithmetic: Mapping[str, str]
+    loss: Sequence[float]
+    up_bytes: Sequence[int]
+    down_bytes: Sequence[int]
+    calibration_bytes: int
+    wall_s: float
+    machine: Mapping[str, Any]
+    up_mj: Sequence[float] = field(default_factory=list)
+    down_mj: Sequence[float] = field(default_factory=list)
+    rates: Sequence[Sequence[str]] = field(default_factory=list)
+
+    def mean(self, precision: str) -> float:
+        """Mean accuracy over the last rounds."""
+        values = self.accuracy[precision][-self.setup.last :]
+        return sum(values) / len(values)
+
+    def to_json(self) -> dict[str, Any]:
+        return asdict(self)
+
+    @classmethod
+    def from_json(cls, document: Mapping[str, Any]) -> Self:
+        fields = dict(document)
+        setup = dict(fields.pop("setup"))
+        setup["evaluate"] = tuple(setup["evaluate"])
+        return cls(Setup(**setup), **fields)
+
+
+def _checked(name: str, value: str, parse: Callable[[str], object]) -> None:
+    try:
+        parse(value)
+    except ValueError as error:
+        raise ValueError(f"setup {name} = {value!r}: {error}") from error
+
+
+def _check(name: str, value: object, good: bool, expected: str) -> None:
+    if not good:
+        raise ValueError(f"setup {name} = {value!r}: expected {expected}")
+
+
+_noise_within: Final = cache(Noise.within)
+"""Cached, because every device of a round needs it and the search takes as long as several training steps."""
+
+
+class Tier(StrEnum):
+    """The tier names on the command line."""
+
+    F1 = "f1"
+    F2 = "f2"
+    Z = "z"
+    R = "r"
+    SMOKE = "smoke"
+    DEFAULT = "default"
+
+
+_F1 = Setup("cnn4:width=1,input=1x28x28,classes=10", learning_rate=0.2)
+_R = Setup("resnet18:width=1,stem=3x3,input=1x32x32,classes=10", pictures=0, sampled=3, rounds=30, epochs=5, last=10)
+
+TIERS: Final[dict[Tier, Setup]] = {
+    Tier.F1: _F1,
+    Tier.F2: replace(_F1, pictures=0, partition="dirichlet:0.3", devices=50, rounds=40, learning_rate=0.1),
+    Tier.Z: replace(
+        _F1,
+        network="fedzip-cnn:width=1,input=1x28x28,classes=10",
+        pictures=10_000,
+        rounds=20,
+        learning_rate=0.05,
+    ),
+    Tier.R: _R,
+    Tier.SMOKE: replace(_R, network=_R.network.replace("width=1,", "width=0.125,"), rounds=3, last=3),
+    Tier.DEFAULT: replace(
+        _F1, precision="W8A8", data="digits", pictures=300, devices=3, sampled=3, last=1, start=str(USUAL)
+    ),
+}

@@ -1,5 +1,0 @@
-"""python -m flash."""
-
-from flash.cli import main
-
-main()

@@ -1,1 +1,0 @@
-"""The reference image, `scripts/flash image`: Debian 13 for Raspberry Pi 3 and 4 with the agent."""

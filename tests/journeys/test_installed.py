@@ -1,0 +1,122 @@
+"""A wheel and a Git URL, each installed into a fresh environment outside the checkout, and used without PyTorch."""
+
+import base64
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from bitfleet.flash.boot_partition import find
+from bitfleet.local.photo_fleet import link
+from bitfleet.package import source
+from support.commands.documents import blocks
+from support.inputs.cards import PI_OS, card, listing, package
+from support.inputs.photographs import photographs
+from support.servers.programs import needs
+
+from export.source_version import INSTALLED
+
+pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(1200)]
+VERSION = "9.9.9"
+QUICKLY = {"CFLAGS": "-g0", "PIP_NO_COMPILE": "0", "PIP_DISABLE_PIP_VERSION_CHECK": "1"}
+"""pip reads any value of PIP_NO_COMPILE as that of `compile`."""
+
+
+class User:
+    """Somebody with a new environment, in a folder that has pictures."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        subprocess.run([sys.executable, "-m", "venv", folder / "venv"], check=True)
+        kept = {name: value for name, value in os.environ.items() if not name.startswith(("BITFLEET", "PYTHON"))}
+        own = {"BITFLEET_STATE": "kept/aggregator", "BITFLEET_VERSION": VERSION}
+        self.environment = kept | QUICKLY | own | {"PATH": f"{folder}/venv/bin:/usr/sbin:/usr/bin:/bin"}
+        link(folder / "pictures", {"bird": photographs("animals/birds"), "fruit": photographs("food/fruit")[1:]})
+        (folder / "photo.jpg").symlink_to(photographs("food/fruit")[0])
+
+    def types(self, command: str, code: int = 0) -> str:
+        ran = subprocess.run(
+            ["bash", "-c", command], cwd=self.folder, env=self.environment, capture_output=True, text=True, check=False
+        )
+        assert ran.returncode == code, f"{command}\n{ran.stdout}\n{ran.stderr}"
+        return ran.stdout + ran.stderr
+
+    def does_the_whole_job(self) -> None:
+        assert self.types("python -c 'import torch'", code=1)
+        assert f"{self.folder}/venv" in self.types("python -c 'import bitfleet; print(bitfleet.__file__)'")
+        assert "chosen" in self.types("bitfleet learn pictures")
+        assert "\tfruit " in self.types("bitfleet classify photo.jpg")
+        assert "W8A8, batch 1" in self.types("bitfleet measure --quick --windows 2 --seconds 0.1")
+        demo = "bitfleet demo --data digits --width 0.0625 --devices 1 --rounds 1 --precisions W8A8 --keep kept"
+        assert "Results by device" in self.types(demo)
+        assert "W8A8.onnx" in self.types("bitfleet export")
+        self.runs_the_examples()
+
+    def runs_the_examples(self) -> None:
+        """The demo's fleet is started again, for the client and for the card's token."""
+        serve = ["bash", "-c", "exec bitfleet serve --config kept/aggregator.toml"]
+        with subprocess.Popen(serve, cwd=self.folder, env=self.environment, stdout=subprocess.PIPE, text=True) as fleet:
+            try:
+                assert any("bitfleet run" in line for line in fleet.stdout)
+                (self.folder / "examples.py").write_text(
+                    "\n".join(each.text for each in blocks("docs/python.md", "python"))
+                )
+                assert "fruit" in self.types("python examples.py")
+                image = card(self.folder / "pi.img", PI_OS, megabytes=128)
+                (self.folder / "card").write_bytes(image.read_bytes()[::-1])
+                self.types("bitfleet flash card pi.img card --device pi --allow-loopback --yes")
+            finally:
+                fleet.terminate()
+        assert "token = " in listing(self.folder / "card")["bitfleet.toml"]
+
+
+@pytest.fixture(scope="module")
+def clone(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A repository with the working tree's files."""
+    folder = tmp_path_factory.mktemp("clone")
+    source.copy_source(folder, *INSTALLED, "README.md", "LICENSE")
+    git = [needs("git"), "-C", folder, "-c", "user.name=a", "-c", "user.email=a@b"]
+    for words in (["init"], ["add", "."], ["commit", "--message=a"]):
+        subprocess.run([*git, *words], check=True, capture_output=True)
+    return folder
+
+
+@pytest.fixture(scope="module")
+def built(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The cache in which the first installation leaves the agent's package."""
+    return tmp_path_factory.mktemp("cache")
+
+
+def test_a_git_url_is_enough(clone: Path, built: Path, tmp_path: Path) -> None:
+    needs("aarch64-linux-gnu-gcc")
+    user = User(tmp_path)
+    user.types(f"pip install 'bitfleet[all] @ git+file://localhost{clone}'")
+    user.environment |= {"XDG_CACHE_HOME": str(built), "HF_HOME": os.environ.get("HF_HOME", "~/.cache/huggingface")}
+    user.does_the_whole_job()
+    agent = built / "bitfleet" / f"bitfleet-edge_{VERSION}_arm64.deb"
+    assert find(tmp_path / "card").read(agent.name) == agent.read_bytes()
+    contents = user.types(f"dpkg-deb --contents {agent}")
+    assert [
+        name for name in ("engine/_kernels.abi3.so", "bitfleet-edge.service", "copyright") if name not in contents
+    ] == []
+    assert sum(int(line.split()[2]) for line in contents.splitlines()) < 200e6
+
+    installer = user.types("bitfleet flash jetson --aggregator https://10.0.0.2:8700 --token bf1.secret.print")
+    (built / "carried.tar.gz").write_bytes(base64.b64decode(re.search(r"(?s)'ARCHIVE'\n(.*)\nARCHIVE", installer)[1]))
+
+
+def test_a_wheel_is_enough(built: Path, tmp_path: Path) -> None:
+    """The wheel is built from the files that a Jetson's installer carries."""
+    user = User(tmp_path)
+    if not (carried := built / "carried.tar.gz").exists():
+        carried.write_bytes(source.archive())
+    user.types(f"pip wheel --no-deps --wheel-dir release {carried}")
+    user.types("pip install release/*.whl")
+    assert "On this machine" in user.types("bitfleet --help")
+    (sentence,) = user.types("bitfleet learn pictures", code=1).splitlines()
+    user.types(sentence.partition("run: ")[2])
+    package(tmp_path / "release" / f"bitfleet-edge_{VERSION}_arm64.deb")  # found next to the wheel
+    user.does_the_whole_job()
+    assert len(find(tmp_path / "card").read(f"bitfleet-edge_{VERSION}_arm64.deb")) < 10_000

@@ -1,0 +1,110 @@
+"""`bitfleet`, the one command, and `import bitfleet`."""
+
+import json
+import subprocess
+import sys
+from importlib import import_module
+from pathlib import Path
+
+import bitfleet
+import pytest
+from bitfleet.cli import command_of
+from bitfleet.commands.table import COMMANDS, spelling
+from support.commands.documents import ROOT
+from support.commands.helped import helped
+from typer.main import get_command
+
+from protocol.cli.entry import how_to_install
+
+pytestmark = pytest.mark.processes
+BITFLEET = Path(sys.executable).with_name("bitfleet")
+PROGRAMS = {"aggregator": "aggregator.cli", "edge": "edge.commands.app", "export": "export.cli"}
+
+
+def python(*arguments: str, cwd: Path = ROOT) -> subprocess.CompletedProcess[str]:
+    return subprocess.run([sys.executable, *arguments], cwd=cwd, capture_output=True, text=True, check=False)
+
+
+def test_the_help_fits_on_one_screen_in_groups(monkeypatch, capsys) -> None:
+    lines = helped(monkeypatch, capsys, "bitfleet").splitlines()
+    assert len(lines) <= 40
+    assert sum(line.startswith("╭") for line in lines) == 4
+    assert max(len(f"│ classify  {entry.summary} │") for entry in COMMANDS.values()) <= 80
+
+
+@pytest.mark.parametrize("program", PROGRAMS)
+def test_every_command_of_the_programs_is_there_with_its_options(program: str) -> None:
+    for name, old in get_command(import_module(PROGRAMS[program]).app).commands.items():
+        if not old.hidden:
+            noun, *below = spelling(program, name).split()
+            new = command_of(COMMANDS[noun])
+            new = new.commands[below[0]] if below else new
+            assert {each.name for each in old.params} <= {each.name for each in new.params}, name
+            assert getattr(old, "commands", {}).keys() <= getattr(new, "commands", {}).keys(), name
+
+
+def test_help_shows_examples_as_they_are_typed(monkeypatch, capsys) -> None:
+    shown = helped(monkeypatch, capsys, "bitfleet", "classify")
+    assert "Usage: bitfleet classify" in shown
+    assert "bitfleet classify cat.jpg" in shown
+    assert "bitfleet device rename" in helped(monkeypatch, capsys, "bitfleet", "device", "rename")
+
+
+def test_importing_and_the_overview_load_no_library_of_an_extra() -> None:
+    loaded = python("-c", "import sys, bitfleet.cli; print(*sys.modules)").stdout.split()
+    assert "bitfleet.cli" in loaded
+    assert {"PIL", "fastapi", "onnx", "onnxruntime", "sqlalchemy", "urllib3"}.isdisjoint(loaded)
+
+
+def test_a_missing_extra_gets_one_sentence() -> None:
+    without = "import sys; sys.modules['sqlalchemy'] = None; import bitfleet.__main__; "
+    (line,) = python("-c", f"{without}bitfleet.__main__.main()", "learn", ".").stderr.splitlines()
+    assert line.startswith("error: bitfleet learn needs the extra 'all' (sqlalchemy is not installed); ")
+    assert "ImportError: bitfleet.learn needs the extra 'all'" in python("-c", f"{without}bitfleet.learn").stderr
+
+
+@pytest.mark.parametrize(
+    ("origin", "requirement"),
+    [
+        ({"url": "file:///a/b.whl", "archive_info": {}}, "'bitfleet[all] @ file:///a/b.whl'"),
+        ({"url": "https://a.lan/b", "vcs_info": {"commit_id": "1f"}}, "'bitfleet[all] @ git+https://a.lan/b@1f'"),
+        ({"url": "file:///a", "dir_info": {}}, "'.[all]'"),
+    ],
+)
+def test_an_extra_is_installed_from_where_bitfleet_came(origin, requirement, tmp_path, monkeypatch) -> None:
+    (about := tmp_path / "bitfleet-1.dist-info").mkdir()
+    (about / "direct_url.json").write_text(json.dumps(origin))
+    monkeypatch.syspath_prepend(tmp_path)
+    assert how_to_install("all").endswith(f"pip install {requirement}")
+
+
+@pytest.mark.parametrize("name", ["export.py", "protocol.py", "edge/__init__.py"])
+def test_a_users_module_does_not_disturb_the_command_and_is_named_on_import(name: str, tmp_path: Path) -> None:
+    (tmp_path / name).parent.mkdir(exist_ok=True)
+    (tmp_path / name).write_text("raise SystemExit('it was run')")
+    assert subprocess.run([BITFLEET, "learn", "--help"], cwd=tmp_path, capture_output=True, check=False).returncode == 0
+    assert f"ImportError: {tmp_path / name} hides" in python("-c", "import bitfleet", cwd=tmp_path).stderr
+
+
+def test_the_page_lists_exactly_the_public_names() -> None:
+    page = (ROOT / "docs" / "python.md").read_text()
+    for name in bitfleet.__all__:
+        found = getattr(bitfleet, name)
+        members = {*getattr(found, "__annotations__", ()), *vars(found)} if isinstance(found, type) else set()
+        wanted = {name, *(member for member in members if not member.startswith("_"))}
+        assert [each for each in wanted if f"`{each}" not in page] == []
+
+
+def test_a_device_needs_only_the_extra_edge() -> None:
+    others = ("fastapi", "onnx", "pydantic", "scipy", "sqlalchemy", "threadpoolctl", "httpx", "matplotlib", "torch")
+    code = f"""
+import sys
+sys.modules.update(dict.fromkeys({others}))
+import bitfleet.cli
+bitfleet.load
+for name, entry in bitfleet.cli.COMMANDS.items():
+    if entry.extra == "edge" and bitfleet.cli.command_of(entry):
+        print(name)
+"""
+    ran = python("-c", code)
+    assert ran.stdout.split() == ["classify", "measure", "run", "camera", "flash", "agent"], ran.stderr

@@ -1,0 +1,82 @@
+"""`bitfleet compare`: size and classes from the data, one table and one chart."""
+
+import json
+import subprocess
+import sys
+import xml.etree.ElementTree as ET
+from pathlib import Path
+
+import pytest
+from bitfleet.samples import handwritten
+from bitfleet.simulation import Setup, SimulationError
+from bitfleet.simulation.comparison import network_for, setups_for
+from bitfleet.simulation.partition import load_both
+from PIL import Image
+
+from protocol.model.precision import Precision
+
+pytestmark = pytest.mark.processes
+
+
+@pytest.fixture(scope="module")
+def digits(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    folder, data = tmp_path_factory.mktemp("digits"), handwritten()
+    for at, (picture_1HW, label) in enumerate(zip(data.pictures_NCHW, data.labels_N, strict=True)):
+        if label < 3 and at < 900:
+            (place := folder / ("train" if at < 700 else "test") / str(label)).mkdir(parents=True, exist_ok=True)
+            Image.fromarray(picture_1HW[0]).resize((20, 20)).save(place / f"{at}.png")
+    return folder
+
+
+def test_size_colours_classes_and_the_test_set_come_from_the_data(digits: Path, tmp_path: Path) -> None:
+    assert network_for(digits, 0.125, None) == "resnet18:width=0.125,stem=3x3,input=1x20x20,classes=3"
+    train, test = load_both(str(digits), (1, 20, 20))
+    assert (len(train), len(test)) == tuple(len(list(digits.glob(f"{part}/*/*"))) for part in ("train", "test"))
+    for name in ("red", "blue"):
+        (tmp_path / name).mkdir()
+        Image.new("RGB", (640, 480), name).save(tmp_path / name / "1.jpg")
+    assert network_for(tmp_path, 0.25, None) == "resnet18:width=0.25,stem=7x7,input=3x128x128,classes=2"
+
+
+def test_precisions_replace_those_of_the_systems_that_quantize() -> None:
+    plain = Setup("resnet18:width=0.125,stem=3x3,input=1x20x20,classes=3", method="fp32")
+    found = setups_for(plain, ["fbq", "qrfl", "fedzip"], [Precision(4, 8), Precision(1, 8)])
+    runs = [(name, setup.evaluate) for name, setup in found[1:]]
+    assert runs == [("fbq", ("W4A8",)), ("fbq", ("W1A8",)), ("qrfl", ("W4A8", "W1A8")), ("fedzip", ("fp32",))]
+    with pytest.raises(SimulationError, match="expected some of fbq"):
+        setups_for(plain, ["fdq"], [])
+
+
+def test_all_presets_are_compared_without_pytorch(digits: Path, tmp_path: Path) -> None:
+    (tmp_path / "hidden").mkdir()
+    (tmp_path / "hidden" / "sitecustomize.py").write_text("import sys\nsys.modules['torch'] = None\n")
+    (tmp_path / "export.py").write_text("raise SystemExit('it was run')")
+    command = [
+        Path(sys.executable).with_name("bitfleet"),
+        "compare",
+        "--data",
+        digits,
+        "--rounds",
+        "6",
+        "--epochs",
+        "1",
+    ]
+    command += ["--workers", "1", "--folder", "runs", "--json", "rows.json"]
+    ran = subprocess.run(
+        command,
+        cwd=tmp_path,
+        env={"PYTHONPATH": "hidden", "HOME": str(tmp_path), "PATH": "/usr/bin"},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert ran.returncode == 0, ran.stderr
+    rows = {row["system"]: row for row in json.loads((tmp_path / "rows.json").read_text())["rows"]}
+    assert list(rows) == ["plain averaging", "fbq", "qrfl", "oqfl", "fedaq", "fedzip"]
+    plain = rows["plain averaging"]
+    assert plain["accuracy"] > 0.6
+    assert rows["fbq"]["up_bytes"] < plain["up_bytes"] / 20
+    assert rows["oqfl"]["inference_mj"] < plain["inference_mj"]
+    assert rows["fedaq"]["radio_j"] < plain["radio_j"]
+    assert f"{100 * plain['accuracy']:.1f} %" in ran.stdout
+    assert ET.parse(tmp_path / "compare.svg").getroot().tag.endswith("svg")

@@ -1,0 +1,272 @@
+"""`bitfleet learn`, `classify` and `serve --data`, and the Python API, with a small network and real photographs."""
+
+import json
+import os
+import re
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import bitfleet
+import httpx
+import numpy as np
+import psutil
+import pytest
+from bitfleet import learning
+from bitfleet.local.photo_fleet import link
+from PIL import Image
+from support.inputs.foreign_networks import write_network
+from support.inputs.photographs import photographs
+from support.servers.chromium import chromium
+from support.servers.programs import needs
+
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(400)]
+BITFLEET = Path(sys.executable).with_name("bitfleet")
+KINDS = {"bird": "animals/birds", "fruit": "food/fruit", "sign": "town/roadsigns"}
+
+
+@pytest.fixture(scope="module")
+def home(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    home = tmp_path_factory.mktemp("home")
+    link(home / "pictures", {name: photographs(kind) for name, kind in KINDS.items()})
+    write_network(home / "small")
+    return home
+
+
+@pytest.fixture(scope="module")
+def model(home: Path) -> bitfleet.Model:
+    return bitfleet.learn(home / "pictures", start=home / "small")
+
+
+def environment(folder: Path) -> dict[str, str]:
+    kept = {name: value for name, value in os.environ.items() if not name.startswith(("BITFLEET", "JOURNAL", "XDG"))}
+    return kept | {"HOME": str(folder), "BROWSER": "true"}
+
+
+def typed(folder: Path, *words: object, code: int = 0, **more: str) -> str:
+    command = [BITFLEET, *map(str, words)]
+    ran = subprocess.run(
+        command, cwd=folder, env=environment(folder) | more, capture_output=True, text=True, check=False
+    )
+    assert ran.returncode == code, ran.stderr
+    assert "Traceback" not in ran.stderr
+    return ran.stdout + ran.stderr
+
+
+def until(condition, within_s: float = 180.0):
+    end_s = time.monotonic() + within_s
+    while not (found := condition()):
+        assert time.monotonic() < end_s
+        time.sleep(0.2)
+    return found
+
+
+@contextmanager
+def serving(folder: Path, *options: object, **more: str) -> Iterator[Path]:
+    """Run `bitfleet serve`, and yield the file of its output."""
+    command = [BITFLEET, "serve", "--port", "0", "--broker-port", "0", *map(str, options)]
+    with (log := folder / "serve.log").open("w") as output:
+        process = subprocess.Popen(command, cwd=folder, env=environment(folder) | more, stdout=output, stderr=output)
+    try:
+        until(lambda: "'bitfleet token'" in log.read_text() or process.poll() is not None)
+        yield log
+        children = psutil.Process(process.pid).children(recursive=True)
+    finally:
+        process.terminate()
+        assert process.wait(60) == 0, log.read_text()
+    assert psutil.wait_procs(children, 20)[1] == []
+
+
+def test_two_commands_give_the_answer_beside_a_users_own_modules(home: Path, model, tmp_path: Path) -> None:
+    for name in ("export.py", "protocol.py"):
+        (tmp_path / name).write_text("raise SystemExit('it was run')")
+    assert "bitfleet learn FOLDER" in typed(tmp_path, "classify", photographs("food/fruit")[0], code=1)
+    shown = typed(tmp_path, "learn", home / "pictures", "--start", home / "small")
+    assert re.search(r"W8A8 +32 .* chosen", shown)
+    assert len(re.findall(r"(?m)^W\dA\d", shown)) == len(model.rungs) > 2
+    assert "not known yet" in shown
+    assert (tmp_path / "model.onnx").read_bytes() == model.export(tmp_path / "api.onnx").read_bytes()
+    answer = json.loads(typed(tmp_path, "classify", file := photographs("food/fruit")[0], "--json").splitlines()[0])
+    assert (answer["class"], answer["confidence"]) == (model(file).label, model(file).confidence)
+    assert typed(tmp_path, "measure", "--quick", "--windows", "2", "--seconds", "0.05").count("W8A8, batch 1 ") == 1
+
+
+def test_a_fleet_of_one_has_the_same_bits_and_gets_a_second_job(home: Path, model, tmp_path: Path, monkeypatch) -> None:
+    (tmp_path / "fleet.toml").write_text("[job]\ngather_s = 0\ntraining_share = 0\n")
+    options = ("--data", home / "pictures", "--start", home / "small", "--config", "fleet.toml")
+    monkeypatch.setenv("BITFLEET_STATE", str(tmp_path / ".local/state/bitfleet"))
+    with serving(tmp_path, *options) as log:
+        fleet = bitfleet.connect()
+        (device,) = until(lambda: [each for each in fleet.devices() if each.version])
+        served = fleet.model(device.id).export(tmp_path / "served.onnx")
+        assert served.read_bytes() == model.export(tmp_path / "learned.onnx").read_bytes()
+        until(lambda: "similar pictures" in fleet.status().accuracy)
+        assert re.search(r"\d+ of \d+ pictures right", model.accuracy.summary)[0] in fleet.status().accuracy
+        assert "version 1" in typed(tmp_path, "classify", photographs("food/fruit")[0])
+        assert "W8A8.onnx" in typed(tmp_path, "export")
+
+        line = re.search(r"bitfleet (run .*) --data", typed(tmp_path, "job", "add", "door"))[1].split()
+        link(tmp_path / "door", {"parcel": photographs("food/fruit"), "nobody": photographs("plants/flowers")})
+        command = [BITFLEET, *line, "--data", "door", "--device", "door"]
+        with subprocess.Popen(command, cwd=tmp_path, env=environment(tmp_path), stderr=subprocess.DEVNULL) as agent:
+            try:
+                until(lambda: any(each.id == "door" and each.version for each in fleet.devices()))
+            finally:
+                agent.terminate()
+        assert (fleet.model("door").classes, fleet.model(device.id).classes) == (("nobody", "parcel"), tuple(KINDS))
+        assert log.read_text().count("quantizing the network") == 1
+    with serving(tmp_path, *options, JOURNAL_STREAM="1:2") as log:
+        fleet = bitfleet.connect()
+        assert {each.id: each.job for each in fleet.devices()} == {device.id: "main", "door": "door"}
+        until(lambda: "connected to broker" in log.read_text())
+        assert not re.search("code=|--token", log.read_text())
+
+
+def test_a_link_signs_in_once_the_page_adds_a_job_and_the_line_joins(home: Path, tmp_path: Path) -> None:
+    with serving(tmp_path, "--start", home / "small", "--tls", "on") as log:
+        line = until(lambda: re.search(r"bitfleet run (.*) --data", log.read_text()))[1].split()
+        url = re.search(r"https://\S+code=\S+", log.read_text())[0]
+        for link_, statuses in ((url, [303, 403]), (typed(tmp_path, "open").strip(), [303, 403])):
+            answers = [httpx.get(link_, verify=False, trust_env=False) for _ in statuses]
+            assert [answer.status_code for answer in answers] == statuses
+            assert "HttpOnly" in answers[0].headers["set-cookie"]
+        codes = f"{url.partition('/login')[0]}/api/v1/sign-in-codes"
+        assert httpx.post(codes, verify=False, trust_env=False).status_code == 401
+        with chromium() as browser:
+            page = browser.new_page(ignore_https_errors=True)
+            page.goto(typed(tmp_path, "open").strip())
+            page.wait_for_function("window.did_handshake")
+            page.get_by_role("button", name="Add job").click()
+            for name, outcome in (("Front door", "expected"), ("door", "Job door is ready")):
+                page.locator("input[name=name]").fill(name)
+                page.keyboard.press("Enter")
+                page.get_by_text(outcome).wait_for()
+        assert re.search("door +door", typed(tmp_path, "job", "list"))
+        assert "is a member" in typed(tmp_path, "agent", "join", *line)
+        assert "stands for a join token" in typed(tmp_path, "run", *line[:2], "--token", "TOKEN", code=2)
+
+
+def test_a_file_an_image_and_an_array_get_the_same_answer(model, tmp_path: Path) -> None:
+    with Image.open(photographs("food/fruit")[0]) as stamp:
+        (image := stamp.convert("RGB")).save(file := tmp_path / "a.png")
+    answer = model.classify(file)
+    assert answer == model.classify(image) == model.classify(np.asarray(image)) == model.classify(str(file))
+    assert sorted(answer.probabilities) == list(model.classes) == list(KINDS)
+    assert bitfleet.load(model.export(tmp_path / "a.onnx")).classify(file) == answer
+    assert model.measure().latency_ms > 0
+    for wrong, message in ((np.zeros((3, 9, 9)), "expected a path"), (tmp_path / "a.onnx", "not a picture")):
+        with pytest.raises(bitfleet.Error, match=message):
+            model.classify(wrong)
+    for wrong, message in ((file, "a.png: ONNX Runtime"), (tmp_path / "none", "No such file")):
+        with pytest.raises(bitfleet.Error, match=message):
+            bitfleet.load(wrong)
+
+
+@pytest.fixture
+def steady(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Give each rung a cost by its pixels and bits, because a network this small has no steady one."""
+
+    def measure(model: bitfleet.Model) -> bitfleet.Measurement:
+        ms = model.pixels * int(model.precision[1]) / 8
+        return bitfleet.Measurement(ms, 10 * ms, "modelled")
+
+    monkeypatch.setattr(learning.Model, "measure", measure)
+
+
+@pytest.mark.usefixtures("steady")
+@pytest.mark.parametrize("limit", [{"max_ms": 28}, {"budget": 28, "inferences": 100}])
+def test_a_limit_picks_a_lower_rung(home: Path, limit) -> None:
+    model = bitfleet.learn(home / "pictures", start=home / "small", **limit)
+    assert (model.precision, model.pixels) == ("W8A8", 24)
+    assert "pictures right" in model.accuracy.summary
+
+
+@pytest.mark.usefixtures("steady")
+@pytest.mark.parametrize(
+    ("max_ms", "message"),
+    [(1, "the cheapest, W1A4 at 16 pixels, takes 2 ms"), (3, "Training may help"), (0, "more than 0")],
+)
+def test_a_limit_that_cannot_be_met_is_an_error(home: Path, max_ms, message) -> None:
+    with pytest.raises(bitfleet.Error, match=message):
+        bitfleet.learn(home / "pictures", start=home / "small", max_ms=max_ms)
+
+
+def test_training_runs_and_is_reported(home: Path, model, tmp_path: Path, caplog) -> None:
+    steps = []
+    trained = bitfleet.learn(
+        home / "pictures", start=home / "small", train=True, progress=lambda *now: steps.append(now)
+    )
+    assert any(step.startswith("training") and done == 1 for step, done in steps)
+    is_same = trained.export(tmp_path / "a").read_bytes() == model.export(tmp_path / "b").read_bytes()
+    assert is_same == ("the layers are unchanged" in caplog.text)
+
+
+@pytest.mark.parametrize(
+    ("files", "message"),
+    [
+        ([], "expected one folder of pictures for each class"),
+        (["a.png", "b.png"], "expected one folder of pictures for each class"),
+        (["cat/a.png", "dog/broken.jpg"], "only of 'cat': expected at least two classes"),
+        (["train/a.png", "valid/b.png"], "its folders are splits"),
+        (["cat/a.png", "Cat/b.png"], "no model could be made"),
+    ],
+)
+def test_unusable_pictures_are_explained(home: Path, files, message, tmp_path: Path) -> None:
+    for name, photograph in zip(files, photographs("food/fruit"), strict=False):
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_bytes(b"" if "broken" in name else photograph.read_bytes())
+    with pytest.raises(bitfleet.Error, match=message):
+        bitfleet.learn(tmp_path, start=home / "small")
+
+
+def test_pictures_that_arrive_meanwhile_are_learned_too(home: Path, tmp_path: Path) -> None:
+    link(tmp_path, {name: photographs(KINDS[name])[:6] for name in ("bird", "fruit")})
+
+    def add_a_class(step: str, _: float | None) -> None:
+        if step.startswith("measuring") and not (tmp_path / "sign").exists():
+            link(tmp_path, {"sign": photographs(KINDS["sign"])[:6]})
+
+    assert bitfleet.learn(tmp_path, start=home / "small", progress=add_a_class).classes == tuple(KINDS)
+
+
+def test_problems_that_would_come_last_are_reported_first(home: Path, tmp_path: Path) -> None:
+    (tmp_path / "model.onnx").write_text("somebody's model")
+    assert "choose the file with --out" in typed(tmp_path, "learn", home / "pictures", code=1)
+    assert "a folder that exists" in typed(tmp_path, "learn", home / "pictures", "--out", "no/a.onnx", code=1)
+    offline = {"HF_HUB_OFFLINE": "1", "HF_HUB_CACHE": str(tmp_path / "hub")}
+    assert f"copy it to {tmp_path}/hub" in typed(tmp_path, "learn", home / "pictures", "--out", "a", code=1, **offline)
+
+
+@pytest.mark.parametrize("kilobytes", [16, 600, 1500])
+def test_a_full_disk_is_one_line(home: Path, kilobytes: int, tmp_path: Path) -> None:
+    script = f'mount -t tmpfs -o size={kilobytes}k tmpfs "$TMPDIR" && echo mounted && exec "$@"'
+    command = [needs("unshare"), "--map-root-user", "--mount", "sh", "-c", script, "sh", BITFLEET, "learn"]
+    (tmp_path / "full").mkdir()
+    ran = subprocess.run(
+        [*command, home / "pictures", "--start", home / "small"],
+        cwd=tmp_path,
+        env=os.environ | {"TMPDIR": str(tmp_path / "full")},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    if "mounted" not in ran.stdout:
+        pytest.skip("needs mount namespaces")
+    assert re.fullmatch(r"error: .*full.*TMPDIR.*\n", ran.stderr), ran.stderr
+    assert not (tmp_path / "model.onnx").exists()
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+def test_an_interruption_leaves_nothing_behind(home: Path, number: int, tmp_path: Path) -> None:
+    command = [BITFLEET, "learn", home / "pictures", "--start", home / "small", "--train"]
+    with subprocess.Popen(
+        command, cwd=tmp_path, env=os.environ | {"TMPDIR": str(tmp_path)}, stderr=subprocess.PIPE
+    ) as run:
+        until(lambda: list(tmp_path.glob("bitfleet-*/*.onnx")))
+        run.send_signal(number)
+        assert (run.stderr.read(), run.wait()) == (b"", 128 + number)
+    assert list(tmp_path.iterdir()) == []
