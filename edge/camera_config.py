@@ -6,12 +6,12 @@ from dataclasses import dataclass, field
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Any, Final, Self
-from urllib.parse import urlsplit
+from urllib.parse import quote, unquote, urlsplit
 
-from edge.setting_checks import Checks, checked, integer, real
+from edge.setting_checks import Checks, checked, flag, integer, real
 from protocol.classifier.class_names import simplified
 from protocol.cli.text import printable
-from protocol.cli.urls import ESCAPES, broker_parts, split
+from protocol.cli.urls import ESCAPES, PIN, broker_parts, split, without_pin
 
 Box = tuple[float, float, float, float]
 """Left, top, right and bottom, as fractions of the picture."""
@@ -48,6 +48,10 @@ class CameraConfig:
     command: tuple[str, ...] = ()
     frames: str = "640x480:rgb24"
     every_s: float = 1.0
+    rotate: int = 0
+    flip: str = "none"
+    view: str = "auto"
+    decode_all: bool = False
     region: Mapping[str, Box] = field(default_factory=lambda: WHOLE)
     keep_bytes: int = 2_000_000_000
     mqtt: str = ""
@@ -87,8 +91,9 @@ def regions(value: Any) -> Mapping[str, Box]:
 
 def broker(value: Any) -> str:
     """Check the URL of an MQTT broker, or an empty string. Raises ValueError."""
+    value = _url(_text(value))
     try:
-        if _text(value):
+        if value:
             broker_parts(value)
     except ValueError:
         raise ValueError(f"expected a URL like mqtt://user:password@homeassistant.local; {ESCAPES}") from None
@@ -125,6 +130,17 @@ def _matching(pattern: str, expected: str) -> Any:
     return check
 
 
+def _url(url: str) -> str:
+    """Check a URL's fingerprint, and escape the characters of its login that cannot be taken for anything else."""
+    rest, fingerprint = without_pin(url)
+    if rest != url and not (re.fullmatch("[0-9a-f]{64}", fingerprint) and re.match("(?i)(https?|rtsps|mqtts):", url)):
+        raise ValueError(f"expected 64 hexadecimal digits after {PIN}, in a URL with https, rtsps or mqtts")
+    if not (found := re.match(r"(\w+://)([^/?#]*)(@.*)", url)):
+        return url
+    is_escaped = not re.search("%(?![0-9A-Fa-f]{2})", found[2]) and "\ufffd" not in unquote(found[2])
+    return found[1] + quote(found[2], safe=":%" if is_escaped else ":") + found[3]
+
+
 def _has_host(url: str, schemes: tuple[str, ...]) -> bool:
     try:
         parts = split(url)
@@ -139,7 +155,8 @@ def program_name(command: Sequence[str]) -> str:
 
 
 def _source(value: Any) -> str:
-    is_url = "://" in _text(value) or (re.match(_WITHOUT_SCHEME, value) and not Path(value).exists())
+    value = _url(_text(value))
+    is_url = "://" in value or (re.match(_WITHOUT_SCHEME, value) and not Path(value).exists())
     if not value or (is_url and not _has_host(value, SCHEMES)):
         raise ValueError(
             f"expected auto, pi, jetson, a device, a folder, or a URL that starts with one of {', '.join(SCHEMES)};"
@@ -148,6 +165,12 @@ def _source(value: Any) -> str:
     if is_url and urlsplit(value).scheme in MQTT and not urlsplit(value).path.strip("/"):
         raise ValueError("expected a topic after the broker, like mqtt://10.0.0.2/frigate/door/cat/snapshot")
     return value.lower() if value.lower() in NAMED and not Path(value).is_dir() else str(value)
+
+
+def _rotation(value: Any) -> int:
+    if type(value) is not int or value not in {0, 90, 180, 270}:
+        raise ValueError("expected 0, 90, 180 or 270 degrees, clockwise")
+    return value
 
 
 def _switch(value: Any) -> str:
@@ -159,7 +182,7 @@ def _switch(value: Any) -> str:
 
 
 def _post(value: Any) -> str:
-    if _text(value) and not _has_host(value, HTTP):
+    if (value := _url(_text(value))) and not _has_host(value, HTTP):
         raise ValueError(f"expected a URL like http://10.0.0.2:8123/api/webhook/cat; {ESCAPES}")
     return str(value)
 
@@ -191,6 +214,10 @@ _CHECKS: Final[Checks] = {
     "command": _words,
     "frames": _text,
     "every_s": real(0.01, 3600, "s"),
+    "rotate": _rotation,
+    "flip": _matching("none|horizontal|vertical", "none, horizontal or vertical"),
+    "view": _matching("auto|whole|middle", "auto, whole or middle"),
+    "decode_all": flag,
     "region": regions,
     "keep_bytes": integer(100_000, 1 << 50, "bytes"),
     "mqtt": broker,

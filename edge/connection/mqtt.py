@@ -18,7 +18,7 @@ from paho.mqtt.enums import CallbackAPIVersion, MQTTErrorCode, MQTTProtocolVersi
 from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties
 
-from protocol.cli.urls import broker_parts, without_secrets
+from protocol.cli.urls import broker_parts, without_pin, without_secrets
 
 log = logging.getLogger(__name__)
 
@@ -72,19 +72,20 @@ class PacketTooLarge(LinkError):
 
 @dataclass(frozen=True, slots=True)
 class Address:
-    """A broker's address and optional credentials."""
+    """A broker's address and optional credentials. Only the camera's clients use `fingerprint`."""
 
     host: str
     port: int
     tls: bool
     username: str = ""
     password: str = field(default="", repr=False)
+    fingerprint: str = ""
 
     @classmethod
     def parse(cls, url: str) -> Self:
         """Read `mqtt://[user:password@]host[:1883]` or `mqtts://…[:8883]`. Raises ValueError for anything else."""
         try:
-            return cls(*broker_parts(url))
+            return cls(*broker_parts(url), without_pin(url)[1])
         except ValueError:
             raise ValueError(
                 f"broker URL {without_secrets(url)}: expected mqtt://host[:port] or mqtts://host[:port]"

@@ -8,6 +8,8 @@ from urllib.parse import SplitResult, unquote, urlsplit
 BROKER_PORTS: Final = {"mqtt": 1883, "mqtts": 8883}
 """Default ports by URL scheme."""
 ESCAPES: Final = "write @ # / ? in a password, and @ after the host, as %40 %23 %2F %3F"
+PIN: Final = "#sha256="
+"""Precedes the fingerprint of a certificate at the end of a URL."""
 _WITH_PLAIN_HOST: Final = ("ftp", "http", "mqtt", "postgres", "tcp", "ws")
 """In other URLs, such as those of notification services, the host may be a key."""
 
@@ -55,6 +57,12 @@ def split(url: str) -> SplitResult:
     if at and ":" in parts.netloc and (parts.fragment or not ("/" in before and "=" in before)):
         raise ValueError(f"not a URL; {ESCAPES}")
     return parts
+
+
+def without_pin(url: str) -> tuple[str, str]:
+    """Split off the fingerprint, if any. It may be written with colons and capitals, as browsers show it."""
+    rest, pin, fingerprint = url.rpartition(PIN)
+    return (rest, fingerprint.replace(":", "").lower()) if pin else (url, "")
 
 
 def is_loopback(url: str) -> bool:

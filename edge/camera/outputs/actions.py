@@ -7,14 +7,12 @@ import subprocess
 import threading
 from collections.abc import Collection, Mapping
 from contextlib import suppress
-from http.client import HTTPException
 from typing import Final
-from urllib.error import HTTPError, URLError
-from urllib.request import Request
 
-from edge.camera.http_client import opener_for
+from edge.camera.http_client import post
 from edge.camera.model import Names
 from edge.camera.outputs.states import State
+from edge.camera.sources.frames import CameraError
 from edge.camera_config import Rule, program_name
 from protocol.classifier.class_names import quoted, simplified
 
@@ -85,17 +83,11 @@ class Action:
 
     def _post(self, state: State) -> str:
         """Messages name only the host, because the path of a web hook is usually its secret."""
-        opener, url, host = opener_for(self._rule.post, redirects=False)
         body = json.dumps({"device": self._device} | state.as_json()).encode()
         try:
-            request = Request(url, body, {"Content-Type": "application/json"})  # noqa: S310 (the scheme is checked)
-            opener.open(request, timeout=POST_S).close()
-        except HTTPError as error:
-            error.close()
-            return f"the web hook at {host} responds with status {error.code}"
-        except (OSError, HTTPException, ValueError) as error:
-            reason = error.reason if isinstance(error, URLError) else error
-            return f"the web hook at {host} failed: {getattr(reason, 'strerror', None) or type(reason).__name__}"
+            post(self._rule.post, body, "application/json", POST_S)
+        except CameraError as error:
+            return f"the web hook at {error}"
         return ""
 
     def _execute(self, state: State) -> str:

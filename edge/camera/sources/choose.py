@@ -1,43 +1,50 @@
 """Turns the setting `source` into a source, and finds a camera that is attached to the board."""
 
-import shutil
-import subprocess
 import sys
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
-from edge.camera.sources import folder, program, snapshot, stream, topic, usb
-from edge.camera.sources.frames import STALL_S, WARM_UP_S, CameraError, Frames, Source
-from edge.camera_config import HTTP, MQTT, CameraConfig
+from PIL.Image import Transpose
+
+from edge.camera.sources import pi, program, snapshot, stream, topic, usb
+from edge.camera.sources.folder import Folder
+from edge.camera.sources.frames import WARM_UP_S, CameraError, Frames, Source
+from edge.camera_config import HTTP, MQTT, NAMED, CameraConfig
 from edge.inference.sources import FrameFormat
 
-BOARDS: Final = {"pi": program.PI, "jetson": program.JETSON}
+ROTATIONS: Final = {90: Transpose.ROTATE_270, 180: Transpose.ROTATE_180, 270: Transpose.ROTATE_90}
+"""Pillow turns anticlockwise."""
+FLIPS: Final = {"horizontal": Transpose.FLIP_LEFT_RIGHT, "vertical": Transpose.FLIP_TOP_BOTTOM}
 USB: Final = Path("/dev/v4l/by-id")
 """Unlike /dev/video0, these names stay the same when a camera is plugged in again."""
 USB_FORMAT: Final = FrameFormat(640, 480, "rgb24")
 ARGUS: Final = Path("/usr/sbin/nvargus-daemon")
 
 
-def source_of(config: CameraConfig) -> Source:  # noqa: PLR0911 (one for each kind)
+def source_of(config: CameraConfig) -> Source:
     """Raises DataError if `frames` is invalid."""
+    turns = ROTATIONS.get(config.rotate), FLIPS.get(config.flip)
+    return replace(_source(config), turns=tuple(turn for turn in turns if turn is not None))
+
+
+def _source(config: CameraConfig) -> Source:  # noqa: PLR0911 (one for each kind)
     name, scheme = config.source, urlsplit(config.source).scheme
     if config.command:
         return Source(partial(program.frames, config.command, FrameFormat.parse(config.frames)))
-    if name == "auto":
-        return Source(_attached)
-    if name in BOARDS:
-        return Source(partial(_board, name))
+    if name in NAMED:
+        return Source(partial(_attached, name, config.view))
     if scheme in MQTT:
-        return Source(partial(topic.frames, name), is_continuous=False)
+        return Source(partial(topic.frames, name, {}), is_continuous=False)
     if scheme in HTTP:
-        return Source(partial(snapshot.frames, name, config.every_s))
+        return Source(partial(snapshot.frames, name, config.every_s, decode_all=config.decode_all))
     if "://" in name:
-        return Source(partial(stream.frames, name))
+        return Source(partial(stream.frames, name, decode_all=config.decode_all))
     if name.startswith(("/dev/video", "/dev/v4l/")):
         return Source(partial(_usb, Path(name)))
-    return Source(partial(folder.frames, Path(name).expanduser()), is_continuous=False)
+    return Source(Folder(Path(name).expanduser()).frames, is_continuous=False)
 
 
 def _usb(device: Path) -> Frames:
@@ -53,26 +60,12 @@ def _usb_cameras() -> list[Path]:
     return sorted(USB.glob("*-video-index0"))
 
 
-def _board(name: str) -> Frames:
-    return program.frames(BOARDS[name], program.BOARD_FORMAT, WARM_UP_S)
-
-
-def _attached() -> Frames:
-    if _has_pi_camera():
-        return _board("pi")
-    if cameras := _usb_cameras():
+def _attached(name: str, view: str) -> Frames:
+    listing = "" if name == "jetson" else pi.first_camera()
+    if name == "pi" or listing:
+        return program.frames(*pi.command(listing, view), WARM_UP_S, pi.PROGRAM)
+    if name == "auto" and (cameras := _usb_cameras()):
         return _usb(cameras[0])
-    if ARGUS.exists():
-        return _board("jetson")
+    if name == "jetson" or ARGUS.exists():
+        return program.frames(program.JETSON, program.BOARD_FORMAT, WARM_UP_S)
     raise CameraError("no camera is attached: check its cable, or name a source such as rtsp://10.0.0.5/stream")
-
-
-def _has_pi_camera() -> bool:
-    if (program_path := shutil.which(program.PI[0])) is None:
-        return False
-    try:
-        ran = subprocess.run([program_path, "--list-cameras"], capture_output=True, timeout=STALL_S, check=False)
-    except subprocess.TimeoutExpired:
-        return True  # opening it reports the hang
-    lines = (ran.stdout + ran.stderr).splitlines()
-    return any(line.startswith(b"0 : ") and b"usb@" not in line for line in lines)  # it lists USB cameras too

@@ -1,5 +1,6 @@
 """What all sources have in common."""
 
+import time
 from collections.abc import Callable, Generator
 from dataclasses import dataclass
 from io import BytesIO
@@ -7,10 +8,11 @@ from typing import Final
 
 from PIL import Image, ImageOps, UnidentifiedImageError
 
+from edge.camera.sources.jpeg import open_ended
 from edge.data.fit import to_eight_bits
 
 STALL_S: Final = 5.0
-"""How long a source may be silent before it is closed and opened again."""
+"""How long a fast source may be silent before it is closed and opened again."""
 FIRST_FRAME_S: Final = 60.0
 """Some network cameras take 40 s to send their first frame."""
 WARM_UP_S: Final = 2.0
@@ -22,6 +24,11 @@ MAX_SIDE: Final = 960
 MAX_PIXELS: Final = 16_000_000
 """64 MB when decoded."""
 
+IS_OLD: Final = "is_old"
+"""In a picture's `info`: it was there before the source was opened, so it may give the answer but is not an event."""
+KEY_FRAMES: Final = "key_frames"
+"""In the `info` of a picture from a video: the number of key frames so far."""
+
 Frame = Callable[[], Image.Image]
 """Decodes a frame to RGB, or raises DamagedFrame. Most frames of a stream are never needed."""
 Frames = Generator[Frame | None, None, None]
@@ -30,6 +37,10 @@ Frames = Generator[Frame | None, None, None]
 
 class CameraError(Exception):
     """The source does not deliver frames. The message gives the cause, and contains no password."""
+
+
+class LoginRejected(CameraError):
+    """Trying again soon would make many cameras lock this machine out."""
 
 
 class DamagedFrame(Exception):
@@ -43,19 +54,53 @@ class Source:
     Attributes:
         frames: opens the source. The iterator raises CameraError.
         is_continuous: False if pictures arrive only when something happens. Then each one counts by itself.
+        turns: what makes its pictures upright.
     """
 
     frames: Callable[[], Frames]
     is_continuous: bool = True
+    turns: tuple[Image.Transpose, ...] = ()
 
 
-def decode(data: bytes) -> Image.Image:
+class Patience:
+    """Learns the longest wait for a source in the last minute or two, so that a slow one is not taken for dead."""
+
+    def __init__(self) -> None:
+        self._since_s = self._minute_s = time.monotonic()
+        self._waits, self._longest_s, self._before_s = 0, 0.0, 0.0
+
+    @property
+    def waited_s(self) -> float:
+        return time.monotonic() - self._since_s
+
+    def start(self) -> None:
+        self._since_s = time.monotonic()
+
+    def stop(self) -> None:
+        """End one wait, and start the next."""
+        if self._since_s - self._minute_s > FIRST_FRAME_S:
+            self._minute_s, self._before_s, self._longest_s = self._since_s, self._longest_s, 0.0
+        self._waits, self._longest_s = self._waits + 1, max(self._longest_s, self.waited_s)
+        self.start()
+
+    def usual_s(self, least_s: float) -> float:
+        """Return how long a wait can be without being unusual."""
+        return min(FIRST_FRAME_S, max(least_s, 2 * self._longest_s, 2 * self._before_s))
+
+    def timeout_s(self, least_s: float) -> float:
+        """Return when to give up. The first wait tells little, because a slow stream may start immediately."""
+        return self.usual_s(least_s * (3 if self._waits == 1 else 1)) if self._waits else FIRST_FRAME_S
+
+
+def decode(data: bytes, *, is_old: bool = False) -> Image.Image:
     """Decode a picture file to RGB. Raises DamagedFrame."""
     try:
-        with Image.open(BytesIO(data)) as picture:
+        with Image.open(BytesIO(open_ended(data))) as picture:
             picture.draft(None, (MAX_SIDE, MAX_SIDE))
             if picture.width * picture.height <= MAX_PIXELS:
-                return to_eight_bits(ImageOps.exif_transpose(picture)).convert("RGB")
+                upright = to_eight_bits(ImageOps.exif_transpose(picture)).convert("RGB")
+                upright.info = {IS_OLD: True} if is_old else {}
+                return upright
     except UnidentifiedImageError:
         raise DamagedFrame("not a picture") from None
     except Exception as error:  # decoders raise all kinds

@@ -12,17 +12,13 @@ from glob import glob
 from pathlib import Path
 from typing import IO, Final
 
-from edge.camera.sources.frames import FIRST_FRAME_S, STALL_S, CameraError, Frames
-from edge.camera.sources.reasons import reason_for
+from edge.camera.sources.frames import STALL_S, CameraError, Frames, Patience
+from edge.camera.sources.reasons import error_for, reason_for
 from edge.camera_config import program_name
 from edge.inference.sources import FrameFormat
 
 BOARD_FORMAT: Final = FrameFormat(640, 480, "yuv420p")
-"""Rows of 640 bytes need no padding on any Raspberry Pi."""
-PI: Final = (
-    *("rpicam-vid", "--timeout", "0", "--nopreview", "--verbose=0", "--width", "640", "--height", "480"),
-    *("--framerate", "5", "--codec", "yuv420", "--flush", "--output", "-"),
-)
+"""Rows of 640 bytes need no padding on any board."""
 JETSON: Final = (
     *("gst-launch-1.0", "--quiet", "nvarguscamerasrc", "silent=true", "!", "video/x-raw(memory:NVMM),framerate=5/1"),
     *("!", "nvvidconv", "!", "video/x-raw,format=I420,width=640,height=480", "!", "filesink", "location=/dev/fd/{fd}"),
@@ -35,22 +31,22 @@ _ERROR_BYTES: Final = 300
 
 def frames(command: Sequence[str], frame_format: FrameFormat, warm_up_s: float = 0.0, name: str = "") -> Frames:
     """Run a program and yield its frames. It writes them to standard output, or to the descriptor `{fd}`."""
-    is_ours, name = bool(name) or command in (PI, JETSON), name or program_name(command)
+    is_ours, name = bool(name) or command == JETSON, name or program_name(command)
     reading, writing = os.pipe()
     with os.fdopen(reading, "rb", buffering=0) as pipe:
         child = _start(command, writing)
         assert child.stderr is not None
         reader = _Reader(pipe, child.stderr, frame_format.frame_bytes)
         try:
-            frame = reader.frame(FIRST_FRAME_S)
-            ready_at_s = time.monotonic() + warm_up_s
-            while frame is not None:
+            patience, ready_at_s = Patience(), 0.0
+            while (frame := reader.frame(patience.timeout_s(STALL_S))) is not None:
+                patience.stop()
+                ready_at_s = ready_at_s or time.monotonic() + warm_up_s
                 yield partial(frame_format.picture, frame) if time.monotonic() >= ready_at_s else None
-                frame = reader.frame(STALL_S)
         finally:
             _end(child, name)
     why = reader.last_line if is_ours else reason_for(reader.last_line)  # the owner's command may hold a password
-    raise CameraError(f"{name} {reader.failure}{f' ({why})' if why else ''}{_users()}")
+    raise error_for(f"{name} {reader.failure}{f' ({why})' if why else ''}{_users()}")
 
 
 def _users() -> str:
@@ -116,6 +112,6 @@ class _Reader:
                     self._errors = (self._errors + data)[-_ERROR_BYTES:]
             if not self._open or time.monotonic() > end_s:
                 self.last_line = self._errors.decode(errors="replace").strip().rpartition("\n")[2]
-                self.failure = f"sent no frame for {within_s:g} s" if self._open else "exited"
+                self.failure = f"sent no frame for {round(within_s, 1):g} s" if self._open else "exited"
                 return None
         return frame

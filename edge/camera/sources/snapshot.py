@@ -1,57 +1,76 @@
-"""Pictures from a URL that returns the camera's current view."""
+"""Pictures from an HTTP address: snapshots, Motion JPEG or video. The first bytes tell which."""
 
+import re
 import time
 from functools import partial
-from http.client import HTTPException
 from typing import Final
-from urllib.error import HTTPError, URLError
 
-from edge.camera.http_client import opener_for
-from edge.camera.sources import stream
-from edge.camera.sources.frames import FIRST_FRAME_S, MAX_BYTES, STALL_S, CameraError, Frames, decode
-from edge.camera.sources.reasons import reason_for
+from edge.camera import http_client
+from edge.camera.http_client import Response
+from edge.camera.sources import jpeg, stream
+from edge.camera.sources.frames import FIRST_FRAME_S, MAX_BYTES, STALL_S, CameraError, Frames, Patience, decode
 
-STREAMS: Final = ("multipart/", "video/", "mpegurl")
-"""Parts of the content types of streams."""
+HEAD_BYTES: Final = 1024
+"""The headers of a part of Motion JPEG end within this many bytes."""
+_TEXT: Final = re.compile(rb"[\s -~]*")
+_OTHER_PICTURES: Final = (b"\x89PNG", b"GIF8", b"BM")
+_VIDEO_TYPES: Final = ("video/", "mpegurl")
 _PAUSE_S: Final = 1.0
 
 
-def frames(url: str, every_s: float) -> Frames:
+def frames(url: str, every_s: float, *, decode_all: bool = False) -> Frames:
     """Request a picture every `every_s`. If the URL turns out to be a stream, read that instead."""
-    timeout_s = FIRST_FRAME_S
+    patience, stall_s = Patience(), max(STALL_S, every_s)
     while True:
         due_s = time.monotonic() + every_s
-        data = _download(url, timeout_s)
-        if data is None:
-            yield from stream.frames(url)
-            return
-        yield partial(decode, data)
-        timeout_s = STALL_S
+        patience.start()
+        with http_client.get(url, patience.timeout_s(stall_s)) as response:
+            head = _head(response)
+            kind = _kind(head, response)
+            if kind == "video":
+                yield from stream.of_response(response, head, url, decode_all=decode_all)
+            splitter, piece, count = jpeg.Splitter(), head, 0
+            while piece:
+                if kind == "picture":
+                    splitter.pending += piece
+                for data in splitter.add(piece) if kind == "jpegs" else ():
+                    patience.stop()
+                    count += 1
+                    yield partial(decode, data)
+                if len(splitter.pending) > MAX_BYTES or patience.waited_s > FIRST_FRAME_S:
+                    limits = f"{FIRST_FRAME_S:g} s and {MAX_BYTES >> 20} MB"
+                    raise CameraError(f"{response.host} did not finish a picture in {limits}")
+                piece = response.read(timeout_s=patience.timeout_s(stall_s))
+        if not count:
+            patience.stop()
+            yield partial(decode, bytes(splitter.pending))
         while (left_s := due_s - time.monotonic()) > 0:
             time.sleep(min(left_s, _PAUSE_S))
             yield None
 
 
-def _download(url: str, timeout_s: float) -> bytes | None:
-    """Return the response's body, or None if it is a stream."""
-    opener, url, host = opener_for(url)
-    end_s, data = time.monotonic() + timeout_s, bytearray()
-    try:
-        with opener.open(url, timeout=timeout_s) as response:
-            kind = response.headers.get_content_type()
-            if any(part in kind for part in STREAMS):
-                return None
-            if kind == "text/html":
-                raise CameraError(f"{host} sends a web page: use the URL of the camera's snapshot or stream")
-            while piece := response.read1(1 << 16):
-                data += piece
-                if len(data) > MAX_BYTES or time.monotonic() > end_s:
-                    raise CameraError(f"{host} did not finish a picture in {timeout_s:g} s and {MAX_BYTES >> 20} MB")
-    except HTTPError as error:
-        error.close()
-        advice = ": check the user name and password" if error.code in {401, 403} else ""
-        raise CameraError(f"{host} responds with status {error.code}{advice}") from None
-    except (OSError, HTTPException, ValueError) as error:
-        reason = error.reason if isinstance(error, URLError) else error
-        raise CameraError(f"{host}: {reason_for(reason, type(reason).__name__)}") from None
-    return bytes(data)
+def _head(response: Response) -> bytes:
+    """Read until the content can be recognized."""
+    head = b""
+    while len(head) < HEAD_BYTES and len(_after_text(head)) < len(_OTHER_PICTURES[0]) and (piece := response.read()):
+        head += piece
+    return head
+
+
+def _after_text(head: bytes) -> bytes:
+    return _TEXT.sub(b"", head, count=1)
+
+
+def _kind(head: bytes, response: Response) -> str:
+    """Return `picture` for one file, `jpegs` for any number of JPEGs, or `video`."""
+    declared, length = response.headers.get("Content-Type", "").lower(), response.headers.get("Content-Length", "")
+    is_file = length.isdecimal() and int(length) <= MAX_BYTES
+    if head.startswith(_OTHER_PICTURES) or (is_file and head.startswith(jpeg.START)):
+        return "picture"
+    if "multipart" in declared or _after_text(head).startswith(jpeg.START):
+        return "jpegs"
+    if head.startswith(b"#EXTM3U") or any(part in declared for part in _VIDEO_TYPES):
+        return "video"
+    if "text/html" in declared:
+        raise CameraError(f"{response.host} sends a web page: use the URL of the camera's snapshot or stream")
+    return "picture" if is_file or not head or "image/" in declared else "video"

@@ -1,80 +1,100 @@
-"""Frames from RTSP and HTTP streams, decoded by PyAV (the extra `camera`)."""
+"""Frames from RTSP and HTTP streams, read by PyAV (the extra `camera`)."""
 
-from collections.abc import Iterable, Iterator
-from functools import partial
+import time
 from importlib.util import find_spec
-from typing import TYPE_CHECKING, Final
-from urllib.parse import urlsplit
+from typing import Any, Final
 
+from edge.camera import http_client
+from edge.camera.http_client import Response, host_of
+from edge.camera.sources import rtsp
 from edge.camera.sources.frames import FIRST_FRAME_S, STALL_S, CameraError, Frames
-from edge.camera.sources.reasons import reason_for
+from edge.camera.sources.reasons import error_for, reason_for
 
-if TYPE_CHECKING:
-    from av import VideoFrame
-    from av.container import InputContainer
-    from PIL.Image import Image
-
-OPTIONS: Final = {
+OPTIONS: Final = {"analyzeduration": "1000000"}
+RTSP_OPTIONS: Final = {
     "rtsp_transport": "tcp",  # UDP loses packets
-    "protocol_whitelist": "tcp,tls,rtp,udp,http,https,crypto",  # a playlist must not open local files
-    "analyzeduration": "1000000",
-    "http_proxy": "none",
+    "allowed_media_types": "video",
+    "protocol_whitelist": "tcp,rtp,udp",
 }
+PLAYLIST_OPTIONS: Final = {"http_persistent": "0", "http_multiple": "0", "live_start_index": "-1"}
 
 
 def require_pyav(name: str) -> None:
     """Raise CameraError if PyAV, which the camera `name` needs, is not installed."""
     if find_spec("av") is None:
         raise CameraError(
-            f"{name} needs PyAV: run pip install '.[camera]' in a clone of bitfleet, or apt install python3-av"
+            f"{name} needs PyAV: run pip install '.[camera]' in a clone of bitfleet, or apt install python3-av;"
+            " a card installs it as soon as it has internet"
         )
 
 
-def frames(url: str) -> Frames:
-    name = urlsplit(url).netloc.rpartition("@")[2]
-    require_pyav(name)
+def frames(url: str, *, decode_all: bool = False) -> Frames:
+    """Read an RTSP stream."""
+    require_pyav(host_of(url))
+    with rtsp.readable(url) as plain:
+        timeout = FIRST_FRAME_S, STALL_S
+        yield from _frames(plain, host_of(url), RTSP_OPTIONS, decode_all=decode_all, timeout=timeout)
+
+
+def of_response(response: Response, head: bytes, url: str, *, decode_all: bool) -> Frames:
+    """Read a stream that began with `head`. FFmpeg makes no requests, so our logins and certificates apply."""
+    require_pyav(response.host)
+    failures = list[CameraError]()
+
+    def fetch(listed: str, *_: object) -> _Body:
+        try:
+            return _Body(http_client.get(listed, FIRST_FRAME_S, named=url), b"", failures)
+        except CameraError as error:
+            failures.append(error)
+            return _Body(None, b"", failures)
+
+    is_playlist = head.startswith(b"#EXTM3U")
+    body, options = _Body(response, head, failures), PLAYLIST_OPTIONS if is_playlist else {}
+    try:
+        yield from _frames(
+            body, response.host, options, decode_all=decode_all, io_open=fetch, format="hls" if is_playlist else None
+        )
+    except CameraError as error:
+        raise (failures or [error])[0] from None
+
+
+class _Body:
+    """A response as a file. PyAV prints the exceptions of files, so errors are collected and end the file."""
+
+    def __init__(self, response: Response | None, head: bytes, failures: list[CameraError]) -> None:
+        self._response, self._head, self._failures = response, head, failures
+        self.name = response.url if response else ""
+
+    def read(self, size: int) -> bytes:
+        piece, self._head = self._head[:size], self._head[size:]
+        if piece or self._failures or self._response is None:
+            return piece
+        try:
+            return self._response.read(size, STALL_S)
+        except CameraError as error:
+            self._failures.append(error)
+            return b""
+
+    def close(self) -> None:
+        if self._response is not None:
+            self._response.close()
+
+
+def _frames(file: Any, name: str, options: dict[str, str], *, decode_all: bool, **more: Any) -> Frames:
     import av  # noqa: PLC0415 (optional, and takes 15 MB)
 
+    from edge.camera.sources.video import Video  # noqa: PLC0415 (the same)
+
     try:
-        with av.open(url, container_options=OPTIONS, timeout=(FIRST_FRAME_S, STALL_S)) as opened:
+        with av.open(file, "r", container_options=OPTIONS | options, **more) as opened:
             if not opened.streams.video:
                 raise CameraError(f"{name} sends no video")
-            for frame in intact(decoded(opened)):
-                yield None if frame is None else partial(_picture, frame)
+            video = Video(opened.streams.video[0], decode_all=decode_all)
+            for packet in opened.demux(video=0):
+                if packet.size:
+                    yield from video.frames(packet, time.monotonic())
     except av.ExitError:
         raise CameraError(f"{name} stopped sending frames") from None
     except av.FFmpegError as error:  # its text contains the URL, and with it the password
-        raise CameraError(f"{name}: {reason_for(error.strerror, type(error).__name__)}") from None
+        raise error_for(f"{name}: {reason_for(error.strerror, type(error).__name__)}") from None
     raise CameraError(f"{name} ended the stream")
-
-
-def decoded(opened: "InputContainer") -> Iterator["VideoFrame | None"]:
-    """Yield each frame, and None for each damaged packet."""
-    import av  # noqa: PLC0415
-
-    video = opened.streams.video[0]
-    video.codec_context.thread_count = 1  # more threads need more memory, and hide damage
-    video.codec_context.options = {"err_detect": "crccheck+bitstream+buffer+explode"}
-    for packet in opened.demux(video):
-        if packet.is_corrupt:
-            yield None
-        try:
-            yield from video.decode(packet)
-        except av.InvalidDataError:
-            yield None
-
-
-def intact(frames: Iterable["VideoFrame | None"]) -> Iterator["VideoFrame | None"]:
-    """Replace frames with None from any damage until the next key frame.
-
-    Later frames build on the damaged one, but the decoder flags only the first.
-    """
-    is_damaged = True  # a stream may start between two key frames
-    for frame in frames:
-        is_damaged = frame is None or frame.is_corrupt or (is_damaged and not frame.key_frame)
-        yield None if is_damaged else frame
-
-
-def _picture(frame: "VideoFrame") -> "Image":
-    picture: Image = frame.to_image()  # type: ignore[no-untyped-call]
-    return picture

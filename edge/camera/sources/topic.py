@@ -4,26 +4,35 @@ import secrets
 from functools import partial
 from typing import Any, Final
 from urllib.parse import unquote, urlsplit
+from zlib import crc32
 
+from paho.mqtt.client import MQTTMessage
 from paho.mqtt.enums import MQTTErrorCode
 
 from edge.camera.mqtt_client import client_for
-from edge.camera.sources.frames import MAX_BYTES, CameraError, Frames, decode
+from edge.camera.sources.frames import MAX_BYTES, CameraError, Frames, LoginRejected, decode
 from edge.camera.sources.reasons import reason_for
 from edge.connection.mqtt import Address
+from protocol.cli.urls import without_pin
 
 KEEP_ALIVE_S: Final = 4
 """A dead connection is noticed within twice this time."""
+REJECTIONS: Final = ("Bad user name or password", "Not authorized")
 
 
-def frames(url: str) -> Frames:
-    """Yield the pictures of `mqtt://[user:password@]host[:port]/TOPIC`. The topic may contain wildcards."""
-    address, topic = Address.parse(url), unquote(urlsplit(url).path[1:]) + "#" * url.endswith("#")
-    client, arrived = client_for(address, f"bitfleet-{secrets.token_hex(6)}"), list[bytes]()
+def frames(url: str, last: dict[str, int]) -> Frames:
+    """Yield the pictures of `mqtt://[user:password@]host[:port]/TOPIC`. The topic may contain wildcards.
+
+    `last` has the checksum of each topic's last picture, so that none is yielded again after a reconnection.
+    """
+    address, (url, _) = Address.parse(url), without_pin(url)
+    topic = unquote(urlsplit(url).path[1:]) + "#" * url.endswith("#")
+    client, arrived = client_for(address, f"bitfleet-{secrets.token_hex(6)}"), list[MQTTMessage]()
 
     def subscribe(_client: Any, _data: Any, _flags: Any, reason: Any, _properties: Any) -> None:
         if reason.is_failure:
-            raise CameraError(f"broker {address} rejected the connection: {reason}")
+            kind = LoginRejected if str(reason) in REJECTIONS else CameraError
+            raise kind(f"broker {address} rejected the connection: {reason}")
         client.subscribe(topic)
 
     def check(_client: Any, _data: Any, _mid: int, reasons: Any, _properties: Any) -> None:
@@ -31,11 +40,15 @@ def frames(url: str) -> Frames:
             raise CameraError(f"broker {address} rejected the subscription to the topic")
 
     client.on_connect, client.on_subscribe = subscribe, check
-    client.on_message = lambda _client, _data, message: arrived.append(bytes(message.payload[:MAX_BYTES]))
+    client.on_message = lambda _client, _data, message: arrived.append(message)
     try:
         client.connect(address.host, address.port, KEEP_ALIVE_S)
         while client.loop(0.5) == MQTTErrorCode.MQTT_ERR_SUCCESS:
-            yield from (partial(decode, data) for data in arrived if data)
+            for message in arrived:
+                data = bytes(message.payload[:MAX_BYTES])
+                if data and last.get(message.topic) != (checksum := crc32(data)):
+                    last[message.topic] = checksum
+                    yield partial(decode, data, is_old=bool(message.retain))
             arrived.clear()
             if client.is_connected():
                 yield None

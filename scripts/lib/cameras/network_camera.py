@@ -1,5 +1,6 @@
 """Network cameras on loopback."""
 
+import random
 import subprocess
 import threading
 import time
@@ -8,6 +9,7 @@ from contextlib import contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any, Final, Self
+from urllib.parse import quote
 
 from PIL import Image
 
@@ -20,13 +22,13 @@ class NetworkCamera(ThreadingHTTPServer):
     """Serves a snapshot at /snapshot.jpg, and a Motion JPEG stream at /stream, for the duration of a `with` block.
 
     Attributes:
-        data: the current frame.
         is_frozen: whether it has stopped sending, without closing its connections.
     """
 
     def __init__(self, picture: Image.Image) -> None:
         super().__init__(("127.0.0.1", 0), _Handler)
-        self.data, self.is_frozen, self.is_open = jpeg(picture), False, True
+        self.is_frozen, self.is_open = False, True
+        self.show(picture)
         self.snapshot, self.stream = (f"http://127.0.0.1:{self.server_port}/{at}" for at in ("snapshot.jpg", "stream"))
 
     def __enter__(self) -> Self:
@@ -39,17 +41,27 @@ class NetworkCamera(ThreadingHTTPServer):
         self.server_close()
 
     def show(self, picture: Image.Image) -> None:
-        self.data = jpeg(picture)
+        self._frames = jpeg(picture), jpeg(picture.point(lambda level: level + (2 if level < 128 else -2)))
+
+    @property
+    def data(self) -> bytes:
+        """The current frame. It flickers slightly, or it would count as frozen."""
+        return random.choice(self._frames)
 
 
 @contextmanager
-def rtsp_camera() -> Iterator[tuple["subprocess.Popen[str]", str]]:
+def rtsp_camera(
+    password: str = "secret",  # noqa: S107 (on loopback)
+    pem: Path | None = None,
+) -> Iterator[tuple["subprocess.Popen[str]", str]]:
     """Run an RTSP camera that shows a blue wall, and yield its process and URL."""
-    command = ["/usr/bin/python3", "-I", str(Path(__file__).with_name("rtsp_server.py"))]
+    command = ["/usr/bin/python3", "-I", str(Path(__file__).with_name("rtsp_server.py")), password]
+    command += [str(pem)] if pem else []
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as server:
         assert server.stdout is not None
         try:
-            yield server, f"rtsp://admin:secret@127.0.0.1:{int(server.stdout.readline())}/cam"
+            scheme, port = "rtsps" if pem else "rtsp", int(server.stdout.readline())
+            yield server, f"{scheme}://admin:{quote(password, safe='')}@127.0.0.1:{port}/cam"
         finally:
             server.kill()
 

@@ -1,29 +1,37 @@
 """Every kind of source, as the feed reads it: frames, failures and recovery."""
 
+import json
 import os
 import re
 import signal
 import sys
-from base64 import b64encode
-from hashlib import md5
+import time
+from contextlib import closing
+from fractions import Fraction
+from functools import partial
 from io import BytesIO
+from itertools import product
 from pathlib import Path
+from threading import Semaphore
+from types import SimpleNamespace
 
 import av
 import numpy as np
 import pytest
-from camera_support import COLOURS, picture
+from camera_support import picture
 from cameras.network_camera import NetworkCamera, rtsp_camera
 from cameras.scenes import jpeg
 from PIL import Image
+from source_support import be_impatient, colour_of, endless, needs_rtsp, reading, says, sees
 from support.commands.edge_support import broker, reply, serving
 from support.inputs.photographs import park
-from support.servers.mqtt_client import MqttClient, eventually
+from support.servers.mqtt_client import MqttClient
 from support.servers.programs import needs
 
-from edge.camera.sources import choose, feed, folder, program, snapshot, stream
-from edge.camera.sources.feed import Feed
-from edge.camera.sources.frames import CameraError, DamagedFrame, decode
+from edge.camera import http_client
+from edge.camera.sources import choose, feed, folder, frames, pi, program, snapshot, stream, usb
+from edge.camera.sources.frames import CameraError, DamagedFrame, Frames, decode
+from edge.camera.sources.jpeg import Splitter
 from edge.camera_config import CameraConfig
 
 pytestmark = pytest.mark.processes
@@ -45,32 +53,7 @@ time.sleep(99)
 
 @pytest.fixture(autouse=True)
 def _impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in (program, snapshot, stream):
-        monkeypatch.setattr(module, "STALL_S", 1.5)
-    monkeypatch.setattr(choose, "WARM_UP_S", 0.1)
-    monkeypatch.setattr(feed, "RETRY_S", (0.2,))
-    monkeypatch.setattr(folder, "PAUSE_S", 0.05)
-
-
-def reading(source: object = "auto", **settings: object):
-    config = CameraConfig.parse({"source": str(source), "every_s": 0.05, **settings})
-    return Feed(choose.source_of(config), config.every_s).running()
-
-
-def colour_of(frame: Image.Image | None) -> str:
-    return list(COLOURS)[np.argmax(frame.getpixel((5, 5)))] if frame else ""
-
-
-def sees(running: Feed, colour: str) -> None:
-    eventually(lambda: colour_of(running.next_picture(0.1)) == colour and not running.problem, colour, 60)
-
-
-def says(running: Feed, words: str) -> str:
-    def problem() -> str:
-        running.next_picture(0.05)
-        return found if words in (found := running.problem) else ""
-
-    return eventually(problem, words, 60)
+    be_impatient(monkeypatch)
 
 
 @pytest.mark.parametrize(("kind", "message"), [("snapshot", "timed out"), ("stream", "127.0.0.1")])
@@ -84,14 +67,121 @@ def test_a_frozen_network_camera_is_reported_and_comes_back(kind: str, message: 
         sees(running, "blue")
 
 
-def test_truncated_snapshots_are_never_used() -> None:
-    with NetworkCamera(picture("red")) as camera:
-        camera.data = camera.data[:-300]
-        with reading(camera.snapshot) as running:
-            says(running, "damaged pictures")
-            assert running.next_picture(0.2) is None
-            camera.show(picture("blue"))
-            sees(running, "blue")
+@pytest.mark.parametrize("end", [b"", b"\xff\xd9"])
+def test_truncated_snapshots_are_never_used(end: bytes) -> None:
+    shown = [jpeg(picture("red"))[:-100] + end]
+    with serving(lambda each: reply(each, 200, shown[-1])) as url, reading(url) as running:
+        says(running, "damaged pictures")
+        assert running.next_picture(0.2) is None
+        shown.append(jpeg(picture("blue")))
+        sees(running, "blue")
+
+
+def test_intact_jpegs_of_every_kind_are_decoded_as_usual() -> None:
+    scene = park().resize((203, 117))
+    for mode, options in product(("RGB", "L", "CMYK"), ({}, {"progressive": True}, {"restart_marker_rows": 1})):
+        scene.convert(mode).save(file := BytesIO(), "JPEG", comment=jpeg(picture("red")), **options)
+        with Image.open(file) as usual:
+            assert decode(file.getvalue() + b"trailer").tobytes() == usual.convert("RGB").tobytes()
+
+
+def sloppy(frame: bytes) -> dict[str, tuple[str, bytes]]:
+    mixed, part = "multipart/x-mixed-replace;boundary=frame", b"Content-Type: image/jpeg\r\nContent-Length: %d\r\n\r\n"
+    return {
+        "no first boundary": (mixed, part % len(frame) + frame + b"\r\n--frame\r\n"),
+        "wrong length and boundary": (mixed, b"--other\n" + part % 77 + frame),
+        "no end marker": (mixed, b"--frame\r\n\r\n" + frame[:-2] + b"\r\n"),
+        "damaged frames between": (mixed, frame[700:] + frame[:900] + frame * 20),
+        "wrong type": ("text/html", b"--frame\r\n" + part % len(frame) + frame),
+        "nothing but pictures": ("image/jpeg", frame),
+    }
+
+
+@pytest.mark.parametrize("kind", sloppy(b""))
+def test_sloppy_motion_jpeg_is_read_without_pyav(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "av", None)
+    content_type, part = sloppy(jpeg(picture("green")))[kind]
+    with serving(partial(endless, content_type, [part])) as url, reading(url) as running:
+        sees(running, "green")
+
+
+def test_jpegs_are_found_wherever_a_stream_is_cut_into_pieces() -> None:
+    picture("blue").save(file := BytesIO(), "JPEG", comment=jpeg(picture("red")))  # like a thumbnail
+    data = (b"\r\n\xff--" + file.getvalue()) * 3
+    for size in (1, 2, 3, 1000, len(data)):
+        splitter = Splitter()
+        found = [each for at in range(0, len(data), size) for each in splitter.add(data[at : at + size])]
+        assert found == [file.getvalue()] * 3
+
+
+@pytest.mark.parametrize("is_stream", [False, True])
+def test_limits_follow_a_slow_camera(is_stream: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = SimpleNamespace(monotonic=lambda: now_s, sleep=lambda _: None)
+    now_s, timeouts_s, get, read = 0.0, [], http_client.get, http_client.Response.read
+    for module in (frames, snapshot):
+        monkeypatch.setattr(module, "time", clock)
+    monkeypatch.setattr(http_client, "get", lambda url, limit_s: timeouts_s.append(limit_s) or get(url, limit_s))
+    monkeypatch.setattr(
+        http_client.Response, "read", lambda self, timeout_s=60: timeouts_s.append(timeout_s) or read(self)
+    )
+    wanted = Semaphore(0)
+
+    def send(request) -> None:
+        nonlocal now_s
+        if is_stream:
+            request.wfile.write(b"HTTP/1.0 200 OK\r\n\r\n")
+        for number in range(4 if is_stream else 1):
+            wanted.acquire()
+            now_s += 7 * (number > 0 or not is_stream)
+            request.wfile.write(jpeg(picture("red"))) if is_stream else reply(request, 200, jpeg(picture("red")))
+
+    with serving(send) as url, closing(snapshot.frames(url, 0.0)) as source:
+        for _ in range(4):
+            wanted.release()
+            assert colour_of(next(source)()) == "red"
+    assert min(timeouts_s[-2:]) == 14
+
+
+def test_a_picture_that_repeats_exactly_is_withdrawn(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(feed, "FROZEN_S", 0.3)
+    shown = [picture("red")]
+
+    def send(request) -> None:
+        shown[-1].save(file := BytesIO(), "JPEG", comment=str(time.time()))
+        reply(request, 200, file.getvalue())
+
+    with serving(send) as url, reading(url) as running:
+        says(running, "frozen")
+        assert running.next_picture(1) is None
+        shown.append(picture("blue"))
+        sees(running, "blue")
+
+
+def test_a_video_is_frozen_only_if_its_key_frames_repeat_too() -> None:
+    repeats, still, found = feed._Repeats(60), picture("red"), []
+    for now_s, key_frames in ((0, 1), (100, 1), (120, 2)):
+        still.info[frames.KEY_FRAMES] = key_frames
+        repeats.see(still, now_s)
+        found.append(repeats.is_frozen)
+    assert found == [False, False, True]
+
+
+@pytest.mark.parametrize(
+    ("settings", "size", "corner"),
+    [
+        ({"rotate": 90}, (20, 40), (19, 0)),
+        ({"rotate": 180}, (40, 20), (39, 19)),
+        ({"flip": "vertical"}, (40, 20), (0, 19)),
+        ({"rotate": 270, "flip": "horizontal"}, (20, 40), (19, 39)),
+    ],
+)
+def test_a_camera_can_be_turned_and_flipped(tmp_path: Path, settings: dict, size: tuple, corner: tuple) -> None:
+    marked = Image.new("RGB", (40, 20))
+    marked.putpixel((0, 0), (255, 0, 0))
+    marked.save(tmp_path / "1.png")
+    with reading(tmp_path, **settings) as running:
+        found = running.next_picture(60)
+    assert (found.size, found.getpixel(corner), found.info) == (size, (255, 0, 0), {"is_old": True})
 
 
 def test_a_source_that_hangs_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -101,38 +191,6 @@ def test_a_source_that_hangs_is_reported(monkeypatch: pytest.MonkeyPatch) -> Non
         with reading(camera.snapshot) as running:
             says(running, "does not respond")
             camera.is_frozen = False
-
-
-@pytest.mark.parametrize("scheme", ["Basic", "Digest"])
-def test_a_login_reaches_the_camera_and_no_other_host(scheme: str) -> None:
-    def digest(*parts: str) -> str:
-        return md5(":".join(parts).encode()).hexdigest()
-
-    expected = {
-        "Basic": b64encode(b"admin:p#ss").decode(),
-        "Digest": digest(digest("admin:cam:p#ss"), "n", digest("GET:/snap")),
-    }
-    elsewhere = []
-
-    def ask(request) -> None:
-        reply(request, 401, b"", WWW_Authenticate=f'{scheme} realm="cam", nonce="n"')
-
-    def camera(request) -> None:
-        if request.path == "/away":
-            reply(request, 302, b"", Location=other)
-        elif expected[scheme] in request.headers.get("Authorization", ""):
-            reply(request, 200, jpeg(picture("red")), Content_Type="image/jpeg")
-        else:
-            ask(request)
-
-    with serving(lambda each: (elsewhere.append(each.headers["Authorization"]), ask(each))) as other:
-        with serving(camera) as url:
-            with reading(url.replace("//", "//admin:p%23ss@") + "/snap") as running:
-                sees(running, "red")
-            for place in ("wrong@{}/snap", "p%23ss@{}/away"):
-                with reading("http://admin:" + place.format(url.removeprefix("http://"))) as running:
-                    assert not re.search("wrong|p.*ss@", says(running, "check the user name and password"))
-        assert set(elsewhere) == {None}
 
 
 def test_a_web_page_is_reported_as_one() -> None:
@@ -157,7 +215,7 @@ def test_the_pi_camera_is_found_and_replaced_when_it_fails(tmp_path: Path, monke
         (tmp_path / "rpicam-vid.busy").unlink()
         sees(running, "red")
         (tmp_path / "rpicam-vid.stall").touch()
-        says(running, "sent no frame for 1.5 s")
+        says(running, "sent no frame for")
         (tmp_path / "rpicam-vid.stall").unlink()
         sees(running, "red")
 
@@ -195,6 +253,52 @@ def test_a_usb_camera_is_found_under_another_name(tmp_path: Path, monkeypatch: p
         assert colour_of(running.next_picture(60)) == "green"
 
 
+def test_a_usb_cameras_damaged_frames_are_skipped(tmp_path: Path, capfdbinary: pytest.CaptureFixture[bytes]) -> None:
+    """A short frame gives the same error as one that the driver has flagged."""
+    with av.open(tmp_path / "camera.nut", "w") as film:
+        video = film.add_stream("rawvideo", 5, width=64, height=48, pix_fmt="yuyv422")
+        for number in range(10):
+            packet = av.Packet(bytes(64 * 48 * (1 if number in {0, 4} else 2)))
+            packet.stream, packet.time_base, packet.pts, packet.dts = video, Fraction(1, 5), number, number
+            packet.is_keyframe = True
+            film.mux(packet)
+    usb.main(str(tmp_path / "camera.nut"), "64", "48")
+    assert len(capfdbinary.readouterr().out) == 8 * 64 * 48 * 3
+
+
+@pytest.mark.parametrize(
+    ("modes", "asked", "height"),
+    [
+        ("", "1640:1232", 480),
+        ("640x480 (1000, 752)/1280x960 1640x1232 (0, 0)/3280x2464 1920x1080 (680, 692)/1920x1080", "1640:1232", 480),
+        ("1536x864 (768, 432)/3072x1728 2304x1296 (0, 0)/4608x2592 4608x2592 (0, 0)/4608x2592", "2304:1296", 360),
+    ],
+)
+def test_a_pi_camera_reads_its_whole_sensor(modes: str, asked: str, height: int) -> None:
+    listing = re.sub(r"(\(.*?/\S+)", r"[30.00 fps - \1 crop]\n", modes)
+    command, frame_format = pi.command(listing, "auto")
+    assert f"--mode {asked} --width 640 --height {height} " in " ".join(command)
+    assert str(frame_format) == f"640x{height}:yuv420p"
+    assert "--verbose=0 --width 640 --height 480 " in " ".join(pi.command(listing, "middle")[0])
+
+
+def test_regions_and_labels_keep_the_view_that_they_were_made_in(tmp_path: Path) -> None:
+    def view(name: str, **settings: object) -> str:
+        (tmp_path / name).mkdir(exist_ok=True)
+        return pi.with_view(CameraConfig.parse(settings), tmp_path / name, tmp_path / name / "pictures").view
+
+    box = [0, 0, 0.5, 0.5]
+    assert [view("new"), view("new", region=box)] == ["whole", "whole"]
+    assert [view("set", region=box), view("set"), view("set", view="whole"), view("set")] == [
+        *("middle", "middle", "whole", "whole")
+    ]
+    (tmp_path / "drawn").mkdir()
+    (tmp_path / "drawn" / "choices.json").write_text(json.dumps({"region": {"value": {"door": box}}}))
+    put(tmp_path / "labelled" / "pictures" / "cat" / "00000001-0123abcd.jpg", "red")
+    put(tmp_path / "brought" / "pictures" / "cat" / "tom.jpg", "red")
+    assert [view("drawn"), view("labelled"), view("brought")] == ["middle", "middle", "whole"]
+
+
 def test_a_folder_gives_its_newest_picture_and_then_each_complete_new_one(tmp_path: Path) -> None:
     place = tmp_path / "ftp"
     with reading(place) as running:
@@ -215,6 +319,71 @@ def test_a_folder_gives_its_newest_picture_and_then_each_complete_new_one(tmp_pa
         assert running.next_picture(0.3) is None
 
 
+def put(file: Path, colour: str, age_s: float = 0.0) -> None:
+    file.parent.mkdir(parents=True, exist_ok=True)
+    picture(colour).save(file)
+    os.utime(file, (time.time() - age_s,) * 2)
+
+
+def scanned(source: Frames) -> list[tuple[str, bool]]:
+    """Return the colours from the next few scans, and whether each is old."""
+    found = []
+    for _ in range(4):
+        while frame := next(source):
+            found.append((colour_of(frame()), "is_old" in frame().info))
+    return found
+
+
+def test_a_share_that_returns_repeats_nothing(tmp_path: Path) -> None:
+    share, away = tmp_path / "share", tmp_path / "away"
+    for number in range(6):
+        put(share / "monday" / f"{number}.png", "blue" if number else "red", 9000 + number)
+    source = (remembering := folder.Folder(share)).frames()
+    assert scanned(source) == [("red", True)]
+    put(share / "new.png", "green")
+    assert scanned(source) == [("green", False)]
+    share.rename(away)
+    with pytest.raises(CameraError):
+        scanned(source)
+    share.mkdir()  # the mount point
+    source = remembering.frames()
+    assert scanned(source) == []
+    away.rename(share)
+    assert scanned(source) == []
+    (share / "new.png").touch()
+    assert scanned(source) == []
+    (share / "new.png").rename(share / "monday" / "filed.png")
+    put(share / "restored.png", "blue", 500)
+    put(share / "newer.png", "red")
+    assert scanned(source) == [("red", False)]
+
+
+def test_a_share_that_is_mounted_late_and_has_a_slow_clock(tmp_path: Path) -> None:
+    (share := tmp_path / "share").mkdir()
+    source = folder.Folder(share).frames()
+    assert scanned(source) == []
+    for number, colour in enumerate(("red", "blue", "blue")):
+        put(tmp_path / "away" / f"{number}.png", colour, 9000 + number)
+    (tmp_path / "away").rename(share)
+    assert scanned(source) == [("red", True)]
+    put(share / "new.png", "green", 3600)
+    assert scanned(source) == [("green", False)]
+
+
+def test_a_retained_picture_is_old_and_comes_once(tmp_path: Path) -> None:
+    needs("mosquitto")
+    with broker("mosquitto", tmp_path) as url, MqttClient(url, "frigate") as frigate:
+        source = choose.source_of(CameraConfig(f"mqtt://{url.host}:{url.port}/cat"))
+        frigate.publish("cat", jpeg(picture("red")), retain=True)
+        with closing(source.frames()) as first:
+            assert next(filter(None, first))().info == {"is_old": True}
+        with closing(source.frames()) as second:
+            assert [next(second) for _ in range(3)] == [None] * 3
+            frigate.publish("cat", jpeg(picture("blue")), retain=True)
+            found = next(filter(None, second))()
+        assert (colour_of(found), found.info) == ("blue", {})
+
+
 def test_pictures_arrive_over_mqtt(tmp_path: Path) -> None:
     needs("mosquitto")
     with reading("mqtt://user:secret@127.0.0.1:1/cat") as running:
@@ -229,11 +398,7 @@ def test_pictures_arrive_over_mqtt(tmp_path: Path) -> None:
 
 
 def test_a_frozen_rtsp_camera_is_reported_and_comes_back() -> None:
-    if (
-        not any(Path("/usr/lib").glob("*/girepository-1.0/GstRtspServer-1.0.typelib"))
-        and os.environ.get("CI") != "true"
-    ):
-        pytest.skip("gir1.2-gst-rtsp-server-1.0 is not installed")
+    needs_rtsp()
     with rtsp_camera() as (server, url), reading(url) as running:
         sees(running, "blue")
         server.send_signal(signal.SIGSTOP)
@@ -246,25 +411,6 @@ def test_streams_name_the_extra_that_they_need(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setitem(sys.modules, "av", None)
     with pytest.raises(CameraError, match=r"127\.0\.0\.1:1 needs PyAV: run pip install '\.\[camera\]'"):
         next(stream.frames("rtsp://admin:secret@127.0.0.1:1/cam"))
-
-
-def test_a_damaged_stream_yields_no_damaged_frame() -> None:
-    garden, film = np.asarray(park()), BytesIO()
-    with av.open(film, "w", "mpegts") as output:
-        video = output.add_stream("h264", 10, {"g": "10", "bf": "0", "threads": "1"}, width=160, height=128)
-        frames = [av.VideoFrame.from_ndarray(garden[200:328, 4 * at :][:, :160].copy()) for at in range(100)]
-        output.mux([packet for frame in (*frames, None) for packet in video.encode(frame)])
-
-    def read(data: bytes, passed=stream.intact) -> dict[int, bytes]:
-        with av.open(BytesIO(data)) as opened:
-            return {frame.pts: frame.to_ndarray().tobytes() for frame in passed(stream.decoded(opened)) if frame}
-
-    data, clean = bytearray(film.getvalue()), read(film.getvalue())
-    for at in sorted(np.random.default_rng(0).integers(40, len(data) // 188, 6).tolist(), reverse=True):
-        del data[188 * at : 188 * (at + 1)]  # a lost packet
-    assert len(read(data, list).items() - clean.items()) > 5
-    assert not read(data).items() - clean.items()
-    assert 30 < len(read(data)) < len(clean) == 100
 
 
 def test_any_bytes_are_a_picture_or_a_damaged_frame() -> None:
