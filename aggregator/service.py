@@ -35,7 +35,7 @@ from aggregator.members import joining, liveness, placing
 from aggregator.members.certificates import drop_queued, guarding, open_keyring
 from aggregator.models import ratings, versions
 from aggregator.monitoring import leaf_report, logs
-from aggregator.monitoring.home_assistant import HomeAssistant
+from aggregator.monitoring.home_assistant import HomeAssistant, earlier_prefixes
 from aggregator.monitoring.metrics import Metrics
 from aggregator.monitoring.notifications import notifying
 from aggregator.mqtt.broker import BrokerUrl, Guard, open_broker
@@ -182,7 +182,8 @@ def open_service(config: Config, *, on_transition: Listener = ignore) -> Iterato
             context=keyring.client_context() if keyring and config.trusts_fleet else None,
             name=AGGREGATOR if config.trusts_fleet else "",
         )
-        home = HomeAssistant(config.home_assistant, fleet, link.announce) if config.home_assistant else None
+        prefix, earlier = config.home_assistant, earlier_prefixes(config.state_dir, config.home_assistant)
+        home = HomeAssistant(prefix, fleet, link.announce, link.broadcast, earlier) if prefix or earlier else None
         coordinator = Coordinator(fleet, link, inbox, home.everything if home else ignore)
         feed = Feed(boot)
         watch_changes(store, feed.tell)

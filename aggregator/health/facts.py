@@ -28,6 +28,7 @@ class GroupFacts:
     quarantined: bool = False
     version: str = ""
     since: float = 0.0
+    has_cameras: bool = False
 
 
 @dataclass(frozen=True, slots=True)

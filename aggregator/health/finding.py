@@ -10,7 +10,7 @@ from aggregator.budgets.training_budget import DAY_S
 from aggregator.growing_classes import COMMAND
 from aggregator.health.facts import CLOCK_OFF_S, DeviceFacts, FleetFacts, GroupFacts, JobFacts
 from aggregator.health.problem import Kind, Problem, Severity
-from aggregator.health.wordings import FLEET_LIMIT, LIMIT_REMEDIES, WORDINGS, subject
+from aggregator.health.wordings import CAMERA_REMEDY, FLEET_LIMIT, LIMIT_REMEDIES, WORDINGS, subject
 from aggregator.members.rollout import version_order
 from aggregator.rounds.moves import ACCEPTING
 from aggregator.storage.tables import MAIN, RoundState
@@ -270,6 +270,7 @@ class _Trouble:
 
 _FAULTS: Final = {"pictures": Kind.NO_PICTURES, "meter": Kind.METER, "kernels": Kind.NO_KERNELS}
 """Keyed by `Fault.part`."""
+_CAMERA: Final = "camera"
 _SIGNS: Final = {
     Kind.DEVICE_DISK_FULL: ("no-space", "no space left"),
     Kind.OUT_OF_MEMORY: ("out of memory", "memory runs out", "not enough memory"),
@@ -287,6 +288,8 @@ def _devices(known: FleetFacts) -> Iterator[Problem]:
     for group in known.groups:
         for trouble in _troubles_of_group(group, known.version):
             together[trouble.kind].append(trouble)
+    if cameras := list(_dead_cameras(known)):
+        yield replace(_problem(Kind.ERROR, cameras), severity=Severity.CRITICAL, remedy=CAMERA_REMEDY)
     for kind, troubles in together.items():
         problem = _problem(kind, troubles)
         if kind is Kind.CLOCK:
@@ -294,6 +297,17 @@ def _devices(known: FleetFacts) -> Iterator[Problem]:
         elif kind is Kind.BUDGET:
             problem = _with_limits(problem, known)
         yield problem
+
+
+def _dead_cameras(known: FleetFacts) -> Iterator[_Trouble]:
+    """These are critical, because a home may rely on a camera's answers."""
+    for device in known.devices:
+        for fault in device.faults or []:
+            if fault["part"] == _CAMERA and device.status != Status.OFFLINE:
+                yield _Trouble(Kind.ERROR, (device.name,), fault["reason"])
+    for group in known.groups:
+        if group.has_cameras and not known.is_settling:
+            yield _Trouble(Kind.ERROR, group.names, "camera: its device is offline", group.since)
 
 
 def _with_own_clock(problem: Problem, known: FleetFacts) -> Problem:
@@ -364,7 +378,8 @@ def _kind_of(text: str, otherwise: Kind) -> Kind:
 def _troubles_of_settings(device: DeviceFacts, known: FleetFacts) -> Iterator[_Trouble]:
     """Yield the problems that are independent of whether the device takes part in rounds."""
     for fault in device.faults or []:
-        yield _Trouble(_FAULTS.get(fault["part"], Kind.ERROR), (device.name,), fault["reason"])
+        if fault["part"] != _CAMERA:
+            yield _Trouble(_FAULTS.get(fault["part"], Kind.ERROR), (device.name,), fault["reason"])
     is_asked_once = any(job.question and job.name == device.job for job in known.jobs)
     if device.note.startswith(NEEDS_OPERATOR) and not is_asked_once:
         yield _Trouble(Kind.QUESTION, (device.name,), device.note.removeprefix(NEEDS_OPERATOR))

@@ -11,7 +11,7 @@ class Severity(StrEnum):
     """How urgent a problem is. The names follow the convention for Prometheus alerts."""
 
     CRITICAL = "critical"
-    """Training has stopped or is about to, or accuracy is at risk."""
+    """Training has stopped or is about to, accuracy is at risk, or a camera is dead."""
     WARNING = "warning"
     """Some devices are not contributing."""
     INFO = "info"
@@ -73,8 +73,8 @@ class Problem:
     severity: Annotated[
         Severity,
         Field(
-            description="critical: training has stopped, or accuracy is at risk; warning: some devices are not"
-            " contributing; info: it can wait"
+            description="critical: training has stopped, accuracy is at risk, or a camera is dead; warning: some"
+            " devices are not contributing; info: it can wait"
         ),
     ]
     summary: Annotated[str, Field(description="what is wrong, and the likely cause")]

@@ -101,15 +101,16 @@ def _without_clock(session: Session, found: Iterable[DeviceFacts]) -> int:
 
 
 def _offline(session: Session) -> Iterator[GroupFacts]:
-    """Group offline devices by job, by whether they ever connected, and by quarantine."""
+    """Group offline devices by job, by whether they ever connected, by quarantine, and by having a camera."""
     connected = Device.session >= 0
     since = case((connected, Device.seen_at), else_=Device.joined_at)
-    kind = (Device.job, connected, Device.quarantined != "")
+    kind = (Device.job, connected, Device.quarantined != "", Device.birth["camera"].as_string() != "")
     offline = select(func.aggregate_strings(Device.id, ","), *kind, func.min(since)).where(
         ~Device.revoked, Device.status == Status.OFFLINE.value
     )
-    for names, job, was_connected, quarantined, first in session.execute(offline.group_by(*kind)):
-        yield GroupFacts(tuple(names.split(",")), job, connected=was_connected, quarantined=quarantined, since=first)
+    for names, job, was_connected, quarantined, camera, first in session.execute(offline.group_by(*kind)):
+        group = GroupFacts(tuple(names.split(",")), job, connected=was_connected, quarantined=quarantined, since=first)
+        yield replace(group, has_cameras=bool(camera))
 
 
 def _by_version(found: Iterable[DeviceFacts]) -> Iterator[GroupFacts]:

@@ -9,6 +9,7 @@ from aggregator.health.problem import Kind, Severity
 
 NAMED: Final = 3
 """The maximum number of devices named in a sentence."""
+CAMERA_REMEDY: Final = "Check the camera, its power and its connection. Its page shows the current problem."
 
 
 def subject(devices: Sequence[str]) -> str:

@@ -4,7 +4,7 @@ import logging
 import os
 import sys
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -20,6 +20,7 @@ from aggregator.service import Service, add_page
 
 OPTIONS: Final = Path("/data/options.json")
 STATE: Final = Path("/data/fleet")
+HAD_ENTITIES: Final = STATE / "had-entities"
 OWNER: Final = STATE / "home-assistant-owner.json"
 SETTINGS: Final = Path("/config/fleet.toml")
 USER: Final = 1000
@@ -70,7 +71,10 @@ def _inside_home_assistant(supervisor: Supervisor, options: Options, service: Se
     with ExitStack() as stack:
         stack.enter_context(serve_http(app, EVERY_ADDRESS, INGRESS_PORT))
         if options.entities:
-            stack.enter_context(Entities(service.api.fleet, supervisor.broker).running())
+            with suppress(OSError):
+                HAD_ENTITIES.touch()
+        if options.entities or HAD_ENTITIES.exists():
+            stack.enter_context(Entities(service.api.fleet, supervisor.broker, removes=not options.entities).running())
         log.info("the page is in Home Assistant; devices join at %s", for_devices)
         yield
 

@@ -9,6 +9,7 @@ import secrets
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, Final
 
 from paho.mqtt import client as mqtt
@@ -28,11 +29,22 @@ log = logging.getLogger("bitfleet.aggregator")
 
 
 class Entities:
-    """Keeps a connection to the broker. `find_broker` is called for each attempt, since the login can change."""
+    """Keeps a connection to the broker. `find_broker` is called for each attempt, since the login can change.
 
-    def __init__(self, fleet: FleetContext, find_broker: Callable[[], BrokerUrl], retry_s: float = RETRY_S) -> None:
-        self._find_broker, self._retry_s = find_broker, retry_s
-        self._home = HomeAssistant(DISCOVERY_PREFIX, fleet, self._announce)
+    With `removes`, the entities are removed instead.
+    """
+
+    def __init__(
+        self,
+        fleet: FleetContext,
+        find_broker: Callable[[], BrokerUrl],
+        retry_s: float = RETRY_S,
+        *,
+        removes: bool = False,
+    ) -> None:
+        self._find_broker, self._retry_s, self._removes = find_broker, retry_s, removes
+        prefix, earlier = ("", [DISCOVERY_PREFIX]) if removes else (DISCOVERY_PREFIX, [])
+        self._home = HomeAssistant(prefix, fleet, self._announce, partial(self._announce, retain=False), earlier)
         self._client: mqtt.Client | None = None
         self._stopping, self._lost = threading.Event(), threading.Event()
         self._trouble = ""
@@ -51,9 +63,9 @@ class Entities:
             self._lost.set()
             thread.join()
 
-    def _announce(self, topic: str, data: bytes) -> None:
+    def _announce(self, topic: str, data: bytes, *, retain: bool = True) -> None:
         if (client := self._client) and client.is_connected():
-            client.publish(topic, data, qos=1, retain=True)
+            client.publish(topic, data, qos=1, retain=retain)
 
     def _keep_connected(self) -> None:
         while not self._stopping.is_set():
@@ -90,7 +102,7 @@ class Entities:
             self._lost.set()
             return
         self._trouble = ""
-        log.info("entities are published on Home Assistant's MQTT broker")
+        log.info("entities are %s Home Assistant's MQTT broker", "removed from" if self._removes else "published on")
         client.subscribe(f"{self._home.states_topic}/+")
         self._home.everything()
 

@@ -5,7 +5,8 @@ topics with their values. Both are unsigned JSON, since listeners cannot change 
 https://www.home-assistant.io/integrations/mqtt/#mqtt-discovery
 
 States are repeated and expire, so that Home Assistant notices a dead aggregator. A last will is not enough, because a
-power cut often takes down the broker too.
+power cut often takes down the broker too. When Home Assistant itself restarts, it takes retained states for fresh ones.
+So the sensors are available only after a heartbeat, which is not retained.
 """
 
 import json
@@ -13,8 +14,10 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from itertools import product
+from pathlib import Path
 from typing import Any, Final, Self
 
 from sqlalchemy import func, select
@@ -25,6 +28,7 @@ from aggregator.api import queries
 from aggregator.context import FleetContext
 from aggregator.health import Problem, Severity
 from aggregator.models import evaluation
+from aggregator.security.secret_files import write_whole
 from aggregator.storage.feed import Change
 from aggregator.storage.tables import Device, Energy, Export
 from protocol.wire.envelope import AGGREGATOR
@@ -39,6 +43,9 @@ REPEAT_INTERVALS: Final = 1.5
 EXPIRY_INTERVALS: Final = 4
 """A state expires after this many telemetry intervals, which allows for one lost repetition."""
 EXPIRY_S: Final = int(EXPIRY_INTERVALS * TELEMETRY_S)
+HEARTBEAT_S: Final = 5.0
+"""New sensors are unavailable for at most this long."""
+PREFIXES_FILE: Final = "home-assistant-prefixes"
 STATE_AT_MOST: Final = 255
 """Home Assistant's maximum length for a state."""
 MJ: Final = 1e-3
@@ -82,12 +89,16 @@ FLEET_SENSORS: Final = (
 class HomeAssistant:
     """Publishes devices to Home Assistant in its own thread, so that rounds never wait for it.
 
-    `prefix` is Home Assistant's discovery prefix; `announce` publishes a retained message, and removes it if it is
-    empty.
+    `prefix` is Home Assistant's discovery prefix. If it is empty, nothing is published, and what was published under
+    the `earlier` ones is removed. `announce` publishes a retained message, and removes it if it is empty. `broadcast`
+    publishes a message that is not retained.
     """
 
-    def __init__(self, prefix: str, fleet: FleetContext, announce: Announce) -> None:
-        self._prefix, self._fleet, self._announce = prefix, fleet, announce
+    def __init__(
+        self, prefix: str, fleet: FleetContext, announce: Announce, broadcast: Announce, earlier: Sequence[str] = ()
+    ) -> None:
+        self._prefix, self._fleet, self._announce, self._broadcast = prefix, fleet, announce, broadcast
+        self._earlier = earlier
         self._due: set[str] = set()
         self._all, self._calm_s = True, CALM_S
         self._woken, self._stopping = threading.Event(), threading.Event()
@@ -130,14 +141,24 @@ class HomeAssistant:
         """Record that the broker retains a state for this device, possibly left over from an earlier fleet."""
         with self._lock:
             self._retained.add(device)
+        if not self._prefix:
+            self._woken.set()
 
     def _run(self) -> None:
         repeated_s = time.monotonic()
         while not self._stopping.is_set():
             repeat_at_s = repeated_s + REPEAT_INTERVALS * self._fleet.presence.interval_s
-            self._woken.wait(repeat_at_s - time.monotonic())
+            if self._prefix:
+                self._broadcast(_heartbeat(self.states_topic), b"online")
+            is_woken = self._woken.wait(min(HEARTBEAT_S, repeat_at_s - time.monotonic()))
+            if not is_woken and time.monotonic() < repeat_at_s:
+                continue
             self._stopping.wait(self._calm_s)
             self._woken.clear()
+            if not self._prefix:
+                self._remove_leftovers()
+                repeated_s = time.monotonic()
+                continue
             with self._lock:
                 due, self._due = self._due, set()
             expiry_s = int(EXPIRY_INTERVALS * self._fleet.presence.interval_s)
@@ -162,12 +183,15 @@ class HomeAssistant:
             return  # they may be the other aggregator's devices
         with self._lock:
             found, self._retained = self._retained, set()
-        for device in found - self._states.keys() - {AGGREGATOR}:
+        for device, prefix in product(found, self._earlier):
+            self._announce(self.topics(device, prefix)[0], b"")
+        for device in found - self._states.keys() - ({AGGREGATOR} if self._prefix else set()):
             self._remove(device)
 
     def _remove(self, device: str) -> None:
         self._states.pop(device, None)
-        for topic in self.topics(device):
+        config, state = self.topics(device)
+        for topic in (config, state) if self._prefix else (state,):
             self._announce(topic, b"")
 
     def _publish_all(self, due: set[str] | None) -> None:
@@ -205,10 +229,25 @@ class HomeAssistant:
         self._announce(config, _json(discovery(self._fleet.topics.fleet, device, state, self._expiry_s)))
         self._announce(state, _json(self._states[device.id]))
 
-    def topics(self, device: str) -> tuple[str, str]:
+    def topics(self, device: str, prefix: str = "") -> tuple[str, str]:
         """Return a device's discovery topic and state topic."""
         name = unique(self._fleet.topics.fleet, device)
-        return f"{self._prefix}/device/{name}/config", f"{self.states_topic}/{device}"
+        return f"{prefix or self._prefix}/device/{name}/config", f"{self.states_topic}/{device}"
+
+
+def earlier_prefixes(state_dir: Path, prefix: str) -> list[str]:
+    """Record the discovery prefix, and return the others that this aggregator has used."""
+    file, known = state_dir / PREFIXES_FILE, list[str]()
+    with suppress(OSError):
+        known = file.read_text(encoding="utf-8", errors="replace").split()
+    if prefix and prefix not in known:
+        with suppress(OSError):  # a full disk must not stop the start
+            write_whole(file, "\n".join([*known, prefix]).encode())
+    return [each for each in known if each != prefix]
+
+
+def _heartbeat(states_topic: str) -> str:
+    return f"{states_topic}/{AGGREGATOR}/online"
 
 
 def unique(fleet: str, device: str) -> str:
@@ -233,6 +272,7 @@ def _discovery(
         "device": {"identifiers": [name], "manufacturer": "bitfleet", **about},
         "origin": {"name": "bitfleet"},
         "state_topic": state_topic,
+        "availability_topic": _heartbeat(state_topic.rpartition("/")[0]),
         "components": {
             sensor.key: {
                 "platform": "sensor",

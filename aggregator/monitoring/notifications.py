@@ -82,6 +82,7 @@ class Notifier:
         now, state = self._fleet.monotonic(), self._state
         critical, unknown = self._problems()
         changed = (critical.keys() ^ state.open.keys()) - unknown
+        changed |= {key for key in critical.keys() & state.open.keys() if _has_spread(critical[key], state.open[key])}
         self._changed_at = {key: self._changed_at.get(key, now) for key in sorted(changed)}
         for key, since in list(self._changed_at.items()):
             if key in critical and now - since >= CRITICAL_AFTER_S:
@@ -156,6 +157,11 @@ def _load(file: Path) -> _State:
 def _key(problem: Problem) -> str:
     """Identify a problem independently of its wording, round and devices."""
     return f"{problem.leaf}/{problem.job}/{problem.kind}"
+
+
+def _has_spread(problem: Problem, opened: Notification) -> bool:
+    """Whether another camera has died. It may belong to another home than the first."""
+    return problem.kind is Kind.ERROR and not set(problem.devices) <= set((opened.problem or {}).get("devices", ()))
 
 
 def _critical(fleet: str, problem: Problem, at: float) -> Notification:

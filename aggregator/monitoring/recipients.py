@@ -8,9 +8,12 @@ import logging
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from hashlib import sha256
+from ipaddress import ip_address, ip_network
 from typing import Any, Final, Literal
+from urllib.request import getproxies_environment
 from uuid import uuid4
 
 import httpx
@@ -65,13 +68,26 @@ class WebHook(Recipient):
 
     def send(self, notification: Notification) -> None:
         try:
-            with httpx.stream("POST", self._url, json=asdict(notification), timeout=TIMEOUT_S) as response:
+            with (
+                httpx.Client(transport=self._transport(), timeout=TIMEOUT_S) as client,
+                client.stream("POST", self._url, json=asdict(notification)) as response,
+            ):
                 if not response.is_success:
                     raise NotificationError(f"{self.name}: the server answered with status {response.status_code}")
         except (httpx.HTTPError, ValueError) as error:
             untrusted = "CERTIFICATE_VERIFY_FAILED" in str(error)
             why = "its certificate is not trusted" if untrusted else f"no answer ({type(error).__name__})"
-            raise NotificationError(f"{self.name}: {why}") from None
+            variable, _ = _proxy_for(httpx.URL(self._url))
+            raise NotificationError(f"{self.name}: {why}{variable and f' through the proxy in {variable}'}") from None
+
+    def _transport(self) -> httpx.HTTPTransport:
+        """Use only this URL's proxy. By itself, httpx fails if any proxy in the environment is unusable."""
+        variable, proxy = _proxy_for(httpx.URL(self._url))
+        try:
+            return httpx.HTTPTransport(proxy=proxy or None)
+        except (ImportError, ValueError, httpx.InvalidURL):
+            advice = "name an http:// proxy, or add the host to NO_PROXY; socks5:// needs pip install socksio"
+            raise NotificationError(f"{self.name}: cannot use the proxy in {variable}: {advice}") from None
 
 
 class AppriseService(Recipient):
@@ -94,7 +110,26 @@ class AppriseService(Recipient):
         # Devices write part of the text, and must not be able to mention @everyone or <!channel> in a chat.
         body = re.sub(r"@|<(?=!)", "\\g<0>\N{ZERO WIDTH SPACE}", notification.message)
         if not self._service.notify(body, notification.title, notify_type=kind, body_format="text"):
-            raise NotificationError(f"{self.name}: not delivered; 'apprise -vv -b test URL' shows why")
+            proxies = [f"{name.upper()}_PROXY" for name in getproxies_environment() if name in {"http", "https", "all"}]
+            hint = f", perhaps because of {' or '.join(proxies)}" if proxies else ""
+            raise NotificationError(f"{self.name}: not delivered{hint}; 'apprise -vv -b test URL' shows why")
+
+
+def _proxy_for(url: httpx.URL) -> tuple[str, str]:
+    """Return the variable that names the proxy for a URL, and its value. Both are empty if there is no proxy."""
+    proxies = getproxies_environment()
+    name = next((name for name in (url.scheme, "all") if name in proxies), "")
+    if not name or any(_exempts(entry.strip().lower(), url) for entry in proxies.get("no", "").split(",")):
+        return "", ""
+    return f"{name.upper()}_PROXY", proxies[name] if "://" in proxies[name] else f"http://{proxies[name]}"
+
+
+def _exempts(entry: str, url: httpx.URL) -> bool:
+    """Whether an entry of NO_PROXY covers a URL: `*`, an address, a network, or a domain with or without a port."""
+    with suppress(ValueError):
+        return ip_address(url.host) in ip_network(entry.strip("[]"), strict=False)
+    domain = "." + entry.lstrip("*.")
+    return entry == "*" or f".{url.host}".endswith(domain) or f".{url.netloc.decode()}".endswith(domain)
 
 
 def recipients_of(urls: Sequence[str]) -> list[Recipient]:

@@ -23,7 +23,7 @@ x-aggregator: &aggregator
 
 services:
   postgres:
-    image: postgres:17
+    image: docker.io/library/postgres:17
     restart: unless-stopped
     environment:
       POSTGRES_USER: bitfleet

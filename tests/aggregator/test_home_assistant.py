@@ -115,3 +115,27 @@ def test_states_expire_unless_repeated_and_leftovers_are_removed(
             eventually(lambda: home.on(old_config)[-1] == home.on(old_state)[-1] == b"", "the removal")
         for topic in (CONFIG, CONFIG.replace("pi-1", "aggregator")):
             assert {part["expire_after"] for part in json.loads(home.on(topic)[-1])["components"].values()} == {120}
+
+
+@needs_mosquitto
+def test_sensors_need_a_live_aggregator_and_go_when_they_are_switched_off(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("aggregator.monitoring.home_assistant.HEARTBEAT_S", 1.0)
+    monkeypatch.setattr("aggregator.monitoring.home_assistant.CALM_S", 0.1)
+    config, state = (topic.replace("pi-1", "aggregator") for topic in (CONFIG, STATE))
+    with open_broker(
+        "mosquitto", host="127.0.0.1", port=ports.free_port("127.0.0.1"), folder=tmp_path, report=print
+    ) as url:
+        with (
+            MqttClient(url, "home") as home,
+            running(settings(tmp_path, home_assistant="homeassistant", broker=str(url))),
+        ):
+            home.subscribe("#")
+            heartbeat = json.loads(eventually(lambda: home.on(config), "the sensors")[-1])["availability_topic"]
+            assert eventually(lambda: home.on(heartbeat), "a heartbeat")[-1] == b"online"
+        with MqttClient(url, "restarted") as home:
+            home.subscribe("#")
+            with running(settings(tmp_path, broker=str(url))):
+                eventually(lambda: home.on(config)[1:] == home.on(state)[1:] == [b""], "the removal")
+            assert not home.on(heartbeat)

@@ -141,3 +141,14 @@ def test_entities_appear_when_a_broker_does_and_follow_it(
                 known.mqtt = {"host": found.host, "port": found.port, "ssl": False}
                 eventually(lambda: any("_kitchen/" in each.topic for each in home.received), "the device's entities")
     assert caplog.text.count("has no MQTT broker") == 1
+
+
+@needs_mosquitto
+def test_entities_go_when_the_option_is_turned_off(fleet: Fleet, tmp_path: Path):
+    topics = "homeassistant/device/bitfleet_test_kitchen/config", "bitfleet/v1/test/ha/kitchen"
+    with broker("mosquitto", tmp_path) as found, MqttClient(found, "home") as home:
+        home.subscribe("#")
+        for topic in topics:
+            home.publish(topic, b"{}", retain=True)
+        with Entities(fleet.shared, lambda: found, removes=True).running():
+            eventually(lambda: all(home.on(topic) == [b"{}", b""] for topic in topics), "the removal")

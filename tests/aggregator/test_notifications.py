@@ -2,6 +2,7 @@
 
 import json
 import logging
+import os
 import sys
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -22,8 +23,9 @@ from aggregator.config import load_notify
 from aggregator.errors import AggregatorError
 from aggregator.monitoring import notifications
 from aggregator.monitoring.notifications import FILE, Notifier
-from aggregator.monitoring.recipients import NotificationError, recipients_of
+from aggregator.monitoring.recipients import Notification, NotificationError, recipients_of
 from aggregator.storage.tables import Pause
+from protocol.wire.messages import Fault, Status
 
 pytestmark = [pytest.mark.processes, pytest.mark.filterwarnings("ignore:.imghdr. is deprecated")]  # Apprise imports it
 
@@ -83,6 +85,36 @@ def test_a_problem_and_its_end_are_sent_once_across_restarts(fleet: Fleet, hook:
     assert second["message"] == "Resolved after 20 min: Rounds are paused: a reason"
     assert first["problem"] == second["problem"]
     assert SECRET not in (tmp_path / FILE).read_text()
+
+
+def test_each_camera_that_stays_dead_is_reported(fleet: Fleet, hook: Hook, tmp_path: Path) -> None:
+    notifier, (door, gate) = hook.notifier(fleet, tmp_path), fleet.connected("door", "gate")
+    gate.say_birth(camera="https://gate.local:8710/")
+    door.say_birth(camera="https://door.local:8710/", faults=(Fault("camera", "camera: the picture is frozen"),))
+    for change in (lambda: None, lambda: gate.say_state(Status.OFFLINE), lambda: door.say_birth(faults=())):
+        change()
+        fleet.run()
+        watch(fleet, notifier, 40)
+    cameras = [each["problem"] for each in hook.accepted if each["problem"]["kind"] == "error"]
+    assert [each["devices"] for each in cameras] == [["door"], ["door", "gate"]]
+    assert cameras[0]["summary"] == "door reports an error: camera: the picture is frozen"
+
+
+@pytest.mark.parametrize("proxy", ["socks://me:s3cr3t@127.0.0.1:1", "socks5://127.0.0.1:1", "127.0.0.1:1"])
+def test_an_unusable_proxy_is_named_unless_the_host_is_exempt(
+    proxy: str, hook: Hook, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
+        monkeypatch.delenv(name)
+    monkeypatch.setenv("ALL_PROXY", proxy)
+    (recipient,), message = recipients_of([f"{hook.url}/a"]), Notification("test", "fleet", "title", "text", 0.0)
+    with pytest.raises(NotificationError, match="the proxy in ALL_PROXY") as raised:
+        recipient.send(message)
+    assert SECRET not in str(raised.value)
+    for exempt in ("127.0.0.1", ".lan, 127.0.0.0/8", "*", hook.url.split("/")[2]):
+        monkeypatch.setenv("NO_PROXY", exempt)
+        recipient.send(message)
+    assert len(hook.accepted) == 4
 
 
 def test_minor_and_brief_problems_and_brief_recoveries_are_not_sent(fleet: Fleet, hook: Hook, tmp_path: Path) -> None:

@@ -220,6 +220,8 @@ def identity(image: Target, who: Identity, network: Network) -> None:
     file = who.boot_file()
     give(boot, file, wifi)
     say(f"{image}: joins as {who}", stderr=True)
+    if who.camera and "user-data" not in boot.names():
+        say("warning: the Pi's own camera needs Raspberry Pi OS; here, use a USB or network camera", stderr=True)
     who.print_camera_link(file)
 
 
@@ -235,8 +237,6 @@ def jetson(
     Example:
         bitfleet flash jetson --aggregator https://10.0.0.2:8700 --token TOKEN | ssh jetson sudo bash
     """
-    if who.camera:
-        raise FlashError("--camera is for cards: on a Jetson, start 'bitfleet-edge camera' after the installation")
     _check_words(source, container)
     print(installer(who.boot_file(), source, container), end="")
 
@@ -327,11 +327,13 @@ def installer(file: BootFile, source: str = "", container: str = CONTAINER) -> s
     if not source or Path(source).is_file():
         carried, name = (Path(source).read_bytes(), Path(source).name) if source else (archive(), "bitfleet.tar.gz")
         source = f"./{name}"
+    has_camera = "camera" in file.settings
     if "[" not in source:
-        source = f"bitfleet[edge]@{source}" if "://" in source else f"{source}[edge]"
+        extra = "camera" if has_camera else "edge"
+        source = f"bitfleet[{extra}]@{source}" if "://" in source else f"{source}[{extra}]"
     script = Path(__file__).with_name("jetson.sh").read_text()
     values = {"BOOT_FILE": file.dump().decode().rstrip(), "SOURCE": source, "CONTAINER": container}
-    values |= {"CARRIED": name, "ARCHIVE": base64.encodebytes(carried).decode()}
+    values |= {"CARRIED": name, "ARCHIVE": base64.encodebytes(carried).decode(), "CAMERA": "yes" * has_camera}
     return re.sub("@([A-Z_]+)@", lambda found: values[found[1]], script)
 
 

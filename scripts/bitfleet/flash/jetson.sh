@@ -14,8 +14,10 @@ IDENTITY
 SOURCE='@SOURCE@'
 CARRIED='@CARRIED@'
 CONTAINER='@CONTAINER@'
+CAMERA='@CAMERA@'
 STATE=/var/lib/bitfleet-edge
 PREFIX=/opt/bitfleet
+UNITS=/etc/systemd/system
 
 main() {
     [ "$(id -u)" = 0 ] || fail "run it as root: sudo bash $0"
@@ -38,9 +40,10 @@ main() {
     "by_$way"
     join
     systemctl daemon-reload
-    systemctl enable bitfleet-edge.service
-    systemctl restart bitfleet-edge.service
+    systemctl enable bitfleet-edge.service ${CAMERA:+bitfleet-camera.service}
+    systemctl restart bitfleet-edge.service ${CAMERA:+bitfleet-camera.service}
     echo "bitfleet: installed; journalctl -fu bitfleet-edge shows what it does"
+    [ -z "$CAMERA" ] || echo "bitfleet: for a link to the camera's page: sudo $open open --config /etc/bitfleet/edge.toml"
 }
 
 # pip runs in $work, where $SOURCE finds the file that this script carries.
@@ -56,7 +59,9 @@ by_environment() {
     [ -x "$PREFIX/bin/python" ] || python3 -m venv "$PREFIX"
     (cd "$work" && "$PREFIX/bin/pip" install --quiet --upgrade "$SOURCE")
     edge=("$PREFIX/bin/bitfleet-edge")
-    unit "User=bitfleet" "ExecStart=${edge[*]} run --config /etc/bitfleet/edge.toml"
+    open="-u bitfleet ${edge[*]}"
+    unit edge "User=bitfleet" "ExecStart=${edge[*]} run --config /etc/bitfleet/edge.toml"
+    [ -z "$CAMERA" ] || unit camera "User=bitfleet" "ExecStart=${edge[*]} camera --config /etc/bitfleet/edge.toml"
 }
 
 by_container() {
@@ -70,9 +75,16 @@ ENTRYPOINT ["bitfleet-edge"]
 RECIPE
     local folders="--volume $STATE:$STATE --volume /etc/bitfleet:/etc/bitfleet --volume /sys:/sys:ro"
     edge=(docker run --rm --network host --runtime nvidia $folders --volume /run/bitfleet-join:/run/bitfleet-join bitfleet-edge)
-    unit "ExecStartPre=-/usr/bin/docker rm --force bitfleet-edge" \
-        "ExecStart=/usr/bin/docker run --rm --name bitfleet-edge --network host --runtime nvidia --user $(id -u bitfleet):$(id -g bitfleet) $folders bitfleet-edge run --config /etc/bitfleet/edge.toml" \
-        "ExecStop=/usr/bin/docker stop bitfleet-edge"
+    open="docker exec bitfleet-camera bitfleet-edge"
+    contained edge run "$folders"
+    [ -z "$CAMERA" ] || contained camera camera "$folders"
+}
+
+# Writes the unit bitfleet-$1, which runs the command $2 in a container with the folders $3.
+contained() {
+    unit "$1" "ExecStartPre=-/usr/bin/docker rm --force bitfleet-$1" \
+        "ExecStart=/usr/bin/docker run --rm --name bitfleet-$1 --network host --runtime nvidia --user $(id -u bitfleet):$(id -g bitfleet) $3 bitfleet-edge $2 --config /etc/bitfleet/edge.toml" \
+        "ExecStop=/usr/bin/docker stop bitfleet-$1"
 }
 
 # The agent imports the identity as it does from a card: settings to edge.toml, the token to its state.
@@ -83,12 +95,14 @@ join() {
 }
 
 unit() {
+    local name=bitfleet-$1
+    shift
     {
-        printf '[Unit]\nDescription=bitfleet agent\nWants=network-online.target\nAfter=network-online.target\n\n[Service]\n'
+        printf '[Unit]\nDescription=%s\nWants=network-online.target\nAfter=network-online.target\n\n[Service]\n' "$name"
         printf '%s\n' "$@" Environment=ORT_DISABLE_TELEMETRY=1 RuntimeDirectory=bitfleet-edge RuntimeDirectoryPreserve=yes \
             Restart=always RestartSec=10 RestartPreventExitStatus=78 NoNewPrivileges=yes
         printf '\n[Install]\nWantedBy=multi-user.target\n'
-    } >/etc/systemd/system/bitfleet-edge.service
+    } >"$UNITS/$name.service"
 }
 
 fail() {

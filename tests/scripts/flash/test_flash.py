@@ -1,6 +1,7 @@
 """scripts/flash as a user runs it, with files as cards. A board's first boot then applies what it wrote."""
 
 import json
+import re
 import subprocess
 from pathlib import Path
 
@@ -14,6 +15,7 @@ from support.fleets.api_contexts import TOKEN, api_context_of, served
 from support.fleets.fleet import Fleet
 from support.inputs.cards import PI_OS, card, listing, package
 
+import edge
 from aggregator.members import joining
 from aggregator.storage.tables import Token
 from edge.config import read_config
@@ -230,6 +232,26 @@ def test_the_jetson_installer_carries_the_agent_and_names_no_index(tmp_path: Pat
     with_source = ("jetson", *AGGREGATOR, "--token", "bf1.secret.print", "--source")
     assert "SOURCE='bitfleet[edge]@https://a.lan/b.whl'" in flash(*with_source, "https://a.lan/b.whl")
     assert "in no package index" in flash(*with_source, "bitfleet[edge]", expect=1)
+
+
+def test_the_jetson_installer_sets_up_a_camera(tmp_path: Path) -> None:
+    """Runs the script's own step, with stand-ins for what needs a Jetson."""
+    script = flash("jetson", *AGGREGATOR, "--token", "bf1.secret.print", "--device", "orin", "--camera")
+    steps = f'docker() {{ :; }}; id() {{ echo 7; }}; UNITS={tmp_path} work=.; by_container; echo "$SOURCE"'
+    ran = subprocess.run(
+        ["bash"], input=script.removesuffix("main\n") + steps, capture_output=True, text=True, check=True
+    )
+    assert ran.stdout == "./bitfleet.tar.gz[camera]\n"
+    for name, command in (("edge", "run"), ("camera", "camera")):
+        assert f" bitfleet-edge {command} --config " in (tmp_path / f"bitfleet-{name}.service").read_text()
+
+
+def test_the_camera_waits_for_the_first_boot_and_for_what_it_needs() -> None:
+    """tests/devices/test_installation.py shows that these work."""
+    unit = (Path(edge.__file__).parent / "system" / "bitfleet-camera.service").read_text()
+    wants, after = (set(re.findall(f"(?m)^{key}=(.*)", unit)[0].split()) for key in ("Wants", "After"))
+    assert {"bitfleet-first-boot.service", "modprobe@videodev.service"} == wants & after
+    assert "bitfleet-pyav.service" in wants
 
 
 @pytest.mark.parametrize("token", ["TOKEN", "<token>", "$TOKEN", "bf1.…"])
