@@ -19,6 +19,7 @@ from edge.camera.tls import context_for
 from protocol.cli.urls import without_pin
 
 MAX_REDIRECTS: Final = 5
+HEADERS: Final = {"Cache-Control": "no-cache", "Connection": "close"}
 PIECE_BYTES: Final = 1 << 16
 
 logging.getLogger("urllib3").setLevel(logging.CRITICAL)  # it warns of sloppy headers, and quotes the URL
@@ -90,8 +91,9 @@ def get(url: str, timeout_s: float, *, named: str = "") -> Response:
 
     `named` is the URL that the owner gave, if `url` comes from the camera.
     """
+    named = named or url
     for _ in range(MAX_REDIRECTS + 1):
-        response = _logged_in(url, named := named or url, timeout_s, {"Cache-Control": "no-cache"}, None)
+        response = _logged_in(url, named, timeout_s, HEADERS, None)
         if response.status // 100 != 3 or "Location" not in response.headers:
             break
         response.close()

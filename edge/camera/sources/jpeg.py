@@ -34,6 +34,7 @@ class Splitter:
         return found
 
     def next(self) -> bytes:
+        """Take the first complete picture out of `pending`. Returns nothing if there is none."""
         data = self.pending
         if not self._at:
             start = data.find(START)
@@ -66,5 +67,4 @@ def open_ended(data: bytes) -> bytes:
     splitter = Splitter()
     splitter.pending += data
     picture = splitter.next() or data
-    is_progressive = b"\xff\xc2\x00\x11\x08" in picture[: picture.find(b"\xff\xda")]
-    return data if splitter.scans != 1 or is_progressive else picture.removesuffix(b"\xff\xd9") + _LOOK_AHEAD
+    return picture.removesuffix(b"\xff\xd9") + _LOOK_AHEAD if splitter.scans == 1 else data

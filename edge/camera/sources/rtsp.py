@@ -100,16 +100,13 @@ class _Relay(ExitStack):
                         return
                     if line is player:
                         requests = self._forward(requests + piece)
-                    elif piece.startswith(b"RTSP/1.0 401") and not re.search(rb'(?i)stale="?true', piece):
-                        self.is_rejected = True
-                        return  # or FFmpeg would ask again
-                    else:
-                        self._note_challenges(piece)
-                        player.sendall(piece)
-
-    def _note_challenges(self, piece: bytes) -> None:
-        if piece.startswith(b"RTSP/1.0 401"):
-            self._login = Login(self._parts, _challenges_of(piece))
+                        continue
+                    if piece.startswith(b"RTSP/1.0 401"):
+                        self.is_rejected = bool(self._login) and not re.search(rb'(?i)stale="?true', piece)
+                        if self.is_rejected:
+                            return  # or FFmpeg would ask again
+                        self._login = Login(self._parts, _challenges_of(piece))
+                    player.sendall(piece)
 
     def _forward(self, data: bytes) -> bytes:
         """Send the complete messages with the camera's address and the login, and return the rest."""

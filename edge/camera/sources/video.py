@@ -33,6 +33,8 @@ MAX_WIDTH: Final = 1280
 """Frames are reduced by a whole factor until they are at most this wide."""
 TILES: Final = 2
 """Each quarter of a frame is compared by itself, because a region may be much smaller than the frame."""
+NOISE: Final = 5
+"""If no level of a reduced frame differs by more than this, the slower comparison is skipped."""
 
 _STRICT: Final = {"err_detect": "crccheck+bitstream+buffer+explode"}
 _NOTES: Final = {38, 39, 40}
@@ -52,7 +54,8 @@ class Video:
 
     def __init__(self, stream: VideoStream, *, decode_all: bool = False) -> None:
         self._decoder, self._decodes_all = Decoder(stream), decode_all
-        self._changes, self._scaler = [Changes() for _ in range(TILES**2)], VideoReformatter()
+        self._changes, self._compared_HWC = [Changes() for _ in range(TILES**2)], np.full(1, np.inf)
+        self._for_changes, self._for_pictures = _Scaler(), _Scaler()  # another thread asks for the pictures
         self._held: list[Packet] = []
         """The packets since the last key frame, if they have not been decoded."""
         self._key_frames = self._largest_bytes = self._still_bytes = 0
@@ -65,7 +68,7 @@ class Video:
             return
         found = self._at_key_frame(packet, now_s) if packet.is_keyframe else self._between(packet, now_s)
         for frame in found:
-            yield partial(_picture, frame, self._key_frames, is_reduced=not self._decodes_all)
+            yield partial(self._picture, frame, self._key_frames)
         if not found:
             yield None
 
@@ -105,8 +108,18 @@ class Video:
             self._awake_until_s = now_s + AWAKE_S
         return newest
 
+    def _picture(self, frame: av.VideoFrame, key_frames: int) -> Image.Image:
+        factor = 1 if self._decodes_all else -(-frame.width // MAX_WIDTH)
+        picture = self._for_pictures.image(frame, frame.width // factor, frame.height // factor)
+        picture.info[KEY_FRAMES] = key_frames
+        return picture
+
     def _has_changed(self, frame: av.VideoFrame, now_s: float) -> bool:
-        small = _image(self._scaler, frame, TILES * SIDE, TILES * SIDE)
+        small = self._for_changes.image(frame, TILES * SIDE, TILES * SIDE)
+        small_HWC = np.asarray(small, np.float32)
+        if np.abs(small_HWC - self._compared_HWC).max() <= NOISE:
+            return False
+        self._compared_HWC = small_HWC
         corners = [(SIDE * (number % TILES), SIDE * (number // TILES)) for number in range(TILES**2)]
         tiles = [small.crop((left, top, left + SIDE, top + SIDE)) for left, top in corners]
         return sum(each.has_changed(tile, now_s) for each, tile in zip(self._changes, tiles, strict=True)) > 0
@@ -201,13 +214,13 @@ def _luma(frame: av.VideoFrame) -> int:
     return crc32(rows[::4, : frame.width * -(-frame.format.components[0].bits // 8)].tobytes())
 
 
-def _picture(frame: av.VideoFrame, key_frames: int, *, is_reduced: bool) -> Image.Image:
-    factor = -(-frame.width // MAX_WIDTH) if is_reduced else 1
-    picture = _image(VideoReformatter(), frame, frame.width // factor, frame.height // factor)
-    picture.info[KEY_FRAMES] = key_frames
-    return picture
+class _Scaler:
+    """Scales before it converts to RGB, which takes half the time of doing both at once. Not thread-safe."""
 
+    def __init__(self) -> None:
+        self._scaling, self._converting = VideoReformatter(), VideoReformatter()
 
-def _image(scaler: VideoReformatter, frame: av.VideoFrame, width: int, height: int) -> Image.Image:
-    plane = scaler.reformat(frame, width, height, "rgb24", interpolation="AREA").planes[0]
-    return Image.frombytes("RGB", (width, height), memoryview(plane), "raw", "RGB", plane.line_size)
+    def image(self, frame: av.VideoFrame, width: int, height: int) -> Image.Image:
+        scaled = self._scaling.reformat(frame, width, height, interpolation="AREA")
+        plane = self._converting.reformat(scaled, format="rgb24").planes[0]
+        return Image.frombytes("RGB", (width, height), memoryview(plane), "raw", "RGB", plane.line_size)

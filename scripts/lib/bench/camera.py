@@ -15,6 +15,7 @@ parts use the default network at W8A8.
     homes     a second home at a street with people, with few labels or none
     keep      an hour of changing light and noise, and a day of visitors with little space
     sources   the time from the start of the process to its first answer, for each kind of source
+    video     the processor time of a still 1080p stream, compared with decoding all its frames
     journey   real processes: a stream, a browser that labels 200 pictures, a round, and a second home without labels
 """
 
@@ -43,6 +44,7 @@ from cameras.scenes import ANIMALS, NOBODY, Scene, Scenes
 from PIL import Image
 from playwright.sync_api import sync_playwright
 
+from bench import video
 from bench.harness import finish, limited, options, progress, scratch
 from edge.camera.classifier import Classifier, Labelled, fit
 from edge.camera.learning import Learner
@@ -370,5 +372,6 @@ PARTS: Final[dict[str, Callable[[Trial], Iterator[Figure]]]] = {
     "homes": _homes,
     "keep": _keep,
     "sources": _sources,
+    "video": lambda trial: video.figures(trial.lawn[0]),
     "journey": _journey,
 }
