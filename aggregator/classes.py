@@ -29,6 +29,7 @@ from aggregator.settings.job import Job
 from aggregator.storage import outbox
 from aggregator.storage.store import per_job
 from aggregator.storage.tables import Device, DeviceSums, KeyValue, Round
+from protocol.classifier import questions
 from protocol.classifier.class_names import (
     class_list_error,
     listed,
@@ -150,6 +151,11 @@ def joined(session: Session) -> dict[int, int]:
     """Map the position of each alias to the position of its class."""
     found = known(session)
     return {at: to for at, to in enumerate(found.same) if at != to} if isinstance(found, GrowingList) else {}
+
+
+def same_facts(session: Session) -> dict[str, str]:
+    """Return the metadata from which a camera learns of merged and removed classes."""
+    return questions.encode_same(joined(session) | dict.fromkeys(ignored(session), questions.REMOVED))
 
 
 def ignored(session: Session) -> tuple[int, ...]:

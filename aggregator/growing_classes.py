@@ -28,6 +28,7 @@ from protocol.classifier.class_names import (
     simplified,
 )
 from protocol.classifier.feature_sums import FeatureSums, Int64
+from protocol.classifier.questions import qualified, question_of, split
 from protocol.wire.messages import ClassSource
 
 COMMAND: Final = "bitfleet-aggregator classes"
@@ -226,12 +227,14 @@ class GrowingList(ClassList):
         return replace(found, same=same, titles=titles)
 
     def renamed(self, name: str, title: str) -> Self:
-        """Rename a class. Devices can still use all its earlier names.
+        """Rename a class. It keeps its question, and devices can still use all its earlier names.
 
         Raises:
             ValueError: there is no such class, or it cannot have this name.
         """
-        at, other = self.same[self._place_of_class(name)], self.place(title)
+        at = self.same[self._place_of_class(name)]
+        title = title if question_of(title) else qualified(split(self.titles[at])[0], title)
+        other = self.place(title)
         if other is not None and self.same[other] != at:
             raise ValueError(
                 f"{quoted(title)} is another class; if both are the same: {COMMAND} --same {shlex.quote(name)}"

@@ -8,15 +8,17 @@ from pathlib import Path
 from typing import Any, Final, Self
 from urllib.parse import urlsplit
 
-from edge.setting_checks import Checks, checked, integer, real
-from protocol.classifier.class_names import simplified
+from edge.setting_checks import Checks, ConfigError, checked, flag, integer, real
+from protocol.classifier.class_names import quoted, simplified
 from protocol.cli.text import printable
 from protocol.cli.urls import ESCAPES, broker_parts, split
 
 Box = tuple[float, float, float, float]
 """Left, top, right and bottom, as fractions of the picture."""
 
-WHOLE: Final[Mapping[str, Box]] = {"": (0.0, 0.0, 1.0, 1.0)}
+ALL: Final = (0.0, 0.0, 1.0, 1.0)
+MAX_CAMERAS: Final = 4
+"""Each decodes its own stream, which takes 10 to 25 MB."""
 MAX_REGIONS: Final = 8
 """Each region costs one inference per change."""
 MIN_SIDE: Final = 0.02
@@ -30,6 +32,22 @@ _WITHOUT_SCHEME: Final = r"[^/]*:[^/]*@|\d+(\.\d+){3}(:\d+)?(/|$)|[\w.-]+:\d+(/|
 
 
 @dataclass(frozen=True, slots=True)
+class Region:
+    """A part of a camera's picture, and the question that is asked about it. Both may be the unnamed one.
+
+    With `zoom`, the classifier sees only the part that has changed (`edge.camera.zoom`).
+    """
+
+    box: Box = ALL
+    question: str = ""
+    camera: str = ""
+    zoom: bool = False
+
+
+WHOLE: Final[Mapping[str, Region]] = {"": Region()}
+
+
+@dataclass(frozen=True, slots=True)
 class Rule:
     """Runs a command or posts to a URL when an answer has lasted `for_s`. An empty `seen` or `region` matches any."""
 
@@ -38,6 +56,7 @@ class Rule:
     for_s: float = 0.0
     run: tuple[str, ...] = ()
     post: str = ""
+    picture: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,9 +67,12 @@ class CameraConfig:
     command: tuple[str, ...] = ()
     frames: str = "640x480:rgb24"
     every_s: float = 1.0
-    region: Mapping[str, Box] = field(default_factory=lambda: WHOLE)
+    region: Mapping[str, Region] = field(default_factory=lambda: WHOLE)
+    more: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
     keep_bytes: int = 2_000_000_000
+    history_days: int = 14
     mqtt: str = ""
+    mqtt_pictures: bool = False
     discovery_prefix: str = "homeassistant"
     when: tuple[Rule, ...] = ()
     page_host: str = "127.0.0.1"
@@ -62,7 +84,24 @@ class CameraConfig:
     @classmethod
     def parse(cls, table: Any) -> Self:
         """Check a table. Raises ValueError if it is not one, and ConfigError for an invalid key or value."""
-        return cls(**checked(_table(table), _CHECKS, "camera."))
+        found = cls(**checked(_table(table), _CHECKS, "camera."))
+        if lost := [name for name in found.region if name not in found.regions]:
+            raise ConfigError(f"camera.region: the camera of {quoted(lost[0])} is not in camera.more")
+        return found
+
+    @property
+    def cameras(self) -> dict[str, "CameraConfig"]:
+        """The settings of each camera's source. The first camera has no name."""
+        tables = {"": {key: getattr(self, key) for key in _SOURCE_CHECKS}, **self.more}
+        return {name: CameraConfig(**table) for name, table in tables.items()}
+
+    @property
+    def regions(self) -> dict[str, Region]:
+        """The regions of the cameras that exist. A camera without any is one region."""
+        cameras = "", *self.more
+        found = {name: region for name, region in self.region.items() if region.camera in cameras}
+        seen = {region.camera for region in found.values()}
+        return found | {name: Region(camera=name) for name in cameras if name not in seen and name not in found}
 
     @property
     def is_local(self) -> bool:
@@ -73,16 +112,44 @@ class CameraConfig:
         return self.page_tls == "on" or (self.page_tls == "auto" and not self.is_local)
 
 
-def regions(value: Any) -> Mapping[str, Box]:
-    """Check one box, or a table of named boxes. Raises ValueError."""
-    named = value if isinstance(value, dict) else {"": value}
-    if len(named) > MAX_REGIONS:
-        raise ValueError(f"expected at most {MAX_REGIONS} regions")
-    if any(len(name) > MAX_REGION_NAME or printable(name) != name for name in named):
+def regions(value: Any) -> Mapping[str, Region]:
+    """Check one box, or a table of named regions. Raises ValueError or ConfigError."""
+    named = _named(value if isinstance(value, dict) else {"": value}, MAX_REGIONS, "region")
+    return {name: _region(each) for name, each in named.items()} or WHOLE
+
+
+def cameras(value: Any) -> Mapping[str, Mapping[str, Any]]:
+    """Check the table of further cameras. Raises ValueError or ConfigError."""
+    named = _named(_table(value), MAX_CAMERAS - 1, "further camera")
+    found = {name: checked(_table(each), _SOURCE_CHECKS, f"camera.more.{name}.") for name, each in named.items()}
+    if not all(name and table.keys() & {"source", "command"} for name, table in found.items()):
+        raise ValueError("expected a name, and a source or a command, for each camera")
+    return found
+
+
+def question(value: Any) -> str:
+    """Check a question's name, which becomes part of folder names. Raises ValueError."""
+    name = " ".join(_text(value).split())
+    if len(name) > MAX_REGION_NAME or name.startswith((".", "@", "#", "$")) or re.search(r"[/\\=]", name):
+        raise ValueError(f"expected a question of up to {MAX_REGION_NAME} characters that can name a folder, without =")
+    return name
+
+
+def _named(tables: dict[str, Any], most: int, kind: str) -> dict[str, Any]:
+    if len(tables) > most:
+        raise ValueError(f"expected at most {most} {kind}s")
+    if any(len(name) > MAX_REGION_NAME or printable(name) != name for name in tables):
         raise ValueError(f"expected names of up to {MAX_REGION_NAME} visible characters")
-    if len(set(map(simplified, named))) < len(named):
-        raise ValueError("expected a different name for each region")
-    return {name: _box(box) for name, box in named.items()} or WHOLE
+    if len(set(map(simplified, tables))) < len(tables):
+        raise ValueError(f"expected a different name for each {kind}")
+    return tables
+
+
+def _region(value: Any) -> Region:
+    if not isinstance(value, dict):
+        return Region(_box(value))
+    checks: Checks = {"box": _box, "question": question, "camera": _text, "zoom": flag}
+    return Region(**checked(value, checks, "camera.region."))
 
 
 def broker(value: Any) -> str:
@@ -185,15 +252,22 @@ _RULE_CHECKS: Final[Checks] = {
     "for_s": real(0, 86_400, "s"),
     "run": _words,
     "post": _post,
+    "picture": flag,
 }
-_CHECKS: Final[Checks] = {
+_SOURCE_CHECKS: Final[Checks] = {
     "source": _source,
     "command": _words,
     "frames": _text,
     "every_s": real(0.01, 3600, "s"),
+}
+_CHECKS: Final[Checks] = {
+    **_SOURCE_CHECKS,
     "region": regions,
+    "more": cameras,
     "keep_bytes": integer(100_000, 1 << 50, "bytes"),
+    "history_days": integer(0, 3650, "days"),
     "mqtt": broker,
+    "mqtt_pictures": flag,
     "discovery_prefix": _matching(r"[\w-]+(/[\w-]+)*", "a topic like homeassistant"),
     "when": _rules,
     "page_host": lambda value: str(ip_address(_text(value))),

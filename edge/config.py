@@ -18,7 +18,7 @@ from edge.meters.choose import AUTO, parse_meter
 from edge.setting_checks import Checks, checked, flag, integer, real
 from edge.setting_checks import ConfigError as ConfigError  # noqa: PLC0414 (callers import it from here)
 from edge.setting_checks import unknown as unknown  # noqa: PLC0414
-from edge.storage.files import CAMERA_FOLDER, FORMAT, state_format
+from edge.storage.files import CAMERA_PICTURES, FORMAT, state_format
 from protocol.cli.text_files import NotText, toml_of
 from protocol.errors import LocalProtocolError
 from protocol.wire.identity import Identity
@@ -131,7 +131,7 @@ def parse_config(values: Mapping[str, Any]) -> Config:
         defaults["state_dir"] = default_state_dir()
     config = Config(**defaults | checked(values, _CHECKS))
     if config.camera is not None and config.data is None:
-        return replace(config, data=config.state_dir / CAMERA_FOLDER / "pictures")
+        return replace(config, data=config.state_dir / CAMERA_PICTURES)
     return config
 
 

@@ -8,7 +8,7 @@ from protocol.cli.urls import without_secrets
 from protocol.errors import LocalProtocolError
 
 Checks = Mapping[str, Callable[[Any], Any]]
-SECRET: Final = frozenset({"source", "command", "mqtt", "post", "run", "when", "camera"})
+SECRET: Final = frozenset({"source", "command", "mqtt", "post", "run", "when", "camera", "more"})
 """Settings whose values are never shown. Cameras and web hooks take passwords in any part of a URL."""
 
 

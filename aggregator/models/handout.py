@@ -203,7 +203,7 @@ def _of_version(
         kept = _kept(session, blobs, version, wanted)
         quantized = backbone.quantized(session, model.backbone) if model.backbone else {}
         is_trained = bool(model.backbone) and backbone.is_trained(session, model)
-        class_names = classes.for_models(session)
+        class_names, same = classes.for_models(session), classes.same_facts(session)
     if not version and not trained and not kept:
         raise HandoutError("there is no model yet: the first round makes one")
     held = f"version {version} was trained at {', '.join(trained) or 'no precision'}"
@@ -222,7 +222,7 @@ def _of_version(
     shown = (hold_out or noise(master.network)).in_fleet(class_names)
     for name in missing:
         facts = exports.metadata(fleet, version, name, model.backbone, trained=is_trained)
-        facts |= exports.confidence_facts(blobs, model, name)
+        facts |= exports.confidence_facts(blobs, model, name) | same
         integers = GlobalModel.from_bytes(blobs.get(quantized[name])) if model.backbone else None
         jobs.append(exports.job_of(master, integers, name, shown, class_names, facts))
     made = dict(zip(missing, export_all(jobs, cache=cache, progress=progress), strict=True))

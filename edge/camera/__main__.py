@@ -7,11 +7,12 @@ import signal
 import sys
 import threading
 import time
-from contextlib import suppress
+from contextlib import closing, suppress
+from functools import partial
 from pathlib import Path
 
 from edge.camera import status
-from edge.camera.camera import Camera, StatusReporter
+from edge.camera.camera import Camera
 from edge.camera.choices import Choices
 from edge.camera.launch import SETTINGS
 from edge.camera.learning import Learner
@@ -19,11 +20,10 @@ from edge.camera.library import Library
 from edge.camera.outputs.states import State
 from edge.camera.page.keys import Keys
 from edge.camera.page.server import serving
-from edge.camera.sources.choose import source_of
-from edge.camera.sources.feed import Feed
+from edge.camera.reporting import StatusReporter
 from edge.camera_config import CameraConfig
 from edge.data import DataError
-from edge.storage.files import CAMERA_FOLDER, AlreadyRunning, exclusive_lock
+from edge.storage.files import CAMERA_FOLDER, MEMBERSHIP_FILE, AlreadyRunning, exclusive_lock
 from protocol.cli.os_errors import describe
 from protocol.cli.text import OneLine, printable
 
@@ -39,23 +39,30 @@ def main() -> None:
     config = CameraConfig.parse(given["camera"])
     try:
         with exclusive_lock(state_dir / CAMERA_FOLDER / "lock"):
-            learner = Learner(Library(Path(given["data"]), config.keep_bytes), state_dir, model, given["threads"])
-            _run(given["device"], state_dir, config, learner)
+            library, folder = Library(Path(given["data"]), config.keep_bytes), state_dir / CAMERA_FOLDER
+            is_alone = partial(_is_alone, state_dir) if given["may_fetch"] else bool
+            learner = Learner(library, state_dir, model, given["threads"], is_alone)
+            choices = Choices(folder / "choices.json", config)
+            with closing(Camera(given["device"], given["fleet"], folder, learner, choices)) as camera:
+                _run(camera, state_dir)
     except AlreadyRunning:
-        sys.exit(f"error: {state_dir}: another camera is running here; stop it, or give this one its own --state")
+        sys.exit(f"error: {state_dir}: another camera is running here; stop it, or add this one on its page")
     except (DataError, OSError) as error:
         sys.exit(f"error: {printable(describe(error) if isinstance(error, OSError) else str(error))}")
 
 
-def _run(device: str, state_dir: Path, config: CameraConfig, learner: Learner) -> None:
+def _is_alone(state_dir: Path) -> bool:
+    return not (state_dir / MEMBERSHIP_FILE).exists()
+
+
+def _run(camera: Camera, state_dir: Path) -> None:
     stopping, folder = threading.Event(), state_dir / CAMERA_FOLDER
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: stopping.set())
-    feed, choices = Feed(source_of(config), config.every_s), Choices(folder / "choices.json", config)
-    camera = Camera(device, feed, learner, choices, _print_state)
-    with serving(camera, Keys(folder, config.page_key_sha256), folder) as address, camera.connected():
+    with serving(camera, Keys(folder, camera.choices.config.page_key_sha256), folder) as address:
         log.info("the page is at %s; 'bitfleet-edge open' prints a link with a key", address)
-        camera.run(stopping, StatusReporter(state_dir, address))
+        reporter = StatusReporter(state_dir, address)
+        camera.run(stopping, _print_state, lambda: reporter.report(camera, time.monotonic()))
     status.clear(state_dir)
 
 

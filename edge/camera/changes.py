@@ -20,6 +20,17 @@ MAX_GAIN: Final = 4.0
 """A larger step in brightness counts as a change, for example when a lamp is switched on."""
 SETTLE_S: Final = 5.0
 """After switching between day and infrared, a camera needs some seconds to adjust its exposure."""
+FLAT: Final = 4
+DARK: Final = 14
+WHITE: Final = 245
+"""A picture is blank if its levels span less than `FLAT`, or all are below `DARK` or above `WHITE`."""
+
+
+def is_blank(frame: Image.Image) -> bool:
+    """Whether a frame shows nothing. Its top and bottom do not count, because cameras write the time there."""
+    middle = 0, 0.15 * frame.height, frame.width, 0.85 * frame.height
+    small_HWC = np.asarray(frame.resize((SIDE // 2, SIDE // 4), Image.Resampling.BOX, middle, reducing_gap=2.0))
+    return bool(np.ptp(small_HWC, axis=(0, 1)).max() < FLAT or small_HWC.max() < DARK or small_HWC.min() > WHITE)
 
 
 class Changes:

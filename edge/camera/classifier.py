@@ -115,7 +115,7 @@ class Validation:
 
 @dataclass(frozen=True)
 class Classifier:
-    """Turns a model's outputs into probabilities. Without `layer_KJ`, it uses the model's own logits.
+    """Turns a model's outputs into probabilities. Without `layer_KJ`, it uses the logits of the model's `outputs`.
 
     Multiplying its logits by `factor` would make the probabilities match its accuracy.
     """
@@ -126,11 +126,13 @@ class Classifier:
     validation: Validation | None = field(default=None, repr=False)
     uses_fleet: bool = True
     factor: float = 1.0
+    outputs: tuple[str, ...] = ()
 
     @classmethod
     def of_model(cls, titles: Sequence[str], factor: float = 1.0) -> Self | None:
-        """Return the model's own classifier, or None if it has no classes yet."""
-        return cls(tuple(filter(None, titles)), factor=factor) if any(titles) else None
+        """Return the model's own classifier, or None if `titles` names fewer than two classes."""
+        classes = tuple(dict.fromkeys(filter(None, titles)))
+        return cls(classes, factor=factor, outputs=tuple(titles)) if len(classes) > 1 else None
 
     @property
     def answers(self) -> tuple[str, ...]:
@@ -139,7 +141,9 @@ class Classifier:
     def classify(self, outputs: Outputs) -> Float32:
         """Return the probability of each of `answers`."""
         if self.layer_KJ is None:
-            return np.append(softmax(outputs.logits_C[None] / self.factor)[0], np.float32(0))
+            named = {at: self.classes.index(name) for at, name in enumerate(self.outputs) if name}
+            p_M = softmax(outputs.logits_O[None, list(named)] / self.factor)[0]
+            return np.bincount(list(named.values()), p_M, len(self.answers)).astype(np.float32)
         return self.classify_features(outputs.features_I[None])[0]
 
     def classify_features(self, x_NI: Float32) -> Float32:
@@ -158,7 +162,7 @@ def fit(
 
     Args:
         labelled: the device's pictures.
-        titles: the class name of each of the model's outputs, or an empty string.
+        titles: the question's class for each of the model's outputs, or an empty string.
         fleet: the model's held-out classifiers, if the device has them.
         folds: how many folds to evaluate on.
         factor: that of the model.
@@ -169,7 +173,8 @@ def fit(
         theirs = [titles[label] for label in fleet.labels_K.tolist()]
         classes = (*theirs, *(name for name in own if name not in theirs))
         start_FKJ = np.pad(fleet.layers_FKJ, ((0, 0), (0, len(classes) - len(theirs)), (0, 0)))
-        candidates.append(_candidate(labelled, classes, folds, replace(fleet, layers_FKJ=start_FKJ)))
+        if len(classes) > 1:
+            candidates.append(_candidate(labelled, classes, folds, replace(fleet, layers_FKJ=start_FKJ)))
     return max(candidates, key=_merit) if candidates else Classifier.of_model(titles, factor)
 
 

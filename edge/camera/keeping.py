@@ -26,8 +26,8 @@ _NEVER_S: Final = float("-inf")
 class Keeper:
     """Keeps the pictures of one region."""
 
-    def __init__(self, learner: Learner) -> None:
-        self._learner = learner
+    def __init__(self, learner: Learner, question: str) -> None:
+        self._learner, self._question = learner, question
         self._kept_at_s = self._due_s = _NEVER_S
 
     def wants(self, features_I: Float32, now_s: float, *, has_changed: bool, is_unsure: bool) -> bool:
@@ -36,7 +36,7 @@ class Keeper:
         if not has_changed:
             return False
         features = self._learner.features
-        known, x_NI = features.appearances(self._learner.library.all()[-COMPARED:])
+        known, x_NI = features.appearances(self._learner.library.all(self._question)[-COMPARED:])
         return not known or bool(distances(appearance(features_I[None], features.roots), x_NI).min() > features.alike)
 
     def keep(self, picture: Image.Image, features_I: Float32, model: Model, now_s: float) -> Picture:
@@ -44,7 +44,7 @@ class Keeper:
         jpeg = BytesIO()
         picture.save(jpeg, "JPEG", quality=QUALITY)
         self._due_s = now_s + RETRY_S
-        kept = self._learner.library.add(jpeg.getvalue(), self._learner.least_useful)
+        kept = self._learner.library.add(jpeg.getvalue(), self._learner.least_useful, self._question)
         self._learner.features.put(kept, fit_picture(picture, model.input_shape), model, features_I)
         self._kept_at_s, self._due_s = now_s, now_s + HOUR_S
         return kept

@@ -1,20 +1,23 @@
-"""Keeps the model, the features and the classifier up to date, in small steps between two frames."""
+"""Keeps the model, the features and each question's classifier up to date, in small steps between two frames."""
 
 import logging
 import time
 from collections import defaultdict
-from collections.abc import Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass, field, replace
+from hashlib import sha256
 from itertools import chain, count, islice, zip_longest
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import numpy as np
 
 from edge.camera.classifier import Classifier, Labelled, fit
 from edge.camera.features import Features
 from edge.camera.library import Library, Picture
-from edge.camera.model import Installed, Model, Names, fleet_classifiers
+from edge.camera.model import Installed, Model, fleet_classifiers
+from edge.camera.names import Corrections, FleetClasses, Names
+from edge.camera.network import Fetcher
 from edge.camera.review import History, Review
 from edge.camera.similarity import redundant_first
 from edge.data import captures
@@ -22,11 +25,12 @@ from edge.data.groups import Groups, groups_of
 from edge.inference.session import ModelRefused
 from edge.machine.memory import release_memory
 from edge.storage.files import CAMERA_FOLDER, WORK_FOLDER
+from protocol.classifier.class_names import simplified
 
 log = logging.getLogger(__name__)
 
 MAX_LEARNED: Final = 400
-"""Memory grows with the square of this. The fleet learns from all pictures."""
+"""For each question. Memory grows with the square of this. The fleet learns from all pictures."""
 CHECK_S: Final = 2.0
 """How often the agent's files and the labels are checked for changes."""
 SCANNING: Final = 0.005
@@ -38,44 +42,73 @@ NO_MODEL: Final = "waiting for the fleet's network: is the agent running with th
 
 @dataclass(frozen=True)
 class Knowledge:
-    """Everything that follows from the model and the labels. It is replaced as a whole, so any thread may read it."""
+    """What follows for one question from the model and the labels. It is replaced as a whole, for other threads.
 
+    Attributes:
+        classes: the fleet's and the device's classes, even while the classifier lacks some of them.
+        number: differs for each instance, so that the page knows when to draw it again.
+    """
+
+    names: Names = field(default_factory=Names)
+    classes: tuple[str, ...] = ()
     classifier: Classifier | None = None
     review: Review | None = None
-    number: int = field(default_factory=count().__next__)
-    """Differs for each instance, so that the page knows when to draw it again."""
+    number: int = field(default_factory=count().__next__, init=False)
+
+
+_NOTHING: Final = Knowledge()
+
+
+class _Lesson(NamedTuple):
+    """All that a question's classifier depends on."""
+
+    model: Path
+    held_out: bytes
+    names: Names
+    pictures: list[Picture]
 
 
 class Learner:
-    """Call `step` regularly from one thread.
+    """Call `step` regularly from one thread. `is_alone` says whether to fetch a network if there is none.
 
     Attributes:
         problem: why there is no model, or an empty string.
-        classes: the fleet's and the device's classes, even while the classifier lacks some of them.
+        asked: the questions of the regions. Those that have pictures are learned too.
     """
 
-    def __init__(self, library: Library, state_dir: Path, model_file: Path | None = None, threads: int = 1) -> None:
-        self.library, self._state_dir = library, state_dir
-        self._installed = Installed(state_dir, model_file, threads)
-        self.history = History(state_dir / CAMERA_FOLDER / "accuracy.json")
+    def __init__(
+        self,
+        library: Library,
+        state_dir: Path,
+        model_file: Path | None = None,
+        threads: int = 1,
+        is_alone: Callable[[], bool] = bool,
+    ) -> None:
+        self.library, self._state_dir, self._folder = library, state_dir, state_dir / CAMERA_FOLDER
+        self._installed, self._is_alone = Installed(state_dir, model_file, threads), is_alone
+        self.fetcher, self.corrections = Fetcher(self._folder), Corrections(self._folder / "classes.json")
         self.model: Model | None = None
-        self.features = Features(state_dir)
-        self.knowledge, self.problem = Knowledge(), NO_MODEL
-        self.classes: tuple[str, ...] = ()
+        self.features, self.fleet = Features(state_dir), FleetClasses()
+        self.problem = self._load_problem = NO_MODEL
+        self.asked: Collection[str] = ("",)
+        self._knowledge: dict[str, Knowledge] = {}
         self._paths: list[Path] = []
-        self._fleet = Names(), b""
-        self._checked_labels = -1
-        self._fitted: object = None
+        self._lessons: dict[str, _Lesson] = {}
+        self._learned: dict[str, _Lesson] = {}
         self._backlog: list[Picture] = []
         self._check_at_s = self._scan_at_s = self._load_at_s = float("-inf")
 
-    @property
-    def names(self) -> Names:
-        return self._fleet[0]
+    def of(self, question: str = "") -> Knowledge:
+        return self._knowledge.get(simplified(question), _NOTHING)
 
-    @property
-    def classifier(self) -> Classifier | None:
-        return self.knowledge.classifier
+    def history(self, question: str) -> History:
+        key = simplified(question).encode(errors="replace")
+        return History(self._folder / (f"accuracy-{sha256(key).hexdigest()[:12]}.json" if key else "accuracy.json"))
+
+    def refresh(self) -> None:
+        """Apply changed names and labels now."""
+        if self.model is not None:
+            self._plan(self.model)
 
     def step(self, now_s: float) -> bool:
         """Do one piece of work, and return whether more is waiting."""
@@ -83,15 +116,16 @@ class Learner:
             self._check(now_s)
         if self.model is None:
             return False
-        wanted = self.model.path, self._fleet, self._checked_labels
-        if self._fitted != wanted and not (self._backlog and self._backlog[-1].label):
-            self._fitted = wanted
-            self._fit(self.model)
+        if (due := self._due()) and not (self._backlog and self._backlog[-1].label):
+            self._fit(self.model, due[0])
         elif self._backlog:
             self.features.compute(self.library.folder, self._backlog.pop(), self.model)
         elif self.features.needs_tidying:
             self.features.tidy(self.library.all())
-        return bool(self._backlog) or self._fitted != wanted
+        return bool(self._backlog or self._due())
+
+    def _due(self) -> list[str]:
+        return [question for question, lesson in self._lessons.items() if lesson != self._learned.get(question)]
 
     def least_useful(self, waiting: Sequence[Picture]) -> list[Picture]:
         """Order waiting pictures for deletion: those that resemble a newer one come first."""
@@ -109,69 +143,98 @@ class Learner:
         if paths != self._paths or (self.model is None and now_s >= self._load_at_s):
             self._paths, self._load_at_s = paths, now_s + RELOAD_S
             self._load(paths)
+        if self.model is None and self._is_alone():
+            self.problem = self.fetcher.step(now_s)
+            return
+        self.problem = self._load_problem
+        self.fetcher.stop()
         if self.model is not None:
             if not self.features.is_open:
-                self.features, self._fitted = Features(self._state_dir, self.model), None
-            self._fleet, self._checked_labels = self._installed.fleet(self.model), self.library.label_changes
-            labelled = sample(self.library.labelled())
-            self._backlog = self.features.missing([*self.library.waiting(), *labelled])
-            own = map(self.names.title, {each.label for each in labelled})
-            self.classes = tuple(sorted({*self.model.titles, *own} - {""}))
+                self.features, self._learned = Features(self._state_dir, self.model), {}
+            self._plan(self.model)
+
+    def _plan(self, model: Model) -> None:
+        """Find out what each question has to learn. Its names apply immediately."""
+        self.fleet, held_out = self._installed.fleet(model)
+        self.corrections.tidy(self.fleet, {each.label for each in self.library.labelled()})
+        lessons, knowledge = {}, {}
+        for question in dict.fromkeys(map(simplified, [*self.asked, *self.library.questions()])):
+            names, known = self.fleet.names_for(question, self.corrections.changed), self.of(question)
+            own = [each for each in self.library.labelled(question) if names.title(each.answer)]
+            lessons[question] = _Lesson(model.path, held_out, names, sample(own))
+            classes = tuple(sorted({*names.outputs, *(names.title(each.answer) for each in own)} - {""}))
+            if known.classifier is None and model.has_logits and question not in self._learned:
+                known = replace(known, classifier=Classifier.of_model(names.outputs, model.factor))
+            is_same = (known.names, known.classes) == (names, classes)
+            knowledge[question] = known if is_same else replace(known, names=names, classes=classes)
+        self._lessons, self._knowledge = lessons, knowledge
+        self._learned = {question: each for question, each in self._learned.items() if question in lessons}
+        sampled = (each for lesson in lessons.values() for each in lesson.pictures)
+        self._backlog = self.features.missing([*self.library.waiting(), *sampled])
 
     def _load(self, paths: Sequence[Path]) -> None:
-        """Switch to the first model that works."""
-        self.problem, self._fitted = NO_MODEL, None
+        """Switch to the first model that works. If all are gone, as after leaving a fleet, keep the one in use."""
+        if self.model is not None and not paths:
+            return
+        self._load_problem, self._learned = NO_MODEL, {}
         for path in paths:
             try:
                 self._switch(self._installed.open(path))
             except (OSError, ModelRefused) as error:
-                self.problem = f"model {path}: {getattr(error, 'strerror', None) or error}"
-                log.warning("%s", self.problem)
+                self._load_problem = f"model {path}: {getattr(error, 'strerror', None) or error}"
+                log.warning("%s", self._load_problem)
             else:
-                self.problem = ""
+                self._load_problem = ""
                 return
         self.model = None
 
     def _switch(self, model: Model) -> None:
-        if model.key != self.features.key:
+        is_same = model.key == self.features.key
+        if not is_same:
             self.features = Features(self._state_dir, model)
-            self.knowledge = Knowledge()
-        if self.model is not None and self.classifier is not None and self.classifier.layer_KJ is not None:
+        if self.model is not None and is_same and not any(map(_needs_logits, self._knowledge.values())):
             self.model = model.share(self.model)
             return
         self.model = None  # two sessions would not fit a small board
+        self._knowledge = {
+            question: replace(each, classifier=None, review=None) if _needs_logits(each) or not is_same else each
+            for question, each in self._knowledge.items()
+        }
         release_memory()
         self.model = model.load()
-        self.knowledge = Knowledge(Classifier.of_model(model.titles, model.factor))
 
-    def _fit(self, model: Model) -> None:
-        names, held_out = self._fleet
-        every = self.library.labelled()
-        pictures, x_NI = self.features.of(sample(every))
-        titles, groups = [names.title(each.label) for each in pictures], self._groups(every, pictures)
-        fleet = fleet_classifiers(held_out, model.titles)
+    def _fit(self, model: Model, question: str) -> None:
+        lesson = self._learned[question] = self._lessons[question]
+        names, (pictures, x_NI) = lesson.names, self.features.of(lesson.pictures)
+        titles, groups = [names.title(each.answer) for each in pictures], self._groups(pictures)
         labelled = Labelled(x_NI, titles, groups.folds_N, model.roots, groups.held_back)
-        classifier = fit(labelled, model.titles, fleet, model.folds, model.factor)
+        fleet = fleet_classifiers(lesson.held_out, names.outputs)
+        classifier = fit(labelled, names.outputs, fleet, model.folds, model.factor)
         at_night = self.features.at_night(pictures)
         review = Review.of(classifier, pictures, titles, at_night, groups) if classifier else None
         if review is not None:
-            self.history.add(review.accuracy, time.time())
-        self.knowledge = Knowledge(classifier, review)
-        if classifier is not None and classifier.layer_KJ is None and not model.has_logits:
+            self.history(question).add(review.accuracy, time.time())
+        known = replace(self.of(question), classifier=classifier, review=review)
+        self._knowledge = self._knowledge | {question: known}
+        if _needs_logits(known) and not model.has_logits:
+            self.model = None
             self._load(self._paths)
         release_memory()
 
-    def _groups(self, every: Sequence[Picture], some: Sequence[Picture]) -> Groups:
+    def _groups(self, some: Sequence[Picture]) -> Groups:
         """Group all labelled pictures as the agent does, so that the fleet's folds fit. Return `some` of them."""
         if not some:
             return Groups(np.arange(0), np.arange(0))
-        paths, labels_N = (
-            [self.library.folder / each.name for each in every],
-            np.unique([each.label for each in every], return_inverse=True)[1],
-        )
+        every = list(dict.fromkeys([*self.library.labelled(), *some]))  # the page may just have moved one
+        paths = [self.library.folder / each.name for each in every]
+        labels_N = np.unique([each.label for each in every], return_inverse=True)[1]
         found = groups_of(paths, labels_N, self._state_dir / WORK_FOLDER / captures.FILE, decodes=False)
         wanted = {each: at for at, each in enumerate(every)}
         return found.take(np.array([wanted[each] for each in some]))
+
+
+def _needs_logits(known: Knowledge) -> bool:
+    return known.classifier is not None and known.classifier.layer_KJ is None
 
 
 def sample(labelled: Sequence[Picture]) -> list[Picture]:

@@ -1,6 +1,7 @@
 """The camera's pictures on disk. A label is the folder that a picture is in, and nothing else.
 
-Unlabelled pictures wait in the hidden folder `.new`, which the agent skips. File names start with a counter, because a
+A class folder's name includes its question (`protocol.classifier.questions`). Unlabelled pictures wait in the hidden
+folder `.new`, which the agent skips, or in their question's folder there. File names start with a counter, because a
 board's clock may be wrong.
 """
 
@@ -10,6 +11,7 @@ import threading
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import cached_property
 from hashlib import sha256
 from pathlib import Path
 from typing import Final
@@ -20,6 +22,7 @@ from edge.data.class_folders import SYSTEM, by_class, files_below, is_picture
 from edge.storage.files import NEW_PICTURES, sync_folder, write_atomic
 from protocol.classifier.class_names import quoted, simplified
 from protocol.classifier.confidence import UNKNOWN
+from protocol.classifier.questions import SEPARATOR, qualified, split
 from protocol.cli.text import printable
 
 RESERVED: Final = frozenset({UNKNOWN, "unavailable"})
@@ -46,15 +49,22 @@ class Picture:
     Attributes:
         name: its path below the library's folder.
         label: its class folder; empty while it waits.
+        question: what it was kept for.
         stamp: identifies its content, and stays the same when it is labelled.
         number: its counter; 0 if the camera did not take it.
     """
 
     name: str
     label: str
+    question: str
     size: int
     stamp: str
     number: int
+
+    @property
+    def answer(self) -> str:
+        """Its label, without the question."""
+        return split(self.label)[1]
 
 
 class Library:
@@ -73,7 +83,7 @@ class Library:
             raise DataError(f"{folder}: a camera needs a folder for its pictures, not a file")
         with suppress(OSError):  # `add` reports a full disk
             (folder / NEW_PICTURES).mkdir(parents=True, exist_ok=True)
-            for partial in (folder / NEW_PICTURES).glob(".*.partial"):
+            for partial in (folder / NEW_PICTURES).rglob(".*.partial"):
                 partial.unlink()
         self.scan()
         if nested := next((each for each in self.labelled() if not each.name.startswith(f"{each.label}/")), None):
@@ -86,6 +96,7 @@ class Library:
             classes[""] = [f"{NEW_PICTURES}/{name}" for name in files_below(self.folder / NEW_PICTURES)]
             found = (self._describe(name, label) for label, names in classes.items() for name in names)
             before, self._pictures = set(self.labelled()), {each.name: each for each in found if each is not None}
+            vars(self).pop("_ordered", None)
             self._last_number = max([self._last_number, *(each.number for each in self._pictures.values())])
             self.label_changes += before != set(self.labelled())
 
@@ -94,42 +105,82 @@ class Library:
             found = (self.folder / name).stat()
         except OSError:
             return None
-        file = name.rpartition("/")[2]
+        place, _, file = name.rpartition("/")
+        question = split(label)[0] if label else place.partition("/")[2]
         counted = FROM_CAMERA.fullmatch(file)
         stamp = file if counted else sha256(os.fsencode(f"{name} {found.st_size} {found.st_mtime_ns}")).hexdigest()
-        return Picture(name, label, found.st_size, stamp, int(counted[1]) if counted else 0)
+        return Picture(name, label, question, found.st_size, stamp, int(counted[1]) if counted else 0)
 
     def get(self, name: str) -> Picture | None:
         return self._pictures.get(name)
 
-    def all(self) -> list[Picture]:
-        """Return all pictures, oldest first."""
+    def all(self, question: str | None = None) -> list[Picture]:
+        """Return all pictures, or those of one question, oldest first."""
         with self._lock:
-            return sorted(self._pictures.values(), key=lambda each: each.number)
+            return list(self._ordered.get(question if question is None else simplified(question), ()))
 
-    def waiting(self) -> list[Picture]:
-        return [each for each in self.all() if not each.label]
+    def questions(self) -> list[str]:
+        """Name the questions that have pictures."""
+        with self._lock:
+            return [each[0].question for key, each in self._ordered.items() if key is not None]
 
-    def labelled(self) -> list[Picture]:
-        return [each for each in self.all() if each.label]
+    @cached_property
+    def _ordered(self) -> dict[str | None, list[Picture]]:
+        """The page asks every second. `_changed` drops this."""
+        every = sorted(self._pictures.values(), key=lambda each: each.number)
+        found: dict[str | None, list[Picture]] = {None: every}
+        for each in every:
+            found.setdefault(simplified(each.question), []).append(each)
+        return found
 
-    def add(self, jpeg: bytes, least_useful: Callable[[Sequence[Picture]], Iterable[Picture]]) -> Picture:
+    def _changed(self, name: str, picture: Picture | None = None) -> None:
+        vars(self).pop("_ordered", None)
+        if picture is None:
+            self._pictures.pop(name, None)
+        else:
+            self._pictures[name] = picture
+
+    def waiting(self, question: str | None = None) -> list[Picture]:
+        return [each for each in self.all(question) if not each.label]
+
+    def labelled(self, question: str | None = None) -> list[Picture]:
+        return [each for each in self.all(question) if each.label]
+
+    def find(self, jpeg: bytes, question: str) -> Picture | None:
+        """Return a picture that was added before."""
+        return next((each for each in self.all(question) if each.stamp.endswith(_ending(jpeg))), None)
+
+    def add(
+        self,
+        jpeg: bytes,
+        least_useful: Callable[[Sequence[Picture]], Iterable[Picture]],
+        question: str = "",
+        taken_at: float | None = None,
+    ) -> Picture:
         """Store a picture. At a limit, waiting pictures are deleted in the order of `least_useful`. Raises NoSpace."""
         with self._lock:
-            name = f"{NEW_PICTURES}/{self._last_number + 1:08}-{sha256(jpeg).hexdigest()[:8]}.jpg"
+            file = f"{self._last_number + 1:08}{_ending(jpeg)}"
+            name = f"{_place_of(question, '')}/{file}"
             try:
-                (self.folder / NEW_PICTURES).mkdir(parents=True, exist_ok=True)
+                self.folder.mkdir(parents=True, exist_ok=True)
                 self._free_up(len(jpeg), least_useful)
+                (self.folder / name).parent.mkdir(parents=True, exist_ok=True)
                 write_atomic(self.folder / name, jpeg, mode=0o640)
+                if taken_at is not None:
+                    os.utime(self.folder / name, (taken_at, taken_at))
             except OSError as error:
                 raise NoSpace(f"{self.folder}: {error.strerror}") from error
             self._last_number += 1
-            self._pictures[name] = Picture(name, "", len(jpeg), name.rpartition("/")[2], self._last_number)
+            self._changed(name, Picture(name, "", question, len(jpeg), file, self._last_number))
             return self._pictures[name]
 
-    def _free_up(self, size: int, least_useful: Callable[[Sequence[Picture]], Iterable[Picture]]) -> None:
+    def has_space(self, size: int) -> bool:
+        """Whether the disk can take this many bytes more. Raises OSError."""
         disk = shutil.disk_usage(self.folder)
-        if disk.free - size < min(FREE_BYTES, FREE_SHARE * disk.total):
+        return disk.free - size >= min(FREE_BYTES, FREE_SHARE * disk.total)
+
+    def _free_up(self, size: int, least_useful: Callable[[Sequence[Picture]], Iterable[Picture]]) -> None:
+        if not self.has_space(size):
             raise NoSpace(f"the disk of {self.folder} is almost full: free up space")
         waiting = self.waiting()
         excess = size + sum(each.size for each in self._pictures.values()) - self._keep_bytes
@@ -143,24 +194,33 @@ class Library:
             if excess <= 0 and count >= BATCH_SHARE * len(waiting) and len(waiting) - count < MAX_WAITING:
                 return
 
-    def label(self, names: Iterable[str], label: str) -> dict[str, str]:
-        """Move pictures to a class folder or, if `label` is empty, back to the waiting ones.
+    def label(self, names: Iterable[str], answer: str, question: str | None = None) -> dict[str, str]:
+        """Move pictures to a class folder or, if `answer` is empty, back to the waiting ones.
 
-        Returns the new name of each picture that still existed. Raises ValueError for an unusable label, or OSError.
+        They keep their question unless another is given. Returns the new name of each picture that still existed.
+        Raises ValueError for an unusable answer, or OSError.
         """
         with self._lock:
-            label = label and self._folder_name(label)
-            place, moved = self.folder / (label or NEW_PICTURES), {}
-            place.mkdir(exist_ok=True)
-            try:
-                for picture in filter(None, map(self.get, names)):
-                    if (name := self._move(picture, place)) is not None:
-                        self._pictures[name], moved[picture.name] = replace(picture, name=name, label=label), name
-                sync_folder(place)
-            finally:
-                self.label_changes += 1
-                self._remove_if_empty(place)
+            pictures, moved = list(filter(None, map(self.get, dict.fromkeys(names)))), dict[str, str]()
+            for asked in {each.question for each in pictures} or {""}:
+                some = [each for each in pictures if each.question == asked]
+                asked = asked if question is None else question  # noqa: PLW2901
+                moved |= self._move_all(some, asked, answer and self._folder_name(asked, answer))
             return moved
+
+    def _move_all(self, pictures: Sequence[Picture], question: str, label: str) -> dict[str, str]:
+        place, moved = self.folder / _place_of(question, label), {}
+        place.mkdir(parents=True, exist_ok=True)
+        try:
+            for picture in pictures:
+                if (name := self._move(picture, place)) is not None:
+                    self._changed(name, replace(picture, name=name, label=label, question=question))
+                    moved[picture.name] = name
+            sync_folder(place)
+        finally:
+            self.label_changes += 1
+            self._remove_if_empty(place)
+        return moved
 
     def _move(self, picture: Picture, place: Path) -> str | None:
         source = self.folder / picture.name
@@ -169,10 +229,10 @@ class Library:
             target = target.with_stem(f"{target.stem}_")
         with suppress(FileNotFoundError):
             source.rename(target)
-        del self._pictures[picture.name]
+        self._changed(picture.name)
         if source.parent != place:
             self._remove_if_empty(source.parent)
-        return f"{place.name}/{target.name}" if target.exists() else None
+        return target.relative_to(self.folder).as_posix() if target.exists() else None
 
     def delete(self, names: Iterable[str]) -> int:
         """Delete pictures, and return how many still existed. Raises OSError."""
@@ -180,7 +240,7 @@ class Library:
             pictures = list(filter(None, map(self.get, set(names))))
             for picture in pictures:
                 (self.folder / picture.name).unlink(missing_ok=True)
-                del self._pictures[picture.name]
+                self._changed(picture.name)
                 self._remove_if_empty((self.folder / picture.name).parent)
                 self.label_changes += bool(picture.label)
             return len(pictures)
@@ -190,16 +250,30 @@ class Library:
             with suppress(OSError):
                 place.rmdir()
 
-    def _folder_name(self, label: str) -> str:
-        """Return the folder of an existing class that is spelled almost the same, or else the checked label."""
-        label = " ".join(label.split())
+    def _folder_name(self, question: str, answer: str) -> str:
+        """Return the folder of an existing class that is spelled almost the same, or else a new one."""
+        label = qualified(question, " ".join(answer.split()))
         same = (each.label for each in self._pictures.values() if simplified(each.label) == simplified(label))
-        if existing := next(same, ""):
-            return existing
-        if not 0 < len(label) <= MAX_NAME or printable(label) != label:
-            raise ValueError(f"A name must have 1 to {MAX_NAME} visible characters.")
-        if "/" in label or "\\" in label or label.startswith("."):
-            raise ValueError("A name becomes a folder, so it cannot contain a slash or start with a dot.")
-        if label.lower() in RESERVED | SYSTEM:
-            raise ValueError(f"The name {quoted(label)} is reserved. Choose another one.")
-        return label
+        return next(same, "") or qualified(question, class_name(answer))
+
+
+def class_name(typed: str) -> str:
+    """Check the name of a new class. Raises ValueError."""
+    name = " ".join(typed.split())
+    if not 0 < len(name) <= MAX_NAME or printable(name) != name:
+        raise ValueError(f"A name must have 1 to {MAX_NAME} visible characters.")
+    if "/" in name or "\\" in name or name.startswith("."):
+        raise ValueError("A name becomes a folder, so it cannot contain a slash or start with a dot.")
+    if SEPARATOR in name:
+        raise ValueError(f"A name cannot contain {SEPARATOR!r}, which follows the question in a folder's name.")
+    if name.lower() in RESERVED | SYSTEM:
+        raise ValueError(f"The name {quoted(name)} is reserved. Choose another one.")
+    return name
+
+
+def _ending(jpeg: bytes) -> str:
+    return f"-{sha256(jpeg).hexdigest()[:8]}.jpg"
+
+
+def _place_of(question: str, label: str) -> str:
+    return label or f"{NEW_PICTURES}/{question}".removesuffix("/")

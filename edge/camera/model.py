@@ -1,34 +1,36 @@
-"""The fleet's model as the camera uses it: features of pictures, the fleet's classifier, and its names for classes."""
+"""The fleet's model as the camera uses it: features of pictures, and the fleet's classifiers."""
 
+from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from hashlib import sha256
 from pathlib import Path
 from typing import NamedTuple, Self
 
 import numpy as np
 
+from edge.camera.names import FleetClasses
+from edge.camera.network import NETWORK_FOLDER
 from edge.camera.similarity import alike
 from edge.classifier.feature_model import FeatureModel
 from edge.inference.runtime import SLOTS_FILE, model_path, read_slots
 from edge.inference.session import ModelRefused, class_names_in
 from edge.machine.memory import release_memory
 from edge.storage import journal
-from edge.storage.files import HELD_OUT_FILE, JOURNAL_FILE, MODELS_FOLDER, WORK_FOLDER, has_digest
+from edge.storage.files import CAMERA_FOLDER, HELD_OUT_FILE, JOURNAL_FILE, MODELS_FOLDER, WORK_FOLDER, has_digest
 from protocol.classifier import held_out
-from protocol.classifier.class_names import same_names
 from protocol.classifier.confidence import factor_of
 from protocol.classifier.held_out import HeldOut
+from protocol.classifier.questions import decode_same
 from protocol.errors import ProtocolError
 from protocol.model.pooling import roots_of
 from protocol.model.precision import Float32, UInt8
 
 
 class Outputs(NamedTuple):
-    """The model's result for one picture. `logits_C` has one value for each of its named classes."""
+    """The model's result for one picture."""
 
     features_I: Float32
-    logits_C: Float32
+    logits_O: Float32
 
 
 class Model(FeatureModel):
@@ -59,37 +61,13 @@ class Model(FeatureModel):
         return self
 
     def run(self, picture_CHW: UInt8) -> Outputs:
-        stored_1I, logits_1C = self.extractor.with_logits(picture_CHW[None])
-        named_C = np.flatnonzero([bool(title) for title in self.titles[: logits_1C.shape[1]]])  # see `has_logits`
-        return Outputs(self.scale.real(stored_1I[0]), logits_1C[0, named_C])
+        stored_1I, logits_1O = self.extractor.with_logits(picture_CHW[None])
+        return Outputs(self.scale.real(stored_1I[0]), logits_1O[0])
 
     def stored(self, features_I: Float32) -> Float32:
         """Undo `scale`."""
         values_I = features_I / self.scale.step + self.scale.zero
         return values_I if self.precision.is_float else np.rint(values_I)
-
-
-@dataclass(frozen=True)
-class Names:
-    """Maps folder names to the names that the fleet shows, which an operator may have changed.
-
-    Attributes:
-        known: every name that the fleet has had for a class, in the order of the model's outputs.
-        titles: the current name of each output.
-    """
-
-    known: tuple[str, ...] = ()
-    titles: tuple[str, ...] = ()
-
-    def title(self, name: str) -> str:
-        for names in (self.titles, self.known[: len(self.titles)]):
-            if (at := same_names((name,), names).get(name)) is not None:
-                return self.titles[at] or name
-        return name
-
-    def original(self, title: str) -> str:
-        """Return the name that a class had first, which stays the same when the fleet renames it."""
-        return dict(zip(self.titles, self.known, strict=False)).get(title, title)
 
 
 class Installed:
@@ -99,10 +77,12 @@ class Installed:
         self._state_dir, self._file, self._threads = state_dir, file, threads
 
     def paths(self) -> list[Path]:
-        """Return the current model, followed by the previous one."""
-        folder = self._state_dir / MODELS_FOLDER
+        """Return the current model, followed by the previous one and the camera's own network."""
+        if self._file:
+            return [self._file]
+        folder, own = self._state_dir / MODELS_FOLDER, self._state_dir / CAMERA_FOLDER / NETWORK_FOLDER
         slots, _ = read_slots(folder / SLOTS_FILE)
-        return [self._file] if self._file else [model_path(folder, slot.digest) for slot in slots]
+        return [*(model_path(folder, slot.digest) for slot in slots), *sorted(own.glob("*.onnx"))]
 
     def open(self, path: Path) -> Model:
         """Raises OSError or ModelRefused."""
@@ -110,8 +90,8 @@ class Installed:
             raise ModelRefused("damaged, its SHA-256 does not match its name")
         return Model(path, self._threads)
 
-    def fleet(self, model: Model) -> tuple[Names, bytes]:
-        """Return the fleet's names, and the model's encoded held-out classifiers if the agent has downloaded them."""
+    def fleet(self, model: Model) -> tuple[FleetClasses, bytes]:
+        """Return the fleet's classes, and the model's encoded held-out classifiers if the agent has downloaded them."""
         classes, data = tuple[str, ...](), b""
         with suppress(OSError, journal.JournalError):
             record = journal.load((self._state_dir / JOURNAL_FILE).read_bytes())
@@ -119,13 +99,21 @@ class Installed:
             if evaluation is not None and evaluation.model == model.path.stem:
                 found = (self._state_dir / WORK_FOLDER / HELD_OUT_FILE).read_bytes()
                 data = found if sha256(found).hexdigest() == evaluation.held_out else b""
-        return Names(classes, model.titles), data
+        return FleetClasses(classes, model.titles, decode_same(model.facts)), data
 
 
-def fleet_classifiers(data: bytes, titles: tuple[str, ...]) -> HeldOut | None:
-    """Decode held-out classifiers. Returns None if there are none, or if they do not fit the model's classes."""
+def fleet_classifiers(data: bytes, outputs: Sequence[str]) -> HeldOut | None:
+    """Decode the held-out classifiers for the `outputs` of a question (`Names`). None if it has none.
+
+    The classifiers are linear in the labels, so outputs of the same class are added up.
+    """
     try:
-        found = held_out.decode(data)
+        found = held_out.decode(data).only([at for at, name in enumerate(outputs) if name])
     except ProtocolError:
         return None
-    return found if all(label < len(titles) and titles[label] for label in found.labels_K.tolist()) else None
+    if not len(found.labels_K):
+        return None
+    names_K = np.array([outputs[label] for label in found.labels_K.tolist()])
+    first_C = np.sort(np.unique(names_K, return_index=True)[1])
+    layers = [found.layers_FKJ[:, names_K == name].sum(axis=1) for name in names_K[first_C]]
+    return HeldOut(found.labels_K[first_C], np.stack(layers, axis=1))

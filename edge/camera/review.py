@@ -98,6 +98,9 @@ class History:
         with suppress(OSError):
             write_atomic(self._file, json.dumps([(day, *each) for day, each in self._days.items()]).encode())
 
+    def clear(self) -> None:
+        self._file.unlink(missing_ok=True)
+
     def last_week(self, now: float) -> Accuracy | None:
         """Return the accuracy of a week ago, if it was known then."""
         day = max((day for day in self._days if day <= now // DAY_S - WEEK_DAYS), default=None)

@@ -5,7 +5,7 @@ from typing import Final
 
 from PIL import Image
 
-from edge.camera.changes import Changes
+from edge.camera.changes import Changes, is_blank
 from edge.camera.classifier import Classifier
 from edge.camera.keeping import Keeper
 from edge.camera.learning import Learner
@@ -13,7 +13,8 @@ from edge.camera.library import NoSpace, Picture
 from edge.camera.model import Model, Outputs
 from edge.camera.pace import Pace
 from edge.camera.smoothing import SURE, WINDOW, Answer, Smoother
-from edge.camera_config import Box
+from edge.camera.zoom import Zoom, within
+from edge.camera_config import ALL, Box, Region
 from edge.data.fit import fit_picture
 
 SIDE: Final = 256
@@ -22,12 +23,24 @@ REFRESH_S: Final = 60.0
 """An unchanged scene goes through the network only this often, which saves nearly all processor time."""
 
 
-class Region:
-    """One region of the picture. `answer` is None until there are enough frames and classes."""
+def cut(frame: Image.Image, box: Box, size: tuple[int, int] = (SIDE, SIDE)) -> Image.Image:
+    left, top, right, bottom = box
+    pixels = left * frame.width, top * frame.height, right * frame.width, bottom * frame.height
+    return frame.resize(size, Image.Resampling.BICUBIC, pixels, reducing_gap=2.0)
 
-    def __init__(self, box: Box, learner: Learner, pace: Pace, *, is_continuous: bool) -> None:
-        self.box, self._learner, self._pace, self._is_continuous = box, learner, pace, is_continuous
-        self._changes, self._keeper = Changes(), Keeper(learner)
+
+class Watched:
+    """One region of the picture.
+
+    Attributes:
+        answer: None until there are enough frames and classes.
+        focus: the part of the region that is classified.
+    """
+
+    def __init__(self, region: Region, learner: Learner, pace: Pace, *, is_continuous: bool) -> None:
+        self.region, self._learner, self._pace, self._is_continuous = region, learner, pace, is_continuous
+        self._changes, self._keeper = Changes(), Keeper(learner, region.question)
+        self._zoom, self.focus = Zoom(), ALL
         self._smoother = Smoother(WINDOW if is_continuous else 1)
         self._picture: Image.Image | None = None
         self._outputs: Outputs | None = None
@@ -39,16 +52,16 @@ class Region:
 
     def see(self, frame: Image.Image, now_s: float) -> bool:
         """Handle a frame, and return whether it was kept. Raises NoSpace, but only after updating the answer."""
-        left, top, right, bottom = self.box
-        box = left * frame.width, top * frame.height, right * frame.width, bottom * frame.height
-        self._picture = frame.resize((SIDE, SIDE), Image.Resampling.BICUBIC, box, reducing_gap=2.0)
-        model = self._learner.model
+        self._picture, model = cut(frame, self.region.box), self._learner.model
         if model is None:
             return False
         has_changed = self._changes.has_changed(self._picture, now_s)
+        if self.region.zoom:
+            self.focus = self._zoom.focus(self._picture) if has_changed else self.focus
+            self._picture = cut(frame, within(self.region.box, self.focus))
         self._is_new |= has_changed
-        if has_changed or model.path.name != self._model_name or now_s >= self._refresh_at_s:
-            self._outputs, self._model_name, self._refresh_at_s = None, model.path.name, now_s + REFRESH_S
+        if has_changed or _name_of(model) != self._model_name or now_s >= self._refresh_at_s:
+            self._outputs, self._model_name, self._refresh_at_s = None, _name_of(model), now_s + REFRESH_S
             self._pace.count()
         if self._outputs is None and not self._pace.take():
             return False
@@ -76,17 +89,21 @@ class Region:
     @property
     def is_outdated(self) -> bool:
         """Whether the latest picture has not been through the current classifier."""
-        is_classified = self._outputs is not None and self._classifier is self._learner.classifier
+        is_classified = self._outputs is not None and self._classifier is self._newest
         return self._learner.model is not None and not is_classified
+
+    @property
+    def _newest(self) -> Classifier | None:
+        return self._learner.of(self.region.question).classifier
 
     def _run(self, model: Model) -> Outputs:
         assert self._picture is not None
-        if self._outputs is None or model.path.name != self._model_name:
-            self._outputs, self._model_name = model.run(fit_picture(self._picture, model.input_shape)), model.path.name
+        if self._outputs is None or _name_of(model) != self._model_name:
+            self._outputs, self._model_name = model.run(fit_picture(self._picture, model.input_shape)), _name_of(model)
         return self._outputs
 
     def _classify(self, outputs: Outputs) -> None:
-        classifier = self._classifier = self._learner.classifier
+        classifier = self._classifier = self._newest
         if classifier is None:
             self.answer, self._is_unsure = None, False
             return
@@ -95,30 +112,41 @@ class Region:
         self.answer = self._smoother.add(classifier.answers, probabilities_K, classifier.factor)
 
 
+def _name_of(model: Model) -> str:
+    """Changes whenever the model's outputs do."""
+    return f"{model.path.name} {model.has_logits}"
+
+
 class Watcher:
     """All regions of a camera.
 
     Attributes:
         problem: why pictures are not being kept, or an empty string.
-        pace: how often the regions are classified, together.
+        is_blank: whether the last frame showed nothing.
     """
 
-    def __init__(self, learner: Learner, boxes: Mapping[str, Box], *, is_continuous: bool = True) -> None:
-        self._learner, self._is_continuous = learner, is_continuous
-        self.regions: dict[str, Region] = {}
-        self.problem, self.pace = "", Pace()
-        self.set_regions(boxes)
+    def __init__(
+        self, learner: Learner, regions: Mapping[str, Region], pace: Pace | None = None, *, is_continuous: bool = True
+    ) -> None:
+        self._learner, self._pace, self._is_continuous = learner, pace or Pace(), is_continuous
+        self.regions: dict[str, Watched] = {}
+        self.problem, self.is_blank = "", False
+        self.set_regions(regions)
 
-    def set_regions(self, boxes: Mapping[str, Box]) -> None:
-        """Replace the regions that differ."""
-        same = {name: region for name, region in self.regions.items() if boxes.get(name) == region.box}
-        self.regions = {name: same.get(name) or self._region(box) for name, box in boxes.items()}
+    def set_regions(self, regions: Mapping[str, Region]) -> None:
+        """Replace the regions that differ in more than their name."""
+        before = {each.region: each for each in self.regions.values()}
+        self.regions = {name: before.pop(each, self._watched(each)) for name, each in regions.items()}
 
-    def _region(self, box: Box) -> Region:
-        return Region(box, self._learner, self.pace, is_continuous=self._is_continuous)
+    def _watched(self, region: Region) -> Watched:
+        return Watched(region, self._learner, self._pace, is_continuous=self._is_continuous)
 
     def see(self, frame: Image.Image, now_s: float) -> None:
-        self.pace.advance(now_s)
+        self._pace.advance(now_s)
+        self.is_blank = is_blank(frame)
+        if self.is_blank:
+            self.forget()
+            return
         for region in sorted(self.regions.values(), key=lambda region: region.classified_at_s):  # they take turns
             try:
                 if region.see(frame, now_s):
@@ -128,12 +156,8 @@ class Watcher:
 
     def catch_up(self, frame: Image.Image, now_s: float) -> None:
         """Apply new regions, models and classifiers to the last frame of a source whose next may be hours away."""
-        if not self._is_continuous and any(region.is_outdated for region in self.regions.values()):
+        if not (self._is_continuous or self.is_blank) and any(each.is_outdated for each in self.regions.values()):
             self.see(frame, now_s)
-
-    def keep(self, now_s: float) -> list[Picture]:
-        """Keep the latest picture of each region. Raises NoSpace."""
-        return [kept for region in self.regions.values() if (kept := region.keep(now_s))]
 
     def forget(self) -> None:
         """Drop all frames from before an outage."""

@@ -8,6 +8,7 @@ The agent runs these tasks in a child process, `python -m edge.classifier.featur
 import time
 from base64 import b64encode
 from collections import Counter
+from collections.abc import Iterator, Sequence
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any, Final, NamedTuple, cast
@@ -19,7 +20,7 @@ from edge.classifier.feature_cache import Features, features_of
 from edge.classifier.feature_model import FeatureModel, Scale
 from edge.classifier.personal import MAX_PICTURES, adapt
 from edge.classifier.trainer import with_one
-from edge.data.dataset import DataError
+from edge.data.dataset import DataError, Labels, Numbers
 from edge.data.load import open_source
 from edge.data.source import in_fleet
 from edge.inference.session import ModelRefused
@@ -29,11 +30,14 @@ from protocol.classifier.confidence import cross_validated_scale, usual_scale
 from protocol.classifier.estimates import without_own
 from protocol.classifier.feature_sums import FOLDS, FeatureSums, encode
 from protocol.classifier.held_out import HeldOut, Score, decode, encode_score
+from protocol.classifier.questions import labels_by_question
 from protocol.model.pooling import roots_of
-from protocol.model.precision import UInt8
+from protocol.model.precision import Float32, UInt8
 
 ATTEMPTS: Final = 4
 """Attempts to read all pictures while none changes. Features are cached, so only the first attempt is slow."""
+
+_Block = tuple[HeldOut, UInt8 | Float32, Labels, Numbers]
 
 
 def sums_of(features: Features) -> FeatureSums:
@@ -67,18 +71,31 @@ def judged(features: Features, held_out: HeldOut, folds: int) -> Features:
     return features.take(np.flatnonzero(is_judged_N))
 
 
-def answers_of(features: Features, scale: Scale, held_out: HeldOut, folds: int = FOLDS) -> npt.NDArray[np.int64]:
-    """Return the confusion counts int64[M, 3] of the `judged` pictures."""
+def _by_question(features: Features, held_out: HeldOut, folds: int, names: Sequence[str]) -> Iterator[_Block]:
+    """Yield the `judged` pictures in blocks, each with the classifiers for the classes of its question."""
+    some, questions = judged(features, held_out, folds), labels_by_question(names)
+    for labels in questions if len(questions) > 1 else [held_out.labels_K.tolist()]:
+        part, classifiers = some.take(np.flatnonzero(np.isin(some.labels_N, labels))), held_out.only(labels)
+        if len(classifiers.labels_K) > 1 or len(questions) <= 1:  # a question with one class is always right
+            yield from ((classifiers, *block) for block in part.blocks())
+
+
+def answers_of(
+    features: Features, scale: Scale, held_out: HeldOut, folds: int = FOLDS, names: Sequence[str] = ()
+) -> npt.NDArray[np.int64]:
+    """Return the confusion counts int64[M, 3] of the `judged` pictures. `names` are the fleet's classes."""
     counts = Counter[tuple[int, int]]()
-    for values_BI, labels_B, folds_B in judged(features, held_out, folds).blocks():
-        counts.update(zip(labels_B.tolist(), held_out.answers(scale.real(values_BI), folds_B).tolist(), strict=True))
+    for each, values_BI, labels_B, folds_B in _by_question(features, held_out, folds, names):
+        counts.update(zip(labels_B.tolist(), each.answers(scale.real(values_BI), folds_B).tolist(), strict=True))
     return np.array([(*kind, count) for kind, count in sorted(counts.items())], np.int64).reshape(-1, 3)
 
 
-def score_of(features: Features, scale: Scale, held_out: HeldOut, folds: int = FOLDS) -> Score:
+def score_of(
+    features: Features, scale: Scale, held_out: HeldOut, folds: int = FOLDS, names: Sequence[str] = ()
+) -> Score:
     """Score the classifiers on the `judged` pictures."""
-    blocks = judged(features, held_out, folds).blocks()
-    return sum((Score.of(held_out, scale.real(values_BI), *rest) for values_BI, *rest in blocks), Score())
+    blocks = _by_question(features, held_out, folds, names)
+    return sum((Score.of(each, scale.real(values_BI), *rest) for each, values_BI, *rest in blocks), Score())
 
 
 def _unseen(features: Features, model: FeatureModel, held_out: HeldOut, fleet_pictures: int) -> HeldOut:
@@ -103,8 +120,9 @@ def _results(
         return {"payload": np.frombuffer(encode(sums, bytes.fromhex(request["backbone"]), found.state), np.uint8)}
     unseen = _unseen(features, model, held_out, request.get("fleet_pictures", 0))
     if request["backbone"]:
-        return {"payload": np.frombuffer(encode_score(score_of(features, model.scale, unseen, model.folds)), np.uint8)}
-    tensors = {"answers": answers_of(features, model.scale, unseen, model.folds)}
+        score = score_of(features, model.scale, unseen, model.folds, request["fleet"])
+        return {"payload": np.frombuffer(encode_score(score), np.uint8)}
+    tensors = {"answers": answers_of(features, model.scale, unseen, model.folds, request["fleet"])}
     if request.get("personal") and (adapted := adapt(features, model, held_out)):
         tensors["right"] = np.array([adapted.right, adapted.right_before, adapted.pictures])
         if adapted.right > adapted.right_before:

@@ -24,9 +24,9 @@ from edge.data import DataError
 from edge.first_boot.boot_file import NAME as BOOT_FILE
 from edge.first_boot.takeover import BOOT_FOLDERS, SETTINGS, find, take_over
 from edge.inference.runtime import Runtime
-from edge.joining.membership import MEMBERSHIP_FILE, device_key, load_membership
+from edge.joining.membership import device_key, load_membership
 from edge.meters.choose import Look, probe_meters
-from edge.storage.files import MODELS_FOLDER, WORK_FOLDER, exclusive_lock
+from edge.storage.files import MEMBERSHIP_FILE, MODELS_FOLDER, WORK_FOLDER, exclusive_lock
 from protocol.cli.terminal import Cell, Table, console, say, shown
 from protocol.wire.identity import Identity
 

@@ -16,18 +16,19 @@ from edge.commands.options import ConfigFile, DeviceName, StateDir
 from edge.config import Config, ConfigError
 from edge.daemon.service import settings_of
 from edge.joining.membership import load_membership
-from edge.storage.files import CAMERA_FOLDER
+from edge.storage.files import CAMERA_FOLDER, CAMERA_PICTURES
 from protocol.cli.terminal import say
 from protocol.cli.urls import is_loopback
 
 
 def camera(
     source: Annotated[
-        str | None,
-        typer.Argument(help="auto, pi, jetson, /dev/video0, a folder, or an rtsp://, http:// or mqtt:// URL."),
+        list[str] | None,
+        typer.Argument(help="auto, pi, jetson, /dev/video0, a folder, or an rtsp://, http:// or mqtt:// URL. Up to 4."),
     ] = None,
     data: Annotated[
-        Path | None, typer.Option("--data", help="The folder for labelled pictures; the same as the agent's.")
+        Path | None,
+        typer.Option("--data", help="The folder for pictures; the same as the agent's.", show_default="in --state"),
     ] = None,
     host: Annotated[
         str | None, typer.Option("--host", help="0.0.0.0 lets phones on your network open the page, over HTTPS.")
@@ -40,22 +41,22 @@ def camera(
     state: StateDir = None,
     device: DeviceName = None,
 ) -> None:
-    """Watch a camera: keep pictures worth labelling, serve the page for labelling them, and publish what it sees.
+    """Watch cameras: keep pictures worth labelling, serve the page for labelling them, and publish what they see.
 
-    Prints a line whenever the answer changes. Run it next to 'bitfleet-edge run', which fetches the fleet's network and
-    shares what the labels teach. Pictures never leave this device.
+    Prints a line whenever an answer changes. Without a fleet, it downloads the pretrained network once. Next to
+    'bitfleet-edge run', it uses the fleet's network and shares what the labels teach. The fleet never gets pictures.
 
     Examples:
-        bitfleet-edge camera --data ~/pictures
+        bitfleet-edge camera
 
-        bitfleet-edge camera rtsp://10.0.0.5/stream2 --data ~/pictures --host 0.0.0.0
+        bitfleet-edge camera rtsp://10.0.0.5/stream2 http://10.0.0.6/snapshot.jpg --host 0.0.0.0
 
         bitfleet-edge camera --config /etc/bitfleet/edge.toml
     """
     settings = settings_of(config, state, device, data=data)
-    if settings.data is None:
-        raise ConfigError("no folder for pictures: give --data, with the same folder as for 'bitfleet-edge run'")
-    given = {"source": source, "command": None if source is None else (), "page_host": host, "page_port": port}
+    first, others = next(iter(source or ()), None), (source or [])[1:]
+    more = {f"camera {number}": {"source": each} for number, each in enumerate(others, 2)}
+    given = {"source": first, "command": first and (), "more": more or None, "page_host": host, "page_port": port}
     options = {key: value for key, value in given.items() if value is not None}
     chosen = CameraConfig.parse(asdict(settings.camera or CameraConfig()) | options)
     folder, keys = _prepared(settings)
@@ -64,9 +65,22 @@ def camera(
         make_certificate(folder, chosen)
     if sys.stdout.isatty() and chosen.page_port and not keys.digests():  # a service would write the key to its log
         print_link(f"{address_of(chosen, host_name())}#{keys.add()}", qr_code=not chosen.is_local)
-    member = load_membership(settings.state_dir)
-    shared = {"state_dir": settings.state_dir, "data": settings.data, "threads": settings.threads, "model": model}
-    replace_process(shared | {"device": member.device if member else settings.device, "camera": asdict(chosen)})
+    from edge.camera.outputs.brokers import announced  # noqa: PLC0415 (it loads the camera's libraries)
+
+    member, place = load_membership(settings.state_dir), announced(folder)
+    is_known = place is not None and place[1].device == settings.device  # to Home Assistant, from before it joined
+    replace_process(
+        {
+            "state_dir": settings.state_dir,
+            "data": settings.data or settings.state_dir / CAMERA_PICTURES,
+            "threads": settings.threads,
+            "model": model,
+            "may_fetch": model is None and not settings.aggregator,
+            "device": member.device if member and not is_known else settings.device,
+            "fleet": member.fleet if member else "",
+            "camera": asdict(chosen),
+        }
+    )
 
 
 def open_page(

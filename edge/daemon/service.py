@@ -23,7 +23,14 @@ from edge.joining.membership import Membership, device_key, leave_fleet, save_me
 from edge.joining.provisioning import Provisioner
 from edge.machine.memory import MEMORY_LIMIT_ADVICE, limits_memory, release_memory
 from edge.machine.waiting import ALIVE, READY, notify
-from edge.storage.files import JOURNAL_FILE, act_as_owner, close_to_others, exclusive_lock, write_atomic
+from edge.storage.files import (
+    CAMERA_PICTURES,
+    JOURNAL_FILE,
+    act_as_owner,
+    close_to_others,
+    exclusive_lock,
+    write_atomic,
+)
 from edge.storage.journal import Journal, read_record
 from edge.updating.slots import Launch
 from protocol.cli.text import OneLine
@@ -41,10 +48,12 @@ def settings_of(
 ) -> Config:
     """Read the settings, apply the options and switch to the state folder's owner. Raises ConfigError.
 
-    The aggregator defaults to the one that the device joined.
+    The aggregator defaults to the one that the device joined, and the pictures to those of its camera.
     """
     settings = read_config(config, {"state_dir": state, "device": device, "aggregator": aggregator, **others})
     act_as_owner(settings.state_dir)
+    if settings.data is None and (settings.state_dir / CAMERA_PICTURES).is_dir():
+        settings = replace(settings, data=settings.state_dir / CAMERA_PICTURES)
     joined = read_record(settings.state_dir / JOURNAL_FILE).aggregator
     return settings if settings.aggregator or not joined else replace(settings, aggregator=joined)
 

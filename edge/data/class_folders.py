@@ -7,6 +7,8 @@ from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
+from protocol.classifier.questions import SEPARATOR
+
 SYSTEM: Final = frozenset(
     {
         "$recycle.bin",
@@ -122,7 +124,8 @@ def _have_several_folders(names: Iterable[str], depth: int) -> bool:
 
 def part_of(name: str) -> str | None:
     """Return the split that a folder or file is named after, as in `train_images`, `Test` or `val.csv`."""
-    return next((word for word in re.findall("[a-z]+", name.lower()) if word in {*TRAINING, *HELD_OUT}), None)
+    words = () if SEPARATOR in name else re.findall("[a-z]+", name.lower())  # `train = coming` is a class
+    return next((word for word in words if word in {*TRAINING, *HELD_OUT}), None)
 
 
 def part_order(name: str, *, held_out: bool) -> int:

@@ -21,7 +21,7 @@ from typing import Final
 
 from edge.connection.mqtt import Address
 from edge.connection.trust import FILES, FLEET
-from edge.storage.files import FLEET_FOLDERS, remove, write_atomic
+from edge.storage.files import FLEET_FOLDERS, MEMBERSHIP_FILE, remove, write_atomic
 from edge.storage.journal import Journal
 from edge.storage.lifecycle import Lifecycle
 from protocol.errors import ProtocolError
@@ -30,7 +30,6 @@ from protocol.wire.topics import check_name
 
 SYSTEM: Final = "system"
 KEY_FILE: Final = "device.key"
-MEMBERSHIP_FILE: Final = "membership.json"
 STAGING: Final = "joining"
 
 

@@ -14,6 +14,8 @@ from typing import Final
 from protocol.cli.os_errors import naming
 
 CAMERA_FOLDER: Final = "camera"
+CAMERA_PICTURES: Final = f"{CAMERA_FOLDER}/pictures"
+"""Where a camera keeps its pictures if `data` is not set."""
 NEW_PICTURES: Final = ".new"
 """The folder of unlabelled pictures from a camera, next to the class folders."""
 FORMAT_FILE: Final = "format"
@@ -21,6 +23,7 @@ FORMAT: Final = 1
 """The newest format that this version reads. Only formats above 1 are written to `FORMAT_FILE`."""
 HELPER_FOLDER: Final = "helper"
 JOURNAL_FILE: Final = "journal"
+MEMBERSHIP_FILE: Final = "membership.json"
 MODELS_FOLDER: Final = "models"
 PAGE_BYTES: Final = 4096
 WORK_FOLDER: Final = "work"

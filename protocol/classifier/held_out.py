@@ -10,6 +10,7 @@ A `Score` is `BFSC`, version byte 1, and its fields in order: three little-endia
 """
 
 import struct
+from collections.abc import Collection
 from dataclasses import astuple, dataclass
 from typing import Any, Final
 
@@ -61,6 +62,11 @@ class HeldOut:
         """Mark the pictures whose class is also in another fold. Otherwise their classifier has no weights for it."""
         at_N = np.searchsorted(self.labels_K, labels_N).clip(max=len(self.labels_K) - 1)
         return np.asarray((self.labels_K[at_N] == labels_N) & self.has_weights_FK[folds_N, at_N])
+
+    def only(self, labels: Collection[int]) -> "HeldOut":
+        """Leave out all other classes."""
+        is_kept_K = np.isin(self.labels_K, list(labels))
+        return HeldOut(self.labels_K[is_kept_K], self.layers_FKJ[:, is_kept_K])
 
     def whole(self, dtype: type[np.floating] = np.float64) -> npt.NDArray[Any]:
         """Return the fleet's own classifier [K, I + 1]: it is linear in the labels, and each is in all but one."""

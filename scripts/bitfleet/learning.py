@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from aggregator import config
 from aggregator.errors import DISK_FULL, storage_failure
+from aggregator.models import backbone, versions
 from aggregator.models.evaluation import Evaluation
 from aggregator.settings.job import TOP, Job
 from bitfleet.errors import Error, as_error
@@ -101,6 +102,17 @@ def learn(
     return model
 
 
+def new_network() -> bytes:
+    """Return the file that a new fleet gives its cameras, which only computes features. Raises Error."""
+    with as_error(), one_thread(), _temporary_folder() as folder, closing(Aggregator(_settings(folder))) as fleet:
+        fleet.next_offers()
+        with fleet.context.store.reading() as session:
+            file = backbone.features_file(session, versions.current(session).backbone)
+        if file is None:
+            raise Error("the network could not be quantized")
+        return fleet.blobs.get(file.digest)
+
+
 @contextmanager
 def _temporary_folder() -> Iterator[Path]:
     """Yield a temporary folder. If its disk fills up, say so: the aggregator's advice is about a running fleet."""
@@ -149,7 +161,7 @@ def _birth(data: Path) -> Birth:
     return replace(birth, classes=sendable(names), class_source=ClassSource.FOLDERS)
 
 
-def _settings(folder: Path, start: StrPath | None, *, train: bool) -> config.Config:
+def _settings(folder: Path, start: StrPath | None = None, *, train: bool = False) -> config.Config:
     job = {"gather_s": 0.0, "training_share": float(train), "classifier": "solved"}
     given = {"state_dir": folder, "start": start and Path(start).expanduser(), "job": job}
     return config.load(environment={}, overrides=given)

@@ -5,18 +5,20 @@ import os
 import signal
 import subprocess
 import threading
+from base64 import b64encode
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from http.client import HTTPException
+from tempfile import NamedTemporaryFile
 from typing import Final
 from urllib.error import HTTPError, URLError
 from urllib.request import Request
 
 from edge.camera.http_client import opener_for
-from edge.camera.model import Names
-from edge.camera.outputs.states import State
+from edge.camera.outputs.states import State, Subject
 from edge.camera_config import Rule, program_name
 from protocol.classifier.class_names import quoted, simplified
+from protocol.classifier.confidence import UNKNOWN
 
 POST_S: Final = 5.0
 RUN_S: Final = 30.0
@@ -24,19 +26,30 @@ RETRY_S: Final = (1.0, 2.0, 5.0, 10.0)
 """The pauses before a web hook is tried again. The last one repeats."""
 
 
-def why_never(rule: Rule, answers: Collection[str], regions: Collection[str], names: Names) -> str:
+def why_never(rule: Rule, states: Collection[State]) -> str:
     """Say why a rule cannot apply, for example because of a typo. Returns an empty string if it can."""
-    for kind, name, known in (
-        ("class", rule.seen and names.title(rule.seen), answers),
-        ("region", rule.region, regions),
-    ):
-        if name and simplified(name) not in map(simplified, known):
-            return f"a rule in camera.when waits for the {kind} {quoted(name)}, which does not exist yet"
+    subjects = [state.subject for state in _watched(rule, states)]
+    if not subjects:
+        return f"a rule in camera.when waits for the region {quoted(rule.region)}, which does not exist yet"
+    known = [_is_called(rule.seen, name, each) for each in subjects for name in (*each.classes, UNKNOWN)]
+    if rule.seen and not any(known) and any(each.classes for each in subjects):
+        return f"a rule in camera.when waits for the class {quoted(rule.seen)}, which does not exist yet"
     return ""
 
 
+def _watched(rule: Rule, states: Collection[State]) -> Collection[State]:
+    """Select the regions of a rule. It follows a region that was renamed, unless another now has the name."""
+    wanted = simplified(rule.region)
+    named = [each for each in states if simplified(each.region) == wanted]
+    return (named or [each for each in states if simplified(each.subject.region_id) == wanted]) if wanted else states
+
+
+def _is_called(wanted: str, seen: str, subject: Subject) -> bool:
+    return simplified(subject.names.title(wanted)) == simplified(seen)
+
+
 class Action:
-    """One rule. A command runs once per answer. A web hook is tried until it succeeds, or until the answer changes.
+    """One rule. A command runs once per visit. A web hook is tried until it succeeds, or until the answer changes.
 
     Attributes:
         problem: why the last attempt failed, or an empty string.
@@ -49,24 +62,23 @@ class Action:
         self._changed = threading.Condition()
         threading.Thread(target=self._run, name="action", daemon=True).start()
 
-    def update(self, states: Mapping[str, State], names: Names, now_s: float) -> None:
+    def update(self, states: Collection[State], now_s: float) -> None:
         with self._changed:
-            for region, state in states.items():
+            for state in _watched(self._rule, states):
+                region = state.subject.region_id
                 if self._triggered.get(region) == state.since_s:
                     continue
                 if self._rule.post:
                     self._pending.pop(region, None)
-                if self._matches(state, names) and now_s - state.since_s >= self._rule.for_s:
+                if self._matches(state) and now_s - state.since_s >= self._rule.for_s:
                     self._triggered[region], self._pending[region] = state.since_s, state
                     self._changed.notify()
 
-    def _matches(self, state: State, names: Names) -> bool:
-        rule = self._rule
-        if rule.region and simplified(rule.region) != simplified(state.region):
-            return False
+    def _matches(self, state: State) -> bool:
+        wanted = self._rule.seen
         if state.seen is None:  # only a rule for every change hears that the camera has failed
-            return not rule.seen and state.region in self._triggered
-        return not rule.seen or simplified(names.title(rule.seen)) == simplified(state.seen)
+            return not wanted and state.subject.region_id in self._triggered
+        return not state.is_old and (not wanted or _is_called(wanted, state.seen, state.subject))
 
     def _run(self) -> None:
         failures = 0
@@ -80,13 +92,14 @@ class Action:
                 self.problem = problem
                 if failures:
                     self._changed.wait(RETRY_S[min(failures, len(RETRY_S)) - 1])
-                elif self._pending.get(state.region) is state:
-                    del self._pending[state.region]
+                elif self._pending.get(state.subject.region_id) is state:
+                    del self._pending[state.subject.region_id]
 
     def _post(self, state: State) -> str:
         """Messages name only the host, because the path of a web hook is usually its secret."""
         opener, url, host = opener_for(self._rule.post, redirects=False)
-        body = json.dumps({"device": self._device} | state.as_json()).encode()
+        picture = {"picture": b64encode(state.picture).decode() or None} if self._rule.picture else {}
+        body = json.dumps({"device": self._device} | state.as_json() | picture).encode()
         try:
             request = Request(url, body, {"Content-Type": "application/json"})  # noqa: S310 (the scheme is checked)
             opener.open(request, timeout=POST_S).close()
@@ -99,8 +112,17 @@ class Action:
         return ""
 
     def _execute(self, state: State) -> str:
+        if not (self._rule.picture and state.picture):
+            return self._execute_with({"device": self._device} | state.as_json())
+        try:
+            with NamedTemporaryFile(prefix="bitfleet-", suffix=".jpg", buffering=0) as file:
+                file.write(state.picture)
+                return self._execute_with({"device": self._device, "picture": file.name} | state.as_json())
+        except OSError as error:
+            return f"cannot store the picture for {program_name(self._rule.run)}: {error.strerror}"
+
+    def _execute_with(self, facts: Mapping[str, object]) -> str:
         environment = {name: value for name, value in os.environ.items() if not name.startswith("BITFLEET_")}
-        facts = {"device": self._device} | state.as_json()
         environment |= {f"BITFLEET_{name.upper()}": "" if each is None else str(each) for name, each in facts.items()}
         program = program_name(self._rule.run)
         try:

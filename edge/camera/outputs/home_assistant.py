@@ -1,60 +1,64 @@
-"""Publishes answers to the owner's MQTT broker, and describes them for Home Assistant's discovery.
+"""A connection to the owner's MQTT broker, which publishes answers and visits for Home Assistant.
 
-See https://www.home-assistant.io/integrations/mqtt/#mqtt-discovery. States are repeated and expire instead of being
-retained. After a power cut, a broker would otherwise report a visitor who left long ago.
+States are repeated and expire instead of being retained. After a power cut, a broker would otherwise report a visitor
+who left long ago. Pictures are not retained either, so the broker stores none.
+
+A broker drops forbidden messages silently, so the camera waits for its own to come back. One of them is a heartbeat,
+which also reveals another camera with the same name.
 """
 
 import json
-import re
-from collections.abc import Mapping, Sequence
+import secrets
+import sys
+import time
+from collections.abc import Collection
 from contextlib import suppress
-from hashlib import sha256
+from math import inf
 from typing import Any, Final
 
 from paho.mqtt.client import MQTTMessage
 
-from edge.camera.model import Names
 from edge.camera.mqtt_client import client_for
+from edge.camera.outputs.discovery import Entities, Topics, entities_of, seen_message, visit_message
 from edge.camera.outputs.states import State
+from edge.camera.sources.reasons import reason_for
 from edge.connection.mqtt import Address
-from protocol.classifier.class_names import simplified
+from protocol.classifier.class_names import quoted
 
 KEEP_ALIVE_S: Final = 20
 REPEAT_S: Final = 10.0
+LISTEN_S: Final = 0.5
+"""After connecting, the camera waits this long for its retained description and for a camera of the same name."""
 SUBSCRIBE_S: Final = 2.0
 """Home Assistant needs a moment to subscribe to a new entity, so the first repetition comes early."""
-EXPIRY_S: Final = 45
+ECHO_S: Final = 10.0
+LATE_S: Final = 30.0
+"""A visit that began longer ago, during an outage, is no event any more."""
 RECONNECT_S: Final = 8
 """The longest pause between two attempts to connect."""
-
-
-def identifier(name: str) -> str:
-    """Return a form of any name that is safe in topics and templates, and differs for different names."""
-    name = simplified(name)
-    plain = re.sub(r"[^a-z0-9]+", "_", name).strip("_")
-    return plain if plain == name.replace(" ", "_") else f"{plain}_{sha256(name.encode()).hexdigest()[:6]}"
+REJECTED_S: Final = 120
+"""The pause after the broker has rejected the login."""
 
 
 class HomeAssistant:
-    """A connection that is kept up in the background until `close`.
+    """Stays connected in the background until `close`. `fleet` is empty for a camera that has none."""
 
-    Attributes:
-        problem: why there is no connection, or an empty string.
-    """
-
-    def __init__(self, url: str, prefix: str, device: str) -> None:
-        self.url, self.problem = url, ""
-        self._device, self._address = device, Address.parse(url)
-        self._root, self._status = f"bitfleet-camera/{device}", f"{prefix}/status"
-        self._config = f"{prefix}/device/bitfleet-camera-{device}/config"
+    def __init__(self, url: str, topics: Topics, fleet: str = "") -> None:
+        self.url, self.topics, self._address, self._failure = url, topics, Address.parse(url), ""
+        self._identifiers = [topics.name, *([f"bitfleet_{fleet}_{topics.device}"] if fleet else [])]
         self._sent: dict[str, object] = {}
+        """Another thread replaces it to have everything sent again."""
+        self._announced: dict[str, float] = {}
+        self._unconfirmed: dict[str, float] = {}
         self._platforms: dict[str, str] = {}
         """The entities that Home Assistant may know, also from before a restart."""
-        self._repeat_at_s = 0.0
-        client = self._client = client_for(self._address, f"bitfleet-camera-{device}")
+        self._repeat_at_s, self._described_at_s, self._connected_at_s = 0.0, -inf, inf
+        self._sender = f"{time.time():020.3f}-{secrets.token_hex(4)}"
+        self._rival, self._rival_at_s = "", -inf
+        client = self._client = client_for(self._address, f"{topics.name}-{self._sender[-8:]}")
         client.on_connect, client.on_message = self._on_connect, self._on_message
         client.on_connect_fail = client.on_disconnect = self._on_lost
-        client.will_set(f"{self._root}/online", "offline", qos=1, retain=True)
+        client.will_set(topics.own("online"), "offline", qos=1, retain=True)
         client.reconnect_delay_set(1, RECONNECT_S)
         client.connect_async(self._address.host, self._address.port, KEEP_ALIVE_S)
         client.loop_start()
@@ -63,81 +67,143 @@ class HomeAssistant:
     def is_connected(self) -> bool:
         return self._client.is_connected()
 
-    def publish(self, states: Mapping[str, State], classes: Sequence[str], names: Names, now_s: float) -> None:
-        """Send whatever has changed or is due again."""
+    @property
+    def has_entities(self) -> bool:
+        """Whether the broker has confirmed this camera's description."""
+        return self._described_at_s > -inf and self.topics.config not in self._unconfirmed and not self._has_rival
+
+    @property
+    def _has_rival(self) -> bool:
+        return time.monotonic() - self._rival_at_s < 2.5 * REPEAT_S
+
+    @property
+    def problem(self) -> str:
+        """Why Home Assistant may not get the answers, or an empty string."""
         if not self.is_connected:
+            return self._failure
+        if self._has_rival:
+            name = quoted(self.topics.device)
+            return f"another camera at broker {self._address} has the same name, {name}: change one with --device"
+        if lost := [topic for topic, at_s in list(self._unconfirmed.items()) if time.monotonic() - at_s > ECHO_S]:
+            return (
+                f"broker {self._address} does not pass on messages to {lost[0]}: let this user read and write"
+                f" bitfleet-camera/# and {self.topics.prefix}/#"
+            )
+        return ""
+
+    def publish(self, states: Collection[State], now_s: float, *, has_pictures: bool = False) -> None:
+        """Send whatever has changed or is due again. Of two cameras with one name, the later one stays silent."""
+        if not self.is_connected or time.monotonic() - self._connected_at_s < LISTEN_S:
             return
-        sent = self._sent  # another thread replaces it to have everything sent again
-        if classes and sent.get(self._config) != (wanted := (tuple(states), tuple(classes), names)):
-            sent[self._config] = wanted
-            self._describe(list(states), classes, names)
-            self._repeat_at_s = now_s + SUBSCRIBE_S
-        is_due = now_s >= self._repeat_at_s
-        self._repeat_at_s = now_s + REPEAT_S if is_due else self._repeat_at_s
-        for state in states.values():
-            topic = self._state_topic(state.region)
-            if state.seen is not None and (is_due or sent.get(topic) != state.since_s):
+        sent, is_due = self._sent, now_s >= self._repeat_at_s
+        if is_due:
+            self._repeat_at_s = now_s + REPEAT_S
+            self._send(self.topics.own("sender"), self._sender)
+        if self._has_rival and self._rival < self._sender:
+            self._sent = {}
+            return
+        wanted = [state.subject for state in states], has_pictures
+        is_needed = self._platforms or any(state.subject.classes for state in states)
+        is_lost = is_due and self.topics.config in self._unconfirmed
+        if is_needed and (sent.get("config") != wanted or is_lost):
+            sent["config"] = wanted
+            self._describe(entities_of(self.topics, wanted[0], has_pictures=has_pictures))
+            if not is_lost:
+                self._described_at_s, self._repeat_at_s = now_s, now_s + SUBSCRIBE_S
+        online = "online" if any(state.seen is not None for state in states) else "offline"
+        for state in (state for state in states if state.seen is not None):
+            topic = self.topics.own("seen", state.region)
+            if is_due or sent.get(topic) != state.since_s:
                 sent[topic] = state.since_s
-                self._client.publish(
-                    topic, json.dumps(state.as_json() | {"id": identifier(names.original(state.seen))})
-                )
-        online = "online" if any(state.seen is not None for state in states.values()) else "offline"
+                self._send(topic, json.dumps(seen_message(state)))
         if sent.get("online") != online:
             sent["online"] = online
-            self._client.publish(f"{self._root}/online", online, retain=True)
+            self._client.publish(self.topics.own("online"), online, retain=True)
+        if now_s - self._described_at_s >= SUBSCRIBE_S:
+            for state in states:
+                self._announce(state, now_s, has_picture=has_pictures)
 
-    def close(self) -> None:
-        with suppress(RuntimeError):  # not connected
-            self._client.publish(f"{self._root}/online", "offline", qos=1, retain=True).wait_for_publish(1.0)
+    def _announce(self, state: State, now_s: float, *, has_picture: bool) -> None:
+        """Send a visit's event once. Its picture goes first, so that an automation finds it."""
+        is_new = self._announced.get(state.subject.region_id) != state.since_s and not state.is_old
+        if is_new and state.seen is not None and now_s - state.since_s < LATE_S:
+            self._announced[state.subject.region_id] = state.since_s
+            if has_picture and state.picture:
+                self._client.publish(self.topics.own("picture", state.region), state.picture)
+            self._client.publish(self.topics.own("visit", state.region), json.dumps(visit_message(state)))
+
+    def _send(self, topic: str, text: str, *, retain: bool = False) -> None:
+        """Publish a message that has to come back."""
+        self._unconfirmed.setdefault(topic, time.monotonic())
+        self._client.publish(topic, text, retain=retain)
+
+    def _describe(self, entities: Entities) -> None:
+        before, self._platforms = self._platforms, {key: entity["platform"] for key, entity in entities.items()}
+        removed = {key: {"platform": platform} for key, platform in before.items() if key not in entities}
+        model = {"model": "camera"} if len(self._identifiers) == 1 else {}
+        shared = {
+            "device": {"identifiers": self._identifiers, "name": self.topics.device, **model},
+            "origin": {"name": "bitfleet"},
+            "availability_topic": self.topics.own("online"),
+        }
+        self._unconfirmed = {topic: at_s for topic, at_s in list(self._unconfirmed.items()) if "/seen" not in topic}
+        # An entity is removed by first listing it with nothing but its platform.
+        for components in ([entities | removed] if removed else []) + [entities]:
+            self._send(self.topics.config, json.dumps(shared | {"components": components}), retain=True)
+
+    def withdraw(self) -> bool:
+        """Remove the entities, unless another camera has this name. Returns whether the broker has confirmed it."""
+        if not self.is_connected or time.monotonic() - self._connected_at_s < LISTEN_S:
+            return False
+        if not self._has_rival:
+            with suppress(RuntimeError):  # not connected any more
+                (sent := self._client.publish(self.topics.config, b"", qos=1, retain=True)).wait_for_publish(1.0)
+                return sent.is_published()
+        return self._has_rival
+
+    def close(self, *, for_good: bool = False) -> None:
+        if not self._has_rival:
+            with suppress(RuntimeError):  # not connected
+                last = b"" if for_good else b"offline"
+                self._client.publish(self.topics.own("online"), last, qos=1, retain=True).wait_for_publish(1.0)
         self._client.disconnect()
         self._client.loop_stop()
 
-    def _state_topic(self, region: str) -> str:
-        return f"{self._root}/seen/{identifier(region)}" if region else f"{self._root}/seen"
-
-    def _describe(self, regions: Sequence[str], classes: Sequence[str], names: Names) -> None:
-        entities = {key: entity for region in regions for key, entity in self._entities(region, classes, names).items()}
-        before, self._platforms = self._platforms, {key: entity["platform"] for key, entity in entities.items()}
-        removed = {key: {"platform": platform} for key, platform in before.items() if key not in entities}
-        shared = {
-            "device": {"identifiers": [f"bitfleet-camera-{self._device}"], "name": self._device, "model": "camera"},
-            "origin": {"name": "bitfleet"},
-            "availability_topic": f"{self._root}/online",
-        }
-        # An entity is removed by first listing it with nothing but its platform.
-        for components in ([entities | removed] if removed else []) + [entities]:
-            self._client.publish(self._config, json.dumps(shared | {"components": components}), retain=True)
-
-    def _entities(self, region: str, classes: Sequence[str], names: Names) -> dict[str, dict[str, Any]]:
-        topic, place = self._state_topic(region), identifier(region)
-        sensor = {"platform": "sensor", "name": f"{region} seen".strip(), "value_template": "{{ value_json.seen }}"}
-        entities = {f"{place}-seen": sensor}
-        for name in classes:
-            key = identifier(names.original(name))
-            entities[f"{place}-is-{key}"] = {
-                "platform": "binary_sensor",
-                "name": f"{region} {name}".strip(),
-                "value_template": f"{{{{ 'ON' if value_json.id == '{key}' else 'OFF' }}}}",
-            }
-        shared = {"state_topic": topic, "expire_after": EXPIRY_S}
-        return {
-            key: entity | shared | {"unique_id": f"bitfleet-camera-{self._device}-{key}"}
-            for key, entity in entities.items()
-        }
+    # --- in the client's thread ---
 
     def _on_connect(self, _client: Any, _data: Any, _flags: Any, reason: Any, _properties: Any) -> None:
-        self.problem = f"broker {self._address} rejected the connection: {reason}" if reason.is_failure else ""
-        self._client.subscribe([(self._status, 0), (self._config, 0)])
-        self._sent = {}
+        is_rejected = reason in ("Bad user name or password", "Not authorized")
+        self._client.reconnect_delay_set(*((REJECTED_S, REJECTED_S) if is_rejected else (1, RECONNECT_S)))
+        self._failure = f"broker {self._address} rejected the connection: {reason}" if reason.is_failure else ""
+        own = self.topics.own("sender"), self.topics.own("online"), f"{self.topics.own('seen')}/#"
+        self._client.subscribe([(topic, 0) for topic in (self.topics.status, self.topics.config, *own)])
+        self._client.publish(self.topics.own("sender"), self._sender)
+        self._sent, self._unconfirmed, self._connected_at_s = {}, {}, time.monotonic()
 
-    def _on_lost(self, *_: object) -> None:
-        self.problem = self.problem or f"cannot reach broker {self._address}"
+    def _on_lost(self, *details: object) -> None:
+        """A failed attempt calls this while its exception is being handled."""
+        if (error := sys.exception()) is not None and len(details) == 2:
+            self._failure = f"cannot reach broker {self._address}: {reason_for(error, type(error).__name__)}"
+        self._failure = self._failure or f"broker {self._address} closed the connection: check its port and TLS"
 
     def _on_message(self, _client: Any, _data: Any, message: MQTTMessage) -> None:
-        if message.topic == self._status:
+        topic, text = message.topic, message.payload.decode(errors="replace")
+        self._unconfirmed.pop(topic, None)
+        if topic == self.topics.own("sender") and text != self._sender and not message.retain:
+            is_new, self._rival, self._rival_at_s = text != self._rival, text, time.monotonic()
+            if is_new:
+                self._client.publish(topic, self._sender)
+        elif topic == self.topics.own("online") and text != self._sent.get("online", text):
+            self._sent.pop("online", None)  # the will of an earlier connection
+        elif topic == self.topics.status or (topic == self.topics.config and not text):
             self._sent = {}
-        elif message.retain:
-            with suppress(ValueError, LookupError, TypeError, AttributeError):
-                components = json.loads(message.payload)["components"]
-                self._platforms = self._platforms | {key: each["platform"] for key, each in components.items()}
-                self._sent = {}
+        elif topic == self.topics.config and message.retain:
+            self._recall(text)
+
+    def _recall(self, description: str) -> None:
+        """Keep a device's identifiers. Home Assistant rejects one that would join two of its devices."""
+        with suppress(ValueError, LookupError, TypeError, AttributeError):
+            found = json.loads(description)
+            self._platforms = self._platforms | {key: each["platform"] for key, each in found["components"].items()}
+            self._identifiers = [each for each in self._identifiers if each in found["device"]["identifiers"]]
+            self._identifiers, self._sent = self._identifiers or [self.topics.name], {}

@@ -1,34 +1,61 @@
 """The state of each region: its answer, and since when."""
 
-from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from typing import Any
 
+from edge.camera.names import Names
 from edge.camera.smoothing import Answer
 
 
 @dataclass(frozen=True, slots=True)
-class State:
-    """A region's answer. `seen` is None while there is none, and `since_s` is on the monotonic clock."""
+class Subject:
+    """What a state is about: a region, with its ID (`Choices`), its question and that question's classes."""
 
-    region: str
+    region: str = ""
+    region_id: str = ""
+    question: str = ""
+    classes: tuple[str, ...] = ()
+    names: Names = field(default_factory=Names)
+
+
+@dataclass(frozen=True, slots=True)
+class State:
+    """A region's answer during one visit, which outputs recognize by `since_s`.
+
+    Attributes:
+        seen: None while there is no answer.
+        since_s: on the monotonic clock.
+        visit: that of the `View`.
+        is_old: whether it began with an old picture. Then it is shown, but is no event.
+        picture: a JPEG of the region at its beginning; may be empty.
+    """
+
+    subject: Subject
     seen: str | None
     confidence: float
     since: str
     since_s: float
+    visit: int = 0
+    is_old: bool = False
+    picture: bytes = field(default=b"", repr=False)
+
+    @property
+    def region(self) -> str:
+        return self.subject.region
 
     def as_json(self) -> dict[str, Any]:
-        return {"region": self.region, "seen": self.seen, "confidence": round(self.confidence, 2), "since": self.since}
+        answer = {"seen": self.seen, "confidence": round(self.confidence, 2), "since": self.since}
+        return {"region": self.region, "question": self.subject.question, **answer}
 
 
-def advanced(states: Mapping[str, State], answers: Mapping[str, Answer | None], now_s: float) -> dict[str, State]:
-    """Return the states that follow from new answers."""
-    found = {}
-    for region, answer in answers.items():
-        seen, confidence = (answer.seen, answer.confidence) if answer else (None, 0.0)
-        if region in states and states[region].seen == seen:
-            found[region] = replace(states[region], confidence=confidence)
-        else:
-            found[region] = State(region, seen, confidence, datetime.now(UTC).isoformat(timespec="seconds"), now_s)
-    return found
+def advanced(
+    before: State | None, subject: Subject, answer: Answer | None, now_s: float, visit: int = 0, *, is_old: bool = False
+) -> State:
+    """Return the state that follows from a new answer."""
+    seen, confidence = (answer.seen, answer.confidence) if answer else (None, 0.0)
+    is_old = is_old and seen is not None
+    is_new_visit = before is not None and seen is not None and not is_old and (before.is_old or before.visit != visit)
+    if before is not None and before.seen == seen and not is_new_visit:
+        return replace(before, subject=subject, confidence=confidence)
+    return State(subject, seen, confidence, datetime.now(UTC).isoformat(timespec="seconds"), now_s, visit, is_old)

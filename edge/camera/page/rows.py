@@ -1,7 +1,6 @@
 """Arranges the waiting pictures in rows, so that one click labels many of them."""
 
 from collections import defaultdict
-from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -29,15 +28,15 @@ class Row(NamedTuple):
     is_uncertain: bool = False
 
 
-def rows_of(learner: Learner, waiting: Sequence[Picture]) -> list[Row]:
-    """Return rows for up to `AT_ONCE` pictures.
+def rows_of(learner: Learner, question: str = "") -> list[Row]:
+    """Return rows for up to `AT_ONCE` of a question's waiting pictures.
 
     At first, these are the newest pictures, and the largest row comes first. Once there are labels, they are the least
     certain pictures, starting with a few single ones from different visits. Groups that the classifier is sure of come
     last, in one row per class.
     """
-    classifier = learner.classifier
-    pictures, x_NI = learner.features.of(waiting)
+    classifier = learner.of(question).classifier
+    pictures, x_NI = learner.features.of(learner.library.waiting(question))
     if not pictures:
         return []
     looks_NI = appearance(x_NI, learner.features.roots)

@@ -21,20 +21,22 @@ from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 from socketserver import ThreadingTCPServer
 from typing import Any, Final
-from urllib.parse import parse_qs
+from urllib.parse import parse_qs, parse_qsl
 
 from edge.camera.camera import Camera
 from edge.camera.library import NoSpace
 from edge.camera.page.address import CERTIFICATE_FILE, address_of, host_name, is_own
 from edge.camera.page.keys import Keys, digest_of
-from edge.camera.page.routes import LIVE, PICTURES, ROUTES, Request, jpeg_at
+from edge.camera.page.request import Request, is_picture, jpeg_at
+from edge.camera.page.routes import ROUTES
 from edge.data import DataError
 
 log = logging.getLogger(__name__)
 
+SCRIPTS: Final = ("page", "shared", "live", "setup", "rows", "classes", "history")
 FILES: Final = {
     "": ("page.html", "text/html"),
-    "page.js": ("page.js", "text/javascript"),
+    **{f"{name}.js": (f"{name}.js", "text/javascript") for name in SCRIPTS},
     "style.css": ("style.css", "text/css"),
 }
 """These are the same on every device, and need no key."""
@@ -111,10 +113,10 @@ class _Handler(BaseHTTPRequestHandler):
             if path in FILES and self.command != "POST":
                 name, kind = FILES[path]
                 self._send(HTTPStatus.OK, Path(__file__).with_name(name).read_bytes(), f"{kind}; charset=utf-8")
-            elif path == LIVE or path.startswith(PICTURES):
+            elif is_picture(path):
                 self._send(HTTPStatus.OK, self._picture(path, query), "image/jpeg")
             else:
-                self._send(HTTPStatus.OK, json.dumps(self._route(path, body)).encode())
+                self._send(HTTPStatus.OK, json.dumps(self._route(path, query, body)).encode())
         except _Rejected as error:
             self._send(error.status, json.dumps({"message": str(error)}).encode())
 
@@ -150,13 +152,13 @@ class _Handler(BaseHTTPRequestHandler):
                 return jpeg
         raise _Rejected(HTTPStatus.NOT_FOUND, "This picture is gone.")
 
-    def _route(self, path: str, body: bytes) -> dict[str, Any]:
+    def _route(self, path: str, query: str, body: bytes) -> dict[str, Any]:
         key = self.headers.get("Authorization", "").removeprefix("Bearer ")
         digest = self._authorized(digest_of(key), {each: each for each in self.server.keys.digests()})
         if (route := ROUTES.get((self.command.replace("HEAD", "GET"), path))) is None:
             raise _Rejected(HTTPStatus.NOT_FOUND, "There is no such request.")
         try:
-            values = json.loads(body or b"{}")
+            values = json.loads(body) if body else dict(parse_qsl(query, keep_blank_values=True))
             if not isinstance(values, dict):
                 raise _Rejected(HTTPStatus.BAD_REQUEST, "Expected a JSON object.")
             with self.server.working:

@@ -1,0 +1,87 @@
+"""The owner's changes to classes and questions. They reach the pictures, the history and the fleet's classes alike.
+
+Call these in the camera's thread (`Camera.do`), so that no picture is kept for a question that is gone. All raise
+ValueError with a message for the owner, or OSError.
+"""
+
+from dataclasses import asdict, replace
+
+from edge.camera.camera import Camera
+from edge.camera.library import Picture, class_name
+from edge.camera.visits import Visit
+from edge.camera_config import ALL, Region
+from protocol.classifier.class_names import quoted, simplified
+
+
+def pictures_of(camera: Camera, question: str) -> dict[str, list[Picture]]:
+    """Group a question's labelled pictures by class. One that the fleet has removed keeps its folder's name."""
+    known, found = camera.learner.of(question), dict[str, list[Picture]]()
+    for picture in camera.learner.library.labelled(question):
+        found.setdefault(known.names.title(picture.answer) or picture.answer, []).append(picture)
+    return {name: [] for name in known.names.outputs if name} | found
+
+
+def rename_class(camera: Camera, question: str, old: str, new: str) -> str:
+    """Rename a class, merge it into the class `new`, or delete it if that is empty. Returns the name as it is used."""
+    learner, classes, key = camera.learner, pictures_of(camera, question), simplified(question)
+    if old not in classes:
+        raise ValueError(f"There is no class {quoted(old)} any more.")
+    others = (name for name in classes if name != old and simplified(name) == simplified(new))
+    new, names = new and (next(others, "") or class_name(new)), [each.name for each in classes[old]]
+    if old in learner.of(question).names.outputs:
+        learner.corrections.add(key, old, new)
+    if new:
+        waiting = learner.library.label(names, "") if simplified(old) == simplified(new) else None  # a new spelling
+        learner.library.label(waiting.values() if waiting else names, new)
+    else:
+        learner.library.delete(names)
+
+    def renamed(visit: Visit) -> Visit:
+        changed = {field: new for field in ("seen", "label") if getattr(visit, field) == old}
+        return replace(visit, **changed) if simplified(visit.question) == key else visit  # type: ignore[arg-type]
+
+    camera.visits.delete([each for each in camera.visits.newest_first() if not new and renamed(each) != each])
+    camera.visits.change(renamed)
+    learner.refresh()
+    return new
+
+
+def save_region(camera: Camera, old: str | None, name: str, region: Region) -> None:
+    """Add a region, or replace the one named `old`. If only that one asked its question, the pictures follow it.
+
+    A camera's first question replaces its whole picture, unless that has labels.
+    """
+    regions, library = camera.choices.config.regions, camera.learner.library
+    if old is not None and old not in regions:
+        raise ValueError(f"There is no region {quoted(old)} any more.")
+    if region.camera not in camera.choices.config.cameras:
+        raise ValueError(f"There is no camera {quoted(region.camera)} any more.")
+    is_first = old is None and regions.get(region.camera) == Region(camera=region.camera) and not library.labelled("")
+    old = region.camera if is_first else old
+    if simplified(name) in {simplified(each) for each in regions if each != old}:
+        raise ValueError(f"There is already a region {quoted(name)}. Give this one another name.")
+    changed = dict((name, region) if key == old else (key, each) for key, each in regions.items()) | {name: region}
+    choose_regions(camera, changed)
+    if old is None or simplified(before := regions[old].question) in map(simplified, camera.learner.asked):
+        return
+    if is_first and (region.box != ALL or region.zoom):
+        library.delete(each.name for each in library.waiting(before))
+    for answer in {each.answer for each in library.all(before)}:
+        library.label([each.name for each in library.all(before) if each.answer == answer], answer, region.question)
+    camera.visits.change(lambda each: replace(each, question=region.question) if each.question == before else each)
+    camera.learner.refresh()
+
+
+def delete_question(camera: Camera, question: str) -> int:
+    """Delete a question's regions, pictures and history. Returns how many pictures it had."""
+    key, regions, library = simplified(question), camera.choices.config.regions, camera.learner.library
+    choose_regions(camera, {name: each for name, each in regions.items() if simplified(each.question) != key})
+    camera.visits.delete([each for each in camera.visits.newest_first() if simplified(each.question) == key])
+    deleted = library.delete(each.name for each in library.all(question))
+    camera.learner.history(question).clear()
+    camera.learner.refresh()
+    return deleted
+
+
+def choose_regions(camera: Camera, regions: dict[str, Region]) -> None:
+    camera.choose("region", {name: asdict(region) for name, region in regions.items()})

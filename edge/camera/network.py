@@ -1,0 +1,59 @@
+"""Fetches the network for a camera that has no fleet.
+
+A child process quantizes it as a new fleet would, so the features stay valid when the device joins one. That takes the
+aggregator's libraries and 400 MB for a moment, neither of which the camera process may keep.
+"""
+
+import subprocess
+import sys
+from contextlib import suppress
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Final
+
+from protocol.cli.text import printable
+
+NETWORK_FOLDER: Final = "network"
+"""In the camera's folder. The file in it is named after its SHA-256, like the agent's models."""
+RETRY_S: Final = (10.0, 30.0, 120.0, 600.0)
+"""The pauses after failures. The last one repeats."""
+FETCHING: Final = "fetching and preparing the network, once; this takes a few seconds, or minutes on a small board"
+NO_EXTRA: Final = "without a fleet, a camera needs the extra 'all': install it, join a fleet, or give --model"
+COMMAND: Final = (sys.executable, "-P", "-m", "bitfleet.camera_network")
+
+
+class Fetcher:
+    """Call `step` for as long as there is no model, and `stop` afterwards."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder, self._problem = folder / NETWORK_FOLDER, ""
+        self._child: subprocess.Popen[bytes] | None = None
+        self._failures, self._due_s = 0, float("-inf")
+
+    def step(self, now_s: float) -> str:
+        """Start or check the child, and return what to tell the owner."""
+        if self._child is None and now_s >= self._due_s:
+            self._due_s = now_s + RETRY_S[-1]
+            self._problem = self._start() or self._problem or FETCHING
+        elif self._child is not None and self._child.poll() is not None:
+            said, code = self._child.communicate()[0].decode(errors="replace").strip(), self._child.returncode
+            reason = printable(said) or "its process was killed, probably for lack of memory"
+            self._problem = f"cannot fetch the network: {reason}" if code else FETCHING
+            self._child, self._due_s = None, now_s + RETRY_S[min(self._failures, len(RETRY_S) - 1)]
+            self._failures += 1
+        return self._problem
+
+    def _start(self) -> str:
+        if not all(map(find_spec, ("bitfleet", "huggingface_hub", "onnx", "sqlalchemy"))):
+            return NO_EXTRA
+        try:
+            self._child = subprocess.Popen((*COMMAND, self._folder), stdin=subprocess.DEVNULL, stdout=subprocess.PIPE)
+        except OSError as error:
+            return f"cannot fetch the network: {error.strerror}"
+        return ""
+
+    def stop(self) -> None:
+        if self._child is not None:
+            with self._child, suppress(ProcessLookupError):
+                self._child.terminate()
+        self._child, self._problem, self._failures, self._due_s = None, "", 0, float("-inf")

@@ -1,0 +1,40 @@
+// The history of visits, in which one tap corrects a wrong answer.
+
+import { $, button, change, changed, get, guarded, make, page } from "./shared.js";
+
+const AT_ONCE = 20;
+const MAX_BUTTONS = 8;
+const TOUCHED_MS = 3000;
+const WHEN = new Intl.DateTimeFormat(undefined, { weekday: "short", day: "numeric", month: "short", hour: "numeric", minute: "2-digit", second: "2-digit" });
+let [count, touchedAt] = [AT_ONCE, -Infinity];
+
+export async function showHistory() {
+  const { visits: changes, classes } = page.now;
+  const filter = $("#only");
+  if (changed("only", classes)) {
+    const chosen = filter.value;
+    filter.replaceChildren(new Option("everything", ""), ...[...classes, "unknown"].map((name) => new Option(name, name, false, name === chosen)));
+  }
+  const isTouched = performance.now() - touchedAt < TOUCHED_MS; // a new visit must not push a button under a finger
+  if (!$("#history").open || isTouched || !changed("history", [changes, classes, count, filter.value, page.question])) return;
+  const { visits, more } = await get("history", { count, seen: filter.value });
+  $("#visits").replaceChildren(...(visits.length ? visits.map(visitOf) : [make("li", { className: "soft" }, "Nothing yet.")]));
+  $("#earlier").hidden = !more;
+}
+
+function visitOf({ visit, at, region, seen, confidence, label, picture }) {
+  const answer = seen === null ? "no answer" : `${seen} ${Math.round(100 * confidence)} %`;
+  const names = picture ? page.now.classes.slice(0, MAX_BUTTONS).filter((name) => name !== (label || seen)) : [];
+  const correct = (name) => () => change("correct", { visit, name }, { done: () => (touchedAt = -Infinity) });
+  return make("li", { className: "visit" },
+    picture ? make("img", { src: picture, alt: `Picture of ${label || seen}`, loading: "lazy" }) : make("div"),
+    make("div", {},
+      make("time", { dateTime: new Date(1000 * at).toISOString(), className: "soft" }, WHEN.format(1000 * at)),
+      make("p", {}, (region ? `${region}: ` : "") + (label ? `${label}, corrected from ${seen}` : answer)),
+      make("div", { className: "buttons names" }, ...names.map((name) => button(`It was ${name}`, correct(name))))));
+}
+
+$("#visits").onpointerdown = () => (touchedAt = performance.now());
+$("#history").ontoggle = $("#only").onchange = guarded(() => ((touchedAt = -Infinity), showHistory()));
+$("#earlier").onclick = guarded(() => ((count += AT_ONCE), (touchedAt = -Infinity), showHistory()));
+$("#clear").onclick = guarded(async () => confirm("Delete the history of all questions?") && change("clear-history", {}));

@@ -1,0 +1,57 @@
+"""The routes for the history."""
+
+from dataclasses import replace
+from io import BytesIO
+from typing import Final
+
+from PIL import Image
+
+from edge.camera.keeping import QUALITY
+from edge.camera.page.labelling import labelled
+from edge.camera.page.request import VISITS, Json, Request, jpeg_of
+from edge.camera.visits import Visit
+from edge.camera.watching import cut
+from protocol.classifier.class_names import simplified
+
+AT_ONCE: Final = 20
+
+
+def history(request: Request) -> Json:
+    """List the newest `count` visits of a question, or only those of the class `seen`."""
+    camera, count, seen = request.camera, request.number("count", str(AT_ONCE)), request.text("seen", "")
+    regions = {region_id: name for name, (_, region_id) in camera.choices.regions.items()}
+    key, names = simplified(request.question), camera.learner.of(request.question).names
+
+    def described(visit: Visit) -> Json:
+        return {
+            "visit": str(visit.number),
+            "at": visit.at,
+            "region": regions.get(visit.region_id, visit.region_id),
+            "seen": visit.seen and (names.title(visit.seen) or visit.seen),
+            "confidence": round(visit.confidence, 2),
+            "label": names.title(visit.label),
+            "picture": request.signed(f"{VISITS}{visit.number}") if visit.size else "",
+        }
+
+    own = (each for each in camera.visits.newest_first() if simplified(each.question) == key)
+    found = [each for each in own if not seen or names.title(each.label or each.seen or "") == seen]
+    return {"visits": list(map(described, found[:count])), "more": len(found) > count}
+
+
+def correct(request: Request) -> Json:
+    """Label a visit's picture. An empty `name` takes the label back."""
+    camera, name = request.camera, request.text("name")
+    learner, library = camera.learner, camera.learner.library
+    if (visit := camera.visits.get(request.number("visit"))) is None or not visit.size:
+        raise ValueError("This picture is gone.")
+    with Image.open(BytesIO(camera.visits.picture(visit))) as picture:
+        jpeg = jpeg_of(cut(picture, visit.focus), QUALITY)
+    kept = library.find(jpeg, visit.question) or library.add(jpeg, learner.least_useful, visit.question, visit.at)
+    answer = labelled(request, [kept.name], name)
+    camera.visits.change(lambda each: replace(each, label=name.strip()) if each.number == visit.number else each)
+    return answer | {"undo": [{"visit": str(visit.number), "name": visit.label}]}
+
+
+def clear(request: Request) -> Json:
+    request.camera.visits.delete(request.camera.visits.newest_first())
+    return {"message": "History cleared."}

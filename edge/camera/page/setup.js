@@ -1,0 +1,61 @@
+// The forms for questions, cameras and Home Assistant.
+
+import { enterBox, enteredBox, showLive } from "./live.js";
+import { $, button, change, changed, guarded, make, page } from "./shared.js";
+
+const form = $("#region");
+let edited = null; // the name of the region in the form; null for a new one
+
+export function showSetup() {
+  const { cameras, regions, questions, fleet_questions: ofFleet, mqtt, connected, mqtt_pictures: hasPictures } = page.now;
+  const names = cameras.map((each) => each.camera);
+  if (changed("camera-list", names)) {
+    form.elements.camera.replaceChildren(...names.map((name) => new Option(name || "first camera", name)));
+    form.elements.camera.parentElement.hidden = names.length < 2;
+    $("#camera-list").replaceChildren(...names.slice(1).map((name) =>
+      button(`Remove ${name}`, () => change("camera", { name, source: "" }))));
+  }
+  const known = [...new Set([...questions.map((each) => each.question), ...ofFleet])].filter(Boolean);
+  if (changed("known", known)) $("#known").replaceChildren(...known.map((name) => new Option(name)));
+  $("#fleet-questions").textContent = ofFleet.length ? `Your fleet asks: ${ofFleet.join(", ")}.` : "";
+  if (changed("region-list", regions.map(({ region, box, question, camera, zoom }) => [region, box, question, camera, zoom]))) {
+    $("#region-list").replaceChildren(...regions.map((each) => button(`Change ${each.region || "the region"}`, async () => edit(each))));
+  }
+  $("#connection").textContent = mqtt ? `${connected ? "Connected" : "Not connected"} to ${mqtt}` : "";
+  if (changed("send-pictures", hasPictures)) $("#send-pictures").checked = hasPictures;
+}
+
+function edit(region) {
+  form.reset();
+  edited = region?.region ?? null;
+  $("#editing").hidden = !region;
+  form.elements.question.required = !region;
+  $("#save-region").textContent = region ? "Save changes" : "Ask this question";
+  if (region) {
+    for (const key of ["region", "question", "camera"]) form.elements[key].value = region[key];
+    form.elements.zoom.checked = region.zoom;
+    enterBox(region.box);
+    form.elements.region.focus();
+  }
+  showLive();
+}
+
+form.onsubmit = guarded(async () => {
+  const { region, question, camera, zoom } = form.elements;
+  const values = { question: question.value, camera: camera.value, zoom: zoom.checked, box: enteredBox() };
+  page.question = (await change("region", { old: edited, name: region.value, ...values })).question;
+  edit(null);
+  await page.refresh();
+});
+$("#remove-region").onclick = guarded(() => change("remove-region", { name: edited }).then(() => edit(null)));
+$("#cancel").onclick = () => edit(null);
+
+$("#camera").onsubmit = guarded(async ({ target }) => {
+  await change("camera", { name: target.elements.camera.value, source: target.elements.source.value });
+  target.reset();
+});
+$("#broker").onsubmit = guarded(async ({ target }) => {
+  await change("broker", { url: target.elements.url.value });
+  target.reset();
+});
+$("#send-pictures").onchange = guarded(({ target }) => change("send-pictures", { on: target.checked }));

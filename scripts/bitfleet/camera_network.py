@@ -1,0 +1,29 @@
+"""Write the network for a camera without a fleet into a folder, or print why not (`edge.camera.network`)."""
+
+import signal
+import sys
+from hashlib import sha256
+from pathlib import Path
+
+from bitfleet.errors import Error, as_error
+from bitfleet.learning import new_network
+from edge.storage.files import remove, write_atomic
+
+
+def main(folder: Path) -> None:
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that temporary files are removed
+    try:
+        with as_error():
+            network = new_network()
+            remove(folder)  # it may have a damaged file
+            folder.mkdir()
+            write_atomic(folder / f"{sha256(network).hexdigest()}.onnx", network)
+    except Error as error:
+        print(str(error).partition(". Or put it")[0].replace(", and start again", ""))
+        sys.exit(1)
+    except KeyboardInterrupt:
+        sys.exit(1)
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[1]))
