@@ -21,6 +21,7 @@ from edge.camera.outputs.states import State
 from edge.camera.page.keys import Keys
 from edge.camera.page.server import serving
 from edge.camera.reporting import StatusReporter
+from edge.camera.sources.pi import with_view
 from edge.camera_config import CameraConfig
 from edge.data import DataError
 from edge.storage.files import CAMERA_FOLDER, MEMBERSHIP_FILE, AlreadyRunning, exclusive_lock
@@ -42,7 +43,7 @@ def main() -> None:
             library, folder = Library(Path(given["data"]), config.keep_bytes), state_dir / CAMERA_FOLDER
             is_alone = partial(_is_alone, state_dir) if given["may_fetch"] else bool
             learner = Learner(library, state_dir, model, given["threads"], is_alone)
-            choices = Choices(folder / "choices.json", config)
+            choices = Choices(folder / "choices.json", with_view(config, folder, library.folder))
             with closing(Camera(given["device"], given["fleet"], folder, learner, choices)) as camera:
                 _run(camera, state_dir)
     except AlreadyRunning:

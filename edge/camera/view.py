@@ -12,6 +12,7 @@ from edge.camera.pace import Pace
 from edge.camera.smoothing import Answer
 from edge.camera.sources.choose import source_of
 from edge.camera.sources.feed import Feed
+from edge.camera.sources.frames import IS_OLD
 from edge.camera.watching import Watcher, cut
 from edge.camera_config import CameraConfig
 
@@ -50,7 +51,7 @@ class View:
         elif (frame := self._feed.next_picture(within_s)) is not None:
             now_s = time.monotonic()
             self.frame, self._due_s = frame, now_s + is_continuous * self.config.every_s
-            self._is_news = not frame.info.get("is_old")
+            self._is_news = not frame.info.get(IS_OLD)
             if self._is_news and not is_continuous:
                 self.visit, self._new_at_s = self.visit + (now_s - self._new_at_s > VISIT_GAP_S), now_s
             self.watcher.see(frame, now_s)

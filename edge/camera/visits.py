@@ -9,6 +9,7 @@ import threading
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
+from math import inf
 from pathlib import Path
 from typing import Final
 
@@ -62,6 +63,8 @@ class Visits:
                 with suppress(OSError):
                     file.unlink()
         self._last_number = max(self._visits, default=0)
+        if not days:
+            self.expire(inf)
 
     def newest_first(self) -> list[Visit]:
         with self._lock:

@@ -48,11 +48,11 @@ def picture(colour: str, number: int = 0) -> Image.Image:
     return ground
 
 
-def fill(library: Library, *, labelled: bool, **counts: int) -> None:
+def fill(library: Library, *, labelled: bool, question: str = "", **counts: int) -> None:
     """Add pictures of one day, each from a visit of its own."""
     for colour, many in counts.items():
         for number in range(many):
-            kept = library.add(jpeg(picture(colour, number)), list)
+            kept = library.add(jpeg(picture(colour, number)), list, question)
             os.utime(library.folder / kept.name, (1.7e9 + 60 * kept.number,) * 2)
             if labelled:
                 library.label([kept.name], colour)

@@ -4,8 +4,10 @@ import json
 from pathlib import Path
 
 import pytest
+from cameras.home import PHONE
 from cameras.journey import Journey
 from cameras.scenes import Scenes
+from cameras.story import Frame, play
 from playwright.sync_api import expect
 from support.commands.edge_support import broker
 from support.inputs.photographs import park, photographs
@@ -42,6 +44,7 @@ def test_a_second_home_without_labels_answers_after_the_next_round(tmp_path: Pat
         assert "label pictures on a camera's page" in problem["remedy"]
 
         page = browser.new_page()
+        page.goto(door.link)
         door.label_all(page)
         assert sum(door.truth(file) == file.parent.name for file in door.labelled()) >= 0.9 * PICTURES
         fleet.learned(len(door.labelled()))
@@ -68,4 +71,18 @@ def test_a_second_home_without_labels_answers_after_the_next_round(tmp_path: Pat
         page.goto(f"{page.url}#{token}")
         page.reload()
         expect(page.locator("#locked")).to_be_visible()
+        assert fleet.leaks() == []
+
+
+def test_a_camera_starts_alone_with_two_questions_and_later_teaches_a_second_home(tmp_path: Path) -> None:
+    photographs("animals/birds")
+    scenes = garden(320, 3)
+    kinds = [(name, light) for name in ("badger", "nobody") for light in ("day", "night")]
+    frames = [Frame(name, light, scenes.one(name, night=light == "night")) for name, light in kinds * 11]
+    with (
+        Journey(tmp_path, {"precisions": ["W8A8"], "gather_s": 0.0, "training_share": 0.0}) as fleet,
+        chromium() as browser,
+    ):
+        found = play(fleet, browser.new_page(viewport=PHONE), frames[:36], frames[36:])
+        assert min(found.right_alone, found.right_in_second_home) >= 0.75
         assert fleet.leaks() == []

@@ -15,7 +15,7 @@ from typing import Final
 
 from edge.camera.sources.frames import STALL_S
 from edge.camera.sources.program import BOARD_FORMAT
-from edge.camera_config import WHOLE, CameraConfig
+from edge.camera_config import ALL, CameraConfig
 from edge.data.captures import FROM_CAMERA
 from edge.inference.sources import FrameFormat
 from edge.storage.files import NEW_PICTURES, write_atomic
@@ -62,8 +62,8 @@ def command(listing: str, view: str) -> tuple[tuple[str, ...], FrameFormat]:
 def with_view(config: CameraConfig, folder: Path, data: Path) -> CameraConfig:
     """Replace `view = "auto"` with the view that the camera had at its last start. Call it before any picture is kept.
 
-    At the first start, that is the whole view, unless there are regions or labelled frames. Those were made when
-    bitfleet read only the middle, and must keep their meaning. `folder` is the camera's state folder.
+    At the first start, that is the whole view, unless there are labelled frames or regions without a question. Those
+    were made when bitfleet read only the middle, and must keep their meaning. `folder` is the camera's own.
     """
     if config.command or config.source not in {"auto", "pi"}:
         return config
@@ -72,7 +72,8 @@ def with_view(config: CameraConfig, folder: Path, data: Path) -> CameraConfig:
         last = file.read_text(encoding="utf-8", errors="replace").strip()
     view = last if config.view == "auto" else config.view
     if view not in {"whole", "middle"}:
-        view = "middle" if config.region != WHOLE or _has_chosen_regions(folder) or _has_labels(data) else "whole"
+        is_drawn = any(region.box != ALL and not region.question for region in config.region.values())
+        view = "middle" if is_drawn or _has_chosen_regions(folder) or _has_labels(data) else "whole"
         if view == "middle":
             log.info('a Pi camera keeps the view of its regions and labels; camera.view = "whole" may show more')
     if view != last:
@@ -83,7 +84,7 @@ def with_view(config: CameraConfig, folder: Path, data: Path) -> CameraConfig:
 
 def _has_chosen_regions(folder: Path) -> bool:
     try:
-        return json.loads((folder / "choices.json").read_bytes())["region"]["value"] != {"": list(WHOLE[""])}
+        return json.loads((folder / "choices.json").read_bytes())["region"]["value"] != {"": list(ALL)}
     except (OSError, ValueError, LookupError, TypeError):
         return False
 

@@ -4,13 +4,15 @@
     scripts/bench/camera --part hour       one part; may be given several times
     scripts/bench/camera --json docs/results/bench/camera.json
 
-It needs Debian's opencv-doc, and the packages that the tests use (.ci/run). The pictures are frames of a
-real fixed camera with photographs of animals pasted in (scripts/lib/cameras/scenes.py), so their labels are known. All
-parts use the default network at W8A8.
+It needs Debian's opencv-doc, and the packages that the tests use (.ci/run). --trail names the frames of a real camera
+trap. The other parts paste photographs of animals into the frames of a fixed camera (scripts/lib/cameras/scenes.py),
+which is easier than real visitors. All parts use the default network at W8A8.
 
     groups    how well Ward's method groups 200 pictures, by the network's features and by colour histograms
     unknown   a class is left out of the labels
-    trail     the same with the frames of a real camera trap, if --trail names them
+    trail     the camera trap's rows, and the answers in its later months
+    story     its frames in a browser: alone, two questions, corrections and history, then a fleet and a second home
+    alone     the memory of two cameras with four questions about its frames, and the time until the page is there
     hour      an hour at one frame a second, with twelve visits
     homes     a second home at a street with people, with few labels or none
     keep      an hour of changing light and noise, and a day of visitors with little space
@@ -31,6 +33,7 @@ from typing import Final
 
 import numpy as np
 import psutil
+from bitfleet.learning import new_network
 from bitfleet.local.photo_fleet import PhotoFleet, infer
 from bitfleet.local.processes import Children, cpu_s
 from bitfleet.machine import installed
@@ -43,6 +46,7 @@ from cameras.scenes import ANIMALS, NOBODY, Scene, Scenes
 from PIL import Image
 from playwright.sync_api import sync_playwright
 
+from bench import camera_trail
 from bench.harness import finish, limited, options, progress, scratch
 from edge.camera.classifier import Classifier, Labelled, fit
 from edge.camera.learning import Learner
@@ -54,7 +58,6 @@ from edge.camera.smoothing import WINDOW, Smoother
 from edge.camera.watching import SIDE, Watcher
 from edge.camera_config import WHOLE
 from edge.data.fit import fit_picture
-from edge.data.groups import groups_of
 from protocol.classifier.confidence import UNKNOWN
 from protocol.classifier.feature_sums import FOLDS
 from protocol.classifier.held_out import HeldOut
@@ -67,8 +70,7 @@ HOUR_S: Final = 3600
 VISITS: Final = 12
 JOB: Final = {"precisions": ["W8A8"], "training_share": 0.0}
 FEW: Final = (10, 30)
-LEAST_FRAMES: Final = 20
-"""A rarer animal of the camera trap gets no label."""
+ON_TRAIL: Final = frozenset({"trail", "story", "alone"})
 QUOTA: Final = 2_000_000
 NONE: Final = Bound("==", 0)
 KINDS: Final = {
@@ -93,7 +95,11 @@ def main() -> None:
         sys.exit("the pictures are missing: apt install opencv-doc tuxpaint-stamps-default")
     trail = sorted(arguments.trail.glob("*.jpg")) if arguments.trail else []
     trial = Trial(trail, *(scenes.film(arguments.film, box) for box in (scenes.LAWN, scenes.BESIDE, scenes.SQUARE)))
-    parts = arguments.part or list(PARTS)[: 1 if arguments.quick else None]
+    parts = (
+        arguments.part or [part for part in PARTS if trail or part not in ON_TRAIL][: 1 if arguments.quick else None]
+    )
+    if not trail and set(parts) & ON_TRAIL:
+        sys.exit("this part needs the frames of a camera trap: give --trail")
     figures = [figure for part in progress(parts, "measuring") for figure in PARTS[part](trial)]
     finish(arguments, limited(figures, arguments), ("numpy", "onnxruntime", "av"))
 
@@ -110,9 +116,8 @@ class Trial:
     @cached_property
     def model(self) -> Model:
         """The network that a camera gets from a new fleet."""
-        with Journey(_new_folder(), JOB) as fleet:
-            home, _ = fleet.move_in("door", Scenes(self.lawn, 0), "snapshot")
-            return Model(next(home.state.glob("models/*.onnx"))).load()
+        (file := _new_folder() / "network.onnx").write_bytes(new_network())
+        return Model(file).load()
 
     def features(self, shown: Iterable[Scene]) -> Labelled:
         names, pictures = zip(*shown, strict=True)
@@ -190,36 +195,6 @@ def _unknown(trial: Trial) -> Iterator[Figure]:
     yield _averaged("unknown.false", alarms, "%", at_most(15), "of the pictures of labelled classes")
 
 
-def _trail(trial: Trial) -> Iterator[Figure]:
-    """Label the first third of the frames, leave out one class at a time, and classify the rest."""
-    if not trial.trail:
-        return
-    x_NI = trial.features((file.name, Image.open(file)) for file in trial.trail).x_NI
-    names_N, is_early_N = (
-        np.array([file.stem.split("_")[-1] for file in trial.trail]),
-        np.arange(len(x_NI)) < len(x_NI) / 3,
-    )
-    common = [name for name, count in Counter(names_N[is_early_N].tolist()).items() if count >= LEAST_FRAMES]
-    for stranger in ("", *common):
-        rows_M = np.flatnonzero(is_early_N & np.isin(names_N, common) & (names_N != stranger))
-        days = groups_of([trial.trail[at] for at in rows_M], np.unique(names_N[rows_M], return_inverse=True)[1])
-        labelled = Labelled(x_NI[rows_M], names_N[rows_M].tolist(), days.folds_N, trial.model.roots, days.held_back)
-        classifier = _fitted(labelled)
-        answers_N = np.array(classifier.answers)[classifier.classify_features(x_NI).argmax(axis=1)]
-        if stranger:
-            yield _percent(f"trail.left_out.{stranger}", answers_N[names_N == stranger] == UNKNOWN, "are unknown")
-            continue
-        is_known_N = ~is_early_N & np.isin(names_N, common)
-        yield _percent("trail.right", (answers_N == names_N)[is_known_N], "of later frames of labelled classes")
-        yield _percent("trail.false", answers_N[is_known_N] == UNKNOWN, "of them are unknown")
-        for name in sorted(set(names_N.tolist()).difference(common)):
-            yield _percent(f"trail.unlabelled.{name}", answers_N[names_N == name] == UNKNOWN, "are unknown")
-
-
-def _percent(name: str, is_so_N: np.ndarray, note: str) -> Figure:
-    return measured(name, 100 * float(is_so_N.mean()), "%", note=note, of=len(is_so_N), digits=1)
-
-
 def _hour(trial: Trial) -> Iterator[Figure]:
     classifier, names_N = _fitted(trial.near[0]), np.concatenate([each.names for each in trial.near[1:]])
     p_NK = classifier.classify_features(np.concatenate([each.x_NI for each in trial.near[1:]]))
@@ -287,7 +262,7 @@ def _sources(trial: Trial) -> Iterator[Figure]:
     folder, lawn = _new_folder(), Scenes(trial.lawn, 0)
     (folder / "ftp").mkdir()
     lawn.one(NOBODY).save(folder / "ftp" / "1.jpg")
-    pipe = ["sh", "-c", "while head -c 921600 /dev/zero; do sleep 0.2; done"]
+    pipe = ["sh", "-c", "while head -c 921600 /dev/urandom; do sleep 0.2; done"]
     with Children(folder) as children, NetworkCamera(lawn.one(NOBODY)) as camera, rtsp_camera() as (_, rtsp):
         urls = {"snapshot": camera.snapshot, "stream": camera.stream, "rtsp": rtsp, "folder": str(folder / "ftp")}
         for name, table in (
@@ -315,7 +290,8 @@ def _journey(trial: Trial) -> Iterator[Figure]:
         door.play(camera, lawn.many(9 * PICTURES, night=0), round(PICTURES * (1 - scenes.NIGHT)))
         door.play(camera, lawn.many(9 * PICTURES, night=1), PICTURES)
         browser = playwright.chromium.launch(executable_path=installed.find("chromium-headless-shell"))
-        clicks = door.label_all(browser.new_page(viewport=PHONE))
+        (page := browser.new_page(viewport=PHONE)).goto(door.link)
+        clicks = door.label_all(page)
         clicked_s, labelled = time.monotonic(), door.labelled()
         right = sum(door.truth(file) == file.parent.name for file in labelled)
         yield measured("journey.clicks", clicks, "clicks", at_most(30), f"for {PICTURES} pictures, on a phone")
@@ -365,7 +341,9 @@ def _timings(home: Home, camera: NetworkCamera) -> Iterator[Figure]:
 PARTS: Final[dict[str, Callable[[Trial], Iterator[Figure]]]] = {
     "groups": _groups,
     "unknown": _unknown,
-    "trail": _trail,
+    "trail": lambda trial: camera_trail.trail(trial.trail, trial.model.path, _new_folder()),
+    "story": lambda trial: camera_trail.story(trial.trail, _new_folder(), JOB),
+    "alone": lambda trial: camera_trail.alone(trial.trail, trial.model.path, _new_folder()),
     "hour": _hour,
     "homes": _homes,
     "keep": _keep,

@@ -1,30 +1,44 @@
 """The camera on real frames: months of one camera trap, in files named NUMBER_dayDAY_CLASS.jpg."""
 
 import os
+import shutil
 import time
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
+from hashlib import sha256
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import numpy as np
-from bitfleet.machine.evidence import Figure, at_least, measured
+from bitfleet.local.processes import Children
+from bitfleet.machine import installed
+from bitfleet.machine.evidence import Figure, at_least, at_most, measured
+from cameras.home import PHONE, Home
+from cameras.journey import Journey
+from cameras.network_camera import NetworkCamera
+from cameras.story import Frame, play
 from PIL import Image
+from playwright.sync_api import sync_playwright
 
-from edge.camera.learning import RELOAD_S, Learner
+from edge.camera.learning import MAX_LEARNED, RELOAD_S, Learner
 from edge.camera.library import Library
+from edge.camera.network import NETWORK_FOLDER
 from edge.camera.page.rows import rows_of
 from edge.camera.watching import Watcher
 from edge.camera_config import Region
 from edge.data.captures import DAY_S
+from edge.storage.files import CAMERA_FOLDER
 from protocol.classifier.confidence import UNKNOWN
+from protocol.classifier.questions import qualified
 
 EARLY: Final = 600
 """The owner labels what is kept of this many frames."""
 LEAST_PICTURES: Final = 15
 """A rarer animal gets no label."""
 LEAST_STRANGERS: Final = 20
+STORY: Final = ("bobcat", "elk", "empty")
+DAYLIGHT: Final = 60
 
 
 def class_of(file: Path) -> str:
@@ -67,6 +81,54 @@ def _replay(files: Sequence[Path], model: Path, folder: Path, region: Region) ->
     for name, count in sorted(Counter(names_N[~is_known_N].tolist()).items()):
         if count >= LEAST_STRANGERS:
             yield _percent(f"unlabelled.{name}", answers_N[names_N == name] == UNKNOWN, "are unknown")
+
+
+def story(files: Sequence[Path], folder: Path, job: Mapping[str, Any]) -> Iterator[Figure]:
+    """The visitors are those of `STORY`. The second home gets the first one's later frames, since there is one site."""
+    frames = [_story_frame(file) for file in files[: 2 * EARLY] if class_of(file) in STORY]
+    early, later = frames[: len(frames) // 2 : 2], frames[len(frames) // 2 :: 5]
+    with Journey(folder, job) as fleet, sync_playwright() as playwright:
+        browser = playwright.chromium.launch(executable_path=installed.find("chromium-headless-shell"))
+        found = play(fleet, browser.new_page(viewport=PHONE), early, later)
+        leaks = len(fleet.leaks())
+    yield measured("story.clicks", found.clicks, "clicks", note=f"for two questions about {len(early)} frames")
+    yield measured("story.alone", 100 * found.right_alone, "%", note="of later frames", of=len(later), digits=1)
+    yield measured("story.second_home", 100 * found.right_in_second_home, "%", note="without labels", digits=1)
+    yield measured("story.leaks", leaks, "places", at_most(0), "at the aggregator with part of a picture")
+
+
+def _story_frame(file: Path) -> Frame:
+    picture = _frame(file)
+    return Frame(class_of(file), "day" if np.mean(picture) > DAYLIGHT else "night", picture)
+
+
+def alone(files: Sequence[Path], model: Path, folder: Path) -> Iterator[Figure]:
+    """Two Motion JPEG streams at 640×480, and four questions with as many labels as a camera learns from."""
+    (network := folder / "door" / CAMERA_FOLDER / NETWORK_FOLDER).mkdir(parents=True)
+    shutil.copy(model, network / f"{sha256(model.read_bytes()).hexdigest()}.onnx")
+    questions = {"one": "", "two": "", "three": "garden", "four": "garden"}
+    for number, question in enumerate(questions):
+        for file in files[number :: len(questions)][:MAX_LEARNED]:
+            (place := folder / "pictures" / "door" / qualified(question, class_of(file))).mkdir(
+                parents=True, exist_ok=True
+            )
+            shutil.copy(file, place)
+    shown = [_frame(file).resize((640, 480)) for file in files[::30]]
+    with Children(folder) as children, NetworkCamera(shown[0]) as first, NetworkCamera(shown[1]) as second:
+        regions = {name: {"question": name, "camera": camera, "zoom": True} for name, camera in questions.items()}
+        table = {"source": first.stream, "more": {"garden": {"source": second.stream}}, "region": regions}
+        began_s = time.monotonic()
+        home = Home(children, folder, "door", table)
+        home.now()
+        yield measured("alone.page", time.monotonic() - began_s, "s", at_most(10), "with its link", digits=1)
+        home.until(lambda: all(map(home.seen, range(len(questions)))), "all questions have answers", 600)
+        for picture in shown:
+            first.show(picture)
+            second.show(picture)
+            for path in ("now", "rows", "accuracy", "history"):
+                home.ask(path)
+            time.sleep(0.5)
+        yield measured("alone.memory", home.peak_mb(), "MB", at_most(160), "peak", digits=1)
 
 
 def _frame(file: Path) -> Image.Image:

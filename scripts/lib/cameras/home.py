@@ -1,11 +1,11 @@
 """A home: a camera process, and a browser in which its owner labels pictures."""
 
-import json
 import subprocess
 import sys
 import time
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from io import BytesIO
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import unquote
@@ -17,9 +17,10 @@ from PIL import Image
 from playwright.sync_api import Page, ViewportSize
 
 from cameras.network_camera import NetworkCamera
-from cameras.scenes import Scene
+from cameras.scenes import Scene, jpeg
 from edge.camera import status
 from edge.camera.changes import SETTLE_S
+from edge.camera.page.request import jpeg_of
 from edge.first_boot.boot_file import to_toml
 from edge.storage.files import NEW_PICTURES
 from protocol.model.precision import Float32
@@ -33,10 +34,12 @@ SKIPPED_S: Final = 1.5
 class Home:
     """Runs `bitfleet-edge camera` with state in `folder / name`, pictures in `folder / "pictures" / name`."""
 
-    def __init__(self, children: Children, folder: Path, name: str, camera: Mapping[str, Any], *options: str) -> None:
+    def __init__(
+        self, children: Children, folder: Path, name: str, camera: Mapping[str, Any], *options: str, **settings: str
+    ) -> None:
         self.state, self.pictures = folder / name, folder / "pictures" / name
         self.config = folder / f"{name}-camera.toml"
-        place = {"state_dir": self.state, "data": self.pictures, "device": name}
+        place = {"state_dir": self.state, "data": self.pictures, "device": name, **settings}
         self.config.write_text(to_toml(place | {"camera": {"page_port": 0, **camera}}), encoding="utf-8")
         self.process = children.start(
             f"{name}-camera", "bitfleet-edge", "camera", "--config", str(self.config), *options
@@ -50,27 +53,41 @@ class Home:
         command = [str(Path(sys.executable).with_name("bitfleet-edge")), "open", "--config", str(self.config), *options]
         return subprocess.run(command, capture_output=True, text=True, check=True).stdout.strip()
 
+    def ask(self, path: str, **body: Any) -> dict[str, Any]:
+        """Make a request as the page does."""
+        address, _, key = self.link.partition("#")
+        with urllib3.PoolManager(headers={"Authorization": f"Bearer {key}"}) as http:
+            return dict(http.request("POST" if body else "GET", address + path, json=body or None).json())
+
     def now(self) -> dict[str, Any]:
         """Return what the page shows."""
-        address, _, key = self.link.partition("#")
-        with urllib3.PoolManager() as http:
-            return dict(
-                json.loads(http.request("GET", f"{address}now", headers={"Authorization": f"Bearer {key}"}).data)
-            )
+        return self.ask("now")
 
-    def seen(self) -> str | None:
-        return str(seen) if (seen := self.now()["regions"][0].get("seen")) else None
+    def seen(self, region: int = 0) -> str | None:
+        return str(seen) if (seen := self.now()["regions"][region].get("seen")) else None
+
+    def shows(self, picture: Image.Image) -> bool:
+        """Whether this is the live picture."""
+        if not (path := self.now()["live"]):
+            return False
+        with urllib3.PoolManager() as http:
+            data = http.request("GET", self.link.partition("#")[0] + path).data
+        with Image.open(BytesIO(jpeg(picture))) as sent:
+            return data == jpeg_of(sent)
 
     def until(self, condition: Any, what: str, within_s: float = WITHIN_S) -> None:
         self.process.until(condition, what, within_s)
 
     def waiting(self) -> list[Path]:
-        return sorted((self.pictures / NEW_PICTURES).glob("*.jpg"))
+        return sorted((self.pictures / NEW_PICTURES).rglob("*.jpg"))
 
     def show(self, camera: NetworkCamera, scene: Scene) -> None:
-        name, picture = scene
-        camera.show(picture)
-        self._shown.append((name, _thumbnail(picture)))
+        camera.show(scene[1])
+        self.remember(scene)
+
+    def remember(self, scene: Scene) -> None:
+        """Note a picture's class for `truth`."""
+        self._shown.append((scene[0], _thumbnail(scene[1])))
 
     def play(self, camera: NetworkCamera, scenes: Iterable[Scene], until_kept: int) -> None:
         """Show pictures, which should be all day or all night, until this many wait for a label."""
@@ -90,28 +107,28 @@ class Home:
             kept = _thumbnail(picture)
         return min(self._shown, key=lambda each: float(np.abs(each[1] - kept).sum()))[0]
 
-    def label_all(self, page: Page) -> int:
+    def label_all(self, page: Page, typed: Callable[[str], str] = str) -> int:
         """Label each row with its most common class, leave out the other pictures, and return the number of clicks.
 
-        Typing a new name takes one click, in its field.
+        Typing a new name takes one click, in its field. `typed` turns what `truth` says into a label.
         """
-        page.goto(self.link)
-        rows, clicks = page.locator("#rows .row"), 0
+        rows, clicks, known = page.locator("#rows .row"), 0, set[str]()
         rows.first.wait_for()
         for row in rows.element_handles():
             buttons = row.query_selector_all("[data-id]")
             files = (unquote(str(each.get_attribute("data-id")).partition("?")[0]) for each in buttons)
-            names = [self.truth(self.pictures / file.removeprefix("pictures/")) for file in files]
+            names = [typed(self.truth(self.pictures / file.removeprefix("pictures/"))) for file in files]
             ((name, _),) = Counter(names).most_common(1)
             for button in (button for button, found in zip(buttons, names, strict=True) if found != name):
                 button.click()
                 clicks += 1
-            if (self.pictures / name).exists():
+            if name in known:
                 rows.first.get_by_role("button", name=name, exact=True).click()
             else:
                 rows.first.get_by_label("New name").click()
                 page.keyboard.type(f"{name}\n")
             clicks += 1
+            known.add(name)
             row.wait_for_element_state("hidden")
         return clicks
 

@@ -81,13 +81,20 @@ class Journey(PhotoFleet):
         """Start an agent and a camera with an empty folder. `source` is `stream` or `snapshot`."""
         camera = self._stack.enter_context(NetworkCamera(empty := scenes.one(NOBODY, night=0)))
         table = {"source": getattr(camera, source), "every_s": 0.1, **settings}
-        data, aggregator = self.folder / "pictures" / name, f"http://127.0.0.1:{self._http.port}"
-        self.start_agent(name, data=str(data), aggregator=aggregator, camera={})
-        home = Home(self.children, self.folder, name, table)
+        home = self.home(name, table, aggregator=self.join_with(name))
         home.show(camera, (NOBODY, empty))
-        self._homes.append(home)
         self.wait(home.waiting, f"{name} has the network and keeps a picture")
         return home, camera
+
+    def home(self, name: str, camera: Mapping[str, Any], **settings: str) -> Home:
+        self._homes.append(Home(self.children, self.folder, name, camera, **settings))
+        return self._homes[-1]
+
+    def join_with(self, name: str) -> str:
+        """Start a home's agent, and return the aggregator's address."""
+        data, aggregator = self.folder / "pictures" / name, f"http://127.0.0.1:{self._http.port}"
+        self.start_agent(name, data=str(data), aggregator=aggregator, camera={})
+        return aggregator
 
     def leaks(self) -> list[str]:
         """Return the connections and files of the aggregator that contain a JPEG header, or part of a kept picture."""

@@ -40,8 +40,11 @@ class NetworkCamera(ThreadingHTTPServer):
         self.shutdown()
         self.server_close()
 
-    def show(self, picture: Image.Image) -> None:
-        self._frames = jpeg(picture), jpeg(picture.point(lambda level: level + (2 if level < 128 else -2)))
+    def show(self, picture: Image.Image | bytes) -> None:
+        if isinstance(picture, bytes):
+            self._frames = picture, picture
+        else:
+            self._frames = jpeg(picture), jpeg(picture.point(lambda level: level + (2 if level < 128 else -2)))
 
     @property
     def data(self) -> bytes:

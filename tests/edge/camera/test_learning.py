@@ -13,7 +13,6 @@ from scipy.cluster.hierarchy import fcluster, ward
 from edge.camera.classifier import Labelled, fit
 from edge.camera.learning import NO_MODEL, Learner
 from edge.camera.library import Library
-from edge.camera.model import Names
 from edge.camera.page.rows import rows_of
 from edge.camera.review import DAY_S, History
 from edge.camera.similarity import groups, unit
@@ -46,7 +45,7 @@ def fleet_of(pictures: Labelled) -> HeldOut:
 
 def answer_of(learner: Learner, colour: str) -> str:
     outputs = learner.model.run(fit_picture(picture(colour, 3), learner.model.input_shape))
-    return learner.classifier.answers[learner.classifier.classify(outputs).argmax()]
+    return learner.of().classifier.answers[learner.of().classifier.classify(outputs).argmax()]
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -91,11 +90,11 @@ def test_random_labels_are_not_reported_as_accurate() -> None:
 def test_labels_give_answers_and_a_wrong_one_is_found(tmp_path: Path) -> None:
     learner = learner_in(tmp_path)
     fill(learner.library, labelled=True, red=9)
-    assert caught_up(learner).classifier is None
+    assert caught_up(learner).of().classifier is None
     fill(learner.library, labelled=True, blue=9)
-    assert caught_up(learner).knowledge.review.at_night.pictures == 0
+    assert caught_up(learner).of().review.at_night.pictures == 0
     (wrong,) = learner.library.label([learner.library.labelled()[-1].name], "red").values()
-    review = caught_up(learner).knowledge.review
+    review = caught_up(learner).of().review
     assert (answer_of(learner, "red"), answer_of(learner, "blue")) == ("red", "blue")
     assert (review.accuracy.right, review.accuracy.pictures) == (17, 18)
     ((label, answer, is_mislabelled, pictures),) = review.confusions
@@ -109,7 +108,7 @@ def test_a_class_of_one_visit_is_not_counted_as_wrong(tmp_path: Path) -> None:
     for name in visit:
         os.utime(learner.library.folder / name, (1.7e9, 1.7e9))
     learner.library.label(visit, "green")
-    review = caught_up(learner).knowledge.review
+    review = caught_up(learner).of().review
     assert (review.accuracy.right, review.accuracy.pictures, review.unjudged) == (18, 18, ("green",))
     assert review.claim is None
     assert answer_of(learner, "green") == "green"
@@ -120,19 +119,19 @@ def test_pictures_of_several_days_give_a_range(tmp_path: Path) -> None:
     fill(learner.library, labelled=True, red=9, blue=9)
     for each in learner.library.labelled():
         os.utime(learner.library.folder / each.name, (1.7e9 + DAY_S * (each.number % 3),) * 2)
-    assert str(caught_up(learner).knowledge.review.claim) == "79 to 100% accuracy on other days"
+    assert str(caught_up(learner).of().review.claim) == "79 to 100% accuracy on other days"
 
 
 def test_rows_are_pure_at_first_and_later_start_with_strangers(tmp_path: Path) -> None:
     learner = learner_in(tmp_path)
     fill(learner.library, labelled=False, red=20, blue=20)
-    rows = rows_of(caught_up(learner), learner.library.waiting())
+    rows = rows_of(caught_up(learner))
     assert (len(rows), sum(len(row.pictures) for row in rows)) == (12, 40)
     for row in rows:
         (is_red,) = {each.number <= 20 for each in row.pictures}
         learner.library.label([each.name for each in row.pictures], "red" if is_red else "blue")
     fill(learner.library, labelled=False, red=4, green=1)
-    first, *_, last = rows_of(caught_up(learner), learner.library.waiting())
+    first, *_, last = rows_of(caught_up(learner))
     assert ([each.number for each in first.pictures], first.is_uncertain, last.suggestion) == ([45], True, "red")
 
 
@@ -145,7 +144,7 @@ def test_features_survive_a_restart_but_not_another_backbone(tmp_path: Path) -> 
     assert answer_of(again, "blue") == "blue"
     install(tmp_path, seed=1)
     assert again.step(10)
-    assert again.classifier is None
+    assert again.of().classifier is None
     while again.step(10):
         pass
     assert answer_of(again, "blue") == "blue"
@@ -168,7 +167,7 @@ def test_infrared_pictures_are_scored_separately(tmp_path: Path) -> None:
     for name in night:
         os.utime(learner.library.folder / name, (1.7e9, 1.7e9))
     learner.library.label(night, "red")
-    review = caught_up(learner).knowledge.review
+    review = caught_up(learner).of().review
     assert (review.at_night.pictures, review.accuracy.pictures) == (5, 17)
 
 
@@ -179,7 +178,7 @@ def test_a_new_version_is_loaded_only_if_its_own_classifier_is_needed(tmp_path: 
     install(tmp_path, "a", "b", "c", "d")
     assert (caught_up(learner).model.has_logits, answer_of(learner, "red")) == (False, "red")
     learner.library.delete([each.name for each in learner.library.labelled()])
-    assert (caught_up(learner).model.has_logits, learner.classifier.classes) == (True, ("a", "b", "c", "d"))
+    assert (caught_up(learner).model.has_logits, learner.of().classifier.classes) == (True, ("a", "b", "c", "d"))
 
 
 def test_camera_and_agent_run_the_network_once_for_each_picture(
@@ -218,12 +217,6 @@ def test_a_damaged_model_falls_back_to_the_previous_one_and_is_retried(tmp_path:
     install(tmp_path, "a", "b", "c", "d")
     next(path for path in tmp_path.glob("models/*.onnx") if path != first).write_bytes(b"")
     assert caught_up(learner).model.path == first
-
-
-def test_a_class_that_the_fleet_renamed_keeps_its_folder_and_its_identity() -> None:
-    names = Names(known=("cat", "nobody", "Katze"), titles=("Katze", "nobody"))
-    assert [names.title(name) for name in ("Cat", "katze", "fox")] == ["Katze", "Katze", "fox"]
-    assert [names.original(name) for name in ("Katze", "fox")] == ["cat", "fox"]
 
 
 def test_last_weeks_accuracy_survives_restarts_and_wrong_clocks(tmp_path: Path) -> None:

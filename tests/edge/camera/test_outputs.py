@@ -1,32 +1,65 @@
 """Answers reach Home Assistant, web hooks and commands, also after failures."""
 
 import json
-from contextlib import closing
+import signal
+import subprocess
+import time
+from base64 import b64decode
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from dataclasses import replace
+from getpass import getuser
 from pathlib import Path
 
 import jinja2
 import pytest
-from support.commands.edge_support import HOST, reply, serving
+from bitfleet.machine import installed
+from support.commands.edge_support import HOST, broker, reply, serving
 from support.servers.mqtt_client import MqttClient, eventually
-from support.servers.programs import needs_mosquitto
+from support.servers.programs import needs, needs_mosquitto
 
 from aggregator import ports
+from aggregator.monitoring.home_assistant import unique
 from aggregator.mqtt.broker import open_broker
-from edge.camera.model import Names
-from edge.camera.outputs import actions
+from edge.camera.names import FleetClasses, Names
+from edge.camera.outputs import actions, home_assistant
 from edge.camera.outputs.actions import Action, why_never
-from edge.camera.outputs.home_assistant import HomeAssistant, identifier
-from edge.camera.outputs.states import advanced
+from edge.camera.outputs.brokers import Brokers, announced
+from edge.camera.outputs.discovery import Topics, identifier
+from edge.camera.outputs.home_assistant import HomeAssistant
+from edge.camera.outputs.states import Subject, advanced
 from edge.camera.smoothing import Answer
-from edge.camera_config import Rule
+from edge.camera_config import CameraConfig, Rule
+from edge.connection.mqtt import Address
 
 pytestmark = pytest.mark.processes
 CONFIG, ONLINE = "homeassistant/device/bitfleet-camera-door/config", "bitfleet-camera/door/online"
+DOOR, RENAMED = Topics("homeassistant", "door"), FleetClasses(("cat", "Katze"), ("Katze",), {1: 0})
 MARKUP = "{{ 1 }}' <b>#+"
 
 
-def state_of(seen: str | None, now_s: float = 0.0, region: str = ""):
-    return advanced({}, {region: seen and Answer(seen, 0.9)}, now_s)
+def states(seen: str | None, now_s: float = 0.0, region: str = "", *classes: str, names: Names | None = None, **more):
+    subject = Subject(region, region, "", classes, names or Names())
+    return [replace(advanced(None, subject, seen and Answer(seen, 0.9), now_s), **more)]
+
+
+def component(client: MqttClient, platform: str) -> dict:
+    found = json.loads(client.on(CONFIG)[-1])["components"].values() if b"".join(client.on(CONFIG)[-1:]) else ()
+    return next((each for each in found if each["platform"] == platform and "name" in each), {})
+
+
+@pytest.fixture
+def url(tmp_path: Path) -> Iterator[str]:
+    needs("mosquitto")
+    with broker("mosquitto", tmp_path) as address:
+        yield f"mqtt://{address.host}:{address.port}"
+
+
+@pytest.fixture
+def assistant(url: str) -> Iterator[MqttClient]:
+    with MqttClient(Address.parse(url), "ha") as client:
+        client.subscribe("#")
+        yield client
 
 
 def entities(client: MqttClient) -> dict[str, str]:
@@ -36,49 +69,49 @@ def entities(client: MqttClient) -> dict[str, str]:
     return {
         each["name"]: jinja2.Template(each["value_template"]).render(value_json=json.loads(states[-1]))
         for each in json.loads(client.on(CONFIG)[-1])["components"].values()
-        if (states := client.on(each.get("state_topic", "")))
+        if "value_template" in each and (states := client.on(each["state_topic"]))
     }
 
 
-def shows(camera: HomeAssistant, client: MqttClient, expected: dict[str, str], *published) -> None:
-    eventually(lambda: camera.publish(*published, 1.0) or entities(client) == expected, str(expected), 60)
+def shows(camera: HomeAssistant, client: MqttClient, expected: dict[str, str], published) -> None:
+    eventually(lambda: camera.publish(published, 1.0) or entities(client) == expected, str(expected), 60)
 
 
 @needs_mosquitto
 def test_the_state_is_right_after_a_restart_of_any_side(tmp_path: Path) -> None:
     port = ports.quiet_port(HOST)
-    url, cat = f"mqtt://{HOST}:{port}", (state_of("cat", region="Gate"), ["cat", MARKUP], Names())
+    url, cat = f"mqtt://{HOST}:{port}", states("cat", 0, "Gate", "cat", MARKUP)
     expected = {"Gate seen": "cat", "Gate cat": "ON", f"Gate {MARKUP}": "OFF"}
 
     def started(name: str):
         (tmp_path / name).mkdir()
         return open_broker("mosquitto", host=HOST, port=port, folder=tmp_path / name, report=lambda _: None)
 
-    with closing(HomeAssistant(url, "homeassistant", "door")) as camera:
-        eventually(lambda: "cannot reach" in camera.problem, "the first failure")
+    with closing(HomeAssistant(url, DOOR)) as camera:
+        eventually(lambda: camera.problem.endswith("connection refused"), "the first failure")
         with started("first") as address, MqttClient(address, "ha") as client:
             client.subscribe("#")
             client.publish("homeassistant/status", b"online")
-            shows(camera, client, expected, *cat)
+            shows(camera, client, expected, cat)
         with started("empty") as address:
             for _ in range(2):  # after the broker, Home Assistant restarts
                 with MqttClient(address, "ha") as client:
                     client.subscribe("#")
                     client.publish("homeassistant/status", b"online")
-                    shows(camera, client, expected, *cat)
+                    shows(camera, client, expected, cat)
             with MqttClient(address, "ha") as client:
                 client.subscribe("#")
-                shows(camera, client, {}, state_of(None, region="Gate"), *cat[1:])
+                shows(camera, client, {}, states(None, 0, "Gate", "cat", MARKUP))
                 camera.close()
                 before = json.loads(eventually(lambda: client.on(CONFIG), "discovery")[-1])["components"]
-                renamed = Names(("cat", "Katze"), ("Katze",))
-                with closing(HomeAssistant(url, "homeassistant", "door")) as again:
-                    published = state_of("Katze", region="Gate"), ["Katze"], renamed
-                    shows(again, client, {"Gate seen": "Katze", "Gate Katze": "ON"}, *published)
+                renamed = RENAMED.names_for("", {})
+                with closing(HomeAssistant(url, DOOR)) as again:
+                    published = states("Katze", 0, "Gate", "Katze", names=renamed)
+                    shows(again, client, {"Gate seen": "Katze", "Gate Katze": "ON"}, published)
                     assert json.loads(client.on(CONFIG)[-1])["components"].keys() < before.keys()
                     removal = b'{"platform": "binary_sensor"}'
                     eventually(
-                        lambda: again.publish(*published, 1.0) or removal in b"".join(client.on(CONFIG)), "removal"
+                        lambda: again.publish(published, 1.0) or removal in b"".join(client.on(CONFIG)), "removal"
                     )
                 eventually(lambda: client.on(ONLINE)[-1] == b"offline", "the farewell")
 
@@ -99,14 +132,14 @@ def test_a_web_hook_gets_the_newest_state_once_it_works(monkeypatch: pytest.Monk
 
     with serving(hook) as url:
         action = Action(Rule(post=f"{url}/secret"), "door")
-        action.update(state_of("cat"), Names(), 0)
+        action.update(states("cat"), 0)
         eventually(lambda: len(received) > 1, "a second try")
         assert action.problem == f"the web hook at {url.removeprefix('http://')} responds with status 302"
-        action.update(state_of("dog", 1), Names(), 1)
+        action.update(states("dog", 1), 1)
         eventually(lambda: received[-1][1] == "dog", "the next state")
         status[0] = 200
         eventually(lambda: not action.problem, "success")
-        action.update(state_of(None, 2), Names(), 2)
+        action.update(states(None, 2), 2)
         eventually(lambda: received[-1] == (200, None), "the outage")
     assert [seen for code, seen in received if code == 200] == ["dog", None]
 
@@ -118,7 +151,7 @@ def test_a_command_runs_once_the_answer_has_lasted(tmp_path: Path, monkeypatch: 
     action = Action(Rule(seen="Cat", region="gate", for_s=3, run=("sh", "-c", script, str(log))), "door")
     steps = [(title, 0, 2, "gate"), ("dog", 3, 9, "gate"), (title, 10, 20, "yard"), (title, 10, 13, "gate")]
     for seen, since_s, now_s, region in (*steps, steps[-1]):
-        action.update(state_of(seen, since_s, region), Names(("cat",), (title,)), now_s)
+        action.update(states(seen, since_s, region, names=Names(current={"cat": title})), now_s)
     assert eventually(lambda: log.exists() and log.read_text(), "the command") == f"{title}|gate|\n"
 
 
@@ -129,11 +162,101 @@ def test_a_command_runs_once_the_answer_has_lasted(tmp_path: Path, monkeypatch: 
 def test_a_command_that_fails_is_reported(command: tuple[str, ...], problem: str, monkeypatch) -> None:
     monkeypatch.setattr(actions, "RUN_S", 1 if "stopped" in problem else 60)
     action = Action(Rule(run=command), "door")
-    action.update(state_of("cat"), Names(), 0)
+    action.update(states("cat"), 0)
     assert problem in eventually(lambda: action.problem, "the problem")
 
 
 def test_a_rule_with_a_typo_is_reported() -> None:
     rules = Rule(seen="Cat", region="gate"), Rule(seen="cta"), Rule(region="door")
-    fine, *wrong = (why_never(rule, ["Katze"], ["Gate"], Names(("cat",), ("Katze",))) for rule in rules)
+    fine, *wrong = (
+        why_never(rule, states(None, 0, "Gate", "Katze", names=RENAMED.names_for("", {}))) for rule in rules
+    )
     assert (fine, "class 'cta'" in wrong[0], "region 'door'" in wrong[1]) == ("", True, True)
+
+
+def test_each_visit_is_one_event_with_its_picture_if_that_is_turned_on(url: str, assistant: MqttClient) -> None:
+    def visit(since_s: float, **more) -> None:
+        published = states("None", since_s, "", "None", picture=b"%d" % since_s, is_old=more.pop("is_old", False))
+        seen = len(assistant.on("bitfleet-camera/door/seen"))
+        for now_s in (since_s, since_s + 11):
+            eventually(lambda at=now_s: camera.publish(published, at, **more) or component(assistant, "event"), "it")
+        eventually(lambda: len(assistant.on("bitfleet-camera/door/seen")) > seen, "the state")
+
+    with closing(HomeAssistant(url, DOOR)) as camera:
+        visit(100)
+        assert (entities(assistant)["seen"], component(assistant, "image")) == ("none", {})
+        visit(200, is_old=True, has_pictures=True)
+        visit(300, has_pictures=True)
+        event = component(assistant, "event")
+        eventually(lambda: len(assistant.on(event["state_topic"])) == 2, "two events")
+    assert {json.loads(each)["event_type"] for each in assistant.on(event["state_topic"])} < {*event["event_types"]}
+    assert assistant.on(component(assistant, "image")["image_topic"]) == [b"300"]
+
+
+def test_of_two_cameras_with_one_name_the_later_is_silent(url: str, assistant: MqttClient) -> None:
+    with closing(HomeAssistant(url, DOOR)) as first:
+        shows(first, assistant, {"seen": "cat", "cat": "ON"}, states("cat", 0, "", "cat"))
+        with closing(HomeAssistant(url, DOOR)) as second:
+            eventually(lambda: "--device" in first.problem and "--device" in second.problem, "both notice")
+            beats = len(assistant.on(DOOR.own("sender")))
+            eventually(
+                lambda: second.publish(states("dog", 0, "", "dog"), 1) or len(assistant.on(DOOR.own("sender"))) > beats,
+                "the second one has published",
+            )
+        shows(first, assistant, {"seen": "fox", "fox": "ON"}, states("fox", 1, "", "fox"))
+    assert b"dog" not in b"".join(assistant.on(DOOR.own("seen")) + assistant.on(CONFIG))
+
+
+@needs_mosquitto
+def test_a_broker_that_drops_the_messages_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(home_assistant, "ECHO_S", 0.5)
+    port = ports.quiet_port(HOST)
+    (tmp_path / "acl").write_text("topic readwrite bitfleet-camera/#\ntopic read homeassistant/#\n")
+    lines = f"user {getuser()}", f"listener {port} {HOST}", "allow_anonymous true", f"acl_file {tmp_path / 'acl'}"
+    (tmp_path / "conf").write_text("\n".join(lines) + "\n")
+    command = [installed.find("mosquitto"), "-c", tmp_path / "conf"]
+    with (
+        subprocess.Popen(command, stderr=subprocess.DEVNULL) as process,
+        ExitStack() as stack,
+        closing(HomeAssistant(f"mqtt://{HOST}:{port}", DOOR)) as camera,
+    ):
+        stack.callback(process.terminate)
+        cat = states("cat", 0, "", "cat")
+        eventually(lambda: camera.publish(cat, time.monotonic()) or CONFIG in camera.problem, "the problem")
+        (tmp_path / "acl").write_text("topic readwrite #\n")
+        process.send_signal(signal.SIGHUP)
+        eventually(lambda: camera.publish(cat, time.monotonic()) or not camera.problem, "the recovery")
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_the_entities_go_with_the_setting(url: str, assistant: MqttClient, tmp_path: Path, restarts: bool) -> None:
+    def publish(mqtt: str) -> None:
+        brokers.publish(CameraConfig(mqtt=mqtt), states("cat", 0, "", "cat"), time.monotonic())
+
+    brokers = Brokers(tmp_path, "door", "home")
+    eventually(lambda: publish(url) or announced(tmp_path), "it is announced")
+    assert json.loads(assistant.on(CONFIG)[-1])["device"]["identifiers"][1] == unique("home", "door")
+    if restarts:
+        brokers.close()
+        brokers = Brokers(tmp_path, "door", "home")
+    with closing(brokers):
+        eventually(lambda: publish("") or not announced(tmp_path), "it is withdrawn")
+    eventually(lambda: assistant.on(CONFIG)[-1:] == assistant.on(ONLINE)[-1:] == [b""], "nothing is retained")
+
+
+def test_rules_get_the_picture_and_skip_old_ones(tmp_path: Path) -> None:
+    received = []
+
+    def hook(request) -> None:
+        received.append(json.loads(request.rfile.read(int(request.headers["Content-Length"]))))
+        reply(request, 200, b"")
+
+    with serving(hook) as url:
+        copy = "sh", "-c", 'cat "$BITFLEET_PICTURE" >> "$0"', str(tmp_path / "copy")
+        rules = Rule(post=url, picture=True), Rule(post=url), Rule(run=copy, picture=True)
+        for action in (Action(rule, "door") for rule in rules):
+            action.update(states("cat", 0, picture=b"old", is_old=True), 0)
+            action.update(states("cat", 1, picture=b"new"), 1)
+        eventually(lambda: len(received) == 2 and (tmp_path / "copy").exists(), "all rules")
+    assert sorted(b64decode(each.get("picture", "")) for each in received) == [b"", b"new"]
+    assert eventually((tmp_path / "copy").read_bytes, "the copy") == b"new"

@@ -147,7 +147,7 @@ def test_an_owner_labels_by_keyboard_and_mouse_while_another_window_is_open(tmp_
         expect(page.locator("#accuracy")).to_contain_text(re.compile(r"Now: (\d+) of \1 pictures right"))
         for colour in ("blue", "red"):
             camera.show(picture(colour, 5))
-            expect(page.locator("#answers")).to_have_text(colour)
+            expect(page.locator(".seen")).to_have_text(colour)
 
         page.get_by_role("button", name="Label this picture").click()
         page.on("dialog", lambda dialog: dialog.accept())
@@ -165,18 +165,20 @@ def test_regions_and_broker_from_the_page_survive_a_kill(tmp_path: Path, browser
     with broker("mosquitto", tmp_path) as url, MqttClient(url, "ha") as client, home_in(tmp_path) as (home, camera):
         client.subscribe("bitfleet-camera/door/#")
         with opened(browser, home) as page:
-            expect(page.locator("#answers")).to_have_text("red")
-            page.get_by_text("Regions", exact=True).click()
+            expect(page.locator(".seen")).to_have_text("red")
+            page.get_by_text("Questions", exact=True).click()
+            page.get_by_role("button", name="Change the region").click()
+            page.locator("#live").scroll_into_view_if_needed()
             page.wait_for_function("() => document.querySelector('#live img').naturalWidth")
-            box = page.locator("#live").bounding_box()
+            box = page.locator(".live").bounding_box()
             page.mouse.move(box["x"] + 0.9 * box["width"], box["y"] + 0.8 * box["height"])
             page.mouse.down()
             page.mouse.move(box["x"] + 0.1 * box["width"], box["y"] + 0.2 * box["height"])
             page.mouse.up()
-            page.get_by_label("Name (optional)").fill("Gate")
-            page.get_by_role("button", name="Save region").click()
-            expect(page.locator("#answers")).to_have_text("Gate: red")
-            page.get_by_text("Home Assistant").click()
+            page.get_by_label("Region's name").fill("Gate")
+            page.get_by_role("button", name="Save changes").click()
+            expect(page.locator(".seen")).to_have_text("Gate: red")
+            page.get_by_text("Home Assistant", exact=True).click()
             page.get_by_label("MQTT broker").fill(f"me:secret@{url.host}:{url.port}")
             page.keyboard.press("Enter")
             expect(page.locator("#connection")).to_have_text(f"Connected to mqtt://…@{url.host}:{url.port}")
@@ -188,17 +190,66 @@ def test_regions_and_broker_from_the_page_survive_a_kill(tmp_path: Path, browser
             home.until(lambda: state() == (b"online", "red"), "the answer is published")
             home.process.kill()
             expect(page.locator("#problems")).to_have_text("The device does not respond.")
-            expect(page.locator("#answers")).to_have_text("Gate: no answer")
+            expect(page.locator(".seen")).to_have_text("Gate: no answer")
         camera.show(picture("blue"))
         assert state()[0] == b"offline"
         home.process.start()
         home.until(lambda: state() == (b"online", "blue"), "the answer is published again")
-        camera.data = b"damaged"
+        camera.show(b"damaged")
         home.until(lambda: state()[0] == b"offline" and "damaged" in status.read(home.state).problem, "it is offline")
         stored = json.loads((home.state / "camera" / "choices.json").read_text())
-        assert stored["region"]["value"] == {"Gate": [0.1, 0.2, 0.9, 0.8]}
+        assert stored["region"]["value"]["Gate"]["box"] == [0.1, 0.2, 0.9, 0.8]
         home.process.stop()
         assert (home.process.exit_code, status.read(home.state)) == (0, None)
+
+
+def test_two_browsers_correct_one_question_of_two_cameras(tmp_path: Path, browser: Browser) -> None:
+    question, library = MARKUP.replace("=", ":"), Library(tmp_path / "pictures" / "door", 10**9)
+    fill(library, labelled=True, question=question, red=4, blue=4, green=2)
+    fill(library, labelled=False, question=question, red=1)
+    with (
+        home_in(tmp_path) as (home, _),
+        NetworkCamera(picture("blue")) as garden,
+        opened(browser, home) as page,
+        opened(browser, home) as other,
+    ):
+        assert "Expected a URL" in home.ask("camera", name="files", source=str(tmp_path))["message"]
+        page.get_by_text("More cameras").click()
+        page.get_by_label("Camera's name").fill("garden")
+        page.get_by_label("Address").fill(garden.snapshot)
+        page.keyboard.press("Enter")
+        page.get_by_text("Questions", exact=True).click()
+        page.get_by_label("Question", exact=True).fill(question)
+        page.locator("[name=camera]:is(select)").select_option("garden")
+        page.get_by_role("button", name="Ask this question").click()
+        expect(page.locator(".seen").last).to_have_text(f"{question}: blue")
+        other.locator("#questions").get_by_role("button", name=question).click()
+        for each in (page, other):
+            each.on("dialog", lambda dialog: dialog.accept())
+            each.get_by_text("green: 2 pictures").click()
+        gallery = page.locator("#classes > [open]")
+        gallery.get_by_label("Select picture 1").click()
+        page.get_by_role("heading", name="History").click()
+        expect(page.locator(".visit")).to_contain_text("blue")
+        assert Axe().run(page).response["violations"] == []
+        assert page.evaluate("document.documentElement.scrollWidth") == PHONE["width"]
+        gallery.get_by_role("button", name="red", exact=True).click()
+        expect(gallery.locator("summary")).to_have_text("green: 1 picture")
+        page.get_by_role("button", name="It is green").click()
+        expect(gallery.locator("[data-id]")).to_have_count(2)
+
+        other.route("**/now?*", lambda route: route.abort())  # so it does not hear of the changes
+        for each, name in ((page, "Blue"), (other, "lime")):
+            each.locator("#classes > [open]").get_by_label("Other name of the class").fill(name)
+            each.keyboard.press("Enter")
+            expect(each.get_by_role("status")).to_contain_text("'green'")
+        expect(other.get_by_role("status")).to_have_text("There is no class 'green' any more.")
+        assert labels(home) == {f"{question} = red": 5, f"{question} = blue": 6}
+        page.get_by_role("button", name="Delete this question").click()
+        expect(page.get_by_role("status")).to_contain_text("Deleted the question")
+        other.locator("#rows .row").first.get_by_role("button", name="red").click()
+        expect(other.get_by_role("status")).to_contain_text("deleted elsewhere")
+        assert (labels(home), list(home.state.glob("camera/history/*"))) == ({}, [])
 
 
 def test_answers_continue_while_the_disk_is_full(tmp_path: Path) -> None:

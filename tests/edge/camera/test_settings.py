@@ -14,6 +14,7 @@ from edge.camera.page.address import address_of, is_own
 from edge.camera.page.keys import Keys, digest_of
 from edge.camera_config import CameraConfig
 from edge.config import ConfigError, read_config
+from edge.daemon.service import settings_of
 from edge.first_boot.takeover import take_over
 
 pytestmark = pytest.mark.processes
@@ -45,6 +46,11 @@ run = ["light", "on"]
         ("mqtt = 'http://admin:secret@broker'", "expected a URL like mqtt://"),
         ("when = [{run = 'light on'}]", "camera.when.run: expected a list"),
         ("when = [{seen = 'cat'}]", "either run or post"),
+        ("region.gate = {question = '../x'}", "camera.region.question"),
+        ("region.gate = {camera = 'garden'}", "the camera of 'gate' is not in camera.more"),
+        ("more.garden = {every_s = 2}", "a source or a command"),
+        ("more.garden = {source = 'admin:secret@10.0.0.5/stream'}", "camera.more.garden.source"),
+        ("more.garden = {source = 'pi', mqtt = 'mqtt://admin:secret@broker'}", "no such setting"),
         ("page_host = 'network'", "camera.page_host"),
     ],
 )
@@ -84,6 +90,25 @@ def test_the_later_change_of_page_and_settings_applies(tmp_path: Path) -> None:
     assert [Choices(tmp_path / "choices", each).config.mqtt for each in (first, edited)] == ["mqtt://page", edited.mqtt]
 
 
+def test_a_region_keeps_its_id_when_it_is_renamed_in_the_settings(tmp_path: Path) -> None:
+    def ids(**boxes: list[float]) -> dict[str, str]:
+        found = Choices(tmp_path / "choices", CameraConfig.parse({"region": boxes})).regions
+        return {name: region_id for name, (_, region_id) in found.items()}
+
+    left, right = [0, 0, 0.5, 1], [0.5, 0, 1, 1]
+    assert ids() == {"": ""}
+    assert ids(door=left) == {"door": ""}
+    assert ids(door=left, gate=right) == {"door": "", "gate": "gate"}
+    assert ids(drive=right, porch=left) == {"drive": "gate", "porch": ""}
+    assert ids(drive=right, porch=left, gate=left)["gate"] == "gate 2"
+
+
+def test_an_agent_without_data_learns_from_the_camera_that_ran_alone(tmp_path: Path) -> None:
+    assert settings_of(None, tmp_path).data is None
+    (tmp_path / "camera" / "pictures").mkdir(parents=True)
+    assert settings_of(None, tmp_path).data == tmp_path / "camera" / "pictures"
+
+
 def test_a_damaged_key_file_accepts_no_old_key(tmp_path: Path) -> None:
     keys = Keys(tmp_path, digest_of("card"))
     (tmp_path / "keys.json").write_text("{")
@@ -108,7 +133,6 @@ def test_the_page_responds_to_addresses_and_its_own_names() -> None:
 
 def test_commands_say_what_is_missing(tmp_path: Path) -> None:
     state = "--state", tmp_path
-    assert "give --data" in edge("camera", *state, expect=1).stderr
     assert "no camera is running" in edge("open", *state, expect=1).stderr
     assert "use 'bitfleet-edge camera SOURCE'" in edge("infer", "rtsp://10.0.0.5/cam", *state, expect=1).stderr
     install(tmp_path)

@@ -7,14 +7,15 @@ import numpy as np
 import pytest
 from camera_support import caught_up, fill, learner_in, picture
 from cameras.scenes import Scenes
-from PIL import Image
+from PIL import Image, ImageDraw
 from support.inputs.photographs import park
 
-from edge.camera.changes import Changes
+from edge.camera.changes import Changes, is_blank
 from edge.camera.keeping import RETRY_S
 from edge.camera.smoothing import Smoother
 from edge.camera.watching import Watcher
-from edge.camera_config import WHOLE
+from edge.camera.zoom import Zoom
+from edge.camera_config import WHOLE, Region
 
 GARDEN = park().resize((128, 96))
 
@@ -63,7 +64,7 @@ def test_nothing_is_kept_while_the_camera_switches_to_infrared(tmp_path: Path) -
 def test_each_region_has_its_own_answer_and_a_stranger_is_kept(tmp_path: Path) -> None:
     learner = learner_in(tmp_path)
     fill(learner.library, labelled=True, red=15, blue=15)
-    watcher = Watcher(caught_up(learner), {"left": (0, 0, 0.5, 1), "right": (0.5, 0, 1, 1)})
+    watcher = Watcher(caught_up(learner), {"left": Region((0, 0, 0.5, 1)), "right": Region((0.5, 0, 1, 1))})
 
     def seen(left: str, right: str, start_s: int) -> list[str]:
         frame = Image.fromarray(np.hstack([picture(left, 2), picture(right, 2)]))
@@ -85,3 +86,35 @@ def test_single_frames_do_not_change_the_answer(frames: str, expected: str) -> N
     smoother = Smoother()
     found = [smoother.add((*"abc", "unknown"), np.eye(4)["abc".index(frame)]) for frame in frames]
     assert "".join(answer.seen.replace("unknown", "?") if answer else "-" for answer in found) == expected
+
+
+@pytest.mark.parametrize("colour", [(3, 3, 3), (128, 128, 128), (0, 135, 0), (0, 0, 255), (252, 252, 252)])
+def test_a_picture_without_content_is_blank_even_with_noise_and_a_clock(colour: tuple[int, int, int]) -> None:
+    frame = Scenes([GARDEN], 0).lit(Image.new("RGB", (640, 480), colour), 1.0)
+    ImageDraw.Draw(frame).text((10, 10), "2026-01-01 03:00:00", "white", font_size=40)
+    assert is_blank(frame)
+    assert not any(is_blank(Scenes([GARDEN], 0).lit(GARDEN, light)) for light in (0.1, 1.0, 2.0))
+
+
+def test_a_blank_picture_gets_no_class_and_is_not_kept(tmp_path: Path) -> None:
+    learner = learner_in(tmp_path)
+    fill(learner.library, labelled=True, red=3, blue=3)
+    watcher, seen = Watcher(caught_up(learner), WHOLE, is_continuous=False), []
+    for now_s, frame in enumerate((picture("red"), Image.new("RGB", (160, 120)), picture("blue"))):
+        watcher.see(frame, now_s)
+        watcher.catch_up(frame, now_s)
+        seen.append(watcher.answers[""] and watcher.answers[""].seen)
+    assert seen == ["red", None, "blue"]
+    assert all(np.mean(Image.open(learner.library.folder / each.name)) > 50 for each in learner.library.waiting())
+
+
+@pytest.mark.parametrize("corner", [(10, 20), (190, 60), (100, 200)])
+def test_the_zoom_finds_a_small_visitor_in_other_light(corner: tuple[int, int]) -> None:
+    zoom, scenes, empty = Zoom(), Scenes([GARDEN], 0), park().resize((256, 256))
+    for light in (1.0, 0.5, 0.8):
+        zoom.focus(scenes.lit(empty, light))
+    empty.paste(picture("red").resize((24, 24)), corner)
+    left, top, right, bottom = (256 * edge for edge in zoom.focus(scenes.lit(empty, 0.6)))
+    assert left <= corner[0] <= right - 24
+    assert top <= corner[1] <= bottom - 24
+    assert right - left < 128
