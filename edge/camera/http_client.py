@@ -13,8 +13,7 @@ from urllib3.exceptions import HTTPError
 from urllib3.util import parse_url
 
 from edge.camera.login import Login, challenges_in
-from edge.camera.sources.frames import CameraError, LoginRejected
-from edge.camera.sources.reasons import reason_for
+from edge.camera.reasons import CameraError, LoginRejected, reason_for
 from edge.camera.tls import context_for
 from protocol.cli.urls import without_pin
 

@@ -9,9 +9,10 @@ from urllib.parse import urlsplit
 
 from PIL.Image import Transpose
 
+from edge.camera.reasons import CameraError
 from edge.camera.sources import pi, program, snapshot, stream, topic, usb
 from edge.camera.sources.folder import Folder
-from edge.camera.sources.frames import WARM_UP_S, CameraError, Frames, Source
+from edge.camera.sources.frames import WARM_UP_S, Frames, Source
 from edge.camera_config import HTTP, MQTT, NAMED, CameraConfig
 from edge.inference.sources import FrameFormat
 

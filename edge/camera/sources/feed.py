@@ -12,7 +12,8 @@ from zlib import crc32
 
 from PIL import Image
 
-from edge.camera.sources.frames import KEY_FRAMES, CameraError, DamagedFrame, Frame, LoginRejected, Patience, Source
+from edge.camera.reasons import CameraError, LoginRejected
+from edge.camera.sources.frames import KEY_FRAMES, DamagedFrame, Frame, Patience, Source
 
 log = logging.getLogger(__name__)
 

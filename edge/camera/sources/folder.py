@@ -6,7 +6,8 @@ from pathlib import Path
 from typing import Final
 from zlib import crc32
 
-from edge.camera.sources.frames import MAX_BYTES, CameraError, Frames, decode
+from edge.camera.reasons import CameraError
+from edge.camera.sources.frames import MAX_BYTES, Frames, decode
 from edge.data.class_folders import PICTURES, files_below
 
 PAUSE_S: Final = 0.5

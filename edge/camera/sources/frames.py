@@ -35,14 +35,6 @@ Frames = Generator[Frame | None, None, None]
 """None means that the source is working, but has no new frame."""
 
 
-class CameraError(Exception):
-    """The source does not deliver frames. The message gives the cause, and contains no password."""
-
-
-class LoginRejected(CameraError):
-    """Trying again soon would make many cameras lock this machine out."""
-
-
 class DamagedFrame(Exception):
     """A frame cannot be decoded."""
 

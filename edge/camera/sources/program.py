@@ -12,8 +12,8 @@ from glob import glob
 from pathlib import Path
 from typing import IO, Final
 
-from edge.camera.sources.frames import STALL_S, CameraError, Frames, Patience
-from edge.camera.sources.reasons import error_for, reason_for
+from edge.camera.reasons import CameraError, error_for, reason_for
+from edge.camera.sources.frames import STALL_S, Frames, Patience
 from edge.camera_config import program_name
 from edge.inference.sources import FrameFormat
 

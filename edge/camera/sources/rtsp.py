@@ -15,8 +15,8 @@ from urllib.parse import urlsplit
 
 from edge.camera.http_client import PIECE_BYTES, host_of
 from edge.camera.login import Challenge, Login, algorithm_of, challenges_in
-from edge.camera.sources.frames import FIRST_FRAME_S, STALL_S, CameraError
-from edge.camera.sources.reasons import REJECTED, error_for, reason_for
+from edge.camera.reasons import REJECTED, CameraError, error_for, reason_for
+from edge.camera.sources.frames import FIRST_FRAME_S, STALL_S
 from edge.camera.tls import context_for
 from protocol.cli.urls import without_pin
 

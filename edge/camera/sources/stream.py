@@ -6,9 +6,9 @@ from typing import Any, Final
 
 from edge.camera import http_client
 from edge.camera.http_client import Response, host_of
+from edge.camera.reasons import CameraError, error_for, reason_for
 from edge.camera.sources import rtsp
-from edge.camera.sources.frames import FIRST_FRAME_S, STALL_S, CameraError, Frames
-from edge.camera.sources.reasons import error_for, reason_for
+from edge.camera.sources.frames import FIRST_FRAME_S, STALL_S, Frames
 
 OPTIONS: Final = {"analyzeduration": "1000000"}
 RTSP_OPTIONS: Final = {

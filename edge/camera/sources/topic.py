@@ -10,8 +10,8 @@ from paho.mqtt.client import MQTTMessage
 from paho.mqtt.enums import MQTTErrorCode
 
 from edge.camera.mqtt_client import client_for
-from edge.camera.sources.frames import MAX_BYTES, CameraError, Frames, LoginRejected, decode
-from edge.camera.sources.reasons import reason_for
+from edge.camera.reasons import CameraError, LoginRejected, reason_for
+from edge.camera.sources.frames import MAX_BYTES, Frames, decode
 from edge.connection.mqtt import Address
 from protocol.cli.urls import without_pin
 

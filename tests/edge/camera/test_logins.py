@@ -27,8 +27,8 @@ from support.servers.programs import needs
 from edge.camera import login
 from edge.camera.http_client import post
 from edge.camera.page.address import CERTIFICATE_FILE, make_certificate
+from edge.camera.reasons import CameraError, LoginRejected
 from edge.camera.sources import feed
-from edge.camera.sources.frames import CameraError, LoginRejected
 from edge.camera_config import CameraConfig
 from edge.config import ConfigError
 

@@ -29,8 +29,9 @@ from support.servers.mqtt_client import MqttClient
 from support.servers.programs import needs
 
 from edge.camera import http_client
+from edge.camera.reasons import CameraError
 from edge.camera.sources import choose, feed, folder, frames, pi, program, snapshot, stream, usb
-from edge.camera.sources.frames import CameraError, DamagedFrame, Frames, decode
+from edge.camera.sources.frames import DamagedFrame, Frames, decode
 from edge.camera.sources.jpeg import Splitter
 from edge.camera_config import CameraConfig
 

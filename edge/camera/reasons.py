@@ -6,7 +6,6 @@ a password from any part of a URL or command.
 
 from typing import Final
 
-from edge.camera.sources.frames import CameraError, LoginRejected
 from edge.camera.tls import Untrusted
 
 REJECTED: Final = "the user name or password was rejected"
@@ -25,6 +24,14 @@ _REASONS: Final = {
     "the server reports an error": ("server error", "5xx", "service unavailable"),
     "the data is not video": ("invalid data",),
 }
+
+
+class CameraError(Exception):
+    """A source or web hook has failed. The message gives the cause, and contains no password."""
+
+
+class LoginRejected(CameraError):
+    """Trying again soon would make many cameras lock this machine out."""
 
 
 def reason_for(said: object, otherwise: str = "") -> str:
