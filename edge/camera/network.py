@@ -1,7 +1,7 @@
 """Fetches the network for a camera that has no fleet.
 
-A child process quantizes it as a new fleet would, so the features stay valid when the device joins one. That takes the
-aggregator's libraries and 400 MB for a moment, neither of which the camera process may keep.
+A child process quantizes it as a new fleet would. That takes the aggregator's libraries and 400 MB for a moment,
+neither of which the camera process may keep.
 """
 
 import subprocess

@@ -64,6 +64,7 @@ class Watched:
             self._outputs, self._model_name, self._refresh_at_s = None, _name_of(model), now_s + REFRESH_S
             self._pace.count()
         if self._outputs is None and not self._pace.take():
+            self.answer = None if has_changed and not self._is_continuous else self.answer  # it is another picture's
             return False
         self.classified_at_s = now_s if self._outputs is None else self.classified_at_s
         outputs = self._run(model)

@@ -8,6 +8,7 @@ from pathlib import Path
 from bitfleet.errors import Error, as_error
 from bitfleet.learning import new_network
 from edge.storage.files import remove, write_atomic
+from export.writer import attach_metadata
 
 
 def main(folder: Path) -> None:
@@ -15,11 +16,13 @@ def main(folder: Path) -> None:
     try:
         with as_error():
             network = new_network()
+            # Another processor may round differently, so the agent must never take these features for a fleet's.
+            network = attach_metadata(network, {"backbone": sha256(network).hexdigest()})
             remove(folder)  # it may have a damaged file
             folder.mkdir()
             write_atomic(folder / f"{sha256(network).hexdigest()}.onnx", network)
     except Error as error:
-        print(str(error).partition(". Or put it")[0].replace(", and start again", ""))
+        print(str(error).partition(", and start again")[0])  # the rest is advice for an aggregator
         sys.exit(1)
     except KeyboardInterrupt:
         sys.exit(1)

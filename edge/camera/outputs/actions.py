@@ -5,6 +5,7 @@ import os
 import signal
 import subprocess
 import threading
+import time
 from base64 import b64encode
 from collections.abc import Collection, Mapping
 from contextlib import suppress
@@ -13,7 +14,7 @@ from typing import Final
 
 from edge.camera.http_client import post
 from edge.camera.outputs.states import State, Subject
-from edge.camera.reasons import CameraError
+from edge.camera.reasons import CameraError, LoginRejected
 from edge.camera_config import Rule, program_name
 from protocol.classifier.class_names import quoted, simplified
 from protocol.classifier.confidence import UNKNOWN
@@ -22,6 +23,8 @@ POST_S: Final = 5.0
 RUN_S: Final = 30.0
 RETRY_S: Final = (1.0, 2.0, 5.0, 10.0)
 """The pauses before a web hook is tried again. The last one repeats."""
+REJECTED_S: Final = 300.0
+"""The pause after a rejected login. Servers lock an address out after a few."""
 
 
 def why_never(rule: Rule, states: Collection[State]) -> str:
@@ -99,6 +102,10 @@ class Action:
         body = json.dumps({"device": self._device} | state.as_json() | picture).encode()
         try:
             post(self._rule.post, body, "application/json", POST_S)
+        except LoginRejected as error:
+            self.problem = f"the web hook at {error}; the next try is after {REJECTED_S / 60:.0f} minutes"
+            time.sleep(REJECTED_S)
+            return self.problem
         except CameraError as error:
             return f"the web hook at {error}"
         return ""

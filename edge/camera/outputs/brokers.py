@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from edge.camera.outputs.discovery import Topics
-from edge.camera.outputs.home_assistant import HomeAssistant
+from edge.camera.outputs.home_assistant import HomeAssistant, new_sender
 from edge.camera.outputs.states import State
 from edge.camera_config import CameraConfig
 from edge.connection.mqtt import Address
@@ -39,14 +39,14 @@ class Brokers:
         self._file, self._device, self._fleet, self._place = folder / FILE, device, fleet, announced(folder)
         self.current: HomeAssistant | None = None
         self._former: HomeAssistant | None = None
-        self._give_up_at_s = 0.0
+        self._give_up_at_s, self._sender = 0.0, new_sender()
 
     def publish(self, config: CameraConfig, states: Collection[State], now_s: float) -> None:
         topics = Topics(config.discovery_prefix, self._device)
         if config.mqtt != (self.current.url if self.current else ""):
             if self.current is not None:
                 self.current.close()
-            self.current = HomeAssistant(config.mqtt, topics, self._fleet) if config.mqtt else None
+            self.current = HomeAssistant(config.mqtt, topics, self._fleet, self._sender) if config.mqtt else None
         self._withdraw((config.mqtt, topics), now_s)
         if self.current is not None:
             self.current.publish(states, now_s, has_pictures=config.mqtt_pictures)
@@ -56,7 +56,7 @@ class Brokers:
     def _withdraw(self, wanted: Place, now_s: float) -> None:
         is_former = self._place is not None and _without_login(self._place) != _without_login(wanted)
         if self._place is not None and is_former and self._former is None:
-            self._former, self._give_up_at_s = HomeAssistant(*self._place), now_s + GIVE_UP_S
+            self._former, self._give_up_at_s = HomeAssistant(*self._place, "", self._sender), now_s + GIVE_UP_S
         if self._former is not None and (not is_former or self._former.withdraw() or now_s > self._give_up_at_s):
             self._former.close(for_good=is_former)
             self._former = None

@@ -40,10 +40,15 @@ REJECTED_S: Final = 120
 """The pause after the broker has rejected the login."""
 
 
+def new_sender() -> str:
+    """Return a heartbeat that identifies a process, and sorts by its start."""
+    return f"{time.time():020.3f}-{secrets.token_hex(4)}"
+
+
 class HomeAssistant:
     """Stays connected in the background until `close`. `fleet` is empty for a camera that has none."""
 
-    def __init__(self, url: str, topics: Topics, fleet: str = "") -> None:
+    def __init__(self, url: str, topics: Topics, fleet: str = "", sender: str = "") -> None:
         self.url, self.topics, self._address, self._failure = url, topics, Address.parse(url), ""
         self._identifiers = [topics.name, *([f"bitfleet_{fleet}_{topics.device}"] if fleet else [])]
         self._sent: dict[str, object] = {}
@@ -53,9 +58,8 @@ class HomeAssistant:
         self._platforms: dict[str, str] = {}
         """The entities that Home Assistant may know, also from before a restart."""
         self._repeat_at_s, self._described_at_s, self._connected_at_s = 0.0, -inf, inf
-        self._sender = f"{time.time():020.3f}-{secrets.token_hex(4)}"
-        self._rival, self._rival_at_s = "", -inf
-        client = self._client = client_for(self._address, f"{topics.name}-{self._sender[-8:]}")
+        self._sender, self._rival, self._rival_at_s = sender or new_sender(), "", -inf
+        client = self._client = client_for(self._address, f"{topics.name}-{secrets.token_hex(4)}")
         client.on_connect, client.on_message = self._on_connect, self._on_message
         client.on_connect_fail = client.on_disconnect = self._on_lost
         client.will_set(topics.own("online"), "offline", qos=1, retain=True)

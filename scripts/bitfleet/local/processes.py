@@ -197,7 +197,7 @@ class Children(AbstractContextManager["Children"]):
         self, api: AggregatorApi, name: str, folder: Path, environment: Mapping[str, str] = NOTHING, **settings: Any
     ) -> Child:
         """Start an agent that joins with a new token and keeps its state in `folder`."""
-        folder.mkdir()
+        folder.mkdir(exist_ok=True)
         token = folder / "join-token"
         token.write_text(api.join_token())
         token.chmod(0o600)

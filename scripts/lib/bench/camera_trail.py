@@ -99,7 +99,7 @@ def story(files: Sequence[Path], folder: Path, job: Mapping[str, Any]) -> Iterat
 
 def _story_frame(file: Path) -> Frame:
     picture = _frame(file)
-    return Frame(class_of(file), "day" if np.mean(picture) > DAYLIGHT else "night", picture)
+    return Frame(class_of(file), "day" if np.asarray(picture).mean() > DAYLIGHT else "night", picture)
 
 
 def alone(files: Sequence[Path], model: Path, folder: Path) -> Iterator[Figure]:

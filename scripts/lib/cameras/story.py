@@ -92,8 +92,9 @@ def _upload(home: Home, frames: Sequence[Frame]) -> None:
 
 
 def _label(home: Home, page: Page, question: str, part: int, mistyped: str = "") -> int:
+    home.ask("keep", region="none")  # returns once the last frame has been handled
+    page.reload()  # so that all pictures are in the rows
     page.locator("#questions").get_by_role("button", name=question).click()
-    page.get_by_role("button", name="Group again").click()
     waiting = home.ask(f"now?question={question}")["waiting"]
     expect(page.locator(f"#rows [data-id*='/{question}/']")).to_have_count(min(waiting, 200))
     return home.label_all(page, lambda truth: (name := truth.split()[part]) + "x" * (name == mistyped))

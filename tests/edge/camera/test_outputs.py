@@ -144,6 +144,17 @@ def test_a_web_hook_gets_the_newest_state_once_it_works(monkeypatch: pytest.Monk
     assert [seen for code, seen in received if code == 200] == ["dog", None]
 
 
+def test_a_web_hook_that_rejects_the_login_is_left_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(actions, "RETRY_S", (0.0,))
+    requests = []
+    with serving(lambda request: requests.append(request.path) or reply(request, 403, b"")) as url:
+        action = Action(Rule(post=url), "door")
+        for now_s, seen in enumerate(("cat", "dog")):
+            action.update(states(seen, now_s), now_s)
+            eventually(lambda: "after 5 minutes" in action.problem, "the problem")
+    assert len(requests) == 1
+
+
 def test_a_command_runs_once_the_answer_has_lasted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("BITFLEET_TOKEN", "secret")
     title, log = "$(touch x); cat", tmp_path / "log"
@@ -226,6 +237,17 @@ def test_a_broker_that_drops_the_messages_is_reported(tmp_path: Path, monkeypatc
         (tmp_path / "acl").write_text("topic readwrite #\n")
         process.send_signal(signal.SIGHUP)
         eventually(lambda: camera.publish(cat, time.monotonic()) or not camera.problem, "the recovery")
+
+
+def test_the_entities_move_to_another_prefix(url: str, assistant: MqttClient, tmp_path: Path) -> None:
+    for prefix in ("homeassistant", "ha"):
+        config = CameraConfig(mqtt=url, discovery_prefix=prefix)
+        with closing(Brokers(tmp_path, "door", "")) as brokers:
+            while announced(tmp_path) != (url, Topics(prefix, "door")):
+                brokers.publish(config, states("cat", 0, "", "cat"), time.monotonic())
+                time.sleep(0.05)
+            assert not brokers.current.problem
+    eventually(lambda: assistant.on(CONFIG)[-1] == b"", "the old entities are gone")
 
 
 @pytest.mark.parametrize("restarts", [False, True])
