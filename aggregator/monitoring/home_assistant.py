@@ -95,7 +95,12 @@ class HomeAssistant:
     """
 
     def __init__(
-        self, prefix: str, fleet: FleetContext, announce: Announce, broadcast: Announce, earlier: Sequence[str] = ()
+        self,
+        prefix: str,
+        fleet: FleetContext,
+        announce: Announce,
+        broadcast: Announce = lambda *_: None,
+        earlier: Sequence[str] = (),
     ) -> None:
         self._prefix, self._fleet, self._announce, self._broadcast = prefix, fleet, announce, broadcast
         self._earlier = earlier
