@@ -31,11 +31,11 @@ pytestmark = pytest.mark.quick
 
 @pytest.fixture
 def camera(tmp_path: Path):
-    """Asks `colour` and `warm` about the same picture."""
+    """Asks `colour` and `warm` about the same pictures."""
     learner = learner_in(tmp_path)
     fill(learner.library, labelled=True, question="colour", red=4, blue=4, green=4)
     for colour, answer in {"red": "yes", "blue": "no"}.items():
-        added = [learner.library.add(jpeg(picture(colour, 20 + at)), list, "warm").name for at in range(4)]
+        added = [learner.library.add(jpeg(picture(colour, at)), list, "warm").name for at in range(4)]
         learner.library.label(added, answer)
     (tmp_path / "uploads").mkdir()
     table = {"source": str(tmp_path / "uploads"), "region": {name: {"question": name} for name in ("colour", "warm")}}
@@ -71,6 +71,7 @@ def test_each_question_has_its_own_classes_and_learns_only_when_they_change(came
 def test_the_fleet_evaluates_a_picture_among_the_classes_of_its_question(camera: Camera, tmp_path: Path) -> None:
     source, model = open_source(camera.learner.library.folder), camera.learner.model
     features = features_of(source, model, tmp_path)
+    assert len(features) == 20
     classifiers = ridge.solve(sums_of(features), float(model.scale.step)).held_out
 
     def confused(*names: str) -> set[tuple[str, str]]:
