@@ -1,6 +1,6 @@
 // The history of visits, in which one tap corrects a wrong answer.
 
-import { $, button, change, changed, get, guarded, make, page } from "./shared.js";
+import { $, button, change, changed, get, guarded, make, page, percent } from "./shared.js";
 
 const AT_ONCE = 20;
 const MAX_BUTTONS = 8;
@@ -23,7 +23,7 @@ export async function showHistory() {
 }
 
 function visitOf({ visit, at, region, seen, confidence, label, picture }) {
-  const answer = seen === null ? "no answer" : `${seen} ${Math.round(100 * confidence)} %`;
+  const answer = (seen ?? "no answer") + percent({ seen, confidence });
   const names = picture ? page.now.classes.slice(0, MAX_BUTTONS).filter((name) => name !== (label || seen)) : [];
   const correct = (name) => () => change("correct", { visit, name }, { done: () => (touchedAt = -Infinity) });
   return make("li", { className: "visit" },

@@ -1,7 +1,7 @@
 // The live pictures with their regions, and the answers, which one tap corrects.
 
 import { prependRows } from "./rows.js";
-import { $, all, button, change, changed, classesOf, make, page, request } from "./shared.js";
+import { $, all, button, change, changed, classesOf, make, page, percent, request } from "./shared.js";
 
 const EDGES = ["left", "top", "right", "bottom"];
 const MAX_BUTTONS = 8;
@@ -19,7 +19,7 @@ export function showLive() {
     live.hidden = !url;
     if (url && picture.complete) picture.src = `${url}&at=${Date.now()}`;
     const boxes = regions.filter((each) => each.camera === camera).map((each) =>
-      boxAt(each.box, caption(each) + (each.seen ? ` ${Math.round(100 * each.confidence)} %` : "")));
+      boxAt(each.box, caption(each) + percent(each)));
     if ($("#regions").open && fields.camera.value === camera) boxes.push(boxAt(enteredBox(), "", "box entered"));
     $("div", live).replaceChildren(...boxes);
   });

@@ -3,6 +3,7 @@
 export const $ = (selector, within = document) => within.querySelector(selector);
 export const all = (selector, within = document) => [...within.querySelectorAll(selector)];
 export const plural = (count, noun) => `${count} ${noun}${count === 1 ? "" : "s"}`;
+export const percent = ({ seen, confidence }) => (seen && seen !== "unknown" ? ` ${Math.round(100 * confidence)} %` : "");
 
 export function make(tag, properties, ...children) {
   const element = Object.assign(document.createElement(tag), properties);
