@@ -1,4 +1,4 @@
-"""Read and edit the graph in an ONNX file without the onnx package, which is not installed on devices.
+"""Read, edit and write ONNX files without the onnx package, which is not installed on devices.
 
 A Protocol Buffers message is a sequence of fields. Each has a tag (8 × field number + wire type) and a value, which for
 wire type 2 starts with its length. Fields that are not edited are copied verbatim.
@@ -7,9 +7,12 @@ Readers merge repeated graph messages, so bytes appended to a file can extend it
 """
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Final, Self
+from typing import Any, Final, Self
+
+import numpy as np
+import numpy.typing as npt
 
 from protocol.codec.varint import varint
 
@@ -17,10 +20,12 @@ Bytes = bytes | memoryview
 
 _NUMBER, _BYTES = 0, 2
 _FIXED: Final = {1: 8, 5: 4}
-_GRAPH, _OPSET, _METADATA = 7, 8, 14
+_IR_VERSION, _PRODUCER, _GRAPH, _OPSET, _METADATA = 1, 2, 7, 8, 14
 _NODE, _INITIALIZER, _INPUT, _OUTPUT, _VALUE = 1, 5, 11, 12, 13
-FLOAT, UINT8, INT8, INT64, INT4 = 1, 2, 3, 7, 22
+FLOAT, UINT8, INT8, INT32, INT64, INT4 = 1, 2, 3, 6, 7, 22
 """ONNX element types."""
+_DTYPES: Final = {FLOAT: "<f4", UINT8: "|u1", INT8: "|i1", INT32: "<i4", INT64: "<i8"}
+_KINDS: Final = {dtype: kind for kind, dtype in _DTYPES.items()}
 
 
 @dataclass
@@ -64,14 +69,25 @@ class Tensor:
         fields = _Fields(data)
         return cls(fields.text(8), sum(fields.numbers[2]), fields.numbers[1], next(iter(fields.messages[9]), b""), data)
 
+    @classmethod
+    def of(cls, name: str, values: npt.NDArray[Any]) -> Self:
+        return cls(name, _KINDS[values.dtype.str], list(values.shape), values.tobytes())
+
+    def array(self) -> npt.NDArray[Any]:
+        """Return the raw elements, with INT4 as int8."""
+        if self.kind != INT4:
+            return np.frombuffer(self.raw, _DTYPES[self.kind]).reshape(self.shape)
+        pairs = np.frombuffer(self.raw, np.int8)
+        return (np.stack([pairs << 4, pairs], axis=1) >> 4).ravel()[: np.prod(self.shape)].reshape(self.shape)
+
     def parts(self) -> Iterator[Bytes]:
         """Yield the serialized message in pieces."""
         if self.data:
             yield self.data
             return
         for size in self.shape:
-            yield _tag(1, _NUMBER) + varint(size)
-        yield _tag(2, _NUMBER) + varint(self.kind) + _field(8, self.name.encode())
+            yield _number(1, size)
+        yield _number(2, self.kind) + _field(8, self.name.encode())
         yield _tag(9, _BYTES) + varint(len(self.raw))
         yield self.raw
 
@@ -97,28 +113,63 @@ class Model:
 
     def serialized(self, domain: str, pictures: Iterable[str]) -> bytes:
         """Serialize the edited file, importing version 1 of `domain` and declaring `pictures` as 4-D uint8 values."""
-        parts: list[Bytes] = [_field(_NODE, node.serialized()) for node in self.nodes]
-        for constant in self.constants.values():
-            pieces = list(constant.parts())
-            parts += [_tag(_INITIALIZER, _BYTES) + varint(sum(map(len, pieces))), *pieces]
+        parts = _body(self.nodes, self.constants.values())
         shape = _field(1, b"") * 4
-        kind = _field(2, _field(1, _tag(1, _NUMBER) + varint(UINT8) + _field(2, shape)))
+        kind = _field(2, _field(1, _number(1, UINT8) + _field(2, shape)))
         parts += [_field(_VALUE, _field(1, name.encode()) + kind) for name in pictures]
         parts += [raw for number, _, raw in _walk(self._graph) if number not in {_NODE, _INITIALIZER}]
         head = _tag(_GRAPH, _BYTES) + varint(sum(map(len, parts)))
-        imported = _field(_OPSET, _field(1, domain.encode()) + _tag(2, _NUMBER) + varint(1))
+        imported = _field(_OPSET, _field(1, domain.encode()) + _number(2, 1))
         others = [raw for number, _, raw in _walk(self._data) if number != _GRAPH]
         return b"".join([*others, imported, head, *parts])
 
 
+def new_model(
+    nodes: Iterable[Node],
+    constants: Iterable[Tensor],
+    ends: Sequence[bytes],
+    facts: Mapping[str, str],
+    *,
+    opset: int,
+    ir_version: int,
+) -> bytes:
+    """Serialize a file with the metadata `facts`. `ends` are from `declared`: the input, and then the outputs."""
+    parts = [*_body(nodes, constants), _field(2, b"bitfleet"), _field(_INPUT, ends[0])]
+    parts += [_field(_OUTPUT, each) for each in ends[1:]]
+    head = [_number(_IR_VERSION, ir_version), _field(_PRODUCER, b"bitfleet"), _field(_OPSET, _number(2, opset))]
+    head += [_field(_METADATA, _field(1, key.encode()) + _field(2, text.encode())) for key, text in facts.items()]
+    return b"".join([*head, _tag(_GRAPH, _BYTES), varint(sum(map(len, parts))), *parts])
+
+
+def declared(name: str, kind: int, shape: Iterable[int | str]) -> bytes:
+    """Encode a value's type. A size that is a name is free."""
+    sizes = (_field(1, _number(1, size) if isinstance(size, int) else _field(2, size.encode())) for size in shape)
+    return _field(1, name.encode()) + _field(2, _field(1, _number(1, kind) + _field(2, b"".join(sizes))))
+
+
+def attribute(name: str, value: int | Sequence[int]) -> bytes:
+    """Encode an attribute of the type INT or INTS. Its numbers must not be negative."""
+    if isinstance(value, int):
+        return _field(1, name.encode()) + _number(3, value) + _number(20, 2)
+    return _field(1, name.encode()) + b"".join(_number(8, each) for each in value) + _number(20, 7)
+
+
 def with_output(model: bytes, name: str, kind: int) -> bytes:
     """Expose the intermediate value `name`, with element type `kind`, as an additional output."""
-    value = _field(1, name.encode()) + _field(2, _field(1, _tag(1, _NUMBER) + varint(kind)))
+    value = _field(1, name.encode()) + _field(2, _field(1, _number(1, kind)))
     return model + _field(_GRAPH, _field(_OUTPUT, value))
 
 
 def metadata(model: bytes) -> dict[str, str]:
     return {pair.text(1): pair.text(2) for pair in map(_Fields, _Fields(model).messages[_METADATA])}
+
+
+def _body(nodes: Iterable[Node], constants: Iterable[Tensor]) -> list[Bytes]:
+    parts: list[Bytes] = [_field(_NODE, node.serialized()) for node in nodes]
+    for constant in constants:
+        pieces = list(constant.parts())
+        parts += [_tag(_INITIALIZER, _BYTES) + varint(sum(map(len, pieces))), *pieces]
+    return parts
 
 
 class _Fields:
@@ -170,6 +221,10 @@ def _read_varint(data: memoryview, at: int) -> tuple[int, int]:
 
 def _tag(number: int, kind: int) -> bytes:
     return varint(8 * number + kind)
+
+
+def _number(number: int, value: int) -> bytes:
+    return _tag(number, _NUMBER) + varint(value)
 
 
 def _field(number: int, value: Bytes) -> bytes:
