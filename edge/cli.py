@@ -1,47 +1,39 @@
 """`bitfleet-edge`, the command on a device. Turns errors into messages and exit codes."""
 
+# ruff: noqa: PLC0415 (each command imports only what it needs)
+
+import gc
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final, NoReturn
 
-from edge.config import ConfigError, default_device
-from edge.connection.trust import TrustError
-from edge.daemon.service import serve, settings_of
-from edge.daemon.uploader import Revoked
-from edge.data import DataError
-from edge.first_boot.takeover import TakeoverError
-from edge.inference.runtime import NoModel
-from edge.inference.session import InferenceFailed, ModelRefused
-from edge.joining.join import JoinError
-from edge.joining.membership import MembershipError
-from edge.machine.waiting import Waiting
-from edge.measure.document import DocumentError
-from edge.measure.subject import MeasureError
-from edge.storage.files import AlreadyRunning
-from edge.training.task import TrainerError
-from edge.updating.slots import Launch, Role
 from protocol.cli.os_errors import describe
-from protocol.errors import ProtocolError
 
-NEEDS_PERSON: Final = (ConfigError, JoinError, MembershipError, Revoked, TrustError)
-"""Errors that a restart does not fix."""
+NEEDS_PERSON: Final = {
+    "edge.connection.trust": "TrustError",
+    "edge.daemon.uploader": "Revoked",
+    "edge.joining.join": "JoinError",
+    "edge.joining.membership": "MembershipError",
+    "edge.setting_checks": "ConfigError",
+}
+"""Errors that a restart does not fix, by module."""
 NEEDS_PERSON_CODE: Final = 78
 """EX_CONFIG from sysexits.h. systemd does not restart a service that exits with this code."""
-EXPECTED: Final = (
-    AlreadyRunning,
-    DataError,
-    DocumentError,
-    InferenceFailed,
-    MeasureError,
-    ModelRefused,
-    NoModel,
-    OSError,
-    ProtocolError,
-    TakeoverError,
-    TrainerError,
-)
+EXPECTED: Final = {
+    "builtins": "OSError",
+    "edge.data.dataset": "DataError",
+    "edge.first_boot.takeover": "TakeoverError",
+    "edge.inference.runtime": "NoModel",
+    "edge.inference.session": "InferenceFailed ModelRefused",
+    "edge.measure.document": "DocumentError",
+    "edge.measure.subject": "MeasureError",
+    "edge.storage.files": "AlreadyRunning",
+    "edge.training.task": "TrainerError",
+    "protocol.errors": "ProtocolError",
+}
 """Other errors whose message is enough for the user. Anything else is a bug and keeps its traceback."""
 
 VARIABLES: Final = {"BITFLEET_AGGREGATOR", "BITFLEET_EDGE_STATE", "BITFLEET_JOIN_TOKEN", "BITFLEET_TOKEN"}
@@ -51,25 +43,56 @@ VARIABLES: Final = {"BITFLEET_AGGREGATOR", "BITFLEET_EDGE_STATE", "BITFLEET_JOIN
 def main(run: Callable[[], object] = lambda: _run_command(sys.argv[1:])) -> None:
     try:
         run()
-    except NEEDS_PERSON as error:
+    except _loaded(NEEDS_PERSON) as error:
         _fail(str(error), _show_problem(error) if sys.argv[1:2] == ["run"] else 1)
-    except EXPECTED as error:
+    except _loaded(EXPECTED) as error:
         _fail(describe(error) if isinstance(error, OSError) else str(error))
+
+
+@contextmanager
+def importing() -> Iterator[None]:
+    """Keep the garbage collector from searching the modules that a block imports, now and at exit."""
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
+def _loaded(errors: dict[str, str]) -> tuple[type[Exception], ...]:
+    """Look up errors without importing their modules. A module that is not loaded has raised nothing."""
+    return tuple(getattr(sys.modules[at], name) for at in errors.keys() & sys.modules for name in errors[at].split())
 
 
 def _run_command(arguments: list[str]) -> None:
     """Run a command. The service avoids importing typer, which would use 6 MB for as long as it runs."""
     match arguments:
         case ["run", "--config", file] if VARIABLES.isdisjoint(os.environ):
+            from edge.daemon.service import serve, settings_of
+
             serve(settings_of(Path(file)))
+        case ["infer", *options]:
+            with importing():
+                from typer import Typer
+
+                from edge.commands.infer import infer
+
+            alone = Typer(add_completion=False, pretty_exceptions_enable=False)
+            alone.command(context_settings={"help_option_names": ["-h", "--help"]})(infer)
+            alone(options, prog_name="bitfleet-edge infer")
         case _:
-            from edge.commands.app import app  # noqa: PLC0415
+            from edge.commands.app import app
 
             app(prog_name="bitfleet-edge")
 
 
 def _show_problem(error: Exception) -> int:
     """Show on the board that the user has to act, and return the exit code."""
+    from edge.config import default_device
+    from edge.machine.waiting import Waiting
+    from edge.updating.slots import Launch, Role
+
     Waiting(default_device()).show(f"you: {error}")
     launch = Launch.read()
     on_trial = launch is not None and launch.role is Role.TRIAL
@@ -77,7 +100,7 @@ def _show_problem(error: Exception) -> int:
 
 
 def _fail(message: str, code: int = 1) -> NoReturn:
-    from protocol.cli.terminal import say  # noqa: PLC0415
+    from protocol.cli.terminal import say
 
     say(message, label="error", style="red", stderr=True)
     sys.exit(code)

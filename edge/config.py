@@ -14,7 +14,6 @@ from typing import Any, Final, Self
 from urllib.parse import urlsplit
 
 from edge.camera_config import CameraConfig
-from edge.meters.choose import AUTO, parse_meter
 from edge.setting_checks import Checks, checked, flag, integer, real
 from edge.setting_checks import ConfigError as ConfigError  # noqa: PLC0414 (callers import it from here)
 from edge.setting_checks import unknown as unknown  # noqa: PLC0414
@@ -25,6 +24,7 @@ from protocol.wire.identity import Identity
 from protocol.wire.topics import check_name
 
 GIGABYTE: Final = 1 << 30
+AUTO: Final = "auto"
 
 
 @dataclass(frozen=True, slots=True)
@@ -191,6 +191,8 @@ def _url(value: Any) -> str:
 
 
 def _meter(value: Any) -> str:
+    from edge.meters.choose import parse_meter  # noqa: PLC0415 (slow to import, and `infer` needs no meter)
+
     parse_meter(str(value))
     return str(value)
 

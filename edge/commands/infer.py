@@ -1,5 +1,7 @@
 """`bitfleet-edge infer`: classify pictures or the frames of a camera, with the installed model or a file."""
 
+# ruff: noqa: PLC0415 (imports take longer than a picture does, so those that few runs need come late)
+
 import json
 import os
 import re
@@ -8,29 +10,23 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import asdict
-from functools import cache, partial
+from functools import cache
 from pathlib import Path
 from typing import Annotated, Any, Final
 
 import typer
-from rich.console import Console
-from rich.progress import BarColumn, MofNCompleteColumn, Progress, TimeRemainingColumn
-from rich.text import Text
 
 from edge.commands.options import ConfigFile, StateDir, Threads
 from edge.config import Config, read_config
 from edge.data import DataError
-from edge.data.source import class_names
 from edge.inference.answers import Answer, Classifier, NamesOf, Skipped, Summary, Tally
 from edge.inference.models import Following, Models, from_file
 from edge.inference.runtime import NoModel, Runtime, Serving
-from edge.inference.session import metadata
+from edge.inference.session import UNTESTED, metadata
 from edge.inference.sources import STANDARD_INPUT, FrameFormat, Source, stored, streamed
 from edge.storage.files import JOURNAL_FILE, MODELS_FOLDER
-from edge.storage.journal import read_record
 from protocol.classifier.class_names import is_number, positions
 from protocol.classifier.confidence import UNKNOWN
-from protocol.cli.terminal import class_table, shown
 from protocol.cli.text import printable
 
 INTERRUPTED: Final = 128 + signal.SIGINT
@@ -76,13 +72,12 @@ def infer(
     """
     settings = read_config(config, {"state_dir": state, "threads": threads})
     source = _source(pictures or [], frames)
-    console = Console(stderr=True)
     if precision is not None and model is None:
         raise DataError(f"--precision {precision}: chooses from a nested file; expected one with --model")
-    with _models(settings, model, precision, batch, console, watch=watch) as models:
+    with _models(settings, model, precision, batch, watch=watch) as models:
         _require_classes(models())  # before anything is read
-        classifier = Classifier(models, _names_of(settings, console, installed=model is None), batch, top)
-        code = _run(classifier, source, console, as_json=as_json)
+        classifier = Classifier(models, _names_of(settings, installed=model is None), batch, top)
+        code = _run(classifier, source, as_json=as_json)
     if code:
         raise typer.Exit(code)
 
@@ -93,23 +88,23 @@ def _require_classes(serving: Serving) -> None:
         raise NoModel("the model knows no classes yet: label pictures of two classes, and wait for the first round")
 
 
-def _run(classifier: Classifier, source: Source, console: Console, *, as_json: bool) -> int:
+def _run(classifier: Classifier, source: Source, *, as_json: bool) -> int:
     """Classify all pictures and return the exit code."""
     tally, interrupted = Tally(), False
     try:
-        with _interruptible(), _ignore_broken_pipe(), _bar(console, source) as advance:
+        with _interruptible(), _ignore_broken_pipe(), _bar(source) as advance:
             for answered in classifier.answers(source.items):
                 tally.add(answered)
                 for one in answered:
-                    _print_answer(one, console, as_json=as_json)
+                    _print_answer(one, as_json=as_json)
                 advance(len(answered))
     except KeyboardInterrupt:
         interrupted = True
     finally:
         with _ignore_broken_pipe():
-            _print_summary(tally.summary(), console, as_json=as_json)
+            _print_summary(tally.summary(), as_json=as_json)
         for note in source.colours.notes:
-            _warn(console, note)
+            _warn(note)
     return INTERRUPTED if interrupted else int(tally.skipped > 0)
 
 
@@ -134,36 +129,38 @@ def _source(pictures: list[Path], frames: str | None) -> Source:
 
 
 @contextmanager
-def _models(
-    settings: Config, file: Path | None, precision: str | None, batch: int, console: Console, *, watch: bool
-) -> Iterator[Models]:
+def _models(settings: Config, file: Path | None, precision: str | None, batch: int, *, watch: bool) -> Iterator[Models]:
     if file is not None:
         if watch:
             raise DataError(f"--watch: follows the model installed here, not --model {file}; expected one of the two")
-        serving = from_file(file, precision, batch=batch, threads=settings.threads)
+        serving = from_file(file, precision, batch=UNTESTED, threads=settings.threads)
         yield lambda: serving
         return
 
+    batch = batch if watch else UNTESTED  # a stream must not stall or end because of the next model
     runtime, notes = Runtime.restore(settings.state_dir / MODELS_FOLDER, batch=batch, threads=settings.threads)
     for note in notes:
-        _warn(console, note)
+        _warn(note)
     if not watch:
         yield lambda: runtime.serving
         return
-    with Following(runtime, partial(_warn, console)) as following:
+    with Following(runtime, _warn) as following:
         yield following
 
 
-def _names_of(settings: Config, console: Console, *, installed: bool) -> NamesOf:
+def _names_of(settings: Config, *, installed: bool) -> NamesOf:
     """Name the classes of a model that has no names: use the fleet's for its own model, else those in the settings.
 
     The device's folder names are the last resort. They come with a warning, because the model may have been trained on
     others. Numeric folder names are not used, because a missing folder would shift the rest.
     """
-    fleet = read_record(settings.state_dir / JOURNAL_FILE).classes if installed else ()
 
     @cache
     def names_of(classes: int) -> tuple[str, ...] | None:
+        from edge.data.source import class_names
+        from edge.storage.journal import read_record
+
+        fleet = read_record(settings.state_dir / JOURNAL_FILE).classes if installed else ()
         if len(fleet) == classes and fleet != positions(classes):
             return fleet
         if settings.classes is not None:
@@ -172,19 +169,24 @@ def _names_of(settings: Config, console: Console, *, installed: bool) -> NamesOf
         if found is None or any(map(is_number, found)):
             return found and positions(classes)
         note = f"the model names no classes: their names are those of the folders in {settings.data}, in sorted order"
-        _warn(console, note)
+        _warn(note)
         return found
 
     return names_of
 
 
 @contextmanager
-def _bar(console: Console, source: Source) -> Iterator[Callable[[int], None]]:
-    """Show a progress bar on a terminal if the number of pictures is known. Yields a function that advances it."""
+def _bar(source: Source) -> Iterator[Callable[[int], None]]:
+    """Show a progress bar on a terminal for a known number of several pictures. Yields a function that advances it."""
+    if source.total in {None, 1} or not sys.stderr.isatty():
+        yield lambda _: None
+        return
+    from rich.console import Console
+    from rich.progress import BarColumn, MofNCompleteColumn, Progress, TimeRemainingColumn
+
     columns = (BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
     shared = sys.stdout.isatty()  # print lines above the bar, unless they go to a file
-    hidden = source.total is None or not console.is_terminal
-    with Progress(*columns, console=console, transient=True, redirect_stdout=shared, disable=hidden) as progress:
+    with Progress(*columns, console=Console(stderr=True), transient=True, redirect_stdout=shared) as progress:
         task = progress.add_task("", total=source.total)
         yield lambda count: progress.advance(task, count)
 
@@ -210,15 +212,17 @@ def _ignore_broken_pipe() -> Iterator[None]:
         os.close(nowhere)
 
 
-def _warn(console: Console, note: str) -> None:
-    console.print(shown(note, "yellow"), soft_wrap=True)
+def _warn(note: str, label: str = "") -> None:
+    from protocol.cli.terminal import say
+
+    say(note, label=label, style="yellow", stderr=True)
 
 
-def _print_answer(one: Answer | Skipped, console: Console, *, as_json: bool) -> None:
+def _print_answer(one: Answer | Skipped, *, as_json: bool) -> None:
     if as_json:
         print(json.dumps(_plain(one)), flush=True)
     elif isinstance(one, Skipped):
-        console.print(Text("skipped: ", "yellow") + shown(one.reason), soft_wrap=True)
+        _warn(one.reason, "skipped")
     else:
         guesses = ", ".join(f"{printable(str(guess.label))} {guess.confidence:.1%}" for guess in one.guesses)
         guesses = f"{UNKNOWN} (closest: {printable(str(one.guesses[0].label))})" if one.is_unknown else guesses
@@ -239,12 +243,14 @@ def _plain(one: Answer | Skipped) -> dict[str, Any]:
     }
 
 
-def _print_summary(summary: Summary, console: Console, *, as_json: bool) -> None:
+def _print_summary(summary: Summary, *, as_json: bool) -> None:
     if as_json:
         facts = {name: value for name, value in asdict(summary).items() if name != "accuracy" or value}
         print(json.dumps({"summary": facts}), flush=True)
         return
-    console.print(shown(str(summary)), soft_wrap=True)
+    print(printable(str(summary)), file=sys.stderr)
     if summary.accuracy:
-        console.print(shown(f"{summary.accuracy}, by the names of their folders"), soft_wrap=True)
-        console.print(class_table(summary.accuracy.classes))
+        from protocol.cli.terminal import class_table, console, say
+
+        say(f"{summary.accuracy}, by the names of their folders", stderr=True)
+        console(stderr=True).print(class_table(summary.accuracy.classes))

@@ -2,7 +2,6 @@
 
 import os
 import sys
-from importlib.metadata import version
 from pathlib import Path
 from typing import Annotated, Final
 
@@ -13,6 +12,8 @@ from protocol.wire.token_kinds import is_placeholder, is_user_token
 
 def _show_version(context: typer.Context, wanted: bool) -> None:
     if wanted:
+        from importlib.metadata import version  # noqa: PLC0415 (slow to import)
+
         print(context.find_root().info_name, version("bitfleet"))
         raise typer.Exit
 
@@ -52,6 +53,8 @@ Meter = Annotated[
         " hwmon:NAME, shelly:mqtt://HOST/ID, tasmota:mqtt://HOST/TOPIC, replay:FILE.",
     ),
 ]
+STDOUT: Final = Path("-")
+"""The value of `--json` without a file."""
 JOIN_TOKEN: Final = "BITFLEET_JOIN_TOKEN"  # noqa: S105 (a variable's name)
 ANY_TOKEN: Final = "BITFLEET_TOKEN"  # noqa: S105
 """For `bitfleet-aggregator` the same variable holds a user's token."""

@@ -187,7 +187,7 @@ class Tally:
 
     def summary(self) -> Summary:
         seconds, pictures, taken = time.monotonic() - self._began_s, self._pictures.total(), memory()
-        p50_ms, p99_ms = np.percentile(self._latencies_ms, (50, 99)).tolist() if self._latencies_ms else (None, None)
+        p50_ms, p99_ms = self._percentiles_ms(50, 99) if self._latencies_ms else (None, None)
         return Summary(
             pictures=pictures,
             skipped=self.skipped,
@@ -202,6 +202,11 @@ class Tally:
             peak_memory_bytes=taken.peak_bytes,
             accuracy=self._accuracy(),
         )
+
+    def _percentiles_ms(self, *percents: int) -> list[float]:
+        """`np.percentile` imports `numpy.ma`, which takes as long as a picture."""
+        ranks = np.linspace(0, 100, len(self._latencies_ms))
+        return list(map(float, np.interp(percents, ranks, sorted(self._latencies_ms))))
 
     def _accuracy(self) -> Accuracy | None:
         index = match(tuple({label for label, _ in self._named}), self._classes).index

@@ -29,6 +29,8 @@ os.environ["ORT_DISABLE_TELEMETRY"] = "1"  # read when the library loads: a priv
 Pictures = npt.NDArray[np.uint8]
 
 SELF_TEST_PICTURES: Final = 2
+UNTESTED: Final = 0
+"""As a batch size, it skips the self-test. `Session.answer` makes the same checks on real pictures."""
 INPUT_NAME: Final = "pictures"
 OUTPUT_NAME: Final = "logits"
 INPUT_TYPE: Final = "tensor(uint8)"
@@ -126,11 +128,11 @@ class Session:
         return self._run(pictures_NCHW, with_features=self.personal is not None)[0]
 
     def answer(self, pictures_NCHW: Pictures) -> tuple[Float32, npt.NDArray[np.bool_]]:
-        """Like `infer`, but also mark the pictures that resemble no class, if the model can tell."""
-        if self.centres is None:
-            return self.infer(pictures_NCHW), np.zeros(len(pictures_NCHW), bool)
-        logits_NC, stored = self._run(pictures_NCHW, with_features=True)
-        return logits_NC, self.centres.strangers(stored)
+        """Like `infer`, but check the logits, and mark the pictures that resemble no class, if the model can tell."""
+        logits_NC, stored = self._run(pictures_NCHW, with_features=bool(self.centres or self.personal))
+        if fault := _fault_of(logits_NC, (len(pictures_NCHW), self.network.classes)):
+            raise InferenceFailed(f"the model gave {fault}")
+        return logits_NC, self.centres.strangers(stored) if self.centres else np.zeros(len(logits_NC), bool)
 
     def _run(self, pictures_NCHW: Pictures, *, with_features: bool) -> tuple[Float32, Any]:
         expected = self.network.input_shape
@@ -170,7 +172,7 @@ def verified_session(
     facts = metadata(session)
     centres = Centres.parse(facts) if len(session.get_outputs()) > 1 else None
     found = Session(network, session, class_names_in(facts, network), personal, centres)
-    for pictures in dict.fromkeys((SELF_TEST_PICTURES, batch)):
+    for pictures in () if batch == UNTESTED else dict.fromkeys((SELF_TEST_PICTURES, batch)):
         _self_test(found, pictures)
     release_memory()
     return found
@@ -243,12 +245,15 @@ def _self_test(session: Session, pictures: int) -> None:
         logits_NC = session.infer(pictures_NCHW)
     except InferenceFailed as error:
         raise ModelRefused(f"fails its self-test: {error}") from error
+    if fault := _fault_of(logits_NC, (pictures, network.classes)):
+        raise ModelRefused(f"self-test gave {fault}")
+
+
+def _fault_of(logits_NC: Float32, shape: tuple[int, int]) -> str:
     finite = bool(np.isfinite(logits_NC).all())
-    if logits_NC.shape != (pictures, network.classes) or not finite:
-        raise ModelRefused(
-            f"self-test gave logits of shape {logits_NC.shape}, finite: {finite}; expected"
-            f" {(pictures, network.classes)}, all finite"
-        )
+    if logits_NC.shape == shape and finite:
+        return ""
+    return f"logits of shape {logits_NC.shape}, finite: {finite}; expected {shape}, all finite"
 
 
 def _why(error: Exception) -> str:

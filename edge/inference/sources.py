@@ -17,9 +17,6 @@ from PIL import Image
 from edge.data import DataError, Pictures
 from edge.data.class_folders import TABLES, by_class, files_below, is_picture
 from edge.data.fit import Colours, fit_array, fit_picture
-from edge.data.idx import has_idx, load_idx_pictures
-from edge.data.labelled_files import labelled_files
-from edge.data.npz import load_npz_pictures
 from edge.data.picture_file import MAX_PIXELS, read_picture
 from protocol.model.architecture import Shape
 
@@ -175,6 +172,16 @@ def _part(path: Path, colours: Colours) -> tuple[Iterator[Item], int]:
         kind = path.stat().st_mode
     except OSError as error:
         return iter([_unreadable(str(path), DataError(f"{path}: {error.strerror}"))]), 1
+    if not stat.S_ISDIR(kind) and not path.name.lower().endswith((".npz", *TABLES)):
+        return iter([_file(path, colours)]), 1
+    return _collection(path, kind, colours)
+
+
+def _collection(path: Path, kind: int, colours: Colours) -> tuple[Iterator[Item], int]:
+    from edge.data.idx import has_idx, load_idx_pictures  # noqa: PLC0415 (these take longer than one picture does)
+    from edge.data.labelled_files import labelled_files  # noqa: PLC0415
+    from edge.data.npz import load_npz_pictures  # noqa: PLC0415
+
     try:
         if stat.S_ISDIR(kind) and has_idx(path):
             return _in_array(path, load_idx_pictures(path), colours)

@@ -1,12 +1,11 @@
 """Memory of this process, and whether the kernel limits it."""
 
+import re
 import resource
 import sys
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
-
-import psutil
 
 from protocol.cli.heap import release_memory as release_memory  # noqa: PLC0414 (part of this module's interface)
 
@@ -28,18 +27,16 @@ class Memory:
 
 
 def memory() -> Memory:
-    now_bytes = psutil.Process().memory_info().rss
-    return Memory(now_bytes, max(now_bytes, _peak_bytes()))
-
-
-def _peak_bytes() -> int:
     # On Linux, ru_maxrss survives exec, so it would report the parent's peak.
     try:
-        lines = _STATUS.read_text(encoding="utf-8").splitlines()
-    except OSError:
-        peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-        return peak if sys.platform == "darwin" else peak * KILOBYTE
-    return next((int(line.split()[1]) * KILOBYTE for line in lines if line.startswith("VmHWM:")), 0)
+        sizes = dict(re.findall(rb"Vm(RSS|HWM):\s*(\d+)", _STATUS.read_bytes()))
+        now_bytes, peak_bytes = int(sizes[b"RSS"]) * KILOBYTE, int(sizes.get(b"HWM", 0)) * KILOBYTE
+    except (OSError, KeyError):
+        import psutil  # noqa: PLC0415 (slow to import)
+
+        now_bytes = psutil.Process().memory_info().rss
+        peak_bytes = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else KILOBYTE)
+    return Memory(now_bytes, max(now_bytes, peak_bytes))
 
 
 def limits_memory(controllers: Path = CONTROLLERS) -> bool:

@@ -14,9 +14,8 @@ from typer.main import get_command
 from aggregator.commands.option_groups import with_groups
 from bitfleet.commands.table import COMMANDS, Entry, spelling
 from bitfleet.errors import Error, as_error
-from export.version import VersionOption
+from edge import cli as edge_cli
 from protocol.cli.entry import starting
-from protocol.cli.terminal import say
 
 HELP: Final = "Federated learning for Raspberry Pis and Jetsons: one image classifier, as ONNX, within energy budgets."
 _SETTINGS: Final[dict[str, Any]] = {
@@ -32,9 +31,10 @@ def main(arguments: list[str]) -> None:
         return
     name, entry = f"bitfleet {arguments[0]}", COMMANDS[arguments[0]]
     with starting(name, entry.extra):
-        run = partial(command_of(entry).main, arguments[1:], prog_name=name)
+        with edge_cli.importing():
+            run = partial(command_of(entry).main, arguments[1:], prog_name=name)
         if entry.extra == "edge" and arguments[0] != "flash":
-            import_module("edge.cli").main(run)  # it has exit codes for systemd
+            edge_cli.main(run)  # it has exit codes for systemd
         else:
             reporting(run)
 
@@ -46,6 +46,8 @@ def reporting(run: Callable[[], object]) -> None:
         with as_error():
             run()
     except Error as error:
+        from protocol.cli.terminal import say
+
         say(str(error), label="error", style="red", stderr=True)
         sys.exit(1)
     except KeyboardInterrupt:
@@ -93,6 +95,8 @@ def _respell(command: Any) -> None:
 
 def _overview() -> typer.Typer:
     """List the commands without importing any, which would take seconds and need every extra."""
+    from export.version import VersionOption
+
     app = typer.Typer(help=HELP, no_args_is_help=True, **_SETTINGS)
 
     @app.callback()

@@ -24,6 +24,7 @@ from support.servers.mqtt_client import eventually
 
 from edge.inference.runtime import Runtime
 from edge.inference.session import Pictures
+from export.writer import attach_metadata
 from protocol.wire.messages import Birth
 
 pytestmark = pytest.mark.processes
@@ -345,14 +346,27 @@ def test_a_file_or_a_batch_too_large_for_memory_is_one_line(
 ) -> None:
     path = tmp_path / "large.onnx"
     path.write_bytes(linear_model(16384))
+    np.savez(tmp_path / "digits.npz", pictures=digits[:1].repeat(batch, axis=0))
     arguments = ["infer", str(tmp_path / "digits.npz"), "--model", str(path), "--batch", str(batch)]
     command = [sys.executable, str(SHORT_OF_MEMORY), str(megabytes), *arguments]
     done = subprocess.run(command, env=ENVIRONMENT, capture_output=True, text=True, check=False)
     assert done.returncode == 1
-    assert done.stderr.startswith(f"error: model {path}: ")
-    assert done.stderr.endswith("not enough memory\n")
-    assert done.stderr.count("\n") == 1
-    assert ("4096 pictures at once" in done.stderr) == (batch == 4096)
+    *summary, error = done.stderr.splitlines()
+    assert error.startswith(f"error: model {path}: " if batch == 1 else "error: inference of 4096 pictures at once")
+    assert error.endswith("not enough memory")
+    assert len(summary) == (batch > 1)
+
+
+@pytest.mark.parametrize("program", ["edge infer", "bitfleet classify"])
+def test_one_picture_loads_neither_the_agent_nor_a_self_test(tmp_path: Path, digits: Pictures, program: str) -> None:
+    model = attach_metadata(export(0), {"class_names": json.dumps(list("abcdefghij"))})
+    Runtime(tmp_path / "models").install(model, slot_of(model, 1))
+    Image.fromarray(digits[0, 0]).save(tmp_path / "one.jpg")
+    command = [sys.executable, "-X", "importtime", "-m", *program.split(), tmp_path / "one.jpg", "--state", tmp_path]
+    done = subprocess.run(command, env=ENVIRONMENT, capture_output=True, text=True, check=True)
+    loaded = set(re.findall(r"\| +(\S+)", done.stderr))
+    assert "onnxruntime" in loaded
+    assert not loaded & {"edge.daemon", "edge.measure", "edge.data.source", "rich", "psutil", "ssl", "numpy.random"}
 
 
 def test_a_folder_without_pictures_is_an_error(tmp_path: Path) -> None:

@@ -1,0 +1,189 @@
+"""The steps of `bitfleet-edge measure`."""
+
+import json
+from collections.abc import Iterator
+from dataclasses import asdict
+from itertools import product
+from pathlib import Path
+from typing import Any, Final
+
+from rich.console import Console
+from rich.markup import escape
+from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
+
+from edge.commands.options import STDOUT
+from edge.config import Config
+from edge.inference.runtime import NoModel, Runtime
+from edge.measure.compare import between, caveats, within
+from edge.measure.document import Document, Plan, read_document, write_document
+from edge.measure.history import Entry, entries_of, remember
+from edge.measure.plot import check_plot, write_plot
+from edge.measure.report import comparison_table, notes_on, summary, table
+from edge.measure.run import measure as measure_all
+from edge.measure.run import steps_of
+from edge.measure.subject import MeasureError, ModelFile, Subject, TrainingStep, models_in
+from edge.meters.base import Meter
+from edge.meters.choose import open_meter
+from edge.storage.files import JOURNAL_FILE, MODELS_FOLDER, write_atomic
+from protocol.cli.terminal import console, say
+from protocol.model.precision import Precision
+
+QUICK: Final = Plan(windows=5, window_s=0.5, warm_up_s=3.0, baseline_s=10.0)
+MAX_BATCH: Final = 4096
+"""The same limit as in training. No board has enough memory for a batch this large."""
+
+
+def check_targets(json_file: Path | None, plot: Path | None) -> None:
+    for name, path in (("json", None if json_file == STDOUT else json_file), ("plot", plot)):
+        if path is not None and not path.absolute().parent.is_dir():
+            raise MeasureError(f"--{name} {path}: there is no folder {path.absolute().parent}")
+    if plot is not None:
+        check_plot(plot)
+
+
+def plan_of(seconds: float | None, windows: int | None, threads: int, *, quick: bool) -> Plan:
+    usual = QUICK if quick else Plan()
+    window_s = usual.window_s if seconds is None else seconds
+    return Plan(
+        windows=usual.windows if windows is None else windows,
+        window_s=window_s,
+        warm_up_s=usual.warm_up_s * (min(1.0, window_s / usual.window_s) if quick else 1.0),
+        baseline_s=usual.baseline_s,
+        threads=threads,
+    )
+
+
+def subjects_of(
+    settings: Config,
+    plan: Plan,
+    models: list[Path],
+    precision: str | None,
+    batch: str,
+    train: str | None,
+    train_batch: str,
+) -> list[Subject]:
+    state_dir, precisions = settings.state_dir, _precisions(precision)
+    batches, train_batches = _batches("batch", batch), _batches("train-batch", train_batch)
+    files = [model for path in models for model in models_in(path, precisions)]
+    if not files and train is None:
+        files = list(_installed(state_dir))
+    subjects = _inferences(files, precisions, batches, plan.threads)
+    if train is not None:
+        steps = product(precisions or ("fp32",), train_batches)
+        subjects += [TrainingStep(train, name, size, plan.threads) for name, size in steps]
+    elif not subjects:
+        have = ", ".join(dict.fromkeys(one.facts.precision for one in _inferences(files, (), (1,), 1)))
+        raise MeasureError(f"--precision {','.join(precisions)}: the models are {have}")
+    return subjects
+
+
+def measured(subjects: list[Subject], meter: str, plan: Plan, *, stderr: bool) -> Document:
+    with open_meter(meter) as opened:
+        for note in opened.notes:
+            say(f"{note}; energy is {opened.meter.description.source}", style="yellow", stderr=stderr)
+        return _with_progress(subjects, opened.meter, plan)
+
+
+def report(document: Document, json_file: Path | None, plot: Path | None, *, as_markdown: bool) -> None:
+    if json_file == STDOUT:
+        _print_json(asdict(document))
+    else:
+        _show(document, as_markdown=as_markdown)  # first, since writing a file may fail
+        if json_file is not None:
+            write_document(json_file, document)
+    if plot is not None:
+        write_plot(plot, document)
+
+
+def keep(document: Document, settings: Config, *, believe: bool, stderr: bool) -> None:
+    """Add the results to the history of this device's agent, if it has one."""
+    if (settings.state_dir / JOURNAL_FILE).exists():
+        entries = entries_of(document, settings.threads)
+        _print_entries(remember(settings.state_dir, entries, believe=believe), stderr=stderr)
+
+
+def _inferences(
+    files: list[tuple[str, bytes]], precisions: tuple[str, ...], batches: tuple[int, ...], threads: int
+) -> list[Subject]:
+    """Return a subject for each file and batch size, limited to `precisions` if any are given."""
+    found = [ModelFile(data, name, size, threads) for name, data in files for size in batches]
+    return [one for one in found if not precisions or one.facts.precision in precisions]
+
+
+def _installed(state_dir: Path) -> Iterator[tuple[str, bytes]]:
+    folder = state_dir / MODELS_FOLDER
+    runtime, _ = Runtime.restore(folder) if folder.exists() else (None, [])
+    slots = [] if runtime is None else [slot for slot in (runtime.current, runtime.previous) if slot is not None]
+    if not slots:
+        raise NoModel(f"no model in {folder}: name ONNX files to measure, or --train SPEC")
+    for slot in slots:
+        yield from ((f"version {slot.version}", data) for _, data in models_in(folder / f"{slot.digest}.onnx"))
+
+
+def _with_progress(subjects: list[Subject], meter: Meter, plan: Plan) -> Document:
+    columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
+    # Redraw only between windows, because a drawing thread would disturb the measurement.
+    with Progress(*columns, console=Console(stderr=True), transient=True, auto_refresh=False) as progress:
+        task = progress.add_task("", total=steps_of(plan, len(subjects), meter))
+        begun = False
+
+        def tell(what: str) -> None:
+            nonlocal begun
+            progress.update(task, description=escape(what), advance=int(begun), refresh=True)
+            begun = True
+
+        return measure_all(subjects, meter, plan, tell)
+
+
+def _show(document: Document, *, as_markdown: bool) -> None:
+    if as_markdown:
+        print(summary(document))
+        return
+    console().print(table(document))
+    if comparisons := within(document):
+        console().print(comparison_table(comparisons))
+    for note in notes_on(document):
+        say(note, label="note", style="yellow")
+
+
+def _print_json(plain: dict[str, Any]) -> None:
+    print(json.dumps(plain, indent=1))
+
+
+def _print_entries(entries: list[Entry], *, stderr: bool) -> None:
+    """Print the results that the next birth message will include."""
+    for entry in entries:
+        if entry.flag:
+            again = "Measure again to confirm the result, or use --believe"
+            say(f"{entry.precision}: {entry.flag}. {again}", label="not believed", style="red", stderr=stderr)
+        else:
+            cost = f"{entry.latency_ms:.3g} ms, {entry.energy_mj:.3g} mJ ({entry.source})"
+            say(f"next birth: {entry.precision} {cost}", stderr=stderr)
+
+
+def compare(first: Path, second: Path, json_file: Path | None) -> None:
+    documents = read_document(first), read_document(second)
+    comparisons = between(*documents)
+    differences = list(caveats(*documents))
+    plain = {"comparisons": [asdict(one) for one in comparisons], "caveats": differences}
+    if json_file == STDOUT:
+        _print_json(plain)
+        return
+    if json_file is not None:
+        write_atomic(json_file, json.dumps(plain, indent=1, ensure_ascii=False).encode() + b"\n", mode=0o644)
+    console().print(comparison_table(comparisons))
+    for difference in differences:
+        say(difference, label="note", style="yellow")
+
+
+def _batches(option: str, text: str) -> tuple[int, ...]:
+    sizes = []
+    for part in text.split(","):
+        if not part.strip().isdecimal() or not 1 <= int(part) <= MAX_BATCH:
+            raise MeasureError(f"--{option} {text}: expected whole numbers of 1 to {MAX_BATCH}, for example 1,8")
+        sizes.append(int(part))
+    return tuple(dict.fromkeys(sizes))
+
+
+def _precisions(text: str | None) -> tuple[str, ...]:
+    return () if text is None else tuple(dict.fromkeys(str(Precision.parse(part.strip())) for part in text.split(",")))
