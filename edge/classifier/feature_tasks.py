@@ -22,6 +22,7 @@ from edge.classifier.personal import MAX_PICTURES, adapt
 from edge.classifier.trainer import with_one
 from edge.data.dataset import DataError, Labels, Numbers
 from edge.data.load import open_source
+from edge.data.parallel import on_threads
 from edge.data.source import in_fleet
 from edge.inference.session import ModelRefused
 from edge.storage.arrays import write_arrays
@@ -136,8 +137,9 @@ def answer(request: dict[str, Any], threads: int, send: Send) -> None:
     path, result = Path(request["model"]), Path(request["result"])
     held_out = decode(Path(request["held_out"]).read_bytes()) if request.get("held_out") else None
     try:
-        model = FeatureModel(path, threads)
-        found = _features(request, model, result.parent, send)
+        model = FeatureModel(path)
+        with on_threads(threads):  # each runs whole pictures, so none waits for the others after every layer
+            found = _features(request, model, result.parent, send)
     except ModelRefused as error:
         raise TrainerError(f"model {path.name}: {error}") from error
     features = found.features

@@ -16,6 +16,7 @@ import numpy.typing as npt
 from PIL import ExifTags, Image
 
 from edge.data.dataset import DataError
+from edge.data.parallel import decoded
 from edge.data.picture_file import read_picture
 from edge.storage.files import write_atomic
 
@@ -64,8 +65,10 @@ class Looks:
     def __init__(self, paths: Sequence[Path], cache: Path | None, *, decodes: bool = True) -> None:
         known, records = {each["key"].tobytes(): each for each in _read(cache)}, np.zeros(len(paths), _RECORD)
         keys = list(map(_key, paths))
+        new = {path: key for path, key in zip(paths, keys, strict=True) if decodes and key not in known}
+        made = dict(zip(new, decoded(lambda path: _record(path, new[path]), new, (1, _SIDE, _SIDE)), strict=True))
         for at, (path, key) in enumerate(zip(paths, keys, strict=True)):
-            records[at] = known[key] if key in known else _record(path if decodes else None, key)
+            records[at] = known[key] if key in known else made[path] if decodes else _record(None, key)
         if decodes and cache is not None and known.keys() != set(keys):
             with suppress(OSError):  # a full disk must not fail the task
                 write_atomic(cache, records.tobytes(), lasting=False)

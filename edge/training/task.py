@@ -326,6 +326,7 @@ def _answered(line: str, threads: int, answer: Answer, send: Send) -> dict[str, 
 
 def _train(request: dict[str, Any], threads: int, send: Send, train: Train) -> None:
     # Imported lazily, because the agent does not need Pillow.
+    from edge.data.parallel import on_threads  # noqa: PLC0415
     from edge.data.remembered import remembering  # noqa: PLC0415
     from edge.data.source import in_fleet  # noqa: PLC0415
 
@@ -333,10 +334,11 @@ def _train(request: dict[str, Any], threads: int, send: Send, train: Train) -> N
     found, fleet, result_path = open_source(source), tuple(request["fleet"]), Path(request["result"])
     names = tuple(classes) if isinstance(classes, list) else classes
     labelled = in_fleet(found, names, fleet)
-    if Method.parse(task.method).leaves_classifier:
-        labelled = labelled.grouped(result_path.parent)
-    labelled = remembering(labelled, result_path.with_name("pictures.npz"))
-    dataset = labelled.dataset(networks.parse(task.architecture).input_shape, fleet or names)
+    with on_threads(threads):
+        if Method.parse(task.method).leaves_classifier:
+            labelled = labelled.grouped(result_path.parent)
+        labelled = remembering(labelled, result_path.with_name("pictures.npz"))
+        dataset = labelled.dataset(networks.parse(task.architecture).input_shape, fleet or names)
     for note in _notes(dataset):
         send({"event": "note", "message": note})
     with Path(request["base"]).open("rb") as base:

@@ -1,0 +1,26 @@
+"""How many threads this process should use."""
+
+import os
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from edge.data.memory_limit import control_groups, usable_memory_bytes
+
+MOST_THREADS: Final = 16
+"""More than any supported board has. On a server, a network of this size has too little work for more."""
+THREAD_BYTES: Final = 128 << 20
+"""Memory that must be there for each thread. Its stack and the engine's scratch memory take a tenth of it."""
+
+
+def usable_cores(root: Path = Path("/")) -> int:
+    """Count the cores that affinity, control groups, memory and OMP_NUM_THREADS leave to this process."""
+    limits = [len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1]
+    for folder in control_groups("cpu", root):
+        for names in (["cpu.max"], ["cpu.cfs_quota_us", "cpu.cfs_period_us"]):
+            with suppress(OSError, ValueError):  # "max" means no limit, and so does -1
+                quota, period = map(int, b" ".join((folder / name).read_bytes() for name in names).split())
+                limits += [quota // period] if quota > 0 else []
+    if (asked := os.environ.get("OMP_NUM_THREADS", "").partition(",")[0]).isdecimal() and int(asked):
+        limits.append(int(asked))
+    return max(1, min(*limits, MOST_THREADS, usable_memory_bytes(root) // THREAD_BYTES))

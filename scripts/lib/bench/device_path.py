@@ -1,0 +1,109 @@
+"""What a device spends around the network: the start of `infer`, and feature sums from files on two threads.
+
+Both use the default network at W8A8 with untrained weights, and synthetic JPEG files.
+"""
+
+import json
+import os
+import resource
+import subprocess
+import sys
+import time
+from argparse import Namespace
+from collections.abc import Iterator
+from functools import cache
+from hashlib import sha256
+from pathlib import Path
+from tempfile import mkdtemp
+from typing import Final
+
+from bitfleet.machine.evidence import Figure, at_least, at_most, typical
+from PIL import Image
+
+from aggregator.pretrained.layout import layout_spec
+from bench.harness import progress, ratios, scratch
+from edge.classifier import feature_tasks
+from edge.inference.runtime import ModelSlot, Runtime
+from edge.storage.files import MODELS_FOLDER
+from edge.training.process import FeaturesRequest
+from edge.training.task import read_result
+from export.calibration import synthetic
+from export.check import export_model
+from protocol.model.initial import initial_tensors
+from protocol.model.precision import Precision
+from protocol.networks import parse
+
+NETWORK: Final = layout_spec("resnet18:width=1,stem=7x7,input=3x224x224,classes=10")
+CLASSES: Final = tuple("abcdefghij")
+PICTURES: Final = 1000
+BARE: Final = """
+import sys, numpy, onnxruntime, PIL.Image
+options = onnxruntime.SessionOptions()
+options.intra_op_num_threads = 1
+picture = numpy.asarray(PIL.Image.open(sys.argv[2]).resize((224, 224))).transpose(2, 0, 1)[None]
+print(onnxruntime.InferenceSession(sys.argv[1], options).run(None, {"pictures": picture})[0].argmax())
+"""
+
+
+def start_up(arguments: Namespace) -> Iterator[Figure]:
+    """Compare the CPU time of whole processes that classify one picture."""
+    model, state, photo = _model(), scratch() / "state", next(_pictures(1).rglob("*.jpg"))
+    data = model.read_bytes()
+    Runtime(state / MODELS_FOLDER).install(data, ModelSlot(sha256(data).hexdigest(), 1, NETWORK, "W8A8"))
+    commands: dict[str, list[str | Path]] = {
+        "bare": ["-c", BARE, model, photo],
+        "bitfleet-edge infer": ["-m", "edge", "infer", photo, "--state", state],
+        "bitfleet classify": ["-m", "bitfleet", "classify", photo, "--model", model],
+    }
+    turns = [list(map(_cpu_s, commands.values())) for _ in progress(range(3 if arguments.quick else 16), "starting")]
+    bare_s, *ours_s = zip(*turns[1:], strict=True)  # the first turn compiles the sources, as pip does when it installs
+    yield typical("start-up of a bare ONNX Runtime script", bare_s, "s", note="CPU time, one picture, one thread")
+    for name, times_s in zip(list(commands)[1:], ours_s, strict=True):
+        yield typical(f"start-up of {name} over the bare script", ratios(times_s, bare_s), "×", at_most(1.8))
+
+
+def feature_threads(arguments: Namespace) -> Iterator[Figure]:
+    """Compare the wall time of a whole task, from loading the model to the encoded sums. It needs two idle cores."""
+    count, turns = (40, 1) if arguments.quick else (PICTURES, 3)
+    data = _pictures(count)
+    runs = [_sums(data, threads) for _ in progress(range(turns), "feature sums") for threads in (1, 2)]
+    times_s, payloads = zip(*runs, strict=True)
+    if len(set(payloads)) > 1:
+        raise AssertionError("the sums depend on the number of threads")
+    note = f"wall time, {count:,} JPEG files of 640×480, same bytes"
+    yield typical("feature sums on one thread", times_s[::2], "s", note=note)
+    yield typical("feature sums, two threads over one", ratios(times_s[::2], times_s[1::2]), "×", at_least(1.7), note)
+
+
+def _cpu_s(arguments: list[str | Path]) -> float:
+    compiled = {"PYTHONDONTWRITEBYTECODE": "", "PYTHONPYCACHEPREFIX": str(scratch() / "compiled")}
+    environment = os.environ | compiled | {"OMP_NUM_THREADS": "1"}
+    before = resource.getrusage(resource.RUSAGE_CHILDREN)
+    subprocess.run([sys.executable, "-P", *arguments], env=environment, check=True, capture_output=True)
+    after = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
+
+
+def _sums(data: Path, threads: int) -> tuple[float, bytes]:
+    request = FeaturesRequest(_model(), data, Path(mkdtemp(dir=scratch()), "result"), None, CLASSES, bytes(32))
+    began_s = time.perf_counter()
+    feature_tasks.answer(json.loads(request.to_json()), threads, lambda _: None)
+    return time.perf_counter() - began_s, read_result(request.result).tensors["payload"].tobytes()
+
+
+@cache
+def _model() -> Path:
+    network, precision, path = parse(NETWORK), Precision.parse("W8A8"), scratch() / "default.onnx"
+    tensors, pictures_NCHW = initial_tensors(network, precision, 0), synthetic.pictures(1, network.input_shape)
+    made = export_model(network, precision, tensors, pictures_NCHW=pictures_NCHW, metadata={}, class_names=CLASSES)
+    path.write_bytes(made.model)
+    return path
+
+
+def _pictures(count: int) -> Path:
+    folder = Path(mkdtemp(dir=scratch()))
+    for number, picture_CHW in enumerate(synthetic.pictures(count, (3, 64, 64))):
+        path = folder / CLASSES[number % len(CLASSES)] / f"{number}.jpg"
+        path.parent.mkdir(exist_ok=True)
+        Image.fromarray(picture_CHW.transpose(1, 2, 0)).resize((640, 480)).save(path)
+    return folder
