@@ -19,6 +19,7 @@ from edge.setting_checks import ConfigError as ConfigError  # noqa: PLC0414 (cal
 from edge.setting_checks import unknown as unknown  # noqa: PLC0414
 from edge.storage.files import CAMERA_PICTURES, FORMAT, state_format
 from protocol.cli.text_files import NotText, toml_of
+from protocol.costs.backends import PROVIDERS
 from protocol.errors import LocalProtocolError
 from protocol.wire.identity import Identity
 from protocol.wire.topics import check_name
@@ -54,7 +55,7 @@ class TrainerLimits:
 
     Attributes:
         memory_bytes: the limit on writable memory; 0 for no limit.
-        threads: the number of training threads. With PyTorch, more than one may change the last bits of a result.
+        threads: the number of training threads; 0 to choose for each task.
         nice: added to the nice value, 0 to 19.
         linger_s: how long to wait for the next task. This saves starting the process again.
     """
@@ -78,12 +79,12 @@ class Config:
     budget_j_per_day: float = 0.0
     inferences_per_day: int = 1000
     max_latency_ms: float = 0.0
-    threads: int = 1
+    threads: int = 0
     quiet_hours: QuietHours | None = None
     max_temperature_c: float = 80.0
     min_battery_percent: float = 20.0
     trainer_memory_bytes: int = 0
-    trainer_threads: int = 1
+    trainer_threads: int = 0
     trainer_linger_s: float = 60.0
     outbox_quota_bytes: int = GIGABYTE
     meter: str = AUTO
@@ -95,6 +96,7 @@ class Config:
     helper_roster: Path | None = None
     personal: bool = False
     camera: CameraConfig | None = None
+    provider: str = AUTO
 
     @property
     def token_path(self) -> Path:
@@ -190,6 +192,12 @@ def _url(value: Any) -> str:
     return str(value).rstrip("/")
 
 
+def _provider(value: Any) -> str:
+    if value not in (AUTO, *PROVIDERS):
+        raise ValueError(f"expected one of {', '.join((AUTO, *PROVIDERS))}")
+    return str(value)
+
+
 def _meter(value: Any) -> str:
     from edge.meters.choose import parse_meter  # noqa: PLC0415 (slow to import, and `infer` needs no meter)
 
@@ -208,12 +216,12 @@ _CHECKS: Final[Checks] = {
     "inferences_per_day": integer(0, 1 << 40, "a day"),
     "training_budget_j_per_day": real(0, 1e12, "J/day"),
     "max_latency_ms": real(0, 1e9, "ms"),
-    "threads": integer(1, 256, "threads"),
+    "threads": integer(0, 256, "threads"),
     "quiet_hours": lambda value: QuietHours.parse(str(value)),
     "max_temperature_c": real(20, 150, "°C"),
     "min_battery_percent": real(0, 100, "%"),
     "trainer_memory_bytes": integer(0, 1 << 50, "bytes"),
-    "trainer_threads": integer(1, 256, "threads"),
+    "trainer_threads": integer(0, 256, "threads"),
     "trainer_linger_s": real(0, 86_400, "s"),
     "outbox_quota_bytes": integer(1 << 20, 1 << 50, "bytes"),
     "meter": _meter,
@@ -224,5 +232,6 @@ _CHECKS: Final[Checks] = {
     "helper_roster": _path,
     "personal": flag,
     "camera": CameraConfig.parse,
+    "provider": _provider,
 }
 assert set(_CHECKS) == {item.name for item in fields(Config)}

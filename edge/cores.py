@@ -6,11 +6,14 @@ from pathlib import Path
 from typing import Final
 
 from edge.data.memory_limit import control_groups, usable_memory_bytes
+from edge.machine.board import read_temperature_c
 
 MOST_THREADS: Final = 16
 """More than any supported board has. On a server, a network of this size has too little work for more."""
 THREAD_BYTES: Final = 128 << 20
 """Memory that must be there for each thread. Its stack and the engine's scratch memory take a tenth of it."""
+WARM_C: Final = 5.0
+"""The margin below the temperature limit."""
 
 
 def usable_cores(root: Path = Path("/")) -> int:
@@ -24,3 +27,8 @@ def usable_cores(root: Path = Path("/")) -> int:
     if (asked := os.environ.get("OMP_NUM_THREADS", "").partition(",")[0]).isdecimal() and int(asked):
         limits.append(int(asked))
     return max(1, min(*limits, MOST_THREADS, usable_memory_bytes(root) // THREAD_BYTES))
+
+
+def when_warm(threads: int, max_temperature_c: float) -> int:
+    """Return `threads`, or 1 if the board is close to the temperature at which it would stop accepting work."""
+    return 1 if threads > 1 and (read_temperature_c() or 0) > max_temperature_c - WARM_C else threads

@@ -119,6 +119,7 @@ class Member:
         kernels: its native kernels for low-bit weights (`Birth.kernels`).
         has_engine: whether it trains with the engine, and not with PyTorch.
         modelled_mj: the energy per inference that it derived from processor time, by precision.
+        backends: the provider and threads that these figures are for, by precision.
     """
 
     name: str
@@ -137,6 +138,7 @@ class Member:
     kernels: str = ""
     has_engine: bool = False
     modelled_mj: Mapping[str, float] = field(default_factory=dict)
+    backends: Mapping[str, str] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)

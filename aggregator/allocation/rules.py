@@ -165,6 +165,8 @@ def _decided(case: _Case, option: Option | None, found: _Found | None = None, co
     if case.member.limits.j_per_day is not None and (narrower := case.narrower(option)) is not None:
         reason += explain.saves_nothing(option, narrower)
     inputs = _inputs(case, option, feasible=feasible) | ({"program": dict(found.inputs)} if found else {})
+    if backends := case.member.backends:
+        inputs |= {"backends": dict(backends), "backend": backends.get(str(option.precision), "")}
     if common is not None:
         inputs["fleet"] = {"j_per_day": common.j_per_day, "uplink_bytes": common.uplink_bytes}
     return Decision(option, "; ".join([reason, *case.member.doubts]), inputs, feasible)

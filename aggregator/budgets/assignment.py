@@ -9,15 +9,17 @@ from sqlalchemy import func, select
 from sqlalchemy.orm import Session
 
 from aggregator import devices
-from aggregator.allocation import rungs
+from aggregator.allocation import backends, rungs
 from aggregator.allocation.accuracy import Expected, expected
 from aggregator.allocation.limits import Limits
 from aggregator.allocation.options import Common, Member, Previous, filter_measurements, latencies, modelled
 from aggregator.allocation.rules import FLEET_ENERGY, FLEET_UPLINK, POLICIES, Decision
 from aggregator.allocation.ways import TrainingOption, trial
+from aggregator.budgets import training_budget
 from aggregator.context import JobContext
 from aggregator.models import ladder, versions
 from aggregator.settings.job import TOP, Job
+from aggregator.settings.mains import MAINS_J_PER_DAY
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Export, Task, Update
 from aggregator.tasks import has_ended, newest_round, offer_of, trains_everything
@@ -78,8 +80,8 @@ def choose_rungs(session: JobSession, context: JobContext) -> set[str]:
     return found
 
 
-def _offered_with(row: Device) -> tuple[str, int]:
-    return row.precision, row.decision.get("most_per_day", 0)
+def _offered_with(row: Device) -> tuple[str, int, str]:
+    return row.precision, row.decision.get("most_per_day", 0), row.decision.get("backend", "")
 
 
 def assign(session: JobSession, job: Job, *rows: Device) -> None:
@@ -149,7 +151,7 @@ def _on_ladder(
     for row in (row for row in rows if devices.knows_network(job, row) and devices.runnable(row, [TOP])):
         usable = [each for each in devices.runnable(row, listed) if not objections.get(str(each))] or [TOP]
         best_first = sorted(usable, key=lambda each: -accuracy[str(each)].accuracy)
-        members[row.id] = _member(job, row, best_first)
+        members[row.id] = _member(session, job, row, best_first)
     decided = _decided(job, common, list(members.values()))
     for row in (row for row in rows if row.id in decided):
         member = members[row.id]
@@ -208,16 +210,28 @@ def _rated(session: Session) -> dict[str, list[float]]:
     return rated
 
 
-def _trainer(session: Session, job: Job, row: Device, precisions: Sequence[Precision]) -> Member:
+def _trainer(session: JobSession, job: Job, row: Device, precisions: Sequence[Precision]) -> Member:
     """Like `_member`, for a device whose training is allocated together with its precision."""
-    member = replace(_member(job, row, precisions), ways=_ways(job, row))
+    member = replace(_member(session, job, row, precisions), ways=_ways(job, row))
     training = _training(session, row) if job.rounds_per_day else None
     return replace(member, training_mj=training[0], training_source=training[1]) if training else member
 
 
-def _member(job: Job, row: Device, precisions: Sequence[Precision]) -> Member:
-    costs = devices.costs(row)
-    believed = filter_measurements(costs, row.decision.get("history_mj", {}))
+def _saves_energy(session: JobSession, job: Job, row: Device) -> bool:
+    """Whether any energy budget applies to a device."""
+    own_j = training_budget.stated(row) or MAINS_J_PER_DAY
+    training_j = session.once(training_budget.set_by_operators).get(row.id, own_j)
+    return devices.limits(row).j_per_day is not None or training_j < MAINS_J_PER_DAY or bool(job.fleet_j_per_day)
+
+
+def _member(session: JobSession, job: Job, row: Device, precisions: Sequence[Precision]) -> Member:
+    chosen = (
+        backends.choices(row.birth, saves_energy=_saves_energy(session, job, row)) if row.birth.get("backends") else {}
+    )
+    costs, names = backends.costs_with(row.birth, devices.costs(row), chosen), {at: str(chosen[at]) for at in chosen}
+    before, history = row.decision.get("backends", {}), row.decision.get("history_mj", {})
+    # Another backend may well take a tenth of the energy.
+    believed = filter_measurements(costs, {at: mj for at, mj in history.items() if before.get(at) == names.get(at)})
     return Member(
         name=row.id,
         precisions=tuple(precisions),
@@ -233,6 +247,7 @@ def _member(job: Job, row: Device, precisions: Sequence[Precision]) -> Member:
         doubts=believed.doubts,
         processor=row.birth["processor"],
         kernels=row.birth.get("kernels", ""),  # missing before BF-108
+        backends=names,
         has_engine=ENGINE in row.birth["codecs"],
         modelled_mj=modelled(costs) if devices.knows_rungs(row) else {},  # others count time spent waiting for a core
     )

@@ -10,6 +10,7 @@ import typer
 from rich.console import Group, RenderableType
 from rich.text import Text
 
+from aggregator.allocation.backends import described
 from aggregator.api.columns import Columns
 from aggregator.api.words import Json, ago, alternatives, expected_accuracies, not_asked, presence, size
 from aggregator.commands.console import (
@@ -154,6 +155,7 @@ def explanation(device: Json) -> RenderableType:
         *(shown(f"round {cause['round']}: {cause['reason']}") for cause in device["quarantine"]["causes"][-5:]),
         table_of(needs, _columns(device, needs, accuracies)),
         *(shown(f"{need['precision']} is not offered: {need['objection']}.") for need in decision.get("barred", ())),
+        *map(shown, described(device["birth"], device["precision"])),
         shown(basis),
     )
 

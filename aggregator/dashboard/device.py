@@ -10,6 +10,7 @@ from typing import Any, Final
 from sqlalchemy import select
 from sqlalchemy.orm import Session
 
+from aggregator.allocation.backends import described
 from aggregator.api import queries, summaries
 from aggregator.api.device_schemas import DeviceAgentView, DeviceDetail, Receipt, limit_j
 from aggregator.api.ladder import LadderView, ladder_view
@@ -312,8 +313,8 @@ def _precision(view: View) -> None:
             _options(needs, view.accuracies, chosen)
         for need in device.decision.get("barred", ()):
             say(f"{need['precision']} is not offered: {need['objection']}.", "inset soft small", "p")
-        for doubt in device.doubts:
-            say(doubt, "inset soft small", "p")
+        for note in (*described(device.birth, device.precision), *device.doubts):
+            say(note, "inset soft small", "p")
 
 
 def _options(needs: Sequence[dict[str, Any]], accuracies: Mapping[str, float], chosen: int | None) -> None:

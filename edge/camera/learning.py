@@ -140,6 +140,8 @@ class Learner:
             self.library.scan()
             self._scan_at_s = now_s + (time.process_time() - began_s) / SCANNING
         paths = self._installed.paths()
+        if paths and self._installed.follow_backend():
+            self.model, self._paths = None, []
         if paths != self._paths or (self.model is None and now_s >= self._load_at_s):
             self._paths, self._load_at_s = paths, now_s + RELOAD_S
             self._load(paths)

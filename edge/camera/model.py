@@ -1,7 +1,9 @@
 """The fleet's model as the camera uses it: features of pictures, and the fleet's classifiers."""
 
+import logging
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 from hashlib import sha256
 from pathlib import Path
 from typing import NamedTuple, Self
@@ -12,8 +14,9 @@ from edge.camera.names import FleetClasses
 from edge.camera.network import NETWORK_FOLDER
 from edge.camera.similarity import alike
 from edge.classifier.feature_model import FeatureModel
+from edge.inference.backend import InUse
 from edge.inference.runtime import SLOTS_FILE, model_path, read_slots
-from edge.inference.session import ModelRefused, class_names_in
+from edge.inference.session import ModelRefused, Opener, class_names_in, session_of
 from edge.machine.memory import release_memory
 from edge.storage import journal
 from edge.storage.files import CAMERA_FOLDER, HELD_OUT_FILE, JOURNAL_FILE, MODELS_FOLDER, WORK_FOLDER, has_digest
@@ -24,6 +27,8 @@ from protocol.classifier.questions import decode_same
 from protocol.errors import ProtocolError
 from protocol.model.pooling import roots_of
 from protocol.model.precision import Float32, UInt8
+
+log = logging.getLogger(__name__)
 
 
 class Outputs(NamedTuple):
@@ -44,8 +49,8 @@ class Model(FeatureModel):
         has_logits: False if the model runs in the session of another, so that only its features are valid.
     """
 
-    def __init__(self, path: Path, threads: int = 1) -> None:
-        super().__init__(path, threads)
+    def __init__(self, path: Path, threads: int = 1, opener: Opener = session_of) -> None:
+        super().__init__(path, threads, opener)
         self.roots, self.input_shape, self.has_logits = roots_of(self.network), self.network.input_shape, False
         self.alike = alike(self.roots, self.precision.activation_bits)
         self.titles, self.factor = class_names_in(self.facts, self.network) or (), factor_of(self.facts)
@@ -75,6 +80,12 @@ class Installed:
 
     def __init__(self, state_dir: Path, file: Path | None = None, threads: int = 1) -> None:
         self._state_dir, self._file, self._threads = state_dir, file, threads
+        self._backend = InUse.read(state_dir, threads)
+
+    def follow_backend(self) -> bool:
+        """Return whether the agent has chosen another provider or thread count, which `open` uses from now on."""
+        before, self._backend = self._backend, InUse.read(self._state_dir, self._threads)
+        return self._backend != before
 
     def paths(self) -> list[Path]:
         """Return the current model, followed by the previous one and the camera's own network."""
@@ -88,7 +99,7 @@ class Installed:
         """Raises OSError or ModelRefused."""
         if path != self._file and path.exists() and not has_digest(path, path.stem):
             raise ModelRefused("damaged, its SHA-256 does not match its name")
-        return Model(path, self._threads)
+        return Model(path, self._backend.threads, partial(self._backend.open, self._state_dir, log.warning))
 
     def fleet(self, model: Model) -> tuple[FleetClasses, bytes]:
         """Return the fleet's classes, and the model's encoded held-out classifiers if the agent has downloaded them."""

@@ -14,7 +14,16 @@ from typing import Any, Final, Self, cast
 import numpy as np
 
 from edge.data.source import STAMP_BYTES
-from edge.inference.session import INPUT_NAME, OUTPUT_NAME, ModelRefused, Pictures, identify, metadata, session_of
+from edge.inference.session import (
+    INPUT_NAME,
+    OUTPUT_NAME,
+    ModelRefused,
+    Opener,
+    Pictures,
+    identify,
+    metadata,
+    session_of,
+)
 from edge.machine.binaries import installed_version
 from protocol.classifier.feature_sums import FOLDS, HELD_OUT_FOLDS
 from protocol.model.architecture import Architecture
@@ -31,12 +40,15 @@ class Extractor:
     The file does not expose the classifier's input, because inference does not need it. It is added as an output here.
     """
 
-    def __init__(self, model: bytes, network: Architecture, precision: Precision, threads: int = 1) -> None:
+    def __init__(
+        self, model: bytes, network: Architecture, precision: Precision, threads: int = 1, opener: Opener = session_of
+    ) -> None:
         self._name = network.at(precision).layers[-1].inputs[0]
         kind = onnx_file.FLOAT if precision.is_float else onnx_file.UINT8
-        self._session: Any = session_of(onnx_file.with_output(model, self._name, kind), threads)
-        self._session.disable_fallback()
-        vars(self._session).pop("_model_bytes", None)  # 11 MB that only a fallback to another provider needs
+        self._session: Any = opener(onnx_file.with_output(model, self._name, kind), threads)
+        self._exact = getattr(self._session, "exact", self._session)
+        self._exact.disable_fallback()
+        vars(self._exact).pop("_model_bytes", None)  # 11 MB that only a fallback to another provider needs
         self._scale = Scale.parse(metadata(self._session), self._name)
 
     def features(self, pictures_NCHW: Pictures, progress: Callable[[float], None] = lambda _: None) -> Float32:
@@ -50,10 +62,10 @@ class Extractor:
 
     def stored(self, pictures_NCHW: Pictures) -> UInt8 | Float32:
         """Return the raw features [N, I] of at most `BATCH` pictures. For an integer model, these are codes."""
-        return self.with_logits(pictures_NCHW)[0]
+        return self._exact.run([self._name], {INPUT_NAME: pictures_NCHW})[0].reshape(len(pictures_NCHW), -1)
 
     def with_logits(self, pictures_NCHW: Pictures) -> tuple[UInt8 | Float32, Float32]:
-        """Like `stored`, together with the model's own output."""
+        """Like `stored`, together with the model's own output. An accelerator's results are not exact."""
         values, logits_NC = self._session.run([self._name, OUTPUT_NAME], {INPUT_NAME: pictures_NCHW})
         return values.reshape(len(pictures_NCHW), -1), logits_NC
 
@@ -88,8 +100,8 @@ class FeatureModel:
         scale: converts stored features to real numbers.
     """
 
-    def __init__(self, path: Path, threads: int = 1) -> None:
-        self.path, self._threads = path, threads
+    def __init__(self, path: Path, threads: int = 1, opener: Opener = session_of) -> None:
+        self.path, self._threads, self._opener = path, threads, opener
         try:
             with path.open("rb") as file:  # mapped, so that it stays readable if the agent deletes it
                 fcntl.flock(file, fcntl.LOCK_SH)  # lasts as long as the mapping, and keeps `write_over` away
@@ -131,6 +143,6 @@ class FeatureModel:
     @cached_property
     def extractor(self) -> Extractor:
         """The extractor, loaded on first use because that takes seconds on a slow board."""
-        made = Extractor(self._data[:], self.network, self.precision, self._threads)
+        made = Extractor(self._data[:], self.network, self.precision, self._threads, self._opener)
         cast("mmap", self._data).madvise(MADV_DONTNEED)
         return made

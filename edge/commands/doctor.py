@@ -21,6 +21,7 @@ from edge.config import Config, ConfigError
 from edge.connection.connection_errors import CLOCK, JOIN, UNKNOWN_AUTHORITY, explain
 from edge.connection.mqtt import V5, V311, VERSION_NAMES, Address, Connection, LinkError, VersionRefused
 from edge.connection.trust import AUTHORITY, CERTIFICATE, FLEET, KEY, Trust, TrustError
+from edge.daemon.backends import fault_of
 from edge.daemon.classes import open_question
 from edge.daemon.pictures import awaits_labels
 from edge.data import DataError
@@ -29,6 +30,7 @@ from edge.data.load import open_source
 from edge.data.memory_limit import usable_memory_bytes
 from edge.first_boot.boot_file import BootFile
 from edge.first_boot.takeover import BOOT_FOLDERS, find
+from edge.inference.backend import InUse
 from edge.inference.runtime import Runtime
 from edge.joining.join import JoinError, OtherFleet, TokenRefused, confirmed, join_command
 from edge.joining.membership import KEY_FILE, MembershipError, device_key, load_membership
@@ -308,7 +310,8 @@ def check_runtime() -> Finding:
 
 def check_model(config: Config) -> Finding:
     """Does the installed model run, and how much memory does it need?"""
-    runtime, notes = Runtime.restore(config.state_dir / MODELS_FOLDER, threads=config.threads)
+    backend = InUse.read(config.state_dir, config.threads)
+    runtime, notes = Runtime.restore(config.state_dir / MODELS_FOLDER, threads=backend.threads)
     slot = runtime.current
     if notes:
         return warning("; ".join(notes), "the fleet's next model will replace it")
@@ -316,11 +319,14 @@ def check_model(config: Config) -> Finding:
         return passed("none yet: it arrives after the fleet's first round")
     taken = memory()
     detail = (
-        f"version {slot.version} at {slot.precision} answers on {config.threads} thread"
-        f"{'s' if config.threads > 1 else ''}; this process uses {taken.now_bytes // MEGABYTE} MB with it,"
+        f"version {slot.version} at {slot.precision} answers on {backend.threads} thread"
+        f"{'s' if backend.threads > 1 else ''}; this process uses {taken.now_bytes // MEGABYTE} MB with it,"
         f" {taken.peak_bytes // MEGABYTE} at its peak"
     )
-    return passed(detail)
+    tried = read_record(config.state_dir / JOURNAL_FILE).backends
+    if fault := fault_of([each for each in tried if each.precision == slot.precision]):
+        return warning(f"{detail}; {fault}", 'repair its installation and restart the agent, or set provider = "cpu"')
+    return passed(detail + (f"; the agent has chosen the provider {backend.provider}" if backend.engine else ""))
 
 
 def check_memory(config: Config) -> Finding:

@@ -10,16 +10,18 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import asdict
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import Annotated, Any, Final
 
 import typer
 
-from edge.commands.options import ConfigFile, StateDir, Threads
-from edge.config import Config, read_config
+from edge.commands.options import ConfigFile, Provider, StateDir, Threads
+from edge.config import AUTO, Config, read_config
+from edge.cores import when_warm
 from edge.data import DataError
 from edge.inference.answers import Answer, Classifier, NamesOf, Skipped, Summary, Tally
+from edge.inference.backend import InUse
 from edge.inference.models import Following, Models, from_file
 from edge.inference.runtime import NoModel, Runtime, Serving
 from edge.inference.session import UNTESTED, metadata
@@ -28,8 +30,11 @@ from edge.storage.files import JOURNAL_FILE, MODELS_FOLDER
 from protocol.classifier.class_names import is_number, positions
 from protocol.classifier.confidence import UNKNOWN
 from protocol.cli.text import printable
+from protocol.costs.backends import CPU
 
 INTERRUPTED: Final = 128 + signal.SIGINT
+WORTH_AN_ENGINE: Final = 100
+"""The CPU classifies fewer pictures than this in the seconds that an accelerator takes to start."""
 
 
 def infer(
@@ -53,6 +58,7 @@ def infer(
     config: ConfigFile = None,
     state: StateDir = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON lines, ending with the summary.")] = False,
+    provider: Provider = None,
 ) -> None:
     """Classify pictures, one line each: name, class, confidence and time of the inference.
 
@@ -70,11 +76,11 @@ def infer(
 
         ffmpeg -i door.mp4 -f rawvideo -pix_fmt rgb24 - | bitfleet-edge infer --frames 1280x720:rgb24 -
     """
-    settings = read_config(config, {"state_dir": state, "threads": threads})
+    settings = read_config(config, {"state_dir": state, "threads": threads, "provider": provider})
     source = _source(pictures or [], frames)
     if precision is not None and model is None:
         raise DataError(f"--precision {precision}: chooses from a nested file; expected one with --model")
-    with _models(settings, model, precision, batch, watch=watch) as models:
+    with _models(settings, model, precision, batch, source.total, watch=watch) as models:
         _require_classes(models())  # before anything is read
         classifier = Classifier(models, _names_of(settings, installed=model is None), batch, top)
         code = _run(classifier, source, as_json=as_json)
@@ -129,16 +135,20 @@ def _source(pictures: list[Path], frames: str | None) -> Source:
 
 
 @contextmanager
-def _models(settings: Config, file: Path | None, precision: str | None, batch: int, *, watch: bool) -> Iterator[Models]:
+def _models(
+    settings: Config, file: Path | None, precision: str | None, batch: int, total: int | None, *, watch: bool
+) -> Iterator[Models]:
+    threads = settings.threads or when_warm(InUse.read(settings.state_dir).threads, settings.max_temperature_c)
+    opener = partial(_open, settings, total)
     if file is not None:
         if watch:
             raise DataError(f"--watch: follows the model installed here, not --model {file}; expected one of the two")
-        serving = from_file(file, precision, batch=UNTESTED, threads=settings.threads)
+        serving = from_file(file, precision, batch=UNTESTED, threads=threads, opener=opener)
         yield lambda: serving
         return
 
     batch = batch if watch else UNTESTED  # a stream must not stall or end because of the next model
-    runtime, notes = Runtime.restore(settings.state_dir / MODELS_FOLDER, batch=batch, threads=settings.threads)
+    runtime, notes = Runtime.restore(settings.state_dir / MODELS_FOLDER, batch=batch, threads=threads, opener=opener)
     for note in notes:
         _warn(note)
     if not watch:
@@ -146,6 +156,15 @@ def _models(settings: Config, file: Path | None, precision: str | None, batch: i
         return
     with Following(runtime, _warn) as following:
         yield following
+
+
+def _open(settings: Config, total: int | None, model: bytes, threads: int) -> Any:
+    backend = InUse.read(settings.state_dir)
+    if settings.provider != AUTO:
+        backend = InUse(settings.provider, threads, engine_threads=threads)
+    elif total is not None and total < WORTH_AN_ENGINE:
+        backend = InUse(CPU, threads)
+    return backend.open(settings.state_dir, _warn, model, threads)
 
 
 def _names_of(settings: Config, *, installed: bool) -> NamesOf:

@@ -6,9 +6,10 @@ from typing import Annotated, Any, Final
 import typer
 from typer.core import TyperCommand
 
-from edge.commands.options import STDOUT, ConfigFile, StateDir, Threads
+from edge.commands.options import STDOUT, ConfigFile, Provider, StateDir, Threads
 from edge.commands.options import Meter as MeterOption
 from edge.config import read_config
+from edge.inference.backend import InUse
 
 MODELS: Final = (".onnx", ".bfn")
 
@@ -66,12 +67,14 @@ def measure(
     meter: MeterOption = None,
     config: ConfigFile = None,
     state: StateDir = None,
+    provider: Provider = None,
 ) -> None:
     """Measure latency and energy per inference and per training step, or compare two measurements.
 
     After a warm-up, all models and steps take turns in random order, one window at a time. Ratios have a 95 % interval,
     and differences within the noise are not reported. Ctrl-C keeps the finished windows. Results for batch size 1 are
-    sent in the device's next birth message, and the aggregator uses them for planning.
+    sent in the device's next birth message, and the aggregator uses them for planning. Models also run on each
+    execution provider that is installed.
 
     Examples:
         bitfleet-edge measure
@@ -92,11 +95,12 @@ def measure(
         measuring.compare(*compare, json_file)
         return
     measuring.check_targets(json_file, plot)
-    settings = read_config(config, {"state_dir": state, "meter": meter})
-    plan = measuring.plan_of(seconds, windows, settings.threads if threads is None else threads, quick=quick)
+    settings = read_config(config, {"state_dir": state, "meter": meter, "provider": provider})
+    usual = InUse.read(settings.state_dir, settings.threads).threads
+    plan = measuring.plan_of(seconds, windows, usual if threads is None else threads, quick=quick)
     subjects = measuring.subjects_of(settings, plan, models or [], precision, batch, train, train_batch)
-    document = measuring.measured(subjects, settings.meter, plan, stderr=json_file == STDOUT)
+    document = measuring.measured(subjects, settings, plan, stderr=json_file == STDOUT)
     measuring.report(document, json_file, plot, as_markdown=markdown)
     if not document.complete:
         raise typer.Exit(130)
-    measuring.keep(document, settings, believe=believe, stderr=json_file == STDOUT)
+    measuring.keep(document, settings.state_dir, usual, believe=believe, stderr=json_file == STDOUT)

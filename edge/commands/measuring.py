@@ -1,10 +1,13 @@
 """The steps of `bitfleet-edge measure`."""
 
 import json
+import time
 from collections.abc import Iterator
-from dataclasses import asdict
+from contextlib import ExitStack, closing
+from dataclasses import asdict, replace
 from itertools import product
 from pathlib import Path
+from tempfile import NamedTemporaryFile
 from typing import Any, Final
 
 from rich.console import Console
@@ -13,10 +16,12 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 
 from edge.commands.options import STDOUT
 from edge.config import Config
+from edge.inference.providers import ProviderFailed, selected
 from edge.inference.runtime import NoModel, Runtime
 from edge.measure.compare import between, caveats, within
 from edge.measure.document import Document, Plan, read_document, write_document
 from edge.measure.history import Entry, entries_of, remember
+from edge.measure.on_provider import OnProvider, Trial
 from edge.measure.plot import check_plot, write_plot
 from edge.measure.report import comparison_table, notes_on, summary, table
 from edge.measure.run import measure as measure_all
@@ -77,11 +82,29 @@ def subjects_of(
     return subjects
 
 
-def measured(subjects: list[Subject], meter: str, plan: Plan, *, stderr: bool) -> Document:
-    with open_meter(meter) as opened:
+def measured(subjects: list[Subject], settings: Config, plan: Plan, *, stderr: bool) -> Document:
+    with open_meter(settings.meter) as opened, ExitStack() as stack:
         for note in opened.notes:
             say(f"{note}; energy is {opened.meter.description.source}", style="yellow", stderr=stderr)
-        return _with_progress(subjects, opened.meter, plan)
+        others = _on_providers(subjects, settings, plan.threads, stack)
+        return _with_progress([*subjects, *others], opened.meter, plan)
+
+
+def _on_providers(subjects: list[Subject], settings: Config, threads: int, stack: ExitStack) -> Iterator[Subject]:
+    """Yield each model on each provider that passes its trial."""
+    for model, name in product((one for one in subjects if isinstance(one, ModelFile)), selected(settings.provider)):
+        began_s, trial = time.monotonic(), stack.enter_context(closing(Trial(name, threads)))
+        try:
+            with NamedTemporaryFile(buffering=0) as file, console(stderr=True).status(f"preparing {name}"):
+                file.write(model.data)
+                agreement = trial.begin(Path(file.name), settings.data, batch=model.facts.batch)
+        except ProviderFailed as error:
+            trial.close()
+            if settings.provider == name:
+                raise MeasureError(f"provider {name}: {error}") from error
+            say(f"{model.facts.precision} on {name}: {error}", label="skipped", style="yellow", stderr=True)
+        else:
+            yield OnProvider(trial, replace(model.facts, provider=name, agreement=agreement), began_s)
 
 
 def report(document: Document, json_file: Path | None, plot: Path | None, *, as_markdown: bool) -> None:
@@ -95,11 +118,11 @@ def report(document: Document, json_file: Path | None, plot: Path | None, *, as_
         write_plot(plot, document)
 
 
-def keep(document: Document, settings: Config, *, believe: bool, stderr: bool) -> None:
+def keep(document: Document, state_dir: Path, threads: int, *, believe: bool, stderr: bool) -> None:
     """Add the results to the history of this device's agent, if it has one."""
-    if (settings.state_dir / JOURNAL_FILE).exists():
-        entries = entries_of(document, settings.threads)
-        _print_entries(remember(settings.state_dir, entries, believe=believe), stderr=stderr)
+    if (state_dir / JOURNAL_FILE).exists():
+        entries = entries_of(document, threads)
+        _print_entries(remember(state_dir, entries, believe=believe), stderr=stderr)
 
 
 def _inferences(

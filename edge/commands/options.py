@@ -7,6 +7,7 @@ from typing import Annotated, Final
 
 import typer
 
+from protocol.costs.backends import PROVIDERS
 from protocol.wire.token_kinds import is_placeholder, is_user_token
 
 
@@ -35,6 +36,7 @@ StateDir = Annotated[
 ]
 AsJson = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 Threads = Annotated[int | None, typer.Option("--threads", help="Threads for inference; default: same as the agent.")]
+Provider = Annotated[str | None, typer.Option("--provider", help=f"Execution provider: auto, {', '.join(PROVIDERS)}.")]
 DeviceName = Annotated[
     str | None, typer.Option("--device", help="The device's name in the fleet; default: the hostname.")
 ]

@@ -2,9 +2,10 @@
 
 import logging
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from datetime import datetime
+from functools import partial
 
 from urllib3 import PoolManager
 
@@ -12,6 +13,7 @@ from edge.config import Config
 from edge.connection.downloads import Broadcasts, Downloads
 from edge.connection.mqtt import Address
 from edge.connection.trust import Trust
+from edge.daemon.backends import Backends
 from edge.daemon.context import Device, Fleet, Health, Models, Work
 from edge.daemon.energy_ledger import Counts, EnergyLedger
 from edge.daemon.gates import (
@@ -58,6 +60,7 @@ class AgentParts:
     pictures: OwnPictures
     updater: Updater
     opened_rounds: OpenedRounds | None
+    backends: Backends
 
 
 def open_journal(config: Config, on_state: Callable[[Lifecycle], None] = lambda _: None) -> Journal:
@@ -84,7 +87,7 @@ def assembled(config: Config, membership: Membership, journal: Journal, http: Po
     with (
         recent_log.listening(),
         open_meter(config.meter) as opened,
-        Trainer(config.trainer_limits, lambda note: _warn(device, note)) as trainer,
+        ExitStack() as stack,
         CrashLoop(journal) as crash_loop,
         Rescue(slots) as rescue,
     ):
@@ -94,10 +97,12 @@ def assembled(config: Config, membership: Membership, journal: Journal, http: Po
         model_downloads = Downloads(folder / "arriving", config.aggregator, http)
         locator = Locator(config, membership, key, fallbacks)
         downloads.on_failure = model_downloads.on_failure = locator.requested.set
-        runtime, notes = Runtime.restore(folder / MODELS_FOLDER, threads=config.threads)
+        runtime, notes = Runtime.restore(folder / MODELS_FOLDER, threads=config.threads or 1)
         for note in notes:
             _warn(device, note)
         (folder / WORK_FOLDER).mkdir(exist_ok=True)
+        backends = Backends(config, journal, runtime, opened.meter, faults)
+        trainer = stack.enter_context(Trainer(config.trainer_limits, partial(_warn, device), backends.task_threads))
         if config.data is None:
             log.info("device %s: has no pictures (--data), so it runs models but does not train", device)
         pictures = OwnPictures(config, journal, faults)
@@ -121,6 +126,7 @@ def assembled(config: Config, membership: Membership, journal: Journal, http: Po
             pictures,
             Updater(slots, downloads, config.release_key, folder / MODELS_FOLDER),
             _opened_rounds(config) if config.helper_least else None,
+            backends,
         )
 
 

@@ -22,6 +22,7 @@ from edge.storage.opened_rounds import OpenedRounds
 from edge.training.process import TRAINABLE, can_train, has_engine
 from protocol.classifier import feature_sums
 from protocol.codec.recipe import STAGES
+from protocol.costs.backends import CPU
 from protocol.costs.training_memory import ENGINE
 from protocol.model import rungs
 from protocol.model.method import STORED, TUNE
@@ -47,6 +48,8 @@ def describe(parts: AgentParts, session: int, packet_bytes: int) -> Birth:
     architecture = record.architecture if slot is None else slot.network.spec
     classes, class_source = announced(config, record)
     faults = {**parts.health.faults, "kernels": cost_of_missing_kernels()}
+    choice = parts.backends.choice
+    threads = choice.threads if choice.provider == CPU else 0
     birth = Birth(
         session=session,
         trains=record.samples > 0 and can_train(),
@@ -55,7 +58,7 @@ def describe(parts: AgentParts, session: int, packet_bytes: int) -> Birth:
         budget_j_per_day=config.budget_j_per_day,
         inferences_per_day=parts.pictures.inferences_per_day,
         model_digest=runtime.digest,
-        costs=costs_for_birth(config.state_dir, record.costs, architecture, slot.precision if slot else ""),
+        costs=costs_for_birth(config.state_dir, record.costs, architecture, slot.precision if slot else "", threads),
         packet_bytes=min(max(packet_bytes, _MIN_PACKET_BYTES), _MAX_PACKET_BYTES),
         max_latency_ms=config.max_latency_ms,
         trains_classifier=record.samples > 0,
@@ -71,13 +74,15 @@ def describe(parts: AgentParts, session: int, packet_bytes: int) -> Birth:
         **_helper(parts.device, parts.opened_rounds),
         **asdict(parts.updater.agent_info),
     )
+    if record.backends:
+        whole = replace(birth, backends=record.backends, backend=str(choice))
+        birth = whole if _room_bytes(whole, packet_bytes) >= 0 else birth
     judgement = record.judgement
     if judgement is None or not judgement.answers or judgement.model != runtime.digest.hex():
         return birth
     if config.helpers:  # with secure aggregation, class sizes must never be sent unmasked
         return birth
-    room_bytes = min(packet_bytes, MAX_MAP_BYTES) - _ENVELOPE_BYTES - len(msgpack.packb(to_map(birth)))
-    answers = fitting(tuple(starmap(Answers, judgement.answers)), room_bytes)
+    answers = fitting(tuple(starmap(Answers, judgement.answers)), _room_bytes(birth, packet_bytes))
     return replace(
         birth,
         rated=bytes.fromhex(judgement.held_out),
@@ -85,6 +90,10 @@ def describe(parts: AgentParts, session: int, packet_bytes: int) -> Birth:
         held_back=record.held_back,
         groups=record.groups,
     )
+
+
+def _room_bytes(birth: Birth, packet_bytes: int) -> int:
+    return min(packet_bytes, MAX_MAP_BYTES) - _ENVELOPE_BYTES - len(msgpack.packb(to_map(birth)))
 
 
 def abilities() -> dict[str, Any]:

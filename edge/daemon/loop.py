@@ -126,7 +126,7 @@ class Agent:
         self._tasks = TrainingTasks(self._context, work, models, health, self._uploader, clock, monotonic)
         self._mask_sums = MaskSums(self._context, work, parts.opened_rounds, self._uploader, monotonic)
         self._agent_update = AgentUpdate(self._context, parts.updater, self.stop, monotonic)
-        self._model_update = ModelUpdate(self._context, models, work.meter)
+        self._model_update = ModelUpdate(self._context, models, work.meter, parts.backends)
         self._evaluator = Evaluator(self._context, work, models, monotonic, self._model_update.verify)
         self._folder_watch = FolderWatch(self._context, parts.pictures, monotonic)
         self._watchdog = Watchdog(monotonic)
@@ -264,6 +264,7 @@ class Agent:
             if self._resumed:
                 self._check_gates()
                 self._model_update.verify_if_due()
+                self._model_update.follow_backend()
                 self._next_step()
             if not worker.busy:
                 self._work.trainer.stop_if_idle()
@@ -315,6 +316,8 @@ class Agent:
                     start()
                 elif self._evaluator.ready:
                     self._evaluator.start()
+                else:
+                    self._model_update.compare_if_due()
             case Lifecycle.UPLOADING | Lifecycle.AWAIT_RECEIPT:
                 self._uploader.advance()
             case Lifecycle.SAFE_MODE if self._agent_update.ready:

@@ -7,10 +7,12 @@ import logging
 import re
 import time
 from concurrent.futures import Future
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 from edge.camera import status
+from edge.daemon.backends import Backends
 from edge.daemon.context import AgentContext, Models
 from edge.inference.runtime import ModelSlot, model_path
 from edge.inference.session import ModelRefused
@@ -33,8 +35,8 @@ VERIFY_S: Final = 60.0
 class ModelUpdate:
     """Downloads and installs offered models, one at a time."""
 
-    def __init__(self, context: AgentContext, models: Models, meter: Meter) -> None:
-        self._context, self._models, self._meter = context, models, meter
+    def __init__(self, context: AgentContext, models: Models, meter: Meter, backends: Backends) -> None:
+        self._context, self._models, self._meter, self._backends = context, models, meter, backends
         self._offer: ModelOffer | None = None
         self._downloaded: tuple[ModelOffer, Path | bytes] | None = None
         self._measured: dict[tuple[str, str], tuple[float, Cost]] = {}
@@ -42,6 +44,7 @@ class ModelUpdate:
 
     def on_offer(self, offer: ModelOffer) -> None:
         self._offer, self._due_s, self._pause_s = offer, 0.0, RETRY_S
+        self._context.journal.note(backend=offer.backend)
         if status.write_pace(self._context.device.config.state_dir, offer.most_per_day):
             self._context.announce()
 
@@ -75,7 +78,27 @@ class ModelUpdate:
         assert self._downloaded is not None
         offer, file = self._downloaded
         self._context.move(Lifecycle.DOWNLOADING)
-        self._context.worker.run(lambda: self.install(offer, file), lambda future: self._on_installed(offer, future))
+        self._context.worker.run(partial(self._install_and_compare, offer, file), partial(self._on_installed, offer))
+
+    def _install_and_compare(self, offer: ModelOffer, file: Path | bytes) -> Cost:
+        cost = self.install(offer, file)
+        self._backends.measure(self._models.downloads.stop)
+        return cost
+
+    def compare_if_due(self) -> None:
+        """Measure the backends again. The worker must be free."""
+        if self._backends.is_due:
+            self._context.worker.run(partial(self._backends.measure, self._models.downloads.stop), self._on_compared)
+
+    def _on_compared(self, future: Future[None]) -> None:
+        future.result()
+        self._backends.apply()
+        self._context.announce()
+
+    def follow_backend(self) -> None:
+        """Act on the aggregator's choice, or on a provider's failure. The worker must be free."""
+        if self._backends.apply():
+            self._context.announce()
 
     def fetch(self, offer: ModelOffer) -> Path | bytes:
         """Patch the current model or, failing that, download the whole file. Raises DownloadError."""
@@ -136,6 +159,7 @@ class ModelUpdate:
         held_out = offer.held_out.hex()
         judgement = Evaluation(offer.digest.hex(), held_out, offer.held_out_bytes) if held_out else None
         self._context.move(Lifecycle.IDLE, costs=(*others, cost), judgement=judgement, fleet_pictures=offer.pictures)
+        self._backends.apply()
         self._context.announce()
 
     def _report_failure(self, offer: ModelOffer, error: Exception) -> None:

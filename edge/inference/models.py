@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Self
 
 from edge.inference.runtime import ModelSlot, Runtime, Serving
-from edge.inference.session import ModelRefused, identify, metadata, session_of, verified_session, with_features
+from edge.inference.session import ModelRefused, Opener, identify, metadata, session_of, verified_session, with_features
 from protocol.errors import ProtocolError
 from protocol.model.nested import MAGIC, Nested
 
@@ -58,7 +58,9 @@ class Following:
         return self._runtime.serving
 
 
-def from_file(path: Path, precision: str | None = None, *, batch: int, threads: int) -> Serving:
+def from_file(
+    path: Path, precision: str | None = None, *, batch: int, threads: int, opener: Opener = session_of
+) -> Serving:
     """Load an ONNX file, or one model of a nested file: the one with `precision`, or else the first.
 
     The version is 0 if the model did not come from a round.
@@ -67,7 +69,7 @@ def from_file(path: Path, precision: str | None = None, *, batch: int, threads: 
         ModelRefused: the model is unreadable, does not run on this device, or has a different precision.
     """
     try:
-        return _serving(path, precision, batch, threads)
+        return _serving(path, precision, batch, threads, opener)
     except OSError as error:
         raise ModelRefused(f"model {path}: {error.strerror}; expected a file that bitfleet-export wrote") from error
     except MemoryError as error:
@@ -76,16 +78,18 @@ def from_file(path: Path, precision: str | None = None, *, batch: int, threads: 
         raise ModelRefused(f"model {path}: {error}") from error
 
 
-def _serving(path: Path, precision: str | None, batch: int, threads: int) -> Serving:
+def _serving(path: Path, precision: str | None, batch: int, threads: int, opener: Opener) -> Serving:
     _, data = next(read_models(path, () if precision is None else (precision,)), ("", None))
     if data is None:
         raise ModelRefused(f"has no {precision} model")
-    return from_bytes(data, precision, batch=batch, threads=threads)
+    return from_bytes(data, precision, batch=batch, threads=threads, opener=opener)
 
 
-def from_bytes(data: bytes, precision: str | None = None, *, batch: int, threads: int) -> Serving:
+def from_bytes(
+    data: bytes, precision: str | None = None, *, batch: int, threads: int, opener: Opener = session_of
+) -> Serving:
     """Load the bytes of an ONNX file. Raises ModelRefused like `from_file`."""
-    session = session_of(with_features(data), threads)
+    session = opener(with_features(data), threads)
     values = metadata(session)
     network, found = identify(values)
     if precision not in {None, str(found)}:

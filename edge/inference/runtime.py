@@ -19,6 +19,7 @@ from typing import Final, Self
 from edge.inference.session import (
     PERSONAL_SUFFIX,
     ModelRefused,
+    Opener,
     PersonalClassifier,
     Pictures,
     Session,
@@ -80,21 +81,23 @@ class Runtime:
     is warmed up with `batch` pictures, the usual batch size. `inferred` counts the pictures classified.
     """
 
-    def __init__(self, folder: Path, *, batch: int = 1, threads: int = 1) -> None:
+    def __init__(self, folder: Path, *, batch: int = 1, threads: int = 1, opener: Opener = session_of) -> None:
         self.inferred = 0
-        self._folder, self._batch, self._threads = folder, batch, threads
+        self._folder, self._batch, self._threads, self._opener = folder, batch, threads, opener
         self._counting = threading.Lock()
         self._serving: Serving | None = None
         self._previous: ModelSlot | None = None
         self._seen = _stamp(folder / SLOTS_FILE)
 
     @classmethod
-    def restore(cls, folder: Path, *, batch: int = 1, threads: int = 1) -> tuple[Self, list[str]]:
+    def restore(
+        cls, folder: Path, *, batch: int = 1, threads: int = 1, opener: Opener = session_of
+    ) -> tuple[Self, list[str]]:
         """The runtime of a folder, and a message for each model that no longer loads.
 
         If the current model is damaged, the previous one is used. Nothing is written.
         """
-        runtime, notes = cls(folder, batch=batch, threads=threads), []
+        runtime, notes = cls(folder, batch=batch, threads=threads, opener=opener), []
         slots, note = read_slots(folder / SLOTS_FILE)
         if note:
             notes.append(note)
@@ -285,7 +288,7 @@ class Runtime:
     def _proven(self, data: bytes, slot: ModelSlot) -> Serving:
         personal = PersonalClassifier.read(self._path(slot).with_suffix(PERSONAL_SUFFIX))
         try:
-            session = session_of(with_features(data, personal), self._threads)
+            session = self._opener(with_features(data, personal), self._threads)
             return Serving(slot, verified_session(session, slot.network, self._batch, personal))
         except ModelRefused as error:
             raise ModelRefused(f"model version {slot.version}: {error}") from error

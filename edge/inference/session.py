@@ -5,6 +5,7 @@ The library uses 16 MB, so it is only imported for the first model, which may ta
 
 import json
 import os
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
@@ -27,6 +28,8 @@ PERSONAL_SUFFIX: Final = ".personal"
 os.environ["ORT_DISABLE_TELEMETRY"] = "1"  # read when the library loads: a privacy product must not send telemetry
 
 Pictures = npt.NDArray[np.uint8]
+Opener = Callable[[bytes, int], Any]
+"""`session_of`, or a function like it."""
 
 SELF_TEST_PICTURES: Final = 2
 UNTESTED: Final = 0
@@ -76,7 +79,8 @@ class PersonalClassifier:
 
 
 @cache
-def _runtime() -> Any:
+def runtime() -> Any:
+    """Import ONNX Runtime."""
     import onnxruntime  # noqa: PLC0415
 
     return onnxruntime
@@ -85,7 +89,7 @@ def _runtime() -> Any:
 @cache
 def _runtime_errors() -> tuple[type[Exception], ...]:
     """ONNX Runtime's exceptions, which have no common base class."""
-    native = _runtime().capi.onnxruntime_pybind11_state
+    native = runtime().capi.onnxruntime_pybind11_state
     return (
         native.EPFail,
         native.Fail,
@@ -178,18 +182,22 @@ def verified_session(
     return found
 
 
-def session_of(data: bytes, threads: int = 1) -> Any:
-    """An `onnxruntime.InferenceSession` of an ONNX file, whose threads do not spin while they wait.
-
-    On a shared device spinning threads cost three times the latency they save. `threads` includes the calling one.
-    Raises ModelRefused if ONNX Runtime does not accept the model.
-    """
-    onnxruntime = _runtime()
-    options = onnxruntime.SessionOptions()
+def session_options(threads: int) -> Any:
+    """Threads do not spin while they wait: on a shared device, that costs three times the latency that it saves."""
+    options = runtime().SessionOptions()
     options.intra_op_num_threads, options.inter_op_num_threads = threads, 1
     options.log_severity_level = _LOG_NOTHING
     options.add_session_config_entry("session.intra_op.allow_spinning", "0")
     options.add_session_config_entry("session.inter_op.allow_spinning", "0")
+    return options
+
+
+def session_of(data: bytes, threads: int = 1) -> Any:
+    """An `onnxruntime.InferenceSession` of an ONNX file on the CPU. `threads` includes the calling one.
+
+    Raises ModelRefused if ONNX Runtime does not accept the model.
+    """
+    onnxruntime, options = runtime(), session_options(threads)
     try:
         data = operators.register(options, data, onnxruntime.__version__)
         return onnxruntime.InferenceSession(data, options, providers=["CPUExecutionProvider"])

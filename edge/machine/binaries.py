@@ -6,6 +6,7 @@ Technical Reference Manual, MIDR_EL1. What runs was found by importing each buil
 """
 
 import re
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
 from importlib.metadata import PackageNotFoundError, version
@@ -75,7 +76,8 @@ def processor(cpuinfo: Path = CPUINFO) -> Processor:
 
 @cache
 def installed_version(package: str) -> str:
-    try:
-        return version(package)
-    except PackageNotFoundError:
-        return "not installed"
+    """Return a package's version. ONNX Runtime's builds for accelerators have names of their own."""
+    for suffix in ("-gpu", "-openvino", "") if package == "onnxruntime" else ("",):
+        with suppress(PackageNotFoundError):
+            return version(package + suffix)
+    return "not installed"

@@ -47,7 +47,7 @@ def repeat(call: Callable[[], object], for_s: float, at_least: int, threads: int
     """Call until `for_s` have passed and `at_least` calls were made.
 
     With one thread, the calling thread's clock is used, which excludes a progress bar drawn by another thread. Several
-    `threads` require the process clock.
+    `threads`, or 0 for an unknown number, require the process clock.
     """
     cpu_clock = time.thread_time_ns if threads == 1 else time.process_time_ns
     wall_ns: list[int] = []

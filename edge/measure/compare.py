@@ -30,6 +30,7 @@ from statistics import fmean, median, variance
 from typing import Final, Self
 
 from edge.measure.document import Document, DocumentError, Measured, Window
+from protocol.costs.backends import CPU
 
 SAME_PROGRAM: Final = 0.03
 YARDSTICK_FACTOR: Final = 2.0
@@ -109,7 +110,7 @@ def within(document: Document) -> list[Comparison]:
         before = document.subjects[:number]
         first = next((one for one in before if _workload(one) == _workload(second)), None)
         if first is not None:
-            made.append(_within(first, second, single=document.plan.threads == 1))
+            made.append(_within(first, second, single=document.plan.threads == 1 and _on_cpu(first, second)))
     return made
 
 
@@ -120,7 +121,11 @@ def between(first: Document, second: Document) -> list[Comparison]:
         then_ms, now_ms = (median(_nonzero(one.yardstick_ms)) for one in (first, second))
         drift = YARDSTICK_FACTOR * shift(then_ms, now_ms)
     single = first.plan.threads == second.plan.threads == 1
-    return [_between(a, b, drift, single=single) for a, b in _pairs(first, second)]
+    return [_between(a, b, drift, single=single and _on_cpu(a, b)) for a, b in _pairs(first, second)]
+
+
+def _on_cpu(*subjects: Measured) -> bool:
+    return all(each.facts.provider == CPU for each in subjects)
 
 
 def caveats(first: Document, second: Document) -> Iterator[str]:

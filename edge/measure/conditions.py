@@ -26,7 +26,7 @@ from edge.machine.board import board_name, read_optional, read_temperature_c
 _PI_FLAGS: Final = ("under-voltage", "frequency capped", "throttled", "soft temperature limit")
 _STICKY_SHIFT: Final = 16
 _VCGENCMD_S: Final = 2.0
-PACKAGES: Final = ("bitfleet", "numpy", "onnxruntime", "torch")
+PACKAGES: Final = ("bitfleet", "numpy", "onnxruntime", "onnxruntime-gpu", "onnxruntime-openvino", "torch")
 _CPU: Final = "sys/devices/system/cpu"
 
 

@@ -10,7 +10,7 @@ from typing import Any, Final, TypeVar, get_args, get_origin, get_type_hints
 
 from edge.measure.conditions import Conditions
 from edge.measure.per_call import Baseline, CallEnergy, Latency, WarmUp
-from edge.measure.subject import Facts
+from edge.measure.subject import ADDED_LATER, Facts
 from edge.meters.base import Description
 from edge.storage.files import write_atomic
 from protocol.wire.messages import EnergySource
@@ -155,7 +155,7 @@ def _single(kind: Any, value: Any, where: str) -> Any:
 
 def _dataclass(kind: Any, value: dict[str, Any], where: str) -> Any:
     hints = get_type_hints(kind)
-    names = [field.name for field in fields(kind)]
+    names = [field.name for field in fields(kind) if field.name in value or field.metadata != ADDED_LATER]
     for name in names:
         if name not in value:
             raise PlainError(f"{where} has no {name!r}: expected {', '.join(names)}")

@@ -12,15 +12,16 @@ import fcntl
 import json
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from statistics import median
 from typing import Final
 
 from edge.measure.document import Document, Measured, from_plain
 from edge.measure.per_call import Latency
-from edge.measure.subject import Kind
+from edge.measure.subject import ADDED_LATER, Kind
 from edge.storage.files import set_aside, write_atomic
+from protocol.costs.backends import CPU
 from protocol.wire.messages import Cost, EnergySource
 
 HISTORY_FILE: Final = "measured.json"
@@ -44,6 +45,7 @@ class Entry:
     energy_mj: float
     source: EnergySource
     flag: str = ""
+    threads: int = field(default=1, metadata=ADDED_LATER)
 
     @property
     def cost(self) -> Cost:
@@ -66,11 +68,11 @@ def entries_of(document: Document, threads: int = 1) -> Iterator[Entry]:
         facts, latency = subject.facts, subject.latency
         if facts.kind is not Kind.INFERENCE or facts.batch != 1 or document.plan.threads != threads or latency is None:
             continue
-        if (facts.architecture, facts.precision) in seen:
+        if (facts.architecture, facts.precision) in seen or facts.provider != CPU:
             continue
         seen.add((facts.architecture, facts.precision))
         energy_mj, source = _energy(subject, latency)
-        yield Entry(document.when, facts.architecture, facts.precision, latency.p50_ms, energy_mj, source)
+        yield Entry(document.when, facts.architecture, facts.precision, latency.p50_ms, energy_mj, source, "", threads)
 
 
 def why_implausible(entry: Entry, past: Sequence[Entry]) -> str:
@@ -117,17 +119,19 @@ def read_history(state: Path) -> list[Entry]:
     return _load(state / HISTORY_FILE) or []
 
 
-def costs_for_birth(state: Path, installed: Sequence[Cost], architecture: str, rung: str = "") -> tuple[Cost, ...]:
+def costs_for_birth(
+    state: Path, installed: Sequence[Cost], architecture: str, rung: str = "", threads: int = 1
+) -> tuple[Cost, ...]:
     """The device's costs for the birth message.
 
-    Each precision uses the newest measurement of this network, or else the one made at installation. If the
+    Each precision uses the newest measurement of this network on `threads` threads, or else the agent's own. If the
     network is that of a `rung` with its own input size, its precisions are named like that rung.
     """
     size = "".join(rung.partition("@")[1:])
     measured = {
         entry.precision + size: replace(entry.cost, precision=entry.precision + size)
         for entry in read_history(state)
-        if entry.architecture == architecture and not entry.flag
+        if entry.architecture == architecture and entry.threads == threads and not entry.flag
     }
     return tuple(({cost.precision: cost for cost in installed} | measured).values())
 

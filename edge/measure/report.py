@@ -63,7 +63,11 @@ def notes_on(document: Document) -> Iterator[str]:
         if rejected:
             windows = plural(len(subject.windows), "window")
             yield f"{subject.label}: {len(rejected)} of {windows} do not count: {rejected[0]}"
-        if subject.latency is not None and _waited(document, subject.latency) > MUCH_WAITING:
+        if subject.facts.agreement is not None:
+            yield f"{subject.label}: agrees with the CPU on {subject.facts.agreement:.0%} of the pictures"
+            if subject.energy is not None and subject.energy.source is EnergySource.MODELLED:
+                yield f"{subject.label}: modelled energy covers only the CPU"
+        elif subject.latency is not None and _waited(document, subject.latency) > MUCH_WAITING:
             share = _waited(document, subject.latency)
             yield f"{subject.label}: {share:.0%} of its time was spent waiting for a core: other programs were running"
         if subject.energy is not None and subject.energy.note:

@@ -3,7 +3,7 @@
 import json
 import time
 from collections.abc import Callable, Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
 from hashlib import sha256
 from pathlib import Path
@@ -18,11 +18,14 @@ from edge.machine.stopwatch import NS_PER_MS, Calls, repeat
 from edge.training.process import TRAINABLE, TrainerChild
 from edge.training.task import TrainerError
 from protocol import networks
+from protocol.costs.backends import CPU
 from protocol.costs.energy import inference_energy, training_energy_mj
 from protocol.errors import ProtocolError
 from protocol.model.architecture import Architecture
 from protocol.model.precision import Precision
 
+ADDED_LATER: Final = {"optional": True}
+"""Marks a field that older files lack."""
 PATIENCE_S: Final = 600.0
 """Allowed on top of the window length. Small boards run out of memory before a single step takes this long."""
 
@@ -54,12 +57,15 @@ class Facts:
     digest: str
     accuracy: float | None
     modelled_mj: float
+    provider: str = field(default=CPU, metadata=ADDED_LATER)
+    agreement: float | None = field(default=None, metadata=ADDED_LATER)
 
     @property
     def label(self) -> str:
         """The name shown in tables, for example `W8A8, batch 1` or `training fp32, batch 32`."""
         training = "training " if self.kind is Kind.TRAINING else ""
-        return f"{training}{self.precision}, batch {self.batch}"
+        where = "" if self.provider == CPU else f" on {self.provider}"
+        return f"{training}{self.precision}{where}, batch {self.batch}"
 
 
 class Subject(Protocol):
@@ -85,7 +91,7 @@ class ModelFile:
     """
 
     def __init__(self, data: bytes, name: str, batch: int, threads: int = 1) -> None:
-        self._data, self._name, self._threads = data, name, threads
+        self.data, self._name, self._threads = data, name, threads
         network, precision, accuracy = _identify(self._session(), name)
         modelled_mj = batch * inference_energy(network, precision).total_mj
         digest = sha256(data).hexdigest()
@@ -113,7 +119,7 @@ class ModelFile:
 
     def _session(self) -> Any:
         try:
-            return session_of(self._data, self._threads)
+            return session_of(self.data, self._threads)
         except ModelRefused as error:
             raise MeasureError(f"model {self._name}: {error}") from error
 

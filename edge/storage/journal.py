@@ -21,7 +21,7 @@ from edge.storage.files import set_aside, write_atomic
 from edge.storage.lifecycle import MEMBER, Lifecycle, check_move
 from protocol.errors import ProtocolError
 from protocol.wire.envelope import Stamp
-from protocol.wire.messages import Cost, Offer
+from protocol.wire.messages import Backend, Cost, Offer
 from protocol.wire.replay import Seen
 from protocol.wire.schema import from_map, to_map
 
@@ -71,6 +71,7 @@ class Record:
         seen: the replay guard, which holds the aggregator's newest stamp per message type.
         server_boot: the newest boot number in a `ServerState`. Older ones come from stale wills.
         costs: the latency and energy of each precision that has run on this device.
+        backends: as in `Birth`. `backend` is that of the last `ModelOffer`.
         judgement: the evaluation of the latest model; None if the aggregator did not request one.
         fleet_pictures, held_back, groups: belong to `judgement`, as in `ModelOffer` and `Birth`.
         architecture: the network of the last offer, if any. It determines the input shape of pictures.
@@ -116,6 +117,8 @@ class Record:
     held_back: str = ""
     groups: int = 0
     folder: str = ""
+    backends: tuple[Backend, ...] = ()
+    backend: str = ""
 
     def home(self, aggregator: str) -> str:
         """Return the URL that the device actually uses if its settings name this aggregator."""
@@ -223,6 +226,7 @@ def dump(record: Record) -> bytes:
         "task": None if task is None else {"offer": _as_json(to_map(task.offer)), "arrived_at": task.arrived_at},
         "seen": {str(number): [stamp.boot, stamp.sequence] for number, stamp in record.seen.items()},
         "costs": [_as_json(to_map(cost)) for cost in record.costs],
+        "backends": [_as_json(to_map(each)) for each in record.backends],
         "judgement": None if record.judgement is None else asdict(record.judgement),
     }
     body = json.dumps(plain, sort_keys=True).encode()
@@ -250,8 +254,8 @@ def _revive(name: str, value: Any) -> Any:
             return None if value is None else Task(from_map(Offer, _from_json(value["offer"])), value["arrived_at"])
         case "seen":
             return {int(number): Stamp(*stamp) for number, stamp in value.items()}
-        case "costs":
-            return tuple(from_map(Cost, _from_json(cost)) for cost in value)
+        case "costs" | "backends":
+            return tuple(from_map(Cost if name == "costs" else Backend, _from_json(each)) for each in value)
         case "judgement" if value is not None:
             answers = value["answers"]
             value = Evaluation(**value | {"answers": None if answers is None else tuple(map(tuple, answers))})

@@ -30,6 +30,7 @@ from pathlib import Path
 from typing import Any, Final, Self
 
 from edge.config import TrainerLimits
+from edge.cores import THREAD_BYTES, usable_cores
 from edge.training.task import OUT_OF_MEMORY, Progress, TrainerError, TrainingTask
 from protocol.errors import ProtocolError
 from protocol.model.method import DEFAULT_METHOD, Method
@@ -128,15 +129,26 @@ class FeaturesRequest:
         return json.dumps({"backbone": self.backbone.hex(), "fleet_pictures": self.fleet_pictures, **names, **paths})
 
 
+def threads_for(request: TrainingRequest | FeaturesRequest, available: int) -> int:
+    """PyTorch gets one thread, because more would change the last bits of its results."""
+    return 1 if ".reference." in request.module else available
+
+
 class Trainer:
     """Starts the child process with the first task, keeps it for the next, and starts it again after a crash.
 
     Leaving the context stops the child. Only one thread may call `run` at a time, but any thread may call `stop`.
-    `tell` is called once for each distinct message about the pictures.
+    `tell` is called once for each distinct message about the pictures. `threads` is called before each task, unless
+    the limits fix their number.
     """
 
-    def __init__(self, limits: TrainerLimits, tell: Callable[[str], None] = lambda _: None) -> None:
-        self._limits, self._tell = limits, tell
+    def __init__(
+        self,
+        limits: TrainerLimits,
+        tell: Callable[[str], None] = lambda _: None,
+        threads: Callable[[], int] = usable_cores,
+    ) -> None:
+        self._limits, self._tell, self._threads = limits, tell, threads
         self._told: set[str] = set()
         self._child: TrainerChild | None = None
         self._module = ""
@@ -163,9 +175,10 @@ class Trainer:
         Raises TrainerError if there is no trainer, or if it fails, crashes, is stopped or times out.
         """
         deadline_s = time.monotonic() + timeout_s
-        child = self._running_child(request.module)
+        child, fitting = self._running_child(request.module), (self._limits.memory_bytes or sys.maxsize) // THREAD_BYTES
+        threads = self._limits.threads or threads_for(request, min(self._threads(), fitting) or 1)
         try:
-            child.send(json.dumps(json.loads(request.to_json()) | {"pipe": on_payload is not None}))
+            child.send(json.dumps(json.loads(request.to_json()) | {"pipe": on_payload is not None, "threads": threads}))
             while (answer := child.answer(deadline_s - time.monotonic()))["event"] in {"progress", "note", "payload"}:
                 if answer["event"] == "progress":
                     on_progress(Progress(answer["fraction"], answer["epoch"], answer["loss"]))
@@ -202,7 +215,7 @@ class Trainer:
             self.stop()
         if self._child is None:
             limits = self._limits
-            options = {"memory-bytes": limits.memory_bytes, "threads": limits.threads, "nice": limits.nice}
+            options = {"memory-bytes": limits.memory_bytes, "nice": limits.nice}
             self._child, self._module = TrainerChild(module, options), module
         return self._child
 

@@ -311,7 +311,7 @@ def _answered(line: str, threads: int, answer: Answer, send: Send) -> dict[str, 
     """Handle a request and return the final response, either `done` or `error`."""
     request = json.loads(line)
     try:
-        answer(request, threads, send)
+        answer(request, request.get("threads", threads), send)
     except MemoryError as error:
         return _error(f"out of memory: {str(error) or 'an allocation failed'}")
     except (TrainerError, DataError, DamagedArrays, ProtocolError, OSError) as error:

@@ -50,6 +50,10 @@ MAX_LANE_BITS: Final = 16
 ROUND_ID: Final = Blob(16)
 MAX_ANSWERS: Final = 4096
 """The maximum number of confusion matrix entries in a `Birth`. Those with the most pictures are sent."""
+MAX_BACKENDS: Final = 64
+BACKEND: Final = Text(32)
+"""A provider and a thread count, such as `cpu:4`."""
+PROBLEM: Final = Text(220)
 NO_PICTURES: Final = sha256().digest()
 """The `source` of a device whose owner has deleted all of its pictures."""
 
@@ -114,6 +118,31 @@ class Cost:
 
 
 @dataclass(frozen=True, slots=True)
+class Backend:
+    """One way to run a precision on a device: an execution provider, or `cpu` with a number of threads.
+
+    Attributes:
+        agreement: the share of pictures on which it agrees with the exact file.
+        problem: why it cannot be used, if so.
+        pinned: whether the device's settings demand it.
+    """
+
+    precision: str = key(1, Text(16))
+    provider: str = key(2, Text(24))
+    threads: int = key(3, Int(1, 4096))
+    latency_ms: float = key(4, Real(0, 1e9), default=0.0)
+    energy_mj: float = key(5, ENERGY, default=0.0)
+    source: EnergySource = key(6, Choice(EnergySource), default=EnergySource.MODELLED)
+    agreement: float = key(7, Real(0, 1), default=0.0)
+    problem: str = key(8, PROBLEM, default="")
+    pinned: bool = key(9, Flag(), default=False)
+
+    @property
+    def cost(self) -> Cost:
+        return Cost(self.precision, self.latency_ms, self.energy_mj, self.source)
+
+
+@dataclass(frozen=True, slots=True)
 class Spent:
     """The energy spent on one purpose, measured or modelled."""
 
@@ -170,6 +199,7 @@ class Birth:
         camera: the URL of its camera's page, without the key; empty if it has no camera.
         most_per_day: that of the last `ModelOffer`.
         held_back: what was held back as a whole for `answers`, a `HeldBack`; `groups` is how many of them count.
+        backend: the one of its `backends` that it uses, and that `costs` are for.
     """
 
     session: int = key(1, COUNT)
@@ -210,6 +240,8 @@ class Birth:
     most_per_day: int = key(36, COUNT, default=0)
     held_back: str = key(37, Text(16), default="")
     groups: int = key(38, COUNT, default=0)
+    backends: tuple[Backend, ...] = key(39, Sequence(Record(Backend), MAX_BACKENDS), default=())
+    backend: str = key(40, BACKEND, default="")
 
 
 @dataclass(frozen=True, slots=True)
@@ -438,7 +470,8 @@ class ModelOffer:
 
     If `held_out` is set, the device evaluates that blob's classifiers on its pictures (`protocol.classifier.held_out`).
     `precision` may name a rung (`protocol.model.rungs`). If `most_per_day` is set, even this model exceeds the budget,
-    and a camera classifies at most that many pictures a day. `pictures` is as in `Offer`.
+    and a camera classifies at most that many pictures a day. `pictures` is as in `Offer`. An empty `backend` leaves
+    that choice to the device.
     """
 
     version: int = key(1, ROUND)
@@ -451,6 +484,7 @@ class ModelOffer:
     held_out_bytes: int = key(8, Int(0, MAX_PAYLOAD_BYTES), default=0)
     most_per_day: int = key(9, COUNT, default=0)
     pictures: int = key(10, COUNT, default=0)
+    backend: str = key(11, BACKEND, default="")
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,7 +17,7 @@ from protocol.errors import LocalProtocolError, Malformed, ProtocolError
 T = TypeVar("T")
 
 MAX_MAP_BYTES: Final = 64 * 1024
-"""The size limit of a message. Without class names and answers, a `Birth` stays below 8 kB."""
+"""The size limit of a message. Without class names, answers and backends, a `Birth` stays below 8 kB."""
 
 
 class Kind(Protocol):

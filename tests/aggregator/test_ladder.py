@@ -1,5 +1,6 @@
 """Devices run the most accurate rung that fits their budget, and never one whose accuracy is unknown or poor."""
 
+from dataclasses import replace
 from io import StringIO
 
 import pytest
@@ -17,7 +18,7 @@ from aggregator.rounds import closing
 from aggregator.storage.tables import Model
 from protocol.classifier import feature_sums
 from protocol.cli.progress import ignore
-from protocol.wire.messages import Cost, EnergySource
+from protocol.wire.messages import Backend, Cost, EnergySource
 
 RIGHT = {"W8A8": (90, 90), "W4A4": (86, 86), "W1A4": (50, 50)}
 
@@ -94,6 +95,25 @@ def test_a_camera_with_almost_no_budget_looks_less_often(ladder: Ladder) -> None
     assert "its camera looks less often" in offer.reason
     assert ladder.models["b"][-1].most_per_day == 0
     assert "the smallest budget that works is" in ladder.fleet.device("b").reason
+
+
+def test_an_accelerator_keeps_a_device_on_the_top_rung_until_it_fails(ladder: Ladder) -> None:
+    """BF-180."""
+    figures = ("cpu", 1, 100.0, 100.0), ("cpu", 4, 40.0, 150.0), ("tensorrt", 4, 2.0, 5.0)
+    *cpus, gpu = (Backend("W8A8", *each, EnergySource.MEASURED, 0.98) for each in figures)
+    device = ladder.fleet.devices["a"]
+    device.say_birth(backends=(*cpus, gpu), backend="cpu:4")
+    ladder.rest()
+    assert ladder.fleet.device("a").decision["backend"] == "tensorrt:4"
+    assert "Provider tensorrt: 2 ms, 5 mJ (measured), agrees with the CPU on 98%" in explained(ladder, "a")
+    assert "CPU, 4 threads (in use): 40 ms" in explained(ladder, "a")
+    ladder.budget("a", 60)
+    ladder.rest()
+    assert (ladder.fleet.device("a").precision, ladder.fleet.device("a").decision["backend"]) == ("W8A8", "tensorrt:1")
+    device.say_birth(backends=(*cpus, replace(gpu, problem="found no device")))
+    ladder.rest()
+    assert ladder.models["a"][-1].precision == "W4A4"
+    assert not ladder.fleet.device("a").decision["doubts"]
 
 
 def test_fewer_bits_are_not_used_where_they_save_nothing(ladder: Ladder) -> None:

@@ -41,7 +41,7 @@ def install(megabytes: int, folder: Path, spec: str) -> None:
     quick.RUNS = quick.MIN_RUNS  # latency is not the subject here, and the large model is slow
     downloads = Downloads(folder / "downloads", "http://127.0.0.1:9", urllib3.PoolManager())
     runtime = Runtime(folder / "models")
-    update = ModelUpdate(SimpleNamespace(), Models(folder / "models", runtime, downloads), ModelledMeter())
+    update = ModelUpdate(SimpleNamespace(), Models(folder / "models", runtime, downloads), ModelledMeter(), None)
     offers = []
     for version, name in enumerate(("small.onnx", "large.onnx"), 1):
         data = (folder / name).read_bytes()

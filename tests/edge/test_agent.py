@@ -34,17 +34,20 @@ from support.commands.failing import failing_once
 from support.servers.mqtt_client import eventually
 
 from aggregator.mqtt.broker import BrokerUrl
+from edge.camera.model import Installed
 from edge.config import Config, QuietHours
+from edge.cores import usable_cores
 from edge.daemon.assembly import assembled, open_journal
 from edge.daemon.loop import Agent
 from edge.daemon.uploader import Revoked
+from edge.inference.backend import IN_USE_FILE, InUse
 from edge.inference.runtime import Runtime
 from edge.joining.membership import device_key
 from edge.joining.provisioning import Provisioner
 from edge.measure.history import Entry, remember
 from edge.storage.lifecycle import Lifecycle
 from edge.storage.outbox import Outbox, Residuals
-from edge.training.process import Trainer, TrainerLimits, TrainingRequest
+from edge.training.process import Trainer, TrainerChild, TrainerLimits, TrainingRequest
 from edge.training.task import Progress
 from protocol.codec.payload import Content, Header, encode
 from protocol.model.initial import initial_tensors
@@ -296,9 +299,39 @@ def test_no_round_waits_for_a_model(
         aggregator.wait_for(Birth, lambda birth: birth.model_digest == sha256(model).digest())
 
 
+def test_all_cores_work_until_the_aggregator_chooses_fewer(
+    device: Device, aggregator: ScriptedAggregator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """BF-180."""
+    for module in ("edge.daemon.backends", "edge.inference.backend"):
+        monkeypatch.setattr(f"{module}.usable_cores", lambda: 4)
+    monkeypatch.setattr("edge.cores.read_temperature_c", lambda: None)
+    monkeypatch.setattr("edge.daemon.assembly.Trainer", Trainer)
+    model, camera, requests, send = export(), Installed(device.folder, threads=0), [], TrainerChild.send
+    monkeypatch.setattr(TrainerChild, "send", lambda child, line: (requests.append(line), send(child, line)))
+    with device.running():
+        aggregator.wait_for(Birth)
+        aggregator.offer_model(model, 1, backend="a later release's")
+        birth = aggregator.wait_for(Birth, lambda birth: birth.backends)
+        assert [each.threads for each in birth.backends] == [1, 2, 4]
+        assert (birth.backend, birth.costs) == ("cpu:4", (birth.backends[2].cost,))
+        assert not camera.follow_backend()
+        aggregator.offer_model(model, 1, backend="cpu:2")
+        assert aggregator.wait_for(Birth, lambda birth: birth.backend == "cpu:2").costs == (birth.backends[1].cost,)
+        assert camera.follow_backend()
+        aggregator.offer()
+        eventually(lambda: requests, "the task")
+    assert '"threads": 2' in requests[0]
+    assert InUse.read(device.folder).threads == 2
+    (device.folder / IN_USE_FILE).write_text("[3]")
+    assert InUse.read(device.folder) == InUse("cpu", 4)
+
+
 def test_the_birth_carries_what_was_measured_with_this_network(device: Device, aggregator: ScriptedAggregator) -> None:
     """The user has measured the fleet's network on the device, at the precision that it is about to get."""
-    measured = Entry("2026-01-01T00:00:00+00:00", SPEC, "W8A8", 123.0, 45.0, EnergySource.MEASURED)
+    measured = Entry(
+        "2026-01-01T00:00:00+00:00", SPEC, "W8A8", 123.0, 45.0, EnergySource.MEASURED, threads=usable_cores()
+    )
     remember(device.folder, [measured, replace(measured, precision="W1A8", architecture="cnn4")])
     with device.running():
         aggregator.wait_for(Birth)

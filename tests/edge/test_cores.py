@@ -12,7 +12,7 @@ from support.commands.edge_support import export
 
 from edge.classifier.feature_cache import features_of
 from edge.classifier.feature_model import FeatureModel
-from edge.cores import usable_cores
+from edge.cores import usable_cores, when_warm
 from edge.data import parallel
 from edge.data.source import open_folder
 
@@ -71,3 +71,9 @@ def test_pictures_are_decoded_together_only_if_they_fit(pictures: Path, monkeypa
         monkeypatch.setattr(parallel, "memory_limit_bytes", lambda: 100_000)
         with pytest.raises(threading.BrokenBarrierError):
             list(parallel.decoded(lambda _: both.wait(0.1), paths, (1, 8, 8)))
+
+
+def test_a_warm_board_starts_work_on_one_thread(monkeypatch: pytest.MonkeyPatch) -> None:
+    for temperature_c, threads in ((None, 4), (70, 4), (77, 1)):
+        monkeypatch.setattr("edge.cores.read_temperature_c", lambda found=temperature_c: found)
+        assert when_warm(4, 80) == threads

@@ -22,7 +22,7 @@ def test_a_cost_is_measured_once_for_each_precision_until_it_is_old(
 ) -> None:
     downloads = Downloads(tmp_path / "downloads", "http://127.0.0.1:9", PoolManager())
     runtime = Runtime(tmp_path / "models")
-    update = ModelUpdate(SimpleNamespace(), Models(tmp_path / "models", runtime, downloads), ModelledMeter())
+    update = ModelUpdate(SimpleNamespace(), Models(tmp_path / "models", runtime, downloads), ModelledMeter(), None)
 
     def install(version: int, precision: str) -> Cost:
         model = export(version, precision)

@@ -3,11 +3,13 @@
 from hashlib import sha256
 from pathlib import Path
 
+import numpy as np
 import pytest
+from foreign_models import constant_model
 from support.commands.edge_support import PICTURES
 
 from edge.inference.models import from_file
-from edge.inference.session import ModelRefused
+from edge.inference.session import UNTESTED, InferenceFailed, ModelRefused, session_of, verified_session
 from edge.measure.subject import MeasureError, models_in
 from export.check import export_model
 from export.nested import write_nested
@@ -66,3 +68,9 @@ def test_a_damaged_file_is_rejected_by_name(nested: Path) -> None:
         from_file(nested, batch=1, threads=1)
     with pytest.raises(MeasureError, match=r"model .*model\.bfn: files without weights"):
         models_in(nested)
+
+
+def test_without_a_self_test_the_first_answer_exposes_a_broken_model() -> None:
+    native = session_of(constant_model([np.nan] * 10, ["N", *NETWORK.input_shape]))
+    with pytest.raises(InferenceFailed, match="finite: False"):
+        verified_session(native, NETWORK, UNTESTED).answer(PICTURES[:2])

@@ -20,7 +20,7 @@ from aggregator.storage.store import Store
 from aggregator.uplink import handlers
 from bitfleet.local.stand_in import key_of, manifest_of
 from edge.daemon.tasks import STEPS, Encoded, Site
-from edge.training.process import FeaturesRequest, TrainingRequest
+from edge.training.process import FeaturesRequest, TrainingRequest, threads_for
 from edge.training.task import Report, Send, TrainingResult, read_result
 from protocol.wire.chunks import chunk_at, chunk_count
 from protocol.wire.envelope import Stamp, seal
@@ -93,13 +93,13 @@ class Aggregator:
         return offers
 
 
-def answer(site: Site, offer: Offer, send: Send = lambda _: None) -> tuple[Encoded, Report]:
+def answer(site: Site, offer: Offer, send: Send = lambda _: None, threads: int = 1) -> tuple[Encoded, Report]:
     """Do a task as the agent does. `send` gets the trainer's progress and notes. Raises TrainerError or DataError."""
     steps = STEPS[kind_of(offer)]
-    result = compute(steps.fetch(site, offer), send)
+    result = compute(steps.fetch(site, offer), send, threads)
     return steps.encode(site, offer, result), result.report
 
 
-def compute(request: TrainingRequest | FeaturesRequest, send: Send) -> TrainingResult:
-    import_module(request.module).answer(json.loads(request.to_json()), 1, send)
+def compute(request: TrainingRequest | FeaturesRequest, send: Send, threads: int = 1) -> TrainingResult:
+    import_module(request.module).answer(json.loads(request.to_json()), threads_for(request, threads), send)
     return read_result(request.result)

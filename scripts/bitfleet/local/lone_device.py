@@ -11,6 +11,7 @@ from bitfleet.errors import Error
 from bitfleet.local.in_process import Aggregator, answer, compute
 from bitfleet.local.stand_in import key_of
 from edge.config import default_device
+from edge.cores import usable_cores
 from edge.daemon.birth import fitting
 from edge.daemon.tasks import Site
 from edge.training.process import FeaturesRequest
@@ -48,7 +49,7 @@ class LoneDevice:
         return path
 
     def work(self, offer: Offer) -> None:
-        encoded, report = answer(self._site, offer, self._send)
+        encoded, report = answer(self._site, offer, self._send, usable_cores())
         if encoded.residual:
             self._residuals[offer.architecture, offer.precision] = encoded.residual
         if kind_of(offer) is TaskKind.SUM and (source := bytes.fromhex(report.source)) != self._birth.source:
@@ -88,7 +89,7 @@ class LoneDevice:
             held_out=self._download(version.held_out),
             fleet_pictures=self._birth.samples,
         )
-        result = compute(request, self._send)
+        result = compute(request, self._send, usable_cores())
         birth = replace(
             self._birth,
             model_digest=bytes.fromhex(file.digest),

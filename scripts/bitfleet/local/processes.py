@@ -202,6 +202,7 @@ class Children(AbstractContextManager["Children"]):
         token.write_text(api.join_token())
         token.chmod(0o600)
         place = {"state_dir": str(folder), "device": name, "aggregator": api.url, "token_file": str(token)}
+        environment = {"OMP_NUM_THREADS": "1", **environment}  # the agents share this machine
         path = folder / "edge.toml"
         path.write_text(_toml(place | settings), encoding="utf-8")
         return self.start(name, "bitfleet-edge", "run", "--config", str(path), environment=environment)

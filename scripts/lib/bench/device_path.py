@@ -35,7 +35,7 @@ from protocol.networks import parse
 
 NETWORK: Final = layout_spec("resnet18:width=1,stem=7x7,input=3x224x224,classes=10")
 CLASSES: Final = tuple("abcdefghij")
-PICTURES: Final = 1000
+PICTURES: Final = 600
 BARE: Final = """
 import sys, numpy, onnxruntime, PIL.Image
 options = onnxruntime.SessionOptions()
@@ -64,7 +64,7 @@ def start_up(arguments: Namespace) -> Iterator[Figure]:
 
 def feature_threads(arguments: Namespace) -> Iterator[Figure]:
     """Compare the wall time of a whole task, from loading the model to the encoded sums. It needs two idle cores."""
-    count, turns = (40, 1) if arguments.quick else (PICTURES, 3)
+    count, turns = (40, 1) if arguments.quick else (PICTURES, 5)
     data = _pictures(count)
     runs = [_sums(data, threads) for _ in progress(range(turns), "feature sums") for threads in (1, 2)]
     times_s, payloads = zip(*runs, strict=True)

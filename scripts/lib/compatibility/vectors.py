@@ -30,7 +30,16 @@ from protocol.model.precision import Precision, parse_several
 from protocol.networks import FAMILIES, cnn4
 from protocol.privacy import masked_sums
 from protocol.wire import envelope
-from protocol.wire.messages import GUARDED_BY_SESSION, NUMBERS, TYPES, Birth, Message, ModelOffer, Offer
+from protocol.wire.messages import (
+    GUARDED_BY_SESSION,
+    NUMBERS,
+    TYPES,
+    Backend,
+    Birth,
+    EnergySource,
+    Message,
+    ModelOffer,
+)
 from protocol.wire.schema import Blob, Choice, Flag, Int, Kind, Real, Record, Sequence, Text, to_map
 
 Vector = dict[str, Any]
@@ -125,10 +134,14 @@ def plain(value: Any) -> Any:
     return value.value if isinstance(value, Enum) else value
 
 
-OF_GROUPS: Final = (
-    replace(_example(Birth), held_back="days", groups=12),
-    replace(_example(Offer), backbone=golden.DIGEST, held_out=golden.DIGEST, held_out_bytes=840, pictures=300),
-    replace(_example(ModelOffer), pictures=300),
+BACKENDS: Final = (
+    Backend("W8A8", "cpu", 4, 12.5, 40.0, agreement=1.0),
+    Backend("W8A8", "tensorrt", 4, 1.5, 9.0, EnergySource.MEASURED, 0.99, pinned=True),
+    Backend("W8A8", "cuda", 4, problem="found no device"),
+)
+OF_BACKENDS: Final = (
+    replace(_example(Birth), backends=BACKENDS, backend="tensorrt:4"),
+    replace(_example(ModelOffer), backend="cpu:2"),
 )
 
 
@@ -220,8 +233,8 @@ FILES: Final[Files] = {
     "3-payloads/payloads-6.json": payload_facts,
     **{f"3-payloads/{name}.bin": partial(data_of, name) for name in HEADERS},
     **{f"3-payloads/{name}.values.bin": partial(values_of, name) for name in HEADERS},
-    "4-messages/messages-10.json": partial(signed_messages, *OF_GROUPS),
-    "tables/messages-16.json": messages,
+    "4-messages/messages-11.json": partial(signed_messages, *OF_BACKENDS),
+    "tables/messages-17.json": messages,
     "tables/headers-5.json": headers,
     "tables/refusals-2.json": refusals,
     **{f"tables/networks/{GROWN.get(name, name)}.json": partial(family, name) for name in FAMILIES},

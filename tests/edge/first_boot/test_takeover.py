@@ -87,7 +87,7 @@ def test_without_a_name_the_device_uses_its_current_host_name(board: Board) -> N
         (TEXT.replace("aggregator", "agregator"), "did you mean aggregator?"),
         (TEXT + "threads = 2\n", "known keys: aggregator, token, device, settings"),
         (TEXT + "[settings]\nthread = 2\n", "did you mean threads?"),
-        (TEXT + "[settings]\nthreads = 0\n", "threads = 0: expected a whole number"),
+        (TEXT + "[settings]\nthreads = -1\n", "threads = -1: expected a whole number"),
         (TEXT + 'device = "Pi 1"\n', "Pi 1"),
         ('token = "x"\n', "aggregator is missing"),
         ('aggregator = "https://a"\n', "token is missing"),

@@ -1,0 +1,208 @@
+"""Measures the installed model on each thread count and provider, and applies the choice among them (BF-180)."""
+
+import logging
+import re
+import shutil
+import time
+from collections.abc import Callable
+from contextlib import closing, suppress
+from dataclasses import replace
+from functools import partial
+from math import inf
+from pathlib import Path
+from threading import Event
+from typing import Final
+
+import numpy as np
+
+from edge.config import AUTO, Config
+from edge.cores import usable_cores, when_warm
+from edge.inference import providers
+from edge.inference.backend import ENGINES_FOLDER, InUse
+from edge.inference.providers import VERDICT_FILE, Engine, ProviderFailed, verdict_in
+from edge.inference.runtime import ModelSlot, Runtime, model_path
+from edge.inference.session import INPUT_NAME, metadata, session_of
+from edge.machine.board import work_mj
+from edge.machine.memory import release_memory
+from edge.machine.stopwatch import MS_PER_S, Calls, repeat
+from edge.measure.on_provider import Trial
+from edge.meters.base import Meter, Span
+from edge.storage.files import MODELS_FOLDER, write_atomic
+from edge.storage.journal import Journal
+from protocol.costs.backends import CPU, Choice, choose
+from protocol.wire.messages import MAX_BACKENDS, PROBLEM, Backend, EnergySource
+
+log = logging.getLogger(__name__)
+
+AGAIN_S: Final = 3600.0
+"""How long measurements are reused for new models, and how long a provider that has failed waits for another trial."""
+WINDOW_S: Final = {EnergySource.MODELLED: 0.3, EnergySource.MEASURED: 2.0}
+"""A meter needs several samples."""
+CALLS: Final = 5
+ENGINES_KEPT: Final = 6
+FAULT: Final = "provider"
+
+
+class Backends:
+    """`measure` runs on the worker thread, and `apply` in the agent's thread while `measure` does not."""
+
+    def __init__(
+        self, config: Config, journal: Journal, runtime: Runtime, meter: Meter, faults: dict[str, str]
+    ) -> None:
+        self._config, self._journal, self._runtime, self._meter, self._faults = config, journal, runtime, meter, faults
+        most = config.threads or usable_cores()
+        self._counts = [most] if config.threads else sorted({1, (most + 1) // 2, most})
+        self._saves_energy = bool(config.budget_j_per_day or config.training_budget_j_per_day)
+        self._folder, self._engines = config.state_dir / ENGINES_FOLDER, dict[str, str]()
+        self._measured_at_s, self._due_s, self._pause_s = dict[str, float](), -inf, AGAIN_S
+        self._in_use = InUse.read(config.state_dir)
+        if self._in_use.engine:
+            self._engines[self._in_use.provider] = self._in_use.engine
+        self._keep([each for each in journal.record.backends if self._is_possible(each)])
+        self.choice = Choice(CPU, most)
+        with suppress(OSError):
+            self.apply()
+
+    def _is_possible(self, backend: Backend) -> bool:
+        """Whether a stored measurement still applies. Settings and libraries may have changed."""
+        if backend.provider == CPU:
+            return backend.threads in self._counts
+        return backend.provider in self._providers() and backend.pinned == (self._config.provider != AUTO)
+
+    def _providers(self) -> list[str]:
+        return providers.selected(self._config.provider)
+
+    def task_threads(self) -> int:
+        return when_warm(self.choice.threads, self._config.max_temperature_c)
+
+    @property
+    def _has_options(self) -> bool:
+        return self._runtime.current is not None and (len(self._counts) > 1 or bool(self._providers()))
+
+    @property
+    def is_due(self) -> bool:
+        """Whether to `measure` without a new model: after a start, and some time after a provider has failed."""
+        return time.monotonic() >= self._due_s and self._has_options
+
+    def measure(self, stop: Event) -> None:
+        """Measure the installed model, unless the last results still apply to it."""
+        if not self._has_options:
+            return
+        slot = self._runtime.require_current()
+        try:
+            self._measure(slot, model_path(self._config.state_dir / MODELS_FOLDER, slot.digest), stop)
+        except Exception as error:  # noqa: BLE001 (library errors too; the model runs without this)
+            self._due_s = time.monotonic() + AGAIN_S
+            log.warning("device %s: cannot compare threads and providers: %s", self._config.device, error)
+        release_memory()
+
+    def _measure(self, slot: ModelSlot, path: Path, stop: Event) -> None:
+        before, self._engines = self._engines, {}
+        for name in self._providers():
+            with suppress(ProviderFailed):  # its trial reports the cause
+                self._engines[name] = Engine(path.read_bytes(), name).name
+        network = re.sub(r"classes=\d+", "", slot.architecture) + slot.precision
+        again_s = self._measured_at_s.get(network, -inf) + AGAIN_S
+        if time.monotonic() < min(again_s, self._due_s):
+            if self._engines == before:
+                return
+            if "backbone" not in metadata(self._runtime.serving.session.native):
+                self._due_s = again_s  # in a fleet that trains from scratch, every round would build an engine
+                self._keep([each for each in self._journal.record.backends if each.provider == CPU or each.problem])
+                return
+        self._measured_at_s[network], self._due_s = time.monotonic(), inf
+        found = [self._on_cpu(slot, path, threads) for threads in self._counts]
+        found += [self._on_provider(slot, path, name, stop) for name in self._providers()]
+        if stop.is_set():
+            return
+        self._keep([*(each for each in self._journal.record.backends if each.precision != slot.precision), *found])
+        if fault_of(found):
+            self._retry_later()
+        for old in sorted(self._folder.glob("*"), key=lambda each: each.stat().st_mtime_ns)[:-ENGINES_KEPT]:
+            shutil.rmtree(old)
+
+    def _retry_later(self) -> None:
+        self._due_s, self._pause_s = time.monotonic() + self._pause_s, min(2 * self._pause_s, 24 * AGAIN_S)
+
+    def _keep(self, backends: list[Backend]) -> None:
+        if (kept := tuple(backends[-MAX_BACKENDS:])) != self._journal.record.backends:
+            self._journal.note(backends=kept)
+            with suppress(OSError):
+                self._journal.change()
+
+    def _on_cpu(self, slot: ModelSlot, path: Path, threads: int) -> Backend:
+        picture_1CHW = np.random.default_rng(0).integers(0, 256, (1, *slot.network.input_shape), np.uint8)
+        call = partial(session_of(path.read_bytes(), threads).run, None, {INPUT_NAME: picture_1CHW})
+        return self._timed(Backend(slot.precision, CPU, threads, agreement=1.0), partial(repeat, call, threads=threads))
+
+    def _on_provider(self, slot: ModelSlot, path: Path, name: str, stop: Event) -> Backend:
+        backend = Backend(slot.precision, name, self._counts[-1], pinned=self._config.provider == name)
+        folder = self._folder / self._engines.get(name, name)
+        if verdict_in(folder) != "":
+            shutil.rmtree(folder, ignore_errors=True)  # it may be damaged or unfinished
+        folder.mkdir(parents=True, exist_ok=True)
+        try:
+            with closing(Trial(name, backend.threads, stop)) as trial:
+                backend = self._timed(
+                    replace(backend, agreement=trial.begin(path, self._config.data, folder)), trial.run
+                )
+        except ProviderFailed as error:
+            if not stop.is_set():
+                shutil.rmtree(folder, ignore_errors=True)
+            return replace(backend, problem=str(error)[: PROBLEM.limit])
+        write_atomic(folder / VERDICT_FILE, b"")
+        return backend
+
+    def _timed(self, backend: Backend, run: Callable[[float, int], Calls]) -> Backend:
+        run(0, 2)
+        span = Span(self._meter)
+        calls = run(WINDOW_S[self._meter.description.source], CALLS)
+        energy = span.end(len(calls) * work_mj(calls.cpu_p50_ms / MS_PER_S))
+        return replace(backend, latency_ms=calls.p50_ms, energy_mj=energy.mj / len(calls), source=energy.source)
+
+    def apply(self) -> bool:
+        """Settle on a backend, and pass it on to `infer` and the camera. Returns whether it changed. Raises OSError."""
+        self._notice_failure()
+        record, slot, before = self._journal.record, self._runtime.current, self.choice
+        own = [each for each in record.backends if slot is not None and each.precision == slot.precision]
+        self.choice = self._chosen([each for each in own if not each.problem and self._verdict(each.provider) == ""])
+        if (fault := fault_of(own)) != self._faults.get(FAULT, ""):
+            self._faults[FAULT] = fault
+            log.warning("device %s: %s", self._config.device, fault or "its provider works again")
+        costs = {each.precision: each for each in record.costs}
+        costs |= {each.precision: each.cost for each in record.backends if self.choice.runs(each)}
+        self._journal.note(costs=tuple(costs.values()))
+        engine = self._engines.get(self.choice.provider, "")
+        in_use = InUse(*self.choice, engine, self._counts[-1]) if engine else InUse(*self.choice)
+        if in_use != self._in_use:
+            in_use.write(self._config.state_dir)
+            self._in_use = in_use
+        return self.choice != before
+
+    def _chosen(self, usable: list[Backend]) -> Choice:
+        """Follow the aggregator if its choice is possible, or else apply its rule to the device's own limits."""
+        names = [each.provider for each in usable if each.pinned] or [CPU, *(each.provider for each in usable)]
+        offered = self._journal.record.backend.partition(":")
+        own = choose(usable, saves_energy=self._saves_energy, max_latency_ms=self._config.max_latency_ms)
+        own = own or Choice(CPU, self._counts[0 if self._saves_energy else -1])
+        threads = next((count for count in self._counts if str(count) == offered[2]), own.threads)
+        return Choice(offered[0] if offered[0] in names else own.provider, threads)
+
+    def _verdict(self, provider: str) -> str | None:
+        return "" if provider == CPU else verdict_in(self._folder / self._engines.get(provider, provider))
+
+    def _notice_failure(self) -> None:
+        """Withdraw the provider in use if `infer` or the camera has seen it fail."""
+        slot, known = self._runtime.current, self._journal.record.backends
+        if slot is not None and (problem := self._verdict(self.choice.provider)):
+            failed = [each for each in known if each.precision == slot.precision and self.choice.runs(each)]
+            self._keep([replace(each, problem=problem[: PROBLEM.limit]) if each in failed else each for each in known])
+            self._retry_later()
+
+
+def fault_of(backends: list[Backend]) -> str:
+    """Report providers only if none of them works: builds include those for devices that few machines have."""
+    tried = [each for each in backends if each.provider != CPU]
+    if not tried or not all(each.problem for each in tried):
+        return ""
+    return f"provider {tried[-1].provider}: {tried[-1].problem}; the CPU runs the model"

@@ -1,0 +1,68 @@
+"""The provider and the thread count that the agent has settled on, for `infer` and the camera."""
+
+import json
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final, NamedTuple, Self
+
+from edge.cores import usable_cores
+from edge.inference.session import runtime, session_of
+from edge.storage.files import WORK_FOLDER, write_atomic
+from protocol.costs.backends import CPU
+
+IN_USE_FILE: Final = f"{WORK_FOLDER}/backend.json"
+ENGINES_FOLDER: Final = f"{WORK_FOLDER}/engines"
+
+
+class InUse(NamedTuple):
+    """How to run a model.
+
+    Attributes:
+        threads: for work on the CPU.
+        engine: the one that has passed its trial. If empty, the provider runs any model.
+        engine_threads: for a provider that computes on the CPU.
+    """
+
+    provider: str
+    threads: int
+    engine: str = ""
+    engine_threads: int = 1
+
+    @classmethod
+    def read(cls, state_dir: Path, threads: int = 0) -> Self:
+        """Read the agent's choice, or else use all cores. `threads` overrides it, unless it is 0."""
+        try:
+            found = cls(*json.loads((state_dir / IN_USE_FILE).read_bytes()))
+            return found._replace(threads=threads or max(1, min(int(found.threads), usable_cores())))
+        except (OSError, ValueError, TypeError):
+            return cls(CPU, threads or usable_cores())
+
+    def write(self, state_dir: Path) -> None:
+        write_atomic(state_dir / IN_USE_FILE, json.dumps(self).encode())
+
+    def open(self, state_dir: Path, tell: Callable[[str], None], model: bytes, threads: int) -> Any:
+        """Like `session_of`. If the provider fails, now or later, the CPU takes over, and `tell` gets the reason."""
+        if self.provider == CPU:
+            return session_of(model, threads)
+        from edge.inference import providers  # noqa: PLC0415 (most devices have none)
+
+        folder: Path | None = None
+
+        def on_failure(error: Exception) -> None:
+            tell(f"provider {self.provider}: {error}; the CPU runs the model")
+            if folder is not None:
+                with suppress(OSError):  # for the agent
+                    write_atomic(folder / providers.VERDICT_FILE, str(error).encode(), mode=0o644)
+
+        runtime().set_default_logger_severity(4)  # it would repeat the reason at length
+        try:
+            engine = providers.Engine(model, self.provider)
+            if providers.verdict_in(state_dir / ENGINES_FOLDER / engine.name) == "":
+                folder = state_dir / ENGINES_FOLDER / engine.name
+            if folder or not self.engine:
+                engine.load(self.engine_threads, folder)
+                return providers.Accelerated(engine, threads, on_failure)
+        except providers.ProviderFailed as error:
+            on_failure(error)
+        return session_of(model, threads)

@@ -1,0 +1,148 @@
+"""BF-180 with a real execution provider: OpenVINO's, which runs on a CPU, and has no NPU here."""
+
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+
+import numpy as np
+import pytest
+from support.commands.edge_command import COMMAND, ENVIRONMENT, ROOT, edge
+from support.commands.edge_support import DEVICE, NETWORK, PICTURES, ScriptedAggregator, broker, export, write_digits
+
+from edge.inference.backend import ENGINES_FOLDER
+from edge.inference.providers import ProviderFailed
+from edge.measure.on_provider import Trial
+from export.check import export_model
+from protocol.model.initial import initial_tensors
+from protocol.model.precision import Precision
+from protocol.wire.messages import Birth
+
+pytestmark = pytest.mark.processes
+WHEEL = Path(sys.prefix) / "onnxruntime" / "openvino"
+FAULTS = """
+import os, pathlib, onnxruntime
+run, fault = onnxruntime.InferenceSession.run, pathlib.Path(__file__).with_name("fault")
+def faulty(session, *arguments):
+    outputs = run(session, *arguments)
+    is_hit = fault.exists() and "OpenVINOExecutionProvider" in session.get_providers()
+    return [eval(fault.read_text(), {"os": os, "features": outputs[0]})] if is_hit else outputs
+onnxruntime.InferenceSession.run = faulty
+"""
+"""While the file `fault` exists, its expression replaces the provider's results."""
+CAMERA = """
+import sys, pathlib, numpy
+from edge.camera.model import Installed, Model
+installed, pictures = Installed(pathlib.Path(sys.argv[1])), numpy.load(sys.argv[2])["pictures"]
+model, exact = installed.open(installed.paths()[0]).load(), Model(installed.paths()[0])
+assert (model.extractor.stored(pictures) == exact.extractor.stored(pictures)).all()
+print("stored", file=sys.stderr)
+assert (model.run(pictures[0]).features_I == exact.run(pictures[0]).features_I).all()
+"""
+
+
+@pytest.fixture
+def openvino(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    if not WHEEL.exists() and os.environ.get("CI") != "true":
+        pytest.skip(f"needs: {sys.executable} -m pip install --no-deps --target {WHEEL} onnxruntime-openvino")
+    (tmp_path / "sitecustomize.py").write_text(FAULTS)
+    monkeypatch.setitem(ENVIRONMENT, "PYTHONPATH", f"{WHEEL}{os.pathsep}{tmp_path}")
+    monkeypatch.setenv("PYTHONPATH", f"{WHEEL}{os.pathsep}{tmp_path}")
+
+
+@pytest.fixture
+def model(tmp_path: Path) -> Path:
+    write_digits(tmp_path / "digits.npz", 100)
+    (tmp_path / "model.onnx").write_bytes(export(1))
+    return tmp_path / "model.onnx"
+
+
+def answers(folder: Path, *options: str | Path) -> tuple[list[int], str]:
+    done = edge("infer", folder / "digits.npz", "--state", folder / "state", "--json", "--batch", "3", *options)
+    return [json.loads(line)["class"] for line in done.stdout.splitlines()[:-1]], done.stderr
+
+
+def with_another_classifier() -> bytes:
+    precision, last = Precision.parse("W8A8"), f"{NETWORK.layers[-1].name}.weight"
+    tensors = initial_tensors(NETWORK, precision, 0)
+    return export_model(NETWORK, precision, tensors | {last: -tensors[last]}, pictures_NCHW=PICTURES, metadata={}).model
+
+
+@contextmanager
+def agent(folder: Path, aggregator: ScriptedAggregator) -> Iterator[None]:
+    (folder / "edge.toml").write_text(f'provider = "openvino"\ndevice = "{DEVICE}"\naggregator = "{aggregator.url}"')
+    command = [*COMMAND, "run", "--config", folder / "edge.toml", "--state", folder / "state", "--token", "secret"]
+    with subprocess.Popen(command, cwd=ROOT, env=ENVIRONMENT) as process:
+        try:
+            yield
+        finally:
+            process.terminate()
+
+
+@pytest.mark.usefixtures("openvino")
+def test_an_agent_tries_an_engine_once_drops_it_when_it_is_wrong_and_recovers(tmp_path: Path, model: Path) -> None:
+    engines = tmp_path / "state" / ENGINES_FOLDER
+    with broker("auto", tmp_path / "broker") as url, ScriptedAggregator.running(url) as aggregator:
+        with agent(tmp_path, aggregator):
+            aggregator.wait_for(Birth)
+            aggregator.offer_model(export(0), 1)
+            birth = aggregator.wait_for(Birth, lambda birth: birth.backends)
+            tried = birth.backends[-1]
+            assert (tried.provider, tried.problem, tried.agreement) == ("openvino", "", 1)
+            assert birth.costs == (tried.cost,)
+            written = {path: path.stat().st_mtime_ns for path in engines.rglob("*")}
+            offer = aggregator.offer_model(with_another_classifier(), 2)
+            assert aggregator.wait_for(Birth, lambda new: new.model_digest == offer.digest).backend == birth.backend
+            (found, warnings), (exact, _) = answers(tmp_path), answers(tmp_path, "--provider", "cpu")
+            assert (np.equal(found, exact).mean() >= 0.95, warnings) == (True, "")
+            assert written == {path: path.stat().st_mtime_ns for path in engines.rglob("*")}
+
+            (tmp_path / "fault").write_text("features[:, ::-1]")
+            command = [sys.executable, "-c", CAMERA, tmp_path / "state", tmp_path / "digits.npz"]
+            camera = subprocess.run(command, capture_output=True, text=True, check=True)
+            assert camera.stderr.startswith("stored\nprovider openvino: gives wrong answers")
+            birth = aggregator.wait_for(Birth, lambda birth: birth.backend.startswith("cpu"))
+            assert any("gives wrong answers" in fault.reason for fault in birth.faults)
+        (tmp_path / "fault").unlink()
+        with agent(tmp_path, aggregator):
+            birth = aggregator.wait_for(Birth, lambda birth: birth.backend.startswith("openvino"))
+            assert "provider" not in {fault.part for fault in birth.faults}
+
+
+@pytest.mark.usefixtures("openvino")
+@pytest.mark.parametrize(
+    ("fault", "reason"),
+    [
+        ("features / 2", "agrees with the CPU on 0 of 100 pictures"),
+        ("features * float('nan')", "not finite"),
+        ("1 / 0", "division by zero"),
+        ("os.kill(os.getpid(), 9)", "its process ended with SIGKILL"),
+    ],
+)
+def test_a_trial_gives_the_reason(tmp_path: Path, model: Path, fault: str, reason: str) -> None:
+    (tmp_path / "fault").write_text(fault)
+    with closing(Trial("openvino", 1)) as trial, pytest.raises(ProviderFailed, match=reason):
+        trial.begin(model, tmp_path / "digits.npz")
+
+
+@pytest.mark.usefixtures("openvino")
+def test_measure_compares_the_providers_that_work(tmp_path: Path, model: Path) -> None:
+    done = edge("measure", model, "--quick", "--seconds", "0.02", "--state", tmp_path, "--meter", "none")
+    assert "W8A8 on openvino, batch 1: agrees with the CPU on 100%" in done.stdout
+    assert "on openvino-npu: found no device, or lacks its driver or libraries (Device NPU is not" in done.stderr
+
+
+@pytest.mark.usefixtures("openvino")
+@pytest.mark.parametrize(
+    ("provider", "precision", "reason"),
+    [("cuda", "W8A8", "does not have it"), ("openvino-npu", "fp32", "no device"), ("openvino", "W1A1", "1-bit")],
+)
+def test_infer_falls_back_with_one_sentence(
+    tmp_path: Path, model: Path, provider: str, precision: str, reason: str
+) -> None:
+    model.write_bytes(export(0, precision))
+    found, warnings = answers(tmp_path, "--model", model, "--provider", provider)
+    assert (len(found), warnings.count("\n"), reason in warnings) == (100, 1, True), warnings
