@@ -64,9 +64,11 @@ def identify(model: ModelProto) -> tuple[Architecture, Precision, dict[str, str]
     """Return a model's architecture, precision and metadata.
 
     Raises:
-        ExportError: the metadata is missing or names an unknown architecture or precision.
+        ExportError: the metadata is missing or names an unknown architecture or precision, or a target.
     """
     metadata = read_metadata(model)
+    if "target" in metadata:
+        raise ExportError(f"this file is for {metadata['target']}: expected the exact model that it was made from")
     try:
         return networks.parse(metadata["architecture"]), Precision.parse(metadata["precision"]), metadata
     except KeyError as error:

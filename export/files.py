@@ -5,8 +5,12 @@ from collections.abc import Mapping
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from tempfile import NamedTemporaryFile
+from typing import Final
 
 from protocol.cli.os_errors import naming
+
+LEARNED: Final = Path("model.onnx")
+"""Where `bitfleet learn` writes by default."""
 
 
 def write_together(files: Mapping[Path, bytes], mode: int = 0o644) -> None:

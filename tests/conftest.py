@@ -47,6 +47,7 @@ paho.mqtt.client._socketpair_compat = _wake_up_sockets
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--devices", action="store_true", help="only boot the reference image in emulated boards")
+    parser.addoption("--converters", action="store_true", help="only build files with the converters of accelerators")
 
 
 def pytest_configure() -> None:
@@ -57,8 +58,8 @@ def pytest_configure() -> None:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    devices = config.getoption("--devices")
-    items[:] = [item for item in items if (item.get_closest_marker("devices") is not None) == devices]
+    for stage in ("devices", "converters"):
+        items[:] = [item for item in items if (item.get_closest_marker(stage) is not None) == config.getoption(stage)]
 
 
 def pytest_collection_finish() -> None:

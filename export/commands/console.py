@@ -60,6 +60,8 @@ JsonOption = Annotated[bool, typer.Option("--json", help="Print one JSON object 
 _FLOATS: Final = {
     "largest_difference": "{:g}",
     "accuracy": "{:.2%}",
+    "agreement": "{:.1%} get the exact file's class",
+    "feature_error": "{:.1%}",
     "border_share": "{:.1%} of the first layer's outputs",
     "border_shift": "{:.2g} deviations",
 }

@@ -25,6 +25,7 @@ from export.commands.console import (
     save,
     show,
 )
+from export.commands.target import TargetOption, write_for
 from export.errors import ExportError
 from export.nested import write_nested
 from export.pictures import Pictures, names_of_folders
@@ -56,6 +57,7 @@ def export_models(
     key: Annotated[
         Path | None, typer.Option("--key", help="Ed25519 private key, 32 bytes, that signs the manifest of a folder.")
     ] = None,
+    accelerator: TargetOption = None,
     cache: CacheOption = None,
     as_json: JsonOption = False,
 ) -> None:
@@ -75,6 +77,8 @@ def export_models(
 
         bitfleet-export model --weights adopted.bf --precision W8A8 --calibrate photos/ --out w8.onnx
 
+        bitfleet-export model --weights weights.bf --precision W8A8 --target tensorrt --out jetson.onnx
+
     Several precisions are exported in parallel, each to a file named after it, or to a bundle with --key.
 
     Exporting a precision that was not trained uses post-training quantization, which is less accurate than training at
@@ -87,6 +91,8 @@ def export_models(
     )
     targets = list(dict.fromkeys(named))
     several = len(targets) > 1
+    if accelerator and (several or key or out.suffix != ".onnx"):
+        raise ExportError("--target writes one unsigned model: expected one precision, --out NAME.onnx, and no --key")
     signing_key = _signing_key(out, key, targets)
     classes = names_of_classes(names, pictures, loaded.architecture)
     shown = pictures_for(pictures, loaded.architecture, classes or ())
@@ -96,6 +102,9 @@ def export_models(
         outcomes = export_all(jobs, cache=None if cache is None else Cache(cache), progress=progress)
     made = {target: each for target, each in zip(targets, outcomes, strict=True) if isinstance(each, Export)}
     failed = {target: each for target, each in zip(targets, outcomes, strict=True) if isinstance(each, ExportError)}
+    if accelerator and made:
+        show(write_for(accelerator, made[targets[0]].model, out, pictures), as_json=as_json)
+        return
     files = {
         target: _file_facts(_write(out, target, each, signing_key, several=several), each.model)
         | {"precision": str(target)}

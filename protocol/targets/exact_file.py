@@ -1,6 +1,7 @@
 """Read a network's weights and steps back from the file that `export.passes` wrote."""
 
 from dataclasses import dataclass, replace
+from hashlib import sha256
 from typing import Any, Final
 
 import numpy as np
@@ -93,6 +94,14 @@ class ExactFile:
         cells_PG = cells(source.out_shape)
         pixels = cells_PG[:, 0].sum() if pool.kind is Kind.FEATURES else len(cells_PG)
         return float(self.constant(f"{pool.name}.multiplier").flat[0] * pixels / self.coding(source.name).step)
+
+    def features_id(self) -> str:
+        """Return a short digest of everything that the features depend on."""
+        digest, classifier = sha256(f"{self.network.input_shape} {self.network.crop}".encode()), self.network.layers[-1]
+        for name in sorted(self._constants):
+            if not name.startswith(f"{classifier.name}."):
+                digest.update(self._constants[name].raw)
+        return digest.hexdigest()[:16]
 
     def classifier(self) -> tuple[Array, Array]:
         """Return the weights float32[K, I] and the bias float32[K] that turn stored features into logits."""

@@ -39,6 +39,15 @@ class Form(StrEnum):
     FLOAT = "float"
 
 
+TARGETS: Final = {
+    "tensorrt": Form.SYMMETRIC,
+    "rknn": Form.QDQ,
+    "openvino": Form.QDQ,
+    "hailo": Form.FLOAT,
+    "imx500": Form.FLOAT,
+}
+
+
 def rewritten(model: bytes, form: Form, *, as_exact: bool = False) -> bytes:
     """Rewrite an exported model. Its metadata is kept, except for the results of its check.
 

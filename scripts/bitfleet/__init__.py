@@ -16,13 +16,14 @@ from bitfleet.errors import Error
 if TYPE_CHECKING:
     from bitfleet.client import Device, Fleet, Status, connect
     from bitfleet.learning import learn
-    from bitfleet.model import Accuracy, Answer, Measurement, Model, Rung, load
+    from bitfleet.model import Accuracy, Answer, Exported, Measurement, Model, Rung, load
 
 __all__ = [
     "Accuracy",
     "Answer",
     "Device",
     "Error",
+    "Exported",
     "Fleet",
     "Measurement",
     "Model",
@@ -35,7 +36,7 @@ __all__ = [
 _MODULES: Final = {
     "client": ("aggregator", {"Device", "Fleet", "Status", "connect"}),
     "learning": ("all", {"learn"}),
-    "model": ("edge", {"Accuracy", "Answer", "Measurement", "Model", "Rung", "load"}),
+    "model": ("edge", {"Accuracy", "Answer", "Exported", "Measurement", "Model", "Rung", "load"}),
 }
 """Each module's extra, and its public names."""
 

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from functools import partial
 from os import PathLike
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, overload
 
 import numpy as np
 import numpy.typing as npt
@@ -20,6 +20,8 @@ from edge.inference.sources import Item, Read
 from edge.measure.quick import cost_of
 from edge.meters.choose import AUTO, open_meter
 from edge.storage.files import write_atomic
+from export.files import write_together
+from protocol.cli.entry import lacking
 from protocol.cli.os_errors import naming
 
 StrPath: TypeAlias = str | PathLike[str]
@@ -72,6 +74,17 @@ class Rung:
     cost: Measurement
 
 
+@dataclass(frozen=True)
+class Exported:
+    """The files for an accelerator. `agreement` is the fraction of the pictures that get the exact model's class."""
+
+    path: Path
+    classifier: Path
+    calibration: Path | None
+    features_id: str
+    agreement: float
+
+
 class Model:
     """An image classifier. Get one from `learn`, `load` or `Fleet.model`. Several threads may use it at once.
 
@@ -121,8 +134,19 @@ class Model:
             cost = cost_of(session.infer, session.network.input_shape, self.precision, opened.meter)
         return Measurement(cost.latency_ms, cost.energy_mj, cost.source.value)
 
-    def export(self, path: StrPath) -> Path:
-        """Write the ONNX file, and return its path. An existing file is replaced only by a complete one."""
+    @overload
+    def export(self, path: StrPath) -> Path: ...
+    @overload
+    def export(self, path: StrPath, *, target: str, pictures: StrPath | None = None) -> Exported: ...
+    def export(self, path: StrPath, *, target: str | None = None, pictures: StrPath | None = None) -> Path | Exported:
+        """Write the ONNX file, and return its path. An existing file is replaced only by a complete one.
+
+        With a `target`, write the files for that accelerator instead, after a check on `pictures` or on synthetic ones.
+        """
+        if target is not None:
+            return _for_target(self._onnx, Path(path).expanduser(), target, pictures)
+        if pictures is not None:
+            raise Error("pictures are only used to check the file for a target: name one")
         with as_error(), naming(path):
             write_atomic(file := Path(path).expanduser(), self._onnx, mode=0o644)
         return file
@@ -139,6 +163,20 @@ def load(path: StrPath, *, threads: int = 1) -> Model:
         return Model(onnx, threads=threads)
     except Error as error:
         raise Error(f"model {path}: {error}") from error
+
+
+def _for_target(onnx: bytes, path: Path, target: str, pictures: StrPath | None) -> Exported:
+    try:
+        from export.targets import files_for  # noqa: PLC0415 (the extra `edge` has no ONNX)
+    except ModuleNotFoundError as error:
+        raise Error(lacking(error, "a target", "export") or str(error)) from error
+    if path.is_dir():
+        raise Error(f"{path} is a folder: expected the name of a file")
+    with as_error():
+        files, report = files_for(target, onnx, path, Path(pictures).expanduser() if pictures else None)
+        write_together(files)
+    calibration = Path(report.calibration) if report.calibration else None
+    return Exported(path, Path(report.classifier), calibration, report.features_id, report.agreement)
 
 
 def _reader(picture: Picture) -> Read:

@@ -2,6 +2,7 @@
 #
 #   environment EXTRAS                     installs bitfleet with these extras in .venv; sets $PYTHON
 #   flower                                 creates a separate environment for Flower; sets BITFLEET_FLOWER
+#   converters                             likewise for the converters of accelerators; sets BITFLEET_CONVERTERS
 #   return_to_caller                       goes back to where the script was started; sets $ROOT to the checkout
 #
 # BITFLEET_VENV         another place for the environment
@@ -58,6 +59,26 @@ flower() {
         say "installing Flower for comparison in $BITFLEET_FLOWER (once)"
         quietly pip_install 'flwr==1.41.*' msgpack
         touch "$BITFLEET_FLOWER/ready"
+    fi
+}
+
+# RKNN needs old versions of NumPy and ONNX. The converters are installed without their own requirements, which would
+# bring a PyTorch with CUDA, and OpenVINO's telemetry.
+converters() {
+    [ "$(uname -sm)" = "Linux x86_64" ] || stop "the converters of accelerators need Linux on x86-64"
+    BITFLEET_CONVERTERS=$(realpath "${BITFLEET_VENV:-.venv}")/converters
+    export BITFLEET_CONVERTERS
+    if [ ! -e "$BITFLEET_CONVERTERS/ready" ]; then
+        local PYTHON="$BITFLEET_CONVERTERS/bin/python" new_environment=
+        attempt python3.12 -m venv "$BITFLEET_CONVERTERS" || attempt python3.11 -m venv --clear "$BITFLEET_CONVERTERS" ||
+            stop "RKNN's converter needs Python 3.11 or 3.12, with its venv module"
+        virtual_environment "$BITFLEET_CONVERTERS"
+        install_torch
+        say "installing TensorRT, RKNN and OpenVINO in $BITFLEET_CONVERTERS (2 GB on disk, once)"
+        quietly pip_install 'numpy==1.26.*' 'onnx==1.17.*' protobuf==4.25.4 'setuptools<81' 'onnxruntime<1.33' \
+            fast-histogram 'opencv-python-headless<4.12' psutil ruamel.yaml scipy tqdm
+        quietly pip_install --no-deps tensorrt-rtx-cu12-{bindings,libs}'==1.7.*' 'rknn-toolkit2==2.5.*' 'openvino==2026.5.*'
+        touch "$BITFLEET_CONVERTERS/ready"
     fi
 }
 

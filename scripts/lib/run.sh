@@ -12,6 +12,10 @@ flower | merge | private)
     environment demo
     flower
     ;;
+targets)
+    environment demo
+    converters
+    ;;
 *) environment demo ;;
 esac
 return_to_caller

@@ -298,3 +298,13 @@ def test_it_reads_while_the_aggregator_writes(fleet: Fleet) -> None:
     finally:
         stop.set()
         writer.join()
+
+
+def test_a_target_gets_the_rungs_that_it_can_express(fleet: Fleet, tmp_path: Path) -> None:
+    populate(fleet, 2, "W8A8", "W4A4")
+    ran = command(fleet, "--fleet", "test", "--target", "hailo", "--out", out := tmp_path / "out", code=1)
+    assert "W4A4 relies on rounding" in ran.stderr
+    assert "get the exact file's class" in ran.stdout
+    index = json.loads((out / "devices.json").read_text())
+    assert (list(index["targets"]), list(index["failed"])) == (["W8A8"], ["W4A4"])
+    assert {file.name for file in out.glob("*.onnx")} == {"W8A8.onnx", "W4A4.onnx", "W8A8-hailo.onnx"}

@@ -7,7 +7,10 @@ import numpy.typing as npt
 import pytest
 from bitfleet.samples import load_digits
 
+from export.calibration import synthetic
+from export.check import export_model
 from export.cli import main
+from protocol import networks
 from protocol.model.architecture import INPUT, LOG_STEPS, Architecture, Kind, Layer, Role, Tensors
 from protocol.model.initial import initial_tensors
 from protocol.model.precision import Precision, activation_range
@@ -67,6 +70,18 @@ def run(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> 
 @pytest.fixture(scope="session")
 def make_tensors() -> MakeTensors:
     return awkward_tensors
+
+
+@pytest.fixture(scope="session")
+def exported() -> Callable[[str, str], tuple[bytes, npt.NDArray[np.uint8]]]:
+    """Make the file of a network and a precision, and four pictures for it."""
+
+    def make(spec: str, name: str) -> tuple[bytes, npt.NDArray[np.uint8]]:
+        network, precision = networks.parse(spec), Precision.parse(name)
+        pictures, tensors = synthetic.pictures(4, network.input_shape), awkward_tensors(network, precision)
+        return export_model(network, precision, tensors, pictures_NCHW=pictures, metadata={}).model, pictures
+
+    return make
 
 
 @pytest.fixture(scope="session")

@@ -7,12 +7,9 @@ from onnx import numpy_helper
 
 from edge.inference.session import session_of, verified_session
 from export import ort
-from export.calibration import synthetic
-from export.check import export_model
+from export.targets import answers, exact_answers
 from export.writer import check_valid, parse, read_metadata
 from protocol import networks
-from protocol.model.precision import Precision
-from protocol.operators import onnx_file
 from protocol.targets import Form, Inexpressible, rewritten
 
 LAYOUT = "resnet18-layout:width=0.125,stem=7x7,input=3x96x80,classes=10,zero=114"
@@ -28,31 +25,14 @@ NETWORKS = [
 ]
 
 
-@pytest.fixture
-def exported(make_tensors):
-    def make(spec: str, name: str):
-        network, precision = networks.parse(spec), Precision.parse(name)
-        pictures, tensors = synthetic.pictures(4, network.input_shape), make_tensors(network, precision)
-        model = export_model(network, precision, tensors, pictures_NCHW=pictures, metadata={}).model
-        features = network.at(precision).layers[-1].inputs[0]
-        return onnx_file.with_output(model, features, onnx_file.FLOAT if name == "fp32" else onnx_file.UINT8), pictures
-
-    return make
-
-
-def outputs(model: bytes, pictures):
-    logits, features = ort.session(model).run(None, {"pictures": pictures})
-    return logits, features.reshape(len(pictures), -1).astype(np.float32)
-
-
 @pytest.mark.parametrize(("spec", "precision"), NETWORKS)
 def test_quantized_forms_give_the_same_features(exported, spec, precision):
     exact, pictures = exported(spec, precision)
-    logits, features = outputs(exact, pictures)
+    logits, features = exact_answers(exact, pictures)
     assert features.std() > 1
     for form, levels in {Form.QDQ: 0.05, Form.SYMMETRIC: 0.5}.items():  # ONNX Runtime rounds the shifted biases
         check_valid(model := rewritten(exact, form, as_exact=True))
-        found_logits, found = outputs(model, pictures)
+        found_logits, found = ort.session(model).run(None, {"pictures": pictures})
         assert np.abs(found - features).mean() < levels
         assert np.abs(found_logits - logits).max() < 0.02 * np.abs(logits).max()
 
@@ -63,7 +43,7 @@ def test_floats_differ_only_by_rounding(exported, spec, precision, error):
     exact, pictures = exported(spec, precision)
     check_valid(model := rewritten(exact, Form.FLOAT))
     assert not any("Linear" in node.op_type for node in parse(model).graph.node)
-    for found, wanted in zip(outputs(model, np.float32(pictures[:1])), outputs(exact, pictures[:1]), strict=True):
+    for found, wanted in zip(answers(model, "features", pictures), exact_answers(exact, pictures), strict=True):
         assert np.linalg.norm(found - wanted) < error * np.linalg.norm(wanted)
 
 

@@ -14,9 +14,9 @@ import typer
 from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, TimeElapsedColumn
 
 from bitfleet import learning
-from bitfleet.commands.with_model import LEARNED
 from bitfleet.errors import Error
 from bitfleet.model import Model
+from export.files import LEARNED
 from export.writer import PREFIX
 from protocol.cli.terminal import Table, console, say
 from protocol.costs.energy import MJ_PER_J

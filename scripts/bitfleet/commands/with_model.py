@@ -3,7 +3,7 @@
 import os
 from functools import wraps
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 from aggregator.storage.state_dir import LOCAL_AGENT, likely_state_dir
 from edge.commands import infer as of_infer
@@ -11,9 +11,7 @@ from edge.commands import measure as of_measure
 from edge.config import default_state_dir
 from edge.inference.runtime import NoModel
 from edge.storage.files import MODELS_FOLDER
-
-LEARNED: Final = Path("model.onnx")
-"""Where `learn` writes by default."""
+from export.files import LEARNED
 
 
 @wraps(of_infer.infer)

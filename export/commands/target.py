@@ -1,0 +1,36 @@
+"""`--target`, which the commands that write models share."""
+
+from dataclasses import asdict
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from export.files import write_together
+from protocol.cli.terminal import progress_bar
+from protocol.targets.forms import TARGETS
+
+
+def _known(target: str) -> str:
+    if target.lower() not in TARGETS:
+        raise typer.BadParameter(f"{target!r}: expected one of {', '.join(TARGETS)}")
+    return target.lower()
+
+
+TargetOption = Annotated[
+    str | None,
+    typer.Option(
+        "--target", parser=_known, metavar="NAME", help=f"Write files for an accelerator: {', '.join(TARGETS)}."
+    ),
+]
+
+
+def write_for(target: str, model: bytes, path: Path, pictures: Path | None) -> dict[str, Any]:
+    """Write a model for a target to `path`, with its other files next to it. Return the facts to show."""
+    from export.targets import files_for  # noqa: PLC0415 (the aggregator's commands start without ONNX)
+
+    with progress_bar(f"checking for {target}") as progress:
+        files, report = files_for(target, model, path, pictures, progress)
+    path.parent.mkdir(parents=True, exist_ok=True)
+    write_together(files)
+    return asdict(report)

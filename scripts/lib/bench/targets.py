@@ -1,0 +1,68 @@
+"""Compare the files for accelerators with the exact file, and build them with the real converters.
+
+    scripts/bench/targets --data FOLDER...                   about a minute a folder
+    scripts/bench/targets --data FOLDER... --json docs/results/bench/targets.json
+
+Each FOLDER has `train` and `test` with a folder for each class. `bitfleet.learn` makes a model from `train`, and
+figures are means over the folders' `test`. RKNN's file runs in its simulator, and OpenVINO's on this processor.
+TensorRT's is built, but runs in ONNX Runtime, as do the floats for Hailo and Sony.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterator
+from pathlib import Path
+from statistics import fmean
+from typing import Final
+
+import bitfleet
+import numpy as np
+from bitfleet.machine.evidence import at_least, measured
+from converters import CONVERTERS, converted
+
+from bench.harness import finish, limited, options, progress, scratch
+from export.pictures import MAX_PICTURES, load_pictures
+from export.targets import answers, exact_answers, likeness
+from protocol.targets.exact_file import ExactFile
+from protocol.targets.forms import FEATURES, TARGETS, rewritten
+
+QUICK_PICTURES: Final = 20
+LIMITS: Final = {f"{target}.agreement": at_least(97) for target in CONVERTERS}
+KINDS: Final = {
+    "accuracy": ("%", "of the test pictures are right"),
+    "agreement": ("%", "of the test pictures get the exact file's class"),
+    "feature_error": ("%", "of the features' norm"),
+    "int8": ("convolutions", "built with 8-bit integers"),
+}
+
+
+def main() -> None:
+    parser = options(__doc__, quick=f"{QUICK_PICTURES} test pictures of each folder, no limits")
+    parser.add_argument("--data", type=Path, nargs="+", required=True, metavar="FOLDER", help="the sets of pictures")
+    arguments, found = parser.parse_args(), defaultdict[str, list[float]](list)
+    for folder in progress(arguments.data, "learning and converting"):
+        for name, value in _figures(folder, QUICK_PICTURES if arguments.quick else MAX_PICTURES):
+            found[name].append(value)
+    figures = []
+    for name, values in found.items():
+        unit, note = KINDS[name.partition(".")[2]]
+        note = f"{note}; by folder: {', '.join(f'{value:.1f}' for value in values)}"
+        figures.append(measured(name, fmean(values), unit, LIMITS.get(name), note, of=len(values)))
+    finish(arguments, limited(figures, arguments), ("numpy", "onnxruntime"))
+
+
+def _figures(folder: Path, most: int) -> Iterator[tuple[str, float]]:
+    learned = bitfleet.learn(folder / "train")
+    model, names_K = learned.export(scratch() / "model.onnx").read_bytes(), np.array(learned.classes)
+    test = load_pictures(folder / "test", ExactFile(model).network, most, names=())
+    exact = exact_answers(model, test.pictures_NCHW)
+    yield "exact.accuracy", 100 * fmean(names_K[exact[0].argmax(axis=1)] == test.names_N)
+    for target in (*CONVERTERS, "hailo"):
+        made, found = rewritten(model, TARGETS[target]), None
+        if target in CONVERTERS:
+            int8, found = converted(target, made, test.pictures_NCHW)
+            yield f"{target}.int8", int8
+        found = found or answers(made, FEATURES, test.pictures_NCHW)
+        agreement, feature_error = likeness(found, exact)
+        yield f"{target}.agreement", 100 * agreement
+        yield f"{target}.feature_error", 100 * feature_error
+        yield f"{target}.accuracy", 100 * fmean(names_K[found[0].argmax(axis=1)] == test.names_N)
