@@ -164,11 +164,18 @@ class _Writer:
         return self._node("GlobalAveragePool", self._times(self._real(name), gain))
 
     def _roots_and_layout(self, what: str, where: str, gain: float) -> str:
-        shape = self._exact.network.by_name[where].out_shape
-        rows = self._node("Reshape", self._real(where), np.array([-1, shape[0], prod(shape[1:])], np.int64))
         roots = self._times(self._node("Sqrt", self._means(what, gain)), sqrt(gain))  # gain² could overflow float16
-        parts = roots, self._node("MatMul", rows, gain * cell_weights(shape))
-        return self._node("Concat", *(self._node("Flatten", each) for each in parts), axis=1)
+        return self._node("Concat", *(self._node("Flatten", x) for x in (roots, self._layout(where, gain))), axis=1)
+
+    def _layout(self, name: str, gain: float) -> str:
+        shape = self._exact.network.by_name[name].out_shape
+        x, rows, weights_PG = self._real(name), [-1, shape[0], prod(shape[1:])], gain * cell_weights(shape)
+        if self._form is not Form.FLOAT:
+            return self._node("MatMul", self._node("Reshape", x, np.array(rows, np.int64)), weights_PG)
+        # Sony's tools reject that MatMul, so pixels become the channels of a convolution.
+        x = self._node("Transpose", self._node("Reshape", x, np.array([*rows, 1], np.int64)), perm=[0, 2, 1, 3])
+        x = self._node("Conv", x, weights_PG.T[:, :, None, None], kernel_shape=[1, 1])
+        return self._node("Transpose", x, perm=[0, 2, 1, 3])
 
     def _classify(self, layer: Layer) -> None:
         self._scope, coding = layer.name, self._exact.coding(layer.inputs[0])

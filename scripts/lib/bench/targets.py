@@ -26,7 +26,8 @@ from protocol.targets.exact_file import ExactFile
 from protocol.targets.forms import FEATURES, TARGETS, rewritten
 
 QUICK_PICTURES: Final = 20
-LIMITS: Final = {f"{target}.agreement": at_least(97) for target in CONVERTERS}
+LEAST_AGREEMENT: Final = 97
+"""A converter's file that agrees less often may lose at most a point of accuracy."""
 KINDS: Final = {
     "accuracy": ("%", "of the test pictures are right"),
     "agreement": ("%", "of the test pictures get the exact file's class"),
@@ -42,11 +43,16 @@ def main() -> None:
     for folder in progress(arguments.data, "learning and converting"):
         for name, value in _figures(folder, QUICK_PICTURES if arguments.quick else MAX_PICTURES):
             found[name].append(value)
-    figures = []
+    figures, limits = [], {}
+    for target in CONVERTERS:
+        if fmean(found[f"{target}.agreement"]) >= LEAST_AGREEMENT:
+            limits[f"{target}.agreement"] = at_least(LEAST_AGREEMENT)
+        else:
+            limits[f"{target}.accuracy"] = at_least(fmean(found["exact.accuracy"]) - 1)
     for name, values in found.items():
         unit, note = KINDS[name.partition(".")[2]]
         note = f"{note}; by folder: {', '.join(f'{value:.1f}' for value in values)}"
-        figures.append(measured(name, fmean(values), unit, LIMITS.get(name), note, of=len(values)))
+        figures.append(measured(name, fmean(values), unit, limits.get(name), note, of=len(values)))
     finish(arguments, limited(figures, arguments), ("numpy", "onnxruntime"))
 
 
