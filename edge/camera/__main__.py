@@ -25,6 +25,7 @@ from edge.camera.sources.pi import with_view
 from edge.camera_config import CameraConfig
 from edge.data import DataError
 from edge.storage.files import CAMERA_FOLDER, MEMBERSHIP_FILE, AlreadyRunning, exclusive_lock
+from protocol.classifier.confidence import UNKNOWN
 from protocol.cli.os_errors import describe
 from protocol.cli.text import OneLine, printable
 
@@ -68,9 +69,10 @@ def _run(camera: Camera, state_dir: Path) -> None:
 
 
 def _print_state(state: State) -> None:
-    answer = "no answer" if state.seen is None else f"{state.seen}  {state.confidence:.0%}"
+    confidence = "" if state.seen in {None, UNKNOWN} else f"{state.confidence:.0%}"
+    words = time.strftime("%H:%M:%S"), state.region, state.seen or "no answer", confidence
     with suppress(OSError):  # a closed pipe or a full disk must not stop the answers
-        print(printable("  ".join(filter(None, (time.strftime("%H:%M:%S"), state.region, answer)))), flush=True)
+        print(printable("  ".join(filter(None, words))), flush=True)
 
 
 if __name__ == "__main__":

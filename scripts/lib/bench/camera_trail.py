@@ -4,7 +4,7 @@ import os
 import shutil
 import time
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from hashlib import sha256
 from pathlib import Path
@@ -14,6 +14,7 @@ import numpy as np
 from bitfleet.local.processes import Children
 from bitfleet.machine import installed
 from bitfleet.machine.evidence import Figure, at_least, at_most, measured
+from cameras.films import encoded
 from cameras.home import PHONE, Home
 from cameras.journey import Journey
 from cameras.network_camera import NetworkCamera
@@ -21,6 +22,7 @@ from cameras.story import Frame, play
 from PIL import Image
 from playwright.sync_api import sync_playwright
 
+from bench import video
 from edge.camera.learning import MAX_LEARNED, RELOAD_S, Learner
 from edge.camera.library import Library
 from edge.camera.network import NETWORK_FOLDER
@@ -39,6 +41,8 @@ LEAST_PICTURES: Final = 15
 LEAST_STRANGERS: Final = 20
 STORY: Final = ("bobcat", "elk", "empty")
 DAYLIGHT: Final = 60
+QUESTIONS: Final = {"one": "", "two": "", "three": "garden", "four": "garden"}
+"""Each with its camera."""
 
 
 def class_of(file: Path) -> str:
@@ -103,32 +107,40 @@ def _story_frame(file: Path) -> Frame:
 
 
 def alone(files: Sequence[Path], model: Path, folder: Path) -> Iterator[Figure]:
-    """Two Motion JPEG streams at 640×480, and four questions with as many labels as a camera learns from."""
+    """Two streams of Motion JPEG or H.264, and four questions with as many labels as a camera learns from."""
     (network := folder / "door" / CAMERA_FOLDER / NETWORK_FOLDER).mkdir(parents=True)
     shutil.copy(model, network / f"{sha256(model.read_bytes()).hexdigest()}.onnx")
-    questions = {"one": "", "two": "", "three": "garden", "four": "garden"}
-    for number, question in enumerate(questions):
-        for file in files[number :: len(questions)][:MAX_LEARNED]:
+    for number, question in enumerate(QUESTIONS):
+        for file in files[number :: len(QUESTIONS)][:MAX_LEARNED]:
             (place := folder / "pictures" / "door" / qualified(question, class_of(file))).mkdir(
                 parents=True, exist_ok=True
             )
             shutil.copy(file, place)
     shown = [_frame(file).resize((640, 480)) for file in files[::30]]
-    with Children(folder) as children, NetworkCamera(shown[0]) as first, NetworkCamera(shown[1]) as second:
-        regions = {name: {"question": name, "camera": camera, "zoom": True} for name, camera in questions.items()}
-        table = {"source": first.stream, "more": {"garden": {"source": second.stream}}, "region": regions}
+    with NetworkCamera(shown[0]) as camera:
+        yield from _watch("alone", folder, camera.stream, lambda at: camera.show(shown[at % len(shown)]))
+    for size in ((640, 480), (1920, 1080)):
+        pictures = (each for picture in shown[:4] for each in [picture.resize(size)] * video.RATE)
+        with video.streaming(encoded(pictures, "h264", video.RATE, video.KEY_EVERY)) as url:
+            yield from _watch(f"alone.h264_{size[1]}", folder, url)
+
+
+def _watch(name: str, folder: Path, url: str, change: Callable[[int], None] = lambda _: None) -> Iterator[Figure]:
+    """Read the stream as two cameras, while the page is in use."""
+    regions = {each: {"question": each, "camera": camera, "zoom": True} for each, camera in QUESTIONS.items()}
+    with Children(folder) as children:
         began_s = time.monotonic()
-        home = Home(children, folder, "door", table)
+        home = Home(children, folder, "door", {"source": url, "more": {"garden": {"source": url}}, "region": regions})
         home.now()
-        yield measured("alone.page", time.monotonic() - began_s, "s", at_most(10), "with its link", digits=1)
-        home.until(lambda: all(map(home.seen, range(len(questions)))), "all questions have answers", 600)
-        for picture in shown:
-            first.show(picture)
-            second.show(picture)
+        yield measured(f"{name}.page", time.monotonic() - began_s, "s", at_most(10), "with its link", digits=1)
+        home.until(lambda: all(map(home.seen, range(len(QUESTIONS)))), "all questions have answers", 600)
+        for number in range(60):
+            change(number)
             for path in ("now", "rows", "accuracy", "history"):
                 home.ask(path)
             time.sleep(0.5)
-        yield measured("alone.memory", home.peak_mb(), "MB", at_most(160), "peak", digits=1)
+        yield measured(f"{name}.memory", home.peak_mb(), "MB", at_most(160), "peak", digits=1)
+        home.process.stop()
 
 
 def _frame(file: Path) -> Image.Image:

@@ -10,7 +10,7 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from itertools import cycle, pairwise
 from statistics import median
@@ -44,7 +44,10 @@ def figures(scene: Image.Image) -> Iterator[Figure]:
         yield measured(f"video.{codec}", median(ratios), "of decoding all", at_most(0.15), note, values=ratios)
 
 
-def _race(packets: list[bytes]) -> list[list[float]]:
+@contextmanager
+def streaming(packets: list[bytes]) -> Iterator[str]:
+    """Serve a film in an endless loop, and yield its URL."""
+
     class Camera(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
             began_s = time.monotonic()
@@ -56,12 +59,15 @@ def _race(packets: list[bytes]) -> list[list[float]]:
 
     with ThreadingHTTPServer(("127.0.0.1", 0), Camera) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
-        url = f"http://127.0.0.1:{server.server_port}/"
+        yield f"http://127.0.0.1:{server.server_port}/"
+        server.shutdown()
+
+
+def _race(packets: list[bytes]) -> list[list[float]]:
+    with streaming(packets) as url:
         commands = ([sys.executable, "-P", "-m", __name__, kind, url] for kind in ("feed", "all"))
         readers = [subprocess.Popen(command, stdout=subprocess.PIPE) for command in commands]
-        found = [json.loads(reader.communicate()[0]) for reader in readers]
-        server.shutdown()
-    return found
+        return [json.loads(reader.communicate()[0]) for reader in readers]
 
 
 def _watch(url: str) -> None:
