@@ -55,7 +55,8 @@ class Familiar:
     """Recognizes pictures that resemble nothing labelled. Softmax cannot: it gives most strangers over 80 %.
 
     Appearance finds a stranger that fills the picture. In a wide view the seasons change appearance more than a puma
-    does, so the layout is compared too, if the model has one.
+    does, so the layout is compared too, if the model has one. That takes labels of several days: those of one day
+    are so alike that known animals would be strangers on the next.
     """
 
     x_MI: Float32
@@ -75,7 +76,8 @@ class Familiar:
         if not np.isfinite(looks_N).all():
             return None
         has_enough_K = np.array([labelled.names.count(name) >= NEIGHBOURS for name in classes])
-        layout_limit = LAYOUT_TIMES * float(np.percentile(layouts_N, LAYOUT_PERCENT)) if roots else inf
+        uses_layout = roots and labelled.held_back
+        layout_limit = LAYOUT_TIMES * float(np.percentile(layouts_N, LAYOUT_PERCENT)) if uses_layout else inf
         return cls(x_NI, float(np.percentile(looks_N, FAMILIAR_PERCENT)), has_enough_K, roots, layout_limit)
 
     def strangers(self, x_NI: Float32, answers_N: Int64) -> Mask:

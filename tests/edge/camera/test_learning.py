@@ -56,10 +56,11 @@ def test_groups_match_those_of_scipy(seed: int) -> None:
     assert {frozenset(rows.tolist()) for rows in groups(x_NI, 9)} == expected
 
 
-def test_a_stranger_that_looks_alike_is_unknown_by_its_layout() -> None:
+def test_a_stranger_that_looks_alike_is_unknown_by_its_layout_once_labels_span_days() -> None:
     known, stranger = labelled(1, a=40, b=40), labelled(2, a=50)
     stranger.x_NI[:, 32:40] += 1
-    assert set(answers(fit(replace(known, roots=32), (), None), stranger)) == {"unknown"}
+    assert set(answers(fit(replace(known, roots=32, held_back="days"), (), None), stranger)) == {"unknown"}
+    assert answers(fit(replace(known, roots=32), (), None), stranger).count("unknown") < 10
 
 
 def test_a_stranger_is_unknown() -> None:
