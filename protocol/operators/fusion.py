@@ -2,6 +2,7 @@
 
     DequantizeLinear → QuantizeLinear → Clip → QLinearConv      inputs that are requantized to fewer bits
     QLinearConv → Clip                                          outputs of fewer than 8 bits
+    QLinearConv → MaxPool                                       the stem
     QLinearConv → DequantizeLinear ↘
                   DequantizeLinear → Add → QuantizeLinear       a residual add of one scale
 
@@ -9,6 +10,7 @@ If such an add follows a `BinaryConv`, both become a `BinarySum`.
 
 `native/quantized/convolution.h` defines the operator, which is bit-identical. Weights stay packed as in the file.
 Pictures are [N, C, H, W] in the file and [N, H, W, C] for `QuantizedConv`; such a value's name ends with `PIXELS`.
+It also reads three colours in the file's order.
 """
 
 from collections import Counter
@@ -23,7 +25,7 @@ BINARY_SUM: Final = "BinarySum"
 PIXELS: Final = "/pixels"
 
 _HALVES: Final = "bitfleet/halves"
-_TO_PIXELS, _TO_PLANES = b"\x00\x02\x03\x01", b"\x00\x03\x01\x02"
+_TO_PIXELS, _TO_PLANES = (0, 2, 3, 1), (0, 3, 1, 2)
 _SAME_RANGE: Final = frozenset({"MaxPool", "Transpose"})
 
 
@@ -72,7 +74,7 @@ class _Fusion:
         """Transpose these values back to NCHW if they only exist as NHWC."""
         for name in names:
             if name not in self.made and name + PIXELS in self.made:
-                self._append(Node("Transpose", [name + PIXELS], [name], attributes=[_permutation(_TO_PLANES)]))
+                self._append(Node("Transpose", [name + PIXELS], [name], attributes=[_integers("perm", _TO_PLANES)]))
 
     def used_nodes(self) -> list[Node]:
         """Return the nodes whose results are used."""
@@ -93,15 +95,20 @@ class _Fusion:
         if recoded := self._recoded(x):
             x, stored = recoded
         (y,) = node.outputs
-        limits, shortcut = ["", ""], ["", "", ""]
+        limits, shortcut, has_pool = ["", ""], ["", "", ""], False
         if clip := self._only_reader(y, "Clip"):
             limits = clip.inputs[1:]
             y = self._replace(clip)
         elif added := self._added(y, y_scale):
             y, (other, *zeros) = added
             shortcut = [self._as_pixels(other), *zeros]
-        inputs = [self._as_pixels(x), x_scale, x_zero, weight_scale, y_scale, y_zero, bias]
+        elif (pool := self._only_reader(y, "MaxPool")) and _is_stem_pool(pool):
+            y, has_pool = self._replace(pool), True
+        known = self.model.constants.get(weight)
+        in_colours = x in self.model.inputs and not recoded and known is not None and known.shape[1] == 3
+        inputs = [x if in_colours else self._as_pixels(x), x_scale, x_zero, weight_scale, y_scale, y_zero, bias]
         inputs += [*self._stored_weight(weight), high, *limits, *stored, *shortcut]
+        inputs += [y_zero if is_set else "" for is_set in (in_colours, has_pool)]  # any constant sets a flag
         self._append(Node(QUANTIZED_CONV, inputs, [y + PIXELS], DOMAIN, node.attributes))
 
     def _outputs(self, convolution: Node) -> int:
@@ -115,7 +122,7 @@ class _Fusion:
 
     def _as_pixels(self, name: str) -> str:
         if name + PIXELS not in self.made:
-            self._append(Node("Transpose", [name], [name + PIXELS], attributes=[_permutation(_TO_PIXELS)]))
+            self._append(Node("Transpose", [name], [name + PIXELS], attributes=[_integers("perm", _TO_PIXELS)]))
         return name + PIXELS
 
     def _only_reader(self, name: str, operator: str) -> Node | None:
@@ -188,6 +195,12 @@ class _Fusion:
         return [stored, _HALVES, shape]
 
 
-def _permutation(axes: bytes) -> bytes:
-    """Encode the `perm` attribute: packed integers (field 8) of type INTS (7)."""
-    return b"\x0a\x04perm\x42" + bytes([len(axes)]) + axes + b"\xa0\x01\x07"
+def _is_stem_pool(pool: Node) -> bool:
+    """Whether a pooling has the only window that the kernels support."""
+    window = {"kernel_shape": (3, 3), "strides": (2, 2), "pads": (1, 1, 1, 1)}
+    return set(map(bytes, pool.attributes)) == {_integers(*each) for each in window.items()}
+
+
+def _integers(name: str, values: Iterable[int]) -> bytes:
+    """Encode an attribute as the onnx package does: small integers (field 8) of type INTS (7)."""
+    return bytes([0x0A, len(name), *name.encode(), *(byte for each in values for byte in (0x40, each)), 0xA0, 1, 7])

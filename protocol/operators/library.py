@@ -115,12 +115,12 @@ def speeds_up(path: str, network: Architecture, precision: Precision) -> bool:
 def is_faster(path: str, precision: Precision, outputs: int) -> bool:
     """Whether the kernel set `path` beats ONNX Runtime on a convolution with this many output channels.
 
-    On ARM it does so only at low bit widths (`scripts/boards --speed`).
+    With ARM's dot products it does so only at low bit widths (`scripts/boards --speed`).
     """
     weights, activations = precision.weight_bits, precision.activation_bits
     of_four_bits = 1 < activations <= 4 and weights <= 4
     if path == NEON:
-        return of_four_bits or (weights <= 2 and activations > 1)
+        return weights <= 8 and 1 < activations <= 8
     if path == DOT_PRODUCTS:
         return of_four_bits
     if min(weights, activations) <= 4:

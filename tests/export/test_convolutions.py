@@ -74,8 +74,23 @@ def test_neighbouring_operators_are_fused_into_a_convolution(make_tensors: MakeT
     model = onnx.load_from_string(fused(to_onnx(network, wanted, make_tensors(network, wanted))))
     found = Counter(node.op_type for node in model.graph.node)
     assert found["QuantizedConv"] == 20
-    assert found["Transpose"] == 2, "one for the picture, one for the pooling"
+    assert found["Transpose"] == 1, "for the pooling"
     assert not found.keys() & {"QLinearConv", "Clip", "DequantizeLinear", "Gather"}
+
+
+@pytest.mark.parametrize("precision", ["W8A8", "W4A4"])
+def test_the_default_network_gives_the_same_features(precision: str, path: str, make_tensors: MakeTensors) -> None:
+    """It is wide enough for tiles and lists, and its stem includes the pooling."""
+    network, wanted = parse("resnet18-layout:width=1,stem=7x7,input=3x97x138,classes=10"), Precision.parse(precision)
+    model = with_output(to_onnx(network, wanted, make_tensors(network, wanted)), "pool", UINT8)
+    assert b"MaxPool" not in fused(model)
+    shown = np.random.default_rng(5).integers(0, 256, (3, *network.input_shape), dtype=np.uint8)
+    options = onnxruntime.SessionOptions()
+    options.intra_op_num_threads = 4
+    ours = onnxruntime.InferenceSession(operators.register(options, model, onnxruntime.__version__), options)
+    (expected,) = ort.run(ort.session(model, standard=True), shown, ["pool"])
+    assert len(np.unique(expected)) > 10
+    assert np.array_equal(ort.run(ours, shown, ["pool"])[0], expected), path
 
 
 def test_intermediate_results_can_be_requested(make_tensors: MakeTensors) -> None:
@@ -179,7 +194,7 @@ def test_with_few_bits_our_kernels_pay_off_for_fewer_outputs(precision: str, fas
     ("path", "faster"),
     [
         ("avx2", {"W8A8", "W4A8", "W1A8", "W4A4", "W2A4", "W1A4", "W1A1"}),
-        ("neon", {"W1A8", "W4A4", "W2A4", "W1A4"}),
+        ("neon", {"W8A8", "W4A8", "W1A8", "W4A4", "W2A4", "W1A4"}),
         ("neon-dot", {"W4A4", "W2A4", "W1A4"}),
         ("", set()),
     ],

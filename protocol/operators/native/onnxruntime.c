@@ -231,6 +231,8 @@ Status *compute(void *made, void *context)
     Status *status = input(api, context, 0, in, &x);
     if (status != NULL)
         return status;
+    if (kernel->in_planes)
+        memcpy(in + 1, (int64_t[]){in[2], in[3], in[1]}, 3 * sizeof *in);
     if (in[3] != (int64_t)kernel->channels)
         return reject(api, "activations and weights differ in their number of channels");
     const int64_t out[4] = {in[0], (int64_t)layer_height(layer, (size_t)in[1]),

@@ -101,6 +101,7 @@ typedef struct {
     Layer *layer;
     size_t channels, outputs;
     size_t shortcut; /* number of the input that is added; 0 for none */
+    int in_planes;   /* whether the first input is [N][C][H][W] */
 } Kernel;
 
 Status *compute(void *kernel, void *context);

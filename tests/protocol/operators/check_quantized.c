@@ -22,7 +22,7 @@ static uint8_t expected(const Definition *d, const uint8_t *x, size_t height, si
             for (size_t c = 0; c < d->channels; c++) {
                 int value = d->x_zero;
                 if (y < height && at < width)
-                    value = x[(y * width + at) * d->channels + c];
+                    value = x[d->in_colours ? (c * height + y) * width + at : (y * width + at) * d->channels + c];
                 if (y < height && at < width && d->recode != NULL)
                     value = d->recode[value];
                 sum += (value - d->x_zero) * d->weight[((output * d->channels + c) * d->rows + ky) * d->columns + kx];
@@ -37,7 +37,25 @@ static uint8_t expected(const Definition *d, const uint8_t *x, size_t height, si
     return (uint8_t)y;
 }
 
-static int compare(const Definition *d, const Path *path, size_t pictures, size_t height, size_t width)
+static uint8_t pooled(const Definition *d, const uint8_t *x, size_t height, size_t width, size_t row, size_t column,
+                      size_t output)
+{
+    uint8_t most = 0;
+    for (size_t r = row ? 2 * row - 1 : 0; r <= 2 * row + 1; r++)
+        for (size_t c = column ? 2 * column - 1 : 0; c <= 2 * column + 1; c++)
+            if (r * d->row_stride + d->rows <= d->top + height + d->bottom &&
+                c * d->column_stride + d->columns <= d->left + width + d->right) {
+                uint8_t y = expected(d, x, height, width, r, c, output, 0);
+                most = y > most ? y : most;
+            }
+    return most;
+}
+
+typedef enum { RANDOM, SPARSE, STRIPED, HIGHEST } Fill;
+
+static unsigned seen; /* a bit for each tiling that a layer had, and then one for lists */
+
+static int compare(const Definition *d, const Path *path, size_t pictures, size_t height, size_t width, Fill fill)
 {
     const char *wrong = convolution_fault(d);
     Layer *layer = wrong == NULL ? convolution_prepare(d, path) : NULL;
@@ -49,15 +67,20 @@ static int compare(const Definition *d, const Path *path, size_t pictures, size_
     size_t inputs = pictures * height * width * d->channels, outputs = pictures * rows * columns * d->outputs;
     uint8_t *x = malloc(inputs), *y = malloc(outputs); /* exact sizes, so that a sanitizer catches any overrun */
     uint8_t *shortcut = malloc(outputs);
-    for (size_t i = 0; i < inputs; i++)
-        x[i] = (uint8_t)between(0, d->recode != NULL ? 255 : (size_t)d->x_high);
+    seen |= 1u << layer->tiling | (unsigned)(layer->method == path->lists) << TILINGS;
+    for (size_t i = 0, high = d->recode != NULL ? 255 : (size_t)d->x_high; i < inputs; i++) {
+        const int is_zero = fill == SPARSE ? next() % 8 != 0 : fill == STRIPED && i / d->channels % width % 2;
+        x[i] = (uint8_t)(is_zero ? 0 : fill >= STRIPED ? high : between(0, high));
+    }
     for (size_t i = 0; i < outputs; i++)
         shortcut[i] = (uint8_t)next();
     int differs = layer_run(layer, x, d->has_shortcut ? shortcut : NULL, y, pictures, height, width, in_turn, NULL);
     for (size_t i = 0; i < outputs && !differs; i++) {
         size_t output = i % d->outputs, column = i / d->outputs % columns;
         size_t row = i / d->outputs / columns % rows, picture = i / d->outputs / columns / rows;
-        uint8_t right = expected(d, x + picture * height * width * d->channels, height, width, row, column, output, shortcut[i]);
+        const uint8_t *own = x + picture * height * width * d->channels;
+        uint8_t right = d->has_pool ? pooled(d, own, height, width, row, column, output)
+                                    : expected(d, own, height, width, row, column, output, shortcut[i]);
         if (y[i] != right) {
             printf("%s: picture %zu, row %zu, column %zu, output %zu is %d, expected %d (C %zu, O %zu, window %zux%zu,"
                    " planes %d, activations to %d)\n", path->base.name, picture, row, column, output, y[i], right,
@@ -70,7 +93,7 @@ static int compare(const Definition *d, const Path *path, size_t pictures, size_
     return differs;
 }
 
-/* Weights of one, two, nested four and eight bits, each optionally multiplied by a unit. */
+/* Weights of one, two, four, nested four and eight bits, each optionally multiplied by a unit. */
 static int8_t random_weight(int kind, int unit)
 {
     switch (kind) {
@@ -84,6 +107,8 @@ static int8_t random_weight(int kind, int unit)
         return (int8_t)((int)between(0, 2) - 1);
     case 4: /* few are large, as in trained networks */
         return (int8_t)(next() % 30 ? (int)between(0, 50) - 25 : (int)between(0, 128) - 64);
+    case 5:
+        return (int8_t)((int)between(0, 14) - 7);
     default:
         return (int8_t)((int)between(0, 128) - 64);
     }
@@ -92,13 +117,13 @@ static int8_t random_weight(int kind, int unit)
 static int random_layer(const Path *path, int wide)
 {
     Definition d = {
-        .channels = wide ? 64 * between(1, 8) : between(1, 70), .outputs = wide ? between(60, 200) : between(1, 140),
+        .channels = wide ? 8 * between(4, next() % 2 ? 16 : 70) : between(1, 70), .outputs = wide ? between(60, 200) : between(1, 140),
         .rows = between(1, 5), .columns = between(1, 5), .row_stride = between(1, 3), .column_stride = between(1, 3),
-        .x_high = (int[]){255, 255, 15, 3, 1, 0}[next() % 6], .y_zero = next() % 2 ? 128 : 0, .high = 255, .y_scale = 1,
+        .x_high = (int[]){255, 255, 63, 15, 15, 3, 1, 0}[next() % 8], .y_zero = next() % 2 ? 128 : 0, .high = 255, .y_scale = 1,
         .has_shortcut = next() % 2, .shortcut_zero = next() % 2 ? 128 : 0, .sum_zero = next() % 2 ? 128 : 0,
     };
     if (wide && next() % 4) /* as in residual networks */
-        d.rows = d.columns = 3, d.row_stride = d.column_stride = 1;
+        d.rows = d.columns = 3, d.row_stride = d.column_stride = next() % 3 ? 1 : 2;
     d.x_zero = next() % 2 ? (int)between(0, (size_t)d.x_high) : 0;
     if (next() % 3 == 0)
         d.low = d.y_zero, d.high = d.y_zero + 15;
@@ -108,12 +133,15 @@ static int random_layer(const Path *path, int wide)
         recode[i] = (uint8_t)(recode[i - 1] + (recode[i - 1] < highest && next() % 12 == 0));
     if (next() % 2)
         d.recode = recode;
+    else if (!wide && next() % 3 == 0)
+        d.channels = 3, d.in_colours = 1;
+    d.has_pool = !wide && !d.has_shortcut && next() % 2;
     d.top = next() % d.rows, d.bottom = next() % d.rows, d.left = next() % d.columns, d.right = next() % d.columns;
     size_t count = d.outputs * d.channels * d.rows * d.columns;
     int8_t *weight = malloc(count);
     float *scale = malloc(d.outputs * sizeof *scale);
     int32_t *bias = malloc(d.outputs * sizeof *bias);
-    int kind = (int)between(0, 5), unit = next() % 3 ? 1 : (int)between(1, 21);
+    int kind = (int)between(0, 6), unit = next() % 3 ? 1 : (int)between(1, 21);
     for (size_t i = 0; i < count; i++)
         weight[i] = random_weight(kind, unit);
     for (size_t o = 0; o < d.outputs; o++)
@@ -121,9 +149,42 @@ static int random_layer(const Path *path, int wide)
     d.weight = weight, d.weight_scale = scale, d.bias = bias;
     d.x_scale = 40.0f / sqrtf((float)(d.channels * d.rows * d.columns)) / (float)(d.x_high + 1);
     size_t height = d.rows + between(0, 6), width = d.columns + between(0, 9);
-    int differs = compare(&d, path, between(1, 3), height, width);
+    int differs = compare(&d, path, between(1, 3), height, width, next() % 2 ? SPARSE : RANDOM);
     free(weight), free(scale), free(bias);
     return differs;
+}
+
+/* A layer with the largest sums that its bits allow. The bias of every fourth output cancels them, so that an error of 1
+ * shows. Beyond 228 channels at eight bits, tiles would overflow. */
+static int extreme_layer(const Path *path, size_t channels, size_t stride, int x_high, int largest)
+{
+    const size_t window = 9 * channels, side = (channels > LARGE_TILE_CHANNELS ? 2 : 4) * stride + 3;
+    const int most = (int)(window - 1) * x_high * largest;
+    int8_t *weight = malloc(BLOCK * window);
+    float scale[BLOCK];
+    int32_t bias[BLOCK];
+    for (size_t o = 0; o < BLOCK; o++) {
+        const int sign = o / 4 % 2 ? -1 : 1;
+        for (size_t i = 0; i < window; i++)
+            weight[o * window + i] = (int8_t)(i == 0 ? 0 : (i % 3 == o % 4 - 1 ? -sign : sign) * largest);
+        scale[o] = o % 4 ? 127.0f / (float)most : 1, bias[o] = o % 4 ? 0 : -sign * most;
+    }
+    const Definition d = {channels, BLOCK, 3, 3, stride, stride, .x_high = x_high, .y_zero = 128, .high = 255, .x_scale = 1,
+                          .y_scale = 1, .weight = weight, .weight_scale = scale, .bias = bias};
+    const int differs = compare(&d, path, 1, side, side, HIGHEST) || compare(&d, path, 1, side, side, STRIPED);
+    free(weight);
+    return differs;
+}
+
+static int extreme_layers(const Path *path)
+{
+    seen = 0;
+    for (size_t channels = 128; channels <= 512; channels *= 2)
+        if (extreme_layer(path, channels, 1, 255, 64) || extreme_layer(path, channels, 1, 15, 7) ||
+            extreme_layer(path, channels, 1, 15, 14) || extreme_layer(path, channels, 2, 15, 7))
+            return 1;
+    const unsigned unused = strcmp(path->base.name, "neon-dot") == 0 ? 1u << WORDS : 0;
+    return (seen | unused) != (2u << TILINGS) - 1 && printf("%s: methods %#x, expected all\n", path->base.name, seen);
 }
 
 static int refuses(void)
@@ -155,6 +216,8 @@ int main(int count, char **arguments)
         if (!(*path)->base.runs_here())
             continue;
         state = seed;
+        if (extreme_layers(*path))
+            return 1;
         for (int number = 0; number < layers; number++)
             if (random_layer(*path, number % 4 == 0))
                 return 1;

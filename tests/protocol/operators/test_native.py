@@ -63,8 +63,8 @@ def test_no_path_reads_or_writes_beyond_its_memory(build: Build) -> None:
 
 
 def test_the_devices_processors_compute_the_same(build: Build) -> None:
-    """The oldest processor, and the first with dot products; `scripts/boards` covers more."""
+    """The processors of the Raspberry Pi 3, 4 and 5; `scripts/boards` covers more."""
     program = build("aarch64-linux-gnu-gcc", "-static")
-    for processor in ("cortex-a53", "cortex-a76"):
-        output = output_of([needs("qemu-aarch64"), "-cpu", processor, program], 8, 3)
-        assert re.match("neon(-dot)?: 8 layers as defined\n", output), processor
+    for processor in ("cortex-a53", "cortex-a72", "cortex-a76"):
+        output = output_of([needs("qemu-aarch64"), "-cpu", processor, program], 20, 3)
+        assert re.match("neon(-dot)?: 20 layers as defined\n", output), processor

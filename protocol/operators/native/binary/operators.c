@@ -66,7 +66,7 @@ static Status *create(const Operator *operator, Api *api, const void *info, void
     d.step_in = *step_in, d.step_out = *step_out, d.zero = *zero;
     if (d.has_sum)
         d.shortcut_zero = *shortcut_zero, d.sum_zero = *sum_zero;
-    Kernel *kernel = malloc(sizeof *kernel);
+    Kernel *kernel = calloc(1, sizeof *kernel);
     const char *wrong = kernel == NULL ? "out of memory" : binary_prepare(&d, (const Path *)operators_chosen(), &kernel->layer);
     if (wrong != NULL) {
         free(kernel);

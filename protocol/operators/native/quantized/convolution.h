@@ -10,24 +10,24 @@
  *
  *     y = clip(y - y_zero + shortcut - shortcut_zero + sum_zero, 0, 255)
  *
- * Sums are computed in one of three ways.
+ * Sums are computed in one of four ways.
  *
  * Products: multiply four activations and four weights at a time. Two products of 8 bits fill 16 bits; with fewer bits
- * many fit, and are widened together. Four of 8 bits fit, too, unless most of their weights are large. So x86 adds
- * four, and handles the excess of the few weights that are too large separately (`Excess`).
+ * many fit, and are widened together. Four of 8 bits fit, too, unless most of their weights are large. So x86 without
+ * VNNI adds four, and handles the excess of the few weights that are too large separately (`Excess`).
  *
  * Tables: for weights that are signs times a unit. Four activations have only 16 subset sums, which are computed once
  * and looked up for every output that reads them (J. Wei et al., "T-MAC", EuroSys 2025, arXiv 2407.00088). A table
  * holds bytes, so it takes 4-bit activations; 8-bit ones are split in two. Weights of two bits are two signs, one of
  * them worth twice as much.
  *
- * Tiles: for 3×3 windows with stride 1, at up to four bits. Two by two windows read 4×4 pixels. Sums and
- * differences of these, and of the weights, give their sums by 16 products instead of 36 (A. Lavin and S. Gray, "Fast
- * Algorithms for Convolutional Neural Networks", CVPR 2016, arXiv 1509.09308). Weights are not halved, so that all
- * numbers are integers, and the sums come out four times as large. Weights are transformed again for each call,
- * because stored ones would use more memory and take longer to read.
+ * Tiles: for 3×3 windows. Sums and differences of a tile's pixels, and of the weights, give the sums of
+ * its windows with fewer products (A. Lavin and S. Gray, "Fast Algorithms for Convolutional Neural Networks", CVPR 2016,
+ * arXiv 1509.09308). Weights are not divided, so all numbers are integers, and the sums come out as exact multiples.
  *
- * Small pictures of a batch are computed together, so that their weights are read and transformed only once.
+ * Lists: for late layers, in which most activations are zero. Each pixel lists the others, so padding costs nothing.
+ *
+ * Small pictures of a batch are computed together, so that their weights are read only once.
  */
 
 #ifndef BITFLEET_CONVOLUTION_H
@@ -35,27 +35,58 @@
 
 #include <stddef.h>
 #include <stdint.h>
+#include <stdlib.h>
 
 #include "../operators.h"
 
 enum {
     GROUP = 4,              /* channels that are looked up together, and on most paths multiplied */
     BLOCK = 64,             /* outputs that are computed together */
-    TILE = 24,              /* pixels processed while the same weights are in the cache */
+    LINE = 64,              /* bytes in a cache line */
+    WINDOWS = 24,           /* windows processed while the same weights are in the cache */
+    MOST_WINDOWS = 64,      /* the same for lists, which use each weight less often */
+    LIST_CHANNELS = 256,    /* channels whose weights for a block fill half of the L1 cache */
     LEVELS = 16,            /* the most levels that recoded activations can have */
     LARGEST_HALF = 15,      /* the largest value of an activation's 4-bit half */
     LARGEST_WEIGHT = 64,    /* two products with 255 must fit in 16 bits */
     LARGEST_WINDOW = 65535, /* weights of an output: their sum of products stays within 32 bits */
 };
 
+typedef enum {
+    NO_TILES,
+    SMALL,   /* 2×2 windows by 16 products of bytes instead of 36, at up to four bits; the points are 0, ±1 and ∞ */
+    STRIDED, /* the same with stride 2, by 25: neighbours share the product with the pixels that both read */
+    CYCLIC,  /* 4×4 windows by 49 products of bytes instead of 144, with ±i as further points */
+    WORDS,   /* 4×4 windows by 36 products of 16-bit words, at eight bits; the points are 0, ±1, ±2 and ∞ */
+    TILINGS,
+} Tiling;
+
 enum {
-    TILE_WINDOWS = 4,    /* 2×2 */
-    POSITIONS = 16,      /* 4×4 */
-    TILES = 16,          /* tiles processed while the same weights are in the cache */
-    TILE_CHANNELS = 128, /* channels whose weights are transformed at a time */
-    APART = 256,         /* padding bytes between positions, to avoid cache conflicts */
-    TILE_BYTES = TILE_CHANNELS * BLOCK + APART,
+    LARGE_SIDE = 4,
+    MOST_POINTS = 7,
+    MOST_TILES = 32,           /* small tiles per task, or twice the large ones; they take up to 400 kB of stack */
+    SMALL_TILE_CHANNELS = 512, /* the most channels, which limits the stack */
+    LARGE_TILE_CHANNELS = 128, /* the weights take up to eight times the memory, so wider layers would wait for them */
 };
+
+typedef struct {
+    size_t side, pixels, points; /* windows, pixels and products along one side */
+    size_t bytes;                /* of a transformed activation or weight */
+    int shift;                   /* the sums come out 2^shift times too large, and those of words 9 times more */
+    int16_t mixes[MOST_POINTS][3]; /* what each point takes of three weights; winograd.h has the other transforms */
+    int terms[MOST_POINTS];        /* how many bytes each point adds up; negative if it subtracts half of them */
+} TileShape;
+
+static const TileShape shapes[TILINGS] = {
+    [SMALL] = {2, 4, 4, 1, 2, {{1, 0, 0}, {1, 1, 1}, {1, -1, 1}, {0, 0, 1}}, {-2, 2, -2, -2}},
+    [STRIDED] = {2, 5, 5, 1, 0, {{1, 0, 0}, {0, 1, 0}, {1, 0, 1}, {0, 1, 0}, {0, 0, 1}}, {-2, 1, 1, 1, -2}},
+    [CYCLIC] = {4, 6, 7, 1, 4, {{1, 0, 0}, {1, 1, 1}, {1, -1, 1}, {1, 0, -1}, {-1, 1, 1}, {1, 1, -1}, {0, 0, 1}},
+                {-2, 4, -4, -4, -2, -2, -2}},
+    [WORDS] = {4, 6, 6, 2, 6, {{6, 0, 0}, {-4, -4, -4}, {-4, 4, -4}, {1, 2, 4}, {1, -2, 4}, {0, 0, 6}}, {0}},
+};
+
+static inline size_t smaller(size_t a, size_t b) { return a < b ? a : b; }
+static inline size_t parts(size_t count, size_t size) { return (count + size - 1) / size; }
 
 typedef struct {
     size_t channels, outputs, rows, columns; /* rows and columns of a window */
@@ -68,6 +99,8 @@ typedef struct {
     const int32_t *bias;       /* outputs */
     const uint8_t *recode;     /* 256 non-decreasing values that span at most LEVELS levels, or NULL */
     int has_shortcut, shortcut_zero, sum_zero;
+    int in_colours; /* whether x is [N][3][H][W] */
+    int has_pool;   /* whether y is reduced to the maxima of 3×3 windows, with stride 2 and padding 1 */
 } Definition;
 
 /* Padded pictures in the layout that a method reads, one below the other. Their output rows are numbered throughout. */
@@ -79,9 +112,10 @@ typedef struct {
 } Picture;
 
 typedef struct {
-    size_t pixels; /* windows that are summed together; divides TILE */
-    size_t group;  /* activations per step */
-    size_t bytes;  /* prepared bytes per activation */
+    size_t pixels;  /* windows that are summed together; divides `windows` */
+    size_t windows; /* the most for one call of `sum` */
+    size_t group;   /* activations per step */
+    size_t bytes;   /* prepared bytes per activation */
     /* Write `count` neighbouring pixels [channels] as `sum` reads them; tables need the total of each one too. */
     void (*prepare)(const Layer *layer, const Picture *picture, const uint8_t *x, size_t count, uint8_t *prepared,
                     uint32_t *totals);
@@ -90,6 +124,34 @@ typedef struct {
                 const uint8_t *weights, size_t outputs, uint32_t (*sums)[BLOCK]);
 } Method;
 
+/* The pictures that a layer computes together. */
+typedef struct {
+    const Layer *layer;
+    const Method *method; /* prepares the picture */
+    const uint8_t *x, *shortcut;
+    uint8_t *y, *pooled;
+    uint8_t *recoded; /* buffer for the recoded or interleaved pictures */
+    uint8_t *outside; /* a prepared pixel of x_zero */
+    uint32_t *totals; /* per row and column of the padded picture: the sum of the activations in one window row */
+    size_t height, width, columns, out_width;
+    size_t out_rows, bands;
+    Picture picture;
+} Run;
+
+/* Neighbouring windows: the first prepared pixel that they read, and the number of the first pixel that they write. */
+typedef struct {
+    const uint8_t *corner;
+    size_t pixel, rows, columns;
+} Tile;
+
+/* `rows` rows of activations, each of `bytes`, times the weights [step][BLOCK][group] of a block's first `outputs`. */
+typedef struct {
+    const uint8_t *x, *weights;
+    uint32_t *sums;
+    size_t rows, bytes, outputs, x_apart, sums_apart;
+    int is_first; /* whether to overwrite the sums instead of adding to them */
+} Matrices;
+
 /* The loops for one kind of processor. All paths give the same bytes. */
 typedef struct Path {
     PathBase base;
@@ -97,16 +159,17 @@ typedef struct Path {
     size_t lanes;                /* outputs in a register of bytes */
     int is_signed;               /* whether products take signed activations */
     size_t most_looks;           /* the most lookups per four activations at which tables beat products */
-    Method products, tables;
-    /* Transform a block's weights for up to TILE_CHANNELS channels, starting at `channel`. */
-    void (*tiles_prepare)(const Layer *layer, size_t block, size_t channel, uint8_t *weights);
-    /* Sum `count` tiles, given by their first pixels. Unprepared weights are transformed on the fly. */
-    void (*tiles_sum)(const Layer *layer, const Picture *picture, const uint8_t *const *corner, size_t count, size_t block,
-                      uint8_t *weights, int is_prepared, size_t outputs, uint8_t *activations, uint32_t (*sums)[BLOCK]);
+    int has_dot_products;        /* whether products of bytes are added in 32 bits */
+    size_t list_channels[2];     /* the fewest channels for lists, if activations have up to four bits, or more */
+    const Method *products, *tables, *lists;
+    /* Compute blocks [block, end) of some tiles. For a run without `y`, write the sums to the layer's `lifted`. */
+    void (*tiles)(const Run *run, const Tile *tiles, size_t count, size_t block, size_t end);
     void (*recode)(const Layer *layer, const uint8_t *x, size_t count, uint8_t *recoded);
-    /* Add `more` to one pixel's sums and convert them to `outputs` stored values, starting at output `first`. */
-    void (*finish)(const Layer *layer, size_t first, size_t outputs, const uint32_t *sums, uint32_t more,
-                   const uint8_t *shortcut, uint8_t *y);
+    void (*interleave)(const uint8_t *x, size_t plane_bytes, size_t count, uint8_t *pixels);
+    void (*pool_row)(const Run *run, size_t row);
+    /* Store a block's outputs, given `side` sums for each row of the tile, and `more` to add to each column, or NULL. */
+    void (*finish)(const Run *run, size_t block, const Tile *tile, size_t side, uint32_t (*sums)[BLOCK],
+                   const uint32_t *more);
 } Path;
 
 /* The amount removed from one weight of a block, identified by its output, window row and activation `at`. */
@@ -126,7 +189,8 @@ struct Layer {
     size_t rows, columns, row_stride, column_stride, top, left, bottom, right;
     int x_zero, x_high, y_zero, low, high;
     int has_shortcut, shortcut_zero, sum_zero;
-    int has_recode;
+    int has_recode, in_colours, has_pool;
+    int in_nibbles; /* whether a packed byte has an output's weight plus 8, below that of the output BLOCK / 2 later */
     uint8_t least, last[LEVELS]; /* the smallest recoded value; last[i] is the largest input below level least + i */
     int origin;       /* subtracted from activations on paths that multiply signed bytes */
     int largest;      /* the largest weight magnitude */
@@ -136,19 +200,28 @@ struct Layer {
     float *factor;
     uint8_t *packed;
     size_t block_bytes;
-    int has_tiles;
-    int largest_sum;    /* the largest sum of weight magnitudes in one channel of a window */
-    int lift;           /* added to transformed activations on paths that need them non-negative */
-    uint32_t *lifted;   /* the lift's contribution to four times the sum, by block, tile window and output */
+    int8_t in_units[256]; /* each weight divided by `unit` */
+    Tiling tiling;
+    uint8_t *transformed;                                /* see tile_weights */
+    size_t runs[MOST_POINTS * MOST_POINTS];              /* by position: channels whose products can be added at once */
+    uint32_t (*lifted)[LARGE_SIDE * LARGE_SIDE * BLOCK]; /* by block: the sums that a tile of zeros would get */
     Excess *excess;     /* not NULL if products of two steps are added in 16 bits */
     size_t *excess_end; /* by block */
 };
 
-/* The first padded row that an output row reads. */
-static inline size_t top_of(const Layer *layer, const Picture *picture, size_t out_row)
+static inline size_t outputs_in(const Layer *layer, size_t block)
 {
-    return out_row / picture->out_rows * picture->rows + out_row % picture->out_rows * layer->row_stride;
+    return smaller(BLOCK, layer->outputs - block * BLOCK);
 }
+
+/* The transformed weights [step][BLOCK][group] at one position of a tile. */
+static inline uint8_t *tile_weights(const Layer *layer, size_t block, size_t position)
+{
+    const size_t points = shapes[layer->tiling].points;
+    return layer->transformed + (block * points * points + position) * layer->channels * BLOCK * shapes[layer->tiling].bytes;
+}
+
+extern const Path convolution_vnni, convolution_avx512, convolution_avx2, convolution_dot, convolution_neon;
 
 /* The paths that were built, the fastest first, then NULL. */
 extern const Path *const convolution_paths[];
@@ -162,16 +235,17 @@ int convolution_rounded(float level, int low, int high);
 /* Prepares a valid definition, keeping no pointers into it. Returns NULL if out of memory. */
 Layer *convolution_prepare(const Definition *definition, const Path *path);
 
-/* Whether the layer suits tiles, and its transformed weights and activations fit in bytes. */
-int tiles_fit(const Definition *definition, Layer *layer);
+/* The fastest tiling that is exact for all activations. */
+Tiling tiles_choose(const Definition *definition, const Layer *layer);
 
-/* Computes the contribution of `lift` to the sums. Returns 0 if out of memory. */
-int tiles_measure_lift(const Definition *definition, Layer *layer);
+/* Transforms the weights. Returns 0 if out of memory. */
+int tiles_prepare(const Definition *definition, Layer *layer);
 
-/* Computes a block of outputs for output rows [row, end), which are `width` windows wide. Does nothing and returns 0
- * if there are too few windows or memory runs out. */
-int tiles_compute(const Layer *layer, const Picture *picture, const uint8_t *shortcut, uint8_t *y, size_t width,
-                  size_t block, size_t row, size_t end);
+/* Whether tiles are faster than the layer's method, judging by the run's size and a sample of its activations. */
+int tiles_pay_off(const Run *run);
+
+size_t tiles_tasks(const Run *run);
+void tiles_compute(void *run, size_t task);
 
 /* Reduces packed weights so that the products of two steps fit in 16 bits. Returns 0 if single steps would be faster or
  * memory runs out. In that case `excess` is NULL and the weights must be packed again. */

@@ -1,88 +1,124 @@
 /* Code that both ARM paths share. Before including it, a path defines STEP (channels per step), PRODUCTS (how many of
- * their products are added in 16 bits) and TOGETHER (outputs per call). Afterwards it defines products_row. */
+ * their products are added in 16 bits) and TOGETHER (outputs per call). Afterwards it defines the two loops that are
+ * declared here. */
 
 #include <arm_neon.h>
+#include <string.h>
 #include <sys/auxv.h>
 
 #define TARGET
 #define INLINED __attribute__((always_inline)) static inline
-#define UNROLL _Pragma("GCC unroll 8")
 
+#define BITS 128
 #define V uint8x16_t
-#define WORDS_OF vreinterpretq_u16_u8
-#define BYTES_OF vreinterpretq_u8_u16
-#define ZERO() vdupq_n_u8(0)
 #define LOAD(from) vld1q_u8((const uint8_t *)(from))
 #define STORE(to, v) vst1q_u8((uint8_t *)(to), v)
 #define SIXTEEN LOAD
+#define ACTIVATION_WORDS(from) ((V)vmovl_s8(vld1_s8((const int8_t *)(from))))
 #define SET8 vdupq_n_u8
-#define ADD8 vaddq_u8
-#define ADD16(a, b) BYTES_OF(vaddq_u16(WORDS_OF(a), WORDS_OF(b)))
-#define ADD32(a, b) vreinterpretq_u8_u32(vaddq_u32(vreinterpretq_u32_u8(a), vreinterpretq_u32_u8(b)))
-#define SUB8 vsubq_u8
-#define SUB16(a, b) BYTES_OF(vsubq_u16(WORDS_OF(a), WORDS_OF(b)))
-#define SUB32(a, b) vreinterpretq_u8_u32(vsubq_u32(vreinterpretq_u32_u8(a), vreinterpretq_u32_u8(b)))
-#define QUARTER32(v) vreinterpretq_u8_s32(vshrq_n_s32(vreinterpretq_s32_u8(v), 2))
-#define AND vandq_u8
-#define IN_ORDER(v) /* there are enough registers */
+#define SET16(word) ((V)vdupq_n_s16(word))
+#define MAX8 vmaxq_u8
+#define MAX16(a, b) ((V)vmaxq_s16((int16x8_t)(a), (int16x8_t)(b)))
 #define SHUFFLE vqtbl1q_u8
-/* `a` where x > limit, else b. */
 #define WHERE_ABOVE(x, limit, a, b) vbslq_u8(vcgtq_u8(x, limit), a, b)
-#define UPPER_HALF(v) vshrq_n_u8(v, 4)
-#define UPPER_BYTE(v) BYTES_OF(vshrq_n_u16(WORDS_OF(v), 8))
-#define TO_UPPER_BYTE(v) BYTES_OF(vshlq_n_u16(WORDS_OF(v), 8))
+#define PACK32(a, b) ((V)vqmovn_high_s32(vqmovn_s32((int32x4_t)(a)), (int32x4_t)(b)))
+#define PACK16(a, b) vqmovun_high_s16(vqmovun_s16((int16x8_t)(a)), (int16x8_t)(b))
+#define TO_PACKED_ORDER(v) (v)
+#define FROM_PACKED_ORDER(v) (v)
+#define LOWER_WORDS(v) vmovl_u8(vget_low_u8(v))
+#define UPPER_WORDS vmovl_high_u8
+#define TO_FLOATS(v) ((Floats)vcvtq_f32_s32((int32x4_t)(v)))
+#define ROUNDED(level, high)                                                                                            \
+    ((V)vcvtnq_s32_f32(vminq_f32(vmaxnmq_f32((float32x4_t)(level), vdupq_n_f32(INT16_MIN)), (float32x4_t)(high))))
+#define IN_ORDER(v) /* there are enough registers */
 
-enum { PRODUCT_PIXELS = 4, TABLE_PIXELS = 8 }; /* windows at a time: as many as 32 registers hold */
+enum {
+    IS_SIGNED = 1,
+    LISTED = STEP,
+    ROWS = 4, /* windows at a time: as many as 32 registers hold */
+    TABLE_PIXELS = 8,
+};
 
-#include "loops.h"
+#include "vectors.h"
+
+#include "finish.h"
+#include "tables.h"
+
+/* How products are added: those of bytes as the path does it best, or in threes because 16 bits hold no more. */
+typedef enum { BYTES, THREES, OF_WORDS } Way;
+
+/* Multiplies `rows` rows, which begin at `x`, by the weights of TOGETHER outputs. */
+INLINED void multiply_rows(const Matrices *m, const int8_t *const *x, size_t output, uint32_t *sums, const int rows,
+                           const Way way);
+INLINED void multiply_run(const uint16_t *entry, const uint16_t *end, const uint8_t *weights, V *sum, int in_nibbles);
+
+/* The rows begin `at` bytes into `window` if that is given. */
+INLINED void multiply_matrices(const Matrices *m, const uint8_t *const *window, size_t at, const Way way)
+{
+    for (size_t row = 0, rows; row < m->rows; row += rows) {
+        const int8_t *x[ROWS];
+        rows = m->rows - row >= ROWS ? ROWS : 1;
+        for (size_t r = 0; r < rows; r++)
+            x[r] = (const int8_t *)(window != NULL ? window[row + r] + at : m->x + (row + r) * m->x_apart);
+        for (size_t output = 0; output < m->outputs; output += TOGETHER)
+            if (rows == ROWS)
+                multiply_rows(m, x, output, m->sums + row * m->sums_apart + output, ROWS, way);
+            else
+                multiply_rows(m, x, output, m->sums + row * m->sums_apart + output, 1, way);
+    }
+}
+
+INLINED int32x4_t earlier_sums(const Matrices *m, const uint32_t *sums)
+{
+    return m->is_first ? vdupq_n_s32(0) : vld1q_s32((const int32_t *)sums);
+}
 
 static void products_prepare(const Layer *layer, const Picture *picture, const uint8_t *x, size_t count,
-                             uint8_t *prepared, uint32_t *totals)
+                             uint8_t *restrict prepared, uint32_t *totals)
 {
     (void)picture, (void)totals;
     for (size_t i = 0; i < count * layer->channels; i++)
         prepared[i] = (uint8_t)(x[i] - layer->origin);
 }
 
-/* Multiply `steps` of PRODUCT_PIXELS windows or tiles by the weights of TOGETHER outputs. Overwrite `sums` if
- * `is_first`, otherwise add to them. */
-static void products_row(const int8_t *const *x, const int8_t *weight, size_t steps, uint32_t (*sums)[BLOCK],
-                         int is_first);
+enum { FEW_STEPS = 8 /* in 16 bits; with fewer, the 32-bit sums should stay in registers */ };
 
 static void products_sum(const Layer *layer, const Picture *picture, const uint8_t *const *window, size_t count,
                          const uint8_t *weights, size_t outputs, uint32_t (*sums)[BLOCK])
 {
     const int product = PRODUCTS * (layer->origin ? layer->origin : layer->x_high) * layer->largest;
-    const size_t run = layer->steps, most = (size_t)(INT16_MAX / (product > 0 ? product : 1));
+    const size_t run = layer->steps * STEP, most = (size_t)(INT16_MAX / (product > 0 ? product : 1));
+    Matrices m = {NULL, weights, (uint32_t *)sums, count, 0, outputs, 0, BLOCK, 1};
     for (size_t row = 0; row < layer->rows; row++)
-        for (size_t step = 0, steps; step < run; step += steps, weights += steps * BLOCK * STEP) {
-            steps = run - step < most ? run - step : most; /* as many as 16 bits hold */
-            for (size_t p = 0; p < count; p += PRODUCT_PIXELS) {
-                const int8_t *x[PRODUCT_PIXELS];
-                for (int i = 0; i < PRODUCT_PIXELS; i++)
-                    x[i] = (const int8_t *)window[p + i] + row * picture->row_bytes + step * STEP;
-                for (size_t first = 0; first < outputs; first += TOGETHER)
-                    products_row(x, (const int8_t *)weights + first * STEP, steps,
-                                 (uint32_t(*)[BLOCK])(sums[p] + first), row + step == 0);
-            }
-        }
+        for (size_t at = 0; at < run; at += m.bytes, m.weights += m.bytes * BLOCK, m.is_first = 0)
+            if (most < FEW_STEPS)
+                m.bytes = run, multiply_matrices(&m, window, row * picture->row_bytes, THREES);
+            else
+                m.bytes = smaller(run - at, most * STEP), multiply_matrices(&m, window, row * picture->row_bytes + at, BYTES);
 }
 
-/* Multiplies `steps` steps of `count` tiles that are `apart` bytes apart. `count` is rounded up to PRODUCT_PIXELS. */
-static void multiply_tiles(const uint8_t *x, size_t apart, size_t count, const uint8_t *weights, size_t steps,
-                           size_t outputs, uint32_t (*sums)[BLOCK], int is_first)
+static const Method products = {ROWS, WINDOWS, STEP, 1, products_prepare, products_sum};
+
+__attribute__((noinline)) static void multiply_tiles(const Matrices *m, int in_words)
 {
-    for (size_t t = 0; t < count; t += PRODUCT_PIXELS)
-        for (size_t first = 0; first < outputs; first += TOGETHER) {
-            const int8_t *from[PRODUCT_PIXELS];
-            for (size_t i = 0; i < PRODUCT_PIXELS; i++)
-                from[i] = (const int8_t *)x + (t + i) * apart;
-            products_row(from, (const int8_t *)weights + first * STEP, steps, (uint32_t(*)[BLOCK])(sums[t] + first),
-                         is_first);
-        }
+    if (in_words)
+        multiply_matrices(m, NULL, 0, OF_WORDS);
+    else
+        multiply_matrices(m, NULL, 0, BYTES);
 }
 
 #include "winograd.h"
+
+#define FIRST_OF(found) ((size_t)__builtin_ctzll(found) / 4)
+
+INLINED uint64_t nonzero(V x)
+{
+    const uint16x8_t is_set = LISTED == 1 ? (uint16x8_t)(x != 0) : (uint16x8_t)((Sums)x != 0);
+    const uint64_t nibbles = vget_lane_u64((uint64x1_t)vshrn_n_u16(is_set, 4), 0);
+    return nibbles & (LISTED == 1 ? 0x1111111111111111 : 0x0001000100010001);
+}
+
+#include "lists.h"
 
 /* Whether one instruction adds up four products of bytes. */
 static int has_dot_products(void)

@@ -25,12 +25,13 @@ enum {
     Y_LOW, Y_HIGH,
     FROM_SCALE, FROM_ZERO, FROM_LOW, /* the coding of x before it is requantized to X_SCALE and X_ZERO */
     SHORTCUT, SHORTCUT_ZERO, SUM_ZERO,
+    IN_COLOURS, HAS_POOL, /* flags: any constant sets them */
     INPUTS,
 };
 
 static const int input_types[INPUTS] = {
     UINT8, FLOAT, UINT8, FLOAT, FLOAT, UINT8, INT32, INT8, UINT8, INT8,
-    INT64, UINT8, UINT8, UINT8, FLOAT, UINT8, UINT8, UINT8, UINT8, UINT8,
+    INT64, UINT8, UINT8, UINT8, FLOAT, UINT8, UINT8, UINT8, UINT8, UINT8, UINT8, UINT8,
 };
 
 const char *const operators_title = "quantized convolution";
@@ -59,9 +60,12 @@ static int8_t *unpacked(Reader *reader, int64_t shape[4])
     }
     const int8_t *table = constant_rows(reader, TABLE, 256, &width);
     const uint8_t *bytes = reader->status == NULL ? constant(reader, PACKED, (count + width - 1) / width) : NULL;
-    int8_t *weight = bytes != NULL ? malloc(count) : NULL;
-    for (size_t i = 0; weight != NULL && i < count; i++)
-        weight[i] = table[bytes[i / width] * width + i % width];
+    int8_t *weight = bytes != NULL ? malloc(count + width) : NULL;
+    for (size_t i = 0; weight != NULL && i < count; i += width, bytes++)
+        if (width == 2) /* four bits; a constant size needs no call */
+            memcpy(weight + i, table + *bytes * 2, 2);
+        else
+            memcpy(weight + i, table + *bytes * width, width);
     return weight;
 }
 
@@ -100,6 +104,7 @@ static Status *create(const Operator *operator, Api *api, const void *info, void
     d.x_high = byte_or(&reader, X_HIGH, 255), d.low = byte_or(&reader, Y_LOW, 0), d.high = byte_or(&reader, Y_HIGH, 255);
     d.weight_scale = constant(&reader, WEIGHT_SCALE, d.outputs), d.bias = constant(&reader, BIAS, d.outputs);
     d.has_shortcut = has_input(&reader, SHORTCUT_ZERO);
+    d.in_colours = has_input(&reader, IN_COLOURS), d.has_pool = has_input(&reader, HAS_POOL);
     d.shortcut_zero = byte_or(&reader, SHORTCUT_ZERO, 0), d.sum_zero = byte_or(&reader, SUM_ZERO, 0);
     if (reader.status == NULL)
         d.x_scale = *x_scale, d.y_scale = *y_scale, d.recode = recoded(&reader, &d, recode);
@@ -110,7 +115,7 @@ static Status *create(const Operator *operator, Api *api, const void *info, void
     Kernel *kernel = reader.status == NULL ? malloc(sizeof *kernel) : NULL;
     if (kernel != NULL)
         *kernel = (Kernel){api, convolution_prepare(&d, (const Path *)path), d.channels, d.outputs,
-                           d.has_shortcut ? SHORTCUT : 0};
+                           d.has_shortcut ? SHORTCUT : 0, d.in_colours};
     free(own);
     if (reader.status != NULL)
         return reader.status;

@@ -1,30 +1,15 @@
-/* Products for x86, where one instruction multiplies bytes and adds up pairs. Included like loops.h. */
-
-static void products_prepare(const Layer *layer, const Picture *picture, const uint8_t *x, size_t count,
-                             uint8_t *prepared, uint32_t *totals)
-{
-    (void)picture, (void)totals;
-    memcpy(prepared, x, count * layer->channels);
-}
+/* Products for x86 without VNNI, where one instruction multiplies bytes and adds up pairs. Included after x86.h. */
 
 /* A part of a window: `rows` times `steps` groups of channels. */
 typedef struct {
     size_t rows, steps, row_bytes;
 } Part;
 
-INLINED V four_times(const uint8_t *x)
-{
-    int32_t four;
-    memcpy(&four, x, sizeof four);
-    return SET32(four);
-}
-
 /* When the 16-bit sums of byte products are widened: after a whole part (NARROW), after every step (SINGLE), or after
  * every two steps (PAIRS). */
 typedef enum { NARROW, SINGLE, PAIRS } Way;
 
-/* Inline assembly keeps related instructions together. GCC would compute all products first and run out of registers.
- * Weights are memory operands, which saves a load instruction. */
+/* Like multiply_add, but weights are memory operands, which saves a load instruction. */
 INLINED void multiply_step(V *sum, V x, V next, const uint8_t *weight, V ones, const Way way)
 {
     V products, more;
@@ -74,10 +59,7 @@ INLINED void multiply_outputs(const uint8_t *x, const uint8_t *weight, Part part
         multiply(x, weight, part, sums, BLOCK / LANES_32 / 2, is_first, way);
 }
 
-enum {
-    MOST_STEPS = 64, /* steps whose weights stay in the L1 cache while all windows are multiplied */
-    LINE = 64,       /* bytes in a cache line */
-};
+enum { MOST_STEPS = 64 /* steps whose weights stay in the L1 cache while all windows are multiplied */ };
 
 static void add_excess(const Layer *layer, size_t block, size_t row_bytes, const uint8_t *const *window, size_t count,
                        uint32_t (*sums)[BLOCK])
@@ -128,12 +110,4 @@ TARGET static void products_sum(const Layer *layer, const Picture *picture, cons
     }
 }
 
-enum { PRODUCTS = 2 /* products that one step adds in 16 bits */ };
-
-/* Multiplies `steps` steps of `count` tiles that are `apart` bytes apart. */
-INLINED void multiply_tiles(const uint8_t *x, size_t apart, size_t count, const uint8_t *weights, size_t steps,
-                            size_t outputs, uint32_t (*sums)[BLOCK], int is_first)
-{
-    for (size_t t = 0; t < count; t++)
-        multiply_outputs(x + t * apart, weights, (Part){.rows = 1, .steps = steps}, sums[t], outputs, is_first, NARROW);
-}
+static const Method products = {1, WINDOWS, GROUP, 1, products_prepare, products_sum};

@@ -1,88 +1,191 @@
-/* Winograd convolution: computes four 3×3 windows at a time. */
+/* Winograd's method (the "tiles" of convolution.h): transforming a layer's weights, and cutting pictures into tiles. */
 
 #include <stdlib.h>
+#include <string.h>
 
 #include "convolution.h"
 
 enum {
     WINDOW = 9,
-    CHUNK_BYTES = POSITIONS * TILE_BYTES,
-    FEW_WINDOWS = 16, /* with fewer windows, transforming the weights does not pay off */
+    CORES = 4,
+    SAMPLES = 256,
+    LEAST_CHANNELS = 32, /* with fewer, the transforms take longer than the products that they save */
+    LEAST_TILES = 4,     /* with fewer, reading the larger weights does */
 };
 
-int tiles_fit(const Definition *d, Layer *layer)
+/* Sums of WORDS come out 9 * 2^6 times too large, modulo 2^32, which leaves them 26 bits. */
+_Static_assert(WINDOW * LARGE_TILE_CHANNELS * UINT8_MAX * LARGEST_WEIGHT < 1 << 25, "a sum could overflow");
+
+/* An upper bound on the transformed weights of the tilings of bytes. */
+static int largest_sum(const Definition *d, const Layer *layer)
 {
-    const Path *path = layer->path;
-    const int highest = 4 * d->x_high;
-    if (highest > (path->is_signed ? INT8_MAX : UINT8_MAX) || d->channels % path->lanes || d->rows != 3 ||
-        d->columns != 3 || d->row_stride != 1 || d->column_stride != 1)
-        return 0;
+    if (WINDOW * layer->largest <= INT8_MAX)
+        return WINDOW * layer->largest;
+    int largest = 0;
     for (size_t i = 0; i < d->outputs * d->channels; i++) {
         int sum = 0;
         for (size_t place = 0; place < WINDOW; place++)
             sum += abs(d->weight[WINDOW * i + place]);
-        layer->largest_sum = sum > layer->largest_sum ? sum : layer->largest_sum;
+        largest = sum > largest ? sum : largest;
     }
-    layer->largest_sum /= layer->unit;
-    layer->lift = path->is_signed ? 0 : 2 * d->x_high;
-    return layer->largest_sum <= INT8_MAX && 2 * highest * layer->largest_sum <= INT16_MAX;
+    return largest / layer->unit;
 }
 
-int tiles_measure_lift(const Definition *d, Layer *layer)
+Tiling tiles_choose(const Definition *d, const Layer *layer)
 {
-    /* The contribution of each weight row or column to twice the sum of the first or second window, if all transformed
-     * activations are 1. For the position that is not lifted, 1 is subtracted from their product. */
-    static const int share[2][3] = {{4, 0, 2}, {0, 2, -2}};
-    layer->lifted = calloc(layer->blocks * TILE_WINDOWS * BLOCK, sizeof *layer->lifted);
-    for (size_t o = 0; o < d->outputs && layer->lifted != NULL; o++) {
-        int sums[WINDOW] = {0};
-        for (size_t i = 0; i < d->channels; i++)
+    const Path *path = layer->path;
+    if (d->rows != 3 || d->columns != 3 || d->row_stride > 2 || d->column_stride != d->row_stride || d->channels % 8 ||
+        d->channels < LEAST_CHANNELS || d->channels > SMALL_TILE_CHANNELS)
+        return NO_TILES;
+    const int may_be_large = d->channels <= LARGE_TILE_CHANNELS;
+    const int weight = d->x_high <= LARGEST_HALF ? largest_sum(d, layer) : UINT8_MAX;
+    if (d->row_stride == 2)
+        return may_be_large && weight <= INT8_MAX ? STRIDED : NO_TILES;
+    if (weight <= INT8_MAX)
+        return may_be_large && weight <= LARGEST_WEIGHT ? CYCLIC : SMALL;
+    const int are_words_slow = path->is_signed && path->has_dot_products; /* ARM has none for words */
+    return may_be_large && !are_words_slow ? WORDS : NO_TILES;
+}
+
+typedef int16_t Step[BLOCK * GROUP];
+
+static void mix(const int16_t by[3], Step from[3], size_t count, int16_t *restrict to)
+{
+    for (size_t i = 0; i < count; i++)
+        to[i] = (int16_t)(by[0] * from[0][i] + by[1] * from[1][i] + by[2] * from[2][i]);
+}
+
+/* Transforms a block's weights for the `group` channels from `channel` on. */
+static void transform_step(const Definition *d, const Layer *layer, size_t block, size_t channel, size_t group)
+{
+    const size_t points = shapes[layer->tiling].points, bytes = shapes[layer->tiling].bytes, count = BLOCK * group;
+    Step columns[3][3] = {0}, row[3], mixed;
+    for (size_t o = 0; o < outputs_in(layer, block); o++) {
+        const int8_t *weight = d->weight + ((block * BLOCK + o) * d->channels + channel) * WINDOW;
+        for (size_t c = 0; c < group; c++)
             for (size_t place = 0; place < WINDOW; place++)
-                sums[place] += d->weight[(o * d->channels + i) * WINDOW + place];
-        uint32_t *to = layer->lifted + o / BLOCK * TILE_WINDOWS * BLOCK + o % BLOCK;
-        for (size_t i = 0; i < TILE_WINDOWS * WINDOW; i++) {
-            const size_t window = i / WINDOW, row = i % WINDOW / 3, column = i % 3;
-            to[window * BLOCK] += (uint32_t)(layer->lift * (sums[i % WINDOW] / layer->unit) *
-                                             (share[window / 2][row] * share[window % 2][column] - 1));
-        }
+                columns[place % 3][place / 3][o * group + c] = layer->in_units[(uint8_t)*weight++];
     }
-    return layer->lifted != NULL;
+    for (size_t position = 0; position < points * points; position++) {
+        uint8_t *to = tile_weights(layer, block, position) + channel * BLOCK * bytes;
+        for (size_t column = 0; column < 3 && position % points == 0; column++)
+            mix(shapes[layer->tiling].mixes[position / points], columns[column], count, row[column]);
+        mix(shapes[layer->tiling].mixes[position % points], row, count, bytes == 2 ? (int16_t *)to : mixed);
+        for (size_t i = 0; i < count && bytes == 1; i++)
+            to[i] = (uint8_t)mixed[i];
+    }
 }
 
-int tiles_compute(const Layer *layer, const Picture *picture, const uint8_t *shortcut, uint8_t *y, size_t width,
-                  size_t block, size_t row, size_t end)
+/* Whether 16 bits hold the products of bytes at this position, if they are widened after every `run` channels. */
+static int fits_words(const Layer *layer, size_t position, size_t run)
 {
-    if ((end - row) * width < FEW_WINDOWS)
-        return 0;
-    const size_t first = block * BLOCK, outputs = layer->outputs - first < BLOCK ? layer->outputs - first : BLOCK;
-    const int is_prepared = (end - row + 1) / 2 * ((width + 1) / 2) > TILES;
-    const size_t chunks = is_prepared ? (layer->channels + TILE_CHANNELS - 1) / TILE_CHANNELS : 1;
-    uint8_t *weights = aligned_alloc(BLOCK, chunks * CHUNK_BYTES + POSITIONS * (TILES * layer->channels + APART));
-    if (weights == NULL)
-        return 0;
-    for (size_t chunk = 0; is_prepared && chunk < chunks; chunk++)
-        layer->path->tiles_prepare(layer, block, chunk * TILE_CHANNELS, weights + chunk * CHUNK_BYTES);
-    uint32_t sums[TILES * TILE_WINDOWS][BLOCK] __attribute__((aligned(BLOCK)));
-    const uint8_t *corner[TILES];
-    size_t rows[TILES], ends[TILES], columns[TILES], count = 0;
-    for (size_t column = 0; row < end;) {
-        const size_t next = row + 1 < end && (row + 1) % picture->out_rows ? row + 2 : row + 1;
-        corner[count] = picture->bytes + top_of(layer, picture, row) * picture->row_bytes + column * picture->pixel_bytes;
-        rows[count] = row, ends[count] = next, columns[count++] = column;
-        if ((column += 2) >= width)
-            column = 0, row = next;
-        if (count < TILES && row < end)
-            continue;
-        layer->path->tiles_sum(layer, picture, corner, count, block, weights, is_prepared, outputs,
-                               weights + chunks * CHUNK_BYTES, sums);
-        for (size_t i = 0; i < count * TILE_WINDOWS; i++) {
-            size_t r = rows[i / TILE_WINDOWS] + i % TILE_WINDOWS / 2, c = columns[i / TILE_WINDOWS] + i % 2;
-            size_t at = (r * width + c) * layer->outputs + first;
-            if (r < ends[i / TILE_WINDOWS] && c < width)
-                layer->path->finish(layer, first, outputs, sums[i], 0, shortcut != NULL ? shortcut + at : NULL, y + at);
+    const size_t group = layer->path->products->group, count = BLOCK * group, added = group > 1 ? 2 : 1;
+    int most = 0;
+    for (size_t block = 0; block < layer->blocks; block++)
+        for (size_t first = 0; first < layer->channels; first += run) {
+            const int8_t *weight = (const int8_t *)tile_weights(layer, block, position) + first * BLOCK;
+            uint16_t sums[2][BLOCK * GROUP] = {0}; /* of the positive and the negative weights */
+            for (size_t c = first; c < smaller(first + run, layer->channels); c += group, weight += count)
+                for (size_t i = 0; i < count; i++)
+                    sums[0][i] += weight[i] > 0 ? weight[i] : 0, sums[1][i] -= weight[i] < 0 ? weight[i] : 0;
+            for (size_t sign = 0; sign < 2; sign++)
+                for (size_t i = 0; i < count; i += added) {
+                    int sum = sums[sign][i] + (added == 2 ? sums[sign][i + 1] : 0);
+                    most = sum > most ? sum : most;
+                }
         }
-        count = 0;
+    const size_t points = shapes[layer->tiling].points;
+    const int *terms = shapes[layer->tiling].terms;
+    return abs(terms[position / points] * terms[position % points]) * layer->x_high * most <= INT16_MAX;
+}
+
+int tiles_prepare(const Definition *d, Layer *layer)
+{
+    const size_t positions = shapes[layer->tiling].points * shapes[layer->tiling].points, bytes = shapes[layer->tiling].bytes;
+    const size_t group = parts(layer->path->products->group, bytes);
+    layer->transformed = aligned_alloc(BLOCK, layer->blocks * positions * d->channels * BLOCK * bytes);
+    layer->lifted = calloc(layer->blocks, sizeof *layer->lifted);
+    if (layer->transformed == NULL || layer->lifted == NULL)
+        return 0;
+    for (size_t block = 0; block < layer->blocks; block++)
+        for (size_t channel = 0; channel < d->channels; channel += group)
+            transform_step(d, layer, block, channel, group);
+    for (size_t position = 0; position < positions; position++) {
+        size_t run = SMALL_TILE_CHANNELS;
+        while (bytes == 1 && !layer->path->has_dot_products && !fits_words(layer, position, run))
+            run /= 2;
+        layer->runs[position] = run;
     }
-    free(weights);
+    static const uint8_t zeros[SMALL_TILE_CHANNELS];
+    layer->path->tiles(&(Run){.layer = layer}, &(Tile){.corner = zeros}, 1, 0, layer->blocks);
     return 1;
+}
+
+static size_t tiles_in(const Run *run)
+{
+    const size_t side = shapes[run->layer->tiling].side, rows = run->picture.out_rows;
+    return run->out_rows / rows * parts(rows, side) * parts(run->out_width, side);
+}
+
+/* Estimates the share of groups that would be listed. */
+static float density(const Run *run)
+{
+    const Layer *layer = run->layer;
+    const size_t group = layer->method->group, groups = run->height * run->width * layer->channels / group;
+    const uint8_t zero = layer->has_recode ? layer->last[1] : 0;
+    size_t listed = 0;
+    for (size_t sample = 0; sample < SAMPLES && groups > 0; sample++) {
+        const uint8_t *x = run->x + (uint32_t)(sample * 0x9e3779b9) * groups / (1ull << 32) * group; /* golden ratio */
+        int is_listed = 0;
+        for (size_t i = 0; i < group; i++)
+            is_listed |= x[i] > zero;
+        listed += (size_t)is_listed;
+    }
+    return (float)listed / SAMPLES;
+}
+
+int tiles_pay_off(const Run *run)
+{
+    const Layer *layer = run->layer;
+    if (layer->tiling == NO_TILES || tiles_in(run) < LEAST_TILES)
+        return 0;
+    if (layer->method != layer->path->lists)
+        return 1;
+    /* As measured on x86, a tile's products cost 0.7 of a list's, and reading the weights as much as eight more tiles. */
+    const size_t points = shapes[layer->tiling].points, windows = run->out_rows * run->out_width;
+    return 0.7f * (float)(points * points * (tiles_in(run) + 8)) < density(run) * (float)(WINDOW * windows);
+}
+
+/* The number of groups of tiles, such that two or four cores get equal shares. */
+static size_t groups_in(const Run *run)
+{
+    const size_t groups = parts(tiles_in(run), 2 * MOST_TILES / shapes[run->layer->tiling].side);
+    return groups > 2 ? parts(groups, CORES) * CORES : groups;
+}
+
+size_t tiles_tasks(const Run *run)
+{
+    return groups_in(run) * smaller(run->layer->blocks, parts(CORES, groups_in(run))); /* few groups split their outputs */
+}
+
+void tiles_compute(void *state, size_t task)
+{
+    const Run *run = state;
+    const Layer *layer = run->layer;
+    const Picture *picture = &run->picture;
+    const size_t side = shapes[layer->tiling].side, across = parts(run->out_width, side), down = parts(picture->out_rows, side);
+    const size_t groups = groups_in(run), shares = tiles_tasks(run) / groups, share = task / groups;
+    const size_t first = tiles_in(run) * (task % groups) / groups, end = tiles_in(run) * (task % groups + 1) / groups;
+    Tile tiles[MOST_TILES];
+    for (size_t t = first; t < end; t++) {
+        const size_t number = t / across / down, row = t / across % down * side, column = t % across * side;
+        tiles[t - first] = (Tile){
+            picture->bytes + (number * picture->rows + row * layer->row_stride) * picture->row_bytes +
+                column * layer->column_stride * picture->pixel_bytes,
+            (number * picture->out_rows + row) * run->out_width + column,
+            smaller(side, picture->out_rows - row),
+            smaller(side, run->out_width - column),
+        };
+    }
+    layer->path->tiles(run, tiles, end - first, layer->blocks * share / shares, layer->blocks * (share + 1) / shares);
 }

@@ -1,113 +1,139 @@
-/* Winograd's method (the "tiles" of convolution.h). A path includes this after defining multiply_tiles. */
+/* The transforms of Winograd's method. A path includes this after defining multiply_tiles. All numbers wrap around. */
 
-enum { SIDE = 4 /* pixels along one side of a tile */ };
-
-/* Transforms one row or column of activations, with stride `apart`. */
-INLINED void mix_activations(V *x, const size_t apart)
+/* Transforms a row or column of activations into its points. */
+INLINED void mix_activations(const V *from, V *to, const Tiling tiling)
 {
-    V first = x[0], second = x[apart], third = x[2 * apart], fourth = x[3 * apart];
-    x[0] = SUB8(first, third), x[apart] = ADD8(second, third);
-    x[2 * apart] = SUB8(third, second), x[3 * apart] = SUB8(second, fourth);
+    if (tiling == WORDS) {
+        const Words *d = (const Words *)from;
+        Words a = d[4] - 4 * d[2], b = d[3] - 4 * d[1], c = d[4] - d[2], e = 2 * (d[3] - d[1]), *x = (Words *)to;
+        x[0] = 4 * (d[0] - d[2]) + c, x[1] = a + b, x[2] = a - b, x[3] = c + e, x[4] = c - e, x[5] = d[5] - d[3] - 2 * e;
+        return;
+    }
+    const Bytes *d = (const Bytes *)from;
+    Bytes *x = (Bytes *)to;
+    if (tiling == SMALL) {
+        x[0] = d[0] - d[2], x[1] = d[1] + d[2], x[2] = d[2] - d[1], x[3] = d[1] - d[3];
+        return;
+    }
+    if (tiling == STRIDED) {
+        x[0] = d[0] - d[2], x[1] = d[1], x[2] = d[2], x[3] = d[3], x[4] = d[4] - d[2];
+        return;
+    }
+    Bytes even = d[2] + d[4], odd = d[1] + d[3], real = d[4] - d[2], imaginary = d[1] - d[3];
+    x[0] = d[0] - d[4], x[1] = even + odd, x[2] = even - odd;
+    x[3] = real + imaginary, x[4] = imaginary, x[5] = real, x[6] = d[5] - d[1];
 }
 
-INLINED void mix_weights(V first, V second, V third, V *mixed, const size_t apart)
+/* Transforms the products at the points into multiples of the sums of neighbouring windows. */
+INLINED void mix_sums(const Sums *m, Sums *y, const Tiling tiling)
 {
-    V outer = ADD8(first, third);
-    mixed[0] = first, mixed[apart] = ADD8(outer, second), mixed[2 * apart] = SUB8(outer, second), mixed[3 * apart] = third;
+    const Sums a = m[1] + m[2], b = m[1] - m[2];
+    if (tiling == SMALL) {
+        y[0] = a + 2 * m[0], y[1] = b - 2 * m[3];
+    } else if (tiling == STRIDED) {
+        y[0] = m[0] + a, y[1] = m[2] + m[3] + m[4];
+    } else if (tiling == CYCLIC) {
+        const Sums c = 2 * (m[3] + m[4]), e = 2 * (m[3] - m[5]);
+        y[0] = a + c + 4 * m[0], y[1] = b + e, y[2] = a - c, y[3] = b - e + 4 * m[6];
+    } else {
+        const Sums c = m[3] + m[4], e = m[3] - m[4];
+        y[0] = m[0] + a + c, y[1] = b + 2 * e, y[2] = a + 4 * c, y[3] = b + 8 * e + 4 * m[5];
+    }
 }
 
-/* The inverse transform, which gives twice the sums of two neighbouring windows. */
-INLINED void mix_sums(const V *sums, const size_t apart, V *first, V *second)
+/* Transforms one register of a tile's channels. Bytes are lifted into the range that the path multiplies: a position
+ * that only adds is never negative, and all others are centred on zero. */
+INLINED void transform_activations(const uint8_t *corner, size_t row_bytes, size_t pixel_bytes, uint8_t *to, size_t apart,
+                                   Bytes lift, const Tiling tiling)
 {
-    V left = ADD32(sums[0], sums[0]), right = ADD32(sums[3 * apart], sums[3 * apart]);
-    *first = ADD32(left, ADD32(sums[apart], sums[2 * apart]));
-    *second = SUB32(SUB32(sums[apart], sums[2 * apart]), right);
-}
-
-/* Transforms a block's weights for up to TILE_CHANNELS channels into [position][step][output]. */
-TARGET static void tiles_prepare(const Layer *layer, size_t block, size_t channel, uint8_t *prepared)
-{
-    const size_t left = layer->channels - channel, bytes = (left < TILE_CHANNELS ? left : TILE_CHANNELS) * BLOCK;
-    const size_t column = layer->channels * BLOCK, row = layer->steps * BLOCK * layer->method->group;
-    const uint8_t *packed = layer->packed + block * layer->block_bytes + channel * BLOCK;
-    for (size_t at = 0; at < bytes; at += LANES) {
-        V half[SIDE * 3], mixed[SIDE];
-        UNROLL for (size_t c = 0; c < 3; c++) {
-            const uint8_t *w = packed + c * column + at;
-            mix_weights(LOAD(w), LOAD(w + row), LOAD(w + 2 * row), half + c, 3);
-        }
-        UNROLL for (size_t r = 0; r < SIDE; r++) {
-            mix_weights(half[3 * r], half[3 * r + 1], half[3 * r + 2], mixed, 1);
-            UNROLL for (size_t c = 0; c < SIDE; c++)
-                STORE(prepared + (r * SIDE + c) * TILE_BYTES + at, mixed[c]);
+    const size_t pixels = shapes[tiling].pixels, points = shapes[tiling].points;
+    V rows[LARGE_SIDE + 2][MOST_POINTS], line[LARGE_SIDE + 2], mixed[MOST_POINTS];
+    UNROLL for (size_t r = 0; r < pixels; r++, corner += row_bytes) {
+        UNROLL for (size_t c = 0; c < pixels; c++)
+            line[c] = tiling == WORDS ? ACTIVATION_WORDS(corner + c * pixel_bytes) : LOAD(corner + c * pixel_bytes);
+        mix_activations(line, rows[r], tiling);
+    }
+    UNROLL for (size_t c = 0; c < points; c++) {
+        UNROLL for (size_t r = 0; r < pixels; r++)
+            line[r] = rows[r][c];
+        mix_activations(line, mixed, tiling);
+        UNROLL for (size_t r = 0; r < points; r++) {
+            const int down = shapes[tiling].terms[r], across = shapes[tiling].terms[c];
+            const int is_lifted = tiling != WORDS && (down > 0 && across > 0) == IS_SIGNED;
+            const Bytes lifted = (Bytes)mixed[r] + lift * (uint8_t)(abs(down * across) / 2);
+            STORE(to + (r * points + c) * apart, is_lifted ? (V)lifted : mixed[r]);
         }
     }
 }
 
-/* Transforms the activations of tiles into [position][tile][step]. */
-INLINED void prepare_activations(const Layer *layer, const Picture *picture, const uint8_t *const *corner, size_t count,
-                                 uint8_t *prepared)
+/* Turns one register of a tile's products [position][BLOCK] into its sums [window][BLOCK]. */
+INLINED void transform_sums(const uint32_t *products, const uint32_t *lifted, uint32_t *sums, const Tiling tiling)
 {
-    const V lift = SET8((char)layer->lift);
-    for (size_t t = 0; t < count; t++)
-        for (size_t c = 0; c < layer->channels; c += LANES) {
-            V x[POSITIONS];
-            UNROLL for (size_t i = 0; i < POSITIONS; i++)
-                x[i] = LOAD(corner[t] + i / SIDE * picture->row_bytes + i % SIDE * picture->pixel_bytes + c);
-            UNROLL for (int i = 0; i < SIDE; i++)
-                mix_activations(x + i, SIDE);
-            UNROLL for (int i = 0; i < SIDE; i++)
-                mix_activations(x + SIDE * i, 1);
-            UNROLL for (size_t i = 0; i < POSITIONS; i++)
-                STORE(prepared + i * (count * layer->channels + APART) + t * layer->channels + c,
-                      i == SIDE + 1 ? x[i] : ADD8(x[i], lift));
+    const size_t side = shapes[tiling].side, points = shapes[tiling].points;
+    const uint32_t ninth = 954437177; /* times 9 is 1, modulo 2^32 */
+    Sums rows[MOST_POINTS][LARGE_SIDE], line[MOST_POINTS], mixed[LARGE_SIDE];
+    UNROLL for (size_t r = 0; r < points; r++) {
+        UNROLL for (size_t c = 0; c < points; c++)
+            line[c] = (Sums)LOAD(products + (r * points + c) * BLOCK);
+        mix_sums(line, rows[r], tiling);
+    }
+    UNROLL for (size_t c = 0; c < side; c++) {
+        UNROLL for (size_t r = 0; r < points; r++)
+            line[r] = rows[r][c];
+        mix_sums(line, mixed, tiling);
+        UNROLL for (size_t r = 0; r < side; r++) {
+            const size_t at = (r * side + c) * BLOCK;
+            if (tiling == WORDS)
+                STORE(sums + at, (V)((Integers)(mixed[r] * ninth) >> shapes[tiling].shift));
+            else /* the shift rounds the lift's share exactly as it did for `lifted` */
+                STORE(sums + at, SUB32((V)((Integers)mixed[r] >> shapes[tiling].shift), LOAD(lifted + at)));
         }
+    }
 }
 
-/* The number of steps whose sums fit in 16 bits. */
-static size_t headroom_of(const Layer *layer, size_t position)
+INLINED void compute_tiles(const Run *run, const Tile *tiles, size_t count, size_t block, size_t end, const Tiling tiling)
 {
-    const int row = position / SIDE % 3 ? 3 : 1, column = position % SIDE % 3 ? 3 : 1, all = layer->largest_sum;
-    const int weight = row * column * layer->largest < all ? row * column * layer->largest : all;
-    const int activation = position == SIDE + 1 ? 4 * layer->x_high : 2 * layer->x_high + layer->lift;
-    const int step = PRODUCTS * activation * weight;
-    return (size_t)(INT16_MAX / (step > 0 ? step : 1));
-}
-
-TARGET static void tiles_sum(const Layer *layer, const Picture *picture, const uint8_t *const *corner, size_t count,
-                             size_t block, uint8_t *weights, int is_prepared, size_t outputs, uint8_t *activations,
-                             uint32_t (*sums)[BLOCK])
-{
-    const uint32_t *lifted = layer->lifted + block * TILE_WINDOWS * BLOCK;
-    uint32_t products[POSITIONS][TILES + 1][BLOCK] __attribute__((aligned(BLOCK)));
-    prepare_activations(layer, picture, corner, count, activations);
-    for (size_t channel = 0; channel < layer->channels; channel += TILE_CHANNELS) {
-        const size_t left = layer->channels - channel, group = layer->method->group;
-        const size_t steps = (left < TILE_CHANNELS ? left : TILE_CHANNELS) / group;
-        const uint8_t *chunk = is_prepared ? weights + channel / TILE_CHANNELS * POSITIONS * TILE_BYTES : weights;
-        if (!is_prepared)
-            tiles_prepare(layer, block, channel, weights);
-        for (size_t position = 0; position < POSITIONS; position++) {
-            const uint8_t *x = activations + position * (count * layer->channels + APART) + channel;
-            const size_t headroom = headroom_of(layer, position);
-            for (size_t step = 0, some; step < steps; step += some) {
-                some = headroom < steps - step ? headroom : steps - step;
-                multiply_tiles(x + step * group, layer->channels, count,
-                               chunk + position * TILE_BYTES + step * BLOCK * group, some, outputs, products[position],
-                               channel + step == 0);
+    const Layer *layer = run->layer;
+    const size_t side = shapes[tiling].side, positions = shapes[tiling].points * shapes[tiling].points, bytes = shapes[tiling].bytes;
+    const size_t channels = layer->channels, tile_bytes = channels * bytes;
+    /* The gaps keep rows out of each other's cache sets, and take the excess of the last register. */
+    const size_t apart = ((parts(count * tile_bytes, LINE) + 1) | 1) * LINE, sums_apart = positions * BLOCK + LINE / 4;
+    uint8_t activations[positions * apart] __attribute__((aligned(LINE)));
+    uint32_t products[count * sums_apart] __attribute__((aligned(LINE)));
+    uint32_t sums[LARGE_SIDE * LARGE_SIDE][BLOCK] __attribute__((aligned(LINE)));
+    const Bytes lift = (Bytes){0} + (uint8_t)(IS_SIGNED ? -layer->x_high : layer->x_high);
+    for (size_t t = 0; t < count; t++)
+        for (size_t c = 0; c < channels; c += LANES / bytes)
+            transform_activations(tiles[t].corner + c, run->picture.row_bytes, run->picture.pixel_bytes,
+                                  activations + t * tile_bytes + c * bytes, apart, lift, tiling);
+    for (; block < end; block++) {
+        const size_t outputs = outputs_in(layer, block);
+        for (size_t position = 0; position < positions; position++)
+            for (size_t c = 0; c < channels; c += layer->runs[position]) {
+                const Matrices some = {
+                    activations + position * apart + c * bytes, tile_weights(layer, block, position) + c * bytes * BLOCK,
+                    products + position * BLOCK, count, smaller(layer->runs[position], channels - c) * bytes, outputs,
+                    tile_bytes, sums_apart, c == 0,
+                };
+                multiply_tiles(&some, tiling == WORDS);
             }
+        for (size_t t = 0; t < count; t++) {
+            uint32_t *lifted = layer->lifted[block], *to = run->y == NULL ? lifted : (uint32_t *)sums;
+            for (size_t o = 0; o < outputs; o += LANES_32)
+                transform_sums(products + t * sums_apart + o, lifted + o, to + o, tiling);
+            finish(run, block, tiles + t, side, sums, NULL);
         }
     }
-    for (size_t t = 0; t < count; t++)
-        for (size_t o = 0; o < outputs; o += LANES_32) {
-            V four[POSITIONS], rows[2 * SIDE], sum[TILE_WINDOWS];
-            UNROLL for (size_t i = 0; i < POSITIONS; i++)
-                four[i] = LOAD(products[i][t] + o);
-            UNROLL for (size_t i = 0; i < SIDE; i++)
-                mix_sums(four + i, SIDE, rows + i, rows + SIDE + i);
-            UNROLL for (size_t i = 0; i < 2; i++)
-                mix_sums(rows + SIDE * i, 1, sum + 2 * i, sum + 2 * i + 1);
-            UNROLL for (size_t i = 0; i < TILE_WINDOWS; i++)
-                STORE(sums[TILE_WINDOWS * t + i] + o, QUARTER32(SUB32(sum[i], LOAD(lifted + i * BLOCK + o))));
-        }
+}
+
+TARGET static void sum_tiles(const Run *run, const Tile *tiles, size_t count, size_t block, size_t end)
+{
+    if (run->layer->tiling == SMALL)
+        compute_tiles(run, tiles, count, block, end, SMALL);
+    else if (run->layer->tiling == STRIDED)
+        compute_tiles(run, tiles, count, block, end, STRIDED);
+    else if (run->layer->tiling == CYCLIC)
+        compute_tiles(run, tiles, count, block, end, CYCLIC);
+    else
+        compute_tiles(run, tiles, count, block, end, WORDS);
 }

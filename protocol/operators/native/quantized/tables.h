@@ -1,10 +1,4 @@
-/* The table lookup and requantization loops that all paths share.
- *
- * A path includes this after defining its byte vector type V and the operations on it. */
-
-#include <string.h>
-
-enum { LANES = sizeof(V), LANES_32 = LANES / 4 };
+/* The "tables" of convolution.h. A path includes this after vectors.h. */
 
 enum { TABLE = 16, LARGEST_ENTRY = GROUP * LARGEST_HALF, MOST_LOOKS = UINT16_MAX / LARGEST_ENTRY };
 
@@ -29,14 +23,7 @@ enum { REGISTER_CHANNELS = LANES / TABLE * GROUP /* channels whose tables fill a
 /* Stores the tables for the lower four bits of up to REGISTER_CHANNELS channels. */
 INLINED void put_tables(uint8_t *to, V channels, size_t count)
 {
-    V tables = tables_of(AND(channels, SET8(LARGEST_HALF)));
-    if (count >= REGISTER_CHANNELS) {
-        STORE(to, tables);
-        return;
-    }
-    uint8_t some[LANES];
-    STORE(some, tables);
-    memcpy(to, some, (count + GROUP - 1) / GROUP * TABLE);
+    store_some(to, tables_of(AND(channels, SET8(LARGEST_HALF))), parts(count, GROUP) * TABLE);
 }
 
 TARGET static void tables_prepare(const Layer *layer, const Picture *picture, const uint8_t *x, size_t count,
@@ -139,88 +126,4 @@ TARGET static void tables_sum(const Layer *layer, const Picture *picture, const 
             }
 }
 
-/* Finds the level of each input by binary search in four steps. */
-INLINED V recoded(V x, V last)
-{
-    V level = ZERO();
-    UNROLL for (int step = LEVELS / 2; step > 0; step /= 2) {
-        V higher = ADD8(level, SET8(step));
-        level = WHERE_ABOVE(x, SHUFFLE(last, higher), higher, level);
-    }
-    return level;
-}
-
-TARGET static void recode(const Layer *layer, const uint8_t *x, size_t count, uint8_t *to)
-{
-    const V last = SIXTEEN(layer->last), least = SET8((char)layer->least);
-    size_t i = 0;
-    for (; i + LANES <= count; i += LANES)
-        STORE(to + i, ADD8(recoded(LOAD(x + i), last), least));
-    uint8_t rest[LANES] = {0};
-    memcpy(rest, x + i, count - i);
-    STORE(rest, ADD8(recoded(LOAD(rest), last), least));
-    memcpy(to + i, rest, count - i);
-}
-
-/* Rounds a level half to even and adds `more`. The level's magnitude must be far below 2^22. */
-INLINED int32_t rounded(float level, int32_t more)
-{
-    const float large = 3 << 22; /* floats of this size are exactly 1 apart */
-    int32_t bits, zero;
-    level += large;
-    memcpy(&bits, &level, sizeof bits), memcpy(&zero, &large, sizeof zero);
-    return bits + (more - zero);
-}
-
-INLINED int32_t within(int32_t value, int32_t low, int32_t high)
-{
-    value = value > low ? value : low;
-    return value < high ? value : high;
-}
-
-enum { FINISHED = 32 /* outputs per call; a constant trip count helps the compiler */ };
-
-INLINED void finish_some(const Layer *layer, size_t first, const uint32_t *restrict sums, uint32_t more,
-                         const uint8_t *restrict shortcut, uint8_t *restrict y, const int in_units)
-{
-    const uint32_t *restrict offset = layer->offset + first, unit = (uint32_t)layer->unit;
-    const float *restrict factor = layer->factor + first;
-    const float low = (float)(layer->low - layer->y_zero), high = (float)(layer->high - layer->y_zero);
-    const int32_t zero = layer->y_zero, moved = layer->sum_zero - layer->shortcut_zero;
-    for (size_t o = 0; o < FINISHED; o++) {
-        uint32_t sum = in_units ? unit * (sums[o] + more) : sums[o];
-        float level = (float)(int32_t)(sum + offset[o]) * factor[o];
-        level = level > low ? level : low; /* NaN becomes low */
-        level = level < high ? level : high;
-        y[o] = (uint8_t)(shortcut != NULL ? within(rounded(level, moved) + shortcut[o], 0, 255) : rounded(level, zero));
-    }
-}
-
-INLINED void finish_outputs(const Layer *layer, size_t first, size_t outputs, const uint32_t *sums, uint32_t more,
-                            const uint8_t *shortcut, uint8_t *y, const int in_units)
-{
-    size_t o = 0;
-    for (; o + FINISHED <= outputs; o += FINISHED)
-        finish_some(layer, first + o, sums + o, more, shortcut != NULL ? shortcut + o : NULL, y + o, in_units);
-    if (o < outputs) {
-        uint8_t beside[FINISHED] = {0}, rest[FINISHED];
-        if (shortcut != NULL)
-            memcpy(beside, shortcut + o, outputs - o);
-        finish_some(layer, first + o, sums + o, more, shortcut != NULL ? beside : NULL, rest, in_units);
-        memcpy(y + o, rest, outputs - o);
-    }
-}
-
-TARGET static void finish(const Layer *layer, size_t first, size_t outputs, const uint32_t *sums, uint32_t more,
-                          const uint8_t *shortcut, uint8_t *y)
-{
-    const int in_units = layer->planes || layer->unit != 1;
-    if (in_units && shortcut == NULL)
-        finish_outputs(layer, first, outputs, sums, more, NULL, y, 1);
-    else if (in_units)
-        finish_outputs(layer, first, outputs, sums, more, shortcut, y, 1);
-    else if (shortcut == NULL)
-        finish_outputs(layer, first, outputs, sums, 0, NULL, y, 0);
-    else
-        finish_outputs(layer, first, outputs, sums, 0, shortcut, y, 0);
-}
+static const Method tables = {TABLE_PIXELS, WINDOWS, GROUP, TABLE / GROUP, tables_prepare, tables_sum};
