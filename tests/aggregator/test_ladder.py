@@ -104,12 +104,12 @@ def test_an_accelerator_keeps_a_device_on_the_top_rung_until_it_fails(ladder: La
     device = ladder.fleet.devices["a"]
     device.say_birth(backends=(*cpus, gpu), backend="cpu:4")
     ladder.rest()
-    assert ladder.fleet.device("a").decision["backend"] == "tensorrt:4"
-    assert "Provider tensorrt: 2 ms, 5 mJ (measured), agrees with the CPU on 98%" in explained(ladder, "a")
-    assert "CPU, 4 threads (in use): 40 ms" in explained(ladder, "a")
+    assert ladder.models["a"][-1].backend == "tensorrt:4"
+    assert "Provider tensorrt (in use): 2 ms, 5 mJ (measured), agrees with the CPU on 98%" in explained(ladder, "a")
+    assert "CPU, 4 threads: 40 ms" in explained(ladder, "a")
     ladder.budget("a", 60)
     ladder.rest()
-    assert (ladder.fleet.device("a").precision, ladder.fleet.device("a").decision["backend"]) == ("W8A8", "tensorrt:1")
+    assert (ladder.fleet.device("a").precision, ladder.models["a"][-1].backend) == ("W8A8", "tensorrt:1")
     device.say_birth(backends=(*cpus, replace(gpu, problem="found no device")))
     ladder.rest()
     assert ladder.models["a"][-1].precision == "W4A4"

@@ -14,6 +14,7 @@ from sqlalchemy import func, select
 from sqlalchemy.orm import Session
 
 from aggregator import classes, devices
+from aggregator.allocation.backends import reported
 from aggregator.budgets import training_budget
 from aggregator.budgets.training_budget import DAY_S
 from aggregator.context import JobContext
@@ -36,6 +37,7 @@ from protocol.classifier import held_out
 from protocol.classifier.ridge import SHARPNESS
 from protocol.cli.text import plural, span
 from protocol.codec.recipe import Recipe
+from protocol.costs.backends import CPU
 from protocol.costs.energy import MJ_PER_J
 from protocol.model.method import TUNE as CAPABILITY
 from protocol.model.method import Method
@@ -233,6 +235,8 @@ def _round_j(job: Job, device: Device, rung: Precision, devices: int) -> float:
     )
     if top_mj is None:
         top_mj = max((each["energy_mj"] for each in device.decision.get("needs", ())), default=0.0)
+    on_cpu_mj = (each.energy_mj for each in reported(device.birth, str(TOP)) if each.provider == CPU)
+    top_mj = max(top_mj, min(on_cpu_mj, default=0.0))  # an accelerator does not train
     passes = min(_passes(job, devices), job.epochs * device.birth["samples"])
     training_mj = passes * PASS_COST * top_mj * network.multiply_adds / job.network.multiply_adds
     return (

@@ -66,7 +66,7 @@ class Ladder:
         for name, device in self.fleet.devices.items():
             for model in device.take(ModelOffer):
                 self.models.setdefault(name, []).append(model)
-                device.say_birth(model_digest=model.digest, most_per_day=model.most_per_day)
+                device.say_birth(model_digest=model.digest, most_per_day=model.most_per_day, backend=model.backend)
             if device.has_offer and name not in self.silent:
                 self.answer(device)
                 answered = True
