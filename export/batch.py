@@ -9,7 +9,7 @@ from contextlib import closing
 from dataclasses import dataclass, field
 from functools import cache as once
 from hashlib import sha256
-from importlib.metadata import version
+from importlib import import_module
 from pathlib import Path
 from typing import Any, Final
 
@@ -93,7 +93,7 @@ def maker() -> str:
         folder = Path(package.__path__[0])
         for path in sorted(folder.rglob("*.py")):
             code.update(str(path.relative_to(folder)).encode() + sha256(path.read_bytes()).digest())
-    libraries = [f"{name} {version(name)}" for name in _LIBRARIES]
+    libraries = [f"{name} {import_module(name).__version__}" for name in _LIBRARIES]
     return ", ".join([f"bitfleet {installed_version()} {code.hexdigest()}", *libraries])
 
 

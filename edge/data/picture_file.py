@@ -37,10 +37,9 @@ LARGE_PIXELS: Final = 2_000_000
 So is a smaller one whose sides are multiples of 8. Other sides are rounded up, which would visibly shift its pixels.
 """
 REDUCED: Final = 4
-"""A reduced JPEG stays at least this many times the network's input size.
+"""A reduced JPEG stays at least this many times the network's input size. One above `LARGE_PIXELS` stays half that.
 
-At 12 megapixels, this takes an eighth of the time and a fifth of the memory of full decoding. Pixels differ by 0.1 out
-of 255 on average, and by 2 at most.
+docs/inference-speed.md gives the effect on time and answers.
 """
 _HEIC: Final = (b"heic", b"heix", b"heim", b"heis", b"hevc", b"hevx", b"mif1", b"msf1")
 """Brands of ISO/IEC 23008-12, in bytes 8 to 11."""
@@ -111,6 +110,7 @@ def reduce_jpeg(picture: Image.Image, input_shape: Shape) -> None:
     width, height = picture.size
     if width * height > LARGE_PIXELS or width % 8 == height % 8 == 0:
         side = REDUCED * max(input_shape[1:])  # square, because the picture may be rotated later
+        side //= 2 if width * height > LARGE_PIXELS else 1
         picture.draft(None, (side, side))
 
 

@@ -34,6 +34,7 @@ TIMES: Final[Mapping[str, Times]] = MappingProxyType(
     {
         "avx2": X86,
         "avx512": X86,
+        "avx512-vnni": X86,
         "neon": MappingProxyType(dict.fromkeys([(1, 8), (4, 4), (2, 4), (1, 4), (1, 1)], 0.63)),
         "neon-dot": MappingProxyType({(4, 4): 0.67, (2, 4): 0.67, (1, 4): 0.67, (1, 1): 0.45}),
         "": MappingProxyType({(1, 1): 0.42}),

@@ -130,5 +130,20 @@ def descend(
 ) -> None:
     """One step of SGD with Nesterov momentum, along scale·gradient + decay·value."""
 
+def adam(
+    room: _Array,
+    panels: int,
+    weight: _Array,
+    speed: _Array,
+    square: _Array,
+    gradient: _Array,
+    rate: float,
+    speed_share: float,
+    square_share: float,
+    tiny: float,
+    /,
+) -> None:
+    """One step of Adam along the centred gradient, after which each filter has its earlier mean."""
+
 def powers(x: _Array, sums_4: _Array, /) -> None:
     """Σx, Σx², Σx³ and Σx⁴, in float64."""

@@ -1,6 +1,6 @@
-"""What a device spends around the network: the start of `infer`, and feature sums from files on two threads.
+"""What a device spends around the network: the start of `infer`, and its work on two threads.
 
-Both use the default network at W8A8 with untrained weights, and synthetic JPEG files.
+All use the default network with untrained weights, and synthetic JPEG files.
 """
 
 import json
@@ -10,13 +10,15 @@ import subprocess
 import sys
 import time
 from argparse import Namespace
-from collections.abc import Iterator
-from functools import cache
+from collections.abc import Callable, Iterator, Sequence
+from functools import cache, partial
 from hashlib import sha256
 from pathlib import Path
 from tempfile import mkdtemp
+from timeit import timeit
 from typing import Final
 
+import numpy as np
 from bitfleet.machine.evidence import Figure, at_least, at_most, typical
 from PIL import Image
 
@@ -24,18 +26,22 @@ from aggregator.pretrained.layout import layout_spec
 from bench.harness import progress, ratios, scratch
 from edge.classifier import feature_tasks
 from edge.inference.runtime import ModelSlot, Runtime
+from edge.inference.session import session_of
 from edge.storage.files import MODELS_FOLDER
+from edge.training.engine.learner import EngineLearner
 from edge.training.process import FeaturesRequest
-from edge.training.task import read_result
+from edge.training.task import TrainingTask, read_result
 from export.calibration import synthetic
 from export.check import export_model
 from protocol.model.initial import initial_tensors
 from protocol.model.precision import Precision
+from protocol.model.rungs import network_of, parse_rung, precision_of
 from protocol.networks import parse
 
 NETWORK: Final = layout_spec("resnet18:width=1,stem=7x7,input=3x224x224,classes=10")
 CLASSES: Final = tuple("abcdefghij")
 PICTURES: Final = 600
+BATCH: Final = 32
 BARE: Final = """
 import sys, numpy, onnxruntime, PIL.Image
 options = onnxruntime.SessionOptions()
@@ -73,6 +79,28 @@ def feature_threads(arguments: Namespace) -> Iterator[Figure]:
     note = f"wall time, {count:,} JPEG files of 640×480, same bytes"
     yield typical("feature sums on one thread", times_s[::2], "s", note=note)
     yield typical("feature sums, two threads over one", ratios(times_s[::2], times_s[1::2]), "×", at_least(1.7), note)
+
+
+def step_threads(arguments: Namespace) -> Iterator[Figure]:
+    """Compare the wall time of the default fleet's training step, and of one inference."""
+    turns = 2 if arguments.quick else 9
+    for rung in map(parse_rung, ("W8A8", "W4A4@128")):
+        network, precision = network_of(rung, parse(NETWORK)), precision_of(rung)
+        task = TrainingTask(network.spec, str(precision), 1, BATCH, 1e-3, 0, method="oqfl+stored+tune")
+        batch = synthetic.pictures(BATCH, network.input_shape), np.arange(BATCH) % len(CLASSES)
+        learners = [EngineLearner(task, initial_tensors(network, precision, 0), threads) for threads in (1, 2)]
+        gains = _gains([partial(each.step, *batch) for each in learners], turns)
+        one, two = (each.tensors() for each in learners)
+        if any(not np.array_equal(one[name], two[name]) for name in one):
+            raise AssertionError("the weights depend on the number of threads")
+        yield typical(f"training step at {rung}, two threads over one", gains, "×", at_least(1.7), "wall time")
+    feed = {"pictures": synthetic.pictures(1, parse(NETWORK).input_shape)}
+    runs = [partial(session_of(_model().read_bytes(), threads).run, None, feed) for threads in (1, 2)]
+    yield typical("one picture, two threads over one", _gains(runs, 10 * turns), "×", note="wall time")
+
+
+def _gains(pair: Sequence[Callable[[], object]], turns: int) -> list[float]:
+    return [timeit(pair[0], number=1) / timeit(pair[1], number=1) for _ in range(1 + turns)][1:]
 
 
 def _cpu_s(arguments: list[str | Path]) -> float:

@@ -1,50 +1,61 @@
-"""CPU time of exported models at each precision, compared with other runtimes in the same run.
+"""The speed of exported models, compared with other runtimes in the same run.
 
-    scripts/bench/inference                                            full width, 32×32 and 224×224, a few minutes
-    scripts/bench/inference --quick                                    quarter width, 32×32
-    scripts/bench/inference --json docs/results/bench/inference.json
+    scripts/bench/inference                                   all parts, a few minutes
+    scripts/bench/inference --part pretrained --data FOLDER   on your own photographs
+    scripts/bench/inference --part pretrained --avx2          as on a processor without AVX-512 and VNNI
 
-The benchmark measures the CPU time of an otherwise idle process with one thread, at batch 1 unless a name says
-otherwise. Models take turns, and each result is the median of the ratios within a turn; milliseconds are only for
-context. Each turn starts with an untimed inference to warm the caches, as consecutive camera frames would.
+    pretrained   ImageNet's ResNet18, and the default network at the ladder's sizes, on photographs
+    precisions   every precision and binary networks, untrained, on a synthetic picture; few activations are then zero
+    start        whole processes that classify one picture
+    threads      wall time with two threads; it needs two idle cores
 
-Convolutions run in our own kernels (`protocol/operators`). W8A8 and W1A1 are run a second time in ONNX Runtime's own
-kernels. The baselines are ONNX Runtime with its own `quantize_static` (QDQ, uint8 × int8 per channel, on synthetic
-pictures), and OpenVINO with our fp32 file and with the QDQ file, since it cannot read per-channel QLinearConv. The
-weights are untrained. At W8A8 latency depends on how many of them are large; training leaves fewer.
+The first two parts measure the CPU time of one thread, at batch 1 unless a name says otherwise. Models take turns, and
+each result is the median of the ratios within a turn; milliseconds are only for context. Each turn starts with an
+untimed inference to warm the caches, as consecutive camera frames would. "Standard operators" are ONNX Runtime's own
+kernels. OpenVINO gets Q/DQ files, since it cannot read per-channel QLinearConv.
 """
 
-import logging
-import tempfile
+import os
+import subprocess
+import sys
+from argparse import Namespace
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from functools import partial
-from itertools import groupby
+from itertools import cycle, groupby
 from pathlib import Path
 from statistics import median
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
-import numpy.typing as npt
-from bitfleet.machine.evidence import Figure, Table, at_least, typical
+from bitfleet.machine.evidence import Figure, Table, at_least, figure_table, typical
+from PIL import Image
+from sklearn.datasets import load_sample_images
 
-from bench.harness import console, finish, inference_ms, limited, options, progress, ratios
-from export import ort
-from export.passes import to_onnx
+from aggregator.pretrained.layout import with_layout
+from aggregator.pretrained.network import DEFAULT, load
+from bench import device_path, runtimes
+from bench.harness import console, finish, inference_ms, limited, options, progress, ratios, scratch
+from bench.runtimes import Infer, Pictures
+from export.calibration import synthetic as scenes
+from export.calibration.calibrate import calibrated, stepped
+from export.passes import integer_numbers, to_onnx
 from export.pictures import synthetic
-from export.writer import LOGITS, PICTURES, attach_metadata
-from protocol.model.architecture import Architecture
+from export.weights import Weights
+from export.writer import attach_metadata
+from protocol.model.architecture import Architecture, Tensors
 from protocol.model.initial import initial_tensors
 from protocol.model.precision import Precision
-from protocol.networks import parse
+from protocol.networks import parse, variant
+from protocol.targets import Form, rewritten
 
-Pictures = npt.NDArray[np.uint8]
-Infer = Callable[[Pictures], Any]
-
+PARTS: Final = ("pretrained", "precisions", "start", "threads")
 REPEATS: Final = 30
 WARM_UP: Final = 3
-CALIBRATION: Final = 16
+CLASSES: Final = 10
+PHOTOGRAPHS: Final = 21
 
+PRETRAINED: Final = "pretrained resnet18 224×224"
+LADDER: Final = {f"default {side}×{side}": side for side in (224, 160, 128, 96)}
 RESNET: Final = "resnet18 32×32"
 BINARY: Final = "binary18 32×32"
 RESNET_224: Final = "resnet18 224×224"
@@ -65,6 +76,7 @@ BATCH: Final = 16
 BATCHED: Final = {f"{precision}, batch {BATCH}": precision for precision in ("W8A8", "W4A4")}
 STATIC: Final = "quantize_static"
 OPENVINO: Final = "OpenVINO, {}"
+NCNN: Final = "ncnn, int8"
 
 
 PRECISIONS: Final = {
@@ -74,6 +86,11 @@ PRECISIONS: Final = {
     BINARY_224: (FP32, "W8A8", KERNELS),
 }
 LIMITS: Final = {
+    (PRETRAINED, "W8A8", ONNXRUNTIME): at_least(1.45),
+    (PRETRAINED, "W4A4", ONNXRUNTIME): at_least(2.1),
+    (PRETRAINED, "W8A8", OPENVINO.format("int8")): at_least(1.0),
+    (PRETRAINED, "W8A8", NCNN): at_least(1.0),
+    **{(network, "W4A4", "W8A8"): at_least(1.3) for network in LADDER},
     (RESNET, "W8A8", FP32): at_least(2.05),
     (BINARY, KERNELS, FP32): at_least(8.0),
     (BINARY, KERNELS, ONNXRUNTIME): at_least(3.5),
@@ -90,8 +107,9 @@ LIMITS: Final = {
         (KERNELS, ONNXRUNTIME, 4.4),
     )
 }
-"""The required speed-up, by network, subject and the subject that it is compared with."""
+"""The required speed-up with AVX2, by network, subject and the subject that it is compared with."""
 FURTHER: Final = (
+    *((network, "W8A8", ONNXRUNTIME) for network in (*LADDER, RESNET, RESNET_224)),
     *((network, name, "W8A8") for network in (RESNET, RESNET_224) for name in PRECISIONS[network][2:]),
     *((RESNET, name, precision) for name, precision in BATCHED.items()),
 )
@@ -105,7 +123,7 @@ class Subject:
     network: str
     name: str
     infer: Infer
-    picture: Pictures
+    batches: list[Pictures]
     file_bytes: int
     latency_ms: list[float] = field(default_factory=list)
 
@@ -113,90 +131,116 @@ class Subject:
 def main() -> None:
     parser = options(__doc__, quick="quarter width and small pictures, without limits")
     parser.add_argument("--repeats", type=int, default=REPEATS, help=f"timed turns (default {REPEATS})")
+    parser.add_argument("--part", nargs="+", choices=PARTS, default=PARTS, help="what to measure (default: all)")
+    parser.add_argument("--data", type=Path, help="a folder with JPEG files (default: scikit-learn's two photographs)")
+    parser.add_argument("--avx2", action="store_true", help="hide newer instructions from all runtimes")
     arguments = parser.parse_args()
-    names = [name for name in SPECS if not (arguments.quick and name in LARGE)]
+    if arguments.avx2:
+        _only_avx2()
     subjects: list[Subject] = []
-    for name in names:
-        with console.status(f"exporting {name}"):
-            subjects += _subjects(name, parse(SPECS[name].format(width=0.25 if arguments.quick else 1)))
-    for turn in progress(range(WARM_UP + arguments.repeats), "taking turns"):
-        for subject in subjects:
-            latency_ms = inference_ms(partial(subject.infer, subject.picture))
-            if turn >= WARM_UP:
-                subject.latency_ms.append(latency_ms / len(subject.picture))
+    with console.status("exporting"):
+        if "pretrained" in arguments.part and not arguments.quick:
+            subjects += _pretrained(_photographs(arguments.data))
+        for name in SPECS if "precisions" in arguments.part else ():
+            if not (arguments.quick and name in LARGE):
+                subjects += _subjects(name, parse(SPECS[name].format(width=0.25 if arguments.quick else 1)))
+    _take_turns(subjects, arguments.repeats)
     named = {(each.network, each.name): each for each in subjects}
-    figures = limited(_figures(named), arguments)
-    finish(arguments, figures, ("numpy", "onnx", "onnxruntime", "openvino"), *_tables(named))
+    speeds, others = limited(_figures(named), arguments), limited(_around(arguments), arguments)
+    shown = figure_table([*(each for each in speeds if each.limit), *others])
+    finish(arguments, speeds + others, ("numpy", "onnx", "onnxruntime", "openvino", "ncnn"), *_tables(named), shown)
+
+
+def _only_avx2() -> None:
+    """Run the benchmark again with `only_avx2.c` preloaded, unless it is."""
+    library = scratch() / "only_avx2.so"
+    if library.name not in os.environ.get("LD_PRELOAD", ""):
+        build = ["cc", "-shared", "-fPIC", "-o", str(library), str(Path(__file__).with_name("only_avx2.c"))]
+        subprocess.run(build, check=True)
+        sys.exit(subprocess.call(sys.orig_argv, env=os.environ | {"LD_PRELOAD": str(library)}))
+
+
+def _take_turns(subjects: list[Subject], repeats: int) -> None:
+    calls = [map(subject.infer, cycle(subject.batches)).__next__ for subject in subjects]
+    for turn in progress(range(WARM_UP + repeats), "taking turns"):
+        for subject, call in zip(subjects, calls, strict=True):
+            latency_ms = inference_ms(call)
+            if turn >= WARM_UP:
+                subject.latency_ms.append(latency_ms / len(subject.batches[0]))
+
+
+def _around(arguments: Namespace) -> Iterator[Figure]:
+    if "start" in arguments.part:
+        yield from device_path.start_up(arguments)
+    if "threads" in arguments.part:
+        yield from device_path.feature_threads(arguments)
+        yield from device_path.step_threads(arguments)
+
+
+def _photographs(folder: Path | None) -> list[Image.Image]:
+    if folder is None:
+        return [Image.fromarray(each[:, left:]) for each in load_sample_images().images for left in (0, 100, 200)]
+    files = sorted(folder.rglob("*.[jJ][pP]*[gG]")) or sys.exit(f"{folder} has no JPEG files")
+    return [Image.open(file).convert("RGB") for file in files[:: max(1, len(files) // PHOTOGRAPHS)]]
+
+
+def _pretrained(photographs: list[Image.Image]) -> Iterator[Subject]:
+    whole = load(Path(DEFAULT.name)).weights
+    for weights, sides in ((whole, {PRETRAINED: 224}), (with_layout(whole), LADDER)):
+        tensors = _calibrated(weights)
+        for name, side in sides.items():
+            network = variant(weights.architecture, input_shape=(3, side, side), classes=CLASSES)
+            batches = [np.asarray(each.resize((side, side))).transpose(2, 0, 1)[None].copy() for each in photographs]
+            models = {precision: _exported(network, precision, each) for precision, each in tensors.items()}
+            for precision, model in models.items():
+                yield Subject(name, precision, runtimes.onnxruntime(model), batches, len(model))
+            exact = models["W8A8"]
+            peers = {ONNXRUNTIME: runtimes.onnxruntime(exact, standard=True)}
+            if name == PRETRAINED:
+                peers[OPENVINO.format("int8")] = runtimes.openvino(rewritten(exact, Form.QDQ, as_exact=True))
+                peers[NCNN] = runtimes.ncnn(integer_numbers(network, Precision(8, 8), tensors["W8A8"]))
+                features = runtimes.openvino(rewritten(exact, Form.FLOAT, as_exact=True))(batches[0])["features"]
+                assert np.corrcoef(features.ravel(), peers[NCNN](batches[0]))[0, 1] > 0.95, "ncnn runs another network"
+            yield from (Subject(name, peer, infer, batches, len(exact)) for peer, infer in peers.items())
+
+
+def _calibrated(weights: Weights) -> dict[str, Tensors]:
+    """Quantize as a fleet does, but once for all sizes, and with a usual number of classes."""
+    network = variant(weights.architecture, input_shape=(3, 128, 128))
+    small = Weights(network, (Precision.parse(FP32),), weights.at(Precision.parse(FP32)))
+    shown = scenes.pictures(scenes.ENOUGH, network.input_shape)
+    found = {"W8A8": stepped(small, Precision(8, 8), shown[:8]), "W4A4": calibrated(small, Precision(4, 4), shown)}
+    last = network.layers[-1].name
+    return {
+        precision: {name: each[:CLASSES] if name.startswith(last) else each for name, each in tensors.items()}
+        for precision, tensors in found.items()
+    }
 
 
 def _subjects(name: str, network: Architecture) -> Iterator[Subject]:
     picture = synthetic(network).pictures_NCHW[:1]
     models = {precision: _exported(network, precision) for precision in PRECISIONS[name]}
     for precision, model in models.items():
-        yield Subject(name, precision, _onnxruntime(model), picture, len(model))
+        yield Subject(name, precision, runtimes.onnxruntime(model), [picture], len(model))
     for precision in ("W8A8", KERNELS):
         model = models[precision]
-        yield Subject(name, STANDARD.format(precision), _onnxruntime(model, standard=True), picture, len(model))
+        yield Subject(
+            name, STANDARD.format(precision), runtimes.onnxruntime(model, standard=True), [picture], len(model)
+        )
     for batched, precision in BATCHED.items() if name == RESNET else ():
         model = models[precision]
-        yield Subject(name, batched, _onnxruntime(model), picture.repeat(BATCH, 0), len(model))
-    static = _quantized(models[FP32], network)
-    yield Subject(name, STATIC, _onnxruntime(static), picture, len(static))
+        yield Subject(name, batched, runtimes.onnxruntime(model), [picture.repeat(BATCH, 0)], len(model))
+    static = runtimes.quantized(models[FP32], network)
+    yield Subject(name, STATIC, runtimes.onnxruntime(static), [picture], len(static))
     for of, model in ((FP32, models[FP32]), (STATIC, static)):
-        yield Subject(name, OPENVINO.format(of), _openvino(model), picture, len(model))
+        yield Subject(name, OPENVINO.format(of), runtimes.openvino(model), [picture], len(model))
 
 
-def _exported(network: Architecture, precision: str) -> bytes:
+def _exported(network: Architecture, precision: str, tensors: Tensors | None = None) -> bytes:
     """Export a model with the metadata that devices use to choose kernels."""
     wanted = Precision.parse(precision)
-    model = to_onnx(network, wanted, initial_tensors(network, wanted, 0))
+    model = to_onnx(network, wanted, tensors or initial_tensors(network, wanted, 0))
     return attach_metadata(model, {"architecture": network.spec, "precision": precision})
-
-
-def _onnxruntime(model: bytes, *, standard: bool = False) -> Infer:
-    session = ort.session(model, standard=standard)
-    return lambda picture: ort.run(session, picture, [LOGITS])
-
-
-def _openvino(model: bytes) -> Infer:
-    import openvino  # noqa: PLC0415 (slow to load)
-
-    core = openvino.Core()
-    settings = {"INFERENCE_NUM_THREADS": 1, "NUM_STREAMS": 1, "PERFORMANCE_HINT": "LATENCY"}
-    request = core.compile_model(core.read_model(model), "CPU", settings).create_infer_request()
-    return lambda picture: request.infer({PICTURES: picture})
-
-
-def _quantized(model: bytes, network: Architecture) -> bytes:
-    """ONNX Runtime's static quantization of our fp32 file, as its documentation recommends it for x86."""
-    from onnxruntime.quantization import (  # noqa: PLC0415 (slow to load)
-        CalibrationDataReader,
-        QuantFormat,
-        QuantType,
-        quantize_static,
-    )
-
-    class Reader(CalibrationDataReader):  # type: ignore[misc]
-        def __init__(self) -> None:
-            self.rows = iter([{PICTURES: row[None]} for row in synthetic(network).pictures_NCHW[:CALIBRATION]])
-
-        def get_next(self) -> dict[str, Pictures] | None:
-            return next(self.rows, None)
-
-    logging.disable(logging.WARNING)  # it recommends a preprocessing that folds what our exporter has folded
-    with tempfile.TemporaryDirectory() as folder:
-        source, target = Path(folder, "fp32.onnx"), Path(folder, "int8.onnx")
-        source.write_bytes(model)
-        quantize_static(
-            source,
-            target,
-            Reader(),
-            quant_format=QuantFormat.QDQ,
-            per_channel=True,
-            activation_type=QuantType.QUInt8,
-            weight_type=QuantType.QInt8,
-        )
-        return target.read_bytes()
 
 
 def _tables(subjects: dict[tuple[str, str], Subject]) -> Iterator[Table]:
@@ -204,7 +248,7 @@ def _tables(subjects: dict[tuple[str, str], Subject]) -> Iterator[Table]:
         "runs as": lambda row: row.name,
         "MB": lambda row: f"{row.file_bytes / 1e6:.2f}",
         "CPU ms": lambda row: f"{median(row.latency_ms):.2f}",
-        "× fp32": lambda row: f"{median(_ratios(row, subjects[row.network, FP32])):.2f}",
+        "× ONNX Runtime": lambda row: f"{median(_ratios(row, subjects[row.network, ONNXRUNTIME])):.2f}",
         "× W8A8": lambda row: f"{median(_ratios(row, subjects[row.network, 'W8A8'])):.2f}",
     }
     for network, rows in groupby(subjects.values(), lambda row: row.network):
@@ -212,7 +256,7 @@ def _tables(subjects: dict[tuple[str, str], Subject]) -> Iterator[Table]:
 
 
 def _figures(subjects: dict[tuple[str, str], Subject]) -> Iterator[Figure]:
-    over_fp32 = [(network, name, FP32) for network, name in subjects if name != FP32]
+    over_fp32 = [(network, name, FP32) for network, name in subjects if name != FP32 and network in SPECS]
     for network, name, over in dict.fromkeys([*LIMITS, *over_fp32, *FURTHER]):
         if subject := subjects.get((network, name)):
             ratios, bound = _ratios(subject, subjects[network, over]), LIMITS.get((network, name, over))

@@ -71,3 +71,14 @@ def test_arguments_that_do_not_fit_are_rejected(position: int, wrong: object, me
     arguments[position] = wrong
     with pytest.raises(ValueError, match=message):
         _kernels.convolve(*arguments)
+
+
+@pytest.mark.parametrize("threads", [1, 3])
+def test_adam_keeps_the_mean_of_each_filter(threads):
+    weight, speed, square, gradient = np.random.default_rng(0).random((4, 8, 1152, 16), np.float32)
+    slope = gradient - gradient.mean(axis=1, keepdims=True)
+    averages = 0.9 * speed + 0.1 * slope, 0.99 * square + 0.01 * slope**2
+    step = 0.05 * averages[0] / (np.sqrt(averages[1]) + 1e-3)
+    expected = weight - step + step.mean(axis=1, keepdims=True)
+    _kernels.adam(room_for(threads), 8, weight, speed, square, gradient, 0.05, 0.1, 0.01, 1e-3)
+    np.testing.assert_allclose([weight, speed, square], [expected, *averages], atol=1e-5)

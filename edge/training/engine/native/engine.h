@@ -109,6 +109,13 @@ typedef struct {
     float scale, rate, momentum, decay;
 } Descent;
 
+typedef struct {
+    size_t panels, size;
+    float *weight, *speed, *square;
+    const float *gradient;
+    float rate, speed_share, square_share, tiny;
+} Adam;
+
 /* The kernels, compiled for one instruction set. */
 typedef struct {
     const char *name;
@@ -128,6 +135,7 @@ typedef struct {
     void (*pass_weights)(Team, const Rounding *);
     void (*magnitudes)(Team, const Rounding *);
     void (*descend)(Team, const Descent *);
+    void (*adam)(Team, const Adam *);
     void (*powers)(size_t count, const float *x, double sums[4]);
 } Kernels;
 

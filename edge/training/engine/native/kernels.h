@@ -44,5 +44,6 @@ const Kernels KERNELS = {
     .pass_weights = pass_weights,
     .magnitudes = magnitudes,
     .descend = descend,
+    .adam = adam,
     .powers = powers,
 };

@@ -293,6 +293,25 @@ FUNCTION(descend)
     return finish(&call);
 }
 
+FUNCTION(adam)
+{
+    PyObject *scratch, *weight, *speed, *square, *gradient;
+    unsigned panels;
+    Adam job;
+    if (!PyArg_ParseTuple(args, "OIOOOOffff", &scratch, &panels, &weight, &speed, &square, &gradient, &job.rate,
+                          &job.speed_share, &job.square_share, &job.tiny))
+        return NULL;
+    Call call = {0};
+    Team team = team_of(&call, scratch);
+    job.weight = either_size(&call, weight, 0, 0, WRITE);
+    const size_t count = call.bytes / sizeof(float);
+    job.panels = panels, job.size = panels ? count / panels / PANEL : 0;
+    job.speed = floats_of(&call, speed, count, WRITE), job.square = floats_of(&call, square, count, WRITE);
+    job.gradient = floats_of(&call, gradient, count, READ);
+    RUN(kernels->adam(team, &job))
+    return finish(&call);
+}
+
 FUNCTION(powers)
 {
     PyObject *x, *sums;
@@ -311,7 +330,7 @@ static PyMethodDef methods[] = {
     METHOD(use), METHOD(has_fast_bytes), METHOD(convolve), METHOD(convolve_codes), METHOD(input_gradient),
     METHOD(weight_gradient), METHOD(pool), METHOD(unpool), METHOD(moments), METHOD(activate),
     METHOD(pass_back), METHOD(mix), METHOD(round_weights), METHOD(pass_weights), METHOD(magnitudes),
-    METHOD(descend), METHOD(powers),
+    METHOD(descend), METHOD(adam), METHOD(powers),
     {NULL, NULL, 0, NULL},
 };
 

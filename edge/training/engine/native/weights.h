@@ -108,6 +108,44 @@ static void descend(Team team, const Descent *job)
     in_parallel(team, descend_task, job, parts_of(job->count, PIECE), job->count);
 }
 
+static void means_of(const float *restrict x, size_t size, float *restrict means)
+{
+    for (size_t i = 0; i < size; i++)
+        for (size_t o = 0; o < PANEL; o++)
+            means[o] += x[i * PANEL + o];
+    for (size_t o = 0; o < PANEL; o++)
+        means[o] /= (float)size;
+}
+
+static void adam_task(const void *of, size_t panel, float *scratch)
+{
+    (void)scratch;
+    const Adam job = *(const Adam *)of;
+    const size_t first = panel * job.size * PANEL, end = first + job.size * PANEL;
+    float before[PANEL] = {0}, after[PANEL] = {0}, centre[PANEL] = {0};
+    means_of(job.weight + first, job.size, before), means_of(job.gradient + first, job.size, centre);
+    for (size_t i = first; i < end; i += PANEL) {
+        float *weight = job.weight + i, *speed = job.speed + i, *square = job.square + i;
+        const float *gradient = job.gradient + i;
+#pragma GCC ivdep
+        for (size_t o = 0; o < PANEL; o++) {
+            const float slope = gradient[o] - centre[o];
+            speed[o] += job.speed_share * (slope - speed[o]);
+            square[o] += job.square_share * (slope * slope - square[o]);
+            weight[o] -= job.rate * speed[o] / (__builtin_sqrtf(square[o]) + job.tiny);
+        }
+    }
+    means_of(job.weight + first, job.size, after);
+    for (float *weight = job.weight + first; weight < job.weight + end; weight += PANEL)
+        for (size_t o = 0; o < PANEL; o++)
+            weight[o] -= after[o] - before[o];
+}
+
+static void adam(Team team, const Adam *job)
+{
+    in_parallel(team, adam_task, job, job->panels, 4 * job->panels * job->size * PANEL);
+}
+
 static void powers(size_t count, const float *x, double sums[4])
 {
     sums[0] = sums[1] = sums[2] = sums[3] = 0;

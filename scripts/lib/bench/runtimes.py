@@ -1,0 +1,118 @@
+"""The runtimes that `bench/inference` compares, each on one thread."""
+
+import logging
+import sys
+import tempfile
+from collections import Counter
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, Final
+
+import numpy as np
+import numpy.typing as npt
+
+from bench.harness import scratch
+from export import ort
+from export.graph import FoldedInteger, Graph
+from export.pictures import synthetic
+from export.writer import LOGITS, PICTURES
+from protocol.model.architecture import INPUT, Architecture, Kind, Layer
+
+Pictures = npt.NDArray[np.uint8]
+Infer = Callable[[Pictures], Any]
+
+CALIBRATION: Final = 16
+NCNN_INT8: Final = (0x000D4B38).to_bytes(4, "little")
+"""Precedes int8 weights in ncnn's files."""
+
+
+def onnxruntime(model: bytes, *, standard: bool = False) -> Infer:
+    session = ort.session(model, standard=standard)
+    return lambda picture: ort.run(session, picture, [LOGITS])
+
+
+def openvino(model: bytes) -> Infer:
+    sys.modules["openvino.tools.ovc"] = None  # type: ignore[assignment]  # importing it would send telemetry
+    import openvino  # noqa: PLC0415 (slow to load)
+
+    core = openvino.Core()
+    settings = {"INFERENCE_NUM_THREADS": 1, "NUM_STREAMS": 1, "PERFORMANCE_HINT": "LATENCY"}
+    request = core.compile_model(core.read_model(model), "CPU", settings).create_infer_request()
+    return lambda picture: request.infer({PICTURES: picture})
+
+
+def quantized(model: bytes, network: Architecture) -> bytes:
+    """ONNX Runtime's static quantization of our fp32 file, as its documentation recommends it for x86."""
+    from onnxruntime.quantization import (  # noqa: PLC0415 (slow to load)
+        CalibrationDataReader,
+        QuantFormat,
+        QuantType,
+        quantize_static,
+    )
+
+    class Reader(CalibrationDataReader):  # type: ignore[misc]
+        def __init__(self) -> None:
+            self.rows = iter([{PICTURES: row[None]} for row in synthetic(network).pictures_NCHW[:CALIBRATION]])
+
+        def get_next(self) -> dict[str, Pictures] | None:
+            return next(self.rows, None)
+
+    logging.disable(logging.WARNING)  # it recommends a preprocessing that folds what our exporter has folded
+    with tempfile.TemporaryDirectory() as folder:
+        source, target = Path(folder, "fp32.onnx"), Path(folder, "int8.onnx")
+        source.write_bytes(model)
+        quantize_static(
+            source,
+            target,
+            Reader(),
+            quant_format=QuantFormat.QDQ,
+            per_channel=True,
+            activation_type=QuantType.QUInt8,
+            weight_type=QuantType.QInt8,
+        )
+        return target.read_bytes()
+
+
+def ncnn(graph: Graph[FoldedInteger]) -> Infer:
+    """Run a ResNet's own integer weights up to its features. A block's convolutions are fused as by `ncnn2int8`."""
+    import ncnn  # noqa: PLC0415 (slow to load)
+
+    layers = graph.architecture.layers[:-1]
+    reads, taken = Counter(name for layer in layers for name in layer.inputs), Counter[str]()
+    lines, data = [f"Input {INPUT} 0 1 {INPUT}"], b""
+    for layer in layers:
+        x, y = " ".join(f"{name}/{taken[name]}" if reads[name] > 1 else name for name in layer.inputs), layer.name
+        taken.update(layer.inputs)
+        if layer.kind is Kind.CONV:
+            settings, weights = _ncnn_convolution(graph, layer)
+            lines, data = [*lines, f"Convolution {y} 1 1 {x} {y} {settings}"], data + weights
+        elif layer.kind is Kind.ADD:
+            lines += [f"BinaryOp {y}/sum 2 1 {x} {y}/sum 0=0", f"ReLU {y} 1 1 {y}/sum {y}"]
+        else:
+            lines += [f"Pooling {y} 1 1 {x} {y} {'0=0 1=3 2=2 3=1 5=1' if layer.kind is Kind.MAXPOOL else '0=1 4=1'}"]
+        if reads[y] > 1:
+            lines += [f"Split {y}/split 1 2 {y} {y}/0 {y}/1"]
+    values = sum(int(line.split()[3]) for line in lines)
+    (scratch() / "ncnn.param").write_text("\n".join(["7767517", f"{len(lines)} {values}", *lines, ""]))
+    (scratch() / "ncnn.bin").write_bytes(data)
+    net, coding = ncnn.Net(), graph.codings[INPUT]
+    net.opt.num_threads, net.opt.use_vulkan_compute = 1, False
+    net.load_param(str(scratch() / "ncnn.param"))
+    net.load_model(str(scratch() / "ncnn.bin"))
+
+    def infer(picture: Pictures) -> Any:
+        extractor, real_CHW = net.create_extractor(), (picture[0] - np.float32(coding.zero)) * np.float32(coding.step)
+        extractor.input(INPUT, ncnn.Mat(real_CHW).clone())
+        return np.array(extractor.extract(layers[-1].name)[1])
+
+    return infer
+
+
+def _ncnn_convolution(graph: Graph[FoldedInteger], layer: Layer) -> tuple[str, bytes]:
+    node, x, y = graph.nodes[layer.name], graph.coding_in(layer), graph.codings[layer.name]
+    codings = (x, y) if layer.name.endswith("conv1") else (x,)
+    scales = [127 / (each.step * max(each.zero, 255 - each.zero)) for each in codings]
+    floats = np.concatenate([node.bias_O * node.scale_O * x.step, 1 / node.scale_O, scales]).astype(np.float32)
+    shape = f"0={len(node.bias_O)} 1={layer.kernel} 3={layer.stride} 4={layer.padding} 6={node.codes_OX.size}"
+    settings = f"{shape} 5=1 8={102 if len(codings) == 2 else 2} 9={int(y.zero == 0)}"
+    return settings, NCNN_INT8 + node.codes_OX.tobytes() + floats.tobytes()
