@@ -10,7 +10,7 @@ from bitfleet.package.source import ROOT
 from support.servers.programs import needs
 
 from edge.training.engine import _kernels
-from edge.training.engine.workspace import Values, Workspace
+from edge.training.engine.workspace import Values, Workspace, room_for
 
 pytestmark = pytest.mark.processes
 
