@@ -6,7 +6,7 @@ from typing import Final
 from protocol.operators.library import BINARY
 
 COST: Final = (
-    "8-bit models take about 20 % longer, fewer bits save no time, and training the whole network needs PyTorch"
+    "8-bit models take up to twice as long, fewer bits save no time, and training the whole network needs PyTorch"
 )
 """See docs/inference-speed.md."""
 REMEDY: Final = "install a released wheel, or run 'apt install gcc python3-dev' and install bitfleet again"

@@ -21,28 +21,28 @@ X86: Final[Times] = MappingProxyType(
     {
         (4, 8): 0.96,
         (2, 8): 0.96,
-        (1, 8): 0.72,
+        (1, 8): 0.78,
         (8, 4): 0.96,
         (4, 4): 0.75,
         (2, 4): 0.68,
-        (1, 4): 0.42,
-        (1, 1): 0.24,
+        (1, 4): 0.51,
+        (1, 1): 0.31,
     }
 )
-"""Measured by `scripts/bench/inference` and `budget` with ResNet18 at full width, on an EPYC with AVX2."""
+"""Measured by `scripts/bench/inference` and `budget` with ResNet18 at full width, on an EPYC with AVX2. W4A4 is
+between the figures for untrained and pretrained weights."""
 TIMES: Final[Mapping[str, Times]] = MappingProxyType(
     {
         "avx2": X86,
         "avx512": X86,
-        "avx512-vnni": X86,
-        "neon": MappingProxyType(dict.fromkeys([(1, 8), (4, 4), (2, 4), (1, 4), (1, 1)], 0.63)),
+        "avx512-vnni": MappingProxyType({(4, 4): 0.8, (2, 4): 0.78, (1, 4): 0.76, (1, 1): 0.5}),
+        "neon": MappingProxyType(dict.fromkeys([(4, 4), (2, 4), (1, 4), (1, 1)], 0.75)),
         "neon-dot": MappingProxyType({(4, 4): 0.67, (2, 4): 0.67, (1, 4): 0.67, (1, 1): 0.45}),
         "": MappingProxyType({(1, 1): 0.42}),
     }
 )
 """Times by kernel set. ARM figures are predictions: inner loops from `scripts/boards --speed`, plus the same overhead
-as on x86. For "neon" these give 0.35 to 0.62, but Larq's published times suggest 0.63 for a binary ResNet18 on a Pi 4,
-and nothing is assumed to beat that. Precisions that are not listed take as long as W8A8."""
+as on x86. For "neon", nothing is assumed to beat W4A4. Precisions that are not listed take as long as W8A8."""
 
 
 def relative_time(network: Architecture, precision: Precision, kernels: str) -> float:

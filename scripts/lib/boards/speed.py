@@ -20,8 +20,8 @@ MODEL: Final = "llvm-mca"
 PROCESSORS: Final = ("cortex-a53", "cortex-a72", "cortex-a76", "cortex-a78")
 DOT_PRODUCTS: Final = PROCESSORS[2:]
 """These processors sum four byte products in one instruction."""
-IN_TILES: Final = 36 / 16
-"""How many products one Winograd product replaces in a 3×3 convolution with stride 1 (see `winograd.h`)."""
+IN_TILES, IN_WORDS = 144 / 49, 144 / 36
+"""How many products one of bytes or words replaces in a large tile (see `convolution.h`)."""
 LOOKED_UP: Final = 64
 """How many products one `tbl` replaces: four activations times 16 outputs."""
 ITERATIONS: Final = 100
@@ -40,14 +40,15 @@ def figures() -> Iterator[Figure]:
         looked_up = speed(neon, "tbl", LOOKED_UP, processor)
         if processor in DOT_PRODUCTS:
             int8 = speed(dot, "sdot", 16, processor)  # ONNX Runtime's kernels do the same
-            in_tiles, w1a8 = IN_TILES * int8, int8
+            in_tiles, w8a8 = IN_TILES * int8, int8
         else:
             int8 = speed(usual, "sadalp", 16, processor)
-            in_tiles, w1a8 = IN_TILES * speed(neon, "smlal", 8, processor), looked_up / 2
+            in_tiles = IN_TILES * speed(neon, r"smlal2?\s+v\d+\.8h", 8, processor)
+            w8a8 = IN_WORDS * speed(neon, r"smlal2?\s+v\d+\.4s", 4, processor)
         for precision, ours in (
             ("W4A4", in_tiles),
             ("W2A4", in_tiles),
-            ("W1A8", w1a8),
+            ("W8A8", w8a8),
             ("W1A4", max(looked_up, in_tiles)),
         ):
             note = f"predicted, {ours:.1f} products per cycle; int8 {int8:.1f}"
@@ -84,7 +85,7 @@ def densest(found: Sequence[list[str]], instruction: str) -> list[str]:
 
 
 def count(loop: Sequence[str], instruction: str) -> int:
-    return sum(line.startswith(f"\t{instruction}") for line in loop)
+    return sum(bool(re.match(f"\t{instruction}", line)) for line in loop)
 
 
 def cycles(loop: Sequence[str], processor: str) -> float:

@@ -43,11 +43,13 @@ static void *serve(void *nothing)
     size_t seen = 0;
     for (int64_t busy_us = now_us(); seen != posts || now_us() - busy_us < LINGER_US; sched_yield())
         if (seen != posts) {
-            seen = posts, reading++;
+            seen = posts;
+            reading++;
             Queue *queue = posted;
             if (queue != NULL)
                 work_off(queue, ++queue->joined);
-            reading--, busy_us = now_us();
+            reading--;
+            busy_us = now_us();
         }
     workers--;
     return nothing;
@@ -55,7 +57,8 @@ static void *serve(void *nothing)
 
 static void forget_workers(void)
 {
-    posted = NULL, workers = reading = 0;
+    posted = NULL;
+    workers = reading = 0;
 }
 
 __attribute__((constructor)) static void prepare_for_forks(void)
@@ -72,9 +75,11 @@ static void start_workers(size_t count)
     pthread_attr_setstacksize(&attributes, STACK_BYTES);
     pthread_attr_setdetachstate(&attributes, PTHREAD_CREATE_DETACHED);
     pthread_t thread;
-    for (size_t running = workers; running < count; running++)
-        if (workers++, pthread_create(&thread, &attributes, serve, NULL) != 0)
+    for (size_t running = workers; running < count; running++) {
+        workers++;
+        if (pthread_create(&thread, &attributes, serve, NULL) != 0)
             workers--;
+    }
     pthread_attr_destroy(&attributes);
 }
 
@@ -83,8 +88,10 @@ void in_parallel(Team team, Task *task, const void *job, size_t count, size_t wo
     const size_t threads = least(team.threads, 1 + least(count - 1, work / WORTH_A_THREAD));
     Queue queue = {task, job, count, threads, team.scratch + SHARED_SCRATCH, 0, 0}, *none = NULL;
     const bool is_shared = threads > 1 && atomic_compare_exchange_strong(&posted, &none, &queue);
-    if (is_shared)
-        posts++, start_workers(threads - 1);
+    if (is_shared) {
+        posts++;
+        start_workers(threads - 1);
+    }
     work_off(&queue, 0);
     if (is_shared)
         for (posted = NULL; reading > 0;)
