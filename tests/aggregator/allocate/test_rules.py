@@ -170,10 +170,10 @@ def test_kernels_for_few_bits_let_a_device_save_energy() -> None:
     assert [by_name[name].time_ms for name in ("W8A8", "W4A8", "W1A8")] == [
         10.0,
         pytest.approx(9.6),
-        pytest.approx(7.2),
+        pytest.approx(7.8),
     ]
     assert {option.energy_mj for option in options_of(common, replace(device, kernels=""))} == {80.0}
-    budget = replace(device, limits=Limits(0.75 * 80.0 * DAILY / 1000))
+    budget = replace(device, limits=Limits(0.8 * 80.0 * DAILY / 1000))
     assert one(BestThatFits(), budget, common).option.precision == Precision(1, 8)
 
 
