@@ -42,6 +42,10 @@ static const struct field HELPER = {.kind = MAP, .of = HELPER_FIELDS};
 static const struct field FAULT = {.kind = MAP, .of = FAULT_FIELDS};
 static const struct field ANSWERS_FIELDS[] = {{0}, {INTEGER_IN(0, 9999)}, {INTEGER_IN(0, 9999)}, {COUNT}, {0}};
 static const struct field ANSWERS = {.kind = MAP, .of = ANSWERS_FIELDS};
+static const struct field BACKEND_FIELDS[] = {
+    {0}, {TEXT_TO(16)}, {TEXT_TO(24)}, {INTEGER_IN(1, 4096)}, {NUMBER_TO(1e9), LATER}, {ENERGY, LATER},
+    {ONE_OF(SOURCES), LATER, .preset = "modelled"}, {NUMBER_TO(1), LATER}, {TEXT_TO(220), LATER}, {A_FLAG, LATER}, {0}};
+static const struct field BACKEND = {.kind = MAP, .of = BACKEND_FIELDS};
 
 /* A field's index is its key. */
 static const struct field STATE_FIELDS[] = {{0}, {ONE_OF(STATUSES)}, {COUNT}, {0}};
@@ -84,6 +88,8 @@ static const struct field BIRTH_FIELDS[] = {
     [BIRTH_MOST_PER_DAY] = {COUNT, LATER},
     [BIRTH_HELD_BACK] = {TEXT_TO(16), LATER},
     [BIRTH_GROUPS] = {COUNT, LATER},
+    [BIRTH_BACKENDS] = {LIST_TO(64, &BACKEND), LATER},
+    [BIRTH_BACKEND] = {TEXT_TO(32), LATER},
     {0},
 };
 static const struct field TELEMETRY_FIELDS[] = {
@@ -165,7 +171,7 @@ static const struct field MODEL_OFFER_FIELDS[] = {
     [MODEL_OFFER_HELD_OUT_BYTES] = {INTEGER_IN(0, POWER(30)), LATER},
     [MODEL_OFFER_MOST_PER_DAY] = {COUNT, LATER},
     [MODEL_OFFER_PICTURES] = {COUNT, LATER},
-    {0},
+    {TEXT_TO(32), LATER}, {0},
 };
 static const struct field AGENT_OFFER_FIELDS[] = {
     {0}, {TEXT_TO(32)}, {TEXT_TO(32)}, {DIGEST}, {PAYLOAD_BYTES}, {BYTES_TO(64)}, {ROUND}, {0}};

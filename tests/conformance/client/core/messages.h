@@ -1,8 +1,8 @@
-/* The message definitions: tests/conformance/v1/tables/messages-13.json as data (BF-015). */
+/* The message definitions: tests/conformance/v1/tables/messages-17.json as data (BF-015). */
 #pragma once
 #include "msgpack.h"
 
-enum { KEYS = 39 }; /* one more than the largest key */
+enum { KEYS = 41 }; /* one more than the largest key */
 
 /* A field's value. A list holds its packed items, with their number in `integer`. An enumeration holds its word, with
  * that word's index in `integer`. */
@@ -82,7 +82,9 @@ enum {
     BIRTH_CAMERA,
     BIRTH_MOST_PER_DAY,
     BIRTH_HELD_BACK,
-    BIRTH_GROUPS
+    BIRTH_GROUPS,
+    BIRTH_BACKENDS,
+    BIRTH_BACKEND
 };
 enum { SERVER_STATE_ONLINE = 1, SERVER_STATE_FLEET, SERVER_STATE_TELEMETRY_S };
 enum {
