@@ -87,7 +87,7 @@ def files_for(
         f"Image classifier for {target}, exported by bitfleet. It gives the exact file's class for {checked}.",
     )
     classifier, calibration = path.with_suffix(".classifier.npz"), None
-    files = {path: made, classifier: _classifier(exact, facts)}
+    files = {path: made, classifier: _classifier(exact, facts, features_id)}
     if TARGETS[target] is Form.FLOAT:
         np.save(buffer := BytesIO(), shown.pictures_NCHW.transpose(0, 2, 3, 1))
         calibration = str(path.with_suffix(".calibration.npy"))
@@ -114,8 +114,8 @@ def answers(model: bytes, features: str, pictures_NCHW: UInt8, progress: Progres
 
 def exact_answers(model: bytes, pictures_NCHW: UInt8) -> Answers:
     exact = ExactFile(model)
-    name, kind = exact.network.layers[-1].inputs[0], onnx_file.FLOAT if exact.precision.is_float else onnx_file.UINT8
-    return answers(onnx_file.with_output(model, name, kind), name, pictures_NCHW)
+    name = exact.network.layers[-1].inputs[0]
+    return answers(onnx_file.with_activations(model, name, exact.precision), name, pictures_NCHW)
 
 
 def likeness(found: Answers, exact: Answers) -> tuple[float, float]:
@@ -131,7 +131,7 @@ def _pictures(source: Path | None, network: Architecture) -> Pictures:
     return load_pictures(source, network, MOST_PICTURES, names=())
 
 
-def _classifier(exact: ExactFile, facts: Mapping[str, str]) -> bytes:
+def _classifier(exact: ExactFile, facts: Mapping[str, str], features_id: str) -> bytes:
     """Serialize what turns features into an answer. Outputs without a class are left out."""
     weight_KI, bias_K = exact.classifier()
     names_K = np.array(read_class_names(facts) or [str(label) for label in range(len(bias_K))])
@@ -144,6 +144,6 @@ def _classifier(exact: ExactFile, facts: Mapping[str, str]) -> bytes:
         names=names_K[used],
         centres=centres.codes_KI,
         unknown_above=centres.limit,
-        features_id=exact.features_id(),
+        features_id=features_id,
     )
     return buffer.getvalue()

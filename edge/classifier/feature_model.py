@@ -44,8 +44,7 @@ class Extractor:
         self, model: bytes, network: Architecture, precision: Precision, threads: int = 1, opener: Opener = session_of
     ) -> None:
         self._name = network.at(precision).layers[-1].inputs[0]
-        kind = onnx_file.FLOAT if precision.is_float else onnx_file.UINT8
-        self._session: Any = opener(onnx_file.with_output(model, self._name, kind), threads)
+        self._session: Any = opener(onnx_file.with_activations(model, self._name, precision), threads)
         self._exact = getattr(self._session, "exact", self._session)
         self._exact.disable_fallback()
         vars(self._exact).pop("_model_bytes", None)  # 11 MB that only a fallback to another provider needs

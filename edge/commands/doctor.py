@@ -319,8 +319,8 @@ def check_model(config: Config) -> Finding:
         return passed("none yet: it arrives after the fleet's first round")
     taken = memory()
     detail = (
-        f"version {slot.version} at {slot.precision} answers on {backend.threads} thread"
-        f"{'s' if backend.threads > 1 else ''}; this process uses {taken.now_bytes // MEGABYTE} MB with it,"
+        f"version {slot.version} at {slot.precision} answers on {plural(backend.threads, 'thread')};"
+        f" this process uses {taken.now_bytes // MEGABYTE} MB with it,"
         f" {taken.peak_bytes // MEGABYTE} at its peak"
     )
     tried = read_record(config.state_dir / JOURNAL_FILE).backends

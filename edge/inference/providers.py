@@ -81,7 +81,7 @@ class Engine:
         except (Inexpressible, ValueError, LookupError) as error:
             raise ProviderFailed(str(error)) from error
         exact = ExactFile(model)
-        self.provider, self.network, self._is_float = provider, exact.network, is_float
+        self.provider, self.network, self._precision = provider, exact.network, exact.precision
         self._features = self.network.layers[-1].inputs[0]
         self._coding, (self._weight_KI, self._bias_K) = exact.coding(self._features), exact.classifier()
         self._model, self._backbone = model, self._without_classifier(graph)
@@ -108,7 +108,7 @@ class Engine:
         if native == _OPENVINO:
             own["num_of_threads"] = str(threads)  # no `cache_dir`: 1.24 writes that file again at every load
         elif native == _TENSORRT:
-            own, others = {"trt_fp16_enable": "True"} if self._is_float else own, [_CUDA]
+            own, others = {"trt_fp16_enable": "True"} if self._precision.is_float else own, [_CUDA]
             own |= {"trt_engine_cache_enable": "True", "trt_engine_cache_path": str(folder)} if folder else {}
         try:
             session = runtime().InferenceSession(
@@ -129,15 +129,16 @@ class Engine:
         stored_NI = np.concatenate(rows)
         if not np.isfinite(stored_NI).all():
             raise ProviderFailed("gives features that are not finite")
-        if not self._is_float:
+        if not self._precision.is_float:
             stored_NI = np.rint(stored_NI).clip(0, 255).astype(np.uint8)
         return (np.einsum("ni,ki->nk", stored_NI, self._weight_KI) + self._bias_K).astype(np.float32), stored_NI
 
     def exact_session(self, threads: int) -> Any:
         """Open the exact file on the CPU, with the same outputs as `run`. Raises ModelRefused."""
-        model, kind = self._model, onnx_file.FLOAT if self._is_float else onnx_file.UINT8
-        has_features = self._features in onnx_file.Model(model).outputs
-        return session_of(model if has_features else onnx_file.with_output(model, self._features, kind), threads)
+        model = self._model
+        if self._features not in onnx_file.Model(model).outputs:
+            model = onnx_file.with_activations(model, self._features, self._precision)
+        return session_of(model, threads)
 
     def distance(self, stored: Any, exact: Any) -> float:
         """Return the relative distance of a picture's features from the exact ones."""

@@ -160,7 +160,7 @@ def with_features(model: bytes, personal: PersonalClassifier | None = None) -> b
         if personal is not None or Centres.parse(facts) is not None:
             network, precision = identify(facts)
             name = personal.reads if personal else network.at(precision).layers[-1].inputs[0]
-            return onnx_file.with_output(model, name, onnx_file.FLOAT if precision.is_float else onnx_file.UINT8)
+            return onnx_file.with_activations(model, name, precision)
     return model
 
 

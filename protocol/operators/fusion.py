@@ -17,7 +17,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from protocol.operators.onnx_file import INT4, INT8, INT64, UINT8, Model, Node, Tensor
+from protocol.operators.onnx_file import INT4, INT8, INT64, UINT8, Model, Node, Tensor, attribute
 
 DOMAIN: Final = "bitfleet.fused"
 QUANTIZED_CONV: Final = "QuantizedConv"
@@ -74,7 +74,7 @@ class _Fusion:
         """Transpose these values back to NCHW if they only exist as NHWC."""
         for name in names:
             if name not in self.made and name + PIXELS in self.made:
-                self._append(Node("Transpose", [name + PIXELS], [name], attributes=[_integers("perm", _TO_PLANES)]))
+                self._append(Node("Transpose", [name + PIXELS], [name], attributes=[attribute("perm", _TO_PLANES)]))
 
     def used_nodes(self) -> list[Node]:
         """Return the nodes whose results are used."""
@@ -122,7 +122,7 @@ class _Fusion:
 
     def _as_pixels(self, name: str) -> str:
         if name + PIXELS not in self.made:
-            self._append(Node("Transpose", [name], [name + PIXELS], attributes=[_integers("perm", _TO_PIXELS)]))
+            self._append(Node("Transpose", [name], [name + PIXELS], attributes=[attribute("perm", _TO_PIXELS)]))
         return name + PIXELS
 
     def _only_reader(self, name: str, operator: str) -> Node | None:
@@ -198,9 +198,4 @@ class _Fusion:
 def _is_stem_pool(pool: Node) -> bool:
     """Whether a pooling has the only window that the kernels support."""
     window = {"kernel_shape": (3, 3), "strides": (2, 2), "pads": (1, 1, 1, 1)}
-    return set(map(bytes, pool.attributes)) == {_integers(*each) for each in window.items()}
-
-
-def _integers(name: str, values: Iterable[int]) -> bytes:
-    """Encode an attribute as the onnx package does: small integers (field 8) of type INTS (7)."""
-    return bytes([0x0A, len(name), *name.encode(), *(byte for each in values for byte in (0x40, each)), 0xA0, 1, 7])
+    return set(map(bytes, pool.attributes)) == {attribute(*each) for each in window.items()}

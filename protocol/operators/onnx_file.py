@@ -15,6 +15,7 @@ import numpy as np
 import numpy.typing as npt
 
 from protocol.codec.varint import varint
+from protocol.model.precision import Precision
 
 Bytes = bytes | memoryview
 
@@ -158,6 +159,11 @@ def with_output(model: bytes, name: str, kind: int) -> bytes:
     """Expose the intermediate value `name`, with element type `kind`, as an additional output."""
     value = _field(1, name.encode()) + _field(2, _field(1, _number(1, kind)))
     return model + _field(_GRAPH, _field(_OUTPUT, value))
+
+
+def with_activations(model: bytes, layer: str, precision: Precision) -> bytes:
+    """Expose a layer's output, in the type that a model of this precision stores it in."""
+    return with_output(model, layer, FLOAT if precision.is_float else UINT8)
 
 
 def metadata(model: bytes) -> dict[str, str]:

@@ -18,7 +18,8 @@ static int runs_here(void)
 }
 
 const Path convolution_avx512 = {
-    {"avx512", runs_here}, .narrower = &convolution_avx2, .lanes = LANES, .most_looks = 2, .list_channels = {256, 256}, LOOPS,
+    {"avx512", runs_here}, .narrower = &convolution_avx2, .lanes = LANES, .most_looks = 2,
+    .list_channels = {256, 256}, LOOPS,
 };
 
 #endif

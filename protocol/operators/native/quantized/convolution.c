@@ -28,7 +28,8 @@ static uint8_t largest_weight(const Definition *d, uint8_t *smallest)
         uint8_t size = (uint8_t)abs(d->weight[i]);
         least = size < least ? size : least, most = size > most ? size : most;
     }
-    return *smallest = least, most;
+    *smallest = least;
+    return most;
 }
 
 const char *convolution_fault(const Definition *d)
@@ -125,7 +126,8 @@ static void pack(const Definition *d, const Layer *layer, int8_t *restrict windo
 /* Halves the packed weights. Lists wait for them more than they compute. Returns 0 if out of memory. */
 static int pack_nibbles(Layer *layer)
 {
-    const size_t bytes = layer->blocks * (layer->block_bytes /= 2);
+    layer->block_bytes /= 2;
+    const size_t bytes = layer->blocks * layer->block_bytes;
     uint8_t *whole = layer->packed, *restrict halved = layer->packed = aligned_alloc(BLOCK, bytes);
     for (size_t at = 0; at < bytes && halved != NULL; at += BLOCK)
         for (size_t i = 0; i < BLOCK; i++)
@@ -171,7 +173,7 @@ Layer *convolution_prepare(const Definition *d, const Path *path)
         return NULL;
     *layer = (Layer){
         .path = path, .channels = d->channels, .outputs = d->outputs,
-        .blocks = (d->outputs + BLOCK - 1) / BLOCK, .rows = d->rows, .columns = d->columns,
+        .blocks = parts(d->outputs, BLOCK), .rows = d->rows, .columns = d->columns,
         .row_stride = d->row_stride, .column_stride = d->column_stride, .top = d->top, .left = d->left,
         .bottom = d->bottom, .right = d->right, .x_zero = d->x_zero, .x_high = d->x_high,
         .y_zero = d->y_zero, .low = d->low, .high = d->high, .has_shortcut = d->has_shortcut,
@@ -185,8 +187,8 @@ Layer *convolution_prepare(const Definition *d, const Path *path)
     measure(d, layer);
     choose_method(d, layer);
     size_t group = layer->method->group, all = layer->blocks * BLOCK;
-    layer->pixel = layer->planes ? (d->channels + group - 1) / group * group : d->channels;
-    layer->steps = (d->columns * layer->pixel + group - 1) / group;
+    layer->pixel = layer->planes ? parts(d->channels, group) * group : d->channels;
+    layer->steps = parts(d->columns * layer->pixel, group);
     int in_pairs = layer->method == path->products && !path->is_signed && !path->has_dot_products &&
                    2 * FEW_STEPS * d->x_high * layer->largest > INT16_MAX;
     layer->steps += in_pairs && layer->steps % 2;
@@ -205,8 +207,10 @@ Layer *convolution_prepare(const Definition *d, const Path *path)
     if (in_pairs && !pairs_fit(layer))
         pack(d, layer, buffer);
     free(buffer);
-    if (layer->in_nibbles && !pack_nibbles(layer))
-        return layer_release(layer), NULL;
+    if (layer->in_nibbles && !pack_nibbles(layer)) {
+        layer_release(layer);
+        return NULL;
+    }
     size_t window = d->channels * d->rows * d->columns;
     for (size_t o = 0; o < d->outputs; o++) {
         int32_t sum = 0;

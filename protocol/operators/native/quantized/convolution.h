@@ -64,7 +64,7 @@ typedef enum {
 enum {
     LARGE_SIDE = 4,
     MOST_POINTS = 7,
-    MOST_TILES = 32,           /* small tiles per task, or twice the large ones; they take up to 400 kB of stack */
+    MOST_TILES = 32,           /* small tiles per task, or half as many large ones; up to 400 kB of stack */
     SMALL_TILE_CHANNELS = 512, /* the most channels, which limits the stack */
     LARGE_TILE_CHANNELS = 128, /* the weights take up to eight times the memory, so wider layers would wait for them */
 };
@@ -217,8 +217,8 @@ static inline size_t outputs_in(const Layer *layer, size_t block)
 /* The transformed weights [step][BLOCK][group] at one position of a tile. */
 static inline uint8_t *tile_weights(const Layer *layer, size_t block, size_t position)
 {
-    const size_t points = shapes[layer->tiling].points;
-    return layer->transformed + (block * points * points + position) * layer->channels * BLOCK * shapes[layer->tiling].bytes;
+    const size_t points = shapes[layer->tiling].points, bytes = shapes[layer->tiling].bytes;
+    return layer->transformed + (block * points * points + position) * layer->channels * BLOCK * bytes;
 }
 
 extern const Path convolution_vnni, convolution_avx512, convolution_avx2, convolution_dot, convolution_neon;

@@ -16,8 +16,10 @@ INLINED void write_list(const uint8_t *x, size_t channels, int headroom, size_t 
         for (uint64_t found = nonzero(load_some(x + first, channels - first)); found; found &= found - 1) {
             const size_t c = first + FIRST_OF(found);
             int size = LISTED == 1 ? x[c] : LISTED == 2 ? x[c] + x[c + 1] : 0;
-            if (total + size > headroom)
-                *run = (uint16_t)(to - run), *to = (uint16_t)total, run = to + 1, to += 2, total = 0;
+            if (total + size > headroom) {
+                *run = (uint16_t)(to - run), *to++ = (uint16_t)total;
+                run = to++, total = 0;
+            }
             total += size;
             if (LISTED == 1 && size > -INT8_MIN) /* they are negated, so two signed bytes reach 255 */
                 *to++ = (uint16_t)(c * apart), *to++ = (uint8_t)INT8_MIN, size += INT8_MIN;

@@ -90,11 +90,13 @@ static void products_sum(const Layer *layer, const Picture *picture, const uint8
     const size_t run = layer->steps * STEP, most = (size_t)(INT16_MAX / (product > 0 ? product : 1));
     Matrices m = {NULL, weights, (uint32_t *)sums, count, 0, outputs, 0, BLOCK, 1};
     for (size_t row = 0; row < layer->rows; row++)
-        for (size_t at = 0; at < run; at += m.bytes, m.weights += m.bytes * BLOCK, m.is_first = 0)
+        for (size_t at = 0; at < run; at += m.bytes, m.weights += m.bytes * BLOCK, m.is_first = 0) {
+            m.bytes = most < FEW_STEPS ? run : smaller(run - at, most * STEP);
             if (most < FEW_STEPS)
-                m.bytes = run, multiply_matrices(&m, window, row * picture->row_bytes, THREES);
+                multiply_matrices(&m, window, row * picture->row_bytes, THREES);
             else
-                m.bytes = smaller(run - at, most * STEP), multiply_matrices(&m, window, row * picture->row_bytes + at, BYTES);
+                multiply_matrices(&m, window, row * picture->row_bytes + at, BYTES);
+        }
 }
 
 static const Method products = {ROWS, WINDOWS, STEP, 1, products_prepare, products_sum};

@@ -172,7 +172,8 @@ static void return_buffer(Buffer *buffer)
 static size_t reserve(size_t *size, size_t bytes)
 {
     const size_t at = *size;
-    return *size += parts(bytes, LINE) * LINE, at;
+    *size += parts(bytes, LINE) * LINE;
+    return at;
 }
 
 /* Lays out the run's pictures for its method, and gives them memory. Returns NULL if there is none. */
@@ -183,9 +184,11 @@ static Buffer *allocate(Run *run, size_t pictures)
     const size_t gap = run->method == layer->path->lists ? LINE : 0; /* or lists would crowd a few cache sets */
     picture->pixel_bytes = layer->pixel * run->method->bytes + gap;
     picture->row_bytes = run->columns * picture->pixel_bytes;
-    const size_t halves = (size_t)layer->halves, rows = pictures * picture->rows, bytes = rows * halves * picture->row_bytes;
+    const size_t halves = (size_t)layer->halves, rows = pictures * picture->rows;
+    const size_t bytes = rows * halves * picture->row_bytes;
     /* The last steps may read beyond a window, and tiles beyond the picture. */
-    const size_t beyond = LINE + (layer->tiling && !gap ? (LARGE_SIDE - 1) * (picture->row_bytes + picture->pixel_bytes) : 0);
+    const size_t overhang = layer->tiling != NO_TILES && run->method == layer->path->products ? LARGE_SIDE - 1 : 0;
+    const size_t beyond = LINE + overhang * (picture->row_bytes + picture->pixel_bytes);
     size_t size = 0;
     const size_t recoded = reserve(&size, pictures * run->height * run->width * layer->channels + layer->channels);
     const size_t outside = reserve(&size, picture->pixel_bytes * halves);
@@ -201,7 +204,8 @@ static Buffer *allocate(Run *run, size_t pictures)
         run->pooled = run->y, run->y = buffer->bytes + unpooled;
     memset(picture->bytes + bytes, 0, beyond);
     picture->half_bytes = picture->pixel_bytes;
-    run->method->prepare(layer, picture, memset(run->recoded, layer->x_zero, layer->channels), 1, run->outside, run->totals);
+    memset(run->recoded, layer->x_zero, layer->channels);
+    run->method->prepare(layer, picture, run->recoded, 1, run->outside, run->totals);
     picture->half_bytes = rows * picture->row_bytes;
     return buffer;
 }

@@ -1,7 +1,6 @@
 /* Winograd's method (the "tiles" of convolution.h): transforming a layer's weights, and cutting pictures into tiles. */
 
 #include <stdlib.h>
-#include <string.h>
 
 #include "convolution.h"
 
@@ -101,7 +100,8 @@ static int fits_words(const Layer *layer, size_t position, size_t run)
 
 int tiles_prepare(const Definition *d, Layer *layer)
 {
-    const size_t positions = shapes[layer->tiling].points * shapes[layer->tiling].points, bytes = shapes[layer->tiling].bytes;
+    const size_t positions = shapes[layer->tiling].points * shapes[layer->tiling].points;
+    const size_t bytes = shapes[layer->tiling].bytes;
     const size_t group = parts(layer->path->products->group, bytes);
     layer->transformed = aligned_alloc(BLOCK, layer->blocks * positions * d->channels * BLOCK * bytes);
     layer->lifted = calloc(layer->blocks, sizeof *layer->lifted);
@@ -173,7 +173,8 @@ void tiles_compute(void *state, size_t task)
     const Run *run = state;
     const Layer *layer = run->layer;
     const Picture *picture = &run->picture;
-    const size_t side = shapes[layer->tiling].side, across = parts(run->out_width, side), down = parts(picture->out_rows, side);
+    const size_t side = shapes[layer->tiling].side;
+    const size_t across = parts(run->out_width, side), down = parts(picture->out_rows, side);
     const size_t groups = groups_in(run), shares = tiles_tasks(run) / groups, share = task / groups;
     const size_t first = tiles_in(run) * (task % groups) / groups, end = tiles_in(run) * (task % groups + 1) / groups;
     Tile tiles[MOST_TILES];

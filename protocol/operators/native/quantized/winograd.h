@@ -94,8 +94,8 @@ INLINED void transform_sums(const uint32_t *products, const uint32_t *lifted, ui
 INLINED void compute_tiles(const Run *run, const Tile *tiles, size_t count, size_t block, size_t end, const Tiling tiling)
 {
     const Layer *layer = run->layer;
-    const size_t side = shapes[tiling].side, positions = shapes[tiling].points * shapes[tiling].points, bytes = shapes[tiling].bytes;
-    const size_t channels = layer->channels, tile_bytes = channels * bytes;
+    const size_t side = shapes[tiling].side, positions = shapes[tiling].points * shapes[tiling].points;
+    const size_t bytes = shapes[tiling].bytes, channels = layer->channels, tile_bytes = channels * bytes;
     /* The gaps keep rows out of each other's cache sets, and take the excess of the last register. */
     const size_t apart = ((parts(count * tile_bytes, LINE) + 1) | 1) * LINE, sums_apart = positions * BLOCK + LINE / 4;
     uint8_t activations[positions * apart] __attribute__((aligned(LINE)));

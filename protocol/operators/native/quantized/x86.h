@@ -203,7 +203,8 @@ INLINED void multiply_run(const uint16_t *entry, const uint16_t *end, const uint
             UNROLL for (int v = 0; v < HALF; v++) {
                 V x = SET16((short)entry[1]), both = LOAD(weights + entry[0] + v * LANES);
                 IN_ORDER(both);
-                words[v] = add_pairs(words[v], x, AND(both, SET8(15))), words[HALF + v] = add_pairs(words[HALF + v], x, both);
+                words[v] = add_pairs(words[v], x, AND(both, SET8(15)));
+                words[HALF + v] = add_pairs(words[HALF + v], x, both);
             }
         } while ((entry += 2) < end);
         UNROLL for (int v = 0; v < HALF; v++)

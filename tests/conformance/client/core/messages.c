@@ -171,7 +171,8 @@ static const struct field MODEL_OFFER_FIELDS[] = {
     [MODEL_OFFER_HELD_OUT_BYTES] = {INTEGER_IN(0, POWER(30)), LATER},
     [MODEL_OFFER_MOST_PER_DAY] = {COUNT, LATER},
     [MODEL_OFFER_PICTURES] = {COUNT, LATER},
-    {TEXT_TO(32), LATER}, {0},
+    [MODEL_OFFER_BACKEND] = {TEXT_TO(32), LATER},
+    {0},
 };
 static const struct field AGENT_OFFER_FIELDS[] = {
     {0}, {TEXT_TO(32)}, {TEXT_TO(32)}, {DIGEST}, {PAYLOAD_BYTES}, {BYTES_TO(64)}, {ROUND}, {0}};
