@@ -1,16 +1,33 @@
 """Settings and fixtures for the whole suite."""
 
+import atexit
 import gc
 import os
+import shutil
 import signal
 import socket
+import tempfile
 from collections.abc import Iterator
+from pathlib import Path
 
 import paho.mqtt.client
 import pytest
 from hypothesis import HealthCheck, settings
 from support.servers.programs import PROGRAMS, find
 
+
+def _new_home() -> str:
+    """Keep tests away from a fleet that the developer runs. Only caches and the settings of installers are shared."""
+    home = Path(tempfile.mkdtemp(prefix="bitfleet-home-"))
+    atexit.register(shutil.rmtree, home, ignore_errors=True)
+    (home / ".config").mkdir()
+    for name in (".cache", ".config/pip", ".pip", ".netrc", ".gitconfig"):
+        if (Path.home() / name).exists():
+            (home / name).symlink_to(Path.home() / name)
+    return str(home)
+
+
+os.environ["HOME"] = _new_home()  # before any module copies the environment
 os.environ["ORT_DISABLE_TELEMETRY"] = "1"  # for tests that import onnxruntime before our packages do
 signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background job ignores it, and its children would
 CI = os.environ.get("CI") == "true"
