@@ -24,6 +24,10 @@ from protocol.wire.signing import VerifyKey
 POLL_INTERVAL_S: Final = 1.0
 REPORT_EVERY: Final = 5
 """Number of polls between reports."""
+REPORTING_S: Final = 0.03
+"""A report reads all devices. With thousands, reports are spaced out to take this much CPU time per poll."""
+MOST_POLLS: Final = 10
+"""The limit of that spacing: a third of the time after which the root takes a leaf to be offline."""
 LONGEST_PAUSE_S: Final = 15.0
 ROOT_KEY: Final = "root-key"
 VOUCHED_S: Final = 60.0
@@ -124,23 +128,28 @@ class RootClient:
     # --- the exchange ---
 
     def _run(self) -> None:
-        pause_s, polls = POLL_INTERVAL_S, 0
+        pause_s, polls_left = POLL_INTERVAL_S, 0
         while not self._stopping.is_set():
             try:
                 self._poll()
-                if polls % REPORT_EVERY == 0:
-                    self._exchange.set_clock()
-                    self._exchange.report(self.name, self._key, self._report(self._exchange.own_address()))
+                polls_left = polls_left or self._send_report()
                 self._accept_invitations()
                 self._submit_sums()
             except Exception as error:  # noqa: BLE001 (the thread must keep running)
                 pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
                 self._set_problem(described(error, "the root aggregator's database"))
-                polls = 0
+                polls_left = 0
             else:
                 self._set_problem("")
-                pause_s, polls = POLL_INTERVAL_S, polls + 1
+                pause_s, polls_left = POLL_INTERVAL_S, polls_left - 1
             self._stopping.wait(pause_s)
+
+    def _send_report(self) -> int:
+        """Report to the root, and return the number of polls until the next report."""
+        began_s = time.thread_time()
+        self._exchange.set_clock()
+        self._exchange.report(self.name, self._key, self._report(self._exchange.own_address()))
+        return min(max(REPORT_EVERY, round((time.thread_time() - began_s) / REPORTING_S)), MOST_POLLS)
 
     def _set_problem(self, problem: str) -> None:
         """Record the current problem, or an empty string for none, and log it if it changed."""

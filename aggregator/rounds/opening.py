@@ -77,7 +77,9 @@ def _given(now: Occasion, given: RootRound) -> Step:
     """Return a leaf's part in a round that its root has opened on the ladder."""
     kind = kinds.of_round(Round(terms=asdict(given.terms)))
     base = now.session.get_one(Model, given.trial.number) if given.trial else versions.current(now.session)
-    return Step(kind, base, kind.devices_for(now, base))
+    root = now.context.fleet.root
+    most = given.terms.leaves[root.name] if root and kind.is_sampled else None
+    return Step(kind, base, kind.devices_for(now, base)[:most])
 
 
 def _open(context: JobContext, current: Round, step: Step) -> bool:

@@ -113,7 +113,8 @@ class FeatureSums:
         kinds = sorted(set(zip(labels_N.tolist(), folds_N.tolist(), strict=True)))
         places = {kind: np.flatnonzero((labels_N == kind[0]) & (folds_N == kind[1])) for kind in kinds}
         # float64 products are exact below 2⁵³, and BLAS is many times faster than NumPy's integer product.
-        products_II = (x_NI.astype(np.float64).T @ x_NI).astype(np.int64)
+        real_NI = x_NI.astype(np.float64)
+        products_II = (real_NI.T @ real_NI).astype(np.int64)
         return cls(
             products_II,
             {kind: x_NI[place_M].sum(axis=0) for kind, place_M in places.items()},
@@ -194,7 +195,7 @@ def encode(sums: FeatureSums, backbone: bytes, source: bytes) -> bytes:
         [sums.products_II[_upper(sums.inputs)], *(sums.labelled[row.label, row.fold] for row in rows)]
     )
     planes = values_N.astype("<i8").view(np.uint8).reshape(-1, 8).T.tobytes()
-    return start(MAGIC, to_map(header)) + zlib.compress(planes, 9)
+    return start(MAGIC, to_map(header)) + zlib.compress(planes)  # level 9 saves 0.3 % in three times as long
 
 
 def decode(data: bytes | memoryview) -> tuple[SumsHeader, FeatureSums]:

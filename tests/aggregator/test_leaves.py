@@ -34,7 +34,7 @@ from aggregator.merge.serialization import to_bytes
 from aggregator.models import deployed
 from aggregator.monitoring import leaf_report
 from aggregator.mqtt.presence import GRACE_S
-from aggregator.rounds.kinds import solve
+from aggregator.rounds.kinds import score, solve
 from aggregator.rounds.paths import leaves
 from aggregator.service import open_service
 from aggregator.settings import shared_job
@@ -162,6 +162,18 @@ def test_leaves_train_the_backbone_of_one_aggregator(tree, open_fleet):
     assert Ladder(root, right).rung("W8A8").trained
     assert not any(row.refusal for row in root.rows(LeafSum))
     assert {row.state for fleet in grown.fleets.values() for row in fleet.rows(Round)} == {"announced"}
+
+
+def test_leaves_share_the_devices_that_measure_a_version(tree, monkeypatch):
+    monkeypatch.setattr(score, "MOST_DEVICES", 4)
+    grown = tree("north", "east", devices=6, rounds=0, job=replace(LADDER, precisions=LADDER.precisions[:1]))
+    root, north, east = grown.fleets.values()
+    ladders = {fleet: Ladder(fleet, {"W8A8": (80, 90)}) for fleet in (north, east)}
+    grown.answer = lambda device: ladders[device.fleet].answer(device)
+    for name in "abcdef":
+        ladders[north if name < "d" else east].join(name)
+    grown.until(lambda: any(row.scores for row in root.rows(Model)))
+    assert next(sorted(row.scores) for row in root.rows(Model) if row.scores) == ["a", "b", "d", "e"]
 
 
 def test_training_waits_for_a_leaf_of_an_earlier_release(tree, monkeypatch):

@@ -56,10 +56,10 @@ class Occasion:
         """The online devices that have pictures. This is cheaper to find than `ready`."""
         return set(self.session.scalars(select(Device.id).where(self._is_there)))
 
-    def names_that_can(self, capability: str) -> set[str]:
+    def names_that_can(self, capability: str, most: int | None = None) -> set[str]:
         """Return those of `names_there` that list something among their codecs."""
         can = Device.birth["codecs"].as_string().contains(f'"{capability}"')
-        return set(self.session.scalars(select(Device.id).where(self._is_there, can)))
+        return set(self.session.scalars(select(Device.id).where(self._is_there, can).limit(most)))
 
     def with_pictures(self, most: int) -> Sequence[Device]:
         """Load up to `most` of `names_there`."""
@@ -208,6 +208,7 @@ class RoundKind(ABC):
         failure: begins the note on a round whose sum was of no use.
         keeps_sums: whether a device's answer stays in use until its next one, so that late answers count too.
         is_patient: whether a round goes on past its deadline while a device reports progress.
+        is_sampled: whether a few devices stand for all. A leaf then selects only as many as its root asks for.
         carries_over: whether late updates can be merged in the next round.
         trains_classifier: whether devices that can only train the classifier do so.
         helpers_need: the capability that helpers need to unmask a total.
@@ -219,6 +220,7 @@ class RoundKind(ABC):
     failure: ClassVar[str]
     keeps_sums: ClassVar[bool] = False
     is_patient: ClassVar[bool] = False
+    is_sampled: ClassVar[bool] = False
     carries_over: ClassVar[bool] = False
     trains_classifier: ClassVar[bool] = False
     helpers_need: ClassVar[str] = ""

@@ -7,6 +7,7 @@ are still cached from the sums, so this takes a moment.
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, replace
 from functools import partial
+from math import ceil
 from typing import Any, Final
 
 from pydantic import TypeAdapter
@@ -65,7 +66,7 @@ class Score(RoundKind):
     """A version on trial is released if it does well enough."""
 
     name, sent, failure = "score", "the accuracy that they measured", "the accuracy was not measured"
-    is_patient = True
+    is_patient = is_sampled = True
 
     def settings(self, job: Job) -> frozenset[str]:  # noqa: ARG002
         return frozenset({"deadline_factor"})
@@ -102,10 +103,13 @@ class Score(RoundKind):
         return now.first(MOST_DEVICES, trusted & now.names_that_can(CAPABILITY))
 
     def able(self, now: Occasion) -> int:
-        return min(MOST_DEVICES, len(now.names_that_can(CAPABILITY)))
+        return len(now.names_that_can(CAPABILITY, MOST_DEVICES))
 
     def terms(self, context: JobContext, number: int, step: Step) -> RoundTerms:  # noqa: ARG002
-        return RoundTerms(leaves=dict(step.leaves), scored=step.model.backbone, ladder=True)
+        """Divide `MOST_DEVICES` among the leaves."""
+        able = max(MOST_DEVICES, sum(step.leaves.values()))
+        shares = {name: ceil(count * MOST_DEVICES / able) for name, count in step.leaves.items()}
+        return RoundTerms(leaves=shares, scored=step.model.backbone, ladder=True)
 
     def prepare(self, context: JobContext, current: Round, step: Step) -> None:  # noqa: ARG002
         current.note = f"{step.rung} is measured"
