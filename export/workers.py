@@ -37,7 +37,7 @@ def run_all(
     with ExitStack() as running:
         while waiting or busy:
             needed = min(workers - len(busy), len(waiting))
-            idle += [running.enter_context(_worker(function)) for _ in range(needed - len(idle))]
+            idle += [running.enter_context(worker(function)) for _ in range(needed - len(idle))]
             for _ in range(needed):
                 pipe, key = idle.pop(), waiting.popleft()
                 busy[pipe] = key
@@ -56,9 +56,9 @@ def run_all(
 
 
 @contextmanager
-def _worker(function: Callable[[Any], Any]) -> Iterator[Connection]:
-    """Run a worker for the duration of the block, and provide the pipe to it."""
-    context = get_context("spawn")
+def worker(function: Callable[[Any], Any], *, from_fork_server: bool = False) -> Iterator[Connection]:
+    """Run a worker for the duration of the block. Its pipe answers each task with a result and an exception or None."""
+    context = get_context("forkserver") if from_fork_server else get_context("spawn")
     ours, theirs = context.Pipe()
     process = context.Process(target=_serve, args=(function, theirs))
     with ours:

@@ -1,21 +1,17 @@
-"""A pool of worker processes that all runs share. Each computes with one thread, and exits with this process.
+"""A pool of worker processes that all runs share. Each computes with one thread, and exits with this process."""
 
-Workers watch a pipe whose other end only this process holds. When it closes, they exit immediately, even in the middle
-of a task. This process closes the pipe after Ctrl-C, and the kernel closes it after SIGKILL.
-"""
-
-import multiprocessing
-import os
-import signal
-import threading
 from collections.abc import Callable
-from concurrent.futures import Future, ProcessPoolExecutor
-from contextlib import AbstractContextManager
-from multiprocessing import forkserver
+from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures.process import BrokenProcessPool
+from contextlib import AbstractContextManager, ExitStack
+from functools import partial
+from multiprocessing import set_forkserver_preload
 from multiprocessing.connection import Connection
-from typing import Final, ParamSpec, Protocol, TypeVar
+from operator import call
+from queue import SimpleQueue
+from typing import Final, ParamSpec, Protocol, TypeVar, cast
 
-from export.workers import own_modules_first
+from export.workers import worker
 
 PRELOADED: Final = ["aggregator.context", "export.passes"]
 """Preloads the slowest imports: SQLAlchemy and ONNX.
@@ -49,37 +45,38 @@ class Workers(Protocol):
 
 
 class WorkerPool(AbstractContextManager["WorkerPool"]):
-    """A process pool that does not wait for its tasks on exit.
+    """A process pool that does not wait for its tasks on exit. A task whose worker has died raises BrokenProcessPool.
 
     `processor` is their PyTorch device; several workers may share one.
     """
 
     def __init__(self, workers: int, processor: str) -> None:
-        context = multiprocessing.get_context("forkserver")
-        context.set_forkserver_preload(PRELOADED)
-        with own_modules_first():
-            forkserver.ensure_running()
-        held, self._parent_pipe = context.Pipe(duplex=False)
-        self.workers, self.processor = workers, processor
-        self._pool = ProcessPoolExecutor(workers, mp_context=context, initializer=_prepare, initargs=(held,))
+        set_forkserver_preload(PRELOADED)
+        self.workers, self.processor, self._idle = workers, processor, SimpleQueue[Connection]()
+        with ExitStack() as running:
+            self._threads = running.enter_context(ThreadPoolExecutor(workers))
+            for _ in range(workers):
+                self._idle.put(running.enter_context(worker(call, from_fork_server=True)))
+            self._running = running.pop_all()
 
     def share(self, data: bytes) -> bytes:
         return data
 
     def submit(self, function: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> Future[R]:
-        return self._pool.submit(function, *args, **kwargs)
+        return self._threads.submit(self._run, partial(function, *args, **kwargs))
+
+    def _run(self, task: Callable[[], R]) -> R:
+        pipe = self._idle.get()
+        try:
+            pipe.send(task)
+            result, error = pipe.recv()
+        except (EOFError, OSError) as ended:
+            raise BrokenProcessPool("a worker has ended") from ended
+        finally:
+            self._idle.put(pipe)
+        if error is not None:
+            raise error
+        return cast("R", result)
 
     def __exit__(self, *_: object) -> None:
-        self._parent_pipe.close()
-        self._pool.shutdown(wait=True, cancel_futures=True)
-
-
-def _prepare(parent_pipe: Connection) -> None:
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # a terminal sends Ctrl-C to all processes; the parent decides
-    signal.signal(signal.SIGTERM, signal.SIG_DFL)
-    threading.Thread(target=_exit_when_closed, args=(parent_pipe,), name="leash", daemon=True).start()
-
-
-def _exit_when_closed(parent_pipe: Connection) -> None:
-    parent_pipe.poll(None)
-    os._exit(1)
+        self._running.close()
