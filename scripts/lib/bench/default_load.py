@@ -39,8 +39,8 @@ MAX_VERSION_S: Final = at_most(5)
 MAX_RSS_MB: Final = at_most(400)
 MAX_GROWTH: Final = at_most(12)
 SETTLE_S: Final = 3.0
-IDLE_S: Final = 30.0
-"""Includes one check of the fleet's health."""
+IDLE_S: Final = 60.0
+"""Includes two checks of the fleet's health, and several reports of a leaf."""
 WITHIN_S: Final = 1800.0
 
 

@@ -75,6 +75,7 @@ class Member:
     _broadcasts: set[str] = field(default_factory=set)
     """The topics of the base models that it has subscribed to."""
     _reports_at_s: float = 0.0
+    _reports_every_s: float = 0.0
     _pause_s: float = FIRST_PAUSE_S
     _received_bytes: dict[bytes, int] = field(default_factory=dict)
     _begun: dict[str, float] = field(default_factory=dict)
@@ -160,11 +161,12 @@ class Member:
         self.send(self.agent.due(now_s))
 
     def report(self, now_s: float) -> None:
-        """Send telemetry if it is due."""
-        if self.present and now_s >= self._reports_at_s:
-            if self._reports_at_s:
-                self.send([self.agent.report()])
-            self._reports_at_s = now_s + self.agent.telemetry_s * (1.0 if self._reports_at_s else self.rng.random())
+        """Send telemetry if it is due. Devices spread over each new interval, or it would come in waves."""
+        if self._reports_every_s != (every_s := self.agent.telemetry_s):
+            self._reports_every_s, self._reports_at_s = every_s, now_s + every_s * self.rng.random()
+        elif self.present and now_s >= self._reports_at_s:
+            self.send([self.agent.report()])
+            self._reports_at_s = now_s + every_s
 
     def _begin(self, offer: Offer, now_s: float) -> None:
         if offer.task not in self._begun:
