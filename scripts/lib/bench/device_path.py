@@ -33,6 +33,7 @@ from edge.training.process import FeaturesRequest
 from edge.training.task import TrainingTask, read_result
 from export.calibration import synthetic
 from export.check import export_model
+from export.workers import worker
 from protocol.model.initial import initial_tensors
 from protocol.model.precision import Precision
 from protocol.model.rungs import network_of, parse_rung, precision_of
@@ -72,13 +73,22 @@ def feature_threads(arguments: Namespace) -> Iterator[Figure]:
     """Compare the wall time of a whole task, from loading the model to the encoded sums. It needs two idle cores."""
     count, turns = (40, 1) if arguments.quick else (PICTURES, 5)
     data = _pictures(count)
-    runs = [_sums(data, threads) for _ in progress(range(turns), "feature sums") for threads in (1, 2)]
+    with worker(partial(_sums, threads=1)) as other:
+
+        def beside_another() -> tuple[float, bytes]:
+            other.send(_request(data))
+            return max(_sums(_request(data), 1), other.recv()[0])
+
+        tasks = lambda: _sums(_request(data), 1), lambda: _sums(_request(data), 2), beside_another
+        runs = [task() for _ in progress(range(turns), "feature sums") for task in tasks]
     times_s, payloads = zip(*runs, strict=True)
     if len(set(payloads)) > 1:
         raise AssertionError("the sums depend on the number of threads")
     note = f"wall time, {count:,} JPEG files of 640×480, same bytes"
-    yield typical("feature sums on one thread", times_s[::2], "s", note=note)
-    yield typical("feature sums, two threads over one", ratios(times_s[::2], times_s[1::2]), "×", at_least(1.7), note)
+    yield typical("feature sums on one thread", times_s[::3], "s", note=note)
+    yield typical("feature sums, two threads over one", ratios(times_s[::3], times_s[1::3]), "×", at_least(1.7), note)
+    most = [2 * each for each in ratios(times_s[::3], times_s[2::3])]
+    yield typical("feature sums, two processes over one", most, "×", note="what the second core adds on this machine")
 
 
 def step_threads(arguments: Namespace) -> Iterator[Figure]:
@@ -112,8 +122,11 @@ def _cpu_s(arguments: list[str | Path]) -> float:
     return after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
 
 
-def _sums(data: Path, threads: int) -> tuple[float, bytes]:
-    request = FeaturesRequest(_model(), data, Path(mkdtemp(dir=scratch()), "result"), None, CLASSES, bytes(32))
+def _request(data: Path) -> FeaturesRequest:
+    return FeaturesRequest(_model(), data, Path(mkdtemp(dir=scratch()), "result"), None, CLASSES, bytes(32))
+
+
+def _sums(request: FeaturesRequest, threads: int) -> tuple[float, bytes]:
     began_s = time.perf_counter()
     feature_tasks.answer(json.loads(request.to_json()), threads, lambda _: None)
     return time.perf_counter() - began_s, read_result(request.result).tensors["payload"].tobytes()
