@@ -75,11 +75,14 @@ def feature_threads(arguments: Namespace) -> Iterator[Figure]:
     data = _pictures(count)
     with worker(partial(_sums, threads=1)) as other:
 
+        def alone(threads: int) -> tuple[float, bytes]:
+            return _sums(_request(data), threads)
+
         def beside_another() -> tuple[float, bytes]:
             other.send(_request(data))
-            return max(_sums(_request(data), 1), other.recv()[0])
+            return max(alone(1), other.recv()[0])
 
-        tasks = lambda: _sums(_request(data), 1), lambda: _sums(_request(data), 2), beside_another
+        tasks = partial(alone, 1), partial(alone, 2), beside_another
         runs = [task() for _ in progress(range(turns), "feature sums") for task in tasks]
     times_s, payloads = zip(*runs, strict=True)
     if len(set(payloads)) > 1:
