@@ -16,7 +16,7 @@ from hashlib import sha256
 from pathlib import Path
 from tempfile import mkdtemp
 from timeit import timeit
-from typing import Final
+from typing import Final, cast
 
 import numpy as np
 from bitfleet.machine.evidence import Figure, at_least, at_most, typical
@@ -80,7 +80,10 @@ def feature_threads(arguments: Namespace) -> Iterator[Figure]:
 
         def beside_another() -> tuple[float, bytes]:
             other.send(_request(data))
-            return max(alone(1), other.recv()[0])
+            ours, (theirs, error) = alone(1), other.recv()
+            if error is not None:
+                raise error
+            return max(ours, cast("tuple[float, bytes]", theirs))
 
         tasks = partial(alone, 1), partial(alone, 2), beside_another
         runs = [task() for _ in progress(range(turns), "feature sums") for task in tasks]
