@@ -31,6 +31,7 @@ from protocol.privacy import masked_sums, votes
 from protocol.privacy.sealing import introduce
 from protocol.wire.messages import MAX_ANSWERS, REASON, Answers, Birth, Fault
 from protocol.wire.schema import MAX_MAP_BYTES, to_map
+from protocol.wire.tasks import BACKGROUND
 
 _MIN_PACKET_BYTES = 1024
 """The smallest packet size that a birth can state. A broker with a lower limit is unusable anyway."""
@@ -98,7 +99,7 @@ def _room_bytes(birth: Birth, packet_bytes: int) -> int:
 
 def abilities() -> dict[str, Any]:
     """Return the birth fields that depend only on this machine and its software."""
-    engine = (ENGINE, TUNE) if has_engine() else ()
+    engine = (ENGINE, TUNE, BACKGROUND) if has_engine() else ()
     tasks = votes.CAPABILITY, feature_sums.CAPABILITY, masked_sums.CAPABILITY, rungs.CAPABILITY, STORED
     return {
         "version": installed_version("bitfleet"),

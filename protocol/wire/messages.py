@@ -338,6 +338,7 @@ class Offer:
         held_out: if set with `backbone`, the device sends the score of that blob's classifiers instead of sums.
         most_steps: if set, training ends after this many batches, even within an epoch.
         pictures: how many pictures `held_out` was solved from; 0 if unknown.
+        background: whether this training outlasts its round, and runs next to feature sums and scores.
     """
 
     task: str = key(1, TASK)
@@ -374,6 +375,7 @@ class Offer:
     held_out_bytes: int = key(32, Int(0, MAX_PAYLOAD_BYTES), default=0)
     most_steps: int = key(33, COUNT, default=0)
     pictures: int = key(34, COUNT, default=0)
+    background: bool = key(35, Flag(), default=False)
 
     @property
     def newest(self) -> Step:

@@ -1,10 +1,14 @@
 """The kinds of task. An offer does not name its kind, so both sides derive it from the offer's fields, here."""
 
 from enum import Enum, auto
+from typing import Final
 
 from protocol.codec.payload import Content
 from protocol.model.method import Method
 from protocol.wire.messages import Offer
+
+BACKGROUND: Final = "background"
+"""Among `Birth.codecs`: the device supports `Offer.background`."""
 
 
 class TaskKind(Enum):

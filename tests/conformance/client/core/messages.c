@@ -133,6 +133,7 @@ static const struct field OFFER_FIELDS[] = {
     [OFFER_HELD_OUT_BYTES] = {INTEGER_IN(0, POWER(30)), LATER},
     [OFFER_MOST_STEPS] = {COUNT, LATER},
     [OFFER_PICTURES] = {COUNT, LATER},
+    [OFFER_BACKGROUND] = {A_FLAG, LATER},
     {0},
 };
 static const struct field DECLINE_FIELDS[] = {

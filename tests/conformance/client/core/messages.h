@@ -1,4 +1,4 @@
-/* The message definitions: tests/conformance/v1/tables/messages-17.json as data (BF-015). */
+/* The message definitions: tests/conformance/v1/tables/messages-18.json as data (BF-015). */
 #pragma once
 #include "msgpack.h"
 
@@ -121,7 +121,8 @@ enum {
     OFFER_HELD_OUT,
     OFFER_HELD_OUT_BYTES,
     OFFER_MOST_STEPS,
-    OFFER_PICTURES
+    OFFER_PICTURES,
+    OFFER_BACKGROUND
 };
 enum { DECLINE_TASK = 1, DECLINE_REASON, DECLINE_DETAIL, DECLINE_RETRY_AFTER_S, DECLINE_DEVICES };
 enum {
