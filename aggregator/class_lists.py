@@ -34,7 +34,7 @@ class ClassList:
 
     def question(self, device: Device) -> str:
         """Return the question for the operator about a device's classes, or an empty string."""
-        is_numbered = device.birth.get("class_source") == ClassSource.NUMBERS
+        is_numbered = device.info_or_blank.class_source == ClassSource.NUMBERS
         return (is_numbered and self.of_numbers) or question(own_names(device), self.names)
 
     @property
@@ -58,7 +58,7 @@ class ClassList:
 
 def own_names(device: Device) -> tuple[str, ...]:
     """Return a device's class names. Empty if its labels are numbers or its agent is too old to report them."""
-    return tuple(device.birth.get("classes", ()))
+    return tuple(device.info_or_blank.classes)
 
 
 @dataclass(frozen=True, slots=True, order=True)

@@ -26,7 +26,7 @@ from aggregator.context import JobContext
 from aggregator.errors import AggregatorError, CommandRefused, Fault
 from aggregator.growing_classes import Doubt, GrowingList, begun
 from aggregator.settings.job import Job
-from aggregator.storage import outbox
+from aggregator.storage import columns, outbox
 from aggregator.storage.store import per_job
 from aggregator.storage.tables import Device, DeviceSums, KeyValue, Round
 from protocol.classifier import questions
@@ -108,7 +108,7 @@ def for_models(session: Session) -> tuple[str, ...] | None:
     """
     found = known(session)
     if isinstance(found, GrowingList):
-        is_solved = exists().where(func.coalesce(Round.terms["held_out"].as_string(), "") != "")
+        is_solved = exists().where(columns.ROUND_HELD_OUT != "")
         return found.titles[: max(found.classes, default=-1) + 1] if session.scalar(select(is_solved)) else None
     return None if found is None or found.names == positions(len(found.names)) else found.names
 
@@ -339,7 +339,7 @@ def adopt_setting(context: JobContext) -> None:
 
 def send_class_names(session: Session, context: JobContext, device: Device) -> None:
     """Send a device the class list, after adding its new classes. Without a list, send the open question."""
-    if not device.birth.get("class_source"):
+    if not device.info_or_blank.class_source:
         return
     found, own = known(session), own_names(device)
     if found is None:
@@ -359,8 +359,7 @@ def _store(context: JobContext, found: ClassList) -> None:
         if isinstance(before, GrowingList) and isinstance(found, GrowingList):
             _outdate_sums(session, before, found)
         _write(session, found)
-        names = func.coalesce(Device.birth["classes"].as_string(), "[]")
-        rows = session.execute(_listeners(session).add_columns(names))
+        rows = session.execute(_listeners(session).add_columns(columns.CLASSES))
         topics = context.fleet.topics
         messages = {topics.device(name, "offer"): _message(found, tuple(json.loads(own))) for name, own in rows}
         outbox.post_many(session, messages)
@@ -374,7 +373,8 @@ def _outdate_sums(session: Session, before: GrowingList, after: GrowingList) -> 
         session.execute(update(DeviceSums).values(checked_at=0.0))
     if not (changed := tuple(before.names[at] for at in set(before.removed) ^ set(after.removed))):
         return
-    for name, own in session.execute(_listeners(session).add_columns(Device.birth["classes"].as_json())).all():
+    for name, stored in session.execute(_listeners(session).add_columns(columns.CLASSES)).all():
+        own = json.loads(stored)
         if match(tuple(own), changed).index:
             if match(tuple(own), after.summed()).index:
                 session.execute(update(DeviceSums).where(DeviceSums.device == name).values(source=""))
@@ -399,7 +399,7 @@ def _tell(session: Session, context: JobContext, device: str, message: Classes) 
 
 def _listeners(session: Session) -> Select[str]:
     """Select the devices that understand the `Classes` message."""
-    listens = func.coalesce(Device.birth["class_source"].as_string(), "") != ""
+    listens = columns.CLASS_SOURCE != ""
     return select(Device.id).where(devices.belongs(session), listens).order_by(Device.id)
 
 
@@ -427,11 +427,6 @@ def proposals(session: Session) -> tuple[Proposal, ...]:
 
 @per_job
 def _grouped_names(session: Session) -> Executable:
-    birth = Device.birth
-    proposed = select(
-        Device.id,
-        func.coalesce(birth["class_source"].as_string(), "").label("source"),
-        func.coalesce(birth["classes"].as_string(), "[]").label("names"),
-    )
+    proposed = select(Device.id, columns.CLASS_SOURCE.label("source"), columns.CLASSES.label("names"))
     each = proposed.where(devices.belongs(session)).subquery()
     return select(func.min(each.c.id), each.c.source, each.c.names, func.count()).group_by(each.c.source, each.c.names)

@@ -1,7 +1,6 @@
 """Properties of a device, from its birth message and telemetry."""
 
-from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import asdict
+from collections.abc import Iterable, Iterator
 from functools import lru_cache
 from math import prod
 from typing import Any, Final
@@ -13,6 +12,7 @@ from aggregator.allocation.limits import Limits
 from aggregator.pretrained.layout import has_layout
 from aggregator.settings.job import Job
 from aggregator.settings.mains import MAINS_J_PER_DAY
+from aggregator.storage.records import DeviceInfo, DeviceReport
 from aggregator.storage.store import per_job
 from aggregator.storage.tables import Device
 from protocol import networks
@@ -21,7 +21,7 @@ from protocol.model import rungs
 from protocol.model.architecture import Architecture
 from protocol.model.method import Method
 from protocol.model.precision import FP32, Precision
-from protocol.wire.messages import TELEMETRY_S, Birth, Cost, EnergySource, State, Status, Telemetry
+from protocol.wire.messages import TELEMETRY_S, Birth, Cost, State, Status, Telemetry
 
 MODEL_MEMORY: Final = 0.5
 """The fraction of a device's memory that a model may use. The system, agent, trainer and pictures need the rest."""
@@ -33,28 +33,6 @@ PICTURE_SHARE: Final = 4
 """A device loads pictures into at most a quarter of its memory."""
 PORTION: Final = 500
 """Devices that are loaded at a time. Each takes about 20 kB."""
-_NO_REASON: Final = frozenset(
-    {
-        "session",
-        "model_digest",
-        "most_per_day",
-        "version",
-        "build",
-        "agent",
-        "failed_agent",
-        "failed_attempt",
-        "failure",
-        "classes",
-        "class_source",
-        "sends_log",
-        "faults",
-        "source",
-        "rated",
-        "answers",
-        "held_back",
-        "groups",
-    }
-)
 SAME_ERROR_S: Final = 30.0
 """The tolerance for recognizing a repeated error. Telemetry is buffered, so the computed start time varies."""
 MAX_RETRY_S: Final = 24 * 3600.0
@@ -71,7 +49,7 @@ def on_state(device: Device, state: State) -> None:
 
 def returns(device: Device, birth: Birth) -> bool:
     """Whether this is the first birth message of a connection. The accompanying state may arrive before it."""
-    return bool(birth.session > device.birth.get("session", 0))
+    return birth.session > device.info_or_blank.session
 
 
 def on_birth(device: Device, birth: Birth, now: float) -> bool:
@@ -81,13 +59,8 @@ def on_birth(device: Device, birth: Birth, now: float) -> bool:
     if returns(device, birth):
         device.seen_at = now
     device.session = birth.session
-    device.birth = {name: value.hex() if isinstance(value, bytes) else value for name, value in asdict(birth).items()}
+    device.info = DeviceInfo.of(birth)
     return True
-
-
-def facts(birth: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the fields of a birth message that affect the choice of precision."""
-    return {name: value for name, value in birth.items() if name not in _NO_REASON}
 
 
 def on_telemetry(device: Device, telemetry: Telemetry, now: float, clock_s: float) -> None:
@@ -99,15 +72,20 @@ def on_telemetry(device: Device, telemetry: Telemetry, now: float, clock_s: floa
     error_began_at = now - telemetry.error_age_s
     if telemetry.error and (telemetry.error != error or error_began_at > error_at + SAME_ERROR_S):
         error, error_at = telemetry.error, error_began_at
-    known = {"received_at": now, "error": error, "error_at": error_at, "clock_ahead_s": clock_s and clock_s - now}
-    before = device.telemetry
-    has_moved = telemetry.task and (telemetry.task, telemetry.progress) != (before.get("task"), before.get("progress"))
-    device.telemetry = {**asdict(telemetry), **known, "moved_at": now if has_moved else before.get("moved_at", 0.0)}
+    before = device.report
+    has_moved = telemetry.task and (telemetry.task, telemetry.progress) != (before.task, before.progress)
+    device.report = DeviceReport.of(telemetry) | DeviceReport(
+        received_at=now,
+        error=error,
+        error_at=error_at,
+        clock_ahead_s=clock_s and clock_s - now,
+        moved_at=now if has_moved else before.moved_at,
+    )
 
 
 def last_error(device: Device) -> tuple[str, float]:
     """Return the device's last error and its time, or `("", 0.0)`."""
-    return device.telemetry.get("error", ""), device.telemetry.get("error_at", 0.0)
+    return device.report.error, device.report.error_at
 
 
 def in_portions(session: Session, size: int = PORTION) -> Iterator[list[Device]]:
@@ -120,7 +98,7 @@ def in_portions(session: Session, size: int = PORTION) -> Iterator[list[Device]]
 def members(session: Session, *conditions: ColumnElement[bool]) -> list[Device]:
     """List the devices that match `belongs` and `conditions`, and have sent a birth message, sorted by name."""
     rows = session.scalars(select(Device).where(belongs(session), *conditions).order_by(Device.id))
-    return [device for device in rows if device.birth]
+    return [device for device in rows if device.has_info]
 
 
 @per_job
@@ -160,13 +138,13 @@ def newest_joined_at(session: Session) -> float:
 
 def why_classifier(job: Job, device: Device) -> str:
     """Say why a device trains only the classifier. Empty if it trains more or nothing."""
-    birth = device.birth
-    if not birth.get("trains_classifier") or not birth["samples"]:  # missing before BF-086
+    info = device.info_or_blank
+    if not info.trains_classifier or not info.samples:
         return ""
-    if not birth["trains"]:
+    if not info.trains:
         return "it has neither compiled kernels nor PyTorch"
-    memory_bytes: int = birth["memory_bytes"]
-    if ENGINE not in birth["codecs"]:
+    memory_bytes = info.memory_bytes
+    if ENGINE not in info.codecs:
         return (
             f"{memory_bytes >> 20} MB of memory is too little for PyTorch" if memory_bytes < TORCH_MEMORY_BYTES else ""
         )
@@ -177,7 +155,7 @@ def lacks_memory(
     device: Device, network: Architecture, precisions: tuple[Precision, ...], method: str, batch: int
 ) -> str:
     """Say how much memory the engine needs for a task. Empty if the device has enough."""
-    samples, memory_bytes = device.birth["samples"], device.birth["memory_bytes"]
+    samples, memory_bytes = device.info.samples, device.info.memory_bytes
     needed_bytes = _training_bytes(network.spec, precisions, method, min(batch, samples))
     needed_bytes += min(samples * prod(network.input_shape), memory_bytes // PICTURE_SHARE)
     too_little = f"{memory_bytes >> 20} MB of memory is too little; training needs {needed_bytes >> 20} MB"
@@ -192,23 +170,23 @@ def _training_bytes(architecture: str, precisions: tuple[Precision, ...], method
 
 
 def trains_everything(job: Job, device: Device) -> bool:
-    return bool(device.birth["trains"]) and not why_classifier(job, device)
+    return device.info.trains and not why_classifier(job, device)
 
 
 def part(job: Job, device: Device) -> str:
-    why = why_classifier(job, device) if device.birth else ""
+    why = why_classifier(job, device) if device.has_info else ""
     if why:
         return f"the classifier alone: {why}"
-    return "everything" if device.birth.get("trains") else "nothing"
+    return "everything" if device.info_or_blank.trains else "nothing"
 
 
 def runnable(device: Device, precisions: Iterable[Precision]) -> list[Precision]:
     known = (each for each in precisions if knows_rungs(device) or not isinstance(each, rungs.Resized))
-    return [each for each in known if str(rungs.precision_of(each)) in device.birth["precisions"]]
+    return [each for each in known if str(rungs.precision_of(each)) in device.info.precisions]
 
 
 def knows_rungs(device: Device) -> bool:
-    return rungs.CAPABILITY in device.birth["codecs"]
+    return rungs.CAPABILITY in device.info.codecs
 
 
 def knows_network(job: Job, device: Device) -> bool:
@@ -217,22 +195,22 @@ def knows_network(job: Job, device: Device) -> bool:
 
 def limits(device: Device) -> Limits:
     """Return a device's limits. A 0 from the device means no limit, whereas a 0 from the operator means zero."""
-    birth = device.birth
+    info = device.info
     return Limits(
         j_per_day=_budget_j_per_day(device),
-        latency_ms=birth.get("max_latency_ms") or None,  # missing before BF-080
-        memory_bytes=MODEL_MEMORY * birth["memory_bytes"] or None,
+        latency_ms=info.max_latency_ms or None,
+        memory_bytes=MODEL_MEMORY * info.memory_bytes or None,
     )
 
 
 def _budget_j_per_day(device: Device) -> float | None:
     if device.budget_j_per_day is None:
-        return device.birth["budget_j_per_day"] or None
+        return device.info.budget_j_per_day or None
     return None if device.budget_j_per_day >= MAINS_J_PER_DAY else device.budget_j_per_day
 
 
 def costs(device: Device) -> list[Cost]:
-    return [Cost(**{**values, "source": EnergySource(values["source"])}) for values in device.birth["costs"]]
+    return list(device.info.costs)
 
 
 def telemetry_interval_s(session: Session) -> float:

@@ -23,9 +23,11 @@ from sqlalchemy.orm import Session
 
 from aggregator import rounds
 from aggregator.context import FleetContext, JobContext
+from aggregator.leaves.messages import RoundTerms
 from aggregator.models import backbone, base_models, ladder, ratings, versions
 from aggregator.rounds.paths import leaves, masked
 from aggregator.rounds.paths.direct import may_wait
+from aggregator.storage import columns
 from aggregator.storage.blobs import BlobReader
 from aggregator.storage.disk_space import MB
 from aggregator.storage.store import JobSession
@@ -163,7 +165,7 @@ def in_use(session: JobSession, context: JobContext | None) -> Files:
     current = newest_round(session)
     if current is not None:
         found |= {current.candidate: Kind.MODEL, current.memory: Kind.MEMORY, current.device_set: Kind.UPDATE}
-        found[current.terms.get("start", "")] = Kind.MODEL
+        found[RoundTerms(**current.terms).start] = Kind.MODEL
         found |= dict.fromkeys((asked.digest for asked in masked.sums(session, current)), Kind.UPDATE)
         open_ = select(Task.base).where(or_(Task.round == current.number, Task.state.in_(OPEN_TASKS)))
         found |= dict.fromkeys(session.scalars(open_.distinct()), Kind.BASE)
@@ -179,7 +181,7 @@ def _newest(session: Session, count: int | None, *meant: ColumnExpressionArgumen
 
 
 def _run_by_devices(session: Session) -> Iterable[str]:
-    running = Device.birth["model_digest"].as_string()
+    running = columns.MODEL_DIGEST
     return session.scalars(select(running).where(~Device.revoked, running != "").distinct())
 
 

@@ -15,6 +15,7 @@ from aggregator.allocation.accuracy import UNIT
 from aggregator.allocation.limits import EQUAL, nearest
 from aggregator.allocation.options import Common, Member, Option, bonus, has_room, options_of, same, standing
 from aggregator.allocation.program import Choice, Infeasible, Solution, solve
+from aggregator.storage.records import Alternative, DeviceChoice, TrainingPlan
 
 FLEET_ENERGY: Final = "J/day of the fleet"
 FLEET_UPLINK: Final = "bytes of a round's updates"
@@ -164,12 +165,14 @@ def _decided(case: _Case, option: Option | None, found: _Found | None = None, co
     option = option or case.nearest
     if case.member.limits.j_per_day is not None and (narrower := case.narrower(option)) is not None:
         reason += explain.saves_nothing(option, narrower)
-    inputs = _inputs(case, option, feasible=feasible) | ({"program": dict(found.inputs)} if found else {})
+    inputs = _inputs(case, option, feasible=feasible)
+    if found:
+        inputs |= DeviceChoice(program=dict(found.inputs))
     if backends := case.member.backends:
-        inputs |= {"backends": dict(backends), "backend": backends.get(str(option.precision), "")}
+        inputs |= DeviceChoice(backends=dict(backends), backend=backends.get(str(option.precision), ""))
     if common is not None:
-        inputs["fleet"] = {"j_per_day": common.j_per_day, "uplink_bytes": common.uplink_bytes}
-    return Decision(option, "; ".join([reason, *case.member.doubts]), inputs, feasible)
+        inputs |= DeviceChoice(fleet={"j_per_day": common.j_per_day, "uplink_bytes": common.uplink_bytes})
+    return Decision(option, "; ".join([reason, *case.member.doubts]), inputs.stored, feasible)
 
 
 def _reason(case: _Case, option: Option, least: int) -> str:
@@ -188,51 +191,51 @@ def _reason(case: _Case, option: Option, least: int) -> str:
     return explain.chosen(case.member, option, better, kept=kept)
 
 
-def _inputs(case: _Case, option: Option, *, feasible: bool) -> dict[str, Any]:
+def _inputs(case: _Case, option: Option, *, feasible: bool) -> DeviceChoice:
     """The basis of a decision, for `explain`."""
     member = case.member
     same_way = [each for each in case.options if each.way == option.way]
     smallest = explain.smallest(member.limits, case.options)
-    return {
-        "feasible": feasible,
-        "limits": member.limits.by_name,
-        "smallest_j_per_day": smallest,
-        "inferences_per_day": member.inferences_per_day,
-        "recipe": option.way.recipe,
-        "epochs": option.way.epochs,
-        "uses": uses(option),
-        "history_mj": dict(member.costs),
-        "training_source": member.training_source.value,
-        "doubts": list(member.doubts),
-        "needs": [need_of(member, each) for each in same_way],
-        "ways": [_way(each) for each in case.options if each.precision == option.precision],
-    }
+    return DeviceChoice(
+        feasible=feasible,
+        limits=member.limits.by_name,
+        smallest_j_per_day=smallest,
+        inferences_per_day=member.inferences_per_day,
+        recipe=option.way.recipe,
+        epochs=option.way.epochs,
+        uses=uses(option),
+        history_mj=dict(member.costs),
+        training_source=member.training_source.value,
+        doubts=list(member.doubts),
+        needs=[alternative_of(member, each) for each in same_way],
+        ways=[_way(each) for each in case.options if each.precision == option.precision],
+    )
 
 
-def need_of(member: Member, option: Option) -> dict[str, Any]:
+def alternative_of(member: Member, option: Option) -> Alternative:
     """Describe an option for `explain`."""
-    return {
-        "precision": str(option.precision),
-        "energy_mj": option.energy_mj,
-        "source": option.source.value,
-        "j_per_day": option.j_per_day,
-        "latency_ms": option.latency_ms,
-        "memory_bytes": option.memory_bytes,
-        "accuracy": option.accuracy.accuracy,
-        "accuracy_source": option.accuracy.source,
-        "exceeds": list(member.limits.broken(option.needs)),
-    }
+    return Alternative(
+        precision=str(option.precision),
+        energy_mj=option.energy_mj,
+        source=option.source.value,
+        j_per_day=option.j_per_day,
+        latency_ms=option.latency_ms,
+        memory_bytes=option.memory_bytes,
+        accuracy=option.accuracy.accuracy,
+        accuracy_source=option.accuracy.source,
+        exceeds=list(member.limits.broken(option.needs)),
+    )
 
 
-def _way(option: Option) -> dict[str, Any]:
-    return {
-        "recipe": option.way.recipe,
-        "epochs": option.way.epochs,
-        "payload_bytes": option.way.payload_bytes,
-        "uplink_j": option.uplink_j,
-        "training_j": option.training_j,
-        "learning": option.learning,
-    }
+def _way(option: Option) -> TrainingPlan:
+    return TrainingPlan(
+        recipe=option.way.recipe,
+        epochs=option.way.epochs,
+        payload_bytes=option.way.payload_bytes,
+        uplink_j=option.uplink_j,
+        training_j=option.training_j,
+        learning=option.learning,
+    )
 
 
 POLICIES: Final[Mapping[str, type[Policy]]] = MappingProxyType({"program": Program, "each": BestThatFits})

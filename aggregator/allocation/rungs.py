@@ -8,7 +8,8 @@ from aggregator.allocation.accuracy import PRIOR_FP32, Expected
 from aggregator.allocation.explain import figure
 from aggregator.allocation.limits import ENERGY
 from aggregator.allocation.options import ROOM, STAY, Common, Member, Option, has_room, options_of
-from aggregator.allocation.rules import Decision, need_of
+from aggregator.allocation.rules import Decision, alternative_of
+from aggregator.storage.records import Alternative, DeviceChoice
 from protocol.costs.energy import MJ_PER_J
 from protocol.model.precision import Precision
 from protocol.model.rungs import needs_training
@@ -47,13 +48,13 @@ def with_others(
     barred = [each for each in options if objections.get(str(each.precision))]
     is_shared = common.j_per_day is not None or common.least
     wanted = options if is_shared else _wanted(member, options, barred, str(decision.option.precision))
-    inputs: dict[str, object] = {
-        "barred": [need_of(member, each) | _why(objections[str(each.precision)]) for each in barred],
-        "wants": " ".join(str(each.precision) for each in wanted),
-    }
+    choice = _choice(decision) | DeviceChoice(
+        barred=[alternative_of(member, each) | _why(objections[str(each.precision)]) for each in barred],
+        wants=" ".join(str(each.precision) for each in wanted),
+    )
     pending = [each.j_per_day for each in barred if objections[str(each.precision)] in PENDING]
-    if pending and (smallest := decision.inputs.get("smallest_j_per_day")):
-        inputs["smallest_j_per_day"] = min(smallest, *pending)
+    if pending and (smallest := choice.smallest_j_per_day):
+        choice |= DeviceChoice(smallest_j_per_day=min(smallest, *pending))
     reason, exceeded = decision.reason, member.limits.broken(decision.option.needs)
     if awaited := next((each for each in barred if each in wanted and not member.limits.broken(each.needs)), None):
         why = f"{awaited.precision} would fit, but {objections[str(awaited.precision)]}"
@@ -62,20 +63,26 @@ def with_others(
             if exceeded
             else f"{reason}; {why}"
         )
-    return replace(decision, reason=reason, inputs={**decision.inputs, **inputs})
+    return replace(decision, reason=reason, inputs=choice.stored)
 
 
 def as_measured(decision: Decision, measured: Mapping[str, float]) -> Decision:
     """Show the accuracy that devices measured, instead of the one by which rungs were ranked."""
-    shown = {
-        key: [need | {"accuracy": measured.get(need["precision"], need["accuracy"])} for need in decision.inputs[key]]
-        for key in ("needs", "barred")
-    }
-    return replace(decision, inputs={**decision.inputs, **shown})
+
+    def shown(needs: Sequence[Alternative]) -> list[Alternative]:
+        return [need | Alternative(accuracy=measured.get(need.precision, need.accuracy)) for need in needs]
+
+    choice = _choice(decision)
+    choice |= DeviceChoice(needs=shown(choice.needs), barred=shown(choice.barred))
+    return replace(decision, inputs=choice.stored)
 
 
-def _why(objection: str) -> dict[str, object]:
-    return {"objection": objection, "is_pending": objection in PENDING}
+def _choice(decision: Decision) -> DeviceChoice:
+    return DeviceChoice.view(dict(decision.inputs))
+
+
+def _why(objection: str) -> Alternative:
+    return Alternative(objection=objection, is_pending=objection in PENDING)
 
 
 def _wanted(member: Member, options: Sequence[Option], barred: Sequence[Option], runs: str) -> list[Option]:
@@ -110,4 +117,5 @@ def with_pace(decision: Decision, member: Member) -> Decision:
     exact = (1 - ROOM) * budget_j * MJ_PER_J / decision.option.energy_mj
     most = max(1, int(float(f"{exact:.2g}")))  # rounded, so that it does not change with every measurement
     reason = f"{decision.reason}; its camera looks less often, at most {figure(most)} times a day"
-    return replace(decision, reason=reason, inputs={**decision.inputs, "most_per_day": most})
+    choice = _choice(decision) | DeviceChoice(most_per_day=most)
+    return replace(decision, reason=reason, inputs=choice.stored)

@@ -22,13 +22,14 @@ from aggregator.api.bulk_schemas import (
     SetGroup,
     SetQuarantine,
 )
-from aggregator.api.words import Json, some_of
+from aggregator.api.words import some_of
 from aggregator.budgets import assignment, training_budget
 from aggregator.context import FleetContext, JobContext
 from aggregator.errors import CommandRefused, Fault
 from aggregator.members import certificates, labels, placing
 from aggregator.models import exports
 from aggregator.rounds import forgetting
+from aggregator.storage.records import Alternative, DeviceChoice
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Export, Model, Task
 from aggregator.tasks import mark_missed
@@ -62,7 +63,9 @@ def preview(fleet: FleetContext, ids: Sequence[str], change: Change) -> ChangeAn
                 job = fleet.job_of_group(change.group)
                 moved = [row for row in rows if row.job != job]
                 for row in moved:
-                    row.job, row.precision, row.decision = job, "", {}
+                    row.job = job
+                    row.precision = ""
+                    row.choice = DeviceChoice()
                 _choose(session, fleet, moved)
         return _answer(session, change, rows, before, warnings)
 
@@ -168,7 +171,7 @@ def _shortages(session: JobSession, fleet: FleetContext, rows: Sequence[Device],
 def _choose(session: JobSession, fleet: FleetContext, rows: Sequence[Device]) -> list[Device]:
     """Choose precisions again, and return the devices for which that is possible."""
     chosen = []
-    for context, members in _by_job(session, fleet, [row for row in rows if row.birth]):
+    for context, members in _by_job(session, fleet, [row for row in rows if row.has_info]):
         assignment.assign(session, context.job, *members)
         chosen += members
     return chosen
@@ -227,45 +230,43 @@ def choice_of(session: JobSession, device: Device) -> Choice | None:
 
 def effect_on(session: JobSession, device: Device, before: Choice | None) -> Effect:
     """The effect on a device whose row has been changed."""
-    chosen = _chosen(device)
-    excluded = [need for need in device.decision.get("needs", ()) if need.get("exceeds") == [ENERGY]]
-    better = [need for need in excluded if need["accuracy"] > chosen.get("accuracy", 1.0)]
-    fitting = (need for need in device.decision.get("barred", ()) if need["is_pending"] and not need["exceeds"])
-    awaited = next(fitting, None) if chosen.get("exceeds") else None
-    exceeds = ENERGY in chosen.get("exceeds", ()) and awaited is None
+    chosen = _chosen(device) or Alternative()
+    excluded = [need for need in device.choice.needs if list(need.exceeds) == [ENERGY]]
+    accuracy = 1.0 if chosen.accuracy is None else chosen.accuracy
+    better = [need for need in excluded if (need.accuracy or 0.0) > accuracy]
+    fitting = (need for need in device.choice.barred if need.is_pending and not need.exceeds)
+    awaited = next(fitting, None) if chosen.exceeds else None
+    exceeds = ENERGY in chosen.exceeds and awaited is None
     return Effect(
         device=device.id,
-        pictures=device.birth.get("samples", 0),
+        pictures=device.info_or_blank.samples,
         before=before,
         after=choice_of(session, device),
-        better=_choice(session, device, min(better, key=lambda need: need["j_per_day"])) if better else None,
-        needs_j_per_day=device.decision.get("smallest_j_per_day") if exceeds else None,
-        awaited=awaited
-        and Choice(
-            job=device.job,
-            precision=awaited["precision"],
-            accuracy=None,
-            estimated=False,
-            j_per_day=awaited["j_per_day"],
-        ),
+        better=_choice(session, device, min(better, key=lambda need: need.j_per_day)) if better else None,
+        needs_j_per_day=device.choice.smallest_j_per_day if exceeds else None,
+        awaited=_awaited(device, awaited) if awaited else None,
     )
 
 
-def _chosen(device: Device) -> Json:
-    return next((need for need in device.decision.get("needs", ()) if need["precision"] == device.precision), {})
+def _awaited(device: Device, need: Alternative) -> Choice:
+    return Choice(job=device.job, precision=need.precision, accuracy=None, estimated=False, j_per_day=need.j_per_day)
 
 
-def _choice(session: JobSession, device: Device, need: Json) -> Choice:
+def _chosen(device: Device) -> Alternative | None:
+    return next((need for need in device.choice.needs if need.precision == device.precision), None)
+
+
+def _choice(session: JobSession, device: Device, need: Alternative) -> Choice:
     session.enter(device.job)
-    measured, precision = session.once(_accuracies), need["precision"]
-    if "barred" in device.decision:  # on a ladder, devices measure each rung
-        measured = {precision: need["accuracy"]} if need["accuracy_source"] == "rated" else {}
+    measured, precision = session.once(_accuracies), need.precision
+    if device.choice.is_on_ladder:
+        measured = {precision: need.accuracy or 0.0} if need.accuracy_source == "rated" else {}
     return Choice(
         job=device.job,
         precision=precision,
-        accuracy=measured.get(precision, need.get("accuracy")) if measured else None,
+        accuracy=measured.get(precision, need.accuracy) if measured else None,
         estimated=bool(measured) and precision not in measured,
-        j_per_day=need["j_per_day"],
+        j_per_day=need.j_per_day,
     )
 
 

@@ -99,8 +99,8 @@ def request_log(fleet: FleetContext, device: str, request: str) -> None:
             raise CommandRefused(
                 Fault.CONFLICT, f"{device} is {state}; on the device itself, journalctl -u bitfleet-edge shows its log"
             )
-        if not member.birth.get("sends_log"):
-            version = member.birth.get("version", "of an unknown version")
+        if not member.info_or_blank.sends_log:
+            version = member.info_or_blank.version or "of an unknown version"
             raise CommandRefused(Fault.CONFLICT, f"the agent of {device}, {version}, is too old to send its log")
         placing.enter(session, fleet, member)
         expires_at = fleet.clock() + LOG_WAIT_S

@@ -11,9 +11,9 @@ from aggregator import devices
 from aggregator.api.auth import JobApiDep
 from aggregator.api.device_schemas import limit_j
 from aggregator.api.routing import MISSING, reading_router
-from aggregator.api.words import Json, alternatives
 from aggregator.models import ladder, versions
 from aggregator.settings.job import TOP, Job
+from aggregator.storage.records import Alternative
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Export
 from export.prediction import Source
@@ -65,11 +65,11 @@ def ladder_view(session: JobSession, job: Job, only: str | None = None) -> Ladde
         return LadderView(rungs=[], devices=[])
     members = devices.belongs(session) & (Device.precision != "")
     rows = select(Device).where(members if only is None else Device.id == only).order_by(Device.id).limit(SAMPLE)
-    costs, places = defaultdict[str, list[Json]](list), []
+    costs, places = defaultdict[str, list[Alternative]](list), []
     for row in session.scalars(rows):
-        for need in alternatives(row.decision):
-            costs[need["precision"]].append(need)
-            if need["precision"] == row.precision:
+        for need in row.choice.alternatives:
+            costs[need.precision].append(need)
+            if need.precision == row.precision:
                 places.append(_place(row, need))
     counts, standings = (
         Counter(session.scalars(select(Device.precision).where(members))),
@@ -79,7 +79,7 @@ def ladder_view(session: JobSession, job: Job, only: str | None = None) -> Ladde
     for rung in (TOP, *job.lower_rungs):
         name = str(rung)
         rating = standings[name].rating
-        needs = [need for need in costs[name] if need["source"] != Source.PREDICTED] or costs[name]
+        needs = [need for need in costs[name] if need.source != Source.PREDICTED] or costs[name]
         file = session.get(Export, (rating.version, name)) if rating else None
         rungs.append(
             RungView(
@@ -91,19 +91,19 @@ def ladder_view(session: JobSession, job: Job, only: str | None = None) -> Ladde
                 trained=standings[name].is_trained,
                 objection=standings[name].objection,
                 model_bytes=file.model_bytes if file else None,
-                energy_mj=median(need["energy_mj"] for need in needs) if needs else None,
-                source=" or ".join(sorted({need["source"] for need in needs})),
+                energy_mj=median(need.energy_mj for need in needs) if needs else None,
+                source=" or ".join(sorted({need.source for need in needs})),
                 devices=counts[name],
             )
         )
     return LadderView(rungs=rungs, devices=places)
 
 
-def _place(row: Device, need: Json) -> PlaceView:
-    budget_j = limit_j(row.budget_j_per_day, row.birth.get("budget_j_per_day", 0.0))
-    inferences = row.birth.get("inferences_per_day", 0)
+def _place(row: Device, need: Alternative) -> PlaceView:
+    budget_j = limit_j(row.budget_j_per_day, row.info_or_blank.budget_j_per_day)
+    inferences = row.info_or_blank.inferences_per_day
     budget_mj = budget_j * MJ_PER_J / inferences if budget_j is not None and inferences else None
-    return PlaceView(device=row.id, precision=row.precision, energy_mj=need["energy_mj"], budget_mj=budget_mj)
+    return PlaceView(device=row.id, precision=row.precision, energy_mj=need.energy_mj, budget_mj=budget_mj)
 
 
 @reading.get("/ladder", name="ladder", responses=MISSING)

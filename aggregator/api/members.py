@@ -13,6 +13,7 @@ from aggregator.members import rollout
 from aggregator.members.joining import token_name
 from aggregator.members.labels import PATTERN
 from aggregator.members.stages import SHARES, SOAK_S, TOLERANCE
+from aggregator.storage import columns
 from aggregator.storage.tables import Applicant, Bundle, Device, Token, Trial, User
 
 DIGEST: Final = r"^[0-9a-f]{64}$"
@@ -208,10 +209,10 @@ def agent_views(session: Session) -> list[AgentView]:
 def _agent_view(session: Session, row: Bundle, *, newest: bool) -> AgentView:
     found = view(AgentView, row, newest=newest, share=rollout.share(row))
     if newest:
-        running = func.count().filter(Device.birth["version"].as_string() == row.version)
+        running = func.count().filter(columns.VERSION == row.version)
         counts = select(func.count(), func.count(Trial.device), running).select_from(Device)
         counts = counts.outerjoin(Trial, (Trial.device == Device.id) & (Trial.bundle == row.digest))
-        counts = counts.where(~Device.revoked, Device.birth["build"].as_string() == row.build)
+        counts = counts.where(~Device.revoked, columns.BUILD == row.build)
         found.devices, found.asked, found.running = session.execute(counts).one()
     if newest and not row.stopped and row.stage + 1 < len(row.shares):
         found.next_share, found.next_stage_at = row.shares[row.stage + 1], row.stage_at + row.soak_s
@@ -224,11 +225,11 @@ def device_agent_views(session: Session, window: Window, now: float) -> Page[dev
 
 
 def device_agent_view(status: rollout.RolloutStatus) -> device_schemas.DeviceAgentView:
-    birth = status.device.birth
+    info = status.device.info_or_blank
     return device_schemas.DeviceAgentView(
         device=status.device.id,
-        version=birth.get("version", ""),
-        build=birth.get("build", ""),
+        version=info.version,
+        build=info.build,
         standing=status.state,
         reason=status.reason,
     )

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any
 
-from sqlalchemy import BigInteger, ColumnElement, cast, exists, func, or_, select
+from sqlalchemy import ColumnElement, exists, func, or_, select
 from sqlalchemy.orm import InstrumentedAttribute, Session, defer
 
 from aggregator import classes, devices, health, quarantine
@@ -26,6 +26,7 @@ from aggregator.models import versions
 from aggregator.rounds import eligibility, kinds
 from aggregator.rounds.kinds import collected_sums, masked_solve, tune
 from aggregator.settings.job import TOP
+from aggregator.storage import columns
 from aggregator.storage.blobs import BlobReader
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, DeviceSums, Energy, Export, Model, Pause, RefusalCount, Round, Update
@@ -115,8 +116,8 @@ def device_detail(session: JobSession, fleet: FleetContext, name: str) -> device
         **_device(fleet, row, excluded),
         **standing[name],
         public_key=row.public_key.hex(),
-        feasible=row.decision.get("feasible", True),
-        doubts=row.decision.get("doubts", []),
+        feasible=row.choice.feasible,
+        doubts=list(row.choice.doubts),
         left_out=session.scalar(select(DeviceSums.doubt).where(DeviceSums.device == name)) or "",
         update_bytes=payload_bytes,
         update_fp32_bytes=fp32_bytes,
@@ -231,9 +232,9 @@ def live(session: JobSession, context: JobContext) -> list[device_schemas.Live]:
             device_schemas.Live,
             row,
             **standing[row.id],
-            lifecycle=row.telemetry.get("lifecycle", ""),
-            task=row.telemetry.get("task", ""),
-            progress=row.telemetry.get("progress", 0.0),
+            lifecycle=row.report.lifecycle,
+            task=row.report.task,
+            progress=row.report.progress,
             not_asked=excluded.get(row.id),
         )
         for row in rows
@@ -242,9 +243,7 @@ def live(session: JobSession, context: JobContext) -> list[device_schemas.Live]:
 
 def air_bytes(session: Session) -> tuple[int, int]:
     """Total bytes that devices report as sent and received since they started."""
-    told = [Device.telemetry[name].as_string() for name in ("sent_bytes", "received_bytes")]
-    sums: list[Any] = [func.sum(cast(count, BigInteger)) for count in told]  # 32 bits would overflow at 2 GB
-    sent, received = session.execute(select(*sums)).one()
+    sent, received = session.execute(select(func.sum(columns.SENT_BYTES), func.sum(columns.RECEIVED_BYTES))).one()
     return sent or 0, received or 0
 
 
@@ -271,7 +270,7 @@ def _standing(session: JobSession, rows: Sequence[Device]) -> dict[str, dict[str
         found[row.id] = {
             "offline_since": row.seen_at if row.status == Status.OFFLINE else 0.0,
             "last_update_at": updates.get(row.id, 0.0),
-            "versions_behind": max(0, version - row.telemetry.get("model_version", 0)),
+            "versions_behind": max(0, version - row.report.model_version),
             "error": error,
             "error_at": error_at,
         }
@@ -280,17 +279,17 @@ def _standing(session: JobSession, rows: Sequence[Device]) -> dict[str, dict[str
 
 def _device(fleet: FleetContext, row: Device, excluded: eligibility.Exclusions) -> dict[str, Any]:
     """Return the fields of `DeviceView` that are not columns of the row."""
-    telemetry = row.telemetry
+    report = row.report
     return {
-        "stated_j_per_day": row.birth.get("budget_j_per_day", 0.0),
-        "lifecycle": telemetry.get("lifecycle", ""),
-        "progress": telemetry.get("progress", 0.0),
-        "note": telemetry.get("note", ""),
-        "samples": row.birth.get("samples", 0),
+        "stated_j_per_day": row.info_or_blank.budget_j_per_day,
+        "lifecycle": report.lifecycle,
+        "progress": report.progress,
+        "note": report.note,
+        "samples": row.info_or_blank.samples,
         "trains": _trained_by(row, fleet.jobs[row.job]),
-        "sent_bytes": telemetry.get("sent_bytes", 0),
-        "received_bytes": telemetry.get("received_bytes", 0),
-        "model_version": telemetry.get("model_version", 0),
+        "sent_bytes": report.sent_bytes,
+        "received_bytes": report.received_bytes,
+        "model_version": report.model_version,
         "not_asked": excluded.get(row.id),
     }
 
@@ -299,7 +298,7 @@ def _trained_by(row: Device, context: JobContext) -> str:
     own = kinds.of_job(context.job)
     if not own[0].keeps_sums:
         return devices.part(context.job, row)
-    if not (tune.TUNE in own and context.job.training_share and row.birth):
+    if not (tune.TUNE in own and context.job.training_share and row.has_info):
         return SUMS
     reasons = [tune.why_unable(context.job, row, rung) for rung in (TOP, *context.job.lower_rungs)]
     return f"{SUMS} ({reasons[-1]})" if all(reasons) else LAYERS

@@ -26,6 +26,7 @@ from aggregator.api.routing import (
     writing_router,
 )
 from aggregator.rounds import ACCEPTING
+from aggregator.rounds.planning import terms_of
 from aggregator.storage.tables import Energy, LeafSum, Round, Task, Update
 
 reading = reading_router()
@@ -174,7 +175,7 @@ def round_detail(session: Session, number: int) -> RoundDetail | None:
 
 def _leaf_parts(session: Session, row: Round) -> list[LeafPart]:
     """Return each leaf aggregator's contribution to a round."""
-    asked = row.terms.get("leaves")
+    asked = terms_of(row).leaves
     if not asked:
         return []
     received = {each.leaf: each for each in session.scalars(select(LeafSum).where(LeafSum.round == row.number))}

@@ -4,6 +4,7 @@ import time
 from collections.abc import Sequence
 from typing import Any, Final
 
+from aggregator.storage.records import Alternative
 from protocol.cli.text import span
 
 Json = dict[str, Any]
@@ -21,19 +22,14 @@ ACCURACY_SOURCES: Final = {"rated": "measured", "prior": "estimated"}
 """The basis of an expected accuracy, by its name in a decision."""
 
 
-def alternatives(decision: Json) -> list[Json]:
-    """List what a device could run, followed by the rungs that it may not run, which have an `objection`."""
-    return [*decision.get("needs", ()), *decision.get("barred", ())]
-
-
-def expected_accuracies(needs: Sequence[Json]) -> dict[str, str]:
+def expected_accuracies(needs: Sequence[Alternative]) -> dict[str, str]:
     """Format the expected accuracy by precision. Empty if no precision was measured, since estimates need one."""
-    if not any(need.get("accuracy_source") == "rated" for need in needs):
+    if not any(need.accuracy_source == "rated" for need in needs):
         return {}
     return {
-        need["precision"]: f"{need['accuracy']:.1%} {ACCURACY_SOURCES[need['accuracy_source']]}"
+        need.precision: f"{need.accuracy:.1%} {ACCURACY_SOURCES[need.accuracy_source]}"
         for need in needs
-        if need.get("accuracy") is not None and ("objection" not in need or need["accuracy_source"] == "rated")
+        if need.accuracy is not None and (not need.objection or need.accuracy_source == "rated")
     }
 
 

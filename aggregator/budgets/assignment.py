@@ -3,7 +3,7 @@
 from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, Final
+from typing import Final
 
 from sqlalchemy import func, select
 from sqlalchemy.orm import Session
@@ -20,6 +20,7 @@ from aggregator.context import JobContext
 from aggregator.models import ladder, versions
 from aggregator.settings.job import TOP, Job
 from aggregator.settings.mains import MAINS_J_PER_DAY
+from aggregator.storage.records import DeviceChoice
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Export, Task, Update
 from aggregator.tasks import has_ended, newest_round, offer_of, trains_everything
@@ -81,7 +82,7 @@ def choose_rungs(session: JobSession, context: JobContext) -> set[str]:
 
 
 def _offered_with(row: Device) -> tuple[str, int, str]:
-    return row.precision, row.decision.get("most_per_day", 0), row.decision.get("backend", "")
+    return row.precision, row.choice.most_per_day, row.choice.backend
 
 
 def assign(session: JobSession, job: Job, *rows: Device) -> None:
@@ -100,18 +101,20 @@ def apply(choices: Choices) -> list[Device]:
     """Write the choices to the device rows, and return the rows that changed."""
     changed = []
     for device, choice in choices:
-        new = _columns(choice)
-        if new != (device.precision, device.reason, device.decision):
-            device.precision, device.reason, device.decision = new
+        precision, reason, basis = _columns(choice)
+        if (precision, reason, basis.stored) != (device.precision, device.reason, device.choice.stored):
+            device.precision = precision
+            device.reason = reason
+            device.choice = basis
             changed.append(device)
     return changed
 
 
-def _columns(choice: Decision | str) -> tuple[str, str, dict[str, Any]]:
-    """Return the values for `Device.precision`, `reason` and `decision`."""
+def _columns(choice: Decision | str) -> tuple[str, str, DeviceChoice]:
+    """Return the values for `Device.precision`, `reason` and `choice`."""
     if isinstance(choice, str):
-        return "", choice, {}
-    return str(choice.option.precision), choice.reason, dict(choice.inputs)
+        return "", choice, DeviceChoice()
+    return str(choice.option.precision), choice.reason, DeviceChoice.view(dict(choice.inputs))
 
 
 def _chosen(
@@ -157,7 +160,7 @@ def _on_ladder(
         member = members[row.id]
         decision = rungs.with_others(decided[row.id], common, member, devices.runnable(row, listed), objections)
         decided[row.id] = rungs.as_measured(decision, measured)
-        if row.birth.get("camera") and devices.knows_rungs(row):
+        if row.info.camera and devices.knows_rungs(row):
             decided[row.id] = rungs.with_pace(decided[row.id], member)
     return [
         (row, decided.get(row.id) or (_why_none([TOP]) if devices.knows_network(job, row) else TOO_OLD)) for row in rows
@@ -184,7 +187,7 @@ def _common(
     accuracy: Mapping[str, Expected],
 ) -> Common:
     samples = [_samples(job, row) for row in rows if _samples(job, row)]
-    used = [row.decision.get("uses", {}) for row in others]
+    used = [row.choice.uses for row in others]
 
     def left(limit: float, name: str) -> float | None:
         return max(0.0, limit - sum(use.get(name, 0.0) for use in used)) if limit else None
@@ -225,17 +228,18 @@ def _saves_energy(session: JobSession, job: Job, row: Device) -> bool:
 
 
 def _member(session: JobSession, job: Job, row: Device, precisions: Sequence[Precision]) -> Member:
-    chosen = (
-        backends.choices(row.birth, saves_energy=_saves_energy(session, job, row)) if row.birth.get("backends") else {}
-    )
-    costs, names = backends.costs_with(row.birth, devices.costs(row), chosen), {at: str(chosen[at]) for at in chosen}
-    before, history = row.decision.get("backends", {}), row.decision.get("history_mj", {})
+    info = row.info
+    chosen = backends.choices(info, saves_energy=_saves_energy(session, job, row)) if info.backends else {}
+    costs = backends.costs_with(info, info.costs, chosen)
+    names = {at: str(chosen[at]) for at in chosen}
+    before = row.choice.backends
+    history = row.choice.history_mj
     # Another backend may well take a tenth of the energy.
     believed = filter_measurements(costs, {at: mj for at, mj in history.items() if before.get(at) == names.get(at)})
     return Member(
         name=row.id,
         precisions=tuple(precisions),
-        inferences_per_day=row.birth["inferences_per_day"],
+        inferences_per_day=row.info.inferences_per_day,
         limits=devices.limits(row),
         costs=believed.energy_mj,
         latency_ms=latencies(costs),
@@ -245,10 +249,10 @@ def _member(session: JobSession, job: Job, row: Device, precisions: Sequence[Pre
         ways=(TrainingOption("", 0),),
         previous=_previous(row),
         doubts=believed.doubts,
-        processor=row.birth["processor"],
-        kernels=row.birth.get("kernels", ""),  # missing before BF-108
+        processor=row.info.processor,
+        kernels=info.kernels,
         backends=names,
-        has_engine=ENGINE in row.birth["codecs"],
+        has_engine=ENGINE in row.info.codecs,
         modelled_mj=modelled(costs) if devices.knows_rungs(row) else {},  # others count time spent waiting for a core
     )
 
@@ -262,16 +266,15 @@ def _training(session: Session, row: Device) -> tuple[float, Source] | None:
     if newest is None:
         return None
     update, task = newest
-    samples = row.birth["samples"] if is_private(offer_of(task)) else update.samples
+    samples = row.info.samples if is_private(offer_of(task)) else update.samples
     pictures = samples * passes_of(offer_of(task).epochs, samples)
     if update.energy_source == EnergySource.MEASURED.value:
         return float(update.energy_mj / pictures), Source.MEASURED
-    return float(MJ_PER_J * update.train_s * board_of(row.birth["processor"]).core_w / pictures), Source.MODELLED
+    return float(MJ_PER_J * update.train_s * board_of(row.info.processor).core_w / pictures), Source.MODELLED
 
 
 def _samples(job: Job, row: Device) -> int:
-    samples: int = row.birth["samples"] if devices.trains_everything(job, row) else 0
-    return samples
+    return row.info.samples if devices.trains_everything(job, row) else 0
 
 
 def _ways(job: Job, row: Device) -> tuple[TrainingOption, ...]:
@@ -281,7 +284,7 @@ def _ways(job: Job, row: Device) -> tuple[TrainingOption, ...]:
         return (TrainingOption("", 0),)
     if not (job.recipes or job.epoch_choices or job.rounds_per_day or job.fleet_uplink_bytes):
         return (usual,)
-    known = [each for each in job.all_recipes if Recipe.parse(each).stages <= set(row.birth["codecs"])]
+    known = [each for each in job.all_recipes if Recipe.parse(each).stages <= set(row.info.codecs)]
     ways = [_way(job.architecture, recipe, epochs) for recipe in known for epochs in job.all_epochs]
     return tuple(ways) or (usual,)
 
@@ -292,13 +295,13 @@ def _way(architecture: str, recipe: str, epochs: int) -> TrainingOption:
 
 
 def _previous(row: Device) -> Previous | None:
-    decision: dict[str, Any] = row.decision
-    if not row.precision or "limits" not in decision:
+    choice = row.choice
+    if not row.precision or choice.limits is None:
         return None
     return Previous(
         precision=row.precision,
-        recipe=decision["recipe"],
-        epochs=decision["epochs"],
-        limits=Limits.from_names(decision["limits"]),
-        inferences_per_day=decision["inferences_per_day"],
+        recipe=choice.recipe,
+        epochs=choice.epochs,
+        limits=Limits.from_names(choice.limits),
+        inferences_per_day=choice.inferences_per_day,
     )

@@ -92,8 +92,7 @@ def set_limit(session: Session, device: str, joules: float | None) -> None:
 
 
 def stated(device: Device) -> float:
-    joules: float = device.birth.get("training_budget_j_per_day", 0.0)  # older agents do not report one
-    return joules
+    return device.info_or_blank.training_budget_j_per_day
 
 
 def set_by_operators(session: Session) -> dict[str, float]:

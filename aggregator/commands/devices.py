@@ -1,6 +1,7 @@
 """Commands of `bitfleet-aggregator` that list, explain, rename, group, quarantine and remove devices."""
 
 import json
+from collections.abc import Callable
 from enum import StrEnum
 from functools import partial
 from typing import Annotated
@@ -8,11 +9,12 @@ from urllib.parse import quote
 
 import typer
 from rich.console import Group, RenderableType
+from rich.table import Table
 from rich.text import Text
 
 from aggregator.allocation.backends import described
 from aggregator.api.columns import Columns
-from aggregator.api.words import Json, ago, alternatives, expected_accuracies, not_asked, presence, size
+from aggregator.api.words import Json, ago, expected_accuracies, not_asked, presence, size
 from aggregator.commands.console import (
     Bulk,
     DeviceArgument,
@@ -28,6 +30,7 @@ from aggregator.commands.console import (
 )
 from aggregator.commands.fleet import first_device
 from aggregator.settings.mains import MAINS_J_PER_DAY
+from aggregator.storage.records import Alternative, DeviceChoice, DeviceInfo
 from protocol.cli.terminal import console, say, shown
 from protocol.cli.text import plural
 from protocol.model.rungs import parse_rung
@@ -132,10 +135,10 @@ def explanation(device: Json) -> RenderableType:
         lines.append(shown(f"Its log: bitfleet-aggregator logs {device['id']}"))
     if not device["precision"]:
         return Group(name + shown(": no precision yet; one is chosen when the next round starts"), *lines)
-    decision = device["decision"]
-    needs = alternatives(decision)
+    choice = DeviceChoice.view(device["decision"])
+    needs = choice.alternatives
     accuracies = expected_accuracies(needs)
-    if "barred" in decision:
+    if choice.is_on_ladder:
         basis = (
             "Devices measure each rung on their own pictures; a lower one is preferred only if it is better by more"
             " than chance. The bars are energy, and │ is the budget."
@@ -149,45 +152,47 @@ def explanation(device: Json) -> RenderableType:
         basis = "Accuracy has not been measured for each precision, so more bits are assumed to be better."
     return Group(
         name + shown(f" runs {device['precision']}: {device['reason']}"),
-        *_part(decision),
+        *_part(choice),
         shown(f"{'When asked, it' if excluded else 'It'} trains {device['trains']}."),
         *lines,
         *(shown(f"round {cause['round']}: {cause['reason']}") for cause in device["quarantine"]["causes"][-5:]),
-        table_of(needs, _columns(device, needs, accuracies)),
-        *(shown(f"{need['precision']} is not offered: {need['objection']}.") for need in decision.get("barred", ())),
-        *map(shown, described(device["birth"], device["precision"])),
+        _table(device, choice, accuracies),
+        *(shown(f"{need.precision} is not offered: {need.objection}.") for need in choice.barred),
+        *map(shown, described(DeviceInfo.view(device["birth"]), device["precision"])),
         shown(basis),
     )
 
 
-def _columns(device: Json, needs: list[Json], accuracies: dict[str, str]) -> Columns:
-    columns: Columns = {
-        "precision": "precision",
-        "mJ/inference": lambda need: f"{need['energy_mj']:.3g}",
-        "source": "source",
-        "J/day": lambda need: _joules(need["j_per_day"]),
-        "expected accuracy": lambda need: accuracies.get(need["precision"], ""),
-        "ms": lambda need: "" if need.get("latency_ms") is None else f"{need['latency_ms']:.3g}",
-        "memory": lambda need: size(need["memory_bytes"]) if "memory_bytes" in need else "",
-        "exceeds": lambda need: ", ".join(need.get("exceeds", [])),
+def _table(device: Json, choice: DeviceChoice, accuracies: dict[str, str]) -> Table:
+    needs = choice.alternatives
+    columns: dict[str, Callable[[Alternative], str]] = {
+        "precision": lambda need: need.precision,
+        "mJ/inference": lambda need: f"{need.energy_mj:.3g}",
+        "source": lambda need: need.source,
+        "J/day": lambda need: _joules(need.j_per_day),
+        "expected accuracy": lambda need: accuracies.get(need.precision, ""),
+        "ms": lambda need: "" if need.latency_ms is None else f"{need.latency_ms:.3g}",
+        "memory": lambda need: "" if need.memory_bytes is None else size(need.memory_bytes),
+        "exceeds": lambda need: ", ".join(need.exceeds),
     }
-    if "barred" not in device["decision"] or not (most_j := max(need["j_per_day"] for need in needs)):
-        return columns
-    return {**columns, "energy": lambda need: bar(need["j_per_day"], most_j, _limit_j(device))}
+    if choice.is_on_ladder and (most_j := max(need.j_per_day for need in needs)):
+        columns["energy"] = lambda need: bar(need.j_per_day, most_j, _limit_j(device))
+    table = Table(*columns)
+    for need in needs:
+        table.add_row(*(shown(cell(need)) for cell in columns.values()))
+    return table
 
 
 def _joules(value: float) -> str:
     return f"{value:,.0f}" if value >= 1000 else f"{value:.3g}"
 
 
-def _part(decision: Json) -> list[Text]:
+def _part(choice: DeviceChoice) -> list[Text]:
     lines = []
-    if decision.get("recipe"):
-        lines.append(
-            shown(f"in a round: {plural(decision['epochs'], 'epoch')}, updates compressed with {decision['recipe']}")
-        )
-    if decision.get("feasible") is False:
-        least = decision.get("smallest_j_per_day")
+    if choice.recipe:
+        lines.append(shown(f"in a round: {plural(choice.epochs, 'epoch')}, updates compressed with {choice.recipe}"))
+    if not choice.feasible:
+        least = choice.smallest_j_per_day
         would = "" if least is None else f"; the smallest budget that works is {_joules(least)} J/day"
         lines.append(Text("its limits cannot be met", "red") + shown(would))
     return lines

@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from statistics import median
-from typing import Any, Final
+from typing import Final
 
 from sqlalchemy import select
 from sqlalchemy.orm import Session
@@ -14,7 +14,7 @@ from aggregator.allocation.backends import described
 from aggregator.api import queries, summaries
 from aggregator.api.device_schemas import DeviceAgentView, DeviceDetail, Receipt, limit_j
 from aggregator.api.ladder import LadderView, ladder_view
-from aggregator.api.words import alternatives, expected_accuracies
+from aggregator.api.words import expected_accuracies
 from aggregator.dashboard import ladder, questions, words
 from aggregator.dashboard.devices import budget, runs
 from aggregator.dashboard.dialogs import offer
@@ -43,6 +43,7 @@ from aggregator.health.wordings import WORDINGS
 from aggregator.members.rollout import RolloutState
 from aggregator.quarantine import Cause
 from aggregator.rounds.eligibility import ENERGY, Exclusion
+from aggregator.storage.records import Alternative, DeviceChoice, DeviceInfo, DeviceReport
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Export, Round, Update
 from protocol.cli.text import plural
@@ -135,7 +136,7 @@ def show(context: PageContext, view: View) -> None:
             _left_out(device)
         if device.error:
             _last_error(device)
-        if device.birth.get("camera"):
+        if DeviceInfo.view(device.birth).camera:
             _camera(device)
         _state(view)
         _energy(context, device)
@@ -188,7 +189,8 @@ def _last_error(device: DeviceDetail) -> None:
 
 def _camera(device: DeviceDetail) -> None:
     """Link to the page on the device. It needs the owner's key, so the aggregator cannot show any picture."""
-    waiting, page = plural(device.telemetry.get("unlabelled", 0), "unlabelled picture"), device.birth["camera"]
+    waiting = plural(DeviceReport.view(device.telemetry).unlabelled, "unlabelled picture")
+    page = DeviceInfo.view(device.birth).camera
     with box("notice w12", key="camera"):
         say(f"Its camera has {waiting}. Only the owner of the device can see them.", tag="p")
         if _PAGE.fullmatch(page):
@@ -196,24 +198,26 @@ def _camera(device: DeviceDetail) -> None:
 
 
 def _state(view: View) -> None:
-    device, birth, telemetry = view.device, view.device.birth, view.device.telemetry
+    device = view.device
+    info = DeviceInfo.view(device.birth)
+    report = DeviceReport.view(device.telemetry)
     presence = presence_of(device)
     with card("Now", classes="w8"):
         facts(
             {
                 "State": partial(show_presence, presence),
                 "Last seen": partial(when, device.seen_at),
-                "Doing": doing(telemetry) if presence.is_online else NOTHING,
-                "Message": telemetry.get("note") or NOTHING,
+                "Doing": doing(report) if presence.is_online else NOTHING,
+                "Message": report.note or NOTHING,
                 "Model": partial(_model, view),
-                "Latency": f"{telemetry['latency_p50_ms']:.3g} ms" if telemetry.get("latency_p50_ms") else NOTHING,
+                "Latency": f"{report.latency_p50_ms:.3g} ms" if report.latency_p50_ms else NOTHING,
                 "Pictures": f"{device.samples:,}",
                 "Trains": device.trains,
                 "Group": device.group or NOTHING,
                 "Job": device.job,
-                "Processor": f"{birth['processor']}, {birth['cores']} cores" if birth else NOTHING,
-                "Memory": words.size(birth["memory_bytes"]) if birth else NOTHING,
-                "Energy meters": ", ".join(birth.get("meters", [])) or "none: energy is estimated",
+                "Processor": f"{info.processor}, {info.cores} cores" if device.birth else NOTHING,
+                "Memory": words.size(info.memory_bytes) if device.birth else NOTHING,
+                "Energy meters": ", ".join(info.meters) or "none: energy is estimated",
                 "Agent": partial(_agent, device.agent),
                 "Sent": words.size(device.sent_bytes),
                 "Received": words.size(device.received_bytes),
@@ -255,19 +259,19 @@ def _offer_training_budget(context: PageContext, device: DeviceDetail) -> None:
 
 def _energy(context: PageContext, device: DeviceDetail) -> None:
     limit = device.limit_j_per_day
-    need = next((need for need in alternatives(device.decision) if need["precision"] == device.precision), None)
+    need = DeviceChoice.view(device.decision).alternative(device.precision)
     with card("Energy per day", classes="w4"):
         cells: dict[str, Cell] = {"Budget": budget(device), "Set by": _by(device)}
         rounds_j = _rounds_j(device)
         if need:
-            cells["Running the model"] = _j_per_day(need | {"j_per_day": need["j_per_day"] - rounds_j})
+            cells["Running the model"] = _j_per_day(need | Alternative(j_per_day=need.j_per_day - rounds_j))
         if rounds_j:
             cells["Planned rounds"] = f"~{words.figure(rounds_j)} J"
         cells["Training budget"] = _training_limit(device)
         cells["Training, 24 h"] = words.joules(device.trained_in_a_day_mj)
         facts(cells)
         if need and limit:
-            share = need["j_per_day"] / limit
+            share = need.j_per_day / limit
             with box("share"):
                 bar([(share, "good" if share <= 1 else "bad")], tall=True, label=f"{share:.0%} of the budget")
                 what = "The model and the rounds take" if rounds_j else "Running the model takes"
@@ -280,15 +284,15 @@ def _energy(context: PageContext, device: DeviceDetail) -> None:
 
 def _rounds_j(device: DeviceDetail) -> float:
     """The part of its daily energy that is planned for training and sending updates (`rounds_per_day`)."""
-    decision = device.decision
-    for way in decision.get("ways", ()):
-        if (way["recipe"], way["epochs"]) == (decision["recipe"], decision["epochs"]):
-            return float(way["training_j"] + way["uplink_j"])
+    choice = DeviceChoice.view(device.decision)
+    for way in choice.ways:
+        if (way.recipe, way.epochs) == (choice.recipe, choice.epochs):
+            return way.training_j + way.uplink_j
     return 0.0
 
 
-def _j_per_day(need: dict[str, Any]) -> str:
-    return f"{'' if need['source'] == 'measured' else '~'}{words.figure(need['j_per_day'])} J"
+def _j_per_day(need: Alternative) -> str:
+    return f"{'' if need.source == 'measured' else '~'}{words.figure(need.j_per_day)} J"
 
 
 def _training_limit(device: DeviceDetail) -> str:
@@ -302,41 +306,38 @@ def _by(device: DeviceDetail) -> str:
 
 def _precision(view: View) -> None:
     device = view.device
-    needs = alternatives(device.decision)
+    choice = DeviceChoice.view(device.decision)
+    needs = choice.alternatives
     title = f"Why {words.weights(device.precision)}?" if device.precision else "How many bits?"
     with card(title, device.precision, "w12 flush") as element:
         element.key = "precision"
         say(device.reason or "No precision yet. One is chosen when the next round starts.", "inset", "p")
         ladder.chart(view.ladder)
         if needs:
-            chosen = next((place for place, need in enumerate(needs) if need["precision"] == device.precision), None)
+            chosen = next((place for place, need in enumerate(needs) if need.precision == device.precision), None)
             _options(needs, view.accuracies, chosen)
-        for need in device.decision.get("barred", ()):
-            say(f"{need['precision']} is not offered: {need['objection']}.", "inset soft small", "p")
-        for note in (*described(device.birth, device.precision), *device.doubts):
+        for need in choice.barred:
+            say(f"{need.precision} is not offered: {need.objection}.", "inset soft small", "p")
+        for note in (*described(DeviceInfo.view(device.birth), device.precision), *device.doubts):
             say(note, "inset soft small", "p")
 
 
-def _options(needs: Sequence[dict[str, Any]], accuracies: Mapping[str, float], chosen: int | None) -> None:
+def _options(needs: Sequence[Alternative], accuracies: Mapping[str, float], chosen: int | None) -> None:
     expected = expected_accuracies(needs)
 
-    def accuracy(need: dict[str, Any]) -> str:
+    def accuracy(need: Alternative) -> str:
         """Format the newest model's accuracy at this precision, or else the expected accuracy."""
-        if need["precision"] in accuracies:
-            return words.percent(accuracies[need["precision"]])
-        return expected.get(need["precision"], NOTHING)
+        if need.precision in accuracies:
+            return words.percent(accuracies[need.precision])
+        return expected.get(need.precision, NOTHING)
 
-    columns: list[Column[dict[str, Any]]] = [
-        Column("Weights", lambda need: runs(need["precision"])),
+    columns: list[Column[Alternative]] = [
+        Column("Weights", lambda need: runs(need.precision)),
         Column("Accuracy", accuracy, number=True),
         Column("Energy per day", _j_per_day, number=True),
-        Column(
-            "Latency", lambda need: f"{need['latency_ms']:.3g} ms" if need.get("latency_ms") else NOTHING, number=True
-        ),
-        Column(
-            "Memory", lambda need: words.size(need["memory_bytes"]) if "memory_bytes" in need else NOTHING, number=True
-        ),
-        Column("Exceeds", lambda need: ", ".join(need.get("exceeds", [])) or NOTHING, wide=True),
+        Column("Latency", lambda need: f"{need.latency_ms:.3g} ms" if need.latency_ms else NOTHING, number=True),
+        Column("Memory", lambda need: words.size(need.memory_bytes) if need.memory_bytes else NOTHING, number=True),
+        Column("Exceeds", lambda need: ", ".join(need.exceeds) or NOTHING, wide=True),
     ]
     table(needs, columns, chosen)
 

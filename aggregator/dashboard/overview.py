@@ -26,6 +26,7 @@ from aggregator.health import Kind, headline
 from aggregator.models import deployed, evaluation
 from aggregator.rounds import ACCEPTING
 from aggregator.rounds.activity import activity
+from aggregator.storage.records import DeviceReport
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Task, TaskState
 from protocol.cli.text import plural
@@ -143,7 +144,8 @@ def _current(view: View) -> None:
                     with box(key=each.id):
                         show_device(each.id, presence := presence_of(each))
                         if presence.is_online:
-                            say(doing(each.telemetry).replace("idle", "has not started"), "soft small")
+                            report = DeviceReport.view(each.telemetry)
+                            say(doing(report).replace("idle", "has not started"), "soft small")
                 if waits > len(view.awaited):
                     link(f"and {waits - len(view.awaited)} more", f"/rounds/{current.number}", "small")
 

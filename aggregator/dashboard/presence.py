@@ -7,6 +7,7 @@ from typing import Any, Final
 from sqlalchemy import select
 
 from aggregator.dashboard.parts import badge, box, link, say, when
+from aggregator.storage.records import DeviceReport
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device
 from protocol.wire.messages import Status
@@ -40,10 +41,10 @@ def presences(session: JobSession, names: Iterable[str]) -> Mapping[str, Presenc
     return {row.id: presence_of(row) for row in rows}
 
 
-def doing(telemetry: Mapping[str, Any]) -> str:
+def doing(report: DeviceReport) -> str:
     """Format an agent's last reported activity, such as `training 35%`."""
-    progress = f" {telemetry.get('progress', 0.0):.0%}" if telemetry.get("task") else ""
-    return f"{telemetry['lifecycle'].lower()}{progress}" if telemetry.get("lifecycle") else "–"
+    progress = f" {report.progress:.0%}" if report.task else ""
+    return f"{report.lifecycle.lower()}{progress}" if report.lifecycle else "–"
 
 
 def show_presence(device: Presence) -> None:

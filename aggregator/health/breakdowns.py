@@ -12,6 +12,7 @@ from aggregator.health.wordings import subject
 from aggregator.models import quantizing, versions
 from aggregator.rounds import failures
 from aggregator.settings.job import TOP
+from aggregator.storage import columns
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import MAIN, Bundle, Device, DeviceSums, Pause
 
@@ -46,9 +47,7 @@ def _lost_files(session: JobSession, context: JobContext) -> Iterator[Problem]:
 
 def _lost_sums(session: JobSession, context: JobContext) -> Iterator[Problem]:
     """Damaged sums are only a problem if their sender cannot send them again."""
-    is_there = select(Device.id).where(
-        devices.are_there(session, context.fleet.clock()), Device.birth["samples"].as_integer() > 0
-    )
+    is_there = select(Device.id).where(devices.are_there(session, context.fleet.clock()), columns.HAS_SAMPLES)
     lost = select(DeviceSums.device, DeviceSums.leaf).where(DeviceSums.is_damaged, DeviceSums.device.not_in(is_there))
     rows = session.execute(lost.where(DeviceSums.backbone == session.once(versions.current).backbone)).all()
     if rows and not context.fleet.presence.is_settling:

@@ -6,7 +6,7 @@ from typing import Final
 
 from aggregator.rounds.eligibility import Exclusion
 from aggregator.storage.tables import FINISHED
-from protocol.wire.messages import Status
+from protocol.wire.messages import Fault, Status
 
 CLOCK_OFF_S: Final = 300.0
 """The tolerated clock offset. Telemetry arrives seconds late; certificates and quiet hours tolerate a few minutes."""
@@ -39,7 +39,7 @@ class DeviceFacts:
         retry_at: it asked not to get offers until this time.
         note: the agent's latest note for the operator.
         error: its latest error, which occurred at `error_at`.
-        faults: its configuration faults, as maps with `part` and `reason`.
+        faults: its configuration faults.
         one_class: whether its pictures are of one class only.
         clock_ahead_s: below 0 if its clock is behind.
         reason: why it runs its precision, and `feasible` whether that is within its limits.
@@ -63,7 +63,7 @@ class DeviceFacts:
     note: str = ""
     error: str = ""
     error_at: float = 0.0
-    faults: list[dict[str, str]] | None = None
+    faults: Sequence[Fault] = ()
     one_class: bool = False
     clock_ahead_s: float | None = 0.0
     reason: str = ""

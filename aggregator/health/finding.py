@@ -302,9 +302,9 @@ def _devices(known: FleetFacts) -> Iterator[Problem]:
 def _dead_cameras(known: FleetFacts) -> Iterator[_Trouble]:
     """These are critical, because a home may rely on a camera's answers."""
     for device in known.devices:
-        for fault in device.faults or []:
-            if fault["part"] == _CAMERA and device.status != Status.OFFLINE:
-                yield _Trouble(Kind.ERROR, (device.name,), fault["reason"])
+        for fault in device.faults:
+            if fault.part == _CAMERA and device.status != Status.OFFLINE:
+                yield _Trouble(Kind.ERROR, (device.name,), fault.reason)
     for group in known.groups:
         if group.has_cameras and not known.is_settling:
             yield _Trouble(Kind.ERROR, group.names, "camera: its device is offline", group.since)
@@ -353,7 +353,7 @@ def _troubles_of_group(group: GroupFacts, newest: str) -> Iterator[_Trouble]:
 def _troubles_of_work(device: DeviceFacts, now: float) -> Iterator[_Trouble]:
     """Yield the main reason why a device does not take part in rounds."""
     declined = "" if device.declined.partition(":")[0] in _HARMLESS else device.declined
-    faults = [fault["reason"] for fault in device.faults or []]
+    faults = [fault.reason for fault in device.faults]
     is_over = device.error_at < max(device.delivered_at, now - DAY_S)
     if device.status == Status.THROTTLED:
         yield _Trouble(Kind.THROTTLED, (device.name,), device.note)
@@ -377,9 +377,9 @@ def _kind_of(text: str, otherwise: Kind) -> Kind:
 
 def _troubles_of_settings(device: DeviceFacts, known: FleetFacts) -> Iterator[_Trouble]:
     """Yield the problems that are independent of whether the device takes part in rounds."""
-    for fault in device.faults or []:
-        if fault["part"] != _CAMERA:
-            yield _Trouble(_FAULTS.get(fault["part"], Kind.ERROR), (device.name,), fault["reason"])
+    for fault in device.faults:
+        if fault.part != _CAMERA:
+            yield _Trouble(_FAULTS.get(fault.part, Kind.ERROR), (device.name,), fault.reason)
     is_asked_once = any(job.question and job.name == device.job for job in known.jobs)
     if device.note.startswith(NEEDS_OPERATOR) and not is_asked_once:
         yield _Trouble(Kind.QUESTION, (device.name,), device.note.removeprefix(NEEDS_OPERATOR))

@@ -13,7 +13,7 @@ from aggregator.health.problem import Kind
 from aggregator.models import ratings, versions
 from aggregator.models.falls import Drop
 from aggregator.rounds import gate
-from aggregator.storage import audit
+from aggregator.storage import audit, columns
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import IS_OUTLIER, Audit, Device, Model, Round, RoundState, Update
 from protocol.classifier.class_names import quoted
@@ -115,7 +115,7 @@ def _outliers(session: JobSession, good: int, bad: int) -> tuple[str, ...]:
 def _senders(session: JobSession, backbone: str, after: float, until: float) -> tuple[str, ...]:
     """List the devices that sent new feature sums in a period, provided they are a minority."""
     sent = select(Update.device).where(Update.accepted, Update.received_at > after, Update.received_at <= until)
-    of_sums = select(Round.number).where(Round.terms["backbone"].as_string() == backbone)
+    of_sums = select(Round.number).where(columns.ROUND_BACKBONE == backbone)
     names = sorted(set(session.scalars(sent.where(unhandled(session), Update.round.in_(of_sums)))))
     members = session.scalar(select(func.count()).select_from(Device).where(devices.belongs(session))) or 0
     return tuple(names) if 2 * len(names) < members else ()

@@ -23,7 +23,8 @@ from aggregator.models import versions
 from aggregator.rounds import eligibility, planning
 from aggregator.rounds.eligibility import Exclusion
 from aggregator.rounds.paths import leaves, masked
-from aggregator.storage import audit
+from aggregator.storage import audit, columns
+from aggregator.storage.records import Alternative, read_fault
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import (
     FINISHED,
@@ -97,14 +98,14 @@ def _without_clock(session: Session, found: Iterable[DeviceFacts]) -> int:
     if not any(abs(device.clock_ahead_s or 0.0) > CLOCK_OFF_S for device in found):
         return 0
     connected = select(func.count()).select_from(Device).where(~Device.revoked, Device.status != Status.OFFLINE.value)
-    return session.scalar(connected.where(Device.telemetry["clock_ahead_s"].as_float().is_(None))) or 0
+    return session.scalar(connected.where(columns.CLOCK_AHEAD_S.is_(None))) or 0
 
 
 def _offline(session: Session) -> Iterator[GroupFacts]:
     """Group offline devices by job, by whether they ever connected, by quarantine, and by having a camera."""
     connected = Device.session >= 0
     since = case((connected, Device.seen_at), else_=Device.joined_at)
-    kind = (Device.job, connected, Device.quarantined != "", Device.birth["camera"].as_string() != "")
+    kind = (Device.job, connected, Device.quarantined != "", columns.HAS_CAMERA)
     offline = select(func.aggregate_strings(Device.id, ","), *kind, func.min(since)).where(
         ~Device.revoked, Device.status == Status.OFFLINE.value
     )
@@ -125,19 +126,10 @@ def _by_version(found: Iterable[DeviceFacts]) -> Iterator[GroupFacts]:
 
 def _devices(session: Session, fleet: FleetContext, now: float) -> list[DeviceFacts]:
     """Read the devices that may have a problem."""
-    birth, telemetry = Device.birth, Device.telemetry
     certificates = _ending_certificates(session, now) if fleet.keyring else {}
     refused = {name: why for context in fleet.jobs.values() for name, why in _refused(session, context).items()}
     limits, contradicting = training_budget.set_by_operators(session), _contradicting(session)
-    version = func.coalesce(birth["version"].as_string(), "")
-    note = func.coalesce(telemetry["note"].as_string(), "")
-    error_at = func.coalesce(telemetry["error_at"].as_float(), 0.0)
-    clock_ahead_s = telemetry["clock_ahead_s"].as_float()
-    one_class = birth["classes", 0].as_string().is_not(None) & birth["classes", 1].as_string().is_(None)
-    samples = birth["samples"].as_integer()
-    feasible = Device.decision["feasible"].as_boolean()
-    budget = birth["training_budget_j_per_day"].as_float()
-    columns = select(
+    selected = select(
         Device.id,
         Device.job,
         Device.status,
@@ -145,35 +137,35 @@ def _devices(session: Session, fleet: FleetContext, now: float) -> list[DeviceFa
         Device.quarantined_at,
         Device.quarantined_until,
         Device.retry_at,
-        note,
-        func.coalesce(telemetry["error"].as_string(), ""),
-        error_at,
-        birth["faults"].as_json(),
-        one_class,
-        clock_ahead_s,
+        columns.NOTE,
+        columns.ERROR,
+        columns.ERROR_AT,
+        columns.FAULTS.label("faults"),
+        columns.HAS_ONE_CLASS,
+        columns.CLOCK_AHEAD_S,
         Device.reason,
-        feasible,
-        budget,
-        samples,
-        version,
+        columns.FEASIBLE,
+        columns.TRAINING_BUDGET_J_PER_DAY,
+        columns.SAMPLES,
+        columns.VERSION,
     )
     suspect = or_(
         Device.status != Status.ONLINE.value,
         Device.quarantined != "",
         devices.rests(Device.retry_at, now),
-        note.startswith(NEEDS_OPERATOR),
-        error_at > now - DAY_S,
-        birth["faults", 0].as_string().is_not(None),
-        one_class,
-        func.abs(clock_ahead_s) > CLOCK_OFF_S,
-        feasible.is_(False),
-        budget > 0,
-        samples == 0,
-        ~(version + ".").startswith(f"{release_of(installed_version())}."),
+        columns.NOTE.startswith(NEEDS_OPERATOR),
+        columns.ERROR_AT > now - DAY_S,
+        columns.HAS_FAULTS,
+        columns.HAS_ONE_CLASS,
+        func.abs(columns.CLOCK_AHEAD_S) > CLOCK_OFF_S,
+        columns.FEASIBLE.is_(False),
+        columns.TRAINING_BUDGET_J_PER_DAY > 0,
+        columns.SAMPLES == 0,
+        ~(columns.VERSION + ".").startswith(f"{release_of(installed_version())}."),
         Device.id.in_({*certificates, *refused, *limits, *contradicting}),
     )
     told_in_groups = (Device.status == Status.OFFLINE.value) & (Device.quarantined == "")
-    rows = [DeviceFacts(*row) for row in session.execute(columns.where(~Device.revoked, ~told_in_groups, suspect))]
+    rows = [_facts(row) for row in session.execute(selected.where(~Device.revoked, ~told_in_groups, suspect))]
     found: dict[str, Mapping[str, Any]] = {
         "declined": declined(session, [row.name for row in rows if devices.rests(row.retry_at, now)]),
         "delivered_at": last_updates(session, [row.name for row in rows if row.error_at > now - DAY_S]),
@@ -192,6 +184,10 @@ def _devices(session: Session, fleet: FleetContext, now: float) -> list[DeviceFa
     return [replace(row, **more[row.name]) if row.name in more else row for row in rows]
 
 
+def _facts(row: Any) -> DeviceFacts:
+    return replace(DeviceFacts(*row), faults=[read_fault(each) for each in row.faults or ()])
+
+
 def last_updates(session: Session, names: Collection[str]) -> dict[str, float]:
     """Return the time of each device's last accepted update, omitting devices that have none."""
     if not names:
@@ -205,12 +201,13 @@ def last_updates(session: Session, names: Collection[str]) -> dict[str, float]:
 def _exceeded(session: Session, names: Collection[str]) -> dict[str, list[str]]:
     if not names:
         return {}
-    rows = session.execute(
-        select(Device.id, Device.precision, Device.decision["needs"].as_json()).where(Device.id.in_(names))
-    )
-    return {
-        name: need["exceeds"] for name, chosen, needs in rows for need in needs or () if need["precision"] == chosen
-    }
+    rows = session.execute(select(Device.id, Device.precision, columns.NEEDS).where(Device.id.in_(names)))
+    exceeded = {}
+    for name, chosen, needs in rows:
+        for need in map(Alternative.view, needs or ()):
+            if need.precision == chosen:
+                exceeded[name] = list(need.exceeds)
+    return exceeded
 
 
 def _refused(session: Session, context: JobContext) -> dict[str, str]:
@@ -298,7 +295,7 @@ def _unable(session: JobSession, context: JobContext, newest: Round | None, memb
         return {}
     found = dict[str, Exclusion]()
     for some in devices.in_portions(session):
-        rows = [row for row in some if row.birth["samples"]]  # others are reported separately
+        rows = [row for row in some if row.info.samples]  # others are reported separately
         found |= eligibility.excluded(session, context, rows, newest.number + 1 if newest else 1)
     return {name: exclusion for name, exclusion in found.items() if exclusion.code in eligibility.UNABLE}
 

@@ -18,6 +18,7 @@ from aggregator.errors import CommandRefused, Fault
 from aggregator.leaves.exchange import Invitation
 from aggregator.members import certificates, labels, placing
 from aggregator.storage import audit
+from aggregator.storage.records import DeviceChoice, DeviceInfo, DeviceReport
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Applicant, Device, Token, TokenUse
 from protocol.errors import Forged, ProtocolError
@@ -230,7 +231,9 @@ def _enter(session: JobSession, fleet: FleetContext, device: str, public_key: by
     else:
         if member.revoked:
             _take_over(member, public_key, fleet.clock())
-        member.session, member.stamps, member.decision = -1, {}, {}
+        member.session = -1
+        member.stamps = {}
+        member.choice = DeviceChoice()
         member.group = group or member.group
         placing.place(session, fleet, member)
 
@@ -239,7 +242,10 @@ def _take_over(member: Device, public_key: bytes, now: float) -> None:
     """Reassign a revoked device's name to a joining device, keeping the operator's settings for that name."""
     quarantine.release(member, now)
     member.public_key, member.revoked, member.joined_at = public_key, False, now
-    member.birth, member.telemetry, member.precision, member.reason = {}, {}, "", ""
+    member.info = DeviceInfo()
+    member.report = DeviceReport()
+    member.precision = ""
+    member.reason = ""
     member.status, member.seen_at, member.retry_at = "offline", 0.0, 0.0
 
 

@@ -42,7 +42,7 @@ def on_message(fleet: FleetContext, device: Device, message: Message, at_s: floa
         _on_heard(fleet, device, message, at_s)
     elif not presence.predates_will(device.id, at_s):
         _on_heard(fleet, device, message, at_s)
-        if device.birth:
+        if device.has_info:
             lifecycle = message.lifecycle if isinstance(message, Telemetry) else ""
             device.status = lifecycle if lifecycle in _RESTING else Status.ONLINE.value
 
@@ -52,7 +52,7 @@ def _on_heard(fleet: FleetContext, device: Device, message: Message, at_s: float
 
 
 def _sends_telemetry(device: Device) -> bool:
-    return "lifecycle" in device.telemetry
+    return device.report.is_received
 
 
 def _only_broker_knows(fleet: FleetContext, device: Device) -> bool:

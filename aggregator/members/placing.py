@@ -3,6 +3,7 @@
 from sqlalchemy import select
 
 from aggregator.context import FleetContext, JobContext
+from aggregator.storage.records import DeviceChoice
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Task
 from aggregator.tasks import mark_missed
@@ -26,7 +27,10 @@ def place(session: JobSession, fleet: FleetContext, device: Device) -> bool:
     mark_missed(session, Task.device == device.id)
     if device.job in fleet.jobs:
         fleet.jobs[device.job].uploads.drop(device.id)
-    device.job, device.precision, device.reason, device.decision = job, "", "", {}
+    device.job = job
+    device.precision = ""
+    device.reason = ""
+    device.choice = DeviceChoice()
     session.flush()
     session.enter(job)
     return True

@@ -77,7 +77,7 @@ def statuses(session: Session, members: Sequence[Device], now: float) -> list[Ro
     bundles, trials = newest(session), {trial.device: trial for trial in asked}
     silent_since = _silent_since(session, now)
     return [
-        _status(device, bundles.get(device.birth.get("build", "")), trials.get(device.id), silent_since)
+        _status(device, bundles.get(device.info_or_blank.build), trials.get(device.id), silent_since)
         for device in members
     ]
 
@@ -88,21 +88,19 @@ def _silent_since(session: Session, now: float) -> float:
 
 
 def _status(device: Device, bundle: Bundle | None, trial: Trial | None, silent_since: float) -> RolloutStatus:  # noqa: PLR0911 (one per case)
-    birth = device.birth
-    if not birth.get("build"):
-        return RolloutStatus(
-            device, RolloutState.CLOSED, birth.get("failure") or "does not accept agent updates over the air"
-        )
+    info = device.info_or_blank
+    if not info.build:
+        return RolloutStatus(device, RolloutState.CLOSED, info.failure or "does not accept agent updates over the air")
     if bundle is None:
-        return RolloutStatus(device, RolloutState.CURRENT, f"nothing newer was added for {birth['build']}")
-    if birth["agent"] == bundle.digest or version_order(birth["version"]) >= version_order(bundle.version):
+        return RolloutStatus(device, RolloutState.CURRENT, f"nothing newer was added for {info.build}")
+    if info.agent == bundle.digest or version_order(info.version) >= version_order(bundle.version):
         return RolloutStatus(device, RolloutState.CURRENT, "")
     if trial is None or trial.bundle != bundle.digest:
         return RolloutStatus(
             device, RolloutState.LATER, bundle.stopped or f"{share(bundle):.0%} of the devices are asked so far"
         )
-    if birth["failed_agent"] == bundle.digest and birth["failed_attempt"] >= trial.attempt:
-        return RolloutStatus(device, RolloutState.FAILED, birth["failure"])
+    if info.failed_agent == bundle.digest and info.failed_attempt >= trial.attempt:
+        return RolloutStatus(device, RolloutState.FAILED, info.failure)
     if device.status == Status.OFFLINE and max(trial.asked_at, device.seen_at) < silent_since:
         return RolloutStatus(
             device, RolloutState.LOST, f"was asked to run {bundle.version}, and has not reported since"
@@ -138,7 +136,7 @@ def advance(fleet: FleetContext) -> None:
                 session,
                 fleet,
                 bundle,
-                [status for status in known if status.device.birth.get("build") == bundle.build],
+                [status for status in known if status.device.info_or_blank.build == bundle.build],
             )
 
 
@@ -176,7 +174,7 @@ def _advance(session: Session, fleet: FleetContext, bundle: Bundle, known: list[
 def remind(session: Session, fleet: FleetContext, device: Device) -> None:
     """Repeat the offer to a device that has reconnected and may have lost it."""
     trial = session.get(Trial, device.id)
-    bundle = None if trial is None else newest(session).get(device.birth.get("build", ""))
+    bundle = None if trial is None else newest(session).get(device.info_or_blank.build)
     if bundle is None or bundle.stopped:
         return
     if _status(device, bundle, trial, _silent_since(session, fleet.clock())).state is RolloutState.ASKED:
@@ -254,7 +252,7 @@ def resume_agent(fleet: FleetContext, version: str) -> None:
         for bundle in _of_version(session, version):
             bundle.stopped, bundle.attempt, bundle.stage_at = "", bundle.attempt + 1, fleet.clock()
             for trial in session.scalars(select(Trial).where(Trial.bundle == bundle.digest)).all():
-                if session.get_one(Device, trial.device).birth.get("agent") != bundle.digest:
+                if session.get_one(Device, trial.device).info_or_blank.agent != bundle.digest:
                     session.delete(trial)
 
 

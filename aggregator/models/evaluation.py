@@ -19,6 +19,8 @@ from sqlalchemy.orm import Session
 
 from aggregator import classes, devices
 from aggregator.context import JobContext
+from aggregator.storage import columns
+from aggregator.storage.records import read_answers
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, DeviceSums, Model
 from protocol.classifier.accuracy import APPLIES_TO, CURE, NOT_KNOWN, Accuracy, Claim, ClassAccuracy
@@ -161,14 +163,14 @@ def reports(session: Session) -> list[dict[str, Any]]:
     """Sum up the results of trusted local devices by held-out classifiers. Answers are [label, answer, pictures]."""
     if not session.scalar(select(exists().where(Model.held_out != ""))):
         return []  # avoids scanning thousands of devices
-    birth, doubted = Device.birth, select(DeviceSums.device).where(DeviceSums.doubt != "")
+    doubted = select(DeviceSums.device).where(DeviceSums.doubt != "")
     trusted = devices.belongs(session) & (Device.quarantined == "") & Device.id.not_in(doubted)
-    rated, totals = birth["rated"].as_string(), defaultdict[str, _Total](_Total)
-    rows = select(rated, birth["answers"].as_json(), birth["held_back"].as_string(), birth["groups"].as_integer())
+    totals = defaultdict[str, _Total](_Total)
+    rows = select(columns.RATED, columns.ANSWERS, columns.HELD_BACK, columns.GROUPS)
     for judges, found, held_back, groups in session.execute(
-        rows.where(trusted, rated != "").order_by(Device.id).limit(MOST_DEVICES)
+        rows.where(trusted, columns.RATED != "").order_by(Device.id).limit(MOST_DEVICES)
     ):
-        answers = [(each["label"], each["answer"], each["pictures"]) for each in found]
+        answers = [(each.label, each.answer, each.pictures) for each in map(read_answers, found)]
         pictures, right = sum(each[2] for each in answers), sum(n for label, answer, n in answers if label == answer)
         grouped = {held_back: {"right": right, "pictures": pictures, "groups": groups}} if held_back else {}
         totals[judges].add({"devices": int(pictures > 0), "answers": answers, "grouped": grouped})
@@ -194,9 +196,9 @@ def newest(session: JobSession, context: JobContext) -> Evaluation | None:
 
 def on_device(device: Device) -> float | None:
     """Return a device's accuracy on its own pictures, or None if it has not evaluated them."""
-    answers = device.birth.get("answers") or ()
-    pictures = sum(each["pictures"] for each in answers)
-    right = sum(each["pictures"] for each in answers if each["label"] == each["answer"])
+    answers = device.info_or_blank.answers
+    pictures = sum(each.pictures for each in answers)
+    right = sum(each.pictures for each in answers if each.label == each.answer)
     return right / pictures if pictures else None
 
 

@@ -16,6 +16,7 @@ from aggregator.allocation.rungs import UNMEASURED, UNTRAINED
 from aggregator.models import backbone, versions
 from aggregator.models.falls import FALL_POINTS, Drop, Rating
 from aggregator.settings.job import TOP, Job
+from aggregator.storage import columns
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Model
 from protocol.classifier.held_out import Score
@@ -106,5 +107,5 @@ def in_demand(session: JobSession, job: Job, at_leaves: Iterable[str] = ()) -> l
 
 
 def _run_or_wanted(session: Session) -> set[str]:
-    rows = select(Device.precision, Device.decision["wants"].as_string()).where(devices.belongs(session)).distinct()
-    return {name for runs, wants in session.execute(rows) for name in (runs, *(wants or "").split())}
+    rows = select(Device.precision, columns.WANTS).where(devices.belongs(session)).distinct()
+    return {name for runs, wants in session.execute(rows) for name in (runs, *wants.split())}

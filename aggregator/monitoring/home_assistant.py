@@ -264,8 +264,8 @@ def discovery(fleet: str, device: Device, state_topic: str, expiry_s: int = EXPI
     """Build the discovery message that describes a device and its sensors."""
     about = {
         "name": device.id,
-        "model": device.birth.get("processor", "") or "device",
-        "sw_version": device.birth.get("version", "") or "unknown",
+        "model": device.info_or_blank.processor or "device",
+        "sw_version": device.info_or_blank.version or "unknown",
     }
     return _discovery(unique(fleet, device.id), about, SENSORS, state_topic, expiry_s)
 
@@ -294,13 +294,13 @@ def _discovery(
 
 def state_of(session: Session, device: Device, now: float) -> dict[str, Any]:
     """Return the sensor values. Unknown ones are None."""
-    version = device.telemetry.get("model_version", 0)
+    version = device.report.model_version
     export = session.get(Export, (version, device.precision))
     accuracy = evaluation.on_device(device) if export is None or export.accuracy is None else export.accuracy
     spent_mj = session.scalar(select(func.sum(Energy.energy_mj)).where(Energy.device == device.id)) or 0.0
     return {
         "state": device.status,
-        "doing": device.telemetry.get("lifecycle", "").lower() or None,
+        "doing": device.report.lifecycle.lower() or None,
         "precision": device.precision or None,
         "model_version": version or None,
         "accuracy": None if accuracy is None else round(100 * accuracy, 2),

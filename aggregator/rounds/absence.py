@@ -8,6 +8,7 @@ from sqlalchemy.orm import Session
 from aggregator import devices
 from aggregator.context import JobContext
 from aggregator.rounds import eligibility, kinds
+from aggregator.storage import columns
 from aggregator.storage.tables import FINISHED, Device, Round, RoundState, Task, TaskState
 from aggregator.tasks import OPEN_TASKS, newest_round
 from protocol.wire.messages import TELEMETRY_S, Status
@@ -43,16 +44,16 @@ def progressing(session: Session, context: JobContext, current: Round) -> bool:
 
     It does so for the job's `deadline_s` at most. A leaf has to keep the deadline of its root.
     """
-    now, telemetry = context.fleet.clock(), Device.telemetry
+    now = context.fleet.clock()
     if not kinds.of_round(current).is_patient or context.fleet.root or now - current.opened_at > context.job.deadline_s:
         return False
-    has_moved = telemetry["moved_at"].as_float() > now - REPORTS * max(TELEMETRY_S, context.fleet.presence.interval_s)
+    has_moved = columns.MOVED_AT > now - REPORTS * max(TELEMETRY_S, context.fleet.presence.interval_s)
     working = (
         select(Task.id)
         .join(Device, Device.id == Task.device)
         .where(Task.round == current.number, Task.state.in_(OPEN_TASKS))
     )
-    working = working.where(telemetry["task"].as_string() == Task.id, has_moved, Device.status == Status.ONLINE.value)
+    working = working.where(columns.TASK == Task.id, has_moved, Device.status == Status.ONLINE.value)
     return session.scalar(working.limit(1)) is not None
 
 

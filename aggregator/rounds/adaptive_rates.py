@@ -98,7 +98,7 @@ def _seen(
 ) -> PolicyInput:
     spent = {row.number: row.coding.get("air_mj") or air_mj(session, job, row.number) for row in earlier}
     merged = [row for row in earlier if "updates" in row.coding]
-    samples = [device.birth["samples"] for device in invited]
+    samples = [device.info.samples for device in invited]
     total = sum(samples)
     distances_km = [job.distance_km] * len(invited)
     last_up_mj, last_down_mj = spent[merged[-1].number] if merged else (0.0, 0.0)

@@ -137,7 +137,7 @@ def _membership(row: Device) -> Exclusion | None:
         remedy = f"bitfleet-aggregator release {row.id}"
         reason = f"it is in quarantine: {row.quarantined}"
         return Exclusion("quarantined", reason, remedy, row.quarantined_at, row.quarantined_until)
-    if not row.birth:
+    if not row.has_info:
         return Exclusion("never-connected", "its agent never connected", _START, row.joined_at)
     return None
 
@@ -154,7 +154,7 @@ def _connection(row: Device) -> Exclusion | None:
         return None
     if row.status not in _SETTINGS:
         return Exclusion("offline", "it is offline", _START, row.seen_at)
-    detail = row.telemetry.get("note", "") if row.telemetry.get("lifecycle") == row.status else ""
+    detail = row.report.note if row.report.lifecycle == row.status else ""
     reason = f"it is {row.status.replace('-', ' ')}" if row.status != Status.SAFE_MODE else "it is in safe mode"
     return Exclusion(row.status, f"{reason} ({detail})" if detail else reason, _SETTINGS[Status(row.status)])
 
@@ -163,11 +163,11 @@ def _training(row: Device) -> Exclusion | None:
     if not row.precision:
         remedy = {UNTRAINED: _FULL_TRAINER, TOO_OLD: _NEWER}.get(row.reason, "")
         return Exclusion("no-precision", row.reason or "no precision has been chosen for it yet", remedy)
-    if not row.birth["samples"] and row.birth.get("camera"):
+    if not row.info.samples and row.info.camera:
         return Exclusion("no-pictures", "it has no labelled pictures", "label pictures on its camera's page")
-    if not row.birth["samples"]:
+    if not row.info.samples:
         return Exclusion("no-pictures", "it has no pictures to train on", _PICTURES)
-    if not (row.birth["trains"] or row.birth.get("trains_classifier")):
+    if not (row.info.trains or row.info.trains_classifier):
         return Exclusion("no-trainer", "it cannot train", _EXAMINE)
     return None
 
@@ -183,7 +183,7 @@ def _codecs(_: Session, context: JobContext, __: int, rows: Sequence[Device]) ->
 
 def _classes(session: Session, context: JobContext, _: int, rows: Sequence[Device]) -> Exclusions:
     """Exclude devices with no recognized class. Agents that do not report their classes are trusted."""
-    asked = [row for row in rows if row.birth.get("class_source")]
+    asked = [row for row in rows if row.info_or_blank.class_source]
     found = classes.standing(session, context) if asked else ""
     if isinstance(found, str):
         why = "the fleet does not know its classes yet"

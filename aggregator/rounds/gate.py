@@ -24,6 +24,7 @@ from aggregator.merge.global_model import GlobalModel
 from aggregator.merge.outliers import find_outliers
 from aggregator.models import ratings, release
 from aggregator.models.falls import Drop, Rating
+from aggregator.rounds.planning import terms_of
 from aggregator.settings.job import DEVICES, HOLD_OUT
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Model, Round, Update
@@ -87,7 +88,7 @@ def let_next_pass(session: JobSession, rejected: int) -> None:
     """Release the next version regardless of its accuracy. A solved classifier is solved again for this."""
     ratings.set_baseline(session, rejected + 1)
     row = session.get_one(Round, rejected)
-    if row.terms.get("sums"):
+    if terms_of(row).sums:
         row.terms = row.terms | {"sums": "outdated"}
 
 
@@ -115,7 +116,7 @@ def rate(context: JobContext, model: GlobalModel, number: int) -> Rating | None:
 
 def new_labels(context: JobContext, before: Model, solved_by: Round) -> list[int]:
     """List the classes that a round added to an older classifier. Empty if their files are no longer stored."""
-    digests = before.held_out, solved_by.terms.get("held_out", "")
+    digests = before.held_out, terms_of(solved_by).held_out
     if not all(digest and digest in context.fleet.blobs for digest in digests):
         return []
     old, new = (set(held_out.decode(context.fleet.blobs.get(digest)).labels_K.tolist()) for digest in digests)

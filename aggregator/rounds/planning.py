@@ -45,7 +45,7 @@ class Coding:
     def recipe(self, device: Device) -> str:
         """Return the recipe for a device's update. A device that was added later uses the first device's recipe."""
         if not self.recipes:
-            return self.job.recipe_for(self.number, device.decision.get("recipe", ""))
+            return self.job.recipe_for(self.number, device.choice.recipe)
         return self.recipes.get(device.id, next(iter(self.recipes.values())))
 
 

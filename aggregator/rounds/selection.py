@@ -105,8 +105,8 @@ def _within_uplink(session: Session, job: Job, number: int, turns: Sequence[Devi
 
     def update_bytes(device: Device) -> float:
         whole = trains_everything(job, device)
-        recipe = job.recipe_for(number, device.decision.get("recipe", "")) if whole else classifier_only.RECIPE
-        return measured.get(recipe) or float(device.decision.get("uses", {}).get(FLEET_UPLINK, 0))
+        recipe = job.recipe_for(number, device.choice.recipe) if whole else classifier_only.RECIPE
+        return measured.get(recipe) or float(device.choice.uses.get(FLEET_UPLINK, 0))
 
     return sum(total <= job.fleet_uplink_bytes - int(sent) for total in accumulate(map(update_bytes, turns)))
 

@@ -19,6 +19,7 @@ from sqlalchemy.orm import Session
 from sqlalchemy.orm.attributes import get_history
 from sqlalchemy.orm.base import PASSIVE_NO_INITIALIZE
 
+from aggregator.storage.records import DeviceReport
 from aggregator.storage.store import Store
 from aggregator.storage.tables import Base, Device, Export, Model, Pause, Round, Task, Update
 
@@ -69,12 +70,11 @@ def _progressed(row: Device) -> bool:
     """Return whether the device's activity changed, or its progress reached another tenth."""
     history = get_history(row, "telemetry", PASSIVE_NO_INITIALIZE)
     before = (history.deleted or [None])[0] or {}
-    return bool(history.added) and _stage(before) != _stage(row.telemetry)
+    return bool(history.added) and _stage(DeviceReport.view(before)) != _stage(row.report)
 
 
-def _stage(telemetry: dict[str, Any]) -> tuple[Any, Any, int]:
-    tenth = int(_TENTHS * telemetry.get("progress", 0.0))
-    return telemetry.get("lifecycle"), telemetry.get("model_version"), tenth
+def _stage(report: DeviceReport) -> tuple[str, int, int]:
+    return report.lifecycle, report.model_version, int(_TENTHS * report.progress)
 
 
 _PUBLISHED: Final[dict[type[Base], tuple[str, ...]]] = {
@@ -103,14 +103,13 @@ def _change_of(row: Base, *, gone: bool) -> Change | None:
 def _device(row: Device) -> Change | None:
     if not (_new(row, *_OF_DEVICE) or _progressed(row)):
         return None
-    telemetry = row.telemetry
     facts = {
         "device": row.id,
         "job": row.job,
         "status": "revoked" if row.revoked else row.status,
         "quarantined": row.quarantined,
-        "lifecycle": telemetry.get("lifecycle", ""),
-        "progress": telemetry.get("progress", 0.0),
+        "lifecycle": row.report.lifecycle,
+        "progress": row.report.progress,
         "precision": row.precision,
     }
     return Change("device", facts)

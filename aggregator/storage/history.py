@@ -12,7 +12,9 @@ from sqlalchemy import Insert, Table, delete
 from sqlalchemy.dialects import postgresql, sqlite
 from sqlalchemy.orm import Session
 
+from aggregator.storage.records import DeviceReport
 from aggregator.storage.tables import History, HistoryDay, Task
+from protocol.wire.messages import Telemetry
 
 HOUR_S: Final = 3600
 DAY_S: Final = 24 * HOUR_S
@@ -45,17 +47,21 @@ def add_offers(session: Session, now: float, tasks: Iterable[Task]) -> None:
         add(session, now, task.job, task.device, offers=1)
 
 
-def add_traffic(session: Session, now: float, job: str, device: str, before: dict[str, Any], after: Any) -> None:
+def add_traffic(session: Session, now: float, job: str, device: str, before: DeviceReport, after: Telemetry) -> None:
     """Add a device's traffic between two telemetry messages.
 
     The counters are cumulative. If one has decreased, the device has a new SD card and started again from zero.
     """
-    grown = {}
-    for name in ("sent_bytes", "received_bytes"):
-        count, known = getattr(after, name), before.get(name)
-        grown[name] = 0 if known is None else min(count - known if count >= known else count, LARGEST_BYTES)
-    if any(grown.values()):
-        add(session, now, job, device, **grown)
+    if not before.is_received:
+        return
+    sent = _growth(before.sent_bytes, after.sent_bytes)
+    received = _growth(before.received_bytes, after.received_bytes)
+    if sent or received:
+        add(session, now, job, device, sent_bytes=sent, received_bytes=received)
+
+
+def _growth(before: int, after: int) -> int:
+    return min(after - before if after >= before else after, LARGEST_BYTES)
 
 
 def write(session: Session) -> None:

@@ -1,11 +1,10 @@
 """Validate MQTT messages from devices, and dispatch them by type."""
 
-import json
 import logging
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any, Final
+from typing import Final
 
 from sqlalchemy import select, tuple_
 from sqlalchemy.orm import Session
@@ -20,6 +19,7 @@ from aggregator.rounds.paths import masked
 from aggregator.rounds.paths.masked import Masking
 from aggregator.security import duplicates
 from aggregator.storage import history, outbox
+from aggregator.storage.records import DeviceReport
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, MaskSum, Round, Task, TaskState
 from aggregator.storage.uploads import Upload
@@ -143,7 +143,7 @@ def _on_envelope(
         envelope = open_envelope(data, topic=topic, key_of=only(where.device, key))
         device = session.get_one(Device, envelope.sender)
         if fleet.duplicates.found_by(envelope, at_s):
-            device.telemetry = {**device.telemetry, "note": duplicates.NOTE}
+            device.report |= DeviceReport(note=duplicates.NOTE)
         _require_new(device, envelope)
         context = placing.enter(session, fleet, device)
     except RemoteProtocolError as error:
@@ -190,7 +190,7 @@ def _dispatch(
             _on_birth(session, context, device, birth)
         case TopicKind.TELEMETRY, Telemetry() as telemetry:
             now = context.fleet.clock()
-            history.add_traffic(session, now, device.job, device.id, device.telemetry, telemetry)
+            history.add_traffic(session, now, device.job, device.id, device.report, telemetry)
             devices.on_telemetry(device, telemetry, now, envelope.time_ms / 1000)
         case TopicKind.RESPONSE, Decline() as decline:
             _require_task(where, decline.task)
@@ -217,13 +217,14 @@ def _on_birth(session: JobSession, context: JobContext, device: Device, birth: B
 
     The model comes first, because a device that trains only the classifier needs it for the task.
     """
-    returned, before = devices.returns(device, birth), devices.facts(device.birth)
+    returned = devices.returns(device, birth)
+    before = device.info_or_blank.inputs_to_choice
     named = classes.own_names(device)
     if not devices.on_birth(device, birth, context.fleet.clock()):
         return
     if birth.source == NO_PICTURES and forgetting.delete_sums(session, context, device):
         log.info("device %s has deleted all its pictures, so its sums are deleted too", device.id)
-    if not device.decision or _plain(devices.facts(device.birth)) != before:
+    if not device.choice.is_made or device.info.inputs_to_choice != before:
         assignment.assign(session, context.job, device)
     exports.offer_model(session, context, device)
     if returned or classes.own_names(device) != named:
@@ -234,11 +235,6 @@ def _on_birth(session: JobSession, context: JobContext, device: Device, birth: B
     if returned:
         rollout.remind(session, context.fleet, device)
         masked.remind(session, context.fleet, device)
-
-
-def _plain(values: dict[str, Any]) -> Any:
-    """Convert tuples to lists, as a round trip through the database does."""
-    return json.loads(json.dumps(values))
 
 
 def _on_manifest(session: JobSession, context: JobContext, device: Device, manifest: Manifest, at_s: float) -> None:
@@ -266,7 +262,7 @@ def _on_decline(session: JobSession, context: JobContext, device: Device, declin
 
 def mask_request(session: JobSession, task: str, device: Device) -> MaskSum | None:
     """Return the helper's request with this task id, and switch the session to its job. None for other tasks."""
-    asked = session.get(MaskSum, task) if device.birth.get("helper_key") else None
+    asked = session.get(MaskSum, task) if device.info_or_blank.helper_key else None
     if asked is None or asked.device != device.id:
         return None
     session.enter(asked.job)

@@ -162,8 +162,8 @@ TROUBLES = {
     Kind.DECLINED: {"declined": "unsupported: precision 'W9A8'"},
     Kind.REFUSED: {"refused": "its norm is above the limit"},
     Kind.ERROR: {"error": "model version 3 not installed: it refuses the model", "error_at": 900.0},
-    Kind.NO_PICTURES: {"faults": [{"part": "pictures", "reason": "no file is a picture"}]},
-    Kind.METER: {"faults": [{"part": "meter", "reason": "hwmon:ina226: 0 channels"}]},
+    Kind.NO_PICTURES: {"faults": [Fault("pictures", "no file is a picture")]},
+    Kind.METER: {"faults": [Fault("meter", "hwmon:ina226: 0 channels")]},
     Kind.QUESTION: {"note": "waits for you: which class of the fleet is 'misc'?"},
     Kind.CLOCK: {"clock_ahead_s": -7300.0},
     Kind.CERTIFICATE: {"certificate_until": 87_401.0},
@@ -200,7 +200,7 @@ def test_temporary_and_past_states_are_not_problems(facts: dict[str, Any]) -> No
 
 def test_a_fault_that_was_also_reported_as_an_error_is_one_problem() -> None:
     why = "no file is a picture"
-    faults = [{"part": "pictures", "reason": why}]
+    faults = [Fault("pictures", why)]
     device = DeviceFacts("a", "main", faults=faults, error=f"takes no part in training: {why}", error_at=990.0)
     assert [found.kind for found in health.find(FleetFacts(1000.0, (device,)))] == [Kind.NO_PICTURES]
 

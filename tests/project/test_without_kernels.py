@@ -11,6 +11,7 @@ import pytest
 from aggregator import health
 from aggregator.health.facts import DeviceFacts, FleetFacts
 from edge.machine.kernels import COST, cost_of_missing_kernels
+from protocol.wire.messages import Fault
 
 pytestmark = pytest.mark.processes
 ROOT = Path(__file__).parents[2]
@@ -33,7 +34,7 @@ def test_doctor_says_what_missing_kernels_cost(tmp_path: Path):
 
 
 def test_status_names_devices_and_aggregators_without_kernels():
-    device = DeviceFacts("kitchen", "main", faults=[{"part": "kernels", "reason": COST}])
+    device = DeviceFacts("kitchen", "main", faults=[Fault("kernels", COST)])
     found = health.find(FleetFacts(1000.0, (device,), has_kernels=False))
     assert [problem.summary for problem in found] == [
         "The aggregator was installed without compiled kernels: merging updates and checking models take longer",

@@ -16,6 +16,7 @@ from aggregator.rounds.kinds.solve import SOLVE
 from aggregator.rounds.kinds.train import TRAIN
 from aggregator.rounds.kinds.tune import TUNE
 from aggregator.rounds.kinds.vote import VOTE
+from aggregator.rounds.planning import terms_of
 from aggregator.settings.job import Job
 from aggregator.storage.tables import Round
 from protocol.model.method import Method
@@ -37,11 +38,12 @@ def of_job(job: Job) -> tuple[RoundKind, ...]:
 
 def of_round(row: Round) -> RoundKind:
     """Derive a round's kind from its row, regardless of the job's current settings."""
-    if row.terms.get("scored"):
+    terms = terms_of(row)
+    if terms.scored:
         return SCORE
-    if row.terms.get("method"):
+    if terms.method:
         return TUNE
-    if row.terms.get("backbone"):
+    if terms.backbone:
         return MASKED_SOLVE if row.masks else SOLVE
     return VOTE if row.votes else CALIBRATE if row.calibrates else TRAIN
 

@@ -18,6 +18,7 @@ from aggregator.models.falls import Drop
 from aggregator.rounds import selection
 from aggregator.rounds.planning import Work
 from aggregator.settings.job import TOP, Job
+from aggregator.storage import columns
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, LeafSum, Model, Round, RoundState, Update
 from protocol.model.precision import Precision, parse_several
@@ -49,7 +50,7 @@ class Occasion:
 
     @cached_property
     def _is_there(self) -> ColumnElement[bool]:
-        return devices.are_there(self.session, self.context.fleet.clock()) & (Device.birth["samples"].as_integer() > 0)
+        return devices.are_there(self.session, self.context.fleet.clock()) & columns.HAS_SAMPLES
 
     @cached_property
     def names_there(self) -> set[str]:
@@ -58,7 +59,7 @@ class Occasion:
 
     def names_that_can(self, capability: str, most: int | None = None) -> set[str]:
         """Return those of `names_there` that list something among their codecs."""
-        can = Device.birth["codecs"].as_string().contains(f'"{capability}"')
+        can = columns.CODECS.contains(f'"{capability}"')
         return set(self.session.scalars(select(Device.id).where(self._is_there, can).limit(most)))
 
     def with_pictures(self, most: int) -> Sequence[Device]:

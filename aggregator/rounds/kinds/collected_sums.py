@@ -84,7 +84,7 @@ def keep(session: Session, context: JobContext, received: Update | LeafSum, data
         device, leaf, names = received.device, "", offer_of(session.get_one(Task, received.task)).classes
     else:
         device, leaf, names = "", received.leaf, classes.names_of(context)
-    if device and session.get_one(Device, device).birth.get("source") == NO_PICTURES.hex():
+    if device and session.get_one(Device, device).info_or_blank.source == NO_PICTURES.hex():
         return  # they were deleted while the sums were on their way
     is_outdated = not {each.label for each in header.rows}.isdisjoint(classes.ignored(session))
     row = DeviceSums(

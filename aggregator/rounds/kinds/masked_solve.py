@@ -20,7 +20,9 @@ from aggregator.models import versions
 from aggregator.rounds.kinds import collected_sums, solve
 from aggregator.rounds.kinds.base import Checked, Due, Occasion, Part, Rejection, Step, Tally
 from aggregator.rounds.kinds.solve import FeatureTotal, Solve
+from aggregator.rounds.planning import terms_of
 from aggregator.settings.job import Job
+from aggregator.storage import columns
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import MASKED, Device, DeviceSums, LeafSum, Model, Round, RoundState, Update
 from protocol.classifier.feature_sums import FeatureSums
@@ -70,7 +72,7 @@ class MaskedTotal(FeatureTotal):
                         backbone=header.backbone.hex(),
                         source=header.source.hex(),
                         digest=_state(row.id, header),
-                        pictures=row.birth["samples"],
+                        pictures=row.info.samples,
                         classes=header.classes,
                         received_at=self.context.fleet.clock(),
                     )
@@ -100,7 +102,7 @@ class MaskedSolve(Solve):
         return masked_sums.lanes_of(collected_sums.inputs_of(job), len(known.names))
 
     def why_unable(self, job: Job, device: Device) -> str:
-        if masked_sums.CAPABILITY in device.birth["codecs"]:
+        if masked_sums.CAPABILITY in device.info.codecs:
             return ""
         why = "its agent cannot add up features under masks, which this fleet's classifier needs"
         return super().why_unable(job, device) or why
@@ -169,6 +171,7 @@ def _state(device: str, header: MaskedSumsHeader) -> str:
 
 def pictures(session: Session) -> Counter[int]:
     """Count the pictures of each class behind the newest version."""
-    solved = select(Round.terms).where(Round.terms["sums"].as_string() != "").order_by(Round.number.desc())
-    terms = session.scalar(solved.limit(1)) or {}
-    return Counter({int(label): count for label, count in terms.get("pictures", {}).items()})
+    solved = select(Round).where(columns.ROUND_SUMS != "").order_by(Round.number.desc())
+    newest = session.scalar(solved.limit(1))
+    counts = terms_of(newest).pictures if newest else {}
+    return Counter({int(label): count for label, count in counts.items()})

@@ -11,7 +11,6 @@ from math import ceil
 from typing import Any, Final
 
 from pydantic import TypeAdapter
-from sqlalchemy import func
 from sqlalchemy.orm import Session
 
 from aggregator.context import JobContext
@@ -24,6 +23,7 @@ from aggregator.rounds.kinds.solve import SOLVE
 from aggregator.rounds.moves import move
 from aggregator.rounds.planning import Work, terms_of
 from aggregator.settings.job import TOP, Job
+from aggregator.storage import columns
 from aggregator.storage.tables import Device, Model, Round, RoundState
 from protocol.classifier import held_out
 from protocol.errors import Malformed
@@ -33,7 +33,7 @@ from protocol.wire.messages import Manifest, Offer
 
 MOST_DEVICES: Final = 100
 """More devices would not make the accuracy more certain."""
-IS_SCORING: Final = func.coalesce(Round.terms["scored"].as_string(), "") != ""
+IS_SCORING: Final = columns.ROUND_SCORED != ""
 _OF_LEAF: Final = TypeAdapter(dict[str, str])
 
 

@@ -34,6 +34,7 @@ from aggregator.rounds.kinds.total_sums import Combine, Trusted
 from aggregator.rounds.moves import changed, move
 from aggregator.rounds.planning import Work, terms_of
 from aggregator.settings.job import Job
+from aggregator.storage import columns
 from aggregator.storage.blobs import BlobError
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, DeviceSums, LeafSum, Model, Round, RoundState, Task, Update
@@ -65,8 +66,7 @@ LEAF: Final = "leaf aggregator "
 
 log = logging.getLogger("bitfleet.aggregator")
 
-_BACKBONE: Final = Round.terms["backbone"].as_string()
-IS_SOLVING: Final = func.coalesce(_BACKBONE, "") != ""
+IS_SOLVING: Final = columns.ROUND_BACKBONE != ""
 """Whether a round collects sums over pictures."""
 
 
@@ -167,7 +167,7 @@ class Solve(RoundKind):
         return job.deadline_factor, WAIT_S
 
     def why_unable(self, job: Job, device: Device) -> str:  # noqa: ARG002
-        is_able = feature_sums.CAPABILITY in device.birth["codecs"]
+        is_able = feature_sums.CAPABILITY in device.info.codecs
         return "" if is_able else "its agent cannot add up features, which this fleet's classifier needs"
 
     def outdated(self, context: JobContext, current: Round) -> str:
@@ -190,8 +190,10 @@ class Solve(RoundKind):
     def keep(self, session: Session, context: JobContext, received: Update | LeafSum, data: bytes) -> None:
         """A leaf's total is dropped if that of a later round has already arrived."""
         if isinstance(received, LeafSum):
-            own = select(_BACKBONE).where(Round.number == received.round)
-            later = select(Round.number).where(Round.number > received.round, session.scalar(own) == _BACKBONE)
+            own = select(columns.ROUND_BACKBONE).where(Round.number == received.round)
+            later = select(Round.number).where(
+                Round.number > received.round, columns.ROUND_BACKBONE == session.scalar(own)
+            )
             if session.scalar(select(LeafSum.round).where(LeafSum.leaf == received.leaf, LeafSum.round.in_(later))):
                 return
             if not data:
@@ -348,12 +350,12 @@ def outdated_devices(session: Session, context: JobContext, model: Model) -> set
     known = classes.known(session)
     if known is None:
         return set()
-    birth, sums = Device.birth, DeviceSums
+    sums = DeviceSums
     own = (sums.device == Device.id) & (sums.job == Device.job) & (sums.backbone == model.backbone) & ~sums.is_damaged
-    is_current = func.coalesce(sums.source == func.coalesce(birth["source"].as_string(), ""), false())
-    rows = select(Device.id, is_current, sums.classes, birth["classes"].as_string()).outerjoin(sums, own)
+    is_current = func.coalesce(sums.source == columns.SOURCE, false())
+    rows = select(Device.id, is_current, sums.classes, columns.CLASSES).outerjoin(sums, own)
     rows = rows.where(devices.belongs(session), ~is_current | (sums.classes < len(known.names)))
-    found = session.execute(rows.where(birth["samples"].as_integer() > 0))
+    found = session.execute(rows.where(columns.HAS_SAMPLES))
     due = {
         name
         for name, is_same, summed, own in found
@@ -363,9 +365,9 @@ def outdated_devices(session: Session, context: JobContext, model: Model) -> set
 
 
 @lru_cache(maxsize=1024)
-def _positions(own: str | None, names: tuple[str, ...]) -> frozenset[int]:
+def _positions(own: str, names: tuple[str, ...]) -> frozenset[int]:
     """Return the positions of a device's classes, which are given as JSON."""
-    return frozenset(match(tuple(json.loads(own or "[]")), names).index.values())
+    return frozenset(match(tuple(json.loads(own)), names).index.values())
 
 
 def at_rest(session: Session, context: JobContext, model: Model, rows: Sequence[Device]) -> list[Device]:
@@ -377,14 +379,14 @@ def at_rest(session: Session, context: JobContext, model: Model, rows: Sequence[
 def _is_open(context: JobContext, model: Model) -> ColumnElement[bool]:
     """Tasks of earlier rounds that are still being worked on, and will count."""
     since = context.fleet.clock() - context.job.deadline_s
-    rounds = select(Round.number).where(model.backbone == _BACKBONE, Round.opened_at > since)
+    rounds = select(Round.number).where(columns.ROUND_BACKBONE == model.backbone, Round.opened_at > since)
     return Task.state.in_(OPEN_TASKS) & Task.round.in_(rounds)
 
 
 def is_changed(session: Session, context: JobContext, model: Model) -> bool:
     """Whether the sums have changed since the classifier was last solved, or its files are damaged."""
-    of_these = model.backbone == _BACKBONE
-    before = select(Round.terms["sums"].as_string()).where(of_these, Round.terms["sums"].as_string() != "")
+    of_these = columns.ROUND_BACKBONE == model.backbone
+    before = select(columns.ROUND_SUMS).where(of_these, columns.ROUND_SUMS != "")
     last = session.scalar(before.order_by(Round.number.desc()).limit(1)) or NO_SUMS
     now = collected_sums.fingerprint(session, collected_sums.usable(session, model)) or NO_SUMS
     if context.fleet.root is not None:
@@ -396,7 +398,7 @@ def is_changed(session: Session, context: JobContext, model: Model) -> bool:
 
 def is_paced(session: Session, context: JobContext, model: Model) -> bool:
     """Whether it is too soon for another round on this backbone. A leaf takes part whenever it has sums to send."""
-    of_these = select(Round.closed_at).where(model.backbone == _BACKBONE)
+    of_these = select(Round.closed_at).where(columns.ROUND_BACKBONE == model.backbone)
     solved_at = session.scalar(of_these.order_by(Round.number.desc()).limit(1))
     if solved_at is None or context.fleet.root is not None:
         return False
@@ -447,7 +449,7 @@ def lacking(session: Session, answered: Collection[str]) -> list[str]:
     if not absent or is_much or any(row.leaf for row in missing):
         return sorted(absent)
     known, same = classes.known(session), classes.joined(session)
-    summed, own = {row.device for row in sums}, select(Device.id, Device.birth["classes"].as_string())
+    summed, own = {row.device for row in sums}, select(Device.id, columns.CLASSES)
     positions = {
         name: _positions(each, known.names if known else ()) for name, each in session.execute(own) if name in summed
     }
@@ -463,9 +465,9 @@ def _must_pass(context: JobContext, current: Round) -> bool:
     """
     with context.store.reading() as session:
         released = versions.current(session)
-        solved_by = select(Round).where(Round.candidate == released.digest, Round.terms["sums"].as_string() != "")
+        solved_by = select(Round).where(Round.candidate == released.digest, columns.ROUND_SUMS != "")
         made = session.scalar(solved_by.where(Round.number <= released.version).order_by(Round.number.desc()).limit(1))
         unchanged = [row for row in collected_sums.usable(session, released) if row.received_at <= released.made_at]
-        if made is None or collected_sums.fingerprint(session, unchanged) != made.terms["sums"]:
+        if made is None or collected_sums.fingerprint(session, unchanged) != terms_of(made).sums:
             return True
     return bool(gate.new_labels(context, released, current))

@@ -86,7 +86,7 @@ class Train(WeightKind):
 
         def fields(row: Device, names: str, **more: Any) -> dict[str, Any]:
             is_fresh = job.calibrates_steps(number, base.precisions, parse_several(names))
-            epochs = job.epochs_for(number, row.decision.get("epochs", 0))
+            epochs = job.epochs_for(number, row.choice.epochs)
             return {"epochs": epochs, "calibrate_steps": is_fresh, **self._fields(current), **more}
 
         for row, names in profiles.items():
@@ -109,7 +109,7 @@ class Train(WeightKind):
         """Training only the classifier needs no codec."""
         if not devices.trains_everything(job, device):
             return ""
-        codecs = set(device.birth["codecs"])
+        codecs = set(device.info.codecs)
         of_recipe = min((Recipe.parse(recipe).stages - codecs for recipe in job.all_recipes), key=len)
         if Method.parse(job.method).stored and STORED not in codecs:
             return f"its agent does not know the job's method {job.method}"
@@ -121,7 +121,7 @@ class Train(WeightKind):
     def outdated(self, context: JobContext, current: Round) -> str:
         """Leaves and substitutes would get their work from the new settings."""
         is_open = current.state is RoundState.STARVED or (
-            current.terms.get("leaves") and current.state in ACCEPTING | {RoundState.PLANNED}
+            terms_of(current).leaves and current.state in ACCEPTING | {RoundState.PLANNED}
         )
         has_changed = is_open and not self._has_turn(context.job, current.number)
         return "the settings for calibration changed during the round" if has_changed else ""
@@ -217,7 +217,7 @@ def _learning_rate(context: JobContext, number: int) -> float:
 def _rate_of(session: Session, earlier: Round) -> float:
     """Look up an earlier round's learning rate. Older releases stored it only in the offers."""
     if earlier.terms:
-        return float(earlier.terms["learning_rate"])
+        return terms_of(earlier).learning_rate
     task = session.scalar(select(Task).where(Task.round == earlier.number).limit(1))
     return offer_of(task).learning_rate if task is not None else 0.0
 

@@ -16,6 +16,7 @@ from aggregator.models import backbone, exports, ladder, versions
 from aggregator.rounds import gate
 from aggregator.rounds.kinds.base import Rejection
 from aggregator.rounds.moves import announce_state, committed, move, releasing
+from aggregator.rounds.planning import terms_of
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import DeviceSums, Model, QuantizedBackbone, Round, RoundState, Task
 from aggregator.tasks import mark_missed
@@ -102,7 +103,7 @@ def release(
 
 def serve(session: JobSession, context: JobContext, current: Round, made: Model | None = None) -> None:
     """Offer a version that was just `made`. If the ladder has changed, choose every device's rung again."""
-    if current.terms.get("scored"):
+    if terms_of(current).scored:
         mark_missed(session, Task.round == current.number)
     session.flush()
     moved = assignment.choose_rungs(session, context)

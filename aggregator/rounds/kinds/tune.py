@@ -10,7 +10,7 @@ from math import cos, pi, sqrt
 from typing import Final
 
 import numpy as np
-from sqlalchemy import func, select
+from sqlalchemy import select
 from sqlalchemy.orm import Session
 
 from aggregator import classes, devices
@@ -32,6 +32,7 @@ from aggregator.rounds.kinds.weights import WeightKind, WeightSum
 from aggregator.rounds.planning import Coding, Work, seed_of, terms_of
 from aggregator.rounds.steps import announced
 from aggregator.settings.job import TOP, Job
+from aggregator.storage import columns
 from aggregator.storage.tables import Device, DeviceSums, Model, Round, RoundState
 from protocol.classifier import held_out
 from protocol.classifier.ridge import SHARPNESS
@@ -60,7 +61,7 @@ GROWTH: Final = 0.25
 """A rung is trained again when the number of pictures has changed by this fraction, or there is a new class."""
 MOST_FAILURES: Final = 3
 """Training rounds that may fail in a day. Each one costs the devices energy."""
-IS_TUNING: Final = func.coalesce(Round.terms["method"].as_string(), "") != ""
+IS_TUNING: Final = columns.ROUND_METHOD != ""
 
 
 class Tune(WeightKind):
@@ -201,9 +202,9 @@ def method_of(job: Job) -> str:
 
 def why_unable(job: Job, device: Device, rung: Precision) -> str:
     """Say why a device cannot train a rung. Empty if it can."""
-    if not (device.birth.get("trains") and devices.knows_rungs(device)):
-        return "its agent is too old" if device.birth.get("trains") else "it has no trainer"
-    if CAPABILITY not in device.birth["codecs"]:
+    if not (device.info_or_blank.trains and devices.knows_rungs(device)):
+        return "its agent is too old" if device.info_or_blank.trains else "it has no trainer"
+    if CAPABILITY not in device.info.codecs:
         return "its agent has no compiled kernels"
     return devices.lacks_memory(device, network_of(rung, job.network), (precision_of(rung),), method_of(job), job.batch)
 
@@ -230,14 +231,12 @@ def _passes(job: Job, devices: int) -> int:
 def _round_j(job: Job, device: Device, rung: Precision, devices: int) -> float:
     """Estimate a round's energy on a device from that of its inferences, with its first download and its update."""
     network = network_of(rung, job.network)
-    top_mj = next(
-        (each["energy_mj"] for each in device.decision.get("needs", ()) if each["precision"] == str(TOP)), None
-    )
+    top_mj = next((each.energy_mj for each in device.choice.needs if each.precision == str(TOP)), None)
     if top_mj is None:
-        top_mj = max((each["energy_mj"] for each in device.decision.get("needs", ())), default=0.0)
-    on_cpu_mj = (each.energy_mj for each in reported(device.birth, str(TOP)) if each.provider == CPU)
+        top_mj = max((each.energy_mj for each in device.choice.needs), default=0.0)
+    on_cpu_mj = (each.energy_mj for each in reported(device.info, str(TOP)) if each.provider == CPU)
     top_mj = max(top_mj, min(on_cpu_mj, default=0.0))  # an accelerator does not train
-    passes = min(_passes(job, devices), job.epochs * device.birth["samples"])
+    passes = min(_passes(job, devices), job.epochs * device.info.samples)
     training_mj = passes * PASS_COST * top_mj * network.multiply_adds / job.network.multiply_adds
     return (
         float(training_mj + job.link.down_mj(network.parameters) + job.link.up_mj(network.parameters // 8)) / MJ_PER_J
@@ -258,7 +257,7 @@ def _why_not_begin(session: Session, context: JobContext, rung: Precision, row: 
     if score.held_back < LEAST_HELD_BACK:
         needed = f"about {4 * LEAST_HELD_BACK} pictures, or more days or objects"
         return f"Training of {rung} needs {needed}, to hold back a quarter for checking."
-    done = select(Round).where(Round.terms["rung"].as_string() == str(rung), Round.state == RoundState.ANNOUNCED)
+    done = select(Round).where(columns.ROUND_RUNG == str(rung), Round.state == RoundState.ANNOUNCED)
     done = done.where(IS_TUNING, Round.number > backbone.origin(session).version).order_by(Round.number.desc())
     rounds = session.scalars(done.limit(rungs.rounds_of(rung))).all()
     if not rounds:

@@ -78,7 +78,7 @@ class Vote(Train):
         return Lanes(accountant.values_of(job), lane_bits(count)) if job.helpers else None
 
     def why_unable(self, job: Job, device: Device) -> str:
-        if votes.CAPABILITY not in device.birth["codecs"]:
+        if votes.CAPABILITY not in device.info.codecs:
             return "its agent cannot vote, which the job's `private` needs"
         return super().why_unable(job, device)
 

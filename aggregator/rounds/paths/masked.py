@@ -108,18 +108,19 @@ def absent(session: Session, job: Job) -> dict[str, str]:
 def _objection(job: Job, row: Device | None) -> str:
     if row is None or row.revoked:
         return "is not a member of the fleet"
-    if not row.birth.get("helper_key"):
+    if not row.info_or_blank.helper_key:
         return "is not a helper: set helper_least in its agent's settings"
-    if kinds.of_job(job)[0].helpers_need not in {"", *row.birth["codecs"]}:
+    if kinds.of_job(job)[0].helpers_need not in {"", *row.info.codecs}:
         return "can only add up masks of votes: install a newer agent on it"
-    least = row.birth["helper_least"]
+    least = row.info.helper_least
     if least > job.least:
         return f"requires at least {least} devices (helper_least), and the job accepts rounds of {job.least}"
     return ""
 
 
 def _helper(row: Device) -> Helper:
-    key, signature = (bytes.fromhex(row.birth[name]) for name in ("helper_key", "helper_signature"))
+    key = bytes.fromhex(row.info.helper_key)
+    signature = bytes.fromhex(row.info.helper_signature)
     return Helper(row.id, row.public_key, key, signature)
 
 
@@ -176,7 +177,7 @@ def _terms(session: Session, context: JobContext, current: Round) -> bytes:
 
 def remind(session: JobSession, fleet: FleetContext, device: Device) -> None:
     """Repeat the unanswered requests of all jobs to a helper that has reconnected."""
-    if not device.birth.get("helper_key"):
+    if not device.info_or_blank.helper_key:
         return
     before = session.job
     for asked in session.scalars(select(MaskSum).where(MaskSum.device == device.id, MaskSum.digest == "")).all():

@@ -50,7 +50,7 @@ def photo_demo(
         say(f"every device has a model after {time.monotonic() - began_s:.0f} s; now some get an energy budget")
         for (name, device), budget in zip(first.items(), cycle(BUDGETS), strict=False):
             if budget is not None:
-                fleet.set_budget(name, round(budget * need_of(device)["j_per_day"]))
+                fleet.set_budget(name, round(budget * need_of(device).j_per_day))
         fleet.settled()
         untrained = fleet.rung_files()
         say(f"their rungs are made after {time.monotonic() - began_s:.0f} s; now the devices train them")
@@ -82,8 +82,8 @@ def _rows(fleet: PhotoFleet, devices: Mapping[str, Json], untrained: Mapping[str
                 "precision": device["precision"],
                 "pixels": rung["pixels"],
                 "version": device["model_version"],
-                "needs_j_per_day": need_of(device)["j_per_day"],
-                "energy_source": need_of(device)["source"],
+                "needs_j_per_day": need_of(device).j_per_day,
+                "energy_source": need_of(device).source,
                 "percent_before": right[before] if before else None,
                 "percent_after": right[runs[name]],
                 "is_trained": rung["trained"],

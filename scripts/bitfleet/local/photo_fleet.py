@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from aggregator.api.words import alternatives
+from aggregator.storage.records import Alternative, DeviceChoice
 from bitfleet.local.processes import NOTHING, Child, ProcessFailed, ProcessFleet, command_of, configure
 from edge.data.labelled_files import labelled_files
 
@@ -144,9 +144,10 @@ class PhotoFleet(ProcessFleet):
         return path
 
 
-def need_of(device: Json) -> Json:
+def need_of(device: Json) -> Alternative:
     """Return what the aggregator knows of a device's cost on its rung."""
-    return next(each for each in alternatives(device["decision"]) if each["precision"] == device["precision"])
+    choice = DeviceChoice.view(device["decision"])
+    return next(each for each in choice.alternatives if each.precision == device["precision"])
 
 
 def found_in(source: Path) -> dict[str, list[Path]]:

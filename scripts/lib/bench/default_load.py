@@ -26,6 +26,7 @@ from virtual.local_fleet import LocalFleet
 from virtual.summing import CLASSES, KINDS, PICTURES, source_of, sums_of
 
 from aggregator.rounds.kinds.solve import DEVICE_PACE_S, LEAST_PACE_S
+from aggregator.storage import columns
 from aggregator.storage.blobs import Blobs
 from aggregator.storage.state_dir import BLOBS, DATABASE
 from aggregator.storage.store import Store, StoreReader
@@ -173,7 +174,7 @@ class _Trial:
 
     def install(self, command: str) -> None:
         newest = self._root.read(select(Model.held_out).where(Model.released).order_by(Model.version.desc()))
-        rated = select(func.count()).select_from(Device).where(Device.birth["rated"].as_string() == newest)
+        rated = select(func.count()).select_from(Device).where(columns.RATED == newest)
         for home in self._homes:
             self._until(lambda home=home: home.told("offered") == home.members, "all have the offer")  # type: ignore[misc]
             home.command(command)

@@ -36,6 +36,7 @@ from aggregator.pretrained import network as pretrained
 from aggregator.rounds.kinds.rungs import ROUNDS
 from aggregator.settings.initial_model import USUAL
 from aggregator.settings.job import TOP
+from aggregator.storage.records import DeviceChoice
 from bench.harness import console, finish, inference_ms, limited, options, ratios, resident_peak_mb, scratch
 from export import ort
 from export.calibration import synthetic
@@ -144,10 +145,10 @@ def _budgets(fleet: PhotoFleet, data: Path, _: str, results: Results) -> None:
         devices = fleet.settled()
         results.add("aggregator.idle", data, psutil.Process(fleet.aggregator.pid).memory_info().rss / 1e6)
         for name, share in zip(DEVICES, SHARES, strict=True):
-            fleet.set_budget(name, ROOM * share * need_of(devices[name])["j_per_day"])
+            fleet.set_budget(name, ROOM * share * need_of(devices[name]).j_per_day)
         placed = fleet.settled().values()
     console.print(shown(f"{data.name}: devices run {', '.join(each['precision'] for each in placed)}"))
-    results.add("budgets.used", data, max(need_of(each)["j_per_day"] / each["limit_j_per_day"] for each in placed))
+    results.add("budgets.used", data, max(need_of(each).j_per_day / each["limit_j_per_day"] for each in placed))
     results.add("budgets.best", data, fmean(_is_on_best(each, fleet.api.get("/api/v1/ladder")) for each in placed))
     results.add("aggregator.peak", data, resident_peak_mb(fleet.aggregator.pid))
     results.add("aggregator.together", data, max(together_mb))
@@ -155,8 +156,8 @@ def _budgets(fleet: PhotoFleet, data: Path, _: str, results: Results) -> None:
 
 def _is_on_best(device: Json, ladder: Json) -> bool:
     """Whether no higher rung that fits is as accurate as the device's own, and no lower one is better beyond chance."""
-    most_j = max(need_of(device)["j_per_day"], (1 - allocation.ROOM) * device["limit_j_per_day"])
-    fits = {each["precision"] for each in device["decision"]["needs"] if each["j_per_day"] <= most_j}
+    most_j = max(need_of(device).j_per_day, (1 - allocation.ROOM) * device["limit_j_per_day"])
+    fits = {each.precision for each in DeviceChoice.view(device["decision"]).needs if each.j_per_day <= most_j}
     rungs = [each for each in ladder["rungs"] if each["precision"] in fits]
     rated = {each["precision"]: Rating(0, "", each["accuracy"], each["pictures"]) for each in rungs}
     if (own := rated.get(device["precision"])) is None:

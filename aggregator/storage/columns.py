@@ -1,0 +1,78 @@
+"""SQL expressions for the fields of JSON columns. `records` and `RoundTerms` describe the fields.
+
+An expression whose type includes None is NULL where the field was not stored, such as before a device's first birth
+message. NULL is neither equal nor unequal to anything. The others have the field's default.
+"""
+
+from typing import Any, Final
+
+from sqlalchemy import BigInteger, ColumnElement, cast, func
+
+from aggregator.storage.tables import Device, Round
+
+Text = ColumnElement[str]
+Count = ColumnElement[int]
+Condition = ColumnElement[bool]
+Lists = ColumnElement[Any]
+"""A list as JSON decodes it, or None."""
+
+
+def _text(field: Any) -> Text:
+    return func.coalesce(field.as_string(), "")
+
+
+def _count(field: Any) -> Count:
+    return func.coalesce(field.as_integer(), 0)
+
+
+# Device.birth
+VERSION: Final = _text(Device.birth["version"])
+BUILD: Final = _text(Device.birth["build"])
+SAMPLES: Final[ColumnElement[int | None]] = Device.birth["samples"].as_integer()
+HAS_SAMPLES: Final[Condition] = SAMPLES > 0
+SOURCE: Final = _text(Device.birth["source"])
+CODECS: Final[ColumnElement[str | None]] = Device.birth["codecs"].as_string()
+"""As JSON text."""
+CLASSES: Final[Text] = func.coalesce(Device.birth["classes"].as_string(), "[]")
+"""As JSON text, which can be grouped."""
+HAS_ONE_CLASS: Final[Condition] = Device.birth["classes", 0].as_string().is_not(None) & Device.birth[
+    "classes", 1
+].as_string().is_(None)
+CLASS_SOURCE: Final = _text(Device.birth["class_source"])
+HAS_CAMERA: Final[Condition] = _text(Device.birth["camera"]) != ""
+MODEL_DIGEST: Final[ColumnElement[str | None]] = Device.birth["model_digest"].as_string()
+MOST_PER_DAY: Final = _count(Device.birth["most_per_day"])
+BACKEND: Final = _text(Device.birth["backend"])
+TRAINING_BUDGET_J_PER_DAY: Final[ColumnElement[float | None]] = Device.birth["training_budget_j_per_day"].as_float()
+FAULTS: Final[Lists] = Device.birth["faults"].as_json()
+HAS_FAULTS: Final[Condition] = Device.birth["faults", 0].as_string().is_not(None)
+RATED: Final = _text(Device.birth["rated"])
+ANSWERS: Final[Lists] = Device.birth["answers"].as_json()
+HELD_BACK: Final = _text(Device.birth["held_back"])
+GROUPS: Final = _count(Device.birth["groups"])
+
+# Device.telemetry
+TASK: Final = _text(Device.telemetry["task"])
+NOTE: Final = _text(Device.telemetry["note"])
+ERROR: Final = _text(Device.telemetry["error"])
+ERROR_AT: Final[ColumnElement[float]] = func.coalesce(Device.telemetry["error_at"].as_float(), 0.0)
+MOVED_AT: Final[ColumnElement[float | None]] = Device.telemetry["moved_at"].as_float()
+CLOCK_AHEAD_S: Final[ColumnElement[float | None]] = Device.telemetry["clock_ahead_s"].as_float()
+# 32 bits would overflow at 2 GB.
+SENT_BYTES: Final[ColumnElement[Any]] = cast(Device.telemetry["sent_bytes"].as_string(), BigInteger)
+RECEIVED_BYTES: Final[ColumnElement[Any]] = cast(Device.telemetry["received_bytes"].as_string(), BigInteger)
+
+# Device.decision
+FEASIBLE: Final[ColumnElement[bool | None]] = Device.decision["feasible"].as_boolean()
+NEEDS: Final[Lists] = Device.decision["needs"].as_json()
+WANTS: Final = _text(Device.decision["wants"])
+CHOSEN_MOST_PER_DAY: Final = _count(Device.decision["most_per_day"])
+CHOSEN_BACKEND: Final = _text(Device.decision["backend"])
+
+# Round.terms
+ROUND_BACKBONE: Final = _text(Round.terms["backbone"])
+ROUND_SUMS: Final = _text(Round.terms["sums"])
+ROUND_HELD_OUT: Final = _text(Round.terms["held_out"])
+ROUND_METHOD: Final = _text(Round.terms["method"])
+ROUND_SCORED: Final = _text(Round.terms["scored"])
+ROUND_RUNG: Final = _text(Round.terms["rung"])

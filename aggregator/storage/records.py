@@ -1,0 +1,289 @@
+"""Typed, read-only views of a device's JSON columns.
+
+The columns hold dictionaries, which any earlier release may have written. A view uses such a dictionary without
+copying it, and a field that was not stored has its default. `columns` names the same fields for SQL.
+"""
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import asdict
+from types import MappingProxyType
+from typing import Any, Final, Never, Self, dataclass_transform
+
+from protocol.wire.messages import Answers, Backend, Birth, Cost, EnergySource, Fault, Telemetry
+
+Json = dict[str, Any]
+_EMPTY: Final[Mapping[str, Any]] = MappingProxyType({})
+
+
+class NeverReportedError(LookupError):
+    """A device has joined, but has not sent a birth message yet."""
+
+
+@dataclass_transform(kw_only_default=True, frozen_default=True)
+class Record:
+    """A dictionary whose keys are read as attributes. It stores only the fields that it is given."""
+
+    def __init__(self, **fields: object) -> None:
+        for name, value in fields.items():
+            object.__setattr__(self, name, value)
+
+    @classmethod
+    def view(cls, stored: Json) -> Self:
+        """Wrap a column's value, or the same dictionary in an answer of the API."""
+        record = cls.__new__(cls)
+        object.__setattr__(record, "__dict__", stored)
+        return record
+
+    @property
+    def stored(self) -> Json:
+        return self.__dict__
+
+    def __or__(self, changes: Self) -> Self:
+        """Return a copy with the fields that `changes` stores."""
+        return self.view(self.stored | changes.stored)
+
+    def __setattr__(self, name: str, value: Never) -> None:
+        # SQLAlchemy would not notice a change inside the dictionary.
+        raise AttributeError(f"{type(self).__name__} is read-only; assign a new one to the device")
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}.view({self.stored!r})"
+
+
+class _Nested:
+    """A field that is stored as a list of dictionaries."""
+
+    def __init__(self, read: Callable[[Json], object]) -> None:
+        self._read = read
+
+    def __set_name__(self, owner: type[Record], name: str) -> None:
+        self._name = name
+
+    def __get__(self, record: Record | None, owner: type[Record]) -> list[object]:
+        stored = () if record is None else record.stored.get(self._name, ())
+        return [self._read(each) for each in stored]
+
+    def __set__(self, record: Record, values: Iterable[Any]) -> None:
+        record.stored[self._name] = [each.stored if isinstance(each, Record) else asdict(each) for each in values]
+
+
+def _list_of(read: Callable[[Json], object]) -> Any:
+    return _Nested(read)
+
+
+def read_answers(stored: Json) -> Answers:
+    return Answers(**stored)
+
+
+def read_fault(stored: Json) -> Fault:
+    return Fault(**stored)
+
+
+def _cost(stored: Json) -> Cost:
+    return Cost(**{**stored, "source": EnergySource(stored["source"])})
+
+
+def _backend(stored: Json) -> Backend:
+    return Backend(**{**stored, "source": EnergySource(stored["source"])})
+
+
+_IRRELEVANT_TO_CHOICE: Final = frozenset(
+    {
+        "session",
+        "model_digest",
+        "most_per_day",
+        "version",
+        "build",
+        "agent",
+        "failed_agent",
+        "failed_attempt",
+        "failure",
+        "classes",
+        "class_source",
+        "sends_log",
+        "faults",
+        "source",
+        "rated",
+        "answers",
+        "held_back",
+        "groups",
+    }
+)
+
+
+class DeviceInfo(Record):
+    """A device's last `Birth`, which describes the fields. Digests and keys are in hex."""
+
+    session: int = 0
+    version: str = ""
+    processor: str = ""
+    cores: int = 0
+    memory_bytes: int = 0
+    trains: bool = False
+    codecs: Sequence[str] = ()
+    precisions: Sequence[str] = ()
+    meters: Sequence[str] = ()
+    samples: int = 0
+    budget_j_per_day: float = 0.0
+    inferences_per_day: int = 0
+    model_digest: str = ""
+    costs: Sequence[Cost] = _list_of(_cost)
+    packet_bytes: int = 0
+    max_latency_ms: float = 0.0
+    build: str = ""
+    agent: str = ""
+    failed_agent: str = ""
+    failed_attempt: int = 0
+    failure: str = ""
+    trains_classifier: bool = False
+    training_budget_j_per_day: float = 0.0
+    classes: Sequence[str] = ()
+    class_source: str = ""
+    kernels: str = ""
+    sends_log: bool = False
+    faults: Sequence[Fault] = _list_of(read_fault)
+    helper_key: str = ""
+    helper_signature: str = ""
+    helper_least: int = 0
+    source: str = ""
+    rated: str = ""
+    answers: Sequence[Answers] = _list_of(read_answers)
+    camera: str = ""
+    most_per_day: int = 0
+    held_back: str = ""
+    groups: int = 0
+    backends: Sequence[Backend] = _list_of(_backend)
+    backend: str = ""
+
+    @classmethod
+    def of(cls, birth: Birth) -> Self:
+        fields = asdict(birth)
+        return cls.view({name: value.hex() if isinstance(value, bytes) else value for name, value in fields.items()})
+
+    @property
+    def inputs_to_choice(self) -> Json:
+        """The fields that affect the choice of precision, with lists for tuples, as the database returns them."""
+        relevant = ((name, value) for name, value in self.stored.items() if name not in _IRRELEVANT_TO_CHOICE)
+        return {name: list(value) if isinstance(value, tuple) else value for name, value in relevant}
+
+
+class DeviceReport(Record):
+    """A device's last `Telemetry`, which describes most fields, and what the aggregator derived from it.
+
+    Attributes:
+        error: the last error, even if later messages had none. It began at `error_at`.
+        clock_ahead_s: how far the device's clock is ahead; 0 if it has none.
+        moved_at: when its task last made progress.
+    """
+
+    lifecycle: str = ""
+    task: str = ""
+    progress: float = 0.0
+    sent_bytes: int = 0
+    received_bytes: int = 0
+    model_version: int = 0
+    latency_p50_ms: float = 0.0
+    note: str = ""
+    error: str = ""
+    error_age_s: float = 0.0
+    unlabelled: int = 0
+    received_at: float = 0.0
+    error_at: float = 0.0
+    clock_ahead_s: float = 0.0
+    moved_at: float = 0.0
+
+    @classmethod
+    def of(cls, telemetry: Telemetry) -> Self:
+        return cls.view(asdict(telemetry))
+
+    @property
+    def is_received(self) -> bool:
+        """Whether the device has sent any telemetry."""
+        return "lifecycle" in self.stored
+
+
+class Alternative(Record):
+    """What one precision would cost a device. The first release stored only the first four fields.
+
+    Attributes:
+        energy_mj: for one inference; `source` says how it is known.
+        accuracy_source: `rated` if `accuracy` was measured, or `prior`.
+        exceeds: the names of the limits that it breaks.
+        objection: why no device may run it; `is_pending` if that is expected to change.
+    """
+
+    precision: str = ""
+    energy_mj: float = 0.0
+    source: str = ""
+    j_per_day: float = 0.0
+    latency_ms: float | None = None
+    memory_bytes: int | None = None
+    accuracy: float | None = None
+    accuracy_source: str = ""
+    exceeds: Sequence[str] = ()
+    objection: str = ""
+    is_pending: bool = False
+
+
+class TrainingPlan(Record):
+    """A recipe and a number of epochs, with their daily cost at the chosen precision."""
+
+    recipe: str = ""
+    epochs: int = 0
+    payload_bytes: int = 0
+    uplink_j: float = 0.0
+    training_j: float = 0.0
+    learning: float = 0.0
+
+
+class DeviceChoice(Record):
+    """What was chosen for a device besides its precision, and on what basis.
+
+    Attributes:
+        feasible: whether it stays within its `limits`; if not, `smallest_j_per_day` is the least budget that works.
+        uses: its share of each of the fleet's limits.
+        history_mj: the measured energy of an inference that is believed, by precision. `doubts` explains the others.
+        needs: the precisions that it could run.
+        barred: the rungs that it may not run.
+        wants: the rungs that it runs or waits for, separated by spaces.
+        backends: the backend for each precision; `backend` is that of the chosen one.
+        most_per_day: how many pictures its camera may classify; 0 for no limit.
+        program, fleet: the solver's result and the fleet's limits, if devices were decided together.
+    """
+
+    feasible: bool = True
+    limits: Mapping[str, float] | None = None
+    smallest_j_per_day: float | None = None
+    inferences_per_day: int = 0
+    recipe: str = ""
+    epochs: int = 0
+    uses: Mapping[str, float] = _EMPTY
+    history_mj: Mapping[str, Any] = _EMPTY
+    training_source: str = ""
+    doubts: Sequence[str] = ()
+    needs: Sequence[Alternative] = _list_of(Alternative.view)
+    barred: Sequence[Alternative] = _list_of(Alternative.view)
+    wants: str = ""
+    ways: Sequence[TrainingPlan] = _list_of(TrainingPlan.view)
+    backends: Mapping[str, str] = _EMPTY
+    backend: str = ""
+    most_per_day: int = 0
+    program: Mapping[str, Any] = _EMPTY
+    fleet: Mapping[str, float | None] = _EMPTY
+
+    @property
+    def is_made(self) -> bool:
+        return bool(self.stored)
+
+    @property
+    def is_on_ladder(self) -> bool:
+        """Whether the choice was among rungs, whose accuracy devices measure."""
+        return "barred" in self.stored
+
+    @property
+    def alternatives(self) -> list[Alternative]:
+        """What the device could run, followed by the rungs that it may not run."""
+        return [*self.needs, *self.barred]
+
+    def alternative(self, precision: str) -> Alternative | None:
+        return next((each for each in self.alternatives if each.precision == precision), None)
