@@ -7,7 +7,7 @@ cd "$folder/../.."
 source scripts/lib/environment.sh
 case $name in
 inference | training) environment bench ;;
-camera | chaos | cluster | page) environment dev ;;
+camera | chaos | cluster | histories | page) environment dev ;;
 flower | merge | private)
     environment demo
     flower

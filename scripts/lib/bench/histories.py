@@ -1,0 +1,98 @@
+"""Random histories of a default fleet, checked against its guarantees.
+
+    scripts/bench/histories                                   200 histories of 50 steps
+    scripts/bench/histories --histories 2000 --leaves 0.05 --jobs 4
+    scripts/bench/histories --replay 'start trained; forget fir; restore main 1; settle together'
+    scripts/bench/histories --shrink 'start trained; …'       the same, after leaving out every step that it can
+
+The real aggregator and the agent's task code run in one process, with a tiny network and a simulated clock. Each
+history ends by letting the fleet settle, or at its first violation. The steps are in tests/histories/steps.py.
+Histories with leaves need PostgreSQL.
+"""
+
+import sys
+from argparse import Namespace
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from concurrent.futures import ProcessPoolExecutor
+from importlib import import_module
+from multiprocessing import get_context
+from statistics import mean
+from typing import Any, Final
+
+from bitfleet.machine.evidence import Figure, at_most, measured
+from bitfleet.package.source import ROOT
+
+from bench.harness import finish, options
+
+GUARANTEES: Final = ("nothing-lost", "stays-removed", "arrives", "training", "limit", "all-is-well", "crash")
+QUICK_HISTORIES: Final = 3
+
+
+def main() -> None:
+    parser = options(__doc__, quick=f"{QUICK_HISTORIES} histories")
+    parser.add_argument("--histories", type=int, default=200, metavar="N", help="how many to play (200)")
+    parser.add_argument("--steps", type=int, default=50, metavar="N", help="the steps of each (50)")
+    parser.add_argument("--seed", type=int, default=0, metavar="S", help="the same seed gives the same histories (0)")
+    parser.add_argument("--leaves", type=float, default=0.0, metavar="SHARE", help="the share with two leaves (0)")
+    parser.add_argument("--jobs", type=int, default=1, metavar="J", help="how many processes play them (1)")
+    parser.add_argument("--replay", nargs="+", default=[], metavar="HISTORY", help="play these histories instead")
+    parser.add_argument("--shrink", nargs="+", default=[], metavar="HISTORY", help="shorten these failing histories")
+    arguments = parser.parse_args()
+    outcomes = _given(arguments) if arguments.replay or arguments.shrink else _random(arguments)
+    figures = list(_figures(outcomes))
+    lines = [f"{each.name:40} {each.value:8g} {each.unit:10} {each.note}" for each in figures]
+    finish(arguments, figures, ("numpy", "onnxruntime", "sqlalchemy"), "\n".join(map(str.rstrip, lines)))
+
+
+def _history_module() -> Any:
+    """Import the histories, which belong to the tests."""
+    sys.path.insert(0, str(ROOT / "tests"))
+    return import_module("histories.history")
+
+
+def _given(arguments: Namespace) -> list[Any]:
+    history = _history_module()
+    with history.workshop() as shop:
+        replayed = [_reported(history.replay(shop, text)) for text in arguments.replay]
+        shrunk = [_reported(history.shrink(shop, text)) for text in arguments.shrink]
+    return replayed + shrunk
+
+
+def _random(arguments: Namespace) -> list[Any]:
+    count = QUICK_HISTORIES if arguments.quick else arguments.histories
+    seeds = [f"{arguments.seed}/{number}" for number in range(count)]
+    if arguments.jobs == 1:
+        return _play(seeds, arguments.steps, arguments.leaves)
+    _history_module()  # to unpickle the outcomes
+    with ProcessPoolExecutor(arguments.jobs, get_context("spawn")) as pool:
+        shares = [seeds[first :: arguments.jobs] for first in range(arguments.jobs)]
+        running = [pool.submit(_play, share, arguments.steps, arguments.leaves) for share in shares]
+        return [outcome for each in running for outcome in each.result()]
+
+
+def _play(seeds: Iterable[str], steps: int, leaves_share: float) -> list[Any]:
+    history = _history_module()
+    with history.workshop() as shop:
+        return [_reported(history.draw(shop, seed, steps, leaves_share)) for seed in seeds]
+
+
+def _reported(outcome: Any) -> Any:
+    if outcome.code:
+        print(f"{outcome.code}: {outcome.detail}\n    '{outcome.text}'", flush=True)
+    return outcome
+
+
+def _figures(outcomes: Sequence[Any]) -> Iterator[Figure]:
+    with_leaves = sum("leaves" in outcome.text.partition(";")[0] for outcome in outcomes)
+    yield measured("histories.played", len(outcomes), "histories", note=f"{with_leaves} with leaves")
+    times_s = [outcome.cpu_s for outcome in outcomes]
+    yield measured("histories.time", mean(times_s), "s", note="CPU time of one", values=times_s, quartiles=True)
+    codes = Counter(outcome.code for outcome in outcomes)
+    for guarantee in GUARANTEES:
+        found = {code: count for code, count in codes.items() if code.startswith(f"{guarantee}.")}
+        note = ", ".join(f"{count} {code.partition('.')[2]}" for code, count in sorted(found.items()))
+        yield measured(f"violated.{guarantee}", sum(found.values()), "histories", at_most(0), note)
+    reached = sum((outcome.counts for outcome in outcomes), Counter[str]())
+    for what, count in sorted(reached.items()):
+        yield measured(f"reached.{what.replace(' ', '-')}", count, "times")

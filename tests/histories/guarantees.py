@@ -1,0 +1,229 @@
+"""The guarantees, checked against what the owner has done and the files that devices hold.
+
+`Judge.on_install` checks what must hold at every moment. `Judge.gaps` lists what has not arrived yet, which is a
+violation once the fleet has had time (`settling`), or says that all is well.
+"""
+
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterable, Iterator
+from typing import TYPE_CHECKING
+
+from histories.aggregators import ENERGY_MJ
+from histories.device import Device
+from histories.model_files import ModelFile
+from histories.pictures import KINDS, Picture
+from histories.violation import Code, Violation
+
+from aggregator.api import device_changes, queries
+from aggregator.api.bulk_schemas import SetBudget
+from aggregator.api.ladder import ladder_view
+from aggregator.health import Kind, Problem
+
+if TYPE_CHECKING:
+    from histories.world import World
+
+MOST_MISSING = 0.1
+"""The share of a class's pictures that a release may lack, if health says so."""
+LEAST_ANSWERED = 5
+"""A file must recognize at least one of a class's pictures, if it was solved from this many clear ones."""
+ABOUT_THE_DEVICE = {Kind.OFFLINE, Kind.NO_PICTURES, Kind.TRAINING_BUDGET, Kind.BUDGET, Kind.DECLINED}
+"""These problems name a device, but do not say that a model lacks its pictures or waits for it."""
+
+
+def named_in(problems: Iterable[Problem], device: str) -> list[Problem]:
+    return [problem for problem in problems if device in problem.devices or device in problem.summary]
+
+
+def _described(pictures: Collection[Picture]) -> str:
+    counts = Counter((picture.kind, picture.device) for picture in pictures)
+    return ", ".join(f"{count} {kind} of {device}" for (kind, device), count in sorted(counts.items()))
+
+
+class Judge:
+    """A plain model of the owner's wishes.
+
+    Attributes:
+        titles: by job and kind, the class name that the owner has chosen.
+        unsure: jobs and kinds whose class has been without pictures. The fleet may then forget its name.
+        reset_backbones: by job, the trained backbones that a reset has removed.
+        unfinished: the jobs in which a training has begun, and no decision of the owner could have ended it.
+    """
+
+    def __init__(self, world: "World") -> None:
+        self._world = world
+        self.titles = defaultdict[str, dict[str, str]](lambda: {kind: kind for kind in KINDS})
+        self.unsure = set[tuple[str, str]]()
+        self.reset_backbones = defaultdict[str, set[str]](set)
+        self.unfinished = set[str]()
+        self.changed_at = world.clock.wall()
+        self._installed = defaultdict[tuple[str, str], list[ModelFile]](list)
+        self._unlearned = defaultdict[tuple[str, str], set[Picture]](set)
+
+    # --- what should be ---
+
+    def is_removed(self, picture: Picture, job: str) -> bool:
+        """Whether the owner has removed a picture, as far as a job can know."""
+        device = self._world.devices[picture.device]
+        is_heard = device.job == job and not device.is_revoked and device.training_budget_j != 0
+        return device.is_forgotten or (is_heard and picture not in device.pictures)
+
+    def may_be_dropped(self, picture: Picture, job: str) -> bool:
+        device = self._world.devices[picture.device]
+        return device.is_forgotten or picture not in device.pictures or device.jobs != {job}
+
+    def wanted(self, job: str) -> set[Picture]:
+        """Return the pictures that a job can ask for now."""
+        devices = [each for each in self._world.members if each.job == job and each.training_budget_j != 0]
+        return {picture for device in devices for picture in device.readable}
+
+    def has_two_classes(self, pictures: Iterable[Picture], job: str) -> bool:
+        return len({self.titles[job][picture.kind] for picture in pictures}) >= 2
+
+    def note_change(self) -> None:
+        self.changed_at = self._world.clock.wall()
+        for job, titles in self.titles.items():
+            devices = [each for each in self._world.members if each.job == job]
+            present = {titles[picture.kind] for device in devices for picture in device.readable}
+            decided = {kind for kind, title in titles.items() if title != kind}
+            decided |= {kind for kind in KINDS if any(titles[other] == titles[kind] for other in decided)}
+            self.unsure |= {(job, kind) for kind in decided if titles[kind] not in present}
+
+    def _barred_training(self, file: ModelFile, job: str) -> str:
+        """Say why the owner has removed a file's trained layers. Empty if they may be used."""
+        if file.backbone in self.reset_backbones[job]:
+            return "was trained before the reset"
+        trainers = self._world.provenance.trainers.get(file.backbone, set())
+        forgotten = sorted(name for name in trainers if self._world.devices[name].is_forgotten)
+        return f"was trained with {forgotten[0]}, which is forgotten" if forgotten else ""
+
+    # --- at every moment ---
+
+    def on_install(self, device: Device, file: ModelFile) -> None:
+        installed = self._installed[device.name, device.job]
+        if installed:
+            self._check_nothing_lost(device, installed[-1], file)
+            self._check_nothing_returns(device, installed[-1], file)
+        installed.append(file)
+
+    def _check_nothing_lost(self, device: Device, before: ModelFile, file: ModelFile) -> None:
+        titles = self.titles[device.job]
+        kept = {picture for picture in before.pictures if not self.may_be_dropped(picture, device.job)}
+        lost = kept - file.pictures
+        if not lost or not (file.pictures or self.has_two_classes(kept, device.job)):
+            return
+        problems = self._world.problems()
+        lost = {picture for picture in lost if not self._is_explained(problems, picture.device)}
+        detail = f"{device.name} gets {file} after {before}, without {_described(lost)}"
+        of_class = Counter(titles[picture.kind] for picture in kept | file.pictures)
+        for title, count in Counter(titles[picture.kind] for picture in lost).items():
+            if count > MOST_MISSING * of_class[title]:
+                raise Violation(Code.LOST, detail)
+        is_said = all(named_in(problems, picture.device) for picture in lost)
+        if file.rung == before.rung and not is_said:  # another rung may be a label behind
+            raise Violation(Code.LOST_SILENTLY, detail)
+
+    def _is_explained(self, problems: list[Problem], device: str) -> bool:
+        """Whether a device's sums are damaged, or its labels are distrusted, and health says so."""
+        return any(problem.kind in {Kind.DAMAGED, Kind.LABELS} for problem in named_in(problems, device))
+
+    def _check_nothing_returns(self, device: Device, before: ModelFile, file: ModelFile) -> None:
+        unlearned = self._unlearned[device.name, device.job]
+        unlearned |= {each for each in before.pictures - file.pictures if self.is_removed(each, device.job)}
+        if back := unlearned & file.pictures:
+            raise Violation(Code.CAME_BACK, f"{device.name} gets {file}, which has {_described(back)} again")
+        why = self._barred_training(file, device.job)
+        if why and file.backbone != before.backbone and not self._barred_training(before, device.job):
+            raise Violation(Code.CAME_BACK, f"{device.name} gets {file}, which {why}")
+
+    # --- in time ---
+
+    def gaps(self, devices: Iterable[Device]) -> Iterator[Violation]:
+        """Yield every difference between what devices should hold and what they do."""
+        for device in devices:
+            if device.model is not None:
+                yield from self._removal_gaps(device, device.model)
+            if self.has_two_classes(self.wanted(device.job), device.job):
+                yield from self._learning_gaps(device, device.model)
+                yield from self._limit_gaps(device)
+
+    def _removal_gaps(self, device: Device, file: ModelFile) -> Iterator[Violation]:
+        if not any(file is each for each in self._installed[device.name, device.job]):
+            return  # it runs the model of its former job until its own has one
+        if removed := {picture for picture in file.pictures if self.is_removed(picture, device.job)}:
+            yield Violation(Code.STILL_USED, f"{device.name} holds {file}, which has {_described(removed)}")
+        if why := self._barred_training(file, device.job):
+            yield Violation(Code.STILL_TRAINED, f"{device.name} holds {file}, which {why}")
+
+    def _learning_gaps(self, device: Device, file: ModelFile | None) -> Iterator[Violation]:
+        if file is None:
+            yield Violation(Code.NO_LABEL, f"{device.name} has no model")
+            return
+        strangers = {each for each in file.pictures if device.job not in self._world.devices[each.device].jobs}
+        if strangers:
+            yield Violation(Code.NO_JOB, f"{device.name} of job {device.job} holds {_described(strangers)}")
+        if missing := self.wanted(device.job) - file.pictures:
+            is_of_job = any(file is each for each in self._installed[device.name, device.job])
+            code = Code.NO_LABEL if is_of_job else Code.NO_JOB
+            yield Violation(code, f"{device.name} holds {file}, which lacks {_described(missing)}")
+        else:
+            yield from self._name_gaps(device, file)
+
+    def _name_gaps(self, device: Device, file: ModelFile) -> Iterator[Violation]:
+        titles = self.titles[device.job]
+        kinds = {picture.kind for picture in file.pictures}
+        sure = {kind for kind in kinds if (device.job, kind) not in self.unsure}
+        expected = {titles[kind] for kind in sure}
+        allowed = expected if sure == kinds else self.listed_names(device.job)
+        if not expected <= file.names <= allowed:
+            detail = f"{device.name} holds {file}, with {sorted(file.names)} instead of {sorted(expected)}"
+            yield Violation(Code.NO_NAME, detail)
+            return
+        answers = file.answers()
+        for title in sorted(expected):
+            clear = [each for each in answers if each.is_clear and each.kind in sure and titles[each.kind] == title]
+            if len(clear) >= LEAST_ANSWERED and all(answers[each] != title for each in clear):
+                yield Violation(Code.WRONG_ANSWERS, f"{device.name} holds {file}, which recognizes no {title}")
+
+    def listed_names(self, job: str) -> set[str]:
+        context = self._world.root.fleet.jobs[job]
+        with context.store.reading() as session:
+            return set(queries.classes_view(session, context).names)
+
+    def _limit_gaps(self, device: Device) -> Iterator[Violation]:
+        if device.model and device.budget_j is not None and ENERGY_MJ[device.model.rung] > device.budget_j:
+            detail = f"{device.name} holds {device.model}, over its budget of {device.budget_j:g} J"
+            yield Violation(Code.OVER_LIMIT, detail)
+
+    def usable_rung(self, device: Device) -> str:
+        """Return the highest rung within a device's budget, unless the fleet has measured and rejected it."""
+        fitting = next((rung for rung, mj in ENERGY_MJ.items() if mj <= device.budget_j), "")
+        context = self._world.root.fleet.jobs[device.job]
+        with context.store.reading() as session:
+            rungs = ladder_view(session, context.job).rungs
+        is_rejected = any(each.precision == fitting and each.objection and each.pictures for each in rungs)
+        return "" if is_rejected else fitting
+
+    def advised_budget_j(self, device: Device) -> float | None:
+        """Return the budget that the fleet advises for a device that exceeds its own."""
+        fleet = self._world.aggregators[device.home].fleet
+        same = SetBudget(action="set_budget", joules_per_day=device.budget_j)
+        (effect,) = device_changes.preview(fleet, [device.name], same).effects
+        return effect.needs_j_per_day
+
+    # --- health ---
+
+    def waits_for_absent(self, problems: list[Problem]) -> bool:
+        """Whether health says that the fleet waits for a device which really cannot send its sums."""
+        absent = [
+            device.name
+            for device in self._world.devices.values()
+            if not device.is_forgotten
+            and (device.is_revoked or device.training_budget_j == 0 or not device.is_mounted or len(device.jobs) > 1)
+        ]
+        return any(each.kind not in ABOUT_THE_DEVICE for name in absent for each in named_in(problems, name))
+
+    def check_all_is_well(self) -> None:
+        """Call when the fleet has had a few minutes since the last change."""
+        gap = next(self.gaps(self._world.online), None)
+        if gap is not None and not any(problem.needs_attention for problem in self._world.problems()):
+            raise Violation(Code.NOT_WELL, str(gap))

@@ -1,0 +1,359 @@
+"""The steps of a history. Each is written as words, such as `label oak cat 8`, and lists its possible arguments."""
+
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from itertools import permutations, product
+
+from bitfleet.local.stand_in import key_of
+from histories import settling
+from histories.aggregators import JOB, LEAVES, ROOT
+from histories.device import Device
+from histories.pictures import KINDS
+from histories.settling import DAY_S, MINUTE_S
+from histories.world import World
+from sqlalchemy import select
+
+from aggregator import added_jobs, classes, rounds
+from aggregator.api import fleet_commands
+from aggregator.context import FleetContext, JobContext
+from aggregator.errors import CommandRefused
+from aggregator.members import joining
+from aggregator.storage.tables import MAIN, Model
+
+NAMES = ("oak", "fir", "yew", "teak", "lime", "plum")
+MOST_MEMBERS = 4
+OTHER_NAMES = dict(zip(KINDS, ("emmet", "drone", "tiger", "hound", "moose"), strict=True))
+SIDE_JOB = "side"
+FEW_MINUTES_S = 5 * MINUTE_S
+
+Options = Callable[[World], Iterable[tuple[object, ...]]]
+
+
+@dataclass(frozen=True)
+class Step:
+    """`weight` is how often a long run picks it. A change gives the fleet new work; other steps let it work."""
+
+    act: Callable[..., None]
+    options: Options
+    weight: float
+    is_change: bool
+
+    def choices(self, world: World) -> list[tuple[str, ...]]:
+        return [tuple(map(str, option)) for option in self.options(world)]
+
+
+STEPS = dict[str, Step]()
+
+
+def step(weight: float, options: Options = lambda _: [()], *, is_change: bool = True):
+    def register(act: Callable[..., None]) -> Callable[..., None]:
+        STEPS[act.__name__.replace("_", "-")] = Step(act, options, weight, is_change)
+        return act
+
+    return register
+
+
+def take(world: World, line: str) -> bool:
+    """Take a step, unless it is impossible now. Return whether it was taken."""
+    name, *arguments = line.split()
+    chosen = STEPS[name]
+    if tuple(arguments) not in chosen.choices(world):
+        return False
+    chosen.act(world, *arguments)
+    if chosen.is_change:
+        world.judge.note_change()
+    for aggregator in world.aggregators:
+        world.deliver(aggregator)
+    return True
+
+
+def _members(condition: Callable[[Device], object] = lambda _: True, *arguments: Iterable[object]) -> Options:
+    return lambda world: product([device.name for device in world.members if condition(device)], *arguments)
+
+
+def _always(*arguments: Iterable[object]) -> Options:
+    return lambda _: product(*arguments)
+
+
+def _home(world: World, name: str) -> FleetContext:
+    return world.aggregators[world.devices[name].home].fleet
+
+
+def _job(world: World, job: str) -> JobContext:
+    return world.root.fleet.jobs[job]
+
+
+# --- time ---
+
+
+@step(12, _always((10, 70, 400, 700)), is_change=False)
+def wait(world: World, seconds: str) -> None:
+    world.wait(float(seconds))
+    _check_health(world)
+
+
+@step(0.7, _always((1, 40)), is_change=False)
+def days(world: World, count: str) -> None:
+    """Days pass at once, as for a fleet that was switched off or had nothing to do."""
+    world.tick(DAY_S * int(count))
+    world.wait(FEW_MINUTES_S)
+
+
+@step(5, _always((1, 2, 3, 5)), is_change=False)
+def transitions(world: World, count: str) -> None:
+    world.tick(4.0)
+    for _ in range(int(count)):
+        world.advance_each()
+
+
+@step(8, _members(lambda device: device.has_work), is_change=False)
+def work(world: World, name: str) -> None:
+    world.devices[name].work(world)
+
+
+@step(0.5, _always(("together", "in-turns")), is_change=False)
+def settle(world: World, how: str) -> None:
+    (settling.together if how == "together" else settling.in_turns)(world)
+
+
+@step(0.5, _always([4] * 9 + [40]), is_change=False)
+def steady_labels(world: World, labels: str) -> None:
+    settling.with_steady_labels(world, int(labels))
+
+
+def _check_health(world: World) -> None:
+    if world.clock.wall() - world.judge.changed_at >= FEW_MINUTES_S:
+        world.counts["health checks"] += 1
+        world.judge.check_all_is_well()
+
+
+# --- devices and their pictures ---
+
+
+def _newcomers(world: World) -> Iterable[tuple[str, ...]]:
+    if len(world.members) >= MOST_MEMBERS:
+        return []
+    return [(name, *kinds) for name in NAMES if name not in world.devices for kinds in permutations(KINDS, 2)]
+
+
+@step(2, _newcomers)
+def join(world: World, name: str, *kinds: str) -> None:
+    home = LEAVES[NAMES.index(name) % len(LEAVES)] if world.has_leaves else ROOT
+    fleet = world.aggregators[home].fleet
+    token = joining.create_token(fleet, uses=1, ttl_s=60.0)
+    joining.join(fleet, device=name, public_key=key_of(name).public.raw, token=token)
+    device = world.devices[name] = Device(name, home)
+    for kind in kinds:
+        world.label(device, kind, 12)
+    device.connect(world)
+
+
+@step(7, _members(lambda device: device.is_mounted, KINDS, (1, 8)))
+def label(world: World, name: str, kind: str, count: str) -> None:
+    world.label(world.devices[name], kind, int(count))
+
+
+def _deletions(world: World) -> Iterable[tuple[str, ...]]:
+    for device in world.members:
+        kinds = sorted({picture.kind for picture in device.readable})
+        yield from product([device.name], kinds, ("one", "all"))
+        if kinds:
+            yield device.name, "everything", "all"
+
+
+@step(3, _deletions)
+def delete(world: World, name: str, kind: str, amount: str) -> None:
+    device = world.devices[name]
+    pictures = sorted(picture for picture in device.pictures if kind in {picture.kind, "everything"})
+    device.pictures -= set(pictures if amount == "all" else pictures[:1])
+    device.announce(world)
+    if amount == "all":
+        world.judge.unfinished.clear()
+
+
+@step(1.5, _members(lambda device: device.is_mounted))
+def unmount(world: World, name: str) -> None:
+    world.devices[name].is_mounted = False
+    world.devices[name].announce(world)
+
+
+@step(2, _members(lambda device: not device.is_mounted))
+def mount(world: World, name: str) -> None:
+    world.devices[name].is_mounted = True
+    world.devices[name].announce(world)
+
+
+@step(3, _members(lambda device: device.is_online))
+def sleep(world: World, name: str) -> None:
+    world.devices[name].disconnect(world)
+
+
+@step(5, _members(lambda device: not device.is_online))
+def wake(world: World, name: str) -> None:
+    world.devices[name].connect(world)
+
+
+# --- the operator's commands ---
+
+
+def _joules(word: str) -> float | None:
+    return None if word == "none" else float(word)
+
+
+@step(3, _members(lambda _: True, ("none", "none", 60, 60, 60, 30, 10)))
+def budget(world: World, name: str, joules: str) -> None:
+    world.set_budget(world.devices[name], _joules(joules))
+
+
+@step(1, _members(lambda _: True, ("none", 0, 1000)))
+def training_budget(world: World, name: str, joules: str) -> None:
+    fleet_commands.set_training_budget(_home(world, name), name, _joules(joules))
+    world.devices[name].training_budget_j = _joules(joules)
+    world.judge.unfinished.clear()
+
+
+def _known_kinds(world: World, job: str) -> list[str]:
+    """List the kinds that the owner can name in a command."""
+    listed = world.judge.listed_names(job)
+    titles = world.judge.titles[job]
+    return [kind for kind in KINDS if titles[kind] in listed and (job, kind) not in world.judge.unsure]
+
+
+def _retitle(world: World, job: str, old: str, new: str) -> None:
+    titles = world.judge.titles[job]
+    titles.update({kind: new for kind in KINDS if titles[kind] == old})
+
+
+@step(2, lambda world: [(job, kind) for job in world.jobs for kind in _known_kinds(world, job)])
+def rename(world: World, job: str, kind: str) -> None:
+    """Give a class another name, or its first one again."""
+    old = world.judge.titles[job][kind]
+    new = OTHER_NAMES[kind] if old == kind else kind
+    with suppress(CommandRefused):
+        classes.change_class(_job(world, job), old, new_name=new)
+        _retitle(world, job, old, new)
+
+
+@step(0.7, lambda world: [(job, *two) for job in world.jobs for two in permutations(_known_kinds(world, job), 2)])
+def merge(world: World, job: str, kind: str, into: str) -> None:
+    titles = world.judge.titles[job]
+    with suppress(CommandRefused):
+        classes.change_class(_job(world, job), titles[kind], same_as=titles[into])
+        _retitle(world, job, titles[kind], titles[into])
+    world.judge.unfinished.clear()
+
+
+def _leave(world: World, device: Device) -> None:
+    device.is_revoked = True
+    device.is_online = False
+    world.judge.unfinished.clear()
+
+
+@step(0.5, lambda world: _members()(world) if len(world.members) > 1 else [])
+def revoke(world: World, name: str) -> None:
+    fleet_commands.revoke(_home(world, name), name)
+    _leave(world, world.devices[name])
+
+
+def _forgettable(world: World) -> Iterable[tuple[str]]:
+    devices = [device for device in world.devices.values() if not device.is_forgotten]
+    return [(device.name,) for device in devices if device.is_revoked or len(world.members) > 1]
+
+
+@step(1, _forgettable)
+def forget(world: World, name: str) -> None:
+    fleet_commands.forget(_home(world, name), name)
+    world.devices[name].is_forgotten = True
+    _leave(world, world.devices[name])
+
+
+def _note_reset(world: World, job: str) -> None:
+    world.judge.reset_backbones[job] = set(world.provenance.trainers)
+    world.judge.unfinished.clear()
+
+
+@step(1.5, lambda world: product(world.jobs, (0, 1, -2, -3, -5)))
+def restore(world: World, job: str, place: str) -> None:
+    """Restore a released version, by its place in the list of them."""
+    with _job(world, job).store.reading() as session:
+        released = session.scalars(select(Model.version).where(Model.released).order_by(Model.version)).all()
+    version = released[int(place) % len(released)]
+    try:
+        fleet_commands.go_back(_job(world, job), version)
+    except CommandRefused:
+        world.counts["restores rejected"] += 1
+        return
+    world.counts["restores"] += 1
+    world.judge.unfinished.clear()
+    world.judge.reset_backbones[job].clear()
+    if version == 0:
+        _note_reset(world, job)
+
+
+@step(0.7, lambda world: product(world.jobs) if hasattr(rounds, "reset") else [])
+def reset(world: World, job: str) -> None:
+    with suppress(CommandRefused, rounds.IllegalMove):
+        rounds.reset(_job(world, job), "the operator asked for it")
+        _note_reset(world, job)
+
+
+def _place_devices(world: World) -> None:
+    world.jobs = {name: context.job for name, context in world.root.fleet.jobs.items()}
+    world.judge.unfinished.clear()
+    for device in world.members:
+        device.job = device.group if device.group in world.jobs else MAIN
+        device.jobs.add(device.job)
+
+
+@step(0.7, lambda world: [] if world.has_leaves or SIDE_JOB in world.jobs else [()])
+def add_job(world: World) -> None:
+    fleet = world.root.fleet
+    new = added_jobs.prepare(fleet, SIDE_JOB, [])
+    added_jobs.add_job(fleet, SIDE_JOB, replace(new, job=replace(JOB, groups=new.job.groups)))
+    _place_devices(world)
+
+
+@step(1, lambda world: [()] if SIDE_JOB in world.jobs else [])
+def remove_job(world: World) -> None:
+    added_jobs.remove_job(world.root.fleet, SIDE_JOB)
+    _place_devices(world)
+
+
+@step(1, lambda world: [] if world.has_leaves else _members()(world))
+def regroup(world: World, name: str) -> None:
+    """Move a device into the side job's group, or out of it."""
+    device = world.devices[name]
+    device.group = "" if device.group else SIDE_JOB
+    fleet_commands.set_group(world.root.fleet, name, device.group)
+    _place_devices(world)
+
+
+# --- accidents ---
+
+
+@step(1.5, lambda world: product(world.aggregators))
+def restart(world: World, aggregator: str) -> None:
+    world.start(aggregator)
+
+
+@step(0.7, _members(lambda device: device.model, ("sums", "model", "classifiers", "weights")))
+def damage(world: World, name: str, what: str) -> None:
+    """Overwrite the stored file of a device's sums, or of a part of its model."""
+    device = world.devices[name]
+    fleet = _home(world, name)
+    digest = _digest_of(world, device, what)
+    if digest and digest in fleet.blobs:
+        fleet.blobs.file(digest).write_bytes(b"damaged")
+        world.is_damaged = True
+        world.judge.unfinished.clear()
+        world.counts["files damaged"] += 1
+
+
+def _digest_of(world: World, device: Device, what: str) -> str:
+    offer = device.model.offer
+    if what != "weights":
+        return {"sums": world.sums_files.get(device.name), "model": offer.digest.hex()}.get(what, offer.held_out.hex())
+    with _home(world, device.name).store.reading() as session:
+        of_version = select(Model.digest).where(Model.job == device.job, Model.version == offer.version)
+        return session.scalar(of_version.where(Model.held_out != ""))  # the pretrained network has no other copy here

@@ -1,0 +1,100 @@
+"""The default fleet keeps its guarantees in random histories, and in those that once broke them.
+
+`scripts/bench/histories` plays many more, and replays and shrinks one that fails.
+"""
+
+from collections.abc import Iterator
+
+import pytest
+from histories import history
+from histories.history import ENDS, STARTS, WITH_LEAVES, History
+from histories.steps import STEPS
+from histories.world import Workshop
+from hypothesis import HealthCheck, Phase, settings
+from hypothesis import strategies as st
+from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_state_machine_as_test
+from support.servers.programs import needs
+
+REGRESSIONS = {
+    "restoring version 0 keeps the classes": "start trained; restore main 0; wait 400",
+    "a new rung waits for an unmounted share": "start trained; unmount fir; budget oak 60; wait 70",
+    "restore does not undo forget": "start trained; forget fir; wait 70; restore main 1; wait 70",
+    "forget removes trained layers": "start trained; forget fir; settle together",
+    "a class is renamed back": "start solved; rename main cat; wait 70; rename main cat; settle together",
+    "health notices an old name": "start solved; rename main cat; wait 70; rename main cat; wait 400",
+    "devices of a removed job return": "start trained; add-job; regroup fir; wait 70; remove-job; settle together",
+    "labels do not discard training": "start solved; steady-labels 4",
+    "devices that wake in turns get a rung": "start trained; budget oak 60; settle in-turns",
+    "a budget that needs one bit is met or explained": "start two-rungs; budget oak 30; settle together",
+    "devices of leaves get a rung": "start solved-with-leaves; budget oak 60; settle together",
+}
+NOT_FIXED_YET = {"random", *REGRESSIONS}
+"""These are expected to fail."""
+SEEDED = settings(
+    max_examples=3,
+    stateful_step_count=20,
+    derandomize=True,
+    database=None,
+    phases=[Phase.generate],  # shrinking would take many minutes
+    suppress_health_check=list(HealthCheck),
+)
+
+
+def _case(name: str):
+    marks = [pytest.mark.xfail(strict=False)] if name in NOT_FIXED_YET else []
+    if WITH_LEAVES in REGRESSIONS.get(name, ""):
+        marks.append(pytest.mark.processes)
+    return pytest.param(name, marks=marks)
+
+
+@pytest.fixture(scope="module")
+def shop() -> Iterator[Workshop]:
+    with history.workshop(lambda: needs("initdb")) as made:
+        yield made
+
+
+class FleetMachine(RuleBasedStateMachine):
+    """Each step checks what must always hold. At the end, the fleet must settle."""
+
+    def __init__(self, shop: Workshop) -> None:
+        super().__init__()
+        self._shop = shop
+        self._history: History | None = None
+        self._end = ""
+
+    @initialize(start=st.sampled_from(list(STARTS)), end=st.sampled_from(ENDS))
+    def begin(self, start: str, end: str) -> None:
+        self._history = History(self._shop, start)
+        self._end = end
+
+    @rule(data=st.data())
+    def take_a_step(self, data: st.DataObject) -> None:
+        end = self._end
+        self._end = ""  # a history that has failed does not settle
+        choices = {name: step.choices(self._history.world) for name, step in STEPS.items()}
+        names = [name for name, step in STEPS.items() if choices[name] for _ in range(round(2 * step.weight))]
+        name = data.draw(st.sampled_from(names))
+        arguments = data.draw(st.sampled_from(choices[name]))
+        self._history.take(" ".join([name, *arguments]))
+        self._end = end
+
+    def teardown(self) -> None:
+        if self._history is None:
+            return
+        try:
+            if self._end:
+                self._history.take(self._end)
+        finally:
+            self._history.close()
+
+
+@pytest.mark.parametrize("name", [_case("random")])
+def test_random_histories_keep_the_guarantees(shop: Workshop, name: str) -> None:
+    run_state_machine_as_test(lambda: FleetMachine(shop), settings=SEEDED)
+
+
+@pytest.mark.parametrize("name", list(map(_case, REGRESSIONS)))
+def test_a_history_that_once_broke_a_guarantee_keeps_it(shop: Workshop, name: str) -> None:
+    outcome = history.replay(shop, REGRESSIONS[name])
+    assert not outcome.code, outcome.detail
+    assert outcome.text == REGRESSIONS[name], "a step has become impossible"

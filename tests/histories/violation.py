@@ -1,0 +1,33 @@
+"""The ways in which a history can break a guarantee."""
+
+from enum import StrEnum
+
+
+class Code(StrEnum):
+    """The guarantee, a dot, and what broke it."""
+
+    LOST = "nothing-lost.pictures"
+    LOST_SILENTLY = "nothing-lost.not-said"
+    WRONG_ANSWERS = "nothing-lost.answers"
+    CAME_BACK = "stays-removed.came-back"
+    STILL_USED = "stays-removed.pictures"
+    STILL_TRAINED = "stays-removed.training"
+    NO_LABEL = "arrives.label"
+    NO_NAME = "arrives.name"
+    NO_JOB = "arrives.job"
+    NEVER_RESTS = "training.never-rests"
+    UNFINISHED = "training.unfinished"
+    DISCARDED = "training.discarded"
+    LABEL_WAITS = "training.label-waits"
+    OVER_LIMIT = "limit.not-met"
+    BAD_ADVICE = "limit.bad-advice"
+    NOT_WELL = "all-is-well.untrue"
+    BAD_COMMAND = "all-is-well.command-fails"
+    CRASH = "crash.exception"
+
+
+class Violation(AssertionError):
+    def __init__(self, code: Code, detail: str) -> None:
+        super().__init__(f"{code}: {detail}")
+        self.code = code
+        self.detail = detail
