@@ -51,10 +51,6 @@ def _usual_birth() -> Birth:
     return replace(BIRTH, codecs=of_agent["codecs"], precisions=of_agent["precisions"], costs=costs)
 
 
-def _is_background(offer: Offer) -> bool:
-    return getattr(offer, "background", False)
-
-
 @dataclass
 class Device:
     """What the owner has done to a device, and what its agent remembers.
@@ -168,7 +164,7 @@ class Device:
         known = [*self.tasks, self.training]
         if offer.task in self.uploaded or any(each and each.task == offer.task for each in known):
             return
-        if self.training and not _is_background(self.training):
+        if self.training and not self.training.background:
             self._decline(world, offer, DeclineReason.BUSY)
         elif self.readable and not any(picture.kind in offer.classes for picture in self.readable):
             self._decline(world, offer, DeclineReason.NO_DATA, NEW_CLASSES_S)
@@ -190,7 +186,7 @@ class Device:
 
     def _on_round(self, world: "World", state: RoundState) -> None:
         offer = self.training
-        if offer is None or offer.job != state.job or _is_background(offer):
+        if offer is None or offer.job != state.job or offer.background:
             return
         if state.round > offer.round or (state.round == offer.round and state.phase not in ACCEPTING):
             self._drop_training(world)

@@ -23,7 +23,7 @@ from typing import Any, Final
 from bitfleet.machine.evidence import Figure, at_most, measured
 from bitfleet.package.source import ROOT
 
-from bench.harness import finish, options
+from bench.harness import finish, limited, options
 
 GUARANTEES: Final = ("nothing-lost", "stays-removed", "arrives", "training", "limit", "all-is-well", "crash")
 QUICK_HISTORIES: Final = 3
@@ -40,7 +40,7 @@ def main() -> None:
     parser.add_argument("--shrink", nargs="+", default=[], metavar="HISTORY", help="shorten these failing histories")
     arguments = parser.parse_args()
     outcomes = _given(arguments) if arguments.replay or arguments.shrink else _random(arguments)
-    figures = list(_figures(outcomes))
+    figures = limited(_figures(outcomes), arguments)
     lines = [f"{each.name:40} {each.value:8g} {each.unit:10} {each.note}" for each in figures]
     finish(arguments, figures, ("numpy", "onnxruntime", "sqlalchemy"), "\n".join(map(str.rstrip, lines)))
 
