@@ -6,6 +6,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import partial
+from pathlib import Path
 
 from urllib3 import PoolManager
 
@@ -34,7 +35,8 @@ from edge.joining.renewal import Renewal
 from edge.machine.board import read_temperature_c
 from edge.machine.waiting import Waiting
 from edge.meters.choose import open_meter
-from edge.storage.files import HELPER_FOLDER, JOURNAL_FILE, MODELS_FOLDER, WORK_FOLDER
+from edge.meters.pausable import PausableMeter
+from edge.storage.files import BACKGROUND_FOLDER, HELPER_FOLDER, JOURNAL_FILE, MODELS_FOLDER, WORK_FOLDER
 from edge.storage.journal import Journal
 from edge.storage.lifecycle import Lifecycle
 from edge.storage.opened_rounds import OpenedRounds
@@ -55,6 +57,7 @@ class AgentParts:
     device: Device
     fleet: Fleet
     work: Work
+    background_work: Work
     models: Models
     health: Health
     pictures: OwnPictures
@@ -74,7 +77,7 @@ def open_journal(config: Config, on_state: Callable[[Lifecycle], None] = lambda 
 
 @contextmanager
 def assembled(config: Config, membership: Membership, journal: Journal, http: PoolManager) -> Iterator[AgentParts]:
-    """Build an agent's components, and stop its trainer and meter on exit. Raises MembershipError or TrustError."""
+    """Build an agent's components, and stop its trainers and meter on exit. Raises MembershipError or TrustError."""
     device, folder = membership.device, config.state_dir
     fallbacks = config.aggregator, journal.record.leaf, journal.record.aggregator
     config = replace(config, aggregator=journal.record.home(config.aggregator))
@@ -95,32 +98,51 @@ def assembled(config: Config, membership: Membership, journal: Journal, http: Po
             faults["meter"] = f"{note}; energy is {opened.meter.description.source}"
             log.error("device %s: %s", device, faults["meter"])
         model_downloads = Downloads(folder / "arriving", config.aggregator, http)
+        base_downloads = Downloads(folder / BACKGROUND_FOLDER / "downloads", config.aggregator, http)
+        all_downloads = downloads, model_downloads, base_downloads
         locator = Locator(config, membership, key, fallbacks)
-        downloads.on_failure = model_downloads.on_failure = locator.requested.set
+        for each in all_downloads:
+            each.on_failure = locator.requested.set
         runtime, notes = Runtime.restore(folder / MODELS_FOLDER, threads=config.threads or 1)
         for note in notes:
             _warn(device, note)
-        (folder / WORK_FOLDER).mkdir(exist_ok=True)
         backends = Backends(config, journal, runtime, opened.meter, faults)
-        trainer = stack.enter_context(Trainer(config.trainer_limits, partial(_warn, device), backends.task_threads))
+
+        def new_trainer() -> Trainer:
+            return stack.enter_context(Trainer(config.trainer_limits, partial(_warn, device), backends.task_threads))
+
+        def new_outbox(parent: Path) -> Outbox:
+            return Outbox(parent / "outbox", config.outbox_quota_bytes, on_damaged=partial(_warn, device))
+
         if config.data is None:
             log.info("device %s: has no pictures (--data), so it runs models but does not train", device)
         pictures = OwnPictures(config, journal, faults)
         if slots is None or not slots.on_trial:  # a trial is too short to count thousands of pictures
-            pictures.keep(pictures.look())
+            pictures.count_at_start()
 
         def counts() -> Counts:
-            return Counts(runtime.inferred, downloads.received_bytes + model_downloads.received_bytes)
+            return Counts(runtime.inferred, sum(each.received_bytes for each in all_downloads))
 
         residuals = Residuals(folder / "residuals")
-        outbox = Outbox(folder / "outbox", config.outbox_quota_bytes, on_damaged=lambda note: _warn(device, note))
+        outbox = new_outbox(folder)
         ledger = EnergyLedger(opened.meter, counts, lambda: current_cost(journal, runtime))
+        work = Work(
+            folder / WORK_FOLDER, downloads, Broadcasts(), new_trainer(), residuals, outbox, opened.meter, ledger
+        )
+        background_work = replace(
+            work,
+            downloads=base_downloads,
+            trainer=new_trainer(),
+            outbox=new_outbox(folder / BACKGROUND_FOLDER),
+            meter=PausableMeter(opened.meter),
+        )
         server_key, broker = VerifyKey(bytes.fromhex(membership.server_key)), Address.parse(membership.broker)
         renewal = Renewal(config, membership, trust, key, http)
         yield AgentParts(
             Device(device, config, journal, key, Topics(membership.fleet)),
             Fleet(server_key, broker, lambda: trust.broker(membership.broker_trust), renewal, locator),
-            Work(folder / WORK_FOLDER, downloads, Broadcasts(), trainer, residuals, outbox, opened.meter, ledger),
+            work,
+            background_work,
             Models(folder / MODELS_FOLDER, runtime, model_downloads),
             Health((rescue, crash_loop, *_gates(config)), Waiting(device), recent_log, faults),
             pictures,

@@ -11,7 +11,7 @@ from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Protocol, TypeVar
 
 from edge.config import Config
 from edge.connection.downloads import Broadcasts, Downloads
@@ -24,9 +24,9 @@ from edge.inference.runtime import Runtime
 from edge.joining.locator import Locator
 from edge.joining.renewal import Renewal
 from edge.machine.waiting import Waiting
-from edge.meters.base import Meter
+from edge.meters.base import Accuracy, Energy, Meter
 from edge.storage.journal import Journal
-from edge.storage.lifecycle import Lifecycle
+from edge.storage.lifecycle import Lifecycle, check_move
 from edge.storage.outbox import Outbox, Residuals
 from edge.training.process import Trainer
 from protocol.wire.messages import Decline
@@ -133,13 +133,25 @@ class Worker:
         self._pool.shutdown()
 
 
+class Lane(Protocol):
+    """A worker, and the state of the task that it serves."""
+
+    worker: Worker
+
+    @property
+    def lifecycle(self) -> Lifecycle: ...
+
+    def move(self, new: Lifecycle, **values: Any) -> None:
+        """Change the state, and store `values` in the journal."""
+
+
 class AgentContext:
-    """What every handler in the agent's thread needs. `background` runs work that leaves the lifecycle unchanged."""
+    """What every handler in the agent's thread needs, and the main `Lane`. `fetcher` downloads models."""
 
     def __init__(self, device: Device, link: Link, reporter: Reporter, post: Callable[[Any], None]) -> None:
         self.device, self.link, self.reporter, self.post = device, link, reporter, post
         self.journal = device.journal
-        self.worker, self.background = Worker("work", post), Worker("background", post)
+        self.worker, self.fetcher = Worker("work", post), Worker("fetcher", post)
 
     @property
     def lifecycle(self) -> Lifecycle:
@@ -157,9 +169,36 @@ class AgentContext:
         with suppress(LinkError):
             self.link.announce()
 
+    def report_meter(self, health: Health, meter: Meter, energy: Energy) -> None:
+        """Report that the meter has failed during a task, or works again."""
+        if energy.note:
+            self.reporter.note = f"energy is modelled: {energy.note}"
+        if energy.note != health.faults.get("meter", "") and meter.description.accuracy is not Accuracy.MODEL:
+            health.faults["meter"] = energy.note
+            self.announce()
+
     def decline(self, round_: int, decline: Decline) -> None:
         """Tell the aggregator why a task was not done."""
         try:
             self.link.send(self.device.topics.response(self.device.name, decline.task), decline)
         except LinkError as error:
             log.warning("device %s, round %d: could not send the reason: %s", self.device.name, round_, error)
+
+
+class BackgroundLane:
+    """The `Lane` of training in the background. Its state is not stored, and only a revocation affects the agent's."""
+
+    def __init__(self, context: AgentContext) -> None:
+        self._context = context
+        self.worker = Worker("training", context.post)
+        self.lifecycle = Lifecycle.IDLE
+
+    def move(self, new: Lifecycle, **values: Any) -> None:
+        check_move(self.lifecycle, new)
+        if new is Lifecycle.REVOKED:
+            self._context.move(new, **values)
+        elif values:
+            self._context.journal.change(**values)
+        self.lifecycle = new
+        self._context.reporter.training_lifecycle = new
+        self._context.reporter.training_progress = 0.0

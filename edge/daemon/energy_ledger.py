@@ -4,6 +4,7 @@ A meter measures the total. Whatever is not training or inference counts as idle
 on the board. Idle energy is unknown if there is no meter or the meter was interrupted.
 """
 
+import threading
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -41,17 +42,36 @@ class EnergyLedger:
     def __init__(self, meter: Meter, counts: Callable[[], Counts], cost: Callable[[], Cost | None]) -> None:
         self._meter, self._counts, self._cost = meter, counts, cost
         self._trained: list[Energy] = []
+        self._reported: list[Energy] = []
+        self._is_deferred = False
+        self._lock = threading.Lock()  # two workers make updates
         self._mark = self._now()
+
+    def defer(self) -> None:
+        """Report nothing until training in the background has ended, because its energy would count as idle."""
+        self._is_deferred = True
+
+    def resume(self) -> None:
+        self._is_deferred = False
 
     def note(self, training: Energy) -> None:
         """Record the energy of a training run, whether or not it produced an update."""
-        self._trained.append(training)
+        with self._lock:
+            self._trained.append(training)
 
-    def take(self, own: Energy) -> EnergyUse:
+    def take(self, own: Energy, *, is_background: bool = False) -> EnergyUse:
         """Return the usage since the last call, excluding `own`, the training energy of the current update."""
+        with self._lock:
+            self._reported.append(own)
+            if self._is_deferred and not is_background:
+                return EnergyUse(0, ())
+            return self._take()
+
+    def _take(self) -> EnergyUse:
         before, self._mark = self._mark, self._now()
         trained, self._trained = self._trained, []
-        wasted = [energy for energy in trained if energy is not own]
+        wasted = [energy for energy in trained if not any(energy is each for each in self._reported)]
+        self._reported = []
         inference = self._inference(before)
         entries = [_sum(Purpose.TRAINING, wasted), inference, self._idle(before, trained, inference)]
         spent = tuple(entry for entry in entries if entry is not None and entry.energy_mj > 0)

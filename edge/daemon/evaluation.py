@@ -66,12 +66,12 @@ class Evaluator:
         """Start downloading the held-out classifiers if they are missing or damaged. A camera needs them too."""
         record = self._context.journal.record
         wanted = record.judgement if record.samples and not self.running else None
-        if wanted is None or self._context.background.busy:
+        if wanted is None or self._context.fetcher.busy:
             return
         if wanted.held_out == self._tried and self._monotonic() < self._due_s:
             return
         self._tried, self._due_s = wanted.held_out, self._monotonic() + RETRY_S
-        self._context.background.run(lambda: self._fetch(wanted), lambda future: self._on_fetched(wanted, future))
+        self._context.fetcher.run(lambda: self._fetch(wanted), lambda future: self._on_fetched(wanted, future))
 
     def _fetch(self, wanted: Evaluation) -> None:
         if has_digest(self._file, wanted.held_out):

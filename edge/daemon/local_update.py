@@ -1,12 +1,12 @@
 """Makes one update, from an offer to the outbox. `edge.daemon.tasks` has the steps for each kind of task."""
 
 import logging
+import time
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from hashlib import sha256
 from pathlib import Path
-from typing import Final
 
 import numpy as np
 
@@ -28,13 +28,9 @@ from protocol.model.precision import Precision
 from protocol.model.rungs import parse_rung, precision_of
 from protocol.wire.chunks import DEFAULT_CHUNK_BYTES
 from protocol.wire.messages import DeclineReason, Manifest, Offer
-from protocol.wire.tasks import TaskKind, is_private, kind_of, trains_classifier_alone
+from protocol.wire.tasks import TaskKind, is_background, is_private, kind_of, trains_classifier_alone
 
 log = logging.getLogger(__name__)
-
-DEADLINE_FACTOR: Final = 2.0
-"""The training timeout as a multiple of the time until the deadline. The aggregator extends a round once."""
-MIN_TIMEOUT_S: Final = 60.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,12 +46,12 @@ def make_update(
     work: Work,
     models: Models,
     offer: Offer,
-    left_s: Callable[[], float],
+    timeout_s: Callable[[], float],
     post: Callable[[Lifecycle | Progress | Trained], None],
 ) -> Entry:
     """Run a task from start to finish, on the worker thread.
 
-    `left_s` returns the time until the deadline. `post` reports each step to the agent's thread.
+    `timeout_s` returns the trainer's time limit. `post` reports each step to the agent's thread.
 
     Raises:
         TaskDeclined: the task cannot be done.
@@ -66,7 +62,7 @@ def make_update(
     site, steps = _site(device, work, models), STEPS[kind_of(offer)]
     request = steps.fetch(site, offer)
     post(Lifecycle.TRAINING)
-    trained = compute(work, request, max(MIN_TIMEOUT_S, DEADLINE_FACTOR * left_s()), post)
+    trained = compute(work, request, timeout_s(), post)
     if trained.energy.note:
         log.error("device %s, round %d: energy is modelled: %s", device.name, offer.round, trained.energy.note)
     post(trained)
@@ -114,7 +110,11 @@ def compute(
 ) -> Trained:
     """Run a request in the trainer process and measure its energy. Raises TrainerError."""
     span, piped = Span(work.meter), list[bytes]()
+    began_s, paused_before_s = time.monotonic(), work.trainer.paused_s
     result = read_result(work.trainer.run(request, on_progress, timeout_s=timeout_s, on_payload=piped.append))
+    if paused_s := work.trainer.paused_s - paused_before_s:
+        working_s = max(0.0, time.monotonic() - began_s - paused_s)
+        result = replace(result, report=replace(result.report, wall_s=min(result.report.wall_s, working_s)))
     if piped:
         result = TrainingResult({"payload": np.frombuffer(piped[0], np.uint8)}, result.report)
     energy = span.end(work_mj(result.report.cpu_s))
@@ -125,7 +125,7 @@ def compute(
 def _store(work: Work, offer: Offer, trained: Trained, encoded: Encoded) -> Entry:
     """Store the update in the outbox. Raises OutboxFull."""
     (payload, residual, seeds), report = encoded, trained.result.report
-    use, is_hidden = work.energy_ledger.take(trained.energy), is_private(offer)
+    use, is_hidden = work.energy_ledger.take(trained.energy, is_background=is_background(offer)), is_private(offer)
     manifest = Manifest(
         task=offer.task,
         nonce=offer.nonce,

@@ -1,4 +1,4 @@
-"""The agent's main loop: one thread owns the state, one runs tasks, one fetches models, the connection has its own.
+"""The agent's main loop: one thread owns the state, and others do whatever is slow or may hang.
 
 All events arrive in one inbox: messages from the aggregator, and the workers' progress and results. Each event is
 handled completely, and then `_advance` starts whatever is ready. Only this thread changes the lifecycle state. It does
@@ -23,6 +23,7 @@ from edge.connection.link import Link
 from edge.connection.mqtt import LinkError
 from edge.daemon.agent_update import AgentUpdate
 from edge.daemon.assembly import AgentParts
+from edge.daemon.background_training import BackgroundTraining, Demand
 from edge.daemon.birth import describe
 from edge.daemon.classes import learn, open_question
 from edge.daemon.context import AgentContext, Finished
@@ -31,6 +32,7 @@ from edge.daemon.gates import first_closed
 from edge.daemon.local_update import Trained
 from edge.daemon.mask_sums import MaskSums
 from edge.daemon.model_update import ModelUpdate
+from edge.daemon.offers import has_valid_names
 from edge.daemon.pictures import FolderWatch
 from edge.daemon.telemetry import Reporter
 from edge.daemon.training_tasks import TrainingTasks
@@ -56,6 +58,7 @@ from protocol.wire.messages import (
     ServerState,
     Status,
 )
+from protocol.wire.tasks import is_background, is_tuning
 from protocol.wire.topics import check_name
 
 log = logging.getLogger(__name__)
@@ -96,7 +99,8 @@ class _Revoked:
     reason: str
 
 
-_Event = Message | Lifecycle | Progress | Trained | Finished | _Connected | _Stop | _Revoked | Moved
+_Event = Message | Lifecycle | Progress | Trained | Finished | _Connected | _Stop | _Revoked | Moved | partial[None]
+"""A `partial` is a call that another thread wants made in the agent's thread."""
 
 
 class Agent:
@@ -117,12 +121,16 @@ class Agent:
         # put() of a SimpleQueue may be called from a signal handler; that of a Queue may deadlock there.
         self._inbox: SimpleQueue[_Event] = SimpleQueue()
         self._link = self._make_link(parts, rng)
-        downloads = work.downloads, models.downloads
+        downloads = work.downloads, parts.background_work.downloads, models.downloads
         self._reporter = Reporter(
             device.journal, models.runtime, downloads, self._link, health.waiting, health.recent_log, monotonic
         )
         self._context = AgentContext(device, self._link, self._reporter, self._inbox.put)
-        self._uploader = Uploader(self._context, work, parts.fleet.locator, rng)
+        self._uploader = Uploader(self._context, self._context, work, parts.fleet.locator, rng)
+        self._training = BackgroundTraining(
+            self._context, parts.background_work, models, health, parts.fleet.locator, rng, clock, monotonic
+        )
+        self._uploaders = self._uploader, self._training.uploader
         self._tasks = TrainingTasks(self._context, work, models, health, self._uploader, clock, monotonic)
         self._mask_sums = MaskSums(self._context, work, parts.opened_rounds, self._uploader, monotonic)
         self._agent_update = AgentUpdate(self._context, parts.updater, self.stop, monotonic)
@@ -166,7 +174,8 @@ class Agent:
         self._models.downloads.stop.set()
         self._context.worker.close(self._work.trainer.stop)  # repeatedly, as it may be about to start a trainer
         self._work.trainer.stop()
-        self._context.background.close()
+        self._training.close()
+        self._context.fetcher.close()
         with suppress(OSError):  # a full disk loses no more than a kill does
             self._journal.change()
 
@@ -209,7 +218,7 @@ class Agent:
     def _handle(self, event: _Event) -> None:  # noqa: C901, PLR0912 (a case for each event)
         match event:
             case Offer():
-                self._tasks.on_offer(event)
+                self._on_offer(event)
             case RoundState():
                 self._tasks.on_round(event)
             case ModelOffer():
@@ -219,19 +228,23 @@ class Agent:
             case Classes():
                 learn(self._device, event.names, event.question)
             case Need():
-                self._uploader.on_need(event)
+                for uploader in self._uploaders:
+                    uploader.on_need(event)
             case Receipt():
                 self._uploader.on_receipt(event)
+                self._training.on_receipt(event)
             case ServerState(online=online, telemetry_s=telemetry_s):
                 self._agent_update.on_contact()
-                self._uploader.server_online = online
-                self._uploader.retry_now()
+                for uploader in self._uploaders:
+                    uploader.server_online = online
+                    uploader.retry_now()
                 self._reporter.repeat_error()
                 if online:
                     self._reporter.set_interval(telemetry_s)
                     self._reporter.report_soon()
             case _Connected():
-                self._uploader.retry_now()
+                for uploader in self._uploaders:
+                    uploader.retry_now()
                 self._reporter.repeat_error()
                 self._reporter.report_soon()
             case MaskRequest():
@@ -249,6 +262,19 @@ class Agent:
                 self._tasks.on_trained(event)
             case Finished():
                 event.worker.finish(event)
+            case partial():
+                event()
+
+    def _on_offer(self, offer: Offer) -> None:
+        if not has_valid_names(offer):
+            log.warning("device %s: offer dropped: task %r, shard %r", self._device.name, offer.task, offer.shard)
+        elif is_background(offer):
+            self._tasks.give_way()
+            self._training.on_offer(offer)
+        else:
+            if is_tuning(offer):
+                self._training.cancel()
+            self._tasks.on_offer(offer)
 
     def _send_log(self, request: str) -> None:
         """Answer a log request (BF-111). There is no retry, because the requester only waits a few seconds."""
@@ -273,9 +299,28 @@ class Agent:
         if self._resumed and not self._agent_update.armed and self._context.lifecycle not in GATED:
             self._model_update.download()
             self._evaluator.download()
+        self._advance_training()
         self._folder_watch.look()
         self._report_waiting()
         self._reporter.report()
+
+    def _advance_training(self) -> None:
+        task, lifecycle = self._journal.record.task, self._context.lifecycle
+        trains_already = task is not None and not task.offer.backbone
+        is_updating = lifecycle is Lifecycle.UPDATING or self._agent_update.ready or self._agent_update.armed
+        is_free = not (trains_already or is_updating or lifecycle in GATED)
+        was_running = self._training.is_running
+        self._training.advance(self._demand(), may_start=self._resumed and is_free)
+        if self._training.is_running and not was_running and not self._context.worker.busy:
+            self._work.trainer.stop()  # an idle process would take memory from the training
+
+    def _demand(self) -> Demand:
+        lifecycle = self._context.lifecycle
+        if lifecycle in GATED or self._model_update.is_measuring:
+            return Demand.EVERYTHING
+        if lifecycle is Lifecycle.TRAINING or self._evaluator.running:
+            return Demand.PRIORITY
+        return Demand.NOTHING
 
     def _report_waiting(self) -> None:
         """Report what the agent waits for, on the board and in telemetry."""
@@ -327,8 +372,14 @@ class Agent:
         """Return the function that starts the most urgent work, or None if nothing is ready."""
         if (entry := self._uploader.next_entry()) is not None:
             return partial(self._uploader.start, entry)
-        parts = self._mask_sums, self._agent_update, self._model_update, self._tasks  # a whole round waits for masks
-        return next((part.start for part in parts if part.ready), None)
+        is_training = self._training.is_running
+        if self._mask_sums.ready:  # a whole round waits for masks
+            return self._mask_sums.start
+        if self._agent_update.ready and not is_training:  # a restart would lose the training
+            return self._agent_update.start
+        if self._model_update.ready:
+            return self._model_update.start
+        return self._tasks.start if self._tasks.ready(may_train=not is_training) else None
 
     def _check_gates(self) -> None:
         """Apply the gates. Work in progress finishes first."""

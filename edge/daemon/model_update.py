@@ -39,6 +39,8 @@ class ModelUpdate:
         self._context, self._models, self._meter, self._backends = context, models, meter, backends
         self._offer: ModelOffer | None = None
         self._downloaded: tuple[ModelOffer, Path | bytes] | None = None
+        self.is_measuring = False
+        """Whether a model is being installed or timed, which other work would disturb."""
         self._measured: dict[tuple[str, str], tuple[float, Cost]] = {}
         self._due_s, self._pause_s, self._verify_at_s = 0.0, RETRY_S, time.monotonic() + VERIFY_S
 
@@ -50,13 +52,13 @@ class ModelUpdate:
 
     def download(self) -> None:
         """Start downloading the offered model, unless another is being downloaded or waiting to be installed."""
-        if self._offer is None or self._downloaded is not None or self._context.background.busy:
+        if self._offer is None or self._downloaded is not None or self._context.fetcher.busy:
             return
         if time.monotonic() < self._due_s:
             return
         offer, self._offer = self._offer, None
         if offer.digest != self._models.runtime.digest:
-            self._context.background.run(lambda: self.fetch(offer), lambda future: self._on_fetched(offer, future))
+            self._context.fetcher.run(lambda: self.fetch(offer), lambda future: self._on_fetched(offer, future))
 
     def verify_if_due(self) -> None:
         if time.monotonic() >= self._verify_at_s:
@@ -78,6 +80,7 @@ class ModelUpdate:
         assert self._downloaded is not None
         offer, file = self._downloaded
         self._context.move(Lifecycle.DOWNLOADING)
+        self.is_measuring = True
         self._context.worker.run(partial(self._install_and_compare, offer, file), partial(self._on_installed, offer))
 
     def _install_and_compare(self, offer: ModelOffer, file: Path | bytes) -> Cost:
@@ -88,9 +91,11 @@ class ModelUpdate:
     def compare_if_due(self) -> None:
         """Measure the backends again. The worker must be free."""
         if self._backends.is_due:
+            self.is_measuring = True
             self._context.worker.run(partial(self._backends.measure, self._models.downloads.stop), self._on_compared)
 
     def _on_compared(self, future: Future[None]) -> None:
+        self.is_measuring = False
         future.result()
         self._backends.apply()
         self._context.announce()
@@ -144,6 +149,7 @@ class ModelUpdate:
             self._pause_s = min(2 * self._pause_s, REMEASURE_S)
 
     def _on_installed(self, offer: ModelOffer, future: Future[Cost]) -> None:
+        self.is_measuring = False
         self._downloaded = None  # not earlier, because the same model may be offered during installation
         try:
             cost = future.result()

@@ -19,6 +19,7 @@ from edge.connection.mqtt import LinkError
 from edge.inference.runtime import Runtime
 from edge.machine.waiting import Waiting
 from edge.storage.journal import Journal
+from edge.storage.lifecycle import Lifecycle
 from protocol.cli.text import OneLine, printable
 from protocol.cli.urls import without_login
 from protocol.wire.enrolment import TOKEN_MARK
@@ -82,7 +83,10 @@ def without_secrets(line: str) -> str:
 
 
 class Reporter:
-    """Sends telemetry with the current step's `progress` and either `note` or what the device is waiting for."""
+    """Sends telemetry with the current step's `progress` and either `note` or what the device is waiting for.
+
+    While there is no other task, it describes the training in the background.
+    """
 
     def __init__(
         self,
@@ -102,6 +106,8 @@ class Reporter:
         self._sent_at_s = _NEVER_S
         self._interval_s = TELEMETRY_S
         self.progress, self.unlabelled = 0.0, 0
+        self.training_lifecycle = Lifecycle.IDLE
+        self.training_progress = 0.0
         self.note = ""
 
     def byte_counts(self) -> tuple[int, int]:
@@ -140,10 +146,14 @@ class Reporter:
             self._error, self._error_sent = self._log.error, 0
         tells_error = self._error_sent < ERROR_SENT
         cost = current_cost(self._journal, self._runtime)
+        task = record.task or record.training
+        shows_training = record.task is None and self.training_lifecycle is not Lifecycle.IDLE
         return Telemetry(
-            lifecycle=record.lifecycle,
-            task=record.task.offer.task if record.task is not None else "",
-            progress=self.progress,
+            lifecycle=self.training_lifecycle
+            if shows_training and record.lifecycle is Lifecycle.IDLE
+            else record.lifecycle,
+            task="" if task is None else task.offer.task,
+            progress=self.training_progress if shows_training else self.progress,
             sent_bytes=sent_bytes,
             received_bytes=received_bytes,
             model_version=0 if slot is None else slot.version,

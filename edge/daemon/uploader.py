@@ -16,7 +16,7 @@ from typing import Final
 
 from edge.backoff import delays_s
 from edge.connection.mqtt import IN_FLIGHT, LinkError, Ticket
-from edge.daemon.context import AgentContext, Work
+from edge.daemon.context import AgentContext, Lane, Work
 from edge.joining.join import rejoin
 from edge.joining.locator import Locator
 from edge.storage.lifecycle import Lifecycle
@@ -36,10 +36,11 @@ class Revoked(Exception):
 
 
 class Uploader:
-    """Uploads one update at a time. `rng` is for the jitter of repeated manifests."""
+    """Uploads the updates of one lane, one at a time. `rng` is for the jitter of repeated manifests."""
 
-    def __init__(self, context: AgentContext, work: Work, locator: Locator, rng: random.Random) -> None:
+    def __init__(self, context: AgentContext, lane: Lane, work: Work, locator: Locator, rng: random.Random) -> None:
         self._context, self._device, self._locator, self._rng = context, context.device, locator, rng
+        self._lane = lane
         self._outbox, self._residuals = work.outbox, work.residuals
         self._entry: Entry | None = None
         self._need: Need | None = None
@@ -63,7 +64,7 @@ class Uploader:
         self.retry_now()
         if task is not None and task.offer.task == entry.task:
             self._context.journal.note(task=None)
-        self._context.move(Lifecycle.UPLOADING)
+        self._lane.move(Lifecycle.UPLOADING)
 
     def forget(self) -> None:
         self._entry = self._need = None
@@ -73,22 +74,23 @@ class Uploader:
         self._due_s, self._delays = time.monotonic(), delays_s(self._rng)
 
     def on_need(self, need: Need) -> None:
-        self._need = need
+        if self._entry is not None and self._entry.task == need.task:
+            self._need = need
 
     def advance(self) -> None:
         """Send the requested chunks, or the manifest if it is due. The worker must be free."""
         entry, need = self._entry, self._need
         assert entry is not None
-        if need is not None and need.task == entry.task:
+        if need is not None:
             self._need = None
             self.retry_now()
             self._delay_manifest()
-            if self._context.lifecycle is Lifecycle.AWAIT_RECEIPT:
-                self._context.move(Lifecycle.UPLOADING)
-            self._context.worker.run(lambda: self._send_missing(entry, need), self._on_sent)
+            if self._lane.lifecycle is Lifecycle.AWAIT_RECEIPT:
+                self._lane.move(Lifecycle.UPLOADING)
+            self._lane.worker.run(lambda: self._send_missing(entry, need), self._on_sent)
         elif time.monotonic() >= self._due_s and self.server_online and self._context.link.connected:
             self._delay_manifest()
-            self._context.worker.run(lambda: self._send_manifest(entry), self._on_sent)
+            self._lane.worker.run(lambda: self._send_manifest(entry), self._on_sent)
 
     def on_receipt(self, receipt: Receipt) -> None:
         """Handle a receipt; nothing else removes an update from the outbox. Raises Revoked."""
@@ -97,7 +99,7 @@ class Uploader:
             if receipt.code is Refusal.REVOKED:  # verify it: the broker may have kept it from an earlier membership
                 self._locator.requested.set()
             return
-        if receipt.digest != entry.manifest.digest:
+        if receipt.digest != entry.manifest.digest and not self._is_cancellation(receipt):
             log.warning("device %s: receipt for another payload of task %s ignored", device, receipt.task)
             return
         if receipt.outcome is Outcome.ACCEPTED:
@@ -115,12 +117,16 @@ class Uploader:
                 f"device {device}: revoked by its aggregator ({receipt.reason}); {rejoin(self._device.config)}"
             )
 
+    def _is_cancellation(self, receipt: Receipt) -> bool:
+        """The aggregator may cancel training in the background without having seen its update (BF-191)."""
+        return self._lane is not self._context and receipt.outcome is Outcome.REFUSED and not any(receipt.digest)
+
     def _finish(self, receipt: Receipt) -> None:
         if receipt.code is Refusal.REVOKED:
-            self._context.move(Lifecycle.REVOKED, done=receipt.task)
+            self._lane.move(Lifecycle.REVOKED, done=receipt.task)
         elif self._entry is not None and self._entry.task == receipt.task:
             self.forget()
-            self._context.move(Lifecycle.IDLE, done=receipt.task)
+            self._lane.move(Lifecycle.IDLE, done=receipt.task)
         else:
             self._context.journal.change(done=receipt.task)
 
@@ -134,8 +140,8 @@ class Uploader:
             log.warning("device %s: upload delayed: %s", self._device.name, error)
             return
         # The receipt may have arrived before the broker's last acknowledgement.
-        if chunks and self._context.lifecycle is Lifecycle.UPLOADING:
-            self._context.move(Lifecycle.AWAIT_RECEIPT)
+        if chunks and self._lane.lifecycle is Lifecycle.UPLOADING:
+            self._lane.move(Lifecycle.AWAIT_RECEIPT)
 
     def _send_manifest(self, entry: Entry) -> int:
         """Send the manifest with a chunk size that the broker accepts. Returns how many chunks were sent with it."""

@@ -1,5 +1,6 @@
 """Finds the picture files of a source, and labels them from their folders or a table."""
 
+import errno
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import cache, partial
@@ -36,6 +37,8 @@ MAX_TABLES: Final = 16
 """With more tables than this, most are probably sidecar files of single pictures."""
 EXAMPLE: Final = "submission"
 """Marks a competition's sample submission, which gives every picture the same class."""
+_UNREACHABLE: Final = frozenset({errno.EHOSTDOWN, errno.EIO, errno.ENOTCONN, errno.ESTALE, errno.ETIMEDOUT})
+"""How network file systems report that their server is away."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +71,7 @@ def labelled_files(source: Path, *, held_out: bool = False) -> LabelledFiles:
     """
     notes: list[str] = []
     folder = source if source.is_dir() else _folder_of_pictures(source)
-    below = files_below(folder, lambda error: notes.append(f"{error.filename}: {error.strerror}"))
+    below = files_below(folder, partial(_note_unreadable, notes))
     files = list(islice(below, MAX_FILES + 1))
     if len(files) > MAX_FILES:
         raise DataError(f"{folder}: more than {MAX_FILES:,} files, expected a folder with only pictures")
@@ -87,6 +90,13 @@ def labelled_files(source: Path, *, held_out: bool = False) -> LabelledFiles:
     names = sorted(_outside(TRAINING if held_out else HELD_OUT, table.labels))
     labels_of = [table.labels[name] for name in names]
     return LabelledFiles([folder / name for name in names], labels_of, table.class_names, [*notes, *table.notes])
+
+
+def _note_unreadable(notes: list[str], error: OSError) -> None:
+    """Skipping a folder that is only unreachable for now would look like the deletion of its pictures."""
+    if error.errno in _UNREACHABLE:
+        raise DataError(f"{error.filename}: {error.strerror}; check the disk or the network share") from error
+    notes.append(f"{error.filename}: {error.strerror}")
 
 
 def _reject_splits(folder: Path, classes: dict[str, list[str]], files: Sequence[str]) -> None:

@@ -10,7 +10,7 @@ import re
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from queue import Queue
+from queue import SimpleQueue
 from tempfile import TemporaryFile
 from typing import Any, Final
 
@@ -63,7 +63,7 @@ def _load(engine: Engine, threads: int, folder: Path | None) -> None:
             os.dup2(1, 2)  # `start_child` has made them the same
 
 
-def _answers(requests: Queue[str], threads: int) -> Iterator[dict[str, Any]]:
+def _answers(requests: SimpleQueue[str], threads: int) -> Iterator[dict[str, Any]]:
     first = json.loads(requests.get())
     engine = Engine(Path(first["model"]).read_bytes(), first["provider"])
     _load(engine, threads, Path(first["folder"]) if first["folder"] else None)

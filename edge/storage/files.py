@@ -27,6 +27,8 @@ MEMBERSHIP_FILE: Final = "membership.json"
 MODELS_FOLDER: Final = "models"
 PAGE_BYTES: Final = 4096
 WORK_FOLDER: Final = "work"
+BACKGROUND_FOLDER: Final = f"{WORK_FOLDER}/background"
+"""The downloads and the outbox of training in the background."""
 HELD_OUT_FILE: Final = "held_out"
 SCORED_FILE: Final = "scored"
 """In the work folder: the held-out classifiers of the installed model, and those that a task has scored."""

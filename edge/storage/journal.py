@@ -11,7 +11,7 @@ earlier number, even if the journal is lost or restored from an old copy.
 import json
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, field, fields, replace
 from hashlib import sha256
 from pathlib import Path
@@ -68,6 +68,7 @@ class Record:
         boot: increases with every start; part of every stamp.
         session: increases with every connection; sent in the will, state and birth.
         task: the accepted offer, until its update is in the outbox.
+        training: the same for training in the background (BF-190).
         seen: the replay guard, which holds the aggregator's newest stamp per message type.
         server_boot: the newest boot number in a `ServerState`. Older ones come from stale wills.
         costs: the latency and energy of each precision that has run on this device.
@@ -81,6 +82,7 @@ class Record:
         samples: the number of training pictures at the last count.
         source: their state at that time, in hex (`edge.data.source.LabelledPictures.state`); empty if there are none.
         folder: identifies the folder in which pictures were last found, to tell an emptied one from a missing share.
+        shares: the same for each of its folders that is a link or a mount point, by name.
         own_classes: the local class names; empty if the labels are only numbers, None before the first count.
         classes: the fleet's classes in order; empty until the aggregator names them.
         question: what the user has to decide before the aggregator can name them.
@@ -119,6 +121,8 @@ class Record:
     folder: str = ""
     backends: tuple[Backend, ...] = ()
     backend: str = ""
+    training: Task | None = None
+    shares: Mapping[str, str] = field(default_factory=dict)
 
     def home(self, aggregator: str) -> str:
         """Return the URL that the device actually uses if its settings name this aggregator."""
@@ -221,9 +225,9 @@ def _read_or_begin(path: Path, now_s: int) -> tuple[Record, str]:
 
 
 def dump(record: Record) -> bytes:
-    task = record.task
     plain = {item.name: getattr(record, item.name) for item in fields(record)} | {
-        "task": None if task is None else {"offer": _as_json(to_map(task.offer)), "arrived_at": task.arrived_at},
+        "task": _task_as_json(record.task),
+        "training": _task_as_json(record.training),
         "seen": {str(number): [stamp.boot, stamp.sequence] for number, stamp in record.seen.items()},
         "costs": [_as_json(to_map(cost)) for cost in record.costs],
         "backends": [_as_json(to_map(each)) for each in record.backends],
@@ -250,7 +254,7 @@ def _revive(name: str, value: Any) -> Any:
     match name:
         case "lifecycle":
             return Lifecycle(value)
-        case "task":
+        case "task" | "training":
             return None if value is None else Task(from_map(Offer, _from_json(value["offer"])), value["arrived_at"])
         case "seen":
             return {int(number): Stamp(*stamp) for number, stamp in value.items()}
@@ -262,6 +266,10 @@ def _revive(name: str, value: Any) -> Any:
         case "starts" | "classes" | "own_classes":
             return None if value is None else tuple(value)
     return value
+
+
+def _task_as_json(task: Task | None) -> dict[str, Any] | None:
+    return None if task is None else {"offer": _as_json(to_map(task.offer)), "arrived_at": task.arrived_at}
 
 
 def _as_json(value: Any) -> Any:

@@ -7,6 +7,8 @@ The agent sends one JSON line per task, and the trainer answers with JSON lines:
     ← {"event": "progress", "fraction": 0.25, "epoch": 1, "loss": 1.9}
     ← {"event": "done", "result": "…"}    or    {"event": "error", "message": "…"}
 
+The line `pause` halts the trainer until the line `resume`. After SIGSTOP, it would not notice the agent's death.
+
 The other fields, and the module that handles the request, depend on its kind. The process is kept for the next request,
 because imports take a while. It exits as soon as its input closes, which happens however the agent dies.
 (PR_SET_PDEATHSIG is no alternative, because it fires when the *thread* that started the child ends.)
@@ -29,9 +31,11 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final, Self
 
+import psutil
+
 from edge.config import TrainerLimits
 from edge.cores import THREAD_BYTES, usable_cores
-from edge.training.task import OUT_OF_MEMORY, Progress, TrainerError, TrainingTask
+from edge.training.task import OUT_OF_MEMORY, PAUSE, RESUME, Progress, TrainerError, TrainingTask
 from protocol.errors import ProtocolError
 from protocol.model.method import DEFAULT_METHOD, Method
 
@@ -46,6 +50,11 @@ NO_TRAINER: Final = (
 )
 _STOP_S: Final = 5.0
 """The child exits when its input closes. If it has not done so after this long, it is killed."""
+_QUIET_S: Final = 10.0
+_QUIET_PERIODS: Final = 3
+"""A child that neither answers nor computes for this many periods hangs. A sleeping disk wakes up sooner."""
+_COMPUTING_S: Final = 0.02
+"""The least processor time in such a period that counts as computing."""
 _TAIL_LINES: Final = 12
 """How many lines of the child's standard error are quoted after a crash."""
 
@@ -137,9 +146,9 @@ def threads_for(request: TrainingRequest | FeaturesRequest, available: int) -> i
 class Trainer:
     """Starts the child process with the first task, keeps it for the next, and starts it again after a crash.
 
-    Leaving the context stops the child. Only one thread may call `run` at a time, but any thread may call `stop`.
-    `tell` is called once for each distinct message about the pictures. `threads` is called before each task, unless
-    the limits fix their number.
+    Leaving the context stops the child. Only one thread may call `run` at a time, but any thread may call `stop`
+    and `set_paused`. `tell` is called once for each distinct message about the pictures. `threads` is called before
+    each task, unless the limits fix their number.
     """
 
     def __init__(
@@ -153,6 +162,9 @@ class Trainer:
         self._child: TrainerChild | None = None
         self._module = ""
         self._idle_since_s = 0.0
+        self._pausing = threading.Lock()
+        self._paused_since_s: float | None = None
+        self._paused_before_s = 0.0
 
     def __enter__(self) -> Self:
         return self
@@ -172,14 +184,15 @@ class Trainer:
 
         With `on_payload`, feature sums come through the pipe instead of the result file, which spares the card.
 
-        Raises TrainerError if there is no trainer, or if it fails, crashes, is stopped or times out.
+        Raises TrainerError if there is no trainer, or if it fails, crashes, hangs, is stopped or times out.
         """
         deadline_s = time.monotonic() + timeout_s
         child, fitting = self._running_child(request.module), (self._limits.memory_bytes or sys.maxsize) // THREAD_BYTES
         threads = self._limits.threads or threads_for(request, min(self._threads(), fitting) or 1)
         try:
             child.send(json.dumps(json.loads(request.to_json()) | {"pipe": on_payload is not None, "threads": threads}))
-            while (answer := child.answer(deadline_s - time.monotonic()))["event"] in {"progress", "note", "payload"}:
+            self._pass_on_pause()
+            while (answer := self._next_answer(child, request, deadline_s))["event"] in {"progress", "note", "payload"}:
                 if answer["event"] == "progress":
                     on_progress(Progress(answer["fraction"], answer["epoch"], answer["loss"]))
                 elif on_payload and answer["event"] == "payload":
@@ -198,6 +211,46 @@ class Trainer:
         if answer["event"] == "error":
             raise TrainerError(answer["message"])
         return Path(answer["result"])
+
+    def _next_answer(
+        self, child: "TrainerChild", request: TrainingRequest | FeaturesRequest, deadline_s: float
+    ) -> dict[str, Any]:
+        """Raise queue.Empty at the deadline, and TrainerError if the child hangs, as on a dead network share."""
+        quiet_periods = 0
+        while quiet_periods < _QUIET_PERIODS:
+            cpu_s, paused_s = child.cpu_s, self.paused_s
+            try:
+                return child.answer(min(_QUIET_S, deadline_s - time.monotonic()))
+            except queue.Empty:
+                if time.monotonic() >= deadline_s:
+                    raise
+            has_reason = child.cpu_s - cpu_s >= _COMPUTING_S or child.is_runnable or self.paused_s > paused_s
+            quiet_periods = 0 if has_reason else quiet_periods + 1
+        waited_s = _QUIET_PERIODS * _QUIET_S
+        raise TrainerError(f"the trainer did nothing for {waited_s:g} s; check that {request.data} can be read")
+
+    def set_paused(self, *, paused: bool) -> None:
+        """Halt the child's work, or let it continue. This also applies to later tasks."""
+        with self._pausing:
+            if paused == (self._paused_since_s is not None):
+                return
+            if self._paused_since_s is not None:
+                self._paused_before_s += time.monotonic() - self._paused_since_s
+            self._paused_since_s = time.monotonic() if paused else None
+        self._pass_on_pause()
+
+    @property
+    def paused_s(self) -> float:
+        """The length of all pauses so far."""
+        with self._pausing:
+            if self._paused_since_s is None:
+                return self._paused_before_s
+            return self._paused_before_s + time.monotonic() - self._paused_since_s
+
+    def _pass_on_pause(self) -> None:
+        with self._pausing:
+            if (child := self._child) is not None:
+                child.set_paused(paused=self._paused_since_s is not None)
 
     def stop_if_idle(self) -> None:
         """Stop a child that has been idle for `TrainerLimits.linger_s`. Must not be called during `run`."""
@@ -232,6 +285,9 @@ class TrainerChild:
         self._answers: queue.Queue[dict[str, Any] | None] = queue.Queue()
         self._tail: deque[str] = deque(maxlen=_TAIL_LINES)
         self._lacked_memory = False
+        self._is_paused = False
+        self._is_abandoned = False
+        self._writing = threading.Lock()
         root = str(Path(__file__).resolve().parents[2])
         paths = [root, *filter(None, [os.environ.get("PYTHONPATH")])]
         self._process = subprocess.Popen(
@@ -255,14 +311,37 @@ class TrainerChild:
         """Whether the process has ended, for example killed between two tasks."""
         return self._process.poll() is not None
 
+    @property
+    def cpu_s(self) -> float:
+        with suppress(psutil.Error):
+            times = psutil.Process(self._process.pid).cpu_times()
+            return times.user + times.system
+        return 0.0
+
+    @property
+    def is_runnable(self) -> bool:
+        """Whether it computes, or waits for a processor."""
+        with suppress(psutil.Error):
+            return psutil.Process(self._process.pid).status() == psutil.STATUS_RUNNING
+        return False
+
     def send(self, line: str) -> None:
         """Send one request. Raises TrainerError if the child has ended."""
+        if not self._write(line):
+            raise TrainerError(self._exit_message())
+
+    def set_paused(self, *, paused: bool) -> None:
+        if paused != self._is_paused:
+            self._is_paused = paused
+            self._write(PAUSE if paused else RESUME)
+
+    def _write(self, line: str) -> bool:
         assert self._process.stdin is not None
-        try:
+        with self._writing, suppress(BrokenPipeError, ValueError):
             self._process.stdin.write(line + "\n")
             self._process.stdin.flush()
-        except (BrokenPipeError, ValueError):
-            raise TrainerError(self._exit_message()) from None
+            return True
+        return False
 
     def answer(self, timeout_s: float) -> dict[str, Any]:
         """The next answer. Raises TrainerError if the child has ended, and queue.Empty after the timeout."""
@@ -276,13 +355,19 @@ class TrainerChild:
         assert self._process.stdin is not None
         with suppress(BrokenPipeError):
             self._process.stdin.close()
-        try:
-            self._process.wait(_STOP_S)
-        except subprocess.TimeoutExpired:
+        if not self._ends():
             self._process.kill()
-            self._process.wait()
+        if not self._ends():  # not even SIGKILL ends a read from some network file systems
+            self._is_abandoned = True
+            self._answers.put(None)
+            return
         for reader in self._readers:
             reader.join()
+
+    def _ends(self) -> bool:
+        with suppress(subprocess.TimeoutExpired):
+            self._process.wait(_STOP_S)
+        return self.has_ended
 
     def _read_answers(self) -> None:
         assert self._process.stdout is not None
@@ -300,6 +385,8 @@ class TrainerChild:
                 self._lacked_memory |= OUT_OF_MEMORY.search(line) is not None
 
     def _exit_message(self) -> str:
+        if self._is_abandoned:
+            return "the trainer was killed, but still waits for a disk or a network share"
         code = self._process.wait()
         ended = f"with {signal.Signals(-code).name}" if code < 0 else f"with exit code {code}"
         likely = ", as the kernel does when memory runs out" if code == -signal.SIGKILL else ""

@@ -9,6 +9,7 @@ import os
 import queue
 import re
 import resource
+import signal
 import sys
 import threading
 import time
@@ -35,6 +36,10 @@ SPLIT_SEED: Final = 0
 """A fixed seed holds out the same pictures in every round, so the model is never trained on them."""
 PROGRESS_S: Final = 1.0
 """The interval between progress messages. Each one wakes the agent, which delays the trainer on a busy board."""
+PAUSE: Final = "pause"
+RESUME: Final = "resume"
+"""Lines that the agent may send during a task."""
+_PAUSE_POLL_S: Final = 0.1
 OUT_OF_MEMORY: Final = re.compile(
     # the last two come from extension modules that do not check their allocations
     r"can't allocate memory|not enough memory|bad_alloc|failed to allocate|failed to map segment|MemoryError"
@@ -264,7 +269,25 @@ def serve(answer: Answer) -> None:
         send(_answered(requests.get(), threads, answer, send))
 
 
-def start_child() -> tuple[TextIO, "queue.Queue[str]", int]:
+class _Pause:
+    """Halts the main thread wherever it is, by sleeping in a signal handler. Other threads soon run out of work."""
+
+    def __init__(self) -> None:
+        self._is_active = False
+        self._main_thread = threading.get_ident()
+        signal.signal(signal.SIGUSR1, self._sleep)
+
+    def set(self, *, active: bool) -> None:
+        self._is_active = active
+        if active:
+            signal.pthread_kill(self._main_thread, signal.SIGUSR1)
+
+    def _sleep(self, *_: object) -> None:
+        while self._is_active:
+            time.sleep(_PAUSE_POLL_S)
+
+
+def start_child() -> tuple[TextIO, "queue.SimpleQueue[str]", int]:
     """Apply the command line's limits. Returns the response stream, the request queue and the thread count."""
     from argparse import ArgumentParser  # noqa: PLC0415 (the agent does not need it)
 
@@ -275,11 +298,15 @@ def start_child() -> tuple[TextIO, "queue.Queue[str]", int]:
     arguments = parser.parse_args()
     answers = os.fdopen(os.dup(1), "w", encoding="utf-8")
     os.dup2(2, 1)  # whatever libraries print goes to standard error
-    lines: queue.Queue[str] = queue.Queue()
+    lines: queue.SimpleQueue[str] = queue.SimpleQueue()  # a pause must not hold its lock
+    pause = _Pause()
 
     def read_ahead() -> None:
         for line in sys.stdin:
-            lines.put(line)
+            if line.strip() in {PAUSE, RESUME}:
+                pause.set(active=line.strip() == PAUSE)
+            else:
+                lines.put(line)
         os._exit(0)  # exit at the end of input, even in the middle of a task
 
     threading.Thread(target=read_ahead, name="read-ahead", daemon=True).start()
@@ -325,27 +352,44 @@ def _answered(line: str, threads: int, answer: Answer, send: Send) -> dict[str, 
 
 
 def _train(request: dict[str, Any], threads: int, send: Send, train: Train) -> None:
-    # Imported lazily, because the agent does not need Pillow.
-    from edge.data.parallel import on_threads  # noqa: PLC0415
-    from edge.data.remembered import remembering  # noqa: PLC0415
-    from edge.data.source import in_fleet  # noqa: PLC0415
-
-    task, source, classes = TrainingTask(**request["task"]), Path(request["data"]), request["classes"]
-    found, fleet, result_path = open_source(source), tuple(request["fleet"]), Path(request["result"])
-    names = tuple(classes) if isinstance(classes, list) else classes
-    labelled = in_fleet(found, names, fleet)
-    with on_threads(threads):
-        if Method.parse(task.method).leaves_classifier:
-            labelled = labelled.grouped(result_path.parent)
-        labelled = remembering(labelled, result_path.with_name("pictures.npz"))
-        dataset = labelled.dataset(networks.parse(task.architecture).input_shape, fleet or names)
+    task, result_path = TrainingTask(**request["task"]), Path(request["result"])
+    dataset, class_names = _read_pictures(request, task, threads)
     for note in _notes(dataset):
         send({"event": "note", "message": note})
     with Path(request["base"]).open("rb") as base:
         work = Work(task, StoredTensors(base), dataset, Path(request.get("model", "")), threads, result_path.parent)
         result = train(work, progress_sender(send))
-    report = replace(result.report, classes=tuple(found.class_names))
-    write_result(result_path, replace(result, report=report))
+    write_result(result_path, replace(result, report=replace(result.report, classes=class_names)))
+
+
+def _read_pictures(request: dict[str, Any], task: TrainingTask, threads: int) -> tuple[Dataset, tuple[str, ...]]:
+    """Load the pictures into memory, where later changes cannot affect the training. Also returns the local classes.
+
+    Pictures that vanish meanwhile are left out. If that leaves none, as after a renaming, they are listed again.
+    """
+    # Imported lazily, because the agent does not need Pillow.
+    from edge.data.parallel import on_threads  # noqa: PLC0415
+    from edge.data.remembered import remembering  # noqa: PLC0415
+    from edge.data.source import in_fleet  # noqa: PLC0415
+
+    source, classes, fleet = Path(request["data"]), request["classes"], tuple(request["fleet"])
+    names = tuple(classes) if isinstance(classes, list) else classes
+    folder = Path(request["result"]).parent
+    while True:
+        found = open_source(source)
+        state = found.state(names)
+        labelled = in_fleet(found, names, fleet)
+        try:
+            with on_threads(threads):
+                if Method.parse(task.method).leaves_classifier:
+                    labelled = labelled.grouped(folder)
+                labelled = remembering(labelled, folder / "pictures.npz")
+                dataset = labelled.dataset(networks.parse(task.architecture).input_shape, fleet or names)
+        except DataError:
+            if open_source(source).state(names) == state:
+                raise
+        else:
+            return dataset, tuple(found.class_names)
 
 
 def _notes(dataset: Dataset) -> Iterator[str]:

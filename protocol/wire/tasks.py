@@ -4,6 +4,7 @@ from enum import Enum, auto
 from typing import Final
 
 from protocol.codec.payload import Content
+from protocol.errors import RemoteProtocolError
 from protocol.model.method import Method
 from protocol.wire.messages import Offer
 
@@ -42,6 +43,19 @@ def kind_of(offer: Offer) -> TaskKind:
 def trains_classifier_alone(offer: Offer) -> bool:
     """Whether the device trains the last layer, on the features of a model that it has installed."""
     return bool(offer.features) and not offer.backbone
+
+
+def is_background(offer: Offer) -> bool:
+    """Whether the task outlasts its round (BF-190). The flag means nothing for other kinds than `TUNE`."""
+    return offer.background and is_tuning(offer)
+
+
+def is_tuning(offer: Offer) -> bool:
+    """Whether the kind is `TUNE`. False for an unknown method."""
+    try:
+        return kind_of(offer) is TaskKind.TUNE
+    except RemoteProtocolError:
+        return False
 
 
 def is_private(offer: Offer) -> bool:

@@ -6,9 +6,9 @@ The agent runs in a thread here; `test_cli.py` runs it as a process.
 import subprocess
 import threading
 import time
-from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field, replace
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from dataclasses import replace
 from hashlib import sha256
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
@@ -16,19 +16,17 @@ from typing import Any
 
 import numpy as np
 import pytest
-import urllib3
 from pi5 import install
 from PIL import Image
+from running_agent import Device, fresh
 from support.commands.edge_support import (
     DEVICE,
     NETWORK,
     SPEC,
     TOPICS,
-    LowJitter,
     ScriptedAggregator,
     broker,
     export,
-    write_digits,
 )
 from support.commands.failing import failing_once
 from support.servers.mqtt_client import eventually
@@ -37,16 +35,12 @@ from aggregator.mqtt.broker import BrokerUrl
 from edge.camera.model import Installed
 from edge.config import Config, QuietHours
 from edge.cores import usable_cores
-from edge.daemon.assembly import assembled, open_journal
-from edge.daemon.loop import Agent
 from edge.daemon.uploader import Revoked
 from edge.inference.backend import IN_USE_FILE, InUse
 from edge.inference.runtime import Runtime
-from edge.joining.membership import device_key
-from edge.joining.provisioning import Provisioner
 from edge.measure.history import Entry, remember
 from edge.storage.lifecycle import Lifecycle
-from edge.storage.outbox import Outbox, Residuals
+from edge.storage.outbox import Residuals
 from edge.training.process import Trainer, TrainerChild, TrainerLimits, TrainingRequest
 from edge.training.task import Progress
 from protocol.codec.payload import Content, Header, encode
@@ -79,74 +73,6 @@ ROUND_TRIP = [
     Lifecycle.IDLE,
 ]
 """AWAIT_RECEIPT comes before IDLE, unless the receipt is faster than the acknowledgement of the last chunk."""
-
-
-class Killed(BaseException):
-    """The process is gone: nothing after this line happens."""
-
-
-@dataclass
-class Device:
-    """A device's folder, and how to start an agent on it."""
-
-    folder: Path
-    aggregator: ScriptedAggregator
-    states: list[Lifecycle] = field(default_factory=list)
-    die_at: Lifecycle | None = None
-    ended: list[BaseException] = field(default_factory=list)
-
-    @property
-    def config(self) -> Config:
-        return Config(
-            state_dir=self.folder, device=DEVICE, aggregator=self.aggregator.url, data=self.folder / "digits.npz"
-        )
-
-    @contextmanager
-    def running(self, config: Config | None = None) -> Iterator[Agent]:
-        """Run an agent for the duration of the block."""
-        agents: list[Agent] = []
-        thread = threading.Thread(target=self._run, args=(config or self.config, agents))
-        thread.start()
-        eventually(lambda: agents, "the agent")
-        try:
-            yield agents[0]
-        finally:
-            agents[0].stop()
-            thread.join()
-
-    def _run(self, config: Config, agents: list[Agent]) -> None:
-        journal = open_journal(config, self._on_state)
-        with urllib3.PoolManager() as http:
-            key = device_key(self.folder)
-            membership = Provisioner(config, journal, key, http, lambda _: False).membership()
-            assert membership is not None
-            with assembled(config, membership, journal, http) as parts:
-                agents.append(Agent(parts, rng=LowJitter()))
-                try:
-                    agents[0].run()
-                except (Killed, Revoked) as error:
-                    self.ended.append(error)
-
-    def _on_state(self, state: Lifecycle) -> None:
-        self.states.append(state)
-        if state is self.die_at:
-            raise Killed
-
-    def until(self, *states: Lifecycle) -> None:
-        """Wait until these are the most recent states, in this order. The last one may be brief."""
-        eventually(
-            lambda: self.passed(states)[-len(states) :] == list(states),
-            f"{states}, not {self.states}",
-            within_s=60,
-            pause_s=0.01,
-        )
-
-    def passed(self, states: Collection[Lifecycle]) -> list[Lifecycle]:
-        """Return all states so far. AWAIT_RECEIPT is included only if it was requested."""
-        return [state for state in self.states if state in states or state is not Lifecycle.AWAIT_RECEIPT]
-
-    def pending(self) -> list[str]:
-        return [entry.task for entry in Outbox(self.folder / "outbox", 1 << 30).pending()]
 
 
 class SharedTrainer(Trainer):
@@ -195,14 +121,6 @@ def aggregator(url: BrokerUrl) -> Iterator[ScriptedAggregator]:
 @pytest.fixture
 def device(tmp_path: Path, aggregator: ScriptedAggregator) -> Device:
     return fresh(tmp_path / "device", aggregator)
-
-
-def fresh(folder: Path, aggregator: ScriptedAggregator) -> Device:
-    """A device with pictures and a token."""
-    folder.mkdir()
-    write_digits(folder / "digits.npz")
-    (folder / "token").write_text("secret")
-    return Device(folder, aggregator)
 
 
 def test_a_round_from_offer_to_receipt_and_the_model_after_it(device: Device, aggregator: ScriptedAggregator) -> None:

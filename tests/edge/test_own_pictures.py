@@ -1,14 +1,18 @@
 """The agent recounts its pictures when they change, and otherwise scans cheaply."""
 
+import errno
+import os
 import shutil
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from PIL import Image
 
 from edge.config import Config
-from edge.daemon.pictures import LOOK_EVERY_S, OwnPictures, pause_s
+from edge.daemon.pictures import LOOK_EVERY_S, FolderWatch, OwnPictures, Scan, pause_s
 from edge.storage.journal import Journal, Record
 from protocol.wire.messages import NO_PICTURES
 
@@ -80,3 +84,48 @@ def test_an_emptied_folder_is_a_deletion_and_a_missing_share_is_not(
 @pytest.mark.parametrize(("took_s", "expected_s"), [(0.0, LOOK_EVERY_S), (5.0, 1000.0)])
 def test_scanning_takes_a_small_share_of_the_time(took_s: float, expected_s: float) -> None:
     assert pause_s(took_s) == expected_s
+
+
+def test_a_class_on_a_share_that_is_away_is_not_deleted(
+    data: Path, faults: dict[str, str], look: Callable[[], tuple[bool, Record]], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    add_picture(data / "cat" / "1.png")
+    add_picture((share := data.with_name("share")) / "1.png")
+    (data / "dog").symlink_to(share)
+    whole = look()[1].source
+    away = share.rename(data.with_name("away"))
+    share.mkdir()
+    assert look()[1].source == ""
+    assert faults["pictures"].startswith(f"{data / 'dog'}: has no pictures")
+    away.replace(share)
+    assert (look()[1].source, faults["pictures"]) == (whole, "")
+
+    def stale(path: str, scandir: Callable[[str], object] = os.scandir) -> object:
+        if str(path).endswith("dog"):
+            raise OSError(errno.ESTALE, "Stale file handle", path)
+        return scandir(path)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "scandir", stale)
+        assert look()[1].source == ""
+    (share / "1.png").unlink()
+    assert look()[1].own_classes == ("cat",)
+
+
+def test_one_slow_scan_does_not_set_the_pace(data: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    config, clock = Config(data.parent, "pi-1", data=data), [0.0]
+    pictures = OwnPictures(config, Journal.open(data.with_name("journal"))[0], {})
+    device = SimpleNamespace(config=config, name="pi-1")
+    context = SimpleNamespace(device=device, reporter=SimpleNamespace(), post=lambda _: None, announce=lambda: None)
+    watch, pauses_s = FolderWatch(context, pictures, lambda: clock[0]), []
+    pictures.keep(Scan(b"state"))
+    for took_s in (0.0, 10.0, 0.0, 1.0, 1.0, 1.0, 1.0):
+        monkeypatch.setattr(pictures, "look", partial(Scan, b"state", took_s=took_s))
+        began_s = clock[0]
+        while (scan := pictures.scan) is None:
+            clock[0] += 1
+            watch.look()
+        pauses_s.append(clock[0] - began_s)
+        scan.result()
+        watch.look()
+    assert pauses_s == [LOOK_EVERY_S] * 6 + [pause_s(1.0)]

@@ -3,7 +3,8 @@
 from dataclasses import dataclass, field
 
 from edge.daemon.energy_ledger import Counts, EnergyLedger
-from edge.meters.base import Accuracy, Description, Energy, MeterError, ModelledMeter, Passive, Reading
+from edge.meters.base import Accuracy, Description, Energy, MeterError, ModelledMeter, Passive, Reading, Span
+from edge.meters.pausable import PausableMeter
 from protocol.wire.messages import Cost, EnergySource, Purpose, Spent
 
 MEASURED, MODELLED = EnergySource.MEASURED, EnergySource.MODELLED
@@ -75,3 +76,20 @@ def test_nothing_is_reported_for_time_that_the_meter_missed():
     assert energy_ledger.take(Energy(0.0, MEASURED)).spent == ()
     day.meter.broken, day.meter.total_mj = False, 900.0
     assert energy_ledger.take(Energy(0.0, MEASURED)).spent == ()
+
+
+def test_training_in_the_background_and_the_work_next_to_it_are_counted_once():
+    day = _Day(_ManualMeter())
+    energy_ledger, meter = day.energy_ledger(), PausableMeter(day.meter)
+    energy_ledger.defer()
+    training = Span(meter)
+    day.meter.total_mj += 100.0
+    meter.set_paused(paused=True)
+    day.meter.total_mj += 20.0
+    energy_ledger.note(sums := Energy(15.0, MEASURED))
+    assert energy_ledger.take(sums).spent == ()
+    meter.set_paused(paused=False)
+    day.meter.total_mj += 200.0
+    energy_ledger.note(own := training.end(0.0))
+    assert own == Energy(300.0, MEASURED)
+    assert energy_ledger.take(own, is_background=True).spent == (Spent(Purpose.IDLE, 5.0, MEASURED),)

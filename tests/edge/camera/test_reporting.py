@@ -4,6 +4,8 @@ import os
 from pathlib import Path
 from types import SimpleNamespace
 
+import pytest
+
 from edge.camera import status
 from edge.config import read_config
 from edge.daemon.pictures import NOT_RUNNING, FolderWatch, OwnPictures
@@ -12,7 +14,8 @@ from edge.storage.journal import Journal
 PAGE = "https://door.local:8710/"
 
 
-def test_the_agent_reports_a_camera_that_fails_or_is_killed(tmp_path: Path) -> None:
+def test_the_agent_reports_a_camera_that_fails_or_is_killed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(FolderWatch, "_start_scan", lambda *_: None)
     config, faults, clock, announced = read_config(overrides={"state_dir": tmp_path, "camera": {}}), {}, [0.0], []
     journal = Journal.open(tmp_path / "journal")[0]
     pictures = OwnPictures(config, journal, faults)
@@ -20,7 +23,6 @@ def test_the_agent_reports_a_camera_that_fails_or_is_killed(tmp_path: Path) -> N
         device=SimpleNamespace(config=config),
         journal=journal,
         reporter=SimpleNamespace(),
-        background=SimpleNamespace(busy=True),
         announce=lambda: announced.append((pictures.camera_page, faults["camera"])),
     )
     watch = FolderWatch(context, pictures, lambda: clock[0])

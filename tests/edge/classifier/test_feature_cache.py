@@ -10,7 +10,7 @@ from picture_kinds import turned
 from PIL import Image
 from support.inputs.photographs import photographs
 
-from edge.classifier.feature_cache import BLOCK, FeatureModel, Features, features_of
+from edge.classifier.feature_cache import BLOCK, FeatureModel, Features, _PixelIndex, features_of
 from edge.classifier.trainer import Extractor
 from edge.data import DataError, load
 from edge.data.load import open_source
@@ -205,3 +205,18 @@ def test_files_of_former_precisions_are_removed(
     for precision in precisions:
         compute(pictures, write_model(tmp_path / f"{precision}.onnx", precision))
     assert sorted(path.stem.partition("-")[0] for path in tmp_path.glob("*.features")) == precisions[1:]
+
+
+def test_the_index_of_pixels_reads_each_record_once(
+    pictures: Path, compute: Callable[..., tuple[Features, list[float]]]
+) -> None:
+    """Otherwise filling the cache takes quadratic time. It starts again when the file is rewritten."""
+    records, index = compute(pictures)[0].records, _PixelIndex()
+    pixels = records["pixels"].tolist()
+    index.follow(records[:4])
+    changed = records.copy()
+    changed[0] = records[11]
+    index.follow(changed[:8])
+    assert [index.find(changed, pixels[row]) is not None for row in (0, 1, 7, 11)] == [False, True, True, False]
+    index.follow(rewritten := records[2:])
+    assert index.find(rewritten, pixels[7])["stamp"] == records["stamp"][7]

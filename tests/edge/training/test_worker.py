@@ -166,6 +166,18 @@ def test_training_that_takes_too_long_is_stopped(trainer: Trainer, request_for: 
     wait_until_gone(child)
 
 
+def test_a_paused_trainer_waits_and_does_not_count_as_hanging(
+    trainer: Trainer, request_for: Requests, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    trainer.run(request_for(), ignore, timeout_s=TIMEOUT_S)
+    trainer.set_paused(paused=True)
+    threading.Timer(1.0, lambda: trainer.set_paused(paused=False)).start()
+    monkeypatch.setattr("edge.training.process._QUIET_S", 0.2)
+    paused_s = list[float]()
+    trainer.run(request_for(), lambda _: paused_s.append(trainer.paused_s), timeout_s=TIMEOUT_S)
+    assert paused_s[-1] >= 1.0
+
+
 def test_stop_from_another_thread_ends_the_run(trainer: Trainer, request_for: Requests) -> None:
     threading.Timer(0.5, trainer.stop).start()
     with pytest.raises(TrainerError, match="the trainer ended"):

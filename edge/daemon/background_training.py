@@ -1,0 +1,220 @@
+"""Trains the backbone next to the agent's other work, so that labels and models do not wait for it (BF-190).
+
+It has its own lane: a worker, a trainer process, an outbox and a place in the journal (`Record.training`). The journal
+says what is wanted, and `advance` stops or starts work to match. The trainer pauses while the agent computes something
+else, which keeps that fast and the energy of the two apart.
+"""
+
+import logging
+import random
+from collections.abc import Callable
+from concurrent.futures import Future
+from enum import Enum, auto
+from functools import partial
+from math import inf
+from typing import Final
+
+from edge.daemon.context import AgentContext, BackgroundLane, Health, Models, Work
+from edge.daemon.gates import first_closed
+from edge.daemon.local_update import Trained, make_update
+from edge.daemon.offers import check_offer, decline, is_expired, reason_for
+from edge.daemon.tasks import TaskDeclined
+from edge.daemon.uploader import Uploader
+from edge.joining.locator import Locator
+from edge.meters.pausable import PausableMeter
+from edge.storage.journal import Task
+from edge.storage.lifecycle import Lifecycle
+from edge.storage.outbox import Entry
+from edge.training.task import Progress
+from protocol.wire.messages import Offer, Outcome, Receipt
+
+log = logging.getLogger(__name__)
+
+LONGEST_PAUSE_S: Final = 60.0
+"""After yielding for this long, training takes every second turn. Steady labels could otherwise stop it for good."""
+
+
+class Demand(Enum):
+    """What the rest of the agent needs of the processor."""
+
+    NOTHING = auto()
+    PRIORITY = auto()
+    """It computes features."""
+    EVERYTHING = auto()
+    """It measures a model, or a gate is closed."""
+
+
+class Turns:
+    """Decides when training pauses. It earns a second of pause with each second that it runs."""
+
+    def __init__(self, now_s: float) -> None:
+        self._credit_s = LONGEST_PAUSE_S
+        self._decided_s = now_s
+        self._is_paused = False
+
+    def should_pause(self, demand: Demand, now_s: float) -> bool:
+        elapsed_s = now_s - self._decided_s
+        earned_s = -elapsed_s if self._is_paused else elapsed_s
+        self._credit_s = min(LONGEST_PAUSE_S, max(0.0, self._credit_s + earned_s))
+        self._decided_s = now_s
+        self._is_paused = demand is Demand.EVERYTHING or (demand is Demand.PRIORITY and self._credit_s > 0)
+        return self._is_paused
+
+
+class BackgroundTraining:
+    """Carries out the offer with `background`, and uploads its update. `clock` is only used across restarts."""
+
+    def __init__(
+        self,
+        context: AgentContext,
+        work: Work,
+        models: Models,
+        health: Health,
+        locator: Locator,
+        rng: random.Random,
+        clock: Callable[[], float],
+        monotonic: Callable[[], float],
+    ) -> None:
+        assert isinstance(work.meter, PausableMeter)
+        self._context = context
+        self._journal = context.journal
+        self._device = context.device.name
+        self._work = work
+        self._meter = work.meter
+        self._models = models
+        self._health = health
+        self._clock = clock
+        self._monotonic = monotonic
+        self._lane = BackgroundLane(context)
+        self._turns = Turns(monotonic())
+        self._running: Offer | None = None
+        self._is_stopping = False
+        self._uploaded = ""
+        """The last task that reached the outbox. A late offer for it is ignored."""
+        self.uploader = Uploader(context, self._lane, work, locator, rng)
+        task = self._journal.record.training
+        if task is not None and is_expired(task, clock()):
+            self._journal.note(training=None)
+
+    @property
+    def is_running(self) -> bool:
+        """Whether an update is being made."""
+        return self._running is not None
+
+    def on_offer(self, offer: Offer) -> None:
+        if offer.task in {self._journal.record.done, self._uploaded} or self.uploader.holds(offer.task):
+            self.uploader.retry_now()
+        elif self._is_wanted(offer.task):
+            self._journal.change(training=Task(offer, self._clock()))  # restarts the deadline
+        else:
+            self.cancel()
+            self._accept(offer)
+
+    def on_receipt(self, receipt: Receipt) -> None:
+        """Cancel the task if the receipt rejects it, or pass the receipt on. Raises Revoked."""
+        if receipt.outcome is Outcome.REFUSED and self._is_wanted(receipt.task):
+            self.cancel()
+        self.uploader.on_receipt(receipt)
+
+    def cancel(self) -> None:
+        """Give up the unfinished task, if there is one. A finished update still waits for its receipt."""
+        task = self._journal.record.training
+        if task is not None:
+            log.info("device %s, round %d: the training is no longer needed", self._device, task.offer.round)
+            self._journal.change(training=None)
+
+    def advance(self, demand: Demand, *, may_start: bool) -> None:
+        task = self._journal.record.training
+        if self._running is not None:
+            self._steer(self._running, demand)
+        elif self._lane.worker.busy:
+            return
+        elif self._lane.lifecycle is not Lifecycle.IDLE:
+            self.uploader.advance()
+        elif (entry := self.uploader.next_entry()) is not None:
+            self._upload(entry)
+        elif task is not None and may_start:
+            self._start(task.offer)
+            self._steer(task.offer, demand)
+
+    def close(self) -> None:
+        """Stop all work. The journal and the outbox record where to resume."""
+        self._lane.worker.close(self._interrupt)
+        self._work.trainer.stop()
+
+    def _is_wanted(self, task_id: str) -> bool:
+        task = self._journal.record.training
+        return task is not None and task.offer.task == task_id
+
+    def _accept(self, offer: Offer) -> None:
+        """The offer's classes may be days old, so they do not replace those in the journal."""
+        if (closed := first_closed(self._health.gates)) is not None:
+            decline(self._context, offer, closed.reason, closed.detail, closed.retry_after_s)
+            return
+        try:
+            check_offer(self._context.device, self._work.folder, offer)
+        except TaskDeclined as declined:
+            decline(self._context, offer, declined.reason, str(declined))
+            return
+        if offer.precision != self._journal.record.precision:
+            self._context.link.listen(offer.precision)
+        self._journal.change(training=Task(offer, self._clock()), precision=offer.precision)
+
+    def _start(self, offer: Offer) -> None:
+        log.info("device %s, round %d: starts task %s at %s", self._device, offer.round, offer.task, offer.precision)
+        self._running = offer
+        self._is_stopping = False
+        self._work.downloads.stop.clear()
+        self._work.energy_ledger.defer()
+        self._lane.move(Lifecycle.DOWNLOADING)
+        make = partial(make_update, self._context.device, self._work, self._models, offer, lambda: inf, self._post)
+        self._lane.worker.run(make, partial(self._finish, offer))
+
+    def _steer(self, offer: Offer, demand: Demand) -> None:
+        self._is_stopping |= not self._is_wanted(offer.task)
+        if self._is_stopping:
+            self._interrupt()  # repeatedly, as the worker may be about to start a trainer
+            return
+        self._work.trainer.set_paused(paused=self._turns.should_pause(demand, self._monotonic()))
+        self._meter.set_paused(paused=demand is not Demand.NOTHING)  # the other work accounts for the whole board
+
+    def _interrupt(self) -> None:
+        self._work.downloads.stop.set()
+        self._work.trainer.stop()
+
+    def _post(self, event: Lifecycle | Progress | Trained) -> None:
+        self._context.post(partial(self._on_step, event))
+
+    def _on_step(self, event: Lifecycle | Progress | Trained) -> None:
+        """A result says nothing about the pictures, which may have changed since training began."""
+        match event:
+            case Lifecycle():
+                self._lane.move(event)
+            case Progress(fraction=fraction):
+                self._context.reporter.training_progress = fraction
+            case Trained(energy=energy):
+                self._lane.move(Lifecycle.ENCODING)
+                self._context.report_meter(self._health, self._meter, energy)
+
+    def _finish(self, offer: Offer, future: Future[Entry]) -> None:
+        self._running = None
+        self._lane.move(Lifecycle.IDLE)
+        self._work.energy_ledger.resume()
+        self._work.trainer.stop()  # feature tasks may need its memory
+        error = future.exception()
+        if not self._is_wanted(offer.task):
+            self._work.outbox.remove(offer.task)
+            self._work.residuals.drop(offer.task)
+        elif error is None:
+            self._upload(future.result())
+        elif not self._is_stopping:  # otherwise it was offered again after it had been cancelled
+            decline(self._context, offer, reason_for(self._device, offer, error), str(error))
+            self._context.reporter.note = str(error)
+            self._journal.note(training=None)
+            self._journal.change()
+
+    def _upload(self, entry: Entry) -> None:
+        if self._is_wanted(entry.task):
+            self._journal.change(training=None)
+        self._uploaded = entry.task
+        self.uploader.start(entry)

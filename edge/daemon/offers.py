@@ -1,0 +1,113 @@
+"""Checks whether the device can do an offered task, and declines those that it cannot do or that fail."""
+
+import logging
+import shutil
+from pathlib import Path
+from typing import Final
+
+from edge.connection.downloads import DownloadError
+from edge.daemon.classes import objection
+from edge.daemon.context import AgentContext, Device
+from edge.daemon.tasks import TaskDeclined
+from edge.daemon.voting import objection_to_helpers
+from edge.storage.journal import Task
+from edge.storage.outbox import OutboxFull
+from edge.training.process import NO_TRAINER, TRAINABLE, can_train
+from edge.training.task import TrainerError
+from protocol import networks
+from protocol.codec.recipe import Recipe
+from protocol.errors import LocalProtocolError, RemoteProtocolError
+from protocol.model.method import Method
+from protocol.model.precision import parse_several
+from protocol.wire.messages import REASON, Decline, DeclineReason, Offer
+from protocol.wire.topics import check_name
+
+log = logging.getLogger(__name__)
+
+OVERDUE_S: Final = 60.0
+"""An offer from before a restart expires this long after twice its deadline, because rounds are extended once."""
+SPACE_FACTOR: Final = 4
+"""A task stores four files, each at most fp32 in size: the download, the trainer's input and output, the update."""
+RETRY_AFTER_S: Final = {
+    DeclineReason.BUSY: 10.0,
+    DeclineReason.DOWNLOAD_FAILED: 60.0,
+    DeclineReason.NO_SPACE: 600.0,
+    DeclineReason.TRAINING_FAILED: 600.0,
+    DeclineReason.NO_DATA: 3600.0,
+    DeclineReason.NO_TRAINER: 3600.0,
+    DeclineReason.UNSUPPORTED: 3600.0,
+}
+"""Short for temporary problems, longer for those that need the user or a different offer."""
+NO_FAULT: Final = frozenset({DeclineReason.BUSY, DeclineReason.SLEEPING, DeclineReason.THROTTLED})
+"""Reasons that are not errors."""
+
+
+def check_offer(device: Device, work_folder: Path, offer: Offer) -> None:
+    """Raise TaskDeclined if this device cannot do the task."""
+    try:
+        table = networks.parse(offer.architecture).digest
+        Recipe.parse(offer.recipe)
+        Method.parse(offer.method)
+        unknown = {str(precision) for precision in parse_several(offer.precision)}.difference(TRAINABLE)
+    except RemoteProtocolError as error:
+        raise TaskDeclined(DeclineReason.UNSUPPORTED, str(error)) from error
+    if offer.table not in {b"", table}:
+        detail = (
+            f"the layers of {offer.architecture} differ on this device: table {table.hex()[:12]}, expected"
+            f" {offer.table.hex()[:12]}; one of the two sides needs an update"
+        )
+        raise TaskDeclined(DeclineReason.UNSUPPORTED, detail)
+    if unknown:
+        detail = f"precision {min(unknown)!r}: this device trains {', '.join(TRAINABLE)}"
+        raise TaskDeclined(DeclineReason.UNSUPPORTED, detail)
+    if device.config.data is None:
+        raise TaskDeclined(DeclineReason.NO_DATA, "no pictures configured (data)")
+    if detail := objection_to_helpers(offer, device.topics.fleet, device.config.helpers):
+        raise TaskDeclined(DeclineReason.UNSUPPORTED, detail)
+    if detail := objection(device.config, device.journal.record, offer):
+        raise TaskDeclined(DeclineReason.NO_DATA, detail)
+    if not (offer.features or can_train(offer.method)):
+        raise TaskDeclined(DeclineReason.NO_TRAINER, NO_TRAINER)
+    free_bytes, needed_bytes = shutil.disk_usage(work_folder).free, SPACE_FACTOR * offer.base_bytes
+    if free_bytes < needed_bytes:
+        detail = f"{free_bytes} bytes free in {work_folder}, expected {needed_bytes}"
+        raise TaskDeclined(DeclineReason.NO_SPACE, detail)
+
+
+def has_valid_names(offer: Offer) -> bool:
+    """Whether task and shard are single segments of a topic; the task also names a file."""
+    try:
+        check_name(offer.task, "task")
+        check_name(offer.shard, "shard")
+    except LocalProtocolError:
+        return False
+    return True
+
+
+def is_expired(task: Task, now: float) -> bool:
+    """Whether a task from before a restart is too old to resume."""
+    return task.left_s(now) < -task.offer.deadline_s - OVERDUE_S
+
+
+def reason_for(device: str, offer: Offer, error: BaseException) -> DeclineReason:
+    """Return the reason with which to decline a task that has raised `error`. Logs an unexpected error."""
+    match error:
+        case TaskDeclined():
+            return error.reason
+        case DownloadError():
+            return DeclineReason.DOWNLOAD_FAILED
+        case TrainerError():
+            return DeclineReason.TRAINING_FAILED
+        case OutboxFull() | OSError():
+            return DeclineReason.NO_SPACE
+    log.error("device %s, round %d", device, offer.round, exc_info=error)
+    return DeclineReason.TRAINING_FAILED  # a library error; the task would fail again after a restart
+
+
+def decline(
+    context: AgentContext, offer: Offer, reason: DeclineReason, detail: str, retry_after_s: float | None = None
+) -> None:
+    level = logging.WARNING if reason in NO_FAULT else logging.ERROR
+    log.log(level, "device %s, round %d: declined (%s): %s", context.device.name, offer.round, reason, detail)
+    after_s = RETRY_AFTER_S[reason] if retry_after_s is None else retry_after_s
+    context.decline(offer.round, Decline(offer.task, reason, detail[: REASON.limit], after_s))

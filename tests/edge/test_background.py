@@ -1,0 +1,258 @@
+"""Training and hanging shares hold up neither labels nor models. The agent is real, and the aggregator scripted."""
+
+import os
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from hashlib import sha256
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import psutil
+import pytest
+from PIL import Image
+from running_agent import Device, fresh
+from support.commands.edge_support import DEVICE, NETWORK, PICTURES, TOPICS, ScriptedAggregator, broker, export
+from support.servers.mqtt_client import eventually
+
+from edge.config import Config
+from edge.daemon.background_training import LONGEST_PAUSE_S, Demand, Turns
+from edge.daemon.training_tasks import FEATURES_RETRY_S
+from edge.data.load import open_source
+from edge.storage.journal import read_record
+from export.check import export_model
+from protocol.model.initial import initial_tensors
+from protocol.model.precision import Precision
+from protocol.wire.messages import Birth, Decline, Manifest, Offer, Outcome, Receipt, Telemetry
+from protocol.wire.tasks import BACKGROUND
+
+pytestmark = pytest.mark.processes
+CLASSES = ("cat", "dog")
+BASE, PICTURE = "base.msgpack", ".png"
+"""A trainer opens the first after it has read its pictures."""
+HOOK = """
+import os, sys, time
+def wait(event, values):
+    for name in os.listdir({held!r}) if event == "open" else ():
+        while name in str(values[0]) and name in os.listdir({held!r}):
+            os.makedirs(os.path.join({waiting!r}, name, str(os.getpid())), exist_ok=True)
+            time.sleep(0.2)
+sys.addaudithook(wait)
+"""
+
+
+@dataclass
+class Scene:
+    device: Device
+    aggregator: ScriptedAggregator
+    config: Config
+    held: Path
+    waiting: Path
+
+    @contextmanager
+    def holding(self, name: str) -> Iterator[None]:
+        """Make the agent's child processes wait before they open a file with this in its name."""
+        (self.held / name).touch()
+        try:
+            yield
+        finally:
+            (self.held / name).unlink()
+
+    def waiter(self, name: str) -> psutil.Process:
+        """Return the next process that waits for such a file."""
+        mark = eventually(lambda: next((self.waiting / name).glob("*"), None), "a process that waits", within_s=120)
+        return psutil.Process(int(mark.name))
+
+    def ended(self, name: str, process: psutil.Process) -> None:
+        eventually(lambda: not process.is_running(), "the end of the process")
+        (self.waiting / name / str(process.pid)).rmdir()
+
+    def train(self, task: str, **changes: Any) -> Offer:
+        fields = {"method": "oqfl+stored+tune", "classes": CLASSES, "background": True, "most_steps": 2}
+        return self.aggregator.offer(task, learning_rate=0.001, **fields | changes)
+
+    def ask_sums(self, task: str, layers: bytes = b"layers") -> None:
+        backbone, precision = sha256(layers).digest(), Precision.parse("W8A8")
+        tensors, facts = initial_tensors(NETWORK, precision, 0), {"backbone": backbone.hex()}
+        model = export_model(NETWORK, precision, tensors, pictures_NCHW=PICTURES, metadata=facts).model
+        digest = self.aggregator.keep(model)
+        fields = {"features": digest, "base": digest, "base_bytes": len(model), "backbone": backbone}
+        self.aggregator.offer(task, 2, recipe="fp32", epochs=0, classes=CLASSES, **fields)
+
+    def accept(self, task: str) -> Manifest:
+        manifest: Manifest = self.aggregator.wait_for(Manifest, lambda each: each.task == task)
+        self.aggregator.receipt(manifest)
+        return manifest
+
+    def install(self, version: int) -> None:
+        offered = self.aggregator.offer_model(export(version), version)
+        self.aggregator.wait_for(Birth, lambda birth: birth.model_digest == offered.digest)
+
+    def cancel(self, task: str) -> None:
+        self.aggregator.say(TOPICS.receipt(DEVICE, task), Receipt(task, 1, bytes(32), Outcome.REFUSED))
+
+    def label(self, name: str, number: int) -> None:
+        assert self.config.data is not None
+        (self.config.data / name).mkdir(parents=True, exist_ok=True)
+        values = np.random.default_rng(number).integers(0, 256, (32, 32), np.uint8)
+        Image.fromarray(values).save(self.config.data / name / f"{number}.png")
+
+
+@pytest.fixture
+def scene(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Scene]:
+    held, waiting = tmp_path / "held", tmp_path / "waiting"
+    held.mkdir()
+    (tmp_path / "sitecustomize.py").write_text(HOOK.format(held=str(held), waiting=str(waiting)))
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    monkeypatch.setattr("edge.training.process._QUIET_S", 600.0)
+    for name in ("pictures.LOOK_EVERY_S", "pictures.SETTLE_S", "loop.TICK_S"):
+        monkeypatch.setattr(f"edge.daemon.{name}", 0.1)
+    monkeypatch.setattr("edge.daemon.pictures.BUSY", 1.0)
+    with broker("auto", tmp_path / "broker") as url, ScriptedAggregator.running(url) as aggregator:
+        aggregator.say_state(online=True, telemetry_s=0.5)
+        device = fresh(tmp_path / "device", aggregator)
+        scene = Scene(device, aggregator, replace(device.config, data=tmp_path / "pictures"), held, waiting)
+        for number in range(16):
+            scene.label(CLASSES[number % 2], number)
+        yield scene
+
+
+def test_labels_and_models_pass_a_training_that_outlasts_its_round(
+    scene: Scene, caplog: pytest.LogCaptureFixture
+) -> None:
+    """BF-190."""
+    aggregator = scene.aggregator
+    with scene.device.running(scene.config):
+        assert BACKGROUND in aggregator.wait_for(Birth).codecs
+        with scene.holding(BASE):
+            scene.train("tune")
+            trainer = scene.waiter(BASE)
+            aggregator.wait_for(Telemetry, lambda said: (said.task, said.lifecycle) == ("tune", "training"))
+            aggregator.say_round(2, "collecting")
+            scene.train("tune")
+            scene.label("fox", 16)
+            (scene.config.data / "cat" / "0.png").unlink()
+            birth = aggregator.wait_for(Birth, lambda birth: "fox" in birth.classes and birth.samples == 16)
+            scene.ask_sums("sums")
+            assert scene.accept("sums").samples == 15
+            scene.install(1)
+            assert trainer.is_running()
+        first = aggregator.wait_for(Manifest, lambda each: each.task == "tune")
+        record = read_record(scene.device.folder / "journal")
+        assert (record.source, record.own_classes, record.training) == (birth.source.hex(), birth.classes, None)
+        scene.ask_sums("without-receipt")
+        scene.accept("without-receipt")
+    with scene.device.running(scene.config):
+        aggregator.wait_for(Birth)
+        assert scene.accept("tune").digest == first.digest
+        eventually(lambda: not list(scene.device.folder.rglob("*.update")), "an empty outbox")
+    assert "declined" not in caplog.text
+
+
+def test_a_training_is_resumed_replaced_and_cancelled(scene: Scene, caplog: pytest.LogCaptureFixture) -> None:
+    """BF-191."""
+    with scene.holding(BASE):
+        with scene.device.running(scene.config):
+            scene.aggregator.wait_for(Birth)
+            scene.train("first")
+            trainer = scene.waiter(BASE)
+            scene.aggregator.say_round(7, "announced")
+        scene.ended(BASE, trainer)
+        with scene.device.running(scene.config):
+            trainer = scene.waiter(BASE)
+            scene.train("second")
+            scene.ended(BASE, trainer)
+            trainer = scene.waiter(BASE)
+            scene.cancel("second")
+            scene.ended(BASE, trainer)
+            assert read_record(scene.device.folder / "journal").training is None
+    with scene.device.running(scene.config):
+        scene.aggregator.wait_for(Birth)
+        scene.train("third")
+        assert scene.aggregator.wait_for(Manifest).task == "third"
+        scene.cancel("third")
+        eventually(lambda: not list(scene.device.folder.rglob("*.update")), "an empty outbox")
+    assert not list((scene.device.folder / "residuals").iterdir())
+    assert "declined" not in caplog.text
+
+
+def test_offers_wait_for_their_turn(scene: Scene, caplog: pytest.LogCaptureFixture) -> None:
+    """BF-192. The training also survives that all of its pictures are renamed while it reads them."""
+    with scene.device.running(scene.config):
+        scene.aggregator.wait_for(Birth)
+        with scene.holding(PICTURE):
+            scene.ask_sums("running")
+            scene.waiter(PICTURE)
+            scene.ask_sums("replaced", b"other")
+            scene.ask_sums("newer", b"other")
+            scene.ask_sums("last")
+            scene.aggregator.say_round(9, "announced")
+            scene.train("tune")
+            eventually(lambda: read_record(scene.device.folder / "journal").training, "the last offer")
+        done = list[str]()
+        while len(done) < 4:
+            manifest = scene.aggregator.wait_for(Manifest, lambda each: each.task not in done)
+            scene.aggregator.receipt(manifest)
+            done.append(manifest.task)
+        assert [task for task in done if task != "tune"] == ["running", "newer", "last"]
+        for mark in (scene.waiting / PICTURE).iterdir():
+            mark.rmdir()
+        with scene.holding(PICTURE):
+            scene.train("renamed")
+            scene.waiter(PICTURE)
+            for path in list(scene.config.data.rglob("*.png")):
+                path.rename(path.with_name(f"0{path.name}"))
+        scene.accept("renamed")
+    assert "declined" not in caplog.text
+
+
+def test_a_killed_process_declines_only_its_own_task(scene: Scene) -> None:
+    aggregator = scene.aggregator
+    with scene.device.running(scene.config), scene.holding(BASE):
+        aggregator.wait_for(Birth)
+        scene.train("tune")
+        trainer = scene.waiter(BASE)
+        with scene.holding(PICTURE):
+            for task, retry_s in (("once", FEATURES_RETRY_S), ("twice", 2 * FEATURES_RETRY_S)):
+                scene.ask_sums(task)
+                (process := scene.waiter(PICTURE)).kill()
+                declined = aggregator.wait_for(Decline)
+                assert (declined.task, declined.retry_after_s) == (task, retry_s)
+                scene.ended(PICTURE, process)
+            scene.ask_sums("sums")
+            scene.waiter(PICTURE)
+            trainer.kill()
+            assert aggregator.wait_for(Decline).task == "tune"
+        scene.accept("sums")
+
+
+def test_models_arrive_while_a_share_hangs(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    """BF-112. It hangs for scans and for a task, and still when the agent stops and starts."""
+    aggregator, responds = scene.aggregator, threading.Event()
+    for name in ("daemon.pictures.HANGS_AFTER_S", "daemon.pictures.START_S", "training.process._QUIET_S"):
+        monkeypatch.setattr(f"edge.{name}", 0.3)
+    with scene.device.running(scene.config), scene.holding(PICTURE):
+        before = aggregator.wait_for(Birth, lambda birth: birth.samples and not birth.faults)
+        monkeypatch.setattr("edge.daemon.pictures.open_source", lambda data: responds.wait() and open_source(data))
+        birth = aggregator.wait_for(Birth, lambda birth: birth.faults)
+        assert f"{scene.config.data}: does not respond" in birth.faults[0].reason
+        assert (birth.source, birth.samples) == (before.source, 16)
+        scene.ask_sums("sums")
+        assert "did nothing" in aggregator.wait_for(Decline).detail
+        scene.install(1)
+    with scene.device.running(scene.config):
+        aggregator.wait_for(Birth, lambda birth: birth.session > before.session and birth.faults)
+        scene.install(2)
+        responds.set()
+        assert aggregator.wait_for(Birth, lambda birth: not birth.faults).source == before.source
+
+
+def test_training_gets_half_of_the_time_however_many_labels_arrive() -> None:
+    turns = Turns(0.0)
+    paused = [turns.should_pause(Demand.PRIORITY, float(second)) for second in range(1000)]
+    assert all(paused[: int(LONGEST_PAUSE_S)])
+    assert sum(paused[-500:]) == 250
+    assert turns.should_pause(Demand.EVERYTHING, 5000.0)
+    assert not turns.should_pause(Demand.NOTHING, 5001.0)
