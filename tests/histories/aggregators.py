@@ -23,7 +23,7 @@ from aggregator.rounds.paths import leaves
 from aggregator.settings import defaults
 from aggregator.settings.job import Job
 from aggregator.storage import outbox
-from aggregator.storage.blobs import Blobs
+from aggregator.storage.blobs import BlobError, Blobs
 from aggregator.storage.store import Store
 from protocol.wire.messages import Message
 
@@ -77,7 +77,7 @@ class Aggregator:
             retention.tidy(context)
             moved = rounds.advance(context)
         except Exception as error:
-            if not (expects_errors and self.fleet.blobs.damaged):
+            if not (expects_errors and (self.fleet.blobs.damaged or isinstance(error, BlobError))):
                 raise
             since = context.failure[1] if context.failure else self.fleet.clock()
             context.failure = str(error), since

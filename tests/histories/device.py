@@ -58,6 +58,7 @@ class Device:
     Attributes:
         home: the aggregator that it has joined.
         labelled: how many pictures it has ever had, which numbers the next one.
+        announced: the pictures that it had when it last told the fleet.
         jobs: every job that it has worked for.
         backbones: the files that it has downloaded to compute features.
     """
@@ -65,6 +66,7 @@ class Device:
     name: str
     home: str
     pictures: frozenset[Picture] = frozenset()
+    announced: frozenset[Picture] = frozenset()
     labelled: int = 0
     is_mounted: bool = True
     is_online: bool = False
@@ -110,6 +112,8 @@ class Device:
     def announce(self, world: "World") -> None:
         if not self.is_online:
             return
+        if self.is_mounted:
+            self.announced = self.pictures
         digest = self.model.offer.digest if self.model else b""
         birth = replace(_usual_birth(), session=self.session, model_digest=digest, **self._about_pictures(world))
         self._send(world, TOPICS.device(self.name, "birth"), birth)

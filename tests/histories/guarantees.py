@@ -18,6 +18,8 @@ from aggregator.api import device_changes, queries
 from aggregator.api.bulk_schemas import SetBudget
 from aggregator.api.ladder import ladder_view
 from aggregator.health import Kind, Problem
+from aggregator.storage.tables import MAIN
+from protocol.wire.messages import Offer
 
 if TYPE_CHECKING:
     from histories.world import World
@@ -39,6 +41,11 @@ def _described(pictures: Collection[Picture]) -> str:
     return ", ".join(f"{count} {kind} of {device}" for (kind, device), count in sorted(counts.items()))
 
 
+def _best_rung(device: Device) -> str:
+    """Return the highest rung within a device's budget. Empty if there is none."""
+    return next((rung for rung, mj in ENERGY_MJ.items() if device.budget_j is None or mj <= device.budget_j), "")
+
+
 class Judge:
     """A plain model of the owner's wishes.
 
@@ -46,7 +53,6 @@ class Judge:
         titles: by job and kind, the class name that the owner has chosen.
         unsure: jobs and kinds whose class has been without pictures. The fleet may then forget its name.
         reset_backbones: by job, the trained backbones that a reset has removed.
-        unfinished: the jobs in which a training has begun, and no decision of the owner could have ended it.
     """
 
     def __init__(self, world: "World") -> None:
@@ -54,7 +60,8 @@ class Judge:
         self.titles = defaultdict[str, dict[str, str]](lambda: {kind: kind for kind in KINDS})
         self.unsure = set[tuple[str, str]]()
         self.reset_backbones = defaultdict[str, set[str]](set)
-        self.unfinished = set[str]()
+        self._trainings = set[tuple[str, str]]()
+        self._excused_tasks = set[str]()
         self.changed_at = world.clock.wall()
         self._installed = defaultdict[tuple[str, str], list[ModelFile]](list)
         self._unlearned = defaultdict[tuple[str, str], set[Picture]](set)
@@ -65,7 +72,7 @@ class Judge:
         """Whether the owner has removed a picture, as far as a job can know."""
         device = self._world.devices[picture.device]
         is_heard = device.job == job and not device.is_revoked and device.training_budget_j != 0
-        return device.is_forgotten or (is_heard and picture not in device.pictures)
+        return device.is_forgotten or (is_heard and picture not in device.announced)
 
     def may_be_dropped(self, picture: Picture, job: str) -> bool:
         device = self._world.devices[picture.device]
@@ -123,12 +130,22 @@ class Judge:
             raise Violation(Code.LOST_SILENTLY, detail)
 
     def _is_explained(self, problems: list[Problem], device: str) -> bool:
-        """Whether a device's sums are damaged, or its labels are distrusted, and health says so."""
-        return any(problem.kind in {Kind.DAMAGED, Kind.LABELS} for problem in named_in(problems, device))
+        """Whether the fleet says that a device's sums are damaged, or that its labels are distrusted."""
+        is_damaged = any(problem.kind is Kind.DAMAGED for problem in named_in(problems, device))
+        return is_damaged or self._is_distrusted(self._world.devices[device])
+
+    def _is_distrusted(self, device: Device) -> bool:
+        fleet = self._world.aggregators[device.home].fleet
+        with fleet.store.reading() as session:
+            return bool(queries.device_detail(session, fleet, device.name).left_out)
+
+    def distrusts_any(self) -> bool:
+        return any(map(self._is_distrusted, self._world.members))
 
     def _check_nothing_returns(self, device: Device, before: ModelFile, file: ModelFile) -> None:
         unlearned = self._unlearned[device.name, device.job]
-        unlearned |= {each for each in before.pictures - file.pictures if self.is_removed(each, device.job)}
+        if file.rung == before.rung:  # another rung may never have had them
+            unlearned |= {each for each in before.pictures - file.pictures if self.is_removed(each, device.job)}
         if back := unlearned & file.pictures:
             raise Violation(Code.CAME_BACK, f"{device.name} gets {file}, which has {_described(back)} again")
         why = self._barred_training(file, device.job)
@@ -196,7 +213,7 @@ class Judge:
 
     def usable_rung(self, device: Device) -> str:
         """Return the highest rung within a device's budget, unless the fleet has measured and rejected it."""
-        fitting = next((rung for rung, mj in ENERGY_MJ.items() if mj <= device.budget_j), "")
+        fitting = _best_rung(device)
         context = self._world.root.fleet.jobs[device.job]
         with context.store.reading() as session:
             rungs = ladder_view(session, context.job).rungs
@@ -209,6 +226,25 @@ class Judge:
         same = SetBudget(action="set_budget", joules_per_day=device.budget_j)
         (effect,) = device_changes.preview(fleet, [device.name], same).effects
         return effect.needs_j_per_day
+
+    # --- trainings, by job and precision ---
+
+    def on_trained(self, offer: Offer) -> None:
+        if offer.task not in self._excused_tasks:
+            self._trainings.add((offer.job or MAIN, offer.precision))
+
+    def on_training_finished(self, job: str, precision: str) -> None:
+        self._trainings.discard((job or MAIN, precision))
+
+    def excuse_trainings(self) -> None:
+        """The owner has done something that may rightly end the trainings in progress."""
+        self._trainings.clear()
+        self._excused_tasks |= {device.training.task for device in self._world.members if device.training}
+
+    def unfinished(self) -> list[tuple[str, str]]:
+        """List the trainings that devices have worked on, and whose rung is the best that some device can afford."""
+        needed = {(device.job, _best_rung(device).partition("@")[0]) for device in self._world.members}
+        return sorted(self._trainings & needed)
 
     # --- health ---
 
@@ -224,6 +260,8 @@ class Judge:
 
     def check_all_is_well(self) -> None:
         """Call when the fleet has had a few minutes since the last change."""
+        if self._world.online != self._world.members:
+            return  # the fleet cannot know what the others have
         gap = next(self.gaps(self._world.online), None)
         if gap is not None and not any(problem.needs_attention for problem in self._world.problems()):
             raise Violation(Code.NOT_WELL, str(gap))

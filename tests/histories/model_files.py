@@ -144,11 +144,13 @@ class Provenance:
         if not rounds or rounds[-1].number < offer.round:
             rounds.append(_TrainingRound(offer.round, offer.learning_rate, set()))
 
-    def note_trained(self, device: str, offer: Offer) -> None:
-        """An update that arrives after the next round has opened may not have been merged."""
+    def note_trained(self, device: str, offer: Offer) -> bool:
+        """Return whether the update is in time. One that arrives after its round may not be merged."""
         rounds = self._rounds[_line_of(offer.job, offer.precision, offer.architecture)]
-        if rounds and rounds[-1].number == offer.round:
+        is_in_time = bool(rounds) and rounds[-1].number == offer.round
+        if is_in_time:
             rounds[-1].devices.add(device)
+        return is_in_time
 
     def note_backbone(self, job: str, data: bytes) -> bool:
         """Note the backbone of a file that computes features. Return whether it is the result of a new training."""

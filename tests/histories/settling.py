@@ -94,8 +94,8 @@ def _come_to_rest(world: World, period: Callable[[float], None]) -> bool:
 
 def _gaps(world: World) -> list[Violation]:
     gaps = list(world.judge.gaps(world.members))
-    if world.judge.unfinished:
-        gaps.append(Violation(Code.UNFINISHED, "devices have trained, but no backbone came of it"))
+    for job, precision in world.judge.unfinished():
+        gaps.append(Violation(Code.UNFINISHED, f"devices of job {job} have trained {precision} in vain"))
     return gaps
 
 
@@ -104,14 +104,15 @@ def _judge_at_rest(world: World) -> bool:
     if world.is_damaged and any(problem.kind is Kind.DAMAGED for problem in problems):
         world.counts["settled with a lost file"] += 1
         return False
-    if any(problem.kind is Kind.LABELS for problem in problems):
+    if world.judge.distrusts_any():
         world.counts["settled with distrusted labels"] += 1
         return False
     is_waiting = world.judge.waits_for_absent(problems)
     for gap in _gaps(world):
         if gap.code is not Code.OVER_LIMIT and not (is_waiting and gap.code in MAY_WAIT):
             raise gap
-    world.counts["settled waiting for a device"] += is_waiting
+    if is_waiting:
+        world.counts["settled waiting for a device"] += 1
     return not is_waiting
 
 
@@ -159,5 +160,5 @@ def _label_and_wait(world: World, device: Device) -> None:
     world.label(device, min(device.pictures).kind, 1)
     world.wait(LABEL_EVERY_S)
     late = [gap for gap in world.judge.gaps(world.members) if gap.code is Code.NO_LABEL]
-    if was_current and late and not any(problem.kind is Kind.LABELS for problem in world.problems()):
+    if was_current and late and not world.judge.distrusts_any():
         raise Violation(Code.LABEL_WAITS, f"after {LABEL_EVERY_S:g} s, {late[0].detail}")

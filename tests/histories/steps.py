@@ -1,5 +1,6 @@
 """The steps of a history. Each is written as words, such as `label oak cat 8`, and lists its possible arguments."""
 
+import re
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -11,6 +12,7 @@ from histories.aggregators import JOB, LEAVES, ROOT
 from histories.device import Device
 from histories.pictures import KINDS
 from histories.settling import DAY_S, MINUTE_S
+from histories.violation import Code, Violation
 from histories.world import World
 from sqlalchemy import select
 
@@ -25,6 +27,7 @@ NAMES = ("oak", "fir", "yew", "teak", "lime", "plum")
 MOST_MEMBERS = 4
 OTHER_NAMES = dict(zip(KINDS, ("emmet", "drone", "tiger", "hound", "moose"), strict=True))
 SIDE_JOB = "side"
+ADVICE = re.compile(r"(forget (?P<device>\w+)|restore (?P<version>\d+))( --job (?P<job>\w+))?")
 FEW_MINUTES_S = 5 * MINUTE_S
 
 Options = Callable[[World], Iterable[tuple[object, ...]]]
@@ -60,6 +63,8 @@ def take(world: World, line: str) -> bool:
     chosen = STEPS[name]
     if tuple(arguments) not in chosen.choices(world):
         return False
+    if chosen.is_change and chosen.act is not obey:
+        world.advice = ""
     chosen.act(world, *arguments)
     if chosen.is_change:
         world.judge.note_change()
@@ -169,7 +174,7 @@ def delete(world: World, name: str, kind: str, amount: str) -> None:
     device.pictures -= set(pictures if amount == "all" else pictures[:1])
     device.announce(world)
     if amount == "all":
-        world.judge.unfinished.clear()
+        world.judge.excuse_trainings()
 
 
 @step(1.5, _members(lambda device: device.is_mounted))
@@ -210,7 +215,7 @@ def budget(world: World, name: str, joules: str) -> None:
 def training_budget(world: World, name: str, joules: str) -> None:
     fleet_commands.set_training_budget(_home(world, name), name, _joules(joules))
     world.devices[name].training_budget_j = _joules(joules)
-    world.judge.unfinished.clear()
+    world.judge.excuse_trainings()
 
 
 def _known_kinds(world: World, job: str) -> list[str]:
@@ -241,13 +246,13 @@ def merge(world: World, job: str, kind: str, into: str) -> None:
     with suppress(CommandRefused):
         classes.change_class(_job(world, job), titles[kind], same_as=titles[into])
         _retitle(world, job, titles[kind], titles[into])
-    world.judge.unfinished.clear()
+    world.judge.excuse_trainings()
 
 
 def _leave(world: World, device: Device) -> None:
     device.is_revoked = True
     device.is_online = False
-    world.judge.unfinished.clear()
+    world.judge.excuse_trainings()
 
 
 @step(0.5, lambda world: _members()(world) if len(world.members) > 1 else [])
@@ -263,14 +268,16 @@ def _forgettable(world: World) -> Iterable[tuple[str]]:
 
 @step(1, _forgettable)
 def forget(world: World, name: str) -> None:
-    fleet_commands.forget(_home(world, name), name)
+    forgotten = fleet_commands.forget(_home(world, name), name)
+    if forgotten.before is not None and not world.has_leaves:
+        world.advice = f"restore {forgotten.before} --job {world.devices[name].job}"
     world.devices[name].is_forgotten = True
     _leave(world, world.devices[name])
 
 
 def _note_reset(world: World, job: str) -> None:
     world.judge.reset_backbones[job] = set(world.provenance.trainers)
-    world.judge.unfinished.clear()
+    world.judge.excuse_trainings()
 
 
 @step(1.5, lambda world: product(world.jobs, (0, 1, -2, -3, -5)))
@@ -278,14 +285,16 @@ def restore(world: World, job: str, place: str) -> None:
     """Restore a released version, by its place in the list of them."""
     with _job(world, job).store.reading() as session:
         released = session.scalars(select(Model.version).where(Model.released).order_by(Model.version)).all()
-    version = released[int(place) % len(released)]
     try:
-        fleet_commands.go_back(_job(world, job), version)
+        _restore(world, job, released[int(place) % len(released)])
     except CommandRefused:
         world.counts["restores rejected"] += 1
-        return
+
+
+def _restore(world: World, job: str, version: int) -> None:
+    fleet_commands.go_back(_job(world, job), version)
     world.counts["restores"] += 1
-    world.judge.unfinished.clear()
+    world.judge.excuse_trainings()
     world.judge.reset_backbones[job].clear()
     if version == 0:
         _note_reset(world, job)
@@ -298,9 +307,28 @@ def reset(world: World, job: str) -> None:
         _note_reset(world, job)
 
 
+@step(1)
+def obey(world: World) -> None:
+    """Type the first command that the fleet advises, if it removes something."""
+    world.run()  # nobody types within a transition
+    commands = [world.advice, *(problem.command for problem in world.problems())]
+    found = next(filter(None, map(ADVICE.search, commands)), None)
+    world.advice = ""
+    if found is None:
+        return
+    world.counts["commands obeyed"] += 1
+    try:
+        if found["version"]:
+            _restore(world, found["job"] or MAIN, int(found["version"]))
+        elif found["device"] in world.devices:
+            take(world, f"forget {found['device']}")
+    except CommandRefused as error:
+        raise Violation(Code.BAD_COMMAND, f"the advised '{found[0]}' answers: {error}") from error
+
+
 def _place_devices(world: World) -> None:
     world.jobs = {name: context.job for name, context in world.root.fleet.jobs.items()}
-    world.judge.unfinished.clear()
+    world.judge.excuse_trainings()
     for device in world.members:
         device.job = device.group if device.group in world.jobs else MAIN
         device.jobs.add(device.job)
@@ -346,7 +374,7 @@ def damage(world: World, name: str, what: str) -> None:
     if digest and digest in fleet.blobs:
         fleet.blobs.file(digest).write_bytes(b"damaged")
         world.is_damaged = True
-        world.judge.unfinished.clear()
+        world.judge.excuse_trainings()
         world.counts["files damaged"] += 1
 
 

@@ -18,8 +18,12 @@ from support.servers.programs import needs
 REGRESSIONS = {
     "restoring version 0 keeps the classes": "start trained; restore main 0; wait 400",
     "a new rung waits for an unmounted share": "start trained; unmount fir; budget oak 60; wait 70",
+    "restore keeps new labels": "start trained; sleep fir; label oak dog 8; wait 70; restore main 1; wait 400",
+    "a new rung has a newcomer's pictures": "start trained; budget oak 60; transitions 5; join teak ant cat; wait 400",
     "restore does not undo forget": "start trained; forget fir; wait 70; restore main 1; wait 70",
     "forget removes trained layers": "start trained; forget fir; settle together",
+    "advice works": "start two-rungs; label oak ant 1; wait 70; label oak ant 1; wait 70; forget fir; obey",
+    "restore does not undo a deletion": "start two-rungs; delete oak bee all; wait 10; restore main -3; wait 70",
     "a class is renamed back": "start solved; rename main cat; wait 70; rename main cat; settle together",
     "health notices an old name": "start solved; rename main cat; wait 70; rename main cat; wait 400",
     "devices of a removed job return": "start trained; add-job; regroup fir; wait 70; remove-job; settle together",

@@ -12,7 +12,7 @@ from histories.agent_code import AgentCode
 from histories.aggregators import JOB, LEAVES, ROOT, Aggregator, SharedExchange
 from histories.device import TRAINING_S, Device
 from histories.guarantees import Judge
-from histories.model_files import ModelFile, Provenance
+from histories.model_files import ModelFile, Provenance, facts_of
 from histories.pictures import Picture
 from histories.violation import Code, Violation
 from support.fleets.fleet import Clock
@@ -51,6 +51,7 @@ class World:
         awake: the aggregators that may have something to do.
         retained: the round states that each aggregator's broker keeps, by job.
         sums_files: the digest of each device's newest sums.
+        advice: the command that the answer to the owner's last change has advised.
         counts: what has happened, for the statistics of a long run and to notice activity.
     """
 
@@ -65,6 +66,7 @@ class World:
         self.retained = defaultdict[str, dict[str, RoundState]](dict)
         self.sums_files = dict[str, str]()
         self.is_damaged = False
+        self.advice = ""
         self.counts = Counter[str]()
         self.provenance = Provenance()
         self.judge = Judge(self)
@@ -146,7 +148,7 @@ class World:
     def set_budget(self, device: Device, budget_j: float | None) -> None:
         fleet_commands.set_budget(self.aggregators[device.home].fleet, device.name, budget_j)
         device.budget_j = budget_j
-        self.judge.unfinished.clear()
+        self.judge.excuse_trainings()
         self.judge.note_change()
 
     # --- what devices tell the judge ---
@@ -166,13 +168,13 @@ class World:
         self.sums_files[device.name] = sha256(payload).hexdigest()
 
     def on_trained(self, device: Device, offer: Offer) -> None:
-        self.provenance.note_trained(device.name, offer)
-        self.judge.unfinished.add(offer.job)
+        if self.provenance.note_trained(device.name, offer):
+            self.judge.on_trained(offer)
 
     def on_backbone(self, job: str, data: bytes) -> None:
         if self.provenance.note_backbone(job, data):
             self.counts["trainings finished"] += 1
-            self.judge.unfinished.discard(job)
+            self.judge.on_training_finished(job, facts_of(data)["precision"])
 
     # --- moves ---
 
