@@ -77,10 +77,11 @@ def back_up(state: Path, target: Path, progress: Progress, on_damage: OnDamage =
     If stored files are missing or damaged, an earlier backup at `target` is kept with the suffix `BEFORE_DAMAGE`.
 
     Raises:
-        BackupError: there is no fleet in the directory, or its database is damaged.
+        BackupError: there is no fleet in the directory, its database is damaged, or a link in it is broken.
         StoreError: its database is on a server and cannot be read.
         OSError: the backup cannot be written; nothing is left behind.
     """
+    _reject_broken_link(state / state_dir.BLOBS)
     database = state_dir.database_of(state)
     if isinstance(database, Path) and not database.is_file():
         raise BackupError(
@@ -95,7 +96,7 @@ def back_up(state: Path, target: Path, progress: Progress, on_damage: OnDamage =
             snapshot = Path(folder) / state_dir.DATABASE
             _copy(database, snapshot)
             damaged = _damaged(snapshot, blobs, on_damage)
-            members = [(snapshot, state_dir.DATABASE), *_members(state)]
+            members = [(snapshot, state_dir.DATABASE), *_members(state, {target.resolve(), Path(folder).resolve()})]
             with part.open("wb") as file:
                 _write(file, _gzipped(target), members, progress)
                 file.flush()
@@ -151,17 +152,37 @@ def _gzipped(path: Path) -> bool:
     return path.suffix in {".gz", ".tgz"}
 
 
-def _members(state: Path) -> Iterator[tuple[Path, str]]:
-    for path in sorted(state.rglob("*")):
-        name = path.relative_to(state)
-        transient = path.name.startswith(".") or name.parts[0].startswith(state_dir.DATABASE)
-        if path.is_file() and not transient and name.parts[0] not in LEFT_OUT:
-            yield path, str(name)
+def _members(state: Path, own: set[Path]) -> Iterator[tuple[Path, str]]:
+    """Yield each file with its name in the archive. `own` are the backup's files, which may be in the same folders."""
+    for top in sorted(state.iterdir()):
+        if top.name not in LEFT_OUT and not top.name.startswith(state_dir.DATABASE):
+            for path in _files(top, own | {state.resolve()}):
+                yield path, str(path.relative_to(state))
+
+
+def _files(path: Path, skipped: set[Path]) -> Iterator[Path]:
+    """Yield a file, or those below a folder. Links are followed, except into a loop."""
+    is_hidden = path.name.startswith(".")
+    real = Path(os.path.realpath(path))
+    if real in skipped or path.name == "lost+found":  # only root can read it
+        return
+    if path.is_dir():
+        for below in sorted(path.iterdir()):
+            yield from _files(below, skipped | {real})
+    elif path.is_file() and not is_hidden:
+        yield path
+    elif not is_hidden:
+        _reject_broken_link(path)
+
+
+def _reject_broken_link(path: Path) -> None:
+    if path.is_symlink() and not path.exists():
+        raise BackupError(f"{path} is a link to {path.readlink()}, which does not exist: is its disk mounted?")
 
 
 def _write(file: IO[bytes], gzipped: bool, members: list[tuple[Path, str]], progress: Progress) -> None:
     digests = {}
-    with tarfile.open(fileobj=file, mode="w:gz" if gzipped else "w") as archive:
+    with tarfile.open(fileobj=file, mode="w:gz" if gzipped else "w", dereference=True) as archive:
         for done, (path, name) in enumerate(members):
             progress(done, len(members))
             with path.open("rb") as source:
@@ -191,8 +212,10 @@ def restore(
         StoreError: this version cannot read the backup's database, or the target database is not empty.
         OSError: the folder cannot be written; nothing is left behind.
     """
+    _reject_broken_link(state)
     if state.exists() and any(state.iterdir()):
         raise BackupError(f"state directory {state} is not empty: move it, or restore into another folder")
+    state = state.resolve()  # a link stays, and the files go to its disk
     fresh = state.with_name(f".{state.name}.restoring")
     shutil.rmtree(fresh, ignore_errors=True)
     fresh.mkdir(mode=0o700, parents=True)

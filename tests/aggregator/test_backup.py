@@ -107,3 +107,41 @@ def test_a_folder_without_a_fleet_is_reported(tmp_path: Path) -> None:
     with pytest.raises(BackupError, match=f"{tmp_path} holds no bitfleet.db"):
         back_up(tmp_path, tmp_path / "x.tar", nobody)
     assert not (tmp_path / "x.tar").exists()
+
+
+def contents(folder: Path) -> dict[str, bytes]:
+    return {str(path.relative_to(folder)): path.read_bytes() for path in folder.glob("blobs/??/*")}
+
+
+@pytest.mark.parametrize("pattern", ["blobs", "blobs/??", "blobs/??/*", "server-key"])
+def test_a_backup_holds_the_files_behind_links(trained: Fleet, tmp_path: Path, pattern: str) -> None:
+    blobs = contents(trained.folder)
+    key = (trained.folder / "server-key").read_bytes()
+    disk = tmp_path / "disk"
+    disk.mkdir()
+    for path in list(trained.folder.glob(pattern)):
+        path.symlink_to(path.rename(disk / path.name))
+    (trained.folder / "blobs" / "loop").symlink_to(trained.folder)
+    back_up(trained.folder, tmp_path / "fleet.tar", nobody)
+    restore(tmp_path / "fleet.tar", tmp_path / "restored", nobody)
+    disk.rename(tmp_path / "unmounted")
+    assert contents(tmp_path / "restored") == blobs != {}
+    assert (tmp_path / "restored" / "server-key").read_bytes() == key
+    with pytest.raises(BackupError, match="is its disk mounted"):
+        back_up(trained.folder, tmp_path / "fleet.tar", nobody)
+
+
+def test_a_backup_does_not_hold_the_one_before_it(trained: Fleet) -> None:
+    target = trained.folder / "fleet.tar"
+    assert back_up(trained.folder, target, nobody) == back_up(trained.folder, target, nobody)
+
+
+def test_a_backup_is_restored_through_a_link(archive: Path, trained: Fleet, tmp_path: Path) -> None:
+    link = tmp_path / "link"
+    link.symlink_to(tmp_path / "disk")
+    with pytest.raises(BackupError, match="is its disk mounted"):
+        restore(archive, link, nobody)
+    (tmp_path / "disk").mkdir()
+    restore(archive, link, nobody)
+    assert link.is_symlink()
+    assert contents(tmp_path / "disk") == contents(trained.folder)
