@@ -5,6 +5,7 @@ import os
 import re
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
@@ -56,10 +57,14 @@ class User:
 
     def runs_the_examples(self) -> None:
         """The demo's fleet is started again, for the client and for the card's token."""
-        serve = ["bash", "-c", "exec bitfleet serve --config kept/aggregator.toml"]
-        with subprocess.Popen(serve, cwd=self.folder, env=self.environment, stdout=subprocess.PIPE, text=True) as fleet:
+        serve = ["bash", "-c", "exec bitfleet serve --config kept/aggregator.toml >serve.log 2>&1"]
+        log = self.folder / "serve.log"
+        log.touch()
+        with subprocess.Popen(serve, cwd=self.folder, env=self.environment) as fleet:
             try:
-                assert any("bitfleet run" in line for line in fleet.stdout)
+                while "'bitfleet token'" not in log.read_text():
+                    assert fleet.poll() is None, log.read_text()
+                    time.sleep(0.2)
                 (self.folder / "examples.py").write_text(
                     "\n".join(each.text for each in blocks("docs/python.md", "python"))
                 )

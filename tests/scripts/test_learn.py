@@ -3,13 +3,15 @@
 import json
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
+from threading import Thread
 
 import bitfleet
 import httpx
@@ -65,12 +67,25 @@ def until(condition, within_s: float = 180.0):
     return found
 
 
+def copy_screen(screen: int, log: Path) -> None:
+    with open(screen, "rb", buffering=0) as source, log.open("ab", buffering=0) as target, suppress(OSError):
+        shutil.copyfileobj(source, target)  # until the last program closes the terminal
+
+
 @contextmanager
-def serving(folder: Path, *options: object, **more: str) -> Iterator[Path]:
+def serving(folder: Path, *options: object, in_terminal: bool = False) -> Iterator[Path]:
     """Run `bitfleet serve`, and yield the file of its output."""
     command = [BITFLEET, "serve", "--port", "0", "--broker-port", "0", *map(str, options)]
-    with (log := folder / "serve.log").open("w") as output:
-        process = subprocess.Popen(command, cwd=folder, env=environment(folder) | more, stdout=output, stderr=output)
+    log = folder / "serve.log"
+    log.write_text("")
+    if in_terminal:
+        screen, output = os.openpty()
+        Thread(target=copy_screen, args=(screen, log), daemon=True).start()
+    else:
+        output = os.open(log, os.O_WRONLY)
+    variables = environment(folder) | {"TERM": "dumb"}
+    process = subprocess.Popen(command, cwd=folder, env=variables, stdout=output, stderr=output)
+    os.close(output)
     try:
         until(lambda: "'bitfleet token'" in log.read_text() or process.poll() is not None)
         yield log
@@ -119,7 +134,7 @@ def test_a_fleet_of_one_has_the_same_bits_and_gets_a_second_job(home: Path, mode
                 agent.terminate()
         assert (fleet.model("door").classes, fleet.model(device.id).classes) == (("nobody", "parcel"), tuple(KINDS))
         assert log.read_text().count("quantizing the network") == 1
-    with serving(tmp_path, *options, JOURNAL_STREAM="1:2") as log:
+    with serving(tmp_path, *options) as log:
         fleet = bitfleet.connect()
         assert {each.id: each.job for each in fleet.devices()} == {device.id: "main", "door": "door"}
         until(lambda: "connected to broker" in log.read_text())
@@ -127,7 +142,7 @@ def test_a_fleet_of_one_has_the_same_bits_and_gets_a_second_job(home: Path, mode
 
 
 def test_a_link_signs_in_once_the_page_adds_a_job_and_the_line_joins(home: Path, tmp_path: Path) -> None:
-    with serving(tmp_path, "--start", home / "small", "--tls", "on") as log:
+    with serving(tmp_path, "--start", home / "small", "--tls", "on", in_terminal=True) as log:
         line = until(lambda: re.search(r"bitfleet run (.*) --data", log.read_text()))[1].split()
         url = re.search(r"https://\S+code=\S+", log.read_text())[0]
         for link_, statuses in ((url, [303, 403]), (typed(tmp_path, "open").strip(), [303, 403])):

@@ -33,8 +33,8 @@ log = logging.getLogger("bitfleet.aggregator")
 def serve(*, data: DataOption = None, config: ConfigOption = None, service: ServiceOptions, job: JobOptions) -> None:
     """Run the aggregator until it is stopped.
 
-    It prints a link that signs you in to the web page, and the line that makes a device join. Each works once. Options
-    override environment variables (BITFLEET_…), which override the settings file.
+    In a terminal, it prints a link that signs you in to the web page, and the line that makes a device join. Each works
+    once. Options override environment variables (BITFLEET_…), which override the settings file.
 
     Examples:
         bitfleet serve --lan
@@ -69,7 +69,7 @@ def _accompany(data: Path | None, service: "Service", stopping: Event) -> None:
     settings = service.config
     try:
         server = find(service.endpoint.http, settings.state_dir, {})
-        if "JOURNAL_STREAM" in os.environ or settings.log_format != "text" or settings.root:
+        if not sys.stdout.isatty() or settings.log_format != "text" or settings.root:
             log.info("'bitfleet open' signs you in, and 'bitfleet token' adds a device")  # no secrets in a log
         else:
             _invite(server, has_page=settings.page, url=settings.advertise_http)
