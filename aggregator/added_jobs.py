@@ -1,7 +1,7 @@
 """Jobs that operators add while the aggregator runs. They are stored in the database, not in the settings file."""
 
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
@@ -16,6 +16,7 @@ from aggregator.merge.global_model import GlobalModel
 from aggregator.models import backbone, ratings, versions
 from aggregator.pretrained.layout import has_layout
 from aggregator.settings import defaults, initial_model
+from aggregator.settings.inheritance import inherit
 from aggregator.settings.job import Job
 from aggregator.settings.stored_jobs import groups_fact
 from aggregator.storage.tables import MAIN, KeyValue, Model, QuantizedBackbone
@@ -42,20 +43,25 @@ def prepare(fleet: FleetContext, name: str, groups: Sequence[str]) -> NewJob:
     """
     own = {"groups": list(dict.fromkeys(labels.checked(group, "group") for group in groups or [name]))}
     _check(fleet, name, own["groups"])
-    main = fleet.jobs[MAIN]
     try:
-        with fleet.store.of(name).reading() as session:
-            if (before := versions.newest(session)) is not None:
-                architecture = main.models.read(before.digest).architecture
-                return NewJob(config.job_like(own, architecture, defaults.noted(session, name)), None)
-        if main.job.solves and has_layout(main.job.network):
-            with main.store.reading() as session:
-                first = main.models.read(backbone.origin(session).digest)
-            return NewJob(config.job_like(own, first.architecture), first)
-        job, start = config.usual_job(own), initial_model.USUAL
-        return NewJob(job, initial_model.starting_model(start, job.architecture), start)
+        new = _with_defaults(fleet, name, own)
     except AggregatorError as error:
         raise CommandRefused(Fault.CONFLICT, str(error)) from error
+    return replace(new, job=inherit(new.job, fleet.jobs[MAIN].job))
+
+
+def _with_defaults(fleet: FleetContext, name: str, own: Mapping[str, object]) -> NewJob:
+    main = fleet.jobs[MAIN]
+    with fleet.store.of(name).reading() as session:
+        if (before := versions.newest(session)) is not None:
+            architecture = main.models.read(before.digest).architecture
+            return NewJob(config.job_like(own, architecture, defaults.noted(session, name)), None)
+    if main.job.solves and has_layout(main.job.network):
+        with main.store.reading() as session:
+            first = main.models.read(backbone.origin(session).digest)
+        return NewJob(config.job_like(own, first.architecture), first)
+    job = config.usual_job(own)
+    return NewJob(job, initial_model.starting_model(initial_model.USUAL, job.architecture), initial_model.USUAL)
 
 
 def _check(fleet: FleetContext, name: str, groups: Sequence[str]) -> None:

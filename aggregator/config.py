@@ -35,6 +35,7 @@ from aggregator.pretrained import layout
 from aggregator.security.authority import DEVICE_DAYS, check_names
 from aggregator.settings import defaults, initial_model, shared_job
 from aggregator.settings.checked import FilePath, Texts, checked
+from aggregator.settings.inheritance import inherit
 from aggregator.settings.job import SOLVED, TRAINED, Job
 from aggregator.settings.presets import PRESETS
 from aggregator.settings.stored_jobs import StoredJob, stored_jobs
@@ -244,13 +245,13 @@ def load(
         return replace(config, job=jobs.pop(MAIN), jobs={name: SecondaryJob(each) for name, each in jobs.items()})
     start = _start(config.start, job, stored.get(MAIN))
     has_leaves = bool(config.leaves)
-    beside = _added(stored, beside) | beside
-    return replace(
-        config,
-        start=start,
-        job=_job(job, start, "job.", stored.get(MAIN), has_leaves=has_leaves),
-        jobs={name: _beside(name, given, stored.get(name), has_leaves=has_leaves) for name, given in beside.items()},
-    )
+    added = _added(stored, beside)
+    main = _job(job, start, "job.", stored.get(MAIN), has_leaves=has_leaves)
+    others = {}
+    for name, given in (added | beside).items():
+        each = _beside(name, given, stored.get(name), has_leaves=has_leaves)
+        others[name] = each if name in beside else replace(each, job=inherit(each.job, main))
+    return replace(config, start=start, job=main, jobs=others)
 
 
 def load_notify(path: Path | None, environment: Mapping[str, str]) -> tuple[str, tuple[str, ...]]:
@@ -261,6 +262,14 @@ def load_notify(path: Path | None, environment: Mapping[str, str]) -> tuple[str,
         raise ConfigError("job.notify: expected notify above [job]")
     config = Config(Job(EXAMPLE_NETWORK), **{key: values[key] for key in ("fleet", "notify") if key in values})
     return config.fleet, config.notify
+
+
+def named_state_dir(path: Path | None, environment: Mapping[str, str]) -> Path | None:
+    """Return the state folder that the file or the environment names, without opening it. Raises ConfigError."""
+    values = (_read(path) if path else {}) | _from_environment(environment)
+    if "state_dir" not in values:
+        return None
+    return Config(Job(EXAMPLE_NETWORK), state_dir=values["state_dir"]).state_dir
 
 
 def _jobs_of_root(config: Config, stored: Mapping[str, StoredJob]) -> dict[str, Job]:

@@ -64,3 +64,23 @@ def test_installing_enables_the_unit_and_uninstalling_removes_it(tmp_path: Path,
     assert list(units.rglob(service.NAME)) == []
     with pytest.raises(Error, match="does not exist"):
         service.uninstall()
+
+
+@pytest.mark.parametrize("by_variable", [False, True])
+def test_the_unit_keeps_the_state_folder_of_serve(by_variable: bool, tmp_path: Path, monkeypatch, capsys) -> None:
+    monkeypatch.chdir(tmp_path)
+    file = Path("fleet.toml")
+    file.write_text('state_dir = "by-file"\n')
+    monkeypatch.delenv("BITFLEET_STATE", raising=False)
+    if by_variable:
+        monkeypatch.setenv("BITFLEET_STATE", "by-variable")
+    monkeypatch.setenv("BITFLEET_FLEET", "garden")
+    monkeypatch.setattr(service, "_is_root", lambda: False)
+    service.install(config=file, only_print=True)
+    printed = capsys.readouterr()
+    assert f" --state {tmp_path / ('by-variable' if by_variable else 'by-file')} " in printed.out
+    assert "\nLimitNOFILE=" in printed.out
+    assert "BITFLEET_FLEET" in printed.err
+    monkeypatch.setattr(service, "_is_root", lambda: True)
+    with pytest.raises(Error, match="without sudo"):
+        service.install(config=file, only_print=True)

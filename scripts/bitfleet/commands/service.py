@@ -2,6 +2,7 @@
 
 import os
 import re
+import shlex
 import shutil
 import stat
 import subprocess
@@ -22,7 +23,17 @@ TEMPLATE: Final = Path(__file__).parents[1] / "aggregator.service"
 """A link to the unit in scripts/deploy, which is written for a system's service."""
 INSTANCE: Final = "fleet"
 SYSTEM_STATE: Final = Path("/var/lib/bitfleet", INSTANCE)
-OF_USERS: Final = ("Description", "ExecStart", "UMask", "Restart", "TimeoutStopSec", "NoNewPrivileges", "WantedBy", "[")
+OF_USERS: Final = (
+    "Description",
+    "ExecStart",
+    "UMask",
+    "Restart",
+    "TimeoutStopSec",
+    "LimitNOFILE",
+    "NoNewPrivileges",
+    "WantedBy",
+    "[",
+)
 """The lines that a user's service manager can apply without privileges."""
 
 
@@ -41,10 +52,13 @@ def install(
     Example:
         bitfleet service install --lan
     """
-    from aggregator.config import load
+    from aggregator.config import ENVIRONMENT, load, named_state_dir
 
-    state = SYSTEM_STATE if _is_root() else default_state_dir()
+    state = _state_dir(named_state_dir(config, os.environ))
     load(config, environment={}, overrides={"state_dir": state})
+    for variable, key in ENVIRONMENT.items():
+        if variable in os.environ and key != "state_dir":
+            say(f"the service does not get {variable}: set {key} in a file for --config", label="warning", stderr=True)
     if data is not None:
         check_pictures(data)
     command = [sys.executable, "-P", "-m", "bitfleet", "serve", "--state", str(state), *["--lan"] * lan]
@@ -65,7 +79,20 @@ def install(
     if not (_is_root() or _lingers()):
         say("it stops when you log out, unless you run: sudo loginctl enable-linger $USER", label="warning")
     say(f"{_file()} is enabled and starting. Its log: journalctl{' --user' * (not _is_root())} -fu bitfleet")
-    say(f"To sign in: {f'sudo bitfleet open --state {state}' if _is_root() else 'bitfleet open'}")
+    sign_in = "bitfleet open" if state == default_state_dir() else f"bitfleet open --state {shlex.quote(str(state))}"
+    say(f"To sign in: {'sudo ' * _is_root()}{sign_in}")
+
+
+def _state_dir(named: Path | None) -> Path:
+    """Return the folder that `serve` would use. A system's service can write only to its own."""
+    if not _is_root():
+        return (named or default_state_dir()).absolute()
+    if named is not None and named.resolve() != SYSTEM_STATE.resolve():
+        raise Error(
+            f"with sudo, the fleet is in {SYSTEM_STATE}, not in {named}: run this without sudo, or restore a backup"
+            " there and remove state_dir and BITFLEET_STATE"
+        )
+    return SYSTEM_STATE
 
 
 def uninstall() -> None:
