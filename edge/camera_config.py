@@ -23,6 +23,8 @@ MAX_REGIONS: Final = 8
 """Each region costs one inference per change."""
 MIN_SIDE: Final = 0.02
 MAX_REGION_NAME: Final = 40
+SYSTEM_PREFIXES: Final = (".", "@", "#", "$")
+"""Folders that begin like this are hidden or belong to network storage, so no question may."""
 MQTT: Final = ("mqtt", "mqtts")
 HTTP: Final = ("http", "https")
 SCHEMES: Final = (*MQTT, *HTTP, "rtsp", "rtsps")
@@ -134,7 +136,7 @@ def cameras(value: Any) -> Mapping[str, Mapping[str, Any]]:
 def question(value: Any) -> str:
     """Check a question's name, which becomes part of folder names. Raises ValueError."""
     name = " ".join(_text(value).split())
-    if len(name) > MAX_REGION_NAME or name.startswith((".", "@", "#", "$")) or re.search(r"[/\\=]", name):
+    if len(name) > MAX_REGION_NAME or name.startswith(SYSTEM_PREFIXES) or re.search(r"[/\\=]", name):
         raise ValueError(f"expected a question of up to {MAX_REGION_NAME} characters that can name a folder, without =")
     return name
 

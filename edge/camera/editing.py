@@ -47,8 +47,9 @@ def rename_class(camera: Camera, question: str, old: str, new: str) -> str:
 
 
 def save_region(camera: Camera, old: str | None, name: str, region: Region) -> None:
-    """Add a region, or replace the one named `old`. If only that one asked its question, the pictures follow it.
+    """Add a region, or replace the one named `old`.
 
+    If only that one asked its question, the pictures follow it to a new question, but never to an existing one.
     A camera's first question replaces its whole picture, unless that has labels.
     """
     regions, library = camera.choices.config.regions, camera.learner.library
@@ -61,7 +62,11 @@ def save_region(camera: Camera, old: str | None, name: str, region: Region) -> N
     if simplified(name) in {simplified(each) for each in regions if each != old}:
         raise ValueError(f"There is already a region {quoted(name)}. Give this one another name.")
     changed = dict((name, region) if key == old else (key, each) for key, each in regions.items()) | {name: region}
+    is_asked = simplified(region.question) in {simplified(each.question) for each in regions.values()}
+    is_existing = is_asked or bool(library.labelled(region.question))
     choose_regions(camera, changed)
+    if is_existing and not is_first:
+        return
     if old is None or simplified(before := regions[old].question) in map(simplified, camera.learner.asked):
         return
     if is_first and (region.box != ALL or region.zoom):

@@ -8,7 +8,7 @@ board's clock may be wrong.
 import os
 import shutil
 import threading
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -16,6 +16,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Final
 
+from edge.camera_config import SYSTEM_PREFIXES
 from edge.data import DataError
 from edge.data.captures import FROM_CAMERA
 from edge.data.class_folders import SYSTEM, by_class, files_below, is_picture
@@ -93,7 +94,7 @@ class Library:
         """Notice files that other programs have added, moved or deleted."""
         with self._lock:
             classes = by_class(filter(is_picture, files_below(self.folder)))
-            classes[""] = [f"{NEW_PICTURES}/{name}" for name in files_below(self.folder / NEW_PICTURES)]
+            classes[""] = [f"{NEW_PICTURES}/{name}" for name in _waiting_files(self.folder / NEW_PICTURES)]
             found = (self._describe(name, label) for label, names in classes.items() for name in names)
             before, self._pictures = set(self.labelled()), {each.name: each for each in found if each is not None}
             vars(self).pop("_ordered", None)
@@ -269,6 +270,15 @@ def class_name(typed: str) -> str:
     if name.lower() in RESERVED | SYSTEM:
         raise ValueError(f"The name {quoted(name)} is reserved. Choose another one.")
     return name
+
+
+def _waiting_files(folder: Path) -> Iterator[str]:
+    """Like `files_below`, but a question may be called like a system's folder, such as `Recycler`."""
+    yield from files_below(folder)
+    with suppress(OSError):
+        for place in sorted(folder.iterdir()):
+            if place.name.lower() in SYSTEM and not place.name.startswith(SYSTEM_PREFIXES):
+                yield from (f"{place.name}/{name}" for name in files_below(place))
 
 
 def _ending(jpeg: bytes) -> str:

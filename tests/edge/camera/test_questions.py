@@ -117,6 +117,26 @@ def test_labels_follow_a_renamed_question_and_go_with_a_deleted_one(camera: Came
     assert (folders(camera), list(camera.choices.regions)) == ({"hot = no": 4, "hot = yes": 4}, ["Oven"])
 
 
+def test_labels_never_move_into_another_question(camera: Camera) -> None:
+    before = folders(camera)
+    for question in ("colour", "warm"):
+        editing.save_region(camera, "warm", "warm", Region(question=question))
+        assert folders(camera) == before
+    editing.choose_regions(camera, {"warm": Region(question="warm")})
+    editing.save_region(camera, "warm", "warm", Region(question="Colour"))  # no region asks it, but it has labels
+    assert folders(camera) == before
+
+
+@pytest.mark.parametrize("question", ["Recycler", "lost+found", "System Volume Information"])
+def test_pictures_wait_for_a_question_named_like_a_system_folder(question: str, tmp_path: Path) -> None:
+    waiting = Library(tmp_path, 10**9).add(jpeg(picture("red")), list, question)
+    thumbnail = tmp_path / ".new" / "@eaDir" / "thumbnail.jpg"
+    thumbnail.parent.mkdir()
+    thumbnail.write_bytes(jpeg(picture("red")))
+    restarted = Library(tmp_path, 10**9)
+    assert restarted.all() == restarted.waiting(question) == [waiting]
+
+
 def test_a_question_named_like_a_split_is_read_by_the_agent(tmp_path: Path) -> None:
     fill(Library(tmp_path, 10**9), labelled=True, question="train", red=1, blue=1)
     assert tuple(open_source(tmp_path).class_names) == ("train = blue", "train = red")
