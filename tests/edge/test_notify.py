@@ -63,8 +63,16 @@ def test_the_watchdog_is_fed_four_times_per_interval(systemd: socket.socket, mon
     assert [systemd.recv(100) for _ in range(5)] == [*[b"WATCHDOG=1"] * 4, b"end"]
 
 
-def test_without_systemd_nothing_is_sent(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.delenv("NOTIFY_SOCKET", raising=False)
+def test_without_systemd_nothing_is_sent(systemd: socket.socket, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.delenv("WATCHDOG_USEC", raising=False)
-    Watchdog().feed()
+    monkeypatch.setenv("NOTIFY_SOCKET", systemd.getsockname())
+    now = [0.0]
+    watchdog = Watchdog(lambda: now[0])
+    now[0] += 1e6
+    watchdog.feed()
+    notify("first")
+    monkeypatch.delenv("NOTIFY_SOCKET")
     notify("nobody hears")
+    monkeypatch.setenv("NOTIFY_SOCKET", systemd.getsockname())
+    notify("last")
+    assert [systemd.recv(100) for _ in range(2)] == [b"first", b"last"]

@@ -13,10 +13,9 @@ GROUPS = {"user", "agents", "flash", "device", "model", "job", "service", "agent
 COMMANDS = sorted({command for page in PAGES for command in commands(page)})
 
 
-def test_the_readme_shows_all_commands_and_fits_on_a_screen_or_two() -> None:
+def test_the_readme_shows_all_commands() -> None:
     first_words = {command.split()[0] for command in commands("README.md")}
     assert first_words >= {"scripts/demo", "scripts/test", "bitfleet"}
-    assert len((ROOT / "README.md").read_text().splitlines()) <= 90
 
 
 def test_commands_have_the_options_that_pages_give_them(

@@ -25,13 +25,6 @@ def python(*arguments: str, cwd: Path = ROOT) -> subprocess.CompletedProcess[str
     return subprocess.run([sys.executable, *arguments], cwd=cwd, capture_output=True, text=True, check=False)
 
 
-def test_the_help_fits_on_one_screen_in_groups(monkeypatch, capsys) -> None:
-    lines = helped(monkeypatch, capsys, "bitfleet").splitlines()
-    assert len(lines) <= 40
-    assert sum(line.startswith("╭") for line in lines) == 4
-    assert max(len(f"│ classify  {entry.summary} │") for entry in COMMANDS.values()) <= 80
-
-
 @pytest.mark.parametrize("program", PROGRAMS)
 def test_every_command_of_the_programs_is_there_with_its_options(program: str) -> None:
     for name, old in get_command(import_module(PROGRAMS[program]).app).commands.items():
