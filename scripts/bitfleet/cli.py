@@ -12,7 +12,7 @@ import typer
 from typer.main import get_command
 
 from aggregator.commands.option_groups import with_groups
-from bitfleet.commands.table import COMMANDS, Entry, spelling
+from bitfleet.commands.table import COMMANDS, Entry, expanded, spelling
 from bitfleet.errors import Error, as_error
 from edge import cli as edge_cli
 from protocol.cli.entry import starting
@@ -26,6 +26,8 @@ _SETTINGS: Final[dict[str, Any]] = {
 
 
 def main(arguments: list[str]) -> None:
+    if arguments:
+        arguments = [*expanded(arguments[0]), *arguments[1:]]
     if not arguments or arguments[0] not in COMMANDS:
         _overview()(arguments, prog_name="bitfleet")
         return

@@ -96,3 +96,14 @@ def spelling(program: str, command: str) -> str:
         return _RENAMED.get(command, command)
     nouns = ((noun, entry.targets) for noun, entry in COMMANDS.items() if not isinstance(entry.targets, str))
     return next((f"{noun} {command}" for noun, targets in nouns if command in targets), "")
+
+
+_NEED_A_NOUN: Final = frozenset({"list", "add", "remove", "install", "uninstall", "build", "diff"})
+"""None of the three programs has these commands, and alone they would be ambiguous."""
+
+
+def expanded(word: str) -> list[str]:
+    """Put the noun before a command of the three programs, so that `bitfleet explain` works too."""
+    if word in COMMANDS or word in _NEED_A_NOUN:
+        return [word]
+    return spelling("", word).split() or [word]
