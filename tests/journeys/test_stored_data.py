@@ -5,8 +5,12 @@
 
 import json
 import re
+import shutil
 import subprocess
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from functools import partial
+from hashlib import sha256
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
@@ -96,35 +100,29 @@ def test_a_pretrained_fleet_and_its_camera_go_on_learning(
     tmp_path: Path, features: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("aggregator.rounds.kinds.solve.PACE_S", 1.0)
-    with tarfile.open(COMPATIBILITY / "bbac9d40" / "pretrained.tar.xz") as archive:
-        archive.extractall(tmp_path, filter="data")
-    expected = json.loads((tmp_path / "expected.json").read_text())
-    use_free_ports(tmp_path, "fleet")
-    assert answers(tmp_path, "door") == expected["answers"]
+    expected = unpack("bbac9d40/pretrained.tar.xz", tmp_path)
+    assert answers(tmp_path / "probe", "--state", tmp_path / "door") == expected["answers"]
     job = {"features": "layout"} if features == "layout" else {}
     overrides = {"state_dir": tmp_path / "fleet", "http_port": 0, "broker_port": 0, "job": job}
     with running(load(environment={}, overrides=overrides)) as (service, http), ExitStack() as agents:
-
-        def pictures() -> dict[str, int]:
-            return {each["name"]: each["pictures"] for each in http.get("/api/v1/classes").json()["classes"]}
 
         def all_run_the_newest() -> bool:
             rows = http.get("/api/v1/devices").json()
             return all(row["model_version"] > max(expected["versions"]) and not row["versions_behind"] for row in rows)
 
         assert {row["id"]: row["display_name"] for row in http.get("/api/v1/devices").json()} == expected["devices"]
-        assert list(pictures()) == list(expected["classes"])
-        (tmp_path / "kitchen-pictures" / "owl").mkdir()
-        for number in range(6):
-            Image.new("RGB", (64, 64), (250, 10 * number, 250)).save(tmp_path / f"kitchen-pictures/owl/{number}.png")
+        assert list(pictures_by_class(http)) == list(expected["classes"])
+        label_owls(tmp_path)
         for name in expected["devices"]:
-            own = ("--device", name, "--data", tmp_path / f"{name}-pictures", "--meter", "none")
-            agents.enter_context(agent(tmp_path / name, "--aggregator", service.endpoint.http, *own))
-        eventually(lambda: pictures() == expected["classes"] | {"owl": 6}, "the new class", within_s=300)
+            agents.enter_context(stored_agent(tmp_path, name, service.endpoint.http))
+        eventually(lambda: pictures_by_class(http) == expected["classes"] | {"owl": 6}, "the new class", within_s=300)
         eventually(all_run_the_newest, "both devices run the new version", within_s=300)
         assert service.api.context.job.architecture.startswith("resnet18-layout") == (features == "layout")
-    assert answers(tmp_path, "door") == expected["answers"]
-    shown = camera_page(tmp_path)
+    assert answers(tmp_path / "probe", "--state", tmp_path / "door") == expected["answers"]
+    choices = tmp_path / "door" / "camera" / "choices.json"
+    choices.write_text(json.dumps({"region": json.loads(choices.read_text())["region"]}))  # its broker is gone
+    with stored_camera(tmp_path, tmp_path / "probe" / "4-900.png", ["dog", "dog"]) as page:
+        shown = page("now")
     assert {each["region"]: each["box"] for each in shown["regions"]} == expected["regions"]
     assert shown["waiting"] >= expected["waiting"]
     assert {place.name: len(list(place.glob("*.jpg"))) for place in tmp_path.glob("door-pictures/[a-z]*")} == expected[
@@ -132,27 +130,119 @@ def test_a_pretrained_fleet_and_its_camera_go_on_learning(
     ]
 
 
-def camera_page(folder: Path) -> dict[str, Any]:
-    """Run the stored camera until it recognises a dog, and return what its page shows to the stored key."""
-    choices = folder / "door" / "camera" / "choices.json"
-    choices.write_text(json.dumps({"region": json.loads(choices.read_text())["region"]}))  # its broker is gone
+def test_a_fleet_with_two_trained_rungs_learns_a_new_class_on_both(tmp_path: Path) -> None:
+    expected = unpack("b8b41eab/ladder.tar.xz", tmp_path)
+    probe = tmp_path / "probe"
+    rungs = {name: rung for name, (_, rung, _) in expected["devices"].items()}
+    assert answers(probe, "--model", tmp_path / "model.onnx") == expected["answers of model.onnx"]
+    for name in rungs:
+        assert answers(probe, "--state", tmp_path / name) == expected["answers"]
+
+    job = {"gather_s": 0.0, "training_share": 0.0}  # a training could move a device to a third rung
+    overrides = {"state_dir": tmp_path / "fleet", "http_port": 0, "broker_port": 0, "job": job}
+    with running(load(environment={}, overrides=overrides)) as (service, http), ExitStack() as agents:
+
+        def trained() -> dict[str, bool]:
+            ladder = http.get("/api/v1/ladder").json()["rungs"]
+            return {rung["precision"]: rung["trained"] for rung in ladder if rung["devices"]}
+
+        def devices() -> dict[str, list[object]]:
+            rows = http.get("/api/v1/devices").json()
+            return {row["id"]: [row["display_name"], row["precision"], row["budget_j_per_day"]] for row in rows}
+
+        assert devices() == expected["devices"]
+        assert trained() == expected["trained"]
+        assert pictures_by_class(http) == expected["classes"]
+        assert {each["name"]: each["groups"] for each in http.get("/api/v1/jobs").json()} == expected["jobs"]
+        for digest in expected["patched files"]:
+            assert sha256(http.get(f"/api/v1/blobs/{digest}").content).hexdigest() == digest
+
+        owl = label_owls(tmp_path)
+        for name in rungs:
+            agents.enter_context(stored_agent(tmp_path, name, service.endpoint.http))
+        for name in rungs:
+            eventually(partial(knows, tmp_path / name, "owl"), f"{name} has the new class", within_s=300)
+        assert devices() == expected["devices"]
+        assert trained() == expected["trained"]
+        assert pictures_by_class(http) == expected["classes"] | {"owl": 6}
+
+    shutil.copy(owl, probe / "9-owl.png")
+    for name, rung in rungs.items():
+        slot = current_slot(tmp_path / name)
+        assert slot["precision"] == rung
+        assert slot["version"] > max(expected["versions"])
+        assert answers(probe, "--state", tmp_path / name) == [*expected["answers"], "owl"]
+
+
+def test_a_camera_keeps_its_questions_labels_and_history(tmp_path: Path) -> None:
+    expected = unpack("b8b41eab/ladder.tar.xz", tmp_path)
+    with stored_camera(tmp_path, tmp_path / "frame.png", list(expected["seen"].values())) as page:
+        regions = page("now")["regions"]
+        assert {each["region"]: [each["question"], each["box"]] for each in regions} == expected["regions"]
+        for question, history in expected["history"].items():
+            classes = page("classes", question=question)["classes"]
+            assert {each["name"]: each["pictures"] for each in classes} == expected["labels"][question]
+            visits = page("history", question=question, count="100")["visits"]
+            stored_visits = visits[-len(history) :]  # the newest come first
+            assert [[visit["seen"], visit["label"]] for visit in stored_visits] == history
+
+
+def unpack(name: str, folder: Path) -> dict[str, Any]:
+    """Unpack a stored pretrained fleet, and return what must be found in it."""
+    with tarfile.open(COMPATIBILITY / name) as archive:
+        archive.extractall(folder, filter="data")
+    use_free_ports(folder, "fleet")
+    return json.loads((folder / "expected.json").read_text())
+
+
+def stored_agent(folder: Path, name: str, aggregator: str) -> AbstractContextManager[object]:
+    own = ("--device", name, "--data", folder / f"{name}-pictures", "--meter", "none")
+    return agent(folder / name, "--aggregator", aggregator, *own)
+
+
+def label_owls(folder: Path) -> Path:
+    """Give the device `kitchen` six pictures of a new class, and return one of them."""
+    owls = folder / "kitchen-pictures" / "owl"
+    owls.mkdir()
+    for number in range(6):
+        Image.new("RGB", (64, 64), (250, 10 * number, 250)).save(owls / f"{number}.png")
+    return owls / "3.png"
+
+
+def pictures_by_class(http: httpx.Client) -> dict[str, int]:
+    return {each["name"]: each["pictures"] for each in http.get("/api/v1/classes").json()["classes"]}
+
+
+def current_slot(state: Path) -> dict[str, Any]:
+    return json.loads((state / "models" / "slots.json").read_text())[0]
+
+
+def knows(state: Path, name: str) -> bool:
+    """Whether the model that a device runs has this class."""
+    file = state / "models" / f"{current_slot(state)['digest']}.onnx"
+    return any(f'"{name}"' in value for value in metadata(session_of(file.read_bytes())).values())
+
+
+@contextmanager
+def stored_camera(folder: Path, frame: Path, seen: list[str]) -> Iterator[Callable[..., dict[str, Any]]]:
+    """Run the stored camera until its regions answer `seen`. Yield a function that reads its page with the old key."""
     headers = {"Authorization": f"Bearer {(folder / 'page-key').read_text().strip()}"}
     own = ("--device", "door", "--state", folder / "door", "--data", folder / "door-pictures", "--port", "0")
-    with Children(folder) as children, NetworkCamera(Image.open(folder / "probe" / "4-900.png")) as source:
+    with Children(folder) as children, NetworkCamera(Image.open(frame)) as source:
         arguments = map(str, ("camera", source.snapshot, "--config", folder / "door.toml", *own))
         camera = children.start("camera", "bitfleet-edge", *arguments)
         camera.until(lambda: "page is at" in camera.log.read_text(), "the page is up", 120)
         url = re.search(r"page is at (http://[\d.:]+)", camera.log.read_text())[1]
 
-        def now() -> dict[str, Any]:
-            return httpx.get(f"{url}/now", headers=headers, trust_env=False).json()
+        def page(route: str, **values: str) -> dict[str, Any]:
+            return httpx.get(f"{url}/{route}", params=values, headers=headers, trust_env=False).json()
 
-        camera.until(lambda: now()["regions"][0].get("seen") == "dog", "it sees the dog", 120)
-        return now()
+        camera.until(lambda: [each.get("seen") for each in page("now")["regions"]] == seen, f"it sees {seen}", 120)
+        yield page
 
 
-def answers(folder: Path, device: str) -> list[str]:
-    command = [*COMMAND, "infer", folder / "probe", "--state", folder / device, "--json"]
+def answers(pictures: Path, *model: str | Path) -> list[str]:
+    command = [*COMMAND, "infer", pictures, *model, "--json"]
     ran = subprocess.run(command, env=ENVIRONMENT, capture_output=True, text=True, check=True)
     return [row["class"] for row in map(json.loads, ran.stdout.splitlines()) if "class" in row]
 
