@@ -41,8 +41,8 @@ def install(state: Path, *names: str, seed: int = 0) -> None:
 
 def picture(colour: str, number: int = 0) -> Image.Image:
     ground = Image.new("RGB", (160, 120), COLOURS[colour])
-    fruit = photographs("food/fruit")
-    with Image.open(fruit[number % len(fruit)]) as stamp:
+    flowers = photographs("flower")
+    with Image.open(flowers[number % len(flowers)]) as stamp:
         cut = stamp.convert("RGBA").resize((30, 30))
     ground.paste(cut, (7 * number % 130, 45), cut)
     return ground

@@ -50,7 +50,8 @@ from protocol.wire.signing import SigningKey, VerifyKey
 pytestmark = pytest.mark.processes
 BACKBONE = sha256(b"layers").digest()
 FLEET = ("flowers", "fruit", "birds")
-KINDS = {"birds": "animals/birds", "flowers": "plants/flowers", "fruit": "food/fruit"}
+KINDS = {"birds": "pagoda", "flowers": "flower", "fruit": "parcel"}
+"""The subject whose photographs stand in for each class."""
 W8A8 = Precision.parse("W8A8")
 MANY = 2000
 """Enough pictures that evaluating a model takes seconds."""

@@ -16,17 +16,18 @@ from support.servers.mqtt_client import MqttClient
 from support.servers.programs import needs
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(600)]
-SHARES = {"nobody": 0.3, "badger": 0.35, "bird": 0.35}
+SHARES = {"nobody": 0.3, "parcel": 0.35, "person": 0.35}
 PICTURES = 40
 
 
 def garden(left: int, seed: int) -> Scenes:
     whole = park()
-    return Scenes([whole.crop((left + at, 260, left + at + 200, 427)) for at in range(0, 60, 3)], seed, (0.2, 0.3))
+    backgrounds = [whole.crop((left + at, 260, left + at + 200, 427)) for at in range(0, 60, 3)]
+    visitors = {name: photographs(name)[:3] for name in ("parcel", "person")}
+    return Scenes(backgrounds, seed, (0.2, 0.3), visitors)
 
 
 def test_a_second_home_without_labels_answers_after_the_next_round(tmp_path: Path) -> None:
-    photographs("animals/birds")
     needs("mosquitto")
     first, second = garden(320, 1), garden(380, 2)
     (tmp_path / "broker").mkdir()
@@ -53,15 +54,15 @@ def test_a_second_home_without_labels_answers_after_the_next_round(tmp_path: Pat
         def is_announced(name: str) -> bool:
             return [json.loads(each)["seen"] for each in assistant.on("bitfleet-camera/yard/seen")[-1:]] == [name]
 
-        for name in ("badger", "nobody", "bird"):
+        for name in ("parcel", "nobody", "person"):
             other.show(second.one(name, night=0))
             yard.until(lambda name=name: is_announced(name), f"{name} is announced")
 
-        german = {"badger": "Dachs", "bird": "Vogel"}
+        german = {"parcel": "Paket", "person": "Besuch"}
         names = fleet.api.get("/api/v1/classes")["names"]  # in the order in which the fleet heard of them
         fleet.api.put("/api/v1/classes", {"names": [german.get(name, name) for name in names]})
-        yard.until(lambda: is_announced("Vogel"), "the fleet's new name is used")
-        expect(page.locator("#accuracy")).to_contain_text("'Vogel'")
+        yard.until(lambda: is_announced("Besuch"), "the fleet's new name is used")
+        expect(page.locator("#accuracy")).to_contain_text("'Besuch'")
 
         token = (fleet.state / "admin-token").read_text().strip()
         page.goto(f"{fleet.api.url}/devices/yard")
@@ -75,9 +76,8 @@ def test_a_second_home_without_labels_answers_after_the_next_round(tmp_path: Pat
 
 
 def test_a_camera_starts_alone_with_two_questions_and_later_teaches_a_second_home(tmp_path: Path) -> None:
-    photographs("animals/birds")
     scenes = garden(320, 3)
-    kinds = [(name, light) for name in ("badger", "nobody") for light in ("day", "night")]
+    kinds = [(name, light) for name in ("parcel", "nobody") for light in ("day", "night")]
     frames = [Frame(name, light, scenes.one(name, night=light == "night")) for name, light in kinds * 11]
     with (
         Journey(tmp_path, {"precisions": ["W8A8"], "gather_s": 0.0, "training_share": 0.0}) as fleet,

@@ -16,7 +16,7 @@ import pytest
 from bitfleet.demo import cli
 from bitfleet.demo.photo_demo import described
 from bitfleet.samples import handwritten
-from support.inputs.photographs import photographs
+from support.inputs.photographs import SUBJECTS, photographs
 
 DEMO = Path(cli.__file__)
 
@@ -63,12 +63,12 @@ def test_the_demo_runs_to_its_end_and_leaves_no_process(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_photographs_start_from_a_pretrained_network(tmp_path: Path) -> None:
     """Uses the same network that users download."""
-    for kind in ("animals/birds", "food/fruit", "plants/flowers", "town/roadsigns"):
-        (tmp_path / "pictures" / Path(kind).name).mkdir(parents=True)
+    for kind in SUBJECTS:
+        (tmp_path / "pictures" / kind).mkdir(parents=True)
         for file in photographs(kind):
-            (tmp_path / "pictures" / Path(kind).name / file.name).symlink_to(file)
+            (tmp_path / "pictures" / kind / file.name).symlink_to(file)
     for number in range(8):  # enough for some to be held back, and some to go to devices
-        (tmp_path / "pictures" / "birds" / f"damaged-{number}.jpg").write_bytes(b"\xff\xd8\xff")
+        (tmp_path / "pictures" / "flower" / f"damaged-{number}.jpg").write_bytes(b"\xff\xd8\xff")
     command = [sys.executable, str(DEMO), "--data", str(tmp_path / "pictures"), "--devices", "2"]
     command += ["--json", str(tmp_path / "result.json")]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)

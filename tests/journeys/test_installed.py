@@ -34,8 +34,8 @@ class User:
         kept = {name: value for name, value in os.environ.items() if not name.startswith(("BITFLEET", "PYTHON"))}
         own = {"BITFLEET_STATE": "kept/aggregator", "BITFLEET_VERSION": VERSION}
         self.environment = kept | QUICKLY | own | {"PATH": f"{folder}/venv/bin:/usr/sbin:/usr/bin:/bin"}
-        link(folder / "pictures", {"bird": photographs("animals/birds"), "fruit": photographs("food/fruit")[1:]})
-        (folder / "photo.jpg").symlink_to(photographs("food/fruit")[0])
+        link(folder / "pictures", {"person": photographs("person"), "flower": photographs("flower")[1:]})
+        (folder / "photo.jpg").symlink_to(photographs("flower")[0])
 
     def types(self, command: str, code: int = 0) -> str:
         ran = subprocess.run(
@@ -48,7 +48,7 @@ class User:
         assert self.types("python -c 'import torch'", code=1)
         assert f"{self.folder}/venv" in self.types("python -c 'import bitfleet; print(bitfleet.__file__)'")
         assert "chosen" in self.types("bitfleet learn pictures")
-        assert "\tfruit " in self.types("bitfleet classify photo.jpg")
+        assert "\tflower " in self.types("bitfleet classify photo.jpg")
         assert "W8A8, batch 1" in self.types("bitfleet measure --quick --windows 2 --seconds 0.1")
         demo = "bitfleet demo --data digits --width 0.0625 --devices 1 --rounds 1 --precisions W8A8 --keep kept"
         assert "Results by device" in self.types(demo)
@@ -68,7 +68,7 @@ class User:
                 (self.folder / "examples.py").write_text(
                     "\n".join(each.text for each in blocks("docs/python.md", "python"))
                 )
-                assert "fruit" in self.types("python examples.py")
+                assert "flower" in self.types("python examples.py")
                 image = card(self.folder / "pi.img", PI_OS, megabytes=128)
                 (self.folder / "card").write_bytes(image.read_bytes()[::-1])
                 self.types("bitfleet flash card pi.img card --device pi --allow-loopback --yes")

@@ -48,7 +48,8 @@ JOB = PLAIN_JOB | {
     "min_devices": 3,
     "deadline_s": 300.0,
 }
-KINDS = {"birds": "animals/birds", "flowers": "plants/flowers", "fruit": "food/fruit"}
+KINDS = {"birds": "pagoda", "flowers": "flower", "fruit": "parcel"}
+"""The subject whose photographs stand in for each class."""
 NETWORK = resnet18(width=0.0625, stem="3x3", input_shape=(3, 32, 32), classes=4)
 SOLVED = {"classes": list(KINDS), "classifier": "solved", "precisions": ["W8A8"]}
 PIECE = 24

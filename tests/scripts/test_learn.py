@@ -28,13 +28,13 @@ from support.servers.programs import needs
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(400)]
 BITFLEET = Path(sys.executable).with_name("bitfleet")
-KINDS = {"bird": "animals/birds", "fruit": "food/fruit", "sign": "town/roadsigns"}
+KINDS = ("flower", "pagoda", "person")
 
 
 @pytest.fixture(scope="module")
 def home(tmp_path_factory: pytest.TempPathFactory) -> Path:
     home = tmp_path_factory.mktemp("home")
-    link(home / "pictures", {name: photographs(kind) for name, kind in KINDS.items()})
+    link(home / "pictures", {name: photographs(name) for name in KINDS})
     write_network(home / "small")
     return home
 
@@ -99,13 +99,13 @@ def serving(folder: Path, *options: object, in_terminal: bool = False) -> Iterat
 def test_two_commands_give_the_answer_beside_a_users_own_modules(home: Path, model, tmp_path: Path) -> None:
     for name in ("export.py", "protocol.py"):
         (tmp_path / name).write_text("raise SystemExit('it was run')")
-    assert "bitfleet learn FOLDER" in typed(tmp_path, "classify", photographs("food/fruit")[0], code=1)
+    assert "bitfleet learn FOLDER" in typed(tmp_path, "classify", photographs("flower")[0], code=1)
     shown = typed(tmp_path, "learn", home / "pictures", "--start", home / "small")
     assert re.search(r"W8A8 +32 .* chosen", shown)
     assert len(re.findall(r"(?m)^W\dA\d", shown)) == len(model.rungs) > 2
     assert "not known yet" in shown
     assert (tmp_path / "model.onnx").read_bytes() == model.export(tmp_path / "api.onnx").read_bytes()
-    answer = json.loads(typed(tmp_path, "classify", file := photographs("food/fruit")[0], "--json").splitlines()[0])
+    answer = json.loads(typed(tmp_path, "classify", file := photographs("flower")[0], "--json").splitlines()[0])
     assert (answer["class"], answer["confidence"]) == (model(file).label, model(file).confidence)
     assert typed(tmp_path, "measure", "--quick", "--windows", "2", "--seconds", "0.05").count("W8A8, batch 1 ") == 1
 
@@ -121,18 +121,18 @@ def test_a_fleet_of_one_has_the_same_bits_and_gets_a_second_job(home: Path, mode
         assert served.read_bytes() == model.export(tmp_path / "learned.onnx").read_bytes()
         until(lambda: "similar pictures" in fleet.status().accuracy)
         assert re.search(r"\d+ of \d+ pictures right", model.accuracy.summary)[0] in fleet.status().accuracy
-        assert "version 1" in typed(tmp_path, "classify", photographs("food/fruit")[0])
+        assert "version 1" in typed(tmp_path, "classify", photographs("flower")[0])
         assert "W8A8.onnx" in typed(tmp_path, "export")
 
         line = re.search(r"bitfleet (run .*) --data", typed(tmp_path, "job", "add", "door"))[1].split()
-        link(tmp_path / "door", {"parcel": photographs("food/fruit"), "nobody": photographs("plants/flowers")})
+        link(tmp_path / "door", {"parcel": photographs("parcel"), "nobody": photographs("pagoda")})
         command = [BITFLEET, *line, "--data", "door", "--device", "door"]
         with subprocess.Popen(command, cwd=tmp_path, env=environment(tmp_path), stderr=subprocess.DEVNULL) as agent:
             try:
                 until(lambda: any(each.id == "door" and each.version for each in fleet.devices()))
             finally:
                 agent.terminate()
-        assert (fleet.model("door").classes, fleet.model(device.id).classes) == (("nobody", "parcel"), tuple(KINDS))
+        assert (fleet.model("door").classes, fleet.model(device.id).classes) == (("nobody", "parcel"), KINDS)
         assert log.read_text().count("quantizing the network") == 1
     with serving(tmp_path, *options) as log:
         fleet = bitfleet.connect()
@@ -166,7 +166,7 @@ def test_a_link_signs_in_once_the_page_adds_a_job_and_the_line_joins(home: Path,
 
 
 def test_a_file_an_image_and_an_array_get_the_same_answer(model, tmp_path: Path) -> None:
-    with Image.open(photographs("food/fruit")[0]) as stamp:
+    with Image.open(photographs("flower")[0]) as stamp:
         (image := stamp.convert("RGB")).save(file := tmp_path / "a.png")
     answer = model.classify(file)
     assert answer == model.classify(image) == model.classify(np.asarray(image)) == model.classify(str(file))
@@ -231,7 +231,7 @@ def test_training_runs_and_is_reported(home: Path, model, tmp_path: Path, caplog
     ],
 )
 def test_unusable_pictures_are_explained(home: Path, files, message, tmp_path: Path) -> None:
-    for name, photograph in zip(files, photographs("food/fruit"), strict=False):
+    for name, photograph in zip(files, photographs("flower"), strict=False):
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_bytes(b"" if "broken" in name else photograph.read_bytes())
     with pytest.raises(bitfleet.Error, match=message):
@@ -239,13 +239,13 @@ def test_unusable_pictures_are_explained(home: Path, files, message, tmp_path: P
 
 
 def test_pictures_that_arrive_meanwhile_are_learned_too(home: Path, tmp_path: Path) -> None:
-    link(tmp_path, {name: photographs(KINDS[name])[:6] for name in ("bird", "fruit")})
+    link(tmp_path, {name: photographs(name)[:6] for name in ("flower", "pagoda")})
 
     def add_a_class(step: str, _: float | None) -> None:
-        if step.startswith("measuring") and not (tmp_path / "sign").exists():
-            link(tmp_path, {"sign": photographs(KINDS["sign"])[:6]})
+        if step.startswith("measuring") and not (tmp_path / "person").exists():
+            link(tmp_path, {"person": photographs("person")[:6]})
 
-    assert bitfleet.learn(tmp_path, start=home / "small", progress=add_a_class).classes == tuple(KINDS)
+    assert bitfleet.learn(tmp_path, start=home / "small", progress=add_a_class).classes == KINDS
 
 
 def test_problems_that_would_come_last_are_reported_first(home: Path, tmp_path: Path) -> None:

@@ -28,6 +28,7 @@ def test_a_part_keeps_the_figures_of_other_parts(tmp_path, monkeypatch):
     path = tmp_path / "privacy.json"
     write(path, "reproduce/privacy", [measured("network.10.8", 44.0, "%")], wall_s=1, packages=())
     monkeypatch.setattr(sys, "argv", ["privacy", "--part", "pictures", "--json", str(path)])
+    monkeypatch.setattr("reproduce.reconstruction.DATA", "digits")
     monkeypatch.setattr("reproduce.reconstruction.ITERATIONS", 60)
     monkeypatch.setattr("reproduce.reconstruction.TRIES", 1)
     monkeypatch.setattr("reproduce.reconstruction.SHOWN", (1,))

@@ -1,7 +1,7 @@
 """Pictures of a fixed camera with known labels: photographs of animals, pasted on a background, by day and night.
 
-The animals come from Debian's package tuxpaint-stamps-default. The benchmark's backgrounds come from the film of a
-real fixed camera, vtest.avi in Debian's package opencv-doc, in which people walk by.
+The benchmark's animals come from Debian's package tuxpaint-stamps-default, and its backgrounds from the film of a real
+fixed camera, vtest.avi in Debian's package opencv-doc, in which people walk by. Tests bring their own of both.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -21,12 +21,14 @@ BESIDE: Final = (330, 320, 636, 576)
 SQUARE: Final = (400, 40, 730, 316)
 """Parts of the film that do not overlap, as left, top, right and bottom."""
 NOBODY: Final = "nobody"
+_MAMMALS: Final = STAMPS / "animals/mammals"
+_BIRDS: Final = STAMPS / "animals/birds"
 ANIMALS: Final = {
-    "dog": ("animals/mammals/dogs/dog", "animals/mammals/dogs/dingo"),
-    "fox": ("animals/mammals/dogs/fox",),
-    "rabbit": ("animals/mammals/rodents/rabbit", "animals/mammals/rodents/rabbit-2"),
-    "bird": ("animals/birds/magpie", "animals/birds/crow", "animals/birds/pigeon"),
-    "badger": ("animals/mammals/badger",),
+    "dog": (_MAMMALS / "dogs/dog.png", _MAMMALS / "dogs/dingo.png"),
+    "fox": (_MAMMALS / "dogs/fox.png",),
+    "rabbit": (_MAMMALS / "rodents/rabbit.png", _MAMMALS / "rodents/rabbit-2.png"),
+    "bird": (_BIRDS / "magpie.png", _BIRDS / "crow.png", _BIRDS / "pigeon.png"),
+    "badger": (_MAMMALS / "badger.png",),
 }
 SHARES: Final = {NOBODY: 0.5, "dog": 0.15, "fox": 0.06, "rabbit": 0.1, "bird": 0.14, "badger": 0.05}
 NEAR: Final = (0.06, 0.3)
@@ -46,8 +48,8 @@ def film(path: Path, box: tuple[int, int, int, int]) -> list[Image.Image]:
         return [Image.fromarray(frame.to_ndarray(format="rgb24")).crop(box) for frame in frames]
 
 
-def stamps_in(*folders: str) -> list[str]:
-    return [f"{folder}/{file.stem}" for folder in folders for file in sorted((STAMPS / folder).glob("*.png"))]
+def stamps_in(*folders: str) -> list[Path]:
+    return [file for folder in folders for file in sorted((STAMPS / folder).glob("*.png"))]
 
 
 def jpeg(picture: Image.Image) -> bytes:
@@ -64,7 +66,7 @@ class Scenes:
         backgrounds: Sequence[Image.Image],
         seed: int,
         sizes: tuple[float, float] = NEAR,
-        animals: Mapping[str, Sequence[str]] = ANIMALS,
+        animals: Mapping[str, Sequence[Path]] = ANIMALS,
     ) -> None:
         self._backgrounds, self._sizes, self._animals = backgrounds, sizes, animals
         self._rng = np.random.default_rng(seed)
@@ -77,7 +79,8 @@ class Scenes:
     def one(self, name: str, night: float = NIGHT) -> Image.Image:
         picture = self._backgrounds[int(self._rng.integers(len(self._backgrounds)))].copy()
         if name != NOBODY:
-            self._paste(_animal(self._rng.choice(self._animals[name])), picture)
+            files = self._animals[name]
+            self._paste(_animal(files[self._rng.choice(len(files))]), picture)
         picture = picture.filter(ImageFilter.GaussianBlur(self._rng.uniform(0, 0.8)))
         if self._rng.random() < night:
             return self.lit(picture.convert("L").convert("RGB"), self._rng.uniform(0.35, 0.6), noise=10)
@@ -99,7 +102,7 @@ class Scenes:
 
 
 @cache
-def _animal(name: str) -> Image.Image:
-    with Image.open(STAMPS / f"{name}.png") as stamp:
+def _animal(file: Path) -> Image.Image:
+    with Image.open(file) as stamp:
         cut = stamp.convert("RGBA")
     return cut.crop(cut.getbbox())

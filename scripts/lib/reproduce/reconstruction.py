@@ -24,8 +24,9 @@ from aggregator.privacy.accountant import Noise
 from aggregator.settings.private import Private
 from protocol.privacy import votes
 
+DATA: Final = "fashion-mnist"
 SHOWN: Final = (0, 1, 4)
-"""Indices into the Fashion-MNIST test set."""
+"""Indices into the test set."""
 ITERATIONS: Final = 120
 TRIES: Final = 3
 """Each try starts from different noise. The attacker keeps the picture with the closest gradient."""
@@ -42,7 +43,7 @@ def draw(path: Path) -> tuple[float, float]:
     Returns the mean squared errors of both, with pixels from 0 to 1.
     """
     torch.manual_seed(0)
-    _, test = load_both("fashion-mnist", (1, 28, 28))
+    _, test = load_both(DATA, (1, 28, 28))
     network, rows, errors = _network(), [], []
     for number in SHOWN:
         truth = torch.from_numpy(test.pictures_NCHW[number : number + 1] / np.float32(255))

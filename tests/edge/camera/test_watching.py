@@ -8,7 +8,7 @@ import pytest
 from camera_support import caught_up, fill, learner_in, picture
 from cameras.scenes import Scenes
 from PIL import Image, ImageDraw
-from support.inputs.photographs import park
+from support.inputs.photographs import park, photographs
 
 from edge.camera.changes import Changes, is_blank
 from edge.camera.keeping import RETRY_S
@@ -21,10 +21,12 @@ GARDEN = park().resize((128, 96))
 
 
 def test_light_and_noise_are_no_change_but_a_small_visitor_is() -> None:
-    scenes, changes = Scenes([GARDEN], 0, (0.02, 0.02)), Changes()
+    visitors = {name: photographs(name) for name in ("flower", "parcel", "person")}
+    scenes = Scenes([GARDEN], 0, (0.02, 0.02), visitors)
+    changes = Changes()
     lights = 1 + 0.4 * np.sin(np.arange(300) / 300 * 2 * np.pi)
     assert sum(changes.has_changed(scenes.lit(GARDEN, 0.7 * light), 0) for light in lights) == 1
-    assert all(changes.has_changed(scenes.one(name, night=0), 0) for name in ("bird", "dog", "fox"))
+    assert all(changes.has_changed(scenes.one(name, night=0), 0) for name in visitors)
 
 
 def test_changed_and_hourly_pictures_are_kept_but_no_repeats(tmp_path: Path) -> None:

@@ -24,7 +24,8 @@ from protocol.networks import resnet18
 SHAPE = (3, 32, 32)
 NETWORK = resnet18(width=0.0625, input_shape=SHAPE, classes=3)
 FLEET = ("birds", "flowers", "fruit")
-KINDS = {"birds": "animals/birds", "flowers": "plants/flowers", "fruit": "food/fruit"}
+KINDS = {"birds": "pagoda", "flowers": "flower", "fruit": "parcel"}
+"""The subject whose photographs stand in for each class."""
 
 
 def write_model(path: Path, precision: str = "W8A8", seed: int = 1, **metadata: str) -> Path:
@@ -76,7 +77,7 @@ def expected(source: Path, model: Path) -> np.ndarray:
 def test_photographs_of_every_kind_have_the_features_that_the_model_gives(
     pictures: Path, model: Path, compute: Callable[..., tuple[Features, list[float]]]
 ) -> None:
-    photograph = Image.open(photographs("animals/mammals")[0]).convert("RGB")
+    photograph = Image.open(photographs("person")[0]).convert("RGB")
     photograph.convert("L").save(pictures / "birds" / "grey.jpg")
     photograph.resize((4000, 3000)).save(pictures / "birds" / "huge.jpg")
     photograph.resize((7, 5)).save(pictures / "birds" / "tiny.png")
@@ -171,7 +172,7 @@ def test_a_picture_in_two_classes_is_in_neither(
     pictures: Path, compute: Callable[..., tuple[Features, list[float]]]
 ) -> None:
     bird = min((pictures / "birds").iterdir())
-    shutil.copy(bird, pictures / "birds" / "again.png")
+    shutil.copy(bird, pictures / "birds" / "the same again.png")
     shutil.copy(bird, pictures / "fruit" / "bird.png")
     (pictures / "fruit" / "broken.png").write_bytes(b"no picture")
     features, _ = compute(pictures)
