@@ -24,7 +24,7 @@ from PIL import Image
 from support.inputs.foreign_networks import write_network
 from support.inputs.photographs import photographs
 from support.servers.chromium import chromium
-from support.servers.programs import needs
+from support.servers.programs import needs, needs_mosquitto
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(400)]
 BITFLEET = Path(sys.executable).with_name("bitfleet")
@@ -141,6 +141,7 @@ def test_a_fleet_of_one_has_the_same_bits_and_gets_a_second_job(home: Path, mode
         assert not re.search("code=|--token", log.read_text())
 
 
+@needs_mosquitto
 def test_a_link_signs_in_once_the_page_adds_a_job_and_the_line_joins(home: Path, tmp_path: Path) -> None:
     with serving(tmp_path, "--start", home / "small", "--tls", "on", in_terminal=True) as log:
         line = until(lambda: re.search(r"bitfleet run (.*) --data", log.read_text()))[1].split()

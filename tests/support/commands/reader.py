@@ -13,6 +13,7 @@ from typing import Final, Self
 
 import numpy as np
 from PIL import Image
+from support.servers.programs import needs
 
 from aggregator import ports
 from aggregator.storage.state_dir import read_endpoint
@@ -136,6 +137,8 @@ class Reader:
         return text
 
     def _start(self, kind: str, command: str) -> None:
+        if kind == "mosquitto" or "--tls on" in command:  # the embedded broker has no TLS
+            needs("mosquitto")
         for other in list(self._running):
             if _of_program(other).startswith(kind) and kind != "bitfleet-edge run":
                 self.stop(other)
