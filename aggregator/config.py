@@ -418,7 +418,7 @@ def _job(given: dict[str, Any], start: Path | None, prefix: str, stored: StoredJ
         job = defaults.fill(table, filling, lambda every: Job(**every), (ValueError, ProtocolError))
     except (ValueError, ProtocolError) as error:
         raise ConfigError(f"[{prefix.rstrip('.')}]: {error}") from error
-    return shared_job.without_ladder(job) if has_leaves else job
+    return job
 
 
 def _apply_features(table: dict[str, Any], prefix: str) -> bool:

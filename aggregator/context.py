@@ -19,6 +19,7 @@ from aggregator.leaves.client import RootClient
 from aggregator.leaves.registry import Leaves
 from aggregator.merge.global_model import ModelFiles
 from aggregator.mqtt.presence import Presence, Rival
+from aggregator.policy.reasons import Wait
 from aggregator.security.authority import DEVICE_DAYS
 from aggregator.security.duplicates import Duplicates
 from aggregator.security.keyring import Keyring
@@ -221,7 +222,7 @@ class JobContext:
         has_exports: whether no device is waiting for an export.
         failed_exports: versions and precisions that failed their check. They are not retried until a restart.
         tidied_after: the round after which this process last removed old files.
-        waits_for: why work on the ladder could not go on when the last round was planned, as a sentence.
+        waits: why work on the ladder could not go on when the policy was last asked.
     """
 
     fleet: FleetContext
@@ -244,9 +245,16 @@ class JobContext:
         self.failure: tuple[str, float] | None = None
         self._work: tuple[int, Future[Any]] | None = None
         self._working = Lock()
-        self.has_exports, self.tidied_after, self.waits_for = False, -1, ""
+        self.has_exports = False
+        self.tidied_after = -1
+        self.waits: tuple[Wait, ...] = ()
         if is_listed:
             self.fleet.jobs[self.name] = self
+
+    @property
+    def waits_for(self) -> str:
+        """The first of `waits` that a user should know, as a sentence. Empty if there is none."""
+        return next((str(wait) for wait in self.waits if not wait.is_routine), "")
 
     def in_background(self, number: int, work: Callable[[], T]) -> T:
         """Return the result of round `number`'s long work, or raise its error. The first call starts it.

@@ -5,7 +5,7 @@
     its quantized weights           quantized again
     an ONNX file                    exported again
     a solved classifier             solved again
-    trained weights                 the newest intact version is restored
+    trained weights                 a rung is trained again; from scratch, the newest intact version is restored
     files of the root, on a leaf    fetched again
     an optimizer's memory           the next round starts without it
 
@@ -26,7 +26,9 @@ from aggregator import retention, rounds
 from aggregator.context import FleetContext, JobContext
 from aggregator.errors import AggregatorError
 from aggregator.models import backbone, exports, ladder, quantizing, versions
+from aggregator.policy.reasons import Ending
 from aggregator.retention import Kind
+from aggregator.rounds import forgetting
 from aggregator.storage.blobs import BlobError
 from aggregator.storage.tables import MASKED, DeviceSums, Export, Model
 from export.errors import ExportError
@@ -169,7 +171,7 @@ def _drop(context: JobContext, row: Model) -> None:
     """Drop a version on trial. Its work is done again."""
     last = rounds.newest(context)
     if last is not None and last.base_version == row.version:
-        _tried(lambda: rounds.abort(context, LOST))
+        _tried(lambda: rounds.abort(context, LOST, Ending.SUPERSEDED))
     with context.store.transaction() as session:
         session.execute(update(Model).where(Model.version == row.version).values(on_trial=False))
 
@@ -182,7 +184,13 @@ def _rebuild_version(context: JobContext, row: Model, of_origin: Collection[str]
         )
         files = exports.of_version(session, row.version)
     if weights in damaged:
-        if weights not in of_origin and not _tried(lambda: _restore_older(context, row)):
+        if weights in of_origin:
+            return
+        if row.trained_in:
+            log.warning("the trained weights of version %d are damaged, and are trained again", row.version)
+            with context.store.transaction() as session:
+                forgetting.withdraw(session, row.trained_in[-1:])
+        elif not _tried(lambda: _restore_older(context, row)):
             yield weights, f"the trained weights of version {row.version}"
         return
     for file in files if damaged.isdisjoint(row.files) else ():  # otherwise a round solves the classifier again

@@ -25,8 +25,10 @@ from aggregator import rounds
 from aggregator.context import FleetContext, JobContext
 from aggregator.leaves.messages import RoundTerms
 from aggregator.models import backbone, base_models, ladder, ratings, versions
+from aggregator.rounds.kinds import paused_training, score
 from aggregator.rounds.paths import leaves, masked
 from aggregator.rounds.paths.direct import may_wait
+from aggregator.rounds.planning import terms_of
 from aggregator.storage import columns
 from aggregator.storage.blobs import BlobReader
 from aggregator.storage.disk_space import MB
@@ -162,6 +164,12 @@ def in_use(session: JobSession, context: JobContext | None) -> Files:
         found |= files
     if context is not None and context.fleet.root is not None and (state := context.fleet.root.state(context.name)):
         found = dict.fromkeys(state.digests, Kind.MODEL) | found  # fetched from the root, but not yet adopted
+    if (training := paused_training.under_way(session)) is not None:
+        found[terms_of(training).start] = Kind.MODEL
+        of_training = select(Update.digest).where(Update.round.in_(paused_training.numbers(training)))
+        found |= dict.fromkeys(session.scalars(of_training), Kind.UPDATE)
+    late_scores = select(Update.digest).where(score.unmerged({model.backbone for model in models}))
+    found |= dict.fromkeys(session.scalars(late_scores), Kind.UPDATE)
     current = newest_round(session)
     if current is not None:
         found |= {current.candidate: Kind.MODEL, current.memory: Kind.MEMORY, current.device_set: Kind.UPDATE}

@@ -41,6 +41,7 @@ from aggregator.monitoring.notifications import notifying
 from aggregator.mqtt.broker import BrokerUrl, Guard, open_broker
 from aggregator.mqtt.connection import Link
 from aggregator.rounds import kinds, leaf, new_features
+from aggregator.rounds.kinds import collected_sums
 from aggregator.rounds.paths import leaves
 from aggregator.security import secret_files
 from aggregator.settings import defaults
@@ -270,6 +271,7 @@ def _prepare(context: JobContext) -> None:
         new_features.move_if_asked(context)
     versions.prepare(context, context.start)
     classes.adopt_setting(context)
+    collected_sums.count_labels(context)
     ratings.record_settings(context)
     with context.store.reading() as session:
         for key in kinds.unread(context.job, defaults.noted(session, context.name)):

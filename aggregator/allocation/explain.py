@@ -4,6 +4,7 @@ Each energy figure is labelled as measured, modelled or predicted (see `options.
 """
 
 from collections.abc import Sequence
+from math import ceil, floor, log10
 
 from aggregator.allocation.limits import ENERGY, LATENCY, MEMORY, Limits, contradiction
 from aggregator.allocation.options import ROOM, STAY, Member, Option
@@ -89,7 +90,7 @@ def infeasible(member: Member, options: Sequence[Option], option: Option) -> str
     if against == (ENERGY,):
         return (
             f"nothing fits {figure(limits.j_per_day or 0.0)} J/day; {name} comes closest: {_sum(member, option)},"
-            f" so the smallest budget that works is {figure(option.j_per_day)} J/day"
+            f" so the smallest budget that works is {at_least(option.j_per_day)} J/day"
         )
     stated = " and ".join(f"{limit} of at most {_amount(limit, limits.by_name[limit])}" for limit in against)
     contradict = f"{stated} contradict each other" if len(against) > 1 else f"nothing satisfies {stated}"
@@ -109,6 +110,14 @@ def smallest(limits: Limits, options: Sequence[Option]) -> float | None:
 def figure(value: float, digits: int = 3) -> str:
     """Format a value with `digits` significant digits, or as an integer from 1,000 up."""
     return f"{value:,.0f}" if value >= 1000 else f"{value:.{digits}g}"
+
+
+def at_least(joules: float) -> str:
+    """Round up to three digits, without separators, so that the figure works when it is typed as a budget."""
+    if joules <= 0:
+        return "0"
+    step = 10.0 ** (floor(log10(joules)) - 2)
+    return f"{ceil(round(joules / step, 9)) * step:.12g}"
 
 
 def apart(one: float, other: float) -> tuple[str, str]:

@@ -5,7 +5,7 @@ from dataclasses import replace
 from typing import Final
 
 from aggregator.allocation.accuracy import PRIOR_FP32, Expected
-from aggregator.allocation.explain import figure
+from aggregator.allocation.explain import at_least, figure
 from aggregator.allocation.limits import ENERGY
 from aggregator.allocation.options import ROOM, STAY, Common, Member, Option, has_room, options_of
 from aggregator.allocation.rules import Decision, alternative_of
@@ -16,7 +16,8 @@ from protocol.model.rungs import needs_training
 
 UNMEASURED: Final = "devices have not measured its accuracy yet"
 UNTRAINED: Final = "devices have not trained it yet, and so few bits need that"
-PENDING: Final = frozenset({UNMEASURED, UNTRAINED})
+BEHIND: Final = "it has yet to learn the newest labels"
+PENDING: Final = frozenset({UNMEASURED, UNTRAINED, BEHIND})
 """Objections that go away by themselves when a device needs the rung."""
 
 
@@ -52,17 +53,20 @@ def with_others(
         barred=[alternative_of(member, each) | _why(objections[str(each.precision)]) for each in barred],
         wants=" ".join(str(each.precision) for each in wanted),
     )
-    pending = [each.j_per_day for each in barred if objections[str(each.precision)] in PENDING]
-    if pending and (smallest := choice.smallest_j_per_day):
-        choice |= DeviceChoice(smallest_j_per_day=min(smallest, *pending))
-    reason, exceeded = decision.reason, member.limits.broken(decision.option.needs)
-    if awaited := next((each for each in barred if each in wanted and not member.limits.broken(each.needs)), None):
+    awaited = next((each for each in barred if each in wanted and not member.limits.broken(each.needs)), None)
+    unmeasured = [each for each in barred if objections[str(each.precision)] == UNMEASURED]
+    if awaited is None and choice.smallest_j_per_day:  # a budget for such a rung has it made and measured
+        possible = (each.j_per_day for each in unmeasured if not needs_training(each.precision))
+        choice |= DeviceChoice(smallest_j_per_day=min([choice.smallest_j_per_day, *possible]))
+    reason = decision.reason
+    if awaited is not None:
         why = f"{awaited.precision} would fit, but {objections[str(awaited.precision)]}"
-        reason = (
-            f"{decision.option.precision} exceeds its {' and '.join(exceeded)}; {why}"
-            if exceeded
-            else f"{reason}; {why}"
-        )
+        if exceeded := member.limits.broken(decision.option.needs):
+            reason = f"{decision.option.precision} exceeds its {' and '.join(exceeded)}; {why}"
+        else:
+            reason = f"{reason}; {why}"
+        if ENERGY in exceeded:
+            reason += f"; a budget of {at_least(decision.option.j_per_day)} J/day would work now"
     return replace(decision, reason=reason, inputs=choice.stored)
 
 

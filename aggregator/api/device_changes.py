@@ -2,14 +2,14 @@
 
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
-from math import ceil, floor, isfinite, log10
+from math import isfinite
 from typing import Final
 
 from sqlalchemy import func, select
 from sqlalchemy.orm import Session
 
-from aggregator import classes, devices, quarantine
-from aggregator.allocation.explain import figure
+from aggregator import devices, quarantine
+from aggregator.allocation.explain import at_least, figure
 from aggregator.allocation.limits import ENERGY
 from aggregator.api.bulk_schemas import (
     Change,
@@ -36,7 +36,6 @@ from aggregator.tasks import mark_missed
 from protocol.cli.text import plural
 from protocol.model.rungs import parse_rung
 
-BATCH: Final = 100
 LARGE_LOSS: Final = 0.1
 """A loss of accuracy that deserves a warning: ten points."""
 NEWEST_FILES: Final = 100
@@ -45,7 +44,7 @@ PARTICIPATION: Final = {
     "quarantine": "The fleet stops learning from {}. Quarantined devices keep their model.",
     "release": "The fleet learns from {} again.",
     "revoke": "The fleet loses {}. The model keeps what it has learned.",
-    "forget": "The fleet loses {}. A solved classifier forgets these pictures; trained layers do not.",
+    "forget": "The fleet loses {}. A pretrained model forgets these pictures; one trained from scratch does not.",
 }
 
 
@@ -100,8 +99,8 @@ def apply(fleet: FleetContext, ids: Sequence[str], change: Change) -> ChangeAnsw
 
 def _in_batches(session: JobSession, rows: Sequence[Device]) -> Iterator[Device]:
     """Flush now and then: a flush per device is slow, and so is `JobSession.get` with thousands of pending rows."""
-    for begin in range(0, len(rows), BATCH):
-        yield from rows[begin : begin + BATCH]
+    for begin in range(0, len(rows), placing.BATCH):
+        yield from rows[begin : begin + placing.BATCH]
         session.flush()
 
 
@@ -186,11 +185,7 @@ def _set_budget(session: JobSession, fleet: FleetContext, rows: Sequence[Device]
 def _set_group(session: JobSession, fleet: FleetContext, rows: Sequence[Device], group: str) -> None:
     for row in rows:
         row.group = group
-    moved = [row for row in rows if placing.place(session, fleet, row)]
-    for row in _in_batches(session, _choose(session, fleet, moved)):
-        context = placing.enter(session, fleet, row)
-        exports.offer_model(session, context, row)
-        classes.send_class_names(session, context, row)
+    placing.welcome(session, fleet, [row for row in rows if placing.place(session, fleet, row)])
 
 
 def _change_one(session: JobSession, context: JobContext, row: Device, change: Change) -> None:
@@ -321,14 +316,14 @@ def _outcome(same: Sequence[Effect]) -> Iterator[str]:
         energy = _range(each.awaited for each in same)
         yield f"{_weights(awaited)} fits with {energy} J/day, and is used once devices have measured it."
     if better:
-        needed = _rounded_up(max(each.better.j_per_day for each in same if each.better))
+        needed = at_least(max(each.better.j_per_day for each in same if each.better))
         gain = "" if better.accuracy is None else f" ({_accuracy(better)})"
         yield f"The next better precision, {better.precision}{gain}, needs {needed} J/day."
 
 
 def _warnings(effects: Sequence[Effect]) -> Iterator[str]:
     if unfit := [each for each in effects if each.needs_j_per_day]:
-        needed = _rounded_up(max(each.needs_j_per_day or 0.0 for each in unfit))
+        needed = at_least(max(each.needs_j_per_day or 0.0 for each in unfit))
         yield f"No precision fits the budget of {_names(unfit)}. The smallest budget that works is {needed} J/day."
     if harmed := [each for each in effects if _loss(each.before, each.after) > LARGE_LOSS]:
         yield f"Accuracy falls by more than {100 * LARGE_LOSS:.0f} points on {_names(harmed)}."
@@ -353,9 +348,3 @@ def _accuracy(choice: Choice) -> str:
 def _range(choices: Iterable[Choice | None]) -> str:
     joules = [each.j_per_day for each in choices if each]
     return "–".join(dict.fromkeys((figure(min(joules)), figure(max(joules)))))
-
-
-def _rounded_up(joules: float) -> str:
-    """Three digits without separators, so that the figure works as a budget."""
-    step = 10.0 ** (floor(log10(joules)) - 2)
-    return f"{ceil(round(joules / step, 9)) * step:.12g}"

@@ -11,6 +11,7 @@ from aggregator.api.bulk_schemas import Release, Revoke, SetBudget, SetGroup, Se
 from aggregator.context import LOG_WAIT_S, FleetContext, JobContext
 from aggregator.errors import CommandRefused, Fault
 from aggregator.members import labels, placing
+from aggregator.policy.reasons import Ending
 from aggregator.rounds import forgetting
 from aggregator.storage import outbox
 from aggregator.storage.blobs import BlobError
@@ -119,14 +120,14 @@ def abort_round(context: JobContext) -> int:
     current = rounds.newest(context)
     if current is None or RoundState.ABORTED not in rounds.MOVES[current.state]:
         raise CommandRefused(Fault.CONFLICT, "no round is running: there is nothing to abort")
-    rounds.abort(context, "aborted by the operator")
+    rounds.abort(context, "aborted by the operator", Ending.ABORTED_BY_OPERATOR)
     return current.number
 
 
 def go_back(context: JobContext, version: int) -> int:
     """Make an older version of the model the current one, and return its new number; a running round is aborted."""
     try:
-        return rounds.roll_back(context, version, BY_OPERATOR)
+        return rounds.roll_back(context, version, BY_OPERATOR, Ending.RESTORED_BY_OPERATOR)
     except KeyError as error:
         raise CommandRefused(Fault.NOT_FOUND, f"model version {version} is not known") from error
     except BlobError as error:
@@ -135,6 +136,11 @@ def go_back(context: JobContext, version: int) -> int:
         raise CommandRefused(
             Fault.CONFLICT, "a new version is being sent to the devices: try again in a moment"
         ) from error
+
+
+def reset_model(context: JobContext) -> list[str]:
+    """Return all rungs to the pretrained network, and name those that were trained."""
+    return rounds.reset(context)
 
 
 def prune(fleet: FleetContext) -> tuple[int, int]:

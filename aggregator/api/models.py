@@ -21,6 +21,7 @@ from aggregator.health import Kind, incidents
 from aggregator.health.incidents import Incident
 from aggregator.models import evaluation, ratings
 from aggregator.models.evaluation import Evaluation
+from aggregator.policy.reasons import Ending
 from aggregator.rounds import gate
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Export, Model, Round
@@ -98,6 +99,9 @@ class ModelView(BaseModel):
     digest: str
     made_at: float
     rung: str = Field(default="", description="the lower rung that it belongs to; empty for the job's main model")
+    coverage: dict[str, int] = Field(default={}, description="the pictures behind a solved classifier, by class")
+    missing: dict[str, int] = Field(default={}, description="learned pictures that it lacks, by the absent device")
+    trained_in: list[int] = Field(default=[], description="the rounds that trained the layers of a pretrained network")
     exports: list[ExportView]
     evaluation: EvaluationView | None = Field(default=None, description="null if no device evaluated it")
 
@@ -108,6 +112,19 @@ class UndoAnswer(BaseModel):
     restored: int | None = Field(description="the version that is current again; null if no rollback was needed")
     version: int | None = Field(description="its new number")
     quarantined: list[str]
+
+
+class RestoreAnswer(RoundAnswer):
+    """The round that records a rollback."""
+
+    is_solved: bool = Field(default=False, description="only layers are restored; the classifier has today's pictures")
+    is_pending: bool = Field(default=False, description="devices get those layers once they have sent sums for them")
+
+
+class ResetAnswer(BaseModel):
+    """The result of a reset."""
+
+    rungs: list[str] = Field(description="those that were trained, and go back to the pretrained network")
 
 
 class LearningPoint(BaseModel):
@@ -289,13 +306,22 @@ def network(api: ApiDep, digest: str) -> NetworkTable:
 
 
 @writing.post("/models/{version}/restore", responses=MISSING, response_model_exclude_defaults=True)
-def restore(api: JobApiDep, version: Number) -> RoundAnswer:
+def restore(api: JobApiDep, version: Number) -> RestoreAnswer:
     """Make an older version of the model the current one; a round that is running is aborted."""
     number = api.job_command(fleet_commands.go_back, version)
     with api.context.store.reading() as session:
         before = session.get(Round, number - 1)
-    aborted = before is not None and before.note == rounds.aborted_for(version)
-    return RoundAnswer(round=number, aborted=number - 1 if aborted else 0)
+        is_pending = not session.get_one(Model, number).released
+    aborted = before is not None and before.ending == Ending.ABORTED_FOR_RESTORE
+    return RestoreAnswer(
+        round=number, aborted=number - 1 if aborted else 0, is_solved=api.context.job.solves, is_pending=is_pending
+    )
+
+
+@writing.post("/models/reset", name="reset_model", responses=MISSING)
+def reset(api: JobApiDep) -> ResetAnswer:
+    """Return all rungs to the pretrained network. Their training cannot be restored afterwards."""
+    return ResetAnswer(rungs=api.job_command(fleet_commands.reset_model))
 
 
 @writing.post("/accuracy/undo", name="undo_fall", responses=MISSING)

@@ -2,9 +2,7 @@
 
 from collections import Counter
 from collections.abc import Collection, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
-from functools import lru_cache
 from typing import Any
 
 from sqlalchemy import ColumnElement, exists, func, or_, select
@@ -27,12 +25,9 @@ from aggregator.rounds import eligibility, kinds
 from aggregator.rounds.kinds import collected_sums, masked_solve, tune
 from aggregator.settings.job import TOP
 from aggregator.storage import columns
-from aggregator.storage.blobs import BlobReader
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, DeviceSums, Energy, Export, Model, Pause, RefusalCount, Round, Update
 from aggregator.tasks import newest_round
-from protocol.classifier import feature_sums
-from protocol.errors import RemoteProtocolError
 from protocol.wire.messages import Purpose, Status
 
 RECEIPTS_SHOWN = 50
@@ -201,25 +196,16 @@ def classes_view(session: Session, context: JobContext) -> ClassesView:
 
 def _pictures(session: Session, context: JobContext) -> Counter[int]:
     """Count the pictures per class in the feature sums that the classifier is solved from."""
-    joined, counts, newest = classes.joined(session), Counter[int](), versions.newest(session)
     if context.job.helpers:
         return masked_solve.pictures(session)
-    for sums in collected_sums.usable(session, newest) if newest else ():
-        with suppress(OSError, RemoteProtocolError):  # `aggregator.repair` replaces the file
-            for label, pictures in _labels(context.fleet.blobs, sums.digest) if not sums.doubt else ():
-                counts[joined.get(label, label)] += pictures
-    return counts
-
-
-@lru_cache(maxsize=10_000)
-def _labels(blobs: BlobReader, digest: str) -> tuple[tuple[int, int], ...]:
-    with blobs.path(digest).open("rb") as file:  # the header alone: all files together may have gigabytes
-        start = file.read(feature_sums.START_BYTES)
-        rows = feature_sums.read_header(start + file.read(int.from_bytes(start[-4:], "little")))[0].rows
+    joined = classes.joined(session)
     counts = Counter[int]()
-    for row in rows:
-        counts[row.label] += row.pictures
-    return tuple(counts.items())
+    if (newest := versions.newest(session)) is not None:
+        stored = select(DeviceSums.labels).where(collected_sums.is_usable(newest), DeviceSums.doubt == "")
+        for labels in session.scalars(stored):
+            for label, pictures in labels.items():
+                counts[joined.get(int(label), int(label))] += pictures
+    return counts
 
 
 def live(session: JobSession, context: JobContext) -> list[device_schemas.Live]:

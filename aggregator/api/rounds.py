@@ -60,6 +60,8 @@ class RoundView(BaseModel):
     deadline_at: float
     closed_at: float | None
     note: str
+    kind: str = Field(default="", description="train, calibrate, vote, solve, score, tune, make or restore")
+    ending: str = Field(default="", description="why it made no version, such as failed or paused; empty otherwise")
     tasks: dict[str, int] = Field(description="how many offers are in each state")
     update_bytes: int
     update_fp32_bytes: int

@@ -10,11 +10,11 @@ from sqlalchemy.orm import InstrumentedAttribute
 from aggregator import devices
 from aggregator.api import actions
 from aggregator.api.audit import AuditFilter
-from aggregator.api.fleet_commands import BY_OPERATOR
 from aggregator.api.members import AuditView
 from aggregator.api.paging import view
 from aggregator.context import JobContext
 from aggregator.models import evaluation, release
+from aggregator.policy.reasons import Ending
 from aggregator.storage.audit import DONE
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import MAIN, Audit, Device, Model, Round, RoundState
@@ -31,7 +31,7 @@ ACTIONS: Final = {
     DEVICES: ("revoke", "forget", "shut_out", "release", "set_group"),
     AGENTS: ("add_agent", "stop_agent", "resume_agent"),
     SETTINGS: ("change_settings", "name_classes", "change_class", "pause", "resume", "accept_fall"),
-    ROLLBACKS: ("go_back", "undo_fall", "restore_backup"),
+    ROLLBACKS: ("go_back", "reset_model", "undo_fall", "restore_backup"),
 }
 """Actions of the audit log, by kind of change."""
 KINDS: Final = {action: kind for kind, some in ACTIONS.items() for action in some}
@@ -121,7 +121,7 @@ def _together(
 
 def _rolled_back(session: JobSession) -> Iterator[Event]:
     """Yield automatic rollbacks. An operator's rollback is also a round, but it comes from the audit log."""
-    automatic = (Round.state == RoundState.ROLLED_BACK) & ~Round.note.endswith(BY_OPERATOR)
+    automatic = (Round.state == RoundState.ROLLED_BACK) & (Round.ending != Ending.RESTORED_BY_OPERATOR)
     rows = select(Round.number, func.coalesce(Round.closed_at, Round.opened_at), Round.note).where(automatic)
     for number, at, note in session.execute(rows.order_by(Round.number.desc()).limit(MOST)):
         yield Event(at, ROLLBACKS, f"Round {number}: {note}")

@@ -65,7 +65,8 @@ def choose_rungs(session: JobSession, context: JobContext) -> set[str]:
     job, found = context.job, set[str]()
     count = session.scalar(select(func.count()).where(devices.belongs(session))) or 1
     standings = ladder.standings(session, job)
-    shape = [(each.objection, each.rating and round(each.rating.accuracy / NOTICEABLE)) for each in standings.values()]
+    shape: list[object] = [each.rating and round(each.rating.accuracy / NOTICEABLE) for each in standings.values()]
+    shape += [(name, tuple(ladder.objections_for(standings, name).values())) for name in standings]
     if count > devices.PORTION and shape == context.chosen_for:
         return found
     least = {str(precision): job.min_per_precision for precision in job.precisions if job.min_per_precision}
@@ -146,19 +147,21 @@ def _on_ladder(
 ) -> Choices:
     """Choose among the rungs that devices may run. One that has none of the job's runs the top rung."""
     standings = ladder.standings(session, job)
-    objections = {name: each.objection for name, each in standings.items()}
+    objections = {runs: ladder.objections_for(standings, runs) for runs in {row.precision for row in rows}}
     measured = {name: each.rating.accuracy for name, each in standings.items() if each.rating}
     listed = [each for each in job.precisions if str(each) in standings or each == FP32]
     accuracy = rungs.expected(listed if TOP in listed else [TOP, *listed], ladder.credited(standings))
     common, members = _common(job, [*rows, *others], others, least, accuracy), {}
     for row in (row for row in rows if devices.knows_network(job, row) and devices.runnable(row, [TOP])):
-        usable = [each for each in devices.runnable(row, listed) if not objections.get(str(each))] or [TOP]
+        own = objections[row.precision]
+        usable = [each for each in devices.runnable(row, listed) if not own.get(str(each))] or [TOP]
         best_first = sorted(usable, key=lambda each: -accuracy[str(each)].accuracy)
         members[row.id] = _member(session, job, row, best_first)
     decided = _decided(job, common, list(members.values()))
     for row in (row for row in rows if row.id in decided):
         member = members[row.id]
-        decision = rungs.with_others(decided[row.id], common, member, devices.runnable(row, listed), objections)
+        runnable = devices.runnable(row, listed)
+        decision = rungs.with_others(decided[row.id], common, member, runnable, objections[row.precision])
         decided[row.id] = rungs.as_measured(decision, measured)
         if row.info.camera and devices.knows_rungs(row):
             decided[row.id] = rungs.with_pace(decided[row.id], member)

@@ -13,6 +13,7 @@ from rich.table import Table
 from rich.text import Text
 
 from aggregator.allocation.backends import described
+from aggregator.allocation.explain import at_least
 from aggregator.api.columns import Columns
 from aggregator.api.words import Json, ago, expected_accuracies, not_asked, presence, size
 from aggregator.commands.console import (
@@ -193,7 +194,7 @@ def _part(choice: DeviceChoice) -> list[Text]:
         lines.append(shown(f"in a round: {plural(choice.epochs, 'epoch')}, updates compressed with {choice.recipe}"))
     if not choice.feasible:
         least = choice.smallest_j_per_day
-        would = "" if least is None else f"; the smallest budget that works is {_joules(least)} J/day"
+        would = "" if least is None else f"; the smallest budget that works is {at_least(least)} J/day"
         lines.append(Text("its limits cannot be met", "red") + shown(would))
     return lines
 
@@ -262,8 +263,8 @@ def revoke(devices: DevicesArgument = None, *, bulk: Bulk) -> None:
 def forget(device: DeviceArgument, server: Server, as_json: JsonOption = False) -> None:
     """Remove a device and what the fleet learned from its pictures.
 
-    A solved classifier is solved again without the device. Trained layers keep what they learned, and the command tells
-    you if there are any.
+    The classifier is solved again without the device. Layers that it helped to train return to the pretrained network,
+    and are trained again. A model that was trained from scratch keeps what it learned.
 
     [bold]bitfleet-aggregator forget pi-kitchen[/bold]
     """
@@ -274,6 +275,8 @@ def _forgotten(device: str, answer: Json) -> str:
     said = [f"{device} is removed from the fleet."]
     if answer["pictures"]:
         said.append(f"The next version is made without its {plural(answer['pictures'], 'picture')}.")
+    if rungs := answer.get("rungs"):
+        said.append(f"It helped to train {', '.join(rungs)}: those layers return to the pretrained network.")
     if answer["trained_rounds"]:
         said.append(f"Layers that it helped to train in {plural(answer['trained_rounds'], 'round')} stay as they are.")
         if answer["before"] is not None:

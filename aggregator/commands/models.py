@@ -108,14 +108,34 @@ def restore(
 ) -> None:
     """Roll back: make an older version of the model the current one.
 
-    It gets a new number, and the versions in between are kept. A round that is running is aborted.
+    It gets a new number, and the versions in between are kept. A round that is running is aborted. A pretrained
+    fleet restores the version's layers, and solves the classifier from today's pictures.
 
     [bold]bitfleet-aggregator restore 7[/bold]
     """
     answer = server.post(query(f"/models/{version}/restore", job=job))
     if answer.get("aborted"):
         say(f"round {answer['aborted']} was running and is aborted")
-    say(f"version {version} is the current model again, as version {answer['round']}; devices fetch it now")
+    if answer.get("is_pending"):
+        say(f"the layers of version {version} are restored; devices get them with a classifier of today's pictures")
+    elif answer.get("is_solved"):
+        say(f"the layers of version {version} are in use already, and the classifier always has today's pictures")
+    else:
+        say(f"version {version} is the current model again, as version {answer['round']}; devices fetch it now")
+
+
+def reset(server: Server, job: JobOption = "main") -> None:
+    """Return all rungs to the pretrained network.
+
+    Classes and labels stay. The training cannot be restored afterwards; the fleet trains again on today's pictures,
+    unless training_share is 0.
+
+    [bold]bitfleet-aggregator reset[/bold]
+    """
+    if rungs := server.post(query("/models/reset", job=job))["rungs"]:
+        say(f"{', '.join(rungs)}: devices get the pretrained network as soon as they have sent sums for it")
+    else:
+        say("no trained layers are in use")
 
 
 def undo(server: Server, job: JobOption = "main") -> None:

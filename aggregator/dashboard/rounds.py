@@ -28,8 +28,8 @@ from aggregator.dashboard.parts import (
     table,
     when,
 )
+from aggregator.policy.reasons import Ending
 from aggregator.rounds import MOVES
-from aggregator.rounds.leaf import COUNTS_LATER
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Round, RoundState
 
@@ -62,8 +62,10 @@ def show(context: PageContext, view: View) -> None:
 
 
 def show_state(row: RoundView) -> None:
-    if COUNTS_LATER in row.note:
+    if row.ending == Ending.COUNTS_LATER:
         badge("accepted", "submitted late")
+    elif row.ending == Ending.PAUSED:
+        badge("accepted", "paused")
     else:
         badge(row.state, words.ROUNDS[row.state])
 

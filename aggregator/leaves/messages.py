@@ -36,6 +36,9 @@ class Version:
     held_out: str = ""
     trained: int = 0
     pictures: int = 0
+    rung: str = ""
+    scores: dict[str, Any] = field(default_factory=dict)
+    coverage: dict[str, int] = field(default_factory=dict)
 
     @property
     def digests(self) -> list[str]:
@@ -54,12 +57,14 @@ class RoundTerms:
         sums: identifies the feature sums that the classifier was solved from; empty until then.
         held_out: the digest of the held-out classifiers.
         method: the method for tuning the backbone; empty in other kinds of round.
-        objection: the reason, if the result is not released.
+        objection: unused; earlier releases stored it.
         pictures: the number of pictures per class in masked sums; empty if each device's sums are known.
         calibrates: whether devices only calibrate, without training.
         ladder: whether the round works on the ladder. Only the listed leaves take part in such a round.
         scored: the backbone whose accuracy is measured; empty in other kinds of round.
         rung, start, architecture, most_steps: what is tuned, from which model, with which network, and for how long.
+        first_round: the round in which this round of training began, before it was paused. 0 if it cannot pause.
+        only_merges: whether it merges the updates of the paused round, without asking devices.
         trained_pictures, trained_classes: the size of the fleet's data when it was tuned.
         trained: on a leaf, that of the version that the round has brought.
         solved: `Model.solved` of its classifier.
@@ -85,6 +90,8 @@ class RoundTerms:
     trained_classes: int = 0
     trained: int = 0
     solved: dict[str, Any] = field(default_factory=dict)
+    first_round: int = 0
+    only_merges: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,6 +129,8 @@ class JobState:
         classes: the fields of its `ClassList`; empty until the classes are decided.
         versions: the latest version and the latest one with files, in ascending order.
         root_key: the root's public key in hex, for verifying passes (`aggregator.leaves.passes`).
+        rungs, trials: the released versions of lower rungs, and the versions on trial.
+        training: the `first_round` of the training round that is open or paused; 0 for none.
         patches: the files that come as patches, each with the digests of its base and its patch.
     """
 
@@ -132,6 +141,9 @@ class JobState:
     round: RootRound | None
     root_key: str = ""
     patches: dict[str, tuple[str, str]] = field(default_factory=dict)
+    rungs: list[Version] = field(default_factory=list)
+    trials: list[Version] = field(default_factory=list)
+    training: int = 0
 
     @property
     def exchanged(self) -> set[str]:
@@ -141,7 +153,56 @@ class JobState:
     @property
     def digests(self) -> set[str]:
         """All files that leaves need."""
-        return {digest for each in (*self.versions, self.round) if each is not None for digest in each.digests}
+        parts = *self.versions, *self.rungs, *self.trials, self.round
+        return {digest for each in parts if each is not None for digest in each.digests}
+
+
+@dataclass(frozen=True, slots=True)
+class LeafBackbone:
+    """What a leaf could add to the `version` of a backbone.
+
+    Attributes:
+        news: how many devices have new sums for it; at least 1 if the leaf's total has changed.
+        unscored: how many devices have never measured it; `scorers`, how many could do so now.
+    """
+
+    version: int
+    news: int = 0
+    has_sums: bool = False
+    scorers: int = 0
+    unscored: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class TrainingProgress:
+    """The devices of a training round: those whose update awaits merging, and those still training, online or not.
+
+    `can_pause` says whether all of the latter go on when the round is paused.
+    """
+
+    first_round: int = 0
+    updates: int = 0
+    working: int = 0
+    away: int = 0
+    can_pause: bool = True
+
+
+@dataclass(frozen=True, slots=True)
+class LeafLadder:
+    """A leaf's part in the ladder.
+
+    Attributes:
+        backbones: by key.
+        wanted: the rungs that its devices run or wait for.
+        trainers: how many devices could train each rung now.
+        withdrawn: the training rounds that used devices which it has forgotten since.
+    """
+
+    backbones: dict[str, LeafBackbone] = field(default_factory=dict)
+    wanted: list[str] = field(default_factory=list)
+    trainers: dict[str, int] = field(default_factory=dict)
+    training: TrainingProgress = field(default_factory=TrainingProgress)
+    withdrawn: list[int] = field(default_factory=list)
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,7 +216,7 @@ class LeafJob:
         summary: its figures, as in `GET /api/v1/summary`.
         judged: its devices' evaluations of models (`aggregator.models.evaluation.reports`).
         stalled: whether it has lost the devices that it needs to submit a sum.
-        able: how many devices could take part in each kind of round; empty from a release without rounds on the ladder.
+        ladder: None if the job has no ladder, or the leaf's release cannot work on it.
     """
 
     devices: int
@@ -164,7 +225,7 @@ class LeafJob:
     summary: dict[str, Any] = field(default_factory=dict)
     judged: list[dict[str, Any]] = field(default_factory=list)
     stalled: bool = False
-    able: dict[str, int] = field(default_factory=dict)
+    ladder: LeafLadder | None = None
 
 
 @dataclass(frozen=True, slots=True)

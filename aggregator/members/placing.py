@@ -1,12 +1,21 @@
 """Assign each device to the job that lists its group, or else to the main job."""
 
+from collections.abc import Sequence
+from typing import Final
+
 from sqlalchemy import select
 
+from aggregator import classes
+from aggregator.budgets import assignment
 from aggregator.context import FleetContext, JobContext
+from aggregator.models import exports
 from aggregator.storage.records import DeviceChoice
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Task
 from aggregator.tasks import mark_missed
+
+BATCH: Final = 100
+"""Devices between two flushes. `JobSession.get` is slow with thousands of pending rows."""
 
 
 def enter(session: JobSession, fleet: FleetContext, device: Device) -> JobContext:
@@ -18,7 +27,7 @@ def enter(session: JobSession, fleet: FleetContext, device: Device) -> JobContex
 def place(session: JobSession, fleet: FleetContext, device: Device) -> bool:
     """Move a device and the session to the job of the device's group. Return whether the device moved.
 
-    Its open tasks are marked as missed. Its precision is chosen again at the next birth message or committed round.
+    Its open tasks are marked as missed. Call `welcome` afterwards.
     """
     session.enter(device.job)
     job = fleet.job_of_group(device.group)
@@ -36,9 +45,25 @@ def place(session: JobSession, fleet: FleetContext, device: Device) -> bool:
     return True
 
 
+def welcome(session: JobSession, fleet: FleetContext, moved: Sequence[Device]) -> None:
+    """Give devices that have moved their new job's precision, model and classes, as if they had just connected."""
+    for name, context in fleet.jobs.items():
+        members = [row for row in moved if row.job == name and row.has_info and not row.revoked]
+        session.enter(name)
+        if members:
+            assignment.assign(session, context.job, *members)
+        for count, row in enumerate(members, 1):
+            exports.offer_model(session, context, row)
+            classes.send_class_names(session, context, row)
+            if not count % BATCH:
+                session.flush()
+
+
 def place_all(fleet: FleetContext) -> None:
-    """Reassign all devices, because the jobs may have changed since the last start."""
+    """Reassign all devices, because the jobs have changed, or may have since the last start."""
     with fleet.store.of(None).transaction() as session:
-        for name, group, job in session.execute(select(Device.id, Device.group, Device.job)).all():
-            if fleet.job_of_group(group) != job:
-                place(session, fleet, session.get_one(Device, name))
+        rows = session.execute(select(Device.id, Device.group, Device.job)).all()
+        moved = [session.get_one(Device, name) for name, group, job in rows if fleet.job_of_group(group) != job]
+        for device in moved:
+            place(session, fleet, device)
+        welcome(session, fleet, moved)

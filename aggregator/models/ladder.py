@@ -4,38 +4,34 @@ Each version is a model of one rung, with its own backbone and classifier. The t
 (`versions.current`). A lower one is made when a device needs it, and is released only after devices have measured it.
 """
 
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
-from typing import Any
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 
 from sqlalchemy import func, select
 from sqlalchemy.orm import Session
 
 from aggregator import devices
-from aggregator.allocation.rungs import UNMEASURED, UNTRAINED
-from aggregator.models import backbone, versions
+from aggregator.allocation.rungs import BEHIND, UNMEASURED, UNTRAINED
+from aggregator.context import JobContext
+from aggregator.models import backbone, scores, versions
 from aggregator.models.falls import FALL_POINTS, Drop, Rating
+from aggregator.policy.coverage import Pictures, covers
 from aggregator.settings.job import TOP, Job
 from aggregator.storage import columns
 from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device, Model
-from protocol.classifier.held_out import Score
+from aggregator.storage.tables import Device, Model, Round, RoundCode
 from protocol.model.precision import Precision
 from protocol.model.rungs import needs_training
 
 
 @dataclass(frozen=True, slots=True)
 class Standing:
-    """A rung's newest measured version, if any, and why no device may run it, if none may."""
+    """A rung's accuracy if it is measured, why no device may run it if none may, and the pictures behind it."""
 
     rating: Rating | None
     objection: str = ""
     is_trained: bool = False
-
-
-def total(scores: Iterable[Mapping[str, Any]]) -> Score:
-    """Add up values of `Model.scores`."""
-    return sum((Score(**each) for each in scores), Score())
+    coverage: Pictures = field(default_factory=dict)
 
 
 def released(session: Session) -> dict[str, Model]:
@@ -50,32 +46,48 @@ def backbones(session: Session) -> set[str]:
     return {row.backbone for row in (*released(session).values(), *versions.on_trial(session))}
 
 
-def _measured(session: Session) -> dict[str, Model]:
-    """Like `released`, but until devices have measured the top rung's newest version, the one before stands in."""
-    found = released(session)
-    if not found[""].scores:
-        tops = select(Model).where(
-            Model.released, Model.rung == "", Model.held_out != "", Model.backbone == found[""].backbone
-        )
-        recent = session.scalars(tops.order_by(Model.version.desc()).limit(10))
-        found[""] = next((row for row in recent if row.scores), found[""])
-    return {backbone.rung_of(row): row for row in found.values() if total(row.scores.values()).pictures}
+def withdrawn_rounds(session: Session) -> set[int]:
+    """Return the training rounds whose results must not be used (`aggregator.rounds.forgetting`)."""
+    return set(session.scalars(select(Round.number).where(Round.is_withdrawn, Round.kind == RoundCode.TUNE)))
+
+
+def is_withdrawn(session: Session, row: Model) -> bool:
+    return bool(row.trained_in) and not withdrawn_rounds(session).isdisjoint(row.trained_in)
 
 
 def standings(session: JobSession, job: Job) -> dict[str, Standing]:
     """Return the standing of the top rung and of each lower one, by name."""
-    rows, ratings = session.once(_measured), {}
+    rows = {backbone.rung_of(row): row for row in released(session).values()}
+    ratings = dict[str, Rating]()
     for name in rows.keys() & map(str, (TOP, *job.lower_rungs)):
-        score = total(rows[name].scores.values())
-        ratings[name] = Rating(rows[name].version, name, score.right / score.pictures, score.pictures)
+        score = scores.total(rows[name])
+        if score.pictures:
+            ratings[name] = Rating(rows[name].version, name, score.right / score.pictures, score.pictures)
     best = max(ratings.values(), key=lambda each: (each.accuracy, each.version), default=None)
     found = {}
     for rung in (TOP, *job.lower_rungs):
         name = str(rung)
         is_trained = name in rows and bool(rows[name].trained)
         objection = "" if rung == TOP else _objection(rung, ratings.get(name), best, is_trained=is_trained)
-        found[name] = Standing(ratings.get(name), objection, is_trained)
+        found[name] = Standing(ratings.get(name), objection, is_trained, rows[name].coverage if name in rows else {})
     return found
+
+
+def objections_for(found: Mapping[str, Standing], runs: str) -> dict[str, str]:
+    """Say for each rung why a device that `runs` one may not move there. Empty if it may.
+
+    Rungs learn a label one after another, and a move in between must not undo it.
+    """
+    top = found[str(TOP)]
+    own = found.get(runs)
+    objections = {name: each.objection for name, each in found.items()}
+    if own is None or own.objection:
+        own = top
+    for name, each in found.items():
+        is_level = covers(each.coverage, own.coverage) and covers(top.coverage, each.coverage)
+        if not (each.objection or each is own or is_level):
+            objections[name] = BEHIND
+    return objections
 
 
 def credited(found: Mapping[str, Standing]) -> dict[str, float]:
@@ -100,12 +112,14 @@ def _objection(rung: Precision, rating: Rating | None, best: Rating | None, *, i
     return UNTRAINED if needs_training(rung) and not is_trained else ""
 
 
-def in_demand(session: JobSession, job: Job, at_leaves: Iterable[str] = ()) -> list[Precision]:
-    """List the rungs that devices run or wait for, from the lowest, which is the cheapest to work on."""
-    names = session.once(_run_or_wanted).union(at_leaves)
-    return [rung for rung in (*reversed(job.lower_rungs), TOP) if str(rung) in names]
+def in_demand(session: JobSession, context: JobContext) -> list[Precision]:
+    """List the rungs that devices run or wait for, here or at leaves, from the lowest."""
+    names = set(session.once(run_or_wanted))
+    if leaves := context.fleet.leaves:
+        names.update(*(each.wanted for each in leaves.ladders(context.name, online=False).values()))
+    return [rung for rung in (*reversed(context.job.lower_rungs), TOP) if str(rung) in names]
 
 
-def _run_or_wanted(session: Session) -> set[str]:
+def run_or_wanted(session: Session) -> set[str]:
     rows = select(Device.precision, columns.WANTS).where(devices.belongs(session)).distinct()
     return {name for runs, wants in session.execute(rows) for name in (runs, *wants.split())}

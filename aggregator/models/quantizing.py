@@ -15,6 +15,7 @@ from weakref import WeakKeyDictionary
 from aggregator.context import JobContext
 from aggregator.errors import AggregatorError
 from aggregator.models import calibrating
+from aggregator.policy.reasons import Wait, Why
 from aggregator.storage.tables import QuantizedBackbone
 from export.blas import one_thread
 from export.workers import run_all
@@ -79,7 +80,7 @@ def collect(context: JobContext) -> bool:
     (backbone, rung, result), state.running = state.running, None
     if error := result.exception():
         log.error("the network was not quantized at %s: %s", rung, error)
-        state.failures[rung] = str(error), context.fleet.monotonic() + RETRY_S
+        state.failures[rung] = str(error) or type(error).__name__, context.fleet.monotonic() + RETRY_S
         return False
     state.failures.pop(rung, None)
     digest = context.fleet.blobs.put(result.result())
@@ -93,12 +94,16 @@ def has_failed(context: JobContext, rung: str) -> bool:
     return rung in _STATES.get(context, _State()).failures
 
 
+def failure(context: JobContext, rung: str) -> str:
+    """Say why the last attempt for a rung failed. Empty if it did not."""
+    return _STATES.get(context, _State()).failures.get(rung, ("", 0.0))[0]
+
+
 def is_running(context: JobContext) -> bool:
     return _STATES.get(context, _State()).running is not None
 
 
 def progress(context: JobContext, rung: str) -> str:
     """Say in a sentence that a rung is being quantized, or why that failed."""
-    if failure := _STATES.get(context, _State()).failures.get(rung):
-        return f"The network could not be quantized at {rung}: {failure[0]}. This is tried again every minute."
-    return f"The network is being quantized at {rung}, which takes a few seconds."
+    why = Why.NOT_QUANTIZED if has_failed(context, rung) else Why.QUANTIZING
+    return str(Wait(why, rung, detail=failure(context, rung)))

@@ -9,7 +9,7 @@ from aggregator.api import summaries
 from aggregator.context import FleetContext, JobContext
 from aggregator.leaves.messages import LeafJob, LeafReport
 from aggregator.models import evaluation
-from aggregator.rounds import absence, eligibility, kinds, opening
+from aggregator.rounds import absence, eligibility, kinds, leaf_ladder, opening
 from aggregator.storage.tables import Device
 from export.version import installed_version
 from protocol.wire.messages import Status
@@ -47,5 +47,5 @@ def _of_job(context: JobContext) -> LeafJob:
             summaries.summary(session).model_dump(),
             evaluation.reports(session),
             stalled=absence.is_stalled(session, context, ready),
-            able={kind.name: kind.able(now) for kind in own},
+            ladder=leaf_ladder.report(now, ready) if context.job.solves else None,
         )

@@ -18,13 +18,15 @@ from typing import Final
 
 from aggregator.context import JobContext
 from aggregator.models import exports
+from aggregator.policy.reasons import Ending
 from aggregator.rounds import leaf
-from aggregator.rounds.closing import aborted_for, announce, merge, roll_back, validate
+from aggregator.rounds.closing import announce, merge, validate
 from aggregator.rounds.collecting import close, collect, offer_rest
 from aggregator.rounds.failing import abort, end_rest, resting_until
 from aggregator.rounds.moves import ACCEPTING, MOVES, IllegalMove, newest
 from aggregator.rounds.opening import offer, outdated, plan
 from aggregator.rounds.paths.masked import unmask
+from aggregator.rounds.restoring import aborted_for, reset, roll_back
 from aggregator.storage.tables import Round, RoundState, Task
 from aggregator.tasks import mark_missed
 
@@ -37,6 +39,7 @@ __all__ = [
     "advance",
     "end_rest",
     "newest",
+    "reset",
     "resting_until",
     "roll_back",
 ]
@@ -53,7 +56,7 @@ def advance(context: JobContext) -> bool:
     if current is not None and (why := outdated(context, current)):
         with context.store.transaction() as session:  # otherwise offers for feature sums would be repeated
             mark_missed(session, Task.round == current.number)
-        abort(context, why)
+        abort(context, why, Ending.SUPERSEDED)
         end_rest(context)
         return True
     steps, begin = (_STEPS, plan) if context.fleet.root is None else (_LEAF_STEPS, leaf.plan)

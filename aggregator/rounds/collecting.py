@@ -1,7 +1,7 @@
 """Collect a round's updates: deadlines, and retries when too few arrive."""
 
 from collections.abc import Iterable
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import Final
 
 from sqlalchemy import bindparam, distinct, func, select, update
@@ -9,7 +9,7 @@ from sqlalchemy.orm import Session
 
 from aggregator.budgets import energy_ledger
 from aggregator.context import FleetContext, JobContext
-from aggregator.rounds import absence, eligibility, kinds, planning, selection
+from aggregator.rounds import absence, eligibility, kinds, ladder_work, planning, selection
 from aggregator.rounds.failing import abort
 from aggregator.rounds.kinds.base import Rejection, Step, Tally
 from aggregator.rounds.moves import changed, move
@@ -70,7 +70,7 @@ def _tally(session: Session, context: JobContext, current: Round) -> Tally:
     gone = len(absence.gone(session, context, own)) if matters else 0
     if busy := at_work(session, job, current.number):
         busy -= absence.gone(session, context, Task.round < current.number)
-    if job.buffer:
+    if job.buffer or kinds.of_round(current).outlasts:
         ready = session.scalar(select(func.count()).select_from(Update).where(direct.can_merge(job, current))) or 0
     return Tally(
         offered=offered + of_leaves.devices,
@@ -87,9 +87,12 @@ def close(context: JobContext, current: Round) -> bool:
     """COLLECTING or EXTENDED → the state that the round's kind decides on."""
     with context.store.reading() as session:
         now = eligibility.occasion(session, context, current.number)
-        verdict = kinds.of_round(current).verdict(now, current, _tally(session, context, current))
+        tally = _tally(session, context, current)
+        if tally.is_waiting and ladder_work.must_yield(now, current):
+            tally = replace(tally, must_yield=True)
+        verdict = kinds.of_round(current).verdict(now, current, tally)
     if isinstance(verdict, Rejection):
-        abort(context, verdict.note)
+        abort(context, verdict.note, verdict.ending)
         return True
     steps = {RoundState.MERGING: _merge_now, RoundState.EXTENDED: _extend, RoundState.STARVED: _starve}
     return verdict is not None and steps[verdict](context, current)

@@ -86,8 +86,10 @@ def eligible(session: Session, context: JobContext, number: int, among: Sequence
     members = devices.members(session) if among is None else among
     found = excluded(session, context, members, number)
     _log_changes(context, members, found)
-    busy = {name for name, exclusion in found.items() if exclusion.code == AT_WORK}
-    return [device for device in members if device.id in busy or device.id not in found]
+    allowed = {AT_WORK}
+    if context.job.solves and not context.job.helpers:  # labels are never locked out, and `tune` checks budgets itself
+        allowed.add(ENERGY)
+    return [device for device in members if device.id not in found or found[device.id].code in allowed]
 
 
 def occasion(session: JobSession, context: JobContext, number: int) -> Occasion:

@@ -4,6 +4,7 @@ import logging
 from typing import Any
 
 from aggregator.context import JobContext
+from aggregator.policy.reasons import Ending
 from aggregator.rounds import kinds
 from aggregator.rounds.moves import FAILED, changed, move, newest
 from aggregator.storage.tables import Round, RoundState, Task
@@ -12,22 +13,23 @@ from aggregator.tasks import has_ended, mark_missed
 log = logging.getLogger("bitfleet.aggregator")
 
 
-def abort(context: JobContext, note: str) -> None:
+def abort(context: JobContext, note: str, ending: Ending = Ending.FAILED) -> None:
     """Abort the current round; the model stays as it is.
 
     Raises:
         IllegalMove: the round is already committed or aborted, or there is none.
     """
-    fail(context, RoundState.ABORTED, note)
+    fail(context, RoundState.ABORTED, note, ending)
 
 
-def fail(context: JobContext, to: RoundState, note: str, harm: dict[str, Any] | None = None) -> None:
+def fail(context: JobContext, to: RoundState, note: str, ending: Ending, harm: dict[str, Any] | None = None) -> None:
     """End the current round without a model. `harm` is the fall in accuracy that the gate prevented."""
     with move(context, to) as (session, current):
         kind, now = kinds.of_round(current), context.fleet.clock()
         current.note, current.closed_at, current.harm = note[:400], now, harm or current.harm
+        current.ending = ending
         current.deadline_at = now + kind.pause_s(context.job, was_harmful=bool(harm))
-        if not kind.keeps_sums:
+        if not (kind.keeps_sums or kind.outlasts):
             mark_missed(session, Task.round == current.number)
     log.info("round %d, %s: %s", current.number, to, note)
 

@@ -6,19 +6,15 @@ from typing import Final
 from sqlalchemy import select
 from sqlalchemy.orm import Session
 
-from aggregator.storage.tables import FINISHED, Round, RoundState
+from aggregator.policy.reasons import Ending
+from aggregator.storage.tables import FINISHED, Round
 
 COUNTED: Final = 10
-NEWS: Final = "pictures have changed: the classifier is solved again before layers are trained"
-"""The note on a round that made way for new pictures."""
-BY_OPERATOR: Final = "aborted by"
-"""Begins the note on a round that somebody has aborted."""
+_FAILURES: Final = frozenset({Ending.FAILED, Ending.TOO_FEW_CLASSES})
 
 
 def in_a_row(session: Session) -> list[Round]:
-    """List up to `COUNTED` of the newest rounds if they were aborted, newest first. Deliberate aborts do not count."""
-    finished = select(Round).where(Round.of_job(session), Round.state.in_(FINISHED), Round.note != NEWS)
-    newest = session.scalars(finished.order_by(Round.number.desc()).limit(COUNTED))
-    return list(
-        takewhile(lambda row: row.state is RoundState.ABORTED and not row.note.startswith(BY_OPERATOR), newest.all())
-    )
+    """List up to `COUNTED` of the newest rounds if they have failed, newest first. Paused rounds are skipped."""
+    is_decided = Round.state.in_(FINISHED) & Round.ending.not_in([Ending.PAUSED, Ending.SUPERSEDED])
+    newest = select(Round).where(Round.of_job(session), is_decided).order_by(Round.number.desc()).limit(COUNTED)
+    return list(takewhile(lambda row: row.ending in _FAILURES, session.scalars(newest).all()))

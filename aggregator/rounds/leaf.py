@@ -18,19 +18,18 @@ from aggregator.errors import AggregatorError
 from aggregator.leaves.client import RootClient
 from aggregator.leaves.messages import JobState, RootRound, SumNote, Version
 from aggregator.models import exports, versions
-from aggregator.rounds import closing, kinds, opening, paths
+from aggregator.policy.reasons import Ending
+from aggregator.rounds import closing, kinds, leaf_ladder, opening, paths
 from aggregator.rounds.failing import abort
-from aggregator.rounds.kinds import trials
 from aggregator.rounds.kinds.base import Sum
 from aggregator.rounds.moves import ACCEPTING, changed, committed, move
 from aggregator.rounds.paths import leaves
 from aggregator.rounds.planning import terms_of
 from aggregator.settings import defaults, shared_job
-from aggregator.storage.tables import Model, Round, RoundState, Task
-from aggregator.tasks import mark_missed, mean_loss
+from aggregator.storage.tables import Model, Round, RoundCode, RoundState
+from aggregator.tasks import mean_loss
 
 COUNTS_LATER: Final = "these updates count in its next round"
-"""Part of the note on a round that produced no version but lost no updates."""
 Step = Callable[[JobContext, Round], bool]
 
 
@@ -43,10 +42,14 @@ def plan(context: JobContext, last: Round | None) -> bool:
     _adopt_settings(context, state)
     if _catch_up(context, root, state, is_new=last is None):
         return True
-    given = state.round
     with context.store.reading() as session:
         is_behind = versions.current(session).digest != state.versions[-1].digest  # its files are being fetched again
-    if given is None or not given.left_s or is_behind:
+    if is_behind or (context.job.solves and not _has_files(context, root, state)):
+        return False
+    if context.job.solves:
+        leaf_ladder.adopt(context, state)
+    given = state.round
+    if given is None or not given.left_s:
         return False
     is_new = last is None or last.number < given.number
     if given.terms.ladder:
@@ -56,22 +59,12 @@ def plan(context: JobContext, last: Round | None) -> bool:
 
 def _on_ladder(context: JobContext, root: RootClient, last: Round | None, given: RootRound, *, is_new: bool) -> bool:
     """Open a round on the ladder. If that fails, or the round did, an empty sum tells the root not to wait."""
-    if root.is_known(context.name, given.number) or (is_new and not _adopt_trial(context, root, given)):
+    if root.is_known(context.name, given.number):
         return False
     if is_new and opening.plan(context, last, given):
         return True
     root.hand_in(SumNote(context.name, root.name, given.number, sha256().hexdigest(), 0, 0, 0.0, False), b"")
     return False
-
-
-def _adopt_trial(context: JobContext, root: RootClient, given: RootRound) -> bool:
-    """Store the unreleased version that a round starts from. Return whether all of the round's files are here."""
-    if not _has_files(context, root, given):
-        return False
-    with context.store.transaction() as session:
-        if given.trial is not None and session.get(Model, given.trial.number) is None:
-            trials.adopt(session, context, _model(context, given.trial), given.trial.files)
-    return True
 
 
 def unless_over(step: Step) -> Step:
@@ -84,12 +77,14 @@ def unless_over(step: Step) -> Step:
             if not step(context, current):
                 abort(context, f"the root made version {state.versions[-1].number} without this leaf")
             return True
-        if given is not None and current.state in ACCEPTING:
+        if state is not None and given is not None and current.state in ACCEPTING:
+            goes_on = current.kind != RoundCode.TUNE or terms_of(current).first_round == state.training
+            ending = Ending.PAUSED if terms_of(current).ladder and goes_on else Ending.SUPERSEDED
             if given.number == current.number and given.failed:
-                abort(context, given.failed)
+                abort(context, given.failed, ending)
                 return True
             if given.number > current.number and terms_of(current).ladder:
-                abort(context, "the root has begun another round")
+                abort(context, "the root has begun another round", ending)
                 return True
         return step(context, current)
 
@@ -115,16 +110,26 @@ def merge(context: JobContext, current: Round) -> bool:
         return _has_files(context, root, newest) and _take(context, newest)
     if terms_of(current).ladder and given is not None and (given.is_done or given.number > current.number):
         return _take(context, None)
-    why = ""
+    return _abort_if_over(context, current, state)
+
+
+def _abort_if_over(context: JobContext, current: Round, state: JobState) -> bool:
+    """End a round whose sum is submitted, if the root has gone on without it."""
+    newest = state.versions[-1]
+    given = state.round
     if newest.number > current.number:
-        counts = newest.number - current.base_version <= leaves.staleness(context.job)
-        left = COUNTS_LATER if counts else f"the sum {leaves.TOO_LATE}"
-        why = f"the root made version {newest.number} meanwhile; {left}"
-    elif given is not None and (given.number > current.number or given.failed):
-        why = given.failed or f"the root has begun another round; {COUNTS_LATER}"
-    if why:
-        abort(context, why)
-    return bool(why)
+        why = f"the root made version {newest.number} meanwhile"
+        if newest.number - current.base_version <= leaves.staleness(context.job):
+            abort(context, f"{why}; {COUNTS_LATER}", Ending.COUNTS_LATER)
+        else:
+            abort(context, f"{why}; the sum {leaves.TOO_LATE}")
+    elif given is not None and given.failed:
+        abort(context, given.failed, Ending.SUPERSEDED)
+    elif given is not None and given.number > current.number:
+        abort(context, f"the root has begun another round; {COUNTS_LATER}", Ending.COUNTS_LATER)
+    else:
+        return False
+    return True
 
 
 def _hand_in(context: JobContext, root: RootClient, current: Round) -> None:
@@ -152,9 +157,7 @@ def _hand_in(context: JobContext, root: RootClient, current: Round) -> None:
 
 def _take(context: JobContext, version: Version | None) -> bool:
     """MERGING → VALIDATING with the version that the root has released in this round, if any."""
-    with move(context, RoundState.VALIDATING) as (session, moved):
-        if not kinds.of_round(moved).keeps_sums and terms_of(moved).ladder:
-            mark_missed(session, Task.round == moved.number)
+    with move(context, RoundState.VALIDATING) as (_, moved):
         if version is not None:
             moved.candidate, moved.terms = version.digest, moved.terms | _learned(version)
     return True
@@ -171,7 +174,7 @@ def validate(context: JobContext, current: Round) -> bool:
 
 def _learned(version: Version) -> dict[str, Any]:
     learned: dict[str, Any] = {"backbone": version.backbone, "held_out": version.held_out, "trained": version.trained}
-    learned["solved"] = {"pictures": version.pictures}
+    learned["solved"] = {"pictures": version.pictures, "coverage": version.coverage, "scores": version.scores}
     return learned if version.backbone else {}
 
 
@@ -184,7 +187,7 @@ def _catch_up(context: JobContext, root: RootClient, state: JobState, *, is_new:
         if not _has_files(context, root, newest):
             return False
         with context.store.transaction() as session:  # the root started from a weights file
-            session.merge(_model(context, newest))
+            session.merge(leaf_ladder.model_of(context, newest))
         return True
     if own.version > newest.number or (own.version == newest.number and own.digest != newest.digest):
         raise AggregatorError(
@@ -197,13 +200,14 @@ def _catch_up(context: JobContext, root: RootClient, state: JobState, *, is_new:
         return False
     with context.store.transaction() as session:
         if known is None and exported is not newest:
-            session.add(_model(context, exported))
+            session.add(leaf_ladder.model_of(context, exported))
             session.flush()
             exports.register(session, context, exported.number, exported.files)
         row = session.merge(
             Round(
                 job=context.name,
                 number=newest.number,
+                kind=kinds.of_job(context.job)[0].name,
                 state=RoundState.VALIDATING,
                 base_version=own.version,
                 opened_at=context.fleet.clock(),
@@ -230,22 +234,8 @@ def _take_files(context: JobContext, root: RootClient, version: Version) -> bool
     return True
 
 
-def _model(context: JobContext, version: Version) -> Model:
-    return Model(
-        job=context.name,
-        version=version.number,
-        digest=version.digest,
-        made_at=version.made_at,
-        precisions=list(version.precisions),
-        backbone=version.backbone,
-        held_out=version.held_out,
-        trained=version.trained,
-        pictures=version.pictures,
-    )
-
-
-def _has_files(context: JobContext, root: RootClient, of: Version | RootRound) -> bool:
-    """Whether all files of a version or round are still here. If not, they are fetched again."""
+def _has_files(context: JobContext, root: RootClient, of: Version | JobState) -> bool:
+    """Whether all files of a version, or of the whole job, are still here. If not, they are fetched again."""
     if all(digest in context.fleet.blobs for digest in of.digests):
         return True
     root.fetch_again(context.name)

@@ -12,13 +12,14 @@ from aggregator import devices
 from aggregator.budgets import assignment
 from aggregator.context import JobContext
 from aggregator.models import backbone, ratings, versions
+from aggregator.policy.reasons import Ending
 from aggregator.pretrained import layout
 from aggregator.rounds.failing import abort
 from aggregator.rounds.moves import MOVES, committed, move, newest
 from aggregator.settings import defaults
 from aggregator.settings.initial_model import model_of
 from aggregator.settings.job import TOP
-from aggregator.storage.tables import Model, Round, RoundState, Task
+from aggregator.storage.tables import Model, Round, RoundCode, RoundState, Task
 from aggregator.tasks import mark_missed
 from export.weights import Weights
 from protocol.model.precision import FP32
@@ -50,6 +51,7 @@ def move_if_asked(context: JobContext) -> None:
         row = Round(
             number=number, state=RoundState.ANNOUNCED, base_version=current.version, opened_at=now, closed_at=now
         )
+        row.kind = RoundCode.MAKE
         row.candidate, row.note = digest, NOTE
         session.add(row)
         session.execute(update(Model).where(Model.on_trial).values(on_trial=False))
@@ -68,7 +70,7 @@ def _end_round(context: JobContext) -> int:
     """End the newest round if it is open, and return its number."""
     last = newest(context)
     if last is not None and RoundState.ABORTED in MOVES[last.state]:
-        abort(context, NOTE)
+        abort(context, NOTE, Ending.SUPERSEDED)
     elif last is not None and last.state is RoundState.COMMITTED:
         with move(context, RoundState.ANNOUNCED):
             pass

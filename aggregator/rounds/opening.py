@@ -9,18 +9,20 @@ from sqlalchemy.orm import Session
 from aggregator import classes, devices, quarantine
 from aggregator.context import JobContext
 from aggregator.leaves.messages import RootRound
-from aggregator.models import versions
+from aggregator.models import ladder, versions
 from aggregator.rates.base import BudgetError
-from aggregator.rounds import eligibility, kinds, planning, selection
+from aggregator.rounds import eligibility, kinds, ladder_work, planning, selection
 from aggregator.rounds.kinds.base import Due, Occasion, Step
 from aggregator.rounds.moves import ACCEPTING, FAILED, announce_state, committed, move
 from aggregator.rounds.paths import leaves, masked
 from aggregator.rounds.paths.masked import Masking
 from aggregator.rounds.planning import remaining_s
+from aggregator.settings.job import TOP
 from aggregator.storage import history
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import FINISHED, Model, Pause, Round, RoundState
 from aggregator.tasks import has_ended, tasks_of, trains_everything
+from protocol.model.rungs import parse_rung
 
 OF_ROOT: Final = 0.9
 """The fraction of the root's remaining time that a leaf spends collecting. The rest is for submitting its sum."""
@@ -36,15 +38,17 @@ def plan(context: JobContext, last: Round | None, given: RootRound | None = None
         if session.get(Pause, ()) or has_ended(context.job, last):
             return False
         if not given and (_resting(context, last) or not _enough_are_there(session, context, number, last)):
-            context.waits_for = ""
+            context.waits = ()
             return False
         if context.fleet.space.is_short() or context.fleet.presence.is_settling or planning.resumes_at(context):
             return False
     classes.settle(context)
+    if ladder_work.has_ladder(context):
+        ladder_work.settle(context)
     with context.store.reading() as session:
         now = eligibility.occasion(session, context, number)
         step = _given(now, given) if given and given.terms.ladder else _due(now)
-        if isinstance(step, str) or masked.absent(session, context.job):
+        if step is None or masked.absent(session, context.job):
             return False
         if isinstance(step, Step):
             masks = Masking.begin(session, context.job, step.kind.lanes(session, context.job, len(step.devices)))
@@ -54,6 +58,7 @@ def plan(context: JobContext, last: Round | None, given: RootRound | None = None
         step()
         return True
     current = Round(number=number, state=RoundState.PLANNED, base_version=step.model.version, note="")
+    current.kind = step.kind.name
     current.masks, current.coding, current.votes = masks.to_store(), {}, {}
     current.deadline_s = min(deadline_s, OF_ROOT * given.left_s) if given else deadline_s
     terms = replace(given.terms, leaves={}) if given else step.kind.terms(context, number, step)
@@ -61,25 +66,27 @@ def plan(context: JobContext, last: Round | None, given: RootRound | None = None
     return _open(context, current, step)
 
 
-def _due(now: Occasion) -> Due:
-    """Return the most urgent work. If there is none, note in `context.waits_for` what is missing."""
-    reason = ""
-    for found in (each for kind in kinds.of_job(now.context.job) for each in kind.due(now)):
-        if not isinstance(found, str):
-            now.context.waits_for = ""
-            return found
-        reason = reason or found
-    now.context.waits_for = reason
-    return reason
+def _due(now: Occasion) -> Due | None:
+    """Return the most urgent work, if there is any."""
+    if ladder_work.has_ladder(now.context):
+        return ladder_work.due(now)
+    return next((each for kind in kinds.of_job(now.context.job) for each in kind.due(now)), None)
 
 
-def _given(now: Occasion, given: RootRound) -> Step:
+def _given(now: Occasion, given: RootRound) -> Step | None:
     """Return a leaf's part in a round that its root has opened on the ladder."""
-    kind = kinds.of_round(Round(terms=asdict(given.terms)))
-    base = now.session.get_one(Model, given.trial.number) if given.trial else versions.current(now.session)
+    kind = kinds.of_ladder(given.terms)
+    rung = parse_rung(given.terms.rung or str(TOP))
+    if given.trial is not None:
+        base = now.session.get(Model, given.trial.number)
+    else:
+        base = ladder.released(now.session).get("" if rung == TOP else str(rung))
+    if base is None:
+        return None
     root = now.context.fleet.root
     most = given.terms.leaves[root.name] if root and kind.is_sampled else None
-    return Step(kind, base, kind.devices_for(now, base)[:most])
+    invited = () if given.terms.only_merges else kind.devices_for(now, base)[:most]
+    return Step(kind, base, invited, rung=rung)
 
 
 def _open(context: JobContext, current: Round, step: Step) -> bool:
@@ -105,7 +112,12 @@ def _open(context: JobContext, current: Round, step: Step) -> bool:
 
 
 def _enough_are_there(session: JobSession, context: JobContext, number: int, last: Round | None) -> bool:
-    """Whether enough devices are online; before the first round, also whether others have stopped joining."""
+    """Whether enough devices are online; before the first round, also whether others have stopped joining.
+
+    Once a ladder has a classifier, it keeps the sums of the others, so that one device is enough, or none.
+    """
+    if ladder_work.has_ladder(context) and versions.current(session).held_out:
+        return True
     at_leaves = leaves.available(eligibility.occasion(session, context, number))
     there = devices.may_be_available(session, context.fleet.clock(), context.job.least) + at_leaves
     return there >= context.job.least and (last is not None or have_gathered(session, context))

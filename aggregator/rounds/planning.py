@@ -120,6 +120,7 @@ def _task(device: Device, offer: Offer) -> Task:
 def offer(session: Session, context: JobContext, task: Task, deadline_s: float, *, awaited: bool) -> None:
     """Post a task's offer with the remaining time; `awaited` makes the round wait until it is sent."""
     kept = offer_of(task)
+    task.offered_at = context.fleet.clock()
     if kind_of(kept) is TaskKind.SUM:  # feature sums still count after their round
         deadline_s = context.job.deadline_s
     message = replace(kept, deadline_s=deadline_s, broadcast=kept.broadcast and awaited)

@@ -68,6 +68,7 @@ LEAST: Final[Mapping[str, Role]] = {
     "shut_out": Role.OPERATOR,
     "release": Role.OPERATOR,
     "restore": Role.OPERATOR,
+    "reset_model": Role.ADMIN,
     "undo_fall": Role.OPERATOR,
     "accept_fall": Role.OPERATOR,
     "abort": Role.OPERATOR,

@@ -1,12 +1,12 @@
 """Pass job settings from a root aggregator to its leaves, and check that a job can run with leaves."""
 
 from collections.abc import Mapping
-from dataclasses import fields, replace
+from dataclasses import fields
 from typing import Any
 
 from aggregator.merge.robust import Merging
 from aggregator.rates import FIXED
-from aggregator.settings.job import DEVICES, TOP, Job
+from aggregator.settings.job import DEVICES, Job
 
 
 def to_plain(job: Job) -> dict[str, Any]:
@@ -22,13 +22,7 @@ def from_plain(settings: Mapping[str, Any]) -> Job:
     """
     known = {item.name for item in fields(Job)}
     given: dict[str, Any] = {name: value for name, value in settings.items() if name in known}
-    return without_ladder(Job(**{**given, "gate_points": 0.0, "min_devices": 1}))
-
-
-def without_ladder(job: Job) -> Job:
-    """Drop the lower rungs. Only the devices of one aggregator can measure them."""
-    kept = tuple(each for each in job.precisions if each not in job.lower_rungs)
-    return replace(job, precisions=kept or (TOP,))
+    return Job(**{**given, "gate_points": 0.0, "min_devices": 1})
 
 
 def objection(job: Job) -> str:

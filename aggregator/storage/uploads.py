@@ -17,6 +17,8 @@ DEFAULT_QUOTA_BYTES: Final = 1 << 30
 BURST_BYTES: Final = 16_000_000
 BURST_S: Final = 5.0
 """Paced uploads wait while this many bytes were requested this recently. Sums arrive faster than they are checked."""
+SILENT_S: Final = 600.0
+"""An upload whose manifest was last sent this long ago is given up. Its device starts again if it comes back."""
 MAX_FAILURES: Final = 3
 """Number of digest mismatches after which an upload is rejected, so that a faulty device does not retry forever."""
 
@@ -33,6 +35,7 @@ class Upload:
     failures: int = 0
     asked_s: float = -math.inf
     waits: bool = False
+    announced_s: float = 0.0
 
     def payload(self) -> bytes | None:
         """The whole payload; None if its digest was wrong and all chunks have to be sent again.
@@ -90,6 +93,9 @@ class Uploads:
 
     def clear(self) -> None:
         self._open.clear()
+
+    def drop_silent(self, now_s: float) -> None:
+        self._open = {name: each for name, each in self._open.items() if now_s - each.announced_s < SILENT_S}
 
     @property
     def announced_bytes(self) -> int:

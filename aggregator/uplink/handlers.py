@@ -21,7 +21,7 @@ from aggregator.security import duplicates
 from aggregator.storage import history, outbox
 from aggregator.storage.records import DeviceReport
 from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device, MaskSum, Round, Task, TaskState
+from aggregator.storage.tables import Device, MaskSum, Round, RoundCode, Task, TaskState
 from aggregator.storage.uploads import Upload
 from aggregator.tasks import OPEN_TASKS
 from aggregator.uplink import ingest
@@ -231,7 +231,8 @@ def _on_birth(session: JobSession, context: JobContext, device: Device, birth: B
         classes.send_class_names(session, context, device)
     if returned and not device.quarantined:
         planning.offer_again(session, context, device)
-        kinds.of_job(context.job)[0].offer_again(session, context, device)
+        for kind in kinds.of_job(context.job):
+            kind.offer_again(session, context, device)
     if returned:
         rollout.remind(session, context.fleet, device)
         masked.remind(session, context.fleet, device)
@@ -251,8 +252,14 @@ def _on_decline(session: JobSession, context: JobContext, device: Device, declin
     task = session.get(Task, decline.task)
     if task is None or task.device != device.id:
         raise RemoteProtocolError(f"task {decline.task} was not offered to {device.id}", Refusal.UNKNOWN_TASK)
-    device.retry_at = context.fleet.clock() + min(decline.retry_after_s, devices.MAX_RETRY_S)
-    if task.state in OPEN_TASKS and session.get_one(Round, task.round).state in rounds.ACCEPTING:
+    asked_in = session.get_one(Round, task.round)
+    retry_at = context.fleet.clock() + min(decline.retry_after_s, devices.MAX_RETRY_S)
+    if asked_in.kind == RoundCode.TUNE:
+        device.train_retry_at = retry_at
+    else:
+        device.retry_at = retry_at
+    kind = kinds.of_round(asked_in)
+    if task.state in OPEN_TASKS and (asked_in.state in rounds.ACCEPTING or kind.keeps_sums or kind.outlasts):
         task.state, task.note = TaskState.DECLINED, f"{decline.reason}: {decline.detail}"
         context.uploads.drop(device.id)
 

@@ -135,6 +135,8 @@ def expect(
     every chunk would then be sent twice. Neither are manifests whose chunks follow without a request.
     """
     upload = context.uploads.begin(device, manifest)
+    if upload is not None:
+        upload.announced_s = at_s
     if upload is not None and at_s >= upload.asked_s and not manifest.unasked:
         upload.waits = (
             is_paced and upload.asked_s == -math.inf and context.uploads.is_crowded(context.fleet.monotonic())

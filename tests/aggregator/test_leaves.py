@@ -31,10 +31,11 @@ from aggregator.leaves.registry import SumRejected
 from aggregator.members import joining
 from aggregator.merge import PartialSum
 from aggregator.merge.serialization import to_bytes
-from aggregator.models import deployed
+from aggregator.models import deployed, scores
 from aggregator.monitoring import leaf_report
 from aggregator.mqtt.presence import GRACE_S
-from aggregator.rounds.kinds import score, solve
+from aggregator.policy.reasons import Why
+from aggregator.rounds.kinds import solve
 from aggregator.rounds.paths import leaves
 from aggregator.service import open_service
 from aggregator.settings import shared_job
@@ -165,7 +166,7 @@ def test_leaves_train_the_backbone_of_one_aggregator(tree, open_fleet):
 
 
 def test_leaves_share_the_devices_that_measure_a_version(tree, monkeypatch):
-    monkeypatch.setattr(score, "MOST_DEVICES", 4)
+    monkeypatch.setattr(scores, "MOST_DEVICES", 4)
     grown = tree("north", "east", devices=6, rounds=0, job=replace(LADDER, precisions=LADDER.precisions[:1]))
     root, north, east = grown.fleets.values()
     ladders = {fleet: Ladder(fleet, {"W8A8": (80, 90)}) for fleet in (north, east)}
@@ -178,15 +179,10 @@ def test_leaves_share_the_devices_that_measure_a_version(tree, monkeypatch):
 
 def test_training_waits_for_a_leaf_of_an_earlier_release(tree, monkeypatch):
     report = leaf_report._of_job
-    monkeypatch.setattr(leaf_report, "_of_job", lambda context: replace(report(context), able={}))
+    monkeypatch.setattr(leaf_report, "_of_job", lambda context: replace(report(context), ladder=None))
     grown = tree("north", rounds=0, job=replace(LADDER, precisions=LADDER.precisions[:1]))
     Ladder(grown.fleets["north"], {}).join("a")
-    grown.until(
-        lambda: (
-            "waits for a newer release on leaf aggregator north" in grown.fleets[ROOT].context.waits_for
-            and grown.have(1)
-        )
-    )
+    grown.until(lambda: [wait.why for wait in grown.fleets[ROOT].context.waits] == [Why.OLD_LEAF] and grown.have(1))
     assert len(grown.fleets[ROOT].rows(Round)) == 1
 
 

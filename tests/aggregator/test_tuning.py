@@ -10,10 +10,11 @@ from aggregator import retention
 from aggregator.api import fleet_commands, queries
 from aggregator.config import load
 from aggregator.models.trainable import trainable
-from aggregator.rounds.kinds import solve, tune
+from aggregator.policy.reasons import Ending, Why
+from aggregator.rounds.kinds import solve
 from aggregator.rounds.kinds.rungs import ROUNDS
 from aggregator.storage.disk_space import Keep
-from aggregator.storage.tables import Model, Round
+from aggregator.storage.tables import Model, Round, Update
 from export.calibration import synthetic
 from export.calibration.calibrate import calibrated
 from export.reference import reference_of
@@ -22,6 +23,7 @@ from protocol.model.initial import initial_tensors
 from protocol.model.precision import FP32, Precision
 from protocol.networks import resnet18_layout
 from protocol.wire.messages import Offer
+from protocol.wire.tasks import BACKGROUND
 
 BETTER = {"W8A8": (90, 94), "W4A4": (86, 92), "W1A4": (50, 90)}
 
@@ -115,8 +117,9 @@ def test_a_fleet_with_only_a_low_precision_moves_there_after_training(open_fleet
 
 
 @pytest.mark.parametrize("leave", ["offline", "revoked"])
-def test_training_goes_on_without_a_device(open_fleet: Opener, leave: str) -> None:
-    ladder = Ladder.of(open_fleet, BETTER, "abc")
+def test_training_goes_on_without_a_device_that_has_few_pictures(open_fleet: Opener, leave: str) -> None:
+    ladder = Ladder.of(open_fleet, BETTER, "ab")
+    ladder.join("c", {"ant": range(5), "bee": range(5)})
     ladder.step()
     ladder.silent.add("c")
     if leave == "offline":
@@ -125,18 +128,22 @@ def test_training_goes_on_without_a_device(open_fleet: Opener, leave: str) -> No
         fleet_commands.revoke(ladder.fleet.shared, "c")
     ladder.rest()
     assert ladder.rung("W8A8").trained
+    assert ladder.released().missing == {"c": 10}
 
 
-def test_training_says_that_it_waits_for_the_only_device_with_a_class(open_fleet: Opener) -> None:
+def test_trained_layers_wait_for_the_only_device_with_a_class(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, BETTER)
-    away = ladder.join("away", {"cat": range(30)})
+    ladder.join("away", {"cat": range(30)})
     ladder.step()
-    away.say_state("offline")
-    ladder.silent.add("away")
+    ladder.sleep("away")
     ladder.rest()
-    assert not ladder.trainings()
-    assert "Training of W8A8 waits for away" in ladder.says()
+    assert not ladder.rung("W8A8").trained
+    assert ladder.waits(Why.ABSENT_SUMS).names == ("away",)
     assert "bitfleet-aggregator forget away" in ladder.says()
+    ladder.wake("away")
+    ladder.rest()
+    assert (ladder.rung("W8A8").trained, len(ladder.trainings())) == (True, ROUNDS)
+    assert ladder.released().coverage == {"ant": 50, "bee": 50, "cat": 30}
 
 
 def test_a_board_too_small_to_train_is_named(open_fleet: Opener) -> None:
@@ -187,19 +194,56 @@ def test_training_pauses_after_rounds_have_failed(open_fleet: Opener) -> None:
     assert "Training pauses for a day" in ladder.says()
 
 
-def test_new_pictures_do_not_wait_for_training(open_fleet: Opener) -> None:
+def test_labels_do_not_wait_for_training_and_no_training_is_lost(open_fleet: Opener) -> None:
+    ladder = Ladder.of(open_fleet, BETTER, "ab")
+    ladder.until_training()
+    ladder.silent.add("a")
+    for count in range(1, ROUNDS):
+        ladder.fleet.run()
+        ladder.label("b", cat=range(10 * count))
+        ladder.fleet.clock.pass_(solve.PACE_S)
+        while ladder.released().coverage.get("cat") != 10 * count:
+            assert ladder.step() or ladder.released().coverage.get("cat") == 10 * count
+        assert not ladder.released().trained
+        while ladder.fleet.devices["a"].has_offer:
+            ladder.answer(ladder.fleet.devices["a"])
+    ladder.silent.clear()
+    ladder.rest()
+    assert ladder.released().trained_in
+    assert Ending.PAUSED in {row.ending for row in ladder.fleet.rows(Round)}
+    tuned = {row.number for row in ladder.fleet.rows(Round) if row.kind == "tune"}
+    assert all(row.merged for row in ladder.fleet.rows(Update) if row.round in tuned)
+
+
+def test_an_agent_of_an_earlier_release_finishes_its_round_first(open_fleet: Opener) -> None:
+    ladder = Ladder.of(open_fleet, BETTER)
+    device = ladder.fleet.devices["a"]
+    device.say_birth(codecs=tuple(each for each in device.birth["codecs"] if each != BACKGROUND))
+    ladder.until_training()
+    ladder.fleet.run()
+    ladder.fleet.clock.pass_(solve.PACE_S)
+    ladder.join("b", PICTURES | {"cat": range(20)})
+    ladder.fleet.run()
+    assert (ladder.fleet.rows(Round)[-1].kind, device.offer().background) == ("tune", False)
+
+
+def test_a_killed_trainer_does_not_hold_up_labels(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, BETTER)
     ladder.until_training()
     ladder.fleet.run()
-    ladder.silent.add("a")
-    ladder.fleet.clock.pass_(solve.PACE_S)
-    ladder.join("b", PICTURES | {"cat": range(20)})
-    ladder.step()
-    assert tune.NEWS in notes(ladder)
-    ladder.fleet.devices["a"].take(Offer)
-    ladder.silent.clear()
+    device = ladder.fleet.devices["a"]
+    device.decline(device.offer(), retry_after_s=600)
+    ladder.label("a", cat=range(20))
     ladder.rest()
-    assert b"cat" in ladder.fleet.shared.blobs.get(ladder.models["a"][-1].digest.hex())
+    assert "cat" in ladder.released().coverage
+    assert len(ladder.trainings()) == 1
+
+
+def test_a_rung_that_nobody_may_run_untrained_needs_to_beat_nothing(open_fleet: Opener) -> None:
+    ladder = Ladder.of(open_fleet, {"W8A8": (100, 100), "W4A4": (100, 100), "W1A4": (99, 97)})
+    ladder.budget("a", 25)
+    ladder.rest()
+    assert ladder.runs("a") == "W1A4"
 
 
 def test_a_device_is_listed_between_joining_and_connecting(open_fleet: Opener) -> None:

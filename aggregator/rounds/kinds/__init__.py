@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from dataclasses import fields
 from typing import Any, Final
 
+from aggregator.leaves.messages import RoundTerms
 from aggregator.rounds.kinds.base import RoundKind
 from aggregator.rounds.kinds.calibrate import CALIBRATE
 from aggregator.rounds.kinds.masked_solve import MASKED_SOLVE
@@ -16,9 +17,8 @@ from aggregator.rounds.kinds.solve import SOLVE
 from aggregator.rounds.kinds.train import TRAIN
 from aggregator.rounds.kinds.tune import TUNE
 from aggregator.rounds.kinds.vote import VOTE
-from aggregator.rounds.planning import terms_of
 from aggregator.settings.job import Job
-from aggregator.storage.tables import Round
+from aggregator.storage.tables import Round, RoundCode
 from protocol.model.method import Method
 
 SHARED: Final = frozenset(
@@ -27,6 +27,7 @@ SHARED: Final = frozenset(
     | {"precisions", "allocate", "fleet_j_per_day", "min_per_precision", "medium", "distance_km"}
 )
 """The settings that affect every job."""
+_BY_CODE: Final[Mapping[str, RoundKind]] = {kind.name: kind for kind in (TRAIN, CALIBRATE, VOTE, SOLVE, SCORE, TUNE)}
 
 
 def of_job(job: Job) -> tuple[RoundKind, ...]:
@@ -37,15 +38,17 @@ def of_job(job: Job) -> tuple[RoundKind, ...]:
 
 
 def of_round(row: Round) -> RoundKind:
-    """Derive a round's kind from its row, regardless of the job's current settings."""
-    terms = terms_of(row)
+    """Return a round's kind, regardless of the job's current settings."""
+    if row.kind == RoundCode.SOLVE and row.masks:
+        return MASKED_SOLVE
+    return _BY_CODE.get(row.kind, TRAIN)
+
+
+def of_ladder(terms: RoundTerms) -> RoundKind:
+    """Return the kind of a round that a leaf's root has opened on the ladder."""
     if terms.scored:
         return SCORE
-    if terms.method:
-        return TUNE
-    if terms.backbone:
-        return MASKED_SOLVE if row.masks else SOLVE
-    return VOTE if row.votes else CALIBRATE if row.calibrates else TRAIN
+    return TUNE if terms.method else SOLVE
 
 
 def unread(job: Job, defaults: Mapping[str, Any]) -> list[str]:

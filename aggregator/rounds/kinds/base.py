@@ -15,12 +15,13 @@ from aggregator.context import JobContext
 from aggregator.leaves.messages import RoundTerms
 from aggregator.merge import MergeError
 from aggregator.models.falls import Drop
+from aggregator.policy.reasons import Ending
 from aggregator.rounds import selection
 from aggregator.rounds.planning import Work
 from aggregator.settings.job import TOP, Job
 from aggregator.storage import columns
 from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device, LeafSum, Model, Round, RoundState, Update
+from aggregator.storage.tables import Device, LeafSum, Model, Round, RoundCode, RoundState, Update
 from protocol.model.precision import Precision, parse_several
 from protocol.privacy.masks import Lanes, MaskedSum
 from protocol.wire.messages import Manifest, Offer
@@ -62,10 +63,6 @@ class Occasion:
         can = columns.CODECS.contains(f'"{capability}"')
         return set(self.session.scalars(select(Device.id).where(self._is_there, can).limit(most)))
 
-    def with_pictures(self, most: int) -> Sequence[Device]:
-        """Load up to `most` of `names_there`."""
-        return self.session.scalars(select(Device).where(self._is_there).order_by(Device.id).limit(most)).all()
-
     @cached_property
     def histories(self) -> dict[str, selection.History]:
         return selection.histories(self.session, self.number)
@@ -78,11 +75,6 @@ class Occasion:
             return {}
         return leaves.with_devices(self.context.name)
 
-    def leaves_for(self, kind: "RoundKind") -> dict[str, int]:
-        """Return the leaves that could take part in a round on the ladder, with their number of devices."""
-        leaves = self.context.fleet.leaves
-        return leaves.able(self.context.name, kind.name) if leaves else {}
-
     def select(self, ready: Sequence[Device]) -> list[Device]:
         """Select as many of these devices as the job wants in a round."""
         return selection.among(self.session, self.context, self.number, ready, self.histories)
@@ -90,17 +82,22 @@ class Occasion:
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """A round to open: its kind, the version that it starts from, its devices and its leaves."""
+    """A round to open: its kind, the version that it starts from, its devices and its leaves.
+
+    It may go on with a `paused` round of training, or only merge that round's updates.
+    """
 
     kind: "RoundKind"
     model: Model
     devices: Sequence[Device]
     leaves: Mapping[str, int] = field(default_factory=dict)
     rung: Precision = TOP
+    paused: Round | None = None
+    only_merges: bool = False
 
 
-Due = Step | Callable[[], None] | str
-"""A round, work that needs no devices, or a sentence that says what a round waits for."""
+Due = Step | Callable[[], None]
+"""A round, or work that needs no devices."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,6 +110,7 @@ class Tally:
         open: tasks and leaves that the round waits for.
         gone: devices that went offline. They count for the quorum, but once nobody else is awaited they are not `open`.
         at_work: devices that are still training for an earlier round.
+        must_yield: whether the round stops waiting before its time is up, because other work is due.
     """
 
     offered: int
@@ -122,10 +120,11 @@ class Tally:
     at_work: int
     open_leaves: int
     time_is_up: bool
+    must_yield: bool = False
 
     @property
     def is_waiting(self) -> bool:
-        return bool(self.open) and not self.time_is_up
+        return bool(self.open) and not (self.time_is_up or self.must_yield)
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,6 +134,7 @@ class Rejection:
     note: str
     harm: Drop | None = None
     back_to: int | None = None
+    ending: Ending = Ending.FAILED
 
 
 @dataclass(frozen=True, slots=True)
@@ -208,6 +208,7 @@ class RoundKind(ABC):
         sent: what devices send, for the status.
         failure: begins the note on a round whose sum was of no use.
         keeps_sums: whether a device's answer stays in use until its next one, so that late answers count too.
+        outlasts: whether devices go on working after the round, and a later one merges their answers.
         is_patient: whether a round goes on past its deadline while a device reports progress.
         is_sampled: whether a few devices stand for all. A leaf then selects only as many as its root asks for.
         carries_over: whether late updates can be merged in the next round.
@@ -216,10 +217,11 @@ class RoundKind(ABC):
         total_reveals: whether two unmasked totals together would reveal a device.
     """
 
-    name: ClassVar[str]
+    name: ClassVar[RoundCode]
     sent: ClassVar[str]
     failure: ClassVar[str]
     keeps_sums: ClassVar[bool] = False
+    outlasts: ClassVar[bool] = False
     is_patient: ClassVar[bool] = False
     is_sampled: ClassVar[bool] = False
     carries_over: ClassVar[bool] = False
@@ -233,9 +235,9 @@ class RoundKind(ABC):
 
     # --- opening ---
 
-    @abstractmethod
-    def due(self, now: Occasion) -> Iterator[Due]:
-        """Yield what is due, the most urgent first."""
+    def due(self, now: Occasion) -> Iterator[Due]:  # noqa: ARG002
+        """Yield what is due, the most urgent first. On a ladder, `aggregator.policy` decides instead."""
+        return iter(())
 
     @abstractmethod
     def terms(self, context: JobContext, number: int, step: Step) -> RoundTerms:
@@ -261,7 +263,7 @@ class RoundKind(ABC):
         return ""
 
     def outdated(self, context: JobContext, current: Round) -> str:  # noqa: ARG002
-        """Say why an unfinished round cannot continue after a restart. Empty if it can."""
+        """Say why an unfinished round cannot continue. Empty if it can."""
         return ""
 
     # --- collecting ---
@@ -311,13 +313,9 @@ class RoundKind(ABC):
 
     # --- leaf aggregators ---
 
-    @abstractmethod
-    def able(self, now: Occasion) -> int:
-        """Count a leaf's devices that could take part."""
-
     def news(self, now: Occasion) -> int:
-        """Count a leaf's devices for which its root should open a round."""
-        return self.able(now)
+        """Count a leaf's devices for which its root should open a round of the job's main kind."""
+        return devices.may_be_available(now.session, now.context.fleet.clock())
 
     def devices_for(self, now: Occasion, base: Model) -> Sequence[Device]:  # noqa: ARG002
         """Select the devices for a round on the ladder. A leaf does so when its root has opened one."""

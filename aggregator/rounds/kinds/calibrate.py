@@ -8,13 +8,14 @@ from aggregator.leaves.messages import RoundTerms
 from aggregator.rounds.kinds.base import Step
 from aggregator.rounds.kinds.train import Train
 from aggregator.settings.job import Job
-from aggregator.storage.tables import CALIBRATION, Round
+from aggregator.storage.tables import CALIBRATION, Round, RoundCode
 
 
 class Calibrate(Train):
     """A measurement describes one version, so it never counts in a later round."""
 
-    name, carries_over = "calibrate", False
+    name = RoundCode.CALIBRATE
+    carries_over = False
 
     def settings(self, job: Job) -> frozenset[str]:  # noqa: ARG002
         return frozenset({"calibrate_every", "calibrate_last"})

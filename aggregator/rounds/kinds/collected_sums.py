@@ -1,20 +1,24 @@
 """Feature sums from devices and leaf aggregators: validate them, store them, and select those that count."""
 
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from hashlib import sha256
 
-from sqlalchemy import Row, or_, select, update
-from sqlalchemy.orm import Session
+from sqlalchemy import ColumnElement, Row, or_, select, update
+from sqlalchemy.orm import Session, aliased
 
 from aggregator import classes
 from aggregator.context import JobContext
+from aggregator.models import ladder, versions
 from aggregator.rounds.kinds.base import Part
 from aggregator.settings.job import Job
+from aggregator.storage.blobs import BlobError
 from aggregator.storage.tables import Device, DeviceSums, LeafSum, Model, Task, Update
 from aggregator.tasks import offer_of
 from protocol.classifier import feature_sums
-from protocol.classifier.feature_sums import FeatureSums
-from protocol.errors import Malformed
+from protocol.classifier.feature_sums import FeatureSums, SumsHeader
+from protocol.errors import Malformed, RemoteProtocolError
 from protocol.wire.messages import NO_PICTURES
 
 Stored = Row[str, str, str, str, int, int, float, str, float]
@@ -27,7 +31,7 @@ def usable(session: Session, model: Model) -> Sequence[Stored]:
     Sums from removed devices count until they are forgotten. Sums from quarantined devices, or from devices that moved
     to another job, do not count, and neither do damaged ones.
     """
-    sums, trusted = DeviceSums, select(Device.id).where(Device.job == model.job, Device.quarantined == "")
+    sums = DeviceSums
     rows = select(
         sums.device,
         sums.leaf,
@@ -39,15 +43,69 @@ def usable(session: Session, model: Model) -> Sequence[Stored]:
         sums.doubt,
         sums.checked_at,
     )
-    counts = (sums.backbone == model.backbone) & ~sums.is_damaged & or_(sums.leaf != "", sums.device.in_(trusted))
-    return session.execute(rows.where(counts).order_by(sums.leaf, sums.device)).all()
+    return session.execute(rows.where(is_usable(model)).order_by(sums.leaf, sums.device)).all()
+
+
+def is_usable(model: Model) -> ColumnElement[bool]:
+    """SQL condition for the sums that `usable` lists."""
+    trusted = select(Device.id).where(Device.job == model.job, Device.quarantined == "")
+    is_trusted = or_(DeviceSums.leaf != "", DeviceSums.device.in_(trusted))
+    return (DeviceSums.backbone == model.backbone) & ~DeviceSums.is_damaged & is_trusted
+
+
+def has_any(session: Session, model: Model) -> bool:
+    trusted = select(DeviceSums.device).where(is_usable(model), DeviceSums.doubt == "")
+    return session.scalar(trusted.limit(1)) is not None
 
 
 def fingerprint(session: Session, rows: Sequence[Stored | Part]) -> str:
-    """Hash the inputs of a solved classifier: the feature sums, the class aliases and the removed classes."""
-    same = [f"{at}={to}" for at, to in sorted(classes.joined(session).items())]
-    same += [f"-{at}" for at in classes.ignored(session)]
-    return sha256(" ".join([*sorted(row.digest for row in rows), *same]).encode()).hexdigest() if rows else ""
+    """Hash the inputs of a solved classifier: the feature sums, and the merged, removed and renamed classes."""
+    if not rows:
+        return ""
+    parts = sorted(row.digest for row in rows)
+    parts += [f"{at}={to}" for at, to in sorted(classes.joined(session).items())]
+    parts += [f"-{at}" for at in classes.ignored(session)]
+    if known := classes.known(session):
+        parts += [f"{at}:{title!r}" for at, title in known.classes.items() if title != known.names[at]]
+    return sha256(" ".join(parts).encode()).hexdigest()
+
+
+def naming(session: Session) -> Callable[[Mapping[str, int]], dict[str, int]]:
+    """Return a function that turns `DeviceSums.labels` into pictures by class name, without removed classes."""
+    known = classes.known(session)
+    titles = known.classes if known else {}
+    same = classes.joined(session)
+
+    def by_name(labels: Mapping[str, int]) -> dict[str, int]:
+        found = Counter[str]()
+        for label, pictures in labels.items():
+            if title := titles.get(same.get(int(label), int(label))):
+                found[title] += pictures
+        return dict(found)
+
+    return by_name
+
+
+def _labels(header: SumsHeader) -> dict[str, int]:
+    found = Counter[str]()
+    for row in header.rows:
+        found[str(row.label)] += row.pictures
+    return dict(found)
+
+
+def count_labels(context: JobContext) -> None:
+    """At startup, count the pictures by class in the sums and the top rung, if an earlier release has stored them."""
+    with context.store.transaction() as session:
+        top = versions.current(session)
+        if top.coverage or not top.held_out or context.job.helpers:
+            return
+        total = Counter[str]()
+        for row in session.scalars(select(DeviceSums)):
+            with suppress(BlobError, RemoteProtocolError):  # `aggregator.repair` asks for them again
+                row.labels = row.labels or _labels(feature_sums.read_header(context.fleet.blobs.get(row.digest))[0])
+            if row.backbone == top.backbone and not row.doubt:
+                total.update(row.labels)
+        top.coverage = naming(session)(total)
 
 
 # --- incoming sums ---
@@ -100,7 +158,50 @@ def keep(session: Session, context: JobContext, received: Update | LeafSum, data
         doubt="",
         checked_at=0.0,
         is_damaged=False,
+        labels=_labels(header),
     )
     own = update(DeviceSums).where(DeviceSums.device == device, DeviceSums.leaf == leaf, DeviceSums.doubt != "")
     session.execute(own.where(DeviceSums.source != row.source).values(doubt="", checked_at=0.0))  # of other backbones
     session.merge(row)
+    _delete_overtaken(session, row)
+
+
+def _delete_overtaken(session: Session, new: DeviceSums) -> None:
+    """Delete the sender's sums for other backbones if they have pictures that it has deleted or relabelled since.
+
+    Those of a model in use stay until they are replaced, or the model would lose the sender's other pictures too.
+    """
+    own = (DeviceSums.device == new.device) & (DeviceSums.leaf == new.leaf) & (DeviceSums.backbone != new.backbone)
+    others = session.scalars(select(DeviceSums).where(own)).all()
+    shrunk = [row for row in others if _has_more(row, new)]
+    if not shrunk:
+        return
+    released = ladder.released(session)
+    if new.leaf:  # a total for another backbone may be smaller because devices are away
+        is_newest = new.backbone == released[""].backbone
+    else:
+        is_newest = new.source == session.get_one(Device, new.device).info_or_blank.source
+    in_use = {row.backbone for row in released.values() if row.scores or not row.rung}
+    for row in shrunk:
+        if is_newest and row.backbone not in in_use:
+            session.delete(row)
+
+
+def delete_overtaken(session: Session, resting: Model, top: Model) -> None:
+    """Like `_delete_overtaken`, for all sums of a rung that has just gone out of use."""
+    newer = aliased(DeviceSums)
+    is_same_sender = (newer.job == DeviceSums.job) & (newer.device == DeviceSums.device)
+    is_same_sender &= newer.leaf == DeviceSums.leaf
+    pairs = select(DeviceSums, newer).join(newer, is_same_sender & (newer.backbone == top.backbone))
+    may_differ = (DeviceSums.source != newer.source) | (DeviceSums.leaf != "")
+    for old, new in session.execute(pairs.where(DeviceSums.backbone == resting.backbone, may_differ)).all():
+        if _has_more(old, new):
+            session.delete(old)
+
+
+def _has_more(old: DeviceSums, new: DeviceSums) -> bool:
+    """Whether the newer sums are not simply the older ones with pictures added."""
+    if old.device and old.source == new.source:
+        return False
+    is_replaced = bool(old.device) and old.pictures >= new.pictures
+    return is_replaced or bool(Counter(old.labels) - Counter(new.labels))

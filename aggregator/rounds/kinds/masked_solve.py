@@ -17,7 +17,7 @@ from aggregator import classes, devices
 from aggregator.context import JobContext
 from aggregator.merge import MAX_UPDATES
 from aggregator.models import versions
-from aggregator.rounds.kinds import collected_sums, solve
+from aggregator.rounds.kinds import collected_sums, wanted_sums
 from aggregator.rounds.kinds.base import Checked, Due, Occasion, Part, Rejection, Step, Tally
 from aggregator.rounds.kinds.solve import FeatureTotal, Solve
 from aggregator.rounds.planning import terms_of
@@ -91,9 +91,11 @@ class MaskedSolve(Solve):
         """`quorum` applies to the devices behind the newest version: without them, the next would know less."""
         session, job, model = now.session, now.context.job, versions.current(now.session)
         if next(super().due(now), None) is not None:
-            invited = solve.at_rest(session, now.context, model, now.ready)[:MAX_UPDATES]
+            working = wanted_sums.computing(session, now.context, model)
+            invited = [row for row in now.ready if row.id not in working][:MAX_UPDATES]
+            senders = {row.device for row in collected_sums.usable(session, model)}
             members = set(session.scalars(select(Device.id).where(devices.belongs(session))))
-            if len(invited) >= max(job.least, job.quorum_of(len(members & solve.senders(session, model)))):
+            if len(invited) >= max(job.least, job.quorum_of(len(members & senders))):
                 yield Step(self, model, invited)
 
     def lanes(self, session: Session, job: Job, count: int) -> Lanes:  # noqa: ARG002
@@ -132,7 +134,7 @@ class MaskedSolve(Solve):
         if tally.is_waiting and not (extended and enough):
             return None
         model = now.session.get_one(Model, current.base_version)
-        if enough and (solve.is_changed(now.session, now.context, model) or _brings_news(now, current, model)):
+        if enough and (wanted_sums.has_changed(now.session, now.context, model) or _brings_news(now, current, model)):
             return RoundState.MERGING
         if tally.open and not (enough or extended):
             return RoundState.EXTENDED

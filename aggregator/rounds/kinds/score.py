@@ -4,36 +4,37 @@ They classify their own pictures with the version's held-out classifiers (`proto
 are still cached from the sums, so this takes a moment.
 """
 
-from collections.abc import Iterator, Sequence
-from dataclasses import asdict, replace
-from functools import partial
+from collections.abc import Collection, Sequence
+from dataclasses import replace
 from math import ceil
-from typing import Any, Final
+from typing import Final
 
 from pydantic import TypeAdapter
+from sqlalchemy import ColumnElement, Select, select
 from sqlalchemy.orm import Session
 
 from aggregator.context import JobContext
 from aggregator.leaves.messages import RoundTerms
-from aggregator.merge import MAX_UPDATES
-from aggregator.models import backbone, ladder, quantizing, versions
-from aggregator.rounds.kinds import collected_sums, rungs, solve, trials
-from aggregator.rounds.kinds.base import Checked, Collect, Due, Occasion, Part, Rejection, RoundKind, Step, Sum, Tally
+from aggregator.leaves.registry import AWAY_S
+from aggregator.models import ladder, scores
+from aggregator.policy.pretrained import can_release, judgement
+from aggregator.policy.reasons import Ending
+from aggregator.policy.snapshot import Comparison
+from aggregator.policy.trials import Judgement
+from aggregator.rounds.kinds import solve, trials, version_state, wanted_sums
+from aggregator.rounds.kinds.base import Checked, Collect, Occasion, Part, Rejection, RoundKind, Step, Sum, Tally
 from aggregator.rounds.kinds.solve import SOLVE
 from aggregator.rounds.moves import move
 from aggregator.rounds.planning import Work, terms_of
-from aggregator.settings.job import TOP, Job
+from aggregator.settings.job import Job
 from aggregator.storage import columns
-from aggregator.storage.tables import Device, Model, Round, RoundState
+from aggregator.storage.store import JobSession
+from aggregator.storage.tables import FINISHED, Device, LeafSum, Model, Round, RoundCode, RoundState, Task, Update
+from aggregator.tasks import OPEN_TASKS, mark_missed, tasks_of
 from protocol.classifier import held_out
 from protocol.errors import Malformed
-from protocol.model.precision import Precision
-from protocol.model.rungs import CAPABILITY
 from protocol.wire.messages import Manifest, Offer
 
-MOST_DEVICES: Final = 100
-"""More devices would not make the accuracy more certain."""
-IS_SCORING: Final = columns.ROUND_SCORED != ""
 _OF_LEAF: Final = TypeAdapter(dict[str, str])
 
 
@@ -63,53 +64,27 @@ def _decoded(data: bytes) -> dict[str, bytes]:
 
 
 class Score(RoundKind):
-    """A version on trial is released if it does well enough."""
+    """A version on trial is approved if it does well enough. Scores that come late are merged in the next round."""
 
-    name, sent, failure = "score", "the accuracy that they measured", "the accuracy was not measured"
-    is_patient = is_sampled = True
+    name = RoundCode.SCORE
+    sent = "the accuracy that they measured"
+    failure = "the accuracy was not measured"
+    is_patient = is_sampled = outlasts = True
 
     def settings(self, job: Job) -> frozenset[str]:  # noqa: ARG002
         return frozenset({"deadline_factor"})
 
-    def due(self, now: Occasion) -> Iterator[Due]:
-        """Also yield what comes before a measurement: making a rung, and solving its classifier."""
-        lines, top = rungs.lines(now), versions.current(now.session)
-        is_compared = now.context.job.training_share or [line.rung for line in lines] != [TOP]
-        if lines and is_compared and not top.scores:
-            yield self._score(now, top, TOP)
-        for rung, row, on_trial in lines:
-            if row is None and not on_trial:
-                yield _make(now, rung)
-            if row is not None and row.rung and all(trial.backbone != row.backbone for trial in on_trial):
-                yield _solve(now, row, rung)
-                if not row.scores:
-                    yield self._score(now, row, rung)
-            for trial in on_trial:
-                if not rungs.is_in_training(trial, rung):
-                    yield (self._score if trial.held_out else _solve)(now, trial, rung)
-
-    def _score(self, now: Occasion, model: Model, rung: Precision) -> Due:
-        summed = {row.leaf for row in collected_sums.usable(now.session, model) if not row.doubt}
-        invited, leaves = self.devices_for(now, model), {k: v for k, v in now.leaves_for(self).items() if k in summed}
-        if not (invited or leaves):
-            return f"{rung} waits for a device that can measure its accuracy: one with pictures and a current agent."
-        has_file = backbone.features_file(now.session, model.backbone) is not None
-        has_file = has_file and model.held_out not in now.context.fleet.blobs.damaged
-        return Step(self, model, invited, leaves, rung) if has_file and not rungs.just_failed(now, model) else ""
-
     def devices_for(self, now: Occasion, base: Model) -> Sequence[Device]:
         """Select devices whose sums the classifier was solved from. Their fixed order lets versions be compared."""
-        trusted = {row.device for row in collected_sums.usable(now.session, base) if not row.doubt}
-        return now.first(MOST_DEVICES, trusted & now.names_that_can(CAPABILITY))
-
-    def able(self, now: Occasion) -> int:
-        return len(now.names_that_can(CAPABILITY, MOST_DEVICES))
+        room = _room(base)
+        return now.first(room, _to_ask(now, base, version_state.able_to_score(now.session, base))) if room else []
 
     def terms(self, context: JobContext, number: int, step: Step) -> RoundTerms:  # noqa: ARG002
-        """Divide `MOST_DEVICES` among the leaves."""
-        able = max(MOST_DEVICES, sum(step.leaves.values()))
-        shares = {name: ceil(count * MOST_DEVICES / able) for name, count in step.leaves.items()}
-        return RoundTerms(leaves=shares, scored=step.model.backbone, ladder=True)
+        """Divide the sample of devices among the leaves."""
+        room = _room(step.model)
+        able = max(1, room, sum(step.leaves.values()))
+        shares = {name: ceil(count * room / able) for name, count in step.leaves.items()}
+        return RoundTerms(leaves=shares, scored=step.model.backbone, ladder=True, rung=str(step.rung))
 
     def prepare(self, context: JobContext, current: Round, step: Step) -> None:  # noqa: ARG002
         current.note = f"{step.rung} is measured"
@@ -127,6 +102,20 @@ class Score(RoundKind):
     def deadline(self, job: Job) -> tuple[float, float]:
         return SOLVE.deadline(job)
 
+    def outdated(self, context: JobContext, current: Round) -> str:
+        return trials.why_outdated(context, current)
+
+    def offer_again(self, session: JobSession, context: JobContext, device: Device) -> None:  # noqa: ARG002
+        """The device may have lost its offer, and the version may be gone. The next round asks it again."""
+        over = select(Round.number).where(Round.kind == RoundCode.SCORE, Round.state.in_(FINISHED))
+        mark_missed(session, (Task.device == device.id) & Task.round.in_(over))
+
+    def still_counts(self, session: Session, job: Job, over: Round) -> bool:  # noqa: ARG002
+        return terms_of(over).scored in ladder.backbones(session)
+
+    def late(self, job: Job, current: Round) -> ColumnElement[bool]:  # noqa: ARG002
+        return Update.round.in_(_rounds_of(terms_of(current).scored))
+
     def check(self, context: JobContext, offer: Offer, manifest: Manifest, data: bytes) -> Checked:  # noqa: ARG002
         if (pictures := held_out.decode_score(data).pictures) > manifest.samples:
             raise Malformed(f"score of {pictures} pictures: the manifest says {manifest.samples}")
@@ -136,70 +125,120 @@ class Score(RoundKind):
         for score in _decoded(data).values():
             held_out.decode_score(score)
 
-    def verdict(self, now: Occasion, current: Round, tally: Tally) -> RoundState | Rejection | None:  # noqa: ARG002
+    def verdict(self, now: Occasion, current: Round, tally: Tally) -> RoundState | Rejection | None:
         if tally.is_waiting:
             return None
-        return RoundState.MERGING if tally.ready else Rejection("no device has measured the accuracy")
+        if tally.ready or not tally.offered:  # without devices, the round judges the scores that are stored
+            return RoundState.MERGING
+        only_leaves_were_asked = not tasks_of(now.session, current.number)  # they report their own failures
+        if tally.must_yield or tally.gone or only_leaves_were_asked:
+            return Rejection("more scores are collected when their devices send them", ending=Ending.PAUSED)
+        return Rejection("no device has measured the accuracy")
 
     def new_sum(self, context: JobContext, current: Round) -> Scores:
         return Scores(context, current)
 
     def finish(self, context: JobContext, current: Round, collect: Collect) -> None:
-        """Note the scores, and compare a trained backbone with the one in use."""
         collect(total := self.new_sum(context, current))
-        scores = {name: asdict(held_out.decode_score(score)) for name, score in total.by_device.items()}
+        measured = {name: held_out.decode_score(score) for name, score in total.by_device.items()}
         with move(context, RoundState.VALIDATING) as (session, moved):
             base = session.get_one(Model, current.base_version)
-            base.scores, moved.candidate = scores, base.digest
-            moved.terms = moved.terms | {"objection": _objection(session, base, scores)}
+            base.scores = scores.with_new(base, measured)
+            moved.candidate = base.digest
 
     def commit(self, context: JobContext, current: Round, base: Model) -> Rejection | None:
-        if why := terms_of(current).objection:
-            return trials.drop(context, current, why)
-        if not base.released:
-            made = trials.successor(current, base, backbone=base.backbone, held_out=base.held_out, **base.solved)
-            made.scores = base.scores
-            return trials.release(context, current, made, base)
+        """Judge a version on trial, and release it if it is up to date. Otherwise it is solved once more."""
+        is_approved = False
+        if base.on_trial:
+            with context.store.reading() as session:
+                rung, trial = version_state.with_trial(session, context, base)
+                is_current = not wanted_sums.has_changed(session, context, base)
+            found = judgement(rung, trial)
+            if found in {Judgement.NO_BETTER, Judgement.NOT_COMPARED}:
+                return trials.drop(context, current, _objection(rung.name, found, trial.comparison), Ending.NO_BETTER)
+            is_approved = found is Judgement.APPROVED
+            if is_current and can_release(rung, replace(trial, is_approved=is_approved)):
+                made = trials.successor(current, base, backbone=base.backbone, held_out=base.held_out, **base.solved)
+                made.scores = scores.as_own(base)
+                return trials.release(context, current, made, base)
         with move(context, RoundState.COMMITTED) as (session, moved):
             moved.closed_at = context.fleet.clock()
-            trials.serve(session, context, current)
+            session.get_one(Model, base.version).is_approved = is_approved
+            if base.released:
+                trials.serve(session, context, current)
         return None
 
 
 SCORE: Final = Score()
 
 
-def _make(now: Occasion, rung: Precision) -> Due:
-    origin = backbone.origin(now.session)
-    if str(rung) in backbone.quantized(now.session, origin.backbone):
-        return partial(trials.make_rung, now.context, now.number, origin, rung)
-    quantizing.request(now.context, origin.backbone, backbone.integers_of(now.session, origin), str(rung))
-    return quantizing.progress(now.context, str(rung))
+def can_measure(now: Occasion, model: Model) -> bool:
+    """Whether a round would bring more scores for a version."""
+    if not model.held_out or model.held_out in now.context.fleet.blobs.damaged:
+        return False
+    if _has_late_scores(now, model):
+        return True
+    if not _room(model):
+        return False
+    able = version_state.able_to_score(now.session, model)
+    return bool(leaves_for(now, model) or now.first(1, _to_ask(now, model, able)))
 
 
-def _solve(now: Occasion, model: Model, rung: Precision) -> Due:
-    due, stored = SOLVE.devices_for(now, model), solve.senders(now.session, model)
-    leaves = {name: count for name, count in now.leaves_for(SOLVE).items() if solve.leaf_names([name]) - stored}
-    coming = {row.id for row in due} if len(due) < MAX_UPDATES else now.names_there
-    if lacking := solve.lacking(now.session, stored | coming | solve.leaf_names(leaves)):
-        return rungs.waiting(f"The classifier of {rung}", lacking)
-    is_useful = not solve.is_paced(now.session, now.context, model) and solve.is_useful(
-        now.session, now.context, model, len(due) + len(leaves)
+def scorers_at_leaf(now: Occasion, model: Model, able: set[str]) -> int:
+    """Count the devices that a leaf could ask, or 1 for scores that it has not submitted."""
+    if not model.held_out:
+        return 0
+    return len(_to_ask(now, model, able)) or int(_has_late_scores(now, model))
+
+
+def leaves_for(now: Occasion, model: Model) -> dict[str, int]:
+    """Return the leaves that can add scores. A report on the version before it, or from before a round, is stale."""
+    ladders = now.context.fleet.leaves.ladders(now.context.name) if now.context.fleet.leaves else {}
+    parts = {name: each.backbones.get(model.backbone) for name, each in ladders.items()}
+    able = {name: part.scorers for name, part in parts.items() if part and part.version == model.version}
+    if not any(able.values()):
+        return {}
+    rounds = _rounds_of(model.backbone).where(Round.base_version == model.version)
+    is_recent = LeafSum.received_at > now.context.fleet.clock() - AWAY_S
+    answered = set(now.session.scalars(select(LeafSum.leaf).where(LeafSum.round.in_(rounds), is_recent)))
+    return {name: count for name, count in able.items() if count and name not in answered}
+
+
+def _room(model: Model) -> int:
+    return max(0, scores.MOST_DEVICES - len(scores.fresh(model)))
+
+
+def _to_ask(now: Occasion, model: Model, able: set[str]) -> set[str]:
+    """Name those that are `able` and online, and have neither measured this version nor just been asked."""
+    due = able - scores.fresh(model)
+    if not due:
+        return due
+    is_recent = Task.offered_at > now.context.fleet.clock() - wanted_sums.WAIT_S
+    working = select(Task.device).where(
+        Task.round.in_(_rounds_of(model.backbone)), Task.state.in_(OPEN_TASKS), is_recent
     )
-    return Step(SOLVE, model, due, leaves, rung) if is_useful else ""
+    return (due & now.names_there) - set(now.session.scalars(working))
 
 
-def _objection(session: Session, trial: Model, scores: dict[str, Any]) -> str:
-    """Return why a version on trial is not released, or "" if it is. A trained backbone must beat the one in use."""
-    rung, before = backbone.rung_of(trial), ladder.released(session).get(trial.rung)
-    if before is None or before.backbone == trial.backbone:
-        return ""
-    both = sorted(scores.keys() & before.scores.keys())
-    old, new = (ladder.total(each[name] for name in both) for each in (before.scores, scores))
-    if not (old.held_back and new.held_back):
+def _rounds_of(backbone: str) -> Select[int]:
+    return select(Round.number).where(Round.kind == RoundCode.SCORE, columns.ROUND_SCORED == backbone)
+
+
+def unmerged(backbones: Collection[str]) -> ColumnElement[bool]:
+    """SQL condition for the scores of these backbones that came after their round."""
+    rounds = select(Round.number).where(Round.kind == RoundCode.SCORE, columns.ROUND_SCORED.in_(backbones))
+    trusted = select(Device.id).where(Device.quarantined == "")
+    return Update.accepted & Update.merged.is_(None) & Update.round.in_(rounds) & Update.device.in_(trusted)
+
+
+def _has_late_scores(now: Occasion, model: Model) -> bool:
+    return now.session.scalar(select(Update.task).where(unmerged([model.backbone])).limit(1)) is not None
+
+
+def _objection(rung: str, found: Judgement, comparison: Comparison) -> str:
+    if found is Judgement.NOT_COMPARED:
         return f"trained {rung} is not used: no device has compared it on held-back pictures"
-    merit_before, merit = old.merit / old.held_back, new.merit / new.held_back
-    if merit > merit_before:
-        return ""
-    merits = f"merit {merit:.2f}, before {merit_before:.2f}"
-    return f"trained {rung} is no better on {new.held_back} held-back pictures: {merits}"
+    before = comparison.before
+    after = comparison.after
+    values = f"validation score {after.merit / after.held_back:.2f}, before {before.merit / before.held_back:.2f}"
+    return f"trained {rung} is no better on {after.held_back} held-back pictures: {values}"

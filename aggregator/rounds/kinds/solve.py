@@ -1,46 +1,42 @@
-"""Rounds in which devices send feature sums, and the classifier is solved from the sums of all devices.
+"""Rounds in which devices send feature sums, and a backbone's classifier is solved from the sums of all devices.
 
-    due        a device's sums are missing, or its pictures, the classes or the backbone have changed since
-    changed    the stored sums differ from those that the newest version was solved from
-
-A round opens only in one of these two cases. It ends when all selected devices have answered, or after `WAIT_S` once
-none reports progress; sums that arrive later go into the next version. A device's sums are kept until it sends new
-ones, deletes its pictures or is forgotten.
+A round ends when all selected devices have answered, or after `WAIT_S` once none reports progress; sums that arrive
+later go into the next version. A device's sums are kept until it sends new ones, deletes its pictures or is forgotten.
 """
 
-import json
 import logging
 import math
 import random
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from functools import cached_property, lru_cache
+from functools import cached_property
 from typing import Final, NamedTuple
 
-from sqlalchemy import ColumnElement, delete, false, func, select
+from sqlalchemy import delete, func, select
 from sqlalchemy.orm import Session
 
 from aggregator import classes, devices
 from aggregator.context import JobContext
 from aggregator.leaves.messages import RoundTerms
 from aggregator.merge import MAX_UPDATES
-from aggregator.models import backbone, ladder, versions
+from aggregator.models import backbone, ladder, scores, versions
 from aggregator.models.base_models import BaseModel
+from aggregator.policy.pretrained import can_release
+from aggregator.policy.reasons import Ending
 from aggregator.rounds import failures, gate, planning
-from aggregator.rounds.kinds import collected_sums, total_sums, trials
+from aggregator.rounds.kinds import collected_sums, total_sums, trials, version_state, wanted_sums
 from aggregator.rounds.kinds.base import Checked, Collect, Due, Occasion, Part, Rejection, RoundKind, Step, Sum, Tally
 from aggregator.rounds.kinds.total_sums import Combine, Trusted
+from aggregator.rounds.kinds.wanted_sums import NO_SUMS, WAIT_S
 from aggregator.rounds.moves import changed, move
 from aggregator.rounds.planning import Work, terms_of
 from aggregator.settings.job import Job
 from aggregator.storage import columns
 from aggregator.storage.blobs import BlobError
 from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device, DeviceSums, LeafSum, Model, Round, RoundState, Task, Update
-from aggregator.tasks import OPEN_TASKS
+from aggregator.storage.tables import Device, DeviceSums, LeafSum, Model, Round, RoundCode, RoundState, Task, Update
 from protocol.classifier import confidence, feature_sums, held_out, ridge
-from protocol.classifier.class_names import match
 from protocol.classifier.estimates import MOST_SITES, at_new_site
 from protocol.classifier.feature_sums import FeatureSums
 from protocol.cli.heap import release_memory
@@ -50,8 +46,6 @@ from protocol.model.pooling import roots_of
 from protocol.model.precision import FP32
 from protocol.wire.messages import Manifest, Offer
 
-WAIT_S: Final = 120.0
-"""How long a round waits for devices that report no progress. Late sums still count."""
 PACE_S: Final = 60.0
 """The longest pause after rounds that have failed."""
 LEAST_PACE_S: Final = 3.0
@@ -59,15 +53,8 @@ DEVICE_PACE_S: Final = 0.03
 """The least time between versions, and what each device adds: all of them fetch and evaluate each one."""
 MANY_SITES: Final = 100
 TOO_FEW: Final = "the fleet no longer has pictures of two classes"
-NO_SUMS: Final = "none"
-"""The fingerprint of no sums."""
-LEAF: Final = "leaf aggregator "
-"""Tells the name of a leaf from that of a device."""
 
 log = logging.getLogger("bitfleet.aggregator")
-
-IS_SOLVING: Final = columns.ROUND_BACKBONE != ""
-"""Whether a round collects sums over pictures."""
 
 
 class FeatureTotal(Sum):
@@ -137,26 +124,29 @@ class _Solution(NamedTuple):
 class Solve(RoundKind):
     """The main kind of a job with a solved classifier."""
 
-    name, sent, failure = "solve", "sums over their pictures", "the classifier was not solved"
+    name = RoundCode.SOLVE
+    sent = "sums over their pictures"
+    failure = "the classifier was not solved"
     keeps_sums = is_patient = True
 
     def settings(self, job: Job) -> frozenset[str]:  # noqa: ARG002
         return frozenset({"deadline_factor"})
 
     def due(self, now: Occasion) -> Iterator[Due]:
-        """Only for the top rung; `score` asks for the sums of other backbones."""
+        """For masked sums and on a leaf, and so only for the top rung."""
         model = versions.current(now.session)
-        if is_paced(now.session, now.context, model):
+        _, is_paced = last_turn(now.session, now.context, model)
+        if is_paced or not has_files(now.session, now.context, model):
             return
-        invited, leaves = self.devices_for(now, model), now.leaves | _lost_leaves(now, model)
-        if is_useful(now.session, now.context, model, len(invited) + len(leaves)):
-            yield Step(self, model, invited, leaves)
+        invited = self.devices_for(now, model)
+        if invited or wanted_sums.has_changed(now.session, now.context, model):
+            yield Step(self, model, invited)
 
     def terms(self, context: JobContext, number: int, step: Step) -> RoundTerms:  # noqa: ARG002
         """On the ladder, leaves send their sums even if those have not changed."""
         with context.store.reading() as session:
-            is_asked = _is_for_trial(step.model) or not _lost_at_leaves(session, step.model).isdisjoint(step.leaves)
-        return RoundTerms(leaves=dict(step.leaves), backbone=step.model.backbone, ladder=is_asked)
+            is_asked = not _is_top(step.model) or bool(wanted_sums.leaves_without_sums(session, context, step.model))
+        return RoundTerms(leaves=dict(step.leaves), backbone=step.model.backbone, ladder=is_asked, rung=str(step.rung))
 
     def work_for(self, context: JobContext, current: Round, base: Model, rows: Sequence[Device]) -> dict[Device, Work]:
         work = with_features(context, base)
@@ -171,9 +161,7 @@ class Solve(RoundKind):
         return "" if is_able else "its agent cannot add up features, which this fleet's classifier needs"
 
     def outdated(self, context: JobContext, current: Round) -> str:
-        with context.store.reading() as session:
-            base = session.get_one(Model, current.base_version)
-        return "" if base.released or base.on_trial else trials.OF_EARLIER_RELEASE
+        return trials.why_outdated(context, current)
 
     def check(self, context: JobContext, offer: Offer, manifest: Manifest, data: bytes) -> Checked:
         sums = collected_sums.require_fitting(context, data, offer.backbone.hex())
@@ -204,7 +192,7 @@ class Solve(RoundKind):
     def offer_again(self, session: JobSession, context: JobContext, device: Device) -> None:
         over = select(Round.number).where(Round.closed_at.is_not(None))
         rows = select(Task).where(Task.device == device.id, Task.round.in_(over))
-        for task in session.scalars(rows.where(_is_open(context, session.once(versions.current)))).all():
+        for task in session.scalars(rows.where(wanted_sums.is_open(context, session.once(ladder.backbones)))).all():
             planning.offer(session, context, task, context.job.deadline_s, awaited=False)
 
     def still_counts(self, session: Session, job: Job, over: Round) -> bool:
@@ -213,12 +201,11 @@ class Solve(RoundKind):
     def verdict(self, now: Occasion, current: Round, tally: Tally) -> RoundState | Rejection | None:
         if tally.is_waiting:
             return None
-        session, base = now.session, now.session.get_one(Model, current.base_version)
-        if _is_for_trial(base) and (absent := lacking(session, senders(session, base))):
-            return Rejection(f"{absent[0]} has not sent its sums")
-        is_asked = now.context.fleet.root is not None and terms_of(current).ladder
-        if is_asked or is_changed(session, now.context, base):
+        base = now.session.get_one(Model, current.base_version)
+        if _has_enough(now, current, base):
             return RoundState.MERGING
+        if tally.must_yield or tally.gone or (tally.ready and base.on_trial):
+            return Rejection("more sums are collected when their devices send them", ending=Ending.PAUSED)
         return Rejection("no device has sent sums over its pictures")
 
     def new_sum(self, context: JobContext, current: Round) -> FeatureTotal:
@@ -246,10 +233,13 @@ class Solve(RoundKind):
         )
         digest, classifiers = context.models.write(model, like=weights), blobs.put(held_out.encode(solved.held_out))
         facts = blobs.put(confidence.encode(sums, roots_of(network)))
-        found = Model(pictures=sums.count, confidence=facts, new_site=new_site).solved
+        found = Model(pictures=sums.count, confidence=facts, new_site=new_site)
         with move(context, RoundState.VALIDATING) as (session, moved):
-            moved.candidate, moved.terms = digest, moved.terms | {"held_out": classifiers, "solved": found}
             total.record(session, moved)
+            found.sums = terms_of(moved).sums
+            found.coverage = collected_sums.naming(session)({str(each): sums.of_label(each) for each in sums.labels})
+            moved.candidate = digest
+            moved.terms = moved.terms | {"held_out": classifiers, "solved": found.solved}
         return None
 
     def _solve(self, context: JobContext, current: Round, collect: Collect) -> _Solution:
@@ -264,35 +254,30 @@ class Solve(RoundKind):
         return _Solution(total, solved, None if base.rung else total.at_new_site(base.new_site))
 
     def commit(self, context: JobContext, current: Round, base: Model) -> Rejection | None:
-        """Release the top rung. Any other version goes on trial, until devices have measured it."""
-        terms, is_leaf = terms_of(current), context.fleet.root is not None
+        """Release a new classifier for a backbone in use. One on trial stays there until the policy lets it go."""
+        terms = terms_of(current)
         made = trials.successor(current, base, backbone=terms.backbone, held_out=terms.held_out, **terms.solved)
-        if is_leaf:
+        if context.fleet.root is not None:
             made.trained = terms.trained
-        elif _is_for_trial(base):
-            trials.keep(context, made, base)
+            return trials.release(context, current, made, base)
+        made.scores = scores.inherited(base)
+        with context.store.reading() as session:
+            stays_on_trial = base.on_trial and not can_release(*version_state.with_trial(session, context, base))
+            top = versions.current(session)
+        if stays_on_trial:
+            trials.keep(context, made)
             return None
-        else:
-            _drop_unused_classes(context, base, made)
-        return trials.release(context, current, made, base, lambda: _must_pass(context, current))
-
-    def able(self, now: Occasion) -> int:
-        """A leaf that lacks some of its devices cannot send the sums for another backbone."""
-        there = now.names_that_can(feature_sums.CAPABILITY)
-        return 0 if lacking(now.session, there) else len(there)
+        if not base.rung:
+            _drop_unused_classes(context, top, made)
+        return trials.release(context, current, made, base, lambda: _must_pass(context, current, base))
 
     def news(self, now: Occasion) -> int:
-        """At least 1 if the leaf's stored sums have changed."""
-        session, context, model = now.session, now.context, versions.current(now.session)
-        if classes.known(session) is None:
+        if classes.known(now.session) is None:
             return len(now.names_that_can(feature_sums.CAPABILITY))  # the root needs their class names
-        due = outdated_devices(session, context, model)
-        return min(MAX_UPDATES, len(due and due & now.names_that_can(feature_sums.CAPABILITY))) or int(
-            is_changed(session, context, model)
-        )
+        return news_for(now, versions.current(now.session))
 
     def devices_for(self, now: Occasion, base: Model) -> Sequence[Device]:
-        return now.first(MAX_UPDATES, outdated_devices(now.session, now.context, base))
+        return now.first(MAX_UPDATES, _online_to_ask(now, base))
 
 
 SOLVE: Final = Solve()
@@ -307,8 +292,21 @@ def with_features(context: JobContext, model: Model) -> Work:
     return Work(str(backbone.precision_at(model)), BaseModel(file.digest, file.model_bytes), str(FP32), fields=fields)
 
 
-def _is_for_trial(base: Model) -> bool:
-    return bool(base.rung or base.on_trial)
+def _is_top(row: Model) -> bool:
+    return not (row.rung or row.on_trial)
+
+
+def _has_enough(now: Occasion, current: Round, base: Model) -> bool:
+    """Whether the stored sums are worth a new classifier."""
+    if now.context.fleet.root is not None:
+        return terms_of(current).ladder or wanted_sums.has_changed(now.session, now.context, base)
+    if base.on_trial:
+        rung, trial = version_state.with_trial(now.session, now.context, base)
+        if trial.gap.is_too_wide:
+            return False
+        if can_release(rung, trial):
+            return True
+    return wanted_sums.has_changed(now.session, now.context, base)
 
 
 def _without_classes(context: JobContext, current: Round, base: Model, total: FeatureTotal) -> Rejection:
@@ -316,12 +314,13 @@ def _without_classes(context: JobContext, current: Round, base: Model, total: Fe
     with changed(context, current) as (session, moved):
         total.record(session, moved)
         stored = session.scalar(select(func.count()).where(DeviceSums.backbone == base.backbone))
-        is_deleted = bool(base.held_out) and not _is_for_trial(base) and stored == len(total.parts)
+        is_deleted = bool(base.held_out) and _is_top(base) and stored == len(total.parts)
         origin = backbone.origin(session).version
     if not is_deleted:
-        return Rejection(f"pictures of {len(total.sums.labels)} class: expected at least two, to tell them apart")
+        why = f"pictures of {len(total.sums.labels)} class: expected at least two, to tell them apart"
+        return Rejection(why, ending=Ending.TOO_FEW_CLASSES)
     classes.drop_unused(context, _labels(context, base) - set(total.sums.labels))
-    return Rejection(TOO_FEW, back_to=origin)
+    return Rejection(TOO_FEW, back_to=origin, ending=Ending.TOO_FEW_CLASSES)
 
 
 def _drop_unused_classes(context: JobContext, before: Model, made: Model) -> None:
@@ -334,140 +333,57 @@ def _labels(context: JobContext, row: Model) -> set[int]:
     return set()
 
 
-def _lost_at_leaves(session: Session, model: Model) -> set[str]:
-    lost = select(DeviceSums.leaf).where(DeviceSums.is_damaged, DeviceSums.backbone == model.backbone)
-    return set(session.scalars(lost)) - {""}
+def _online_to_ask(now: Occasion, model: Model) -> set[str]:
+    due = wanted_sums.to_ask(now.session, now.context, model)
+    return due and due & now.names_there
 
 
-def _lost_leaves(now: Occasion, model: Model) -> dict[str, int]:
-    """Return the leaves that have to send their sums again, with their number of devices."""
-    lost = _lost_at_leaves(now.session, model)
-    return {name: count for name, count in now.leaves_for(SOLVE).items() if name in lost} if lost else {}
+def can_ask(now: Occasion, model: Model) -> bool:
+    """Whether a device or a leaf that is online has new sums for a version's backbone."""
+    return bool(leaves_for(now, model) or now.first(1, _online_to_ask(now, model)))
 
 
-def outdated_devices(session: Session, context: JobContext, model: Model) -> set[str]:
-    """Name the devices with pictures whose sums are missing or out of date, and that are not computing new ones."""
-    known = classes.known(session)
-    if known is None:
-        return set()
-    sums = DeviceSums
-    own = (sums.device == Device.id) & (sums.job == Device.job) & (sums.backbone == model.backbone) & ~sums.is_damaged
-    is_current = func.coalesce(sums.source == columns.SOURCE, false())
-    rows = select(Device.id, is_current, sums.classes, columns.CLASSES).outerjoin(sums, own)
-    rows = rows.where(devices.belongs(session), ~is_current | (sums.classes < len(known.names)))
-    found = session.execute(rows.where(columns.HAS_SAMPLES))
-    due = {
-        name
-        for name, is_same, summed, own in found
-        if not is_same or max(_positions(own, known.names), default=-1) >= summed
-    }
-    return due and due - set(session.scalars(select(Task.device).where(_is_open(context, model))))
+def leaves_for(now: Occasion, model: Model) -> dict[str, int]:
+    found = wanted_sums.leaves_to_ask(now.session, now.context, model)
+    return found | now.leaves if _is_top(model) else found  # earlier releases report only the latter
 
 
-@lru_cache(maxsize=1024)
-def _positions(own: str, names: tuple[str, ...]) -> frozenset[int]:
-    """Return the positions of a device's classes, which are given as JSON."""
-    return frozenset(match(tuple(json.loads(own)), names).index.values())
+def news_for(now: Occasion, model: Model) -> int:
+    """Count a leaf's devices that have new sums for a backbone. At least 1 if its stored sums have changed."""
+    due = wanted_sums.to_ask(now.session, now.context, model)
+    able = len(due and due & now.names_that_can(feature_sums.CAPABILITY))
+    return min(MAX_UPDATES, able) or int(wanted_sums.has_changed(now.session, now.context, model))
 
 
-def at_rest(session: Session, context: JobContext, model: Model, rows: Sequence[Device]) -> list[Device]:
-    """Return the devices that are not computing sums. Masked sums are not kept, so masked rounds select them all."""
-    working = set(session.scalars(select(Task.device).where(_is_open(context, model))))
-    return [row for row in rows if row.id not in working]
+def has_files(session: Session, context: JobContext, model: Model) -> bool:
+    """Whether the backbone's weights, and the file that computes its features, are there and intact."""
+    file = backbone.features_file(session, model.backbone)
+    weights = backbone.quantized(session, model.backbone).get(backbone.rung_of(model))
+    return file is not None and weights not in context.fleet.blobs.damaged
 
 
-def _is_open(context: JobContext, model: Model) -> ColumnElement[bool]:
-    """Tasks of earlier rounds that are still being worked on, and will count."""
-    since = context.fleet.clock() - context.job.deadline_s
-    rounds = select(Round.number).where(columns.ROUND_BACKBONE == model.backbone, Round.opened_at > since)
-    return Task.state.in_(OPEN_TASKS) & Task.round.in_(rounds)
-
-
-def is_changed(session: Session, context: JobContext, model: Model) -> bool:
-    """Whether the sums have changed since the classifier was last solved, or its files are damaged."""
-    of_these = columns.ROUND_BACKBONE == model.backbone
-    before = select(columns.ROUND_SUMS).where(of_these, columns.ROUND_SUMS != "")
-    last = session.scalar(before.order_by(Round.number.desc()).limit(1)) or NO_SUMS
-    now = collected_sums.fingerprint(session, collected_sums.usable(session, model)) or NO_SUMS
-    if context.fleet.root is not None:
-        return now != last
-    if now == NO_SUMS:
-        return now != last and bool(model.held_out) and not (_is_for_trial(model) or context.job.helpers)
-    return now != last or (bool(model.held_out) and not context.fleet.blobs.damaged.isdisjoint(model.files))
-
-
-def is_paced(session: Session, context: JobContext, model: Model) -> bool:
-    """Whether it is too soon for another round on this backbone. A leaf takes part whenever it has sums to send."""
-    of_these = select(Round.closed_at).where(columns.ROUND_BACKBONE == model.backbone)
-    solved_at = session.scalar(of_these.order_by(Round.number.desc()).limit(1))
-    if solved_at is None or context.fleet.root is not None:
-        return False
+def last_turn(session: Session, context: JobContext, model: Model) -> tuple[int, bool]:
+    """Return the last round of sums for a backbone, and whether it is too soon for another. A leaf is never paced."""
+    of_backbone = select(Round.number, Round.closed_at).where(columns.ROUND_BACKBONE == model.backbone)
+    number, closed_at = session.execute(of_backbone.order_by(Round.number.desc()).limit(1)).first() or (0, None)
+    if closed_at is None or context.fleet.root is not None:
+        return number, False
     leaves = context.fleet.leaves.all() if context.fleet.leaves else ()
     members = session.scalar(select(func.count()).where(devices.belongs(session))) or 0
     pace_s = max(LEAST_PACE_S, DEVICE_PACE_S * max([members, *(leaf.report.members for leaf in leaves)]))
     backoff_s = min(PACE_S, LEAST_PACE_S * 2 ** len(failures.in_a_row(session)))
-    return 0 <= context.fleet.clock() - solved_at < max(pace_s, backoff_s)
+    return number, 0 <= context.fleet.clock() - closed_at < max(pace_s, backoff_s)
 
 
-def is_useful(session: Session, context: JobContext, model: Model, due: int) -> bool:
-    """Whether a round would change anything. `due` counts the devices and leaves that have new sums."""
-    if backbone.features_file(session, model.backbone) is None:
-        return False
-    return bool(due) or is_changed(session, context, model)
-
-
-def has_news(now: Occasion) -> bool:
-    """Whether the top rung is out of date: devices or leaves have new sums, or stored ones have come or gone."""
-    session, context, model = now.session, now.context, versions.current(now.session)
-    return bool(now.leaves or now.first(1, outdated_devices(session, context, model))) or is_changed(
-        session, context, model
-    )
-
-
-def senders(session: Session, model: Model) -> set[str]:
-    """Name the devices and leaves whose sums for a version's backbone are stored."""
-    return {_sender(row) for row in collected_sums.usable(session, model)}
-
-
-def leaf_names(leaves: Collection[str]) -> set[str]:
-    return {f"{LEAF}{name}" for name in leaves}
-
-
-def _sender(row: collected_sums.Stored) -> str:
-    return row.device or f"{LEAF}{row.leaf}"
-
-
-def lacking(session: Session, answered: Collection[str]) -> list[str]:
-    """Name the devices and leaves that another backbone has to wait for, if only those in `answered` send sums for it.
-
-    It may do without some devices of the top rung, as long as it has every class and half of the pictures.
-    """
-    sums = [row for row in collected_sums.usable(session, versions.current(session)) if not row.doubt]
-    missing = [row for row in sums if _sender(row) not in answered]
-    absent = {_sender(row) for row in missing}
-    is_much = 2 * sum(row.pictures for row in missing) > sum(row.pictures for row in sums)
-    if not absent or is_much or any(row.leaf for row in missing):
-        return sorted(absent)
-    known, same = classes.known(session), classes.joined(session)
-    summed, own = {row.device for row in sums}, select(Device.id, columns.CLASSES)
-    positions = {
-        name: _positions(each, known.names if known else ()) for name, each in session.execute(own) if name in summed
-    }
-    labels = {name: {same.get(at, at) for at in found} for name, found in positions.items()}
-    present = {label for name in labels.keys() - absent for label in labels[name]}
-    return sorted(name for name in absent if labels.get(name, set()) - present)
-
-
-def _must_pass(context: JobContext, current: Round) -> bool:
+def _must_pass(context: JobContext, current: Round, base: Model) -> bool:
     """Whether a solved classifier has a new class, or lacks sums that the released one has.
 
     Such sums were forgotten, quarantined, or replaced after somebody corrected labels or deleted pictures.
     """
+    if not base.released:
+        return False
     with context.store.reading() as session:
-        released = versions.current(session)
-        solved_by = select(Round).where(Round.candidate == released.digest, columns.ROUND_SUMS != "")
-        made = session.scalar(solved_by.where(Round.number <= released.version).order_by(Round.number.desc()).limit(1))
-        unchanged = [row for row in collected_sums.usable(session, released) if row.received_at <= released.made_at]
-        if made is None or collected_sums.fingerprint(session, unchanged) != terms_of(made).sums:
+        unchanged = [row for row in collected_sums.usable(session, base) if row.received_at <= base.made_at]
+        if not base.sums or collected_sums.fingerprint(session, unchanged) != base.sums:
             return True
-    return bool(gate.new_labels(context, released, current))
+    return bool(gate.new_labels(context, base, current))

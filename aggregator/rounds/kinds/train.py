@@ -21,6 +21,7 @@ from aggregator.merge import MergeError, learning_rate
 from aggregator.merge.global_model import GlobalModel
 from aggregator.models import base_models, exports, release, versions
 from aggregator.models.falls import Drop
+from aggregator.policy.reasons import Ending
 from aggregator.rates import FIXED
 from aggregator.rounds import adaptive_rates, classifier_only, gate
 from aggregator.rounds.kinds import weights
@@ -31,7 +32,7 @@ from aggregator.rounds.planning import Coding, Work, seed_of, terms_of
 from aggregator.rounds.steps import announced
 from aggregator.settings.downlink import Downlink
 from aggregator.settings.job import SETTLE, Job
-from aggregator.storage.tables import Device, LeafSum, Model, Round, RoundState, Task, Update
+from aggregator.storage.tables import Device, LeafSum, Model, Round, RoundCode, RoundState, Task, Update
 from aggregator.tasks import at_work, mark_missed, mean_loss, offer_of, trains_everything
 from protocol.codec.recipe import Recipe
 from protocol.model.method import STORED, Method
@@ -41,7 +42,8 @@ from protocol.model.precision import Precision, join, parse_several
 class Train(WeightKind):
     """The main kind of a job that trains its classifier."""
 
-    name, sent = "train", "what they learned"
+    name = RoundCode.TRAIN
+    sent = "what they learned"
     carries_over = trains_classifier = True
 
     def settings(self, job: Job) -> frozenset[str]:  # noqa: ARG002
@@ -174,7 +176,7 @@ class Train(WeightKind):
         chosen = {str(choice.option.precision) for _, choice in choices if not isinstance(choice, str)}
         kept = exports.for_release(context, made, chosen) if to_run == number else []
         if (fall := gate.lost_on_hold_out(context, current, kept)) is not None:
-            return Rejection(gate.note(context, fall), fall)
+            return Rejection(gate.note(context, fall), fall, ending=Ending.HELD_BACK)
         with releasing(context, made, kept) as session:
             too_old = select(Round.number).where(Round.base_version < number - job.max_staleness)
             mark_missed(session, Task.round.in_(too_old) if job.buffer else Task.round == number)
@@ -186,9 +188,6 @@ class Train(WeightKind):
     def pause_s(self, job: Job, *, was_harmful: bool) -> float:
         """A calibrating job goes on after the gate has found harm: several rounds pass before the next evaluation."""
         return 0.0 if was_harmful and job.calibrate_every else job.extension_s
-
-    def able(self, now: Occasion) -> int:
-        return devices.may_be_available(now.session, now.context.fleet.clock())
 
 
 TRAIN: Final = Train()

@@ -3,108 +3,164 @@
 A version on trial is never changed. Each round stores its result as a new version, and takes its base off trial.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any, Final
 
-from sqlalchemy import delete, update
+from sqlalchemy import delete, select, update
 from sqlalchemy.orm import Session
 
 from aggregator.budgets import assignment
 from aggregator.context import JobContext
 from aggregator.leaves.messages import ModelFile
-from aggregator.models import backbone, exports, ladder, versions
+from aggregator.models import backbone, exports, ladder, ratings
+from aggregator.policy.reasons import Ending
 from aggregator.rounds import gate
+from aggregator.rounds.kinds import collected_sums, wanted_sums
 from aggregator.rounds.kinds.base import Rejection
 from aggregator.rounds.moves import announce_state, committed, move, releasing
-from aggregator.rounds.planning import terms_of
+from aggregator.settings.job import TOP
 from aggregator.storage.store import JobSession
-from aggregator.storage.tables import DeviceSums, Model, QuantizedBackbone, Round, RoundState, Task
-from aggregator.tasks import mark_missed
+from aggregator.storage.tables import DeviceSums, Model, QuantizedBackbone, Round, RoundCode, RoundState
 from protocol.model.precision import Precision
 
 OF_EARLIER_RELEASE: Final = "this release trains layers in another way"
+SUPERSEDED: Final = "what it worked on was forgotten, reset or replaced meanwhile"
 
 
-def make_rung(context: JobContext, number: int, origin: Model, rung: Precision) -> None:
-    """Put a newly quantized rung on trial, and record that as a round without devices.
+def why_outdated(context: JobContext, current: Round) -> str:
+    """Say why a round of sums or scores cannot go on. Empty if it can."""
+    with context.store.reading() as session:
+        base = session.get_one(Model, current.base_version)
+        is_withdrawn = session.scalar(select(Round.is_withdrawn).where(Round.number == current.number))
+    return SUPERSEDED if is_withdrawn or not (base.released or base.on_trial) else ""
+
+
+def make_rung(context: JobContext, number: int, rung: Precision) -> None:
+    """Put the pretrained network on trial for a rung, and record that as a round without devices.
+
+    If the rung has a released version, its training was withdrawn, and there is nothing to compare.
 
     Raises:
         BlobError, ModelError, ExportError: it is damaged, or differs from its reference.
     """
-    name, now = str(rung), context.fleet.clock()
+    name = str(rung)
+    now = context.fleet.clock()
+    row = Model(version=number, made_at=now, rung="" if rung == TOP else name, trained=0, held_out="")
     with context.store.reading() as session:
-        digest, top = backbone.quantized(session, origin.backbone)[name], versions.current(session).version
-    row = Model(version=number, digest=digest, made_at=now, rung=name, trained=0, held_out="", precisions=[name])
-    file = features(context, row)
+        origin = backbone.origin(session)
+        released = ladder.released(session)
+        row.digest = backbone.quantized(session, origin.backbone)[name] if row.rung else origin.digest
+    row.precisions = [name]
+    row.is_approved = row.rung in released
+    if row.rung:
+        file = features(context, row)
+    else:
+        row.backbone = origin.backbone
+        file = features_of(context, origin, number)
+    made = Round(
+        number=number,
+        kind=RoundCode.MAKE,
+        state=RoundState.ANNOUNCED,
+        note=f"{name} returns to the pretrained network" if row.is_approved else f"{name} is made",
+        base_version=origin.version,
+        candidate=row.digest,
+        opened_at=now,
+        closed_at=now,
+    )
     with context.store.transaction() as session:
-        made = Round(
-            number=number, state=RoundState.ANNOUNCED, base_version=origin.version, opened_at=now, closed_at=now
-        )
-        made.candidate, made.note = digest, f"{name} is made"
         session.add(made)
-        _add(session, context, row, file)
-        announce_state(session, context, made, top)
+        if row.rung:
+            session.merge(QuantizedBackbone(backbone=row.backbone, precision=name, digest=row.digest))
+        add(session, context, row, [file])
+        announce_state(session, context, made, released[""].version)
     committed(context, made)
 
 
 def features(context: JobContext, row: Model) -> ModelFile:
     """Give a version the key of its new backbone, and export the file that computes its features."""
-    model = context.models.read(row.digest)
-    row.backbone = backbone.key_of(model, row.rung)
-    return exports.keep(context, backbone.without_classes(model), row.version, backbone.rung_of(row), row)
+    row.backbone = backbone.key_of(context.models.read(row.digest), row.rung)
+    return features_of(context, row, row.version)
 
 
-def _add(session: Session, context: JobContext, row: Model, file: ModelFile | None) -> None:
-    row.released, row.on_trial = False, True
+def features_of(context: JobContext, row: Model, version: int) -> ModelFile:
+    """Export a version's backbone under a version number. The file has no classes, since they may be outdated."""
+    model = backbone.without_classes(context.models.read(row.digest))
+    bare = Model(backbone=row.backbone, rung=row.rung, trained=row.trained)
+    return exports.keep(context, model, version, backbone.rung_of(row), bare)
+
+
+def add(session: Session, context: JobContext, row: Model, files: Collection[ModelFile] = ()) -> None:
+    """Put a version on trial, in place of the one that its rung had."""
+    session.execute(update(Model).where(Model.rung == row.rung, Model.on_trial).values(on_trial=False))
+    row.released = False
+    row.on_trial = True
     session.add(row)
     session.flush()
-    if file is not None:
-        session.merge(QuantizedBackbone(backbone=row.backbone, precision=file.precision, digest=row.digest))
-        exports.register(session, context, row.version, [file])
+    exports.register(session, context, row.version, files)
 
 
 def successor(current: Round, base: Model, *, backbone: str, held_out: str, **solved: Any) -> Model:
     """Return the version that a round makes of its base. `solved` is as in `Model`."""
     made = Model(version=current.number, digest=current.candidate, backbone=backbone, held_out=held_out, **solved)
-    made.rung, made.precisions, made.trained = base.rung, base.precisions, base.trained
+    made.rung = base.rung
+    made.precisions = base.precisions
+    made.trained = base.trained
+    made.trained_in = base.trained_in
+    made.is_approved = base.is_approved
     return made
 
 
-def keep(context: JobContext, made: Model, base: Model, file: ModelFile | None = None) -> None:
+def keep(context: JobContext, made: Model, file: ModelFile | None = None) -> None:
     """VALIDATING → COMMITTED: trained layers or a solved classifier go on trial, and no device runs them."""
     with move(context, RoundState.COMMITTED) as (session, moved):
         moved.closed_at = made.made_at = context.fleet.clock()
-        end(session, base.version)
-        _add(session, context, made, file)
-        if made.trained != base.trained:
-            mark_missed(session, Task.round == made.version)
+        add(session, context, made, [file] if file else ())
+        if file is not None:
+            session.merge(QuantizedBackbone(backbone=made.backbone, precision=file.precision, digest=made.digest))
 
 
 def release(
-    context: JobContext, current: Round, made: Model, base: Model, must_pass: Callable[[], bool] | None = None
+    context: JobContext, current: Round, made: Model, base: Model, must_pass: Callable[[], bool] = lambda: False
 ) -> Rejection | None:
     """VALIDATING → COMMITTED: export a version and offer it to devices, unless the gate holds it back.
 
-    `must_pass` is given for a new classifier of the top rung, and says whether it is released even if it is worse.
+    `must_pass` says whether it is released even if it is worse. So is a backbone that the fleet goes back to.
     """
     made.precisions = [made.rung] if made.rung else context.job.top_precisions
+    made.is_approved = False
     kept = exports.for_release(context, made, made.precisions)
-    if (fall := gate.lost_on_hold_out(context, current, kept)) is not None and not (must_pass and must_pass()):
-        why = gate.note(context, fall)  # a version on trial is expected to fail sometimes, so that is not an incident
-        return drop(context, current, why) if base.on_trial else Rejection(why, fall)
+    with context.store.reading() as session:
+        earlier = select(Model.version).where(Model.released, Model.backbone == made.backbone).limit(1)
+        goes_back = base.on_trial and session.scalar(earlier) is not None
+        made.missing = _missing(session, context, base)
+    fall = gate.lost_on_hold_out(context, current, kept)
+    if fall is not None and not (goes_back or must_pass()):
+        why = gate.note(context, fall)
+        if base.on_trial:  # it is expected to fail sometimes, so that is not an incident
+            return drop(context, current, why, Ending.HELD_BACK)
+        return Rejection(why, fall, ending=Ending.HELD_BACK)
     with releasing(context, made, kept) as session:
         end(session, base.version)
-        if must_pass:
-            _outdate_unused(session, context)
+        if not made.rung and context.fleet.root is None:
+            _outdate_unused(session, context, made)
+            if goes_back:
+                ratings.set_baseline(session, made.version)
         forget_others(session)
         serve(session, context, current, made)
     return None
 
 
+def _missing(session: Session, context: JobContext, base: Model) -> dict[str, int]:
+    """Return the pictures that a version's successor lacks, although the fleet has learned them."""
+    before = ladder.released(session).get(base.rung)
+    if context.fleet.root is not None:
+        return {}
+    carried = wanted_sums.still_missing(session, before, base.backbone) if before else {}
+    return carried | dict(wanted_sums.gap(session, context, base).missing) if base.on_trial else carried
+
+
 def serve(session: JobSession, context: JobContext, current: Round, made: Model | None = None) -> None:
     """Offer a version that was just `made`. If the ladder has changed, choose every device's rung again."""
-    if terms_of(current).scored:
-        mark_missed(session, Task.round == current.number)
     session.flush()
     moved = assignment.choose_rungs(session, context)
     for row in ladder.released(session).values():
@@ -117,28 +173,22 @@ def end(session: Session, version: int) -> None:
     session.execute(update(Model).where(Model.version == version, Model.on_trial).values(on_trial=False))
 
 
-def drop(context: JobContext, current: Round, why: str) -> Rejection:
+def drop(context: JobContext, current: Round, why: str, ending: Ending) -> Rejection:
     """Take a round's base off trial before the round fails, so that a restart does not try it again."""
     with context.store.transaction() as session:
         end(session, current.base_version)
         forget_others(session)
-    return Rejection(why)
+    return Rejection(why, ending=ending)
 
 
-def restore(session: Session, old: Model) -> None:
-    """After a rollback, drop what descends from the rung's later versions, and bring back the old one's backbone."""
-    session.execute(update(Model).where(Model.rung == old.rung, Model.on_trial).values(on_trial=False))
-    if backbone.rung_of(old) not in backbone.quantized(session, old.backbone) and (old.rung or old.trained):
-        session.add(QuantizedBackbone(backbone=old.backbone, precision=backbone.rung_of(old), digest=old.digest))
-
-
-def _outdate_unused(session: JobSession, context: JobContext) -> None:
+def _outdate_unused(session: JobSession, context: JobContext, top: Model) -> None:
     """Forget the accuracy of rungs that no device needs, since they do not learn the top rung's new pictures."""
     measured = [row for row in ladder.released(session).values() if row.rung and row.scores]
-    wanted = set(map(str, ladder.in_demand(session, context.job))) if measured else set()
+    wanted = set(map(str, ladder.in_demand(session, context))) if measured else set()
     for row in measured:
         if row.rung not in wanted:
             row.scores = {}
+            collected_sums.delete_overtaken(session, row, top)
 
 
 def forget_others(session: Session) -> None:
@@ -146,11 +196,3 @@ def forget_others(session: Session) -> None:
     used = {backbone.origin(session).backbone, *ladder.backbones(session)}
     for table in (DeviceSums, QuantizedBackbone):
         session.execute(delete(table).where(table.backbone.not_in(used)))
-
-
-def adopt(session: Session, context: JobContext, row: Model, files: list[ModelFile]) -> None:
-    """On a leaf, put a version of its root on trial in place of the one before."""
-    session.execute(update(Model).where(Model.on_trial).values(on_trial=False))
-    _add(session, context, row, None)
-    exports.register(session, context, row.version, files)
-    forget_others(session)

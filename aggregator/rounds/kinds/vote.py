@@ -16,7 +16,7 @@ from aggregator.rounds.kinds import weights
 from aggregator.rounds.kinds.base import Checked, Collect, Part, Step, Sum
 from aggregator.rounds.kinds.train import Train
 from aggregator.settings.job import Job
-from aggregator.storage.tables import Device, Round
+from aggregator.storage.tables import Device, Round, RoundCode
 from protocol.cli.text import plural
 from protocol.codec.payload import Content, Header, fp32_bytes
 from protocol.model.initial import derive_profile
@@ -61,7 +61,7 @@ class Votes(Sum):
 class Vote(Train):
     """Each round spends a part of the job's privacy budget."""
 
-    name = "vote"
+    name = RoundCode.VOTE
 
     def settings(self, job: Job) -> frozenset[str]:
         return super().settings(job) - {"norm_limit"}

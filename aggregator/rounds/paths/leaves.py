@@ -16,15 +16,17 @@ from aggregator.context import FleetContext, JobContext
 from aggregator.leaves.exchange import ExchangeError
 from aggregator.leaves.messages import JobState, ModelFile, RootRound, RoundTerms, SumNote, Version
 from aggregator.leaves.registry import SumRejected
-from aggregator.models import backbone, versions
+from aggregator.models import backbone, ladder, versions
 from aggregator.models.exports import kept_of
 from aggregator.rounds import kinds
+from aggregator.rounds.kinds import paused_training
 from aggregator.rounds.kinds.base import Occasion, Part, RoundKind
+from aggregator.rounds.kinds.paused_training import IS_TUNING
 from aggregator.rounds.moves import ACCEPTING, FAILED, MADE
 from aggregator.rounds.planning import terms_of
 from aggregator.settings import shared_job
 from aggregator.settings.job import Job
-from aggregator.storage.tables import LeafSum, Model, Round, RoundState
+from aggregator.storage.tables import LeafSum, Model, Round, RoundCode, RoundState
 from aggregator.tasks import newest_round
 from protocol.codec.recipe import Recipe
 from protocol.errors import RemoteProtocolError
@@ -71,6 +73,8 @@ def _waits(session: Session, job: Job, current: Round) -> ColumnElement[bool]:
     """SQL condition for the sums that a round can merge, including late ones."""
     unmerged = LeafSum.merged.is_(None) & (LeafSum.digest != "")
     own = LeafSum.round == current.number
+    if current.kind == RoundCode.TUNE:
+        return unmerged & LeafSum.round.in_(paused_training.numbers(current))
     if not (kinds.of_round(current).carries_over and staleness(job)):
         return unmerged & own
     oldest = current.base_version - staleness(job)
@@ -89,7 +93,7 @@ def staleness(job: Job) -> int:
 def fix(session: Session, job: Job, current: Round) -> None:
     """Freeze the set of sums that the round merges. The others wait for the next round, unless they are too old."""
     taken = update(LeafSum).where(_waits(session, job, current)).values(merged=current.number)
-    old = select(Round.number).where(Round.base_version < current.base_version - staleness(job))
+    old = select(Round.number).where(Round.base_version < current.base_version - staleness(job), ~IS_TUNING)
     left = update(LeafSum).where(LeafSum.merged.is_(None), LeafSum.digest != "", LeafSum.round.in_(old))
     for change in (taken, left.values(digest="", refusal=TOO_LATE)):
         session.execute(change, execution_options={"synchronize_session": False})
@@ -159,6 +163,10 @@ def state(context: JobContext) -> JobState:
         rows = session.scalars(select(Model).where(Model.version.in_(numbers)).order_by(Model.version)).all()
         made = [_version(row, kept_of(session, row.version)) for row in rows]
         given = _round(session, context, current) if current is not None else None
+        lower = [row for row in ladder.released(session).values() if row.rung] if latest.backbone else []
+        rungs = [_version(row, kept_of(session, row.version)) for row in lower]
+        trials = [_trial(session, row) for row in versions.on_trial(session)]
+        training = paused_training.under_way(session)
     return JobState(
         fleet=context.fleet.topics.fleet,
         settings=shared_job.to_plain(context.job),
@@ -166,6 +174,9 @@ def state(context: JobContext) -> JobState:
         versions=made,
         round=given,
         root_key=context.fleet.server_key.raw.hex(),
+        rungs=rungs,
+        trials=trials,
+        training=terms_of(training).first_round if training else 0,
     )
 
 
@@ -180,7 +191,15 @@ def _version(row: Model, files: list[ModelFile]) -> Version:
         held_out=row.held_out,
         trained=row.trained,
         pictures=row.pictures,
+        rung=row.rung,
+        scores=row.scores,
+        coverage=row.coverage,
     )
+
+
+def _trial(session: Session, row: Model) -> Version:
+    file = backbone.features_file(session, row.backbone) if row.backbone else None
+    return _version(row, kept_of(session, file.version) if file else [])
 
 
 def _round(session: Session, context: JobContext, current: Round) -> RootRound:
@@ -189,8 +208,6 @@ def _round(session: Session, context: JobContext, current: Round) -> RootRound:
     left_s = current.deadline_s if begins else max(0.0, current.deadline_at - context.fleet.clock())
     left_s = left_s if current.state in ACCEPTING else 0.0
     failed = (current.note or current.state.value) if current.state in FAILED else ""
-    base, trial = session.get_one(Model, current.base_version), None
-    if base.on_trial and current.state in ACCEPTING:
-        file = backbone.features_file(session, base.backbone)
-        trial = _version(base, kept_of(session, file.version) if file else [])
+    base = session.get_one(Model, current.base_version)
+    trial = _trial(session, base) if base.on_trial and current.state in ACCEPTING else None
     return RootRound(current.number, terms_of(current), left_s, failed, trial, is_done=current.state in MADE)

@@ -4,11 +4,13 @@ import time
 from dataclasses import dataclass, field, replace
 
 from support.fleets.fleet import Fleet, Opener, ScriptedDevice
-from support.fleets.solved_fleet import SOLVED, joined, ready
+from support.fleets.solved_fleet import SOLVED, has, joined, ready
 
 from aggregator.api import fleet_commands
 from aggregator.api.ladder import ladder_view
 from aggregator.models import quantizing
+from aggregator.models.ladder import released
+from aggregator.policy.reasons import Wait, Why
 from aggregator.rounds.activity import activity
 from aggregator.rounds.kinds import solve
 from aggregator.storage.tables import Model, Round
@@ -16,7 +18,8 @@ from protocol.classifier.held_out import Score, encode_score
 from protocol.model import rungs
 from protocol.model.method import STORED, TUNE
 from protocol.model.rungs import parse_rung
-from protocol.wire.messages import Cost, EnergySource, ModelOffer, Offer
+from protocol.wire.messages import Cost, EnergySource, ModelOffer, Offer, Status
+from protocol.wire.tasks import BACKGROUND
 
 ENERGY_MJ = {"W8A8": 100.0, "W4A4": 40.0, "W1A4": 20.0}
 """With 1,000 inferences a day, these are also the joules per day."""
@@ -45,13 +48,35 @@ class Ladder:
         device = joined(self.fleet, name, **pictures)
         costs = tuple(Cost(rung, mj, mj, EnergySource.MEASURED) for rung, mj in energy_mj.items())
         usual = {
-            "codecs": (*device.birth["codecs"], STORED, TUNE, rungs.CAPABILITY),
+            "codecs": (*device.birth["codecs"], STORED, TUNE, BACKGROUND, rungs.CAPABILITY),
             "precisions": tuple(ENERGY_MJ),
             "costs": costs,
             "inferences_per_day": 1000,
         }
         device.say_birth(**usual | birth)
         return device
+
+    def label(self, name: str, **added: range) -> None:
+        """Add pictures to a device's usual ones."""
+        device = self.fleet.devices[name]
+        codecs = device.birth["codecs"]
+        has(device, codecs=codecs, **PICTURES | added)
+
+    def sleep(self, name: str) -> None:
+        self.fleet.devices[name].say_state(Status.OFFLINE)
+        self.silent.add(name)
+
+    def wake(self, name: str) -> None:
+        self.fleet.devices[name].inbox.clear()
+        self.fleet.devices[name].connect()
+        self.silent.discard(name)
+
+    def released(self, rung: str = "") -> Model:
+        with self.fleet.context.store.reading() as session:
+            return released(session)[rung]
+
+    def waits(self, why: Why) -> Wait:
+        return next(each for each in self.fleet.context.waits if each.why is why)
 
     def budget(self, name: str, j_per_day: float) -> None:
         fleet_commands.set_budget(self.fleet.shared, name, j_per_day)
@@ -67,13 +92,15 @@ class Ladder:
             for model in device.take(ModelOffer):
                 self.models.setdefault(name, []).append(model)
                 device.say_birth(model_digest=model.digest, most_per_day=model.most_per_day, backend=model.backend)
-            if device.has_offer and name not in self.silent:
+            while device.has_offer and name not in self.silent:
                 self.answer(device)
                 answered = True
         return answered
 
     def answer(self, device: ScriptedDevice) -> None:
-        offer = device.offer()
+        """Answer the newest offer, but keep a training that goes on in the background."""
+        *older, offer = device.take(Offer)
+        training = [each for each in older if each.background and not offer.epochs][-1:]
         self.offers.append((device.name, offer))
         if offer.held_out:
             row = next(row for row in self.fleet.rows(Model) if row.version == self._round(offer).base_version)
@@ -84,7 +111,8 @@ class Ladder:
         else:
             device.inbox.append(offer)
             receipt = device.deliver_update()
-        assert receipt.outcome == "accepted", receipt
+        device.inbox += training
+        assert receipt.outcome == "accepted" or (offer.background and receipt.refusal == "late"), receipt
 
     def _round(self, offer: Offer) -> Round:
         return next(row for row in self.fleet.rows(Round) if row.number == offer.round)

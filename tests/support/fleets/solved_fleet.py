@@ -66,7 +66,9 @@ def sums_of(
     return sum(parts[1:], parts[0])
 
 
-def has(device: ScriptedDevice, called: Mapping[str, str] | None = None, **pictures: range) -> None:
+def has(
+    device: ScriptedDevice, called: Mapping[str, str] | None = None, codecs: tuple[str, ...] = (), **pictures: range
+) -> None:
     """Give a device pictures, and let it announce them."""
     called = called or {}
     source = sha256(repr((pictures, called)).encode()).digest()
@@ -76,7 +78,7 @@ def has(device: ScriptedDevice, called: Mapping[str, str] | None = None, **pictu
 
     device.add_up = add_up
     device.birth |= {
-        "codecs": (*BIRTH.codecs, feature_sums.CAPABILITY, masked_sums.CAPABILITY),
+        "codecs": codecs or (*BIRTH.codecs, feature_sums.CAPABILITY, masked_sums.CAPABILITY),
         "classes": tuple(sorted({called.get(name, name) for name in pictures})),
         "class_source": "folders",
         "source": source,

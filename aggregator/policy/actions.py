@@ -1,0 +1,45 @@
+"""What the policy can decide. `aggregator.rounds.ladder_work` carries it out."""
+
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True, slots=True)
+class MakeRung:
+    """Put the pretrained network on trial for a rung."""
+
+    rung: str
+
+
+@dataclass(frozen=True, slots=True)
+class Solve:
+    """Ask devices for the sums that a version lacks, and solve its classifier."""
+
+    rung: str
+    version: int
+
+
+@dataclass(frozen=True, slots=True)
+class Measure:
+    """Ask devices for a version's accuracy and, if it is on trial, judge it."""
+
+    rung: str
+    version: int
+
+
+@dataclass(frozen=True, slots=True)
+class Train:
+    """Ask devices for one round of training. If a round is paused, they join that one."""
+
+    rung: str
+    version: int
+
+
+@dataclass(frozen=True, slots=True)
+class Merge:
+    """Merge the updates of the paused training round."""
+
+    rung: str
+    version: int
+
+
+Action = MakeRung | Solve | Measure | Train | Merge

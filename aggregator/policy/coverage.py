@@ -1,0 +1,58 @@
+"""Nothing learned is lost: compare the pictures of each class behind two models."""
+
+from collections import Counter
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+from typing import Final
+
+TOLERANCE: Final = 0.1
+"""The share of a class's pictures that a model may lack. A large fleet always has some devices that are away."""
+
+Pictures = Mapping[str, int]
+"""The number of pictures by class name."""
+
+
+@dataclass(frozen=True, slots=True)
+class Gap:
+    """The pictures that the fleet has learned, and that a backbone has no feature sums for.
+
+    Attributes:
+        missing: their number, by device or leaf.
+        classes: those of which too many are missing.
+        holders: the devices and leaves that have the missing pictures of these classes.
+        is_closing: whether a device that is online is about to send some of them.
+    """
+
+    missing: Mapping[str, int] = field(default_factory=dict)
+    classes: tuple[str, ...] = ()
+    holders: tuple[str, ...] = ()
+    is_closing: bool = False
+
+    @property
+    def is_too_wide(self) -> bool:
+        return bool(self.classes)
+
+    @property
+    def allows_release(self) -> bool:
+        return not (self.is_too_wide or self.is_closing)
+
+
+def gap_of(missing: Mapping[str, Pictures], learned: Pictures, online: Collection[str] = ()) -> Gap:
+    """Judge what is `missing` from each device or leaf, given what the fleet has `learned`."""
+    missing = {sender: pictures for sender, pictures in missing.items() if pictures}
+    total = Counter[str]()
+    for pictures in missing.values():
+        total.update(pictures)
+    short = {name for name, count in total.items() if count > TOLERANCE * learned.get(name, 0)}
+    holders = (sender for sender, pictures in missing.items() if not short.isdisjoint(pictures))
+    return Gap(
+        missing={sender: sum(pictures.values()) for sender, pictures in missing.items()},
+        classes=tuple(sorted(short)),
+        holders=tuple(sorted(holders)),
+        is_closing=any(sender in online for sender in missing),
+    )
+
+
+def covers(one: Pictures, other: Pictures) -> bool:
+    """Whether a model has about as many pictures of each class as another. True if its pictures are unknown."""
+    return not one or all(one.get(name, 0) >= (1 - TOLERANCE) * count for name, count in other.items())

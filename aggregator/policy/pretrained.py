@@ -1,0 +1,170 @@
+"""What a pretrained fleet does next.
+
+    made ──> solved ──> measured ──> approved ──> released ──> trained ─┐
+               ↑            └─> dropped, if no better                   │
+               └────────────────────────────────────────────────────────┘
+
+Only rungs that devices run or wait for are worked on. A job has one round at a time, so labels and other work take
+turns: each model in use gets the new labels, then one round does something else. Neither can starve the other.
+"""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from aggregator.policy import training
+from aggregator.policy.actions import Action, MakeRung, Measure, Solve
+from aggregator.policy.reasons import Wait, Why
+from aggregator.policy.snapshot import Rung, Snapshot, Version
+from aggregator.policy.trials import Judgement, judge
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """The next action if there is one, everything that waits, and the rungs to quantize in the background."""
+
+    action: Action | None
+    waits: tuple[Wait, ...] = ()
+    to_quantize: tuple[str, ...] = ()
+
+
+def next_action(fleet: Snapshot, *, trains: bool = True) -> Plan:
+    """Decide what to do next. `trains` is false while a round is open, to learn whether other work waits for it."""
+    labels = list(_new_labels(fleet))
+    in_turn = [Solve(rung.name, each.number) for rung, each in labels if each.solved_in <= fleet.other_work_in]
+    labels.sort(key=lambda found: found[1].solved_in)
+    out_of_turn = [Solve(rung.name, each.number) for rung, each in labels]
+    other = list(_other_work(fleet, is_idle=not labels, trains=trains and not in_turn))
+    actions = [*in_turn, *(each for each in other if not isinstance(each, Wait)), *out_of_turn]
+    waits = tuple(dict.fromkeys(each for each in other if isinstance(each, Wait)))
+    to_quantize = tuple(each.rung for each in waits if each.why in {Why.QUANTIZING, Why.NOT_QUANTIZED})
+    return Plan(actions[0] if actions else None, waits, to_quantize)
+
+
+def _new_labels(fleet: Snapshot) -> Iterator[tuple[Rung, Version]]:
+    """Yield the versions that devices run, or are about to, and that can be brought up to date now."""
+    for rung in reversed(fleet.rungs):
+        if rung.trial is not None and carries_labels(rung.trial) and _needs_solving(rung, rung.trial):
+            yield rung, rung.trial
+        if rung.released is not None and _needs_solving(rung, rung.released):
+            yield rung, rung.released
+
+
+def carries_labels(trial: Version) -> bool:
+    """Whether a version on trial only lacks the newest labels. Its first sums may take long, and are other work."""
+    return trial.is_approved and trial.has_classifier
+
+
+def _needs_solving(rung: Rung, version: Version) -> bool:
+    if version.is_paced or not version.has_files:
+        return False
+    if version is rung.released:
+        return version.can_ask or version.has_changed
+    if version.gap.is_too_wide:
+        return version.can_ask
+    if version.is_approved:
+        return version.can_ask or version.has_changed or can_release(rung, version)
+    return version.has_changed or (version.can_ask and not version.has_classifier)
+
+
+def can_release(rung: Rung, trial: Version) -> bool:
+    """Whether a version on trial goes to devices once it is solved. They run a lower rung only if it is measured."""
+    return trial.is_approved and trial.gap.allows_release and (rung.is_top or bool(trial.score.pictures))
+
+
+def judgement(rung: Rung, trial: Version) -> Judgement:
+    if trial.is_approved:
+        return Judgement.APPROVED
+    rival = rung.released
+    has_rival = rival is not None and (rival.is_trained or not rung.needs_training)
+    return judge(trial.comparison, is_measured=bool(trial.score.pictures), has_rival=has_rival)
+
+
+def _other_work(fleet: Snapshot, *, is_idle: bool, trains: bool) -> Iterator[Action | Wait]:
+    """Yield the other work, the most urgent first. Scores that are merely old are renewed only in idle time."""
+    top = fleet.top.released
+    if top is None or not top.has_classifier:
+        return
+    if fleet.old_leaves:
+        if fleet.training_share or len(fleet.rungs) > 1:
+            yield Wait(Why.OLD_LEAF, names=fleet.old_leaves)
+        return
+    for rung in (fleet.top, *fleet.rungs[:-1]):
+        yield from _first_scores(fleet, rung)
+    for rung in fleet.rungs:
+        yield from _next_backbone(rung)
+    for rung in fleet.rungs:
+        if is_idle and rung.released is not None and rung.released.score.pictures:
+            yield from _measure(rung, rung.released)
+    if trains:
+        yield from _training(fleet)
+
+
+def _training(fleet: Snapshot) -> Iterator[Action | Wait]:
+    for rung in fleet.rungs:
+        found = training.next_round(fleet, rung)
+        yield found
+        if not isinstance(found, Wait):
+            return
+
+
+def _first_scores(fleet: Snapshot, rung: Rung) -> Iterator[Action | Wait]:
+    """A rung that has rested has no scores, and gets them only when it has caught up with the fleet's pictures."""
+    version = rung.released
+    if version is None or version.score.pictures or version.is_withdrawn:
+        return
+    if rung.is_top and len(fleet.rungs) == 1 and not fleet.training_share:
+        return  # nothing is compared with it
+    if version.gap.is_too_wide:
+        yield from _absent(rung, version)
+    elif rung.is_top or not (version.has_changed or version.gap.is_closing):
+        yield from _measure(rung, version)
+        if not version.can_measure:
+            yield Wait(Why.NO_SCORER, rung.name)
+
+
+def _next_backbone(rung: Rung) -> Iterator[Action | Wait]:
+    trial = rung.trial
+    if trial is None:
+        if rung.released is None or rung.released.is_withdrawn:
+            yield from _from_pretrained(rung)
+    elif not trial.is_in_training and (rung.is_wanted or trial.is_approved):
+        yield from _try(rung, trial)
+
+
+def _from_pretrained(rung: Rung) -> Iterator[Action | Wait]:
+    if rung.is_quantized:
+        yield MakeRung(rung.name)
+    elif rung.failure:
+        yield Wait(Why.NOT_QUANTIZED, rung.name, detail=rung.failure)
+    else:
+        yield Wait(Why.QUANTIZING, rung.name)
+
+
+def _try(rung: Rung, trial: Version) -> Iterator[Action | Wait]:
+    """Sums and scores are collected whenever devices are online, in as many rounds as that takes."""
+    if not carries_labels(trial) and _needs_solving(rung, trial):
+        yield Solve(rung.name, trial.number)
+    if trial.gap.is_too_wide:
+        yield from _absent(rung, trial)
+    elif not trial.has_classifier or (trial.is_approved and (rung.is_top or trial.score.pictures)):
+        return
+    elif trial.can_measure:
+        yield from _measure(rung, trial)
+    elif not trial.score.pictures:
+        yield Wait(Why.NO_SCORER, rung.name)
+    elif judgement(rung, trial) is Judgement.UNDECIDED:
+        if rung.released is not None:
+            yield from _measure(rung, rung.released)
+        yield Wait(Why.ABSENT_SCORES, rung.name, count=trial.comparison.outstanding)
+    elif not trial.just_failed:
+        yield Measure(rung.name, trial.number)
+
+
+def _absent(rung: Rung, version: Version) -> Iterator[Wait]:
+    if not version.gap.is_closing:
+        yield Wait(Why.ABSENT_SUMS, rung.name, version.gap.holders, version.gap.classes)
+
+
+def _measure(rung: Rung, version: Version) -> Iterator[Measure]:
+    if version.can_measure and version.has_files and not version.just_failed:
+        yield Measure(rung.name, version.number)

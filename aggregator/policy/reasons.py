@@ -1,0 +1,137 @@
+"""Codes for why a round has ended and why work waits. Programs use the codes; only people read the sentences."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import Final
+
+from protocol.cli.text import plural, span
+
+NAMED: Final = 3
+"""The most devices or classes that a sentence names."""
+LEAF: Final = "leaf aggregator "
+"""Begins a leaf's name among those of devices, which cannot contain spaces."""
+
+
+class Ending(StrEnum):
+    """Why a round has ended without a new version. The values are stored: only add."""
+
+    FAILED = "failed"
+    PAUSED = "paused"
+    """Its devices go on working, and a later round uses their answers."""
+    SUPERSEDED = "superseded"
+    """What it worked on was dropped or forgotten meanwhile."""
+    ABORTED_BY_OPERATOR = "aborted-by-operator"
+    ABORTED_FOR_RESTORE = "aborted-for-restore"
+    RESTORED_BY_OPERATOR = "restored-by-operator"
+    RESTORED = "restored"
+    HELD_BACK = "held-back"
+    NO_BETTER = "no-better"
+    TOO_FEW_CLASSES = "too-few-classes"
+    COUNTS_LATER = "counts-later"
+    """A leaf has submitted its sum, which the root merges in its next round."""
+
+
+class Why(StrEnum):
+    """Why work on a rung waits, or is not needed."""
+
+    QUANTIZING = "quantizing"
+    NOT_QUANTIZED = "not-quantized"
+    OLD_LEAF = "old-leaf"
+    ABSENT_SUMS = "absent-sums"
+    NO_SCORER = "no-scorer"
+    ABSENT_SCORES = "absent-scores"
+    TRAINING_OFF = "training-off"
+    NOT_NEEDED = "not-needed"
+    NOT_MEASURED = "not-measured"
+    BEING_TRIED = "being-tried"
+    ALL_RIGHT = "all-right"
+    TOO_FEW_PICTURES = "too-few-pictures"
+    UP_TO_DATE = "up-to-date"
+    RESTING = "resting"
+    GONE_DEVICES = "gone-devices"
+    TOO_MANY_FAILURES = "too-many-failures"
+    JUST_FAILED = "just-failed"
+    NO_TRAINER = "no-trainer"
+    DEVICES_TRAIN = "devices-train"
+
+
+@dataclass(frozen=True, slots=True)
+class Wait:
+    """A reason with its values. `names` are devices or leaves, and `detail` comes from a device or an earlier round."""
+
+    why: Why
+    rung: str = ""
+    names: Sequence[str] = ()
+    classes: Sequence[str] = ()
+    count: int = 0
+    seconds: float = 0.0
+    detail: str = ""
+
+    @property
+    def devices(self) -> tuple[str, ...]:
+        return tuple(name for name in self.names if not name.startswith(LEAF))
+
+    @property
+    def is_routine(self) -> bool:
+        """Whether the status leaves it out, because nobody is waiting or it passes in a moment."""
+        return self.why in _ROUTINE
+
+    def __str__(self) -> str:
+        sentence = SENTENCES[self.why].format(
+            rung=self.rung,
+            names=some_of(self.names),
+            classes=some_of(self.classes),
+            count=self.count,
+            devices=plural(self.count, "device"),
+            span=span(self.seconds),
+            detail=self.detail,
+        )
+        if self.why in {Why.ABSENT_SUMS, Why.GONE_DEVICES} and self.devices:
+            return f"{sentence} {FORGET.format(device=self.devices[0])}"
+        return sentence
+
+
+_ROUTINE: Final = frozenset(
+    {
+        Why.TRAINING_OFF,
+        Why.NOT_NEEDED,
+        Why.NOT_MEASURED,
+        Why.BEING_TRIED,
+        Why.ALL_RIGHT,
+        Why.UP_TO_DATE,
+        Why.JUST_FAILED,
+    }
+)
+FORGET: Final = "If a device is gone for good: bitfleet-aggregator forget {device}"
+SENTENCES: Final[Mapping[Why, str]] = {
+    Why.QUANTIZING: "The network is being quantized at {rung}, which takes a few seconds.",
+    Why.NOT_QUANTIZED: "The network could not be quantized at {rung}: {detail}. This is tried again every minute.",
+    Why.OLD_LEAF: "Training and lower rungs wait for a newer release on {names}.",
+    Why.ABSENT_SUMS: "The next model at {rung} waits for {names}, with pictures of {classes} that it would lack.",
+    Why.NO_SCORER: "{rung} waits for a device that can measure its accuracy: one with pictures and a current agent.",
+    Why.ABSENT_SCORES: "Trained {rung} waits for {devices} to connect and measure its accuracy.",
+    Why.TRAINING_OFF: "Training is turned off (training_share = 0).",
+    Why.NOT_NEEDED: "No device runs {rung} or waits for it.",
+    Why.NOT_MEASURED: "{rung} is trained after devices have measured it.",
+    Why.BEING_TRIED: "New layers for {rung} are being checked.",
+    Why.ALL_RIGHT: "{rung} classifies all pictures correctly.",
+    Why.TOO_FEW_PICTURES: (
+        "Training of {rung} needs about {count} pictures, or more days or objects, to hold back a quarter for checking."
+    ),
+    Why.UP_TO_DATE: "{rung} is trained again when there is a new class, or the number of pictures has changed much.",
+    Why.RESTING: "{rung} is trained again in {span} (training_share).",
+    Why.GONE_DEVICES: "Training of {rung} waits for {names}, with pictures of {classes} that the result would lack.",
+    Why.TOO_MANY_FAILURES: "Training pauses for a day, since {count} rounds have failed; the last: {detail}.",
+    Why.JUST_FAILED: "A training round has just failed, and is tried again in a minute.",
+    Why.NO_TRAINER: "Training of {rung} waits for {devices} that can train it: {detail}.",
+    Why.DEVICES_TRAIN: "{rung} is being trained on {devices}, while the fleet goes on learning new labels.",
+}
+
+
+def some_of(names: Sequence[str]) -> str:
+    """Return `a, b, c and 4 more`."""
+    shown = ", ".join(names[:NAMED])
+    if len(names) > NAMED:
+        return f"{shown} and {len(names) - NAMED:,} more"
+    return shown

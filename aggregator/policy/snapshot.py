@@ -1,0 +1,138 @@
+"""What the policy knows about a job. `aggregator.rounds.ladder_state` reads it from the database."""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+
+from aggregator.policy.coverage import Gap
+from protocol.classifier.held_out import Score
+
+
+@dataclass(frozen=True, slots=True)
+class Comparison:
+    """A trained version against the one in use, on the devices that have measured both.
+
+    Attributes:
+        outstanding: the devices, online or not, that have yet to measure one of them.
+        waited_s: the age of the trained version.
+    """
+
+    before: Score = field(default_factory=Score)
+    after: Score = field(default_factory=Score)
+    devices: int = 0
+    outstanding: int = 0
+    waited_s: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class Version:
+    """A rung's released version, or its version on trial.
+
+    Attributes:
+        is_in_training: whether its training has rounds to go. It has no backbone to compute features with until then.
+        is_approved: whether it replaces the released one as soon as it has the fleet's pictures.
+        is_withdrawn: whether its layers were trained with a forgotten device, or before a reset.
+        has_files: whether its classifier can be solved now.
+        has_changed: whether the stored sums or the class names differ from those that it was solved from.
+        can_ask: whether a device or leaf that is online has newer sums for it.
+        is_paced: whether it is too soon after the last round that solved it.
+        can_measure: whether a round would bring more scores.
+        just_failed: whether a round that started from it has failed in the last minute.
+        solved_in: the last round that asked for its sums; 0 if that was long ago.
+    """
+
+    number: int
+    is_trained: bool = False
+    is_in_training: bool = False
+    is_approved: bool = False
+    is_withdrawn: bool = False
+    has_classifier: bool = True
+    has_files: bool = True
+    has_changed: bool = False
+    can_ask: bool = False
+    is_paced: bool = False
+    gap: Gap = field(default_factory=Gap)
+    score: Score = field(default_factory=Score)
+    can_measure: bool = False
+    comparison: Comparison = field(default_factory=Comparison)
+    just_failed: bool = False
+    solved_in: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Training:
+    """A rung's last training: how many pictures and classes the fleet had, how long it took, and how long ago."""
+
+    pictures: int
+    classes: int
+    took_s: float
+    age_s: float
+
+
+@dataclass(frozen=True, slots=True)
+class Rung:
+    """The top rung, or a lower one that devices run or wait for.
+
+    Attributes:
+        is_wanted: whether devices run it or wait for it.
+        needs_training: whether it has so few bits that no device may run it untrained.
+        is_quantized: whether the pretrained network exists at its precision; if that has failed, `failure` says why.
+    """
+
+    name: str
+    released: Version | None = None
+    trial: Version | None = None
+    is_top: bool = False
+    is_wanted: bool = True
+    needs_training: bool = False
+    is_quantized: bool = True
+    failure: str = ""
+    last_training: Training | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class PausedRound:
+    """A training round that has made way for other work, with its updates so far and the devices still training."""
+
+    rung: str
+    version: int
+    updates: int = 0
+    working: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Trainers:
+    """How many devices could train a rung now. `obstacle` says why one of the others cannot."""
+
+    count: int
+    obstacle: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Snapshot:
+    """A job with a solved classifier.
+
+    Attributes:
+        rungs: from the lowest, which is the cheapest to work on, to the top.
+        find_trainers: takes a rung's name. It is a function because it is slow in a large fleet, and rarely needed.
+        gone: the pictures of devices that were revoked, or have been away for long.
+        failures: the notes on the training rounds that have failed in the last day.
+        old_leaves: the leaves whose release cannot work on the ladder.
+        other_work_in: the last round that did something else than bring labels to a model in use.
+    """
+
+    rungs: Sequence[Rung]
+    find_trainers: Callable[[str], Trainers]
+    pictures: int = 0
+    classes: int = 0
+    training_share: float = 0.0
+    least_trainers: int = 1
+    paused: PausedRound | None = None
+    gone: Gap = field(default_factory=Gap)
+    failures: Sequence[str] = ()
+    old_leaves: Sequence[str] = ()
+    is_quantizing: bool = False
+    other_work_in: int = 0
+
+    @property
+    def top(self) -> Rung:
+        return self.rungs[-1]

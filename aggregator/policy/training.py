@@ -1,0 +1,74 @@
+"""Whether a rung is trained now. `next_round` answers the question "why does this fleet not train?"."""
+
+from typing import Final
+
+from aggregator.policy.actions import Merge, Train
+from aggregator.policy.reasons import Wait, Why
+from aggregator.policy.snapshot import PausedRound, Rung, Snapshot, Version
+
+LEAST_HELD_BACK: Final = 8
+"""With fewer held-back pictures, nobody could tell whether training has helped."""
+GROWTH: Final = 0.25
+"""A rung is trained again when the number of pictures has changed by this fraction, or there is a new class."""
+MOST_FAILURES: Final = 3
+"""Training rounds that may fail in a day. Each one costs the devices energy."""
+RETRY_S: Final = 86_400.0
+"""A rung that is useless untrained is trained again this long after a training that was not released."""
+
+
+def next_round(fleet: Snapshot, rung: Rung) -> Train | Merge | Wait:  # noqa: C901, PLR0911 (one reason after another)
+    """Return a rung's next round of training, or the reason why there is none."""
+    if not fleet.training_share:
+        return Wait(Why.TRAINING_OFF)
+    if fleet.old_leaves:
+        return Wait(Why.OLD_LEAF, names=fleet.old_leaves)
+    if fleet.paused is not None and (found := _after_pause(fleet.paused, rung)) is not None:
+        return found
+    if not rung.is_wanted:
+        return Wait(Why.NOT_NEEDED, rung.name)
+    if rung.released is None or not rung.released.score.pictures:
+        return Wait(Why.NOT_MEASURED, rung.name)
+    if rung.released.is_withdrawn or (rung.trial is not None and not rung.trial.is_in_training):
+        return Wait(Why.BEING_TRIED, rung.name)
+    is_under_way = rung.trial is not None or fleet.paused is not None
+    if not is_under_way and (wait := _why_not_begin(fleet, rung, rung.released)) is not None:
+        return wait
+    if fleet.is_quantizing:  # a device is waiting for the new rung, and training would slow that down
+        return Wait(Why.BEING_TRIED, rung.name)
+    if fleet.gone.is_too_wide:
+        return Wait(Why.GONE_DEVICES, rung.name, fleet.gone.holders, fleet.gone.classes)
+    if len(fleet.failures) >= MOST_FAILURES:
+        return Wait(Why.TOO_MANY_FAILURES, count=len(fleet.failures), detail=fleet.failures[-1])
+    base = rung.trial or rung.released
+    if base.just_failed or not base.has_files:
+        return Wait(Why.JUST_FAILED)
+    trainers = fleet.find_trainers(rung.name)
+    if trainers.count < fleet.least_trainers:
+        return Wait(Why.NO_TRAINER, rung.name, count=fleet.least_trainers, detail=trainers.obstacle)
+    return Train(rung.name, fleet.paused.version if fleet.paused else base.number)
+
+
+def _after_pause(paused: PausedRound, rung: Rung) -> Merge | Wait | None:
+    """Devices train for one round at a time. None if the paused round's devices are all away, so that others may."""
+    if paused.working:
+        return Wait(Why.DEVICES_TRAIN, paused.rung, count=paused.working)
+    if paused.updates:
+        return Merge(paused.rung, paused.version)
+    return None if paused.rung == rung.name else Wait(Why.BEING_TRIED, paused.rung)
+
+
+def _why_not_begin(fleet: Snapshot, rung: Rung, released: Version) -> Wait | None:
+    is_useless = rung.needs_training and not released.is_trained
+    if released.score.right == released.score.pictures and not is_useless:
+        return Wait(Why.ALL_RIGHT, rung.name)
+    if released.score.held_back < LEAST_HELD_BACK:
+        return Wait(Why.TOO_FEW_PICTURES, rung.name, count=4 * LEAST_HELD_BACK)
+    last = rung.last_training
+    if last is None:
+        return None
+    has_grown = abs(fleet.pictures - last.pictures) >= GROWTH * last.pictures or fleet.classes > last.classes
+    is_retried = is_useless and last.age_s >= RETRY_S
+    if not (has_grown or is_retried):
+        return Wait(Why.UP_TO_DATE, rung.name)
+    rest_s = last.took_s * (1 / fleet.training_share - 1) - last.age_s
+    return Wait(Why.RESTING, rung.name, seconds=rest_s) if rest_s > 0 else None

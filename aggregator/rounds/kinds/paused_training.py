@@ -1,0 +1,161 @@
+"""A round of training outlasts the round that began it.
+
+When other work is due, the open round ends as paused, and its devices go on training. A later round with the same
+`first_round` merges their updates, or asks other devices if they have all gone away.
+"""
+
+from collections.abc import Sequence
+
+from sqlalchemy import ColumnElement, Select, func, select, update
+from sqlalchemy.orm import Session
+
+from aggregator import devices
+from aggregator.context import JobContext
+from aggregator.leaves.messages import TrainingProgress
+from aggregator.models import ladder
+from aggregator.policy.reasons import Ending
+from aggregator.rounds import planning
+from aggregator.rounds.planning import terms_of
+from aggregator.storage import columns, outbox
+from aggregator.storage.tables import FINISHED, Device, LeafSum, Model, Round, RoundCode, Task, TaskState, Update
+from aggregator.tasks import OPEN_TASKS, offer_of
+from protocol.errors import Refusal
+from protocol.wire.messages import Outcome, Receipt, Status
+from protocol.wire.tasks import BACKGROUND
+
+IS_TUNING = Round.kind == RoundCode.TUNE
+
+
+def under_way(session: Session) -> Round | None:
+    """Return the training round that is open or paused, unless its result would be of no use."""
+    newest = session.scalar(select(Round).where(IS_TUNING).order_by(Round.number.desc()).limit(1))
+    if newest is None or (newest.state in FINISHED and newest.ending != Ending.PAUSED):
+        return None
+    return newest if is_of_use(session, newest) else None
+
+
+def is_of_use(session: Session, row: Round) -> bool:
+    """Whether a training round still starts from the rung's newest layers, and none of them is withdrawn."""
+    base = session.get_one(Model, row.base_version)
+    withdrawn = ladder.withdrawn_rounds(session)
+    if not withdrawn.isdisjoint([row.number, terms_of(row).first_round, *base.trained_in]):
+        return False
+    if not base.released:
+        return base.on_trial
+    in_use = ladder.released(session).get(base.rung)
+    has_trial = session.scalar(select(Model.version).where(Model.on_trial, Model.rung == base.rung).limit(1))
+    return in_use is not None and in_use.backbone == base.backbone and has_trial is None
+
+
+def numbers(row: Round) -> Select[int]:
+    """Select the rounds that belong to the same round of training."""
+    first = terms_of(row).first_round
+    is_same = (Round.number >= first) & (columns.ROUND_FIRST == first) if first else Round.number == row.number
+    return select(Round.number).where(IS_TUNING, is_same)
+
+
+def progress(session: Session, row: Round) -> TrainingProgress:
+    """Count this aggregator's devices in a round of training, and the updates that leaves have submitted for it."""
+    rounds = numbers(row)
+    is_unmerged = Update.round.in_(rounds) & Update.accepted & Update.merged.is_(None)
+    trusted = select(Device.id).where(Device.quarantined == "")
+    updates = session.scalar(select(func.count()).where(is_unmerged, Update.device.in_(trusted))) or 0
+    submitted = select(LeafSum.updates).where(LeafSum.round.in_(rounds), LeafSum.merged.is_(None), LeafSum.digest != "")
+    states = select(Device.status == Status.ONLINE.value, columns.CODECS.contains(f'"{BACKGROUND}"'))
+    training = session.execute(states.join(Task, Task.device == Device.id).where(_is_open(rounds))).all()
+    working = sum(bool(is_online) for is_online, _ in training)
+    return TrainingProgress(
+        first_round=terms_of(row).first_round,
+        updates=updates + sum(session.scalars(submitted)),
+        working=working,
+        away=len(training) - working,
+        can_pause=bool(terms_of(row).first_round) and all(goes_on for _, goes_on in training),
+    )
+
+
+def _is_open(rounds: Select[int]) -> ColumnElement[bool]:
+    return Task.round.in_(rounds) & Task.state.in_(OPEN_TASKS)
+
+
+def at_leaves(context: JobContext, row: Round) -> dict[str, TrainingProgress]:
+    """Return what the online leaves report of a round of training."""
+    ladders = context.fleet.leaves.ladders(context.name) if context.fleet.leaves else {}
+    first = terms_of(row).first_round
+    return {name: each.training for name, each in ladders.items() if first and each.training.first_round == first}
+
+
+def in_fleet(session: Session, context: JobContext, row: Round) -> TrainingProgress:
+    """Add up `progress` and `at_leaves`. A leaf that has yet to submit or report anything counts as away."""
+    reports = at_leaves(context, row)
+    answered = set(session.scalars(select(LeafSum.leaf).where(LeafSum.round == row.number)))
+    silent = terms_of(row).leaves.keys() - reports.keys() - answered
+    leaves = context.fleet.leaves
+    is_heard = not any(leaves.is_there(name) for name in silent) if leaves else True
+    parts = [progress(session, row), *reports.values()]
+    return TrainingProgress(
+        first_round=terms_of(row).first_round,
+        updates=sum(each.updates for each in parts),
+        working=sum(each.working for each in parts),
+        away=sum(each.away for each in parts) + len(silent),
+        can_pause=is_heard and all(each.can_pause for each in parts),
+    )
+
+
+def offer_again(session: Session, context: JobContext, device: Device) -> None:
+    """Repeat a paused round's offer to a device that has reconnected."""
+    is_tuning = Task.round.in_(select(Round.number).where(IS_TUNING, Round.ending == Ending.PAUSED))
+    tasks = session.scalars(select(Task).where(Task.device == device.id, Task.state.in_(OPEN_TASKS), is_tuning)).all()
+    current = under_way(session) if tasks else None
+    wanted = set(session.scalars(numbers(current))) if current else set()
+    for task in tasks:
+        if task.round in wanted:
+            planning.offer(session, context, task, context.job.deadline_s, awaited=False)
+
+
+def settle(context: JobContext) -> None:
+    """Between rounds, cancel training that is overdue or no longer needed, and end a paused round that has nothing."""
+    with context.store.reading() as session:
+        current = under_way(session)
+        unwanted = select(Round.number).where(IS_TUNING)
+        is_useless = _is_open(unwanted)
+        if current is not None:
+            unwanted = unwanted.where(Round.number.not_in(numbers(current)))
+            online = select(Device.id).where(devices.belongs(session), Device.status == Status.ONLINE.value)
+            is_overdue = (Task.offered_at < context.fleet.clock() - context.job.deadline_s) & Task.device.in_(online)
+            is_useless = _is_open(unwanted) | (_is_open(numbers(current)) & is_overdue)
+        tasks = session.scalars(select(Task.id).where(is_useless)).all()
+        is_unmerged = LeafSum.round.in_(unwanted) & LeafSum.merged.is_(None) & (LeafSum.digest != "")
+        has_sums = session.scalar(select(LeafSum.leaf).where(is_unmerged).limit(1)) is not None
+    if tasks or has_sums:
+        with context.store.transaction() as session:
+            _cancel(session, context, session.scalars(select(Task).where(Task.id.in_(tasks))).all())
+            session.execute(update(LeafSum).where(is_unmerged).values(digest=""))
+    if current is not None and context.fleet.root is None:
+        _fail_if_empty(context, current)
+
+
+def _cancel(session: Session, context: JobContext, tasks: Sequence[Task]) -> None:
+    for task in tasks:
+        task.state = TaskState.MISSED
+        if offer_of(task).background:
+            why = "this training is no longer needed"
+            receipt = Receipt(task.id, task.round, bytes(32), Outcome.REFUSED, Refusal.LATE.value, why)
+            expires_at = context.fleet.clock() + context.job.deadline_s
+            outbox.post(session, context.fleet.topics.receipt(task.device, task.id), receipt, expires_at=expires_at)
+
+
+def _fail_if_empty(context: JobContext, paused: Round) -> None:
+    with context.store.reading() as session:
+        found = in_fleet(session, context, paused)
+    if not (found.updates or found.working or found.away):
+        end(context, paused, Ending.FAILED, "no device has trained layers")
+
+
+def end(context: JobContext, paused: Round, ending: Ending, note: str) -> None:
+    """End a paused round for good."""
+    with context.store.transaction() as session:
+        row = session.get_one(Round, paused.number)
+        row.ending = ending
+        row.note = note
+        row.closed_at = context.fleet.clock()
+    context.newest_round = None  # it may be this one

@@ -1,0 +1,68 @@
+"""Read what the policy needs to judge a version on trial. Rounds ask again just before they release one."""
+
+from sqlalchemy import select
+from sqlalchemy.orm import Session
+
+from aggregator import devices
+from aggregator.context import JobContext
+from aggregator.models import backbone, ladder, scores
+from aggregator.policy.coverage import Gap
+from aggregator.policy.snapshot import Comparison, Rung, Version
+from aggregator.rounds.kinds import collected_sums, wanted_sums
+from aggregator.storage import columns
+from aggregator.storage.tables import Device, DeviceSums, Model
+from protocol.model.rungs import CAPABILITY, needs_training, parse_rung
+
+
+def with_trial(session: Session, context: JobContext, trial: Model) -> tuple[Rung, Version]:
+    """Return a version on trial, and its rung."""
+    name = backbone.rung_of(trial)
+    rival = ladder.released(session).get(trial.rung)
+    version = read(session, context, trial, rival)
+    rung = Rung(
+        name,
+        released=Version(rival.version, is_trained=bool(rival.trained)) if rival else None,
+        trial=version,
+        is_top=not trial.rung,
+        needs_training=needs_training(parse_rung(name)),
+    )
+    return rung, version
+
+
+def read(session: Session, context: JobContext, row: Model, rival: Model | None = None) -> Version:
+    """Read what does not depend on the devices that can be asked now. `rival` is the version that it may replace."""
+    is_compared = rival is not None and bool(row.held_out) and not row.is_approved
+    has_gap = bool(row.backbone) and (row.on_trial or not row.scores)  # devices run a measured rung in any case
+    return Version(
+        number=row.version,
+        is_trained=bool(row.trained),
+        is_in_training=not row.backbone,
+        is_approved=row.is_approved,
+        is_withdrawn=ladder.is_withdrawn(session, row),
+        has_classifier=bool(row.held_out),
+        gap=wanted_sums.gap(session, context, row) if has_gap else Gap(),
+        score=scores.total(row),
+        comparison=_comparison(session, context, row, rival) if rival and is_compared else Comparison(),
+    )
+
+
+def _comparison(session: Session, context: JobContext, trial: Model, rival: Model) -> Comparison:
+    both = trial.scores.keys() & rival.scores.keys()
+    outstanding = len((able_to_score(session, trial) & able_to_score(session, rival)) - both)
+    for each in context.fleet.leaves.ladders(context.name, online=False).values() if context.fleet.leaves else ():
+        parts = (each.backbones.get(row.backbone) for row in (trial, rival))
+        outstanding += max((part.unscored for part in parts if part is not None), default=0)
+    return Comparison(
+        before=scores.total(rival, both),
+        after=scores.total(trial, both),
+        devices=len(both),
+        outstanding=outstanding,
+        waited_s=context.fleet.clock() - trial.made_at,
+    )
+
+
+def able_to_score(session: Session, row: Model) -> set[str]:
+    """Name the members, online or not, whose sums a version was solved from, and whose agent can measure it."""
+    summed = select(DeviceSums.device).where(collected_sums.is_usable(row), DeviceSums.doubt == "")
+    is_able = devices.belongs(session) & columns.CODECS.contains(f'"{CAPABILITY}"')
+    return set(session.scalars(select(Device.id).where(is_able, Device.id.in_(summed))))

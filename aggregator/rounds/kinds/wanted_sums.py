@@ -1,0 +1,161 @@
+"""Which feature sums a version lacks, who can send them, and whether its classifier has to be solved again."""
+
+import json
+from collections import Counter
+from collections.abc import Collection
+from functools import lru_cache
+from typing import Final
+
+from sqlalchemy import ColumnElement, false, func, or_, select
+from sqlalchemy.orm import Session, aliased
+
+from aggregator import classes, devices
+from aggregator.context import JobContext
+from aggregator.models import versions
+from aggregator.policy.coverage import Gap, Pictures, gap_of
+from aggregator.policy.reasons import LEAF, Ending
+from aggregator.rounds.kinds import collected_sums
+from aggregator.storage import columns
+from aggregator.storage.tables import Device, DeviceSums, Model, Round, Task
+from aggregator.tasks import OPEN_TASKS
+from protocol.classifier.class_names import match
+from protocol.wire.messages import Status
+
+WAIT_S: Final = 120.0
+"""How long a round waits for devices that report no progress. Late sums still count."""
+GONE_S: Final = 7 * 86_400.0
+"""A device that has been away for this long may never send sums for a new backbone."""
+NO_SUMS: Final = "none"
+"""The fingerprint of no sums."""
+
+
+def outdated_devices(session: Session, model: Model) -> set[str]:
+    """Name the devices with pictures whose sums for a version's backbone are missing or out of date."""
+    known = classes.known(session)
+    if known is None:
+        return set()
+    sums = DeviceSums
+    own = (sums.device == Device.id) & (sums.job == Device.job) & (sums.backbone == model.backbone) & ~sums.is_damaged
+    is_current = func.coalesce(sums.source == columns.SOURCE, false())
+    rows = select(Device.id, is_current, sums.classes, columns.CLASSES).outerjoin(sums, own)
+    rows = rows.where(devices.belongs(session), ~is_current | (sums.classes < len(known.names)))
+    return {
+        name
+        for name, is_same, summed, own in session.execute(rows.where(columns.HAS_SAMPLES))
+        if not is_same or max(_positions(own, known.names), default=-1) >= summed
+    }
+
+
+@lru_cache(maxsize=1024)
+def _positions(own: str, names: tuple[str, ...]) -> frozenset[int]:
+    """Return the positions of a device's classes, which are given as JSON."""
+    return frozenset(match(tuple(json.loads(own)), names).index.values())
+
+
+def to_ask(session: Session, context: JobContext, model: Model) -> set[str]:
+    """Name those of `outdated_devices` that are not computing new sums."""
+    due = outdated_devices(session, model)
+    return due and due - computing(session, context, model)
+
+
+def computing(session: Session, context: JobContext, model: Model) -> set[str]:
+    return set(session.scalars(select(Task.device).where(is_open(context, [model.backbone]))))
+
+
+def is_open(context: JobContext, backbones: Collection[str]) -> ColumnElement[bool]:
+    """SQL condition for the tasks of sums that are still being worked on, and will count."""
+    since = context.fleet.clock() - context.job.deadline_s
+    rounds = select(Round.number).where(Round.opened_at > since, columns.ROUND_BACKBONE.in_(backbones))
+    return Task.state.in_(OPEN_TASKS) & Task.round.in_(rounds)
+
+
+def leaves_without_sums(session: Session, context: JobContext, model: Model) -> set[str]:
+    """Name the online leaves that have sums for a backbone, which are lost or were never stored here."""
+    ladders = context.fleet.leaves.ladders(context.name) if context.fleet.leaves else {}
+    able = {name for name, each in ladders.items() if (own := each.backbones.get(model.backbone)) and own.has_sums}
+    stored = select(DeviceSums.leaf).where(DeviceSums.backbone == model.backbone, ~DeviceSums.is_damaged)
+    return able and able - set(session.scalars(stored.where(DeviceSums.leaf != "")))
+
+
+def leaves_to_ask(session: Session, context: JobContext, model: Model) -> dict[str, int]:
+    """Return the online leaves that have new sums for a backbone, with their number of devices."""
+    ladders = context.fleet.leaves.ladders(context.name) if context.fleet.leaves else {}
+    found = dict.fromkeys(leaves_without_sums(session, context, model), 1)
+    for name, each in ladders.items():
+        if (own := each.backbones.get(model.backbone)) and own.news:
+            found[name] = own.news
+    return found
+
+
+def has_changed(session: Session, context: JobContext, model: Model) -> bool:
+    """Whether a version was solved from other sums or class names than today's, or its files are damaged.
+
+    Sums whose classifier was rejected are not tried again. A leaf compares with what it has last sent to its root.
+    """
+    now = collected_sums.fingerprint(session, collected_sums.usable(session, model)) or NO_SUMS
+    tried = select(columns.ROUND_SUMS).where(columns.ROUND_BACKBONE == model.backbone, columns.ROUND_SUMS != "")
+    tried = tried.order_by(Round.number.desc()).limit(1)
+    if context.fleet.root is not None:
+        return now != (session.scalar(tried) or NO_SUMS)
+    is_rejected = Round.ending.in_([Ending.HELD_BACK, Ending.TOO_FEW_CLASSES])
+    rejected = session.scalar(tried.where(Round.number > model.version, is_rejected))
+    is_new = now != (rejected or model.sums or NO_SUMS)
+    if now == NO_SUMS:  # only the top rung is withdrawn for that
+        return is_new and bool(model.held_out) and not (model.rung or model.on_trial or context.job.helpers)
+    return is_new or (bool(model.held_out) and not context.fleet.blobs.damaged.isdisjoint(model.files))
+
+
+def gap(session: Session, context: JobContext, model: Model) -> Gap:
+    """Compare the sums for a version's backbone with those of the top rung, which has all that the fleet knows."""
+    top = versions.current(session)
+    if model.backbone == top.backbone:
+        return Gap()
+    here = aliased(DeviceSums)
+    is_same_sender = (here.job == DeviceSums.job) & (here.device == DeviceSums.device) & (here.leaf == DeviceSums.leaf)
+    is_stored = is_same_sender & (here.backbone == model.backbone) & ~here.is_damaged
+    newest_source = select(columns.SOURCE).where(Device.id == here.device).scalar_subquery()
+    is_older = (here.source != DeviceSums.source) & (here.source != newest_source)
+    may_lack = or_(here.source.is_(None), DeviceSums.leaf != "", here.classes < DeviceSums.classes, is_older)
+    rows = select(DeviceSums.device, DeviceSums.leaf, DeviceSums.labels, here.labels).outerjoin(here, is_stored)
+    by_name = collected_sums.naming(session)
+    missing = {
+        device or f"{LEAF}{leaf}": by_name(Counter(learned) - Counter(summed or {}))
+        for device, leaf, learned, summed in session.execute(rows.where(_is_learned(top), may_lack))
+    }
+    return gap_of(missing, top.coverage, _about_to_send(session, context, model) if missing else ())
+
+
+def gone(session: Session, context: JobContext) -> Gap:
+    """Return what any new backbone would lack, because devices were revoked or have long been away."""
+    top = versions.current(session)
+    is_away = (Device.status == Status.OFFLINE.value) & (Device.seen_at < context.fleet.clock() - GONE_S)
+    names = select(Device.id).where(Device.revoked | is_away)
+    rows = select(DeviceSums.device, DeviceSums.labels).where(_is_learned(top), DeviceSums.device.in_(names))
+    by_name = collected_sums.naming(session)
+    missing: dict[str, Pictures] = {device: by_name(labels) for device, labels in session.execute(rows)}
+    return gap_of(missing, top.coverage)
+
+
+def _is_learned(top: Model) -> ColumnElement[bool]:
+    return collected_sums.is_usable(top) & (DeviceSums.doubt == "")
+
+
+def _about_to_send(session: Session, context: JobContext, model: Model) -> set[str]:
+    """Name the devices and leaves that are online, except those that were asked long ago and have not answered."""
+    now = context.fleet.clock()
+    overdue = select(Task.device).where(is_open(context, [model.backbone]), Task.offered_at <= now - WAIT_S)
+    there = select(Device.id).where(devices.are_there(session, now), columns.HAS_SAMPLES, Device.id.not_in(overdue))
+    return {*session.scalars(there), *(f"{LEAF}{name}" for name in leaves_to_ask(session, context, model))}
+
+
+def still_missing(session: Session, before: Model, backbone: str) -> dict[str, int]:
+    """Return those of a version's `missing` pictures whose device or leaf has not sent sums for a backbone since."""
+    if not before.missing:
+        return {}
+    own = select(DeviceSums.device, DeviceSums.leaf).where(DeviceSums.backbone == backbone)
+    of_devices = own.join(Device, Device.id == DeviceSums.device).where(DeviceSums.source == columns.SOURCE)
+    of_leaves = own.where(DeviceSums.leaf != "", DeviceSums.received_at > before.made_at)
+    sent = {device or f"{LEAF}{leaf}" for rows in (of_devices, of_leaves) for device, leaf in session.execute(rows)}
+    moved = set(session.scalars(select(Device.id).where(Device.job != before.job)))
+    settled = sent | moved
+    return {name: pictures for name, pictures in before.missing.items() if name not in settled}

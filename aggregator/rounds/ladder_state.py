@@ -1,0 +1,146 @@
+"""Read the policy's snapshot of a job with a solved classifier. Queries are narrow, since a fleet may be large."""
+
+from collections.abc import Mapping
+from dataclasses import replace
+from functools import partial
+from typing import Final
+
+from sqlalchemy import select
+
+from aggregator import classes
+from aggregator.budgets.training_budget import DAY_S
+from aggregator.merge import MAX_UPDATES
+from aggregator.models import backbone, ladder, quantizing, versions
+from aggregator.policy.reasons import LEAF, Ending
+from aggregator.policy.snapshot import PausedRound, Rung, Snapshot, Trainers, Training, Version
+from aggregator.rounds.kinds import paused_training, rungs, score, solve, tune, version_state, wanted_sums
+from aggregator.rounds.kinds.base import Occasion
+from aggregator.rounds.kinds.paused_training import IS_TUNING
+from aggregator.rounds.planning import terms_of
+from aggregator.settings.job import TOP
+from aggregator.storage import columns
+from aggregator.storage.tables import FINISHED, Model, Round, RoundState
+from protocol.model.precision import Precision
+from protocol.model.rungs import needs_training, parse_rung
+
+RECENT_ROUNDS: Final = 20
+"""More than one turn of all rungs and their trials."""
+
+
+def read(now: Occasion) -> Snapshot:
+    session = now.session
+    context = now.context
+    released = ladder.released(session)
+    top = released[""]
+    on_trial = {row.rung: row for row in versions.on_trial(session)}
+    old_leaves = context.fleet.leaves.without_ladder(context.name) if context.fleet.leaves else []
+    wanted = ladder.in_demand(session, context) if top.held_out else []
+    lower = [rung for rung in wanted if rung != TOP]
+    carriers = [*released.values(), *(row for row in on_trial.values() if row.is_approved and row.held_out)]
+    known = classes.known(session)
+    found = Snapshot(
+        rungs=[_rung(now, rung, released, on_trial, is_wanted=rung in wanted) for rung in (*lower, TOP)],
+        find_trainers=partial(_trainers, now),
+        pictures=top.pictures,
+        classes=len(known.classes) if known else 0,
+        training_share=context.job.training_share,
+        least_trainers=context.job.least,
+        old_leaves=[f"{LEAF}{name}" for name in old_leaves],
+        is_quantizing=quantizing.is_running(context),
+        other_work_in=_other_work_in(now, {row.backbone for row in carriers}),
+    )
+    if not (found.training_share and top.held_out):
+        return found
+    return replace(found, paused=_paused(now), gone=wanted_sums.gone(session, context), failures=_failures(now))
+
+
+def _rung(
+    now: Occasion, rung: Precision, released: Mapping[str, Model], on_trial: Mapping[str, Model], *, is_wanted: bool
+) -> Rung:
+    name = str(rung)
+    key = "" if rung == TOP else name
+    row = released.get(key)
+    trial = on_trial.get(key)
+    integers = backbone.quantized(now.session, backbone.origin(now.session).backbone).get(name)
+    return Rung(
+        name,
+        released=_version(now, row) if row else None,
+        trial=_version(now, trial, row) if trial else None,
+        is_top=rung == TOP,
+        is_wanted=is_wanted,
+        needs_training=needs_training(rung),
+        is_quantized=integers is not None and integers not in now.context.fleet.blobs.damaged,
+        failure=quantizing.failure(now.context, name),
+        last_training=_last_training(now, rung),
+    )
+
+
+def _version(now: Occasion, row: Model, rival: Model | None = None) -> Version:
+    found = replace(version_state.read(now.session, now.context, row, rival), just_failed=_just_failed(now, row))
+    if found.is_in_training:
+        return found
+    solved_in, is_paced = solve.last_turn(now.session, now.context, row)
+    return replace(
+        found,
+        has_files=solve.has_files(now.session, now.context, row),
+        has_changed=wanted_sums.has_changed(now.session, now.context, row),
+        can_ask=solve.can_ask(now, row),
+        is_paced=is_paced,
+        can_measure=score.can_measure(now, row),
+        solved_in=solved_in,
+    )
+
+
+def _just_failed(now: Occasion, row: Model) -> bool:
+    at = now.context.fleet.clock()
+    failed = select(Round.number).where(Round.number > row.version, Round.base_version == row.version)
+    failed = failed.where(Round.ending == Ending.FAILED, Round.closed_at.between(at - solve.PACE_S, at))
+    return now.session.scalar(failed.limit(1)) is not None
+
+
+def _other_work_in(now: Occasion, in_use: set[str]) -> int:
+    recent = select(Round.number, columns.ROUND_BACKBONE).order_by(Round.number.desc()).limit(RECENT_ROUNDS)
+    return next((number for number, summed in now.session.execute(recent) if summed not in in_use), 0)
+
+
+def _last_training(now: Occasion, rung: Precision) -> Training | None:
+    """A training that was withdrawn does not count, so that the rung is trained again."""
+    done = select(Round).where(IS_TUNING, Round.state == RoundState.ANNOUNCED, columns.ROUND_RUNG == str(rung))
+    done = done.where(Round.number > backbone.origin(now.session).version).order_by(Round.number.desc())
+    rounds = now.session.scalars(done.limit(rungs.rounds_of(rung))).all()
+    made = now.session.get(Model, rounds[0].number) if rounds else None
+    if made is None or ladder.is_withdrawn(now.session, made):
+        return None
+    if made.trained % rungs.rounds_of(rung):  # it was dropped half-way
+        return None
+    took_s = 0.0
+    for row in rounds:
+        first = now.session.get(Round, terms_of(row).first_round) or row
+        took_s += (row.closed_at or 0.0) - first.opened_at
+    terms = terms_of(rounds[-1])
+    age_s = abs(now.context.fleet.clock() - (rounds[0].closed_at or 0.0))
+    return Training(terms.trained_pictures, terms.trained_classes, max(solve.PACE_S, took_s), age_s)
+
+
+def _paused(now: Occasion) -> PausedRound | None:
+    row = paused_training.under_way(now.session)
+    if row is None or row.state not in FINISHED:
+        return None
+    found = paused_training.in_fleet(now.session, now.context, row)
+    return PausedRound(terms_of(row).rung, row.base_version, found.updates, found.working)
+
+
+def _failures(now: Occasion) -> list[str]:
+    failed = select(Round.note).where(IS_TUNING, Round.ending == Ending.FAILED)
+    today = failed.where(Round.closed_at > now.context.fleet.clock() - DAY_S)
+    return list(now.session.scalars(today.order_by(Round.number)))
+
+
+def _trainers(now: Occasion, name: str) -> Trainers:
+    rung = parse_rung(name)
+    ready = now.first(MAX_UPDATES)
+    count = len(tune.trainers(now, ready, rung)) + sum(tune.leaves_for(now, rung).values())
+    for device in ready if count < now.context.job.least else ():
+        if why := tune.why_unable(now.context.job, device, rung):
+            return Trainers(count, f"{device.id} cannot, because {why}")
+    return Trainers(count, "'bitfleet-aggregator devices' shows why the others cannot")

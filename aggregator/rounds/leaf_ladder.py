@@ -1,0 +1,116 @@
+"""A leaf's copy of its root's ladder, and its report on what it could add to it."""
+
+from sqlalchemy.orm import Session
+
+from aggregator.budgets import assignment
+from aggregator.context import JobContext
+from aggregator.leaves.messages import JobState, LeafBackbone, LeafLadder, TrainingProgress, Version
+from aggregator.merge import MAX_UPDATES
+from aggregator.models import backbone, exports, ladder, versions
+from aggregator.policy.reasons import Ending
+from aggregator.rounds.kinds import collected_sums, paused_training, score, trials, tune, version_state
+from aggregator.rounds.kinds.base import Occasion
+from aggregator.rounds.kinds.solve import news_for
+from aggregator.rounds.planning import terms_of
+from aggregator.storage.tables import Model
+from protocol.model.rungs import parse_rung
+
+
+def model_of(context: JobContext, version: Version) -> Model:
+    return Model(
+        job=context.name,
+        version=version.number,
+        digest=version.digest,
+        made_at=version.made_at,
+        precisions=list(version.precisions),
+        backbone=version.backbone,
+        held_out=version.held_out,
+        trained=version.trained,
+        pictures=version.pictures,
+        rung=version.rung,
+        scores=version.scores,
+        coverage=version.coverage,
+    )
+
+
+def adopt(context: JobContext, state: JobState) -> None:
+    """Between rounds, store the root's lower rungs, trials and scores, and follow it if it has given up a training."""
+    with context.store.reading() as session:
+        is_level = _is_level(session, state)
+        paused = paused_training.under_way(session)
+    if not is_level:
+        _copy(context, state)
+    if paused is not None and terms_of(paused).first_round != state.training:
+        paused_training.end(context, paused, Ending.SUPERSEDED, "the root has gone on without these updates")
+    paused_training.settle(context)
+
+
+def _is_level(session: Session, state: JobState) -> bool:
+    if {row.version for row in versions.on_trial(session)} != {each.number for each in state.trials}:
+        return False
+    for version in (state.versions[-1], *state.rungs, *state.trials):
+        row = session.get(Model, version.number)
+        if row is None or row.scores != version.scores or _has_new_files(session, version):
+            return False
+    return True
+
+
+def _has_new_files(session: Session, version: Version) -> bool:
+    """The root exports a lower rung again if its file is damaged."""
+    return bool(version.rung) and exports.kept_of(session, version.number) != version.files
+
+
+def _copy(context: JobContext, state: JobState) -> None:
+    on_trial = {each.number for each in state.trials}
+    with context.store.transaction() as session:
+        for row in versions.on_trial(session):
+            row.on_trial = False
+        for version in (state.versions[-1], *state.rungs, *state.trials):
+            is_new = session.get(Model, version.number) is None
+            if is_new:
+                session.add(model_of(context, version))
+            stored = session.get_one(Model, version.number)
+            stored.scores = version.scores
+            stored.on_trial = version.number in on_trial
+            stored.released = not stored.on_trial
+            if is_new or _has_new_files(session, version):
+                for file in exports.of_version(session, version.number):
+                    session.delete(file)
+                session.flush()
+                exports.register(session, context, version.number, version.files)
+        session.flush()
+        trials.forget_others(session)
+        moved = assignment.choose_rungs(session, context)
+        for row in ladder.released(session).values():
+            if row.rung or not moved.isdisjoint(row.precisions):
+                exports.offer_to_members(session, context, row.version)
+
+
+def report(now: Occasion, top_news: int) -> LeafLadder:
+    """`top_news` is `Solve.news`, which the report has anyway."""
+    session = now.session
+    released = ladder.released(session)
+    wanted = ladder.run_or_wanted(session)
+    rows = (*released.values(), *(row for row in versions.on_trial(session) if row.backbone))
+    ready = now.first(MAX_UPDATES) if now.context.job.training_share else []
+    training = paused_training.under_way(session)
+    return LeafLadder(
+        backbones={row.backbone: _backbone(now, row, top_news if row is released[""] else None) for row in rows},
+        wanted=sorted(wanted - {""}),
+        trainers={
+            name: len(tune.trainers(now, ready, parse_rung(name))) for name in map(backbone.rung_of, released.values())
+        },
+        training=paused_training.progress(session, training) if training else TrainingProgress(),
+        withdrawn=sorted(ladder.withdrawn_rounds(session)),
+    )
+
+
+def _backbone(now: Occasion, row: Model, news: int | None) -> LeafBackbone:
+    able = version_state.able_to_score(now.session, row)
+    return LeafBackbone(
+        version=row.version,
+        news=news_for(now, row) if news is None else news,
+        has_sums=collected_sums.has_any(now.session, row),
+        scorers=score.scorers_at_leaf(now, row, able),
+        unscored=len(able - row.scores.keys()),
+    )

@@ -1,0 +1,160 @@
+"""Go back to an older version. This is recorded as a new round, and aborts the one that is running.
+
+A solved classifier always follows today's pictures and names, so only its backbone is restored. That goes on trial, and
+devices get it as soon as it is solved again.
+"""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from sqlalchemy import update
+
+from aggregator import devices
+from aggregator.budgets import assignment
+from aggregator.context import JobContext
+from aggregator.errors import CommandRefused, Fault
+from aggregator.models import backbone, exports, ladder, ratings, release, scores
+from aggregator.policy.reasons import Ending
+from aggregator.pretrained.layout import has_layout
+from aggregator.rounds import forgetting
+from aggregator.rounds.failing import abort
+from aggregator.rounds.kinds import trials
+from aggregator.rounds.moves import announce_state, committed, newest
+from aggregator.storage.blobs import BlobError
+from aggregator.storage.store import JobSession
+from aggregator.storage.tables import FINISHED, Model, QuantizedBackbone, Round, RoundCode, RoundState
+
+
+def aborted_for(version: int) -> str:
+    """Return the note for a round that was aborted by a rollback."""
+    return f"aborted, to go back to version {version}"
+
+
+def roll_back(context: JobContext, version: int, why: str, ending: Ending = Ending.RESTORED) -> int:
+    """Roll back to an older version, and return the number of the round that records it.
+
+    Raises:
+        KeyError: there is no such version.
+        BlobError: its files were removed as old.
+        CommandRefused: its training was withdrawn.
+        ExportError: it was never exported, and cannot be.
+        IllegalMove: a new version is being announced.
+    """
+    with context.store.reading() as session:
+        old = session.get(Model, version)
+        if old is None or not old.released:
+            raise KeyError(version)
+        if ladder.is_withdrawn(session, old):
+            cause = "with a device that was forgotten, or before a reset"
+            raise CommandRefused(Fault.CONFLICT, f"model version {version} was trained {cause}")
+        in_use = ladder.released(session).get(old.rung) if old.backbone else None
+    if old.digest not in context.fleet.blobs:
+        raise BlobError(f"model version {version} is no longer kept: see keep_rounds and keep_mb, or a backup")
+    if not old.backbone:
+        return _release_again(context, old, old, why, ending)
+    if has_layout(context.models.read(old.digest).network) != has_layout(context.job.network):
+        raise BlobError(f"model version {version} is from before the fleet moved to its present features")
+    if not old.held_out:
+        reset(context)
+    if in_use is not None and in_use.backbone == old.backbone:
+        return _release_again(context, old, in_use, why, ending)
+    return _put_on_trial(context, old, why, ending)
+
+
+def reset(context: JobContext) -> list[str]:
+    """Return all rungs to the pretrained network, and name those that were trained. Raises CommandRefused."""
+    if not context.job.solves:
+        raise CommandRefused(Fault.CONFLICT, f"job {context.name} trains from scratch: restore a version instead")
+    if context.fleet.root is not None:
+        raise CommandRefused(Fault.CONFLICT, "this is a leaf aggregator: reset the model at its root")
+    with context.store.transaction() as session:
+        return forgetting.reset(session)
+
+
+def withdraw_model(context: JobContext, origin: int, why: str) -> None:
+    """Replace all rungs with the network that has no classes, because their pictures were deleted."""
+    with context.store.reading() as session:
+        old = session.get_one(Model, origin)
+    _release_again(context, old, old, why, Ending.RESTORED)
+
+
+def _release_again(context: JobContext, asked: Model, old: Model, why: str, ending: Ending) -> int:
+    """Give a version a new number. `old` is the one that was `asked` for, or the newest with its backbone."""
+    with context.store.reading() as session:
+        kept = exports.kept_of(session, old.version)
+        in_use = devices.precisions_in_use(session)
+    if not (kept and all(file.digest in context.fleet.blobs for file in kept)):
+        kept = exports.keep_all(context, old, old.precisions if old.backbone else in_use)
+    with _recorded(context, asked, why, ending) as (session, row):
+        made = _copy(old, row)
+        made.held_out = old.held_out
+        made.scores = scores.as_own(old)
+        made.missing = old.missing
+        for name, value in old.solved.items():
+            setattr(made, name, value)
+        session.add(made)
+        session.flush()
+        exports.register(session, context, made.version, kept)
+        if old.backbone:
+            rung_is_meant = Model.rung == old.rung if old.held_out else Model.on_trial
+            session.execute(update(Model).where(Model.on_trial, rung_is_meant).values(on_trial=False))
+            assignment.apply(assignment.choose_all(session, context.job, (), over=False))
+        exports.offer_to_members(session, context, release.of(context.job).to_run(session, row.number, old.precisions))
+        if not old.rung:
+            ratings.set_baseline(session, row.number)
+        announce_state(session, context, row, row.number)
+    return row.number
+
+
+def _put_on_trial(context: JobContext, old: Model, why: str, ending: Ending) -> int:
+    rung = backbone.rung_of(old)
+    file = trials.features_of(context, old, _next_number(context))
+    with _recorded(context, old, why, ending) as (session, row):
+        made = _copy(old, row)
+        made.is_approved = True
+        if rung not in backbone.quantized(session, old.backbone):
+            session.add(QuantizedBackbone(backbone=old.backbone, precision=rung, digest=old.digest))
+        trials.add(session, context, made, [file])
+        announce_state(session, context, row, ladder.released(session)[""].version)
+    return row.number
+
+
+def _copy(old: Model, row: Round) -> Model:
+    return Model(
+        version=row.number,
+        made_at=row.opened_at,
+        digest=old.digest,
+        precisions=old.precisions,
+        backbone=old.backbone,
+        rung=old.rung,
+        trained=old.trained,
+        trained_in=old.trained_in,
+    )
+
+
+def _next_number(context: JobContext) -> int:
+    last = newest(context)
+    return (last.number if last else 0) + 1
+
+
+@contextmanager
+def _recorded(context: JobContext, old: Model, why: str, ending: Ending) -> Iterator[tuple[JobSession, Round]]:
+    last = newest(context)
+    if last is not None and last.state not in FINISHED:
+        abort(context, aborted_for(old.version), Ending.ABORTED_FOR_RESTORE)
+    now = context.fleet.clock()
+    row = Round(
+        number=_next_number(context),
+        kind=RoundCode.RESTORE,
+        state=RoundState.ROLLED_BACK,
+        ending=ending,
+        note=f"back to version {old.version}: {why}",
+        base_version=old.version,
+        candidate=old.digest,
+        opened_at=now,
+        closed_at=now,
+    )
+    with context.store.transaction() as session:
+        session.add(row)
+        yield session, row
+    committed(context, row)
