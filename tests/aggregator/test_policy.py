@@ -1,0 +1,146 @@
+"""The decisions of `aggregator.policy`, from snapshots written by hand."""
+
+from dataclasses import replace
+
+import pytest
+
+from aggregator.policy import training
+from aggregator.policy.actions import Merge, Solve, Train
+from aggregator.policy.coverage import Gap, covers, gap_of
+from aggregator.policy.pretrained import next_action
+from aggregator.policy.reasons import LEAF, Wait, Why
+from aggregator.policy.snapshot import Comparison, PausedRound, Rung, Snapshot, Trainers, Training, Version
+from aggregator.policy.trials import ENOUGH_DEVICES, PATIENCE_S, Judgement, judge
+from protocol.classifier.held_out import Score
+
+pytestmark = pytest.mark.quick
+
+SCORE = Score(pictures=100, right=80, held_back=25, merit=10)
+RELEASED = Version(5, score=SCORE)
+TOP = Rung("int8", RELEASED, is_top=True)
+FLEET = Snapshot([TOP], lambda _: Trainers(1), pictures=100, classes=2, training_share=0.1)
+"""Nothing keeps this fleet from training."""
+
+
+def with_top(**changes):
+    return replace(FLEET, rungs=[replace(TOP, **changes)])
+
+
+def with_released(**changes):
+    return with_top(released=replace(RELEASED, **changes))
+
+
+@pytest.mark.parametrize(
+    ("why", "fleet"),
+    [
+        (Why.TRAINING_OFF, replace(FLEET, training_share=0)),
+        (Why.OLD_LEAF, replace(FLEET, old_leaves=["north"])),
+        (Why.DEVICES_TRAIN, replace(FLEET, paused=PausedRound("int8", 4, updates=1, working=1))),
+        (Why.NOT_NEEDED, with_top(is_wanted=False)),
+        (Why.NOT_MEASURED, with_released(score=Score())),
+        (Why.BEING_TRIED, with_top(trial=Version(6))),
+        (Why.BEING_TRIED, with_released(is_withdrawn=True)),
+        (Why.BEING_TRIED, replace(FLEET, is_quantizing=True)),
+        (Why.ALL_RIGHT, with_released(score=Score(pictures=100, right=100, held_back=25))),
+        (Why.TOO_FEW_PICTURES, with_released(score=Score(pictures=28, right=20, held_back=7))),
+        (Why.UP_TO_DATE, with_top(last_training=Training(81, 2, took_s=10, age_s=1000))),
+        (Why.RESTING, with_top(last_training=Training(80, 2, took_s=10, age_s=89))),
+        (Why.GONE_DEVICES, replace(FLEET, gone=Gap(classes=("cat",)))),
+        (Why.TOO_MANY_FAILURES, replace(FLEET, failures=["late"] * training.MOST_FAILURES)),
+        (Why.JUST_FAILED, with_released(just_failed=True)),
+        (Why.NO_TRAINER, replace(FLEET, least_trainers=2)),
+    ],
+)
+def test_each_obstacle_to_training_has_its_reason(why, fleet):
+    assert training.next_round(fleet, fleet.top).why is why
+
+
+@pytest.mark.parametrize(
+    ("fleet", "action"),
+    [
+        (FLEET, Train("int8", 5)),
+        (with_top(last_training=Training(80, 2, took_s=10, age_s=91)), Train("int8", 5)),
+        (with_top(last_training=Training(100, 1, took_s=10, age_s=91)), Train("int8", 5)),
+        (with_top(trial=Version(6, is_in_training=True)), Train("int8", 6)),
+        (replace(FLEET, paused=PausedRound("int8", 4)), Train("int8", 4)),
+        (replace(FLEET, paused=PausedRound("int8", 4, updates=1)), Merge("int8", 4)),
+    ],
+)
+def test_training_begins_and_goes_on(fleet, action):
+    assert training.next_round(fleet, fleet.top) == action
+
+
+def test_endless_labels_and_training_take_turns():
+    solved_in = 0
+    other_work_in = 0
+    actions = []
+    for number in range(1, 7):
+        fleet = with_released(can_ask=True, solved_in=solved_in)
+        action = next_action(replace(fleet, other_work_in=other_work_in)).action
+        actions.append(action)
+        if isinstance(action, Solve):
+            solved_in = number
+        else:
+            other_work_in = number
+    assert actions == [Solve("int8", 5), Train("int8", 5)] * 3
+
+
+def test_labels_do_not_wait_for_their_turn_without_other_work():
+    fleet = replace(with_released(can_ask=True, solved_in=9), training_share=0)
+    assert next_action(fleet).action == Solve("int8", 5)
+
+
+BETTER = Comparison(SCORE, Score(pictures=100, right=90, held_back=25, merit=11), devices=9)
+
+
+@pytest.mark.parametrize(
+    ("comparison", "expected"),
+    [
+        (BETTER, Judgement.APPROVED),
+        (replace(BETTER, after=SCORE), Judgement.NO_BETTER),
+        (replace(BETTER, before=Score()), Judgement.NOT_COMPARED),
+        (replace(BETTER, outstanding=1), Judgement.APPROVED),
+        (replace(BETTER, outstanding=2), Judgement.UNDECIDED),
+        (replace(BETTER, outstanding=2, waited_s=PATIENCE_S), Judgement.APPROVED),
+        (replace(BETTER, outstanding=1000, devices=ENOUGH_DEVICES), Judgement.APPROVED),
+    ],
+)
+def test_a_trial_must_beat_its_rival_on_enough_devices(comparison, expected):
+    assert judge(comparison, is_measured=True, has_rival=True) is expected
+
+
+def test_a_trial_without_a_rival_only_needs_measuring():
+    assert judge(Comparison(), is_measured=False, has_rival=False) is Judgement.UNDECIDED
+    assert judge(Comparison(), is_measured=True, has_rival=False) is Judgement.APPROVED
+
+
+def test_a_gap_names_the_classes_that_lack_too_much_and_who_has_them():
+    missing = {"a": {"cat": 6}, "b": {"cat": 5}, "c": {"dog": 10}, "d": {}}
+    gap = gap_of(missing, {"cat": 100, "dog": 100}, online=["d"])
+    assert gap == Gap({"a": 6, "b": 5, "c": 10}, classes=("cat",), holders=("a", "b"))
+    assert not gap.allows_release
+
+
+def test_a_narrow_gap_delays_a_release_only_while_it_is_closing():
+    missing = {"a": {"cat": 1}}
+    assert gap_of(missing, {"cat": 100}).allows_release
+    assert not gap_of(missing, {"cat": 100}, online=["a"]).allows_release
+
+
+def test_a_model_covers_another_class_by_class():
+    other = {"cat": 100, "dog": 10}
+    assert covers({"cat": 90, "dog": 9}, other)
+    assert not covers({"cat": 500, "dog": 8}, other)
+    assert not covers({"cat": 500}, other)
+    assert covers({}, other)
+
+
+@pytest.mark.parametrize("why", Why)
+def test_every_reason_has_a_sentence(why):
+    sentence = str(Wait(why, "int8", [f"{LEAF}north"], ["cat"], count=2, seconds=60, detail="no memory"))
+    assert sentence.endswith(".")
+    assert "{" not in sentence
+
+
+def test_the_hint_to_forget_names_a_device_and_not_a_leaf():
+    assert str(Wait(Why.ABSENT_SUMS, names=[f"{LEAF}north", "porch"])).endswith("forget porch")
