@@ -4,6 +4,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
+from aggregator.policy.reasons import Wait
 from aggregator.rounds.eligibility import Exclusion
 from aggregator.storage.tables import FINISHED
 from protocol.wire.messages import Fault, Status
@@ -133,6 +134,7 @@ class JobFacts:
     paused_at: float = 0.0
     paused_by: str = ""
     is_off_hours: bool = False
+    waits: tuple[Wait, ...] = ()
 
     @property
     def is_running(self) -> bool:

@@ -9,6 +9,7 @@ from aggregator.allocation.limits import ENERGY
 from aggregator.budgets.training_budget import DAY_S
 from aggregator.growing_classes import COMMAND
 from aggregator.health.facts import CLOCK_OFF_S, DeviceFacts, FleetFacts, GroupFacts, JobFacts
+from aggregator.health.pretrained import waiting_work
 from aggregator.health.problem import Kind, Problem, Severity
 from aggregator.health.wordings import CAMERA_REMEDY, FLEET_LIMIT, LIMIT_REMEDIES, WORDINGS, subject
 from aggregator.members.rollout import version_order
@@ -430,5 +431,6 @@ RULES: Final[tuple[Rule, ...]] = (
     _each_job(_unknown_classes),
     _each_job(_missing_helpers),
     _each_job(_starved),
+    _each_job(waiting_work),
     _each_job(_too_few),
 )

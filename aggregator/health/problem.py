@@ -40,6 +40,7 @@ class Kind(StrEnum):
     HELPER = "helper"
     LEAF_AWAY = "leaf-away"
     REFUSED_SUM = "refused-sum"
+    WORK_WAITS = "work-waits"
     APPROVAL = "approval"
     OFFLINE = "offline"
     NEVER_CONNECTED = "never-connected"

@@ -136,7 +136,7 @@ def _devices(session: Session, fleet: FleetContext, now: float) -> list[DeviceFa
         Device.quarantined,
         Device.quarantined_at,
         Device.quarantined_until,
-        Device.retry_at,
+        case((Device.train_retry_at > Device.retry_at, Device.train_retry_at), else_=Device.retry_at),
         columns.NOTE,
         columns.ERROR,
         columns.ERROR_AT,
@@ -153,6 +153,7 @@ def _devices(session: Session, fleet: FleetContext, now: float) -> list[DeviceFa
         Device.status != Status.ONLINE.value,
         Device.quarantined != "",
         devices.rests(Device.retry_at, now),
+        devices.rests(Device.train_retry_at, now),
         columns.NOTE.startswith(NEEDS_OPERATOR),
         columns.ERROR_AT > now - DAY_S,
         columns.HAS_FAULTS,
@@ -264,6 +265,7 @@ def _job(session: JobSession, context: JobContext, members: int) -> JobFacts:
         paused.since if paused else 0.0,
         _paused_by(session, paused) if paused and paused.since else "",
         bool(planning.resumes_at(context)),
+        context.waits,
     )
 
 

@@ -1,0 +1,29 @@
+"""Problems of pretrained jobs: work that waits for a device or a person."""
+
+from collections.abc import Iterator, Mapping
+from typing import Final
+
+from aggregator.health.facts import FleetFacts, JobFacts
+from aggregator.health.problem import Kind, Problem, Severity
+from aggregator.policy.reasons import Why
+
+_WAITS: Final[Mapping[Why, tuple[Severity, str]]] = {
+    Why.ABSENT_SUMS: (Severity.WARNING, "Connect them, or forget a device that is gone for good."),
+    Why.GONE_DEVICES: (Severity.WARNING, "Connect them, or forget a device that is gone for good."),
+    Why.OLD_LEAF: (Severity.WARNING, "Install the root's release on every leaf."),
+    Why.NOT_QUANTIZED: (Severity.WARNING, "Check the aggregator's log."),
+    Why.TOO_MANY_FAILURES: (Severity.WARNING, "Fix the cause of the last failure."),
+    Why.NO_TRAINER: (Severity.INFO, "Connect a device that can train."),
+    Why.NO_SCORER: (Severity.INFO, "Connect a device that has pictures."),
+    Why.ABSENT_SCORES: (Severity.INFO, "Connect the devices that are offline."),
+}
+
+
+def waiting_work(known: FleetFacts, job: JobFacts) -> Iterator[Problem]:
+    """Report the policy's waits that do not end by themselves."""
+    if known.is_settling or job.paused or job.is_off_hours or job.has_ended:
+        return
+    for wait in job.waits:
+        if wait.why in _WAITS:
+            severity, remedy = _WAITS[wait.why]
+            yield Problem(Kind.WORK_WAITS, severity, str(wait).removesuffix("."), remedy, devices=wait.devices)
