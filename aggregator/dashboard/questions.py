@@ -77,7 +77,8 @@ def abort() -> Question:
 def restore(version: int) -> Question:
     return Question(
         f"Roll back to version {version}?",
-        "Every device gets this version under a new number. A running round is aborted.",
+        "Devices get this version under a new number. A pretrained fleet restores only its layers, and solves the"
+        " classifier from today's pictures. A running round is aborted.",
         "Roll back",
         lambda api, _: api.job_command(fleet_commands.go_back, version),
         lambda number: f"Version {version} is the current model again, as version {number}",

@@ -1,0 +1,25 @@
+"""Health reports the policy's waits that need a person."""
+
+from dataclasses import replace
+
+from aggregator.health.facts import FleetFacts, JobFacts
+from aggregator.health.finding import find
+from aggregator.health.problem import Kind, Problem
+from aggregator.policy.reasons import Wait, Why
+
+ABSENT = Wait(Why.ABSENT_SUMS, "W8A8", ("cellar",), ("cat",))
+JOB = JobFacts("main", 2, 1, waits=(ABSENT, Wait(Why.UP_TO_DATE, "W4A4")))
+
+
+def reported(job: JobFacts) -> list[Problem]:
+    return [problem for problem in find(FleetFacts(0.0, jobs=(job,))) if problem.kind is Kind.WORK_WAITS]
+
+
+def test_a_model_that_waits_for_a_device_needs_attention() -> None:
+    (problem,) = reported(JOB)
+    assert problem.needs_attention
+    assert problem.devices == ("cellar",)
+
+
+def test_a_paused_job_does_not_wait() -> None:
+    assert not reported(replace(JOB, paused=True))
