@@ -1,7 +1,8 @@
 """Schema 11: codes for rounds, and what each version was made from."""
 
 from collections import defaultdict
-from typing import Any, Final
+from collections.abc import Mapping, Sequence
+from typing import Any, Final, NamedTuple
 
 import sqlalchemy as sa
 from alembic import op
@@ -36,6 +37,16 @@ _ENDINGS: Final = (
 """The notes that earlier releases wrote, and their codes. The first that matches counts."""
 
 
+class _Round(NamedTuple):
+    job: str
+    number: int
+    state: str
+    note: str
+    base_version: int
+    terms: Mapping[str, Any]
+    votes: object
+
+
 def upgrade() -> None:
     """Add the columns, and derive their values from the rounds. The pictures by class are read at the next start."""
     columns: dict[str, list[tuple[str, Any, Any]]] = {
@@ -55,19 +66,20 @@ def upgrade() -> None:
         for name, kind, default in added:
             value = sa.false() if default is None else default
             op.add_column(table, sa.Column(name, kind, nullable=False, server_default=value))
-    rounds = op.get_bind().execute(sa.select(_ROUNDS).order_by(_ROUNDS.c.number)).all()
+    query = sa.select(*(_ROUNDS.c[name] for name in _Round._fields)).order_by(_ROUNDS.c.number)
+    rounds = [_Round(*row) for row in op.get_bind().execute(query)]
     _code_rounds(rounds)
     _trace_versions(rounds)
 
 
-def _code_rounds(rounds: Any) -> None:
+def _code_rounds(rounds: Sequence[_Round]) -> None:
     rows = [{"of": row.job, "at": row.number, "kind": _kind(row), "ending": _ending(row)} for row in rounds]
     is_meant = (_ROUNDS.c.job == sa.bindparam("of")) & (_ROUNDS.c.number == sa.bindparam("at"))
     if rows:
         op.get_bind().execute(_ROUNDS.update().where(is_meant), rows)
 
 
-def _kind(row: Any) -> str:
+def _kind(row: _Round) -> str:
     for key, kind in (("scored", "score"), ("method", "tune"), ("backbone", "solve"), ("calibrates", "calibrate")):
         if row.terms.get(key):
             return kind
@@ -80,13 +92,13 @@ def _kind(row: Any) -> str:
     return "calibrate" if row.note == "calibration" else "train"
 
 
-def _ending(row: Any) -> str:
+def _ending(row: _Round) -> str:
     if row.state not in {"ABORTED", "ROLLED_BACK"}:
         return ""
     return next((code for words, code in _ENDINGS if words in row.note), "failed")
 
 
-def _trace_versions(rounds: Any) -> None:
+def _trace_versions(rounds: Sequence[_Round]) -> None:
     """A version has the training of the one that its round started from. Each rung keeps one version on trial."""
     connection = op.get_bind()
     made_by = {(row.job, row.number): row for row in rounds}
