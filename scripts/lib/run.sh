@@ -24,7 +24,7 @@ if [ "${folder##*/}" = reproduce ]; then
     exec "$PYTHON" -P -m reproduce "$name" "$@"
 fi
 case $name in
-adopt | claims | demo | idle | ladder | load | page | photographs | robust) ;;
+adopt | claims | demo | idle | labels | ladder | load | page | photographs | robust) ;;
 *) export OMP_NUM_THREADS=1 ;; # what is measured uses one thread, or several processes share the cores
 esac
 exec "$PYTHON" -P -m bench "$name" "$@"
