@@ -42,6 +42,8 @@ QUICK_MINUTES: Final = 1.0
 
 @dataclass
 class Label:
+    """A new picture of class `name` on `device`."""
+
     device: str
     name: str
     pictures: int
@@ -137,7 +139,7 @@ class _Trial:
             label.delay_s = time.monotonic() - label.added_s
             if label.has_arrived:
                 console.print(shown(f"a label of {label.device} has arrived after {label.delay_s:.0f} s"))
-        activity = self._fleet.api.get("/api/v1/status")["activity"]
+        activity, _, _ = self._fleet.api.get("/api/v1/status")["activity"].partition(". ")  # without the countdown
         if activity != self._activity:
             self._activity = activity
             console.print(shown(f"{time.monotonic() - self._labels[0].added_s:.0f} s: {activity}"))
@@ -146,7 +148,7 @@ class _Trial:
         """Return the pictures by class behind the version that each device runs."""
         devices = self._fleet.api.every("/api/v1/devices")
         with self._store.of(MAIN).reading() as session:
-            coverage = {version: has for version, has in session.execute(select(Model.version, Model.coverage))}
+            coverage = {row.version: row.coverage for row in session.execute(select(Model.version, Model.coverage))}
         return {each["id"]: coverage.get(each["model_version"], {}) for each in devices}
 
     def _runs_all_pictures(self) -> bool:
