@@ -58,8 +58,6 @@ def on_birth(device: Device, birth: Birth, now: float) -> bool:
         return False
     if returns(device, birth):
         device.seen_at = now
-    if returns(device, birth) or birth.source.hex() != device.info_or_blank.source:
-        device.changed_at = now
     device.session = birth.session
     device.info = DeviceInfo.of(birth)
     return True

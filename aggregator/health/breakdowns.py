@@ -9,12 +9,14 @@ from aggregator import devices
 from aggregator.context import JobContext
 from aggregator.health.problem import Kind, Problem, Severity
 from aggregator.health.wordings import subject
-from aggregator.models import quantizing, versions
+from aggregator.models import backbone, ladder, quantizing, versions
+from aggregator.policy.reasons import LEAF
 from aggregator.rounds import failures
 from aggregator.settings.job import TOP
 from aggregator.storage import columns
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import MAIN, Bundle, Device, DeviceSums, Pause
+from protocol.cli.text import plural
 
 REPEATS: Final = 3
 """This many failed rounds in a row are not a coincidence."""
@@ -26,6 +28,7 @@ CHECK_LOG: Final = "Check the aggregator's log. Devices keep running their model
 def problems(session: JobSession, context: JobContext) -> Iterator[Problem]:
     yield from _lost_files(session, context)
     yield from _lost_sums(session, context)
+    yield from _missing_pictures(session, context)
     if not (context.lost or session.get(Pause, ())):
         yield from _failing(session, context)
 
@@ -60,6 +63,22 @@ def _lost_sums(session: JobSession, context: JobContext) -> Iterator[Problem]:
             next((f"bitfleet-aggregator forget {device}" for device, _ in rows if device), ""),
             devices=tuple(sorted(device for device, _ in rows if device)),
         )
+
+
+def _missing_pictures(session: JobSession, context: JobContext) -> Iterator[Problem]:
+    """A new backbone may be released without a few absent devices."""
+    if not context.job.solves or context.fleet.root is not None:
+        return
+    for row in ladder.released(session).values():
+        if names := sorted(row.missing):
+            pictures = plural(sum(row.missing.values()), "picture")
+            yield Problem(
+                Kind.MISSING_PICTURES,
+                Severity.WARNING,
+                f"The model at {backbone.rung_of(row)} lacks {pictures} of {subject(names)}",
+                "Connect them, or forget a device that is gone for good.",
+                devices=tuple(name for name in names if not name.startswith(LEAF)),
+            )
 
 
 def _failing(session: JobSession, context: JobContext) -> Iterator[Problem]:

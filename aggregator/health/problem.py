@@ -38,6 +38,7 @@ class Kind(StrEnum):
     TOO_FEW = "too-few-devices"
     STARVED = "starved"
     HELPER = "helper"
+    MISSING_PICTURES = "missing-pictures"
     LEAF_AWAY = "leaf-away"
     REFUSED_SUM = "refused-sum"
     WORK_WAITS = "work-waits"

@@ -80,7 +80,7 @@ def judgement(rung: Rung, trial: Version) -> Judgement:
 
 
 def _other_work(fleet: Snapshot, *, is_idle: bool, trains: bool) -> Iterator[Action | Wait]:
-    """Yield the other work, the most urgent first. Scores that are merely old are renewed only in idle time."""
+    """Yield the other work, the most urgent first. Old scores are renewed last, since every label makes them old."""
     top = fleet.top.released
     if top is None or not top.has_classifier:
         return
@@ -92,11 +92,11 @@ def _other_work(fleet: Snapshot, *, is_idle: bool, trains: bool) -> Iterator[Act
         yield from _first_scores(fleet, rung)
     for rung in fleet.rungs:
         yield from _next_backbone(rung)
+    if trains:
+        yield from _training(fleet)
     for rung in fleet.rungs:
         if is_idle and rung.released is not None and rung.released.score.pictures:
             yield from _measure(rung, rung.released)
-    if trains:
-        yield from _training(fleet)
 
 
 def _training(fleet: Snapshot) -> Iterator[Action | Wait]:

@@ -54,8 +54,6 @@ def roll_back(context: JobContext, version: int, why: str, ending: Ending = Endi
         return _release_again(context, old, old, why, ending)
     if has_layout(context.models.read(old.digest).network) != has_layout(context.job.network):
         raise BlobError(f"model version {version} is from before the fleet moved to its present features")
-    if not old.held_out:
-        reset(context)
     if in_use is not None and in_use.backbone == old.backbone:
         return _release_again(context, old, in_use, why, ending)
     return _put_on_trial(context, old, why, ending)

@@ -235,7 +235,7 @@ class Store(StoreReader):
 
     def _upgrade(self, found: str) -> None:
         if found not in UPGRADED:
-            known = ", ".join(sorted(UPGRADED))
+            known = ", ".join(sorted(UPGRADED, key=int))
             newer = "; run the newer bitfleet again, or restore a backup from before the update"
             raise StoreError(
                 f"database {self.database} has schema {found}: this version reads {SCHEMA} and can upgrade from {known}"

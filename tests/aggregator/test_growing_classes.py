@@ -275,9 +275,10 @@ def test_a_person_decides_at_a_terminal(growing: Fleet, tmp_path: Path) -> None:
     joined(growing, {"a": ("Flower", "Tree"), "b": ("Flowers", "Tree")})
     sums = FeatureSums.of(np.zeros((7, 3), np.uint8), np.array([0, 0, 1, 1, 1, 2, 2]), np.zeros(7, np.int64))
     digest = growing.shared.blobs.put(encode(sums, bytes(32), bytes(32)))
+    labels = {str(label): sums.of_label(label) for label in sums.labels}
     with growing.context.store.transaction() as session:
         known = {"backbone": versions.current(session).backbone, "source": "", "pictures": 7, "classes": 3}
-        session.add(DeviceSums(device="a", digest=digest, received_at=0.0, **known))
+        session.add(DeviceSums(device="a", digest=digest, received_at=0.0, labels=labels, **known))
     with served(api_context_of(growing)) as url:
 
         def typed(*arguments: str) -> str:

@@ -22,6 +22,11 @@ FLEET = Snapshot([TOP], lambda _: Trainers(1), pictures=100, classes=2, training
 """Nothing keeps this fleet from training."""
 
 
+def test_old_scores_do_not_keep_a_paused_round_from_merging():
+    fleet = replace(with_released(can_measure=True), paused=PausedRound("int8", 4, updates=3))
+    assert next_action(fleet).action == Merge("int8", 4)
+
+
 def with_top(**changes):
     return replace(FLEET, rungs=[replace(TOP, **changes)])
 

@@ -4,11 +4,12 @@ import numpy as np
 import pytest
 from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import LADDER, PICTURES, Ladder
-from support.fleets.solved_fleet import joined
+from support.fleets.solved_fleet import joined, problems
 
 from aggregator import retention
 from aggregator.api import fleet_commands, queries
 from aggregator.config import load
+from aggregator.health import Kind
 from aggregator.models.trainable import trainable
 from aggregator.policy.reasons import Ending, Why
 from aggregator.rounds.kinds import solve
@@ -129,6 +130,7 @@ def test_training_goes_on_without_a_device_that_has_few_pictures(open_fleet: Ope
     ladder.rest()
     assert ladder.rung("W8A8").trained
     assert ladder.released().missing == {"c": 10}
+    assert problems(ladder.fleet)[Kind.MISSING_PICTURES].devices == ("c",)
 
 
 def test_trained_layers_wait_for_the_only_device_with_a_class(open_fleet: Opener) -> None:

@@ -296,14 +296,12 @@ def _restore(world: World, job: str, version: int) -> None:
     world.counts["restores"] += 1
     world.judge.excuse_trainings()
     world.judge.reset_backbones[job].clear()
-    if version == 0:
-        _note_reset(world, job)
 
 
-@step(0.7, lambda world: product(world.jobs) if hasattr(rounds, "reset") else [])
+@step(0.7, lambda world: product(world.jobs))
 def reset(world: World, job: str) -> None:
     with suppress(CommandRefused, rounds.IllegalMove):
-        rounds.reset(_job(world, job), "the operator asked for it")
+        rounds.reset(_job(world, job))
         _note_reset(world, job)
 
 

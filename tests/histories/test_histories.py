@@ -32,8 +32,6 @@ REGRESSIONS = {
     "a budget that needs one bit is met or explained": "start two-rungs; budget oak 30; settle together",
     "devices of leaves get a rung": "start solved-with-leaves; budget oak 60; settle together",
 }
-NOT_FIXED_YET = {"random", *REGRESSIONS}
-"""These are expected to fail."""
 SEEDED = settings(
     max_examples=3,
     stateful_step_count=20,
@@ -45,9 +43,7 @@ SEEDED = settings(
 
 
 def _case(name: str):
-    marks = [pytest.mark.xfail(strict=False)] if name in NOT_FIXED_YET else []
-    if WITH_LEAVES in REGRESSIONS.get(name, ""):
-        marks.append(pytest.mark.processes)
+    marks = [pytest.mark.processes] if WITH_LEAVES in REGRESSIONS[name] else []
     return pytest.param(name, marks=marks)
 
 
@@ -92,8 +88,7 @@ class FleetMachine(RuleBasedStateMachine):
             self._history.close()
 
 
-@pytest.mark.parametrize("name", [_case("random")])
-def test_random_histories_keep_the_guarantees(shop: Workshop, name: str) -> None:
+def test_random_histories_keep_the_guarantees(shop: Workshop) -> None:
     run_state_machine_as_test(lambda: FleetMachine(shop), settings=SEEDED)
 
 

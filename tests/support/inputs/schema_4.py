@@ -32,6 +32,16 @@ LATER_COLUMNS = (
     "models.pictures",
     "models.confidence",
     "models.new_site",
+    "models.sums",
+    "models.coverage",
+    "models.missing",
+    "models.trained_in",
+    "models.is_approved",
+    "rounds.kind",
+    "rounds.ending",
+    "rounds.is_withdrawn",
+    "tasks.offered_at",
+    "devices.train_retry_at",
 )
 LATER_INDEXES = (
     "updates_device_received_at",

@@ -52,7 +52,7 @@ def upgrade() -> None:
     columns: dict[str, list[tuple[str, Any, Any]]] = {
         "rounds": [("kind", sa.String(), "train"), ("ending", sa.String(), ""), ("is_withdrawn", sa.Boolean(), None)],
         "tasks": [("offered_at", sa.Double(), "0")],
-        "devices": [("train_retry_at", sa.Double(), "0"), ("changed_at", sa.Double(), "0")],
+        "devices": [("train_retry_at", sa.Double(), "0")],
         "device_sums": [("labels", sa.JSON(), "{}")],
         "models": [
             ("sums", sa.String(), ""),
