@@ -163,14 +163,14 @@ class LeafBackbone:
 
     Attributes:
         news: how many devices have new sums for it; at least 1 if the leaf's total has changed.
-        unscored: how many devices have never measured it; `scorers`, how many could do so now.
+        able: how many devices, online or not, can measure it; `scorers`, how many could add a score now.
     """
 
     version: int
     news: int = 0
     has_sums: bool = False
     scorers: int = 0
-    unscored: int = 0
+    able: int = 0
 
 
 @dataclass(frozen=True, slots=True)

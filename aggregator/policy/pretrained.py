@@ -35,7 +35,7 @@ def next_action(fleet: Snapshot, *, trains: bool = True) -> Plan:
     out_of_turn = [Solve(rung.name, each.number) for rung, each in labels]
     other = list(_other_work(fleet, is_idle=not labels, trains=trains and not in_turn))
     actions = [*in_turn, *(each for each in other if not isinstance(each, Wait)), *out_of_turn]
-    waits = tuple(dict.fromkeys(each for each in other if isinstance(each, Wait)))
+    waits = tuple(each for at, each in enumerate(other) if isinstance(each, Wait) and each not in other[:at])
     to_quantize = tuple(each.rung for each in waits if each.why in {Why.QUANTIZING, Why.NOT_QUANTIZED})
     return Plan(actions[0] if actions else None, waits, to_quantize)
 

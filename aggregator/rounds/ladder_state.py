@@ -45,7 +45,7 @@ def read(now: Occasion) -> Snapshot:
         classes=len(known.classes) if known else 0,
         training_share=context.job.training_share,
         least_trainers=context.job.least,
-        old_leaves=[f"{LEAF}{name}" for name in old_leaves],
+        old_leaves=tuple(f"{LEAF}{name}" for name in old_leaves),
         is_quantizing=quantizing.is_running(context),
         other_work_in=_other_work_in(now, {row.backbone for row in carriers}),
     )

@@ -112,5 +112,5 @@ def _backbone(now: Occasion, row: Model, news: int | None) -> LeafBackbone:
         news=news_for(now, row) if news is None else news,
         has_sums=collected_sums.has_any(now.session, row),
         scorers=score.scorers_at_leaf(now, row, able),
-        unscored=len(able - row.scores.keys()),
+        able=len(able),
     )

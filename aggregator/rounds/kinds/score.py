@@ -196,7 +196,7 @@ def leaves_for(now: Occasion, model: Model) -> dict[str, int]:
     ladders = now.context.fleet.leaves.ladders(now.context.name) if now.context.fleet.leaves else {}
     parts = {name: each.backbones.get(model.backbone) for name, each in ladders.items()}
     able = {name: part.scorers for name, part in parts.items() if part and part.version == model.version}
-    if not any(able.values()):
+    if not any(able.values()) or wanted_sums.awaits_reports(now.context, model):
         return {}
     rounds = _rounds_of(model.backbone).where(Round.base_version == model.version)
     is_recent = LeafSum.received_at > now.context.fleet.clock() - AWAY_S

@@ -344,6 +344,8 @@ def can_ask(now: Occasion, model: Model) -> bool:
 
 
 def leaves_for(now: Occasion, model: Model) -> dict[str, int]:
+    if not model.held_out and model.on_trial and wanted_sums.awaits_reports(now.context, model):
+        return {}
     found = wanted_sums.leaves_to_ask(now.session, now.context, model)
     return found | now.leaves if _is_top(model) else found  # earlier releases report only the latter
 

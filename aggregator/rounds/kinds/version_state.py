@@ -48,15 +48,15 @@ def read(session: Session, context: JobContext, row: Model, rival: Model | None 
 
 def _comparison(session: Session, context: JobContext, trial: Model, rival: Model) -> Comparison:
     both = trial.scores.keys() & rival.scores.keys()
-    outstanding = len((able_to_score(session, trial) & able_to_score(session, rival)) - both)
+    able = len(able_to_score(session, trial) & able_to_score(session, rival))
     for each in context.fleet.leaves.ladders(context.name, online=False).values() if context.fleet.leaves else ():
         parts = (each.backbones.get(row.backbone) for row in (trial, rival))
-        outstanding += max((part.unscored for part in parts if part is not None), default=0)
+        able += min((part.able for part in parts if part is not None), default=0)
     return Comparison(
         before=scores.total(rival, both),
         after=scores.total(trial, both),
         devices=len(both),
-        outstanding=outstanding,
+        outstanding=max(0, able - len(both)),
         waited_s=context.fleet.clock() - trial.made_at,
     )
 

@@ -11,6 +11,7 @@ from sqlalchemy.orm import Session, aliased
 
 from aggregator import classes, devices
 from aggregator.context import JobContext
+from aggregator.leaves.registry import AWAY_S
 from aggregator.models import versions
 from aggregator.policy.coverage import Gap, Pictures, gap_of
 from aggregator.policy.reasons import LEAF, Ending
@@ -67,6 +68,14 @@ def is_open(context: JobContext, backbones: Collection[str]) -> ColumnElement[bo
     since = context.fleet.clock() - context.job.deadline_s
     rounds = select(Round.number).where(Round.opened_at > since, columns.ROUND_BACKBONE.in_(backbones))
     return Task.state.in_(OPEN_TASKS) & Task.round.in_(rounds)
+
+
+def awaits_reports(context: JobContext, model: Model) -> bool:
+    """Whether a version is so new that some leaves have yet to report on it. A round now would need a second one."""
+    ladders = context.fleet.leaves.ladders(context.name) if context.fleet.leaves else {}
+    parts = (each.backbones.get(model.backbone) for each in ladders.values())
+    is_new = 0 <= context.fleet.clock() - model.made_at < AWAY_S
+    return is_new and any(part is None or part.version != model.version for part in parts)
 
 
 def leaves_without_sums(session: Session, context: JobContext, model: Model) -> set[str]:
