@@ -1,6 +1,7 @@
 """Choose each device's provider and thread count for every precision, before its precision is chosen (BF-180)."""
 
 from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
 
 from aggregator.allocation.explain import figure
 from aggregator.storage.records import DeviceInfo
@@ -8,32 +9,41 @@ from protocol.cli.text import plural
 from protocol.costs.backends import CPU, Choice, choose
 from protocol.wire.messages import Backend, Cost
 
+Birth = Mapping[str, Any]
+"""A stored birth message, as in `Device.birth`."""
 
-def reported(info: DeviceInfo, precision: str) -> list[Backend]:
-    return [each for each in info.backends if each.precision == precision]
+
+def _info(birth: Birth) -> DeviceInfo:
+    return DeviceInfo.view(dict(birth))
 
 
-def choices(info: DeviceInfo, *, saves_energy: bool) -> dict[str, Choice]:
+def reported(birth: Birth, precision: str) -> list[Backend]:
+    return [each for each in _info(birth).backends if each.precision == precision]
+
+
+def choices(birth: Birth, *, saves_energy: bool) -> dict[str, Choice]:
     """Return the choice for each precision whose backends the device has measured."""
+    info = _info(birth)
     found = {
-        name: choose(reported(info, name), saves_energy=saves_energy, max_latency_ms=info.max_latency_ms)
+        name: choose(reported(birth, name), saves_energy=saves_energy, max_latency_ms=info.max_latency_ms)
         for name in sorted({each.precision for each in info.backends})
     }
     return {name: choice for name, choice in found.items() if choice}
 
 
-def costs_with(info: DeviceInfo, costs: Sequence[Cost], chosen: Mapping[str, Choice]) -> list[Cost]:
+def costs_with(birth: Birth, costs: Sequence[Cost], chosen: Mapping[str, Choice]) -> list[Cost]:
     """Replace the device's costs, which are those of the backend in use, wherever another is chosen."""
     found = {each.precision: each for each in costs}
     for name, choice in chosen.items():
-        if str(choice) != info.backend or name not in found:
-            found[name] = next(filter(choice.runs, reported(info, name))).cost
+        if str(choice) != _info(birth).backend or name not in found:
+            found[name] = next(filter(choice.runs, reported(birth, name))).cost
     return list(found.values())
 
 
-def described(info: DeviceInfo, precision: str) -> Iterator[str]:
+def described(birth: Birth, precision: str) -> Iterator[str]:
     """Yield a sentence for each backend of a precision."""
-    for each in reported(info, precision):
+    info = _info(birth)
+    for each in reported(birth, precision):
         if each.problem:
             yield f"Provider {each.provider} is not used: {each.problem}."
             continue

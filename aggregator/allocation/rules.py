@@ -227,6 +227,11 @@ def alternative_of(member: Member, option: Option) -> Alternative:
     )
 
 
+def need_of(member: Member, option: Option) -> dict[str, Any]:
+    """Return `alternative_of` as it is stored."""
+    return alternative_of(member, option).stored
+
+
 def _way(option: Option) -> TrainingPlan:
     return TrainingPlan(
         recipe=option.way.recipe,

@@ -232,8 +232,8 @@ def _saves_energy(session: JobSession, job: Job, row: Device) -> bool:
 
 def _member(session: JobSession, job: Job, row: Device, precisions: Sequence[Precision]) -> Member:
     info = row.info
-    chosen = backends.choices(info, saves_energy=_saves_energy(session, job, row)) if info.backends else {}
-    costs = backends.costs_with(info, info.costs, chosen)
+    chosen = backends.choices(row.birth, saves_energy=_saves_energy(session, job, row)) if info.backends else {}
+    costs = backends.costs_with(row.birth, info.costs, chosen)
     names = {at: str(chosen[at]) for at in chosen}
     before = row.choice.backends
     history = row.choice.history_mj

@@ -31,7 +31,7 @@ from aggregator.commands.console import (
 )
 from aggregator.commands.fleet import first_device
 from aggregator.settings.mains import MAINS_J_PER_DAY
-from aggregator.storage.records import Alternative, DeviceChoice, DeviceInfo
+from aggregator.storage.records import Alternative, DeviceChoice
 from protocol.cli.terminal import console, say, shown
 from protocol.cli.text import plural
 from protocol.model.rungs import parse_rung
@@ -159,7 +159,7 @@ def explanation(device: Json) -> RenderableType:
         *(shown(f"round {cause['round']}: {cause['reason']}") for cause in device["quarantine"]["causes"][-5:]),
         _table(device, choice, accuracies),
         *(shown(f"{need.precision} is not offered: {need.objection}.") for need in choice.barred),
-        *map(shown, described(DeviceInfo.view(device["birth"]), device["precision"])),
+        *map(shown, described(device["birth"], device["precision"])),
         shown(basis),
     )
 

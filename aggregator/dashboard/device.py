@@ -318,7 +318,7 @@ def _precision(view: View) -> None:
             _options(needs, view.accuracies, chosen)
         for need in choice.barred:
             say(f"{need.precision} is not offered: {need.objection}.", "inset soft small", "p")
-        for note in (*described(DeviceInfo.view(device.birth), device.precision), *device.doubts):
+        for note in (*described(device.birth, device.precision), *device.doubts):
             say(note, "inset soft small", "p")
 
 

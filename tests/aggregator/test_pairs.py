@@ -69,12 +69,9 @@ def job_of(pair: tuple[str, str], folder: Path) -> Job:
 
 
 def answer(ladder: Ladder, device: ScriptedDevice) -> None:
-    offer = device.offer()
-    if next(row for row in device.fleet.rows(Round) if row.number == offer.round).state == "aborted":
-        return None  # the new class has interrupted the training
     if not ladder.fleet.job.private:
-        device.inbox.append(offer)
         return ladder.answer(device)
+    offer = device.offer()
     base = decode(ladder.fleet.shared.blobs.get(offer.base.hex())).tensors
     update = delta_tensors(*ladder.fleet.job.precisions, seed=offer.seed, network=ladder.fleet.job.network)
     payload, seeds = (
@@ -145,7 +142,9 @@ def has_effect(feature: str, fleet: Fleet) -> bool:
         case "pretrained":
             return any(row.held_out for row in fleet.rows(Model))
         case "leaves":
-            return {row.round for row in fleet.rows(LeafSum) if row.updates} >= {row.number for row in made}
+            submitted = {number for row in fleet.rows(LeafSum) if row.updates for number in (row.round, row.merged)}
+            needs_updates = {row.number for row in made if row.kind not in {"solve", "score"}}  # those keep theirs
+            return bool(needs_updates) and submitted >= needs_updates
         case "masks" | "private" | "rates" | "calibration":
             column = {"masks": "masks", "private": "votes", "rates": "coding", "calibration": "calibrates"}[feature]
             return any(getattr(row, column) for row in made)

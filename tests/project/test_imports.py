@@ -39,7 +39,9 @@ def test_imports_that_point_up_are_caught(tmp_path: Path) -> None:
         (tmp_path / package).mkdir()
         (tmp_path / package / "__init__.py").write_text("")
     contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
-    for module in (module for contract in contracts for module in contract.get("source_modules", ())):
+    sources = [module for contract in contracts for module in contract.get("source_modules", ())]
+    forbidden = [module for contract in contracts for module in contract.get("forbidden_modules", ()) if "." in module]
+    for module in (*sources, *forbidden):
         folder = tmp_path.joinpath(*module.split("."))
         folder.mkdir(parents=True, exist_ok=True)
         for package in (folder, folder.parent):

@@ -234,7 +234,7 @@ def _round_j(job: Job, device: Device, rung: Precision, devices: int) -> float:
     top_mj = next((each.energy_mj for each in device.choice.needs if each.precision == str(TOP)), None)
     if top_mj is None:
         top_mj = max((each.energy_mj for each in device.choice.needs), default=0.0)
-    on_cpu_mj = (each.energy_mj for each in reported(device.info, str(TOP)) if each.provider == CPU)
+    on_cpu_mj = (each.energy_mj for each in reported(device.birth, str(TOP)) if each.provider == CPU)
     top_mj = max(top_mj, min(on_cpu_mj, default=0.0))  # an accelerator does not train
     passes = min(_passes(job, devices), job.epochs * device.info.samples)
     training_mj = passes * PASS_COST * top_mj * network.multiply_adds / job.network.multiply_adds

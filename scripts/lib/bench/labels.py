@@ -132,9 +132,7 @@ class _Trial:
     def _watch(self) -> None:
         time.sleep(POLL_S)
         running = self._running()
-        for label in self._labels:
-            if label.has_arrived:
-                continue
+        for label in [each for each in self._labels if not each.has_arrived]:
             label.reached |= {device for device, has in running.items() if has.get(label.name, 0) >= label.pictures}
             label.delay_s = time.monotonic() - label.added_s
             if label.has_arrived:
