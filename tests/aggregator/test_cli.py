@@ -302,7 +302,7 @@ def test_forgetting_says_what_the_layers_retain(state: Path) -> None:
         "To undo that too, roll back: bitfleet-aggregator restore 0",
     ]
     assert "pi-1" not in said(state, "devices")
-    assert told(state, "forget", "pi-1") == {"pictures": 0, "trained_rounds": 1, "before": 0}
+    assert told(state, "forget", "pi-1") == {"pictures": 0, "trained_rounds": 1, "before": 0, "rungs": []}
 
 
 def test_a_change_is_confirmed_in_a_line(state: Path) -> None:
