@@ -1,8 +1,5 @@
-"""The energy budget that stands for mains power."""
+"""The energy budget that stands for mains power. An operator sets it to override a device's own budget."""
 
-from typing import Final
+from protocol.costs.budget import MAINS, MAINS_J_PER_DAY
 
-MAINS: Final = "mains"
-"""What users enter as the budget."""
-MAINS_J_PER_DAY: Final = 1e12
-"""The largest budget that an operator can set. It means "no limit" and overrides the device's own budget."""
+__all__ = ["MAINS", "MAINS_J_PER_DAY"]

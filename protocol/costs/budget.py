@@ -1,0 +1,115 @@
+"""An energy budget as people type it, and what it leaves for bitfleet's work in a day.
+
+    40, 40J            joules a day, on top of what the idle board draws
+    5Wh                watt-hours a day for the whole board
+    88Wh for 30 days   a battery that must last this long; also 88Wh/30d
+    mains              no limit
+
+`Budget.parse(str(budget)) == budget`, so messages and the database carry the text.
+"""
+
+import re
+from dataclasses import dataclass
+from typing import Final, Self
+
+DAY_S: Final = 86_400.0
+J_PER_WH: Final = 3600.0
+MAINS: Final = "mains"
+MAINS_J_PER_DAY: Final = 1e12
+"""The largest budget. It means "no limit"."""
+LEAST_SHARE: Final = 0.05
+"""Answers may take this share of a budget even if idle power takes all of it. A device that stopped answering would
+gain almost no battery life."""
+FORMS: Final = "joules a day (40), watt-hours a day (5Wh), a battery and its days (88Wh for 30 days), or mains"
+
+_NUMBER: Final = r"(?:\d+\.?\d*|\.\d+)(?:e[+-]?\d+)?"
+_BUDGET: Final = re.compile(
+    rf"(?P<amount>{_NUMBER}) *(?P<unit>j|kj|wh|kwh)?"
+    rf"(?: *(?:/|a |per ) *d(?:ay)?| *(?:/|for) *(?P<days>{_NUMBER}) *d(?:ays?)?)?"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Budget:
+    """What a device may spend.
+
+    Attributes:
+        joules: the daily limit above idle power, if `wh` is 0.
+        wh: the limit for the whole board, idle power included, over `days`.
+        days: how long a battery of `wh` must last; 0 if `wh` is a daily limit.
+    """
+
+    joules: float = 0.0
+    wh: float = 0.0
+    days: float = 0.0
+
+    @classmethod
+    def parse(cls, typed: str | float) -> Self:
+        """Read any of the forms. Raises ValueError with what was expected."""
+        text = str(typed).strip().lower()
+        if text == MAINS:
+            return cls(joules=MAINS_J_PER_DAY)
+        if re.search(r"\d *m?ah", text):
+            raise ValueError("expected watt-hours: multiply by the voltage, so 20,000 mAh at 3.7 V is 74Wh")
+        match = _BUDGET.fullmatch(text)
+        if match is None:
+            raise ValueError(f"expected {FORMS}")
+        unit = match["unit"] or "j"
+        amount = float(match["amount"]) * (1000 if unit.startswith("k") else 1)
+        days = float(match["days"] or 0)
+        if match["days"] and not (unit.endswith("wh") and 0 < days <= 36_500):
+            raise ValueError("expected a battery in watt-hours, and days above 0, as in 88Wh for 30 days")
+        if unit.endswith("wh") and not amount:
+            raise ValueError("expected more than 0 watt-hours")
+        budget = cls(wh=amount, days=days) if unit.endswith("wh") else cls(joules=amount)
+        if budget.j_per_day > MAINS_J_PER_DAY:
+            raise ValueError(f"expected at most {MAINS_J_PER_DAY:g} joules a day, or {MAINS}")
+        return budget
+
+    def __str__(self) -> str:
+        if self.is_mains:
+            return MAINS
+        if self.days:
+            return f"{self.wh:.10g} Wh for {self.days:.10g} day{'' if self.days == 1 else 's'}"
+        if self.wh:
+            return f"{self.wh:.10g} Wh a day"
+        return f"{self.joules:.10g} J a day"
+
+    @property
+    def is_mains(self) -> bool:
+        return self.joules >= MAINS_J_PER_DAY
+
+    @property
+    def includes_idle(self) -> bool:
+        return self.wh > 0
+
+    @property
+    def battery_wh(self) -> float:
+        """The battery's capacity; 0 if the budget names none."""
+        return self.wh if self.days else 0.0
+
+    @property
+    def j_per_day(self) -> float:
+        """The daily limit, with idle power if `includes_idle`."""
+        return self.joules or self.wh * J_PER_WH / (self.days or 1)
+
+    def is_below_idle(self, idle_j_per_day: float) -> bool:
+        """Whether idle power alone exceeds the budget, so that only sleeping can keep it."""
+        return self.includes_idle and idle_j_per_day >= self.j_per_day
+
+    def above_idle_j(self, idle_j_per_day: float) -> float:
+        """Return what answers, labels, training and the radio may take together in a day."""
+        if not self.includes_idle:
+            return self.joules
+        return max(self.j_per_day - idle_j_per_day, LEAST_SHARE * self.j_per_day)
+
+    def battery_days(self, spent_j_per_day: float) -> float | None:
+        """Return how long a full battery lasts, given what the whole board spends; None if there is no battery."""
+        if not (self.battery_wh and spent_j_per_day):
+            return None
+        return self.battery_wh * J_PER_WH / spent_j_per_day
+
+
+def idle_j_per_day(idle_w: float, awake_share: float = 1.0, off_w: float = 0.0) -> float:
+    """Return what a board draws in a day without any work, if it is switched on for `awake_share` of the time."""
+    return DAY_S * (awake_share * idle_w + (1 - awake_share) * off_w)
