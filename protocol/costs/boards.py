@@ -21,16 +21,18 @@ class Board:
         within: the true power is within this factor of `core_w`.
         multiply_adds_per_s: 8-bit throughput over a whole network. On ARM, half of what `scripts/boards --speed`
             predicts for inner loops; used only until the device has measured a model.
+        idle_w: the power of the whole board while it is awake and does nothing, in watts.
     """
 
     core_w: float
     within: float
     multiply_adds_per_s: float
+    idle_w: float
 
 
 def _measured(idle_w: float, busy_w: float, multiply_adds_per_s: float) -> Board:
     """Derive per-core figures from measurements of a four-core board."""
-    return Board((busy_w - idle_w) / 4, 1.5, multiply_adds_per_s)
+    return Board((busy_w - idle_w) / 4, 1.5, multiply_adds_per_s, idle_w)
 
 
 _PI_4: Final = _measured(2.7, 6.4, 5.9e9)
@@ -48,9 +50,10 @@ BOARDS: Final = {
     "Raspberry Pi Compute Module 5": _PI_5,
 }
 """Keys are prefixes of the model name in the device tree. The first match wins."""
-OTHER_ARM: Final = Board(1.0, 3.0, 5e9)
-OTHER: Final = Board(8.0, 3.0, 40e9)
-"""A typical PC. One core draws 5 W in a laptop and 20 W in a workstation."""
+OTHER_ARM: Final = Board(1.0, 3.0, 5e9, 3.0)
+"""An unknown ARM board is assumed to resemble a Raspberry Pi 4."""
+OTHER: Final = Board(8.0, 3.0, 40e9, 10.0)
+"""A typical PC, assumed to idle like a small desktop. One core draws 5 W in a laptop and 20 W in a workstation."""
 
 
 @lru_cache(maxsize=256)
@@ -61,3 +64,8 @@ def board_of(processor: str) -> Board:
         return known
     is_arm = processor.startswith(("aarch64", "arm", "Raspberry", "NVIDIA", "Jetson"))
     return OTHER_ARM if is_arm else OTHER
+
+
+def idle_watts(processor: str) -> float:
+    """Return a board's idle power without a camera or display: published if it is in `BOARDS`, otherwise assumed."""
+    return board_of(processor).idle_w
