@@ -74,13 +74,23 @@ def on_telemetry(device: Device, telemetry: Telemetry, now: float, clock_s: floa
         error, error_at = telemetry.error, error_began_at
     before = device.report
     has_moved = telemetry.task and (telemetry.task, telemetry.progress) != (before.task, before.progress)
-    device.report = DeviceReport.of(telemetry) | DeviceReport(
+    report = DeviceReport.of(telemetry) | _account(device, telemetry, now)
+    device.report = report | DeviceReport(
         received_at=now,
         error=error,
         error_at=error_at,
         clock_ahead_s=clock_s and clock_s - now,
         moved_at=now if has_moved else before.moved_at,
     )
+
+
+def _account(device: Device, telemetry: Telemetry, now: float) -> DeviceReport:
+    """An older agent has no account. If it runs for a while, the newer one later continues from the same totals."""
+    before = device.report
+    if not telemetry.account.seconds:
+        return DeviceReport(account=dict(before.account), account_at=before.account_at, account_since=0.0)
+    began_at = max(now - telemetry.account.seconds, device.joined_at)
+    return DeviceReport(account_at=now, account_since=before.account_since or began_at)
 
 
 def last_error(device: Device) -> tuple[str, float]:

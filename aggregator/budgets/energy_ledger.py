@@ -1,25 +1,140 @@
-"""The energy ledger: an entry for each round, device, purpose and source.
+"""The energy ledger: what each round cost a device, and what devices spend by the hour.
 
-Devices report training, inference and idling with their updates. Communication is modelled from the bytes that were
-sent (`protocol.costs.link_energy`): updates and HTTP downloads for each device, broadcasts for all devices of the
-round. Measured and modelled energy of one purpose are separate entries. Each entry also counts in the history, by the
-hour.
+A round has an entry for each device, purpose and source, from the device's update. Communication is modelled from the
+bytes that were sent (`protocol.costs.link_energy`): updates and HTTP downloads for each device, broadcasts for all
+devices of the round.
+
+The history by the hour grows with the account in a device's telemetry, which includes its rounds. Only for an agent
+without an account do the entries of rounds count there.
 """
 
-from collections.abc import Iterable
-from dataclasses import dataclass
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass, fields
+from typing import Final, Self
 
-from sqlalchemy import select
+from sqlalchemy import func, select
 from sqlalchemy.orm import Session
 
 from aggregator.settings.job import Job
 from aggregator.storage import history
-from aggregator.storage.tables import Energy, Task
+from aggregator.storage.history import DAY_S, HOUR_S, HOURS
+from aggregator.storage.tables import Device, Energy, Task
 from aggregator.tasks import offer_of
-from protocol.wire.messages import EnergySource, Manifest, Purpose
+from protocol.costs.energy import MJ_PER_J
+from protocol.wire.messages import EnergySource, Manifest, Purpose, Telemetry
 
 AIR = frozenset({Purpose.UP, Purpose.DOWN})
 TOLD_BY_DEVICES = frozenset(Purpose) - AIR
+RECENT_S: Final = 7 * DAY_S
+"""A week evens out weekends and the weather."""
+
+
+@dataclass(frozen=True, slots=True)
+class Spent:
+    """A device's joules by use, which `protocol.wire.spending.Spending` explains, and the pictures it classified."""
+
+    idle_j: float = 0.0
+    overhead_j: float = 0.0
+    answers_j: float = 0.0
+    learning_j: float = 0.0
+    training_j: float = 0.0
+    radio_j: float = 0.0
+    pictures: float = 0.0
+
+    @property
+    def above_idle_j(self) -> float:
+        return self.overhead_j + self.answers_j + self.learning_j + self.training_j + self.radio_j
+
+    @property
+    def total_j(self) -> float:
+        return self.idle_j + self.above_idle_j
+
+    def __mul__(self, factor: float) -> Self:
+        return type(self)(*(getattr(self, field.name) * factor for field in fields(self)))
+
+
+@dataclass(frozen=True, slots=True)
+class RecentSpending:
+    """What a device has spent lately.
+
+    Attributes:
+        today: in this hour and the 23 before it.
+        week: in the last `RECENT_S`.
+        known_s: how much of that week its account covers; 0 for an agent without one, which only reports its rounds.
+    """
+
+    today: Spent
+    week: Spent
+    known_s: float
+
+    @property
+    def per_day(self) -> Spent:
+        """The mean of a day. Less than a day is not extrapolated, because joining is not typical."""
+        return self.week * (DAY_S / max(self.known_s, DAY_S))
+
+    @property
+    def pictures_per_day(self) -> int | None:
+        """The pictures that it really classifies, or None until its account covers a day."""
+        return round(self.per_day.pictures) if self.known_s >= DAY_S else None
+
+
+_COLUMNS: Final = {
+    "idle_j": (HOURS.c.idle_measured_mj + HOURS.c.idle_modelled_mj) / MJ_PER_J,
+    "overhead_j": HOURS.c.overhead_modelled_mj / MJ_PER_J,
+    "answers_j": (HOURS.c.inference_measured_mj + HOURS.c.inference_modelled_mj) / MJ_PER_J,
+    "learning_j": HOURS.c.learning_modelled_mj / MJ_PER_J,
+    "training_j": (HOURS.c.training_measured_mj + HOURS.c.training_modelled_mj) / MJ_PER_J,
+    "radio_j": (HOURS.c.up_modelled_mj + HOURS.c.down_modelled_mj) / MJ_PER_J,
+    "pictures": HOURS.c.pictures,
+}
+
+
+def recent_spending(session: Session, devices: Collection[Device], now: float) -> dict[str, RecentSpending]:
+    """Return a record for each of the devices, by id. It takes two queries, which read up to 168 rows a device."""
+    names = [device.id for device in devices]
+    next_hour = (now // HOUR_S + 1) * HOUR_S
+    today = spent_between(session, names, next_hour - DAY_S, next_hour)
+    week = spent_between(session, names, next_hour - RECENT_S, next_hour)
+
+    def known_s(device: Device) -> float:
+        report = device.report
+        if not report.has_account:
+            return 0.0
+        return max(0.0, min(report.account_at, now) - max(report.account_since, next_hour - RECENT_S))
+
+    return {each.id: RecentSpending(today[each.id], week[each.id], known_s(each)) for each in devices}
+
+
+def spent_between(session: Session, names: Collection[str], since: float, until: float) -> dict[str, Spent]:
+    """Return what each device spent in the hours that start from `since` and before `until`."""
+    sums = [func.sum(column).label(name) for name, column in _COLUMNS.items()]
+    rows = select(HOURS.c.device, *sums).where(HOURS.c.device.in_(names), HOURS.c.start >= since, HOURS.c.start < until)
+    found = {name: Spent(*amounts) for name, *amounts in session.execute(rows.group_by(HOURS.c.device))}
+    return {name: found.get(name, Spent()) for name in names}
+
+
+def book_telemetry(session: Session, job: Job, device: Device, telemetry: Telemetry, now: float) -> None:
+    """Add what a device has spent and sent since its last report. Call this before the new one is stored."""
+    before = device.report
+    sent, received = history.add_traffic(session, now, device.job, device.id, before, telemetry)
+    if not telemetry.account.seconds:
+        return
+    spent = telemetry.account.since(before.totals)
+    since = before.account_at or max(now - spent.seconds, device.joined_at - HOUR_S)
+    if not before.account_at:  # of an account that is older than the membership, only a share is new
+        spent *= (now - since) / spent.seconds
+    figures = {
+        "pictures": spent.pictures,
+        "idle_modelled_mj": spent.idle_mj,
+        "idle_measured_mj": spent.measured_idle_mj,
+        "overhead_modelled_mj": spent.overhead_mj,
+        "inference_modelled_mj": spent.answers_mj,
+        "learning_modelled_mj": spent.learning_mj,
+        "training_modelled_mj": spent.training_mj,
+        "up_modelled_mj": job.link.up_mj(sent),
+        "down_modelled_mj": job.link.down_mj(received),
+    }
+    history.spread(session, since, now, device.job, device.id, **figures)
 
 
 def book_update(session: Session, job: Job, task: Task, manifest: Manifest, now: float) -> None:
@@ -73,4 +188,7 @@ class _Ledger:
             self.entries[key] = Energy(round=task.round, device=key[0], purpose=key[1], source=key[2], energy_mj=0.0)
             self.session.add(self.entries[key])
         self.entries[key].energy_mj += energy_mj
-        history.add(self.session, self.now, task.job, task.device, **{f"{purpose}_{source}_mj": energy_mj})
+        with self.session.no_autoflush:
+            has_account = self.session.get_one(Device, task.device).report.has_account
+        if not has_account:
+            history.add(self.session, self.now, task.job, task.device, **{f"{purpose}_{source}_mj": energy_mj})

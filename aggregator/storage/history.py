@@ -6,6 +6,7 @@ does not require summing a million device rows.
 
 from collections.abc import Iterable
 from functools import cache
+from math import ceil
 from typing import Any, Final
 
 from sqlalchemy import Insert, Table, delete
@@ -47,21 +48,36 @@ def add_offers(session: Session, now: float, tasks: Iterable[Task]) -> None:
         add(session, now, task.job, task.device, offers=1)
 
 
-def add_traffic(session: Session, now: float, job: str, device: str, before: DeviceReport, after: Telemetry) -> None:
-    """Add a device's traffic between two telemetry messages.
+def add_traffic(
+    session: Session, now: float, job: str, device: str, before: DeviceReport, after: Telemetry
+) -> tuple[int, int]:
+    """Add a device's traffic between two telemetry messages, and return the bytes sent and received.
 
-    The counters are cumulative. If one has decreased, the device has a new SD card and started again from zero.
+    The counters are cumulative. One that has decreased adds nothing: the device has a new SD card, or has restarted
+    from the last count that it saved.
     """
     if not before.is_received:
-        return
+        return 0, 0
     sent = _growth(before.sent_bytes, after.sent_bytes)
     received = _growth(before.received_bytes, after.received_bytes)
     if sent or received:
         add(session, now, job, device, sent_bytes=sent, received_bytes=received)
+    return sent, received
+
+
+def spread(session: Session, since: float, now: float, job: str, device: str, **figures: float) -> None:
+    """Like `add`, but divide the figures evenly among the hours from `since`, as far back as hours are kept."""
+    since = max(since, now - HOURS_KEPT_S)
+    if since >= now:
+        add(session, now, job, device, **figures)
+        return
+    for hour in range(int(since) // HOUR_S * HOUR_S, ceil(now), HOUR_S):
+        share = (min(now, hour + HOUR_S) - max(since, hour)) / (now - since)
+        add(session, hour, job, device, **{name: share * figure for name, figure in figures.items()})
 
 
 def _growth(before: int, after: int) -> int:
-    return min(after - before if after >= before else after, LARGEST_BYTES)
+    return min(max(0, after - before), LARGEST_BYTES)
 
 
 def write(session: Session) -> None:

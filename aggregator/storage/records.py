@@ -10,6 +10,7 @@ from types import MappingProxyType
 from typing import Any, Final, Never, Self, dataclass_transform
 
 from protocol.wire.messages import Answers, Backend, Birth, Cost, EnergySource, Fault, Telemetry
+from protocol.wire.spending import Spending
 
 Json = dict[str, Any]
 _EMPTY: Final[Mapping[str, Any]] = MappingProxyType({})
@@ -174,6 +175,8 @@ class DeviceReport(Record):
         error: the last error, even if later messages had none. It began at `error_at`.
         clock_ahead_s: how far the device's clock is ahead; 0 if it has none.
         moved_at: when its task last made progress.
+        account: the last totals of its account, even if later messages had none. They arrived at `account_at`.
+        account_since: from when the history has its account; 0 for an agent without one.
     """
 
     lifecycle: str = ""
@@ -187,10 +190,16 @@ class DeviceReport(Record):
     error: str = ""
     error_age_s: float = 0.0
     unlabelled: int = 0
+    account: Mapping[str, float] = _EMPTY
+    has_battery: bool = False
+    charge_percent: int = 0
+    is_charging: bool = False
     received_at: float = 0.0
     error_at: float = 0.0
     clock_ahead_s: float = 0.0
     moved_at: float = 0.0
+    account_at: float = 0.0
+    account_since: float = 0.0
 
     @classmethod
     def of(cls, telemetry: Telemetry) -> Self:
@@ -200,6 +209,15 @@ class DeviceReport(Record):
     def is_received(self) -> bool:
         """Whether the device has sent any telemetry."""
         return "lifecycle" in self.stored
+
+    @property
+    def totals(self) -> Spending:
+        return Spending(**self.account)
+
+    @property
+    def has_account(self) -> bool:
+        """Whether its last telemetry had an account."""
+        return bool(self.account_at) and self.account_at == self.received_at
 
 
 class Alternative(Record):

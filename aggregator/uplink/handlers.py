@@ -10,7 +10,7 @@ from sqlalchemy import select, tuple_
 from sqlalchemy.orm import Session
 
 from aggregator import classes, devices, rounds
-from aggregator.budgets import assignment
+from aggregator.budgets import assignment, energy_ledger
 from aggregator.context import FleetContext, JobContext
 from aggregator.members import liveness, placing, rollout
 from aggregator.models import exports
@@ -18,7 +18,7 @@ from aggregator.rounds import forgetting, kinds, planning
 from aggregator.rounds.paths import masked
 from aggregator.rounds.paths.masked import Masking
 from aggregator.security import duplicates
-from aggregator.storage import history, outbox
+from aggregator.storage import outbox
 from aggregator.storage.records import DeviceReport
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, MaskSum, Round, RoundCode, Task, TaskState
@@ -190,7 +190,7 @@ def _dispatch(
             _on_birth(session, context, device, birth)
         case TopicKind.TELEMETRY, Telemetry() as telemetry:
             now = context.fleet.clock()
-            history.add_traffic(session, now, device.job, device.id, device.report, telemetry)
+            energy_ledger.book_telemetry(session, context.job, device, telemetry, now)
             devices.on_telemetry(device, telemetry, now, envelope.time_ms / 1000)
         case TopicKind.RESPONSE, Decline() as decline:
             _require_task(where, decline.task)

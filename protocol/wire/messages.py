@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from protocol.errors import Refusal
 from protocol.wire.schema import Blob, Choice, Flag, Int, Real, Record, Sequence, Text, key
+from protocol.wire.spending import NOTHING, Spending
 
 DIGEST = Blob(32)
 """A SHA-256 digest; empty if there is none yet."""
@@ -250,6 +251,7 @@ class Telemetry:
 
     `error` is the most recent error and `error_age_s` its age. The device stops sending an error after a few reports,
     because the aggregator stores it. `unlabelled` counts the pictures from its camera that wait for a label.
+    `account` has the running totals of its energy account. The charge is known only if it `has_battery`.
     """
 
     lifecycle: str = key(1, Text(24))
@@ -263,6 +265,10 @@ class Telemetry:
     error: str = key(9, REASON, default="")
     error_age_s: float = key(10, SECONDS, default=0.0)
     unlabelled: int = key(11, COUNT, default=0)
+    account: Spending = key(12, Record(Spending), default=NOTHING)
+    has_battery: bool = key(13, Flag(), default=False)
+    charge_percent: int = key(14, Int(0, 100), default=0)
+    is_charging: bool = key(15, Flag(), default=False)
 
 
 NEEDS_OPERATOR: Final = "waits for you: "

@@ -62,12 +62,13 @@ def test_a_round_is_in_the_history(trained: Fleet) -> None:
 def test_each_kind_of_energy_that_can_be_reported_has_a_column() -> None:
     told = {f"{purpose}_{source}_mj" for purpose in energy_ledger.TOLD_BY_DEVICES for source in EnergySource}
     booked = {f"{purpose}_{EnergySource.MODELLED}_mj" for purpose in energy_ledger.AIR}
-    assert {name for name in history.FIGURES if name.endswith("_mj")} == told | booked
+    of_accounts = {"learning_modelled_mj", "overhead_modelled_mj"}
+    assert {name for name in history.FIGURES if name.endswith("_mj")} == told | booked | of_accounts
 
 
 def test_traffic_is_the_growth_of_a_devices_counters(fleet: Fleet) -> None:
     (a,) = fleet.connected("a")
-    for sent, received in ((1000, 50), (1500, 50), (1700, 90), (20, 4)):  # the last from a new card
+    for sent, received in ((1000, 50), (1500, 50), (1700, 90), (1600, 60), (1620, 64)):  # after a power cut
         a.send(TOPICS.device("a", "tele"), Telemetry("idle", "", 0.0, sent, received, 0, 0.0))
     (point,) = seen(fleet).points
     assert (point.sent_bytes, point.received_bytes) == (720, 44)
@@ -130,4 +131,4 @@ def test_a_row_is_small(fleet: Fleet) -> None:
     with closing(sqlite3.connect(fleet.folder / DATABASE)) as connection:
         connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
     size = (fleet.shared.store.database.size_bytes - before) / rows
-    assert size < 140
+    assert size < 170

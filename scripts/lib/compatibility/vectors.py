@@ -7,7 +7,7 @@ its content changes, give it the next name. One-off files are written by hand.
 
 import json
 from collections.abc import Callable, Mapping
-from dataclasses import MISSING, fields, replace
+from dataclasses import MISSING, fields, is_dataclass, replace
 from enum import Enum
 from functools import partial
 from hashlib import sha256
@@ -127,6 +127,8 @@ def plain(value: Any) -> Any:
     """Convert a value for JSON: keys become strings, and bytes become {"hex": …}."""
     if isinstance(value, bytes):
         return {"hex": value.hex()}
+    if is_dataclass(value):
+        return plain(to_map(value))
     if isinstance(value, dict):
         return {str(key): plain(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
@@ -234,7 +236,7 @@ FILES: Final[Files] = {
     **{f"3-payloads/{name}.bin": partial(data_of, name) for name in HEADERS},
     **{f"3-payloads/{name}.values.bin": partial(values_of, name) for name in HEADERS},
     "4-messages/messages-11.json": partial(signed_messages, *OF_BACKENDS),
-    "tables/messages-18.json": messages,
+    "tables/messages-19.json": messages,
     "tables/headers-5.json": headers,
     "tables/refusals-2.json": refusals,
     **{f"tables/networks/{GROWN.get(name, name)}.json": partial(family, name) for name in FAMILIES},

@@ -92,9 +92,13 @@ static const struct field BIRTH_FIELDS[] = {
     [BIRTH_BACKEND] = {TEXT_TO(32), LATER},
     {0},
 };
+static const struct field SPENDING_FIELDS[] = {
+    {0}, {ENERGY, LATER}, {ENERGY, LATER}, {ENERGY, LATER}, {ENERGY, LATER},
+    {ENERGY, LATER}, {ENERGY, LATER}, {ENERGY, LATER}, {ENERGY, LATER}, {0}};
 static const struct field TELEMETRY_FIELDS[] = {
     {0},     {TEXT_TO(24)},   {TEXT_TO(32)},         {NUMBER_TO(1)},        {COUNT},          {COUNT},
     {ROUND}, {NUMBER_TO(1e9)}, {TEXT_TO(400), LATER}, {TEXT_TO(400), LATER}, {SECONDS, LATER}, {COUNT, LATER},
+    {.kind = MAP, .of = SPENDING_FIELDS, LATER}, {A_FLAG, LATER}, {INTEGER_IN(0, 100), LATER}, {A_FLAG, LATER},
     {0}};
 static const struct field SERVER_STATE_FIELDS[] = {{0}, {A_FLAG}, {TEXT_TO(64)}, {SECONDS, LATER}, {0}};
 static const struct field ROUND_STATE_FIELDS[] = {{0}, {ROUND}, {TEXT_TO(16)}, {ROUND}, {TEXT_TO(64), LATER}, {0}};
@@ -247,9 +251,8 @@ static bool read_value(struct span *rest, const struct field *field, struct valu
     struct value inner[KEYS];
     struct item item;
     const uint8_t *start = rest->at;
-    if (field->kind == MAP && field->of) return message_read(rest, field->of, inner);
     if (field->kind == MAP) {
-        if (!msgpack_skip(rest)) return false;
+        if (!(field->of ? message_read(rest, field->of, inner) : msgpack_skip(rest))) return false;
         *value = (struct value){.bytes = {start, (size_t)(rest->at - start)}};
         return true;
     }
@@ -295,6 +298,7 @@ bool message_write(struct writer *writer, const struct field *fields, const stru
     for (uint32_t i = 1; i <= last; i++) {
         if (!fits(&fields[i], &values[i])) return false;
         write_integer(writer, i);
+        if (fields[i].kind == MAP && !values[i].bytes.size) write_map(writer, 0);
         switch (fields[i].kind) {
             case FLAG: write_flag(writer, values[i].integer); break;
             case INTEGER: write_integer(writer, values[i].integer); break;

@@ -1,4 +1,4 @@
-/* The message definitions: tests/conformance/v1/tables/messages-18.json as data (BF-015). */
+/* The message definitions: tests/conformance/v1/tables/messages-19.json as data (BF-015). */
 #pragma once
 #include "msgpack.h"
 

@@ -1,0 +1,254 @@
+"""The device's energy account, to which the agent, the camera and every program that classifies add.
+
+A process collects its entries in memory, and adds them to the file under a lock. A kill or a power cut loses what was
+not saved yet, and nothing is ever added twice.
+
+The file has two pages, each a complete copy with a checksum. One is on disk, and the other is overwritten in place
+until it is synced too; then they swap. So a save wears one page of the card, and a power cut damages at most one copy.
+
+The account keeps its own time, because the wall clock of a board may jump by years (`_passed`).
+"""
+
+import fcntl
+import json
+import os
+import threading
+import time
+import zlib
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field, replace
+from functools import cache
+from pathlib import Path
+from typing import Final, Self
+
+from edge.machine.board import clock_is_unset, processor, read_optional
+from edge.storage.files import PAGE_BYTES, sync_folder
+from protocol.costs.boards import idle_watts
+from protocol.costs.energy import MJ_PER_J
+from protocol.wire.spending import NOTHING, Spending, Use
+
+ACCOUNT_FILE: Final = "account"
+HOUR_S: Final = 3600
+DAY_S: Final = 24 * HOUR_S
+SAVE_EVERY_S: Final = 600.0
+"""How much of a running process's spending a power cut may lose. A day takes 144 pages of the card for each process."""
+SYNC_EVERY_S: Final = 60.0
+"""Programs that start every second would otherwise force a write each."""
+METER_LASTS_S: Final = 2 * SAVE_EVERY_S
+"""Idle power is modelled again if the agent has saved no reading of its meter for this long."""
+_SINCE_BOOT: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+
+
+@dataclass(frozen=True, slots=True)
+class Moment:
+    """The machine's clocks. `uptime_s` includes the time in suspend, and `awake_s` does not."""
+
+    boot: str
+    uptime_s: float
+    awake_s: float
+    wall_s: float
+
+    @classmethod
+    def now(cls) -> Self:
+        return cls(_boot_id(), time.clock_gettime(_SINCE_BOOT), time.monotonic(), time.time())
+
+
+@cache
+def _boot_id() -> str:
+    return read_optional(Path("/proc/sys/kernel/random/boot_id"))
+
+
+def _passed(before: Moment, now: Moment) -> tuple[float, float]:
+    """Return the seconds between two moments, and for how many of them the board was on.
+
+    The wall clock is only asked how long the board was off, and only if it was set at both ends.
+    """
+    if now.boot == before.boot and now.uptime_s >= before.uptime_s:
+        return now.uptime_s - before.uptime_s, max(0.0, now.awake_s - before.awake_s)
+    if clock_is_unset(before.wall_s) or clock_is_unset(now.wall_s):
+        return now.uptime_s, now.awake_s
+    return max(now.uptime_s, now.wall_s - before.wall_s), now.awake_s
+
+
+@dataclass(frozen=True, slots=True)
+class _Book:
+    """The content of the file. Times are in the account's own seconds, which `totals` counts.
+
+    Attributes:
+        hours: the spending of the last day, by the number of the hour.
+        metered_until_s: until when idle power is left to the agent's meter.
+        saves: tells the newer page from the older.
+        page: the page that the next save overwrites.
+    """
+
+    at: Moment
+    totals: Spending = NOTHING
+    hours: Mapping[int, Spending] = field(default_factory=dict)
+    metered_until_s: float = 0.0
+    sync_due_s: float = 0.0
+    saves: int = 0
+    page: int = 0
+
+    def plus(self, spent: Spending, now: Moment, idle_w: float, *, is_metered: bool) -> Self:
+        """Return the book at `now`, with `spent` and the idle power since the last save."""
+        passed_s, awake_s = _passed(self.at, now)
+        began_s = self.totals.seconds
+        ended_s = began_s + passed_s
+        metered_s = max(0.0, self.metered_until_s - began_s) if now.boot == self.at.boot else 0.0
+        unmetered_s = max(0.0, awake_s - metered_s)
+        waited = Spending(seconds=passed_s, idle_mj=unmetered_s * idle_w * MJ_PER_J)
+        first, last = _hour(ended_s - DAY_S), _hour(ended_s)
+        hours = {hour: self.hours.get(hour, NOTHING) for hour in range(max(0, first), last + 1)}
+        for hour in hours:
+            overlap_s = min(ended_s, (hour + 1) * HOUR_S) - max(began_s, hour * HOUR_S)
+            if overlap_s > 0:
+                hours[hour] += waited * (overlap_s / passed_s)
+        hours[last] += spent
+        metered_until_s = ended_s + METER_LASTS_S if is_metered else self.metered_until_s
+        return replace(self, at=now, totals=self.totals + waited + spent, hours=hours, metered_until_s=metered_until_s)
+
+    @property
+    def last_day(self) -> Spending:
+        """The last 24 hours. The oldest hour counts by the share of it that falls into them."""
+        began_s = self.totals.seconds - DAY_S
+        shares = {hour: min(1.0, hour + 1 - began_s / HOUR_S) for hour in self.hours}
+        return sum((spent * shares[hour] for hour, spent in self.hours.items()), NOTHING)
+
+    def encode(self) -> bytes:
+        plain = {
+            "at": [self.at.boot, self.at.uptime_s, self.at.awake_s, self.at.wall_s],
+            "totals": self.totals.amounts,
+            "hours": {hour: [round(amount, 2) for amount in spent.amounts] for hour, spent in self.hours.items()},
+            "metered_until_s": self.metered_until_s,
+            "sync_due_s": self.sync_due_s,
+            "saves": self.saves,
+            "page": self.page,
+        }
+        text = json.dumps(plain, separators=(",", ":")).encode()
+        return (b"%08x %s" % (zlib.crc32(text), text)).ljust(PAGE_BYTES - 1) + b"\n"
+
+    @classmethod
+    def decode(cls, page: bytes) -> Self | None:
+        """Return None for a page that is empty or damaged."""
+        checksum, _, text = page.rstrip().partition(b" ")
+        if checksum != b"%08x" % zlib.crc32(text):
+            return None
+        plain = json.loads(text)
+        return cls(
+            at=Moment(*plain["at"]),
+            totals=Spending(*plain["totals"]),
+            hours={int(hour): Spending(*amounts) for hour, amounts in plain["hours"].items()},
+            metered_until_s=plain["metered_until_s"],
+            sync_due_s=plain["sync_due_s"],
+            saves=plain["saves"],
+            page=plain["page"],
+        )
+
+
+def _hour(seconds: float) -> int:
+    return int(seconds // HOUR_S)
+
+
+def _newest(pages: bytes) -> _Book | None:
+    books = [_Book.decode(pages[:PAGE_BYTES]), _Book.decode(pages[PAGE_BYTES:])]
+    return max(filter(None, books), key=lambda book: book.saves, default=None)
+
+
+class Account:
+    """One process's access to the account in a state folder. Thread-safe.
+
+    `add` saves every `SAVE_EVERY_S`, and so does the end of a `with` block. No method raises OSError: if the file
+    cannot be written, the entries stay in memory and `problem` says why.
+
+    Args:
+        idle_w: the board's idle power; by default from `protocol.costs.boards`.
+        clock: for simulations.
+    """
+
+    def __init__(
+        self, state_dir: Path, *, idle_w: float | None = None, clock: Callable[[], Moment] = Moment.now
+    ) -> None:
+        self.problem = ""
+        self._path = state_dir / ACCOUNT_FILE
+        self._idle_w = idle_watts(processor()) if idle_w is None else idle_w
+        self._clock = clock
+        self._lock = threading.RLock()
+        self._unsaved = NOTHING
+        self._is_metered = False
+        self._blank = _Book(clock())
+        self._save_due_s = self._blank.at.uptime_s + SAVE_EVERY_S
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.save()
+
+    def add(self, use: Use, energy_mj: float, *, pictures: int = 0) -> None:
+        """Add energy, and the pictures that were classified with it."""
+        with self._lock:
+            self._unsaved += Spending.of(use, energy_mj, pictures)
+            self._is_metered |= use is Use.MEASURED_IDLE
+            if self._clock().uptime_s >= self._save_due_s:
+                self.save()
+
+    def today(self) -> Spending:
+        """Return the last 24 hours: what all processes have saved, and what this one has added since."""
+        return self._read().last_day
+
+    def totals(self) -> Spending:
+        """Like `today`, but since the account began."""
+        return self._read().totals
+
+    def save(self) -> None:
+        with self._lock:
+            self._save_due_s = self._clock().uptime_s + SAVE_EVERY_S
+            try:
+                with self._locked(os.O_RDWR | os.O_CREAT, fcntl.LOCK_EX) as file:
+                    self._write(file)
+            except OSError as error:
+                self.problem = f"energy account {self._path}: {error.strerror}"
+            else:
+                self.problem = ""
+
+    def _read(self) -> _Book:
+        with self._lock:
+            with suppress(OSError), self._locked(os.O_RDONLY, fcntl.LOCK_SH) as file:
+                return self._current(_newest(os.pread(file, 2 * PAGE_BYTES, 0)))
+            return self._current(None)
+
+    def _current(self, saved: _Book | None) -> _Book:
+        """Call this under the file's lock, so that no other process saves a later moment in between."""
+        return (saved or self._blank).plus(self._unsaved, self._clock(), self._idle_w, is_metered=self._is_metered)
+
+    def _write(self, file: int) -> None:
+        saved = _newest(os.pread(file, 2 * PAGE_BYTES, 0))
+        book = self._current(saved)
+        page = book.page
+        syncs = saved is None or saved.at.boot != book.at.boot or book.totals.seconds >= book.sync_due_s
+        if syncs:
+            book = replace(book, page=1 - page, sync_due_s=book.totals.seconds + SYNC_EVERY_S)
+        os.pwrite(file, replace(book, saves=book.saves + 1).encode(), page * PAGE_BYTES)
+        self._unsaved = NOTHING
+        self._is_metered = False
+        if saved is None:
+            self._hand_to_owner(file)
+            sync_folder(self._path.parent)
+        if syncs:
+            getattr(os, "fdatasync", os.fsync)(file)
+
+    def _hand_to_owner(self, file: int) -> None:
+        """A program that runs as root must not lock the agent out of the file."""
+        if os.geteuid() == 0:
+            folder = self._path.parent.stat()
+            os.fchown(file, folder.st_uid, folder.st_gid)
+
+    @contextmanager
+    def _locked(self, flags: int, lock: int) -> Iterator[int]:
+        file = os.open(self._path, flags, 0o660)
+        try:
+            fcntl.flock(file, lock)
+            yield file
+        finally:
+            os.close(file)

@@ -1,0 +1,129 @@
+"""The device's energy account, across processes, power cuts and clocks that jump."""
+
+import time
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from edge.storage.account import ACCOUNT_FILE, DAY_S, HOUR_S, METER_LASTS_S, SAVE_EVERY_S, Account, Moment
+from edge.storage.files import PAGE_BYTES
+from protocol.wire.spending import Use
+
+IDLE_W = 2.0
+YEAR_S = 365 * DAY_S
+
+
+class Board:
+    """The clocks of a board, and its state folder."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.now = Moment("boot", 50.0, 50.0, time.time() + DAY_S)
+
+    def process(self) -> Account:
+        return Account(self.folder, idle_w=IDLE_W, clock=lambda: self.now)
+
+    def run(self, seconds: float) -> None:
+        now = self.now
+        self.now = Moment(now.boot, now.uptime_s + seconds, now.awake_s + seconds, now.wall_s + seconds)
+
+    def reboot(self, off_s: float) -> None:
+        self.now = Moment(f"{self.now.boot}+", 0.0, 0.0, self.now.wall_s + off_s)
+
+    def spend(self, energy_mj: float) -> None:
+        with self.process() as account:
+            account.add(Use.ANSWERS, energy_mj, pictures=1)
+
+
+@pytest.fixture
+def board(tmp_path: Path) -> Board:
+    return Board(tmp_path)
+
+
+def test_processes_add_up_and_idle_power_counts_once(board: Board) -> None:
+    with board.process() as agent, board.process() as camera:
+        board.run(100)
+        agent.add(Use.TRAINING, 7.0)
+        camera.add(Use.ANSWERS, 3.0, pictures=2)
+    with ThreadPoolExecutor(4) as pool:
+        list(pool.map(board.spend, [1.0] * 40))
+    today = board.process().today()
+    assert (today.training_mj, today.answers_mj, today.pictures, today.idle_mj) == (7.0, 43.0, 42, 200_000.0)
+
+
+def test_a_running_process_writes_every_ten_minutes_and_a_kill_loses_only_the_rest(board: Board) -> None:
+    account = board.process()
+    for _ in range(int(SAVE_EVERY_S) + 5):
+        board.run(1)
+        account.add(Use.ANSWERS, 1.0)
+    assert account.totals().answers_mj == SAVE_EVERY_S + 5
+    assert board.process().totals().answers_mj == SAVE_EVERY_S
+
+
+def test_a_power_cut_in_the_middle_of_a_write_leaves_the_copy_that_was_synced(board: Board) -> None:
+    for _ in range(3):  # only the first is synced
+        board.spend(1.0)
+    path = board.folder / ACCOUNT_FILE
+    path.write_bytes(path.read_bytes()[: PAGE_BYTES + 40])
+    board.reboot(10)
+    board.spend(10.0)
+    assert board.process().totals().answers_mj == 11.0
+    path.write_bytes(bytes(2 * PAGE_BYTES))
+    board.spend(5.0)
+    assert board.process().totals().answers_mj == 5.0
+
+
+def test_today_is_the_last_24_hours_and_fits_into_a_page(board: Board) -> None:
+    for _ in range(60):
+        with board.process() as account:
+            for use in set(Use) - {Use.IDLE, Use.MEASURED_IDLE}:
+                account.add(use, 1e9 / 3, pictures=1_000_000)
+        board.run(HOUR_S)
+    today = board.process().today()
+    assert today.answers_mj == pytest.approx(24e9 / 3)
+    assert today.idle_mj == pytest.approx(1000 * IDLE_W * DAY_S)
+    assert (board.folder / ACCOUNT_FILE).stat().st_size == 2 * PAGE_BYTES
+
+
+@pytest.mark.parametrize("jump_s", [YEAR_S, -YEAR_S, -60 * YEAR_S])
+def test_a_clock_that_jumps_neither_clears_the_day_nor_adds_idle_power(board: Board, jump_s: float) -> None:
+    board.spend(5.0)
+    board.now = replace(board.now, wall_s=board.now.wall_s + jump_s)
+    board.run(10)
+    board.spend(1.0)
+    today = board.process().today()
+    assert (today.answers_mj, today.seconds, today.idle_mj) == (6.0, 10.0, 20_000.0)
+
+
+def test_time_passes_while_the_board_is_off_unless_its_clock_was_lost(board: Board) -> None:
+    board.spend(5.0)
+    for off_s in (-50 * YEAR_S, 50 * YEAR_S):
+        board.reboot(off_s)
+        board.run(10)
+        board.spend(1.0)
+    assert board.process().today().answers_mj == 7.0
+    board.reboot(2 * DAY_S)
+    board.run(10)
+    account = board.process()
+    assert account.today().answers_mj == 0.0
+    assert account.totals().idle_mj == 60_000.0
+
+
+def test_idle_power_is_modelled_only_while_no_meter_is_read(board: Board) -> None:
+    with board.process() as agent:
+        agent.add(Use.MEASURED_IDLE, 9.0)
+    board.run(METER_LASTS_S + 5)
+    totals = board.process().totals()
+    assert (totals.measured_idle_mj, totals.idle_mj) == (9.0, 10_000.0)
+
+
+def test_entries_wait_in_memory_while_the_file_cannot_be_written(tmp_path: Path) -> None:
+    account = Board(tmp_path / "missing").process()
+    account.add(Use.ANSWERS, 2.0)
+    account.save()
+    assert "No such file" in account.problem
+    (tmp_path / "missing").mkdir()
+    account.save()
+    assert (account.problem, account.totals().answers_mj) == ("", 2.0)
