@@ -1,9 +1,10 @@
 """The state that the aggregator's functions share: `FleetContext` for the fleet, `JobContext` for one job."""
 
+import math
 import secrets
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Hashable, Iterable, Mapping
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import InitVar, dataclass, field
@@ -36,6 +37,7 @@ from protocol.wire.signing import VerifyKey
 from protocol.wire.topics import Topics
 
 T = TypeVar("T")
+H = TypeVar("H", bound=Hashable)
 LOG_WAIT_S: Final = 15.0
 """How long to wait for a device's log. An agent that is writing to a slow SD card responds late."""
 Clock = Callable[[], float]
@@ -131,6 +133,22 @@ class Deadlines:
         return max(self._due - self.monotonic(), 0.0)
 
 
+class Watch:
+    """Since when each of a changing set of findings has been there without a break."""
+
+    def __init__(self) -> None:
+        self.compared_s = -math.inf
+        self.is_overdue = False
+        self._since_s: Mapping[Any, float] = {}
+
+    def follow(self, found: Iterable[H], now_s: float) -> dict[H, float]:
+        """Replace the findings, and return the age of each. Several threads may call this."""
+        since_s = {each: self._since_s.get(each, now_s) for each in found}
+        self._since_s = since_s
+        self.compared_s = now_s
+        return {each: now_s - first_s for each, first_s in since_s.items()}
+
+
 @dataclass
 class FleetContext:
     """The state shared by all jobs of a fleet. Only one thread at a time may modify it.
@@ -223,6 +241,7 @@ class JobContext:
         failed_exports: versions and precisions that failed their check. They are not retried until a restart.
         tidied_after: the round after which this process last removed old files.
         waits: why work on the ladder could not go on when the policy was last asked.
+        differences: what is not as it should be (`aggregator.health.differences`).
     """
 
     fleet: FleetContext
@@ -248,6 +267,7 @@ class JobContext:
         self.has_exports = False
         self.tidied_after = -1
         self.waits: tuple[Wait, ...] = ()
+        self.differences = Watch()
         if is_listed:
             self.fleet.jobs[self.name] = self
 

@@ -10,7 +10,7 @@ from typing import Annotated, Any, Final
 from pydantic import Field
 
 from aggregator.context import FleetContext
-from aggregator.health import accuracy, breakdowns
+from aggregator.health import accuracy, breakdowns, differences
 from aggregator.health.finding import find, of_job, urgency, verdict
 from aggregator.health.problem import Kind, Problem, Severity
 from aggregator.health.reading import read
@@ -38,7 +38,8 @@ def current(session: JobSession, fleet: FleetContext) -> list[Problem]:
     found, before = [*find(read(session, fleet)), *of_leaves], session.job
     for name, context in fleet.jobs.items():
         session.enter(name)
-        own = *accuracy.problems(session, context, of_leaves), *breakdowns.problems(session, context)
+        own = [*accuracy.problems(session, context, of_leaves), *breakdowns.problems(session, context)]
+        own += differences.problems(session, context, [*found, *own])
         found += (of_job(each, name, len(fleet.jobs)) for each in own)
     session.enter(before)
     is_well = not any(problem.needs_attention for problem in found)

@@ -42,6 +42,7 @@ class Kind(StrEnum):
     LEAF_AWAY = "leaf-away"
     REFUSED_SUM = "refused-sum"
     WORK_WAITS = "work-waits"
+    OUT_OF_DATE = "out-of-date"
     APPROVAL = "approval"
     OFFLINE = "offline"
     NEVER_CONNECTED = "never-connected"

@@ -583,7 +583,7 @@ def test_every_problem_is_on_the_overview_with_its_remedy(window: Window, fleet:
         Kind.REFUSED_SUM,
         *(Kind.ACCURACY_FELL, Kind.HELD_BACK, Kind.HARMFUL, Kind.OUTLIER, Kind.LOW_ACCURACY),
         *(Kind.RIVAL, Kind.BROKER, Kind.RECONNECTING, Kind.DAMAGED, Kind.FAILING),
-        *(Kind.WORK_WAITS, Kind.MISSING_PICTURES),
+        *(Kind.WORK_WAITS, Kind.MISSING_PICTURES, Kind.OUT_OF_DATE),
     }  # these rule out other problems, or need a different fleet
     assert {problem["kind"] for problem in problems} >= set(Kind) - others
     window.open("/login")

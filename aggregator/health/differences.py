@@ -1,0 +1,186 @@
+"""Compare what a pretrained fleet has with what it should have.
+
+The other rules know causes. This one knows only the goal, and so also notices a cause that nobody has listed. Every
+label makes a difference for a moment, so a difference is a problem only when nothing has moved towards closing it.
+"""
+
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import Final
+
+from sqlalchemy import func, select, tuple_
+
+from aggregator import devices
+from aggregator.context import JobContext
+from aggregator.health.problem import Kind, Problem, Severity
+from aggregator.health.wordings import subject
+from aggregator.models import backbone, ladder, versions
+from aggregator.rounds import eligibility, planning
+from aggregator.rounds.kinds import collected_sums, wanted_sums
+from aggregator.rounds.kinds.solve import DEVICE_PACE_S
+from aggregator.rounds.ladder_work import has_ladder
+from aggregator.storage import columns
+from aggregator.storage.store import JobSession
+from aggregator.storage.tables import MAIN, Device, DeviceSums, Export, Model, Pause, Task
+from aggregator.tasks import has_ended, newest_round
+from protocol.wire.messages import Status
+
+GRACE_S: Final = 2 * wanted_sums.WAIT_S
+"""How long a difference may stand still: the open round may have to end before the one that closes it."""
+TURNS: Final = 4
+"""A large fleet also gets the time of this many versions, since its rungs take turns."""
+COMPARE_EVERY_S: Final = 20.0
+"""Comparing reads a column of every device, and the page asks far more often."""
+
+
+class Lack(Enum):
+    """What is not as it should be."""
+
+    LAYERS = auto()
+    """A rung in use has withdrawn layers."""
+    RELEASE = auto()
+    """A restored or approved version has not been released."""
+    CLASSIFIER = auto()
+    """A rung in use was solved from other sums or names than the stored ones."""
+    SUMS = auto()
+    """An online device has other pictures than its stored sums."""
+    MODEL = auto()
+    """An online device does not run its rung's newest file."""
+
+
+@dataclass(frozen=True, slots=True)
+class Difference:
+    """`state` changes with every step towards closing it. It then counts as a new difference."""
+
+    lack: Lack
+    rung: str
+    state: object
+    device: str = ""
+
+
+_SUMMARIES: Final[Mapping[Lack, str]] = {
+    Lack.LAYERS: "The model at {rungs} still has layers from before a reset, or from a forgotten device",
+    Lack.RELEASE: "New or restored layers for {rungs} have not been released",
+    Lack.CLASSIFIER: "The model at {rungs} lacks the newest pictures or class names",
+    Lack.SUMS: "The model at {rungs} lacks the newest pictures of {devices}",
+    Lack.MODEL: "The newest model at {rungs} has not reached {devices}",
+}
+
+
+def problems(session: JobSession, context: JobContext, known: Sequence[Problem]) -> Iterator[Problem]:
+    """Report the differences that stand still, except for devices that a `known` problem already names."""
+    named = {name for problem in known if problem.needs_attention for name in problem.devices}
+    by_lack = defaultdict[Lack, dict[Difference, float]](dict)
+    for difference, age_s in _overdue(session, context).items():
+        if difference.device not in named:
+            by_lack[difference.lack][difference] = age_s
+    for lack, ages_s in by_lack.items():
+        yield _problem(session, context, lack, ages_s)
+
+
+def _overdue(session: JobSession, context: JobContext) -> dict[Difference, float]:
+    """Compare again if that is due, and return the age of each difference that is past its grace time."""
+    if not context.job.solves or context.fleet.presence.is_settling:
+        return {}
+    now_s = context.fleet.monotonic()
+    watch = context.differences
+    if not watch.is_overdue and now_s - watch.compared_s < COMPARE_EVERY_S:
+        return {}
+    found = list(_differences(session, context))
+    ages_s = watch.follow(found, now_s)
+    grace_s = _grace_s(session, context) if found else GRACE_S
+    overdue = {difference: age_s for difference, age_s in ages_s.items() if age_s >= grace_s}
+    watch.is_overdue = bool(overdue)
+    return overdue
+
+
+def _grace_s(session: JobSession, context: JobContext) -> float:
+    members = session.scalar(select(func.count()).where(devices.belongs(session))) or 0
+    leaves = context.fleet.leaves.all() if context.fleet.leaves else ()
+    return GRACE_S + TURNS * DEVICE_PACE_S * max([members, *(leaf.report.members for leaf in leaves)])
+
+
+def _differences(session: JobSession, context: JobContext) -> Iterator[Difference]:
+    released = ladder.released(session)
+    if not released[""].held_out:
+        return  # other problems say why there is no model yet
+    wanted = set(map(str, ladder.in_demand(session, context)))
+    in_use = [row for row in released.values() if not row.rung or row.rung in wanted]
+    yield from _of_files(session, in_use)
+    if context.job.helpers or not _has_rounds(session, context):  # masked sums wait for enough devices
+        return
+    for row in in_use:
+        yield from _of_sums(session, context, row)
+    if has_ladder(context):
+        yield from _of_versions(session, context, in_use)
+
+
+def _has_rounds(session: JobSession, context: JobContext) -> bool:
+    return not (session.get(Pause, ()) or planning.resumes_at(context) or has_ended(context.job, newest_round(session)))
+
+
+def _of_files(session: JobSession, in_use: Collection[Model]) -> Iterator[Difference]:
+    files = select(Export.precision, Export.digest).where(Export.version.in_([row.version for row in in_use]))
+    right = [tuple(each) for each in session.execute(files)]
+    is_wrong = tuple_(Device.precision, Device.model_digest).not_in(right)
+    is_online = devices.belongs(session) & (Device.status == Status.ONLINE.value)
+    rows = select(Device.id, Device.precision, Device.model_digest).where(is_online, Device.precision != "", is_wrong)
+    for name, precision, runs in session.execute(rows):
+        yield Difference(Lack.MODEL, precision, runs, name)
+
+
+def _of_sums(session: JobSession, context: JobContext, row: Model) -> Iterator[Difference]:
+    outdated = wanted_sums.outdated_devices(session, row)
+    if not outdated:
+        return
+    is_online = devices.belongs(session) & (Device.status == Status.ONLINE.value)
+    moved_at = _moved_at(session, context, row)
+    for name in outdated.intersection(session.scalars(select(Device.id).where(is_online))):
+        yield Difference(Lack.SUMS, backbone.rung_of(row), moved_at.get(name), name)
+
+
+def _of_versions(session: JobSession, context: JobContext, in_use: Collection[Model]) -> Iterator[Difference]:
+    for row in in_use:
+        rung = backbone.rung_of(row)
+        if ladder.is_withdrawn(session, row):
+            yield Difference(Lack.LAYERS, rung, row.backbone)
+        stored = collected_sums.fingerprint(session, collected_sums.usable(session, row))
+        if stored and row.sums and stored != row.sums:
+            yield Difference(Lack.CLASSIFIER, rung, row.version)
+    for row in versions.on_trial(session):
+        if row.is_approved:
+            progress = max(_moved_at(session, context, row).values(), default=0.0)
+            yield Difference(Lack.RELEASE, backbone.rung_of(row), (row.backbone, progress))
+
+
+def _moved_at(session: JobSession, context: JobContext, row: Model) -> dict[str, float]:
+    """Return when each device has last sent sums for a version's backbone, or reported progress on them."""
+    sent = select(DeviceSums.device, DeviceSums.received_at).where(DeviceSums.backbone == row.backbone)
+    tasks = select(Task.id).where(wanted_sums.is_open(context, [row.backbone]))
+    working = select(Device.id, columns.MOVED_AT).where(columns.TASK.in_(tasks))
+    return {name: at or 0.0 for rows in (sent, working) for name, at in session.execute(rows)}
+
+
+def _problem(session: JobSession, context: JobContext, lack: Lack, ages_s: Mapping[Difference, float]) -> Problem:
+    names = tuple(sorted({each.device for each in ages_s} - {""}))
+    rungs = " and ".join(sorted({each.rung for each in ages_s}))
+    summary = _SUMMARIES[lack].format(rungs=rungs, devices=subject(names) if names else "")
+    since = context.fleet.clock() - max(ages_s.values())
+    if not names:
+        command = "bitfleet-aggregator rounds" + ("" if context.name == MAIN else f" --job {context.name}")
+        remedy = "Check the recent rounds and the aggregator's log."
+        return Problem(Kind.OUT_OF_DATE, Severity.WARNING, summary, remedy, command, since=since)
+    if lack is Lack.SUMS:
+        summary += _why_not_asked(session, context, names[0])
+    command = f"bitfleet-aggregator logs {names[0]}"
+    remedy = "Check the device's log."
+    return Problem(Kind.OUT_OF_DATE, Severity.WARNING, summary, remedy, command, "log_of_device", since, devices=names)
+
+
+def _why_not_asked(session: JobSession, context: JobContext, name: str) -> str:
+    found = eligibility.excluded_of_all_jobs(session, context.fleet, [session.get_one(Device, name)]).get(name)
+    if found is None or found.code in {eligibility.AT_WORK, eligibility.ENERGY}:  # neither holds up sums
+        return ""
+    return f": {name} is not asked, because {found.reason}"
