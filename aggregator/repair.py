@@ -189,7 +189,7 @@ def _rebuild_version(context: JobContext, row: Model, of_origin: Collection[str]
         if row.trained_in:
             log.warning("the trained weights of version %d are damaged, and are trained again", row.version)
             with context.store.transaction() as session:
-                forgetting.withdraw(session, row.trained_in[-1:])
+                forgetting.withdraw(session, context.fleet, row.trained_in[-1:])
         elif not _tried(lambda: _restore_older(context, row)):
             yield weights, f"the trained weights of version {row.version}"
         return

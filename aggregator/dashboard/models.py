@@ -19,6 +19,7 @@ from aggregator.api.models import (
     model_views,
 )
 from aggregator.api.paging import Window
+from aggregator.api.words import some_of
 from aggregator.dashboard import ladder, questions, timeline, words
 from aggregator.dashboard.devices import runs
 from aggregator.dashboard.dialogs import offer
@@ -61,7 +62,12 @@ class View:
         self.current = {row.version for row in released(session).values()} if self.ladder.rungs else {newest}
         self.rows = model_views(session, job, Window(context.shown(STEP)), exported=True).rows
         self.whole = session.scalar(select(func.count()).select_from(Model).where(Model.of_job(session), *LISTED)) or 0
-        version = int(asked) if asked.isdecimal() and len(asked) < 10 else self.rows[0].version if self.rows else 0
+        if asked.isdecimal() and len(asked) < 10:
+            version = int(asked)
+        elif self.ladder.rungs:
+            version = versions.current(session).version  # the top rung, although a lower one may be newer
+        else:
+            version = self.rows[0].version if self.rows else 0
         chosen = model_view(session, job, version)
         self.chosen = chosen if chosen and chosen.exports else None
         self.running = {(each.version, each.precision): each.devices for each in deployed.in_fleet(session, job)}
@@ -83,7 +89,9 @@ def _accuracies(session: JobSession, newest: int) -> Mapping[str, list[tuple[flo
 
 
 def show(context: PageContext, view: View) -> None:
-    heading("Models")
+    with heading("Models"):
+        if any(rung.trained for rung in view.ladder.rungs):
+            offer(context, "reset_model", "Reset training", questions.reset_model(), "danger")
     if view.chosen is None:
         empty(
             "No model files yet",
@@ -126,8 +134,19 @@ def _files(context: PageContext, view: View, model: ModelView) -> None:
                 say("created ")
                 when(model.made_at)
             _offer_restore(context, view, model)
+        if model.coverage:
+            say(_made_from(model), "inset soft small", "p")
         files = sorted(model.exports, key=lambda export: summaries.weight_bits(export.precision), reverse=True)
         table(files, columns)
+
+
+def _made_from(model: ModelView) -> str:
+    pictures = plural(sum(model.coverage.values()), "picture")
+    layers = f"{plural(len(model.trained_in), 'round')} of training" if model.trained_in else "pretrained layers"
+    made = f"Made from {pictures} in {len(model.coverage):,} classes, with {layers}."
+    if not model.missing:
+        return made
+    return f"{made} It lacks {plural(sum(model.missing.values()), 'picture')} of {some_of(sorted(model.missing))}."
 
 
 def download(version: int, export: ExportView | Export) -> None:

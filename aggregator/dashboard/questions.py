@@ -85,6 +85,17 @@ def restore(version: int) -> Question:
     )
 
 
+def reset_model() -> Question:
+    return Question(
+        "Reset to the pretrained network?",
+        "Classes and labels stay. The training of every rung is discarded for good, and the fleet trains again.",
+        "Reset",
+        lambda api, _: api.job_command(fleet_commands.reset_model),
+        lambda rungs: f"Devices will get the pretrained network at {', '.join(rungs)}" if rungs else "Nothing to reset",
+        danger=True,
+    )
+
+
 def name_classes(names: Sequence[str]) -> Question:
     def name(api: ApiContext, values: Values) -> None:
         given = [each.strip() for each in values["names"].split(",") if each.strip()]

@@ -66,6 +66,8 @@ def show_state(row: RoundView) -> None:
         badge("accepted", "submitted late")
     elif row.ending == Ending.PAUSED:
         badge("accepted", "paused")
+    elif row.ending == Ending.SUPERSEDED:
+        badge("accepted", "superseded")
     else:
         badge(row.state, words.ROUNDS[row.state])
 

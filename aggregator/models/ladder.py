@@ -12,7 +12,7 @@ from sqlalchemy.orm import Session
 
 from aggregator import devices
 from aggregator.allocation.rungs import BEHIND, UNMEASURED, UNTRAINED
-from aggregator.context import JobContext
+from aggregator.context import FleetContext, JobContext
 from aggregator.models import backbone, scores, versions
 from aggregator.models.falls import FALL_POINTS, Drop, Rating
 from aggregator.policy.coverage import Pictures, covers
@@ -114,12 +114,15 @@ def _objection(rung: Precision, rating: Rating | None, best: Rating | None, *, i
 
 def in_demand(session: JobSession, context: JobContext) -> list[Precision]:
     """List the rungs that devices run or wait for, here or at leaves, from the lowest."""
-    names = set(session.once(run_or_wanted))
-    if leaves := context.fleet.leaves:
-        names.update(*(each.wanted for each in leaves.ladders(context.name, online=False).values()))
+    names = session.once(run_or_wanted) | wanted_at_leaves(context.fleet, context.name)
     return [rung for rung in (*reversed(context.job.lower_rungs), TOP) if str(rung) in names]
 
 
 def run_or_wanted(session: Session) -> set[str]:
     rows = select(Device.precision, columns.WANTS).where(devices.belongs(session)).distinct()
     return {name for runs, wants in session.execute(rows) for name in (runs, *wants.split())}
+
+
+def wanted_at_leaves(fleet: FleetContext, job: str) -> set[str]:
+    ladders = fleet.leaves.ladders(job, online=False) if fleet.leaves else {}
+    return {name for each in ladders.values() for name in each.wanted}

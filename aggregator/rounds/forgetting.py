@@ -9,12 +9,23 @@ from dataclasses import dataclass
 
 from sqlalchemy import delete, func, select, update
 
-from aggregator.context import JobContext
+from aggregator.context import FleetContext, JobContext
 from aggregator.models import backbone, ladder, versions
 from aggregator.rounds.kinds import trials
 from aggregator.rounds.kinds.paused_training import IS_TUNING
 from aggregator.storage.store import JobSession
-from aggregator.storage.tables import MASKED, Device, DeviceSums, LeafSum, Model, Round, RoundCode, RoundState, Update
+from aggregator.storage.tables import (
+    MAIN,
+    MASKED,
+    Device,
+    DeviceSums,
+    LeafSum,
+    Model,
+    Round,
+    RoundCode,
+    RoundState,
+    Update,
+)
 from protocol.errors import Refusal
 
 
@@ -74,7 +85,7 @@ def forget(session: JobSession, context: JobContext, member: Device) -> Forgotte
     for job in jobs:
         session.enter(job)
         if versions.current(session).backbone:
-            rungs += _withdraw_updates(session, member.id)
+            rungs += _withdraw_updates(session, context.fleet, member.id)
     session.enter(context.name)
     from_scratch = Round.kind.in_([RoundCode.TRAIN, RoundCode.CALIBRATE, RoundCode.VOTE])
     merged = select(func.count(Round.number.distinct()), func.min(Round.number))
@@ -84,22 +95,22 @@ def forget(session: JobSession, context: JobContext, member: Device) -> Forgotte
     return Forgotten(pictures, trained, before, tuple(dict.fromkeys(rungs)))
 
 
-def _withdraw_updates(session: JobSession, device: str) -> list[str]:
+def _withdraw_updates(session: JobSession, fleet: FleetContext, device: str) -> list[str]:
     own = (Update.device == device) & Update.accepted
     may_merge = Update.round.in_(select(Round.number).where(Round.kind.in_([RoundCode.TUNE, RoundCode.SCORE])))
     unmerged = update(Update).where(own, may_merge, Update.merged.is_(None))
     session.execute(unmerged.values(accepted=False, refusal=Refusal.REVOKED.value, reason="its device was forgotten"))
     _leave_out(session, device)
     trained = select(Round.number).where(IS_TUNING, Round.number.in_(select(Update.merged).where(own)))
-    return withdraw(session, session.scalars(trained).all())
+    return withdraw(session, fleet, session.scalars(trained).all())
 
 
-def reset(session: JobSession) -> list[str]:
+def reset(session: JobSession, fleet: FleetContext) -> list[str]:
     """Withdraw all of a job's training, and return the rungs that go back to the pretrained network."""
-    return withdraw(session, session.scalars(select(Round.number).where(IS_TUNING)).all())
+    return withdraw(session, fleet, session.scalars(select(Round.number).where(IS_TUNING)).all())
 
 
-def withdraw(session: JobSession, numbers: Collection[int]) -> list[str]:
+def withdraw(session: JobSession, fleet: FleetContext, numbers: Collection[int]) -> list[str]:
     """Withdraw training rounds, and drop the trials that descend from them. Return the released rungs that do."""
     if not numbers:
         return []
@@ -108,16 +119,12 @@ def withdraw(session: JobSession, numbers: Collection[int]) -> list[str]:
         if ladder.is_withdrawn(session, row):
             row.on_trial = False
     affected = [row for row in ladder.released(session).values() if not set(numbers).isdisjoint(row.trained_in)]
-    in_use = ladder.run_or_wanted(session)
+    in_use = ladder.run_or_wanted(session) | ladder.wanted_at_leaves(fleet, session.job or MAIN)
     for row in affected:
-        if row.rung and row.rung not in in_use and not _has_leaves(session):
+        if row.rung and row.rung not in in_use:
             row.scores = {}  # so that no device moves there before it is replaced
     trials.forget_others(session)
     return [backbone.rung_of(row) for row in affected]
-
-
-def _has_leaves(session: JobSession) -> bool:
-    return session.scalar(select(DeviceSums.leaf).where(DeviceSums.leaf != "").limit(1)) is not None
 
 
 def follow_leaves(context: JobContext) -> None:
@@ -131,4 +138,4 @@ def follow_leaves(context: JobContext) -> None:
         numbers -= ladder.withdrawn_rounds(session) if numbers else set()
     if numbers:
         with context.store.transaction() as session:
-            withdraw(session, numbers)
+            withdraw(session, context.fleet, numbers)

@@ -66,7 +66,7 @@ def reset(context: JobContext) -> list[str]:
     if context.fleet.root is not None:
         raise CommandRefused(Fault.CONFLICT, "this is a leaf aggregator: reset the model at its root")
     with context.store.transaction() as session:
-        return forgetting.reset(session)
+        return forgetting.reset(session, context.fleet)
 
 
 def withdraw_model(context: JobContext, origin: int, why: str) -> None:

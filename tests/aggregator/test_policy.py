@@ -27,6 +27,11 @@ def test_old_scores_do_not_keep_a_paused_round_from_merging():
     assert next_action(fleet).action == Merge("int8", 4)
 
 
+def test_old_scores_are_not_renewed_while_devices_train():
+    fleet = replace(with_released(can_measure=True), paused=PausedRound("int8", 4, working=1))
+    assert next_action(fleet).action is None
+
+
 def with_top(**changes):
     return replace(FLEET, rungs=[replace(TOP, **changes)])
 

@@ -14,6 +14,7 @@ from aggregator.models.trainable import trainable
 from aggregator.policy.reasons import Ending, Why
 from aggregator.rounds.kinds import solve
 from aggregator.rounds.kinds.rungs import ROUNDS
+from aggregator.settings.mains import MAINS_J_PER_DAY
 from aggregator.storage.disk_space import Keep
 from aggregator.storage.tables import Model, Round, Update
 from export.calibration import synthetic
@@ -78,6 +79,21 @@ def test_a_budget_that_changes_in_mid_round_is_followed(open_fleet: Opener) -> N
     ladder.budget("a", 60)
     ladder.rest()
     assert (ladder.runs("a"), ladder.rung("W4A4").trained, ladder.rung("W8A8").trained) == ("W4A4", True, True)
+
+
+def test_a_paused_round_that_nobody_needs_does_not_wait_for_its_devices(open_fleet: Opener) -> None:
+    ladder = Ladder.of(open_fleet, BETTER | {"W8A8": (100, 100), "W4A4": (96, 99)}, "a")
+    fleet_commands.set_training_budget(ladder.fleet.shared, "a", MAINS_J_PER_DAY)
+    ladder.budget("a", 60)
+    ladder.until_training()
+    ladder.fleet.run()  # the next round is offered
+    ladder.sleep("a")
+    for _ in range(5):
+        ladder.rest()
+    assert ladder.fleet.rows(Round)[-1].ending == Ending.PAUSED
+    ladder.budget("a", MAINS_J_PER_DAY)
+    ladder.rest()
+    assert ladder.fleet.rows(Round)[-1].note == "no device needs W4A4 any more"
 
 
 def test_a_restart_after_every_step_changes_nothing(open_fleet: Opener) -> None:

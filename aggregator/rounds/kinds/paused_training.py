@@ -131,7 +131,7 @@ def settle(context: JobContext) -> None:
             _cancel(session, context, session.scalars(select(Task).where(Task.id.in_(tasks))).all())
             session.execute(update(LeafSum).where(is_unmerged).values(digest=""))
     if current is not None and context.fleet.root is None:
-        _fail_if_empty(context, current)
+        _end_if_empty(context, current)
 
 
 def _cancel(session: Session, context: JobContext, tasks: Sequence[Task]) -> None:
@@ -144,11 +144,16 @@ def _cancel(session: Session, context: JobContext, tasks: Sequence[Task]) -> Non
             outbox.post(session, context.fleet.topics.receipt(task.device, task.id), receipt, expires_at=expires_at)
 
 
-def _fail_if_empty(context: JobContext, paused: Round) -> None:
+def _end_if_empty(context: JobContext, paused: Round) -> None:
     with context.store.reading() as session:
         found = in_fleet(session, context, paused)
-    if not (found.updates or found.working or found.away):
+        is_wanted = terms_of(paused).rung in map(str, ladder.in_demand(session, context))
+    if found.updates or found.working:
+        return
+    if not found.away:
         end(context, paused, Ending.FAILED, "no device has trained layers")
+    elif not is_wanted:  # it would keep other rungs from training until its devices are back
+        end(context, paused, Ending.SUPERSEDED, f"no device needs {terms_of(paused).rung} any more")
 
 
 def end(context: JobContext, paused: Round, ending: Ending, note: str) -> None:

@@ -19,6 +19,7 @@ from sqlalchemy import select, text
 from sqlalchemy.orm import Session
 from support.fleets.api_contexts import api_context_of
 from support.fleets.fleet import JOB, Fleet
+from support.fleets.ladder_fleet import LADDER
 
 from aggregator import devices
 from aggregator.api import fleet_commands
@@ -260,7 +261,10 @@ def main() -> None:
     os.environ["NICEGUI_STORAGE_PATH"] = str(folder / "page")
     from aggregator import dashboard  # noqa: PLC0415 (after its settings)
 
-    fleet = Fleet(folder, replace(JOB, rounds=20), {"night": replace(JOB, groups=("cellar",))})
+    if kind == "ladder":
+        fleet = Fleet(folder, LADDER)
+    else:
+        fleet = Fleet(folder, replace(JOB, rounds=20), {"night": replace(JOB, groups=("cellar",))})
     if kind == "populated":
         populate(fleet)
     feed = Feed(1)

@@ -7,10 +7,12 @@ from playwright.sync_api import expect
 from served import served
 from support.fleets.api_contexts import TOKEN
 from support.fleets.fleet import Opener
+from support.fleets.ladder_fleet import Ladder
 from support.fleets.rated_fleet import after_one_round, play
 from support.servers.chromium import chromium
 
 from aggregator.members import joining
+from aggregator.rounds.kinds.rungs import ROUNDS
 
 pytestmark = pytest.mark.processes
 
@@ -43,3 +45,18 @@ def test_the_faulty_device_is_named_first_and_one_button_undoes_its_harm(open_fl
         expect(page.locator(".problem").first).to_contain_text("new is waiting for approval")
         expect(page.get_by_text("Devices online")).to_be_hidden()
         expect(page.get_by_text("No devices yet")).to_be_hidden()
+
+
+def test_the_models_page_says_what_a_version_was_made_from_and_resets_its_training(open_fleet: Opener) -> None:
+    ladder = Ladder.of(open_fleet, {"W8A8": (80, 90)})
+    ladder.rest()
+    ladder.fleet.context.store.close()
+    with served(ladder.fleet.folder, "ladder") as server, chromium() as browser:
+        page = browser.new_page()
+        page.goto(f"{server.url}/login?next=/models")
+        page.get_by_label("Token").fill(TOKEN)
+        page.keyboard.press("Enter")
+        expect(page.get_by_text(f"100 pictures in 2 classes, with {ROUNDS} rounds of training")).to_be_visible()
+        page.get_by_role("button", name="Reset training").click()
+        page.get_by_role("dialog").get_by_role("button", name="Reset", exact=True).click()
+        expect(page.get_by_text("Devices will get the pretrained network at W8A8")).to_be_visible()
