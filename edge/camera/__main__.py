@@ -7,7 +7,7 @@ import signal
 import sys
 import threading
 import time
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 from functools import partial
 from pathlib import Path
 
@@ -24,6 +24,8 @@ from edge.camera.reporting import StatusReporter
 from edge.camera.sources.pi import with_view
 from edge.camera_config import CameraConfig
 from edge.data import DataError
+from edge.machine.account import Account
+from edge.machine.process_account import ProcessAccount
 from edge.storage.files import CAMERA_FOLDER, MEMBERSHIP_FILE, AlreadyRunning, exclusive_lock
 from protocol.classifier.confidence import UNKNOWN
 from protocol.cli.os_errors import describe
@@ -40,13 +42,14 @@ def main() -> None:
     state_dir, model = Path(given["state_dir"]), Path(given["model"]) if given["model"] else None
     config = CameraConfig.parse(given["camera"])
     try:
-        with exclusive_lock(state_dir / CAMERA_FOLDER / "lock"):
+        with exclusive_lock(state_dir / CAMERA_FOLDER / "lock"), ExitStack() as stack:
             library, folder = Library(Path(given["data"]), config.keep_bytes), state_dir / CAMERA_FOLDER
             is_alone = partial(_is_alone, state_dir) if given["may_fetch"] else bool
             learner = Learner(library, state_dir, model, given["threads"], is_alone)
+            account = stack.enter_context(ProcessAccount(Account(state_dir), learner.timesheet))
             choices = Choices(folder / "choices.json", with_view(config, folder, library.folder))
             with closing(Camera(given["device"], given["fleet"], folder, learner, choices)) as camera:
-                _run(camera, state_dir)
+                _run(camera, state_dir, account)
     except AlreadyRunning:
         sys.exit(f"error: {state_dir}: another camera is running here; stop it, or add this one on its page")
     except (DataError, OSError) as error:
@@ -57,14 +60,19 @@ def _is_alone(state_dir: Path) -> bool:
     return not (state_dir / MEMBERSHIP_FILE).exists()
 
 
-def _run(camera: Camera, state_dir: Path) -> None:
+def _run(camera: Camera, state_dir: Path, account: ProcessAccount) -> None:
     stopping, folder = threading.Event(), state_dir / CAMERA_FOLDER
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: stopping.set())
     with serving(camera, Keys(folder, camera.choices.config.page_key_sha256), folder) as address:
         log.info("the page is at %s; 'bitfleet-edge open' prints a link with a key", address)
         reporter = StatusReporter(state_dir, address)
-        camera.run(stopping, _print_state, lambda: reporter.report(camera, time.monotonic()))
+
+        def on_tick() -> None:
+            account.tick()
+            reporter.report(camera, time.monotonic())
+
+        camera.run(stopping, _print_state, on_tick)
     status.clear(state_dir)
 
 

@@ -24,8 +24,10 @@ from edge.data import captures
 from edge.data.groups import Groups, groups_of
 from edge.inference.session import ModelRefused
 from edge.machine.memory import release_memory
+from edge.machine.processor_time import Timesheet
 from edge.storage.files import CAMERA_FOLDER, WORK_FOLDER
 from protocol.classifier.class_names import simplified
+from protocol.wire.spending import Use
 
 log = logging.getLogger(__name__)
 
@@ -74,6 +76,7 @@ class Learner:
     Attributes:
         problem: why there is no model, or an empty string.
         asked: the questions of the regions. Those that have pictures are learned too.
+        timesheet: the processor time of learning, and of the answers with its model.
     """
 
     def __init__(
@@ -84,6 +87,7 @@ class Learner:
         threads: int = 1,
         is_alone: Callable[[], bool] = bool,
     ) -> None:
+        self.timesheet = Timesheet()
         self.library, self._state_dir, self._folder = library, state_dir, state_dir / CAMERA_FOLDER
         self._installed, self._is_alone = Installed(state_dir, model_file, threads), is_alone
         self.fetcher, self.corrections = Fetcher(self._folder), Corrections(self._folder / "classes.json")
@@ -117,9 +121,11 @@ class Learner:
         if self.model is None:
             return False
         if (due := self._due()) and not (self._backlog and self._backlog[-1].label):
-            self._fit(self.model, due[0])
+            with self.timesheet.timing(Use.LEARNING):
+                self._fit(self.model, due[0])
         elif self._backlog:
-            self.features.compute(self.library.folder, self._backlog.pop(), self.model)
+            with self.timesheet.timing(Use.LEARNING):
+                self.features.compute(self.library.folder, self._backlog.pop(), self.model)
         elif self.features.needs_tidying:
             self.features.tidy(self.library.all())
         return bool(self._backlog or self._due())

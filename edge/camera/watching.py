@@ -16,6 +16,7 @@ from edge.camera.smoothing import SURE, WINDOW, Answer, Smoother
 from edge.camera.zoom import Zoom, within
 from edge.camera_config import ALL, Box, Region
 from edge.data.fit import fit_picture
+from protocol.wire.spending import Use
 
 SIDE: Final = 256
 """Regions are stretched to squares of this size. The network would otherwise cut off their longer side."""
@@ -100,7 +101,9 @@ class Watched:
     def _run(self, model: Model) -> Outputs:
         assert self._picture is not None
         if self._outputs is None or _name_of(model) != self._model_name:
-            self._outputs, self._model_name = model.run(fit_picture(self._picture, model.input_shape)), _name_of(model)
+            with self._learner.timesheet.timing(Use.ANSWERS, pictures=1):
+                self._outputs = model.run(fit_picture(self._picture, model.input_shape))
+            self._model_name = _name_of(model)
         return self._outputs
 
     def _classify(self, outputs: Outputs) -> None:

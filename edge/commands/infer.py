@@ -22,15 +22,19 @@ from edge.cores import when_warm
 from edge.data import DataError
 from edge.inference.answers import Answer, Classifier, NamesOf, Skipped, Summary, Tally
 from edge.inference.backend import InUse
-from edge.inference.models import Following, Models, from_file
-from edge.inference.runtime import NoModel, Runtime, Serving
-from edge.inference.session import UNTESTED, metadata
+from edge.inference.models import Following, Models, from_file, require_classes
+from edge.inference.runtime import Runtime
+from edge.inference.session import UNTESTED
 from edge.inference.sources import STANDARD_INPUT, FrameFormat, Source, stored, streamed
+from edge.machine.account import ACCOUNT_FILE, Account
+from edge.machine.process_account import ProcessAccount
+from edge.machine.processor_time import Timesheet
 from edge.storage.files import JOURNAL_FILE, MODELS_FOLDER
 from protocol.classifier.class_names import is_number, positions
 from protocol.classifier.confidence import UNKNOWN
 from protocol.cli.text import printable
 from protocol.costs.backends import CPU
+from protocol.wire.spending import Use
 
 INTERRUPTED: Final = 128 + signal.SIGINT
 WORTH_AN_ENGINE: Final = 100
@@ -81,26 +85,42 @@ def infer(
     if precision is not None and model is None:
         raise DataError(f"--precision {precision}: chooses from a nested file; expected one with --model")
     with _models(settings, model, precision, batch, source.total, watch=watch) as models:
-        _require_classes(models())  # before anything is read
+        require_classes(models())  # before anything is read
         classifier = Classifier(models, _names_of(settings, installed=model is None), batch, top)
-        code = _run(classifier, source, as_json=as_json)
+        with _counting(settings.state_dir, installed=model is None) as count:
+            code = _run(classifier, source, count, as_json=as_json)
     if code:
         raise typer.Exit(code)
 
 
-def _require_classes(serving: Serving) -> None:
-    """Raise NoModel for the network that a camera gets before the first round, which only computes features."""
-    if serving.session.class_names is None and "backbone" in metadata(serving.session.native):
-        raise NoModel("the model knows no classes yet: label pictures of two classes, and wait for the first round")
+@contextmanager
+def _counting(state_dir: Path, *, installed: bool) -> Iterator[Callable[[int], None]]:
+    """Add this process to the device's account. Yields a function that counts pictures.
+
+    A model from a file is counted only on a machine that has an account already.
+    """
+    if not installed and not os.access(state_dir / ACCOUNT_FILE, os.W_OK):
+        yield lambda _: None
+        return
+
+    def count(pictures: int) -> None:
+        process.timesheet.add(Use.ANSWERS, 0.0, pictures=pictures)
+        process.tick()
+
+    with ProcessAccount(Account(state_dir), Timesheet(), Use.ANSWERS) as process:
+        yield count
+    if process.account.problem:
+        _warn(f"{process.account.problem}; these answers are not counted")
 
 
-def _run(classifier: Classifier, source: Source, *, as_json: bool) -> int:
+def _run(classifier: Classifier, source: Source, count: Callable[[int], None], *, as_json: bool) -> int:
     """Classify all pictures and return the exit code."""
     tally, interrupted = Tally(), False
     try:
         with _interruptible(), _ignore_broken_pipe(), _bar(source) as advance:
             for answered in classifier.answers(source.items):
                 tally.add(answered)
+                count(sum(isinstance(one, Answer) for one in answered))
                 for one in answered:
                     _print_answer(one, as_json=as_json)
                 advance(len(answered))

@@ -14,6 +14,7 @@ from edge.config import Config
 from edge.connection.downloads import Broadcasts, Downloads
 from edge.connection.mqtt import Address
 from edge.connection.trust import Trust
+from edge.daemon.agent_account import AgentAccount
 from edge.daemon.backends import Backends
 from edge.daemon.context import Device, Fleet, Health, Models, Work
 from edge.daemon.energy_ledger import Counts, EnergyLedger
@@ -32,6 +33,7 @@ from edge.inference.runtime import Runtime
 from edge.joining.locator import Locator
 from edge.joining.membership import Membership, device_key
 from edge.joining.renewal import Renewal
+from edge.machine.account import Account
 from edge.machine.board import read_temperature_c
 from edge.machine.waiting import Waiting
 from edge.meters.choose import open_meter
@@ -64,6 +66,7 @@ class AgentParts:
     updater: Updater
     opened_rounds: OpenedRounds | None
     backends: Backends
+    account: AgentAccount
 
 
 def open_journal(config: Config, on_state: Callable[[Lifecycle], None] = lambda _: None) -> Journal:
@@ -90,6 +93,7 @@ def assembled(config: Config, membership: Membership, journal: Journal, http: Po
     with (
         recent_log.listening(),
         open_meter(config.meter) as opened,
+        AgentAccount(Account(folder), opened.meter) as account,
         ExitStack() as stack,
         CrashLoop(journal) as crash_loop,
         Rescue(slots) as rescue,
@@ -109,7 +113,8 @@ def assembled(config: Config, membership: Membership, journal: Journal, http: Po
         backends = Backends(config, journal, runtime, opened.meter, faults)
 
         def new_trainer() -> Trainer:
-            return stack.enter_context(Trainer(config.trainer_limits, partial(_warn, device), backends.task_threads))
+            trainer = Trainer(config.trainer_limits, partial(_warn, device), backends.task_threads, account.timesheet)
+            return stack.enter_context(trainer)
 
         def new_outbox(parent: Path) -> Outbox:
             return Outbox(parent / "outbox", config.outbox_quota_bytes, on_damaged=partial(_warn, device))
@@ -149,6 +154,7 @@ def assembled(config: Config, membership: Membership, journal: Journal, http: Po
             Updater(slots, downloads, config.release_key, folder / MODELS_FOLDER),
             _opened_rounds(config) if config.helper_least else None,
             backends,
+            account,
         )
 
 

@@ -160,8 +160,7 @@ class AgentContext:
     def move(self, new: Lifecycle, **values: Any) -> None:
         """Change the lifecycle state and other journal fields (`Journal.move`). An OSError leaves them unchanged."""
         self.reporter.progress = 0.0
-        sent_bytes, received_bytes = self.reporter.byte_counts()
-        self.journal.note(sent_bytes=sent_bytes, received_bytes=received_bytes)
+        self.reporter.note_bytes()
         self.journal.move(new, **values)
 
     def announce(self) -> None:

@@ -28,6 +28,7 @@ from protocol.model.precision import Precision
 from protocol.model.rungs import parse_rung, precision_of
 from protocol.wire.chunks import DEFAULT_CHUNK_BYTES
 from protocol.wire.messages import DeclineReason, Manifest, Offer
+from protocol.wire.spending import Use
 from protocol.wire.tasks import TaskKind, is_background, is_private, kind_of, trains_classifier_alone
 
 log = logging.getLogger(__name__)
@@ -60,14 +61,17 @@ def make_update(
         OutboxFull: there is no room for the update.
     """
     site, steps = _site(device, work, models), STEPS[kind_of(offer)]
-    request = steps.fetch(site, offer)
+    use = Use.LEARNING if kind_of(offer) in {TaskKind.SUM, TaskKind.SCORE} else Use.TRAINING
+    with work.trainer.timesheet.timing(use, clock=time.thread_time):
+        request = steps.fetch(site, offer)
     post(Lifecycle.TRAINING)
     trained = compute(work, request, timeout_s(), post)
     if trained.energy.note:
         log.error("device %s, round %d: energy is modelled: %s", device.name, offer.round, trained.energy.note)
     post(trained)
     try:
-        encoded = steps.encode(site, offer, trained.result)
+        with work.trainer.timesheet.timing(use, clock=time.thread_time):
+            encoded = steps.encode(site, offer, trained.result)
     except LocalProtocolError as error:
         raise TaskDeclined(DeclineReason.TRAINING_FAILED, f"training diverged: {error}") from error
     return _store(work, offer, trained, encoded)

@@ -123,7 +123,14 @@ class Agent:
         self._link = self._make_link(parts, rng)
         downloads = work.downloads, parts.background_work.downloads, models.downloads
         self._reporter = Reporter(
-            device.journal, models.runtime, downloads, self._link, health.waiting, health.recent_log, monotonic
+            device.journal,
+            models.runtime,
+            downloads,
+            self._link,
+            health.waiting,
+            health.recent_log,
+            monotonic,
+            parts.account,
         )
         self._context = AgentContext(device, self._link, self._reporter, self._inbox.put)
         self._uploader = Uploader(self._context, self._context, work, parts.fleet.locator, rng)
@@ -176,6 +183,7 @@ class Agent:
         self._work.trainer.stop()
         self._training.close()
         self._context.fetcher.close()
+        self._reporter.note_bytes()
         with suppress(OSError):  # a full disk loses no more than a kill does
             self._journal.change()
 

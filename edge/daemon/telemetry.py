@@ -16,6 +16,7 @@ from typing import Final
 from edge.connection.downloads import Downloads
 from edge.connection.link import Link
 from edge.connection.mqtt import LinkError
+from edge.daemon.agent_account import AgentAccount
 from edge.inference.runtime import Runtime
 from edge.machine.waiting import Waiting
 from edge.storage.journal import Journal
@@ -97,7 +98,9 @@ class Reporter:
         waiting: Waiting,
         recent_log: RecentLog,
         monotonic: Callable[[], float],
+        account: AgentAccount,
     ) -> None:
+        self._account = account
         self._journal, self._runtime, self._downloads = journal, runtime, downloads
         self._link, self._waiting, self._monotonic = link, waiting, monotonic
         self._log, self._error, self._error_sent = recent_log, "", 0
@@ -127,7 +130,13 @@ class Reporter:
         """Skip the interval: an aggregator that has restarted counts a device as online once it has reported."""
         self._sent_at_s = _NEVER_S
 
+    def note_bytes(self) -> None:
+        """Let the journal's next write store the byte counts."""
+        sent_bytes, received_bytes = self.byte_counts()
+        self._journal.note(sent_bytes=sent_bytes, received_bytes=received_bytes)
+
     def report(self) -> None:
+        self._account.tick()
         since_s = self._monotonic() - self._sent_at_s
         if since_s < self._interval_s / WHILE_CHANGING or not self._link.connected:
             return
@@ -135,7 +144,7 @@ class Reporter:
         if since_s < self._interval_s and self._sent is not None and _is_unchanged(telemetry, self._sent):
             return
         with suppress(LinkError):
-            self._link.report(telemetry)
+            self._link.report(replace(telemetry, account=self._account.totals()))
         self._error_sent += 1
         self._sent, self._sent_at_s = telemetry, self._monotonic()
 

@@ -6,7 +6,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Self
 
-from edge.inference.runtime import ModelSlot, Runtime, Serving
+from edge.inference.runtime import ModelSlot, NoModel, Runtime, Serving
 from edge.inference.session import ModelRefused, Opener, identify, metadata, session_of, verified_session, with_features
 from protocol.errors import ProtocolError
 from protocol.model.nested import MAGIC, Nested
@@ -28,6 +28,12 @@ def read_models(path: Path, precisions: Collection[str] = ()) -> Iterator[tuple[
     for precision in nested.rests:
         if not precisions or str(precision) in precisions:
             yield f"{path.name} {precision}", nested.cut(precision)
+
+
+def require_classes(serving: Serving) -> None:
+    """Raise NoModel for the network that a camera gets before the first round, which only computes features."""
+    if serving.session.class_names is None and "backbone" in metadata(serving.session.native):
+        raise NoModel("the model knows no classes yet: label pictures of two classes, and wait for the first round")
 
 
 class Following:

@@ -35,9 +35,11 @@ import psutil
 
 from edge.config import TrainerLimits
 from edge.cores import THREAD_BYTES, usable_cores
+from edge.machine.processor_time import Timesheet
 from edge.training.task import OUT_OF_MEMORY, PAUSE, RESUME, Progress, TrainerError, TrainingTask
 from protocol.errors import ProtocolError
 from protocol.model.method import DEFAULT_METHOD, Method
+from protocol.wire.spending import Use
 
 _OF_8_BITS: Final = ("fp32", "W8A8", "W6A8", "W5A8", "W4A8", "W3A8", "W2A8", "W1A8")
 TRAINABLE: Final = (*_OF_8_BITS, "W4A4", "W2A4", "W1A4", "W3A3", "W2A2", "W1A1")
@@ -148,7 +150,7 @@ class Trainer:
 
     Leaving the context stops the child. Only one thread may call `run` at a time, but any thread may call `stop`
     and `set_paused`. `tell` is called once for each distinct message about the pictures. `threads` is called before
-    each task, unless the limits fix their number.
+    each task, unless the limits fix their number. The child's processor time goes on the `timesheet`.
     """
 
     def __init__(
@@ -156,7 +158,9 @@ class Trainer:
         limits: TrainerLimits,
         tell: Callable[[str], None] = lambda _: None,
         threads: Callable[[], int] = usable_cores,
+        timesheet: Timesheet | None = None,
     ) -> None:
+        self.timesheet = timesheet or Timesheet()
         self._limits, self._tell, self._threads = limits, tell, threads
         self._told: set[str] = set()
         self._child: TrainerChild | None = None
@@ -224,6 +228,9 @@ class Trainer:
             except queue.Empty:
                 if time.monotonic() >= deadline_s:
                     raise
+            finally:
+                use = Use.LEARNING if isinstance(request, FeaturesRequest) else Use.TRAINING
+                self.timesheet.add(use, child.take_cpu_s())
             has_reason = child.cpu_s - cpu_s >= _COMPUTING_S or child.is_runnable or self.paused_s > paused_s
             quiet_periods = 0 if has_reason else quiet_periods + 1
         waited_s = _QUIET_PERIODS * _QUIET_S
@@ -287,6 +294,7 @@ class TrainerChild:
         self._lacked_memory = False
         self._is_paused = False
         self._is_abandoned = False
+        self._taken_s = 0.0
         self._writing = threading.Lock()
         root = str(Path(__file__).resolve().parents[2])
         paths = [root, *filter(None, [os.environ.get("PYTHONPATH")])]
@@ -317,6 +325,12 @@ class TrainerChild:
             times = psutil.Process(self._process.pid).cpu_times()
             return times.user + times.system
         return 0.0
+
+    def take_cpu_s(self) -> float:
+        """Return the processor time since the last call."""
+        before_s = self._taken_s
+        self._taken_s = max(before_s, self.cpu_s)
+        return self._taken_s - before_s
 
     @property
     def is_runnable(self) -> bool:

@@ -15,6 +15,7 @@ from bitfleet.errors import Error
 
 if TYPE_CHECKING:
     from bitfleet.client import Device, Fleet, Status, connect
+    from bitfleet.installed import DeviceModel, device
     from bitfleet.learning import learn
     from bitfleet.model import Accuracy, Answer, Exported, Measurement, Model, Rung, load
 
@@ -22,6 +23,7 @@ __all__ = [
     "Accuracy",
     "Answer",
     "Device",
+    "DeviceModel",
     "Error",
     "Exported",
     "Fleet",
@@ -30,11 +32,13 @@ __all__ = [
     "Rung",
     "Status",
     "connect",
+    "device",
     "learn",
     "load",
 ]
 _MODULES: Final = {
     "client": ("aggregator", {"Device", "Fleet", "Status", "connect"}),
+    "installed": ("edge", {"DeviceModel", "device"}),
     "learning": ("all", {"learn"}),
     "model": ("edge", {"Accuracy", "Answer", "Exported", "Measurement", "Model", "Rung", "load"}),
 }

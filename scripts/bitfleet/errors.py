@@ -11,6 +11,7 @@ _EXPECTED: Final = {
     "edge.config": ("ConfigError",),
     "edge.data.dataset": ("DataError",),
     "edge.daemon.tasks": ("TaskDeclined",),
+    "edge.inference.runtime": ("NoModel",),
     "edge.inference.session": ("InferenceFailed", "ModelRefused"),
     "edge.training.task": ("TrainerError",),
     "export.errors": ("ExportError",),

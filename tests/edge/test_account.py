@@ -1,5 +1,8 @@
 """The device's energy account, across processes, power cuts and clocks that jump."""
 
+import os
+import subprocess
+import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -7,7 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from edge.storage.account import ACCOUNT_FILE, DAY_S, HOUR_S, METER_LASTS_S, SAVE_EVERY_S, Account, Moment
+from edge.daemon.agent_account import READ_EVERY_S, AgentAccount
+from edge.machine.account import ACCOUNT_FILE, DAY_S, HOUR_S, METER_LASTS_S, SAVE_EVERY_S, Account, Moment
+from edge.machine.board import work_mj
+from edge.machine.process_account import ProcessAccount
+from edge.machine.processor_time import Timesheet
+from edge.meters.base import Accuracy, ModelledMeter
 from edge.storage.files import PAGE_BYTES
 from protocol.wire.spending import Use
 
@@ -53,13 +61,15 @@ def test_processes_add_up_and_idle_power_counts_once(board: Board) -> None:
     assert (today.training_mj, today.answers_mj, today.pictures, today.idle_mj) == (7.0, 43.0, 42, 200_000.0)
 
 
-def test_a_running_process_writes_every_ten_minutes_and_a_kill_loses_only_the_rest(board: Board) -> None:
+def test_a_running_process_writes_less_and_less_often_and_a_kill_loses_only_the_rest(board: Board) -> None:
     account = board.process()
-    for _ in range(int(SAVE_EVERY_S) + 5):
-        board.run(1)
-        account.add(Use.ANSWERS, 1.0)
-    assert account.totals().answers_mj == SAVE_EVERY_S + 5
-    assert board.process().totals().answers_mj == SAVE_EVERY_S
+    saved = set[float]()
+    for _ in range(190):
+        board.run(10)
+        account.add(Use.ANSWERS, 10.0)
+        saved.add(board.process().totals().answers_mj)
+    assert account.totals().answers_mj == 1900
+    assert sorted(saved) == [10, 20, 40, 80, 160, 320, 640, 640 + SAVE_EVERY_S, 640 + 2 * SAVE_EVERY_S]
 
 
 def test_a_power_cut_in_the_middle_of_a_write_leaves_the_copy_that_was_synced(board: Board) -> None:
@@ -127,3 +137,40 @@ def test_entries_wait_in_memory_while_the_file_cannot_be_written(tmp_path: Path)
     (tmp_path / "missing").mkdir()
     account.save()
     assert (account.problem, account.totals().answers_mj) == ("", 2.0)
+
+
+def test_a_process_counts_its_children_whether_they_run_or_have_ended(board: Board) -> None:
+    work = "import time\nwhile time.process_time() < 0.3: pass\nprint(flush=True)\ninput()"
+    with ProcessAccount(board.process(), Timesheet()):
+        pass
+    before = board.process().totals()
+    with (
+        ProcessAccount(board.process(), Timesheet()) as process,  # as after the agent has joined again
+        subprocess.Popen([sys.executable, "-c", work], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child,
+    ):
+        assert child.stdout is not None
+        child.stdout.readline()
+        process.timesheet.add(Use.TRAINING, 0.1)
+        process.settle()
+        running = process.account.totals().since(before)
+        child.communicate(b"\n")
+    ended = board.process().totals().since(before)
+    assert ended.training_mj == pytest.approx(work_mj(0.1))
+    assert work_mj(0.27) < ended.above_idle_mj < work_mj(0.55)
+    if Path(f"/proc/self/task/{os.getpid()}/children").exists():
+        assert running.above_idle_mj > work_mj(0.27)
+
+
+def test_with_a_meter_the_total_is_what_it_measured_even_if_work_is_saved_late(board: Board) -> None:
+    meter = ModelledMeter()
+    meter.description = replace(meter.description, accuracy=Accuracy.RAIL)
+    with AgentAccount(board.process(), meter, lambda: board.now.awake_s) as agent:
+        before = agent.totals()
+        for late_mj in (0.0, 2e6, 0.0, 0.0, 0.0):
+            board.run(READ_EVERY_S)
+            meter.note_work(1e6)
+            board.spend(late_mj)
+            agent.settle()
+    spent = board.process().totals().since(before)
+    assert (spent.idle_mj, spent.answers_mj) == (0.0, 2e6)
+    assert spent.total_mj == pytest.approx(5e6, rel=1e-3)

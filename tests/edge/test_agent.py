@@ -38,7 +38,9 @@ from edge.cores import usable_cores
 from edge.daemon.uploader import Revoked
 from edge.inference.backend import IN_USE_FILE, InUse
 from edge.inference.runtime import Runtime
+from edge.machine.account import Account
 from edge.measure.history import Entry, remember
+from edge.storage.journal import read_record
 from edge.storage.lifecycle import Lifecycle
 from edge.storage.outbox import Residuals
 from edge.training.process import Trainer, TrainerChild, TrainerLimits, TrainingRequest
@@ -99,8 +101,13 @@ class SharedTrainer(Trainer):
 def _trainer() -> Iterator[None]:
     """All agents here share one trainer. Those in `test_cli.py` start their own."""
     shared = SharedTrainer(TrainerLimits())
+
+    def share(*arguments: Any) -> Trainer:
+        shared.timesheet = Trainer(*arguments).timesheet
+        return shared
+
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("edge.daemon.assembly.Trainer", lambda *_: shared)
+        patch.setattr("edge.daemon.assembly.Trainer", share)
         yield
     Trainer.stop(shared)
 
@@ -147,7 +154,11 @@ def test_a_round_from_offer_to_receipt_and_the_model_after_it(device: Device, ag
         assert [cost.precision for cost in birth.costs] == ["W8A8"]
         told = aggregator.wait_for(Telemetry, lambda said: said.model_version == 1)
         assert told.sent_bytes > manifest.payload_bytes
+        assert told.account.training_mj > manifest.energy_mj / 2
+        assert told.account.answers_mj == told.account.pictures == 0, "the speed test gives no answers"
     assert Runtime.restore(device.folder / "models")[0].current is not None
+    assert Account(device.folder).totals().training_mj == pytest.approx(told.account.training_mj)
+    assert read_record(device.folder / "journal").sent_bytes > told.sent_bytes
     aggregator.wait_for(State, lambda state: state.status is Status.OFFLINE)
 
 

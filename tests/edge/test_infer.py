@@ -24,6 +24,7 @@ from support.servers.mqtt_client import eventually
 
 from edge.inference.runtime import Runtime
 from edge.inference.session import Pictures
+from edge.machine.account import Account
 from export.writer import attach_metadata
 from protocol.wire.messages import Birth
 
@@ -100,6 +101,9 @@ def test_a_folder_gives_a_line_for_each_picture_and_names_what_it_skipped(
         r"9 pictures, 3 skipped, .* a second; inference p50 .* ms, p99 .* ms; model version 3", done.stderr
     )
     assert re.search(r"peak memory \d+ MB\n$", done.stderr), "without classes nobody knows how many are right"
+    spent = Account(state).totals()
+    assert spent.pictures == 9
+    assert spent.answers_mj == spent.above_idle_mj > 0
 
 
 def test_class_folders_tell_how_many_answers_are_right(tmp_path: Path, state: Path, digits: Pictures) -> None:

@@ -16,6 +16,7 @@ from edge.camera.smoothing import Smoother
 from edge.camera.watching import Watcher
 from edge.camera.zoom import Zoom
 from edge.camera_config import WHOLE, Region
+from protocol.wire.spending import Use
 
 GARDEN = park().resize((128, 96))
 
@@ -36,6 +37,7 @@ def test_changed_and_hourly_pictures_are_kept_but_no_repeats(tmp_path: Path) -> 
         watcher.see(picture(colour), now_s)
         kept.append(len(learner.library.waiting()))
     assert kept == [1, 1, 2, 2, 2, 2, 3]
+    assert (Use.ANSWERS, 5) in [(use, pictures) for use, _, pictures in learner.timesheet.take()]
 
 
 def test_the_warning_about_a_full_disk_ends_although_the_scene_does_not_change(

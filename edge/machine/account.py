@@ -23,16 +23,19 @@ from pathlib import Path
 from typing import Final, Self
 
 from edge.machine.board import clock_is_unset, processor, read_optional
-from edge.storage.files import PAGE_BYTES, sync_folder
+from edge.storage.files import CAMERA_FOLDER, PAGE_BYTES, sync_folder
 from protocol.costs.boards import idle_watts
 from protocol.costs.energy import MJ_PER_J
 from protocol.wire.spending import NOTHING, Spending, Use
 
-ACCOUNT_FILE: Final = "account"
+ACCOUNT_FILE: Final = f"{CAMERA_FOLDER}/account"
+"""The camera's service may write to no other part of the state folder."""
 HOUR_S: Final = 3600
 DAY_S: Final = 24 * HOUR_S
 SAVE_EVERY_S: Final = 600.0
 """How much of a running process's spending a power cut may lose. A day takes 144 pages of the card for each process."""
+FIRST_SAVE_S: Final = 10.0
+"""The interval starts this short and doubles, so that a board whose timer cuts the power still counts its wakes."""
 SYNC_EVERY_S: Final = 60.0
 """Programs that start every second would otherwise force a write each."""
 METER_LASTS_S: Final = 2 * SAVE_EVERY_S
@@ -158,7 +161,7 @@ def _newest(pages: bytes) -> _Book | None:
 class Account:
     """One process's access to the account in a state folder. Thread-safe.
 
-    `add` saves every `SAVE_EVERY_S`, and so does the end of a `with` block. No method raises OSError: if the file
+    `add` saves when it is time, and so does the end of a `with` block. No method raises OSError: if the file
     cannot be written, the entries stay in memory and `problem` says why.
 
     Args:
@@ -177,7 +180,8 @@ class Account:
         self._unsaved = NOTHING
         self._is_metered = False
         self._blank = _Book(clock())
-        self._save_due_s = self._blank.at.uptime_s + SAVE_EVERY_S
+        self._save_due_s = self._blank.at.uptime_s + FIRST_SAVE_S
+        self._pid = os.getpid()
 
     def __enter__(self) -> Self:
         return self
@@ -188,6 +192,7 @@ class Account:
     def add(self, use: Use, energy_mj: float, *, pictures: int = 0) -> None:
         """Add energy, and the pictures that were classified with it."""
         with self._lock:
+            self._forget_parent()
             self._unsaved += Spending.of(use, energy_mj, pictures)
             self._is_metered |= use is Use.MEASURED_IDLE
             if self._clock().uptime_s >= self._save_due_s:
@@ -203,14 +208,23 @@ class Account:
 
     def save(self) -> None:
         with self._lock:
-            self._save_due_s = self._clock().uptime_s + SAVE_EVERY_S
+            self._forget_parent()
+            now_s = self._clock().uptime_s
+            self._save_due_s = now_s + min(max(FIRST_SAVE_S, now_s - self._blank.at.uptime_s), SAVE_EVERY_S)
             try:
+                self._path.parent.mkdir(exist_ok=True, mode=0o700)
                 with self._locked(os.O_RDWR | os.O_CREAT, fcntl.LOCK_EX) as file:
                     self._write(file)
             except OSError as error:
                 self.problem = f"energy account {self._path}: {error.strerror}"
             else:
                 self.problem = ""
+
+    def _forget_parent(self) -> None:
+        """After a fork, the entries in memory are still the parent's to save."""
+        if self._pid != os.getpid():
+            self._pid = os.getpid()
+            self._unsaved = NOTHING
 
     def _read(self) -> _Book:
         with self._lock:
@@ -241,12 +255,13 @@ class Account:
     def _hand_to_owner(self, file: int) -> None:
         """A program that runs as root must not lock the agent out of the file."""
         if os.geteuid() == 0:
-            folder = self._path.parent.stat()
-            os.fchown(file, folder.st_uid, folder.st_gid)
+            state_dir = self._path.parent.parent.stat()
+            os.fchown(file, state_dir.st_uid, state_dir.st_gid)
+            os.chown(self._path.parent, state_dir.st_uid, state_dir.st_gid, follow_symlinks=False)
 
     @contextmanager
     def _locked(self, flags: int, lock: int) -> Iterator[int]:
-        file = os.open(self._path, flags, 0o660)
+        file = os.open(self._path, flags | os.O_NOFOLLOW, 0o600)
         try:
             fcntl.flock(file, lock)
             yield file

@@ -1,0 +1,69 @@
+"""The agent's part of the device's account: its own processor time, its trainers', and the readings of its meter.
+
+A meter measures the whole board, but cannot tell who drew the power. So work is always modelled, and whatever else the
+meter has measured counts as idle. The sum is then what the meter says.
+"""
+
+import time
+from collections.abc import Callable
+from typing import Final, Self
+
+from edge.machine.account import SAVE_EVERY_S, Account
+from edge.machine.process_account import ProcessAccount
+from edge.machine.processor_time import Timesheet
+from edge.meters.base import Meter, MeterError, Reading
+from protocol.wire.messages import EnergySource
+from protocol.wire.spending import Spending, Use
+
+READ_EVERY_S: Final = SAVE_EVERY_S / 2
+"""Each reading makes a meter take samples faster for a while."""
+
+
+class AgentAccount(ProcessAccount):
+    """`meter` must include the board's idle power."""
+
+    def __init__(self, account: Account, meter: Meter, monotonic: Callable[[], float] = time.monotonic) -> None:
+        super().__init__(account, Timesheet())
+        self._meter = meter
+        self._monotonic = monotonic
+        self._reading: Reading | None = None
+        self._read_due_s = 0.0
+        self._explained_mj = 0.0
+        """The value that `above_idle_mj` would have if all that the meter has measured were work."""
+
+    def __enter__(self) -> Self:
+        self.settle()
+        self.account.save()  # from now on, other processes leave idle power to the meter
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self._read_due_s = 0.0
+        super().__exit__(*error)
+
+    def totals(self) -> Spending:
+        self.settle()
+        return self.account.totals()
+
+    def settle(self) -> None:
+        super().settle()
+        is_measured = self._meter.description.source is EnergySource.MEASURED
+        if is_measured and self._monotonic() >= self._read_due_s:
+            self._read_due_s = self._monotonic() + READ_EVERY_S
+            self._read_meter()
+
+    def _read_meter(self) -> None:
+        before = self._reading
+        try:
+            self._reading = self._meter.read()
+        except MeterError:
+            self._reading = None
+            return
+        work_mj = self.account.totals().above_idle_mj
+        if before is None or before.holes != self._reading.holes:
+            self._explained_mj = work_mj
+        else:
+            self._explained_mj += self._reading.total_mj - before.total_mj
+        # Work that another process saves late is taken from the next readings.
+        idle_mj = max(0.0, self._explained_mj - work_mj)
+        self._explained_mj -= idle_mj
+        self.account.add(Use.MEASURED_IDLE, idle_mj)

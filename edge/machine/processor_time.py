@@ -1,0 +1,65 @@
+"""The processor time of this process and its children, and what it was used for."""
+
+import resource
+import threading
+import time
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from os import sysconf
+from pathlib import Path
+from typing import Final
+
+from protocol.wire.spending import Use
+
+_TIMES: Final = slice(11, 15)
+"""In /proc/PID/stat, after the program's name: user and system time, of the process and of its ended children."""
+
+
+def total_cpu_s() -> float:
+    """Return the processor time of this process and all its descendants, whether they run or have ended."""
+    ended = resource.getrusage(resource.RUSAGE_CHILDREN)  # first: a child that ends meanwhile must not count twice
+    return time.process_time() + ended.ru_utime + ended.ru_stime + _children_cpu_s("self")
+
+
+def _children_cpu_s(pid: str) -> float:
+    """Psutil would read every process of the machine to find them."""
+    total_s = 0.0
+    with suppress(OSError):
+        for thread in Path(f"/proc/{pid}/task").iterdir():
+            with suppress(OSError):
+                total_s += sum(map(_tree_cpu_s, (thread / "children").read_text().split()))
+    return total_s
+
+
+def _tree_cpu_s(pid: str) -> float:
+    fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
+    return sum(map(int, fields[_TIMES])) / sysconf("SC_CLK_TCK") + _children_cpu_s(pid)
+
+
+class Timesheet:
+    """Collects processor time by use, and the pictures that were classified in it. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._cpu_s = defaultdict[Use, float](float)
+        self._pictures = Counter[Use]()
+
+    def add(self, use: Use, cpu_s: float, *, pictures: int = 0) -> None:
+        with self._lock:
+            self._cpu_s[use] += max(0.0, cpu_s)
+            self._pictures[use] += pictures
+
+    @contextmanager
+    def timing(self, use: Use, *, pictures: int = 0, clock: Callable[[], float] = time.process_time) -> Iterator[None]:
+        """Add the time of a block. Pass `time.thread_time` if other threads do other work meanwhile."""
+        began_s = clock()
+        try:
+            yield
+        finally:
+            self.add(use, clock() - began_s, pictures=pictures)
+
+    def take(self) -> list[tuple[Use, float, int]]:
+        """Return each use with its seconds and pictures, and start again from zero."""
+        with self._lock:
+            return [(use, self._cpu_s.pop(use), self._pictures.pop(use)) for use in list(self._cpu_s)]

@@ -1,0 +1,135 @@
+"""The model that this device's agent has installed, for the user's own programs."""
+
+import logging
+import threading
+import time
+import weakref
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Final, Self
+
+from bitfleet.errors import Error, as_error
+from bitfleet.model import Answer, Model, Picture, StrPath
+from edge.config import read_config
+from edge.inference.backend import InUse
+from edge.inference.models import require_classes
+from edge.inference.runtime import Runtime, Serving, model_path
+from edge.machine.account import Account
+from edge.machine.board import work_mj
+from edge.storage.files import MODELS_FOLDER
+from protocol.wire.spending import Use
+
+log = logging.getLogger("bitfleet")
+
+_IDLE_SAVE_S: Final = 600.0
+"""A program that stops classifying without exiting saves its entries after this long."""
+
+
+class DeviceModel(Model):
+    """The device's current model. Get one from `device`.
+
+    It changes to each new version that the agent installs, and adds its answers to the device's energy account.
+    """
+
+    def __init__(self, state_dir: Path, *, threads: int = 1) -> None:
+        self.accuracy = None
+        self.rungs = ()
+        self._folder = state_dir / MODELS_FOLDER
+        self._threads = threads
+        self._account = Account(state_dir)
+        self._lock = threading.Lock()
+        self._saving: threading.Timer | None = None
+        with as_error(), self._counted(Use.OVERHEAD):
+            opener = partial(_open, state_dir)
+            self._runtime, notes = Runtime.restore(self._folder, threads=threads, opener=opener)
+            require_classes(self._runtime.serving)
+        for note in notes:
+            log.warning("%s", note)
+        weakref.finalize(self, _save, self._account)
+
+    @property
+    def version(self) -> int:
+        return self._serving.slot.version
+
+    def classify(self, picture: Picture) -> Answer:
+        self._follow()
+        with self._counted(Use.ANSWERS):
+            answer = super().classify(picture)
+        self._account.add(Use.ANSWERS, 0.0, pictures=1)
+        self._save_later()
+        return answer
+
+    __call__ = classify
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        """Save the account now, instead of within ten minutes or at exit."""
+        _save(self._account)
+
+    def __repr__(self) -> str:
+        return f"<bitfleet.DeviceModel version {self.version}, {self.precision} at {self.pixels} pixels>"
+
+    @property
+    def _serving(self) -> Serving:  # type: ignore[override]
+        self._follow()
+        return self._runtime.serving
+
+    @property
+    def _onnx(self) -> bytes:  # type: ignore[override]
+        with as_error():
+            return model_path(self._folder, self._serving.slot.digest).read_bytes()
+
+    def _follow(self) -> None:
+        """Load the next version, if there is one. Other threads go on with the old one meanwhile."""
+        if self._runtime.behind and self._lock.acquire(blocking=False):
+            try:
+                with self._counted(Use.OVERHEAD):
+                    if note := self._runtime.follow():
+                        log.warning("%s", note)
+            finally:
+                self._lock.release()
+
+    @contextmanager
+    def _counted(self, use: Use) -> Iterator[None]:
+        """Count this thread and the model's own, which are about as busy, but not the rest of the user's program."""
+        own_s = time.thread_time()
+        all_s = time.process_time()
+        try:
+            yield
+        finally:
+            cpu_s = min(self._threads * (time.thread_time() - own_s), time.process_time() - all_s)
+            self._account.add(use, work_mj(cpu_s))
+
+    def _save_later(self) -> None:
+        if self._saving is None or not self._saving.is_alive():
+            saving = threading.Timer(_IDLE_SAVE_S, _save, [self._account])
+            saving.daemon = True
+            saving.start()
+            self._saving = saving
+
+
+def device(state: StrPath | None = None, *, config: StrPath | None = None, threads: int = 1) -> DeviceModel:
+    """Return the model that this device's agent has installed. The agent need not be running.
+
+    `state` and `config` are the agent's `--state` and `--config`.
+    """
+    if threads < 1:
+        raise Error(f"threads = {threads}: expected at least 1")
+    with as_error():
+        given = {"state_dir": None if state is None else Path(state).expanduser()}
+        settings = read_config(None if config is None else Path(config).expanduser(), given)
+    return DeviceModel(settings.state_dir, threads=threads)
+
+
+def _open(state_dir: Path, model: bytes, threads: int) -> object:
+    return InUse.read(state_dir).open(state_dir, partial(log.warning, "%s"), model, threads)
+
+
+def _save(account: Account) -> None:
+    account.save()
+    if account.problem:
+        log.warning("%s; these answers are not counted", account.problem)

@@ -1,0 +1,48 @@
+"""`bitfleet.device()`: the installed model in a user's program."""
+
+from pathlib import Path
+
+import bitfleet
+import numpy as np
+import pytest
+from support.commands.edge_support import export, slot_of
+
+from edge.inference.runtime import Runtime
+from edge.machine.account import Account
+
+PICTURE = np.arange(32 * 32, dtype=np.uint8).reshape(32, 32)
+
+
+def test_it_follows_new_versions_and_counts_its_answers(tmp_path: Path) -> None:
+    agent = Runtime(tmp_path / "models")
+    first = export(0)
+    second = export(1)
+    agent.install(first, slot_of(first, 1))
+    with bitfleet.device(tmp_path) as model:
+        assert model(PICTURE) == bitfleet.Model(first).classify(PICTURE)
+        agent.install(second, slot_of(second, 2))
+        assert model.classify(PICTURE) == bitfleet.Model(second).classify(PICTURE)
+        assert model.version == 2
+        assert model.export(tmp_path / "copy.onnx").read_bytes() == second
+        with pytest.raises(bitfleet.Error):
+            model.classify(tmp_path / "missing.jpg")
+    spent = Account(tmp_path).totals()
+    assert spent.pictures == 2
+    assert spent.answers_mj > 0
+    assert spent.overhead_mj > 0
+
+
+def test_it_answers_even_if_the_account_cannot_be_written(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    onnx = export(0)
+    Runtime(tmp_path / "models").install(onnx, slot_of(onnx, 1))
+    (tmp_path / "camera").touch()
+    with bitfleet.device(tmp_path) as model:
+        assert model(PICTURE).label
+    assert "these answers are not counted" in caplog.text
+    (tmp_path / "camera").unlink()
+
+
+def test_without_a_model_it_says_why(tmp_path: Path) -> None:
+    with pytest.raises(bitfleet.Error, match="no model in"):
+        bitfleet.device(tmp_path)
+    assert not any(tmp_path.iterdir())
