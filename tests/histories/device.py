@@ -16,6 +16,7 @@ from aggregator.storage.tables import MAIN
 from aggregator.uplink import handlers
 from edge.daemon.birth import abilities
 from edge.daemon.training_tasks import ACCEPTING, NEW_CLASSES_S, RETRY_AFTER_S
+from edge.training.task import TrainerError
 from protocol.wire.chunks import chunk_at, chunk_count
 from protocol.wire.envelope import Stamp, seal
 from protocol.wire.messages import (
@@ -240,7 +241,11 @@ class Device:
         except BlobError:
             self._decline(world, offer, DeclineReason.DOWNLOAD_FAILED)
             return
-        payload, samples = world.code_of(self.name).answer(offer, self.pictures, base, classifiers)
+        try:
+            payload, samples = world.code_of(self.name).answer(offer, self.pictures, base, classifiers)
+        except TrainerError:
+            self._decline(world, offer, DeclineReason.TRAINING_FAILED)
+            return
         if kind_of(offer) is TaskKind.SUM:
             world.on_summed(self, offer, payload)
         self._upload(world, offer, payload, samples)
