@@ -12,7 +12,7 @@ from typing import Final
 
 import numpy as np
 import numpy.typing as npt
-from sqlalchemy import select
+from sqlalchemy import bindparam, select
 from sqlalchemy.orm import Session
 
 from aggregator.merge.global_model import GlobalModel, profile_specs, shared_specs
@@ -28,6 +28,19 @@ from protocol.model.rungs import parse_rung, precision_of
 UNUSED_BIAS: Final = -100.0
 """The bias of outputs that have no class. It is far below any score but still fits in 32 bits."""
 LEAST_OUTPUTS: Final = 2
+
+_UNTRAINED: Final = select(Model).where(Model.released, Model.rung == "", Model.held_out == "")
+_ORIGIN: Final = _UNTRAINED.order_by(Model.version.desc()).limit(1)
+_QUANTIZED: Final = select(QuantizedBackbone.precision, QuantizedBackbone.digest).where(
+    QuantizedBackbone.backbone == bindparam("backbone")
+)
+_FEATURES_FILE: Final = (
+    select(Export)
+    .join(Model, (Model.job == Export.job) & (Model.version == Export.version))
+    .where(Model.backbone == bindparam("backbone"), (Export.precision == Model.rung) | (Export.precision == str(TOP)))
+    .order_by(Export.version.desc())
+    .limit(1)
+)
 
 
 def key_of(model: GlobalModel, rung: str = "") -> str:
@@ -54,8 +67,7 @@ def precision_at(row: Model) -> Precision:
 
 def origin(session: Session) -> Model:
     """Return the untrained network that all rungs come from: version 0, unless the fleet has moved to new features."""
-    rows = select(Model).where(Model.released, Model.rung == "", Model.held_out == "")
-    return session.scalars(rows.order_by(Model.version.desc()).limit(1)).one()
+    return session.scalars(_ORIGIN).one()
 
 
 def is_trained(session: Session, row: Model) -> bool:
@@ -65,8 +77,7 @@ def is_trained(session: Session, row: Model) -> bool:
 
 def quantized(session: Session, backbone: str) -> dict[str, str]:
     """Return the digests of a backbone's quantized models that exist so far, by precision or rung."""
-    rows = select(QuantizedBackbone.precision, QuantizedBackbone.digest).where(QuantizedBackbone.backbone == backbone)
-    return dict(session.execute(rows).all())
+    return dict(session.execute(_QUANTIZED, {"backbone": backbone}).all())
 
 
 def integers_of(session: Session, row: Model) -> str:
@@ -83,10 +94,7 @@ def weights_of(session: Session, row: Model, damaged: Collection[str]) -> str:
 
 def features_file(session: Session, backbone: str) -> Export | None:
     """Return the newest ONNX file that computes a backbone's features, if there is one."""
-    of_job = (Model.job == Export.job) & (Model.version == Export.version)
-    is_of_rung = (Export.precision == Model.rung) | (Export.precision == str(TOP))
-    rows = select(Export).join(Model, of_job).where(Model.backbone == backbone, is_of_rung)
-    return session.scalar(rows.order_by(Export.version.desc()).limit(1))
+    return session.scalar(_FEATURES_FILE, {"backbone": backbone})
 
 
 def features_step(integers: GlobalModel, precision: Precision) -> float:

@@ -6,8 +6,9 @@ Each version is a model of one rung, with its own backbone and classifier. The t
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from typing import Final
 
-from sqlalchemy import func, select
+from sqlalchemy import Select, bindparam, func, select
 from sqlalchemy.orm import Session
 
 from aggregator import devices
@@ -18,10 +19,12 @@ from aggregator.models.falls import FALL_POINTS, Drop, Rating
 from aggregator.policy.coverage import Pictures, covers
 from aggregator.settings.job import TOP, Job
 from aggregator.storage import columns
-from aggregator.storage.store import JobSession
+from aggregator.storage.store import JobSession, per_job
 from aggregator.storage.tables import Device, Model, Round, RoundCode
 from protocol.model.precision import Precision
 from protocol.model.rungs import needs_training
+
+_WITHDRAWN: Final = select(Round.number).where(Round.is_withdrawn, Round.kind == RoundCode.TUNE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,9 +39,15 @@ class Standing:
 
 def released(session: Session) -> dict[str, Model]:
     """Return the newest released version of each rung, by `Model.rung`."""
-    since = Model.version >= backbone.origin(session).version
+    rows = session.scalars(_released(session), {"origin": backbone.origin(session).version})
+    return {row.rung: row for row in rows}
+
+
+@per_job
+def _released(session: Session) -> Select[Model]:
+    since = Model.version >= bindparam("origin")
     newest = select(func.max(Model.version)).where(Model.of_job(session), Model.released, since).group_by(Model.rung)
-    return {row.rung: row for row in session.scalars(select(Model).where(Model.version.in_(newest)))}
+    return select(Model).where(Model.version.in_(newest))
 
 
 def backbones(session: Session) -> set[str]:
@@ -48,7 +57,7 @@ def backbones(session: Session) -> set[str]:
 
 def withdrawn_rounds(session: Session) -> set[int]:
     """Return the training rounds whose results must not be used (`aggregator.rounds.forgetting`)."""
-    return set(session.scalars(select(Round.number).where(Round.is_withdrawn, Round.kind == RoundCode.TUNE)))
+    return set(session.scalars(_WITHDRAWN))
 
 
 def is_withdrawn(session: Session, row: Model) -> bool:

@@ -87,6 +87,7 @@ _LATEST: Final = select(Model).where(Model.rung == "").order_by(Model.version.de
 _RELEASED: Final = per_job(lambda session: _LATEST.where(Model.of_job(session), Model.released))
 _WITH_FILES: Final = select(Export.version).join(Model).where(Model.rung == "").order_by(Export.version.desc()).limit(1)
 _EXPORTED: Final = per_job(lambda session: _WITH_FILES.where(Export.of_job(session), Model.released))
+_ON_TRIAL: Final = select(Model).where(Model.on_trial).order_by(Model.version)
 
 
 def newest(session: Session) -> Model | None:
@@ -114,7 +115,7 @@ def exported(session: Session) -> int | None:
 
 def on_trial(session: Session) -> Sequence[Model]:
     """List the versions that are neither released nor dropped yet, oldest first."""
-    return session.scalars(select(Model).where(Model.on_trial).order_by(Model.version)).all()
+    return session.scalars(_ON_TRIAL).all()
 
 
 def _first(job: Job, start: Path | None, trained: Sequence[Precision]) -> GlobalModel:

@@ -3,6 +3,7 @@
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import lru_cache
 from hashlib import sha256
 
 from sqlalchemy import ColumnElement, Row, or_, select, update
@@ -48,9 +49,14 @@ def usable(session: Session, model: Model) -> Sequence[Stored]:
 
 def is_usable(model: Model) -> ColumnElement[bool]:
     """SQL condition for the sums that `usable` lists."""
-    trusted = select(Device.id).where(Device.job == model.job, Device.quarantined == "")
+    return _is_usable(model.job, model.backbone)
+
+
+@lru_cache(maxsize=64)
+def _is_usable(job: str, backbone: str) -> ColumnElement[bool]:
+    trusted = select(Device.id).where(Device.job == job, Device.quarantined == "")
     is_trusted = or_(DeviceSums.leaf != "", DeviceSums.device.in_(trusted))
-    return (DeviceSums.backbone == model.backbone) & ~DeviceSums.is_damaged & is_trusted
+    return (DeviceSums.backbone == backbone) & ~DeviceSums.is_damaged & is_trusted
 
 
 def has_any(session: Session, model: Model) -> bool:

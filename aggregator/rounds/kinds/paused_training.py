@@ -5,6 +5,8 @@ When other work is due, the open round ends as paused, and its devices go on tra
 """
 
 from collections.abc import Sequence
+from functools import lru_cache
+from typing import Final
 
 from sqlalchemy import ColumnElement, Select, func, select, update
 from sqlalchemy.orm import Session
@@ -24,11 +26,12 @@ from protocol.wire.messages import Outcome, Receipt, Status
 from protocol.wire.tasks import BACKGROUND
 
 IS_TUNING = Round.kind == RoundCode.TUNE
+_NEWEST: Final = select(Round).where(IS_TUNING).order_by(Round.number.desc()).limit(1)
 
 
 def under_way(session: Session) -> Round | None:
     """Return the training round that is open or paused, unless its result would be of no use."""
-    newest = session.scalar(select(Round).where(IS_TUNING).order_by(Round.number.desc()).limit(1))
+    newest = session.scalar(_NEWEST)
     if newest is None or (newest.state in FINISHED and newest.ending != Ending.PAUSED):
         return None
     return newest if is_of_use(session, newest) else None
@@ -49,8 +52,12 @@ def is_of_use(session: Session, row: Round) -> bool:
 
 def numbers(row: Round) -> Select[int]:
     """Select the rounds that belong to the same round of training."""
-    first = terms_of(row).first_round
-    is_same = (Round.number >= first) & (columns.ROUND_FIRST == first) if first else Round.number == row.number
+    return _numbers(terms_of(row).first_round, row.number)
+
+
+@lru_cache(maxsize=64)
+def _numbers(first: int, number: int) -> Select[int]:
+    is_same = (Round.number >= first) & (columns.ROUND_FIRST == first) if first else Round.number == number
     return select(Round.number).where(IS_TUNING, is_same)
 
 

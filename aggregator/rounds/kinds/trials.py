@@ -6,7 +6,7 @@ A version on trial is never changed. Each round stores its result as a new versi
 from collections.abc import Callable, Collection
 from typing import Any, Final
 
-from sqlalchemy import delete, select, update
+from sqlalchemy import bindparam, delete, select, update
 from sqlalchemy.orm import Session
 
 from aggregator.budgets import assignment
@@ -25,13 +25,14 @@ from protocol.model.precision import Precision
 
 OF_EARLIER_RELEASE: Final = "this release trains layers in another way"
 SUPERSEDED: Final = "what it worked on was forgotten, reset or replaced meanwhile"
+_IS_WITHDRAWN: Final = select(Round.is_withdrawn).where(Round.number == bindparam("number"))
 
 
 def why_outdated(context: JobContext, current: Round) -> str:
     """Say why a round of sums or scores cannot go on. Empty if it can."""
     with context.store.reading() as session:
         base = session.get_one(Model, current.base_version)
-        is_withdrawn = session.scalar(select(Round.is_withdrawn).where(Round.number == current.number))
+        is_withdrawn = session.scalar(_IS_WITHDRAWN, {"number": current.number})
     return SUPERSEDED if is_withdrawn or not (base.released or base.on_trial) else ""
 
 
