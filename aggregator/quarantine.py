@@ -15,7 +15,7 @@ from aggregator.context import JobContext
 from aggregator.merge.outliers import Strikes
 from aggregator.storage import audit
 from aggregator.storage.tables import Device, Task, Update
-from aggregator.tasks import mark_missed
+from aggregator.tasks import cancel
 from protocol.errors import Refusal
 
 CAUSES: Final = frozenset(
@@ -59,11 +59,11 @@ def judge(session: Session, context: JobContext, device: Device) -> bool:
 
 
 def shut_out(session: Session, context: JobContext, device: Device, reason: str, *, rest_s: float = 0.0) -> None:
-    """Quarantine a device for `rest_s`, or until an operator releases it. Its open tasks are marked as missed."""
+    """Quarantine a device for `rest_s`, or until an operator releases it. Its open tasks are cancelled."""
     now = context.fleet.clock()
     device.quarantined, device.quarantined_at = reason[:400], now
     device.quarantined_until = now + rest_s if rest_s else 0.0
-    mark_missed(session, Task.device == device.id)
+    cancel(session, context.fleet, Task.device == device.id)
     context.uploads.drop(device.id)
 
 

@@ -7,10 +7,13 @@ from sqlalchemy import ColumnElement, func, select
 from sqlalchemy.orm import Session
 
 from aggregator import devices
+from aggregator.context import FleetContext
 from aggregator.settings.job import Job
+from aggregator.storage import outbox
 from aggregator.storage.store import per_job
-from aggregator.storage.tables import FINISHED, Device, LeafSum, Round, Task, TaskState, Update
-from protocol.wire.messages import Offer
+from aggregator.storage.tables import FINISHED, Device, LeafSum, Round, RoundCode, Task, TaskState, Update
+from protocol.errors import Refusal
+from protocol.wire.messages import Offer, Outcome, Receipt
 from protocol.wire.schema import from_map, unpack_map
 
 OPEN_TASKS: Final = frozenset({TaskState.OFFERED, TaskState.UPLOADING})
@@ -73,3 +76,16 @@ def declined(session: Session, names: Collection[str]) -> dict[str, str]:
 def mark_missed(session: Session, meant: ColumnElement[bool]) -> None:
     for task in session.scalars(select(Task).where(meant, Task.state.in_(OPEN_TASKS))):
         task.state = TaskState.MISSED
+
+
+def cancel(session: Session, fleet: FleetContext, meant: ColumnElement[bool]) -> None:
+    """Like `mark_missed`, and tell the devices that train in the background, which the end of a round does not stop."""
+    is_tuning = Task.round.in_(select(Round.number).where(Round.kind == RoundCode.TUNE))
+    for task in session.scalars(select(Task).where(meant, is_tuning, Task.state.in_(OPEN_TASKS))).all():
+        offer = offer_of(task)
+        if offer.background:
+            why = "this training is no longer needed"
+            receipt = Receipt(task.id, task.round, bytes(32), Outcome.REFUSED, Refusal.LATE.value, why)
+            topic = fleet.topics.receipt(task.device, task.id)
+            outbox.post(session, topic, receipt, expires_at=fleet.clock() + offer.deadline_s)
+    mark_missed(session, meant)

@@ -12,7 +12,7 @@ from aggregator.models import exports
 from aggregator.storage.records import DeviceChoice
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Task
-from aggregator.tasks import mark_missed
+from aggregator.tasks import cancel
 
 BATCH: Final = 100
 """Devices between two flushes. `JobSession.get` is slow with thousands of pending rows."""
@@ -27,13 +27,13 @@ def enter(session: JobSession, fleet: FleetContext, device: Device) -> JobContex
 def place(session: JobSession, fleet: FleetContext, device: Device) -> bool:
     """Move a device and the session to the job of the device's group. Return whether the device moved.
 
-    Its open tasks are marked as missed. Call `welcome` afterwards.
+    Its open tasks are cancelled. Call `welcome` afterwards.
     """
     session.enter(device.job)
     job = fleet.job_of_group(device.group)
     if job == device.job:
         return False
-    mark_missed(session, Task.device == device.id)
+    cancel(session, fleet, Task.device == device.id)
     if device.job in fleet.jobs:
         fleet.jobs[device.job].uploads.drop(device.id)
     device.job = job

@@ -330,6 +330,10 @@ def _place_devices(world: World) -> None:
     for device in world.members:
         device.job = device.group if device.group in world.jobs else MAIN
         device.jobs.add(device.job)
+    world.deliver(ROOT)
+    for device in world.online:
+        if device.training and (device.training.job or MAIN) != device.job:
+            raise Violation(Code.NO_JOB, f"{device.name} goes on training for its former job")
 
 
 @step(0.7, lambda world: [] if world.has_leaves or SIDE_JOB in world.jobs else [()])

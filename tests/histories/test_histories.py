@@ -27,6 +27,7 @@ REGRESSIONS = {
     "a class is renamed back": "start solved; rename main cat; wait 70; rename main cat; settle together",
     "health notices an old name": "start solved; rename main cat; wait 70; rename main cat; wait 400",
     "devices of a removed job return": "start trained; add-job; regroup fir; wait 70; remove-job; settle together",
+    "a device that changes job stops training": "start solved; add-job; regroup fir",
     "labels do not discard training": "start solved; steady-labels 4",
     "devices that wake in turns get a rung": "start trained; budget oak 60; settle in-turns",
     "a budget that needs one bit is met or explained": "start two-rungs; budget oak 30; settle together",

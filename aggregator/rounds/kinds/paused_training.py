@@ -4,7 +4,6 @@ When other work is due, the open round ends as paused, and its devices go on tra
 `first_round` merges their updates, or asks other devices if they have all gone away.
 """
 
-from collections.abc import Sequence
 from functools import lru_cache
 from typing import Final
 
@@ -18,11 +17,10 @@ from aggregator.models import ladder
 from aggregator.policy.reasons import Ending
 from aggregator.rounds import planning
 from aggregator.rounds.planning import terms_of
-from aggregator.storage import columns, outbox
-from aggregator.storage.tables import FINISHED, Device, LeafSum, Model, Round, RoundCode, Task, TaskState, Update
-from aggregator.tasks import OPEN_TASKS, offer_of
-from protocol.errors import Refusal
-from protocol.wire.messages import Outcome, Receipt, Status
+from aggregator.storage import columns
+from aggregator.storage.tables import FINISHED, Device, LeafSum, Model, Round, RoundCode, Task, Update
+from aggregator.tasks import OPEN_TASKS, cancel
+from protocol.wire.messages import Status
 from protocol.wire.tasks import BACKGROUND
 
 IS_TUNING = Round.kind == RoundCode.TUNE
@@ -135,20 +133,10 @@ def settle(context: JobContext) -> None:
         has_sums = session.scalar(select(LeafSum.leaf).where(is_unmerged).limit(1)) is not None
     if tasks or has_sums:
         with context.store.transaction() as session:
-            _cancel(session, context, session.scalars(select(Task).where(Task.id.in_(tasks))).all())
+            cancel(session, context.fleet, Task.id.in_(tasks))
             session.execute(update(LeafSum).where(is_unmerged).values(digest=""))
     if current is not None and context.fleet.root is None:
         _end_if_empty(context, current)
-
-
-def _cancel(session: Session, context: JobContext, tasks: Sequence[Task]) -> None:
-    for task in tasks:
-        task.state = TaskState.MISSED
-        if offer_of(task).background:
-            why = "this training is no longer needed"
-            receipt = Receipt(task.id, task.round, bytes(32), Outcome.REFUSED, Refusal.LATE.value, why)
-            expires_at = context.fleet.clock() + context.job.deadline_s
-            outbox.post(session, context.fleet.topics.receipt(task.device, task.id), receipt, expires_at=expires_at)
 
 
 def _end_if_empty(context: JobContext, paused: Round) -> None:
