@@ -154,31 +154,34 @@ class Judge:
 
     # --- in time ---
 
-    def gaps(self, devices: Iterable[Device]) -> Iterator[Violation]:
-        """Yield every difference between what devices should hold and what they do."""
+    def gaps(self, devices: Iterable[Device], asleep: Collection[str] = ()) -> Iterator[Violation]:
+        """Yield every difference between what devices should hold and what they do, except in sleepers' pictures."""
         for device in devices:
             if device.model is not None:
-                yield from self._removal_gaps(device, device.model)
-            if self.has_two_classes(self.wanted(device.job), device.job):
-                yield from self._learning_gaps(device, device.model)
+                yield from self._removal_gaps(device, device.model, asleep)
+            wanted = {picture for picture in self.wanted(device.job) if picture.device not in asleep}
+            if self.has_two_classes(wanted, device.job):
+                yield from self._learning_gaps(device, device.model, wanted)
                 yield from self._limit_gaps(device)
 
-    def _removal_gaps(self, device: Device, file: ModelFile) -> Iterator[Violation]:
+    def _removal_gaps(self, device: Device, file: ModelFile, asleep: Collection[str]) -> Iterator[Violation]:
         if not any(file is each for each in self._installed[device.name, device.job]):
             return  # it runs the model of its former job until its own has one
-        if removed := {picture for picture in file.pictures if self.is_removed(picture, device.job)}:
+        if removed := {
+            each for each in file.pictures if each.device not in asleep and self.is_removed(each, device.job)
+        }:
             yield Violation(Code.STILL_USED, f"{device.name} holds {file}, which has {_described(removed)}")
         if why := self._barred_training(file, device.job):
             yield Violation(Code.STILL_TRAINED, f"{device.name} holds {file}, which {why}")
 
-    def _learning_gaps(self, device: Device, file: ModelFile | None) -> Iterator[Violation]:
+    def _learning_gaps(self, device: Device, file: ModelFile | None, wanted: set[Picture]) -> Iterator[Violation]:
         if file is None:
             yield Violation(Code.NO_LABEL, f"{device.name} has no model")
             return
         strangers = {each for each in file.pictures if device.job not in self._world.devices[each.device].jobs}
         if strangers:
             yield Violation(Code.NO_JOB, f"{device.name} of job {device.job} holds {_described(strangers)}")
-        if missing := self.wanted(device.job) - file.pictures:
+        if missing := wanted - file.pictures:
             is_of_job = any(file is each for each in self._installed[device.name, device.job])
             code = Code.NO_LABEL if is_of_job else Code.NO_JOB
             yield Violation(code, f"{device.name} holds {file}, which lacks {_described(missing)}")
@@ -258,10 +261,16 @@ class Judge:
         ]
         return any(each.kind not in ABOUT_THE_DEVICE for name in absent for each in named_in(problems, name))
 
+    def known_gap(self) -> Violation | None:
+        """Return a gap that the fleet can know of, since it concerns only devices that are online."""
+        asleep = [device.name for device in self._world.members if not device.is_online]
+        return next(self.gaps(self._world.online, asleep), None)
+
     def check_all_is_well(self) -> None:
-        """Call when the fleet has had a few minutes since the last change."""
-        if self._world.online != self._world.members:
-            return  # the fleet cannot know what the others have
-        gap = next(self.gaps(self._world.online), None)
-        if gap is not None and not any(problem.needs_attention for problem in self._world.problems()):
+        """Call when the fleet has had a few minutes since the last change. A sleeper does not explain others' gaps."""
+        gap = self.known_gap()
+        if gap is None:
+            return
+        self._world.counts["gaps that health had to name"] += 1
+        if not any(each.needs_attention and each.kind is not Kind.OFFLINE for each in self._world.problems()):
             raise Violation(Code.NOT_WELL, str(gap))

@@ -103,6 +103,7 @@ def days(world: World, count: str) -> None:
     """Days pass at once, as for a fleet that was switched off or had nothing to do."""
     world.tick(DAY_S * int(count))
     world.wait(FEW_MINUTES_S)
+    _check_health(world)
 
 
 @step(5, _always((1, 2, 3, 5)), is_change=False)

@@ -18,7 +18,7 @@ from histories.violation import Code, Violation
 from support.fleets.fleet import Clock
 
 from aggregator.api import fleet_commands
-from aggregator.health import Problem
+from aggregator.health import CHECK_EVERY_S, Problem
 from aggregator.members import liveness
 from aggregator.storage.blobs import BlobError
 from aggregator.storage.tables import MAIN
@@ -253,6 +253,8 @@ class World:
 
     def tick(self, seconds: float) -> None:
         """Move the clock, and do what the aggregators and agents do on timers."""
+        if seconds >= CHECK_EVERY_S and self.judge.known_gap():
+            self.problems()  # health measures how long a difference lasts
         self.clock.pass_(seconds)
         for aggregator in self.aggregators.values():
             liveness.expire(aggregator.fleet, self.clock.steady())
