@@ -77,7 +77,7 @@ class Sample:
 def main() -> None:
     arguments = _arguments()
     if arguments.default:
-        found = default_load.figures(arguments.agents, with_leaves=arguments.leaves, is_limited=not arguments.quick)
+        found = default_load.figures(arguments.sizes, with_leaves=arguments.leaves, is_limited=not arguments.quick)
         finish(arguments, found, ("numpy", "sqlalchemy", "paho-mqtt"))
     commit_ms = _commit_ms(scratch())
     with console.status("connecting") as status:
@@ -275,7 +275,7 @@ def _plot(samples: Sequence[Sample], path: Path) -> None:
 
 def _arguments() -> Namespace:
     parser = options(__doc__, quick="50 devices, 3 rounds, a narrow network for the cost")
-    parser.add_argument("--agents", type=int, help="virtual devices (default 1000, with --default 10000)")
+    parser.add_argument("--agents", type=int, help="virtual devices (default 1000; with --default, 1000 and 10000)")
     parser.add_argument("--default", action="store_true", help="a pretrained fleet with a solved classifier")
     parser.add_argument("--leaves", action="store_true", help="with --default: a root and leaf aggregators")
     parser.add_argument("--rounds", type=int, help="rounds (default 30)")
@@ -286,7 +286,9 @@ def _arguments() -> Namespace:
     parser.add_argument("--patience", type=float, default=7200, help="timeout of the run, in seconds")
     parser.add_argument("--keep", type=Path, metavar="FOLDER", help="copy the aggregator's folder and the ledgers here")
     arguments = parser.parse_args()
-    arguments.agents = arguments.agents or (50 if arguments.quick else 1000) * (10 if arguments.default else 1)
+    usual = 50 if arguments.quick else 1000
+    arguments.sizes = [arguments.agents] if arguments.agents else [usual, 10 * usual]
+    arguments.agents = arguments.agents or usual
     arguments.rounds = arguments.rounds or (3 if arguments.quick else ROUNDS)
     arguments.absence = arguments.absence or (5.0 if arguments.quick else 60.0)
     arguments.deadline = arguments.deadline or (5.0 if arguments.quick else 30.0)

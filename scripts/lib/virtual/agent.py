@@ -27,6 +27,7 @@ from protocol.wire.messages import (
     ModelOffer,
     Need,
     Offer,
+    Outcome,
     Receipt,
     ServerState,
     State,
@@ -92,7 +93,7 @@ class VirtualAgent:
     done: set[str] = field(default_factory=set)
     """Tasks with a receipt."""
     working: dict[str, Offer] = field(default_factory=dict)
-    """Offers whose base model is being fetched."""
+    """The offers that it works on: at most one in the background, and one other."""
 
     def __post_init__(self) -> None:
         self.key = key_of(self.name)
@@ -140,7 +141,8 @@ class VirtualAgent:
                 self.outbox[offer.task].due_s = now_s
             case Offer() as offer:
                 self.ledger.offered(self.name, offer)
-                self.working = {offer.task: offer}
+                others = {task: each for task, each in self.working.items() if each.background != offer.background}
+                self.working = others | {offer.task: offer}
             case Need() as need if need.task in self.outbox:
                 entry = self.outbox[need.task]
                 entry.due_s, entry.pause_s = now_s + 2 * REPEAT_AFTER_S, 2 * REPEAT_AFTER_S
@@ -150,6 +152,8 @@ class VirtualAgent:
                     del self.outbox[receipt.task]
                     self.done.add(receipt.task)
                     self.ledger.receipted(self.name, receipt)
+            case Receipt(outcome=Outcome.REFUSED) as receipt:
+                self.working.pop(receipt.task, None)
             case ModelOffer() as model if model.digest != self.model_digest:
                 self.model_digest = model.digest
                 yield from self._presence()

@@ -3,8 +3,9 @@
     python -m virtual.crowd PLAN.json
 
 It reads commands from standard input: `churn` makes devices come and go, and `settle` brings them all back. With
-`Plan.sums`, `relabel` changes the first device's pictures, `install` makes all run the offered model, and `fetch`
-downloads its patch and classifiers first. It exits at the end of the input. Once a second it prints its state:
+`Plan.sums`, `relabel` changes the first device's pictures, `install` makes all run the offered model, `fetch`
+downloads its patch and classifiers first, and `err` makes all find mistakes. It exits at the end of the input. Once a
+second it prints its state:
 
     {"present": 480, "owed": 12, "agents": 500, "departures": 31}
 
@@ -195,6 +196,9 @@ class Crowd:
         if command == "relabel":
             summing[0][0].send(summing[0][1].relabel())
             self._watch(summing[0][0])
+        if command == "err":
+            for _, agent in summing:
+                agent.errs = True
         if command in {"install", "fetch"}:
             self._installing, self._fetches = summing, command == "fetch"
         return bool(command)

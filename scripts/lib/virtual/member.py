@@ -173,8 +173,12 @@ class Member:
             if self.client and (topic := self.agent.topics.models(offer.precision)) not in self._broadcasts:
                 self._broadcasts.add(topic)
                 self.client.subscribe(topic, 0)
-            self._begun = {offer.task: now_s + BROADCAST_WAIT_S * offer.broadcast}
-            self._received_bytes = {offer.newest.digest: self._received_bytes.get(offer.newest.digest, 0)}
+            working = self.agent.working
+            self._begun = {task: at_s for task, at_s in self._begun.items() if task in working}
+            self._begun[offer.task] = now_s + BROADCAST_WAIT_S * offer.broadcast
+            self._ready_at_s = {task: at_s for task, at_s in self._ready_at_s.items() if task in working}
+            bases = (each.newest.digest for each in working.values())
+            self._received_bytes = {digest: self._received_bytes.get(digest, 0) for digest in bases}
 
     def _work(self, offer: Offer, now_s: float) -> None:
         if offer.task in self._ready_at_s:
@@ -182,7 +186,8 @@ class Member:
                 del self._ready_at_s[offer.task]
                 self.agent.train(offer)
         elif self._has_base(offer, now_s):
-            self._ready_at_s = {offer.task: now_s + self.rng.uniform(0, self.training_s)}
+            takes_s = 0.0 if offer.features else self.rng.uniform(0, self.training_s)
+            self._ready_at_s[offer.task] = now_s + takes_s
 
     def _has_base(self, offer: Offer, now_s: float) -> bool:
         newest = offer.newest

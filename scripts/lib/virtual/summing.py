@@ -1,8 +1,8 @@
-"""A virtual device of a default fleet: it sends feature sums and scores, and reports how well each model does."""
+"""A virtual device of a default fleet: it sends feature sums and scores, trains, and reports how well models do."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
-from functools import cache
+from functools import cache, lru_cache
 from hashlib import sha256
 from typing import Final
 
@@ -13,12 +13,15 @@ from protocol.classifier import feature_sums
 from protocol.classifier.feature_sums import FOLDS, FeatureSums
 from protocol.classifier.held_out import Score, encode_score
 from protocol.model import rungs
+from protocol.model.method import TUNE
 from protocol.wire.messages import Answers, Birth, HeldBack, Message, ModelOffer, Offer
-from virtual.agent import Outgoing, VirtualAgent
+from protocol.wire.tasks import BACKGROUND
+from virtual.agent import Outgoing, VirtualAgent, update_for
 
 CLASSES: Final = tuple(f"class {letter}" for letter in "abcdefghij")
 INPUTS: Final = 1024
 PICTURES: Final = 100
+MISTAKES: Final = 10
 KINDS: Final = 20
 """Devices share this many sets of pictures, because 10,000 different sums would take an hour to make."""
 
@@ -37,12 +40,21 @@ def sums_of(kind: int, backbone: bytes) -> bytes:
     return feature_sums.encode(sums, backbone, source_of(kind))
 
 
+@lru_cache(maxsize=2)
+def _shared_update(offer: Offer) -> bytes:
+    """The devices of a crowd send the same update, because it takes a second to make."""
+    return update_for(offer, PICTURES)
+
+
 @dataclass
 class SummingAgent(VirtualAgent):
     """It keeps an offered model in `offered` until `install` is called, so that the cost of that can be told apart."""
 
     offered: ModelOffer | None = None
     kind: int = field(init=False)
+    errs: bool = False
+    """Whether it finds mistakes in the backbone that it measured first. That makes the fleet train."""
+    _first_backbone: bytes = b""
     _rated: bytes = b""
 
     def __post_init__(self) -> None:
@@ -71,12 +83,20 @@ class SummingAgent(VirtualAgent):
         yield self._retained("birth", self.birth())
 
     def payload_for(self, offer: Offer) -> bytes:
-        if offer.held_out:  # without mistakes, so that the fleet does not begin to train
-            return encode_score(Score(PICTURES, PICTURES, PICTURES // 4, PICTURES / 4))
-        return sums_of(self.kind, offer.backbone)
+        if offer.held_out:
+            return encode_score(self._score(offer.backbone))
+        if offer.features:
+            return sums_of(self.kind, offer.backbone)
+        return _shared_update(replace(offer, task="0" * len(offer.task), nonce=bytes(len(offer.nonce)), seed=0))
+
+    def _score(self, backbone: bytes) -> Score:
+        self._first_backbone = self._first_backbone or backbone
+        mistakes = MISTAKES if self.errs and backbone == self._first_backbone else 0
+        right = PICTURES - mistakes
+        return Score(pictures=PICTURES, right=right, held_back=PICTURES // 4, merit=right / 4)
 
     def birth(self) -> Birth:
-        codecs = (*BIRTH.codecs, feature_sums.CAPABILITY, rungs.CAPABILITY)
+        codecs = (*BIRTH.codecs, feature_sums.CAPABILITY, rungs.CAPABILITY, TUNE, BACKGROUND)
         birth = replace(
             super().birth(), codecs=codecs, classes=CLASSES, class_source="folders", source=source_of(self.kind)
         )
