@@ -11,6 +11,7 @@ from aggregator import classes
 from aggregator.budgets.training_budget import DAY_S
 from aggregator.merge import MAX_UPDATES
 from aggregator.models import backbone, ladder, quantizing, versions
+from aggregator.policy import pretrained
 from aggregator.policy.reasons import LEAF, Ending
 from aggregator.policy.snapshot import PausedRound, Rung, Snapshot, Trainers, Training, Version
 from aggregator.rounds.kinds import paused_training, rungs, score, solve, tune, version_state, wanted_sums
@@ -27,7 +28,8 @@ RECENT_ROUNDS: Final = 20
 """More than one turn of all rungs and their trials."""
 
 
-def read(now: Occasion) -> Snapshot:
+def read(now: Occasion, *, trains: bool = True) -> Snapshot:
+    """Read the snapshot. Unless the policy `trains`, leave out the state of training."""
     session = now.session
     context = now.context
     released = ladder.released(session)
@@ -36,7 +38,7 @@ def read(now: Occasion) -> Snapshot:
     old_leaves = context.fleet.leaves.without_ladder(context.name) if context.fleet.leaves else []
     wanted = ladder.in_demand(session, context) if top.held_out else []
     lower = [rung for rung in wanted if rung != TOP]
-    carriers = [*released.values(), *(row for row in on_trial.values() if row.is_approved and row.held_out)]
+    carriers = filter(carries_labels, [*released.values(), *on_trial.values()])
     known = classes.known(session)
     found = Snapshot(
         rungs=[_rung(now, rung, released, on_trial, is_wanted=rung in wanted) for rung in (*lower, TOP)],
@@ -49,9 +51,15 @@ def read(now: Occasion) -> Snapshot:
         is_quantizing=quantizing.is_running(context),
         other_work_in=_other_work_in(now, {row.backbone for row in carriers}),
     )
-    if not (found.training_share and top.held_out):
+    if not (trains and found.training_share and top.held_out):
         return found
     return replace(found, paused=_paused(now), gone=wanted_sums.gone(session, context), failures=_failures(now))
+
+
+def carries_labels(row: Model) -> bool:
+    """Whether solving a version brings labels to devices: it is released, or only lacks the newest ones."""
+    trial = Version(row.version, is_approved=row.is_approved, has_classifier=bool(row.held_out))
+    return row.released or pretrained.carries_labels(trial)
 
 
 def _rung(
@@ -80,11 +88,13 @@ def _version(now: Occasion, row: Model, rival: Model | None = None) -> Version:
     if found.is_in_training:
         return found
     solved_in, is_paced = solve.last_turn(now.session, now.context, row)
+    # A large fleet is paced nearly always, and comparing sums reads every device. Only first scores ask meanwhile.
+    compares_sums = not (is_paced and found.score.pictures)
     return replace(
         found,
         has_files=solve.has_files(now.session, now.context, row),
-        has_changed=wanted_sums.has_changed(now.session, now.context, row),
-        can_ask=solve.can_ask(now, row),
+        has_changed=compares_sums and wanted_sums.has_changed(now.session, now.context, row),
+        can_ask=compares_sums and solve.can_ask(now, row),
         is_paced=is_paced,
         can_measure=score.can_measure(now, row),
         solved_in=solved_in,

@@ -45,7 +45,7 @@ def must_yield(now: Occasion, current: Round) -> bool:
         can_pause = paused_training.in_fleet(now.session, now.context, current).can_pause
         return can_pause and _plan(now, trains=False).action is not None
     base = now.session.get_one(Model, current.base_version)
-    brings_labels = current.kind == RoundCode.SOLVE and (base.released or (base.is_approved and bool(base.held_out)))
+    brings_labels = current.kind == RoundCode.SOLVE and ladder_state.carries_labels(base)
     if brings_labels or abs(now.context.fleet.clock() - current.opened_at) < TURN_S:
         return False
     action = _plan(now, trains=False).action
@@ -53,7 +53,7 @@ def must_yield(now: Occasion, current: Round) -> bool:
 
 
 def _plan(now: Occasion, *, trains: bool) -> Plan:
-    plan = next_action(ladder_state.read(now), trains=trains)
+    plan = next_action(ladder_state.read(now, trains=trains), trains=trains)
     now.context.waits = plan.waits
     for rung in plan.to_quantize:
         origin = backbone.origin(now.session)

@@ -16,7 +16,7 @@ DEFAULT_QUOTA_BYTES: Final = 1 << 30
 """Enough for about twenty concurrent full-width ResNet18 updates at fp32, or several hundred at 1 bit."""
 BURST_BYTES: Final = 16_000_000
 BURST_S: Final = 5.0
-"""Paced uploads wait while this many bytes were requested this recently. Sums arrive faster than they are checked."""
+"""A queue waits while this many bytes were requested this recently. Uploads arrive faster than they are checked."""
 SILENT_S: Final = 600.0
 """An upload whose manifest was last sent this long ago is given up. Its device starts again if it comes back."""
 MAX_FAILURES: Final = 3
@@ -27,7 +27,7 @@ MAX_FAILURES: Final = 3
 class Upload:
     """An incoming upload; `asked_s` is when its device was last asked for chunks, by the monotonic clock.
 
-    One that `waits` has not been asked yet, and is when others have finished.
+    One that `waits` has not been asked yet, and is when others of its `queue` have finished.
     """
 
     manifest: Manifest
@@ -36,6 +36,7 @@ class Upload:
     asked_s: float = -math.inf
     waits: bool = False
     announced_s: float = 0.0
+    queue: str = ""
 
     def payload(self) -> bytes | None:
         """The whole payload; None if its digest was wrong and all chunks have to be sent again.
@@ -75,14 +76,14 @@ class Uploads:
         self._open[device] = upload
         return upload
 
-    def is_crowded(self, now_s: float) -> bool:
+    def is_crowded(self, queue: str, now_s: float) -> bool:
         recent = (upload for upload in self._open.values() if now_s - upload.asked_s < BURST_S)
-        return sum(upload.manifest.payload_bytes for upload in recent) >= BURST_BYTES
+        return sum(upload.manifest.payload_bytes for upload in recent if upload.queue == queue) >= BURST_BYTES
 
-    def next_waiting(self, now_s: float) -> tuple[str, Upload] | None:
-        """Return the device and the upload that have waited longest, if there is room for it."""
-        waiting = next((each for each in self._open.items() if each[1].waits), None)
-        return None if waiting is None or self.is_crowded(now_s) else waiting
+    def next_waiting(self, queue: str, now_s: float) -> tuple[str, Upload] | None:
+        """Return the device and the upload that have waited longest in a queue, if there is room for it."""
+        waiting = next((each for each in self._open.items() if each[1].waits and each[1].queue == queue), None)
+        return None if waiting is None or self.is_crowded(queue, now_s) else waiting
 
     def of(self, device: str, task: str) -> Upload | None:
         upload = self._open.get(device)

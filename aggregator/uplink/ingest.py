@@ -21,6 +21,7 @@ from aggregator.context import FleetContext, JobContext
 from aggregator.rounds import ACCEPTING, kinds
 from aggregator.rounds.kinds.base import RoundKind
 from aggregator.storage import history, outbox
+from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, RefusalCount, Round, Task, TaskState, Update
 from aggregator.storage.uploads import Upload
 from aggregator.tasks import OPEN_TASKS, offer_of
@@ -37,7 +38,7 @@ OVERHEAD_BYTES: Final = 4096
 """The allowance beyond four bytes per value, for the header and each tensor's range or scale."""
 
 
-def on_manifest(session: Session, context: JobContext, device: str, manifest: Manifest, at_s: float) -> None:
+def on_manifest(session: JobSession, context: JobContext, device: str, manifest: Manifest, at_s: float) -> None:
     """Answer a manifest with the missing chunks, or with the verdict if there is one.
 
     Raises:
@@ -51,7 +52,7 @@ def on_manifest(session: Session, context: JobContext, device: str, manifest: Ma
     _check_energy(manifest)
     try:
         _check_size(context, kind, task, manifest)
-        if expect(session, context, device, manifest, at_s, is_paced=kind.keeps_sums):
+        if expect(session, context, device, manifest, at_s, queue=kind.name if context.job.solves else ""):
             task.state = TaskState.UPLOADING
     except RemoteProtocolError as error:
         _reject(session, context, task, manifest, error)
@@ -91,7 +92,7 @@ def _answer_again(session: Session, context: JobContext, task: Task, manifest: M
     return True
 
 
-def _require_open(session: Session, context: JobContext, task: Task) -> RoundKind:
+def _require_open(session: JobSession, context: JobContext, task: Task) -> RoundKind:
     """Return the kind of the task's round."""
     current = session.get_one(Round, task.round)
     kind = kinds.of_round(current)
@@ -127,20 +128,22 @@ def _check_size(context: JobContext, kind: RoundKind, task: Task, manifest: Mani
 
 
 def expect(
-    session: Session, context: JobContext, device: str, manifest: Manifest, at_s: float, *, is_paced: bool = False
+    session: Session, context: JobContext, device: str, manifest: Manifest, at_s: float, *, queue: str = ""
 ) -> bool:
     """Start or continue an upload, and request its missing chunks. Return False if memory is short right now.
 
     A waiting device repeats its manifest. Copies that arrived (`at_s`) before our last reply are not answered, because
     every chunk would then be sent twice. Neither are manifests whose chunks follow without a request.
+
+    Uploads of one `queue` take turns. Each kind of round has its own, so that sums do not wait for trained layers.
     """
     upload = context.uploads.begin(device, manifest)
     if upload is not None:
         upload.announced_s = at_s
+        upload.queue = queue
     if upload is not None and at_s >= upload.asked_s and not manifest.unasked:
-        upload.waits = (
-            is_paced and upload.asked_s == -math.inf and context.uploads.is_crowded(context.fleet.monotonic())
-        )
+        may_wait = bool(queue) and upload.asked_s == -math.inf
+        upload.waits = may_wait and context.uploads.is_crowded(queue, context.fleet.monotonic())
         if not upload.waits:
             _ask(session, context, device, upload)
     return upload is not None
@@ -161,7 +164,7 @@ def payload_of(session: Session, context: JobContext, device: str, upload: Uploa
         _ask(session, context, device, upload)
     else:
         context.uploads.drop(device)
-        while waiting := context.uploads.next_waiting(context.fleet.monotonic()):
+        while waiting := context.uploads.next_waiting(upload.queue, context.fleet.monotonic()):
             _ask(session, context, *waiting)
     return data
 
@@ -175,7 +178,7 @@ def _ask(session: Session, context: JobContext, device: str, upload: Upload) -> 
 # --- verdicts ---
 
 
-def finish(session: Session, context: JobContext, task: Task, upload: Upload) -> None:
+def finish(session: JobSession, context: JobContext, task: Task, upload: Upload) -> None:
     """Accept or reject a complete upload."""
     try:
         data = payload_of(session, context, task.device, upload)

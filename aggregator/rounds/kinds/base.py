@@ -282,7 +282,7 @@ class RoundKind(ABC):
     def offer_again(self, session: JobSession, context: JobContext, device: Device) -> None:  # noqa: B027
         """Resend a device's offers from closed rounds whose answers would still count."""
 
-    def still_counts(self, session: Session, job: Job, over: Round) -> bool:  # noqa: ARG002
+    def still_counts(self, session: JobSession, job: Job, over: Round) -> bool:  # noqa: ARG002
         """Whether an update for a finished round is of use."""
         return False
 

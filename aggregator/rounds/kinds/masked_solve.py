@@ -125,7 +125,7 @@ class MaskedSolve(Solve):
     def offer_again(self, session: JobSession, context: JobContext, device: Device) -> None:
         """An old offer could ask for unmasked sums."""
 
-    def still_counts(self, session: Session, job: Job, over: Round) -> bool:  # noqa: ARG002
+    def still_counts(self, session: JobSession, job: Job, over: Round) -> bool:  # noqa: ARG002
         return False
 
     def verdict(self, now: Occasion, current: Round, tally: Tally) -> RoundState | Rejection | None:

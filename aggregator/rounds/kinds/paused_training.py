@@ -18,7 +18,7 @@ from aggregator.policy.reasons import Ending
 from aggregator.rounds import planning
 from aggregator.rounds.planning import terms_of
 from aggregator.storage import columns
-from aggregator.storage.tables import FINISHED, Device, LeafSum, Model, Round, RoundCode, Task, Update
+from aggregator.storage.tables import FINISHED, Device, LeafSum, Model, Round, RoundCode, RoundState, Task, Update
 from aggregator.tasks import OPEN_TASKS, cancel
 from protocol.wire.messages import Status
 from protocol.wire.tasks import BACKGROUND
@@ -57,6 +57,14 @@ def numbers(row: Round) -> Select[int]:
 def _numbers(first: int, number: int) -> Select[int]:
     is_same = (Round.number >= first) & (columns.ROUND_FIRST == first) if first else Round.number == number
     return select(Round.number).where(IS_TUNING, is_same)
+
+
+def accepting(session: Session) -> set[int]:
+    """Return the training rounds whose updates can still be merged."""
+    current = under_way(session)
+    if current is None or current.state in {RoundState.MERGING, RoundState.VALIDATING, RoundState.COMMITTED}:
+        return set()
+    return set(session.scalars(numbers(current)))
 
 
 def progress(session: Session, row: Round) -> TrainingProgress:

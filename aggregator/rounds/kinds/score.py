@@ -11,7 +11,6 @@ from typing import Final
 
 from pydantic import TypeAdapter
 from sqlalchemy import ColumnElement, Select, select
-from sqlalchemy.orm import Session
 
 from aggregator.context import JobContext
 from aggregator.leaves.messages import RoundTerms
@@ -110,8 +109,8 @@ class Score(RoundKind):
         over = select(Round.number).where(Round.kind == RoundCode.SCORE, Round.state.in_(FINISHED))
         mark_missed(session, (Task.device == device.id) & Task.round.in_(over))
 
-    def still_counts(self, session: Session, job: Job, over: Round) -> bool:  # noqa: ARG002
-        return terms_of(over).scored in ladder.backbones(session)
+    def still_counts(self, session: JobSession, job: Job, over: Round) -> bool:  # noqa: ARG002
+        return terms_of(over).scored in session.once(ladder.backbones)
 
     def late(self, job: Job, current: Round) -> ColumnElement[bool]:  # noqa: ARG002
         return Update.round.in_(_rounds_of(terms_of(current).scored))

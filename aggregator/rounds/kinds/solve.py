@@ -195,8 +195,8 @@ class Solve(RoundKind):
         for task in session.scalars(rows.where(wanted_sums.is_open(context, session.once(ladder.backbones)))).all():
             planning.offer(session, context, task, context.job.deadline_s, awaited=False)
 
-    def still_counts(self, session: Session, job: Job, over: Round) -> bool:
-        return terms_of(over).backbone in ladder.backbones(session) and not job.helpers
+    def still_counts(self, session: JobSession, job: Job, over: Round) -> bool:
+        return terms_of(over).backbone in session.once(ladder.backbones) and not job.helpers
 
     def verdict(self, now: Occasion, current: Round, tally: Tally) -> RoundState | Rejection | None:
         if tally.is_waiting:

@@ -32,6 +32,7 @@ from aggregator.rounds.planning import Coding, Work, seed_of, terms_of
 from aggregator.rounds.steps import announced
 from aggregator.settings.downlink import Downlink
 from aggregator.settings.job import SETTLE, Job
+from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, LeafSum, Model, Round, RoundCode, RoundState, Task, Update
 from aggregator.tasks import at_work, mark_missed, mean_loss, offer_of, trains_everything
 from protocol.codec.recipe import Recipe
@@ -128,7 +129,7 @@ class Train(WeightKind):
         has_changed = is_open and not self._has_turn(context.job, current.number)
         return "the settings for calibration changed during the round" if has_changed else ""
 
-    def still_counts(self, session: Session, job: Job, over: Round) -> bool:
+    def still_counts(self, session: JobSession, job: Job, over: Round) -> bool:
         if over.state is RoundState.ABORTED or not (self.carries_over and job.max_staleness):
             return False
         return versions.current(session).version - over.base_version <= job.max_staleness

@@ -12,7 +12,6 @@ from typing import Final
 
 import numpy as np
 from sqlalchemy import ColumnElement, select
-from sqlalchemy.orm import Session
 
 from aggregator import classes, devices
 from aggregator.allocation.backends import reported
@@ -139,11 +138,8 @@ class Tune(WeightKind):
     def offer_again(self, session: JobSession, context: JobContext, device: Device) -> None:
         paused_training.offer_again(session, context, device)
 
-    def still_counts(self, session: Session, job: Job, over: Round) -> bool:  # noqa: ARG002
-        current = paused_training.under_way(session)
-        if current is None or current.state in {RoundState.MERGING, RoundState.VALIDATING, RoundState.COMMITTED}:
-            return False
-        return over.number in set(session.scalars(paused_training.numbers(current)))
+    def still_counts(self, session: JobSession, job: Job, over: Round) -> bool:  # noqa: ARG002
+        return over.number in session.once(paused_training.accepting)
 
     def late(self, job: Job, current: Round) -> ColumnElement[bool]:  # noqa: ARG002
         return Update.round.in_(paused_training.numbers(current))
