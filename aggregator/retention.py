@@ -5,11 +5,11 @@
                open tasks, and the steps to them; updates that may still be merged; the newest version of each rung,
                and those on trial; the round's candidate, and the
                optimizer's memory; the last good version after a fall in accuracy
-    the past   models with their exports, and rejected candidates, newest first: of `keep_rounds` rounds, within
+    the past   `keep_rounds` released models with their exports, and as many rejected candidates, newest first, within
                `keep_mb` together with the files in use
 
 All other files are removed. The folder itself is the list, so there is no state to lose, and files that a crash left
-without a row are removed too. Rows are kept forever, since only files are large.
+without a row are removed too. Old rows are deleted afterwards (`pruning`).
 """
 
 import logging
@@ -21,7 +21,7 @@ from enum import StrEnum
 from sqlalchemy import ColumnExpressionArgument, or_, select
 from sqlalchemy.orm import Session
 
-from aggregator import rounds
+from aggregator import pruning, rounds
 from aggregator.context import FleetContext, JobContext
 from aggregator.leaves.messages import RoundTerms
 from aggregator.models import backbone, base_models, ladder, ratings, versions
@@ -80,12 +80,18 @@ class StoredFiles:
 
 
 def tidy(context: JobContext) -> None:
-    """Remove old files, once after each round and once at startup."""
+    """Remove old files and rows, once after each round and once at startup."""
     last = rounds.newest(context)
     over = last.number if last else 0
-    if context.fleet.keep.rounds and context.tidied_after != over and (last is None or last.state in FINISHED):
-        context.tidied_after = over  # set first, so that a file that cannot be removed does not block rounds
+    if context.tidied_after == over or (last is not None and last.state not in FINISHED):
+        return
+    context.tidied_after = over  # set first, so that a file that cannot be removed does not block rounds
+    if context.fleet.keep.rounds:
         remove_old(context.fleet)
+    if context.job.solves:
+        pruning.end_overdue_tasks(context)
+        if context.fleet.keep.rounds:
+            pruning.prune(context, over)
 
 
 def remove_old(fleet: FleetContext) -> tuple[int, int]:
@@ -156,6 +162,8 @@ def in_use(session: JobSession, context: JobContext | None) -> Files:
         models += [*ladder.released(session).values(), *versions.on_trial(session)]
         tried = (backbone.features_file(session, model.backbone) for model in models if model.on_trial)
         found |= {file.digest: Kind.EXPORT for file in tried if file is not None}
+        trained = select(Round).where(Round.number.in_([model.version for model in models if not model.backbone]))
+        found |= {terms_of(row).start: Kind.MODEL for row in session.scalars(trained)}  # for the next round's steps
     memories = select(Round.memory).where(Round.number.in_({model.version for model in models}))
     found |= dict.fromkeys(session.scalars(memories), Kind.MEMORY)
     if context is not None and (fall := ratings.released_fall(session, context)):
@@ -204,7 +212,7 @@ def _with_exports(session: Session, models: Sequence[Model]) -> Iterator[tuple[f
 
 def _past(session: Session, count: int | None) -> Iterator[tuple[float, Files]]:
     """Yield the time and files of each recent version and rejected candidate."""
-    yield from _with_exports(session, _newest(session, count))
+    yield from _with_exports(session, _newest(session, count, Model.released.is_(True)))
     held_back = select(Round).where(Round.state == RoundState.ROLLED_BACK).order_by(Round.number.desc())
     for row in session.scalars(held_back.limit(count)):
         yield row.opened_at, {row.candidate: Kind.MODEL}

@@ -102,7 +102,7 @@ def device_detail(session: JobSession, fleet: FleetContext, name: str) -> device
     now = fleet.clock()
     excluded, standing = eligibility.excluded_of_all_jobs(session, fleet, [row]), _standing(session, [row])
     session.enter(row.job)
-    payload_bytes, fp32_bytes = update_bytes(session, Update.device == name)
+    payload_bytes, fp32_bytes = update_bytes(session, name)
     newest = select(Update).where(Update.device == name).order_by(Update.received_at.desc()).limit(RECEIPTS_SHOWN)
     counts = session.scalars(select(RefusalCount).where(RefusalCount.device == name))
     return view(

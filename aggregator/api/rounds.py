@@ -27,7 +27,7 @@ from aggregator.api.routing import (
 )
 from aggregator.rounds import ACCEPTING
 from aggregator.rounds.planning import terms_of
-from aggregator.storage.tables import Energy, LeafSum, Round, Task, Update
+from aggregator.storage.tables import Energy, LeafSum, PrunedUpdates, Round, Task, Update
 
 reading = reading_router()
 writing = writing_router()
@@ -99,7 +99,7 @@ class RoundAnswer(BaseModel):
 class EnergyEntry(BaseModel):
     """What a round cost one device for one purpose."""
 
-    round: int
+    round: int = Field(description="0 for the total of all rounds that were deleted")
     device: str
     purpose: str = Field(description="up, down, training, inference or idle")
     source: str = Field(description="measured or modelled")
@@ -248,11 +248,30 @@ def energy_totals(session: Session, *conditions: Any) -> list[EnergyTotal]:
     return [view(EnergyTotal, row) for row in rows]
 
 
-def update_bytes(session: Session, *conditions: Any) -> tuple[int, int]:
-    """Return the size of the matching accepted updates, as sent and as 32-bit floats."""
-    sums = select(func.sum(Update.payload_bytes), func.sum(Update.fp32_bytes)).where(*conditions, Update.accepted)
-    payload_bytes, fp32_bytes = session.execute(sums).one()
+def update_bytes(session: Session, device: str | None = None) -> tuple[int, int]:
+    """Return the size of all accepted updates, or of one device's, as sent and as 32-bit floats."""
+    sums = select(func.sum(Update.payload_bytes), func.sum(Update.fp32_bytes)).where(Update.accepted)
+    payload_bytes, fp32_bytes = session.execute(sums.where(*_only(Update, None, device))).one()
+    earlier_bytes, earlier_fp32_bytes = pruned_update_bytes(session, device)
+    return earlier_bytes + (payload_bytes or 0), earlier_fp32_bytes + (fp32_bytes or 0)
+
+
+def pruned_update_bytes(session: Session, device: str | None = None) -> tuple[int, int]:
+    """Return the part of `update_bytes` whose rounds were deleted."""
+    sums = select(func.sum(PrunedUpdates.payload_bytes), func.sum(PrunedUpdates.fp32_bytes))
+    sums = sums.where(PrunedUpdates.refusal == "")
+    payload_bytes, fp32_bytes = session.execute(sums.where(PrunedUpdates.device == device) if device else sums).one()
     return payload_bytes or 0, fp32_bytes or 0
+
+
+def update_counts(session: Session) -> Counter[str]:
+    """Count all updates by their rejection code, or as `accepted`."""
+    kept = select(Update.refusal, func.count()).group_by(Update.refusal)
+    pruned = select(PrunedUpdates.refusal, func.sum(PrunedUpdates.count)).group_by(PrunedUpdates.refusal)
+    found = Counter[str]()
+    for refusal, count in (*session.execute(kept), *session.execute(pruned)):
+        found[refusal or "accepted"] += int(count)
+    return found
 
 
 def update_views(

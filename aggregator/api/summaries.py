@@ -14,7 +14,7 @@ from aggregator import health, retention, rounds
 from aggregator.api import queries
 from aggregator.api.fleet_schemas import FilesView, PrivacyView, StatusView, StorageView, SummaryView
 from aggregator.api.models import LearningPoint, evaluation_view
-from aggregator.api.rounds import EnergyTotal, energy_totals, update_bytes
+from aggregator.api.rounds import EnergyTotal, energy_totals, pruned_update_bytes, update_bytes
 from aggregator.context import FleetContext, JobContext
 from aggregator.health import headline
 from aggregator.leaves.registry import Leaf
@@ -203,6 +203,7 @@ def learning(session: Session) -> list[LearningPoint]:
     """List evaluated exports by version, with the fleet's total traffic and energy up to each."""
     sent = _until(session, Update.round, func.sum(Update.payload_bytes), Update.accepted)
     fp32 = _until(session, Update.round, func.sum(Update.fp32_bytes), Update.accepted)
+    earlier_bytes, earlier_fp32_bytes = pruned_update_bytes(session)
     spent = _until(session, Energy.round, func.sum(Energy.energy_mj))
     rows = select(Export, Model.made_at).join(Model, Model.version == Export.version)
     order = rows.where(Export.accuracy.is_not(None)).order_by(Export.version, Export.precision)
@@ -214,8 +215,8 @@ def learning(session: Session) -> list[LearningPoint]:
             weight_bits=weight_bits(export.precision),
             accuracy=export.accuracy or 0.0,
             model_bytes=export.model_bytes,
-            update_bytes=_at(sent, export.version),
-            update_fp32_bytes=_at(fp32, export.version),
+            update_bytes=earlier_bytes + _at(sent, export.version),
+            update_fp32_bytes=earlier_fp32_bytes + _at(fp32, export.version),
             energy_mj=_at(spent, export.version),
         )
         for export, made_at in session.execute(order)

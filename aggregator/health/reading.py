@@ -35,6 +35,7 @@ from aggregator.storage.tables import (
     DeviceSums,
     LeafSum,
     Pause,
+    PrunedUpdates,
     Round,
     Task,
     TaskState,
@@ -195,7 +196,12 @@ def last_updates(session: Session, names: Collection[str]) -> dict[str, float]:
         return {}
     of_device = select(Update.received_at).where(Update.device == Device.id, Update.accepted)
     newest = of_device.order_by(Update.received_at.desc()).limit(1).scalar_subquery()  # one index lookup each
-    found = session.execute(select(Device.id, newest).where(Device.id.in_(names)))
+    pruned = select(func.max(PrunedUpdates.last_at)).where(
+        PrunedUpdates.device == Device.id, PrunedUpdates.refusal == ""
+    )
+    found = session.execute(
+        select(Device.id, func.coalesce(newest, pruned.scalar_subquery())).where(Device.id.in_(names))
+    )
     return {name: received_at for name, received_at in found if received_at is not None}
 
 

@@ -21,11 +21,11 @@ from sqlalchemy.orm import Session
 from aggregator import health
 from aggregator.api import queries
 from aggregator.api.models import model_view
-from aggregator.api.rounds import energy_totals, update_bytes
+from aggregator.api.rounds import energy_totals, update_bytes, update_counts
 from aggregator.context import FleetContext, JobContext
 from aggregator.models import deployed, evaluation, versions
 from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device, Outgoing, RefusalCount, Round, Update
+from aggregator.storage.tables import Device, Outgoing, RefusalCount, Round
 from aggregator.tasks import newest_round
 from protocol.classifier.accuracy import Accuracy
 
@@ -93,8 +93,7 @@ def _from_store(session: Session) -> Iterator[Metric]:
     rounds = select(Round.job, Round.state, func.count()).group_by(Round.job, Round.state)
     yield _series(Gauge, "bitfleet_rounds", "Rounds by job and state", ["job", "state"], session.execute(rounds))
 
-    code = case((Update.accepted, "accepted"), else_=Update.refusal).label("code")
-    judged = session.execute(select(code, func.count()).group_by("code"))
+    judged = update_counts(session).items()
     yield _series(Counter, "bitfleet_updates", "Updates by outcome: accepted, or the rejection code", ["code"], judged)
     refused = session.execute(select(RefusalCount.refusal, func.sum(RefusalCount.count)).group_by(RefusalCount.refusal))
     yield _series(Counter, "bitfleet_refused_messages", "Rejected messages, by stable code", ["code"], refused)
