@@ -89,9 +89,8 @@ def _unneeded(session: JobSession, context: JobContext, last_old: int) -> tuple[
             old_models -= {number, base}
     models = sorted(old_models)[:AT_ONCE]
     trained = set[int]()
-    for version, trained_in in session.execute(
-        select(Model.version, Model.trained_in).where(Model.version.not_in(models))
-    ):
+    staying = select(Model.version, Model.trained_in).where(Model.version.not_in(models))
+    for version, trained_in in session.execute(staying):
         old_rounds.discard(version)
         trained.update(trained_in)
     return sorted(old_rounds - _with_pauses(session, trained))[:AT_ONCE], models
@@ -116,9 +115,8 @@ def _needed_training(session: JobSession, context: JobContext) -> set[int]:
     """List the newest round of training, which may be paused, and those of each rung's last training."""
     if context.fleet.root is not None:  # only the root knows which of them the layers in use come from
         return set(session.scalars(select(Round.number).where(IS_TUNING)))
-    rows = session.execute(
-        select(Round.number, Round.state, columns.ROUND_RUNG).where(IS_TUNING).order_by(Round.number)
-    ).all()
+    tuning = select(Round.number, Round.state, columns.ROUND_RUNG).where(IS_TUNING)
+    rows = session.execute(tuning.order_by(Round.number)).all()
     merged = defaultdict[str, list[int]](list)
     for number, state, rung in rows:
         if state is RoundState.ANNOUNCED:

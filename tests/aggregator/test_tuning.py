@@ -15,6 +15,7 @@ from aggregator.policy.reasons import Ending, Why
 from aggregator.rounds.kinds import solve
 from aggregator.rounds.kinds.rungs import ROUNDS
 from aggregator.settings.mains import MAINS_J_PER_DAY
+from aggregator.storage import uploads
 from aggregator.storage.disk_space import Keep
 from aggregator.storage.tables import Model, Round, Update
 from export.calibration import synthetic
@@ -24,7 +25,7 @@ from export.weights import Weights
 from protocol.model.initial import initial_tensors
 from protocol.model.precision import FP32, Precision
 from protocol.networks import resnet18_layout
-from protocol.wire.messages import Offer
+from protocol.wire.messages import Need, Offer
 from protocol.wire.tasks import BACKGROUND
 
 BETTER = {"W8A8": (90, 94), "W4A4": (86, 92), "W1A4": (50, 90)}
@@ -231,6 +232,30 @@ def test_labels_do_not_wait_for_training_and_no_training_is_lost(open_fleet: Ope
     assert Ending.PAUSED in {row.ending for row in ladder.fleet.rows(Round)}
     tuned = {row.number for row in ladder.fleet.rows(Round) if row.kind == "tune"}
     assert all(row.merged for row in ladder.fleet.rows(Update) if row.round in tuned)
+
+
+def test_updates_are_requested_a_few_at_a_time_and_sums_do_not_wait_for_them(open_fleet: Opener, monkeypatch) -> None:
+    monkeypatch.setattr(uploads, "BURST_BYTES", 1)
+    ladder = Ladder.of(open_fleet, BETTER, "abc")
+    fleet = ladder.fleet
+    a, b, c = fleet.devices.values()
+    while not any(isinstance(each, Offer) and each.epochs for each in a.inbox):
+        for device in (a, b, c):
+            if device.has_offer:
+                ladder.answer(device)
+        fleet.run()
+    fleet.clock.pass_(solve.PACE_S)
+    for device in (a, b, c):
+        device.take(Need)  # those of the first sums
+    for device in (a, b):
+        offer = device.offer()
+        device.announce(device.manifest(offer, device.train(offer)))
+    ladder.label("c", ant=range(51))
+    fleet.run()
+    offer = c.take(Offer)[-1]
+    c.announce(c.manifest(offer, c.add_up(offer)))
+    fleet.deliver()
+    assert [device.name for device in (a, b, c) if device.take(Need)] == ["a", "c"]
 
 
 def test_an_agent_of_an_earlier_release_finishes_its_round_first(open_fleet: Opener) -> None:
