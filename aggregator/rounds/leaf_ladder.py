@@ -100,7 +100,7 @@ def report(now: Occasion, top_news: int) -> LeafLadder:
         trainers={
             name: len(tune.trainers(now, ready, parse_rung(name))) for name in map(backbone.rung_of, released.values())
         },
-        training=paused_training.progress(session, training) if training else TrainingProgress(),
+        training=paused_training.progress(session, now.context, training) if training else TrainingProgress(),
         withdrawn=sorted(ladder.withdrawn_rounds(session)),
     )
 

@@ -11,6 +11,7 @@ from aggregator.api import fleet_commands, queries
 from aggregator.config import load
 from aggregator.health import Kind
 from aggregator.models.trainable import trainable
+from aggregator.mqtt.presence import GRACE_S
 from aggregator.policy.reasons import Ending, Why
 from aggregator.rounds.kinds import solve
 from aggregator.rounds.kinds.rungs import ROUNDS
@@ -256,6 +257,28 @@ def test_updates_are_requested_a_few_at_a_time_and_sums_do_not_wait_for_them(ope
     c.announce(c.manifest(offer, c.add_up(offer)))
     fleet.deliver()
     assert [device.name for device in (a, b, c) if device.take(Need)] == ["a", "c"]
+
+
+def test_paused_training_waits_for_a_device_that_restarts(open_fleet: Opener) -> None:
+    ladder = Ladder.of(open_fleet, BETTER, "ab")
+    ladder.until_training()
+    ladder.silent.add("a")
+    ladder.step()
+    number = ladder.fleet.rows(Round)[-1].number
+
+    def merged_after(seconds: float) -> dict[str, bool]:
+        ladder.fleet.clock.pass_(seconds)
+        for _ in range(3):
+            ladder.step()
+        return {row.device: bool(row.merged) for row in ladder.fleet.rows(Update) if row.round == number}
+
+    ladder.label("b", cat=range(10))
+    assert merged_after(solve.PACE_S) == {"b": False}
+    assert ladder.fleet.rows(Round)[number - 1].ending == Ending.PAUSED
+    ladder.sleep("a")
+    ladder.fleet.run()
+    assert merged_after(GRACE_S / 2) == {"b": False}
+    assert merged_after(GRACE_S) == {"b": True}
 
 
 def test_an_agent_of_an_earlier_release_finishes_its_round_first(open_fleet: Opener) -> None:

@@ -67,23 +67,32 @@ def accepting(session: Session) -> set[int]:
     return set(session.scalars(numbers(current)))
 
 
-def progress(session: Session, row: Round) -> TrainingProgress:
-    """Count this aggregator's devices in a round of training, and the updates that leaves have submitted for it."""
+def progress(session: Session, context: JobContext, row: Round) -> TrainingProgress:
+    """Count this aggregator's devices in a round of training, and the updates that leaves have submitted for it.
+
+    A device that has just gone offline still counts as working, so that a restart does not waste its training.
+    """
     rounds = numbers(row)
     is_unmerged = Update.round.in_(rounds) & Update.accepted & Update.merged.is_(None)
     trusted = select(Device.id).where(Device.quarantined == "")
     updates = session.scalar(select(func.count()).where(is_unmerged, Update.device.in_(trusted))) or 0
     submitted = select(LeafSum.updates).where(LeafSum.round.in_(rounds), LeafSum.merged.is_(None), LeafSum.digest != "")
-    states = select(Device.status == Status.ONLINE.value, columns.CODECS.contains(f'"{BACKGROUND}"'))
+    states = select(Device.id, Device.status, columns.CODECS.contains(f'"{BACKGROUND}"'))
     training = session.execute(states.join(Task, Task.device == Device.id).where(_is_open(rounds))).all()
-    working = sum(bool(is_online) for is_online, _ in training)
+    working = sum(_is_working(context, name, status) for name, status, _ in training)
     return TrainingProgress(
         first_round=terms_of(row).first_round,
         updates=updates + sum(session.scalars(submitted)),
         working=working,
         away=len(training) - working,
-        can_pause=bool(terms_of(row).first_round) and all(goes_on for _, goes_on in training),
+        can_pause=bool(terms_of(row).first_round) and all(goes_on for _, _, goes_on in training),
     )
+
+
+def _is_working(context: JobContext, device: str, status: str) -> bool:
+    if status == Status.OFFLINE.value:
+        return context.fleet.presence.grace_left_s(device) > 0
+    return status == Status.ONLINE.value
 
 
 def _is_open(rounds: Select[int]) -> ColumnElement[bool]:
@@ -104,7 +113,7 @@ def in_fleet(session: Session, context: JobContext, row: Round) -> TrainingProgr
     silent = terms_of(row).leaves.keys() - reports.keys() - answered
     leaves = context.fleet.leaves
     is_heard = not any(leaves.is_there(name) for name in silent) if leaves else True
-    parts = [progress(session, row), *reports.values()]
+    parts = [progress(session, context, row), *reports.values()]
     return TrainingProgress(
         first_round=terms_of(row).first_round,
         updates=sum(each.updates for each in parts),
