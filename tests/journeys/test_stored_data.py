@@ -75,14 +75,14 @@ def test_a_fleet_continues_with_the_settings_that_it_had(stored: Path) -> None:
         before = settings_of(context, last_training_round(context))
         assert {offer.learning_rate for offer in offers_of(context, 1).values()} == {job.learning_rate}
         http.post("/api/v1/rounds/pause")
-        for name, budget in DEVICES.items():
+        for name in DEVICES:
             joined = ("--aggregator", service.endpoint.http, "--device", name)
-            own = ("--data", stored / f"{name}.npz", "--meter", "none", *budget)
+            own = ("--data", stored / f"{name}.npz", "--meter", "none")
             agents.enter_context(agent(stored / name, *joined, *own))
         eventually(lambda: every_device("status", "online"), "both devices", within_s=300)
         http.post("/api/v1/rounds/resume")
         eventually(lambda: every_device("model_version", job.last_round), "the last round's model", within_s=600)
-        # Fewer bits are no faster on this device. Earlier versions counted them as cheaper, and so gave it W4A8.
+        # pi-2 runs without the budget that gave it W4A8. With it, two noisy timings would decide its precision.
         before["pi-2"]["precision"] = "W8A8"
         changed = {
             "broadcast": True,  # both have one model now

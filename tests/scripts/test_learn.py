@@ -21,6 +21,7 @@ import pytest
 from bitfleet import learning
 from bitfleet.local.photo_fleet import link
 from PIL import Image
+from playwright.sync_api import expect
 from support.inputs.foreign_networks import write_network
 from support.inputs.photographs import photographs
 from support.servers.chromium import chromium
@@ -154,13 +155,18 @@ def test_a_link_signs_in_once_the_page_adds_a_job_and_the_line_joins(home: Path,
         assert httpx.post(codes, verify=False, trust_env=False).status_code == 401
         with chromium() as browser:
             page = browser.new_page(ignore_https_errors=True)
+            page.set_default_timeout(180_000)  # adding a job exports a network
             page.goto(typed(tmp_path, "open").strip())
             page.wait_for_function("window.did_handshake")
             page.get_by_role("button", name="Add job").click()
-            for name, outcome in (("Front door", "expected"), ("door", "Job door is ready")):
-                page.locator("input[name=name]").fill(name)
-                page.keyboard.press("Enter")
-                page.get_by_text(outcome).wait_for()
+            field = page.locator("input[name=name]")
+            expect(field).to_be_focused()  # the dialog moves the focus while it opens
+            field.fill("Front door")
+            field.press("Enter")
+            page.get_by_role("dialog").get_by_role("alert").get_by_text("expected").wait_for()
+            field.fill("door")
+            field.press("Enter")
+            page.get_by_text("Job door is ready").wait_for()
         assert re.search("door +door", typed(tmp_path, "job", "list"))
         assert "is a member" in typed(tmp_path, "agent", "join", *line)
         assert "stands for a join token" in typed(tmp_path, "run", *line[:2], "--token", "TOKEN", code=2)
