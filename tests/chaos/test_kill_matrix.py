@@ -9,7 +9,8 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from federation import DEVICES, Federation
+from federation import DEVICES, STRAIGHT, Federation
+from fleets.mortal import AGGREGATOR
 from support.servers.programs import needs
 
 from aggregator.storage.tables import RoundState
@@ -17,13 +18,11 @@ from edge.storage.lifecycle import Lifecycle
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(300)]
 
-STRAIGHT = ["planned", "offered", "collecting", "merging", "validating", "committed", "announced"]
 ROUNDS = 3
 LIVES = {
     "pi-0": ["joining", "idle", "downloading", "training"],
     "pi-1": ["encoding", "uploading", "await-receipt"],
 }
-"""Two devices share the states: after five crashes in ten minutes an agent would go into safe mode."""
 
 
 @pytest.fixture(scope="module")
@@ -31,9 +30,10 @@ def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> dict[int, str]:
     """The weights after each round of an undisturbed run."""
     needs("mosquitto")
     with Federation(tmp_path_factory.mktemp("undisturbed"), ROUNDS, "mosquitto") as federation:
-        federation.finish()
+        federation.populate()
+        digests = federation.finish()
         assert federation.everything_counted_once()
-        return federation.digests()
+        return digests
 
 
 def test_the_schedules_name_every_state() -> None:
@@ -50,20 +50,20 @@ def test_the_schedules_name_every_state() -> None:
 def test_the_aggregator_is_killed_in_every_state_of_a_round(tmp_path: Path, undisturbed: dict[int, str]) -> None:
     """BF-024, BF-026."""
     schedule = [f"{number}:{state}" for number in range(1, ROUNDS + 1) for state in STRAIGHT[number - 1 :: ROUNDS]]
-    with Federation(tmp_path, ROUNDS, "mosquitto", aggregator_dies_at=schedule) as federation:
-        assert federation.finish() == undisturbed[federation.rounds]
+    with Federation(tmp_path, ROUNDS, "mosquitto", {AGGREGATOR: schedule}) as federation:
+        federation.populate()
+        assert federation.finish() == undisturbed
         assert federation.everything_counted_once()
-        assert federation.aggregator.deaths == len(schedule)
+        assert federation.deaths() == {AGGREGATOR: len(schedule)}
 
 
 def test_an_agent_is_killed_in_every_state_of_its_life(tmp_path: Path, undisturbed: dict[int, str]) -> None:
     """BF-021, BF-024, BF-025: an update in the outbox is resent, an earlier one is trained again, and never both."""
-    with Federation(tmp_path, ROUNDS, "mosquitto", agents_die_at=LIVES) as federation:
-        assert federation.finish() == undisturbed[federation.rounds]
+    with Federation(tmp_path, ROUNDS, "mosquitto", LIVES) as federation:
+        federation.populate()
+        assert federation.finish() == undisturbed
         assert federation.everything_counted_once()
-        assert {name: agent.deaths for name, agent in federation.agents.items()} == {
-            name: len(states) for name, states in LIVES.items()
-        }
+        assert federation.deaths() == {name: len(states) for name, states in LIVES.items()}
 
 
 @pytest.mark.parametrize("broker", ["mosquitto", "embedded"])
@@ -74,11 +74,12 @@ def test_the_broker_is_killed_while_updates_are_collected(
     if broker == "mosquitto":
         needs("mosquitto")
     stops = ["1:collecting:stop", "3:collecting:stop"]
-    with Federation(tmp_path, ROUNDS, broker, aggregator_dies_at=stops) as federation:
+    with Federation(tmp_path, ROUNDS, broker, {AGGREGATOR: stops}) as federation:
+        federation.populate()
         for _ in stops:
             with federation.stopped() as aggregator:
                 os.kill(_broker_of(aggregator.pid), signal.SIGKILL)
-        assert federation.finish() == undisturbed[federation.rounds]
+        assert federation.finish() == undisturbed
         assert federation.everything_counted_once()
 
 
@@ -89,16 +90,16 @@ def test_the_aggregator_is_killed_while_a_round_is_extended_and_starved(
     impatient = {"deadline_s": 3.0, "extension_s": 3.0}
     dies_at = ["1:extended", "1:starved"]
     schedule = ["1:planned:stop", *dies_at]
-    with Federation(tmp_path, ROUNDS, "mosquitto", impatient, aggregator_dies_at=schedule) as federation:
-        held_up = federation.agents[DEVICES[1]].process
-        assert held_up is not None
+    with Federation(tmp_path, ROUNDS, "mosquitto", {AGGREGATOR: schedule}, impatient) as federation:
+        federation.populate()
+        held_up = federation.agents[DEVICES[1]].pid
         with federation.stopped():
-            held_up.send_signal(signal.SIGSTOP)
-        federation.until("starved")
-        held_up.send_signal(signal.SIGCONT)
-        assert federation.finish() == undisturbed[federation.rounds]
+            os.kill(held_up, signal.SIGSTOP)
+        federation.until_round(1, RoundState.STARVED)
+        os.kill(held_up, signal.SIGCONT)
+        assert federation.finish() == undisturbed
         assert federation.everything_counted_once()
-        assert federation.aggregator.deaths == len(dies_at)
+        assert federation.deaths() == {AGGREGATOR: len(dies_at)}
 
 
 def _broker_of(parent: int) -> int:

@@ -25,14 +25,16 @@ def heard(tmp_path_factory: pytest.TempPathFactory) -> tuple[list[MQTTMessage], 
     """Every message of a federation of two rounds, and what the broker retains after it."""
     needs("mosquitto")
     with Federation(tmp_path_factory.mktemp("wire"), 2, "mosquitto") as federation:
-        url = BrokerUrl.parse(federation.get("/status")["broker"])
+        url = BrokerUrl.parse(federation.api.get("/api/v1/status")["broker"])
         with MqttClient(url, "listener") as listener:
             listener.client.subscribe("#", 2)  # the broker then delivers each message with the QoS it was sent with
+            federation.populate()
             federation.finish()
             said = list(listener.received)
         with MqttClient(url, "latecomer") as latecomer:
             latecomer.subscribe("#")
-            federation.until("announced", 2)
+            latecomer.client.publish("end", b"", 1)  # arrives after all retained messages
+            federation.until(lambda: any(each.topic == "end" for each in latecomer.received), "the last message", 60)
             retained = [message for message in latecomer.received if message.retain]
     return said, retained
 

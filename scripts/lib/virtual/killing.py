@@ -1,7 +1,7 @@
 """Runs a fleet while its aggregators and database are killed at random, and the same fleet undisturbed.
 
 Everything random follows from the job's seed, and a round ends when all devices have answered, so both fleets must
-produce bit-identical models in every round.
+produce bit-identical models in every round. A default fleet's rounds depend on timing, so it is audited instead.
 """
 
 import random
@@ -17,6 +17,7 @@ from typing import Any, Final
 
 from bitfleet.local.processes import Child, configure
 from fleets import postgres
+from fleets.digit_fleet import DEVICES, DigitFleet
 from sqlalchemy import select
 
 from aggregator.mqtt.broker import open_broker
@@ -35,6 +36,8 @@ FINISHED: Final = frozenset({"announced", "aborted"})
 """States of a round that has ended."""
 FULL_START_SHARE: Final = 0.75
 """The share of restarts that wait until the service answers. After the others, it may be killed during start-up."""
+LABEL_SHARE: Final = 0.1
+"""The share of kills in a default fleet that come with a new label, which pauses its training."""
 
 
 @dataclass
@@ -150,6 +153,46 @@ def killed_with_leaves(folder: Path, count: int, devices: int, kills: Kills) -> 
         states = kills.inflict(kill, partial(newest_version, root))
         _finish(root, leaves, newest_version(root) + 1, 180)
     return _outcome(root, leaves, states, began_s)
+
+
+@dataclass
+class Learned:
+    """The result of default fleets: the kills by process, and what was lost or counted twice in each fleet."""
+
+    killed: Counter[str]
+    faults: list[list[str]]
+
+
+def killed_default(folder: Path, kills: Kills) -> Learned:
+    """Kill the aggregator and real agents of one default fleet after another, each until it has a trained version."""
+    rng = random.Random(kills.seed)
+    learned = Learned(Counter(), [])
+    while learned.killed.total() < kills.count:
+        with DigitFleet(folder / str(len(learned.faults)), {}) as fleet:
+            fleet.populate()
+            _disturb(fleet, rng, kills, kills.count - learned.killed.total())
+            fleet.until(fleet.is_done, "the devices run a trained version", kills.within_s)
+            learned.killed.update(fleet.deaths())
+            learned.faults.append(list(fleet.faults()))
+        kills.report(learned.killed.total(), len(learned.faults))
+    return learned
+
+
+def _disturb(fleet: DigitFleet, rng: random.Random, kills: Kills, most: int) -> None:
+    for _ in range(most):
+        kill_at_s = time.monotonic() + rng.expovariate(1 / kills.mean_life_s)
+        fleet.until(partial(_has_passed, kill_at_s), "the next kill", every_s=0.05)
+        if fleet.is_done():
+            return
+        if rng.random() < LABEL_SHARE:
+            fleet.label(rng.choice(DEVICES))
+        victim = rng.choice(list(fleet.mortals.values()))
+        victim.kill()
+        victim.check()
+
+
+def _has_passed(at_s: float) -> bool:
+    return time.monotonic() >= at_s
 
 
 @contextmanager
