@@ -61,6 +61,9 @@ class Spending:
     def total_mj(self) -> float:
         return self.idle_mj + self.measured_idle_mj + self.above_idle_mj
 
+    def __bool__(self) -> bool:
+        return any(self.amounts)
+
     def __add__(self, other: Self) -> Self:
         return type(self)(*(mine + theirs for mine, theirs in zip(self.amounts, other.amounts, strict=True)))
 
