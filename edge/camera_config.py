@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, Final, Self
 from urllib.parse import quote, unquote, urlsplit
 
-from edge.setting_checks import Checks, ConfigError, checked, flag, integer, real
+from edge.setting_checks import Checks, ConfigError, checked, flag, integer, real, words
 from protocol.classifier.class_names import quoted, simplified
 from protocol.cli.text import printable
 from protocol.cli.urls import ESCAPES, PIN, broker_parts, split, without_pin
@@ -256,12 +256,6 @@ def _post(value: Any) -> str:
     return str(value)
 
 
-def _words(value: Any) -> tuple[str, ...]:
-    if not isinstance(value, list | tuple) or not all(isinstance(word, str) and "\0" not in word for word in value):
-        raise ValueError('expected a list of strings, like ["one", "two"]')
-    return tuple(value)
-
-
 def _rules(value: Any) -> tuple[Rule, ...]:
     if not isinstance(value, list | tuple):
         raise ValueError("expected tables that start with [[camera.when]]")  # noqa: TRY004 (as above)
@@ -275,13 +269,13 @@ _RULE_CHECKS: Final[Checks] = {
     "seen": _text,
     "region": _text,
     "for_s": real(0, 86_400, "s"),
-    "run": _words,
+    "run": words,
     "post": _post,
     "picture": flag,
 }
 _SOURCE_CHECKS: Final[Checks] = {
     "source": _source,
-    "command": _words,
+    "command": words,
     "frames": _text,
     "every_s": real(0.01, 3600, "s"),
     "rotate": _rotation,
@@ -302,6 +296,6 @@ _CHECKS: Final[Checks] = {
     "page_host": lambda value: str(ip_address(_text(value))),
     "page_port": integer(0, 65_535, "(0 picks a free port)"),
     "page_tls": _switch,
-    "page_names": lambda value: tuple(map(_matching(r"[\w.-]+", "host names"), _words(value))),
+    "page_names": lambda value: tuple(map(_matching(r"[\w.-]+", "host names"), words(value))),
     "page_key_sha256": _matching("([0-9a-f]{64})?", "64 hexadecimal digits"),
 }

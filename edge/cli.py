@@ -69,22 +69,38 @@ def _run_command(arguments: list[str]) -> None:
     """Run a command. The service avoids importing typer, which would use 6 MB for as long as it runs."""
     match arguments:
         case ["run", "--config", file] if VARIABLES.isdisjoint(os.environ):
-            from edge.daemon.service import serve, settings_of
+            from edge.daemon.service import serve
+            from edge.settings import settings_of
 
             serve(settings_of(Path(file)))
+        case ["run", "--config", file, "--once"] if VARIABLES.isdisjoint(os.environ):
+            from edge.commands.wake import wake
+            from edge.settings import settings_of
+
+            wake(settings_of(Path(file)))
         case ["infer", *options]:
             with importing():
-                from typer import Typer
-
                 from edge.commands.infer import infer
 
-            alone = Typer(add_completion=False, pretty_exceptions_enable=False)
-            alone.command(context_settings={"help_option_names": ["-h", "--help"]})(infer)
-            alone(options, prog_name="bitfleet-edge infer")
+            _run_alone(infer, options)
+        case ["camera", *options]:
+            with importing():
+                from edge.commands.camera import camera
+
+            _run_alone(camera, options)
         case _:
             from edge.commands.app import app
 
             app(prog_name="bitfleet-edge")
+
+
+def _run_alone(command: Callable[..., None], options: list[str]) -> None:
+    """Run a command without importing the others."""
+    from typer import Typer
+
+    alone = Typer(add_completion=False, pretty_exceptions_enable=False)
+    alone.command(context_settings={"help_option_names": ["-h", "--help"]})(command)
+    alone(options, prog_name=f"bitfleet-edge {command.__name__}")
 
 
 def _show_problem(error: Exception) -> int:

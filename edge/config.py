@@ -14,7 +14,7 @@ from typing import Any, Final, Self
 from urllib.parse import urlsplit
 
 from edge.camera_config import CameraConfig
-from edge.setting_checks import Checks, checked, flag, integer, real
+from edge.setting_checks import Checks, checked, flag, integer, real, words
 from edge.setting_checks import ConfigError as ConfigError  # noqa: PLC0414 (callers import it from here)
 from edge.setting_checks import unknown as unknown  # noqa: PLC0414
 from edge.storage.files import CAMERA_PICTURES, FORMAT, state_format
@@ -97,6 +97,13 @@ class Config:
     personal: bool = False
     camera: CameraConfig | None = None
     provider: str = AUTO
+    sleep_s: float = 0.0
+    sync_s: float = 3600.0
+    sleep_command: tuple[str, ...] = ()
+    wake_j: float = 0.0
+    battery: str = AUTO
+    battery_command: tuple[str, ...] = ()
+    metered_mb_per_month: float = 0.0
 
     @property
     def token_path(self) -> Path:
@@ -198,6 +205,13 @@ def _provider(value: Any) -> str:
     return str(value)
 
 
+def _battery(value: Any) -> str:
+    found = re.fullmatch(r"\w[\w.:-]*|nut://(?:[\w.-]{1,63}|\[[\w:]+\])(?::(\d{1,5}))?/[\w.-]+", str(value), re.ASCII)
+    if not isinstance(value, str) or found is None or int(found[1] or 0) > 65_535:
+        raise ValueError("expected auto, none, a name in /sys/class/power_supply, or nut://HOST/NAME")
+    return value
+
+
 def _meter(value: Any) -> str:
     from edge.meters.choose import parse_meter  # noqa: PLC0415 (slow to import, and `infer` needs no meter)
 
@@ -233,5 +247,12 @@ _CHECKS: Final[Checks] = {
     "personal": flag,
     "camera": CameraConfig.parse,
     "provider": _provider,
+    "sleep_s": lambda value: real(0 if value == 0 else 30, 86_400, "s, or 0 to stay on")(value),
+    "sync_s": real(0, 7 * 86_400, "s"),
+    "sleep_command": words,
+    "wake_j": real(0, 1e6, "J"),
+    "battery": _battery,
+    "battery_command": words,
+    "metered_mb_per_month": real(0, 1e9, "MB"),
 }
 assert set(_CHECKS) == {item.name for item in fields(Config)}

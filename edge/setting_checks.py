@@ -63,3 +63,9 @@ def integer(low: int, high: int, unit: str) -> Callable[[Any], int]:
         return value
 
     return check
+
+
+def words(value: Any) -> tuple[str, ...]:
+    if not isinstance(value, list | tuple) or not all(isinstance(word, str) and "\0" not in word for word in value):
+        raise ValueError('expected a list of strings, like ["one", "two"]')
+    return tuple(value)

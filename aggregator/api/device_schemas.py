@@ -33,6 +33,9 @@ class Standing(BaseModel):
     """The health fields that all device lists share."""
 
     offline_since: float = Field(default=0.0, description="0 while it is online, or was never connected")
+    back_at: float = Field(
+        default=0.0, description="when it should connect again; 0 unless it sleeps and is not overdue"
+    )
     last_update_at: float = Field(default=0.0, description="when its last update was accepted; 0 if none was")
     versions_behind: int = Field(default=0, description="how many versions it lags behind its job's newest model")
     error: str = Field(default="", description="the last error that it reported; empty if none")

@@ -19,7 +19,7 @@ from aggregator.budgets.training_budget import DAY_S
 from aggregator.class_lists import ClassList
 from aggregator.context import FleetContext, JobContext
 from aggregator.health.reading import last_updates
-from aggregator.members import rollout
+from aggregator.members import liveness, rollout
 from aggregator.models import versions
 from aggregator.rounds import eligibility, kinds
 from aggregator.rounds.kinds import collected_sums, masked_solve, tune
@@ -89,7 +89,7 @@ def device_views(
     """Devices that match a filter, ordered by some columns and then by name."""
     page = page_of(session, Device, _conditions(only), [*by, Device.id], window, newest_first=descending)
     excluded = eligibility.excluded_of_all_jobs(session, fleet, page.rows)
-    standing = _standing(session, page.rows)
+    standing = _standing(session, page.rows, fleet.clock())
     return page.map(
         lambda row: view(device_schemas.DeviceView, row, **_device(fleet, row, excluded), **standing[row.id])
     )
@@ -100,7 +100,10 @@ def device_detail(session: JobSession, fleet: FleetContext, name: str) -> device
     if row is None:
         return None
     now = fleet.clock()
-    excluded, standing = eligibility.excluded_of_all_jobs(session, fleet, [row]), _standing(session, [row])
+    excluded, standing = (
+        eligibility.excluded_of_all_jobs(session, fleet, [row]),
+        _standing(session, [row], fleet.clock()),
+    )
     session.enter(row.job)
     payload_bytes, fp32_bytes = update_bytes(session, name)
     newest = select(Update).where(Update.device == name).order_by(Update.received_at.desc()).limit(RECEIPTS_SHOWN)
@@ -212,7 +215,7 @@ def live(session: JobSession, context: JobContext) -> list[device_schemas.Live]:
     mine = select(Device).where(Device.job == context.name, ~Device.revoked).order_by(Device.id)
     rows = session.scalars(mine.options(*map(defer, (Device.decision, Device.stamps, Device.public_key)))).all()
     excluded = eligibility.excluded_of_all_jobs(session, context.fleet, rows)
-    standing = _standing(session, rows)
+    standing = _standing(session, rows, context.fleet.clock())
     return [
         view(
             device_schemas.Live,
@@ -241,7 +244,7 @@ def newest_version(session: Session) -> int:
     return session.scalar(select(func.max(Model.version)).where(Model.of_job(session), Model.released)) or 0
 
 
-def _standing(session: JobSession, rows: Sequence[Device]) -> dict[str, dict[str, Any]]:
+def _standing(session: JobSession, rows: Sequence[Device], now: float) -> dict[str, dict[str, Any]]:
     """The fields of `Standing`, by device."""
     before = session.job
     session.enter(None)
@@ -255,6 +258,7 @@ def _standing(session: JobSession, rows: Sequence[Device]) -> dict[str, dict[str
         version = newest.get((row.job, row.precision)) or newest.get((row.job, ""), 0)
         found[row.id] = {
             "offline_since": row.seen_at if row.status == Status.OFFLINE else 0.0,
+            "back_at": liveness.back_at(row.status, row.seen_at, row.info_or_blank.sync_s, now),
             "last_update_at": updates.get(row.id, 0.0),
             "versions_behind": max(0, version - row.report.model_version),
             "error": error,

@@ -58,6 +58,8 @@ def size(count: int) -> str:
 
 def presence(device: Json) -> str:
     """Format a device's status, including how long it has been offline."""
+    if back_at := device.get("back_at"):
+        return f"sleeping, back in {span(back_at - time.time())}" if back_at > time.time() else "sleeping, late"
     since = device.get("offline_since")
     return f"{device['status']} for {span(time.time() - since)}" if since else str(device["status"])
 

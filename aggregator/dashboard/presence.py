@@ -1,5 +1,6 @@
 """Shows a device's name with its state, and how long it has been offline."""
 
+import time
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
@@ -7,6 +8,8 @@ from typing import Any, Final
 from sqlalchemy import select
 
 from aggregator.dashboard.parts import badge, box, link, say, when
+from aggregator.members.liveness import back_at
+from aggregator.storage.columns import SYNC_S
 from aggregator.storage.records import DeviceReport
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device
@@ -22,18 +25,27 @@ class Presence:
     revoked: bool = False
     quarantined: str = ""
     display_name: str = ""
+    sync_s: float = 0.0
 
     @property
     def is_online(self) -> bool:
         return self.status == Status.ONLINE and not self.revoked
 
 
-COLUMNS: Final = (Device.status, Device.seen_at, Device.revoked, Device.quarantined, Device.display_name)
+COLUMNS: Final = (
+    Device.status,
+    Device.seen_at,
+    Device.revoked,
+    Device.quarantined,
+    Device.display_name,
+    SYNC_S.label("sync_s"),
+)
 
 
 def presence_of(row: Any) -> Presence:
     """Convert a device, or a row that has `COLUMNS`."""
-    return Presence(row.status, row.seen_at, row.revoked, row.quarantined, row.display_name)
+    sync_s = row.info_or_blank.sync_s if isinstance(row, Device) else row.sync_s
+    return Presence(row.status, row.seen_at, row.revoked, row.quarantined, row.display_name, sync_s)
 
 
 def presences(session: JobSession, names: Iterable[str]) -> Mapping[str, Presence]:
@@ -54,6 +66,8 @@ def show_presence(device: Presence) -> None:
         badge("quarantined")
     elif device.status != Status.OFFLINE:
         badge(device.status, device.status.replace("-", " "))
+    elif back_at(device.status, device.seen_at, device.sync_s, time.time()):
+        badge(Status.SLEEPING.value)
     elif device.seen_at:
         with box("badge", "span"), box(tag="span"):
             say("offline for ")

@@ -160,6 +160,7 @@ class FleetFacts:
         without_clock: connected devices that have not reported their time yet; counted only if a clock is wrong.
         is_settling: whether devices may still be reconnecting after a restart.
         rival: why another aggregator seems to use this fleet's name; empty if none does.
+        asleep: the job of each device that is offline as announced. They count as online, as last reported.
     """
 
     now: float
@@ -178,3 +179,4 @@ class FleetFacts:
     broker_is_down: bool = False
     rival: str = ""
     has_kernels: bool = True
+    asleep: Mapping[str, str] = field(default_factory=dict)

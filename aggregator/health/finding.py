@@ -113,7 +113,8 @@ def _missing_helpers(_: FleetFacts, job: JobFacts) -> Iterator[Problem]:
 def _starved(known: FleetFacts, job: JobFacts) -> Iterator[Problem]:
     """A round still lacks updates after its first attempt, whatever the state of the retry."""
     current = job.round
-    if current is None or current.accepted >= current.needed:
+    asleep = sum(each == job.name for each in known.asleep.values())
+    if current is None or current.accepted + asleep >= current.needed:
         return
     if current.state == RoundState.STARVED or (current.state in ACCEPTING and known.now > current.due_at):
         yield Problem(
@@ -269,7 +270,12 @@ class _Trouble:
     until: float = 0.0
 
 
-_FAULTS: Final = {"pictures": Kind.NO_PICTURES, "meter": Kind.METER, "kernels": Kind.NO_KERNELS}
+_FAULTS: Final = {
+    "pictures": Kind.NO_PICTURES,
+    "meter": Kind.METER,
+    "kernels": Kind.NO_KERNELS,
+    "battery": Kind.THROTTLED,
+}
 """Keyed by `Fault.part`."""
 _CAMERA: Final = "camera"
 _SIGNS: Final = {
@@ -354,6 +360,8 @@ def _troubles_of_group(group: GroupFacts, newest: str) -> Iterator[_Trouble]:
 def _troubles_of_work(device: DeviceFacts, now: float) -> Iterator[_Trouble]:
     """Yield the main reason why a device does not take part in rounds."""
     declined = "" if device.declined.partition(":")[0] in _HARMLESS else device.declined
+    if device.declined.startswith(DeclineReason.THROTTLED) and any(each.part == "battery" for each in device.faults):
+        declined = ""  # the fault says so
     faults = [fault.reason for fault in device.faults]
     is_over = device.error_at < max(device.delivered_at, now - DAY_S)
     if device.status == Status.THROTTLED:

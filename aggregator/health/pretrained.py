@@ -24,6 +24,7 @@ def waiting_work(known: FleetFacts, job: JobFacts) -> Iterator[Problem]:
     if known.is_settling or job.paused or job.is_off_hours or job.has_ended:
         return
     for wait in job.waits:
-        if wait.why in _WAITS:
+        waits_for_sleepers = wait.names and all(name in known.asleep for name in wait.names)
+        if wait.why in _WAITS and not waits_for_sleepers:
             severity, remedy = _WAITS[wait.why]
             yield Problem(Kind.WORK_WAITS, severity, str(wait).removesuffix("."), remedy, devices=wait.devices)

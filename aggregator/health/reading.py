@@ -17,7 +17,7 @@ from aggregator.budgets import training_budget
 from aggregator.budgets.training_budget import DAY_S
 from aggregator.context import FleetContext, JobContext
 from aggregator.health.facts import CLOCK_OFF_S, DeviceFacts, FleetFacts, GroupFacts, JobFacts, LeafFacts, RoundFacts
-from aggregator.members import rollout
+from aggregator.members import liveness, rollout
 from aggregator.merge import kernel
 from aggregator.models import versions
 from aggregator.rounds import eligibility, planning
@@ -62,10 +62,11 @@ def read(session: JobSession, fleet: FleetContext) -> FleetFacts:
     session.enter(None)
     waiting = select(Applicant.device, Applicant.asked_at).where(~Applicant.rejected).order_by(Applicant.asked_at)
     found, members = _devices(session, fleet, now), _members(session)
+    asleep = select(Device.id, Device.job).where(~Device.revoked, liveness.are_asleep(now))
     facts = FleetFacts(
         now=now,
         devices=tuple(found),
-        groups=(*_offline(session), *_by_version(found)),
+        groups=(*_offline(session, now), *_by_version(found)),
         applicants=dict(session.execute(waiting).all()),
         disk=fleet.space.complaint,
         rollouts={bundle.version: bundle.stopped for bundle in rollout.newest(session).values() if bundle.stopped},
@@ -78,6 +79,7 @@ def read(session: JobSession, fleet: FleetContext) -> FleetFacts:
         broker_is_down=fleet.broker_is_down(),
         rival=fleet.rival.warning,
         has_kernels="native" in kernel.available(),
+        asleep=dict(session.execute(asleep).all()),
         jobs=tuple(_job(session, context, members[name]) for name, context in fleet.jobs.items()),
     )
     session.enter(before)
@@ -102,13 +104,13 @@ def _without_clock(session: Session, found: Iterable[DeviceFacts]) -> int:
     return session.scalar(connected.where(columns.CLOCK_AHEAD_S.is_(None))) or 0
 
 
-def _offline(session: Session) -> Iterator[GroupFacts]:
+def _offline(session: Session, now: float) -> Iterator[GroupFacts]:
     """Group offline devices by job, by whether they ever connected, by quarantine, and by having a camera."""
     connected = Device.session >= 0
     since = case((connected, Device.seen_at), else_=Device.joined_at)
     kind = (Device.job, connected, Device.quarantined != "", columns.HAS_CAMERA)
     offline = select(func.aggregate_strings(Device.id, ","), *kind, func.min(since)).where(
-        ~Device.revoked, Device.status == Status.OFFLINE.value
+        ~Device.revoked, Device.status == Status.OFFLINE.value, ~liveness.are_asleep(now)
     )
     for names, job, was_connected, quarantined, camera, first in session.execute(offline.group_by(*kind)):
         group = GroupFacts(tuple(names.split(",")), job, connected=was_connected, quarantined=quarantined, since=first)
@@ -130,10 +132,11 @@ def _devices(session: Session, fleet: FleetContext, now: float) -> list[DeviceFa
     certificates = _ending_certificates(session, now) if fleet.keyring else {}
     refused = {name: why for context in fleet.jobs.values() for name, why in _refused(session, context).items()}
     limits, contradicting = training_budget.set_by_operators(session), _contradicting(session)
+    status = case((liveness.are_asleep(now), Status.ONLINE.value), else_=Device.status)
     selected = select(
         Device.id,
         Device.job,
-        Device.status,
+        status,
         Device.quarantined,
         Device.quarantined_at,
         Device.quarantined_until,
@@ -151,7 +154,7 @@ def _devices(session: Session, fleet: FleetContext, now: float) -> list[DeviceFa
         columns.VERSION,
     )
     suspect = or_(
-        Device.status != Status.ONLINE.value,
+        status != Status.ONLINE.value,
         Device.quarantined != "",
         devices.rests(Device.retry_at, now),
         devices.rests(Device.train_retry_at, now),
@@ -166,7 +169,7 @@ def _devices(session: Session, fleet: FleetContext, now: float) -> list[DeviceFa
         ~(columns.VERSION + ".").startswith(f"{release_of(installed_version())}."),
         Device.id.in_({*certificates, *refused, *limits, *contradicting}),
     )
-    told_in_groups = (Device.status == Status.OFFLINE.value) & (Device.quarantined == "")
+    told_in_groups = (status == Status.OFFLINE.value) & (Device.quarantined == "")
     rows = [_facts(row) for row in session.execute(selected.where(~Device.revoked, ~told_in_groups, suspect))]
     found: dict[str, Mapping[str, Any]] = {
         "declined": declined(session, [row.name for row in rows if devices.rests(row.retry_at, now)]),

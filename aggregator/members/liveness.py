@@ -1,19 +1,37 @@
 """Keep each device's stored status accurate: online means recently heard from (`aggregator.mqtt.presence`)."""
 
-from typing import Final
+from typing import Any, Final
 
-from sqlalchemy import select, update
+from sqlalchemy import ColumnElement, select, update
 
 from aggregator import devices
 from aggregator.context import FleetContext
 from aggregator.devices import telemetry_interval_s
+from aggregator.storage import columns
 from aggregator.storage.tables import Device
 from protocol.wire.messages import Birth, Message, State, Status, Telemetry
 
 EXPIRE_BATCH: Final = 1000
 """The number of devices marked offline per transaction."""
+LATE_S: Final = 300.0
+"""How late a sleeping device may be after it has missed one connection: time to boot, and to find its network."""
 _RESTING: Final = frozenset({Status.SLEEPING, Status.THROTTLED, Status.SAFE_MODE})
 """The statuses that also occur as `lifecycle` in telemetry."""
+
+
+def _is_expected(seen_at: Any, sync_s: Any, now: float) -> Any:
+    return (sync_s > 0) & (seen_at + 2 * sync_s + LATE_S > now)
+
+
+def are_asleep(now: float) -> ColumnElement[bool]:
+    """SQL condition: the device is offline as it has announced, and is not overdue (BF-220)."""
+    is_expected: ColumnElement[bool] = _is_expected(Device.seen_at, columns.SYNC_S, now)
+    return (Device.status == Status.OFFLINE.value) & is_expected
+
+
+def back_at(status: str, seen_at: float, sync_s: float, now: float) -> float:
+    """Return when a device that `are_asleep` should connect again, and 0 for any other."""
+    return seen_at + sync_s if status == Status.OFFLINE and _is_expected(seen_at, sync_s, now) else 0.0
 
 
 def start(fleet: FleetContext, *, own_broker: bool) -> None:

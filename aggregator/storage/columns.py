@@ -49,6 +49,7 @@ HAS_FAULTS: Final[Condition] = Device.birth["faults", 0].as_string().is_not(None
 RATED: Final = _text(Device.birth["rated"])
 ANSWERS: Final[Lists] = Device.birth["answers"].as_json()
 HELD_BACK: Final = _text(Device.birth["held_back"])
+SYNC_S: Final[ColumnElement[float]] = func.coalesce(Device.birth["sync_s"].as_float(), 0.0)
 GROUPS: Final = _count(Device.birth["groups"])
 
 # Device.telemetry

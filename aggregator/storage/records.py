@@ -108,6 +108,7 @@ _IRRELEVANT_TO_CHOICE: Final = frozenset(
         "answers",
         "held_back",
         "groups",
+        "sync_s",
     }
 )
 
@@ -154,6 +155,8 @@ class DeviceInfo(Record):
     held_back: str = ""
     groups: int = 0
     backends: Sequence[Backend] = _list_of(_backend)
+    sync_s: float = 0.0
+    budget_share: float = 1.0
     backend: str = ""
 
     @classmethod

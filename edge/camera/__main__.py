@@ -7,9 +7,11 @@ import signal
 import sys
 import threading
 import time
+from collections.abc import Mapping
 from contextlib import ExitStack, closing, suppress
 from functools import partial
 from pathlib import Path
+from typing import Any, Final
 
 from edge.camera import status
 from edge.camera.camera import Camera
@@ -18,8 +20,8 @@ from edge.camera.launch import SETTINGS
 from edge.camera.learning import Learner
 from edge.camera.library import Library
 from edge.camera.outputs.states import State
+from edge.camera.page.address import address_of, host_name
 from edge.camera.page.keys import Keys
-from edge.camera.page.server import serving
 from edge.camera.reporting import StatusReporter
 from edge.camera.sources.pi import with_view
 from edge.camera_config import CameraConfig
@@ -33,14 +35,21 @@ from protocol.cli.text import OneLine, printable
 
 log = logging.getLogger(__name__)
 
+_SIGNALS: Final = signal.SIGTERM, signal.SIGINT
+
 
 def main() -> None:
+    start(json.loads(os.environ.pop(SETTINGS)))
+
+
+def start(given: Mapping[str, Any]) -> bool:
+    """Run the camera until a signal comes, or once if `given` has `sleep_s`. Returns whether all sources worked."""
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(OneLine("%(asctime)s %(levelname)s %(message)s"))
     logging.basicConfig(level=logging.INFO, handlers=[handler])
-    given = json.loads(os.environ.pop(SETTINGS))
     state_dir, model = Path(given["state_dir"]), Path(given["model"]) if given["model"] else None
     config = CameraConfig.parse(given["camera"])
+    sleep_s = given.get("sleep_s", 0.0)
     try:
         with exclusive_lock(state_dir / CAMERA_FOLDER / "lock"), ExitStack() as stack:
             library, folder = Library(Path(given["data"]), config.keep_bytes), state_dir / CAMERA_FOLDER
@@ -48,12 +57,16 @@ def main() -> None:
             learner = Learner(library, state_dir, model, given["threads"], is_alone)
             account = stack.enter_context(ProcessAccount(Account(state_dir), learner.timesheet))
             choices = Choices(folder / "choices.json", with_view(config, folder, library.folder))
-            with closing(Camera(given["device"], given["fleet"], folder, learner, choices)) as camera:
+            with closing(Camera(given["device"], given["fleet"], folder, learner, choices, sleep_s)) as camera:
+                if sleep_s:
+                    return _answer_once(camera, state_dir)
+                camera.saves_energy = given.get("saves_energy", False)
                 _run(camera, state_dir, account)
     except AlreadyRunning:
         sys.exit(f"error: {state_dir}: another camera is running here; stop it, or add this one on its page")
     except (DataError, OSError) as error:
         sys.exit(f"error: {printable(describe(error) if isinstance(error, OSError) else str(error))}")
+    return True
 
 
 def _is_alone(state_dir: Path) -> bool:
@@ -61,9 +74,10 @@ def _is_alone(state_dir: Path) -> bool:
 
 
 def _run(camera: Camera, state_dir: Path, account: ProcessAccount) -> None:
-    stopping, folder = threading.Event(), state_dir / CAMERA_FOLDER
-    for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, lambda *_: stopping.set())
+    from edge.camera.page.server import serving  # noqa: PLC0415 (a wake has no page)
+
+    stopping = _on_signal()
+    folder = state_dir / CAMERA_FOLDER
     with serving(camera, Keys(folder, camera.choices.config.page_key_sha256), folder) as address:
         log.info("the page is at %s; 'bitfleet-edge open' prints a link with a key", address)
         reporter = StatusReporter(state_dir, address)
@@ -74,6 +88,28 @@ def _run(camera: Camera, state_dir: Path, account: ProcessAccount) -> None:
 
         camera.run(stopping, _print_state, on_tick)
     status.clear(state_dir)
+
+
+def _answer_once(camera: Camera, state_dir: Path) -> bool:
+    """Answer, and leave the status for the agent. A signal also cancels the rest of the wake."""
+    stopping = _on_signal()
+    camera.answer_once(stopping, _print_state)
+    if stopping.is_set():
+        sys.exit()
+    for number in _SIGNALS:
+        signal.signal(number, signal.SIG_DFL)
+    for problem in camera.problems:
+        log.warning("%s", problem)
+    page = address_of(camera.choices.config, host_name())
+    status.write(state_dir, status.Status(page, len(camera.learner.library.waiting()), problem=camera.fault))
+    return all(view.frame is not None for view in camera.views.values())
+
+
+def _on_signal() -> threading.Event:
+    stopping = threading.Event()
+    for number in _SIGNALS:
+        signal.signal(number, lambda *_: stopping.set())
+    return stopping
 
 
 def _print_state(state: State) -> None:

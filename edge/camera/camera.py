@@ -13,20 +13,29 @@ from typing import Any, Final, TypeVar
 from edge.camera.choices import Choices
 from edge.camera.learning import Learner
 from edge.camera.library import NoSpace
+from edge.camera.network import FETCHING
 from edge.camera.outputs.actions import Action, why_never
 from edge.camera.outputs.brokers import Brokers
 from edge.camera.outputs.states import State, Subject, advanced
 from edge.camera.pace import Pace
+from edge.camera.sources.frames import FIRST_FRAME_S
 from edge.camera.view import View
 from edge.camera.visits import Visits
 from edge.camera_config import Box
 from edge.machine.waiting import Watchdog
+from edge.storage.files import VISITED_FILE
 from protocol.classifier.confidence import UNKNOWN
 
 TICK_S: Final = 0.25
 """The longest wait for frames, and the longest time spent learning before the next ones."""
 DONE_WITHIN_S: Final = 30.0
 EXPIRE_EVERY_S: Final = 600.0
+DOZE_S: Final = 8
+"""The longest pause of the whole loop while all sources are closed. Home Assistant's states are then still repeated."""
+IN_USE_S: Final = 60.0
+"""How long the page counts as in use after a request."""
+OUTPUTS_S: Final = 35.0
+"""How long `answer_once` waits for brokers, web hooks and commands."""
 
 Result = TypeVar("Result")
 
@@ -37,11 +46,21 @@ class Camera:
     Attributes:
         views: each camera, by name.
         states: the state of each region, by name.
+        saves_energy: whether to look less often at still scenes while nobody uses the page.
+
+    Args:
+        sleep_s: for `answer_once`, the longest time until the next wake; 0 for `run`.
     """
 
-    def __init__(self, device: str, fleet: str, folder: Path, learner: Learner, choices: Choices) -> None:
+    def __init__(
+        self, device: str, fleet: str, folder: Path, learner: Learner, choices: Choices, sleep_s: float = 0.0
+    ) -> None:
+        self._is_once = sleep_s > 0
+        self._visited_file = folder / VISITED_FILE
+        self._in_use_until_s = float("-inf")
+        self.saves_energy = False
         self.device, self.learner, self.choices, config = device, learner, choices, choices.config
-        self.pace, self.brokers = Pace(), Brokers(folder, device, fleet)
+        self.pace, self.brokers = Pace(), Brokers(folder, device, fleet, sleep_s)
         self.visits = Visits(folder / "history", config.history_days, config.keep_bytes, learner.library.has_space)
         self._actions = [Action(rule, device) for rule in config.when]
         self._requests: SimpleQueue[tuple[Callable[[], Any], Future[Any]]] = SimpleQueue()
@@ -84,6 +103,7 @@ class Camera:
         watchdog, is_busy = Watchdog(), True
         while not stopping.is_set():
             for view in self.views.values():
+                view.saves_energy = self.saves_energy and not self._is_in_use
                 view.step(0.0 if is_busy else TICK_S / len(self.views))
             self._publish(on_change, time.monotonic())
             self._serve_request()
@@ -92,6 +112,46 @@ class Camera:
                 pass
             on_tick()
             watchdog.feed()
+            for _ in range(DOZE_S):
+                if is_busy or not self._may_doze or stopping.wait(1.0):
+                    break
+
+    def answer_once(self, stopping: threading.Event, on_change: Callable[[State], None]) -> None:
+        """Learn, classify one frame of each camera, and wait until the outputs have the answers."""
+        watchdog = Watchdog()
+        while not stopping.is_set() and (self.learner.step(time.monotonic()) or self.learner.problem == FETCHING):
+            stopping.wait(TICK_S if self.learner.model is None else 0.0)
+            watchdog.feed()
+        waiting = list(self.views.values())
+        end_s = time.monotonic() + FIRST_FRAME_S
+        while waiting and time.monotonic() < end_s and not stopping.is_set():
+            waiting = [view for view in waiting if not view.look_once(TICK_S)]
+        self._publish(on_change, time.monotonic())
+        end_s = time.monotonic() + OUTPUTS_S
+        while not self._outputs_are_done and time.monotonic() < end_s and not stopping.wait(TICK_S / 2):
+            self.brokers.publish(self.choices.config, self.states.values(), time.monotonic())
+
+    def on_visit(self) -> None:
+        """Note that the owner uses the page. For other threads."""
+        now_s = time.monotonic()
+        if now_s > self._in_use_until_s - IN_USE_S / 2:
+            self._in_use_until_s = now_s + IN_USE_S
+            with suppress(OSError):
+                self._visited_file.touch()
+
+    @property
+    def _is_in_use(self) -> bool:
+        return time.monotonic() < self._in_use_until_s
+
+    @property
+    def _may_doze(self) -> bool:
+        return not self._is_in_use and all(view.is_resting for view in self.views.values())
+
+    @property
+    def _outputs_are_done(self) -> bool:
+        broker = self.brokers.current
+        is_published = broker is None or broker.is_done(self.states.values())
+        return is_published and all(action.is_done for action in self._actions)
 
     def choose(self, key: str, value: Any) -> None:
         """Store and apply a choice. Only for the camera's thread. Raises ValueError or OSError."""
@@ -105,7 +165,8 @@ class Camera:
         for name in self.views.keys() - same:
             self.views[name].close()
         self.views = {
-            name: same.get(name) or View(name, each, self.learner, self.pace) for name, each in wanted.items()
+            name: same.get(name) or View(name, each, self.learner, self.pace, once=self._is_once)
+            for name, each in wanted.items()
         }
         for view in self.views.values():
             own = {name: region for name, (region, _) in regions.items() if region.camera == view.name}

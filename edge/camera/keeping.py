@@ -1,5 +1,7 @@
 """Decides which pictures of a region are worth labelling, and stores them."""
 
+import time
+from contextlib import suppress
 from io import BytesIO
 from typing import Final
 
@@ -29,6 +31,13 @@ class Keeper:
     def __init__(self, learner: Learner, question: str) -> None:
         self._learner, self._question = learner, question
         self._kept_at_s = self._due_s = _NEVER_S
+
+    def resume(self, now_s: float) -> None:
+        """Count the hour from the newest picture. A camera that sleeps would otherwise keep one at every wake."""
+        library = self._learner.library
+        with suppress(IndexError, OSError):
+            age_s = time.time() - (library.folder / library.all(self._question)[-1].name).stat().st_mtime
+            self._due_s = now_s + HOUR_S - abs(age_s)
 
     def wants(self, features_I: Float32, now_s: float, *, has_changed: bool, is_unsure: bool) -> bool:
         if now_s >= self._due_s or (is_unsure and now_s - self._kept_at_s >= UNSURE_EVERY_S):

@@ -12,7 +12,7 @@ from edge.camera.pace import Pace
 from edge.camera.smoothing import Answer
 from edge.camera.sources.choose import source_of
 from edge.camera.sources.feed import Feed
-from edge.camera.sources.frames import IS_OLD
+from edge.camera.sources.frames import IS_OLD, WARM_UP_S
 from edge.camera.watching import Watcher, cut
 from edge.camera_config import CameraConfig
 
@@ -20,6 +20,10 @@ VISIT_GAP_S: Final = 30.0
 """From a folder or topic, a picture after a pause this long begins a new visit."""
 PICTURE_SIDE: Final = 480
 BLANK: Final = "the picture is blank: the lens may be covered, or there is no light"
+REST_S: Final = 10.0
+"""A sensor is closed during a pause this long. To save energy, a camera looks at a still scene only this often."""
+STILL_S: Final = 60.0
+"""A scene is still once nothing has changed for this long."""
 _NEVER_S: Final = float("-inf")
 
 
@@ -29,12 +33,15 @@ class View:
     Attributes:
         frame: the latest picture; None while there is none.
         visit: increases when a picture begins a new visit, which those of a continuous source never do.
+        saves_energy: whether a still scene is looked at less often.
     """
 
-    def __init__(self, name: str, config: CameraConfig, learner: Learner, pace: Pace) -> None:
+    def __init__(self, name: str, config: CameraConfig, learner: Learner, pace: Pace, *, once: bool = False) -> None:
         self.name, self.config, self._learner = name, config, learner
         self._feed = Feed(source_of(config), config.every_s)
-        self.watcher = Watcher(learner, {}, pace, is_continuous=self._feed.is_continuous)
+        self.watcher = Watcher(learner, {}, pace, is_continuous=self._feed.is_continuous and not once)
+        self.saves_energy = False
+        self._opens_at_s = _NEVER_S
         self.frame: Image.Image | None = None
         self.visit, self._due_s, self._new_at_s, self._is_news = 0, 0.0, _NEVER_S, False
         self._running = ExitStack()
@@ -55,11 +62,41 @@ class View:
             if self._is_news and not is_continuous:
                 self.visit, self._new_at_s = self.visit + (now_s - self._new_at_s > VISIT_GAP_S), now_s
             self.watcher.see(frame, now_s)
+            if is_continuous:
+                self._rest(now_s)
         if self._feed.problem and is_continuous and self.frame is not None:
             self.frame = None
             self.watcher.forget()
         if self.frame is not None:
             self.watcher.catch_up(self.frame, time.monotonic())
+
+    def _rest(self, now_s: float) -> None:
+        """Close the source if the next frame is needed late enough."""
+        pause_s = self.config.every_s
+        is_still = all(now_s - each.changed_at_s >= STILL_S for each in self.watcher.regions.values())
+        if self.saves_energy and is_still:
+            pause_s = max(pause_s, REST_S)
+        if pause_s >= REST_S and (self.saves_energy or self._feed.is_sensor):
+            self._due_s = self._opens_at_s = now_s + pause_s - self._feed.is_sensor * WARM_UP_S
+            self._feed.rest(self._opens_at_s)
+
+    @property
+    def is_resting(self) -> bool:
+        return time.monotonic() < self._opens_at_s
+
+    def look_once(self, within_s: float) -> bool:
+        """Wait for a frame, close the source, and classify the frame. Returns whether that is done, or has failed."""
+        frame = self._feed.next_picture(within_s)
+        if frame is None:
+            return self._feed.has_failed
+        self.close()
+        self.frame = frame
+        self._is_news = True
+        self._new_at_s = now_s = time.monotonic()
+        for region in self.watcher.regions.values():
+            region.keeper.resume(now_s)
+        self.watcher.see(frame, now_s)
+        return True
 
     @property
     def answers(self) -> dict[str, Answer | None]:

@@ -40,7 +40,7 @@ class Watched:
 
     def __init__(self, region: Region, learner: Learner, pace: Pace, *, is_continuous: bool) -> None:
         self.region, self._learner, self._pace, self._is_continuous = region, learner, pace, is_continuous
-        self._changes, self._keeper = Changes(), Keeper(learner, region.question)
+        self._changes, self.keeper = Changes(), Keeper(learner, region.question)
         self._zoom, self.focus = Zoom(), ALL
         self._smoother = Smoother(WINDOW if is_continuous else 1)
         self._picture: Image.Image | None = None
@@ -50,6 +50,7 @@ class Watched:
         self._is_new = self._is_unsure = self._was_unsure = False
         self.answer: Answer | None = None
         self.classified_at_s = 0.0
+        self.changed_at_s = float("-inf")
 
     def see(self, frame: Image.Image, now_s: float) -> bool:
         """Handle a frame, and return whether it was kept. Raises NoSpace, but only after updating the answer."""
@@ -61,6 +62,8 @@ class Watched:
             self.focus = self._zoom.focus(self._picture) if has_changed else self.focus
             self._picture = cut(frame, within(self.region.box, self.focus))
         self._is_new |= has_changed
+        if has_changed:
+            self.changed_at_s = now_s
         if has_changed or _name_of(model) != self._model_name or now_s >= self._refresh_at_s:
             self._outputs, self._model_name, self._refresh_at_s = None, _name_of(model), now_s + REFRESH_S
             self._pace.count()
@@ -74,7 +77,7 @@ class Watched:
             return False
         is_new, is_unsure = self._is_new, self._is_unsure and (self._is_new or not self._was_unsure)
         self._is_new, self._was_unsure = False, self._is_unsure
-        wanted = self._keeper.wants(outputs.features_I, now_s, has_changed=is_new, is_unsure=is_unsure)
+        wanted = self.keeper.wants(outputs.features_I, now_s, has_changed=is_new, is_unsure=is_unsure)
         return wanted and self.keep(now_s) is not None
 
     def keep(self, now_s: float) -> Picture | None:
@@ -82,7 +85,7 @@ class Watched:
         model = self._learner.model
         if self._picture is None or model is None:
             return None
-        return self._keeper.keep(self._picture, self._run(model).features_I, model, now_s)
+        return self.keeper.keep(self._picture, self._run(model).features_I, model, now_s)
 
     def forget(self) -> None:
         self._smoother.clear()

@@ -16,16 +16,28 @@ from edge.commands.codecs import measure as measure_codec
 from edge.commands.doctor import Finding, Verdict, examine
 from edge.commands.infer import infer
 from edge.commands.measure import MeasureCommand, measure
-from edge.commands.options import Aggregator, AsJson, ConfigFile, Data, DeviceName, Meter, StateDir, Token, Version
+from edge.commands.options import (
+    Aggregator,
+    AsJson,
+    ConfigFile,
+    Data,
+    DeviceName,
+    Meter,
+    Sleep,
+    StateDir,
+    Token,
+    Version,
+)
+from edge.commands.wake import check_sleep, wake
 from edge.config import read_config
 from edge.daemon import service
-from edge.daemon.service import settings_of
 from edge.data import DataError
 from edge.first_boot.boot_file import NAME as BOOT_FILE
 from edge.first_boot.takeover import BOOT_FOLDERS, SETTINGS, find, take_over
 from edge.inference.runtime import Runtime
 from edge.joining.membership import device_key, load_membership
 from edge.meters.choose import Look, probe_meters
+from edge.settings import settings_of
 from edge.storage.files import MEMBERSHIP_FILE, MODELS_FOLDER, WORK_FOLDER, exclusive_lock
 from protocol.cli.terminal import Cell, Table, console, say, shown
 from protocol.wire.identity import Identity
@@ -159,6 +171,11 @@ def run(
         bool | None,
         typer.Option("--personal/--no-personal", help="Adapt the fleet's classifier to the device's pictures."),
     ] = None,
+    once: Annotated[
+        bool,
+        typer.Option("--once", help="Synchronize with the fleet if that is due, announce the next time, and exit."),
+    ] = False,
+    sleep: Sleep = None,
 ) -> None:
     """Join the fleet if needed, then train and infer until stopped.
 
@@ -175,11 +192,15 @@ def run(
         "training_budget_j_per_day": training_budget,
         "personal": personal,
     }
-    settings = settings_of(config, state, device, aggregator, data=data, meter=meter, **limits)
+    check_sleep(sleep, once=once)
+    settings = settings_of(config, state, device, aggregator, data=data, meter=meter, sleep_s=sleep, **limits)
     # On the first start this is probably a typo. Later it may be a share that is not mounted yet.
     if data is not None and not (settings.state_dir / MEMBERSHIP_FILE).exists() and not data.exists():
         raise DataError(f"--data {data}: no such file or folder")
-    service.serve(settings, token)
+    if once:
+        wake(settings, token)
+    else:
+        service.serve(settings, token)
 
 
 @app.command(rich_help_panel=FLEET)

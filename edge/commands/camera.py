@@ -1,9 +1,12 @@
 """`bitfleet-edge camera` and `bitfleet-edge open`."""
 
+import gc
+import os
 import sys
-from dataclasses import asdict
+from contextlib import suppress
+from dataclasses import asdict, replace
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
@@ -12,11 +15,14 @@ from edge.camera.launch import replace_process
 from edge.camera.page.address import address_of, host_name, make_certificate
 from edge.camera.page.keys import Keys
 from edge.camera_config import CameraConfig
-from edge.commands.options import ConfigFile, DeviceName, StateDir
+from edge.commands.options import ConfigFile, DeviceName, Sleep, StateDir
+from edge.commands.wake import check_sleep, end_wake, synchronize
 from edge.config import Config, ConfigError
-from edge.daemon.service import settings_of
 from edge.joining.membership import load_membership
-from edge.storage.files import CAMERA_FOLDER, CAMERA_PICTURES
+from edge.power.battery import Battery, supply_of
+from edge.power.policy import LONGEST_SLEEP_S
+from edge.settings import settings_of
+from edge.storage.files import CAMERA_FOLDER, CAMERA_PICTURES, AlreadyRunning
 from protocol.cli.terminal import say
 from protocol.cli.urls import is_loopback
 
@@ -37,6 +43,11 @@ def camera(
     model: Annotated[
         Path | None, typer.Option("--model", exists=True, help="An exported .onnx file instead of the agent's model.")
     ] = None,
+    once: Annotated[
+        bool,
+        typer.Option("--once", help="Answer from one picture, synchronize with the fleet if that is due, and exit."),
+    ] = False,
+    sleep: Sleep = None,
     config: ConfigFile = None,
     state: StateDir = None,
     device: DeviceName = None,
@@ -53,7 +64,8 @@ def camera(
 
         bitfleet-edge camera --config /etc/bitfleet/edge.toml
     """
-    settings = settings_of(config, state, device, data=data)
+    check_sleep(sleep, once=once)
+    settings = settings_of(config, state, device, sleep_s=sleep, data=data)
     first, others = next(iter(source or ()), None), (source or [])[1:]
     more = {f"camera {number}": {"source": each} for number, each in enumerate(others, 2)}
     given = {"source": first, "command": first and (), "more": more or None, "page_host": host, "page_port": port}
@@ -61,26 +73,49 @@ def camera(
     chosen = CameraConfig.parse(asdict(settings.camera or CameraConfig()) | options)
     folder, keys = _prepared(settings)
     keys.note_configured()
-    if chosen.has_tls:
+    if chosen.has_tls and not once:
         make_certificate(folder, chosen)
-    if sys.stdout.isatty() and chosen.page_port and not keys.digests():  # a service would write the key to its log
+    if (
+        sys.stdout.isatty() and chosen.page_port and not (once or keys.digests())
+    ):  # a service would write the key to its log
         print_link(f"{address_of(chosen, host_name())}#{keys.add()}", qr_code=not chosen.is_local)
     from edge.camera.outputs.brokers import announced  # noqa: PLC0415 (it loads the camera's libraries)
 
     member, place = load_membership(settings.state_dir), announced(folder)
     is_known = place is not None and place[1].device == settings.device  # to Home Assistant, from before it joined
-    replace_process(
-        {
-            "state_dir": settings.state_dir,
-            "data": settings.data or settings.state_dir / CAMERA_PICTURES,
-            "threads": settings.threads,
-            "model": model,
-            "may_fetch": model is None and not settings.aggregator,
-            "device": member.device if member and not is_known else settings.device,
-            "fleet": member.fleet if member else "",
-            "camera": asdict(chosen),
-        }
-    )
+    arguments = {
+        "state_dir": settings.state_dir,
+        "data": settings.data or settings.state_dir / CAMERA_PICTURES,
+        "threads": settings.threads,
+        "model": model,
+        "may_fetch": model is None and not settings.aggregator,
+        "device": member.device if member and not is_known else settings.device,
+        "fleet": member.fleet if member else "",
+        "camera": asdict(chosen),
+        "saves_energy": supply_of(settings).saves_energy,
+    }
+    if once:
+        _wake(settings, arguments, has_fleet=member is not None)
+    else:
+        replace_process(arguments)
+
+
+def _wake(settings: Config, arguments: dict[str, Any], *, has_fleet: bool) -> None:
+    """Answer, then synchronize. A camera that may not change the agent's state leaves that to the agent's service."""
+    gc.disable()  # it would search the libraries again and again while they load, and at exit
+    from edge.camera.__main__ import start  # noqa: PLC0415 (it loads the camera's libraries)
+
+    battery = Battery(settings)
+    battery.look()
+    has_seen = start(arguments | {"sleep_s": battery.next_sleep_s or max(settings.sync_s, LONGEST_SLEEP_S)})
+    gc.freeze()
+    gc.enable()
+    if has_fleet and os.access(settings.state_dir, os.W_OK):
+        with suppress(AlreadyRunning):  # that agent synchronizes
+            synchronize(replace(settings, data=arguments["data"]), battery)
+    end_wake(battery)
+    if not has_seen:
+        raise typer.Exit(1)
 
 
 def open_page(

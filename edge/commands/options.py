@@ -19,6 +19,10 @@ def _show_version(context: typer.Context, wanted: bool) -> None:
         raise typer.Exit
 
 
+Sleep = Annotated[
+    float | None,
+    typer.Option("--sleep", help="With --once: the seconds until the next wake. A low battery makes it longer."),
+]
 Version = Annotated[
     bool, typer.Option("--version", callback=_show_version, is_eager=True, help="Show the version and exit.")
 ]

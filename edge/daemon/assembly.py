@@ -19,15 +19,14 @@ from edge.daemon.backends import Backends
 from edge.daemon.context import Device, Fleet, Health, Models, Work
 from edge.daemon.energy_ledger import Counts, EnergyLedger
 from edge.daemon.gates import (
-    BatteryGate,
     CrashLoop,
     Gate,
     QuietHoursGate,
     Rescue,
     TemperatureGate,
-    read_battery_percent,
 )
 from edge.daemon.pictures import OwnPictures
+from edge.daemon.power import Power
 from edge.daemon.telemetry import RecentLog, current_cost
 from edge.inference.runtime import Runtime
 from edge.joining.locator import Locator
@@ -79,7 +78,9 @@ def open_journal(config: Config, on_state: Callable[[Lifecycle], None] = lambda 
 
 
 @contextmanager
-def assembled(config: Config, membership: Membership, journal: Journal, http: PoolManager) -> Iterator[AgentParts]:
+def assembled(
+    config: Config, membership: Membership, journal: Journal, http: PoolManager, *, once: bool = False
+) -> Iterator[AgentParts]:
     """Build an agent's components, and stop its trainers and meter on exit. Raises MembershipError or TrustError."""
     device, folder = membership.device, config.state_dir
     fallbacks = config.aggregator, journal.record.leaf, journal.record.aggregator
@@ -149,7 +150,13 @@ def assembled(config: Config, membership: Membership, journal: Journal, http: Po
             work,
             background_work,
             Models(folder / MODELS_FOLDER, runtime, model_downloads),
-            Health((rescue, crash_loop, *_gates(config)), Waiting(device), recent_log, faults),
+            Health(
+                (rescue, crash_loop, *_gates(config)),
+                Waiting(device),
+                recent_log,
+                faults,
+                Power(config, faults, once=once),
+            ),
             pictures,
             Updater(slots, downloads, config.release_key, folder / MODELS_FOLDER),
             _opened_rounds(config) if config.helper_least else None,
@@ -169,7 +176,6 @@ def _opened_rounds(config: Config) -> OpenedRounds:
 
 def _gates(config: Config) -> Iterator[Gate]:
     yield TemperatureGate(config.max_temperature_c, read_temperature_c)
-    yield BatteryGate(config.min_battery_percent, read_battery_percent)
     if config.quiet_hours is not None:
         yield QuietHoursGate(config.quiet_hours, lambda: datetime.now().astimezone())
 

@@ -148,7 +148,7 @@ class BackgroundTraining:
 
     def _accept(self, offer: Offer) -> None:
         """The offer's classes may be days old, so they do not replace those in the journal."""
-        if (closed := first_closed(self._health.gates)) is not None:
+        if (closed := first_closed(self._health.gates_for(offer))) is not None:
             decline(self._context, offer, closed.reason, closed.detail, closed.retry_after_s)
             return
         try:

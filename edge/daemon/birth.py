@@ -71,6 +71,8 @@ def describe(parts: AgentParts, session: int, packet_bytes: int) -> Birth:
         faults=tuple(Fault(part, reason[: REASON.limit]) for part, reason in faults.items() if reason),
         camera=parts.pictures.camera_page,
         most_per_day=status.read_pace(config.state_dir),
+        sync_s=parts.health.power.sync_s,
+        budget_share=parts.health.power.battery.share,
         **abilities(),
         **_helper(parts.device, parts.opened_rounds),
         **asdict(parts.updater.agent_info),

@@ -19,6 +19,7 @@ from edge.connection.link import Link
 from edge.connection.mqtt import Address, LinkError
 from edge.daemon.energy_ledger import EnergyLedger
 from edge.daemon.gates import Gate
+from edge.daemon.power import Power
 from edge.daemon.telemetry import RecentLog, Reporter
 from edge.inference.runtime import Runtime
 from edge.joining.locator import Locator
@@ -29,7 +30,7 @@ from edge.storage.journal import Journal
 from edge.storage.lifecycle import Lifecycle, check_move
 from edge.storage.outbox import Outbox, Residuals
 from edge.training.process import Trainer
-from protocol.wire.messages import Decline
+from protocol.wire.messages import Decline, Offer
 from protocol.wire.signing import SigningKey, VerifyKey
 from protocol.wire.topics import Topics
 
@@ -92,6 +93,10 @@ class Health:
     waiting: Waiting
     recent_log: RecentLog
     faults: dict[str, str]
+    power: Power
+
+    def gates_for(self, offer: Offer) -> Sequence[Gate]:
+        return self.gates if offer.backbone else (*self.gates, self.power)
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,9 +6,8 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Final, Protocol, Self
 
-import psutil
-
 from edge.config import QuietHours
+from edge.machine.board import boot_id
 from edge.storage.journal import Journal
 from edge.storage.lifecycle import Lifecycle
 from edge.updating.slots import Role, Slots
@@ -77,35 +76,12 @@ class TemperatureGate:
         return Closed(Lifecycle.THROTTLED, DeclineReason.THROTTLED, detail, 2 * MINUTE_S)
 
 
-@dataclass(frozen=True, slots=True)
-class BatteryGate:
-    """Closed below `min_percent` when unplugged, for ten minutes at a time."""
-
-    min_percent: float
-    read_percent: Callable[[], float | None]
-
-    def check(self) -> Closed | None:
-        percent = self.read_percent()
-        if percent is None or percent >= self.min_percent:
-            return None
-        detail = f"battery at {percent:.0f} %, expected at least {self.min_percent:.0f} %"
-        return Closed(Lifecycle.THROTTLED, DeclineReason.THROTTLED, detail, 10 * MINUTE_S)
-
-
-def read_battery_percent() -> float | None:
-    """The charge of an unplugged battery, None on mains power or if it cannot be read."""
-    try:
-        battery = psutil.sensors_battery()
-    except Exception:  # noqa: BLE001 (FileNotFoundError without /sys/class/power_supply, AttributeError on some systems)
-        return None
-    return None if battery is None or battery.power_plugged else float(battery.percent)
-
-
 class CrashLoop:
     """Closed after `CRASHES` runs within `WINDOW_S` that each lasted less than `SHORT_LIFE_S`.
 
     A device whose agent keeps crashing stops training but stays reachable, so that it can be repaired. The gate opens
     once the agent has run for `SAFE_MODE_S`. Entering the context records a start, and a clean exit removes it.
+    Starts from before the machine's last boot do not count, because a timer or a flat battery cuts the power.
     """
 
     def __init__(
@@ -113,17 +89,21 @@ class CrashLoop:
         journal: Journal,
         clock: Callable[[], float] = time.time,
         monotonic: Callable[[], float] = time.monotonic,
+        boot: Callable[[], str] = boot_id,
     ) -> None:
         self._journal, self._clock, self._monotonic = journal, clock, monotonic
+        self._boot = boot()
         self._born_s = monotonic()
         self._looping = False
 
     def __enter__(self) -> Self:
         now = self._clock()
+        record = self._journal.record
+        earlier = record.starts if record.machine_boot in {"", self._boot} else ()
         # Use the absolute difference, because the clock may have been set back.
-        recent = [start for start in self._journal.record.starts if abs(now - start) <= WINDOW_S]
+        recent = [start for start in earlier if abs(now - start) <= WINDOW_S]
         starts = (*recent[-CRASHES:], now)
-        self._journal.change(starts=starts)
+        self._journal.change(starts=starts, machine_boot=self._boot)
         self._looping = len(recent) >= CRASHES
         return self
 

@@ -34,12 +34,15 @@ from edge.daemon.mask_sums import MaskSums
 from edge.daemon.model_update import ModelUpdate
 from edge.daemon.offers import has_valid_names
 from edge.daemon.pictures import FolderWatch
+from edge.daemon.stay import Activity, Stay
 from edge.daemon.telemetry import Reporter
 from edge.daemon.training_tasks import TrainingTasks
 from edge.daemon.uploader import Revoked, Uploader
 from edge.joining.join import join_command
 from edge.joining.locator import Moved
 from edge.machine.waiting import Watchdog
+from edge.power.traffic import Allowance
+from edge.power.wakes import Outcome
 from edge.storage.lifecycle import GATED, Lifecycle
 from edge.training.task import Progress
 from protocol.errors import LocalProtocolError
@@ -65,6 +68,8 @@ log = logging.getLogger(__name__)
 
 TICK_S: Final = 1.0
 """The longest wait for an event, because some work starts on a timer."""
+RESTING_TICK_S: Final = 10.0
+"""The same for a device that saves energy, once no message has come for this long. Telemetry is then never late."""
 GATES_EVERY_S: Final = 5.0
 AWAY_S: Final = 10.0
 """How long the broker or aggregator may be down before the agent reports it. Both restart occasionally."""
@@ -104,7 +109,11 @@ _Event = Message | Lifecycle | Progress | Trained | Finished | _Connected | _Sto
 
 
 class Agent:
-    """The agent of one device. `clock` is only used to measure time across restarts."""
+    """The agent of one device. `clock` is only used to measure time across restarts.
+
+    Attributes:
+        has_left: whether `run` has returned by itself, to sleep or to spare a metered link.
+    """
 
     def __init__(
         self,
@@ -143,7 +152,11 @@ class Agent:
         self._agent_update = AgentUpdate(self._context, parts.updater, self.stop, monotonic)
         self._model_update = ModelUpdate(self._context, models, work.meter, parts.backends)
         self._evaluator = Evaluator(self._context, work, models, monotonic, self._model_update.verify)
-        self._folder_watch = FolderWatch(self._context, parts.pictures, monotonic)
+        self._folder_watch = FolderWatch(self._context, parts.pictures, monotonic, once=health.power.is_once)
+        self._power = health.power
+        self._stay: Stay | None = None
+        self._heard_s = monotonic()
+        self.has_left = False
         self._watchdog = Watchdog(monotonic)
         self._resumed, self._logged = False, ""
         self._join_due_s = monotonic() + JOIN_EVERY_S
@@ -151,7 +164,7 @@ class Agent:
         self._question = ""
 
     def run(self) -> bool:
-        """Run until `stop` is called. Returns whether a newer agent should be started in place of this one.
+        """Run until `stop` is called or the agent leaves. Returns whether a newer agent should replace this one.
 
         Raises:
             Revoked: the aggregator has revoked this device.
@@ -169,6 +182,9 @@ class Agent:
                     raise event
                 self._guarded(event)
                 self._watchdog.feed()
+                if self._has_finished(event):
+                    self.has_left = True
+                    break
         return self._agent_update.armed
 
     def stop(self) -> None:
@@ -186,6 +202,45 @@ class Agent:
         self._reporter.note_bytes()
         with suppress(OSError):  # a full disk loses no more than a kill does
             self._journal.change()
+        self._power.close()
+
+    def _has_finished(self, event: _Event | None) -> bool:
+        """Whether an agent that does not stay connected can leave now."""
+        now_s = self._monotonic()
+        if isinstance(event, Message):
+            self._heard_s = now_s
+        if not self._power.sync_s:
+            self._stay = None
+            return False
+        self._stay = self._stay or Stay(now_s)
+        if isinstance(event, Offer | ModelOffer | Receipt | Need):  # others come regularly in a busy fleet
+            self._stay.on_message(now_s)
+        activity = self._activity()
+        outcome = self._stay.outcome(activity, now_s, is_reachable=not self._is_lost())
+        if self._power.allowance is Allowance.NOTHING and activity is not Activity.UPDATING:
+            outcome = Outcome.QUIET
+        if outcome is None:
+            return False
+        if outcome is Outcome.UNREACHABLE:
+            log.warning("device %s: could not reach its fleet, and tries again later", self._device.name)
+        self._power.leave(outcome)
+        return True
+
+    def _activity(self) -> Activity:
+        lifecycle = self._context.lifecycle
+        slots = self._updater.slots
+        if lifecycle is Lifecycle.UPDATING or self._agent_update.armed or (slots is not None and slots.on_trial):
+            return Activity.UPDATING
+        is_training = self._training.is_running and self._demand() is not Demand.EVERYTHING
+        is_uploading = lifecycle in {Lifecycle.UPLOADING, Lifecycle.AWAIT_RECEIPT}
+        if is_training or (self._context.worker.busy and not is_uploading):
+            return Activity.WORKING
+        if self._context.fetcher.busy:
+            return Activity.PREPARING
+        has_updates = any(uploader.next_entry() for uploader in self._uploaders)
+        if has_updates or self._models.runtime.current is None:
+            return Activity.WAITING
+        return Activity.NOTHING
 
     def _is_lost(self) -> bool:
         link = self._link
@@ -194,9 +249,15 @@ class Agent:
     def _on_revoked(self, reason: str) -> None:
         self._inbox.put(_Revoked(reason))
 
+    def _is_resting(self) -> bool:
+        if self._stay is not None or not self._power.battery.supply.saves_energy:
+            return False
+        is_idle = self._context.lifecycle is Lifecycle.IDLE and not self._training.is_running
+        return is_idle and self._monotonic() - self._heard_s > RESTING_TICK_S
+
     def _next_event(self) -> _Event | None:
         try:
-            return self._inbox.get(timeout=TICK_S)
+            return self._inbox.get(timeout=RESTING_TICK_S if self._is_resting() else TICK_S)
         except Empty:
             return None
 
@@ -293,11 +354,15 @@ class Agent:
 
     def _advance(self) -> None:
         worker = self._context.worker
+        if self._power.advance(sum(self._reporter.byte_counts())):
+            self._context.announce()
+        self._reporter.charge = self._power.battery.level
         if not worker.busy and not self._agent_update.armed:
             self._resume()
             if self._resumed:
                 self._check_gates()
-                self._model_update.verify_if_due()
+                if not self._is_resting():  # tasks and the camera check the file before they read it
+                    self._model_update.verify_if_due()
                 self._model_update.follow_backend()
                 self._next_step()
             if not worker.busy:
@@ -316,7 +381,7 @@ class Agent:
         task, lifecycle = self._journal.record.task, self._context.lifecycle
         trains_already = task is not None and not task.offer.backbone
         is_updating = lifecycle is Lifecycle.UPDATING or self._agent_update.ready or self._agent_update.armed
-        is_free = not (trains_already or is_updating or lifecycle in GATED)
+        is_free = not (trains_already or is_updating or lifecycle in GATED or self._power.check())
         was_running = self._training.is_running
         self._training.advance(self._demand(), may_start=self._resumed and is_free)
         if self._training.is_running and not was_running and not self._context.worker.busy:
@@ -324,7 +389,7 @@ class Agent:
 
     def _demand(self) -> Demand:
         lifecycle = self._context.lifecycle
-        if lifecycle in GATED or self._model_update.is_measuring:
+        if lifecycle in GATED or self._model_update.is_measuring or self._power.battery.is_low:
             return Demand.EVERYTHING
         if lifecycle is Lifecycle.TRAINING or self._evaluator.running:
             return Demand.PRIORITY
@@ -369,7 +434,7 @@ class Agent:
                     start()
                 elif self._evaluator.ready:
                     self._evaluator.start()
-                else:
+                elif not self._power.is_once:  # each wake would measure again
                     self._model_update.compare_if_due()
             case Lifecycle.UPLOADING | Lifecycle.AWAIT_RECEIPT:
                 self._uploader.advance()

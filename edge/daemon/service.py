@@ -5,33 +5,32 @@ import math
 import signal
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import replace
-from pathlib import Path
 from types import FrameType
 from typing import Self
 
 import urllib3
 
-from edge.config import Config, read_config
+from edge.config import Config
 from edge.connection.trust import DOWNLOADS
 from edge.daemon.assembly import assembled, open_journal
 from edge.daemon.loop import RETRY_S, Agent, TokenAvailable
+from edge.daemon.power import LOOK_EVERY_S
+from edge.daemon.stay import PATIENCE_S
 from edge.joining.locator import Moved
 from edge.joining.membership import Membership, device_key, leave_fleet, save_membership
 from edge.joining.provisioning import Provisioner
 from edge.machine.memory import MEMORY_LIMIT_ADVICE, limits_memory, release_memory
 from edge.machine.waiting import ALIVE, READY, notify
+from edge.power import traffic, wakes
 from edge.storage.files import (
-    CAMERA_PICTURES,
-    JOURNAL_FILE,
-    act_as_owner,
     close_to_others,
     exclusive_lock,
     write_atomic,
 )
-from edge.storage.journal import Journal, read_record
+from edge.storage.journal import Journal
 from edge.updating.slots import Launch
 from protocol.cli.text import OneLine
 from protocol.cli.urls import without_login
@@ -39,29 +38,10 @@ from protocol.cli.urls import without_login
 log = logging.getLogger(__name__)
 
 
-def settings_of(
-    config: Path | None,
-    state: Path | None = None,
-    device: str | None = None,
-    aggregator: str | None = None,
-    **others: float | str | Path | None,
-) -> Config:
-    """Read the settings, apply the options and switch to the state folder's owner. Raises ConfigError.
-
-    The aggregator defaults to the one that the device joined, and the pictures to those of its camera.
-    """
-    settings = read_config(config, {"state_dir": state, "device": device, "aggregator": aggregator, **others})
-    act_as_owner(settings.state_dir)
-    if settings.data is None and (settings.state_dir / CAMERA_PICTURES).is_dir():
-        settings = replace(settings, data=settings.state_dir / CAMERA_PICTURES)
-    joined = read_record(settings.state_dir / JOURNAL_FILE).aggregator
-    return settings if settings.aggregator or not joined else replace(settings, aggregator=joined)
-
-
-def serve(settings: Config, token: str | None = None) -> None:
+def serve(settings: Config, token: str | None = None, *, once: bool = False) -> None:
     """Join the fleet if needed, then train and infer until SIGTERM or SIGINT.
 
-    `token` is used instead of the one in the state folder.
+    `token` is used instead of the one in the state folder. With `once`, it also returns when no work is left.
 
     Raises:
         JoinError, MembershipError, Revoked, TrustError: the user has to act.
@@ -72,23 +52,24 @@ def serve(settings: Config, token: str | None = None) -> None:
     if not limits_memory():
         log.warning("the kernel does not limit the memory of programs: %s", MEMORY_LIMIT_ADVICE)
     with _Signals() as signals:
-        while (replaced := _work(settings, token, signals)) is None:
+        while (replaced := _work(settings, token, signals, once=once)) is None:
             token = None  # it is in the state folder
     if replaced and (launch := Launch.read()):
         launch.again()
 
 
-def _work(settings: Config, token: str | None, signals: "_Signals") -> bool | None:
+def _work(settings: Config, token: str | None, signals: "_Signals", *, once: bool) -> bool | None:
     """Run the agent. Returns whether a newer agent should replace it, or None to rejoin or reconnect."""
-    with _member(settings, token, signals) as (journal, membership, http):
-        if membership is None:
+    wait = _for_at_most(PATIENCE_S, signals.wait) if once else signals.wait
+    with _member(settings, token, wait) as (journal, membership, http):
+        if membership is None or not (once or _wait_for_allowance(settings, signals)):
             return False
-        with assembled(settings, membership, journal, http) as parts:
+        with assembled(settings, membership, journal, http, once=once) as parts:
             agent = Agent(parts)
             signals.call(agent.stop)
             release_memory()  # free the memory used for counting pictures
             try:
-                return agent.run()
+                is_replaced = agent.run()
             except TokenAvailable:
                 return None
             except Moved as moved:
@@ -96,6 +77,23 @@ def _work(settings: Config, token: str | None, signals: "_Signals") -> bool | No
                     if signals.wait(RETRY_S):
                         return False
                 return None
+            return None if agent.has_left and not once else is_replaced
+
+
+def _for_at_most(patience_s: float, wait: Callable[[float], bool]) -> Callable[[float], bool]:
+    """Limit the time for joining, which a device on a battery tries again at its next wake."""
+    end_s = time.monotonic() + patience_s
+    return lambda delay_s: time.monotonic() + delay_s > end_s or wait(delay_s)
+
+
+def _wait_for_allowance(settings: Config, signals: "_Signals") -> bool:
+    """Stay off a metered link for as long as its limit demands. Returns False if the program is stopped first."""
+    used = traffic.load(settings.state_dir)
+    while traffic.pause_s(used, settings.metered_mb_per_month, time.time()) and not wakes.must_connect(settings, 0.0):
+        notify("STATUS=waits for the metered link's allowance")
+        if signals.wait(LOOK_EVERY_S):
+            return False
+    return True
 
 
 def _follow(moved: Moved, settings: Config, journal: Journal) -> bool:
@@ -117,7 +115,7 @@ def join(settings: Config, token: str | None, patience_s: float = math.inf) -> M
     Waits up to `patience_s` for the aggregator to respond. Raises the same errors as `serve`.
     """
     _log_to_stderr()
-    with _Signals() as signals, _member(settings, token, signals, patience_s) as (_, membership, _http):
+    with _Signals() as signals, _member(settings, token, signals.wait, patience_s) as (_, membership, _http):
         return membership
 
 
@@ -131,7 +129,7 @@ def leave(settings: Config, *, new_key: bool = False) -> Membership | None:
 
 @contextmanager
 def _member(
-    settings: Config, token: str | None, signals: "_Signals", patience_s: float | None = None
+    settings: Config, token: str | None, wait: Callable[[float], bool], patience_s: float | None = None
 ) -> Iterator[tuple[Journal, Membership | None, urllib3.PoolManager]]:
     """Yield the journal, the membership (None if the program is stopped first) and an HTTP pool."""
     settings.state_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -141,7 +139,7 @@ def _member(
         if token is not None:
             write_atomic(settings.token_path, token.encode())
         key = device_key(settings.state_dir)
-        provisioner = Provisioner(settings, journal, key, http, signals.wait, patience_s=patience_s)
+        provisioner = Provisioner(settings, journal, key, http, wait, patience_s=patience_s)
         yield journal, provisioner.membership(), http
 
 

@@ -19,6 +19,7 @@ from edge.connection.mqtt import LinkError
 from edge.daemon.agent_account import AgentAccount
 from edge.inference.runtime import Runtime
 from edge.machine.waiting import Waiting
+from edge.power.policy import Level
 from edge.storage.journal import Journal
 from edge.storage.lifecycle import Lifecycle
 from protocol.cli.text import OneLine, printable
@@ -112,6 +113,7 @@ class Reporter:
         self.training_lifecycle = Lifecycle.IDLE
         self.training_progress = 0.0
         self.note = ""
+        self.charge: Level | None = None
 
     def byte_counts(self) -> tuple[int, int]:
         sent, received = self._before
@@ -156,6 +158,7 @@ class Reporter:
         tells_error = self._error_sent < ERROR_SENT
         cost = current_cost(self._journal, self._runtime)
         task = record.task or record.training
+        charge = None if self.charge is None or self.charge.is_silent else self.charge
         shows_training = record.task is None and self.training_lifecycle is not Lifecycle.IDLE
         return Telemetry(
             lifecycle=self.training_lifecycle
@@ -171,6 +174,9 @@ class Reporter:
             error=self._error if tells_error else "",
             error_age_s=self._log.error_age_s if tells_error else 0.0,
             unlabelled=self.unlabelled,
+            has_battery=charge is not None,
+            charge_percent=0 if charge is None else round(charge.gauge_percent),
+            is_charging=charge is not None and charge.is_charging,
         )
 
 

@@ -114,7 +114,7 @@ class TrainingTasks:
                 self._waiting, self._wait_until_s = task, self._monotonic()
         elif (other := self._in_the_way(offer)) is not None:
             decline(self._context, offer, DeclineReason.BUSY, f"busy with task {other.task}")
-        elif (closed := first_closed(self._health.gates)) is not None:
+        elif (closed := first_closed(self._health.gates_for(offer))) is not None:
             decline(self._context, offer, closed.reason, closed.detail, closed.retry_after_s)
         else:
             self._accept(offer)

@@ -4,6 +4,7 @@ import os
 import platform
 import time
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 from typing import Final
 
@@ -39,6 +40,12 @@ def read_optional(path: Path) -> str:
         return read_text(path)
     except OSError:
         return ""
+
+
+@cache
+def boot_id() -> str:
+    """Changes with every boot of the machine. Empty except on Linux."""
+    return read_optional(Path("/proc/sys/kernel/random/boot_id"))
 
 
 def board_name(device_tree: Path = DEVICE_TREE) -> str | None:

@@ -16,6 +16,8 @@ from protocol.cli.os_errors import naming
 CAMERA_FOLDER: Final = "camera"
 CAMERA_PICTURES: Final = f"{CAMERA_FOLDER}/pictures"
 """Where a camera keeps its pictures if `data` is not set."""
+VISITED_FILE: Final = "visited"
+"""In the camera's folder. It is touched while the page is in use, which keeps a sleeping device awake."""
 NEW_PICTURES: Final = ".new"
 """The folder of unlabelled pictures from a camera, next to the class folders."""
 FORMAT_FILE: Final = "format"

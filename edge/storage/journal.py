@@ -86,7 +86,7 @@ class Record:
         own_classes: the local class names; empty if the labels are only numbers, None before the first count.
         classes: the fleet's classes in order; empty until the aggregator names them.
         question: what the user has to decide before the aggregator can name them.
-        starts: the Unix times of recent short-lived starts.
+        starts: the Unix times of recent short-lived starts, in the machine's boot with the ID `machine_boot`.
         member: the membership that this state belongs to (`Membership.identity`), if any.
         aggregator: the URL at which the device joined, using the token with `token_digest`.
         leaf: if set, the URL to use instead, because the device was sent to a leaf or the aggregator has moved.
@@ -123,6 +123,7 @@ class Record:
     backend: str = ""
     training: Task | None = None
     shares: Mapping[str, str] = field(default_factory=dict)
+    machine_boot: str = ""
 
     def home(self, aggregator: str) -> str:
         """Return the URL that the device actually uses if its settings name this aggregator."""

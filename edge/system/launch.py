@@ -21,6 +21,7 @@ HERE = Path(__file__).resolve().parent
 SYSTEM = HERE / "slot"
 STATE = Path(os.environ.get("STATE_DIRECTORY", "/var/lib/bitfleet-edge"))
 SLOTS = STATE / "agent"
+BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 TRIAL_S = 120
 """Including systemd's restart delay and the previous agent's startup, a device is back within three minutes."""
@@ -93,9 +94,18 @@ def taken(name: str) -> bool:
 
 
 def started() -> int:
-    """Count consecutive starts, as one byte each in a file that the agent removes once it has run long enough."""
+    """Count consecutive starts, as one byte each in a file that the agent removes once it has run long enough.
+
+    The count begins again after a boot, because a power cut is no crash.
+    """
     try:
-        with (SLOTS / "starts").open("ab") as file:
+        boot = BOOT_ID.read_bytes() if BOOT_ID.exists() else b""
+        last = SLOTS / "boot"
+        is_known = last.exists()
+        is_new_boot = is_known and last.read_bytes() != boot
+        if is_new_boot or not is_known:
+            last.write_bytes(boot)
+        with (SLOTS / "starts").open("wb" if is_new_boot else "ab") as file:
             file.write(b".")
             return file.tell()
     except OSError:

@@ -201,6 +201,8 @@ class Birth:
         most_per_day: that of the last `ModelOffer`.
         held_back: what was held back as a whole for `answers`, a `HeldBack`; `groups` is how many of them count.
         backend: the one of its `backends` that it uses, and that `costs` are for.
+        sync_s: if the device disconnects between its wakes, how long until it connects again.
+        budget_share: the share of its budget that its battery's charge allows now.
     """
 
     session: int = key(1, COUNT)
@@ -243,6 +245,8 @@ class Birth:
     groups: int = key(38, COUNT, default=0)
     backends: tuple[Backend, ...] = key(39, Sequence(Record(Backend), MAX_BACKENDS), default=())
     backend: str = key(40, BACKEND, default="")
+    sync_s: float = key(43, SECONDS, default=0.0)
+    budget_share: float = key(44, Real(0, 1), default=1.0)
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,7 +6,7 @@ folder=$(cd "$(dirname "$0")" && pwd)
 cd "$folder/../.."
 source scripts/lib/environment.sh
 case $name in
-inference | training) environment bench ;;
+budget | inference | training) environment bench ;;
 camera | chaos | cluster | histories | page) environment dev ;;
 flower | merge | private)
     environment demo

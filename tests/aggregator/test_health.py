@@ -9,7 +9,7 @@ from support.fleets.api_contexts import api_context_of
 from support.fleets.fleet import JOB, Fleet, Opener, collecting
 
 from aggregator import health
-from aggregator.api import fleet_commands, summaries
+from aggregator.api import fleet_commands, queries, summaries
 from aggregator.health import Kind, Problem, Severity
 from aggregator.health.facts import DeviceFacts, FleetFacts, GroupFacts, JobFacts, RoundFacts
 from aggregator.members import joining, liveness
@@ -36,6 +36,32 @@ def test_a_healthy_fleet_has_no_problems(open_fleet: Opener) -> None:
     fleet.complete()
     assert listed(fleet) == {}
     assert health.verdict([]) == "No problems"
+
+
+def test_a_sleeping_camera_is_healthy_until_it_is_overdue(open_fleet: Opener) -> None:
+    """BF-220"""
+    fleet = open_fleet(replace(JOB, rounds=3))
+    (a,) = fleet.connected("a")
+    a.say_birth(sync_s=3600.0, camera="https://a.local:8710")
+    fleet.complete()
+    a.say_state(Status.OFFLINE)
+    fleet.clock.pass_(2 * 3600)
+    assert listed(fleet) == {}
+    with fleet.context.store.reading() as session:
+        assert queries.live(session, fleet.context)[0].back_at == pytest.approx(fleet.shared.clock() - 3600, abs=60)
+    fleet.clock.pass_(liveness.LATE_S + 60)
+    assert {Kind.OFFLINE, Kind.ERROR} <= listed(fleet).keys()
+
+
+def test_the_faults_of_a_sleeping_device_are_shown(open_fleet: Opener) -> None:
+    fleet = open_fleet(replace(JOB, rounds=3))
+    faults = Fault("camera", "camera: no camera is attached"), Fault("battery", "its battery is below 20 %")
+    (a,) = fleet.connected("a")
+    a.say_birth(sync_s=3600.0, faults=faults)
+    a.say_state(Status.OFFLINE)
+    found = listed(fleet)
+    assert "no camera is attached" in found[Kind.ERROR].summary
+    assert found[Kind.THROTTLED].summary == "a is not training: its battery is below 20 %"
 
 
 def test_a_starved_round_names_what_it_waits_for(open_fleet: Opener) -> None:

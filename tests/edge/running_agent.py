@@ -37,6 +37,7 @@ class Device:
     aggregator: ScriptedAggregator
     states: list[Lifecycle] = field(default_factory=list)
     die_at: Lifecycle | None = None
+    once: bool = False
     ended: list[BaseException] = field(default_factory=list)
 
     @property
@@ -64,7 +65,7 @@ class Device:
             key = device_key(self.folder)
             membership = Provisioner(config, journal, key, http, lambda _: False).membership()
             assert membership is not None
-            with assembled(config, membership, journal, http) as parts:
+            with assembled(config, membership, journal, http, once=self.once) as parts:
                 agents.append(Agent(parts, rng=LowJitter()))
                 try:
                     agents[0].run()

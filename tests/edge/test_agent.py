@@ -40,6 +40,7 @@ from edge.inference.backend import IN_USE_FILE, InUse
 from edge.inference.runtime import Runtime
 from edge.machine.account import Account
 from edge.measure.history import Entry, remember
+from edge.power import traffic, wakes
 from edge.storage.journal import read_record
 from edge.storage.lifecycle import Lifecycle
 from edge.storage.outbox import Residuals
@@ -164,7 +165,7 @@ def test_a_round_from_offer_to_receipt_and_the_model_after_it(device: Device, ag
 
 CALLS = (
     "edge.daemon.gates.TemperatureGate.check",
-    "psutil.sensors_battery",
+    "edge.daemon.power.Power.advance",
     "edge.daemon.loop.first_closed",
     "edge.daemon.telemetry.Reporter._telemetry",
     "edge.daemon.loop.open_question",
@@ -750,3 +751,55 @@ def test_a_missing_configured_meter_causes_only_a_warning(
         assert manifest.energy_source is EnergySource.MODELLED
     assert f"device {DEVICE}: meter hwmon:ina226: 0 channels" in caplog.text
     assert "energy is modelled" in caplog.text
+
+
+def test_a_low_battery_declines_training_but_takes_the_cheaper_model(
+    device: Device, aggregator: ScriptedAggregator
+) -> None:
+    """BF-221"""
+    with device.running(replace(device.config, battery_command=("echo", "5"), budget_j_per_day=40.0)):
+        birth = aggregator.wait_for(Birth)
+        assert (birth.budget_share, birth.sync_s) == (0.01, 0)
+        assert "battery" in [fault.part for fault in birth.faults]
+        aggregator.offer()
+        assert aggregator.wait_for(Decline).reason == DeclineReason.THROTTLED
+        aggregator.offer_model(export(), 1)
+        assert aggregator.wait_for(Telemetry, lambda said: said.model_version == 1).charge_percent == 5
+
+
+def test_a_wake_finishes_its_work_and_leaves(
+    device: Device, aggregator: ScriptedAggregator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """BF-220"""
+    monkeypatch.setattr("edge.daemon.stay.AFTER_WORK_S", 0.0)
+    monkeypatch.setattr("edge.daemon.stay.PATIENCE_S", 600.0)
+    device.once = True
+    with device.running(replace(device.config, sleep_s=7200.0)) as agent:
+        assert aggregator.wait_for(Birth).sync_s == 7200
+        aggregator.offer_model(export(), 1)
+        aggregator.wait_for(State, lambda state: state.status is Status.OFFLINE)
+        assert agent.has_left
+    assert Runtime.restore(device.folder / "models")[0].current is not None
+    assert wakes.load(device.folder).tried_at
+
+
+def test_a_wake_without_an_aggregator_gives_up(
+    device: Device, aggregator: ScriptedAggregator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("edge.daemon.stay.PATIENCE_S", 0.0)
+    aggregator.say_state(online=False)
+    device.once = True
+    with device.running() as agent:
+        eventually(lambda: agent.has_left, "the end of the wake", within_s=60)
+    assert wakes.load(device.folder).failures == 1
+    assert not wakes.must_connect(device.config, 60.0)
+
+
+def test_an_agent_leaves_a_metered_link_whose_limit_is_reached(device: Device, aggregator: ScriptedAggregator) -> None:
+    config = replace(device.config, metered_mb_per_month=0.005)
+    with device.running(config) as agent:
+        eventually(lambda: agent.has_left, "the end of the connection", within_s=60)
+    assert traffic.load(device.folder).used_bytes > 5000
+    wakes.make_due(device.folder)
+    assert not wakes.must_connect(config, 0.0)
+    assert wakes.must_connect(replace(config, metered_mb_per_month=100.0), 0.0)

@@ -15,12 +15,10 @@ from edge.daemon.gates import (
     SAFE_MODE_S,
     SHORT_LIFE_S,
     WINDOW_S,
-    BatteryGate,
     CrashLoop,
     QuietHoursGate,
     TemperatureGate,
     first_closed,
-    read_battery_percent,
 )
 from edge.machine.board import read_temperature_c
 from edge.storage.journal import Journal
@@ -51,13 +49,8 @@ def test_heat_closes_the_gate_and_a_missing_sensor_does_not(now_c: float | None,
     assert closed is None or "80 °C" in closed.detail
 
 
-@pytest.mark.parametrize(("percent", "is_open"), [(None, True), (20.0, True), (19.0, False)])
-def test_a_low_battery_closes_the_gate_and_mains_power_does_not(percent: float | None, is_open: bool) -> None:
-    assert (BatteryGate(20.0, lambda: percent).check() is None) is is_open
-
-
 def test_the_first_closed_gate_counts() -> None:
-    gates = [BatteryGate(20.0, lambda: 50.0), TemperatureGate(80.0, lambda: 90.0), BatteryGate(20.0, lambda: 1.0)]
+    gates = [TemperatureGate(80.0, lambda now_c=now_c: now_c) for now_c in (50.0, 90.0, 99.0)]
     closed = first_closed(gates)
     assert closed is not None
     assert "90 °C" in closed.detail
@@ -66,8 +59,8 @@ def test_the_first_closed_gate_counts() -> None:
 
 
 def test_this_machines_sensors_can_be_read_or_are_absent() -> None:
-    for value in (read_temperature_c(), read_battery_percent()):
-        assert value is None or -50 < value < 200
+    value = read_temperature_c()
+    assert value is None or -50 < value < 200
 
 
 def write_sensor(devices: Path, name: str, text: str) -> None:
@@ -101,24 +94,17 @@ def test_if_no_sensor_answers_there_is_no_temperature(tmp_path: Path) -> None:
         assert read_temperature_c(tmp_path) is None
 
 
-def test_an_unreadable_battery_is_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
-    def missing() -> None:
-        raise FileNotFoundError("/sys/class/power_supply")
-
-    monkeypatch.setattr("psutil.sensors_battery", missing)
-    assert BatteryGate(20.0, read_battery_percent).check() is None
-
-
 @dataclass
 class Machine:
     """A device that starts and crashes, with clocks that the test controls."""
 
     folder: Path
     now_s: float = 1e9
+    boot: str = "first"
 
     def start(self) -> CrashLoop:
         journal, _ = Journal.open(self.folder / "journal")
-        return CrashLoop(journal, lambda: self.now_s, lambda: self.now_s)
+        return CrashLoop(journal, lambda: self.now_s, lambda: self.now_s, lambda: self.boot)
 
     def crash_after(self, seconds: float) -> None:
         loop = self.start()
@@ -166,6 +152,15 @@ def test_other_exits_are_not_a_crash_loop(tmp_path: Path, lived_s: float, apart_
     for _ in range(3 * CRASHES):
         machine.crash_after(lived_s)
         machine.now_s += apart_s
+    with machine.start() as loop:
+        assert loop.check() is None
+
+
+def test_power_cuts_are_not_crashes(tmp_path: Path) -> None:
+    machine = Machine(tmp_path)
+    for number in range(2 * CRASHES):
+        machine.crash_after(5)
+        machine.boot = str(number)
     with machine.start() as loop:
         assert loop.check() is None
 

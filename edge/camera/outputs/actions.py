@@ -75,6 +75,12 @@ class Action:
                     self._triggered[region], self._pending[region] = state.since_s, state
                     self._changed.notify()
 
+    @property
+    def is_done(self) -> bool:
+        """Whether nothing is running or waits to be tried for the first time."""
+        with self._changed:
+            return not self._pending or bool(self.problem)
+
     def _matches(self, state: State) -> bool:
         wanted = self._rule.seen
         if state.seen is None:  # only a rule for every change hears that the camera has failed

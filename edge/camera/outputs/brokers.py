@@ -35,7 +35,8 @@ def announced(folder: Path) -> Place | None:
 class Brokers:
     """`current` is None without a broker."""
 
-    def __init__(self, folder: Path, device: str, fleet: str) -> None:
+    def __init__(self, folder: Path, device: str, fleet: str, sleep_s: float = 0.0) -> None:
+        self._sleep_s = sleep_s
         self._file, self._device, self._fleet, self._place = folder / FILE, device, fleet, announced(folder)
         self.current: HomeAssistant | None = None
         self._former: HomeAssistant | None = None
@@ -46,7 +47,9 @@ class Brokers:
         if config.mqtt != (self.current.url if self.current else ""):
             if self.current is not None:
                 self.current.close()
-            self.current = HomeAssistant(config.mqtt, topics, self._fleet, self._sender) if config.mqtt else None
+            self.current = None
+            if config.mqtt:
+                self.current = HomeAssistant(config.mqtt, topics, self._fleet, self._sender, self._sleep_s)
         self._withdraw((config.mqtt, topics), now_s)
         if self.current is not None:
             self.current.publish(states, now_s, has_pictures=config.mqtt_pictures)

@@ -62,19 +62,19 @@ def visit_message(state: State) -> dict[str, Any]:
     return {"event_type": seen_message(state)["state"]} | state.as_json()
 
 
-def entities_of(topics: Topics, subjects: Iterable[Subject], *, has_pictures: bool) -> Entities:
-    """Describe the regions whose questions have classes."""
+def entities_of(topics: Topics, subjects: Iterable[Subject], *, has_pictures: bool, sleep_s: float = 0.0) -> Entities:
+    """Describe the regions whose questions have classes. The answers of a camera that sleeps outlast one lost wake."""
     found = {}
     for subject in subjects:
-        for kind, entity in _entities(topics, subject).items():
+        for kind, entity in _entities(topics, subject, EXPIRY_S + round(2 * sleep_s)).items():
             key, name = f"{identifier(subject.region_id)}-{kind}", f"{subject.region} {entity['name']}".strip()
             if subject.classes and (has_pictures or kind != "picture"):
                 found[key] = entity | {"name": name, "unique_id": f"{topics.name}-{key}"}
     return found
 
 
-def _entities(topics: Topics, subject: Subject) -> Entities:
-    seen = {"state_topic": topics.own("seen", subject.region), "expire_after": EXPIRY_S}
+def _entities(topics: Topics, subject: Subject, expiry_s: int) -> Entities:
+    seen = {"state_topic": topics.own("seen", subject.region), "expire_after": expiry_s}
     types = list(dict.fromkeys(_TAKEN.get(name, name) for name in (*subject.classes, UNKNOWN)))
     found: Entities = {
         "seen": {"platform": "sensor", "name": "seen", "value_template": "{{ value_json.state }}", **seen},

@@ -46,9 +46,13 @@ def new_sender() -> str:
 
 
 class HomeAssistant:
-    """Stays connected in the background until `close`. `fleet` is empty for a camera that has none."""
+    """Stays connected in the background until `close`. `fleet` is empty for a camera that has none.
 
-    def __init__(self, url: str, topics: Topics, fleet: str = "", sender: str = "") -> None:
+    With `sleep_s`, the entities stay available after `close`, until their states expire.
+    """
+
+    def __init__(self, url: str, topics: Topics, fleet: str = "", sender: str = "", sleep_s: float = 0.0) -> None:
+        self._sleep_s = sleep_s
         self.url, self.topics, self._address, self._failure = url, topics, Address.parse(url), ""
         self._identifiers = [topics.name, *([f"bitfleet_{fleet}_{topics.device}"] if fleet else [])]
         self._sent: dict[str, object] = {}
@@ -111,7 +115,7 @@ class HomeAssistant:
         is_lost = is_due and self.topics.config in self._unconfirmed
         if is_needed and (sent.get("config") != wanted or is_lost):
             sent["config"] = wanted
-            self._describe(entities_of(self.topics, wanted[0], has_pictures=has_pictures))
+            self._describe(entities_of(self.topics, wanted[0], has_pictures=has_pictures, sleep_s=self._sleep_s))
             if not is_lost:
                 self._described_at_s, self._repeat_at_s = now_s, now_s + SUBSCRIBE_S
         online = "online" if any(state.seen is not None for state in states) else "offline"
@@ -126,6 +130,14 @@ class HomeAssistant:
         if now_s - self._described_at_s >= SUBSCRIBE_S:
             for state in states:
                 self._announce(state, now_s, has_picture=has_pictures)
+
+    def is_done(self, states: Collection[State]) -> bool:
+        """Whether the broker has all answers and their visits, or cannot be reached."""
+        if not self.is_connected:
+            return bool(self._failure)
+        answered = (state for state in states if state.seen is not None)
+        is_announced = all(self._announced.get(state.subject.region_id) == state.since_s for state in answered)
+        return is_announced and "online" in self._sent and not self._unconfirmed
 
     def _announce(self, state: State, now_s: float, *, has_picture: bool) -> None:
         """Send a visit's event once. Its picture goes first, so that an automation finds it."""
@@ -169,6 +181,8 @@ class HomeAssistant:
         if not self._has_rival:
             with suppress(RuntimeError):  # not connected
                 last = b"" if for_good else b"offline"
+                if self._sleep_s and self._sent.get("online") == "online":
+                    last = b"online"
                 self._client.publish(self.topics.own("online"), last, qos=1, retain=True).wait_for_publish(1.0)
         self._client.disconnect()
         self._client.loop_stop()

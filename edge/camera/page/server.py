@@ -155,6 +155,7 @@ class _Handler(BaseHTTPRequestHandler):
     def _route(self, path: str, query: str, body: bytes) -> dict[str, Any]:
         key = self.headers.get("Authorization", "").removeprefix("Bearer ")
         digest = self._authorized(digest_of(key), {each: each for each in self.server.keys.digests()})
+        self.server.camera.on_visit()
         if (route := ROUTES.get((self.command.replace("HEAD", "GET"), path))) is None:
             raise _Rejected(HTTPStatus.NOT_FOUND, "There is no such request.")
         try:

@@ -36,7 +36,7 @@ def _source(config: CameraConfig) -> Source:  # noqa: PLR0911 (one for each kind
     if config.command:
         return Source(partial(program.frames, config.command, FrameFormat.parse(config.frames)))
     if name in NAMED:
-        return Source(partial(_attached, name, config.view))
+        return Source(partial(_attached, name, config.view), is_sensor=True)
     if scheme in MQTT:
         return Source(partial(topic.frames, name, {}), is_continuous=False)
     if scheme in HTTP:
@@ -44,7 +44,7 @@ def _source(config: CameraConfig) -> Source:  # noqa: PLR0911 (one for each kind
     if "://" in name:
         return Source(partial(stream.frames, name, decode_all=config.decode_all))
     if name.startswith(("/dev/video", "/dev/v4l/")):
-        return Source(partial(_usb, Path(name)))
+        return Source(partial(_usb, Path(name)), is_sensor=True)
     return Source(Folder(Path(name).expanduser()).frames, is_continuous=False)
 
 

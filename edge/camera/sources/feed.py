@@ -38,7 +38,9 @@ class Feed:
         self.is_continuous = source.is_continuous
         self._source, self._every_s = source, every_s
         self._frames: Queue[Frame] = Queue(1 if source.is_continuous else QUEUED)
+        self.is_sensor = source.is_sensor
         self._stopping = threading.Event()
+        self._opens_at_s = float("-inf")
         self._failure, self._damage, self._damaged = "", "", 0
         self._heard_s = self._last_frame_s = time.monotonic()
         self._patience, self._repeats = Patience(), _Repeats(max(FROZEN_S, 2 * every_s))
@@ -53,19 +55,31 @@ class Feed:
             self._stopping.set()
             thread.join(1.0)
 
+    def rest(self, until_s: float) -> None:
+        """Close the source, and open it again at this monotonic time. Frames from before then are dropped."""
+        self._opens_at_s = until_s
+        self._discard()
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether the source has ended with an error. Otherwise it may only be slow."""
+        return bool(self._failure)
+
     @property
     def problem(self) -> str:
-        """Why there are no frames, or an empty string."""
+        """Why there are no frames, or an empty string. A feed that was closed has none unless it had failed."""
+        if self._stopping.is_set():
+            return self._failure
         now_s, silent_s = time.monotonic(), self._patience.usual_s(max(SILENT_S, self._every_s))
         if self._failure:
             return self._failure
-        if now_s - self._heard_s > silent_s:
+        if now_s - max(self._heard_s, self._opens_at_s) > silent_s:
             return "the camera does not respond"
         if self._damaged >= DAMAGED_IN_A_ROW:
             return f"the camera sends damaged pictures ({self._damage})"
         if self._repeats.is_frozen:
             return "the picture is frozen: it has been exactly the same for a minute or more"
-        is_overdue = self.is_continuous and now_s - self._last_frame_s > silent_s + self._every_s
+        is_overdue = self.is_continuous and now_s - max(self._last_frame_s, self._opens_at_s) > silent_s + self._every_s
         return "the camera sends no intact pictures" if is_overdue else ""
 
     def next_picture(self, within_s: float) -> Image.Image | None:
@@ -100,15 +114,23 @@ class Feed:
                 if not self._failure:
                     log.error("unexpected error while reading the camera:\n%s", "".join(format_tb(error.__traceback__)))  # noqa: TRY400
                 self._failure = f"cannot read the camera: {type(error).__name__}"
+            if self._is_resting:
+                self._discard()
+                self._stopping.wait(max(pause_s, self._opens_at_s - time.monotonic()))
+                continue
             failures = 0 if self._heard_s - began_s > RETRY_S[-1] else failures
             self._stopping.wait(pause_s or RETRY_S[min(failures, len(RETRY_S) - 1)])
             failures += 1
+
+    @property
+    def _is_resting(self) -> bool:
+        return time.monotonic() < self._opens_at_s
 
     def _read(self) -> None:
         self._patience.start()
         with closing(self._source.frames()) as frames:
             for frame in frames:
-                if self._stopping.is_set():
+                if self._stopping.is_set() or self._is_resting:
                     return
                 self._heard_s = time.monotonic()
                 self._patience.stop()

@@ -47,11 +47,13 @@ class Source:
         frames: opens the source. The iterator raises CameraError.
         is_continuous: False if pictures arrive only when something happens. Then each one counts by itself.
         turns: what makes its pictures upright.
+        is_sensor: whether this board powers it while it is open.
     """
 
     frames: Callable[[], Frames]
     is_continuous: bool = True
     turns: tuple[Image.Transpose, ...] = ()
+    is_sensor: bool = False
 
 
 class Patience:

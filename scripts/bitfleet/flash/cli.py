@@ -238,6 +238,10 @@ def jetson(
         bitfleet flash jetson --aggregator https://10.0.0.2:8700 --token TOKEN | ssh jetson sudo bash
     """
     _check_words(source, container)
+    if who.draft().settings.get("sleep_s"):
+        raise FlashError(
+            "--sleep, sleep_s: only a card switches itself off; on a Jetson, start 'run --once' by a timer"
+        )
     print(installer(who.boot_file(), source, container), end="")
 
 

@@ -65,6 +65,10 @@ class Identity:
     camera: Annotated[
         bool, typer.Option("--camera", help="Use the board's camera, and print the link to its page. Needs --device.")
     ] = False
+    sleep: Annotated[
+        float | None,
+        typer.Option(help="Switch the board off for this many seconds between wakes. Needs a Pi 5, or sleep_command."),
+    ] = None
 
     @cached_property
     def _page_key(self) -> str:
@@ -73,6 +77,8 @@ class Identity:
     def draft(self) -> BootFile:
         """Check the options, and return the file without a real token."""
         more: dict[str, Any] = read_toml(self.settings) if self.settings else {}
+        if self.sleep is not None:
+            more["sleep_s"] = self.sleep
         if self.camera:
             if not self.device:
                 raise FlashError("--camera needs --device, because the link to the page contains the board's name")

@@ -115,7 +115,8 @@ class AggregatorApi:
 
     def __init__(self, url: str, state: Path) -> None:
         self.url, self._state = url, state
-        self._http = urllib3.PoolManager(timeout=40.0, retries=urllib3.Retry(3, backoff_factor=0.2))
+        authority = str(state / "tls" / "ca.crt") if url.startswith("https:") else None
+        self._http = urllib3.PoolManager(timeout=40.0, retries=urllib3.Retry(3, backoff_factor=0.2), ca_certs=authority)
 
     @classmethod
     def awaited(cls, state: Path, aggregator: Child, within_s: float = inf) -> Self:

@@ -14,6 +14,8 @@ from bench.harness import finish, limited, options
 
 PARTS: Final = {
     "precisions": "whether the chosen precisions fit their budgets",
+    "sleep": "what wakes, idle agents and still cameras cost",
+    "solar": "a simulated year on a solar panel",
 }
 
 

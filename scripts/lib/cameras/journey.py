@@ -3,7 +3,7 @@
 import json
 import socket
 import threading
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
@@ -30,7 +30,13 @@ class Tap(ThreadingTCPServer):
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), _Forward)
         self.port, self.target, self.recorded = self.server_address[1], 0, list[bytearray]()
+        self.answered = list[int]()
         threading.Thread(target=self.serve_forever, args=(0.02,), daemon=True).start()
+
+    @property
+    def forwarded_bytes(self) -> int:
+        """In both directions."""
+        return sum(map(len, self.recorded)) + sum(self.answered)
 
     def __exit__(self, *_: object) -> None:
         self.shutdown()
@@ -43,17 +49,19 @@ class _Forward(BaseRequestHandler):
     def handle(self) -> None:
         self.server.recorded.append(recorded := bytearray())
         with suppress(OSError), socket.create_connection(("127.0.0.1", self.server.target)) as target:
-            back = threading.Thread(target=_copy, args=(target, self.request, None), daemon=True)
+            back = threading.Thread(target=_copy, args=(target, self.request, self._count), daemon=True)
             back.start()
-            _copy(self.request, target, recorded)
+            _copy(self.request, target, recorded.extend)
             back.join()
 
+    def _count(self, data: bytes) -> None:
+        self.server.answered.append(len(data))
 
-def _copy(source: socket.socket, target: socket.socket, recorded: bytearray | None) -> None:
+
+def _copy(source: socket.socket, target: socket.socket, record: Callable[[bytes], None]) -> None:
     with suppress(OSError):
         while data := source.recv(1 << 16):
-            if recorded is not None:
-                recorded += data
+            record(data)
             target.sendall(data)
     with suppress(OSError):
         target.shutdown(socket.SHUT_RDWR)

@@ -14,8 +14,8 @@ from edge.camera.page.address import address_of, is_own
 from edge.camera.page.keys import Keys, digest_of
 from edge.camera_config import CameraConfig
 from edge.config import ConfigError, read_config
-from edge.daemon.service import settings_of
 from edge.first_boot.takeover import take_over
+from edge.settings import settings_of
 
 pytestmark = pytest.mark.processes
 SETTINGS = """

@@ -68,6 +68,14 @@ def test_after_five_crashes_the_systems_own_agent_takes_over(board: Board) -> No
     assert board.says("run") == "proven a run"
 
 
+def test_power_cuts_are_not_crashes(board: Board) -> None:
+    write_slot(board.slots / "a", "1.1")
+    board.link("current", "a")
+    (board.slots / "starts").write_bytes(b"......")
+    (board.slots / "boot").write_text("the ID of an earlier boot")
+    assert board.says("run") == "proven a run"
+
+
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
 def test_root_does_not_run_what_the_agents_user_could_have_written(board: Board) -> None:
     write_slot(board.slots / "a", "1.1")

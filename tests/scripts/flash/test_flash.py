@@ -254,6 +254,14 @@ def test_the_camera_waits_for_the_first_boot_and_for_what_it_needs() -> None:
     assert "bitfleet-pyav.service" in wants
 
 
+def test_one_option_makes_a_card_sleep(tmp_path: Path) -> None:
+    (tmp_path / "config.txt").touch()
+    options = "identity", "--image", tmp_path, *AGGREGATOR, "--token", "bf1.secret.print", "--sleep"
+    assert "sleep_s" in flash(*options, "5", expect=1)
+    flash(*options, "600")
+    assert BootFile.parse((tmp_path / "bitfleet.toml").read_bytes()).settings == {"sleep_s": 600}
+
+
 @pytest.mark.parametrize("token", ["TOKEN", "<token>", "$TOKEN", "bf1.…"])
 def test_a_placeholder_is_not_a_token(token: str, tmp_path: Path) -> None:
     image = card(tmp_path / "pi-os.img", PI_OS)

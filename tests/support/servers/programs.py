@@ -25,6 +25,8 @@ PROGRAMS = (
     "dpkg-deb",
     "systemd-analyze",
     "make",
+    "upsd",
+    "umockdev-wrapper",
     *HEADERS,
 )
 

@@ -1,0 +1,40 @@
+"""`--once`: the agent's part of a wake. Most wakes do not synchronize, and never load the agent."""
+
+import sys
+
+from edge.config import Config, ConfigError
+from edge.machine.waiting import READY, notify
+from edge.power import wakes
+from edge.power.battery import Battery
+from edge.storage.files import MEMBERSHIP_FILE
+
+
+def check_sleep(sleep_s: float | None, *, once: bool) -> None:
+    if sleep_s is not None and not once:
+        raise ConfigError("--sleep: expected only with --once")
+
+
+def wake(settings: Config, token: str | None = None) -> None:
+    """`run --once`. Raises like `edge.daemon.service.serve`."""
+    notify(READY)
+    battery = Battery(settings)
+    battery.look()
+    synchronize(settings, battery, token)
+    end_wake(battery)
+
+
+def synchronize(settings: Config, battery: Battery, token: str | None = None) -> None:
+    """Run the agent until it has nothing left to do, if that is due or the device has to join."""
+    has_joined = (settings.state_dir / MEMBERSHIP_FILE).exists() and token is None
+    if has_joined and not wakes.must_connect(settings, battery.next_sleep_s):
+        wakes.skip(settings.state_dir, battery.next_sleep_s)
+        return
+    from edge.daemon.service import serve  # noqa: PLC0415
+
+    serve(settings, token, once=True)
+
+
+def end_wake(battery: Battery) -> None:
+    if battery.next_sleep_s:
+        print(f"next wake in {battery.next_sleep_s:.0f} s", file=sys.stderr)
+    wakes.report_done()

@@ -1,0 +1,207 @@
+"""Switches a board off between wakes. `bitfleet-sleep.service` runs this as root, before the agent and the camera.
+
+    awake ──nothing keeps it awake──> once ──both have ended, and the alarm is set──> off
+      ↑────────────something keeps it awake, or the alarm fails──┘
+
+While a board is awake, both services run as usual. For a wake, they are started with `--once`.
+"""
+
+import fcntl
+import logging
+import subprocess
+import sys
+import time
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from edge.config import Config, ConfigError, read_config
+from edge.machine.waiting import READY, RUN_FOLDER, notify
+from edge.power import alarm, stored
+from edge.power.battery import Battery
+from edge.storage.files import CAMERA_FOLDER, MEMBERSHIP_FILE, VISITED_FILE, write_atomic
+
+log = logging.getLogger(__name__)
+
+SETTINGS: Final = Path("/etc/bitfleet/edge.toml")
+AGENT: Final = "bitfleet-edge.service"
+CAMERA: Final = "bitfleet-camera.service"
+AWAKE_FILE: Final = "bitfleet-awake"
+AWAKE_S: Final = 600.0
+"""How long a board stays on after its owner has switched it on or used its page, and after a failed alarm."""
+EARLY_S: Final = 30.0
+"""A boot this long after switching off, and this long before the alarm, was the owner's."""
+WAKE_S: Final = 120.0
+"""After this long, a service that has not reported its end is waited for only while it runs."""
+LONGEST_WAKE_S: Final = 3 * 3600.0
+"""Longer than the agent stays for training."""
+POLL_S: Final = 0.2
+AWAKE_POLL_S: Final = 10.0
+
+
+@dataclass(frozen=True, slots=True)
+class Sleep:
+    """The last sleep, in Unix times."""
+
+    began_at: float
+    alarm_at: float
+
+
+def is_owners_boot(last: Sleep | None, booted_at: float) -> bool:
+    """A clock that stood still, and a power cut during a wake, both look like the alarm. That saves the battery."""
+    return last is None or last.began_at + EARLY_S < booted_at < last.alarm_at - EARLY_S
+
+
+class Board:
+    """The operating system, whose files are below `root`."""
+
+    def __init__(self, root: Path = Path("/")) -> None:
+        self.root = root
+
+    def monotonic(self) -> float:
+        """Return the seconds since the boot."""
+        return time.monotonic()
+
+    def wait(self, seconds: float) -> None:
+        time.sleep(seconds)
+
+    def path(self, absolute: str | Path) -> Path:
+        return self.root / Path(absolute).relative_to("/")
+
+    def systemctl(self, *words: str) -> bool:
+        return subprocess.run(["systemctl", "--quiet", *words], check=False).returncode == 0  # noqa: S607
+
+    def why_awake(self) -> str:
+        """Say what keeps the board on, or return an empty string."""
+        if any(any(self.path(boot).glob(f"{AWAKE_FILE}*")) for boot in ("/boot/firmware", "/boot")):
+            return f"the boot partition has the file {AWAKE_FILE}"
+        if any(each.is_file() for each in self.path("/run/systemd/sessions").glob("*")):
+            return "somebody is logged in"
+        return "packages are being installed" if _is_locked(self.path("/var/lib/dpkg/lock-frontend")) else ""
+
+
+def _is_locked(path: Path) -> bool:
+    try:
+        with path.open("rb") as file:
+            fcntl.lockf(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except OSError as error:
+        return isinstance(error, BlockingIOError | PermissionError)
+    return False
+
+
+class Sleeper:
+    """Runs one board from its boot until it is switched off."""
+
+    def __init__(self, config: Config, board: Board) -> None:
+        self._config = config
+        self._board = board
+        self._battery = Battery(config, saves=False)  # root must not write into the agent's folder
+        self._sleep_file = board.path("/var/lib/bitfleet-sleep/sleep.json")
+        self._once_file = board.path("/run/bitfleet-sleep/once")
+        self._awake_until_s = 0.0
+        self._visited_at = self._visit()
+
+    def run(self) -> None:
+        """Return once the board is shutting down."""
+        self._battery.look()
+        booted_at = time.time() - self._board.monotonic()
+        if is_owners_boot(stored.load(self._sleep_file, Sleep), booted_at) and not self._battery.is_low:
+            self._stay_awake()
+        self._choose(once=not self._why_awake())
+        notify(READY)
+        while not (self._once_file.exists() and self._finish_wake()):
+            self._restart(once=False)
+            self._wait_while_awake()
+            self._restart(once=True)
+
+    def _finish_wake(self) -> bool:
+        """Wait for the services, and switch off. Returns False if the board has to stay on."""
+        began_s = self._board.monotonic()
+        while not self._why_awake():
+            passed_s = self._board.monotonic() - began_s
+            working = [unit for unit in self._units() if not self._done_file(unit).exists()]
+            if passed_s > WAKE_S:
+                working = [unit for unit in working if self._board.systemctl("is-active", unit)]
+            if not working or passed_s > LONGEST_WAKE_S:
+                return self._switch_off()
+            self._board.wait(POLL_S if passed_s < WAKE_S else AWAKE_POLL_S)
+        return False
+
+    def _switch_off(self) -> bool:
+        self._battery.look()
+        try:
+            alarm_at = alarm.set_alarm(
+                self._battery.next_sleep_s, self._config.sleep_command, self._board.path(alarm.CLOCK)
+            )
+        except alarm.AlarmError as error:
+            log.error("stays on, because no alarm is set: %s", error)  # noqa: TRY400 (expected)
+        else:
+            stored.save(self._sleep_file, Sleep(time.time(), alarm_at))
+            log.info("sleeps for %.0f s", alarm_at - time.time())
+            if self._board.systemctl("poweroff", "--check-inhibitors=yes"):
+                return True
+        self._stay_awake()
+        return False
+
+    def _wait_while_awake(self) -> None:
+        logged = ""
+        while why := self._why_awake():
+            if why != logged:
+                log.info("stays on: %s", why)
+            logged = why
+            self._board.wait(AWAKE_POLL_S)
+
+    def _why_awake(self) -> str:
+        if (visited_at := self._visit()) != self._visited_at:
+            self._visited_at = visited_at
+            self._stay_awake()
+        if self._board.monotonic() < self._awake_until_s:
+            return f"for {AWAKE_S / 60:.0f} minutes, and while the camera's page is in use"
+        return self._board.why_awake()
+
+    def _stay_awake(self) -> None:
+        self._awake_until_s = self._board.monotonic() + AWAKE_S
+
+    def _visit(self) -> float:
+        try:
+            return (self._config.state_dir / CAMERA_FOLDER / VISITED_FILE).stat().st_mtime
+        except OSError:
+            return 0.0
+
+    def _units(self) -> list[str]:
+        """List the services whose conditions let them start."""
+        has_fleet = (self._config.state_dir / MEMBERSHIP_FILE).exists() or self._config.token_path.exists()
+        return [unit for unit, runs in ((AGENT, has_fleet), (CAMERA, self._config.camera is not None)) if runs]
+
+    def _done_file(self, unit: str) -> Path:
+        return self._board.path(RUN_FOLDER) / f"{unit}.done"
+
+    def _choose(self, *, once: bool) -> None:
+        """Set the option that both services start with."""
+        for unit in (AGENT, CAMERA):
+            self._done_file(unit).unlink(missing_ok=True)
+        if once:
+            write_atomic(self._once_file, b"ONCE=--once\n", lasting=False)
+        else:
+            self._once_file.unlink(missing_ok=True)
+
+    def _restart(self, *, once: bool) -> None:
+        if once != self._once_file.exists():
+            self._choose(once=once)
+            self._board.systemctl("restart", AGENT, CAMERA)
+
+
+def main() -> None:
+    logging.basicConfig(level=logging.INFO, format="%(message)s")
+    try:
+        config = read_config(SETTINGS)
+    except ConfigError as error:
+        sys.exit(f"error: {error}")
+    if config.sleep_s:
+        Sleeper(config, Board()).run()
+    else:
+        notify(READY)
+
+
+if __name__ == "__main__":
+    main()

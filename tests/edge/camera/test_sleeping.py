@@ -1,0 +1,84 @@
+"""A camera that answers once and exits, and one that closes its source between pictures."""
+
+import json
+import subprocess
+import sys
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from bitfleet.local.processes import command_of
+from camera_support import fill, learner_in, picture
+from support.commands.edge_support import broker
+from support.servers.mqtt_client import MqttClient, eventually
+from support.servers.programs import needs
+
+from edge.camera import status, view
+from edge.camera.pace import Pace
+from edge.camera.view import View
+from edge.camera_config import WHOLE, CameraConfig
+from edge.first_boot.boot_file import to_toml
+
+pytestmark = pytest.mark.processes
+SENSOR = """
+import os, sys, time
+with open(sys.argv[1], "a") as log:
+    print(os.getpid(), file=log)
+while True:
+    sys.stdout.buffer.write(bytes(range(192)) * 16)
+    sys.stdout.flush()
+    time.sleep(0.02)
+"""
+
+
+def wake(folder: Path, **camera: object) -> subprocess.CompletedProcess[str]:
+    settings = {"state_dir": folder, "data": folder / "pictures", "device": "door", "battery": "none", "camera": camera}
+    (folder / "edge.toml").write_text(to_toml(settings))
+    command = *command_of("bitfleet-edge"), "camera", "--config", folder / "edge.toml", "--once", "--sleep", "600"
+    return subprocess.run(command, capture_output=True, text=True, check=False)
+
+
+def test_a_wake_answers_everywhere_and_exits(tmp_path: Path) -> None:
+    needs("mosquitto")
+    fill(learner_in(tmp_path).library, labelled=True, red=4, blue=4)
+    picture("blue", 9).save(tmp_path / "frame.jpg")
+    rule = {"seen": "blue", "run": ["sh", "-c", f"sleep 0.2; touch {tmp_path}/ran"]}
+    with broker("mosquitto", tmp_path / "broker") as url, MqttClient(url, "ha") as assistant:
+        assistant.subscribe("#")
+        ran = wake(tmp_path, source=str(tmp_path / "frame.jpg"), when=[rule], mqtt=f"mqtt://{url.host}:{url.port}")
+        assert (ran.returncode, ran.stdout.split()[1:2]) == (0, ["blue"]), ran.stderr
+        eventually(lambda: len(assistant.on("bitfleet-camera/door/online")) == 2, "the last message")
+        assert assistant.on("bitfleet-camera/door/online") == [b"online", b"online"]
+        assert [json.loads(each)["seen"] for each in assistant.on("bitfleet-camera/door/visit")] == ["blue"]
+        assert b'"expire_after": 1245' in assistant.on("homeassistant/device/bitfleet-camera-door/config")[-1]
+    assert len(ran.stdout.splitlines()) == 1
+    assert "next wake in 600 s" in ran.stderr
+    assert (tmp_path / "ran").exists()
+
+
+def test_a_wake_without_a_picture_fails_and_leaves_the_reason_for_the_agent(tmp_path: Path) -> None:
+    learner_in(tmp_path)
+    ran = wake(tmp_path, source=str(tmp_path / "missing"))
+    assert ran.returncode == 1
+    assert "next wake in 600 s" in ran.stderr
+    assert "No such file" in status.read(tmp_path).problem
+
+
+def test_to_save_energy_the_source_is_closed_while_the_scene_is_still(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(view, "STILL_S", 0.1)
+    monkeypatch.setattr(view, "REST_S", 0.5)
+    (log := tmp_path / "starts").touch()
+    table = {"command": [sys.executable, "-Sc", SENSOR, str(log)], "frames": "32x32:rgb24", "every_s": 0.01}
+    with closing(View("", CameraConfig.parse(table), learner_in(tmp_path), Pace())) as watched:
+        watched.watcher.set_regions(WHOLE)
+        watched.saves_energy = True
+
+        def has_started_three_times() -> bool:
+            watched.step(0.05)
+            return len(log.read_text().split()) >= 3
+
+        eventually(has_started_three_times, "the third start", within_s=60, pause_s=0.01)
+        assert not Path("/proc", log.read_text().split()[0]).exists()
+        assert (watched.frame is not None, watched.fault) == (True, "")

@@ -1,0 +1,138 @@
+"""A board switches itself off only if it will wake again, and if nothing keeps it awake."""
+
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from datetime import datetime
+from pathlib import Path
+
+import pytest
+
+from edge.config import parse_config
+from edge.power import alarm, stored
+from edge.power.sleeper import AGENT, AWAKE_S, CAMERA, WAKE_S, Board, Sleep, Sleeper, is_owners_boot
+
+HOUR_S = 3600
+
+
+class StillOn(Exception):
+    """The board has been on for an hour."""
+
+
+class ScriptedBoard(Board):
+    """Its services take `work_s` for a wake. Time passes only while the sleeper waits."""
+
+    def __init__(self, root: Path) -> None:
+        super().__init__(root)
+        self.now_s = self.started_s = 0.0
+        self.work_s = 5.0
+        self.is_crashing = False
+        self.modes: list[str] = []
+        self.meanwhile: Callable[[], object] = lambda: None
+        for folder in ("run/bitfleet-edge", "run/bitfleet-sleep", "var/lib/bitfleet-sleep", "state/camera"):
+            (root / folder).mkdir(parents=True)
+        (root / "state/membership.json").touch()
+        stored.save(root / "var/lib/bitfleet-sleep/sleep.json", Sleep(time.time() - 600, time.time()))
+
+    def monotonic(self) -> float:
+        return self.now_s
+
+    def wait(self, seconds: float) -> None:
+        self.now_s += seconds
+        if self.now_s > HOUR_S:
+            raise StillOn
+        self.meanwhile()
+        if self.mode == "once" and self.now_s >= self.started_s + self.work_s and not self.is_crashing:
+            for unit in (AGENT, CAMERA):
+                (self.root / f"run/bitfleet-edge/{unit}.done").touch()
+
+    @property
+    def mode(self) -> str:
+        return "once" if (self.root / "run/bitfleet-sleep/once").exists() else "awake"
+
+    def systemctl(self, *words: str) -> bool:
+        if words[0] == "restart":
+            self.started_s = self.now_s
+            self.modes.append(self.mode)
+        elif words[0] == "poweroff":
+            self.modes.append("off")
+        return not (words[0] == "is-active" and self.is_crashing)
+
+    def boot(self, **settings: object) -> None:
+        command = ["sh", "-c", f'echo "$BITFLEET_SLEEP_S $BITFLEET_WAKE_AT" > {self.root}/alarm']
+        usual = {"state_dir": self.root / "state", "sleep_s": 600, "sleep_command": command, "camera": {}}
+        Sleeper(parse_config(usual | {"battery": "none"} | settings), self).run()
+
+    def touch(self, path: str) -> Path:
+        (file := self.root / path).parent.mkdir(parents=True, exist_ok=True)
+        file.touch()
+        return file
+
+
+@pytest.fixture
+def board(tmp_path: Path) -> ScriptedBoard:
+    return ScriptedBoard(tmp_path)
+
+
+def test_a_wake_sets_the_alarm_that_the_charge_allows_and_switches_off(board: ScriptedBoard) -> None:
+    board.boot(battery_command=["echo", "40"])
+    seconds, when = (board.root / "alarm").read_text().split()
+    assert (board.modes, seconds, round(board.now_s)) == (["off"], "1200", 5)
+    assert datetime.fromisoformat(when).timestamp() == pytest.approx(time.time() + 1200, abs=100)
+    assert not (board.root / "state/battery.json").exists()
+
+
+@pytest.mark.parametrize("command", [[], ["false"], ["no-such-program"]])
+def test_without_an_alarm_the_board_stays_on_and_works(board: ScriptedBoard, command: list[str]) -> None:
+    with pytest.raises(StillOn):
+        board.boot(sleep_command=command)
+    assert board.modes[:3] == ["awake", "once", "awake"]
+    assert "off" not in board.modes
+
+
+def test_a_clock_that_does_not_keep_its_alarm_is_noticed(board: ScriptedBoard) -> None:
+    with pytest.raises(alarm.AlarmError, match="did not keep"):
+        alarm.set_alarm(600, clock=board.touch("rtc0/wakealarm").parent)
+
+
+def test_a_long_update_is_waited_for(board: ScriptedBoard) -> None:
+    board.work_s = 1500
+    board.boot()
+    assert board.now_s >= 1500
+
+
+def test_services_that_crash_do_not_drain_the_battery(board: ScriptedBoard) -> None:
+    board.is_crashing = True
+    board.boot()
+    assert WAKE_S < board.now_s < 2 * WAKE_S
+
+
+@pytest.mark.parametrize("path", ["boot/firmware/bitfleet-awake.txt", "run/systemd/sessions/3"])
+def test_the_owner_can_interrupt_a_wake_and_keep_the_board_on(board: ScriptedBoard, path: str) -> None:
+    board.meanwhile = lambda: board.touch(path) if board.now_s < 2000 else board.touch(path).unlink()
+    board.boot()
+    assert board.modes == ["awake", "once", "off"]
+    assert board.now_s > 2000
+
+
+def test_the_board_stays_on_while_packages_are_installed(board: ScriptedBoard) -> None:
+    code = "import fcntl, sys; file = open(sys.argv[1], 'w'); fcntl.lockf(file, fcntl.LOCK_EX); print(); input()"
+    command = sys.executable, "-Suc", code, board.touch("var/lib/dpkg/lock-frontend")
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as dpkg:
+        dpkg.stdout.readline()
+        assert "packages" in board.why_awake()
+        dpkg.communicate(b"\n")
+    assert board.why_awake() == ""
+
+
+def test_a_board_that_the_owner_switches_on_stays_awake_while_its_page_is_used(board: ScriptedBoard) -> None:
+    (board.root / "var/lib/bitfleet-sleep/sleep.json").unlink()
+    board.meanwhile = lambda: board.now_s == 500 and board.touch("state/camera/visited")
+    board.boot()
+    assert (board.modes, board.started_s) == (["once", "off"], 500 + AWAKE_S)
+
+
+def test_neither_a_stopped_clock_nor_a_power_cut_looks_like_the_owner() -> None:
+    last = Sleep(began_at=1000, alarm_at=1600)
+    assert [is_owners_boot(last, booted_at) for booted_at in (0, 1005, 1300, 1600, 9999)] == [0, 0, 1, 0, 0]
