@@ -36,7 +36,7 @@ JOB: Final = {"training_share": 0.0}
 CLASSES: Final = {"day": ("flower", "park"), "night": ("negative", "park")}
 PER_CLASS: Final = 14
 MOST_WAKES: Final = 12
-AMPLE: Final = "1000Wh"
+AMPLE_J: Final = 1e6
 """A budget that limits nothing, so that only waiting differs."""
 SENSOR: Final = """#!{python} -S
 import sys, time
@@ -172,7 +172,7 @@ def _quiet_wake(fleet: Sleepers) -> Iterator[Figure]:
 def _waiting(fleet: Sleepers, seconds: int) -> Iterator[Figure]:
     environment = {"PATH": f"{_stand_in(fleet.folder)}{os.pathsep}{os.environ['PATH']}"}
     children = dict[tuple[str, str], Child]()
-    for name, settings in {"mains": {}, "battery": {"budget": AMPLE}}.items():
+    for name, settings in {"mains": {}, "battery": {"budget_j_per_day": AMPLE_J}}.items():
         fleet.prepare(name, CLASSES["day"], camera={"page_port": 0}, **settings)
         for word in ("run", "camera"):
             log = fleet.folder / "logs" / f"{name}-{word}.log"
