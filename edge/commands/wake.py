@@ -17,6 +17,7 @@ def check_sleep(sleep_s: float | None, *, once: bool) -> None:
 def wake(settings: Config, token: str | None = None) -> None:
     """`run --once`. Raises like `edge.daemon.service.serve`."""
     notify(READY)
+    wakes.report(is_done=False)
     battery = Battery(settings)
     battery.look()
     synchronize(settings, battery, token)
@@ -37,4 +38,4 @@ def synchronize(settings: Config, battery: Battery, token: str | None = None) ->
 def end_wake(battery: Battery) -> None:
     if battery.next_sleep_s:
         print(f"next wake in {battery.next_sleep_s:.0f} s", file=sys.stderr)
-    wakes.report_done()
+    wakes.report(is_done=True)

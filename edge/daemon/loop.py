@@ -207,13 +207,14 @@ class Agent:
     def _has_finished(self, event: _Event | None) -> bool:
         """Whether an agent that does not stay connected can leave now."""
         now_s = self._monotonic()
-        if isinstance(event, Message):
+        is_for_device = isinstance(event, Offer | ModelOffer | Receipt | Need)  # others never stop in a busy fleet
+        if is_for_device:
             self._heard_s = now_s
         if not self._power.sync_s:
             self._stay = None
             return False
         self._stay = self._stay or Stay(now_s)
-        if isinstance(event, Offer | ModelOffer | Receipt | Need):  # others come regularly in a busy fleet
+        if is_for_device:
             self._stay.on_message(now_s)
         activity = self._activity()
         outcome = self._stay.outcome(activity, now_s, is_reachable=not self._is_lost())
@@ -232,11 +233,11 @@ class Agent:
         if lifecycle is Lifecycle.UPDATING or self._agent_update.armed or (slots is not None and slots.on_trial):
             return Activity.UPDATING
         is_training = self._training.is_running and self._demand() is not Demand.EVERYTHING
-        is_uploading = lifecycle in {Lifecycle.UPLOADING, Lifecycle.AWAIT_RECEIPT}
-        if is_training or (self._context.worker.busy and not is_uploading):
+        if is_training or (self._context.worker.busy and not self._uploader.is_sending):
             return Activity.WORKING
-        if self._context.fetcher.busy:
-            return Activity.PREPARING
+        is_sending = any(uploader.is_sending for uploader in self._uploaders) and not self._is_lost()
+        if is_sending or self._context.fetcher.busy:
+            return Activity.TRANSFERRING
         has_updates = any(uploader.next_entry() for uploader in self._uploaders)
         if has_updates or self._models.runtime.current is None:
             return Activity.WAITING

@@ -21,8 +21,7 @@ class Activity(Enum):
     NOTHING = auto()
     WAITING = auto()
     """For a receipt, or for its first model."""
-    PREPARING = auto()
-    """It downloads, or checks its files."""
+    TRANSFERRING = auto()
     WORKING = auto()
     UPDATING = auto()
 

@@ -52,6 +52,10 @@ class Uploader:
     def holds(self, task: str) -> bool:
         return self._outbox.get(task) is not None
 
+    @property
+    def is_sending(self) -> bool:
+        return self._lane.worker.busy and self._lane.lifecycle in {Lifecycle.UPLOADING, Lifecycle.AWAIT_RECEIPT}
+
     def next_entry(self) -> Entry | None:
         """The oldest update without a receipt."""
         return next(self._outbox.pending(), None)

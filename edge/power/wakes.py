@@ -87,7 +87,11 @@ def make_due(state_dir: Path) -> None:
         remove(state_dir / FILE)
 
 
-def report_done() -> None:
+def report(*, is_done: bool) -> None:
+    """Tell the sleeper whether it may switch off. systemd may start a service again within one wake."""
     if file := os.environ.get(DONE_VARIABLE):
         with suppress(OSError):
-            Path(file).touch()
+            if is_done:
+                Path(file).touch()
+            else:
+                Path(file).unlink()

@@ -1,6 +1,7 @@
 """A camera that answers once and exits, and one that closes its source between pictures."""
 
 import json
+import os
 import subprocess
 import sys
 from contextlib import closing
@@ -35,7 +36,8 @@ def wake(folder: Path, **camera: object) -> subprocess.CompletedProcess[str]:
     settings = {"state_dir": folder, "data": folder / "pictures", "device": "door", "battery": "none", "camera": camera}
     (folder / "edge.toml").write_text(to_toml(settings))
     command = *command_of("bitfleet-edge"), "camera", "--config", folder / "edge.toml", "--once", "--sleep", "600"
-    return subprocess.run(command, capture_output=True, text=True, check=False)
+    environment = os.environ | {"BITFLEET_DONE": str(folder / "done")}
+    return subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
 
 
 def test_a_wake_answers_everywhere_and_exits(tmp_path: Path) -> None:
@@ -60,6 +62,7 @@ def test_a_wake_without_a_picture_fails_and_leaves_the_reason_for_the_agent(tmp_
     learner_in(tmp_path)
     ran = wake(tmp_path, source=str(tmp_path / "missing"))
     assert ran.returncode == 1
+    assert (tmp_path / "done").exists()
     assert "next wake in 600 s" in ran.stderr
     assert "No such file" in status.read(tmp_path).problem
 

@@ -74,7 +74,7 @@ def test_without_a_network_attempts_become_as_rare_as_usual() -> None:
 @pytest.mark.parametrize(
     ("first", "then", "is_reachable", "wait_s", "outcome"),
     [
-        (Activity.PREPARING, Activity.NOTHING, True, QUIET_S, Outcome.QUIET),
+        (Activity.TRANSFERRING, Activity.NOTHING, True, QUIET_S, Outcome.QUIET),
         (Activity.WORKING, Activity.NOTHING, True, AFTER_WORK_S, Outcome.WORKED),
         (Activity.NOTHING, Activity.WAITING, True, PATIENCE_S, Outcome.QUIET),
         (Activity.NOTHING, Activity.NOTHING, False, PATIENCE_S, Outcome.UNREACHABLE),
