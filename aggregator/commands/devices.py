@@ -9,7 +9,6 @@ from urllib.parse import quote
 
 import typer
 from rich.console import Group, RenderableType
-from rich.table import Table
 from rich.text import Text
 
 from aggregator.allocation.backends import described
@@ -32,7 +31,7 @@ from aggregator.commands.console import (
 from aggregator.commands.fleet import first_device
 from aggregator.settings.mains import MAINS_J_PER_DAY
 from aggregator.storage.records import Alternative, DeviceChoice
-from protocol.cli.terminal import console, say, shown
+from protocol.cli.terminal import Table, console, say, shown
 from protocol.cli.text import plural
 from protocol.model.rungs import parse_rung
 from protocol.wire.messages import NEEDS_OPERATOR
