@@ -46,6 +46,8 @@ from protocol import networks
 from protocol.cli.text_files import NotText, toml_of
 from protocol.cli.urls import without_secrets
 from protocol.errors import ProtocolError
+from protocol.model.precision import OF_AGENTS
+from protocol.model.rungs import precision_of
 from protocol.networks import resnet18_layout
 from protocol.wire.topics import check_name
 
@@ -418,6 +420,9 @@ def _job(given: dict[str, Any], start: Path | None, prefix: str, stored: StoredJ
         job = defaults.fill(table, filling, lambda every: Job(**every), (ValueError, ProtocolError))
     except (ValueError, ProtocolError) as error:
         raise ConfigError(f"[{prefix.rstrip('.')}]: {error}") from error
+    for each in job.precisions:
+        if str(precision_of(each)) not in OF_AGENTS:
+            raise ConfigError(f"{prefix}precisions: no agent runs {each}; expected some of {', '.join(OF_AGENTS)}")
     return job
 
 

@@ -8,10 +8,10 @@ from typing import Any, Final
 from sqlalchemy import ColumnElement, func, select, true
 from sqlalchemy.orm import Session
 
+from aggregator.allocation import allowance
 from aggregator.allocation.limits import Limits
 from aggregator.pretrained.layout import has_layout
 from aggregator.settings.job import Job
-from aggregator.settings.mains import MAINS_J_PER_DAY
 from aggregator.storage.records import DeviceInfo, DeviceReport
 from aggregator.storage.store import per_job
 from aggregator.storage.tables import Device
@@ -207,16 +207,10 @@ def limits(device: Device) -> Limits:
     """Return a device's limits. A 0 from the device means no limit, whereas a 0 from the operator means zero."""
     info = device.info
     return Limits(
-        j_per_day=_budget_j_per_day(device),
+        j_per_day=allowance.above_idle_j(device),
         latency_ms=info.max_latency_ms or None,
         memory_bytes=MODEL_MEMORY * info.memory_bytes or None,
     )
-
-
-def _budget_j_per_day(device: Device) -> float | None:
-    if device.budget_j_per_day is None:
-        return device.info.budget_j_per_day or None
-    return None if device.budget_j_per_day >= MAINS_J_PER_DAY else device.budget_j_per_day
 
 
 def costs(device: Device) -> list[Cost]:

@@ -20,6 +20,7 @@ from edge.setting_checks import unknown as unknown  # noqa: PLC0414
 from edge.storage.files import CAMERA_PICTURES, FORMAT, state_format
 from protocol.cli.text_files import NotText, toml_of
 from protocol.costs.backends import PROVIDERS
+from protocol.costs.budget import MAINS_J_PER_DAY, USUAL_INFERENCES, Budget
 from protocol.errors import LocalProtocolError
 from protocol.wire.identity import Identity
 from protocol.wire.topics import check_name
@@ -77,7 +78,7 @@ class Config:
     data: Path | None = None
     classes: tuple[str, ...] | None = None
     budget_j_per_day: float = 0.0
-    inferences_per_day: int = 1000
+    inferences_per_day: int = USUAL_INFERENCES
     max_latency_ms: float = 0.0
     threads: int = 0
     quiet_hours: QuietHours | None = None
@@ -104,6 +105,13 @@ class Config:
     battery: str = AUTO
     battery_command: tuple[str, ...] = ()
     metered_mb_per_month: float = 0.0
+    budget: Budget | None = None
+
+    @property
+    def own_budget(self) -> Budget:
+        """The budget of the settings. An operator's may replace it (`edge.budget`)."""
+        budget = self.budget or Budget(joules=self.budget_j_per_day)
+        return budget if budget.j_per_day else Budget(joules=MAINS_J_PER_DAY)
 
     @property
     def token_path(self) -> Path:
@@ -122,6 +130,8 @@ def read_config(path: Path | None = None, overrides: Mapping[str, Any] | None = 
     Raises ConfigError for an invalid file, key or value, and if a newer version wrote the state folder.
     """
     values = read_toml(path) if path is not None else {}
+    if (overrides or {}).get("budget") is not None:
+        values.pop("budget_j_per_day", None)
     config = parse_config(values | {key: value for key, value in (overrides or {}).items() if value is not None})
     if (found := state_format(config.state_dir)) > FORMAT:
         raise ConfigError(
@@ -135,6 +145,8 @@ def parse_config(values: Mapping[str, Any]) -> Config:
     """Check the keys and values of the settings, and fill in the defaults. Raises ConfigError."""
     if "token" in values:
         raise ConfigError("token: expected in a separate file (token_file), so that it can be erased after use")
+    if "budget" in values and values.get("budget_j_per_day"):
+        raise ConfigError("budget, budget_j_per_day: expected only one of them")
     defaults: dict[str, Any] = {"device": default_device()}
     if "state_dir" not in values:
         defaults["state_dir"] = default_state_dir()
@@ -254,5 +266,6 @@ _CHECKS: Final[Checks] = {
     "battery": _battery,
     "battery_command": words,
     "metered_mb_per_month": real(0, 1e9, "MB"),
+    "budget": Budget.parse,
 }
 assert set(_CHECKS) == {item.name for item in fields(Config)}

@@ -1,6 +1,7 @@
 """A device's options, with their daily cost and their gain for the fleet.
 
-Latency limits apply only to measured latencies. The energy of updates counts only if the job sets the rounds per day.
+Latency limits apply to measured latencies, and to precisions that should be slower than one that was too slow.
+The energy of updates counts only if the job sets the rounds per day.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -262,12 +263,26 @@ def _option(
         inference_j=inference.energy_mj * member.inferences_per_day / MJ_PER_J,
         uplink_j=rounds * common.uplink_mj(way.payload_bytes) / MJ_PER_J if rounds else 0.0,
         training_j=rounds * training_mj * member.samples * way.epochs / MJ_PER_J,
-        latency_ms=member.latency_ms.get(name),
+        latency_ms=_latency_ms(common, member, name),
         memory_bytes=common.memory_bytes[name],
         accuracy=common.accuracy[name],
         learning=learning(way, member.samples, common.mean_samples),
         rounds=rounds,
     )
+
+
+def _latency_ms(common: Common, member: Member, name: str) -> float | None:
+    """Return the measured latency, or a prediction if even a faster precision has exceeded the limit."""
+    limit_ms = member.limits.latency_ms
+    if name in member.latency_ms or limit_ms is None:
+        return member.latency_ms.get(name)
+    relative = common.relative_times(member.kernels)
+    scaled_ms = [
+        time_ms * relative[name] / relative[other]
+        for other, time_ms in member.latency_ms.items()
+        if time_ms > limit_ms and other in relative and relative[other] < relative[name]
+    ]
+    return min(scaled_ms, default=None)
 
 
 def memory_bytes(network: Architecture, precision: Precision) -> int:

@@ -2,21 +2,24 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from math import inf
 from typing import Final
 
 from aggregator.allocation.accuracy import PRIOR_FP32, Expected
 from aggregator.allocation.explain import at_least, figure
-from aggregator.allocation.limits import ENERGY
-from aggregator.allocation.options import ROOM, STAY, Common, Member, Option, has_room, options_of
+from aggregator.allocation.limits import ENERGY, EQUAL, MEMORY
+from aggregator.allocation.options import STAY, Common, Member, Option, has_room, options_of
 from aggregator.allocation.rules import Decision, alternative_of
 from aggregator.storage.records import Alternative, DeviceChoice
-from protocol.costs.energy import MJ_PER_J
+from export.prediction import Source
+from protocol.costs.budget import most_pictures
 from protocol.model.precision import Precision
 from protocol.model.rungs import needs_training
 
 UNMEASURED: Final = "devices have not measured its accuracy yet"
 UNTRAINED: Final = "devices have not trained it yet, and so few bits need that"
 BEHIND: Final = "it has yet to learn the newest labels"
+SAVES_NOTHING: Final = "it would take this device as long as a rung with more bits"
 PENDING: Final = frozenset({UNMEASURED, UNTRAINED, BEHIND})
 """Objections that go away by themselves when a device needs the rung."""
 
@@ -46,9 +49,12 @@ def with_others(
         objections: why no device may run a rung, by name.
     """
     options = options_of(common, replace(member, precisions=tuple(rungs)))
+    useless = _saving_nothing(common, member, options, objections)
+    objections = {**objections, **dict.fromkeys(useless, SAVES_NOTHING)}
     barred = [each for each in options if objections.get(str(each.precision))]
+    useful = [each for each in options if str(each.precision) not in useless]
     is_shared = common.j_per_day is not None or common.least
-    wanted = options if is_shared else _wanted(member, options, barred, str(decision.option.precision))
+    wanted = options if is_shared else _wanted(member, useful, barred, str(decision.option.precision))
     choice = _choice(decision) | DeviceChoice(
         barred=[alternative_of(member, each) | _why(objections[str(each.precision)]) for each in barred],
         wants=" ".join(str(each.precision) for each in wanted),
@@ -68,6 +74,24 @@ def with_others(
         if ENERGY in exceeded:
             reason += f"; a budget of {at_least(decision.option.j_per_day)} J/day would work now"
     return replace(decision, reason=reason, inputs=choice.stored)
+
+
+def _saving_nothing(
+    common: Common, member: Member, options: Sequence[Option], objections: Mapping[str, str]
+) -> set[str]:
+    """Find the rungs that would have to be trained first, although the device is predicted to run them no faster."""
+    relative = common.relative_times(member.kernels)
+    found = set[str]()
+    fastest = inf
+    for option in options:
+        name = str(option.precision)
+        objection = objections.get(name, "")
+        is_unmade = needs_training(option.precision) and objection in {UNMEASURED, UNTRAINED}
+        if is_unmade and option.source is Source.PREDICTED and relative[name] > (1 - EQUAL) * fastest:
+            found.add(name)
+        elif (not objection or objection in PENDING) and MEMORY not in member.limits.broken(option.needs):
+            fastest = min(fastest, relative[name])
+    return found
 
 
 def as_measured(decision: Decision, measured: Mapping[str, float]) -> Decision:
@@ -118,8 +142,7 @@ def with_pace(decision: Decision, member: Member) -> Decision:
     budget_j = member.limits.j_per_day
     if budget_j is None or ENERGY not in member.limits.broken(decision.option.needs):
         return decision
-    exact = (1 - ROOM) * budget_j * MJ_PER_J / decision.option.energy_mj
-    most = max(1, int(float(f"{exact:.2g}")))  # rounded, so that it does not change with every measurement
+    most = most_pictures(budget_j, decision.option.energy_mj)
     reason = f"{decision.reason}; its camera looks less often, at most {figure(most)} times a day"
     choice = _choice(decision) | DeviceChoice(most_per_day=most)
     return replace(decision, reason=reason, inputs=choice.stored)

@@ -4,6 +4,7 @@ from typing import Annotated, Literal
 
 from pydantic import BaseModel, ConfigDict, Field
 
+from aggregator.api.device_schemas import WattHours
 from aggregator.api.members import Label
 
 
@@ -23,10 +24,13 @@ class _Change(BaseModel):
 
 
 class SetBudget(_Change):
-    """The energy budget for inference or for training; null restores the device's own, 1e12 means no limit."""
+    """A budget or a training budget; null restores the device's own, 1e12 means no limit."""
 
     action: Literal["set_budget", "set_training_budget"]
-    joules_per_day: float | None = Field(json_schema_extra={"minimum": 0})
+    joules_per_day: float | WattHours | None = Field(
+        description="for set_budget also watt-hours a day, as in '5Wh', or a battery: '88Wh for 30 days'",
+        json_schema_extra={"minimum": 0},
+    )
 
 
 class SetGroup(_Change):
@@ -90,6 +94,10 @@ class Effect(BaseModel):
     better: Choice | None = Field(description="the cheapest more accurate precision, if only the budget excludes it")
     needs_j_per_day: float | None = Field(description="the smallest budget that works, if no precision fits")
     awaited: Choice | None = Field(default=None, description="a rung that fits, but that has to be measured first")
+    pictures_per_day: int | None = Field(default=None, description="how many answers are planned")
+    idle_wh_per_day: float | None = Field(default=None, description="modelled; only if the budget is in watt-hours")
+    is_below_idle: bool = Field(default=False, description="whether idle power alone exceeds the budget")
+    battery_days: float | None = Field(default=None, description="how long the budget's battery lasts without training")
 
 
 class ChangeAnswer(BaseModel):

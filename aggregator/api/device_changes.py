@@ -9,6 +9,7 @@ from sqlalchemy import func, select
 from sqlalchemy.orm import Session
 
 from aggregator import devices, quarantine
+from aggregator.allocation import allowance
 from aggregator.allocation.explain import at_least, figure
 from aggregator.allocation.limits import ENERGY
 from aggregator.api.bulk_schemas import (
@@ -23,7 +24,7 @@ from aggregator.api.bulk_schemas import (
     SetQuarantine,
 )
 from aggregator.api.words import some_of
-from aggregator.budgets import assignment, training_budget
+from aggregator.budgets import assignment, training_budget, usage
 from aggregator.context import FleetContext, JobContext
 from aggregator.errors import CommandRefused, Fault
 from aggregator.members import certificates, labels, placing
@@ -34,6 +35,7 @@ from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Export, Model, Task
 from aggregator.tasks import mark_missed
 from protocol.cli.text import plural
+from protocol.costs.budget import J_PER_WH, MAINS_J_PER_DAY, Budget
 from protocol.model.rungs import parse_rung
 
 LARGE_LOSS: Final = 0.1
@@ -57,7 +59,7 @@ def preview(fleet: FleetContext, ids: Sequence[str], change: Change) -> ChangeAn
         session.expunge_all()  # changes to the rows now stay in memory
         match change:
             case SetBudget(action="set_budget"):
-                _set_budget(session, fleet, rows, change.joules_per_day)
+                _set_budget(session, fleet, rows, _budget(change))
             case SetGroup():
                 job = fleet.job_of_group(change.group)
                 moved = [row for row in rows if row.job != job]
@@ -83,7 +85,7 @@ def apply(fleet: FleetContext, ids: Sequence[str], change: Change) -> ChangeAnsw
         before, warnings = _choices(session, rows), list(_shortages(session, fleet, rows, change))
         match change:
             case SetBudget(action="set_budget"):
-                for row in _in_batches(session, _set_budget(session, fleet, rows, change.joules_per_day)):
+                for row in _in_batches(session, _set_budget(session, fleet, rows, _budget(change))):
                     exports.offer_model(session, placing.enter(session, fleet, row), row)
             case SetGroup():
                 _set_group(session, fleet, rows, change.group)
@@ -112,6 +114,15 @@ def checked(change: Change) -> Change:
         case SetGroup():
             return change.model_copy(update={"group": labels.checked(change.group, "group")})
     return change
+
+
+def _budget(change: SetBudget) -> Budget | None:
+    typed = change.joules_per_day
+    if not isinstance(typed, str):
+        return None if typed is None else Budget(joules=min(typed, MAINS_J_PER_DAY))
+    if change.action == "set_training_budget":
+        raise CommandRefused(Fault.CONFLICT, f"training budget = {typed!r}: expected joules a day")
+    return Budget.parse(typed)
 
 
 def not_members(names: Sequence[str]) -> CommandRefused:
@@ -176,9 +187,12 @@ def _choose(session: JobSession, fleet: FleetContext, rows: Sequence[Device]) ->
     return chosen
 
 
-def _set_budget(session: JobSession, fleet: FleetContext, rows: Sequence[Device], joules: float | None) -> list[Device]:
+def _set_budget(
+    session: JobSession, fleet: FleetContext, rows: Sequence[Device], budget: Budget | None
+) -> list[Device]:
     for row in rows:
-        row.budget_j_per_day = joules
+        allowance.set_budget(row, budget)
+    usage.renew(session, rows, fleet.clock())
     return _choose(session, fleet, rows)
 
 
@@ -191,7 +205,8 @@ def _set_group(session: JobSession, fleet: FleetContext, rows: Sequence[Device],
 def _change_one(session: JobSession, context: JobContext, row: Device, change: Change) -> None:
     match change:
         case SetBudget():
-            training_budget.set_limit(session, row.id, change.joules_per_day)
+            budget = _budget(change)
+            training_budget.set_limit(session, row.id, None if budget is None else budget.joules)
         case SetQuarantine():
             quarantine.shut_out(session, context, row, change.reason)
         case Release():
@@ -232,6 +247,10 @@ def effect_on(session: JobSession, device: Device, before: Choice | None) -> Eff
     fitting = (need for need in device.choice.barred if need.is_pending and not need.exceeds)
     awaited = next(fitting, None) if chosen.exceeds else None
     exceeds = ENERGY in chosen.exceeds and awaited is None
+    budget = allowance.budget_of(device)
+    waiting_j = allowance.waiting_j(device)
+    answers_j = awaited.j_per_day if awaited else allowance.answers_j(device)
+    knows_board = budget.includes_idle and device.has_info
     return Effect(
         device=device.id,
         pictures=device.info_or_blank.samples,
@@ -240,6 +259,10 @@ def effect_on(session: JobSession, device: Device, before: Choice | None) -> Eff
         better=_choice(session, device, min(better, key=lambda need: need.j_per_day)) if better else None,
         needs_j_per_day=device.choice.smallest_j_per_day if exceeds else None,
         awaited=_awaited(device, awaited) if awaited else None,
+        pictures_per_day=device.choice.inferences_per_day if awaited else allowance.answers_per_day(device),
+        idle_wh_per_day=waiting_j / J_PER_WH if knows_board else None,
+        is_below_idle=knows_board and budget.is_below_idle(waiting_j),
+        battery_days=budget.battery_days(waiting_j + answers_j) if knows_board else None,
     )
 
 
@@ -319,12 +342,27 @@ def _outcome(same: Sequence[Effect]) -> Iterator[str]:
         needed = at_least(max(each.better.j_per_day for each in same if each.better))
         gain = "" if better.accuracy is None else f" ({_accuracy(better)})"
         yield f"The next better precision, {better.precision}{gain}, needs {needed} J/day."
+    if pictures := [each.pictures_per_day for each in same if each.pictures_per_day]:
+        yield f"That is for {_between(pictures)} pictures a day."
+    if days := [each.battery_days for each in same if each.battery_days]:
+        yield f"The battery lasts about {_between([round(each, 1) for each in days])} days (modelled)."
 
 
 def _warnings(effects: Sequence[Effect]) -> Iterator[str]:
-    if unfit := [each for each in effects if each.needs_j_per_day]:
-        needed = at_least(max(each.needs_j_per_day or 0.0 for each in unfit))
-        yield f"No precision fits the budget of {_names(unfit)}. The smallest budget that works is {needed} J/day."
+    if idling := [each for each in effects if each.is_below_idle]:
+        idle_wh = _between([each.idle_wh_per_day or 0.0 for each in idling])
+        yield (
+            f"Idle power alone exceeds the budget of {_names(idling)}, with about {idle_wh} Wh a day. No model can"
+            " change that: let the board sleep between pictures."
+        )
+    unfit = [each for each in effects if each.needs_j_per_day and not each.is_below_idle]
+    if unfit:
+        needed = max(each.needs_j_per_day or 0.0 for each in unfit)
+        idle_wh_per_day = max(each.idle_wh_per_day or 0.0 for each in unfit)
+        smallest = f"{at_least(needed)} J/day"
+        if idle_wh_per_day:
+            smallest = f"{at_least(idle_wh_per_day + needed / J_PER_WH)} Wh a day"
+        yield f"No precision fits the budget of {_names(unfit)}. The smallest budget that works is {smallest}."
     if harmed := [each for each in effects if _loss(each.before, each.after) > LARGE_LOSS]:
         yield f"Accuracy falls by more than {100 * LARGE_LOSS:.0f} points on {_names(harmed)}."
 
@@ -346,5 +384,8 @@ def _accuracy(choice: Choice) -> str:
 
 
 def _range(choices: Iterable[Choice | None]) -> str:
-    joules = [each.j_per_day for each in choices if each]
-    return "–".join(dict.fromkeys((figure(min(joules)), figure(max(joules)))))
+    return _between([each.j_per_day for each in choices if each])
+
+
+def _between(values: Sequence[float]) -> str:
+    return "–".join(dict.fromkeys((figure(min(values)), figure(max(values)))))

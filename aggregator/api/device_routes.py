@@ -63,7 +63,7 @@ def log_of_device(api: ApiDep, name: DeviceName) -> device_schemas.LogView:
 
 @writing.put("/devices/{name}/budget", status_code=HTTPStatus.NO_CONTENT, responses=MISSING)
 def set_budget(api: ApiDep, name: DeviceName, body: device_schemas.BudgetRequest) -> None:
-    """Set a device's energy budget for inference, which determines its precision. Takes effect immediately."""
+    """Set a device's energy budget, which determines its precision and training. Takes effect immediately."""
     api.command(fleet_commands.set_budget, name, body.joules_per_day)
 
 

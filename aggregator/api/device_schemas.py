@@ -1,15 +1,17 @@
 """Request and response models for devices."""
 
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 from pydantic import BaseModel, Field, computed_field
 
 from aggregator.quarantine import Cause
 from aggregator.rounds.eligibility import Exclusion
 from aggregator.settings.mains import MAINS_J_PER_DAY
+from protocol.costs.budget import IN_WATT_HOURS
 
 DEVICE: Final = r"^[a-z0-9-]{1,64}$"
 """The pattern of device ids, and of the names of users, jobs and leaf aggregators."""
+WattHours = Annotated[str, Field(pattern=IN_WATT_HOURS)]
 
 
 def limit_j(by_operator: float | None, stated: float) -> float | None:
@@ -59,6 +61,8 @@ class DeviceView(Standing):
     budget_j_per_day: float | None = Field(
         description="set by an operator; null uses the device's own, 0 allows no energy, 1e12 is mains"
     )
+    budget: str = Field(default="", description="the budget that applies, such as '88 Wh for 30 days' or 'mains'")
+    above_idle_j_per_day: float | None = Field(default=None, description="what it leaves, if it is in watt-hours")
     stated_j_per_day: float = Field(description="the device's own budget; 0 for mains power")
     lifecycle: str = Field(description="the agent's state in its latest telemetry")
     progress: float
@@ -74,7 +78,7 @@ class DeviceView(Standing):
     @computed_field(description="the budget that applies, the operator's or the device's own; null for no limit")  # type: ignore[prop-decorator]
     @property
     def limit_j_per_day(self) -> float | None:
-        return limit_j(self.budget_j_per_day, self.stated_j_per_day)
+        return self.above_idle_j_per_day or limit_j(self.budget_j_per_day, self.stated_j_per_day)
 
 
 class LogView(BaseModel):
@@ -155,7 +159,9 @@ class ForgottenView(BaseModel):
 class BudgetRequest(BaseModel):
     """An energy budget. null restores the device's own, 0 is too small for any precision, and 1e12 is mains."""
 
-    joules_per_day: float | None = Field(ge=0, le=1e12, allow_inf_nan=False)
+    joules_per_day: Annotated[float, Field(ge=0, le=1e12, allow_inf_nan=False)] | WattHours | None = Field(
+        description="also watt-hours a day, as in '5Wh', or a battery: '88Wh for 30 days'"
+    )
 
 
 class TrainingBudgetRequest(BaseModel):

@@ -21,8 +21,8 @@ from protocol.wire.messages import LogRequest, Status
 BY_OPERATOR: Final = "an operator restored it"
 
 
-def set_budget(fleet: FleetContext, device: str, joules: float | None) -> None:
-    """Set the budget for inference on a device, in J per day; None restores the device's own, 0 allows no energy."""
+def set_budget(fleet: FleetContext, device: str, joules: float | str | None) -> None:
+    """Set a device's budget, as `Budget.for_api` gives it; None restores the device's own, 0 allows no energy."""
     device_changes.apply(fleet, [device], SetBudget(action="set_budget", joules_per_day=joules))
 
 

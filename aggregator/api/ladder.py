@@ -8,8 +8,8 @@ from pydantic import BaseModel, Field
 from sqlalchemy import select
 
 from aggregator import devices
+from aggregator.allocation import allowance
 from aggregator.api.auth import JobApiDep
-from aggregator.api.device_schemas import limit_j
 from aggregator.api.routing import MISSING, reading_router
 from aggregator.models import ladder, versions
 from aggregator.settings.job import TOP, Job
@@ -100,8 +100,8 @@ def ladder_view(session: JobSession, job: Job, only: str | None = None) -> Ladde
 
 
 def _place(row: Device, need: Alternative) -> PlaceView:
-    budget_j = limit_j(row.budget_j_per_day, row.info_or_blank.budget_j_per_day)
-    inferences = row.info_or_blank.inferences_per_day
+    budget_j = allowance.above_idle_j(row)
+    inferences = allowance.pictures_per_day(row)
     budget_mj = budget_j * MJ_PER_J / inferences if budget_j is not None and inferences else None
     return PlaceView(device=row.id, precision=row.precision, energy_mj=need.energy_mj, budget_mj=budget_mj)
 

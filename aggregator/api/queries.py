@@ -9,6 +9,7 @@ from sqlalchemy import ColumnElement, exists, func, or_, select
 from sqlalchemy.orm import InstrumentedAttribute, Session, defer
 
 from aggregator import classes, devices, health, quarantine
+from aggregator.allocation import allowance
 from aggregator.api import device_schemas, fleet_schemas
 from aggregator.api.members import device_agent_view
 from aggregator.api.models import ClassesView, ClassView, DoubtView
@@ -270,7 +271,10 @@ def _standing(session: JobSession, rows: Sequence[Device], now: float) -> dict[s
 def _device(fleet: FleetContext, row: Device, excluded: eligibility.Exclusions) -> dict[str, Any]:
     """Return the fields of `DeviceView` that are not columns of the row."""
     report = row.report
+    budget = allowance.budget_of(row)
     return {
+        "budget": str(budget),
+        "above_idle_j_per_day": allowance.above_idle_j(row) if budget.includes_idle else None,
         "stated_j_per_day": row.info_or_blank.budget_j_per_day,
         "lifecycle": report.lifecycle,
         "progress": report.progress,

@@ -9,7 +9,7 @@ from sqlalchemy import func, select
 from sqlalchemy.orm import Session
 
 from aggregator import devices
-from aggregator.allocation import backends, rungs
+from aggregator.allocation import allowance, backends, rungs
 from aggregator.allocation.accuracy import Expected, expected
 from aggregator.allocation.limits import Limits
 from aggregator.allocation.options import Common, Member, Previous, filter_measurements, latencies, modelled
@@ -242,7 +242,7 @@ def _member(session: JobSession, job: Job, row: Device, precisions: Sequence[Pre
     return Member(
         name=row.id,
         precisions=tuple(precisions),
-        inferences_per_day=row.info.inferences_per_day,
+        inferences_per_day=allowance.pictures_per_day(row),
         limits=devices.limits(row),
         costs=believed.energy_mj,
         latency_ms=latencies(costs),

@@ -1,21 +1,22 @@
 """A device's daily energy budget for rounds: training, sending updates and receiving models.
 
-It is separate from the inference budget, which determines the precision (`devices.limits`). A device may declare a
-budget, and an operator may override it. Without one, the device takes part in every round.
+A device may declare a training budget, and an operator may override it. Without one, a device trains from what its
+answers leave of its budget (`with_leftovers`), and without limit on mains power.
 
 A device is eligible as long as its last 24 hours in the ledger (`aggregator.budgets.energy_ledger`) plus one typical
 round fit within the budget.
 """
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable
-from dataclasses import dataclass
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, replace
 from math import fsum
 from typing import Final, Self
 
 from sqlalchemy import func, select
 from sqlalchemy.orm import Session
 
+from aggregator.allocation import allowance
 from aggregator.settings.mains import MAINS_J_PER_DAY
 from aggregator.storage.tables import Device, Energy, KeyValue, Round
 from protocol.costs.energy import MJ_PER_J
@@ -44,12 +45,14 @@ class Account:
         spent_j: in the last 24 hours.
         round_j: expected for one more round; 0 if unknown.
         until: when one more round fits again; 0 if it fits now, or never will.
+        is_leftover: whether the limit is what the device's budget leaves, because it has no training budget.
     """
 
     limit_j: float
     spent_j: float = 0.0
     round_j: float = 0.0
     until: float = 0.0
+    is_leftover: bool = False
 
     @property
     def allows_a_round(self) -> bool:
@@ -102,10 +105,21 @@ def set_by_operators(session: Session) -> dict[str, float]:
 
 
 def accounts(session: Session, devices: Iterable[Device], now: float) -> dict[str, Account]:
-    """Return an account for each device that has a limit."""
+    """Return an account for each device that has a training budget."""
     operators = set_by_operators(session)
     limits = {device.id: operators.get(device.id, stated(device) or MAINS_J_PER_DAY) for device in devices}
-    limits = {name: limit_j for name, limit_j in limits.items() if limit_j < MAINS_J_PER_DAY}
+    return _accounts(session, {name: limit_j for name, limit_j in limits.items() if limit_j < MAINS_J_PER_DAY}, now)
+
+
+def with_leftovers(session: Session, devices: Collection[Device], now: float) -> dict[str, Account]:
+    """Like `accounts`, but also for the devices that have only a budget for everything."""
+    operators = set_by_operators(session)
+    left = {each.id: allowance.left_j(each) for each in devices if each.id not in operators and not stated(each)}
+    found = _accounts(session, {name: left_j for name, left_j in left.items() if left_j is not None}, now)
+    return {name: replace(each, is_leftover=True) for name, each in found.items()} | accounts(session, devices, now)
+
+
+def _accounts(session: Session, limits: Mapping[str, float], now: float) -> dict[str, Account]:
     if not limits:
         return {}
     spent = (

@@ -129,7 +129,8 @@ class Bulk:
         answer = self.server.post(path, body)
         ids = [effect["device"] for effect in answer["effects"]]
         say(f"{some_of(body['devices'] if is_single else ids)} {one if len(ids) == 1 else several}")
-        if is_single and all(effect["before"] == effect["after"] for effect in answer["effects"]):
+        shows_effect = body.get("change", {}).get("action") == "set_budget"
+        if is_single and not shows_effect and all(effect["before"] == effect["after"] for effect in answer["effects"]):
             answer["summary"] = []
         if answer != preview:
             _show_effect(answer)

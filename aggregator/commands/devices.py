@@ -100,6 +100,8 @@ def _version(device: Json) -> str:
 
 def _limit_j(device: Json) -> float | None:
     """Return the budget that applies, or None on mains power. An operator's 0 means zero; a device's 0 unlimited."""
+    if above_idle_j := device.get("above_idle_j_per_day"):
+        return float(above_idle_j)
     budget = device["budget_j_per_day"]
     if budget is None:
         budget = device["stated_j_per_day"] or MAINS_J_PER_DAY
@@ -107,6 +109,8 @@ def _limit_j(device: Json) -> float | None:
 
 
 def _budget(device: Json) -> str:
+    if device.get("above_idle_j_per_day"):
+        return str(device["budget"])
     return "mains" if (limit_j := _limit_j(device)) is None else f"{limit_j:g}"
 
 

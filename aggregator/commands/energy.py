@@ -13,8 +13,8 @@ from aggregator.api.client import Client
 from aggregator.api.time_zones import local_zone
 from aggregator.api.words import ENERGY_SOURCES, PURPOSES, Json, size
 from aggregator.commands.console import Bulk, JsonOption, Server, id_of, query, show
-from aggregator.settings.mains import MAINS, MAINS_J_PER_DAY
 from protocol.cli.terminal import Table, shown
+from protocol.costs.budget import Budget
 
 LENGTHS_S: Final = {"h": 3600.0, "d": 86400.0, "w": 7 * 86400.0}
 STEPS: Final = ("hour", "day", "week")
@@ -24,9 +24,9 @@ OWN: Final = "own"
 BudgetArguments = Annotated[
     list[str] | None,
     typer.Argument(
-        metavar="[DEVICE]... [JOULES]",
-        help="Device ids or names, followed by a limit: joules per day, 'mains' (no limit) or 'own' (the limit in the"
-        " device's settings). For one device or a group, the default is 'own'.",
+        metavar="[DEVICE]... [LIMIT]",
+        help="Device ids or names, followed by a limit: joules per day (for budget also watt-hours, as in 5Wh), 'mains'"
+        " (no limit) or 'own' (the limit in the device's settings). For one device or a group, the default is 'own'.",
         show_default=False,
     ),
 ]
@@ -138,18 +138,25 @@ def _with_unit(joules: float) -> str:
     return f"{rounded / scale:g} {unit}"
 
 
-def budget(arguments: BudgetArguments = None, *, bulk: Bulk) -> None:
-    """Limit the energy that devices spend on running the model. The aggregator chooses a precision that fits.
+def budget(
+    arguments: BudgetArguments = None,
+    *,
+    days: Annotated[float | None, typer.Option(help="The limit is a battery that must last this many days.")] = None,
+    bulk: Bulk,
+) -> None:
+    """Limit the energy of devices. Each gets a model that fits, and trains from what is left.
 
-    Use training-budget to limit training.
+    Watt-hours include the board's idle power, and joules do not.
 
-    [bold]bitfleet-aggregator budget pi-kitchen 40[/bold]
+    [bold]bitfleet-aggregator budget pi-kitchen 88Wh --days 30[/bold]
+
+    [bold]bitfleet-aggregator budget pi-kitchen 5Wh[/bold]
 
     [bold]bitfleet-aggregator budget pi-kitchen pi-hall mains[/bold]
 
     [bold]bitfleet-aggregator budget --group lab 250 --dry-run[/bold]
     """
-    _set_budget(bulk, arguments, "set_budget", "energy")
+    _set_budget(bulk, arguments, "set_budget", "energy", days)
 
 
 def training_budget(arguments: BudgetArguments = None, *, bulk: Bulk) -> None:
@@ -164,25 +171,26 @@ def training_budget(arguments: BudgetArguments = None, *, bulk: Bulk) -> None:
     _set_budget(bulk, arguments, "set_training_budget", "training")
 
 
-def _set_budget(bulk: Bulk, arguments: list[str] | None, action: str, kind: str) -> None:
-    devices, joules = bulk.split(arguments)
-    j_per_day = _parse_budget(joules)
-    change = {"action": action, "joules_per_day": j_per_day}
-    if j_per_day is None:
+def _set_budget(bulk: Bulk, arguments: list[str] | None, action: str, kind: str, days: float | None = None) -> None:
+    devices, text = bulk.split(arguments)
+    budget = _parse_budget(text if days is None else f"{text or ''} for {days:g} days")
+    if budget is None:
+        change = {"action": action, "joules_per_day": None}
         bulk.change(devices, change, f"has its own {kind} budget again", f"have their own {kind} budgets again")
-    elif j_per_day >= MAINS_J_PER_DAY:
-        bulk.change(devices, change, f"has no {kind} limit", f"have no {kind} limit")
+        return
+    typed = {"action": action, "joules_per_day": budget.for_api}
+    if budget.is_mains:
+        bulk.change(devices, typed, f"has no {kind} limit", f"have no {kind} limit")
     else:
-        limit = f"{'an' if kind == 'energy' else 'a'} {kind} budget of {j_per_day:g} J/day"
-        bulk.change(devices, change, f"has {limit}", f"each have {limit}")
+        amount = budget if budget.includes_idle else f"{budget.joules:g} J/day"
+        limit = f"{'an' if kind == 'energy' else 'a'} {kind} budget of {amount}"
+        bulk.change(devices, typed, f"has {limit}", f"each have {limit}")
 
 
-def _parse_budget(text: str | None) -> float | None:
+def _parse_budget(text: str | None) -> Budget | None:
     if text is None or text == OWN:
         return None
-    if text == MAINS:
-        return MAINS_J_PER_DAY
     try:
-        return float(text)
+        return Budget.parse(text)
     except ValueError as error:
-        raise typer.BadParameter(f"budget = {text!r}: expected joules per day, or {MAINS} or {OWN}") from error
+        raise typer.BadParameter(f"budget = {text!r}: {error}") from error

@@ -5,6 +5,7 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from aggregator import classes, health
+from aggregator.allocation import allowance
 from aggregator.api import queries
 from aggregator.api.context import ApiContext
 from aggregator.api.models import DoubtView, accept_fall, undo_fall
@@ -51,7 +52,9 @@ def _budget(session: JobSession, problem: Problem) -> float | None:
     (device,) = problem.devices
     if problem.action == "set_training_budget":
         return training_budget.set_by_operator(session, device)
-    return session.get_one(Device, device).budget_j_per_day if problem.action == "set_budget" else None
+    row = session.get_one(Device, device)
+    is_joules = problem.action == "set_budget" and not allowance.budget_of(row).includes_idle
+    return row.budget_j_per_day if is_joules else None
 
 
 def show_well(headline: Headline) -> None:

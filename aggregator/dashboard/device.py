@@ -278,7 +278,9 @@ def _energy(context: PageContext, device: DeviceDetail) -> None:
                 say(f"{what} {share:.0%} of the budget", "soft small number", "div")
         link("Energy over time", f"/energy?device={device.id}&job={device.job}", "small")
         with box("row foot-row"):
-            offer(context, "set_budget", "Change budget", questions.set_budget(device.id, device.budget_j_per_day))
+            is_typed = device.above_idle_j_per_day and device.budget_j_per_day is not None
+            current = device.budget if is_typed else device.budget_j_per_day
+            offer(context, "set_budget", "Change budget", questions.set_budget(device.id, current))
             _offer_training_budget(context, device)
 
 
@@ -297,6 +299,9 @@ def _j_per_day(need: Alternative) -> str:
 
 def _training_limit(device: DeviceDetail) -> str:
     limit = limit_j(device.training_budget_j_per_day, device.stated_training_j_per_day)
+    is_unset = device.training_budget_j_per_day is None and not device.stated_training_j_per_day
+    if is_unset and device.limit_j_per_day is not None:
+        return "none set"
     return "no limit" if limit is None else f"{words.figure(limit)} J"
 
 

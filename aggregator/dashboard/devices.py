@@ -197,6 +197,8 @@ def _model(version: int, newest: int) -> None:
 
 
 def budget(row: DeviceView) -> str:
+    if row.above_idle_j_per_day:
+        return row.budget
     limit = row.limit_j_per_day
     return "mains" if limit is None else f"{words.figure(limit)} J/day"
 

@@ -30,8 +30,8 @@ from aggregator.errors import CommandRefused, Fault
 from aggregator.members import joining, rollout
 from aggregator.ports import LOOPBACK
 from aggregator.security.roles import GIVEN
-from aggregator.settings.mains import MAINS, MAINS_J_PER_DAY
 from protocol.cli.text import plural
+from protocol.costs.budget import MAINS, MAINS_J_PER_DAY, Budget
 
 SIGNATURE: Final = re.compile("[0-9a-f]{128}")
 """The content of a bundle's signature file."""
@@ -305,6 +305,16 @@ def joules(text: str) -> float | None:
         raise CommandRefused(Fault.INVALID, f"{text!r}: expected a number of joules, or {MAINS}") from None
 
 
+def _budget(text: str) -> float | str | None:
+    """Like `joules`, but also with a unit."""
+    if not re.search(r"\d *[a-df-z]", text.lower()):
+        return joules(text)
+    try:
+        return Budget.parse(text).for_api
+    except ValueError as error:
+        raise CommandRefused(Fault.INVALID, f"{text!r}: {error}") from None
+
+
 def _limit_field(limit_j: float | None) -> Field:
     value = "" if limit_j is None else MAINS if limit_j >= MAINS_J_PER_DAY else f"{limit_j:g}"
     return Field(
@@ -315,15 +325,19 @@ def _limit_field(limit_j: float | None) -> Field:
     )
 
 
-def set_budget(devices: Devices, limit_j: float | None = None) -> Question:
+def set_budget(devices: Devices, limit_j: float | str | None = None) -> Question:
+    value = limit_j if isinstance(limit_j, str) else _limit_field(limit_j).value
+    below = (
+        f"Such as 88 Wh for 30 days, 5 Wh (a day), 40 (joules a day) or {MAINS}. Empty for the device's own setting."
+    )
     return _change(
         devices,
         "Energy budget of {who}",
-        "Energy for running the model. The aggregator picks a precision that fits.",
+        "The aggregator picks a model that fits, and the device trains from what is left.",
         "Set budget",
         "The budget of {who} is set",
-        lambda values: SetBudget(action="set_budget", joules_per_day=joules(values["joules"])),
-        _limit_field(limit_j),
+        lambda values: SetBudget(action="set_budget", joules_per_day=_budget(values["joules"])),
+        Field("joules", "Budget", value, below=below),
     )
 
 

@@ -6,7 +6,7 @@ The API, the command line, the web page and the log all show these reasons.
 import logging
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import groupby
 from operator import attrgetter
 from typing import Annotated, Final
@@ -16,6 +16,7 @@ from sqlalchemy import func, select
 from sqlalchemy.orm import Session
 
 from aggregator import classes, devices
+from aggregator.allocation import allowance
 from aggregator.allocation.explain import figure
 from aggregator.budgets import training_budget
 from aggregator.budgets.assignment import TOO_OLD, UNTRAINED
@@ -229,7 +230,7 @@ def _classifier_alone(session: Session, context: JobContext, number: int, rows: 
 
 
 def _energy(session: Session, context: JobContext, _: int, rows: Sequence[Device]) -> Exclusions:
-    accounts = training_budget.accounts(session, rows, context.fleet.clock())
+    accounts = _accounts(session, context, rows)
     spent = {name: account for name, account in accounts.items() if not account.allows_a_round}
     spent = {name: spent[name] for name in spent.keys() - _taking_part(session)} if spent else {}
     if not spent:
@@ -237,6 +238,23 @@ def _energy(session: Session, context: JobContext, _: int, rows: Sequence[Device
     newest = select(Update.device, func.max(Update.received_at)).where(Update.device.in_(list(spent)))
     last: dict[str, float] = dict(session.execute(newest.group_by(Update.device)).all())
     return {name: _over_budget(name, account, last.get(name, 0.0)) for name, account in spent.items()}
+
+
+def _accounts(session: Session, context: JobContext, rows: Sequence[Device]) -> dict[str, Account]:
+    """From scratch, every round trains, and only a budget in watt-hours limits that without a training budget."""
+    now = context.fleet.clock()
+    found = training_budget.accounts(session, rows, now)
+    if not context.job.solves:
+        on_batteries = [row for row in rows if allowance.budget_of(row).includes_idle]
+        return found | training_budget.with_leftovers(session, on_batteries, now) if on_batteries else found
+    if context.job.helpers:
+        return found
+    # Most rounds are sums and scores, whose cost says nothing about a training's.
+    return {name: _without_round(account, now) for name, account in found.items()}
+
+
+def _without_round(account: Account, now: float) -> Account:
+    return replace(account, round_j=0.0, until=min(account.until, now + training_budget.DAY_S))
 
 
 def _taking_part(session: Session) -> set[str]:
@@ -249,6 +267,12 @@ def _taking_part(session: Session) -> set[str]:
 
 def _over_budget(name: str, account: Account, since: float) -> Exclusion:
     command = f"bitfleet-aggregator training-budget {name}"
+    if account.is_leftover:
+        reason = f"its budget leaves {figure(account.limit_j)} J a day after idle power and answers"
+        if account.limit_j:
+            reason += f"; it spent {figure(account.spent_j)} J in the last 24 h, and a round takes"
+            reason += f" about {figure(account.round_j)} J"
+        return Exclusion(ENERGY, reason, f"raise its budget, or {command} mains", since, account.until)
     if not account.limit_j:
         return Exclusion(ENERGY, "its training budget is 0", f"{command} mains")
     if account.round_j > account.limit_j:
@@ -257,10 +281,10 @@ def _over_budget(name: str, account: Account, since: float) -> Exclusion:
             " a single round takes; it is only tried once a month"
         )
         return Exclusion(ENERGY, reason, f"{command} {_enough(account.needed_j)}", since)
-    reason = (
-        f"its training budget is {figure(account.limit_j)} J a day; it spent {figure(account.spent_j)} J in the last"
-        f" 24 h, and one more round takes about {figure(account.round_j)} J"
-    )
+    reason = f"its training budget is {figure(account.limit_j)} J a day"
+    reason += f"; it spent {figure(account.spent_j)} J in the last 24 h"
+    if account.round_j:
+        reason += f", and one more round takes about {figure(account.round_j)} J"
     return Exclusion(ENERGY, reason, f"{command} {_enough(account.needed_j)}", since, account.until)
 
 

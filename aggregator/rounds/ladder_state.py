@@ -150,6 +150,8 @@ def _trainers(now: Occasion, name: str) -> Trainers:
     rung = parse_rung(name)
     ready = now.first(MAX_UPDATES)
     count = len(tune.trainers(now, ready, rung)) + sum(tune.leaves_for(now, rung).values())
+    if count < now.context.job.least and (why := tune.why_unaffordable(now, ready, rung)):
+        return Trainers(count, why)
     for device in ready if count < now.context.job.least else ():
         if why := tune.why_unable(now.context.job, device, rung):
             return Trainers(count, f"{device.id} cannot, because {why}")

@@ -31,6 +31,7 @@ _OF_DEVICE: Final = (
     "quarantined",
     "precision",
     "budget_j_per_day",
+    "budget",
     "display_name",
     "group",
 )

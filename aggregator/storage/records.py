@@ -93,6 +93,7 @@ _IRRELEVANT_TO_CHOICE: Final = frozenset(
         "session",
         "model_digest",
         "most_per_day",
+        "offered_budget",
         "version",
         "build",
         "agent",
@@ -158,6 +159,8 @@ class DeviceInfo(Record):
     sync_s: float = 0.0
     budget_share: float = 1.0
     backend: str = ""
+    budget: str = ""
+    offered_budget: str = ""
 
     @classmethod
     def of(cls, birth: Birth) -> Self:
@@ -180,6 +183,7 @@ class DeviceReport(Record):
         moved_at: when its task last made progress.
         account: the last totals of its account, even if later messages had none. They arrived at `account_at`.
         account_since: from when the history has its account; 0 for an agent without one.
+        pictures_per_day, idle_j_per_day, overhead_j_per_day: from its account if it has a budget; 0 if unknown.
     """
 
     lifecycle: str = ""
@@ -203,6 +207,9 @@ class DeviceReport(Record):
     moved_at: float = 0.0
     account_at: float = 0.0
     account_since: float = 0.0
+    pictures_per_day: int = 0
+    idle_j_per_day: float = 0.0
+    overhead_j_per_day: float = 0.0
 
     @classmethod
     def of(cls, telemetry: Telemetry) -> Self:

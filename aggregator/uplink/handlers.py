@@ -10,7 +10,7 @@ from sqlalchemy import select, tuple_
 from sqlalchemy.orm import Session
 
 from aggregator import classes, devices, rounds
-from aggregator.budgets import assignment, energy_ledger
+from aggregator.budgets import assignment, energy_ledger, usage
 from aggregator.context import FleetContext, JobContext
 from aggregator.members import liveness, placing, rollout
 from aggregator.models import exports
@@ -190,8 +190,12 @@ def _dispatch(
             _on_birth(session, context, device, birth)
         case TopicKind.TELEMETRY, Telemetry() as telemetry:
             now = context.fleet.clock()
+            before = device.report
             energy_ledger.book_telemetry(session, context.job, device, telemetry, now)
             devices.on_telemetry(device, telemetry, now, envelope.time_ms / 1000)
+            if usage.on_telemetry(session, device, before, now):
+                assignment.assign(session, context.job, device)
+                exports.offer_model(session, context, device)
         case TopicKind.RESPONSE, Decline() as decline:
             _require_task(where, decline.task)
             _on_decline(session, context, device, decline)

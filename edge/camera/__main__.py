@@ -32,6 +32,7 @@ from edge.storage.files import CAMERA_FOLDER, MEMBERSHIP_FILE, AlreadyRunning, e
 from protocol.classifier.confidence import UNKNOWN
 from protocol.cli.os_errors import describe
 from protocol.cli.text import OneLine, printable
+from protocol.costs.budget import MAINS, Budget
 
 log = logging.getLogger(__name__)
 
@@ -61,7 +62,7 @@ def start(given: Mapping[str, Any]) -> bool:
                 if sleep_s:
                     return _answer_once(camera, state_dir)
                 camera.saves_energy = given.get("saves_energy", False)
-                _run(camera, state_dir, account)
+                _run(camera, state_dir, account, Budget.parse(given.get("budget", MAINS)))
     except AlreadyRunning:
         sys.exit(f"error: {state_dir}: another camera is running here; stop it, or add this one on its page")
     except (DataError, OSError) as error:
@@ -73,14 +74,14 @@ def _is_alone(state_dir: Path) -> bool:
     return not (state_dir / MEMBERSHIP_FILE).exists()
 
 
-def _run(camera: Camera, state_dir: Path, account: ProcessAccount) -> None:
+def _run(camera: Camera, state_dir: Path, account: ProcessAccount, budget: Budget) -> None:
     from edge.camera.page.server import serving  # noqa: PLC0415 (a wake has no page)
 
     stopping = _on_signal()
     folder = state_dir / CAMERA_FOLDER
     with serving(camera, Keys(folder, camera.choices.config.page_key_sha256), folder) as address:
         log.info("the page is at %s; 'bitfleet-edge open' prints a link with a key", address)
-        reporter = StatusReporter(state_dir, address)
+        reporter = StatusReporter(state_dir, address, budget)
 
         def on_tick() -> None:
             account.tick()

@@ -1,7 +1,12 @@
 """Count how often a camera classifies, and hold it to what its energy budget allows."""
 
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from math import exp
 from typing import Final
+
+from protocol.costs.budget import most_pictures
 
 DAY_S: Final = 86_400.0
 SAVED_S: Final = 3600.0
@@ -10,6 +15,8 @@ KNOWN_AFTER_S: Final = 600.0
 """A shorter count says little about a day."""
 CHANGE: Final = 0.1
 """The reported rate changes only by this fraction or more, at most once an hour, so it does not reveal visits."""
+NEWEST_SHARE: Final = 0.1
+"""The weight of the newest picture in the mean time of a picture."""
 
 
 class Pace:
@@ -18,6 +25,7 @@ class Pace:
     Attributes:
         most_per_day: the limit; 0 for none.
         per_day: the reported rate; 0 until it is known.
+        picture_s: the mean processor time of a picture; 0 before the first.
     """
 
     def __init__(self) -> None:
@@ -25,6 +33,25 @@ class Pace:
         self._tokens, self._wanted, self._watched_s = 1.0, 0.0, 0.0
         self._at_s: float | None = None
         self._report_at_s = 0.0
+        self.picture_s = 0.0
+        self._is_ample = False
+
+    @contextmanager
+    def timing(self) -> Iterator[None]:
+        """Time the classification of one picture."""
+        began_s = time.process_time()
+        yield
+        took_s = time.process_time() - began_s
+        self.picture_s += (took_s - self.picture_s) * (NEWEST_SHARE if self.picture_s else 1.0)
+
+    def fit(self, above_idle_j: float, core_w: float) -> None:
+        """Set the limit from a budget, as the aggregator does for a camera in a fleet."""
+        if not self.picture_s:
+            return
+        most = most_pictures(above_idle_j, 1000 * self.picture_s * core_w)
+        self._is_ample |= not self.most_per_day  # the owner hears of the limit once it holds a picture back
+        if abs(most - self.most_per_day) > CHANGE * self.most_per_day:
+            self.most_per_day = most
 
     def count(self) -> None:
         """Count a picture that the camera would classify if it had no limit."""
@@ -34,6 +61,7 @@ class Pace:
         """Return whether a picture may be classified now, and if so, charge it to the allowance."""
         is_allowed = not self.most_per_day or self._tokens >= 1
         self._tokens -= is_allowed and bool(self.most_per_day)
+        self._is_ample &= is_allowed
         return is_allowed
 
     def advance(self, now_s: float) -> None:
@@ -51,6 +79,6 @@ class Pace:
     @property
     def note(self) -> str:
         """A sentence for the owner if the camera has to look less often."""
-        if not self.most_per_day:
+        if not self.most_per_day or self._is_ample:
             return ""
         return f"to stay within its energy budget, this camera classifies at most {self.most_per_day:,} pictures a day"

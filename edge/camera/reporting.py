@@ -1,11 +1,17 @@
-"""Logs the camera's problems, keeps its status file up to date, and takes its pace from the agent."""
+"""Logs the camera's problems, keeps its status file up to date, and sets its pace."""
 
 import logging
 from pathlib import Path
 from typing import Final
 
+from edge.budget import above_idle_j
 from edge.camera import status
 from edge.camera.camera import Camera
+from edge.camera.pace import Pace
+from edge.machine.board import processor
+from edge.storage.files import MEMBERSHIP_FILE
+from protocol.costs.boards import board_of, idle_watts
+from protocol.costs.budget import J_PER_WH, Budget, idle_j_per_day
 
 log = logging.getLogger(__name__)
 
@@ -14,16 +20,24 @@ QUIET_S: Final = 2.0
 
 
 class StatusReporter:
-    """Call `report` regularly. `page` is the address of the camera's page."""
+    """Call `report` regularly. `page` is the address of the camera's page. `budget` applies while it has no fleet."""
 
-    def __init__(self, state_dir: Path, page: str) -> None:
+    def __init__(self, state_dir: Path, page: str, budget: Budget | None = None) -> None:
+        self._above_idle_j = above_idle_j(budget) if budget else 0.0
+        idle_j = idle_j_per_day(idle_watts(processor()))
+        if budget and budget.is_below_idle(idle_j):
+            log.warning(
+                "idle power alone, %.3g Wh a day, exceeds the budget unless the board sleeps", idle_j / J_PER_WH
+            )
+        self._core_w = board_of(processor()).core_w
         self._state_dir, self._status = state_dir, status.Status(page)
         self._logged: list[str] = []
         self._label_changes, self._due_s, self._pace_due_s = 0, 0.0, 0.0
 
     def report(self, camera: Camera, now_s: float) -> None:
         if now_s >= self._pace_due_s:
-            camera.pace.most_per_day, self._pace_due_s = status.read_pace(self._state_dir), now_s + QUIET_S
+            self._pace_due_s = now_s + QUIET_S
+            self._set_pace(camera.pace)
         library, problems = camera.learner.library, camera.problems
         for problem in problems:
             if problem not in self._logged:
@@ -39,3 +53,9 @@ class StatusReporter:
             self._status = status.Status(self._status.page, waiting, self._label_changes, camera.fault, per_day)
             self._due_s = now_s + status.REFRESH_S
             status.write(self._state_dir, self._status)
+
+    def _set_pace(self, pace: Pace) -> None:
+        if self._above_idle_j and not (self._state_dir / MEMBERSHIP_FILE).exists():
+            pace.fit(self._above_idle_j, self._core_w)
+        else:
+            pace.most_per_day = status.read_pace(self._state_dir)

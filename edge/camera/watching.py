@@ -104,7 +104,7 @@ class Watched:
     def _run(self, model: Model) -> Outputs:
         assert self._picture is not None
         if self._outputs is None or _name_of(model) != self._model_name:
-            with self._learner.timesheet.timing(Use.ANSWERS, pictures=1):
+            with self._learner.timesheet.timing(Use.ANSWERS, pictures=1), self._pace.timing():
                 self._outputs = model.run(fit_picture(self._picture, model.input_shape))
             self._model_name = _name_of(model)
         return self._outputs

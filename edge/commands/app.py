@@ -19,6 +19,7 @@ from edge.commands.measure import MeasureCommand, measure
 from edge.commands.options import (
     Aggregator,
     AsJson,
+    BudgetOption,
     ConfigFile,
     Data,
     DeviceName,
@@ -152,20 +153,17 @@ def run(
     aggregator: Aggregator = None,
     data: Data = None,
     token: Token = None,
-    budget: Annotated[
-        float | None,
-        typer.Option(
-            "--budget",
-            help="Joules per day for inference. 0 means no limit, like 'bitfleet-aggregator budget DEVICE mains'.",
-        ),
-    ] = None,
+    budget: BudgetOption = None,
     inferences: Annotated[
         int | None, typer.Option("--inferences", help="Inferences per day that the budget must cover.")
     ] = None,
     meter: Meter = None,
     training_budget: Annotated[
         float | None,
-        typer.Option("--training-budget", help="Joules per day for training, sending and receiving; 0 means no limit."),
+        typer.Option(
+            "--training-budget",
+            help="Joules per day for training, sending and receiving. Default: what --budget leaves.",
+        ),
     ] = None,
     personal: Annotated[
         bool | None,
@@ -184,10 +182,10 @@ def run(
 
         bitfleet-edge run --config /etc/bitfleet/edge.toml
 
-        bitfleet-edge run --config edge.toml --budget 40 --inferences 75000
+        bitfleet-edge run --config edge.toml --budget "88Wh for 30 days"
     """
     limits = {
-        "budget_j_per_day": budget,
+        "budget": budget,
         "inferences_per_day": inferences,
         "training_budget_j_per_day": training_budget,
         "personal": personal,

@@ -15,7 +15,7 @@ from edge.camera.launch import replace_process
 from edge.camera.page.address import address_of, host_name, make_certificate
 from edge.camera.page.keys import Keys
 from edge.camera_config import CameraConfig
-from edge.commands.options import ConfigFile, DeviceName, Sleep, StateDir
+from edge.commands.options import BudgetOption, ConfigFile, DeviceName, Sleep, StateDir
 from edge.commands.wake import check_sleep, end_wake, synchronize
 from edge.config import Config, ConfigError
 from edge.joining.membership import load_membership
@@ -51,6 +51,7 @@ def camera(
     config: ConfigFile = None,
     state: StateDir = None,
     device: DeviceName = None,
+    budget: BudgetOption = None,
 ) -> None:
     """Watch cameras: keep pictures worth labelling, serve the page for labelling them, and publish what they see.
 
@@ -65,7 +66,7 @@ def camera(
         bitfleet-edge camera --config /etc/bitfleet/edge.toml
     """
     check_sleep(sleep, once=once)
-    settings = settings_of(config, state, device, sleep_s=sleep, data=data)
+    settings = settings_of(config, state, device, sleep_s=sleep, data=data, budget=budget)
     first, others = next(iter(source or ()), None), (source or [])[1:]
     more = {f"camera {number}": {"source": each} for number, each in enumerate(others, 2)}
     given = {"source": first, "command": first and (), "more": more or None, "page_host": host, "page_port": port}
@@ -82,11 +83,14 @@ def camera(
     from edge.camera.outputs.brokers import announced  # noqa: PLC0415 (it loads the camera's libraries)
 
     member, place = load_membership(settings.state_dir), announced(folder)
+    if member is not None and budget is not None:
+        raise ConfigError(f"--budget: this camera is in a fleet; use 'bitfleet-aggregator budget {member.device}'")
     is_known = place is not None and place[1].device == settings.device  # to Home Assistant, from before it joined
     arguments = {
         "state_dir": settings.state_dir,
         "data": settings.data or settings.state_dir / CAMERA_PICTURES,
         "threads": settings.threads,
+        "budget": str(settings.own_budget),
         "model": model,
         "may_fetch": model is None and not settings.aggregator,
         "device": member.device if member and not is_known else settings.device,

@@ -51,6 +51,14 @@ Data = Annotated[
     Path | None,
     typer.Option("--data", help="Pictures: a folder with a subfolder for each class, IDX files, or an .npz file."),
 ]
+BudgetOption = Annotated[
+    str | None,
+    typer.Option(
+        "--budget",
+        help="A battery ('88Wh for 30 days'), watt-hours a day (5Wh), or joules a day above idle power (40). 0 or"
+        " 'mains' means no limit.",
+    ),
+]
 Meter = Annotated[
     str | None,
     typer.Option(

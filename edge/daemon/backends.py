@@ -52,7 +52,7 @@ class Backends:
         self._config, self._journal, self._runtime, self._meter, self._faults = config, journal, runtime, meter, faults
         most = config.threads or usable_cores()
         self._counts = [most] if config.threads else sorted({1, (most + 1) // 2, most})
-        self._saves_energy = bool(config.budget_j_per_day or config.training_budget_j_per_day)
+        self._saves_energy = not config.own_budget.is_mains or bool(config.training_budget_j_per_day)
         self._folder, self._engines = config.state_dir / ENGINES_FOLDER, dict[str, str]()
         self._measured_at_s, self._due_s, self._pause_s = dict[str, float](), -inf, AGAIN_S
         self._in_use = InUse.read(config.state_dir)

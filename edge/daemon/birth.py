@@ -8,6 +8,7 @@ from typing import Any
 
 import msgpack
 
+from edge.budget import above_idle_j, read_offered
 from edge.camera import status
 from edge.daemon.assembly import AgentParts
 from edge.daemon.classes import announced
@@ -56,7 +57,9 @@ def describe(parts: AgentParts, session: int, packet_bytes: int) -> Birth:
         trains=record.samples > 0 and can_train(),
         meters=() if meter.accuracy is Accuracy.MODEL else (meter.name,),
         samples=record.samples,
-        budget_j_per_day=config.budget_j_per_day,
+        budget_j_per_day=above_idle_j(config.own_budget),
+        budget=str(config.own_budget),
+        offered_budget=read_offered(config.state_dir),
         inferences_per_day=parts.pictures.inferences_per_day,
         model_digest=runtime.digest,
         costs=costs_for_birth(config.state_dir, record.costs, architecture, slot.precision if slot else "", threads),

@@ -11,6 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from edge.budget import write_offered
 from edge.camera import status
 from edge.daemon.backends import Backends
 from edge.daemon.context import AgentContext, Models
@@ -47,7 +48,9 @@ class ModelUpdate:
     def on_offer(self, offer: ModelOffer) -> None:
         self._offer, self._due_s, self._pause_s = offer, 0.0, RETRY_S
         self._context.journal.note(backend=offer.backend)
-        if status.write_pace(self._context.device.config.state_dir, offer.most_per_day):
+        state_dir = self._context.device.config.state_dir
+        has_new_budget = write_offered(state_dir, offer.budget)
+        if status.write_pace(state_dir, offer.most_per_day) or has_new_budget:
             self._context.announce()
 
     def download(self) -> None:

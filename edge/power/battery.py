@@ -4,12 +4,12 @@ import time
 from collections.abc import Callable
 from typing import Final
 
+from edge.budget import budget_in_force
 from edge.config import Config
 from edge.machine.board import processor
 from edge.power import gauges, policy, stored
 from edge.power.policy import Level, Supply, Trouble
 from protocol.costs.boards import board_of
-from protocol.costs.budget import Budget
 
 FILE: Final = "battery.json"
 SAVE_EVERY_S: Final = 3600.0
@@ -18,8 +18,9 @@ SAVE_EVERY_S: Final = 3600.0
 
 def supply_of(config: Config) -> Supply:
     board = board_of(processor())
+    budget = budget_in_force(config.state_dir, config.own_budget)
     return Supply(
-        budget=Budget(joules=config.budget_j_per_day) if config.budget_j_per_day else None,
+        budget=None if budget.is_mains or not budget.j_per_day else budget,
         reserve_percent=config.min_battery_percent,
         sleep_s=config.sleep_s,
         sync_s=config.sync_s,

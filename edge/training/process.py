@@ -39,10 +39,10 @@ from edge.machine.processor_time import Timesheet
 from edge.training.task import OUT_OF_MEMORY, PAUSE, RESUME, Progress, TrainerError, TrainingTask
 from protocol.errors import ProtocolError
 from protocol.model.method import DEFAULT_METHOD, Method
+from protocol.model.precision import OF_AGENTS
 from protocol.wire.spending import Use
 
-_OF_8_BITS: Final = ("fp32", "W8A8", "W6A8", "W5A8", "W4A8", "W3A8", "W2A8", "W1A8")
-TRAINABLE: Final = (*_OF_8_BITS, "W4A4", "W2A4", "W1A4", "W3A3", "W2A2", "W1A1")
+TRAINABLE: Final = OF_AGENTS
 """Precisions that both the trainer and the exporter support."""
 ENGINE_METHODS: Final = frozenset({"fp32", "qat", "oqfl", "mqat"})
 """Every base method that a fleet can use. The others exist for comparison in simulations."""

@@ -17,11 +17,21 @@ J_PER_WH: Final = 3600.0
 MAINS: Final = "mains"
 MAINS_J_PER_DAY: Final = 1e12
 """The largest budget. It means "no limit"."""
+USUAL_INFERENCES: Final = 1000
+"""The answers a day that a budget must cover until they have been counted."""
+PACED_SHARE: Final = 0.95
+"""A camera that has to look less often plans to spend this share of its allowance."""
 LEAST_SHARE: Final = 0.05
 """Answers may take this share of a budget even if idle power takes all of it. A device that stopped answering would
 gain almost no battery life."""
 FORMS: Final = "joules a day (40), watt-hours a day (5Wh), a battery and its days (88Wh for 30 days), or mains"
+LEAST: Final = 0.01
+MOST: Final = 100_000
+"""The range of watt-hours and of days, which `IN_WATT_HOURS` repeats."""
 
+_IN_RANGE: Final = r"([1-9][0-9]{0,4}(\.[0-9]{1,12})?|0\.0?[1-9][0-9]{0,12})"
+IN_WATT_HOURS: Final = rf"^{_IN_RANGE} ?Wh( a day| for {_IN_RANGE} days?)?$"
+"""The texts that the HTTP API accepts."""
 _NUMBER: Final = r"(?:\d+\.?\d*|\.\d+)(?:e[+-]?\d+)?"
 _BUDGET: Final = re.compile(
     rf"(?P<amount>{_NUMBER}) *(?P<unit>j|kj|wh|kwh)?"
@@ -57,10 +67,10 @@ class Budget:
         unit = match["unit"] or "j"
         amount = float(match["amount"]) * (1000 if unit.startswith("k") else 1)
         days = float(match["days"] or 0)
-        if match["days"] and not (unit.endswith("wh") and 0 < days <= 36_500):
-            raise ValueError("expected a battery in watt-hours, and days above 0, as in 88Wh for 30 days")
-        if unit.endswith("wh") and not amount:
-            raise ValueError("expected more than 0 watt-hours")
+        if match["days"] and not (unit.endswith("wh") and LEAST <= days < MOST):
+            raise ValueError(f"expected a battery in watt-hours, and {LEAST} to {MOST:,} days, as in 88Wh for 30 days")
+        if unit.endswith("wh") and not LEAST <= amount < MOST:
+            raise ValueError(f"expected {LEAST} to {MOST:,} watt-hours")
         budget = cls(wh=amount, days=days) if unit.endswith("wh") else cls(joules=amount)
         if budget.j_per_day > MAINS_J_PER_DAY:
             raise ValueError(f"expected at most {MAINS_J_PER_DAY:g} joules a day, or {MAINS}")
@@ -74,6 +84,10 @@ class Budget:
         if self.wh:
             return f"{self.wh:.10g} Wh a day"
         return f"{self.joules:.10g} J a day"
+
+    @property
+    def for_api(self) -> float | str:
+        return str(self) if self.includes_idle else self.joules
 
     @property
     def is_mains(self) -> bool:
@@ -108,6 +122,12 @@ class Budget:
         if not (self.battery_wh and spent_j_per_day):
             return None
         return self.battery_wh * J_PER_WH / spent_j_per_day
+
+
+def most_pictures(above_idle_j: float, picture_mj: float) -> int:
+    """Return how many pictures a day a camera may classify. It is rounded, so that noise seldom changes it."""
+    exact = PACED_SHARE * above_idle_j * 1000 / picture_mj
+    return max(1, int(float(f"{exact:.2g}")))
 
 
 def idle_j_per_day(idle_w: float, awake_share: float = 1.0, off_w: float = 0.0) -> float:

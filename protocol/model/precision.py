@@ -74,6 +74,9 @@ class Precision:
 
 FP32: Final = Precision(32, 32)
 
+_OF_8_BITS: Final = tuple(f"W{bits}A8" for bits in range(8, 0, -1))
+OF_AGENTS: Final = ("fp32", *_OF_8_BITS, "W4A4", "W2A4", "W1A4", "W3A3", "W2A2", "W1A1")
+"""The precisions that agents offer, because both the trainer and the exporter support them."""
 MAX_PROFILES: Final = 8
 """The maximum number of precisions in one payload. A fleet that needs more can send two payloads."""
 

@@ -13,6 +13,8 @@ from protocol.errors import Refusal
 from protocol.wire.schema import Blob, Choice, Flag, Int, Real, Record, Sequence, Text, key
 from protocol.wire.spending import NOTHING, Spending
 
+BUDGET = Text(64)
+"""The text of a `protocol.costs.budget.Budget`."""
 DIGEST = Blob(32)
 """A SHA-256 digest; empty if there is none yet."""
 TASK = Text(32)
@@ -184,7 +186,8 @@ class Birth:
     Attributes:
         trains: whether it can train the whole network.
         trains_classifier: whether it can train the classifier, which does not require PyTorch.
-        budget_j_per_day: the inference budget; `training_budget_j_per_day` is for rounds. 0 means no limit.
+        budget_j_per_day: what `budget` leaves above idle power; `training_budget_j_per_day` is for rounds. 0 if unset.
+        budget: its own budget, or `mains`. `offered_budget` is that of the last `ModelOffer`.
         max_latency_ms: the longest an inference may take; 0 means no limit.
         build: the agent bundles it can run, such as `arm64-3.13`. Empty if it accepts none; `failure` may say why.
         agent: the bundle in use; empty for the agent that came with the system.
@@ -245,6 +248,8 @@ class Birth:
     groups: int = key(38, COUNT, default=0)
     backends: tuple[Backend, ...] = key(39, Sequence(Record(Backend), MAX_BACKENDS), default=())
     backend: str = key(40, BACKEND, default="")
+    budget: str = key(41, BUDGET, default="")
+    offered_budget: str = key(42, BUDGET, default="")
     sync_s: float = key(43, SECONDS, default=0.0)
     budget_share: float = key(44, Real(0, 1), default=1.0)
 
@@ -483,7 +488,7 @@ class ModelOffer:
     If `held_out` is set, the device evaluates that blob's classifiers on its pictures (`protocol.classifier.held_out`).
     `precision` may name a rung (`protocol.model.rungs`). If `most_per_day` is set, even this model exceeds the budget,
     and a camera classifies at most that many pictures a day. `pictures` is as in `Offer`. An empty `backend` leaves
-    that choice to the device.
+    that choice to the device. `budget` is set by an operator, and replaces the device's own.
     """
 
     version: int = key(1, ROUND)
@@ -497,6 +502,7 @@ class ModelOffer:
     most_per_day: int = key(9, COUNT, default=0)
     pictures: int = key(10, COUNT, default=0)
     backend: str = key(11, BACKEND, default="")
+    budget: str = key(12, BUDGET, default="")
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Any
 
 from aggregator.api.client import Client, find
 from aggregator.commands.console import device_path, query
-from aggregator.settings.mains import MAINS_J_PER_DAY
 from aggregator.storage.state_dir import likely_state_dir
 from bitfleet.errors import Error, as_error
+from protocol.costs.budget import MAINS_J_PER_DAY, Budget
 
 if TYPE_CHECKING:
     from bitfleet.model import Model
@@ -56,9 +56,14 @@ class Fleet:
         with as_error():
             return [_device(row) for row in self._server.every("/devices") if not row["revoked"]]
 
-    def set_budget(self, device: str, joules_per_day: float | None) -> None:
-        """Limit a device's energy for inference. None removes the limit."""
+    def set_budget(self, device: str, joules_per_day: float | str | None) -> None:
+        """Limit a device's energy: joules a day, `"5Wh"` or `"88Wh for 30 days"`. None removes the limit."""
         joules = MAINS_J_PER_DAY if joules_per_day is None else joules_per_day
+        if isinstance(joules, str):
+            try:
+                joules = Budget.parse(joules).for_api
+            except ValueError as error:
+                raise Error(f"budget = {joules!r}: {error}") from None
         with as_error():
             self._server.put(f"{device_path(self._server, device)}/budget", {"joules_per_day": joules})
 

@@ -31,6 +31,7 @@ from export.writer import attach_metadata
 from protocol import networks
 from protocol.classifier.accuracy import NOT_KNOWN
 from protocol.classifier.class_names import listed, sendable
+from protocol.costs.budget import MAINS_J_PER_DAY
 from protocol.costs.energy import MJ_PER_J
 from protocol.model.architecture import Architecture
 from protocol.model.initial import derive_profile, initial_tensors
@@ -81,6 +82,7 @@ def learn(
     data, steps = Path(pictures).expanduser().absolute(), _Steps(progress)
     with as_error(), one_thread(), _temporary_folder() as folder:
         birth = replace(_birth(data), budget_j_per_day=budget or 0.0, max_latency_ms=max_ms or 0.0)
+        birth = replace(birth, training_budget_j_per_day=MAINS_J_PER_DAY)  # the budget is for the model, not this PC
         birth = replace(birth, inferences_per_day=inferences)
         steps.begin("loading the pretrained network")
         with closing(Aggregator(_settings(folder, start, train=train))) as fleet:

@@ -218,7 +218,7 @@ def test_a_budget_of_zero_is_shown_as_such_and_mains_removes_it(state: Path) -> 
     assert told(state, "explain", "pi-1")["feasible"] is True
     wrong = CliRunner().invoke(app, ["budget", "pi-1", "much", "--state", str(state)])
     assert wrong.exit_code == 2
-    assert "expected joules per day, or mains" in wrong.output
+    assert "expected joules a day" in wrong.output
 
 
 def test_a_training_budget_leaves_the_budget_for_inference_as_it_is(state: Path) -> None:
@@ -305,9 +305,17 @@ def test_forgetting_says_what_the_layers_retain(state: Path) -> None:
     assert told(state, "forget", "pi-1") == {"pictures": 0, "trained_rounds": 1, "before": 0, "rungs": []}
 
 
+def test_a_battery_is_answered_with_its_effect(state: Path) -> None:
+    text = " ".join(said(state, "budget", "pi-1", "88Wh", "--days", "30").split())
+    assert text.startswith("pi-1 has an energy budget of 88 Wh for 30 days")
+    assert "pictures a day. The battery lasts about" in text
+    assert "let the board sleep between pictures" in text
+    assert told(state, "explain", "pi-1")["budget"] == "88 Wh for 30 days"
+
+
 def test_a_change_is_confirmed_in_a_line(state: Path) -> None:
     for command, now in {
-        ("budget", "pi-1", "112.5"): "pi-1 has an energy budget of 112.5 J/day",
+        ("training-budget", "pi-1", "112.5"): "pi-1 has a training budget of 112.5 J/day",
         ("quarantine", "pi-1", "--reason", "x"): "pi-1 is in quarantine",
         ("pause",): "rounds are paused",
         ("resume",): "resumed: the next round starts",

@@ -9,11 +9,11 @@ from hypothesis import strategies as st
 from sqlalchemy import func, select
 from support.fleets.fleet import JOB, TOPICS, Fleet, Opener, ScriptedDevice
 
-from aggregator import devices
 from aggregator.api import fleet_commands
 from aggregator.errors import CommandRefused, Fault
 from aggregator.storage.tables import Outgoing, RefusalCount
 from aggregator.uplink import handlers
+from protocol.costs.budget import MAINS_J_PER_DAY
 from protocol.errors import Refusal
 from protocol.wire.messages import ModelOffer, Offer, State, Status, Telemetry
 
@@ -170,7 +170,7 @@ def test_an_operators_budget_overrides_the_devices_own(fleet: Fleet) -> None:
     (a,) = fleet.connected("a")
     a.say_birth(budget_j_per_day=1e-9)
     assert fleet.device("a").precision == "W1A8"
-    fleet_commands.set_budget(fleet.shared, "a", devices.MAINS_J_PER_DAY)
+    fleet_commands.set_budget(fleet.shared, "a", MAINS_J_PER_DAY)
     assert fleet.device("a").precision == "W8A8"
 
 

@@ -7,6 +7,7 @@ makes a version on trial. After the last one, the classifier is solved again and
 
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 from math import cos, pi, sqrt
 from typing import Final
 
@@ -14,8 +15,7 @@ import numpy as np
 from sqlalchemy import ColumnElement, select
 
 from aggregator import classes, devices
-from aggregator.allocation.backends import reported
-from aggregator.budgets import training_budget
+from aggregator.budgets import training_budget, training_cost
 from aggregator.context import JobContext
 from aggregator.leaves.messages import RoundTerms
 from aggregator.merge import MAX_UPDATES
@@ -30,14 +30,12 @@ from aggregator.rounds.kinds.paused_training import IS_TUNING
 from aggregator.rounds.kinds.weights import WeightKind, WeightSum
 from aggregator.rounds.planning import Coding, Work, seed_of, terms_of
 from aggregator.rounds.steps import announced
-from aggregator.settings.job import TOP, Job
+from aggregator.settings.job import Job
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, DeviceSums, Model, Round, RoundCode, RoundState, Update
 from protocol.classifier import held_out
 from protocol.classifier.ridge import SHARPNESS
 from protocol.codec.recipe import Recipe
-from protocol.costs.backends import CPU
-from protocol.costs.energy import MJ_PER_J
 from protocol.model.method import TUNE as CAPABILITY
 from protocol.model.method import Method
 from protocol.model.precision import Precision
@@ -52,8 +50,6 @@ LEAST_PASSES: Final = 80
 """Pictures per device and round. With fewer, an update would hardly be worth its bytes."""
 LOGIT_SCALE: Final = 3.0
 """Times √classes, this scale of the classifier's scores gives probabilities that match its accuracy."""
-PASS_COST: Final = 6.0
-"""Training on a picture takes at most the energy of this many inferences at W8A8 and the same size."""
 
 
 class Tune(WeightKind):
@@ -202,41 +198,30 @@ def why_unable(job: Job, device: Device, rung: Precision) -> str:
 
 
 def trainers(now: Occasion, ready: Sequence[Device], rung: Precision) -> list[Device]:
-    """Select the devices that can train a rung, whose labels are trusted, and whose training budget covers a round."""
+    """Select the devices that can train a rung, whose labels are trusted, and whose budget covers a round."""
     job = now.context.job
+    able = _able(now, ready, rung)
+    accounts = training_budget.with_leftovers(now.session, able, now.context.fleet.clock())
+    return training_cost.affording(job, able, rung, accounts, partial(_passes, job))
+
+
+def why_unaffordable(now: Occasion, ready: Sequence[Device], rung: Precision) -> str:
+    """Say what training would take on the device that lacks the least energy for it. Empty if none lacks any."""
+    job = now.context.job
+    able = _able(now, ready, rung)
+    accounts = training_budget.with_leftovers(now.session, able, now.context.fleet.clock())
+    return training_cost.shortfall(job, able, rung, accounts, _passes(job, job.least))
+
+
+def _able(now: Occasion, ready: Sequence[Device], rung: Precision) -> list[Device]:
     at = now.context.fleet.clock()
     doubted = set(now.session.scalars(select(DeviceSums.device).where(DeviceSums.doubt != "")))
     willing = (row for row in ready if row.id not in doubted and not devices.rests(row.train_retry_at, at))
-    able = [row for row in willing if not why_unable(job, row, rung)]
-    accounts = training_budget.accounts(now.session, able, at)
-    able = [row for row in able if row.id not in accounts or accounts[row.id].limit_j]
-    while short := [
-        row
-        for row in able
-        if row.id in accounts
-        and accounts[row.id].spent_j + _round_j(job, row, rung, len(able)) > accounts[row.id].limit_j
-    ]:
-        able = [row for row in able if row not in short]  # the others then get a larger share
-    return able
+    return [row for row in willing if not why_unable(now.context.job, row, rung)]
 
 
 def _passes(job: Job, devices: int) -> int:
     return max(LEAST_PASSES, job.training_passes // (rungs.ROUNDS * devices))
-
-
-def _round_j(job: Job, device: Device, rung: Precision, devices: int) -> float:
-    """Estimate a round's energy on a device from that of its inferences, with its first download and its update."""
-    network = network_of(rung, job.network)
-    top_mj = next((each.energy_mj for each in device.choice.needs if each.precision == str(TOP)), None)
-    if top_mj is None:
-        top_mj = max((each.energy_mj for each in device.choice.needs), default=0.0)
-    on_cpu_mj = (each.energy_mj for each in reported(device.birth, str(TOP)) if each.provider == CPU)
-    top_mj = max(top_mj, min(on_cpu_mj, default=0.0))  # an accelerator does not train
-    passes = min(_passes(job, devices), job.epochs * device.info.samples)
-    training_mj = passes * PASS_COST * top_mj * network.multiply_adds / job.network.multiply_adds
-    return (
-        float(training_mj + job.link.down_mj(network.parameters) + job.link.up_mj(network.parameters // 8)) / MJ_PER_J
-    )
 
 
 def _codec_steps(context: JobContext, row: Model, start: GlobalModel) -> tuple[float, ...]:

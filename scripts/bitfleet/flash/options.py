@@ -69,6 +69,9 @@ class Identity:
         float | None,
         typer.Option(help="Switch the board off for this many seconds between wakes. Needs a Pi 5, or sleep_command."),
     ] = None
+    budget: Annotated[
+        str, typer.Option(help="Energy budget: a battery ('88Wh for 30 days'), watt-hours a day (5Wh) or joules a day.")
+    ] = ""
 
     @cached_property
     def _page_key(self) -> str:
@@ -79,6 +82,8 @@ class Identity:
         more: dict[str, Any] = read_toml(self.settings) if self.settings else {}
         if self.sleep is not None:
             more["sleep_s"] = self.sleep
+        if self.budget:
+            more["budget"] = self.budget
         if self.camera:
             if not self.device:
                 raise FlashError("--camera needs --device, because the link to the page contains the board's name")

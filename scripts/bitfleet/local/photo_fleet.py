@@ -10,6 +10,7 @@ from typing import Any, Final
 from aggregator.storage.records import Alternative, DeviceChoice
 from bitfleet.local.processes import NOTHING, Child, ProcessFailed, ProcessFleet, command_of, configure
 from edge.data.labelled_files import labelled_files
+from protocol.costs.budget import MAINS_J_PER_DAY
 
 PATIENCE_S: Final = 900.0
 """The timeout for one version; the first one may have to download the network."""
@@ -111,6 +112,8 @@ class PhotoFleet(ProcessFleet):
         return len(rounds), [(each["precision"], each["model_version"], each["reason"]) for each in devices]
 
     def set_budget(self, name: str, j_per_day: float) -> None:
+        """Limit a device's answers, but not its training."""
+        self.api.put(f"/api/v1/devices/{name}/training-budget", {"joules_per_day": MAINS_J_PER_DAY})
         self.api.put(f"/api/v1/devices/{name}/budget", {"joules_per_day": j_per_day})
 
     def rung_files(self) -> dict[str, Path]:

@@ -35,6 +35,7 @@ from export.compare import logits
 from export.pictures import resized
 from protocol import networks
 from protocol.classifier import feature_sums
+from protocol.costs.budget import MAINS_J_PER_DAY
 from protocol.costs.training_memory import ENGINE
 from protocol.model import rungs
 from protocol.model.architecture import Tensors
@@ -90,6 +91,7 @@ def _birth(job: Job, rung: str, samples: int, names: tuple[str, ...]) -> Birth:
         precisions=TRAINABLE,
         costs=tuple(Cost(each, mj, mj, EnergySource.MEASURED) for each, mj in energies_mj.items()),
         budget_j_per_day=1.5 * energies_mj[rung] * BIRTH.inferences_per_day / 1000,
+        training_budget_j_per_day=MAINS_J_PER_DAY,
         samples=samples,
         classes=names,
         class_source="folders",

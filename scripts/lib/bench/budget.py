@@ -16,6 +16,7 @@ PARTS: Final = {
     "precisions": "whether the chosen precisions fit their budgets",
     "sleep": "what wakes, idle agents and still cameras cost",
     "solar": "a simulated year on a solar panel",
+    "month": "whether any of 30 simulated days exceeds a budget",
 }
 
 

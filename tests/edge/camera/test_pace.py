@@ -35,3 +35,14 @@ def test_a_quiet_camera_saves_up_for_a_visit() -> None:
     pace.advance(0)
     pace.advance(DAY_S)
     assert sum(pace.take() for _ in range(1000)) == 100
+
+
+def test_a_camera_without_a_fleet_fits_its_pace_to_its_budget() -> None:
+    pace = Pace()
+    pace.fit(100.0, core_w=2.0)
+    assert not pace.most_per_day
+    pace.picture_s = 0.05
+    pace.fit(100.0, core_w=2.0)
+    assert (pace.most_per_day, pace.note) == (950, "")
+    assert 940 <= day(pace, 10) <= 951
+    assert "at most 950 pictures a day" in pace.note

@@ -15,6 +15,7 @@ from aggregator.rounds.activity import activity
 from aggregator.rounds.kinds import solve
 from aggregator.storage.tables import Model, Round
 from protocol.classifier.held_out import Score, encode_score
+from protocol.costs.budget import MAINS_J_PER_DAY
 from protocol.model import rungs
 from protocol.model.method import STORED, TUNE
 from protocol.model.rungs import parse_rung
@@ -79,6 +80,8 @@ class Ladder:
         return next(each for each in self.fleet.context.waits if each.why is why)
 
     def budget(self, name: str, j_per_day: float) -> None:
+        """Limit a device's answers, but not its training."""
+        fleet_commands.set_training_budget(self.fleet.shared, name, MAINS_J_PER_DAY)
         fleet_commands.set_budget(self.fleet.shared, name, j_per_day)
 
     def step(self) -> bool:
@@ -91,7 +94,12 @@ class Ladder:
         for name, device in self.fleet.devices.items():
             for model in device.take(ModelOffer):
                 self.models.setdefault(name, []).append(model)
-                device.say_birth(model_digest=model.digest, most_per_day=model.most_per_day, backend=model.backend)
+                repeated = {
+                    "most_per_day": model.most_per_day,
+                    "backend": model.backend,
+                    "offered_budget": model.budget,
+                }
+                device.say_birth(model_digest=model.digest, **repeated)
             while device.has_offer and name not in self.silent:
                 self.answer(device)
                 answered = True

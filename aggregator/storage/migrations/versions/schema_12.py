@@ -10,6 +10,7 @@ down_revision = "11"
 
 
 def upgrade() -> None:
+    op.add_column("devices", sa.Column("budget", sa.String(), nullable=False, server_default=""))
     for table in ("history", "history_days"):
         for name in ("learning_modelled_mj", "overhead_modelled_mj", "pictures"):
             op.add_column(table, sa.Column(name, sa.Double(), nullable=False, server_default="0"))

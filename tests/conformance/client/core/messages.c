@@ -90,6 +90,8 @@ static const struct field BIRTH_FIELDS[] = {
     [BIRTH_GROUPS] = {COUNT, LATER},
     [BIRTH_BACKENDS] = {LIST_TO(64, &BACKEND), LATER},
     [BIRTH_BACKEND] = {TEXT_TO(32), LATER},
+    [BIRTH_BUDGET] = {TEXT_TO(64), LATER},
+    [BIRTH_OFFERED_BUDGET] = {TEXT_TO(64), LATER},
     {0},
 };
 static const struct field SPENDING_FIELDS[] = {
@@ -177,6 +179,7 @@ static const struct field MODEL_OFFER_FIELDS[] = {
     [MODEL_OFFER_MOST_PER_DAY] = {COUNT, LATER},
     [MODEL_OFFER_PICTURES] = {COUNT, LATER},
     [MODEL_OFFER_BACKEND] = {TEXT_TO(32), LATER},
+    [MODEL_OFFER_BUDGET] = {TEXT_TO(64), LATER},
     {0},
 };
 static const struct field AGENT_OFFER_FIELDS[] = {

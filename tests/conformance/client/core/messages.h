@@ -1,4 +1,4 @@
-/* The message definitions: tests/conformance/v1/tables/messages-19.json as data (BF-015). */
+/* The message definitions: tests/conformance/v1/tables/messages-21.json as data (BF-015). */
 #pragma once
 #include "msgpack.h"
 
@@ -84,7 +84,9 @@ enum {
     BIRTH_HELD_BACK,
     BIRTH_GROUPS,
     BIRTH_BACKENDS,
-    BIRTH_BACKEND
+    BIRTH_BACKEND,
+    BIRTH_BUDGET,
+    BIRTH_OFFERED_BUDGET
 };
 enum { SERVER_STATE_ONLINE = 1, SERVER_STATE_FLEET, SERVER_STATE_TELEMETRY_S };
 enum {
@@ -157,7 +159,8 @@ enum {
     MODEL_OFFER_HELD_OUT_BYTES,
     MODEL_OFFER_MOST_PER_DAY,
     MODEL_OFFER_PICTURES,
-    MODEL_OFFER_BACKEND
+    MODEL_OFFER_BACKEND,
+    MODEL_OFFER_BUDGET
 };
 enum { HEAD_VERSION = 1, HEAD_TYPE, HEAD_SENDER, HEAD_BOOT, HEAD_SEQUENCE, HEAD_TIME_MS, HEAD_BODY };
 enum { PAYLOAD_ARCHITECTURE = 1, PAYLOAD_RECIPE, PAYLOAD_PRECISION, PAYLOAD_CONTENT, PAYLOAD_PICTURES, PAYLOAD_SEED };

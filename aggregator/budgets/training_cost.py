@@ -1,0 +1,77 @@
+"""Estimate what a round of a rung's training costs a device, and decide who can afford it."""
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final
+
+from aggregator.allocation.backends import reported
+from aggregator.allocation.explain import at_least, figure
+from aggregator.budgets.training_budget import Account
+from aggregator.settings.job import TOP, Job
+from aggregator.storage.tables import Device
+from protocol.costs.backends import CPU
+from protocol.costs.energy import MJ_PER_J
+from protocol.model.precision import Precision
+from protocol.model.rungs import network_of
+
+PASS_COST: Final = 6.0
+"""Training on a picture takes at most the energy of this many inferences at W8A8 and the same size."""
+
+
+def affording(
+    job: Job, able: Sequence[Device], rung: Precision, accounts: Mapping[str, Account], passes: Callable[[int], int]
+) -> list[Device]:
+    """Select the devices that have the energy for a round. `passes` is each one's share, given their number."""
+    left = [row for row in able if row.id not in accounts or accounts[row.id].limit_j]
+    while short := {
+        row.id
+        for row in left
+        if row.id in accounts and _lacking_j(job, row, rung, accounts[row.id], passes(len(left))) > 0
+    }:
+        left = [row for row in left if row.id not in short]  # the others then get a larger share
+    return left
+
+
+def shortfall(job: Job, able: Sequence[Device], rung: Precision, accounts: Mapping[str, Account], passes: int) -> str:
+    """Describe the device that lacks the least energy for a round. Empty if none lacks any."""
+    lacking = {row: _lacking_j(job, row, rung, accounts[row.id], passes) for row in able if row.id in accounts}
+    short = [row for row, lacking_j in lacking.items() if lacking_j > 0]
+    if not short:
+        return ""
+    row = min(short, key=lacking.__getitem__)
+    account = accounts[row.id]
+    round_j = _round_j(job, row, rung, account, passes)
+    left_j = max(0.0, account.limit_j - account.spent_j)
+    return (
+        f"a round would take {row.id} about {figure(round_j)} J, and it has {figure(left_j)} J left today. Add a device"
+        f" on mains power, or allow it: bitfleet-aggregator training-budget {row.id}"
+        f" {at_least(account.spent_j + round_j)}"
+    )
+
+
+def _lacking_j(job: Job, device: Device, rung: Precision, account: Account, passes: int) -> float:
+    return account.spent_j + _round_j(job, device, rung, account, passes) - account.limit_j
+
+
+def _round_j(job: Job, device: Device, rung: Precision, account: Account, passes: int) -> float:
+    """Estimate a round's energy from that of the device's inferences, with its first download and its update.
+
+    A budget for everything must also cover what follows the last round: new layers, and all features again.
+    """
+    network = network_of(rung, job.network)
+    inference_mj = _top_mj(device) * network.multiply_adds / job.network.multiply_adds
+    training_mj = min(passes, job.epochs * device.info.samples) * PASS_COST * inference_mj
+    download_mj = job.link.down_mj(network.parameters)
+    round_mj = training_mj + download_mj + job.link.up_mj(network.parameters // 8)
+    if account.is_leftover:
+        round_mj += download_mj + device.info.samples * inference_mj
+    return float(round_mj) / MJ_PER_J
+
+
+def _top_mj(device: Device) -> float:
+    """Return the energy of an inference at the top rung on the processor, since an accelerator does not train."""
+    needs = device.choice.needs
+    top_mj = next((each.energy_mj for each in needs if each.precision == str(TOP)), None)
+    if top_mj is None:
+        top_mj = max((each.energy_mj for each in needs), default=0.0)
+    on_cpu_mj = (each.energy_mj for each in reported(device.birth, str(TOP)) if each.provider == CPU)
+    return max(top_mj, min(on_cpu_mj, default=0.0))

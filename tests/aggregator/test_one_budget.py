@@ -1,0 +1,127 @@
+"""One budget covers answers, labels and training, in that order."""
+
+import pytest
+from support.fleets.fleet import Opener
+from support.fleets.ladder_fleet import Ladder
+from support.fleets.month import BOARD, OWNERS, RIGHT, Month
+
+from aggregator.allocation.limits import Limits
+from aggregator.allocation.options import Common, Member, options_of
+from aggregator.allocation.rungs import expected
+from aggregator.api import device_changes, fleet_commands, queries
+from aggregator.api.bulk_schemas import ChangeAnswer, SetBudget
+from aggregator.commands.export import _over_limits
+from aggregator.config import ConfigError, load
+from aggregator.errors import CommandRefused
+from aggregator.policy.reasons import Why
+from aggregator.storage.tables import Model
+from protocol.model.rungs import parse_rung
+from protocol.networks import resnet18_layout
+
+
+def set_budget(ladder: Ladder, name: str, typed: float | str | None) -> ChangeAnswer:
+    return device_changes.apply(ladder.fleet.shared, [name], SetBudget(action="set_budget", joules_per_day=typed))
+
+
+@pytest.fixture
+def zero(open_fleet: Opener) -> Ladder:
+    """A fleet of one board that idles at 14.4 Wh a day."""
+    made = Ladder.of(open_fleet, RIGHT, "", training_share=0.0)
+    made.join("a", processor=BOARD, budget="mains")
+    made.rest()
+    return made
+
+
+def test_watt_hours_include_idle_power_and_reach_the_device(zero: Ladder) -> None:
+    """BF-210."""
+    answer = set_budget(zero, "a", "144.2Wh for 10 days")
+    assert "That is for 1,000 pictures a day. The battery lasts about 10 days" in answer.summary[0]
+    assert not answer.warnings
+    zero.rest()
+    assert zero.models["a"][-1].budget == "144.2 Wh for 10 days"
+    with zero.fleet.context.store.reading() as session:
+        view = queries.device_detail(session, zero.fleet.shared, "a")
+    assert (view.budget, view.limit_j_per_day) == ("144.2 Wh for 10 days", pytest.approx(0.05 * 14.42 * 3600))
+    set_budget(zero, "a", None)
+    zero.rest()
+    assert zero.models["a"][-1].budget == ""
+
+
+@pytest.mark.parametrize(("stated", "limit_j"), [("20 Wh a day", 5.6 * 3600), ("7 bananas", 60), ("", 60)])
+def test_a_device_states_its_budget_as_text_or_else_in_joules(zero: Ladder, stated: str, limit_j: float) -> None:
+    """BF-210."""
+    zero.fleet.devices["a"].say_birth(budget=stated, budget_j_per_day=60.0)
+    assert zero.fleet.device("a").choice.limits["budget"] == pytest.approx(limit_j)
+
+
+def test_a_low_charge_lowers_the_budget(zero: Ladder) -> None:
+    """BF-221."""
+    zero.fleet.devices["a"].say_birth(budget="200 J a day", budget_share=0.25)
+    assert zero.fleet.device("a").choice.limits["budget"] == 50
+
+
+def test_a_budget_below_idle_says_that_only_sleep_helps(zero: Ladder) -> None:
+    answer = set_budget(zero, "a", "88Wh for 30 days")
+    assert "The battery lasts about 6.1 days" in answer.summary[0]
+    (warning,) = answer.warnings
+    assert warning.startswith("Idle power alone exceeds the budget of a, with about 14.4 Wh a day")
+    with pytest.raises(CommandRefused, match="expected joules a day"):
+        fleet_commands.set_training_budget(zero.fleet.shared, "a", "5Wh")
+
+
+def test_export_warns_until_the_rung_that_fits_is_ready(zero: Ladder) -> None:
+    set_budget(zero, "a", 60)
+    with zero.fleet.context.store.reading() as session:
+        assert _over_limits(session)["a"].startswith("its file does not fit yet: W8A8 exceeds its budget; W4A4")
+    zero.rest()
+    with zero.fleet.context.store.reading() as session:
+        assert not _over_limits(session)
+
+
+def test_a_small_budget_learns_labels_and_a_mains_device_trains_for_it(open_fleet: Opener) -> None:
+    ladder = Ladder.of(open_fleet, RIGHT, "")
+    ladder.join("a", budget_j_per_day=50.0)
+    ladder.rest()
+    ladder.label("a", cat=range(20))
+    ladder.rest()
+    assert "cat" in ladder.released("W4A4").coverage
+    assert not ladder.trainings()
+    assert "a round would take a about" in str(ladder.waits(Why.NO_TRAINER))
+    ladder.join("b")
+    ladder.rest()
+    assert (ladder.runs("a"), ladder.rung("W4A4").trained, ladder.trainings("a")) == ("W4A4", True, [])
+
+
+def test_no_day_exceeds_a_budget_and_counted_pictures_choose_the_rung(open_fleet: Opener) -> None:
+    owners = {name: OWNERS[name] for name in ("shed", "door")}
+    month = Month.begin(open_fleet, owners)
+    for _ in range(2):
+        month.pass_day(labels=30)
+    assert month.runs("door") == "W4A4"
+    assert any(day["shed"].training_mj for day in month.days)
+    assert max(share for name in owners for share in month.shares(name)) <= 1.1
+
+
+def test_a_rung_that_saves_nothing_is_not_made(open_fleet: Opener) -> None:
+    ladder = Ladder.of(open_fleet, RIGHT, "")
+    ladder.join("a", energy_mj={"W8A8": 100.0, "W4A4": 40.0})
+    ladder.budget("a", 1)
+    ladder.rest()
+    assert {row.rung for row in ladder.fleet.rows(Model)} == {"", "W4A4"}
+    assert "as long as a rung with more bits" in ladder.fleet.device("a").choice.alternative("W1A4").objection
+
+
+def test_an_unmeasured_rung_is_too_slow_if_a_smaller_one_was() -> None:
+    rungs = tuple(map(parse_rung, ("W8A8", "W8A8@160", "W8A8@96")))
+    common = Common(resnet18_layout(width=0.125, input_shape=(3, 224, 224), classes=4), expected(rungs, {}))
+    member = Member("a", rungs, 1000, Limits(latency_ms=3.0), latency_ms={"W8A8@96": 4.0})
+    assert [member.limits.broken(each.needs) for each in options_of(common, member)] == [("latency",)] * 3
+
+
+def test_a_precision_that_no_agent_runs_is_rejected(tmp_path) -> None:
+    def job(*precisions: str):
+        return load(environment={}, overrides={"state_dir": tmp_path, "job": {"precisions": list(precisions)}}).job
+
+    assert len(job(*(f"W{bits}A8" for bits in range(8, 0, -1))).precisions) == 8
+    with pytest.raises(ConfigError, match="no agent runs W8A4"):
+        job("W8A8", "W8A4@96")
