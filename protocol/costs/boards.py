@@ -5,11 +5,16 @@
 This power is in addition to the board's idle power. It is the difference between full load and idle, divided by the
 number of cores, although the first core to wake draws more than its share. The figures are published measurements at
 the power supply, without a display or USB devices.
+
+Speeds are ncnn's for an int8 ResNet18 on one thread (github.com/Tencent/ncnn, benchmark/README.md). bitfleet runs
+8-bit models in ONNX Runtime, for which no such figures are published.
 """
 
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import Final
+
+_RESNET18_MULTIPLY_ADDS: Final = 1.814e9
 
 
 @dataclass(frozen=True, slots=True)
@@ -19,8 +24,7 @@ class Board:
     Attributes:
         core_w: the power that one busy core adds to an idle board, in watts.
         within: the true power is within this factor of `core_w`.
-        multiply_adds_per_s: 8-bit throughput over a whole network. On ARM, half of what `scripts/boards --speed`
-            predicts for inner loops; used only until the device has measured a model.
+        multiply_adds_per_s: 8-bit throughput over a whole network; used only until the device has measured a model.
         idle_w: the power of the whole board while it is awake and does nothing, in watts.
     """
 
@@ -30,27 +34,41 @@ class Board:
     idle_w: float
 
 
-def _measured(idle_w: float, busy_w: float, multiply_adds_per_s: float) -> Board:
+def _measured(idle_w: float, busy_w: float, resnet18_ms: float) -> Board:
     """Derive per-core figures from measurements of a four-core board."""
-    return Board((busy_w - idle_w) / 4, 1.5, multiply_adds_per_s, idle_w)
+    return Board((busy_w - idle_w) / 4, 1.5, _speed(resnet18_ms), idle_w)
 
 
-_PI_4: Final = _measured(2.7, 6.4, 5.9e9)
-_PI_5: Final = _measured(3.1, 9.0, 23e9)
+def _orin(idle_w: float, resnet18_ms: float) -> Board:
+    """All Orins have the same core. NVIDIA's developer forum, topic 323456, has 15.2 W for a CPU of 8 or 12 of them."""
+    return Board(1.3, 3.0, _speed(resnet18_ms), idle_w)
+
+
+def _speed(resnet18_ms: float) -> float:
+    return _RESNET18_MULTIPLY_ADDS / (resnet18_ms / 1000)
+
+
+_PI_4: Final = _measured(2.7, 6.4, 158)
+_PI_5: Final = _measured(3.1, 9.0, 36.4)
 BOARDS: Final = {
     # J. Aufranc, "A deep dive into Raspberry Pi Zero 2 W's power consumption", 2021; busy: A. Jacobs, 2021
-    "Raspberry Pi Zero 2": _measured(0.6, 2.6, 2.8e9),
+    "Raspberry Pi Zero 2": _measured(0.6, 2.6, 479),
     # J. Geerling, "Power Consumption Benchmarks", Raspberry Pi Dramble, as quoted elsewhere; `stress --cpu 4`
-    "Raspberry Pi 3 Model B Plus": _measured(1.9, 5.1, 3.9e9),
-    "Raspberry Pi 3": _measured(1.4, 3.7, 3.4e9),
+    "Raspberry Pi 3 Model B Plus": _measured(1.9, 5.1, 313),
+    "Raspberry Pi 3": _measured(1.4, 3.7, 365),  # the time of a 3 B+, at 1.2 GHz instead of 1.4
     "Raspberry Pi 4": _PI_4,
     "Raspberry Pi Compute Module 4": _PI_4,
     # J. Geerling, sbc-reviews, number 60; `stress-ng --matrix 0`
     "Raspberry Pi 5": _PI_5,
     "Raspberry Pi Compute Module 5": _PI_5,
+    # Idle: ARK Electronics, ark_jetson_kernel, docs/power.md, for an Orin NX module without its carrier board.
+    # The same is assumed for a Nano, and twice as much for an AGX. An NX is assumed to be as fast as a Nano.
+    "Orin Nano": _orin(4.6, 50.9),
+    "Orin NX": _orin(4.6, 50.9),
+    "AGX Orin": _orin(9.2, 55.6),
 }
-"""Keys are prefixes of the model name in the device tree. The first match wins."""
-OTHER_ARM: Final = Board(1.0, 3.0, 5e9, 3.0)
+"""Keys are parts of the model name in the device tree. The first match wins."""
+OTHER_ARM: Final = Board(1.0, 3.0, _PI_4.multiply_adds_per_s, 3.0)
 """An unknown ARM board is assumed to resemble a Raspberry Pi 4."""
 OTHER: Final = Board(8.0, 3.0, 40e9, 10.0)
 """A typical PC, assumed to idle like a small desktop. One core draws 5 W in a laptop and 20 W in a workstation."""
@@ -59,7 +77,7 @@ OTHER: Final = Board(8.0, 3.0, 40e9, 10.0)
 @lru_cache(maxsize=256)
 def board_of(processor: str) -> Board:
     """Look up a board by the name that the device reports (`Birth.processor`)."""
-    known = next((board for name, board in BOARDS.items() if processor.startswith(name)), None)
+    known = next((board for name, board in BOARDS.items() if name in processor), None)
     if known is not None:
         return known
     is_arm = processor.startswith(("aarch64", "arm", "Raspberry", "NVIDIA", "Jetson"))
