@@ -15,7 +15,7 @@ from support.fleets.solved_fleet import ready
 
 from aggregator.settings import defaults
 from aggregator.settings.job import Job
-from aggregator.storage.tables import Export, Model, Round
+from aggregator.storage.tables import Export, History, Model, Round
 from edge.daemon.tasks import STEPS, Site
 from edge.data.load import open_source
 from edge.data.picture_file import read_picture
@@ -89,7 +89,7 @@ def test_a_photograph_reaches_the_model_that_the_device_runs(tmp_path: Path, mon
         outbox = Outbox(tmp_path / "outbox", quota_bytes=1 << 22)
         outbox.put(Entry(offer.shard, device.manifest(offer, payload), payload))
         (entry,) = outbox.pending()
-        device.upload(offer, entry.payload, samples=result.report.samples)
+        device.upload(offer, entry.payload, samples=result.report.samples, accuracy=result.report.accuracy)
         receipt = device.receipt()
         assert receipt.outcome is Outcome.ACCEPTED, receipt.reason
         outbox.remove(receipt.task)
@@ -122,4 +122,5 @@ def test_a_photograph_reaches_the_model_that_the_device_runs(tmp_path: Path, mon
     )
     assert np.abs(after - before).max() > 0
     assert np.allclose(after, before + decode(payload).tensors[name], atol=1e-6)
+    assert not any(row.accuracy for row in fleet.rows(History) if row.device), "a mean with the sums' zeros misleads"
     fleet.context.store.close()

@@ -205,7 +205,8 @@ def _accept(
     task.state = TaskState.ACCEPTED
     session.add(verdict)
     energy_ledger.book_update(session, context.job, task, manifest, verdict.received_at)
-    history.add(session, verdict.received_at, task.job, task.device, updates=1, accuracy=verdict.accuracy)
+    accuracy = 0.0 if context.job.solves else verdict.accuracy  # sums have none, and would drag the mean down
+    history.add(session, verdict.received_at, task.job, task.device, updates=1, accuracy=accuracy)
     answer(session, context.fleet, task.device, manifest)
     return verdict
 
