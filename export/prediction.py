@@ -38,7 +38,7 @@ class Measurement:
         precision: its precision.
         batch: pictures per call.
         latency_ms: the median per picture; None if no measurement window was valid.
-        energy_mj: the device's total energy per picture; None if no meter could resolve it.
+        energy_mj: the energy per picture above idle; None if no meter could resolve it.
     """
 
     label: str
@@ -82,7 +82,9 @@ def _subject(subject: Any, place: str) -> Measurement | None:
     latency, energy = (_take(subject, name, dict | None, place) for name in ("latency", "energy"))
     latency_ms = None if latency is None else _number(latency, "p50_ms", f"{place}.latency")
     counts = energy is not None and energy.get("source") == MEASURED
-    energy_mj = _number(energy, "gross_mj", f"{place}.energy") if counts else None
+    net_mj = _take(energy, "net_mj", int | float | None, f"{place}.energy") if counts else None
+    is_known = net_mj is not None and not net_mj < 0  # earlier releases wrote noise below zero
+    energy_mj = _number(energy, "net_mj", f"{place}.energy") if is_known else None
     label = _take(subject, "label", str, place)
     return Measurement(
         label,

@@ -38,12 +38,14 @@ def measure(
     ] = None,
     train: Annotated[str | None, typer.Option("--train", help="Measure a training step of this network.")] = None,
     train_batch: Annotated[str, typer.Option("--train-batch", help="Pictures per training step.")] = "32",
-    seconds: Annotated[float | None, typer.Option("--seconds", help="Length of a window; default 3.")] = None,
+    seconds: Annotated[
+        float | None, typer.Option("--seconds", help="Length of a window; default 3, or as long as the meter needs.")
+    ] = None,
     windows: Annotated[
         int | None, typer.Option("--windows", help="Number of windows for each model; default 10.")
     ] = None,
     threads: Threads = None,
-    quick: Annotated[bool, typer.Option("--quick", help="Use 5 half-second windows for a rough estimate.")] = False,
+    quick: Annotated[bool, typer.Option("--quick", help="Use 5 short windows for a rough estimate.")] = False,
     json_file: Annotated[
         Path | None,
         typer.Option(
@@ -64,6 +66,9 @@ def measure(
     believe: Annotated[
         bool, typer.Option("--believe", help="Accept the results even if they contradict this device's history.")
     ] = False,
+    data: Annotated[
+        Path | None, typer.Option("--data", help="Pictures to time the models with; default: the agent's, or noise.")
+    ] = None,
     meter: MeterOption = None,
     config: ConfigFile = None,
     state: StateDir = None,
@@ -95,11 +100,14 @@ def measure(
         measuring.compare(*compare, json_file)
         return
     measuring.check_targets(json_file, plot)
-    settings = read_config(config, {"state_dir": state, "meter": meter, "provider": provider})
+    measuring.check_pictures(data)
+    settings = read_config(config, {"state_dir": state, "data": data, "meter": meter, "provider": provider})
     usual = InUse.read(settings.state_dir, settings.threads).threads
     plan = measuring.plan_of(seconds, windows, usual if threads is None else threads, quick=quick)
     subjects = measuring.subjects_of(settings, plan, models or [], precision, batch, train, train_batch)
-    document = measuring.measured(subjects, settings, plan, stderr=json_file == STDOUT)
+    document = measuring.measured(
+        subjects, settings, plan, quick=quick, keeps_windows=seconds is not None, stderr=json_file == STDOUT
+    )
     measuring.report(document, json_file, plot, as_markdown=markdown)
     if not document.complete:
         raise typer.Exit(130)

@@ -22,18 +22,23 @@ from edge.measure.compare import between, caveats, within
 from edge.measure.document import Document, Plan, read_document, write_document
 from edge.measure.history import Entry, entries_of, remember
 from edge.measure.on_provider import OnProvider, Trial
+from edge.measure.per_call import MIN_READINGS
+from edge.measure.pictures import pictures_for
 from edge.measure.plot import check_plot, write_plot
+from edge.measure.quick import QUICK_READINGS
 from edge.measure.report import comparison_table, notes_on, summary, table
 from edge.measure.run import measure as measure_all
 from edge.measure.run import steps_of
 from edge.measure.subject import MeasureError, ModelFile, Subject, TrainingStep, models_in
-from edge.meters.base import Meter
+from edge.meters.base import Description, Meter
 from edge.meters.choose import open_meter
+from edge.meters.power import seconds_for
 from edge.storage.files import JOURNAL_FILE, MODELS_FOLDER, write_atomic
 from protocol.cli.terminal import console, say
 from protocol.model.precision import Precision
 
-QUICK: Final = Plan(windows=5, window_s=0.5, warm_up_s=3.0, baseline_s=10.0)
+USUAL: Final = Plan(baseline_s=15.0)
+QUICK: Final = Plan(windows=5, window_s=0.5, warm_up_s=3.0, baseline_s=3.0)
 MAX_BATCH: Final = 4096
 """The same limit as in training. No board has enough memory for a batch this large."""
 
@@ -46,8 +51,13 @@ def check_targets(json_file: Path | None, plot: Path | None) -> None:
         check_plot(plot)
 
 
+def check_pictures(source: Path | None) -> None:
+    """Reject pictures that were asked for but cannot be read. Raises DataError."""
+    pictures_for((3, 8, 8), source)
+
+
 def plan_of(seconds: float | None, windows: int | None, threads: int, *, quick: bool) -> Plan:
-    usual = QUICK if quick else Plan()
+    usual = QUICK if quick else USUAL
     window_s = usual.window_s if seconds is None else seconds
     return Plan(
         windows=usual.windows if windows is None else windows,
@@ -56,6 +66,13 @@ def plan_of(seconds: float | None, windows: int | None, threads: int, *, quick: 
         baseline_s=usual.baseline_s,
         threads=threads,
     )
+
+
+def for_meter(plan: Plan, meter: Description, *, quick: bool, keeps_windows: bool) -> Plan:
+    """Lengthen the rests and windows until they hold enough readings."""
+    readings = QUICK_READINGS if quick else MIN_READINGS
+    window_s = plan.window_s if keeps_windows else max(plan.window_s, seconds_for(meter, readings / plan.windows))
+    return replace(plan, window_s=window_s, baseline_s=max(plan.baseline_s, seconds_for(meter, readings * 2 / 3)))
 
 
 def subjects_of(
@@ -72,7 +89,7 @@ def subjects_of(
     files = [model for path in models for model in models_in(path, precisions)]
     if not files and train is None:
         files = list(_installed(state_dir))
-    subjects = _inferences(files, precisions, batches, plan.threads)
+    subjects = _inferences(files, precisions, batches, plan.threads, settings.data)
     if train is not None:
         steps = product(precisions or ("fp32",), train_batches)
         subjects += [TrainingStep(train, name, size, plan.threads) for name, size in steps]
@@ -82,10 +99,13 @@ def subjects_of(
     return subjects
 
 
-def measured(subjects: list[Subject], settings: Config, plan: Plan, *, stderr: bool) -> Document:
+def measured(
+    subjects: list[Subject], settings: Config, plan: Plan, *, quick: bool, keeps_windows: bool, stderr: bool
+) -> Document:
     with open_meter(settings.meter) as opened, ExitStack() as stack:
         for note in opened.notes:
             say(f"{note}; energy is {opened.meter.description.source}", style="yellow", stderr=stderr)
+        plan = for_meter(plan, opened.meter.description, quick=quick, keeps_windows=keeps_windows)
         others = _on_providers(subjects, settings, plan.threads, stack)
         return _with_progress([*subjects, *others], opened.meter, plan)
 
@@ -126,10 +146,14 @@ def keep(document: Document, state_dir: Path, threads: int, *, believe: bool, st
 
 
 def _inferences(
-    files: list[tuple[str, bytes]], precisions: tuple[str, ...], batches: tuple[int, ...], threads: int
+    files: list[tuple[str, bytes]],
+    precisions: tuple[str, ...],
+    batches: tuple[int, ...],
+    threads: int,
+    pictures: Path | None = None,
 ) -> list[Subject]:
     """Return a subject for each file and batch size, limited to `precisions` if any are given."""
-    found = [ModelFile(data, name, size, threads) for name, data in files for size in batches]
+    found = [ModelFile(data, name, size, threads, pictures) for name, data in files for size in batches]
     return [one for one in found if not precisions or one.facts.precision in precisions]
 
 

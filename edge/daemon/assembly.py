@@ -35,6 +35,7 @@ from edge.joining.renewal import Renewal
 from edge.machine.account import Account
 from edge.machine.board import read_temperature_c
 from edge.machine.waiting import Waiting
+from edge.meters.above_idle import AboveIdle
 from edge.meters.choose import open_meter
 from edge.meters.pausable import PausableMeter
 from edge.storage.files import BACKGROUND_FOLDER, HELPER_FOLDER, JOURNAL_FILE, MODELS_FOLDER, WORK_FOLDER
@@ -111,7 +112,8 @@ def assembled(
         runtime, notes = Runtime.restore(folder / MODELS_FOLDER, threads=config.threads or 1)
         for note in notes:
             _warn(device, note)
-        backends = Backends(config, journal, runtime, opened.meter, faults)
+        meter = AboveIdle(opened.meter)
+        backends = Backends(config, journal, runtime, meter, faults)
 
         def new_trainer() -> Trainer:
             trainer = Trainer(config.trainer_limits, partial(_warn, device), backends.task_threads, account.timesheet)
@@ -132,15 +134,13 @@ def assembled(
         residuals = Residuals(folder / "residuals")
         outbox = new_outbox(folder)
         ledger = EnergyLedger(opened.meter, counts, lambda: current_cost(journal, runtime))
-        work = Work(
-            folder / WORK_FOLDER, downloads, Broadcasts(), new_trainer(), residuals, outbox, opened.meter, ledger
-        )
+        work = Work(folder / WORK_FOLDER, downloads, Broadcasts(), new_trainer(), residuals, outbox, meter, ledger)
         background_work = replace(
             work,
             downloads=base_downloads,
             trainer=new_trainer(),
             outbox=new_outbox(folder / BACKGROUND_FOLDER),
-            meter=PausableMeter(opened.meter),
+            meter=PausableMeter(meter),
         )
         server_key, broker = VerifyKey(bytes.fromhex(membership.server_key)), Address.parse(membership.broker)
         renewal = Renewal(config, membership, trust, key, http)

@@ -13,8 +13,6 @@ from pathlib import Path
 from threading import Event
 from typing import Final
 
-import numpy as np
-
 from edge.config import AUTO, Config
 from edge.cores import usable_cores, when_warm
 from edge.inference import providers
@@ -22,22 +20,22 @@ from edge.inference.backend import ENGINES_FOLDER, InUse
 from edge.inference.providers import VERDICT_FILE, Engine, ProviderFailed, verdict_in
 from edge.inference.runtime import ModelSlot, Runtime, model_path
 from edge.inference.session import INPUT_NAME, metadata, session_of
-from edge.machine.board import work_mj
 from edge.machine.memory import release_memory
-from edge.machine.stopwatch import MS_PER_S, Calls, repeat
+from edge.machine.stopwatch import Calls, repeat
 from edge.measure.on_provider import Trial
-from edge.meters.base import Meter, Span
+from edge.measure.pictures import pictures_for
+from edge.measure.quick import with_energy
+from edge.meters.base import Meter
 from edge.storage.files import MODELS_FOLDER, write_atomic
 from edge.storage.journal import Journal
 from protocol.costs.backends import CPU, Choice, choose
-from protocol.wire.messages import MAX_BACKENDS, PROBLEM, Backend, EnergySource
+from protocol.wire.messages import MAX_BACKENDS, PROBLEM, Backend
 
 log = logging.getLogger(__name__)
 
 AGAIN_S: Final = 3600.0
 """How long measurements are reused for new models, and how long a provider that has failed waits for another trial."""
-WINDOW_S: Final = {EnergySource.MODELLED: 0.3, EnergySource.MEASURED: 2.0}
-"""A meter needs several samples."""
+WINDOW_S: Final = 0.3
 CALLS: Final = 5
 ENGINES_KEPT: Final = 6
 FAULT: Final = "provider"
@@ -111,7 +109,7 @@ class Backends:
                 self._keep([each for each in self._journal.record.backends if each.provider == CPU or each.problem])
                 return
         self._measured_at_s[network], self._due_s = time.monotonic(), inf
-        found = [self._on_cpu(slot, path, threads) for threads in self._counts]
+        found = [self._on_cpu(slot, path, threads) for threads in self._counts if not stop.is_set()]
         found += [self._on_provider(slot, path, name, stop) for name in self._providers()]
         if stop.is_set():
             return
@@ -131,7 +129,7 @@ class Backends:
                 self._journal.change()
 
     def _on_cpu(self, slot: ModelSlot, path: Path, threads: int) -> Backend:
-        picture_1CHW = np.random.default_rng(0).integers(0, 256, (1, *slot.network.input_shape), np.uint8)
+        picture_1CHW = pictures_for(slot.network.input_shape)
         call = partial(session_of(path.read_bytes(), threads).run, None, {INPUT_NAME: picture_1CHW})
         return self._timed(Backend(slot.precision, CPU, threads, agreement=1.0), partial(repeat, call, threads=threads))
 
@@ -155,10 +153,12 @@ class Backends:
 
     def _timed(self, backend: Backend, run: Callable[[float, int], Calls]) -> Backend:
         run(0, 2)
-        span = Span(self._meter)
-        calls = run(WINDOW_S[self._meter.description.source], CALLS)
-        energy = span.end(len(calls) * work_mj(calls.cpu_p50_ms / MS_PER_S))
-        return replace(backend, latency_ms=calls.p50_ms, energy_mj=energy.mj / len(calls), source=energy.source)
+        calls = run(WINDOW_S, CALLS)
+        cost = with_energy(run, calls.p50_ms, calls.cpu_p50_ms, self._meter)
+        if cost.note:
+            where = Choice(backend.provider, backend.threads)
+            log.warning("the energy of %s on %s is %s", backend.precision, where, cost.note)
+        return replace(backend, latency_ms=cost.latency_ms, energy_mj=cost.energy_mj, source=cost.source)
 
     def apply(self) -> bool:
         """Settle on a backend, and pass it on to `infer` and the camera. Returns whether it changed. Raises OSError."""

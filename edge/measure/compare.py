@@ -129,7 +129,7 @@ def _on_cpu(*subjects: Measured) -> bool:
 
 
 def caveats(first: Document, second: Document) -> Iterator[str]:
-    """Differences between the two runs other than their models."""
+    """Differences between the two runs other than their models' precision. Raises DocumentError like `between`."""
     a, b = first.conditions, second.conditions
     for name in ("board", "kernel", "governor", "threads", "nice"):
         if getattr(a, name) != getattr(b, name):
@@ -138,6 +138,9 @@ def caveats(first: Document, second: Document) -> Iterator[str]:
         old, new = a.versions.get(package), b.versions.get(package)
         if old != new:
             yield f"{package}: {old or 'none'} against {new or 'none'}"
+    for one, other in _pairs(first, second):
+        if one.facts.pixels != other.facts.pixels:
+            yield f"{one.label}: {one.facts.pixels} against {other.facts.pixels} pixels"
     for name, document in (("first", first), ("second", second)):
         if not document.complete:
             yield f"the {name} run was interrupted"

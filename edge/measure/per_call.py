@@ -1,22 +1,26 @@
 """Latency and energy per call, computed from the windows that follow the warm-up.
 
-A sensor sampled ten times a second cannot resolve a single inference, so energy is measured over windows with enough
-readings. Gross energy is everything drawn from the supply. Net energy is what the work added to the idle draw.
+Net energy is what the work added to the idle draw, by the rule of `edge.meters.power`. Gross energy is everything drawn
+from the supply.
 """
 
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
-from statistics import median
+from dataclasses import dataclass, field
+from functools import partial
+from math import hypot
+from statistics import fmean
 from typing import Final
 
 import numpy as np
 
-from edge.machine.board import work_mj
+from edge.machine.board import processor, work_mj
 from edge.machine.stopwatch import MS_PER_S, NS_PER_MS, Calls
-from edge.measure.subject import Subject
-from edge.meters.base import Accuracy, Description, Meter, Span
+from edge.measure.subject import ADDED_LATER, Subject
+from edge.meters.base import Accuracy, Description, Meter
+from edge.meters.power import Power, load_of, power_of, seconds_for, watch
+from protocol.costs.boards import idle_watts
 from protocol.wire.messages import EnergySource
 
 STEADY: Final = 0.02
@@ -24,10 +28,10 @@ STEADY: Final = 0.02
 PIECES: Final = 5
 MIN_SAMPLES_OF_P99: Final = 1000
 """With fewer samples, the 99th percentile would depend on fewer than ten calls, so it is omitted."""
-MIN_READINGS: Final = 100
-"""The minimum number of meter readings per window. Each edge then contributes an error of at most 1 %."""
+MIN_READINGS: Final = 50
+"""The readings that a measurement takes of each subject, and of the idle board. They reduce noise to a seventh."""
 MAX_IDLE_SHIFT: Final = 0.05
-"""If idle power changes by more than this during a run, something else was running and net energy is unknown."""
+"""If idle power changes by more than this during a run, something else was running."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,33 +90,40 @@ def latency_of(windows: Sequence[Calls]) -> Latency:
 
 @dataclass(frozen=True, slots=True)
 class Baseline:
-    """Idle power in milliwatts, or None if the meter failed. `note` explains why a baseline is unusable."""
+    """Idle power in milliwatts, or None if the meter failed. `error_mw` follows from the scatter of its readings."""
 
     before_mw: float | None
     after_mw: float | None
     note: str
+    error_mw: float = field(default=0.0, metadata=ADDED_LATER)
+
+    @property
+    def power(self) -> Power | None:
+        """The mean of the ends that are known. Half of their difference adds to its error."""
+        known_mw = [mw for mw in (self.before_mw, self.after_mw) if mw is not None]
+        if not known_mw:
+            return None
+        return Power(fmean(known_mw), hypot(self.error_mw, (max(known_mw) - min(known_mw)) / 2))
 
     @property
     def idle_mw(self) -> float | None:
-        """The mean of both, None if it cannot be used."""
-        if self.note or self.before_mw is None or self.after_mw is None:
-            return None
-        return (self.before_mw + self.after_mw) / 2
+        return None if self.power is None else self.power.mw
 
 
 @dataclass(frozen=True, slots=True)
 class WindowEnergy:
-    """A window's energy, call count and length. The energy comes from `protocol.costs.energy` if the meter failed."""
+    """A window's energy, call count and length, and the meter's readings. Without readings, the energy is modelled."""
 
     gross_mj: float
     source: EnergySource
     calls: int
     wall_s: float
+    samples_mw: tuple[float, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class CallEnergy:
-    """Energy per call in millijoules: medians over windows, and the range of net energy (gross if net is unknown)."""
+    """Energy per call in millijoules, and the range of net energy over windows. `error` is relative, if measured."""
 
     source: EnergySource
     gross_mj: float | None
@@ -120,47 +131,52 @@ class CallEnergy:
     low_mj: float | None
     high_mj: float | None
     note: str
+    error: float | None = field(default=None, metadata=ADDED_LATER)
+
+
+def idle_power(
+    meter: Meter, for_s: float, skip_s: float = 0.0, sleep: Callable[[float], None] = time.sleep
+) -> Power | None:
+    """Rest, and return the power after the first `skip_s`. None if the meter gave too few readings."""
+    _, samples_mw = watch(meter, partial(sleep, for_s), skip_s)
+    return power_of(meter.description, samples_mw)
 
 
 def idle_power_mw(meter: Meter, for_s: float, sleep: Callable[[float], None] = time.sleep) -> float | None:
-    """Mean power of the idle device, None if the meter was interrupted."""
-    span, began_s = Span(meter), time.perf_counter()
-    sleep(for_s)
-    energy = span.end(0.0)
-    return None if energy.note else energy.mj / (time.perf_counter() - began_s)
+    power = idle_power(meter, for_s, sleep=sleep)
+    return None if power is None else power.mw
 
 
-def baseline_of(before_mw: float | None, after_mw: float | None) -> Baseline:
-    """The baseline, with a note if idle power differs too much between before and after."""
+def baseline_of(before_mw: float | None, after_mw: float | None, error_mw: float = 0.0) -> Baseline:
+    """The baseline, with a note if idle power is missing at one end, or differs too much between them."""
+    note = ""
     if before_mw is None or after_mw is None:
-        return Baseline(before_mw, after_mw, "idle power is not known at both ends: the meter was interrupted")
-    shift = abs(after_mw - before_mw) / max(before_mw, after_mw, 1e-9)
-    if shift > MAX_IDLE_SHIFT:
+        note = "idle power is not known at both ends: the meter or the run was interrupted"
+    elif abs(after_mw - before_mw) > MAX_IDLE_SHIFT * max(before_mw, after_mw):
         note = f"idle power {before_mw:.0f} mW before and {after_mw:.0f} mW after: expected within {MAX_IDLE_SHIFT:.0%}"
-        return Baseline(before_mw, after_mw, note)
-    return Baseline(before_mw, after_mw, "")
+    return Baseline(before_mw, after_mw, note, error_mw)
 
 
 def energy_of(
     windows: Sequence[WindowEnergy], modelled_mj: float, meter: Description, baseline: Baseline | None
 ) -> CallEnergy:
-    """Energy of one call, from at least one window. There is no baseline for a modelled meter."""
-    seen = [window for window in windows if window.source is EnergySource.MEASURED]
-    if meter.accuracy is Accuracy.MODEL or not seen:
-        interrupted = "" if meter.accuracy is Accuracy.MODEL else f"meter {meter.name} was interrupted in every window"
-        return CallEnergy(EnergySource.MODELLED, modelled_mj, modelled_mj, modelled_mj, modelled_mj, interrupted)
-    shortest_s = min(window.wall_s for window in seen)
-    if shortest_s * meter.rate_hz < MIN_READINGS:
-        enough = f"--seconds {MIN_READINGS / meter.rate_hz:.3g} gives" if meter.rate_hz else "it never gives"
-        note = (
-            f"not resolvable: a window of {shortest_s:.1f} s holds {shortest_s * meter.rate_hz:.0f} readings of"
-            f" {meter.name}; expected {MIN_READINGS}, which {enough}"
-        )
-        return CallEnergy(EnergySource.MEASURED, None, None, None, None, note)
-    gross_mj = [window.gross_mj / window.calls for window in seen]
-    idle_mw = baseline.idle_mw if baseline is not None else None
-    note = baseline.note if baseline is not None else "idle power was not measured"
-    if idle_mw is None:
-        return CallEnergy(EnergySource.MEASURED, median(gross_mj), None, min(gross_mj), max(gross_mj), note)
-    net_mj = [(window.gross_mj - idle_mw * window.wall_s) / window.calls for window in seen]
-    return CallEnergy(EnergySource.MEASURED, median(gross_mj), median(net_mj), min(net_mj), max(net_mj), "")
+    """Energy of one call, from at least one window. It is modelled if the meter cannot resolve it."""
+    if meter.accuracy is Accuracy.MODEL:
+        return _modelled(windows, modelled_mj, "")
+    seen = [window for window in windows if window.samples_mw]
+    idle = None if baseline is None else baseline.power
+    busy = power_of(meter, [mw for window in seen for mw in window.samples_mw])
+    load = load_of(meter, idle, busy)
+    if idle is None or busy is None or not load.is_usable:
+        needed_s = seconds_for(meter, MIN_READINGS / len(windows))
+        is_short = busy is None and windows[0].wall_s < needed_s
+        return _modelled(windows, modelled_mj, load.note + (f"; use --seconds {needed_s:.3g}" if is_short else ""))
+    each_mj = [(window.gross_mj - idle.mw * window.wall_s) / window.calls for window in seen]
+    net_mj = fmean(each_mj)
+    gross_mj = fmean(window.gross_mj / window.calls for window in seen)
+    return CallEnergy(EnergySource.MEASURED, gross_mj, net_mj, min(each_mj), max(each_mj), load.note, load.error)
+
+
+def _modelled(windows: Sequence[WindowEnergy], net_mj: float, note: str) -> CallEnergy:
+    call_ms = MS_PER_S * fmean(window.wall_s / window.calls for window in windows)
+    return CallEnergy(EnergySource.MODELLED, net_mj + idle_watts(processor()) * call_ms, net_mj, net_mj, net_mj, note)

@@ -1,26 +1,40 @@
-"""A quick single-picture measurement after installing a model, for the birth message. `run` is more thorough."""
+"""A quick measurement of one picture, for the agent and the Python API. `run` is more thorough."""
 
+import logging
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
+from itertools import cycle
 from typing import Final
 
 import numpy as np
 
 from edge.inference.runtime import Runtime
 from edge.inference.session import Pictures
-from edge.machine.board import work_mj
-from edge.machine.stopwatch import MS_PER_S, NS_PER_MS
-from edge.meters.base import Meter, Span
+from edge.machine.board import processor, work_mj
+from edge.machine.stopwatch import MS_PER_S, NS_PER_MS, Calls, repeat
+from edge.measure.pictures import batches_of, pictures_for
+from edge.meters.above_idle import AboveIdle
+from edge.meters.base import Accuracy, Meter
+from edge.meters.power import load_of, power_of, seconds_for, watch
+from protocol.costs.boards import idle_watts
 from protocol.model.architecture import Shape
 from protocol.model.precision import Float32
-from protocol.wire.messages import Cost
+from protocol.wire.messages import Cost, EnergySource
 
 WARM_UP_RUNS: Final = 5
 RUNS: Final = 50
 PATIENCE_S: Final = 3.0
 """Stops early on a slow board with a wide network, where latency varies relatively little."""
 MIN_RUNS: Final = 5
+QUICK_READINGS: Final = 15
+SHORTEST_S: Final = 2.0
+"""The least time for which a meter watches the rest, and the work."""
+LONGEST_S: Final = 12.0
+"""The most, because a device pays for it from its budget. A smart plug gives seven readings in this time."""
+
+log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,11 +48,25 @@ class Latency:
     processor_ms: float = 0.0
 
 
+@dataclass(frozen=True, slots=True)
+class PictureCost:
+    """The time of one picture, and its energy above idle and in total. `note` says if a meter did not resolve it."""
+
+    latency_ms: float
+    energy_mj: float
+    total_mj: float
+    source: EnergySource
+    note: str = ""
+
+
 def measure_latency(infer: Callable[[Pictures], Float32], input_shape: Shape) -> Latency:
-    """Time `infer`, which takes uint8[1, C, H, W], on one random picture at a time."""
-    picture_1CHW = np.random.default_rng(0).integers(0, 256, (1, *input_shape), dtype=np.uint8)
+    """Time `infer`, which takes uint8[1, C, H, W], on a random picture."""
+    return _latency(partial(infer, pictures_for(input_shape)))
+
+
+def _latency(call: Callable[[], object]) -> Latency:
     for _ in range(WARM_UP_RUNS):
-        infer(picture_1CHW)
+        call()
     durations_ns, processor_ns = list[int](), list[int]()
     give_up_at_ns = time.perf_counter_ns() + int(PATIENCE_S * 1e9)
     while len(durations_ns) < RUNS:
@@ -46,7 +74,7 @@ def measure_latency(infer: Callable[[Pictures], Float32], input_shape: Shape) ->
         if started_ns > give_up_at_ns and len(durations_ns) >= MIN_RUNS:
             break
         spent_ns = time.process_time_ns()
-        infer(picture_1CHW)
+        call()
         processor_ns.append(time.process_time_ns() - spent_ns)
         durations_ns.append(time.perf_counter_ns() - started_ns)
     p50, p90, p99 = np.percentile(np.array(durations_ns) / NS_PER_MS, (50, 90, 99)).tolist()
@@ -60,8 +88,40 @@ def measure_cost(runtime: Runtime, meter: Meter) -> Cost:
 
 
 def cost_of(infer: Callable[[Pictures], Float32], input_shape: Shape, precision: str, meter: Meter) -> Cost:
-    span = Span(meter)
-    latency = measure_latency(infer, input_shape)
-    inferences = latency.runs + WARM_UP_RUNS
-    energy = span.end(inferences * work_mj(latency.processor_ms / MS_PER_S))  # waiting for a core costs nothing
-    return Cost(precision, latency.p50_ms, energy.mj / inferences, energy.source)
+    cost = measure_pictures(infer, pictures_for(input_shape), meter)
+    if cost.note:
+        log.warning("the energy of %s is %s", precision, cost.note)
+    return Cost(precision, cost.latency_ms, cost.energy_mj, cost.source)
+
+
+def measure_pictures(infer: Callable[[Pictures], Float32], pictures_NCHW: Pictures, meter: Meter) -> PictureCost:
+    """Measure `infer` on one of the pictures at a time."""
+    singles = cycle(batches_of(pictures_NCHW, 1))
+
+    def call() -> None:
+        infer(next(singles))
+
+    latency = _latency(call)
+    return with_energy(partial(repeat, call), latency.p50_ms, latency.processor_ms, meter)
+
+
+def with_energy(
+    run: Callable[[float, int], Calls], latency_ms: float, processor_ms: float, meter: Meter
+) -> PictureCost:
+    """Add energy to the times of a call. With a sensor, this rests, and then calls `run(seconds, least calls)`."""
+    modelled_mj = work_mj(processor_ms / MS_PER_S)  # waiting for a core costs nothing
+    total_mj = modelled_mj + idle_watts(processor()) * latency_ms
+    modelled = PictureCost(latency_ms, modelled_mj, total_mj, EnergySource.MODELLED)
+    what = meter.description
+    if what.accuracy is Accuracy.MODEL:
+        return modelled
+    board = meter if isinstance(meter, AboveIdle) else AboveIdle(meter)
+    for_s = min(max(SHORTEST_S, seconds_for(what, QUICK_READINGS)), LONGEST_S)
+    idle = board.idle(for_s)
+    calls, samples_mw = watch(board.whole, partial(run, for_s, 1))
+    busy = power_of(what, samples_mw)
+    load = load_of(what, idle, busy)
+    if busy is None or not load.is_usable:
+        return replace(modelled, note=load.note)
+    call_s = calls.window_s / len(calls)
+    return PictureCost(latency_ms, load.mw * call_s, busy.mw * call_s, EnergySource.MEASURED, load.note)

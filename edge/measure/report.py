@@ -1,6 +1,7 @@
 """Formats a measurement as terminal tables, and as Markdown to paste into a report."""
 
 from collections.abc import Callable, Iterator
+from functools import partial
 from itertools import repeat
 from typing import Final
 
@@ -10,6 +11,7 @@ from edge.measure.compare import Comparison, Verdict, within
 from edge.measure.conditions import Moment
 from edge.measure.document import Document, Measured
 from edge.measure.per_call import CallEnergy, Latency
+from edge.meters.power import ROUGH
 from protocol.cli.terminal import Table, shown
 from protocol.cli.text import markdown, plural
 from protocol.wire.messages import EnergySource
@@ -18,22 +20,23 @@ COLOURS = {Verdict.FASTER: "green", Verdict.SLOWER: "red", Verdict.UNKNOWN: "yel
 MUCH_WAITING: Final = 0.1
 """Warn if a call spends more than this fraction waiting. Interrupts on an idle machine take far less."""
 _TIMES = ("p50", "p90", "p99", "max", "CPU p50")
+_ABOVE_IDLE: Final = "above idle and in total"
 
 
 def table(document: Document) -> RenderableType:
     """Return a table of milliseconds and millijoules per call."""
-    figures = Table("what", *_TIMES, *_energy_columns(document))
+    figures = Table("what", "pixels", *_TIMES, *_energy_columns(document))
     for row in _rows(document):
         figures.add_row(*row)
     title = f"{document.conditions.board}, {_title(document)}"
-    return Group(shown(f"{title}; milliseconds and millijoules of one call"), figures)
+    return Group(shown(f"{title}; milliseconds and millijoules of one call, {_ABOVE_IDLE}"), figures)
 
 
 def summary(document: Document) -> str:
     """Markdown with conditions, figures and problems."""
     lines = [f"**{markdown(document.conditions.board)}, {_title(document)}**", ""]
     lines += [f"- {line}" for line in _conditions(document)]
-    columns = ("what", *_TIMES, *_energy_columns(document))
+    columns = ("what", "pixels", *_TIMES, *_energy_columns(document))
     lines += ["", f"| {' | '.join(columns)} |", f"|{'---|' * len(columns)}"]
     lines += [f"| {' | '.join(row)} |" for row in _rows(document)]
     compared = [f"- {one.second} against {one.first}: {one.sentence}" for one in within(document)]
@@ -87,8 +90,8 @@ def _title(document: Document) -> str:
 def _rows(document: Document) -> Iterator[tuple[str, ...]]:
     columns = _energy_columns(document).values()
     for subject in document.subjects:
-        energies = (None if subject.energy is None else figure(subject.energy) for figure in columns)
-        yield (subject.label, *_times(subject), *map(_number, energies))
+        energies = (_number(None) if subject.energy is None else cell(subject.energy) for cell in columns)
+        yield (subject.label, subject.facts.pixels, *_times(subject), *energies)
 
 
 def _times(subject: Measured) -> Iterator[str]:
@@ -98,21 +101,23 @@ def _times(subject: Measured) -> Iterator[str]:
     return map(_number, (latency.p50_ms, latency.p90_ms, latency.p99_ms, latency.max_ms, latency.cpu_p50_ms))
 
 
-def _energy_columns(document: Document) -> dict[str, Callable[[CallEnergy], float | None]]:
-    """Measured and modelled figures in separate columns."""
+def _energy_columns(document: Document) -> dict[str, Callable[[CallEnergy], str]]:
+    """Measured and modelled figures in separate columns, and the total from the same source."""
     sources = {subject.energy.source for subject in document.subjects if subject.energy is not None}
-    columns: dict[str, Callable[[CallEnergy], float | None]] = {}
-    if EnergySource.MEASURED in sources:
-        name = f"measured:{document.meter.name}"
-        columns[f"mJ net, {name}"] = lambda energy: _if(energy, EnergySource.MEASURED, energy.net_mj)
-        columns[f"mJ gross, {name}"] = lambda energy: _if(energy, EnergySource.MEASURED, energy.gross_mj)
-    if EnergySource.MODELLED in sources:
-        columns["mJ, modelled"] = lambda energy: _if(energy, EnergySource.MODELLED, energy.net_mj)
+    names = {EnergySource.MEASURED: f"mJ, measured:{document.meter.name}", EnergySource.MODELLED: "mJ, modelled"}
+    columns: dict[str, Callable[[CallEnergy], str]] = {
+        name: partial(_net, source) for source, name in names.items() if source in sources
+    }
+    if columns:
+        columns["total"] = lambda energy: _number(energy.gross_mj)
     return columns
 
 
-def _if(energy: CallEnergy, source: EnergySource, value: float | None) -> float | None:
-    return value if energy.source is source else None
+def _net(source: EnergySource, energy: CallEnergy) -> str:
+    if energy.source is not source:
+        return _number(None)
+    is_rough = energy.error is not None and energy.error > ROUGH
+    return ("~" if is_rough else "") + _number(energy.net_mj)
 
 
 def _number(value: float | None) -> str:
@@ -124,7 +129,8 @@ def _conditions(document: Document) -> Iterator[str]:
     plan = document.plan
     yield (
         f"{plural(plan.windows, 'window')} of {plan.window_s:g} s each in random order, after warm-up; times in ms and"
-        " energy in mJ of one call; ratios are times of the first over those of the second, with 95 % interval"
+        f" energy in mJ of one call, {_ABOVE_IDLE}; ratios are times of the first over those of the second, with 95 %"
+        " interval"
     )
     yield (
         f"{conditions.machine}, {conditions.cores} cores, {conditions.kernel},"
@@ -133,7 +139,7 @@ def _conditions(document: Document) -> Iterator[str]:
     yield ", ".join(f"{name} {value}" for name, value in conditions.versions.items())
     yield f"before: {_moment(conditions.before)}; after: {_moment(conditions.after)}"
     if document.baseline is not None and document.baseline.idle_mw is not None:
-        yield f"idle power {document.baseline.idle_mw:.0f} mW, subtracted in net"
+        yield f"idle power {document.baseline.idle_mw:.0f} mW"
     for subject in document.subjects:
         facts = subject.facts
         digest = f", SHA-256 {facts.digest[:12]}" if facts.digest else ""

@@ -9,6 +9,9 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from functools import partial
+from math import hypot
+from statistics import fmean
 from typing import Final
 
 import numpy as np
@@ -23,12 +26,14 @@ from edge.measure.per_call import (
     WindowEnergy,
     baseline_of,
     energy_of,
-    idle_power_mw,
+    idle_power,
     latency_of,
     warm_up,
 )
 from edge.measure.subject import Subject
-from edge.meters.base import Accuracy, Meter, Span
+from edge.meters.base import Accuracy, Meter
+from edge.meters.power import Power, watch
+from protocol.wire.messages import EnergySource
 
 Tell = Callable[[str], None]
 """Called before every step with its description."""
@@ -39,6 +44,8 @@ YARDSTICK_SHARE: Final = 0.1
 """The time spent on the yardstick, as a fraction of a window."""
 WARM_UP_PIECE: Final = 0.2
 """The length of a warm-up piece, as a fraction of a window. The medians of five pieces must agree."""
+REST_SHARE: Final = 1 / 3
+"""The part of a rest that does not count, because the board is still cooling down."""
 _CACHED: Final = 1 << 15
 """This many float32 values (128 kB) fit in any board's cache, so they test arithmetic speed."""
 _STREAMED: Final = 1 << 20
@@ -49,7 +56,7 @@ _STREAMED: Final = 1 << 20
 class _Trace:
     subject: Subject
     warm_up: WarmUp = field(default_factory=lambda: WarmUp(0, 0.0, steady=False))
-    windows: list[tuple[Calls, Window]] = field(default_factory=list)
+    windows: list[tuple[Calls, Window, WindowEnergy]] = field(default_factory=list)
 
 
 def steps_of(plan: Plan, subjects: int, meter: Meter) -> int:
@@ -65,22 +72,22 @@ def measure(subjects: Sequence[Subject], meter: Meter, plan: Plan, tell: Tell = 
     """
     when, before = datetime.now(UTC), moment()
     traces = [_Trace(subject) for subject in subjects]
-    idle_mw: list[float | None] = []
+    idle: list[Power | None] = []
     yardstick_ms: list[float] = []
     complete = False
     try:
         with ExitStack() as stack:
-            idle_mw += _idle(meter, plan, tell, "idle, before")
+            idle += _idle(meter, plan, tell, "idle, before")
             for trace in traces:
                 tell(f"{trace.subject.facts.label}: warm-up")
                 stack.enter_context(trace.subject)
                 trace.warm_up = warm_up(trace.subject, WARM_UP_PIECE * plan.window_s, plan.warm_up_s)
             _turns(traces, meter, plan, tell, yardstick_ms)
-            idle_mw += _idle(meter, plan, tell, "idle, after")
+            idle += _idle(meter, plan, tell, "idle, after")
         complete = True
     except KeyboardInterrupt:
         pass  # the document of the finished windows is marked incomplete
-    baseline = baseline_of(*idle_mw) if len(idle_mw) == 2 else None
+    baseline = _baseline(*idle) if idle else None
     return Document(
         schema=SCHEMA,
         when=when.isoformat(timespec="seconds"),
@@ -104,28 +111,42 @@ def _turns(traces: Sequence[_Trace], meter: Meter, plan: Plan, tell: Tell, yards
         yardstick_ms.append(repeat(work, YARDSTICK_SHARE * plan.window_s, MIN_CALLS).p50_ms)
 
 
-def _window(subject: Subject, meter: Meter, plan: Plan, turn: int) -> tuple[Calls, Window]:
-    before, span = moment(), Span(meter)
-    calls = subject.run(plan.window_s, MIN_CALLS)
-    energy = span.end(work_mj(calls.cpu_ns.sum() / NS_PER_S))
+def _window(subject: Subject, meter: Meter, plan: Plan, turn: int) -> tuple[Calls, Window, WindowEnergy]:
+    before = moment()
+    calls, samples_mw = watch(meter, partial(subject.run, plan.window_s, MIN_CALLS))
+    energy = _energy(calls, samples_mw)
     window = Window(
         turn=turn,
         calls=len(calls),
         wall_s=calls.window_s,
         p50_ms=calls.p50_ms,
         cpu_p50_ms=calls.cpu_p50_ms,
-        gross_mj=energy.mj,
+        gross_mj=energy.gross_mj,
         source=energy.source,
         # Clock rates are recorded, but do not reject a window: they change all the time under most governors.
         rejected=throttled_between(before.throttling, moment().throttling),
     )
-    return calls, window
+    return calls, window, energy
 
 
-def _idle(meter: Meter, plan: Plan, tell: Tell, what: str) -> Iterator[float | None]:
+def _energy(calls: Calls, samples_mw: tuple[float, ...]) -> WindowEnergy:
+    if not samples_mw:
+        return WindowEnergy(work_mj(calls.cpu_ns.sum() / NS_PER_S), EnergySource.MODELLED, len(calls), calls.window_s)
+    gross_mj = fmean(samples_mw) * calls.window_s
+    return WindowEnergy(gross_mj, EnergySource.MEASURED, len(calls), calls.window_s, samples_mw)
+
+
+def _idle(meter: Meter, plan: Plan, tell: Tell, what: str) -> Iterator[Power | None]:
     if _has_sensor(meter):
         tell(what)
-        yield idle_power_mw(meter, plan.baseline_s)
+        yield idle_power(meter, plan.baseline_s, REST_SHARE * plan.baseline_s)
+
+
+def _baseline(before: Power | None, after: Power | None = None) -> Baseline:
+    errors_mw = [each.error_mw for each in (before, after) if each is not None]
+    before_mw = None if before is None else before.mw
+    after_mw = None if after is None else after.mw
+    return baseline_of(before_mw, after_mw, hypot(*errors_mw) / max(1, len(errors_mw)))
 
 
 def _has_sensor(meter: Meter) -> bool:
@@ -134,24 +155,24 @@ def _has_sensor(meter: Meter) -> bool:
 
 def _measured(traces: Sequence[_Trace], meter: Meter, baseline: Baseline | None) -> Iterator[Measured]:
     seen: Counter[str] = Counter()
+    differ_in_size = len({trace.subject.facts.pixels for trace in traces}) > 1
     for trace in traces:
         facts = trace.subject.facts
-        seen[facts.label] += 1
-        again = f" #{seen[facts.label]}" if seen[facts.label] > 1 else ""
-        counted = [(calls, window) for calls, window in trace.windows if not window.rejected]
-        energies = [
-            WindowEnergy(window.gross_mj, window.source, len(calls), window.wall_s) for calls, window in counted
-        ]
+        label = facts.label_with_size if differ_in_size else facts.label
+        seen[label] += 1
+        again = f" #{seen[label]}" if seen[label] > 1 else ""
+        counted = [(calls, energy) for calls, window, energy in trace.windows if not window.rejected]
+        energies = [energy for _, energy in counted]
         latency = latency_of([calls for calls, _ in counted]) if counted else None
         yield Measured(
-            label=f"{facts.label}{again}",
+            label=f"{label}{again}",
             facts=facts,
             load_ms=trace.subject.load_ms,
             first_call_ms=trace.subject.first_call_ms,
             warm_up=trace.warm_up,
             latency=latency,
             energy=None if latency is None else energy_of(energies, latency.modelled_mj, meter.description, baseline),
-            windows=tuple(window for _, window in trace.windows),
+            windows=tuple(window for _, window, _ in trace.windows),
         )
 
 

@@ -1,20 +1,21 @@
 """The subjects of a measurement, inference and training steps, which are loaded once and then called repeatedly."""
 
 import json
+import re
 import time
 from collections.abc import Callable, Collection
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from hashlib import sha256
+from itertools import cycle
 from pathlib import Path
 from queue import Empty
 from typing import Any, Final, Protocol, Self
 
-import numpy as np
-
 from edge.inference.models import read_models
-from edge.inference.session import INPUT_NAME, OUTPUT_NAME, ModelRefused, Pictures, identify, metadata, session_of
+from edge.inference.session import INPUT_NAME, OUTPUT_NAME, ModelRefused, identify, metadata, session_of
 from edge.machine.stopwatch import NS_PER_MS, Calls, repeat
+from edge.measure.pictures import batches_of, pictures_or_noise
 from edge.training.process import TRAINABLE, TrainerChild
 from edge.training.task import TrainerError
 from protocol import networks
@@ -67,6 +68,17 @@ class Facts:
         where = "" if self.provider == CPU else f" on {self.provider}"
         return f"{training}{self.precision}{where}, batch {self.batch}"
 
+    @property
+    def pixels(self) -> str:
+        """The width of the input, or nothing if the architecture does not state it."""
+        found = re.search(r"input=\d+x\d+x(\d+)", self.architecture)
+        return found[1] if found else ""
+
+    @property
+    def label_with_size(self) -> str:
+        """The label with the name of a rung, for example `W4A4@96, batch 1`."""
+        return replace(self, precision=f"{self.precision}@{self.pixels}").label
+
 
 class Subject(Protocol):
     """A context manager that loads the subject on entry and sets `load_ms` and `first_call_ms`."""
@@ -87,26 +99,26 @@ class Subject(Protocol):
 class ModelFile:
     """Inference of one batch with a model file, using the same session options as the agent's runtime.
 
+    It runs on a few of `pictures`, or on noise if there are none.
+
     Raises MeasureError if it is not a model, or its metadata is incomplete.
     """
 
-    def __init__(self, data: bytes, name: str, batch: int, threads: int = 1) -> None:
+    def __init__(self, data: bytes, name: str, batch: int, threads: int = 1, pictures: Path | None = None) -> None:
         self.data, self._name, self._threads = data, name, threads
         network, precision, accuracy = _identify(self._session(), name)
         modelled_mj = batch * inference_energy(network, precision).total_mj
         digest = sha256(data).hexdigest()
         self.facts = Facts(Kind.INFERENCE, network.spec, str(precision), batch, digest, accuracy, modelled_mj)
         self.load_ms = self.first_call_ms = 0.0
-        self._pictures_NCHW: Pictures = np.random.default_rng(0).integers(
-            0, 256, (batch, *network.input_shape), dtype=np.uint8
-        )
+        self._batches = cycle(batches_of(pictures_or_noise(network.input_shape, pictures), batch))
         self._call: Callable[[], object] | None = None
 
     def __enter__(self) -> Self:
         began_ns = time.perf_counter_ns()
         session = self._session()
         self.load_ms = (time.perf_counter_ns() - began_ns) / NS_PER_MS
-        self._call = lambda: session.run([OUTPUT_NAME], {INPUT_NAME: self._pictures_NCHW})
+        self._call = lambda: session.run([OUTPUT_NAME], {INPUT_NAME: next(self._batches)})
         self.first_call_ms = self.run(0, 1).p50_ms
         return self
 

@@ -1,6 +1,6 @@
 """The interface of energy meters, and the modelled meter that stands in if there is no sensor."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final, Protocol, Self
 
@@ -49,10 +49,16 @@ class Description:
 
 @dataclass(frozen=True, slots=True)
 class Reading:
-    """Millijoules since the meter was opened, and the number of gaps for which the energy is unknown."""
+    """Millijoules since the meter was opened, and the number of gaps for which the energy is unknown.
+
+    `at_s` is the monotonic time of the sample, if the meter knows it. A meter that leaves out idle power cannot resolve
+    spans shorter than `shortest_span_s`.
+    """
 
     total_mj: float
     holes: int = 0
+    at_s: float = field(default=0.0, compare=False)
+    shortest_span_s: float = 0.0
 
 
 class Meter(Protocol):
@@ -106,11 +112,14 @@ class Span:
         self._before = _read(meter)
 
     def end(self, modelled_mj: float) -> Energy:
-        """Return the energy used since the span began, or `modelled_mj` if the meter was interrupted."""
+        """Return the energy used since the span began, or `modelled_mj` if the meter did not see all of it."""
         self._meter.note_work(modelled_mj)
         before, after = self._before, _read(self._meter)
         if isinstance(before, Reading) and isinstance(after, Reading) and before.holes == after.holes:
-            return Energy(max(0.0, after.total_mj - before.total_mj), self._meter.description.source)
+            used_mj = after.total_mj - before.total_mj
+            if before.shortest_span_s and (after.at_s - before.at_s < before.shortest_span_s or used_mj <= 0):
+                return Energy(modelled_mj, EnergySource.MODELLED)
+            return Energy(max(0.0, used_mj), self._meter.description.source)
         notes = [end for end in (before, after) if isinstance(end, str)]
         note = next(iter(notes), f"meter {self._meter.description.name} was interrupted")
         return Energy(modelled_mj, EnergySource.MODELLED, note)

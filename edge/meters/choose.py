@@ -22,7 +22,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from edge.machine.board import DEVICE_TREE
-from edge.meters.base import Absent, Accuracy, Description, Meter, MeterError, ModelledMeter, Reading
+from edge.meters.base import Absent, Accuracy, Description, Meter, MeterError, ModelledMeter
+from edge.meters.power import dated
 from protocol.cli import urls
 
 AUTO: Final = "auto"
@@ -214,19 +215,12 @@ def watts_now(meter: Meter) -> float | None:
     """The mean power over a second, None for a modelled meter. Raises MeterError if it was interrupted."""
     if meter.description.accuracy is Accuracy.MODEL:
         return None
-    before, began_s = _dated(meter)
+    before = dated(meter)
     time.sleep(LOOK_S)
-    after, ended_s = _dated(meter)
+    after = dated(meter)
     if after.holes != before.holes:
         raise MeterError(f"meter {meter.description.name}: was interrupted within {LOOK_S:g} s")
-    return (after.total_mj - before.total_mj) / (ended_s - began_s) / 1000.0
-
-
-def _dated(meter: Meter) -> tuple[Reading, float]:
-    """Return a reading, timestamped at the midpoint of the call."""
-    asked_s = time.monotonic()
-    reading = meter.read()
-    return reading, (asked_s + time.monotonic()) / 2
+    return (after.total_mj - before.total_mj) / (after.at_s - before.at_s) / 1000.0
 
 
 def probe_meters(spec: str, host: Host = HERE) -> list[Look]:

@@ -1,6 +1,7 @@
 """A view of a meter for work that shares the board with other work."""
 
 import threading
+from dataclasses import replace
 
 from edge.meters.base import Meter, MeterError, ModelledMeter, Passive, Reading
 from protocol.wire.messages import EnergySource
@@ -36,7 +37,7 @@ class PausableMeter(Passive):
     def read(self) -> Reading:
         with self._lock:
             now = self._meter.read()
-            return Reading(now.total_mj - self._left_out_mj - self._in_pause_mj(now), now.holes)
+            return replace(now, total_mj=now.total_mj - self._left_out_mj - self._in_pause_mj(now))
 
     def note_work(self, modelled_mj: float) -> None:
         self._meter.note_work(modelled_mj)

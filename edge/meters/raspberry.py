@@ -8,7 +8,8 @@ The sum excludes the 5 V for USB and HATs, and converter losses. One published f
 measured. Raspberry Pi does not state an error; 10 % is the spread around that fit.
 
 Each reading starts a process. That takes 1 ms of CPU time (2 ms elapsed) on a desktop and several times as long on a
-Pi, or 1 to 2 % of a core at `RATE_HZ`. The user must be in the video group. Older Pis do not have this chip.
+Pi, or 1 to 2 % of a core at `RATE_HZ`, which is kept up only during measurements. The user must be in the video
+group. Older Pis do not have this chip.
 """
 
 import re

@@ -1,4 +1,4 @@
-"""Meters made from sensors: a thread reads the sensor at its rate, and a tally adds up the values.
+"""Meters made from sensors: a thread reads the sensor, and a tally adds up the values.
 
 Power samples are integrated with the trapezoid rule, and counters are differenced. An impossible value is never added
 and counts as a hole (a gap in the measurement).
@@ -25,6 +25,10 @@ Said_co = TypeVar("Said_co", covariant=True)
 Said = TypeVar("Said")
 RETRY_S: Final = 1.0
 """The minimum delay before retrying a failed sensor, because opening it may cost more than reading it."""
+PAUSE_SHARE: Final = 0.1
+"""The pause between samples, as a share of the time since the total was last read. Long spans need no fast samples."""
+LONGEST_PAUSE_S: Final = 30.0
+"""The pause of a meter that nobody reads. Energy counters take longer than this to wrap."""
 
 
 class Tally(Protocol[Said_contra]):
@@ -164,10 +168,10 @@ class Sensor(Protocol[Said_co]):
 
 
 class SampledMeter(Passive, Generic[Said]):
-    """Reads `sensor` at its rate while the block runs, and once more at each `read`.
+    """Reads `sensor` at each `read`, then at its rate, and less and less often until the next `read`.
 
-    Both ends of a span are therefore samples, and even a span shorter than the sampling period is measured roughly. A
-    failure or an impossible value leaves a hole until the sensor responds again.
+    Both ends of a span are therefore samples, and an idle agent hardly wakes up for its meter. A failure or an
+    impossible value leaves a hole until the sensor responds again.
     """
 
     def __init__(
@@ -176,7 +180,11 @@ class SampledMeter(Passive, Generic[Said]):
         self.description = sensor.description
         self._sensor, self._tally, self._monotonic = sensor, tally, monotonic
         self._open = self._failing = False
-        self._lock, self._stop = threading.Lock(), threading.Event()
+        self._is_stopped = False
+        self._changed = threading.Condition()
+        self._sampled_s = 0.0
+        self._read_s = 0.0
+        self._due_s = 0.0
         self._thread = threading.Thread(target=self._run, name=f"meter {self.description.name}", daemon=True)
 
     def __enter__(self) -> Self:
@@ -186,20 +194,34 @@ class SampledMeter(Passive, Generic[Said]):
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._stop.set()
+        with self._changed:
+            self._is_stopped = True
+            self._changed.notify()
         self._thread.join()
         self._close()
 
     def read(self) -> Reading:
-        with self._lock:
+        with self._changed:
+            self._read_s = time.monotonic()
+            # More than a period, so that a reader at the sensor's rate takes all samples.
+            self._due_s = self._read_s + 1.5 / self.description.rate_hz
+            self._changed.notify()
             self._ask()
-            return Reading(self._tally.total_mj, self._tally.holes)
+            return Reading(self._tally.total_mj, self._tally.holes, self._sampled_s)
 
     def _run(self) -> None:
-        period_s = 1.0 / self.description.rate_hz
-        while not self._stop.wait(max(period_s, RETRY_S) if self._failing else period_s):
-            with suppress(MeterError), self._lock:
-                self._ask()
+        with self._changed:
+            while not self._is_stopped:
+                if (left_s := self._due_s - time.monotonic()) > 0:
+                    self._changed.wait(left_s)
+                    continue
+                with suppress(MeterError):
+                    self._ask()
+                self._due_s = time.monotonic() + self._pause_s(time.monotonic() - self._read_s)
+
+    def _pause_s(self, unread_s: float) -> float:
+        shortest_s = max(1 / self.description.rate_hz, RETRY_S if self._failing else 0.0)
+        return max(shortest_s, min(PAUSE_SHARE * unread_s, LONGEST_PAUSE_S))
 
     def _ask(self) -> None:
         """Read the sensor once, timestamped at the midpoint of the call."""
@@ -209,7 +231,8 @@ class SampledMeter(Passive, Generic[Said]):
                 self._open = True
             asked_s = self._monotonic()
             said = self._sensor.read()
-            self._tally.add((asked_s + self._monotonic()) / 2, said)
+            self._sampled_s = (asked_s + self._monotonic()) / 2
+            self._tally.add(self._sampled_s, said)
         except Exception as error:  # a driver's library may raise anything
             self._failing = True
             self._tally.interrupt()
@@ -229,6 +252,6 @@ class PowerMeter(SampledMeter[float]):
 
     def __init__(self, sensor: Sensor[float], *, monotonic: Callable[[], float] = time.monotonic) -> None:
         what = sensor.description
-        tally = Trapezoid(what.name, sensor.max_mw, MAX_GAP_PERIODS / what.rate_hz)
+        tally = Trapezoid(what.name, sensor.max_mw, LONGEST_PAUSE_S + MAX_GAP_PERIODS / what.rate_hz)
         super().__init__(sensor, tally, monotonic=monotonic)
         self.sensor = sensor

@@ -17,7 +17,8 @@ from edge.data.picture_file import read_picture
 from edge.inference.answers import Classifier, Skipped
 from edge.inference.models import from_bytes, read_models
 from edge.inference.sources import Item, Read
-from edge.measure.quick import cost_of
+from edge.measure.pictures import pictures_for
+from edge.measure.quick import measure_pictures
 from edge.meters.choose import AUTO, open_meter
 from edge.storage.files import write_atomic
 from export.files import write_together
@@ -57,11 +58,15 @@ class Accuracy:
 
 @dataclass(frozen=True)
 class Measurement:
-    """The cost of one picture on this machine. `energy_source` is "measured" or "modelled"."""
+    """The cost of one picture on this machine. `energy_mj` is above idle, and "measured" or "modelled"."""
 
     latency_ms: float
     energy_mj: float
     energy_source: str
+    total_mj: float = 0.0
+    """The energy of the whole board during that time."""
+    note: str = ""
+    """Says if a measured figure is rough, or why a meter gave none."""
 
 
 @dataclass(frozen=True)
@@ -125,14 +130,18 @@ class Model:
 
     __call__ = classify
 
-    def measure(self, meter: str = AUTO) -> Measurement:
-        """Measure the median latency and the energy of one picture, within about three seconds."""
+    def measure(self, meter: str = AUTO, *, pictures: StrPath | None = None) -> Measurement:
+        """Measure the median latency and the energy of one picture, on a few of `pictures` or else on noise.
+
+        This takes up to three seconds without a meter, ten with a board's meter, and thirty with a smart plug.
+        """
         session = self._serving.session
+        source = None if pictures is None else Path(pictures).expanduser()
         with as_error(), open_meter(meter) as opened:
             if opened.notes and meter != AUTO:
                 raise Error(opened.notes[0])
-            cost = cost_of(session.infer, session.network.input_shape, self.precision, opened.meter)
-        return Measurement(cost.latency_ms, cost.energy_mj, cost.source.value)
+            cost = measure_pictures(session.infer, pictures_for(session.network.input_shape, source), opened.meter)
+        return Measurement(cost.latency_ms, cost.energy_mj, cost.source.value, cost.total_mj, cost.note)
 
     @overload
     def export(self, path: StrPath) -> Path: ...

@@ -702,20 +702,26 @@ def test_without_pictures_it_only_runs_inference(device: Device, aggregator: Scr
         assert any("ERROR device pi" in line and "not training until this is fixed" in line for line in log.lines)
 
 
-def test_a_meter_is_listed_in_the_birth_and_its_readings_count_as_measured(
-    device: Device, aggregator: ScriptedAggregator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_a_meter_is_listed_in_the_birth_and_its_idle_power_is_not_charged_to_work(
+    device: Device,
+    aggregator: ScriptedAggregator,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
+    """This meter always shows the same power."""
     install(tmp_path, monkeypatch)
-    with device.running(replace(device.config, meter="raspberry")):
+    monkeypatch.setattr("edge.measure.quick.LONGEST_S", 2.0)
+    with device.running(replace(device.config, meter="raspberry", threads=1)):
         assert aggregator.wait_for(Birth).meters == ("raspberry",)
         aggregator.offer()
         manifest, _ = aggregator.take_upload()
-        assert manifest.energy_source is EnergySource.MEASURED
-        assert manifest.energy_mj >= 0.9 * 3143.0 * manifest.train_s, "starting the trainer is in it as well"
+        assert manifest.energy_source is EnergySource.MODELLED
         aggregator.receipt(manifest)
         aggregator.offer_model(export(), 1)
         (cost,) = aggregator.wait_for(Birth, lambda birth: birth.costs).costs
-        assert cost.source is EnergySource.MEASURED
+        assert cost.source is EnergySource.MODELLED
+    assert "the energy of W8A8 is modelled, because meter raspberry" in caplog.text
 
 
 def test_a_meter_that_vanishes_during_training_is_modelled_and_reported(

@@ -31,8 +31,8 @@ W8A8, W4A8, W1A8 = Precision(8, 8), Precision(4, 8), Precision(1, 8)
 LARGER = resnet18(width=0.125, input_shape=(1, 8, 8), classes=3)
 
 
-def metered(one: Measured, gross_mj: float | None) -> Measured:
-    return replace(one, energy=CallEnergy(EnergySource.MEASURED, gross_mj, None, None, None, ""))
+def metered(one: Measured, net_mj: float | None) -> Measured:
+    return replace(one, energy=CallEnergy(EnergySource.MEASURED, 1e6, net_mj, None, None, ""))
 
 
 def written(found: Document) -> bytes:

@@ -192,7 +192,7 @@ def test_a_file_an_image_and_an_array_get_the_same_answer(model, tmp_path: Path)
 def steady(monkeypatch: pytest.MonkeyPatch) -> None:
     """Give each rung a cost by its pixels and bits, because a network this small has no steady one."""
 
-    def measure(model: bitfleet.Model) -> bitfleet.Measurement:
+    def measure(model: bitfleet.Model, **_: object) -> bitfleet.Measurement:
         ms = model.pixels * int(model.precision[1]) / 8
         return bitfleet.Measurement(ms, 10 * ms, "modelled")
 

@@ -97,10 +97,12 @@ def _bar() -> Iterator[learning.OnProgress]:
 
 
 def _table(model: Model, inferences: int) -> Table:
-    source = model.rungs[0].cost.energy_source
-    table = Table("rung", "pixels", "MB", "ms", f"mJ, {source}", f"J per {inferences:,}", "")
+    sources = {rung.cost.energy_source for rung in model.rungs}
+    energy = f"mJ, {' or '.join(sorted(sources))}"
+    table = Table("rung", "pixels", "MB", "ms", energy, "with idle", f"J per {inferences:,}", "")
     for rung in model.rungs:
         cost, is_chosen = rung.cost, (rung.precision, rung.pixels) == (model.precision, model.pixels)
-        figures = rung.size_bytes / 1e6, cost.latency_ms, cost.energy_mj, cost.energy_mj * inferences / MJ_PER_J
+        daily_j = cost.energy_mj * inferences / MJ_PER_J
+        figures = rung.size_bytes / 1e6, cost.latency_ms, cost.energy_mj, cost.total_mj, daily_j
         table.add_row(rung.precision, str(rung.pixels), *(f"{each:,.1f}" for each in figures), "chosen" * is_chosen)
     return table

@@ -13,6 +13,7 @@ from typing import Final
 from bench.harness import finish, limited, options
 
 PARTS: Final = {
+    "meters": "whether `measure` finds a known load",
     "precisions": "whether the chosen precisions fit their budgets",
     "sleep": "what wakes, idle agents and still cameras cost",
     "solar": "a simulated year on a solar panel",

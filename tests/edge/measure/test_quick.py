@@ -4,13 +4,16 @@ import time
 from pathlib import Path
 
 import numpy as np
+import pytest
 from support.commands.edge_support import export, slot_of
+from support.inputs.measure_support import IDLE_MW, WORK_MW, BoardMeter
 
 from edge.inference.runtime import Runtime
 from edge.inference.session import Pictures
 from edge.machine.board import work_mj
-from edge.measure.quick import MIN_RUNS, measure_cost, measure_latency
-from edge.meters.base import Accuracy, ModelledMeter
+from edge.measure.quick import MIN_RUNS, measure_cost, measure_latency, measure_pictures, with_energy
+from edge.meters.above_idle import DELAYS, AboveIdle
+from edge.meters.base import Accuracy, Energy, ModelledMeter, Span
 from protocol.model.precision import Float32
 from protocol.wire.messages import EnergySource
 
@@ -43,3 +46,30 @@ def test_percentiles_are_in_order_and_of_single_pictures() -> None:
     assert set(shapes) == {(1, 1, 8, 8)}
     assert latency.p50_ms <= latency.p90_ms <= latency.p99_ms
     assert latency.runs >= MIN_RUNS
+
+
+def test_the_given_pictures_take_turns() -> None:
+    seen = set()
+    measure_pictures(lambda picture: seen.add(picture.item()), np.arange(3).reshape(3, 1, 1, 1), ModelledMeter())
+    assert seen == {0, 1, 2}
+
+
+def test_pictures_and_tasks_are_measured_above_idle() -> None:
+    board = BoardMeter()
+    meter = AboveIdle(board)
+    assert _task(board, meter, DELAYS) == Energy(7.0, EnergySource.MODELLED), "idle power is not known yet"
+    cost = with_energy(board.run, 10.0, 10.0, meter)
+    assert (cost.source, cost.note) == (EnergySource.MEASURED, "")
+    assert cost.energy_mj / cost.total_mj == pytest.approx(WORK_MW / (IDLE_MW + WORK_MW))
+    assert _task(board, meter, DELAYS) == Energy(DELAYS * WORK_MW, EnergySource.MEASURED)
+    assert _task(board, meter, 1) == Energy(7.0, EnergySource.MODELLED), "too short for the meter"
+
+
+def _task(board: BoardMeter, meter: AboveIdle, seconds: int) -> Energy:
+    span = Span(meter)
+    board.is_busy = True
+    for _ in range(seconds - 1):
+        board.read()
+    energy = span.end(7.0)
+    board.is_busy = False
+    return energy

@@ -19,12 +19,12 @@ SENSOR = Description("ina3221", Accuracy.RAIL, 1.0, 100.0, "the module")
 
 
 def test_measured_and_modelled_energy_have_separate_columns() -> None:
-    seen = CallEnergy(EnergySource.MEASURED, 310.0, 110.0, 100.0, 120.0, "")
+    seen = CallEnergy(EnergySource.MEASURED, 310.0, 110.0, 100.0, 120.0, "rough", 0.2)
     run = document(replace(measured([5.0] * 3, "a"), energy=seen), measured([5.0] * 3, "b"), meter=SENSOR)
     text = summary(run)
-    assert "| mJ net, measured:ina3221 | mJ gross, measured:ina3221 | mJ, modelled |" in text
-    assert "| a | 5 | 5 | — | 5 | 5 | 110 | 310 | — |" in text
-    assert "| b | 5 | 5 | — | 5 | 5 | — | — | 0.5 |" in text
+    assert "| mJ, measured:ina3221 | mJ, modelled | total |" in text
+    assert "| a | 32 | 5 | 5 | — | 5 | 5 | ~110 | — | 310 |" in text
+    assert "| b | 32 | 5 | 5 | — | 5 | 5 | — | 0.5 | 0.5 |" in text
 
 
 def test_a_summary_gives_the_conditions_and_the_subjects() -> None:
@@ -67,7 +67,7 @@ def test_caveats_are_noted() -> None:
 
 def test_a_subject_without_a_window_has_dashes() -> None:
     text = summary(document(replace(measured([], "late"), energy=None)))
-    assert "| late | — | — | — | — | — |" in text
+    assert "| late | 32 | — | — | — | — | — |" in text
 
 
 def test_the_table_fits_into_80_columns() -> None:

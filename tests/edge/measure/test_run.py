@@ -1,7 +1,7 @@
 """Short runs with real models, a real training step and real clocks."""
 
 import json
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from hashlib import sha256
 from pathlib import Path
 
@@ -61,6 +61,13 @@ def test_models_and_a_training_step_against_one_another(tmp_path: Path) -> None:
     write_document(path, found)
     assert read_document(path) == found
     jsonschema.validate(json.loads(path.read_bytes()), json.loads(SCHEMA_FILE.read_bytes()))
+
+
+def test_models_of_different_input_sizes_are_named_like_rungs() -> None:
+    subjects = [ModelFile(export(), "w8.onnx", 1) for _ in range(2)]
+    subjects[1].facts = replace(subjects[1].facts, architecture="resnet18:width=1,stem=7x7,input=3x96x96,classes=2")
+    found = measure(subjects, ModelledMeter(), Plan(1, 0.01, 0.01))
+    assert [one.label for one in found.subjects] == [f"W8A8@{NETWORK.input_shape[-1]}, batch 1", "W8A8@96, batch 1"]
 
 
 def test_more_than_a_thousand_calls_have_a_99th_percentile() -> None:

@@ -120,3 +120,12 @@ def test_an_exception_without_a_message_is_reported_by_type():
     meter = PowerMeter(ScriptedSensor([ZeroDivisionError()]))
     with pytest.raises(MeterError, match="meter lamp: ZeroDivisionError"):
         meter.read()
+
+
+def test_a_meter_that_nobody_reads_is_sampled_less_and_less():
+    meter = PowerMeter(ScriptedSensor(rate_hz=5.0))
+    times_s = [0.0]
+    while times_s[-1] < 3600:
+        times_s.append(times_s[-1] + meter._pause_s(times_s[-1]))
+    assert times_s[10] == pytest.approx(2.0)
+    assert len(times_s) < 200

@@ -1,18 +1,49 @@
 """Synthetic measurement documents, for cases that real runs rarely produce: known noise, meters and history."""
 
+import time
 from collections.abc import Sequence
 from dataclasses import replace
 
+from edge.machine.stopwatch import Calls, repeat
 from edge.measure.conditions import Conditions, Moment
 from edge.measure.document import SCHEMA, Document, Measured, Plan, Window
 from edge.measure.per_call import CallEnergy, Latency, WarmUp
 from edge.measure.subject import Facts, Kind
-from edge.meters.base import DESCRIPTION
+from edge.meters.base import DESCRIPTION, Accuracy, Description, MeterError, Passive, Reading
 from protocol.wire.messages import EnergySource
 
 MOMENT = Moment(1500.0, 50.0, 0.1, None)
 CONDITIONS = Conditions("Pi 4", "aarch64", "Linux 6", 4, 1, "performance", 0, {"python": "3.13"}, MOMENT, MOMENT)
 FACTS = Facts(Kind.INFERENCE, "resnet18:width=0.0625,stem=3x3,input=1x32x32,classes=10", "W8A8", 1, "0" * 64, None, 0.5)
+IDLE_MW = 2000.0
+WORK_MW = 3000.0
+SENSOR = Description("board", Accuracy.RAIL, 1.0, 200.0, "the whole board")
+
+
+class BoardMeter(Passive):
+    """A board that draws more during `run`, and shows it 0.3 s longer. Its clock moves a second with each reading."""
+
+    description = SENSOR
+
+    def __init__(self, *, is_broken: bool = False) -> None:
+        self.is_busy = False
+        self._is_broken = is_broken
+        self._busy_until_s = 0.0
+        self._last = Reading(0.0)
+
+    def run(self, for_s: float, at_least: int) -> Calls:
+        self.is_busy = True
+        calls = repeat(lambda: time.sleep(0.01), for_s, at_least)
+        self._busy_until_s = time.monotonic() + 0.3
+        self.is_busy = False
+        return calls
+
+    def read(self) -> Reading:
+        if self._is_broken:
+            raise MeterError("meter board: no answer")
+        mw = IDLE_MW + WORK_MW * (self.is_busy or time.monotonic() < self._busy_until_s)
+        self._last = Reading(self._last.total_mj + mw, at_s=self._last.at_s + 1)
+        return self._last
 
 
 def measured(
