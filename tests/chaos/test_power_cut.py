@@ -3,6 +3,8 @@
 import shutil
 import signal
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -20,39 +22,53 @@ JOB = {"architecture": "cnn4:width=0.25,input=1x8x8,classes=4", "rounds": 2, "pr
 LOST = {name_of(index) for index in range(34, 40)}
 
 
-@pytest.mark.parametrize("restores", [False, True], ids=["running", "restored"])
-def test_lost_devices_go_offline_and_the_round_closes(tmp_path: Path, *, restores: bool) -> None:
-    with LocalFleet(tmp_path, JOB, {"page": False}, members=40) as fleet:
+def test_lost_devices_go_offline_and_the_round_closes(tmp_path: Path) -> None:
+    """One aggregator keeps running, and one is restored from a backup. Both wait for their timeouts at once."""
+    with collecting(tmp_path / "running") as running, collecting(tmp_path / "restored") as restored:
+        command(restored, "backup")
+        cut_power(restored)
+        restore(restored)
+        assert offline(restored) >= LOST
+        cut_power(running)
+        cut_at_s = time.monotonic()
+        fleets = (running, restored)
+        running.until(lambda: all(offline(each) == LOST for each in fleets), "six are offline", 3 * TELEMETRY_S, 2.0)
+        running.until(lambda: all(map(finished, fleets)), "the rounds close", cut_at_s + 120 - time.monotonic(), 2.0)
+        assert [finished(each)[0] for each in fleets] == 2 * [{"accepted": 34, "missed": 6}]
 
-        def offline() -> set[str]:
-            return {row["id"] for row in fleet.api.every("/api/v1/devices") if row["status"] == "offline"}
 
-        def finished() -> list[dict[str, int]]:
-            return [row["tasks"] for row in fleet.api.get("/api/v1/rounds") if row["state"] == "announced"]
-
+@contextmanager
+def collecting(folder: Path) -> Iterator[LocalFleet]:
+    """A fleet whose round waits only for the devices that will be lost. They are its first crowd."""
+    with LocalFleet(folder, JOB, {"page": False}, members=40) as fleet:
         fleet.api.post("/api/v1/rounds/pause", {})
         fleet.populate(len(LOST), begin=34, reports=True, training_s=1e9)
-        doomed = fleet.crowds.pop()
+        doomed = fleet.crowds.pop()  # `populate` counts the devices of all crowds
         try:
             fleet.populate(34, reports=True)
-            fleet.until(lambda: not offline(), "all are online", 60)
-            fleet.api.post("/api/v1/rounds/resume", {})
-            fleet.until(lambda: "34 of 40" in fleet.api.get("/api/v1/status")["activity"], "the quorum", 90, 1.0)
-            if restores:
-                command(fleet, "backup")
-            broker = fleet.broker()
-            assert broker is not None
-            broker.send_signal(signal.SIGKILL)
         finally:
-            doomed.process.kill()
-            doomed.end()
-        if restores:
-            restore(fleet)
-            assert offline() >= LOST
-        cut_at_s = time.monotonic()
-        fleet.until(lambda: offline() == LOST, "six are offline", 3 * TELEMETRY_S, 2.0)
-        fleet.until(lambda: bool(finished()), "the round closes", cut_at_s + 120 - time.monotonic(), 2.0)
-        assert finished()[0] == {"accepted": 34, "missed": 6}
+            fleet.crowds.insert(0, doomed)
+        fleet.until(lambda: not offline(fleet), "all are online", 60)
+        fleet.api.post("/api/v1/rounds/resume", {})
+        fleet.until(lambda: "34 of 40" in fleet.api.get("/api/v1/status")["activity"], "the quorum", 90, 1.0)
+        yield fleet
+
+
+def cut_power(fleet: LocalFleet) -> None:
+    broker = fleet.broker()
+    assert broker is not None
+    broker.send_signal(signal.SIGKILL)
+    doomed = fleet.crowds.pop(0)
+    doomed.process.kill()
+    doomed.end()
+
+
+def offline(fleet: LocalFleet) -> set[str]:
+    return {row["id"] for row in fleet.api.every("/api/v1/devices") if row["status"] == "offline"}
+
+
+def finished(fleet: LocalFleet) -> list[dict[str, int]]:
+    return [row["tasks"] for row in fleet.api.get("/api/v1/rounds") if row["state"] == "announced"]
 
 
 def restore(fleet: LocalFleet) -> None:
