@@ -69,9 +69,10 @@ class WeightSum(Sum):
         return to_bytes(self._total)
 
     def model(self) -> GlobalModel:
-        """Apply the changes to the base. Raises OSError if the disk is full; nothing is left on it."""
+        """Apply the changes to the base, once. Raises OSError if the disk is full; nothing is left on it."""
         if self._rule.is_plain:
             model = self._total.finish(self.base)
+            self._total = PartialSum(self.base.architecture)  # it is twice the model's size, and no longer needed
         else:
             entries = [Entry(part.task, part.digest, part.samples) for part in self.parts]
             folder = self.context.fleet.blobs.folder
