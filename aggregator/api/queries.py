@@ -101,10 +101,8 @@ def device_detail(session: JobSession, fleet: FleetContext, name: str) -> device
     if row is None:
         return None
     now = fleet.clock()
-    excluded, standing = (
-        eligibility.excluded_of_all_jobs(session, fleet, [row]),
-        _standing(session, [row], fleet.clock()),
-    )
+    excluded = eligibility.excluded_of_all_jobs(session, fleet, [row])
+    standing = _standing(session, [row], now)
     session.enter(row.job)
     payload_bytes, fp32_bytes = update_bytes(session, name)
     newest = select(Update).where(Update.device == name).order_by(Update.received_at.desc()).limit(RECEIPTS_SHOWN)

@@ -70,7 +70,7 @@ def nut(folder: Path, port: int) -> Iterator[None]:
         (folder / name).write_text(text)
     environment = os.environ | dict.fromkeys(("NUT_CONFPATH", "NUT_STATEPATH", "NUT_ALTPIDPATH"), str(folder))
     with ExitStack() as stack:
-        for command in (["/lib/nut/dummy-ups", "-a", "hat"], [needs("upsd")]):
+        for command in (["/lib/nut/dummy-ups", "-a", "hat"], ["/lib/nut/upsd"]):  # Debian's wrapper needs a mode
             child = stack.enter_context(subprocess.Popen([*command, "-u", getuser(), "-F"], env=environment))
             stack.callback(child.kill)
             eventually((folder / "dummy-ups-hat").exists, "the driver's socket")
@@ -78,8 +78,7 @@ def nut(folder: Path, port: int) -> Iterator[None]:
 
 
 def test_the_charge_comes_from_nut_for_as_long_as_it_runs() -> None:
-    if b"disabled" in subprocess.run([needs("upsd"), "-V"], capture_output=True, check=False).stdout:
-        pytest.skip("upsd is disabled: set MODE=standalone in /etc/nut/nut.conf")
+    needs("upsd")
     url = f"nut://127.0.0.1:{(port := ports.free_port('127.0.0.1'))}"
 
     def has_read_the_file() -> bool:
