@@ -18,6 +18,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from aggregator import ports
 from aggregator.api import (
+    accounts,
     agent_routes,
     audit,
     blob_routes,
@@ -67,6 +68,7 @@ ROUTERS: Final = (
     models.reading,
     models.writing,
     history.over_time,
+    accounts.reading,
     member_routes.identity,
     audit.reading,
     audit.downloads,

@@ -21,11 +21,8 @@ from aggregator.api.routing import MISSING, OfDevice, reading_router, require_de
 from aggregator.api.time_zones import zone_of
 from aggregator.storage.history import DAY_S, DAYS, FIGURES, FLEET, HOURS, hours_since
 from aggregator.storage.tables import Device
-from protocol.wire.messages import EnergySource, Purpose
 
-KINDS: Final = [
-    (purpose, source) for purpose in Purpose for source in EnergySource if f"{purpose}_{source}_mj" in FIGURES
-]
+KINDS: Final = [tuple(name.split("_")[:2]) for name in FIGURES if name.endswith("_mj")]
 """The pairs of energy purpose and source that the history stores."""
 Rows = Sequence[Any]
 LATEST: Final = 1e11
@@ -47,6 +44,7 @@ class HistoryFigures(BaseModel):
     """The totals of a device or the fleet over a period."""
 
     energy: list[EnergyTotal] = Field(description="zero totals are omitted")
+    pictures: int = Field(0, description="how many were classified")
     sent_bytes: int = Field(description="by devices; before schema 6 of the database, updates alone")
     received_bytes: int = Field(description="by devices; 0 before schema 6 of the database")
     offers: int = Field(description="how often devices were asked to train")
@@ -150,6 +148,12 @@ def history_view(
     )
 
 
+def whole_history(session: Session, device: str = FLEET) -> HistoryFigures:
+    """Return the totals of the fleet, or of one device, as far back as days are kept."""
+    rows = select(*_sums(DAYS)).where(DAYS.c.device == device).group_by(DAYS.c.device)
+    return HistoryFigures(**_figures(session.execute(rows).all()))
+
+
 def begin(step: Step, second: float, zone: tzinfo) -> float:
     """The beginning of the hour, day or week (on Monday) that a time belongs to."""
     hour = datetime.fromtimestamp(second, zone).replace(minute=0, second=0, microsecond=0)
@@ -172,6 +176,7 @@ def _figures(rows: Rows) -> dict[str, Any]:
             if energy_mj
         ],
         "accuracy": _accuracy(rows),
+        "pictures": round(fsum(row.pictures for row in rows)),
         **{
             name: sum(getattr(row, name) for row in rows)
             for name in ("sent_bytes", "received_bytes", "offers", "updates")

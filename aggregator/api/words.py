@@ -15,7 +15,16 @@ PURPOSES: Final = {
     "up": "sending",
     "down": "receiving",
 }
-"""Labels for what energy is spent on."""
+"""Labels for what energy is spent on in a round."""
+USES: Final = {
+    "idle": ("idle",),
+    "overhead": ("overhead",),
+    "answers": ("inference",),
+    "learning": ("learning",),
+    "training": ("training",),
+    "radio": ("up", "down"),
+}
+"""The uses in a device's account, and their purposes in the history."""
 ENERGY_SOURCES: Final = {"measured": "", "modelled": "~"}
 """The prefix that marks figures from each source."""
 ACCURACY_SOURCES: Final = {"rated": "measured", "prior": "estimated"}
@@ -73,3 +82,20 @@ def ago(second: float) -> str:
 def at(second: float) -> str:
     """Format an upcoming time in the local zone, with the time remaining."""
     return f"at {time.strftime('%H:%M', time.localtime(second))} (in {span(second - time.time())})"
+
+
+def charge(percent: int | None, *, is_charging: bool) -> str:
+    if percent is None:
+        return ""
+    return f"{percent}%, charging" if is_charging else f"{percent}%"
+
+
+def battery_life(days_left: float | None, battery_days: float | None) -> str:
+    """Say how long a battery lasts. Without a gauge, only that of a full one is known."""
+    if days_left is not None:
+        return _days(days_left)
+    return "" if battery_days is None else f"{_days(battery_days)} from full"
+
+
+def _days(days: float) -> str:
+    return f"{days:.1f} days" if days < 10 else f"{days:,.0f} days"

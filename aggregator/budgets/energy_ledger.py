@@ -92,17 +92,24 @@ _COLUMNS: Final = {
 def recent_spending(session: Session, devices: Collection[Device], now: float) -> dict[str, RecentSpending]:
     """Return a record for each of the devices, by id. It takes two queries, which read up to 168 rows a device."""
     names = [device.id for device in devices]
-    next_hour = (now // HOUR_S + 1) * HOUR_S
-    today = spent_between(session, names, next_hour - DAY_S, next_hour)
-    week = spent_between(session, names, next_hour - RECENT_S, next_hour)
+    until = today_since(now) + DAY_S
+    since = until - RECENT_S
+    today = spent_between(session, names, today_since(now), until)
+    week = spent_between(session, names, since, until)
+    return {each.id: RecentSpending(today[each.id], week[each.id], known_s(each, since, now)) for each in devices}
 
-    def known_s(device: Device) -> float:
-        report = device.report
-        if not report.has_account:
-            return 0.0
-        return max(0.0, min(report.account_at, now) - max(report.account_since, next_hour - RECENT_S))
 
-    return {each.id: RecentSpending(today[each.id], week[each.id], known_s(each)) for each in devices}
+def today_since(now: float) -> float:
+    """Return the start of the 24 hours that end with this one."""
+    return (now // HOUR_S + 1) * HOUR_S - DAY_S
+
+
+def known_s(device: Device, since: float, now: float) -> float:
+    """Return how much of a period the device's account covers."""
+    report = device.report
+    if not report.has_account:
+        return 0.0
+    return max(0.0, min(report.account_at, now) - max(report.account_since, since))
 
 
 def spent_between(session: Session, names: Collection[str], since: float, until: float) -> dict[str, Spent]:
@@ -120,9 +127,11 @@ def book_telemetry(session: Session, job: Job, device: Device, telemetry: Teleme
     if not telemetry.account.seconds:
         return
     spent = telemetry.account.since(before.totals)
-    since = before.account_at or max(now - spent.seconds, device.joined_at - HOUR_S)
-    if not before.account_at:  # of an account that is older than the membership, only a share is new
-        spent *= (now - since) / spent.seconds
+    # An account may be older than the membership, or come back with an earlier card. Only a share of it is then new.
+    possible_s = max(0.0, now - (before.account_at or device.joined_at)) + HOUR_S
+    if spent.seconds > possible_s:
+        spent *= possible_s / spent.seconds
+    since = before.account_at or now - spent.seconds
     figures = {
         "pictures": spent.pictures,
         "idle_modelled_mj": spent.idle_mj,

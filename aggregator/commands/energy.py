@@ -9,9 +9,9 @@ from typing import Annotated, Any, Final
 import typer
 from rich.console import Group, RenderableType
 
-from aggregator.api.client import Client
+from aggregator.api.client import Client, ClientError
 from aggregator.api.time_zones import local_zone
-from aggregator.api.words import ENERGY_SOURCES, PURPOSES, Json, size
+from aggregator.api.words import ENERGY_SOURCES, USES, Json, battery_life, charge, size
 from aggregator.commands.console import Bulk, JsonOption, Server, id_of, query, show
 from protocol.cli.terminal import Table, shown
 from protocol.costs.budget import Budget
@@ -42,7 +42,7 @@ def energy(
     server: Server,
     as_json: JsonOption = False,
 ) -> None:
-    """Show the energy used for training, running the model, sending and receiving, and the bytes transferred.
+    """Show where the energy of devices went, the bytes transferred, and the state of budgets and batteries.
 
     --json without --last and --by prints the entries of all rounds.
 
@@ -59,7 +59,16 @@ def energy(
     zone = local_zone(os.environ)
     period = {"last_s": _seconds(last or "7d"), "step": by or "hour", "zone": zone}
     answer = server.get(query("/history", **period, each=by is None, device=only or None))
-    show(answer, partial(_history_table, zone=zone), as_json=as_json)
+    answer["accounts"] = _accounts(server, only)
+    show(answer, partial(_overview, zone=zone), as_json=as_json)
+
+
+def _accounts(server: Client, device: str) -> Any:
+    """Fetch the account of one device, or of all that have a budget or a battery."""
+    try:
+        return server.every(query("/accounts", device=device or None, limited=not device, limit=LARGEST_PAGE))
+    except ClientError:  # an aggregator of the last release
+        return []
 
 
 def _of_rounds(server: Client, number: int | None, device: str) -> Any:
@@ -100,6 +109,33 @@ def _entry_table(answer: Json) -> RenderableType:
     return Group(table, shown(f"{_joules(answer['totals']) or '0 J'} in all; ~ is modelled, not measured"))
 
 
+def _overview(answer: Json, zone: tzinfo) -> RenderableType:
+    history = _history_table(answer, zone)
+    if not answer["accounts"]:
+        return history
+    return Group(history, shown(""), _account_table(answer["accounts"]))
+
+
+def _account_table(accounts: list[Json]) -> RenderableType:
+    table = Table("device", "last 24 h", "idle", "pictures", "budget", "used", "charge", "lasts")
+    for row in accounts:
+        table.add_row(
+            _name(row),
+            _with_unit(row["total_j"]),
+            f"{row['idle_j'] / row['total_j']:.0%}" if row["idle_j"] else "",
+            f"{row['pictures']:,}" if row["has_account"] else "not counted",
+            row["budget"],
+            "" if row["budget_used"] is None else f"{row['budget_used']:.0%}",
+            charge(row["charge_percent"], is_charging=row["is_charging"]),
+            battery_life(row["days_left"], row["battery_days"]),
+        )
+    return Group(table, shown("Idle power counts against a budget in watt-hours, but not against one in joules."))
+
+
+def _name(row: Json) -> str:
+    return f"{row['device']} ({row['display_name']})" if row.get("display_name") else str(row["device"])
+
+
 def _history_table(answer: Json, zone: tzinfo) -> RenderableType:
     """Tabulate energy and traffic by device, or by hour, day or week."""
     since = datetime.fromtimestamp(answer["since"], zone).strftime("%Y-%m-%d %H:%M")
@@ -107,12 +143,11 @@ def _history_table(answer: Json, zone: tzinfo) -> RenderableType:
         return shown(f"Nothing since {since} ({zone}).")
     of_devices, step = bool(answer["devices"]), answer["step"]
     form = {"hour": "%a %Y-%m-%d %H:%M", "day": "%a %Y-%m-%d", "week": "from %a %Y-%m-%d"}[step]
-    table = Table("device" if of_devices else step, *PURPOSES.values(), "sent", "received", "updates", "accuracy")
+    table = Table("device" if of_devices else step, *USES, "sent", "received", "updates", "accuracy")
     for row in answer["devices"] or answer["points"]:
-        called = f" ({row['display_name']})" if row.get("display_name") else ""
         table.add_row(
-            f"{row['device']}{called}" if of_devices else datetime.fromtimestamp(row["start"], zone).strftime(form),
-            *(_joules([entry for entry in row["energy"] if entry["purpose"] == purpose]) for purpose in PURPOSES),
+            _name(row) if of_devices else datetime.fromtimestamp(row["start"], zone).strftime(form),
+            *(_joules([entry for entry in row["energy"] if entry["purpose"] in parts]) for parts in USES.values()),
             size(row["sent_bytes"]),
             size(row["received_bytes"]),
             f"{row['updates']} of {row['offers']}",

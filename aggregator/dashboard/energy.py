@@ -1,17 +1,24 @@
-"""The Energy page: energy and traffic over time, for a job or one device."""
+"""The Energy page: energy and traffic over time, and budgets and batteries, for a job or one device."""
 
 from collections.abc import Mapping, Sequence
 from datetime import tzinfo
 from math import ceil, fsum
 from typing import Final
 
+from sqlalchemy import select
+
+from aggregator import devices
 from aggregator.api import timeline
+from aggregator.api.accounts import AccountView, account_views
 from aggregator.api.history import HistoryDevice, HistoryFigures, HistoryPoint, HistoryView, Step, begin, history_view
+from aggregator.api.words import USES, battery_life, charge
 from aggregator.dashboard import charts, words
 from aggregator.dashboard.frame import Page
 from aggregator.dashboard.live import PageContext
-from aggregator.dashboard.parts import Column, box, card, choice, empty, heading, show_more, table, tabs
+from aggregator.dashboard.parts import Column, box, card, choice, empty, facts, heading, show_more, table, tabs
+from aggregator.storage import columns
 from aggregator.storage.store import JobSession
+from aggregator.storage.tables import Device
 from protocol.wire.messages import EnergySource
 
 STEP: Final = 20
@@ -43,6 +50,10 @@ class View:
             most=context.shown(STEP) + 1,
             zone=context.zone,
         )
+        is_limited = devices.belongs(session) & (columns.HAS_BUDGET | columns.HAS_BATTERY)
+        rows = select(Device).where(Device.id == self.device if self.device else is_limited)
+        shown = session.scalars(rows.order_by(Device.id).limit(context.shown(STEP) + 1)).all()
+        self.accounts = account_views(session, shown, now)
         budgets = timeline.commands(session, timeline.ACTIONS[timeline.BUDGETS], self.device)
         self.budgets = [charts.Mark(each.at, each.text) for each in budgets if each.at >= self.history.since]
 
@@ -53,11 +64,15 @@ def show(context: PageContext, view: View) -> None:
         if view.device:
             choice("All devices", {**query, "device": ""}, "button")
     with box("stack"):
+        if view.device and view.accounts:
+            _last_day(view.accounts[0])
+        elif view.accounts:
+            _budgets(context, view.accounts)
         tabs("Period", {name: title for name, (_, title, _) in STEPS.items()}, query, "by")
-        spent = _by_purpose(points)
+        spent = _by_use(points)
         starts = _starts(view.history, context.zone)
         if not spent:
-            empty("No energy used in this period", "Energy is counted when a round ends.")
+            empty("No energy used in this period", "Devices report their energy while they are online.")
             return
         whole_mj, measured_mj = _total_mj(points), _total_mj(points, EnergySource.MEASURED)
         share = f"{words.joules(whole_mj)}, {measured_mj / whole_mj:.0%} of it measured, the rest estimated"
@@ -73,6 +88,42 @@ def show(context: PageContext, view: View) -> None:
             _devices(context, view.history.devices)
 
 
+def _last_day(account: AccountView) -> None:
+    spent_j = {use: getattr(account, f"{use}_j") for use in USES}
+    rows = {
+        use.capitalize(): f"{words.joules(1e3 * joules)} ({joules / account.total_j:.0%})"
+        for use, joules in spent_j.items()
+        if joules
+    }
+    rows["Pictures"] = f"{account.pictures:,}" if account.has_account else "not counted by this agent"
+    rows["Budget"] = _budget(account)
+    rows["Charge"] = charge(account.charge_percent, is_charging=account.is_charging)
+    rows["Battery lasts"] = battery_life(account.days_left, account.battery_days)
+    with card("Where did the energy go in the last 24 hours?", words.joules(1e3 * account.total_j)):
+        facts({name: text for name, text in rows.items() if text}, two=True)
+
+
+def _budgets(context: PageContext, accounts: Sequence[AccountView]) -> None:
+    shown = context.shown(STEP)
+    cells: list[Column[AccountView]] = [
+        Column("Device", lambda row: choice(row.device, {**context.query, "device": row.device})),
+        Column("Last 24 hours", lambda row: words.joules(1e3 * row.total_j), number=True),
+        Column("Budget", _budget),
+        Column("Charge", lambda row: charge(row.charge_percent, is_charging=row.is_charging) or words.NOTHING),
+        Column("Battery lasts", lambda row: battery_life(row.days_left, row.battery_days) or words.NOTHING),
+    ]
+    with card("Do budgets and batteries hold?", classes="flush"):
+        table(accounts[:shown], cells)
+        if len(accounts) > shown:
+            show_more(context.query, shown, STEP)
+
+
+def _budget(account: AccountView) -> str:
+    if account.budget_used is None:
+        return account.budget
+    return f"{account.budget}, {account.budget_used:.0%} used"
+
+
 def _starts(history: HistoryView, zone: tzinfo) -> Sequence[float]:
     """Return the start of every step, including empty steps."""
     step_s = LENGTHS_S[history.step]
@@ -81,36 +132,37 @@ def _starts(history: HistoryView, zone: tzinfo) -> Sequence[float]:
     return [begin(history.step, middle, zone) for middle in middles]
 
 
-def _by_purpose(points: Sequence[HistoryPoint]) -> Mapping[str, Mapping[float, float]]:
-    """Return the joules in each step, by purpose."""
+def _by_use(points: Sequence[HistoryPoint]) -> Mapping[str, Mapping[float, float]]:
+    """Return the joules in each step, by use."""
     found = dict[str, Mapping[float, float]]()
-    for purpose, name in words.PURPOSES.items():
-        amounts = {point.start: _spent_mj(point, purpose) / 1e3 for point in points}
+    for use in USES:
+        amounts = {point.start: _spent_mj(point, use) / 1e3 for point in points}
         if any(amounts.values()):
-            found[name] = amounts
+            found[use] = amounts
     return found
 
 
-def _spent_mj(figures: HistoryFigures, purpose: str) -> float:
-    return fsum(total.energy_mj for total in figures.energy if total.purpose == purpose)
+def _spent_mj(figures: HistoryFigures, use: str) -> float:
+    return fsum(total.energy_mj for total in figures.energy if total.purpose in USES[use])
 
 
 def _total_mj(many: Sequence[HistoryFigures], source: str = "") -> float:
     return fsum(total.energy_mj for one in many for total in one.energy if not source or total.source == source)
 
 
-def _devices(context: PageContext, devices: Sequence[HistoryDevice]) -> None:
+def _devices(context: PageContext, rows: Sequence[HistoryDevice]) -> None:
     shown = context.shown(STEP)
-    columns: list[Column[HistoryDevice]] = [
+    cells: list[Column[HistoryDevice]] = [
         Column("Device", lambda row: choice(row.device, {**context.query, "device": row.device})),
         Column("Energy", lambda row: words.joules(_total_mj([row])), number=True),
+        Column("Answers", lambda row: words.joules(_spent_mj(row, "answers")), number=True),
         Column("Training", lambda row: words.joules(_spent_mj(row, "training")), number=True),
         Column("Sent", lambda row: words.size(row.sent_bytes), number=True),
         Column("Received", lambda row: words.size(row.received_bytes), number=True),
     ]
     with card("Which devices use the most?", classes="flush"):
-        table(devices[:shown], columns)
-        if len(devices) > shown:
+        table(rows[:shown], cells)
+        if len(rows) > shown:
             show_more(context.query, shown, STEP)
 
 

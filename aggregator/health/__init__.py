@@ -10,7 +10,7 @@ from typing import Annotated, Any, Final
 from pydantic import Field
 
 from aggregator.context import FleetContext
-from aggregator.health import accuracy, breakdowns, differences
+from aggregator.health import accuracy, breakdowns, differences, overspending
 from aggregator.health.finding import find, of_job, urgency, verdict
 from aggregator.health.problem import Kind, Problem, Severity
 from aggregator.health.reading import read
@@ -39,6 +39,7 @@ def current(session: JobSession, fleet: FleetContext) -> list[Problem]:
     for name, context in fleet.jobs.items():
         session.enter(name)
         own = [*accuracy.problems(session, context, of_leaves), *breakdowns.problems(session, context)]
+        own += overspending.problems(session, context)
         own += differences.problems(session, context, [*found, *own])
         found += (of_job(each, name, len(fleet.jobs)) for each in own)
     session.enter(before)

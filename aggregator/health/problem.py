@@ -60,6 +60,7 @@ class Kind(StrEnum):
     CLOCK = "clock"
     CERTIFICATE = "certificate"
     BUDGET = "budget"
+    OVER_BUDGET = "over-budget"
     ROLLOUT = "agent-rollout"
     TRAINING_BUDGET = "training-budget"
     THROTTLED = "throttled"

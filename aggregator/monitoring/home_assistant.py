@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from itertools import product
+from math import fsum
 from pathlib import Path
 from typing import Any, Final, Self
 
@@ -25,12 +26,16 @@ from sqlalchemy.orm import Session
 
 from aggregator import health
 from aggregator.api import queries
+from aggregator.api.history import whole_history
+from aggregator.api.words import USES
+from aggregator.budgets.balance import balances
 from aggregator.context import FleetContext
 from aggregator.health import Problem, Severity
 from aggregator.models import evaluation
 from aggregator.security.secret_files import write_whole
 from aggregator.storage.feed import Change
 from aggregator.storage.tables import Device, Energy, Export
+from protocol.costs.budget import J_PER_WH
 from protocol.wire.envelope import AGGREGATOR
 from protocol.wire.messages import TELEMETRY_S
 
@@ -43,6 +48,8 @@ REPEAT_INTERVALS: Final = 1.5
 EXPIRY_INTERVALS: Final = 4
 """A state expires after this many telemetry intervals, which allows for one lost repetition."""
 EXPIRY_S: Final = int(EXPIRY_INTERVALS * TELEMETRY_S)
+RENEW_INTERVALS: Final = 10
+"""Energy and charge change without an event, so all states are read again after this many intervals: five minutes."""
 HEARTBEAT_S: Final = 5.0
 """New sensors are unavailable for at most this long."""
 PREFIXES_FILE: Final = "home-assistant-prefixes"
@@ -75,10 +82,23 @@ SENSORS: Final = (
     Sensor("accuracy", "Accuracy", {"unit_of_measurement": "%", "state_class": "measurement"}),
     Sensor(
         "energy",
-        "Energy of training",
+        "Energy of rounds",
         {"unit_of_measurement": "J", "device_class": "energy", "state_class": "total_increasing"},
     ),
-    Sensor("energy_day", "Energy of training in 24 h", {"unit_of_measurement": "J", "state_class": "measurement"}),
+    Sensor("energy_day", "Energy of rounds in 24 h", {"unit_of_measurement": "J", "state_class": "measurement"}),
+    Sensor(
+        "spent",
+        "Energy",
+        {"unit_of_measurement": "Wh", "device_class": "energy", "state_class": "total_increasing"},
+    ),
+    *(
+        Sensor(f"{use}_day", f"{use.capitalize()} in 24 h", {"unit_of_measurement": "J", "state_class": "measurement"})
+        for use in USES
+    ),
+    Sensor("pictures_day", "Pictures in 24 h", {"icon": "mdi:image-multiple", "state_class": "measurement"}),
+    Sensor("budget_used", "Budget used", {"unit_of_measurement": "%", "state_class": "measurement"}),
+    Sensor("charge", "Battery", {"unit_of_measurement": "%", "device_class": "battery", "state_class": "measurement"}),
+    Sensor("days_left", "Battery life", {"unit_of_measurement": "d", "device_class": "duration"}),
 )
 FLEET_SENSORS: Final = (
     Sensor("problems", "Problems", {"icon": "mdi:alert-circle-outline", "state_class": "measurement"}),
@@ -150,7 +170,7 @@ class HomeAssistant:
             self._woken.set()
 
     def _run(self) -> None:
-        repeated_s = time.monotonic()
+        repeated_s = renewed_s = time.monotonic()
         while not self._stopping.is_set():
             repeat_at_s = repeated_s + REPEAT_INTERVALS * self._fleet.presence.interval_s
             if self._prefix:
@@ -170,6 +190,9 @@ class HomeAssistant:
             whole, self._all, self._expiry_s = self._all or expiry_s != self._expiry_s, False, expiry_s
             if repeats := time.monotonic() >= repeat_at_s:
                 repeated_s = time.monotonic()
+            if time.monotonic() >= renewed_s + RENEW_INTERVALS * self._fleet.presence.interval_s:
+                renewed_s = time.monotonic()
+                due |= self._states.keys()
             try:
                 self._publish_all(None if whole else due)
                 if repeats:
@@ -306,6 +329,20 @@ def state_of(session: Session, device: Device, now: float) -> dict[str, Any]:
         "accuracy": None if accuracy is None else round(100 * accuracy, 2),
         "energy": round(MJ * spent_mj, 3),
         "energy_day": round(MJ * queries.spent_in_a_day_mj(session, device.id, now), 3),
+        **_account_state(session, device, now),
+    }
+
+
+def _account_state(session: Session, device: Device, now: float) -> dict[str, Any]:
+    balance = balances(session, [device], now)[device.id]
+    spent_mj = fsum(total.energy_mj for total in whole_history(session, device.id).energy)
+    return {
+        "spent": round(MJ * spent_mj / J_PER_WH, 3),
+        **{f"{use}_day": round(getattr(balance.spent, f"{use}_j"), 1) for use in USES},
+        "pictures_day": round(balance.spent.pictures),
+        "budget_used": None if balance.used is None else round(100 * balance.used),
+        "charge": balance.charge_percent,
+        "days_left": None if balance.days_left is None else round(balance.days_left, 1),
     }
 
 

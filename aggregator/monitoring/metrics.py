@@ -5,6 +5,7 @@ series therefore grows only with the number of leaf aggregators.
 """
 
 import time
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from math import nan
@@ -20,10 +21,16 @@ from sqlalchemy.orm import Session
 
 from aggregator import health
 from aggregator.api import queries
+from aggregator.api.history import whole_history
 from aggregator.api.models import model_view
 from aggregator.api.rounds import energy_totals, update_bytes, update_counts
+from aggregator.api.words import USES
+from aggregator.budgets.balance import balances
 from aggregator.context import FleetContext, JobContext
+from aggregator.devices import PORTION
 from aggregator.models import deployed, evaluation, versions
+from aggregator.storage import columns
+from aggregator.storage.history import DAY_S
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Outgoing, RefusalCount, Round
 from aggregator.tasks import newest_round
@@ -73,6 +80,7 @@ class Metrics(Collector):
         fleet = self._fleet
         with fleet.store.reading() as session:
             yield from _from_store(session)
+            yield from _accounts(session, fleet.clock())
             yield from _problems(session, fleet)
         yield from _jobs(fleet.jobs)
         yield from _leaves(fleet)
@@ -110,10 +118,32 @@ def _from_store(session: Session) -> Iterator[Metric]:
 
     joules = ((total.purpose, total.source, MJ * total.energy_mj) for total in energy_totals(session))
     yield _series(
-        Counter, "bitfleet_energy_joules", "Energy by purpose, measured or modelled", ["purpose", "source"], joules
+        Counter, "bitfleet_energy_joules", "Energy of rounds, measured or modelled", ["purpose", "source"], joules
     )
     waiting = session.scalar(select(func.count(Outgoing.id))) or 0
     yield Gauge("bitfleet_outbox_messages", "Messages that the broker has not acknowledged yet", waiting)
+
+
+def _accounts(session: Session, now: float) -> Iterator[Metric]:
+    """What all devices have spent, and the worst of their budgets and batteries."""
+    whole = whole_history(session)
+    joules = defaultdict[tuple[str, str], float](float)
+    for use, purposes in USES.items():
+        for total in whole.energy:
+            if total.purpose in purposes:
+                joules[use, total.source] += MJ * total.energy_mj
+    rows = ((*labels, figure) for labels, figure in joules.items())
+    yield _series(Counter, "bitfleet_spent_joules", "All energy of devices, by use", ["use", "source"], rows)
+    yield Counter("bitfleet_classified_pictures", "Pictures that devices have classified", whole.pictures)
+
+    limited = session.scalars(select(Device).where(~Device.revoked, columns.HAS_BUDGET | columns.HAS_BATTERY))
+    found = [each for part in limited.partitions(PORTION) for each in balances(session, part, now).values()]
+    used = max((each.used for each in found if each.used is not None), default=nan)
+    charge = min((each.charge_percent / 100 for each in found if each.charge_percent is not None), default=nan)
+    left_s = min((each.days_left * DAY_S for each in found if each.days_left is not None), default=nan)
+    yield Gauge("bitfleet_highest_budget_used_ratio", "The largest share of a budget spent in 24 hours", used)
+    yield Gauge("bitfleet_lowest_charge_ratio", "The lowest charge of a device's battery", charge)
+    yield Gauge("bitfleet_shortest_battery_life_seconds", "The least time that a battery has left", left_s)
 
 
 def _problems(session: JobSession, fleet: FleetContext) -> Iterator[Metric]:

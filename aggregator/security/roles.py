@@ -46,6 +46,7 @@ LEAST: Final[Mapping[str, Role]] = {
     "update": Role.VIEWER,
     "energy": Role.VIEWER,
     "history": Role.VIEWER,
+    "accounts": Role.VIEWER,
     "models": Role.VIEWER,
     "model": Role.VIEWER,
     "ladder": Role.VIEWER,

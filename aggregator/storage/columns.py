@@ -9,6 +9,7 @@ from typing import Any, Final
 from sqlalchemy import BigInteger, ColumnElement, cast, func
 
 from aggregator.storage.tables import Device, Round
+from protocol.costs.budget import MAINS_J_PER_DAY
 
 Text = ColumnElement[str]
 Count = ColumnElement[int]
@@ -51,8 +52,14 @@ ANSWERS: Final[Lists] = Device.birth["answers"].as_json()
 HELD_BACK: Final = _text(Device.birth["held_back"])
 SYNC_S: Final[ColumnElement[float]] = func.coalesce(Device.birth["sync_s"].as_float(), 0.0)
 GROUPS: Final = _count(Device.birth["groups"])
+BUDGET_J_PER_DAY: Final[ColumnElement[float | None]] = func.coalesce(
+    Device.budget_j_per_day, func.nullif(Device.birth["budget_j_per_day"].as_float(), 0.0)
+)
+"""The operator's budget, or else the device's own."""
+HAS_BUDGET: Final[Condition] = BUDGET_J_PER_DAY < MAINS_J_PER_DAY
 
 # Device.telemetry
+HAS_BATTERY: Final[Condition] = Device.telemetry["has_battery"].as_boolean()
 TASK: Final = _text(Device.telemetry["task"])
 NOTE: Final = _text(Device.telemetry["note"])
 ERROR: Final = _text(Device.telemetry["error"])

@@ -33,7 +33,10 @@ ACCOUNT_FILE: Final = f"{CAMERA_FOLDER}/account"
 HOUR_S: Final = 3600
 DAY_S: Final = 24 * HOUR_S
 SAVE_EVERY_S: Final = 600.0
-"""How much of a running process's spending a power cut may lose. A day takes 144 pages of the card for each process."""
+"""How much of a running process's spending a power cut may lose. A busy day takes 144 pages of the card."""
+QUIET_SAVE_S: Final = 3600.0
+"""The same for a process that has started, and has nothing but overhead to add."""
+STARTED_AFTER_S: Final = 30.0
 FIRST_SAVE_S: Final = 10.0
 """The interval starts this short and doubles, so that a board whose timer cuts the power still counts its wakes."""
 SYNC_EVERY_S: Final = 60.0
@@ -180,7 +183,7 @@ class Account:
         self._unsaved = NOTHING
         self._is_metered = False
         self._blank = _Book(clock())
-        self._save_due_s = self._blank.at.uptime_s + FIRST_SAVE_S
+        self._saved_at_s = self._blank.at.uptime_s
         self._pid = os.getpid()
 
     def __enter__(self) -> Self:
@@ -195,7 +198,7 @@ class Account:
             self._forget_parent()
             self._unsaved += Spending.of(use, energy_mj, pictures)
             self._is_metered |= use is Use.MEASURED_IDLE
-            if self._clock().uptime_s >= self._save_due_s:
+            if self._is_due():
                 self.save()
 
     def today(self) -> Spending:
@@ -209,8 +212,7 @@ class Account:
     def save(self) -> None:
         with self._lock:
             self._forget_parent()
-            now_s = self._clock().uptime_s
-            self._save_due_s = now_s + min(max(FIRST_SAVE_S, now_s - self._blank.at.uptime_s), SAVE_EVERY_S)
+            self._saved_at_s = self._clock().uptime_s
             try:
                 self._path.parent.mkdir(exist_ok=True, mode=0o700)
                 with self._locked(os.O_RDWR | os.O_CREAT, fcntl.LOCK_EX) as file:
@@ -219,6 +221,13 @@ class Account:
                 self.problem = f"energy account {self._path}: {error.strerror}"
             else:
                 self.problem = ""
+
+    def _is_due(self) -> bool:
+        is_quiet = not self._is_metered and self._unsaved == Spending(overhead_mj=self._unsaved.overhead_mj)
+        interval_s = min(max(FIRST_SAVE_S, self._saved_at_s - self._blank.at.uptime_s), SAVE_EVERY_S)
+        if is_quiet and interval_s >= STARTED_AFTER_S:
+            interval_s = QUIET_SAVE_S
+        return self._clock().uptime_s >= self._saved_at_s + interval_s
 
     def _forget_parent(self) -> None:
         """After a fork, the entries in memory are still the parent's to save."""

@@ -40,7 +40,7 @@ ROWS: dict[str, list[Panel]] = {
             kind="stat",
             width=4,
         ),
-        Panel("Energy", {"": "sum(bitfleet_energy_joules_total)"}, "joule", kind="stat", width=4),
+        Panel("Energy", {"": "sum(bitfleet_spent_joules_total)"}, "joule", kind="stat", width=4),
         Panel("Broker", {"": "bitfleet_broker_connected"}, "bool_on_off", kind="stat", width=4),
         Panel("Problems", {"{{kind}}": "bitfleet_problems > 0"}, stacked=True),
         Panel("Problems by severity", {"{{severity}}": "bitfleet_problems_by_severity"}, stacked=True),
@@ -72,18 +72,27 @@ ROWS: dict[str, list[Panel]] = {
     ],
     "Energy": [
         Panel(
-            "Watts, by purpose",
-            {"{{purpose}}": "sum by (purpose) (rate(bitfleet_energy_joules_total[1h]))"},
+            "Watts, by use",
+            {"{{use}}": "sum by (use) (rate(bitfleet_spent_joules_total[1h]))"},
             "watt",
             width=12,
             stacked=True,
         ),
         Panel(
             "Joules, measured and modelled",
-            {"{{source}}": "sum by (source) (bitfleet_energy_joules_total)"},
+            {"{{source}}": "sum by (source) (bitfleet_spent_joules_total)"},
             "joule",
             width=12,
         ),
+        Panel("Joules of rounds", {"{{purpose}}": "sum by (purpose) (bitfleet_energy_joules_total)"}, "joule", width=6),
+        Panel("Pictures per hour", {"": "increase(bitfleet_classified_pictures_total[1h])"}, width=6),
+        Panel(
+            "Highest use of a budget, and lowest charge",
+            {"budget": "bitfleet_highest_budget_used_ratio", "charge": "bitfleet_lowest_charge_ratio"},
+            "percentunit",
+            width=6,
+        ),
+        Panel("Shortest battery life", {"": "bitfleet_shortest_battery_life_seconds"}, "s", width=6),
     ],
     "Aggregator": [
         Panel(

@@ -20,7 +20,7 @@ from aggregator.storage.tables import Export
 from aggregator.uplink import handlers
 
 LABELS = {"job", "state", "precision", "purpose", "source", "code", "kind", "form", "direction", "step", "le", "answer"}
-LABELS |= {"severity"}
+LABELS |= {"severity", "use"}
 ALERTS = grafana.BOARD.with_name("alerts.yml")
 PLATFORM = {"version", "implementation", "major", "minor", "patchlevel"}
 

@@ -72,6 +72,17 @@ def test_a_running_process_writes_less_and_less_often_and_a_kill_loses_only_the_
     assert sorted(saved) == [10, 20, 40, 80, 160, 320, 640, 640 + SAVE_EVERY_S, 640 + 2 * SAVE_EVERY_S]
 
 
+def test_an_idle_agent_writes_once_an_hour(board: Board) -> None:
+    account = board.process()
+    board.run(DAY_S)
+    saved = set[float]()
+    for _ in range(180):
+        account.add(Use.OVERHEAD, 1.0)
+        saved.add(board.process().totals().overhead_mj)
+        board.run(60)
+    assert sorted(saved) == [1, 61, 121]
+
+
 def test_a_power_cut_in_the_middle_of_a_write_leaves_the_copy_that_was_synced(board: Board) -> None:
     for _ in range(3):  # only the first is synced
         board.spend(1.0)

@@ -253,7 +253,7 @@ def test_what_devices_and_operators_write_is_text_everywhere(place: Place, said:
     assert (
         labels
         <= {"job", "state", "code", "kind", "form", "precision", "direction", "purpose", "source", "step", "le"}
-        | {"answer", "severity"}
+        | {"answer", "severity", "use"}
         | PROCESS
     )
 

@@ -8,6 +8,7 @@ Each part is a module, `budget_PART.py`, which describes its method and has a fu
 """
 
 from importlib import import_module
+from pathlib import Path
 from typing import Final
 
 from bench.harness import finish, limited, options
@@ -18,6 +19,7 @@ PARTS: Final = {
     "sleep": "what wakes, idle agents and still cameras cost",
     "solar": "a simulated year on a solar panel",
     "month": "whether any of 30 simulated days exceeds a budget",
+    "account": "whether a device's account matches the kernel's count of its processor time",
 }
 
 
@@ -25,7 +27,11 @@ def main() -> None:
     parser = options(__doc__, quick="short runs, without limits")
     described = "; ".join(f"{name}: {purpose}" for name, purpose in PARTS.items())
     parser.add_argument("--part", action="append", choices=PARTS, help=f"run only this part ({described})")
+    parser.add_argument("--data", type=Path, metavar="FOLDER", help="for account: class folders in train and test")
     arguments = parser.parse_args()
+    extra = {"bench.budget_account": {"data": arguments.data}}
     parts = [import_module(f"bench.budget_{name}") for name in arguments.part or PARTS]
-    figures = [figure for part in parts for figure in part.figures(quick=arguments.quick)]
+    figures = [
+        figure for part in parts for figure in part.figures(quick=arguments.quick, **extra.get(part.__name__, {}))
+    ]
     finish(arguments, limited(figures, arguments), ("numpy", "onnxruntime"))

@@ -45,6 +45,7 @@ PAGES = {
     "/rounds/13?show=4": "Late updates",
     "/models?show=3": "Download",
     "/energy?show=3": "Which devices use the most?",
+    "/energy?device=pi-kitchen-2": "Where did the energy go in the last 24 hours?",
     "/agents?show=3": "manual only",
     "/users": "Users",
     "/log": "Log",
@@ -361,6 +362,7 @@ def test_the_ten_tasks_of_a_day_take_few_clicks(window: Window, tmp_path: Path) 
         window.follow("Energy")
         window.sees("Last 4 weeks by day")
         window.sees("Which devices use the most?")
+        window.sees("Do budgets and batteries hold?")
     with window.task():  # the last error of a device
         window.follow("Devices")
         window.follow("pi-kitchen-3")
@@ -583,7 +585,7 @@ def test_every_problem_is_on_the_overview_with_its_remedy(window: Window, fleet:
         Kind.REFUSED_SUM,
         *(Kind.ACCURACY_FELL, Kind.HELD_BACK, Kind.HARMFUL, Kind.OUTLIER, Kind.LOW_ACCURACY),
         *(Kind.RIVAL, Kind.BROKER, Kind.RECONNECTING, Kind.DAMAGED, Kind.FAILING),
-        *(Kind.WORK_WAITS, Kind.MISSING_PICTURES, Kind.OUT_OF_DATE),
+        *(Kind.WORK_WAITS, Kind.MISSING_PICTURES, Kind.OUT_OF_DATE, Kind.OVER_BUDGET),
     }  # these rule out other problems, or need a different fleet
     assert {problem["kind"] for problem in problems} >= set(Kind) - others
     window.open("/login")

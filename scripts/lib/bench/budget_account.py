@@ -1,0 +1,121 @@
+"""Compares a device's energy account with the processor time that the kernel has counted for its processes.
+
+A fleet with default settings has one device. Its agent joins and learns, and a camera, `infer` and a Python program
+classify pictures. The agent is restarted once, and then runs until the fleet has trained for a round. The account is
+read from the aggregator's API, and divided by the power of a busy core. The kernel's figure is the resource usage of
+the ended processes and their children. It includes the Python program's own start, which the account leaves out.
+"""
+
+import resource
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from itertools import cycle
+from pathlib import Path
+from typing import Any, Final
+
+from bitfleet.local.photo_fleet import TRAINING_S, PhotoFleet, found_in, infer
+from bitfleet.machine.evidence import Figure, at_most, measured
+from PIL import Image
+from sklearn.datasets import load_digits
+
+from bench.harness import console, scratch
+from edge.machine.account import Account
+from edge.machine.board import processor
+from protocol.costs.boards import board_of
+
+DEVICE: Final = "meter"
+LABELLED: Final = 6
+"""Pictures of each class."""
+FRAMES: Final = 20
+MAX_ERROR: Final = 0.1
+USES: Final = ("overhead", "answers", "learning", "training")
+PROGRAM: Final = """
+import sys
+import bitfleet
+model = bitfleet.device(sys.argv[1])
+for file in sys.argv[2:]:
+    model.classify(file)
+"""
+
+
+def figures(*, quick: bool, data: Path | None = None) -> Iterator[Figure]:
+    """`data` has the class folders `train` and `test`; by default, handwritten digits."""
+    data = data or _digits(scratch() / "digits")
+    labelled = {name: files[:: max(1, len(files) // LABELLED)] for name, files in found_in(data / "train").items()}
+    with (
+        console.status("") as status,
+        PhotoFleet(scratch() / "account", status.update, {"training_share": 0.0} if quick else {}) as fleet,
+    ):
+        before_s = _ended_cpu_s()
+        agent = fleet.join(DEVICE, labelled)
+        fleet.wait(lambda: fleet.running(1), "the device has a model")
+        answers = _classify(fleet, data / "test")
+        agent.stop()
+        agent.start()
+        fleet.wait(lambda: _account(fleet)["pictures"] >= answers, "the answers are reported")
+        fleet.wait(lambda: quick or _has_trained(fleet), "a round of training has ended", TRAINING_S)
+        agent.stop()
+        kernel_s = _ended_cpu_s() - before_s
+        fleet.until(lambda: fleet.api.get(f"/api/v1/devices/{DEVICE}")["status"] == "offline", "it is offline")
+        account = _account(fleet)
+    counted_s = {use: account[f"{use}_j"] / board_of(processor()).core_w for use in USES}
+    error = abs(sum(counted_s.values()) / kernel_s - 1)
+    yield measured("account.error", error, "of the kernel's count", at_most(MAX_ERROR), f"pictures of {data.name}")
+    yield measured("account.kernel", kernel_s, "s")
+    yield from (measured(f"account.{use}", seconds, "s") for use, seconds in counted_s.items())
+    yield measured("account.pictures", account["pictures"], "pictures")
+
+
+def _classify(fleet: PhotoFleet, pictures: Path) -> int:
+    """Run `infer`, a user's program and a camera, and return the number of answers in the device's account."""
+    state = fleet.folder / DEVICE
+    files = [file for each in found_in(pictures).values() for file in each]
+    infer(pictures, "--state", state)
+    subprocess.run([sys.executable, "-c", PROGRAM, state, *files], check=True)
+    _watch(fleet, files)
+    return round(Account(state).totals().pictures)
+
+
+def _watch(fleet: PhotoFleet, files: list[Path]) -> None:
+    """Put pictures into a camera's folder until it has saved `FRAMES` answers."""
+    state = fleet.folder / DEVICE
+    folder = fleet.folder / "frames"
+    folder.mkdir()
+    account = Account(state)
+    wanted = account.totals().pictures + FRAMES
+    options = "--config", str(state / "edge.toml"), "--port", "0"
+    camera = fleet.children.start("camera", "bitfleet-edge", "camera", str(folder), *options)
+    frames = enumerate(cycle(files))
+
+    def has_answered() -> bool:
+        number, file = next(frames)
+        shutil.copy(file, folder / f"{number}{file.suffix}")
+        return account.totals().pictures >= wanted
+
+    camera.until(has_answered, "the camera has answered", TRAINING_S, every_s=1.0)
+    camera.stop()
+
+
+def _account(fleet: PhotoFleet) -> Any:
+    (account,) = fleet.api.get(f"/api/v1/accounts?device={DEVICE}")
+    return account
+
+
+def _has_trained(fleet: PhotoFleet) -> bool:
+    return any(each["kind"] == "tune" and each["state"] == "announced" for each in fleet.api.every("/api/v1/rounds"))
+
+
+def _ended_cpu_s() -> float:
+    usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return usage.ru_utime + usage.ru_stime
+
+
+def _digits(folder: Path) -> Path:
+    digits = load_digits()
+    for number, (pixels_HW, label) in enumerate(zip(digits.images[:600], digits.target, strict=False)):
+        place = folder / ("train" if number % 2 else "test") / str(label)
+        place.mkdir(parents=True, exist_ok=True)
+        Image.fromarray((15 * pixels_HW).astype("uint8")).save(place / f"{number}.png")
+    return folder
