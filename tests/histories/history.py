@@ -138,6 +138,10 @@ class Outcome:
     counts: Counter[str]
     cpu_s: float
 
+    @property
+    def has_leaves(self) -> bool:
+        return _split(self.text)[0].endswith(WITH_LEAVES)
+
 
 def _outcome(shop: Workshop, start: str, lines: Callable[[World], Iterator[str]]) -> Outcome:
     with closing(History(shop, start)) as history:

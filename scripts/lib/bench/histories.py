@@ -84,10 +84,13 @@ def _reported(outcome: Any) -> Any:
 
 
 def _figures(outcomes: Sequence[Any]) -> Iterator[Figure]:
-    with_leaves = sum("leaves" in outcome.text.partition(";")[0] for outcome in outcomes)
-    yield measured("histories.played", len(outcomes), "histories", note=f"{with_leaves} with leaves")
-    times_s = [outcome.cpu_s for outcome in outcomes]
-    yield measured("histories.time", mean(times_s), "s", note="CPU time of one", values=times_s, quartiles=True)
+    alone_s = [outcome.cpu_s for outcome in outcomes if not outcome.has_leaves]
+    with_leaves_s = [outcome.cpu_s for outcome in outcomes if outcome.has_leaves]
+    yield measured("histories.played", len(outcomes), "histories", note=f"{len(with_leaves_s)} with leaves")
+    for name, times_s in {"time": alone_s, "time-with-leaves": with_leaves_s}.items():
+        if times_s:
+            note = "CPU time of one"
+            yield measured(f"histories.{name}", mean(times_s), "s", note=note, values=times_s, quartiles=True)
     codes = Counter(outcome.code for outcome in outcomes)
     for guarantee in GUARANTEES:
         found = {code: count for code, count in codes.items() if code.startswith(f"{guarantee}.")}
