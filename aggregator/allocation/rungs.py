@@ -20,7 +20,8 @@ UNMEASURED: Final = "devices have not measured its accuracy yet"
 UNTRAINED: Final = "devices have not trained it yet, and so few bits need that"
 BEHIND: Final = "it has yet to learn the newest labels"
 SAVES_NOTHING: Final = "it would take this device as long as a rung with more bits"
-PENDING: Final = frozenset({UNMEASURED, UNTRAINED, BEHIND})
+WITHDRAWN: Final = "its trained layers were withdrawn, and are being replaced"
+PENDING: Final = frozenset({UNMEASURED, UNTRAINED, BEHIND, WITHDRAWN})
 """Objections that go away by themselves when a device needs the rung."""
 
 

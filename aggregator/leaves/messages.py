@@ -25,7 +25,7 @@ class ModelFile:
 
 @dataclass(frozen=True, slots=True)
 class Version:
-    """A committed model; the fields from `backbone` on are as in `aggregator.storage.tables.Model`."""
+    """A committed model; the fields from `backbone` to `coverage` are as in `aggregator.storage.tables.Model`."""
 
     number: int
     digest: str
@@ -39,6 +39,7 @@ class Version:
     rung: str = ""
     scores: dict[str, Any] = field(default_factory=dict)
     coverage: dict[str, int] = field(default_factory=dict)
+    is_withdrawn: bool = False
 
     @property
     def digests(self) -> list[str]:

@@ -12,7 +12,7 @@ from sqlalchemy import Select, bindparam, func, select
 from sqlalchemy.orm import Session
 
 from aggregator import devices
-from aggregator.allocation.rungs import BEHIND, UNMEASURED, UNTRAINED
+from aggregator.allocation.rungs import BEHIND, UNMEASURED, UNTRAINED, WITHDRAWN
 from aggregator.context import FleetContext, JobContext
 from aggregator.models import backbone, scores, versions
 from aggregator.models.falls import FALL_POINTS, Drop, Rating
@@ -24,7 +24,9 @@ from aggregator.storage.tables import Device, Model, Round, RoundCode
 from protocol.model.precision import Precision
 from protocol.model.rungs import needs_training
 
-_WITHDRAWN: Final = select(Round.number).where(Round.is_withdrawn, Round.kind == RoundCode.TUNE)
+WITHDRAWN_AT_ROOT: Final = 0
+"""A leaf does not know all rounds. This number in `Model.trained_in` stands for one that its root has withdrawn."""
+_WITHDRAWN_ROUNDS: Final = select(Round.number).where(Round.is_withdrawn, Round.kind == RoundCode.TUNE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,6 +37,7 @@ class Standing:
     objection: str = ""
     is_trained: bool = False
     coverage: Pictures = field(default_factory=dict)
+    is_withdrawn: bool = False
 
 
 def released(session: Session) -> dict[str, Model]:
@@ -57,11 +60,11 @@ def backbones(session: Session) -> set[str]:
 
 def withdrawn_rounds(session: Session) -> set[int]:
     """Return the training rounds whose results must not be used (`aggregator.rounds.forgetting`)."""
-    return set(session.scalars(_WITHDRAWN))
+    return set(session.scalars(_WITHDRAWN_ROUNDS))
 
 
 def is_withdrawn(session: Session, row: Model) -> bool:
-    return bool(row.trained_in) and not withdrawn_rounds(session).isdisjoint(row.trained_in)
+    return bool(row.trained_in) and not {WITHDRAWN_AT_ROOT, *withdrawn_rounds(session)}.isdisjoint(row.trained_in)
 
 
 def standings(session: JobSession, job: Job) -> dict[str, Standing]:
@@ -76,16 +79,20 @@ def standings(session: JobSession, job: Job) -> dict[str, Standing]:
     found = {}
     for rung in (TOP, *job.lower_rungs):
         name = str(rung)
-        is_trained = name in rows and bool(rows[name].trained)
+        row = rows.get(name)
+        is_trained = row is not None and bool(row.trained)
         objection = "" if rung == TOP else _objection(rung, ratings.get(name), best, is_trained=is_trained)
-        found[name] = Standing(ratings.get(name), objection, is_trained, rows[name].coverage if name in rows else {})
+        if row is None:
+            found[name] = Standing(None, objection)
+        else:
+            found[name] = Standing(ratings.get(name), objection, is_trained, row.coverage, is_withdrawn(session, row))
     return found
 
 
 def objections_for(found: Mapping[str, Standing], runs: str) -> dict[str, str]:
     """Say for each rung why a device that `runs` one may not move there. Empty if it may.
 
-    Rungs learn a label one after another, and a move in between must not undo it.
+    Rungs learn a label one after another, and a move in between must not undo it. The same goes for a reset.
     """
     top = found[str(TOP)]
     own = found.get(runs)
@@ -94,7 +101,11 @@ def objections_for(found: Mapping[str, Standing], runs: str) -> dict[str, str]:
         own = top
     for name, each in found.items():
         is_level = covers(each.coverage, own.coverage) and covers(top.coverage, each.coverage)
-        if not (each.objection or each is own or is_level):
+        if each.objection or each is own:
+            continue
+        if each.is_withdrawn and not own.is_withdrawn:
+            objections[name] = WITHDRAWN
+        elif not is_level:
             objections[name] = BEHIND
     return objections
 

@@ -52,7 +52,13 @@ def _is_level(session: Session, state: JobState) -> bool:
         row = session.get(Model, version.number)
         if row is None or row.scores != version.scores or _has_new_files(session, version):
             return False
+        if row.trained_in != _trained_in(version):
+            return False
     return True
+
+
+def _trained_in(version: Version) -> list[int]:
+    return [ladder.WITHDRAWN_AT_ROOT] if version.is_withdrawn else []
 
 
 def _has_new_files(session: Session, version: Version) -> bool:
@@ -71,6 +77,7 @@ def _copy(context: JobContext, state: JobState) -> None:
                 session.add(model_of(context, version))
             stored = session.get_one(Model, version.number)
             stored.scores = version.scores
+            stored.trained_in = _trained_in(version)
             stored.on_trial = version.number in on_trial
             stored.released = not stored.on_trial
             if is_new or _has_new_files(session, version):

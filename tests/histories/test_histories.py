@@ -22,6 +22,9 @@ REGRESSIONS = {
     "a new rung has a newcomer's pictures": "start trained; budget oak 60; transitions 5; join teak ant cat; wait 400",
     "restore does not undo forget": "start trained; forget fir; wait 70; restore main 1; wait 70",
     "forget removes trained layers": "start trained; forget fir; settle together",
+    "no device moves to withdrawn layers": (
+        "start two-rungs; label oak dog 8; wait 10; sleep oak; reset main; wait 10; budget fir none"
+    ),
     "advice works": "start two-rungs; label oak ant 1; wait 70; label oak ant 1; wait 70; forget fir; obey",
     "restore does not undo a deletion": "start two-rungs; delete oak bee all; wait 10; restore main -3; wait 70",
     "a class is renamed back": "start solved; rename main cat; wait 70; rename main cat; settle together",

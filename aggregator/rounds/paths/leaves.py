@@ -161,10 +161,10 @@ def state(context: JobContext) -> JobState:
         latest = versions.current(session)
         numbers = {latest.version, versions.exported(session) or latest.version}
         rows = session.scalars(select(Model).where(Model.version.in_(numbers)).order_by(Model.version)).all()
-        made = [_version(row, kept_of(session, row.version)) for row in rows]
+        made = [_version(session, row, kept_of(session, row.version)) for row in rows]
         given = _round(session, context, current) if current is not None else None
         lower = [row for row in ladder.released(session).values() if row.rung] if latest.backbone else []
-        rungs = [_version(row, kept_of(session, row.version)) for row in lower]
+        rungs = [_version(session, row, kept_of(session, row.version)) for row in lower]
         trials = [_trial(session, row) for row in versions.on_trial(session)]
         training = paused_training.under_way(session)
     return JobState(
@@ -180,7 +180,7 @@ def state(context: JobContext) -> JobState:
     )
 
 
-def _version(row: Model, files: list[ModelFile]) -> Version:
+def _version(session: Session, row: Model, files: list[ModelFile]) -> Version:
     return Version(
         number=row.version,
         digest=row.digest,
@@ -194,12 +194,13 @@ def _version(row: Model, files: list[ModelFile]) -> Version:
         rung=row.rung,
         scores=row.scores,
         coverage=row.coverage,
+        is_withdrawn=ladder.is_withdrawn(session, row),
     )
 
 
 def _trial(session: Session, row: Model) -> Version:
     file = backbone.features_file(session, row.backbone) if row.backbone else None
-    return _version(row, kept_of(session, file.version) if file else [])
+    return _version(session, row, kept_of(session, file.version) if file else [])
 
 
 def _round(session: Session, context: JobContext, current: Round) -> RootRound:
