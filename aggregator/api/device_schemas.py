@@ -35,6 +35,7 @@ class Standing(BaseModel):
     """The health fields that all device lists share."""
 
     offline_since: float = Field(default=0.0, description="0 while it is online, or was never connected")
+    sync_s: float = Field(default=0.0, description="how long it disconnects to sleep; 0 if it stays connected")
     back_at: float = Field(
         default=0.0, description="when it should connect again; 0 unless it sleeps and is not overdue"
     )

@@ -257,6 +257,7 @@ def _standing(session: JobSession, rows: Sequence[Device], now: float) -> dict[s
         version = newest.get((row.job, row.precision)) or newest.get((row.job, ""), 0)
         found[row.id] = {
             "offline_since": row.seen_at if row.status == Status.OFFLINE else 0.0,
+            "sync_s": row.info_or_blank.sync_s,
             "back_at": liveness.back_at(row.status, row.seen_at, row.info_or_blank.sync_s, now),
             "last_update_at": updates.get(row.id, 0.0),
             "versions_behind": max(0, version - row.report.model_version),
