@@ -1,7 +1,7 @@
 """Compares a device's energy account with the processor time that the kernel has counted for its processes.
 
 A fleet with default settings has one device. Its agent joins and learns, and a camera, `infer` and a Python program
-classify pictures. The agent is restarted once, and then runs until the fleet has trained for a round. The account is
+classify pictures. The agent is restarted once, and then runs until it has trained for 20 seconds. The account is
 read from the aggregator's API, and divided by the power of a busy core. The kernel's figure is the resource usage of
 the ended processes and their children. It includes the Python program's own start, which the account leaves out.
 """
@@ -29,6 +29,8 @@ DEVICE: Final = "meter"
 LABELLED: Final = 6
 """Pictures of each class."""
 FRAMES: Final = 20
+TRAINED_S: Final = 20.0
+"""A whole training would outweigh the other uses, which are harder to count."""
 MAX_ERROR: Final = 0.1
 USES: Final = ("overhead", "answers", "learning", "training")
 PROGRAM: Final = """
@@ -55,10 +57,10 @@ def figures(*, quick: bool, data: Path | None = None) -> Iterator[Figure]:
         agent.stop()
         agent.start()
         fleet.wait(lambda: _account(fleet)["pictures"] >= answers, "the answers are reported")
-        fleet.wait(lambda: quick or _has_trained(fleet), "a round of training has ended", TRAINING_S)
+        fleet.wait(lambda: quick or _has_trained(fleet), "the device has trained", TRAINING_S)
         agent.stop()
         kernel_s = _ended_cpu_s() - before_s
-        fleet.until(lambda: fleet.api.get(f"/api/v1/devices/{DEVICE}")["status"] == "offline", "it is offline")
+        fleet.aggregator.until(lambda: not fleet.api.is_online(DEVICE), "the device is offline", TRAINING_S)
         account = _account(fleet)
     counted_s = {use: account[f"{use}_j"] / board_of(processor()).core_w for use in USES}
     error = abs(sum(counted_s.values()) / kernel_s - 1)
@@ -104,7 +106,7 @@ def _account(fleet: PhotoFleet) -> Any:
 
 
 def _has_trained(fleet: PhotoFleet) -> bool:
-    return any(each["kind"] == "tune" and each["state"] == "announced" for each in fleet.api.every("/api/v1/rounds"))
+    return bool(_account(fleet)["training_j"] >= TRAINED_S * board_of(processor()).core_w)
 
 
 def _ended_cpu_s() -> float:
