@@ -1,12 +1,17 @@
 """`bitfleet.device()`: the installed model in a user's program."""
 
+import subprocess
+import sys
 from pathlib import Path
 
 import bitfleet
 import numpy as np
 import pytest
+from PIL import Image
+from support.commands.documents import blocks
 from support.commands.edge_support import export, slot_of
 
+from edge.config import default_state_dir
 from edge.inference.runtime import Runtime
 from edge.machine.account import Account
 
@@ -46,3 +51,14 @@ def test_without_a_model_it_says_why(tmp_path: Path) -> None:
     with pytest.raises(bitfleet.Error, match="no model in"):
         bitfleet.device(tmp_path)
     assert not any(tmp_path.iterdir())
+
+
+def test_the_manuals_example_runs_and_is_counted_at_exit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    state = default_state_dir()
+    onnx = export(0)
+    Runtime(state / "models").install(onnx, slot_of(onnx, 7))
+    Image.fromarray(PICTURE).save(tmp_path / "photo.jpg")
+    (example,) = [each.text for each in blocks("docs/python.md", "python") if not each.file]
+    assert subprocess.check_output([sys.executable, "-c", example], cwd=tmp_path, text=True).endswith(" 7\n")
+    assert Account(state).totals().pictures == 1
