@@ -337,7 +337,7 @@ def set_budget(devices: Devices, limit_j: float | str | None = None) -> Question
         "Set budget",
         "The budget of {who} is set",
         lambda values: SetBudget(action="set_budget", joules_per_day=_budget(values["joules"])),
-        Field("joules", "Budget", value, below=below),
+        Field("joules", "Battery or daily limit", value, below=below),
     )
 
 

@@ -298,7 +298,7 @@ def test_several_devices_get_a_budget_after_a_preview_and_the_log_has_it(window:
     page.keyboard.type("0")
     window.sees("No precision fits the budget of cam-gate-3, cam-gate-4")
     assert httpx.get(f"{fleet.url}/api/v1/devices/cam-gate-4", trust_env=False).json()["limit_j_per_day"] == 268
-    page.get_by_label("Joules per day").fill("777")
+    page.get_by_label("Battery or daily limit").fill("777")
     expect(window.dialog).to_contain_text("cam-gate-4: W4A8 → W8A8 (8-bit weights), accuracy 88.8% → 91.8%")
     page.keyboard.press("Enter")
     expect(page.get_by_role("cell", name="777 J/day")).to_have_count(2)

@@ -50,6 +50,7 @@ CASES = [
     ("cnn4:width=0.7,input=1x28x28,classes=10", "W3A3", "oqfl+last"),
     ("fedzip-cnn:width=0.25,input=1x14x11,classes=10", "fp32", "fp32"),
     ("fedzip-cnn:width=0.4,input=1x14x11,classes=10", "W5A8", "oqfl"),
+    ("fedzip-cnn:width=0.4,input=1x14x11,classes=10", "W7A8", "oqfl"),
 ]
 
 
