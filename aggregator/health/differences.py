@@ -12,7 +12,7 @@ from typing import Final
 
 from sqlalchemy import func, select, tuple_
 
-from aggregator import devices
+from aggregator import classes, devices
 from aggregator.context import JobContext
 from aggregator.health.problem import Kind, Problem, Severity
 from aggregator.health.wordings import subject
@@ -142,12 +142,15 @@ def _of_sums(session: JobSession, context: JobContext, row: Model) -> Iterator[D
 
 
 def _of_versions(session: JobSession, context: JobContext, in_use: Collection[Model]) -> Iterator[Difference]:
+    known = classes.known(session)
+    names = set(known.classes.values()) if known else set()
     for row in in_use:
         rung = backbone.rung_of(row)
         if ladder.is_withdrawn(session, row):
             yield Difference(Lack.LAYERS, rung, row.backbone)
         stored = collected_sums.fingerprint(session, collected_sums.usable(session, row))
-        if stored and row.sums and stored != row.sums:
+        has_other_sums = bool(stored and row.sums) and stored != row.sums
+        if has_other_sums or not names.issuperset(row.coverage):  # the fingerprint has names too, but could be wrong
             yield Difference(Lack.CLASSIFIER, rung, row.version)
     for row in versions.on_trial(session):
         if row.is_approved:
