@@ -92,10 +92,11 @@ def _other_work(fleet: Snapshot, *, is_idle: bool, trains: bool) -> Iterator[Act
         yield from _first_scores(fleet, rung)
     for rung in fleet.rungs:
         yield from _next_backbone(rung)
-    if trains:
-        yield from _training(fleet)
+    if not trains:
+        return  # no round makes way for old scores
+    yield from _training(fleet)
     if fleet.paused is not None and fleet.paused.working:
-        return  # measuring would interrupt them after every label
+        return  # measuring would interrupt the devices after every label
     for rung in fleet.rungs:
         if is_idle and rung.released is not None and rung.released.score.pictures:
             yield from _measure(rung, rung.released)

@@ -30,6 +30,7 @@ def test_old_scores_do_not_keep_a_paused_round_from_merging():
 def test_old_scores_are_not_renewed_while_devices_train():
     fleet = replace(with_released(can_measure=True), paused=PausedRound("int8", 4, working=1))
     assert next_action(fleet).action is None
+    assert next_action(replace(fleet, paused=None), trains=False).action is None
 
 
 def with_top(**changes):
