@@ -52,9 +52,10 @@ def _budget(session: JobSession, problem: Problem) -> float | None:
     (device,) = problem.devices
     if problem.action == "set_training_budget":
         return training_budget.set_by_operator(session, device)
+    if problem.action != "set_budget":
+        return None
     row = session.get_one(Device, device)
-    is_joules = problem.action == "set_budget" and not allowance.budget_of(row).includes_idle
-    return row.budget_j_per_day if is_joules else None
+    return None if allowance.budget_of(row).includes_idle else row.budget_j_per_day
 
 
 def show_well(headline: Headline) -> None:
