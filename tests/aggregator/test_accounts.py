@@ -41,6 +41,7 @@ def overspending(fleet: Fleet) -> list[str]:
 
 
 def test_nothing_counts_twice_after_a_repeat_a_power_cut_or_an_older_agent(fleet: Fleet) -> None:
+    """BF-200"""
     (a,) = fleet.connected("a")
     for hours in (1, 2, 2, 1.5, 2.5, 0, 3.5):  # it falls back to 1.5, and 0 is an agent without an account
         report(a, AN_HOUR * hours, HOUR_S)

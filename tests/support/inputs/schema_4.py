@@ -9,7 +9,16 @@ from aggregator.storage.backup import tarfile
 STORED = Path(__file__).parents[2] / "golden" / "compatibility" / "fafb807" / "stored.tar.xz"
 DATABASE = "aggregator/bitfleet.db"
 DEVICES = ["pi-1", "pi-2"]
-LATER_TABLES = ("history", "history_days", "token_uses", "mask_sums", "leaf_sums", "quantized_backbones", "device_sums")
+LATER_TABLES = (
+    "history",
+    "history_days",
+    "token_uses",
+    "mask_sums",
+    "leaf_sums",
+    "quantized_backbones",
+    "device_sums",
+    "pruned_updates",
+)
 LATER_COLUMNS = (
     "devices.display_name",
     "rounds.votes",
@@ -42,6 +51,7 @@ LATER_COLUMNS = (
     "rounds.is_withdrawn",
     "tasks.offered_at",
     "devices.train_retry_at",
+    "devices.budget",
 )
 LATER_INDEXES = (
     "updates_device_received_at",
