@@ -112,6 +112,8 @@ def _details(detail: Mapping[str, Any]) -> Iterator[str]:
 def _budget(joules: float | str | None) -> str:
     if joules is None:
         return "the device's own limit"
+    if isinstance(joules, str) and "Wh" in joules:
+        return joules
     return "no limit" if float(joules) >= MAINS_J_PER_DAY else f"{float(joules):g} J/day"
 
 

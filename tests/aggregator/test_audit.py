@@ -81,6 +81,7 @@ def test_rollouts_are_described_in_words_also_in_old_entries(http: httpx.Client,
     new, old, stopped = http.get("/api/v1/audit").json()
     assert "stages 20%, 100%" in actions.details(new["detail"])
     assert actions.details(old["detail"]) == "stages 20%, 100%; each stage lasts 10 min"
+    assert actions.details({"joules": "88 Wh for 30 days"}) == "88 Wh for 30 days"
     assert (stopped["outcome"], stopped["detail"]) == ("done", {"reason": "1 of 6 devices failed"})
     assert http.get("/api/v1/audit?only=rejected").json() == []
 
