@@ -86,6 +86,7 @@ static void say_birth(struct device *device) {
         [BIRTH_PACKET_BYTES] = {.integer = MAX_MAP_BYTES + 1024},
         [BIRTH_TRAINS_CLASSIFIER] = {.integer = true},
         [BIRTH_CLASS_SOURCE] = {.bytes = span_of("numbers")},
+        [BIRTH_BUDGET_SHARE] = {.number = 1},
     };
     board_publish(topic, seal(device, BIRTH, values, own_topic(device, "birth", topic)), true);
 }

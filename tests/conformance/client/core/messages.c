@@ -92,6 +92,8 @@ static const struct field BIRTH_FIELDS[] = {
     [BIRTH_BACKEND] = {TEXT_TO(32), LATER},
     [BIRTH_BUDGET] = {TEXT_TO(64), LATER},
     [BIRTH_OFFERED_BUDGET] = {TEXT_TO(64), LATER},
+    [BIRTH_SYNC_S] = {SECONDS, LATER},
+    [BIRTH_BUDGET_SHARE] = {NUMBER_TO(1), LATER, .preset_number = 1},
     {0},
 };
 static const struct field SPENDING_FIELDS[] = {
@@ -289,6 +291,7 @@ bool message_read(struct span *rest, const struct field *fields, struct value va
     for (int64_t i = 1; i <= last; i++) {
         if (!found[i].at && !fields[i].optional) return false;
         if (!found[i].at && fields[i].preset) values[i].bytes = span_of(fields[i].preset);
+        if (!found[i].at) values[i].number = fields[i].preset_number;
         if (found[i].at && !read_value(&found[i], &fields[i], &values[i])) return false;
     }
     return true;
@@ -301,7 +304,7 @@ bool message_write(struct writer *writer, const struct field *fields, const stru
     for (uint32_t i = 1; i <= last; i++) {
         if (!fits(&fields[i], &values[i])) return false;
         write_integer(writer, i);
-        if (fields[i].kind == MAP && !values[i].bytes.size) write_map(writer, 0);
+        if (fields[i].kind == MAP && fields[i].of && !values[i].bytes.size) write_map(writer, 0);
         switch (fields[i].kind) {
             case FLAG: write_flag(writer, values[i].integer); break;
             case INTEGER: write_integer(writer, values[i].integer); break;

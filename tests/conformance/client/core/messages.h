@@ -2,7 +2,7 @@
 #pragma once
 #include "msgpack.h"
 
-enum { KEYS = 41 }; /* one more than the largest key */
+enum { KEYS = 45 }; /* one more than the largest key */
 
 /* A field's value. A list holds its packed items, with their number in `integer`. An enumeration holds its word, with
  * that word's index in `integer`. */
@@ -14,12 +14,13 @@ struct value {
 
 struct field {
     enum kind kind;           /* NIL after the last field */
-    bool optional;            /* if missing, it is 0, empty, or `preset` */
+    bool optional;            /* if missing, it is 0, empty, or a preset */
     int64_t least, most;      /* an integer's range; otherwise `most` limits the length */
     double top;               /* a number's maximum; its minimum is 0 */
     const char *const *words; /* the words of an enumeration */
     const struct field *of;   /* a list's item, or a map's fields; if NULL, a map stays packed */
     const char *preset;
+    double preset_number;
 };
 
 enum type {
@@ -86,7 +87,9 @@ enum {
     BIRTH_BACKENDS,
     BIRTH_BACKEND,
     BIRTH_BUDGET,
-    BIRTH_OFFERED_BUDGET
+    BIRTH_OFFERED_BUDGET,
+    BIRTH_SYNC_S,
+    BIRTH_BUDGET_SHARE
 };
 enum { SERVER_STATE_ONLINE = 1, SERVER_STATE_FLEET, SERVER_STATE_TELEMETRY_S };
 enum {
