@@ -561,7 +561,7 @@ def test_a_task_from_before_a_restart_is_dropped_when_its_round_is_over(
 def test_offers_it_cannot_do_are_declined_with_their_reasons(device: Device, aggregator: ScriptedAggregator) -> None:
     wrong: dict[str, tuple[dict[str, object], DeclineReason]] = {
         "architecture": ({"architecture": "vgg:width=1"}, DeclineReason.UNSUPPORTED),
-        "precision": ({"precision": "W7A8"}, DeclineReason.UNSUPPORTED),
+        "precision": ({"precision": "W8A4"}, DeclineReason.UNSUPPORTED),
         "recipe": ({"recipe": "zip"}, DeclineReason.UNSUPPORTED),
         "no-base": ({"base": bytes(32)}, DeclineReason.DOWNLOAD_FAILED),
         "base-size": ({"base_bytes": 1 << 30}, DeclineReason.DOWNLOAD_FAILED),

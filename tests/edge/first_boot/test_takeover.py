@@ -198,5 +198,5 @@ def test_a_boot_file_survives_a_round_trip() -> None:
         "https://a:1", "bf1.x.y", "pi-1", {"classes": ["cat", 'a "dog"'], "threads": 2, "data": "/grüße\x7f\n"}
     )
     assert BootFile.parse(file.dump()) == file
-    with pytest.raises(ConfigError, match="budget"):
-        BootFile("https://a:1", "x", settings={"budget": 5})
+    with pytest.raises(ConfigError, match="speed"):
+        BootFile("https://a:1", "x", settings={"speed": 5})
