@@ -82,6 +82,7 @@ INSTEAD: dict[str, Callable[[Reader], str]] = {
     "TOKEN": lambda reader: reader.token,
     "--lan": lambda _: "--tls on",  # also uses TLS, but stays on loopback
     "camera --host 0.0.0.0": lambda _: "camera --port 0 ~/photos",  # a folder, on loopback
+    "camera --once": lambda _: "camera ~/photos/cat --once",
     "width=0.25,": lambda _: "width=0.0625,",  # trains in a second
     "--architecture resnet18-small": lambda _: "--architecture resnet18:width=0.0625,stem=3x3,input=3x32x32,classes=10",
     "mqtt://127.0.0.1:1884": lambda reader: reader.broker(),

@@ -76,7 +76,7 @@ class Reader:
         if _of_program(command).startswith(ASKING) and not _of_program(command).startswith(ALONE):
             self.address()
         kind = next((kind for kind in LONG_RUNNING if _of_program(command).startswith(kind)), "")
-        if kind:
+        if kind and "--once" not in command:
             self._start(kind, command)
             return
         done = subprocess.run(
