@@ -149,6 +149,7 @@ class Link:
         self._version, self._in_flight = V5, IN_FLIGHT
         self._session = 0
         self._sequence, self._stamping = itertools.count(1), threading.Lock()
+        self._announcing = threading.Lock()
         self._connection: Connection | None = None
         self._closing = threading.Event()
         self._thread = threading.Thread(target=self._keep_connected, name="link", daemon=True)
@@ -232,8 +233,9 @@ class Link:
 
     def announce(self) -> None:
         """Resend birth and state after the device has changed. Every new connection also sends them."""
-        self.send(self._topics.device(self._device, "birth"), self._birth(self._session), retain=True)
-        self._send_state(self._status())
+        with self._announcing:  # otherwise a birth that was described first could be sent last
+            self.send(self._topics.device(self._device, "birth"), self._birth(self._session), retain=True)
+            self._send_state(self._status())
 
     def listen(self, precision: str) -> None:
         """Subscribe to the broadcasts of one precision, or none. The subscription survives reconnects."""

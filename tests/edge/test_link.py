@@ -6,7 +6,7 @@ import subprocess
 import threading
 import time
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from queue import Empty, SimpleQueue
 
@@ -51,6 +51,7 @@ class Line:
     ups: SimpleQueue[float] = field(default_factory=SimpleQueue)
     heard: SimpleQueue[Message] = field(default_factory=SimpleQueue)
     is_copied: Callable[[], bool] = lambda: False
+    describe: Callable[[int], Birth] = birth
 
     def open(self) -> Link:
         return Link(
@@ -60,7 +61,7 @@ class Line:
             DEVICE_KEY,
             SERVER_KEY.public,
             self.journal,
-            birth=birth,
+            birth=self.describe,
             status=lambda: Status.ONLINE,
             on_up=lambda: self.ups.put(time.monotonic()),
             on_message=self.heard.put,
@@ -109,6 +110,28 @@ class LinkContract:
                 assert states(peer) == [(Status.ONLINE, line.journal.record.session)]
             session = line.journal.record.session
             eventually(lambda: states(peer)[-1] == (Status.OFFLINE, session), "the goodbye")
+
+    def test_a_change_during_the_first_birth_is_sent_after_it(self, line: Line) -> None:
+        topic = TOPICS.device(DEVICE, "birth")
+        is_describing = threading.Event()
+        is_announced = threading.Event()
+
+        def describe(session: int) -> Birth:
+            if is_describing.is_set():
+                return replace(birth(session), camera="new")
+            is_describing.set()
+            is_announced.wait(0.5)  # the other birth would overtake this one, if it could
+            return birth(session)
+
+        line.describe = describe
+        with MqttClient(line.url, "peer") as peer:
+            peer.subscribe(topic)
+            with line.open() as link:
+                assert is_describing.wait(60)
+                link.announce()
+                is_announced.set()
+                eventually(lambda: len(peer.on(topic)) == 2, "both births")
+        assert [message_in(data, topic).camera for data in peer.on(topic)] == ["", "new"]
 
     def test_state_and_birth_are_retained(self, line: Line) -> None:
         with line.open():
