@@ -28,7 +28,7 @@ def _children_cpu_s(pid: str) -> float:
     with suppress(OSError):
         for thread in Path(f"/proc/{pid}/task").iterdir():
             with suppress(OSError):
-                total_s += sum(map(_tree_cpu_s, (thread / "children").read_text().split()))
+                total_s += sum(map(_tree_cpu_s, (thread / "children").read_text(encoding="ascii").split()))
     return total_s
 
 

@@ -37,8 +37,8 @@ def _set_clock(clock: Path, seconds: int) -> None:
     if not file.exists():
         raise AlarmError("this board has no real-time clock with an alarm: set sleep_command")
     try:
-        file.write_text("0")
-        file.write_text(f"+{seconds}")
+        file.write_text("0", encoding="ascii")
+        file.write_text(f"+{seconds}", encoding="ascii")
         rings_at = read_text(file)
     except OSError as error:
         raise AlarmError(f"{file}: {error.strerror}") from error
