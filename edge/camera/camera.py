@@ -60,7 +60,8 @@ class Camera:
         self._in_use_until_s = float("-inf")
         self.saves_energy = False
         self.device, self.learner, self.choices, config = device, learner, choices, choices.config
-        self.pace, self.brokers = Pace(), Brokers(folder, device, fleet, sleep_s)
+        self.pace = Pace()
+        self.brokers = Brokers(folder, device, fleet, sleep_s)
         self.visits = Visits(folder / "history", config.history_days, config.keep_bytes, learner.library.has_space)
         self._actions = [Action(rule, device) for rule in config.when]
         self._requests: SimpleQueue[tuple[Callable[[], Any], Future[Any]]] = SimpleQueue()

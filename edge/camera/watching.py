@@ -40,7 +40,8 @@ class Watched:
 
     def __init__(self, region: Region, learner: Learner, pace: Pace, *, is_continuous: bool) -> None:
         self.region, self._learner, self._pace, self._is_continuous = region, learner, pace, is_continuous
-        self._changes, self.keeper = Changes(), Keeper(learner, region.question)
+        self._changes = Changes()
+        self.keeper = Keeper(learner, region.question)
         self._zoom, self.focus = Zoom(), ALL
         self._smoother = Smoother(WINDOW if is_continuous else 1)
         self._picture: Image.Image | None = None

@@ -18,11 +18,10 @@ import zlib
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
-from functools import cache
 from pathlib import Path
 from typing import Final, Self
 
-from edge.machine.board import clock_is_unset, processor, read_optional
+from edge.machine.board import boot_id, clock_is_unset, processor
 from edge.storage.files import CAMERA_FOLDER, PAGE_BYTES, sync_folder
 from protocol.costs.boards import idle_watts
 from protocol.costs.energy import MJ_PER_J
@@ -57,12 +56,7 @@ class Moment:
 
     @classmethod
     def now(cls) -> Self:
-        return cls(_boot_id(), time.clock_gettime(_SINCE_BOOT), time.monotonic(), time.time())
-
-
-@cache
-def _boot_id() -> str:
-    return read_optional(Path("/proc/sys/kernel/random/boot_id"))
+        return cls(boot_id(), time.clock_gettime(_SINCE_BOOT), time.monotonic(), time.time())
 
 
 def _passed(before: Moment, now: Moment) -> tuple[float, float]:
@@ -104,7 +98,8 @@ class _Book:
         metered_s = max(0.0, self.metered_until_s - began_s) if now.boot == self.at.boot else 0.0
         unmetered_s = max(0.0, awake_s - metered_s)
         waited = Spending(seconds=passed_s, idle_mj=unmetered_s * idle_w * MJ_PER_J)
-        first, last = _hour(ended_s - DAY_S), _hour(ended_s)
+        first = _hour(ended_s - DAY_S)
+        last = _hour(ended_s)
         hours = {hour: self.hours.get(hour, NOTHING) for hour in range(max(0, first), last + 1)}
         for hour in hours:
             overlap_s = min(ended_s, (hour + 1) * HOUR_S) - max(began_s, hour * HOUR_S)
