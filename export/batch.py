@@ -10,7 +10,6 @@ from dataclasses import dataclass, field
 from functools import cache as once
 from hashlib import sha256
 from importlib import import_module
-from pathlib import Path
 from typing import Any, Final
 
 import numpy as np
@@ -20,6 +19,7 @@ import export
 import protocol
 from export.arithmetic import UInt8
 from export.cache import Cache
+from export.cache_folder import source_digest
 from export.check import Export, export_model
 from export.errors import ExportError
 from export.version import installed_version
@@ -88,13 +88,8 @@ class ExportJob:
 @once
 def maker() -> str:
     """Identify the exporter by its versions and a digest of its source, which changes more often than the version."""
-    code = sha256()
-    for package in (export, protocol):
-        folder = Path(package.__path__[0])
-        for path in sorted(folder.rglob("*.py")):
-            code.update(str(path.relative_to(folder)).encode() + sha256(path.read_bytes()).digest())
     libraries = [f"{name} {import_module(name).__version__}" for name in _LIBRARIES]
-    return ", ".join([f"bitfleet {installed_version()} {code.hexdigest()}", *libraries])
+    return ", ".join([f"bitfleet {installed_version()} {source_digest(export, protocol)}", *libraries])
 
 
 def export_all(

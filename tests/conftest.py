@@ -28,6 +28,8 @@ def _new_home() -> str:
 
 
 os.environ["HOME"] = _new_home()  # before any module copies the environment
+if "PYTEST_XDIST_WORKER" not in os.environ:  # workers inherit it, so each network is quantized once in a run
+    os.environ["BITFLEET_CACHE"] = str(Path.home() / "shared-cache")
 os.environ["ORT_DISABLE_TELEMETRY"] = "1"  # for tests that import onnxruntime before our packages do
 signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background job ignores it, and its children would
 CI = os.environ.get("CI") == "true"

@@ -4,12 +4,13 @@ from pathlib import Path
 from typing import Final
 
 from aggregator.merge.global_model import GlobalModel, profile_specs, shared_specs
+from aggregator.pretrained import cache
 from aggregator.storage.blobs import BlobReader
 from export.calibration import synthetic
 from export.calibration.calibrate import calibrated, stepped
 from export.weights import Weights
 from protocol.cli.heap import keep_small
-from protocol.model.precision import FP32
+from protocol.model.precision import FP32, Precision
 from protocol.model.rungs import network_of, parse_rung, precision_of
 
 STEP_PICTURES: Final = 8
@@ -24,7 +25,12 @@ def quantize(task: tuple[Path, str, str]) -> bytes:
         ExportError: the network cannot be calibrated at this precision.
     """
     folder, digest, name = task
-    model, rung = GlobalModel.from_bytes(BlobReader(folder).get(digest)), parse_rung(name)
+    blobs = BlobReader(folder)
+    key = cache.key_of("quantized", digest, name, str(synthetic.ENOUGH))
+    return cache.cached(key, lambda: _quantized(GlobalModel.from_bytes(blobs.get(digest)), parse_rung(name)))
+
+
+def _quantized(model: GlobalModel, rung: Precision) -> bytes:
     network, precision = network_of(rung, model.network), precision_of(rung)
     weights = Weights(network, (FP32,), model.tensors(FP32))
     if min(precision.weight_bits, precision.activation_bits) == 8:

@@ -11,6 +11,8 @@ from typing import Final
 
 import numpy as np
 
+from aggregator.pretrained import cache
+from export.blas import one_thread
 from export.calibration import synthetic
 from export.reference import FloatNetwork
 from export.weights import Weights
@@ -26,6 +28,8 @@ REACH: Final = 3.0
 """The features' range covers this many standard deviations of the first axis, on either side of its mean."""
 SOURCES: Final = frozenset({resnet18.name, resnet18_8.name})
 """The families that can be converted."""
+_WEIGHT: Final = f"{LAYOUT}.{Role.WEIGHT}"
+_BIAS: Final = f"{LAYOUT}.{Role.BIAS}"
 
 
 def has_layout(network: Architecture) -> bool:
@@ -51,7 +55,18 @@ def with_layout(weights: Weights) -> Weights:
         spec.name: np.zeros(spec.shape, np.float32) if spec.owner in new else old[spec.name]
         for spec in network.tensors(FP32)
     }
-    return Weights(network, (FP32,), tensors | _projection(network, tensors))
+    return Weights(network, (FP32,), tensors | _cached_projection(network, tensors))
+
+
+def _cached_projection(network: Architecture, tensors: Tensors) -> Tensors:
+    def compute() -> bytes:
+        with one_thread():
+            return b"".join(values.tobytes() for values in _projection(network, tensors).values())
+
+    key = cache.key_of("layout", network.spec, *(np.ascontiguousarray(values).data for values in tensors.values()))
+    values = np.frombuffer(cache.cached(key, compute), np.float32).copy()
+    weight = tensors[_WEIGHT]
+    return {_WEIGHT: values[: weight.size].reshape(weight.shape), _BIAS: values[weight.size :]}
 
 
 def _projection(network: Architecture, tensors: Tensors) -> Tensors:
@@ -67,6 +82,6 @@ def _projection(network: Architecture, tensors: Tensors) -> Tensors:
     gain = largest_root / (2 * REACH * np.sqrt(max(variances_C[-1], 1e-12)))
     weight_AC = gain * axes_CC[:, ::-1].T[: network.by_name[LAYOUT].out_shape[0]]
     return {
-        f"{LAYOUT}.{Role.WEIGHT}": weight_AC[:, :, None, None].astype(np.float32),
-        f"{LAYOUT}.{Role.BIAS}": (largest_root / 2 - weight_AC @ cells_SC.mean(axis=0)).astype(np.float32),
+        _WEIGHT: weight_AC[:, :, None, None].astype(np.float32),
+        _BIAS: (largest_root / 2 - weight_AC @ cells_SC.mean(axis=0)).astype(np.float32),
     }

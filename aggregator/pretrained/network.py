@@ -15,8 +15,9 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from hashlib import file_digest
+from http import HTTPStatus
 from pathlib import Path
-from typing import Any, Final, Self
+from typing import Any, Final, Literal, Self
 
 import numpy as np
 
@@ -38,7 +39,7 @@ _NOT_PUBLIC: Final = frozenset({401, 403, 404})
 
 
 class Unreachable(StartError):
-    """The hub does not respond, and the file is not cached."""
+    """The hub does not deliver a file, which is not cached either."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,50 +73,63 @@ class Repository:
             sha256: the expected digest. If it is empty, the hub is queried even for cached files.
 
         Raises:
-            Unreachable: the file is not cached and the hub does not respond.
-            StartError: the file does not exist, cannot be stored, or is damaged.
+            Unreachable: the file is not cached and the hub does not deliver it.
+            StartError: the file cannot be stored, or is damaged.
         """
         client = _client()
         cached = client.try_to_load_from_cache(self.name, file, revision=self.revision)
         path = Path(cached) if isinstance(cached, str) else None
         if path is None or not sha256:
             try:
-                metadata = self._metadata(file)
+                metadata, token = self._metadata(file)
             except Unreachable:
                 if path is None:
                     raise
             else:
-                path, sha256 = self._download(file, metadata.commit_hash), sha256 or metadata.etag or ""
+                path = self._download(file, metadata.commit_hash, token=token)
+                sha256 = sha256 or metadata.etag or ""
         if _SHA256.fullmatch(sha256) and _digest(path) != sha256:
             raise StartError(f"{path.resolve()} is damaged, or not {file} of {self.name}: delete it and start again")
         return path
 
-    def _metadata(self, file: str) -> Any:
-        """Fetch a file's metadata: its latest commit and, for large files, its SHA-256."""
+    def _metadata(self, file: str, *, token: Literal[False] | None = None) -> tuple[Any, Literal[False] | None]:
+        """Fetch a file's latest commit and, for large files, its SHA-256. Also return the `token` that worked.
+
+        None stands for the user's token. An expired one is rejected even for public files, so False is tried next.
+        """
         client = _client()
         url = client.hf_hub_url(self.name, file, revision=self.revision)
         try:
-            return client.get_hf_file_metadata(url)
+            return client.get_hf_file_metadata(url, token=token), token
         except Exception as error:  # from httpx or httpx2, depending on the client's version
             if isinstance(error, OSError) and error.filename:
                 raise _unusable_cache(error) from error
             status = getattr(getattr(error, "response", None), "status_code", 0)
+            if status == HTTPStatus.UNAUTHORIZED and token is None and client.get_token():
+                return self._metadata(file, token=False)
             if status in _NOT_PUBLIC:
-                raise StartError(
-                    f"{url} does not exist or is not public, and there is no folder {self.name}"
-                ) from error
+                rejected = ", and the hub rejected your token" if token is False else ""
+                raise Unreachable(f"{url} {self._denial(status)}{rejected}") from error
             reason = f"status {status}" if status else str(error).partition("\n")[0]
             raise Unreachable(f"{url} cannot be reached ({reason})") from error
 
-    def _download(self, file: str, commit: str) -> Path:
+    def _denial(self, status: int) -> str:
+        if self == DEFAULT:
+            return f"is blocked (status {status}), perhaps by a web filter or proxy"
+        return f"does not exist or is not public, and there is no folder {self.name}"
+
+    def _download(self, file: str, commit: str, *, token: Literal[False] | None) -> Path:
         client = _client()
         try:
             with warnings.catch_warnings(action="ignore"):  # low disk space is reported as an error below
-                return Path(client.hf_hub_download(self.name, file, revision=commit))
+                return Path(client.hf_hub_download(self.name, file, revision=commit, token=token))
         except Exception as error:
             if isinstance(error, OSError) and error.errno:
                 raise _unusable_cache(error) from error
-            raise StartError(f"the download of {file} from {self.page} was interrupted: start again") from error
+            raise Unreachable(
+                f"the download of {file} from {self.page} was interrupted: start again. If that fails too, a firewall"
+                " may block the hub's storage servers"
+            ) from error
 
 
 def _client() -> Any:

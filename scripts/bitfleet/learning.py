@@ -2,7 +2,6 @@
 
 import logging
 import shutil
-import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import replace
@@ -11,35 +10,25 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Final
 
-import numpy as np
-
 from aggregator import config
-from aggregator.context import JobContext
 from aggregator.errors import DISK_FULL, storage_failure
-from aggregator.merge.global_model import GlobalModel
-from aggregator.models import backbone, quantizing, versions
+from aggregator.models import backbone, versions
 from aggregator.models.evaluation import Evaluation
-from aggregator.settings.job import TOP
 from bitfleet.errors import Error, as_error
 from bitfleet.local.in_process import Aggregator
 from bitfleet.local.lone_device import LoneDevice
+from bitfleet.local.rung_costs import measured
 from bitfleet.local.stand_in import BIRTH
 from bitfleet.model import Accuracy, Measurement, Model, Rung, StrPath
 from edge.daemon.birth import abilities
 from edge.daemon.pictures import TRY_S
 from edge.data.load import open_source
-from edge.measure.pictures import pictures_or_noise
 from edge.training.process import NO_TRAINER, can_train
 from export.blas import one_thread
-from export.passes import to_onnx
-from export.writer import attach_metadata
 from protocol.classifier.accuracy import NOT_KNOWN
 from protocol.classifier.class_names import listed, sendable
 from protocol.costs.budget import MAINS_J_PER_DAY
 from protocol.costs.energy import MJ_PER_J
-from protocol.model.initial import derive_profile
-from protocol.model.precision import FP32, Precision
-from protocol.model.rungs import network_of, precision_of
 from protocol.wire.messages import Birth, ClassSource, Cost, EnergySource, Offer
 from protocol.wire.tasks import TaskKind, kind_of
 
@@ -48,7 +37,6 @@ OnProgress = Callable[[str, float | None], object]
 DOING: Final = {TaskKind.SUM: "reading the pictures", TaskKind.SCORE: "testing", TaskKind.TUNE: "training"}
 FULL_BYTES: Final = 1 << 20
 """A disk with less free space than this is the likely cause of an error."""
-FITTED_INPUTS: Final = 4
 
 log = logging.getLogger("bitfleet")
 
@@ -89,7 +77,7 @@ def learn(
         birth = replace(birth, inferences_per_day=inferences)
         steps.begin("loading the pretrained network")
         with closing(Aggregator(_settings(folder, start, train=train))) as fleet:
-            rungs = _measured(fleet.context, _sample(data, fleet.context, folder), len(birth.classes), steps)
+            rungs = measured(fleet.context, data, len(birth.classes), steps.begin, refresh=bool(budget or max_ms))
             _require_a_fit(list(rungs.values()), birth)
             birth = replace(birth, costs=tuple(_cost(name, rung.cost) for name, rung in rungs.items()))
             device = LoneDevice(fleet, data, folder, birth, steps.on_event)
@@ -170,61 +158,6 @@ def _settings(folder: Path, start: StrPath | None = None, *, train: bool = False
     job = {"gather_s": 0.0, "training_share": float(train), "classifier": "solved"}
     given = {"state_dir": folder, "start": start and Path(start).expanduser(), "job": job}
     return config.load(environment={}, overrides=given)
-
-
-def _sample(data: Path, context: JobContext, folder: Path) -> Path:
-    """Save a few pictures, so that a large source is not searched again for each rung."""
-    path = folder / "sample.npz"
-    pictures_NCHW = pictures_or_noise(context.job.network.input_shape, data)
-    np.savez(path, pictures=pictures_NCHW, labels=np.zeros(len(pictures_NCHW), np.int64))
-    return path
-
-
-def _measured(context: JobContext, pictures: Path, classes: int, steps: _Steps) -> dict[str, Rung]:
-    """Measure every rung with the network's weights and the user's pictures, because the kernels skip zeros."""
-    job = context.job
-    if classes > job.network.classes:
-        raise Error(f"{classes:,} classes: expected at most {job.network.classes:,}")
-    steps.begin("quantizing the network")
-    pretrained = _at_top(context)
-    layer_KJ = np.ones((classes, backbone.classifier_of(pretrained).shape[1]), np.float32)
-    model = backbone.with_classifier(pretrained, np.arange(classes), layer_KJ, classes)
-    found = {}
-    for rung in (TOP, *job.lower_rungs):
-        steps.begin(f"measuring {rung}")
-        onnx = _roughly_quantized(model, rung)
-        timed = Model(onnx)
-        found[str(rung)] = Rung(timed.precision, timed.pixels, len(onnx), timed.measure(pictures=pictures))
-        if note := found[str(rung)].cost.note:
-            log.warning("the energy of %s is %s", rung, note)
-    return found
-
-
-def _at_top(context: JobContext) -> GlobalModel:
-    """Quantize the network for the top rung, which the fleet would do next anyway. Raises Error."""
-    with context.store.reading() as session:
-        origin = backbone.origin(session)
-    quantizing.request(context, origin.backbone, origin.digest, str(TOP))
-    while quantizing.is_running(context):
-        time.sleep(0.05)
-        quantizing.collect(context)
-    if quantizing.has_failed(context, str(TOP)):
-        raise Error(quantizing.progress(context, str(TOP)))
-    with context.store.reading() as session:
-        return context.models.read(backbone.integers_of(session, origin))
-
-
-def _roughly_quantized(model: GlobalModel, rung: Precision) -> bytes:
-    """Return a file that is as fast as the rung's. Calibrating it would take half a minute, and only adds accuracy."""
-    network = network_of(rung, model.network)
-    precision = precision_of(rung)
-    tensors = model.tensors(TOP)
-    if precision != TOP:
-        floats = {spec.name: tensors[spec.name] for spec in network.tensors(FP32)}
-        few = {name: values[:, :FITTED_INPUTS] if values.ndim > 1 else values for name, values in floats.items()}
-        tensors |= derive_profile(network, precision, few, floats)
-    onnx = to_onnx(network, precision, {spec.name: tensors[spec.name] for spec in network.tensors(precision)})
-    return attach_metadata(onnx, {"architecture": network.spec, "precision": str(precision)})
 
 
 def _cost(rung: str, measured: Measurement) -> Cost:

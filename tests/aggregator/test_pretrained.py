@@ -189,6 +189,8 @@ def hub(folder: Path, tmp_path: Path) -> Iterator[Hub]:
             path = tmp_path / owner / name / file
             content = path.read_bytes() if path.is_file() else b""
             status, sent = made.answer(content) if path.is_file() else (404, b"")
+            if "Authorization" in self.headers:
+                status = 401
             made.heard.append(f"{self.command} {file}")
             self.send_response(status)
             self.send_header("X-Repo-Commit", "a" * 40)
@@ -229,8 +231,9 @@ def refusal(tmp_path: Path, hub: Hub, start: str = "") -> str:
 
 
 def test_a_network_is_downloaded_once_and_a_started_fleet_contacts_no_hub(hub: Hub, tmp_path: Path) -> None:
+    expired = {"HF_TOKEN": "hf_expired"}  # the hub rejects it, but the network is public
     for start, downloads in ((f'start = "{NAME}"', 1), (f'start = "{NAME}"', 0), ("", 0)):
-        child = Child("aggregator", serve(tmp_path, start), tmp_path / "log", hub.variables)
+        child = Child("aggregator", serve(tmp_path, start), tmp_path / "log", {**hub.variables, **expired})
         child.start()
         assert AggregatorApi.awaited(tmp_path / "state", child).get("/api/v1/status")["model_version"] == 0
         child.stop()
@@ -244,7 +247,7 @@ def test_a_network_is_downloaded_once_and_a_started_fleet_contacts_no_hub(hub: H
 @pytest.mark.parametrize(
     ("start", "answer", "message"),
     [
-        (NAME, lambda content: (200, content[: 1 << 14]), "download of model.safetensors .* was interrupted: start"),
+        (NAME, lambda content: (200, content[: 1 << 14]), "download of model.safetensors .* was interrupted: .*copy"),
         (NAME, lambda content: (200, content.replace(b"\0", b"\1")), "is damaged, .*: delete it and start again"),
         (NAME, lambda _: (503, b""), r"cannot be reached \(status 503\): .*copy them into a folder here"),
         ("some/other", lambda _: (200, b""), "not exist or is not public, and there is no folder some/other"),
@@ -258,12 +261,12 @@ def test_a_failed_download_is_explained_in_one_sentence(
     assert re.search(message, refusal(tmp_path, hub, f'start = "{start}"'))
 
 
-def test_without_internet_one_file_can_be_copied_to_the_reported_place(hub: Hub, tmp_path: Path) -> None:
+def test_behind_a_web_filter_one_file_can_be_copied_to_the_reported_place(hub: Hub, tmp_path: Path) -> None:
     (tmp_path / "timm").mkdir()
     (tmp_path / NAME).rename(tmp_path / USUAL)
-    hub.answer = lambda _: (503, b"")
+    hub.answer = lambda _: (403, b"")
     line = refusal(tmp_path, hub)
-    named = re.search(r"/model.safetensors cannot be reached .*copy it to (\S+), and start again", line)
+    named = re.search(r"/model.safetensors is blocked .*copy it to (\S+), and start again", line)
     assert named, line
     shutil.copy(tmp_path / USUAL / "model.safetensors", named[1])
     hub.heard.clear()

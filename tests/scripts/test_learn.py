@@ -9,7 +9,8 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from threading import Thread
 
@@ -19,6 +20,8 @@ import numpy as np
 import psutil
 import pytest
 from bitfleet import learning
+from bitfleet.local import rung_costs
+from bitfleet.local.in_process import Aggregator
 from bitfleet.local.photo_fleet import link
 from PIL import Image
 from playwright.sync_api import expect
@@ -47,7 +50,7 @@ def model(home: Path) -> bitfleet.Model:
 
 def environment(folder: Path) -> dict[str, str]:
     kept = {name: value for name, value in os.environ.items() if not name.startswith(("BITFLEET", "JOURNAL", "XDG"))}
-    return kept | {"HOME": str(folder), "BROWSER": "true"}
+    return kept | {"HOME": str(folder), "BROWSER": "true", "BITFLEET_CACHE": os.environ["BITFLEET_CACHE"]}
 
 
 def typed(folder: Path, *words: object, code: int = 0, **more: str) -> str:
@@ -196,13 +199,24 @@ def steady(monkeypatch: pytest.MonkeyPatch) -> None:
         ms = model.pixels * int(model.precision[1]) / 8
         return bitfleet.Measurement(ms, 10 * ms, "modelled")
 
-    monkeypatch.setattr(learning.Model, "measure", measure)
+    monkeypatch.setattr(bitfleet.Model, "measure", measure)
+
+
+def test_timings_are_cached_unless_a_limit_depends_on_them(home: Path, monkeypatch) -> None:
+    monkeypatch.setattr(rung_costs, "_conditions", lambda: "the same day")
+    steps = []
+    with closing(Aggregator(learning._settings(home / "timed", home / "small"))) as fleet:
+        measure = partial(rung_costs.measured, fleet.context, home / "pictures", 3)
+        first = measure(lambda _: None, refresh=False)
+        assert measure(steps.append, refresh=False) == first
+        assert steps == ["quantizing the network"]
+        assert measure(lambda _: None, refresh=True) != first
 
 
 @pytest.mark.usefixtures("steady")
 @pytest.mark.parametrize("limit", [{"max_ms": 28}, {"budget": 28, "inferences": 100}])
 def test_a_limit_picks_a_lower_rung(home: Path, limit) -> None:
-    model = bitfleet.learn(home / "pictures", start=home / "small", **limit)
+    model = bitfleet.learn(home / "pictures", start=home / "small", **limit)  # a limit ignores cached timings
     assert (model.precision, model.pixels) == ("W8A8", 24)
     assert "pictures right" in model.accuracy.summary
 
@@ -249,7 +263,7 @@ def test_pictures_that_arrive_meanwhile_are_learned_too(home: Path, tmp_path: Pa
     link(tmp_path, {name: photographs(name)[:6] for name in ("flower", "pagoda")})
 
     def add_a_class(step: str, _: float | None) -> None:
-        if step.startswith("measuring") and not (tmp_path / "person").exists():
+        if step.startswith("loading") and not (tmp_path / "person").exists():
             link(tmp_path, {"person": photographs("person")[:6]})
 
     assert bitfleet.learn(tmp_path, start=home / "small", progress=add_a_class).classes == KINDS

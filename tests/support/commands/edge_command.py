@@ -8,7 +8,8 @@ from pathlib import Path
 ROOT = Path(__file__).parents[3]
 COMMAND = [sys.executable, "-m", "edge.cli"]
 ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith("BITFLEET")} | {
-    "COLUMNS": "200"
+    "BITFLEET_CACHE": os.environ["BITFLEET_CACHE"],
+    "COLUMNS": "200",
 }
 
 

@@ -159,6 +159,7 @@ class Reader:
             "HOME": str(self.home),
             "PATH": path,
             "PYTHONPATH": str(ROOT),
+            "BITFLEET_CACHE": os.environ["BITFLEET_CACHE"],
             "BITFLEET_HTTP_PORT": "0",
             "BITFLEET_BROKER_PORT": "0",
             "BROWSER": "true",

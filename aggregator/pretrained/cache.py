@@ -1,0 +1,90 @@
+"""The user's cache of slow results that every new fleet and every `learn` needs, such as quantized networks.
+
+It only saves time: a damaged entry is computed again, and a folder that cannot be used is ignored. Programs may share
+it without a lock, because entries are replaced atomically.
+"""
+
+import os
+import platform
+import stat
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from functools import cache
+from hashlib import sha256
+from pathlib import Path
+from typing import Final
+
+import numpy as np
+
+import aggregator
+import export
+import protocol
+from export.cache_folder import read_entry, source_digest, write_entry
+from export.version import installed_version
+
+VARIABLE: Final = "BITFLEET_CACHE"
+OFF: Final = "off"
+MAX_BYTES: Final = 400_000_000
+"""Enough for the five rungs of the default network, of 47 MB each, and a few of another."""
+_SUBFOLDER: Final = "networks"
+"""Old files are deleted, so they must not be in the very folder that a user names."""
+
+
+def key_of(*inputs: str | bytes | memoryview) -> str:
+    """Hash all inputs of a result, together with the code and the processor, which may round differently."""
+    whole = sha256(_maker().encode())
+    for each in inputs:
+        whole.update(sha256(each.encode() if isinstance(each, str) else each).digest())
+    return whole.hexdigest()
+
+
+def cached(key: str, compute: Callable[[], bytes], *, refresh: bool = False) -> bytes:
+    """Return a stored result, or else compute and store it. `refresh` ignores what is stored."""
+    folder = _folder()
+    if folder is None:
+        return compute()
+    if not refresh and (found := read_entry(folder, key)) is not None:
+        with suppress(OSError):
+            os.utime(folder / key)
+        return found
+    result = compute()
+    with suppress(OSError):
+        _make_room(folder.iterdir(), len(result))
+        write_entry(folder, key, result)
+    return result
+
+
+def _folder() -> Path | None:
+    """Return the cache's folder. None if it is off, cannot be created, or other users could put networks there."""
+    given = os.environ.get(VARIABLE)
+    if given == OFF:
+        return None
+    usual = Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache", "bitfleet")
+    try:
+        folder = Path(given or usual, _SUBFOLDER).expanduser()
+        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        status = folder.stat()
+    except (OSError, RuntimeError):  # the latter if the user has no home folder
+        return None
+    is_private = status.st_uid in {0, os.getuid()} and not status.st_mode & (stat.S_IWGRP | stat.S_IWOTH)
+    return folder if is_private else None
+
+
+def _make_room(files: Iterable[Path], needed_bytes: int) -> None:
+    """Delete the files that were used longest ago, until a new one fits."""
+    statuses = {}
+    for file in files:
+        with suppress(FileNotFoundError):  # another program has just deleted or renamed it
+            statuses[file] = file.stat()
+    total_bytes = needed_bytes
+    for file in sorted(statuses, key=lambda each: -statuses[each].st_mtime_ns):
+        total_bytes += statuses[file].st_size
+        if total_bytes > MAX_BYTES:
+            file.unlink(missing_ok=True)
+
+
+@cache
+def _maker() -> str:
+    instructions = np.show_config(mode="dicts").get("SIMD Extensions")
+    code = source_digest(aggregator, export, protocol)
+    return f"{installed_version()} {code} {np.__version__} {platform.machine()} {instructions}"

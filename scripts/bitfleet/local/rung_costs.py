@@ -1,0 +1,112 @@
+"""Time every rung of a fleet on this machine, before any but the top one has been quantized."""
+
+import json
+import logging
+import platform
+import time
+from collections.abc import Callable
+from dataclasses import asdict
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Final
+
+import numpy as np
+
+from aggregator.context import JobContext
+from aggregator.merge.global_model import GlobalModel
+from aggregator.models import backbone, quantizing
+from aggregator.pretrained import cache
+from aggregator.settings.job import TOP
+from bitfleet.errors import Error
+from bitfleet.model import Measurement, Model, Rung
+from edge.inference.session import runtime
+from edge.machine.board import processor
+from edge.measure.pictures import pictures_or_noise
+from edge.meters.choose import AUTO, open_meter
+from export.passes import to_onnx
+from export.writer import attach_metadata
+from protocol.model.initial import derive_profile
+from protocol.model.precision import FP32, Precision
+from protocol.model.rungs import network_of, precision_of
+
+OnStep = Callable[[str], object]
+FITTED_INPUTS: Final = 4
+
+log = logging.getLogger("bitfleet")
+
+
+def measured(context: JobContext, data: Path, classes: int, begin: OnStep, *, refresh: bool) -> dict[str, Rung]:
+    """Return the rungs by name. Without `refresh`, they may have been timed earlier today, on other pictures."""
+    job = context.job
+    if classes > job.network.classes:
+        raise Error(f"{classes:,} classes: expected at most {job.network.classes:,}")
+    begin("quantizing the network")
+    top = _at_top(context)
+
+    def measure() -> bytes:
+        found = _timed(context, top, _sample(data, context), classes, begin)
+        return json.dumps({name: asdict(rung) for name, rung in found.items()}).encode()
+
+    key = cache.key_of("timings", top, str(classes), *map(str, job.lower_rungs), _conditions())
+    stored = json.loads(cache.cached(key, measure, refresh=refresh))
+    rungs = {name: Rung(**fields | {"cost": Measurement(**fields["cost"])}) for name, fields in stored.items()}
+    for name, rung in rungs.items():
+        if rung.cost.note:
+            log.warning("the energy of %s is %s", name, rung.cost.note)
+    return rungs
+
+
+def _conditions() -> str:
+    """Describe what timings depend on. With the date, those of a busy moment do not stay for long."""
+    with open_meter(AUTO) as opened:
+        meter = opened.meter.description
+    return f"{platform.node()} {processor()} {runtime().__version__} {meter} {datetime.now(UTC):%F}"
+
+
+def _sample(data: Path, context: JobContext) -> Path:
+    """Save a few pictures in the fleet's folder, so that a large source is not searched again for each rung."""
+    path = context.fleet.blobs.folder.with_name("sample.npz")
+    pictures_NCHW = pictures_or_noise(context.job.network.input_shape, data)
+    np.savez(path, pictures=pictures_NCHW, labels=np.zeros(len(pictures_NCHW), np.int64))
+    return path
+
+
+def _timed(context: JobContext, top: str, pictures: Path, classes: int, begin: OnStep) -> dict[str, Rung]:
+    """Measure every rung with the network's weights and the user's pictures, because the kernels skip zeros."""
+    pretrained = context.models.read(top)
+    layer_KJ = np.ones((classes, backbone.classifier_of(pretrained).shape[1]), np.float32)
+    model = backbone.with_classifier(pretrained, np.arange(classes), layer_KJ, classes)
+    found = {}
+    for rung in (TOP, *context.job.lower_rungs):
+        begin(f"measuring {rung}")
+        onnx = _roughly_quantized(model, rung)
+        timed = Model(onnx)
+        found[str(rung)] = Rung(timed.precision, timed.pixels, len(onnx), timed.measure(pictures=pictures))
+    return found
+
+
+def _at_top(context: JobContext) -> str:
+    """Quantize the network for the top rung, which the fleet would do next anyway. Return its digest."""
+    with context.store.reading() as session:
+        origin = backbone.origin(session)
+    quantizing.request(context, origin.backbone, origin.digest, str(TOP))
+    while quantizing.is_running(context):
+        time.sleep(0.05)
+        quantizing.collect(context)
+    if quantizing.has_failed(context, str(TOP)):
+        raise Error(quantizing.progress(context, str(TOP)))
+    with context.store.reading() as session:
+        return backbone.integers_of(session, origin)
+
+
+def _roughly_quantized(model: GlobalModel, rung: Precision) -> bytes:
+    """Return a file that is as fast as the rung's. Calibrating it would take half a minute, and only adds accuracy."""
+    network = network_of(rung, model.network)
+    precision = precision_of(rung)
+    tensors = model.tensors(TOP)
+    if precision != TOP:
+        floats = {spec.name: tensors[spec.name] for spec in network.tensors(FP32)}
+        few = {name: values[:, :FITTED_INPUTS] if values.ndim > 1 else values for name, values in floats.items()}
+        tensors |= derive_profile(network, precision, few, floats)
+    onnx = to_onnx(network, precision, {spec.name: tensors[spec.name] for spec in network.tensors(precision)})
+    return attach_metadata(onnx, {"architecture": network.spec, "precision": str(precision)})
