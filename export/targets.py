@@ -144,6 +144,7 @@ def _classifier(exact: ExactFile, facts: Mapping[str, str], features_id: str) ->
         names=names_K[used],
         centres=centres.codes_KI,
         unknown_above=centres.limit,
+        class_limits=centres.limits_K,
         features_id=features_id,
     )
     return buffer.getvalue()

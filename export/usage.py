@@ -7,7 +7,7 @@ from typing import Final
 
 from export.errors import ExportError
 from export.writer import LOGITS, OPSET, PICTURES, PREFIX, RUNTIME, RUNTIME_FOR_BITS
-from protocol.classifier.confidence import CENTRES, SCALE, UNKNOWN, Centres
+from protocol.classifier.confidence import CENTRES, CLASS_LIMITS, SCALE, UNKNOWN, Centres
 from protocol.cli.text import printable
 from protocol.model.architecture import Architecture
 from protocol.model.precision import Precision
@@ -98,9 +98,10 @@ def _confidence(architecture: Architecture, precision: Precision, facts: Mapping
         yield "The softmax of the logits is the confidence, fitted on pictures that were held back."
     if centres := Centres.parse(facts):
         features = architecture.at(precision).layers[-1].inputs[0]
+        limit = f"its limit in {PREFIX}{CLASS_LIMITS}" if centres.class_limits else f"{centres.limit:.0f}"
         yield (
-            f"Answer {UNKNOWN} if the uint8 tensor {features}, added as an output, has a squared distance above"
-            f" {centres.limit:.0f} from every centre in the metadata {PREFIX}{CENTRES}. The centres are in"
+            f"Answer {UNKNOWN} if the uint8 tensor {features}, added as an output, has a squared distance"
+            f" from every centre in the metadata {PREFIX}{CENTRES} that is above {limit}. The centres are in"
             " Base64, separated by spaces; compare as many values as a centre has."
         )
 

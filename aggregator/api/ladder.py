@@ -11,7 +11,8 @@ from aggregator import devices
 from aggregator.allocation import allowance
 from aggregator.api.auth import JobApiDep
 from aggregator.api.routing import MISSING, reading_router
-from aggregator.models import ladder, versions
+from aggregator.context import JobContext
+from aggregator.models import evaluation, ladder, versions
 from aggregator.settings.job import TOP, Job
 from aggregator.storage.records import Alternative
 from aggregator.storage.store import JobSession
@@ -59,8 +60,13 @@ class LadderView(BaseModel):
     devices: list[PlaceView]
 
 
-def ladder_view(session: JobSession, job: Job, only: str | None = None) -> LadderView:
-    """Describe the ladder, with the energies of the fleet or of `only` one device."""
+def ladder_view(
+    session: JobSession, job: Job, only: str | None = None, context: JobContext | None = None
+) -> LadderView:
+    """Describe the ladder, with the energies of the fleet or of `only` one device.
+
+    With a `context`, a version that devices run has the accuracy that its evaluation gives everywhere else.
+    """
     if (newest := versions.newest(session)) is None or not newest.backbone:
         return LadderView(rungs=[], devices=[])
     members = devices.belongs(session) & (Device.precision != "")
@@ -75,18 +81,22 @@ def ladder_view(session: JobSession, job: Job, only: str | None = None) -> Ladde
         Counter(session.scalars(select(Device.precision).where(members))),
         ladder.standings(session, job),
     )
+    evaluated = evaluation.by_version(session, context) if context else {}
     rungs = []
     for rung in (TOP, *job.lower_rungs):
         name = str(rung)
         rating = standings[name].rating
         needs = [need for need in costs[name] if need.source != Source.PREDICTED] or costs[name]
         file = session.get(Export, (rating.version, name)) if rating else None
+        accuracy = rating.accuracy if rating else None
+        if rating and rating.version in evaluated:
+            accuracy = evaluated[rating.version].overall
         rungs.append(
             RungView(
                 precision=name,
                 pixels=network_of(rung, job.network).input_shape[2],
                 version=rating.version if rating else None,
-                accuracy=rating.accuracy if rating else None,
+                accuracy=accuracy,
                 pictures=rating.pictures if rating else 0,
                 trained=standings[name].is_trained,
                 objection=standings[name].objection,
@@ -110,4 +120,4 @@ def _place(row: Device, need: Alternative) -> PlaceView:
 def get_ladder(api: JobApiDep) -> LadderView:
     """The models that devices can choose from, with their accuracy and energy."""
     with api.context.store.reading() as session:
-        return ladder_view(session, api.context.job)
+        return ladder_view(session, api.context.job, context=api.context)

@@ -70,7 +70,7 @@ def status(session: JobSession, context: JobContext, broker: str) -> StatusView:
 def accuracy(session: Session, context: JobContext, judged: Evaluation | None, running: Sequence[Deployed]) -> str:
     """Describe the accuracy of the devices' models, or why it is unknown; empty until there is a model."""
     if judged is not None:
-        return f"{'Newest versions' if judged.rungs > 1 else f'Version {judged.version}'}: {judged}."
+        return f"Version {judged.version}: {judged}."
     if rated := deployed.describe_accuracy(running):
         return f"Devices run {deployed.describe_versions(running)} with {rated}."
     version = versions.exported(session)

@@ -69,13 +69,10 @@ def rated_by_devices(session: JobSession, context: JobContext) -> list[tuple[flo
     """When each version of a solved classifier was made, and its accuracy on the devices' own pictures."""
     if not release.of(context.job).devices_evaluate:
         return []
-    live = {
-        version: each.accuracy.right / each.accuracy.pictures
-        for version, each in evaluation.by_version(session, context).items()
-    }
+    live = {version: each.overall for version, each in evaluation.by_version(session, context).items()}
     rows = select(Model.version, Model.made_at, Model.rated_accuracy).where(Model.released, Model.rung == "")
     newest = session.execute(rows.order_by(Model.version.desc()).limit(MOST)).all()
-    points = ((at, live.get(version) if saved is None else saved) for version, at, saved in reversed(newest))
+    points = ((at, live.get(version, saved)) for version, at, saved in reversed(newest))
     return [(at, accuracy) for at, accuracy in points if accuracy is not None]
 
 

@@ -74,7 +74,7 @@ def _model_table(answer: list[Json]) -> RenderableType:
 
 def _by_class(evaluation: Json) -> list[RenderableType]:
     rows = [ClassAccuracy(*(each[field.name] for field in fields(ClassAccuracy))) for each in evaluation["classes"]]
-    return [*findings(evaluation), class_table(rows)]
+    return [shown(f"Version {evaluation['version']} by class:"), *findings(evaluation), class_table(rows)]
 
 
 def download_newest(client: Client, model: dict[str, Any], folder: Path) -> None:

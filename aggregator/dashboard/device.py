@@ -120,7 +120,8 @@ def read(session: JobSession, context: PageContext) -> View:
     pace = context.cached(device.last_update_at, partial(pace_of, session, name))
     groups, before = summaries.groups(session), session.job
     session.enter(device.job)
-    rungs = ladder_view(session, context.api.fleet.jobs[device.job].job, name)
+    job = context.api.fleet.jobs[device.job]
+    rungs = ladder_view(session, job.job, name, job)
     session.enter(before)
     return View(device, file if is_kept else None, {} if rungs.rungs else found, groups, pace, rungs)
 

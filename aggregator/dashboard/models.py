@@ -58,7 +58,7 @@ class View:
     def __init__(self, session: JobSession, context: PageContext) -> None:
         job, asked = context.api.context, context.query.get("version", "")
         newest = versions.exported(session) or 0
-        self.ladder = ladder_view(session, job.job)
+        self.ladder = ladder_view(session, job.job, context=job)
         self.current = {row.version for row in released(session).values()} if self.ladder.rungs else {newest}
         self.rows = model_views(session, job, Window(context.shown(STEP)), exported=True).rows
         self.whole = session.scalar(select(func.count()).select_from(Model).where(Model.of_job(session), *LISTED)) or 0

@@ -46,7 +46,7 @@ class View:
         self.attention, self.activity = attention.View(session, context), activity(session, job)
         self.version, self.running = queries.newest_version(session), deployed.in_fleet(session, job)
         self.evaluation = evaluation_view(evaluation.newest(session, job))
-        self.ladder = ladder_view(session, job.job)
+        self.ladder = ladder_view(session, job.job, context=job)
         self.how_to_rate = summaries.how_to_rate(job)
         self.privacy = summaries.privacy(session, job.job)
         self.groups, self.leaves = summaries.groups(session), queries.leaf_views(fleet)

@@ -53,7 +53,7 @@ def in_fleet(session: JobSession, context: JobContext) -> list[Deployed]:
             found += (Deployed(**each) for each in report.summary.get("running", ()))
     policy = release.of(context.job)
     reported = evaluation.by_version(session, context) if policy.devices_evaluate else {}
-    by_devices = {version: (each.figure, str(each.claim or NOT_KNOWN)) for version, each in reported.items()}
+    by_devices = {version: (each.overall, str(each.claim or NOT_KNOWN)) for version, each in reported.items()}
     counts = Counter[tuple[int, str]]()
     for each in found:
         if each.version or policy.can_classify(session, 0):

@@ -144,10 +144,10 @@ def _reported(session: JobSession, context: JobContext) -> Evaluation | None:
     found = evaluation.by_version(session, context)
     models = {version: session.get_one(Model, version) for version in found}
     found = {version: each for version, each in found.items() if not models[version].rung}
-    pictures = sum({models[version].held_out: each.accuracy.pictures for version, each in found.items()}.values())
+    pictures = sum({models[version].held_out: each.reported for version, each in found.items()}.values())
     for version, each in found.items():
         is_recent = context.fleet.clock() - models[version].made_at < REPORTING_S
-        if each.accuracy.pictures >= pictures * (1.0 if is_recent else 0.5):
+        if each.reported >= pictures * (1.0 if is_recent else 0.5):
             return each
     return None
 

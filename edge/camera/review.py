@@ -12,7 +12,7 @@ from edge.camera.classifier import Classifier
 from edge.camera.library import Picture
 from edge.data.groups import Groups
 from edge.storage.files import write_atomic
-from protocol.classifier.accuracy import Accuracy, Claim
+from protocol.classifier.accuracy import Accuracy, Claim, are_most
 
 MISLABELLED: Final = 0.8
 """If another class has this probability, the label is probably wrong."""
@@ -39,7 +39,7 @@ class Review:
     Attributes:
         gain: the accuracy that the second half of the labels added, in points.
         at_night: the accuracy on infrared pictures alone.
-        claim: the accuracy on other days; None until there are several.
+        claim: the accuracy on other days; None until most classes have several.
         unjudged: the classes whose pictures are all of one day or visit.
     """
 
@@ -75,8 +75,10 @@ class Review:
         confusions.sort(key=lambda each: (not each.is_mislabelled, -len(each.pictures)))
         gain = 100 * (found.right - found.right_with_half) / len(found.rows_M)
         count = len(set(groups.groups_N[found.rows_M].tolist()))
-        claim = Claim(found.right, len(found.rows_M), count, groups.held_back) if groups.held_back else None
         unjudged = tuple(sorted(set(names) - {label for label, _ in answers}))
+        claim = None
+        if groups.held_back and are_most(len(set(names)) - len(unjudged), len(set(names))):
+            claim = Claim(found.right, len(found.rows_M), count, groups.held_back)
         return cls(Accuracy.of(answers), confusions, gain, Accuracy.of(at_night), claim, unjudged)
 
 

@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple, cast
 import numpy as np
 import numpy.typing as npt
 
+from edge.classifier.copies import checked_for_copies
 from edge.classifier.feature_cache import Features, features_of
 from edge.classifier.feature_model import FeatureModel, Scale
 from edge.classifier.personal import MAX_PICTURES, adapt
@@ -27,6 +28,7 @@ from edge.data.source import in_fleet
 from edge.inference.session import ModelRefused
 from edge.storage.arrays import write_arrays
 from edge.training.task import Progress, Report, Send, TrainerError, left_out, progress_sender, serve
+from protocol.classifier.accuracy import APPLIES_TO
 from protocol.classifier.confidence import cross_validated_scale, usual_scale
 from protocol.classifier.estimates import without_own
 from protocol.classifier.feature_sums import FOLDS, FeatureSums, encode
@@ -57,7 +59,7 @@ def scale_of(features: Features, model: FeatureModel, classes: int) -> float:
     some = features.sample(MAX_PICTURES)
     x_NJ = with_one(model.scale.real(some.records["values"][some.rows_N])).astype(np.float64)
     fitted = cross_validated_scale(x_NJ, some.labels_N, some.folds_N, roots_of(model.network))
-    if fitted is None or (features.groups and features.groups.held_back):
+    if fitted is None or (features.groups and features.groups.held_back in APPLIES_TO):
         return fitted or 0.0
     return min(fitted, usual_scale(classes))
 
@@ -197,7 +199,7 @@ def _features(request: dict[str, Any], model: FeatureModel, folder: Path, send: 
                 raise
         else:
             if source.state(names) == state and features.skipped == unreadable:
-                return _Found(features, state, tuple(source.class_names))
+                return _Found(checked_for_copies(features, roots_of(model.network)), state, tuple(source.class_names))
             unreadable = features.skipped
     raise TrainerError(f"{request['data']}: pictures change faster than they can be read")
 

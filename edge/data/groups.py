@@ -43,6 +43,8 @@ NEAR_COPY: Final = 0.97
 LARGEST_SHARE: Final = 0.85
 """If one fold has more of the pictures, too few are left to learn from while it is held back."""
 COMPARED: Final = 500
+_BLOCK: Final = 4096
+"""`COMPARED` thumbnails are compared with this many at a time, which takes 8 MB."""
 _YEAR_AND_MONTH: Final = re.compile(r"/20\d\d(/[01]\d)?$")
 _GOLDEN: Final = (5**0.5 - 1) / 2
 """Its multiples spread days evenly over the folds, whatever their weekly pattern."""
@@ -146,9 +148,13 @@ class _Files:
         classes = Counter(name for name, _ in set(zip(names, self._labels_N.tolist(), strict=True)))
         if len(classes) < 2 or 2 * sum(classes[name] > 1 and name != "" for name in names) <= len(names):
             return None
-        found, some_M = self._objects(names), np.arange(0, len(names), 1 + len(names) // COMPARED)
-        is_other_MN = found.groups_N[some_M, None] != found.groups_N
-        has_copy_M = ((self._directions_NL[some_M] @ self._directions_NL.T > NEAR_COPY) & is_other_MN).any(axis=1)
+        found = self._objects(names)
+        some_M = np.arange(0, len(names), 1 + len(names) // COMPARED)
+        has_copy_M = np.zeros(len(some_M), bool)
+        for start in range(0, len(names), _BLOCK):
+            block = slice(start, start + _BLOCK)
+            is_alike_MB = self._directions_NL[some_M] @ self._directions_NL[block].T > NEAR_COPY
+            has_copy_M |= (is_alike_MB & (found.groups_N[some_M, None] != found.groups_N[block])).any(axis=1)
         return found if has_copy_M.mean() < 0.5 else None
 
     def _objects(self, names: Sequence[str]) -> Groups:

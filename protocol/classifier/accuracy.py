@@ -101,6 +101,11 @@ class Claim:
         return f"{100 * low:.0f} to {high:.0%} accuracy {self.applies_to}"
 
 
+def are_most(measured: int, classes: int) -> bool:
+    """Whether the results of this many classes can stand for all. Those of one class out of two cannot."""
+    return 2 * measured > classes
+
+
 def _of_class(name: str, found: Counter[str]) -> ClassAccuracy:
     wrong = Counter({answer: count for answer, count in found.items() if answer != name and count})
     (taken_for, confused), *_ = wrong.most_common(1) or [("", 0)]

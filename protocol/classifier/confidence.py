@@ -28,12 +28,16 @@ UNKNOWN: Final = "unknown"
 SCALE: Final = "logit_scale"
 CENTRES: Final = "class_centres"
 LIMIT: Final = "unknown_above"
+CLASS_LIMITS: Final = "class_limits"
 """The keys in a model file's metadata."""
 STRANGE: Final = 2.0
 """Times the mean squared distance. Of photographs from other days and sites, about 1 % are further away."""
 LEAST_SHARE: Final = 0.3
 """The least limit, as a share of the features' mean square. A fixed camera's pictures hardly vary: another view of the
 same lawn is 0.28 away from them, and noise 0.4 or more."""
+VARIED_SHARE: Final = 0.45
+"""The limit of a class that varies much, as a share of its centre's square. The sums only give the spread of all
+classes together, which is that of the large ones. So a class gets this limit to the extent that others outweigh it."""
 LEAST_PICTURES: Final = 20
 """With fewer pictures than this beyond one for each class, nothing is called unknown."""
 _SCALES: Final = np.geomspace(1, MAX_SCALE, 64)
@@ -75,10 +79,18 @@ def spans_folds(labels_N: Int64, folds_N: Int64) -> npt.NDArray[np.bool_]:
 
 @dataclass(frozen=True)
 class Centres:
-    """The mean of each class over the first I feature codes, and the squared distance beyond which it is unknown."""
+    """The mean of each class over the first I feature codes, and the squared distance beyond which it is unknown.
+
+    `class_limits` replace the common `limit`. They are empty in the files of earlier releases.
+    """
 
     codes_KI: UInt8
     limit: float
+    class_limits: tuple[float, ...] = ()
+
+    @property
+    def limits_K(self) -> Float64:
+        return np.array(self.class_limits or [self.limit] * len(self.codes_KI), np.float64)
 
     @classmethod
     def of(cls, sums: FeatureSums, roots: int) -> Self | None:
@@ -91,14 +103,19 @@ class Centres:
         scatter = squares - float((sums_IK**2 / seen_K).sum())
         expected = scatter / (sums.count - len(seen_K)) * (1 + len(seen_K) / sums.count)  # the means are uncertain too
         codes_KI = np.rint(unit * sums_IK / seen_K).T.clip(0, 255).astype(np.uint8)
-        return cls(codes_KI, round(unit**2 * max(STRANGE * expected, LEAST_SHARE * squares / sums.count)))
+        limit = round(unit**2 * max(STRANGE * expected, LEAST_SHARE * squares / sums.count))
+        varied_K = VARIED_SHARE * (codes_KI.astype(np.float64) ** 2).sum(axis=1)
+        outweighed_K = 1 - seen_K / np.average(seen_K, weights=seen_K)
+        limits_K = limit + outweighed_K.clip(0) * (varied_K - limit).clip(0)
+        return cls(codes_KI, limit, tuple(np.rint(limits_K).tolist()))
 
     @classmethod
     def parse(cls, facts: Mapping[str, str]) -> Self | None:
         """Read a file's metadata. None if it has no centres, or unusable ones."""
         try:
             rows = [np.frombuffer(b64decode(row, validate=True), np.uint8) for row in facts[CENTRES].split(" ")]
-            return cls(np.stack(rows), float(facts[LIMIT]))
+            limits = tuple(map(float, facts.get(CLASS_LIMITS, "").split()))
+            return cls(np.stack(rows), float(facts[LIMIT]), limits if len(limits) == len(rows) else ())
         except (KeyError, ValueError):
             return None
 
@@ -106,13 +123,14 @@ class Centres:
         return {
             CENTRES: " ".join(b64encode(row.tobytes()).decode() for row in self.codes_KI),
             LIMIT: f"{self.limit:.0f}",
+            CLASS_LIMITS: " ".join(f"{limit:.0f}" for limit in self.limits_K),
         }
 
     def strangers(self, codes_NI: UInt8) -> npt.NDArray[np.bool_]:
         centres_KI = self.codes_KI.astype(np.float64)
         x_NI = codes_NI.reshape(len(codes_NI), -1)[:, : centres_KI.shape[1]].astype(np.float64)
-        nearest_N = ((centres_KI**2).sum(axis=1) - 2 * x_NI @ centres_KI.T).min(axis=1) + (x_NI**2).sum(axis=1)
-        return np.asarray(nearest_N > self.limit)
+        distances_NK = (centres_KI**2).sum(axis=1) - 2 * x_NI @ centres_KI.T + (x_NI**2).sum(axis=1, keepdims=True)
+        return np.asarray((distances_NK > self.limits_K).all(axis=1))
 
 
 def encode(sums: FeatureSums, roots: int) -> bytes:

@@ -91,6 +91,7 @@ class HeldBack(StrEnum):
 
     DAYS = "days"
     OBJECTS = "objects"
+    COPIES = "copies"
 
 
 class Status(StrEnum):

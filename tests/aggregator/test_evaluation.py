@@ -1,10 +1,11 @@
 """A model's accuracy comes from devices' reports on their own pictures. Without reports, none is shown."""
 
 from collections.abc import Mapping
-from dataclasses import replace
+from dataclasses import asdict, replace
 from hashlib import sha256
 from pathlib import Path
 
+import httpx
 import pytest
 from support.fleets.api_contexts import TOKEN, api_context_of, served
 from support.fleets.fleet import JOB, SERVER_KEY, Fleet, Opener, ScriptedDevice
@@ -20,6 +21,7 @@ from aggregator.monitoring import home_assistant, leaf_report
 from aggregator.monitoring.metrics import Metrics
 from aggregator.storage.tables import DeviceSums, Export, Model
 from protocol.classifier.accuracy import Accuracy
+from protocol.classifier.held_out import Score
 from protocol.wire.messages import Answers
 
 SOLVED = replace(
@@ -124,7 +126,7 @@ def test_accuracy_is_only_claimed_on_whole_days(fleet: Fleet, tmp_path: Path) ->
 
 def test_a_second_day_that_lowers_the_figure_is_no_fall(fleet: Fleet) -> None:
     def fall(version: int, right: int, **more: object) -> object:
-        judges(a, version, {("cup", "cup"): right, ("cup", "bowl"): 200 - right}, **more)
+        judges(a, version, {("cup", "cup"): right, ("bowl", "cup"): 200 - right}, **more)
         with fleet.context.store.transaction() as session:
             found = ratings.released_fall(session, fleet.context)
             ratings.save_reports(session, fleet.context)
@@ -134,6 +136,50 @@ def test_a_second_day_that_lowers_the_figure_is_no_fall(fleet: Fleet) -> None:
     assert fall(1, 198) is None
     assert fall(2, 120, held_back="days", groups=50) is None
     assert fall(2, 120, held_back="days", groups=50) is None
+
+
+def test_there_is_no_figure_while_most_classes_are_unmeasured(fleet: Fleet, tmp_path: Path) -> None:
+    a, b = fleet.join("a", "b")
+    judges(a, 2, {("cup", "cup"): 95, ("cup", "bowl"): 5}, held_back="days", groups=20)
+    assert (newest(fleet).claim, newest(fleet).overall) == (None, None)
+    told = typed(fleet, tmp_path, "status")
+    assert "%" not in told
+    assert "Not measured yet: 'bowl', 'plate'. Add pictures of another day." in told
+    judges(b, 2, {("bowl", "bowl"): 10, ("plate", "plate"): 10})
+    assert newest(fleet).claim is None
+    assert "too few classes have pictures of several days or objects. On similar pictures: 115" in str(newest(fleet))
+
+
+def test_a_large_class_does_not_hide_the_mistakes_of_small_ones(fleet: Fleet) -> None:
+    (a,) = fleet.join("a")
+    judges(a, 2, {("cup", "cup"): 1000, ("bowl", "cup"): 8, ("bowl", "bowl"): 2}, held_back="days", groups=20)
+    assert "the mean over the classes is 60%" in str(newest(fleet))
+
+
+def test_copies_make_no_claim(fleet: Fleet) -> None:
+    """BF-160."""
+    (a,) = fleet.join("a")
+    judges(a, 2, {("cup", "cup"): 50, ("bowl", "bowl"): 50}, held_back="copies", groups=4)
+    assert newest(fleet).claim is None
+    assert "not known yet, as many pictures are altered copies of others" in str(newest(fleet))
+    assert "remove the copies" in newest(fleet).advice
+
+
+@pytest.mark.parametrize(("scored", "figure"), [(2, 0.85), (1, 0.75)], ids=["fresh scores", "inherited scores"])
+def test_a_version_has_one_accuracy(fleet: Fleet, scored: int, figure: float) -> None:
+    """Both devices have measured version 2, and only one runs it."""
+    a, b = fleet.join("a", "b")
+    with fleet.context.store.transaction() as session:
+        session.get_one(Model, 2).scores = {
+            name: {"version": scored, **asdict(Score(40, right))} for name, right in {"a": 30, "b": 38}.items()
+        }
+    judges(a, 2, {("cup", "cup"): 20, ("bowl", "bowl"): 10, ("bowl", "cup"): 10}, held_back="days", groups=5)
+    judges(b, 1, {("cup", "cup"): 20, ("plate", "plate"): 20}, held_back="days", groups=5)
+    with served(api_context_of(fleet)) as url, httpx.Client(headers={"Authorization": f"Bearer {TOKEN}"}) as client:
+        of_status = client.get(f"{url}/api/v1/status").json()["evaluation"]
+        of_model = client.get(f"{url}/api/v1/models/2").json()["evaluation"]
+    assert of_status == of_model
+    assert of_model["accuracy"] == of_model["right"] / of_model["pictures"] == figure
 
 
 def test_untrusted_devices_do_not_count(fleet: Fleet) -> None:

@@ -53,6 +53,24 @@ def test_pictures_far_from_every_class_are_unknown():
     assert centres.strangers(np.random.default_rng(0).integers(0, 256, (50, INPUTS), np.uint8)).all()
 
 
+def test_a_large_still_class_does_not_make_small_ones_unknown():
+    rng = np.random.default_rng(0)
+    centres_KI = rng.permuted(np.tile([20, 120], (3, INPUTS // 2)), axis=1)
+    labels_N = np.repeat([0, 1, 2], [1000, 10, 10])
+
+    def pictures(labels_N):
+        return rng.normal(centres_KI[labels_N], np.array([2, 52, 52])[labels_N, None]).clip(0, 255).astype(np.uint8)
+
+    facts = confidence.decode(confidence.encode(sums_of(pictures(labels_N), labels_N), 0))
+    centres = Centres.parse(facts)
+    small_NI = pictures(np.repeat([1, 2], 200))
+    assert centres.strangers(small_NI).mean() < 0.05
+    assert centres.class_limits[0] == centres.limit
+    assert centres.strangers(rng.integers(0, 256, (50, INPUTS), np.uint8)).all()
+    del facts[confidence.CLASS_LIMITS]  # as in a file of an earlier release
+    assert Centres.parse(facts).strangers(small_NI).mean() > 0.2
+
+
 def test_nothing_is_unknown_to_a_classifier_of_few_pictures():
     assert Centres.of(sums_of(*site(0, 12)), 0) is None
 
