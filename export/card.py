@@ -4,6 +4,7 @@ M. Mitchell et al., "Model Cards for Model Reporting", FAT* 2019, arXiv 1810.039
 analysis by class, use.
 """
 
+import json
 import re
 from collections.abc import Mapping
 from hashlib import sha256
@@ -113,7 +114,12 @@ def _data(architecture: Architecture, facts: Mapping[str, str]) -> list[str]:
 
 def _accuracy(facts: Mapping[str, str]) -> list[str]:
     counts = class_accuracy(facts)
+    if "learned_accuracy" in facts:
+        return ["## Accuracy at this precision", "", *_as_learned(facts["learned_accuracy"])]
     if "accuracy" not in facts:
+        if "backbone" in facts:
+            text = "Not stated in this file. Devices measure it on their pictures, and `bitfleet evaluate` on yours."
+            return ["## Accuracy at this precision", "", text]
         return ["## Accuracy at this precision", "", "Not evaluated: the pictures had no labels."]
     overall = f"{_ratio(facts['accuracy']):.2%} of the pictures checked are classified correctly."
     names = dict(enumerate(map(_plain, read_class_names(facts))))
@@ -124,6 +130,26 @@ def _accuracy(facts: Mapping[str, str]) -> list[str]:
         if shown or names.get(number, "-")  # an output without a class has an empty name
     ]
     return ["## Accuracy at this precision", "", overall, *head, *rows]
+
+
+def _as_learned(text: str) -> list[str]:
+    """Describe what `bitfleet learn` has found: a summary, and the results by class if it had test pictures."""
+    try:
+        stated = json.loads(text)
+        summary = markdown(f"{stated['summary']}. {stated['advice']}".strip()[:1000])
+        rows = [
+            f"| {_plain(each['name'])} | {each['right']:d} | {each['pictures']:d} |"
+            f" {_percent(each['precision'])} | {_percent(each['recall'])} |"
+            for each in stated.get("by_class", ())
+        ]
+    except (ValueError, TypeError, KeyError, RecursionError) as error:
+        raise ExportError(f"metadata learned_accuracy = {text[:80]!r}: expected what `learn` writes") from error
+    head = ["", "| class | correct | total | precision | recall |", "|---:|---:|---:|---:|---:|"] if rows else []
+    return [f"Measured by `bitfleet learn`: {summary}", *head, *rows]
+
+
+def _percent(share: float | None) -> str:
+    return "" if share is None else f"{share:.1%}"
 
 
 def _ratio(text: str) -> float:

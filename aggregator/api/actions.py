@@ -3,7 +3,6 @@
 import ast
 import csv
 import io
-import re
 from collections.abc import Iterable, Iterator, Mapping
 from datetime import UTC, datetime
 from enum import StrEnum
@@ -11,7 +10,7 @@ from typing import Any, Final
 
 from aggregator.api.words import Json, size, some_of
 from aggregator.settings.mains import MAINS_J_PER_DAY
-from protocol.cli.text import printable, span
+from protocol.cli.text import FORMULA, span, spreadsheet_cell  # noqa: F401 (FORMULA was defined here)
 
 ACTIONS: Final = {
     "abort_round": "aborted the round",
@@ -63,8 +62,6 @@ HIDDEN: Final = frozenset({"devices", "signature"})
 STORED_AS_PYTHON: Final = frozenset({"contents", "plan", "names"})
 """Details that earlier versions stored as their `repr`."""
 CSV_COLUMNS: Final = ("id", "time", "who", "role", "action", "description", "object", "outcome", "details")
-FORMULA: Final = re.compile(r'(^|;)(?=[\s"]*[-=+@\uff0d\uff1d\uff0b\uff20])')
-"""Where a spreadsheet would see a formula begin. In many locales it splits cells at semicolons."""
 
 
 class Only(StrEnum):
@@ -152,5 +149,5 @@ def as_csv(entries: Iterable[Json]) -> bytes:
         described = details(entry["detail"])
         for name in objects(entry) or [""]:
             cells = (*common, name, entry["outcome"], described)
-            writer.writerow(FORMULA.sub(r"\1'", printable(cell)) for cell in cells)
+            writer.writerow(map(spreadsheet_cell, cells))
     return text.getvalue().encode("utf-8-sig")

@@ -1,6 +1,5 @@
 """Works on several pictures at once. Pillow and ONNX Runtime release Python's lock, so threads are enough."""
 
-import warnings
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -12,7 +11,7 @@ from typing import Final, TypeVar
 
 from PIL import Image
 
-from edge.data.picture_file import DECODED_BYTES, memory_limit_bytes, reduce_jpeg
+from edge.data.picture_file import DECODED_BYTES, memory_limit_bytes, quietly, reduce_jpeg
 from protocol.model.architecture import Shape
 
 T = TypeVar("T")
@@ -66,12 +65,11 @@ def decoded(read: Callable[[Path], R], paths: Iterable[Path], input_shape: Shape
         with turn:
             return read(path)
 
-    with warnings.catch_warnings(action="ignore"):  # threads that do this restore each other's filters
-        yield from mapped(read_within_memory, paths)
+    yield from mapped(read_within_memory, paths)
 
 
 def _is_small(path: Path, input_shape: Shape, most_pixels: int) -> bool:
-    with suppress(Exception):  # reading it reports the cause
+    with suppress(Exception), quietly():  # reading it reports the cause
         if path.is_file():
             with Image.open(path) as picture:
                 if not picture.info.get("progressive"):

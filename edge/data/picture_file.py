@@ -1,8 +1,11 @@
 """Decode one picture file, in any format that Pillow reads, at about the size that a network needs."""
 
+import re
 import resource
 import sys
 import warnings
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from importlib import import_module
 from pathlib import Path
 from typing import Any, Final
@@ -46,6 +49,7 @@ _HEIC: Final = (b"heic", b"heix", b"heim", b"heis", b"hevc", b"hevx", b"mif1", b
 _SWAPPED: Final = {"B": "L", "L": "B", "N": "B" if sys.byteorder == "little" else "L"}
 _DARK: Final = 64
 """If all high bytes of a 16-bit picture are below this, it uses at most 14 bits."""
+_IGNORED: Final[Any] = ("ignore", None, Warning, re.compile(r"PIL\.|pillow_heif|edge\.data\."), 0)
 
 
 def memory_limit_bytes() -> int:
@@ -64,8 +68,7 @@ def read_picture(path: Path, input_shape: Shape, colours: Colours | None = None)
     if path.exists() and not path.is_file():
         raise DataError(f"{path}: not a file")  # opening a pipe would block until it has a writer
     try:
-        # Pillow warns about unused tags, and about large sizes, for which we have our own limit.
-        with warnings.catch_warnings(action="ignore"), _opened(path) as picture:
+        with quietly(), _opened(path) as picture:
             _reduce(picture, path, input_shape)
             return fit_picture(_upright(picture, path), input_shape, colours)
     except DataError:
@@ -78,6 +81,32 @@ def read_picture(path: Path, input_shape: Shape, colours: Colours | None = None)
         raise DataError(f"{path}: not enough memory to decode it") from None
     except Exception as error:  # decoders raise all kinds: SyntaxError for a broken PNG chunk, struct.error, …
         raise DataError(f"{path}: damaged picture: {error}") from error
+
+
+def read_image(picture: Image.Image, input_shape: Shape) -> npt.NDArray[np.uint8]:
+    """Like `read_picture`, for a caller's image, which is left as it is."""
+    try:
+        with quietly():
+            copy = picture.copy()
+            turn = _pop_orientation(copy)
+            return fit_picture(copy if turn is None else copy.transpose(turn), input_shape)
+    except Exception as error:  # decoders raise all kinds
+        raise DataError(f"the image is damaged, empty or closed: {error}") from error
+
+
+@contextmanager
+def quietly() -> Iterator[None]:
+    """Ignore Pillow's warnings about unused tags, and about large sizes, for which we have our own limit.
+
+    Each thread adds and removes one filter. With `catch_warnings`, threads would restore each other's lists.
+    """
+    filters: Any = warnings.filters
+    filters.insert(0, _IGNORED)
+    try:
+        yield
+    finally:
+        with suppress(ValueError):  # the program has reset its filters
+            filters.remove(_IGNORED)
 
 
 def _opened(path: Path) -> Image.Image:

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 from typing import Any, Final, Self
+from weakref import WeakSet
 
 import numpy as np
 import numpy.typing as npt
@@ -200,9 +201,27 @@ def session_of(data: bytes, threads: int = 1) -> Any:
     onnxruntime, options = runtime(), session_options(threads)
     try:
         data = operators.register(options, data, onnxruntime.__version__)
-        return onnxruntime.InferenceSession(data, options, providers=["CPUExecutionProvider"])
+        session = onnxruntime.InferenceSession(data, options, providers=["CPUExecutionProvider"])
     except _runtime_errors() as error:
         raise ModelRefused(f"ONNX Runtime {onnxruntime.__version__} rejected the model: {_why(error)}") from error
+    if threads > 1:
+        _with_threads().add(session)
+    return session
+
+
+@cache
+def _with_threads() -> WeakSet[Any]:
+    """The sessions that have threads. A forked child must never free them: it would wait for threads that it lacks."""
+    import ctypes  # noqa: PLC0415
+
+    sessions = WeakSet[Any]()
+
+    def keep_forever() -> None:
+        for session in sessions:
+            ctypes.pythonapi.Py_IncRef(ctypes.py_object(session))
+
+    os.register_at_fork(after_in_child=keep_forever)
+    return sessions
 
 
 def metadata(session: Any) -> dict[str, str]:

@@ -17,6 +17,8 @@ VIRAMA: Final = 9
 _WORD: Final = r"[^\W_]+(?:(?:-|(?<=\d)\.(?=\d))[^\W_]+)*"
 _WORDS: Final = re.compile(f"(?:{_WORD}(?:,? {_WORD})*)?")
 """Text that no Markdown renderer can interpret as markup, a link, a mention or an emoji code."""
+FORMULA: Final = re.compile(r'(^|;)(?=[\s"]*[-=+@\uff0d\uff1d\uff0b\uff20])')
+"""Where a spreadsheet would see a formula begin. In many locales it splits cells at semicolons."""
 
 
 def printable(text: str) -> str:
@@ -57,6 +59,11 @@ def markdown(text: str) -> str:
     fence = "`" * (1 + max(map(len, re.findall("`+", text)), default=0))
     room = " " if text[0] in "` " or text[-1] in "` " else ""
     return f"{fence}{room}{text}{room}{fence}"
+
+
+def spreadsheet_cell(text: str) -> str:
+    """Make text printable, and put `'` before anything that looks like a formula."""
+    return FORMULA.sub(r"\1'", printable(text))
 
 
 def plural(count: int, noun: str) -> str:

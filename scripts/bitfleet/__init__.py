@@ -7,14 +7,14 @@ The names in `__all__` are public. They are loaded on first use, so that command
 """
 
 from importlib import import_module
-from importlib.util import find_spec
-from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from bitfleet.errors import Error
+from bitfleet.errors import hiding_file as _hiding_file
 
 if TYPE_CHECKING:
     from bitfleet.client import Device, Fleet, Status, connect
+    from bitfleet.evaluation import ClassResult, Evaluation, Prediction
     from bitfleet.installed import DeviceModel, device
     from bitfleet.learning import learn
     from bitfleet.model import Accuracy, Answer, Exported, Measurement, Model, Rung, load
@@ -22,13 +22,16 @@ if TYPE_CHECKING:
 __all__ = [
     "Accuracy",
     "Answer",
+    "ClassResult",
     "Device",
     "DeviceModel",
     "Error",
+    "Evaluation",
     "Exported",
     "Fleet",
     "Measurement",
     "Model",
+    "Prediction",
     "Rung",
     "Status",
     "connect",
@@ -38,6 +41,7 @@ __all__ = [
 ]
 _MODULES: Final = {
     "client": ("aggregator", {"Device", "Fleet", "Status", "connect"}),
+    "evaluation": ("edge", {"ClassResult", "Evaluation", "Prediction"}),
     "installed": ("edge", {"DeviceModel", "device"}),
     "learning": ("all", {"learn"}),
     "model": ("edge", {"Accuracy", "Answer", "Exported", "Measurement", "Model", "Rung", "load"}),
@@ -45,20 +49,9 @@ _MODULES: Final = {
 """Each module's extra, and its public names."""
 
 
-def _require_own_packages() -> None:
-    """Our packages have common names, and Python prefers a file of such a name next to the user's script."""
-    markers = {
-        "protocol": "SPEC.md",
-        "export": "source_version.py",
-        "edge": "camera_config.py",
-        "aggregator": "beacon.py",
-    }
-    for name, marker in markers.items():
-        if (spec := find_spec(name)) is None:
-            continue  # importing it says so
-        place = Path(spec.origin or next(iter(spec.submodule_search_locations or ())))
-        if place.name != "__init__.py" or not place.with_name(marker).exists():
-            raise ImportError(f"{place} hides bitfleet's package '{name}': rename it, or move it to another folder")
+def _require_own(*packages: str) -> None:
+    if problem := _hiding_file(*packages):
+        raise ImportError(problem)
 
 
 def _load(name: str) -> object:
@@ -66,6 +59,8 @@ def _load(name: str) -> object:
 
     for module, (extra, names) in _MODULES.items():
         if name in names:
+            if extra != "edge":  # running a model needs no exporter
+                _require_own("export")
             try:
                 return getattr(import_module(f"bitfleet.{module}"), name)
             except ModuleNotFoundError as error:
@@ -79,6 +74,6 @@ def __dir__() -> list[str]:
     return __all__
 
 
-_require_own_packages()
+_require_own("protocol", "edge", "aggregator")
 if not TYPE_CHECKING:  # type checkers would accept any name
     __getattr__ = _load

@@ -35,7 +35,7 @@ def main(arguments: list[str]) -> None:
     with starting(name, entry.extra):
         with edge_cli.importing():
             run = partial(command_of(entry).main, arguments[1:], prog_name=name)
-        if entry.extra == "edge" and arguments[0] != "flash":
+        if entry.extra == "edge" and arguments[0] not in {"flash", "evaluate"}:
             edge_cli.main(run)  # it has exit codes for systemd
         else:
             reporting(run)

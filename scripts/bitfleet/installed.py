@@ -8,14 +8,16 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Final, Self
+from typing import Any, Final, Self
 
-from bitfleet.errors import Error, as_error
-from bitfleet.model import Answer, Model, Picture, StrPath
+from bitfleet.errors import as_error
+from bitfleet.model import Model, StrPath, path_of, require_threads
 from edge.config import read_config
+from edge.inference.answers import Answer, Skipped
 from edge.inference.backend import InUse
 from edge.inference.models import require_classes
 from edge.inference.runtime import Runtime, Serving, model_path
+from edge.inference.sources import Item
 from edge.machine.account import Account
 from edge.machine.board import work_mj
 from edge.storage.files import MODELS_FOLDER
@@ -34,8 +36,6 @@ class DeviceModel(Model):
     """
 
     def __init__(self, state_dir: Path, *, threads: int = 1) -> None:
-        self.accuracy = None
-        self.rungs = ()
         self._folder = state_dir / MODELS_FOLDER
         self._threads = threads
         self._account = Account(state_dir)
@@ -53,15 +53,17 @@ class DeviceModel(Model):
     def version(self) -> int:
         return self._serving.slot.version
 
-    def classify(self, picture: Picture) -> Answer:
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Another process follows the agent by itself."""
+        return partial(DeviceModel, threads=self._threads), (self._folder.parent,)
+
+    def _answer(self, item: Item) -> Answer | Skipped:
         self._follow()
         with self._counted(Use.ANSWERS):
-            answer = super().classify(picture)
-        self._account.add(Use.ANSWERS, 0.0, pictures=1)
+            answer = super()._answer(item)
+        self._account.add(Use.ANSWERS, 0.0, pictures=int(isinstance(answer, Answer)))
         self._save_later()
         return answer
-
-    __call__ = classify
 
     def __enter__(self) -> Self:
         return self
@@ -117,11 +119,10 @@ def device(state: StrPath | None = None, *, config: StrPath | None = None, threa
 
     `state` and `config` are the agent's `--state` and `--config`.
     """
-    if threads < 1:
-        raise Error(f"threads = {threads}: expected at least 1")
+    require_threads(threads)
     with as_error():
-        given = {"state_dir": None if state is None else Path(state).expanduser()}
-        settings = read_config(None if config is None else Path(config).expanduser(), given)
+        given = {"state_dir": None if state is None else path_of(state)}
+        settings = read_config(None if config is None else path_of(config), given)
     return DeviceModel(settings.state_dir, threads=threads)
 
 

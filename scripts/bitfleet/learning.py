@@ -1,11 +1,14 @@
 """Learn from a folder without a server. The fleet's own code runs in this process, as a fleet of one device."""
 
+import json
 import logging
 import shutil
-from collections.abc import Callable, Iterator, Sequence
+import sys
+from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
-from dataclasses import replace
-from math import inf, isfinite
+from dataclasses import asdict, replace
+from math import inf
+from numbers import Real
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Final
@@ -13,18 +16,22 @@ from typing import Any, Final
 from aggregator import config
 from aggregator.errors import DISK_FULL, storage_failure
 from aggregator.models import backbone, versions
-from aggregator.models.evaluation import Evaluation
+from aggregator.models import evaluation as held_back
 from bitfleet.errors import Error, as_error
+from bitfleet.evaluation import Evaluation
 from bitfleet.local.in_process import Aggregator
 from bitfleet.local.lone_device import LoneDevice
 from bitfleet.local.rung_costs import measured
 from bitfleet.local.stand_in import BIRTH
-from bitfleet.model import Accuracy, Measurement, Model, Rung, StrPath
+from bitfleet.model import LEARNED_ACCURACY, Accuracy, Measurement, Model, OnProgress, Rung, StrPath, evaluate, path_of
+from bitfleet.selection import Splits, open_splits
 from edge.daemon.birth import abilities
 from edge.daemon.pictures import TRY_S
+from edge.data.dataset import DataError
 from edge.data.load import open_source
 from edge.training.process import NO_TRAINER, can_train
 from export.blas import one_thread
+from export.writer import attach_metadata
 from protocol.classifier.accuracy import NOT_KNOWN
 from protocol.classifier.class_names import listed, sendable
 from protocol.costs.budget import MAINS_J_PER_DAY
@@ -32,8 +39,6 @@ from protocol.costs.energy import MJ_PER_J
 from protocol.wire.messages import Birth, ClassSource, Cost, EnergySource, Offer
 from protocol.wire.tasks import TaskKind, kind_of
 
-OnProgress = Callable[[str, float | None], object]
-"""Called with the current step, and the fraction of it that is done if that is known."""
 DOING: Final = {TaskKind.SUM: "reading the pictures", TaskKind.SCORE: "testing", TaskKind.TUNE: "training"}
 FULL_BYTES: Final = 1 << 20
 """A disk with less free space than this is the likely cause of an error."""
@@ -54,7 +59,8 @@ def learn(
     """Learn a classifier from pictures. Skipped pictures are logged as warnings.
 
     Args:
-        pictures: a folder with a folder for each class, or any other source that an agent reads.
+        pictures: a folder with a folder for each class, or any other source that an agent reads. Its test split,
+            if it has one, gives the accuracy and influences nothing else.
         budget: joules per day for `inferences` pictures. The most accurate rung within the limits is chosen.
         inferences: pictures per day.
         max_ms: the longest time for one picture.
@@ -65,12 +71,13 @@ def learn(
     Raises:
         Error: the pictures or the network are unusable, no rung fits, or the disk is full.
     """
-    for name, value in {"budget": budget, "inferences": inferences, "max_ms": max_ms}.items():
-        if value is not None and not (isfinite(value) and 0 < value < 1e9):
-            raise Error(f"{name} = {value}: expected more than 0, and less than a billion")
+    limits: dict[str, object] = {"budget": budget, "inferences": inferences, "max_ms": max_ms}
+    for name, value in limits.items():
+        if value is not None and not (isinstance(value, Real) and 0 < float(value) < 1e9):
+            raise Error(f"{name} = {value!r}: expected more than 0, and less than a billion")
     if train and not can_train():
         raise Error(NO_TRAINER)
-    data, steps = Path(pictures).expanduser().absolute(), _Steps(progress)
+    data, steps = path_of(pictures).absolute(), _Steps(progress)
     with as_error(), one_thread(), _temporary_folder() as folder:
         birth = replace(_birth(data), budget_j_per_day=budget or 0.0, max_latency_ms=max_ms or 0.0)
         birth = replace(birth, training_budget_j_per_day=MAINS_J_PER_DAY)  # the budget is for the model, not this PC
@@ -90,8 +97,9 @@ def learn(
             if train and not version.trained:
                 log.warning("the layers are unchanged: training was not needed, not possible, or made them no better")
             steps.begin("testing")
-            model = Model(fleet.blobs.get(file.digest))
-            model.accuracy, model.rungs = _accuracy(device.evaluate(version, file)), tuple(rungs.values())
+            accuracy = _accuracy(device.evaluate(version, file))
+            model = _finished(fleet.blobs.get(file.digest), accuracy, _test_split(data), steps)
+    model.rungs = tuple(rungs.values())
     return model
 
 
@@ -120,21 +128,39 @@ def _temporary_folder() -> Iterator[Path]:
 
 
 class _Steps:
-    """Passes on the progress of the steps, and logs each note of the trainer once."""
+    """Passes on the progress of the steps, and logs each note once."""
 
     def __init__(self, progress: OnProgress | None) -> None:
-        self._progress, self._step, self._noted = progress or (lambda *_: None), "", set[str]()
+        self.progress = progress or _in_notebook()
+        self._step = ""
+        self._noted = set[str]()
 
     def begin(self, step: str) -> None:
         self._step = step
-        self._progress(step, None)
+        self.progress(step, None)
 
     def on_event(self, event: dict[str, Any]) -> None:
         if event["event"] == "progress":
-            self._progress(self._step, event["fraction"])
-        elif event["event"] == "note" and event["message"] not in self._noted:
-            self._noted.add(event["message"])
-            log.warning("%s", event["message"])
+            self.progress(self._step, event["fraction"])
+        elif event["event"] == "note":
+            self.warn(event["message"])
+
+    def warn(self, message: str) -> None:
+        if message not in self._noted:
+            self._noted.add(message)
+            log.warning("%s", message)
+
+
+def _in_notebook() -> OnProgress:
+    """Print each step once in a notebook, where minutes of silence look like a hang. Elsewhere, print nothing."""
+    shown = set[str]()
+
+    def show(step: str, _: float | None) -> None:
+        if "ipykernel" in sys.modules and step not in shown:
+            shown.add(step)
+            print(step, flush=True)
+
+    return show
 
 
 def _describe(offer: Offer) -> str:
@@ -156,7 +182,7 @@ def _birth(data: Path) -> Birth:
 
 def _settings(folder: Path, start: StrPath | None = None, *, train: bool = False) -> config.Config:
     job = {"gather_s": 0.0, "training_share": float(train), "classifier": "solved"}
-    given = {"state_dir": folder, "start": start and Path(start).expanduser(), "job": job}
+    given = {"state_dir": folder, "start": start and path_of(start), "job": job}
     return config.load(environment={}, overrides=given)
 
 
@@ -184,7 +210,43 @@ def _require_a_fit(rungs: Sequence[Rung], birth: Birth) -> None:
         )
 
 
-def _accuracy(found: Evaluation | None) -> Accuracy:
+def _test_split(data: Path) -> Splits | None:
+    try:
+        splits = open_splits(data)
+    except DataError as error:
+        log.warning("the test pictures are not used: %s", error)
+        return None
+    return splits if splits.training else None
+
+
+def _finished(onnx: bytes, accuracy: Accuracy, splits: Splits | None, steps: _Steps) -> Model:
+    """Evaluate a file on the test split, and return a model whose file states its accuracy."""
+    tested = None
+    if splits is not None:
+        try:
+            tested = evaluate(Model(onnx), splits, steps.progress)
+        except DataError as error:
+            steps.warn(f"the test pictures are not used: {error}")
+    stated = asdict(accuracy)
+    if tested is not None:
+        for note in tested.notes:
+            steps.warn(note)
+        stated = asdict(_with_test(accuracy, tested)) | {"by_class": list(map(asdict, tested.by_class))}
+    model = Model(attach_metadata(onnx, {LEARNED_ACCURACY: json.dumps(stated)}))
+    model.evaluation = tested
+    return model
+
+
+def _with_test(accuracy: Accuracy, tested: Evaluation) -> Accuracy:
+    """The test split gives the accuracy, unless it lacks half of the classes or more."""
+    untested = [each.name for each in tested.by_class if not each.pictures]
+    if 2 * len(untested) >= len(tested.classes):
+        return replace(accuracy, summary=f"{accuracy}. On test pictures of only some classes: {tested}")
+    advice = f"Not measured yet: {listed(untested)}. Add test pictures." if untested else ""
+    return Accuracy(tested.accuracy, tested.range, f"on the test pictures: {tested}", advice)
+
+
+def _accuracy(found: held_back.Evaluation | None) -> Accuracy:
     if found is None:
         return Accuracy(None, None, NOT_KNOWN, "To measure it, add more pictures of each class.")
     claim, mistakes = found.claim, found.accuracy.confusions

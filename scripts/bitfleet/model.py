@@ -1,32 +1,78 @@
 """A model in the Python API: it classifies pictures, is measured, and is written as an ONNX file."""
 
-from collections.abc import Mapping
+import json
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from numbers import Integral
 from os import PathLike
 from pathlib import Path
-from typing import Any, TypeAlias, overload
+from typing import Any, Final, TypeAlias, overload
 
 import numpy as np
 import numpy.typing as npt
-from PIL import Image, ImageOps
+from PIL import Image
 
-from bitfleet.errors import Error, as_error
+from bitfleet.errors import Error, as_error, hiding_file
+from bitfleet.evaluation import Evaluation, Prediction
+from bitfleet.selection import Splits, open_splits, select
+from edge.data.dataset import DataError
 from edge.data.fit import fit_picture
-from edge.data.picture_file import read_picture
+from edge.data.picture_file import read_image, read_picture
+from edge.inference import answers
 from edge.inference.answers import Classifier, Skipped
 from edge.inference.models import from_bytes, read_models
+from edge.inference.session import metadata
 from edge.inference.sources import Item, Read
 from edge.measure.pictures import pictures_for
 from edge.measure.quick import measure_pictures
 from edge.meters.choose import AUTO, open_meter
 from edge.storage.files import write_atomic
-from export.files import write_together
+from protocol.classifier.class_names import listed
 from protocol.cli.entry import lacking
 from protocol.cli.os_errors import naming
 
 StrPath: TypeAlias = str | PathLike[str]
 Picture: TypeAlias = StrPath | Image.Image | npt.NDArray[Any]
+OnProgress: TypeAlias = Callable[[str, float | None], object]
+"""Called with the current step, and the fraction of it that is done if that is known."""
+
+OTHER_FORMATS: Final = frozenset(
+    [
+        ".bf",
+        ".bfn",
+        ".bin",
+        ".blob",
+        ".engine",
+        ".h5",
+        ".hef",
+        ".json",
+        ".keras",
+        ".mlmodel",
+        ".mlpackage",
+        ".mnn",
+        ".ncnn",
+        ".ort",
+        ".param",
+        ".pb",
+        ".pkl",
+        ".plan",
+        ".pt",
+        ".pte",
+        ".pth",
+        ".rknn",
+        ".safetensors",
+        ".tflite",
+        ".torchscript",
+        ".trt",
+        ".xml",
+        ".zip",
+    ]
+)
+"""Endings that an ONNX file must not have."""
+LEARNED_ACCURACY: Final = "learned_accuracy"
+"""The key of the metadata in which `learn` stores an `Accuracy`, as JSON. `export.card` reads it too."""
 
 
 @dataclass(frozen=True)
@@ -58,7 +104,10 @@ class Accuracy:
 
 @dataclass(frozen=True)
 class Measurement:
-    """The cost of one picture on this machine. `energy_mj` is above idle, and "measured" or "modelled"."""
+    """The cost of one picture on this machine. `energy_mj` is above idle: "measured" or "modelled".
+
+    For another board, both time and energy are "predicted".
+    """
 
     latency_ms: float
     energy_mj: float
@@ -94,14 +143,26 @@ class Model:
     """An image classifier. Get one from `learn`, `load` or `Fleet.model`. Several threads may use it at once.
 
     Attributes:
-        accuracy, rungs: what `learn` has measured; None and empty for other models.
+        accuracy: what `learn` has found, which the file keeps; None for other models.
+        rungs, evaluation: the choices of `learn`, and its results on the test folder; empty and None for other models.
     """
 
+    accuracy: Accuracy | None = None
+    rungs: tuple[Rung, ...] = ()
+    evaluation: Evaluation | None = None
+
     def __init__(self, onnx: bytes, *, threads: int = 1) -> None:
+        require_threads(threads)
+        self._onnx = onnx
+        self._threads = threads
         with as_error():
-            self._onnx, self._serving = onnx, from_bytes(onnx, batch=1, threads=threads)
-        self.accuracy: Accuracy | None = None
-        self.rungs: tuple[Rung, ...] = ()
+            self._serving = from_bytes(onnx, batch=1, threads=threads)
+        self.accuracy = _stated_accuracy(metadata(self._serving.session.native))
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Pickle the file instead of the session."""
+        state = {name: value for name, value in vars(self).items() if not name.startswith("_")}
+        return partial(Model, threads=self._threads), (self._onnx,), state
 
     @property
     def classes(self) -> tuple[str, ...]:
@@ -118,17 +179,41 @@ class Model:
         """The width of the network's input."""
         return self._serving.slot.network.input_shape[-1]
 
-    def classify(self, picture: Picture) -> Answer:
-        """Classify a file, a PIL image, or an array uint8[H, W] or [H, W, C] in RGB order. Any size will do."""
-        classifier = Classifier(lambda: self._serving, lambda _: None, batch=1, top=len(self.classes))
-        with as_error():
-            (found,) = next(classifier.answers(iter([Item("", _reader(picture))])))
+    @overload
+    def classify(self, picture: Picture) -> Answer: ...
+    @overload
+    def classify(self, picture: list[Any] | tuple[Picture, ...]) -> list[Answer]: ...
+    def classify(self, picture: Picture | Sequence[Picture]) -> Answer | list[Answer]:
+        """Classify a file, a PIL image, or an array uint8[H, W] or [H, W, C] in RGB order. Any size will do.
+
+        A list or tuple of these gives a list of answers. For an array [N, H, W, C], pass `list(array)`.
+        """
+        if isinstance(picture, list | tuple):
+            return [self._classify_one(each) for each in picture]
+        return self._classify_one(picture)
+
+    __call__ = classify
+
+    def _classify_one(self, picture: object) -> Answer:
+        found = self._answer(Item("", _reader(picture)))
         if isinstance(found, Skipped):
             raise Error(found.reason)
         probabilities = {str(guess.label): guess.confidence for guess in found.guesses}
         return Answer(str(found.best.label), found.best.confidence, found.is_unknown, probabilities)
 
-    __call__ = classify
+    def _answer(self, item: Item) -> answers.Answer | Skipped:
+        classifier = Classifier(lambda: self._serving, lambda _: None, batch=1, top=len(self.classes))
+        with as_error():
+            (found,) = next(classifier.answers(iter([item])))
+        return found
+
+    def evaluate(self, pictures: StrPath, *, progress: OnProgress | None = None) -> Evaluation:
+        """Compare the answers with the classes of labelled pictures. Of a split source, the test split is used.
+
+        Unreadable pictures, other classes, and copies of pictures in the training split are left out, with a note.
+        """
+        with as_error():
+            return evaluate(self, open_splits(path_of(pictures)), progress or (lambda *_: None))
 
     def measure(self, meter: str = AUTO, *, pictures: StrPath | None = None) -> Measurement:
         """Measure the median latency and the energy of one picture, on a few of `pictures` or else on noise.
@@ -136,7 +221,7 @@ class Model:
         This takes up to three seconds without a meter, ten with a board's meter, and thirty with a smart plug.
         """
         session = self._serving.session
-        source = None if pictures is None else Path(pictures).expanduser()
+        source = None if pictures is None else path_of(pictures)
         with as_error(), open_meter(meter) as opened:
             if opened.notes and meter != AUTO:
                 raise Error(opened.notes[0])
@@ -152,12 +237,14 @@ class Model:
 
         With a `target`, write the files for that accelerator instead, after a check on `pictures` or on synthetic ones.
         """
+        file = path_of(path)
+        require_onnx_name(file)
         if target is not None:
-            return _for_target(self._onnx, Path(path).expanduser(), target, pictures)
+            return _for_target(self._onnx, file, target, pictures)
         if pictures is not None:
             raise Error("pictures are only used to check the file for a target: name one")
         with as_error(), naming(path):
-            write_atomic(file := Path(path).expanduser(), self._onnx, mode=0o644)
+            write_atomic(file, self._onnx, mode=0o644)
         return file
 
     def __repr__(self) -> str:
@@ -167,33 +254,88 @@ class Model:
 def load(path: StrPath, *, threads: int = 1) -> Model:
     """Load an ONNX file that bitfleet wrote, or the first model of a nested file."""
     with as_error():
-        _, onnx = next(read_models(Path(path).expanduser()))
+        _, onnx = next(read_models(path_of(path)))
     try:
         return Model(onnx, threads=threads)
     except Error as error:
         raise Error(f"model {path}: {error}") from error
 
 
+def evaluate(model: Model, splits: Splits, progress: OnProgress) -> Evaluation:
+    """Like `Model.evaluate`, for a source that is open already. Raises DataError too."""
+    progress("choosing the test pictures", None)
+    selection = select(splits, model.classes)
+    predictions = list[Prediction]()
+    notes = list(selection.notes)
+    for done, item in enumerate(selection.items(), 1):
+        found = model._answer(item)  # noqa: SLF001
+        if isinstance(found, Skipped):
+            notes.append(found.reason)
+        else:
+            predictions.append(Prediction(item.name, item.label, str(found.best.label), found.best.confidence))
+        progress("evaluating", done / len(selection.labels))
+    if not predictions:
+        raise DataError(f"{splits.test.source}: no test picture is readable; the last: {notes[-1]}")
+    tested = {each.label for each in predictions}
+    if untested := [name for name in model.classes if name not in tested]:
+        notes.append(f"there is no test picture of {listed(untested)}")
+    return Evaluation(model.classes, tuple(predictions), tuple(notes))
+
+
+def path_of(path: object) -> Path:
+    """Return a caller's argument as a path. Raises Error if it is none."""
+    with suppress(TypeError, RuntimeError):  # the latter for the home folder of an unknown user
+        found = Path(path).expanduser()  # type: ignore[arg-type]
+        if "\0" not in str(found):
+            return found
+    raise Error(f"{path!r:.80}: expected a path")
+
+
+def require_threads(threads: object) -> None:
+    if not isinstance(threads, Integral) or int(threads) < 1:
+        raise Error(f"threads = {threads!r}: expected at least 1")
+
+
+def require_onnx_name(file: Path) -> None:
+    if file.suffix.lower() in OTHER_FORMATS:
+        raise Error(f"{file}: the format is ONNX, not {file.suffix}: name it {file.with_suffix('.onnx').name}")
+
+
+def _stated_accuracy(facts: Mapping[str, str]) -> Accuracy | None:
+    """Read what `learn` has noted in a file. None if that is missing or malformed."""
+    with suppress(KeyError, TypeError, ValueError):
+        stated = json.loads(facts[LEARNED_ACCURACY])
+        limits = stated["range"] and tuple(stated["range"])
+        return Accuracy(stated["value"], limits, stated["summary"], stated["advice"])
+    return None
+
+
 def _for_target(onnx: bytes, path: Path, target: str, pictures: StrPath | None) -> Exported:
+    if problem := hiding_file("export"):
+        raise Error(problem)
     try:
+        from export.files import write_together  # noqa: PLC0415 (a user's export.py may hide the package)
         from export.targets import files_for  # noqa: PLC0415 (the extra `edge` has no ONNX)
     except ModuleNotFoundError as error:
         raise Error(lacking(error, "a target", "export") or str(error)) from error
     if path.is_dir():
         raise Error(f"{path} is a folder: expected the name of a file")
     with as_error():
-        files, report = files_for(target, onnx, path, Path(pictures).expanduser() if pictures else None)
+        files, report = files_for(target, onnx, path, path_of(pictures) if pictures else None)
         write_together(files)
     calibration = Path(report.calibration) if report.calibration else None
     return Exported(path, Path(report.classifier), calibration, report.features_id, report.agreement)
 
 
-def _reader(picture: Picture) -> Read:
+def _reader(picture: object) -> Read:
     if isinstance(picture, str | PathLike):
-        return partial(read_picture, Path(picture).expanduser())
-    if isinstance(picture, Image.Image):
-        return partial(fit_picture, ImageOps.exif_transpose(picture))
-    pixels = np.asarray(picture)
+        return partial(read_picture, path_of(picture))
+    if isinstance(picture, Image.Image) and all(picture.size):
+        return partial(read_image, picture)
+    try:
+        pixels = np.asarray(picture)
+    except (TypeError, ValueError, RuntimeError) as error:  # uneven lists, or a tensor on a GPU
+        raise Error(f"picture {type(picture).__name__}: expected a path, a PIL image, or an array: {error}") from error
     pixels = pixels[:, :, 0] if pixels.ndim == 3 and pixels.shape[2] == 1 else pixels
     if pixels.dtype != np.uint8 or pixels.ndim < 2 or pixels.shape[2:] not in {(), (3,), (4,)} or not pixels.size:
         found = f"{pixels.dtype}{list(pixels.shape)}"

@@ -76,7 +76,9 @@ def test_a_users_module_does_not_disturb_the_command_and_is_named_on_import(name
     (tmp_path / name).parent.mkdir(exist_ok=True)
     (tmp_path / name).write_text("raise SystemExit('it was run')")
     assert subprocess.run([BITFLEET, "learn", "--help"], cwd=tmp_path, capture_output=True, check=False).returncode == 0
-    assert f"ImportError: {tmp_path / name} hides" in python("-c", "import bitfleet", cwd=tmp_path).stderr
+    ran = python("-c", "import bitfleet; print(bitfleet.load.__name__); bitfleet.learn", cwd=tmp_path)
+    assert f"ImportError: {tmp_path / name} hides" in ran.stderr
+    assert ran.stdout == ("load\n" if name == "export.py" else "")
 
 
 def test_the_page_lists_exactly_the_public_names() -> None:
@@ -100,4 +102,4 @@ for name, entry in bitfleet.cli.COMMANDS.items():
         print(name)
 """
     ran = python("-c", code)
-    assert ran.stdout.split() == ["classify", "measure", "run", "camera", "flash", "agent"], ran.stderr
+    assert ran.stdout.split() == ["classify", "evaluate", "measure", "run", "camera", "flash", "agent"], ran.stderr

@@ -2,7 +2,6 @@
 
 import json
 import logging
-import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import asdict
@@ -14,8 +13,9 @@ import typer
 from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, TimeElapsedColumn
 
 from bitfleet import learning
+from bitfleet.commands.evaluate import require_writable
 from bitfleet.errors import Error
-from bitfleet.model import Model
+from bitfleet.model import Model, OnProgress, require_onnx_name
 from export.files import LEARNED
 from export.writer import PREFIX
 from protocol.cli.terminal import Table, console, say
@@ -54,7 +54,8 @@ def learn(
     assert model.accuracy is not None
     if as_json:
         facts = {"file": str(file), "precision": model.precision, "pixels": model.pixels, "classes": model.classes}
-        print(json.dumps(facts | {"accuracy": asdict(model.accuracy), "rungs": list(map(asdict, model.rungs))}))
+        results = {"accuracy": asdict(model.accuracy), "evaluation": model.evaluation and model.evaluation.as_dict()}
+        print(json.dumps(facts | results | {"rungs": list(map(asdict, model.rungs))}))
         return
     console().print(_table(model, inferences))
     say(f"{model.accuracy}. {model.accuracy.advice}".strip(), label="result")
@@ -68,8 +69,8 @@ def learn(
 def _checked(out: Path | None) -> Path:
     """Return the file to write, after checking what would otherwise fail only at the end."""
     file = out or LEARNED
-    if file.is_dir() or not os.access(file.absolute().parent, os.W_OK):
-        raise Error(f"--out {file}: expected a file in a folder that exists and can be written")
+    require_writable("--out", file)
+    require_onnx_name(file)
     if out is None and file.exists() and f"{PREFIX}architecture".encode() not in file.read_bytes():
         raise Error(f"{file} exists, and bitfleet did not write it: choose the file with --out")
     return file
@@ -81,7 +82,7 @@ class _Warnings(logging.Handler):
 
 
 @contextmanager
-def _bar() -> Iterator[learning.OnProgress]:
+def _bar() -> Iterator[OnProgress]:
     columns = TextColumn("{task.description:36}"), BarColumn(24), TaskProgressColumn(), TimeElapsedColumn()
     stderr, handler = console(stderr=True), _Warnings(logging.WARNING)
     learning.log.addHandler(handler)

@@ -58,6 +58,7 @@ COMMANDS: Final[Mapping[str, Entry]] = {
     "demo": Entry(HERE, "Watch a fleet learn one model at several precisions.", "all", "bitfleet.demo.cli:demo"),
     "learn": Entry(HERE, "Make an ONNX model from folders of pictures.", "all", "bitfleet.commands.learn:learn"),
     "classify": Entry(HERE, "Say what pictures show.", "edge", "bitfleet.commands.with_model:classify"),
+    "evaluate": Entry(HERE, "Test a model on labelled pictures.", "edge", "bitfleet.commands.evaluate:evaluate"),
     "measure": Entry(HERE, "Measure a model's latency and energy.", "edge", "bitfleet.commands.with_model:measure"),
     "compare": Entry(HERE, "Compare published systems on your data.", "all", "bitfleet.commands.compare:compare"),
     "simulate": Entry(HERE, "Simulate a fleet with any settings.", "all", "bitfleet.simulation.cli:simulate"),

@@ -1,6 +1,7 @@
 """`bitfleet classify` and `bitfleet measure`: the agent's commands, which also find the model of `learn` or `serve`."""
 
 import os
+import sys
 from functools import wraps
 from pathlib import Path
 from typing import Any
@@ -8,31 +9,49 @@ from typing import Any
 from aggregator.storage.state_dir import LOCAL_AGENT, likely_state_dir
 from edge.commands import infer as of_infer
 from edge.commands import measure as of_measure
-from edge.config import default_state_dir
+from edge.config import default_state_dir, read_config
 from edge.inference.runtime import NoModel
 from edge.storage.files import MODELS_FOLDER
 from export.files import LEARNED
+from protocol.cli.terminal import say
 
 
 @wraps(of_infer.infer)
 def classify(**options: Any) -> None:
-    if not (options["model"] or options["state"] or options["config"]):
-        options |= {"model": LEARNED} if LEARNED.is_file() and not options["watch"] else {"state": _state()}
+    if not (options["model"] or _names_an_agent(options)) and LEARNED.is_file() and not options["watch"]:
+        options |= {"model": LEARNED}
+        say(str(LEARNED), label="model", stderr=True)
+    elif not (options["model"] or options["state"] or options["config"]):
+        options |= {"state": agent_state()}
+        say(f"the agent's, in {options['state']}", label="model", stderr=True)
     of_infer.infer(**options)
 
 
 @wraps(of_measure.measure)
 def measure(**options: Any) -> None:
-    if not any(options[name] for name in ("models", "state", "config", "train", "compare")):
-        options |= {"models": [LEARNED]} if LEARNED.is_file() else {"state": _state()}
+    if not any(options[name] for name in ("models", "train", "compare")):
+        if LEARNED.is_file() and not _names_an_agent(options):
+            options |= {"models": [LEARNED]}
+        elif not (options["state"] or options["config"]):
+            options |= {"state": agent_state()}
     of_measure.measure(**options)
 
 
 measure.command_class = of_measure.MeasureCommand  # type: ignore[attr-defined]
 
 
-def _state() -> Path:
-    """Find this machine's agent: the one of `run`, or else the one of `serve --data`."""
+def _names_an_agent(options: dict[str, Any]) -> bool:
+    """Whether --state or --config was typed. Their environment variables only say where the agent is."""
+    typed = {word.partition("=")[0] for word in sys.argv}
+    return any(options[name] and f"--{name}" in typed for name in ("state", "config"))
+
+
+def agent_state() -> Path:
+    """Find this machine's agent: the one that the environment names, that of `run`, or else that of `serve --data`."""
+    state = os.environ.get("BITFLEET_EDGE_STATE")
+    config = os.environ.get("BITFLEET_EDGE_CONFIG")
+    if state or config:
+        return read_config(Path(config) if config else None, {"state_dir": Path(state) if state else None}).state_dir
     if (default_state_dir() / MODELS_FOLDER).exists():
         return default_state_dir()
     served = Path(os.environ.get("BITFLEET_STATE") or likely_state_dir()) / LOCAL_AGENT

@@ -1,0 +1,116 @@
+"""`bitfleet evaluate`: test a model on labelled pictures."""
+
+import json
+import os
+from pathlib import Path
+from typing import Annotated, Final
+
+import typer
+
+from bitfleet.commands.with_model import agent_state
+from bitfleet.errors import Error
+from bitfleet.evaluation import Evaluation
+from bitfleet.installed import device
+from bitfleet.model import Model, load
+from edge.storage.files import write_atomic
+from export.files import LEARNED
+from protocol.cli.os_errors import naming
+from protocol.cli.terminal import Table, console, progress_bar, say
+from protocol.cli.text import printable
+
+MATRIX_CLASSES: Final = 10
+"""A larger confusion matrix does not fit a terminal."""
+MISTAKES_SHOWN: Final = 10
+
+
+def evaluate(
+    pictures: Annotated[Path, typer.Argument(help="A folder with a folder for each class, or with train and test.")],
+    *,
+    model: Annotated[
+        Path | None, typer.Option(help="An ONNX file of bitfleet.", show_default=f"{LEARNED}, or the agent's")
+    ] = None,
+    csv: Annotated[Path | None, typer.Option(help="Write the answer for each picture to this file.")] = None,
+    as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
+) -> None:
+    """Compare a model's answers with the classes of pictures that it has not learned from.
+
+    Prints the accuracy with its range, precision and recall by class, the confusion matrix, and wrong pictures.
+
+    Examples:
+        bitfleet evaluate ~/pictures/test
+
+        bitfleet evaluate ~/pictures --model small.onnx --csv answers.csv
+    """
+    require_writable("--csv", csv, ".csv")
+    chosen = _model(model)
+    with progress_bar("evaluating") as advance:
+        found = chosen.evaluate(pictures, progress=lambda _, done: advance(round(1000 * (done or 0)), 1000))
+    for note in found.notes:
+        say(note, label="warning", style="yellow", stderr=True)
+    if csv:
+        write_text(csv, found.as_csv())
+    if as_json:
+        print(json.dumps(found.as_dict()))
+        return
+    for table in _tables(found):
+        console().print(table)
+        console().print()
+    say(str(found), label="result")
+
+
+def require_writable(option: str, file: Path | None, ending: str = "") -> None:
+    """Reject now what would fail only after the work."""
+    if file is None:
+        return
+    if file.is_dir() or not os.access(file.absolute().parent, os.W_OK):
+        raise Error(f"{option} {file}: expected a file in a folder that exists and can be written")
+    if not file.name.lower().endswith(ending):
+        raise Error(f"{option} {file}: expected a name that ends in {ending}")
+
+
+def write_text(file: Path, text: str) -> None:
+    with naming(file):
+        write_atomic(file, text.encode(), mode=0o644)
+
+
+def _model(file: Path | None) -> Model:
+    if file is None and not LEARNED.is_file():
+        state = agent_state()
+        say(f"the agent's, in {state}", label="model", stderr=True)
+        return device(state)
+    say(str(file or LEARNED), label="model", stderr=True)
+    return load(file or LEARNED)
+
+
+def _tables(found: Evaluation) -> list[Table]:
+    tables = [_classes(found)]
+    if len(found.classes) <= MATRIX_CLASSES:
+        tables.append(_matrix(found))
+    if found.mistakes:
+        tables.append(_mistakes(found))
+    return tables
+
+
+def _classes(found: Evaluation) -> Table:
+    table = Table("class", "pictures", "right", "precision", "recall")
+    for each in found.by_class:
+        shares = ("" if share is None else f"{share:.1%}" for share in (each.precision, each.recall))
+        table.add_row(each.name, f"{each.pictures:,}", f"{each.right:,}", *shares)
+    return table
+
+
+def _matrix(found: Evaluation) -> Table:
+    answers = found.confusion[found.classes[0]]
+    table = Table("class, taken for", *map(printable, answers))
+    for name, row in found.confusion.items():
+        table.add_row(name, *(f"{count:,}" for count in row.values()))
+    return table
+
+
+def _mistakes(found: Evaluation) -> Table:
+    table = Table("wrong picture", "class", "taken for", "confidence")
+    for each in found.mistakes[:MISTAKES_SHOWN]:
+        table.add_row(each.picture, each.label, each.answer, f"{each.confidence:.1%}")
+    if (more := len(found.mistakes) - MISTAKES_SHOWN) > 0:
+        table.add_row(f"and {more:,} more, which --csv lists", "", "", "")
+    return table

@@ -1,0 +1,125 @@
+"""A model's results on labelled pictures: accuracy, precision and recall by class, confusions, and every answer."""
+
+import csv
+import io
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass
+from functools import cached_property
+from typing import Any
+
+from protocol.classifier import accuracy
+from protocol.classifier.confidence import UNKNOWN
+from protocol.cli.text import spreadsheet_cell
+
+
+@dataclass(frozen=True)
+class Prediction:
+    """The `answer` of a model for a picture whose class is `label`."""
+
+    picture: str
+    label: str
+    answer: str
+    confidence: float
+
+    @property
+    def is_right(self) -> bool:
+        return self.answer == self.label
+
+
+@dataclass(frozen=True)
+class ClassResult:
+    """`precision` is None if the class was never the answer, and `recall` if it has no pictures."""
+
+    name: str
+    pictures: int
+    right: int
+    precision: float | None
+    recall: float | None
+
+
+@dataclass(frozen=True, repr=False)
+class Evaluation:
+    """What `Model.evaluate` found. The answer "unknown" counts as wrong.
+
+    Attributes:
+        classes: the model's classes.
+        predictions: one for each picture that counts; at least one.
+        notes: what was left out, and why.
+    """
+
+    classes: tuple[str, ...]
+    predictions: tuple[Prediction, ...]
+    notes: tuple[str, ...] = ()
+
+    @property
+    def pictures(self) -> int:
+        return len(self.predictions)
+
+    @property
+    def right(self) -> int:
+        return sum(each.is_right for each in self.predictions)
+
+    @property
+    def accuracy(self) -> float:
+        return self.right / self.pictures
+
+    @property
+    def range(self) -> tuple[float, float]:
+        """Wilson's 90 % interval, which is too narrow if many pictures are alike."""
+        return accuracy.Claim(self.right, self.pictures, groups=self.pictures, held_back="").range
+
+    @cached_property
+    def confusion(self) -> Mapping[str, Mapping[str, int]]:
+        """Counts of pictures by class and then by answer, with "unknown" last if it was given."""
+        counts = Counter((each.label, each.answer) for each in self.predictions)
+        answers = [*self.classes, *(answer for _, answer in counts if answer == UNKNOWN)]
+        columns = dict.fromkeys(answers)
+        return {label: {answer: counts[label, answer] for answer in columns} for label in self.classes}
+
+    @cached_property
+    def by_class(self) -> tuple[ClassResult, ...]:
+        answered = Counter(each.answer for each in self.predictions)
+        found = []
+        for name, row in self.confusion.items():
+            pictures = sum(row.values())
+            precision = row[name] / answered[name] if answered[name] else None
+            recall = row[name] / pictures if pictures else None
+            found.append(ClassResult(name, pictures, row[name], precision, recall))
+        return tuple(found)
+
+    @property
+    def mistakes(self) -> tuple[Prediction, ...]:
+        """The wrong answers, the most confident first."""
+        wrong = (each for each in self.predictions if not each.is_right)
+        return tuple(sorted(wrong, key=lambda each: -each.confidence))
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return everything but the right answers, ready for `json.dumps`."""
+        return {
+            "pictures": self.pictures,
+            "right": self.right,
+            "accuracy": self.accuracy,
+            "range": list(self.range),
+            "by_class": list(map(asdict, self.by_class)),
+            "confusion": self.confusion,
+            "mistakes": list(map(asdict, self.mistakes)),
+            "notes": list(self.notes),
+        }
+
+    def as_csv(self) -> str:
+        """Return a row for each picture. A name that looks like a formula is prefixed with `'`."""
+        text = io.StringIO()
+        writer = csv.writer(text)
+        writer.writerow(("picture", "label", "answer", "confidence", "right"))
+        for each in self.predictions:
+            names = map(spreadsheet_cell, (each.picture, each.label, each.answer))
+            writer.writerow((*names, f"{each.confidence:.4f}", int(each.is_right)))
+        return text.getvalue()
+
+    def __str__(self) -> str:
+        low, high = self.range
+        return f"{accuracy.Accuracy(self.pictures, self.right)}; range {100 * low:.0f} to {100 * high:.0f} %"
+
+    def __repr__(self) -> str:
+        return f"<bitfleet.Evaluation {self}>"

@@ -1,0 +1,128 @@
+"""Choose the pictures that a model is evaluated on: those of its classes that it has not learned from."""
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Final
+
+import numpy as np
+import numpy.typing as npt
+
+from edge.data.dataset import DataError, Numbers
+from edge.data.fit import Colours
+from edge.data.load import open_source
+from edge.data.source import LabelledPictures, Stored
+from edge.inference.sources import Item
+from protocol.classifier.class_names import listed, match, positions, quoted
+from protocol.cli.progress import ignore
+from protocol.cli.text import plural
+from protocol.model.architecture import Shape
+
+THUMBNAIL: Final = (3, 24, 24)
+COPY_RMS: Final = 1.0
+COPY_LARGEST: Final = 8
+"""Copies differ by at most these many levels in their thumbnails. Frames of a still scene differ by little more."""
+BLOCK: Final = 1024
+"""How many thumbnails are compared at a time."""
+
+Thumbnails = npt.NDArray[np.float32]
+
+
+@dataclass(frozen=True)
+class Splits:
+    """The pictures to evaluate on, and those of the same source to learn from. None if it is not split."""
+
+    test: LabelledPictures
+    training: LabelledPictures | None
+
+
+@dataclass(frozen=True)
+class Selection:
+    """Pictures of `stored`. `labels` has their numbers, and the model's names for their classes."""
+
+    stored: Stored
+    labels: dict[int, str]
+    notes: tuple[str, ...]
+
+    def items(self) -> Iterator[Item]:
+        return map(self._item, self.labels)
+
+    def _item(self, number: int) -> Item:
+        def read(shape: Shape) -> npt.NDArray[np.uint8]:
+            pictures_NCHW, reasons = self.stored.read(np.array([number]), shape, Colours(), ignore)
+            if reasons:
+                raise DataError(reasons[number])
+            return np.asarray(pictures_NCHW[0])
+
+        return Item(self.stored.name_of(number), read, self.labels[number])
+
+
+def open_splits(source: Path) -> Splits:
+    """Open a source's test split, or all of it if it has none. Raises DataError."""
+    test = open_source(source, held_out=True)
+    training = open_source(source)
+    return Splits(test, None if test.state(None) == training.state(None) else training)
+
+
+def select(splits: Splits, classes: tuple[str, ...]) -> Selection:
+    """Leave out other classes than the model's, and copies of training pictures. Raises DataError if nothing stays."""
+    found = _of_classes(splits.test, classes)
+    if splits.training is None:
+        return found
+    copies = _copies(found.stored, list(found.labels), splits.training.pictures.opened())
+    if len(copies) == len(found.labels):
+        raise DataError(f"{splits.test.source}: all test pictures are copies of training pictures: expected new ones")
+    if not copies:
+        return found
+    note = f"copies of training pictures are left out: {len(copies):,}, such as {found.stored.name_of(min(copies))}"
+    labels = {number: label for number, label in found.labels.items() if number not in copies}
+    return replace(found, labels=labels, notes=(*found.notes, note))
+
+
+def _of_classes(test: LabelledPictures, classes: tuple[str, ...]) -> Selection:
+    if test.labels_N is None:
+        raise DataError(f"{test.source}: its pictures have no labels: expected a class for each")
+    numbers = test.labels_N.tolist()
+    if test.class_names:
+        names = tuple(test.class_names)
+        known = {name: classes[at] for name, at in match(names, classes).index.items()}
+        given = [names[number] for number in numbers]
+    else:  # numbers are the model's outputs
+        known = dict(zip(positions(len(classes)), classes, strict=True))
+        given = list(map(str, numbers))
+    labels = {number: known[name] for number, name in enumerate(given) if name in known}
+    others = Counter(name for name in given if name not in known)
+    if not labels:
+        raise DataError(f"{test.source}: its test pictures are of {listed(list(others))}: expected {listed(classes)}")
+    notes = [
+        f"the model has no class {quoted(name)}: {plural(count, 'picture')} left out" for name, count in others.items()
+    ]
+    return Selection(test.pictures.opened(), labels, (*test.left_out, *notes))
+
+
+def _copies(test: Stored, numbers: Sequence[int], training: Stored) -> set[int]:
+    """Find the test pictures that look the same as a training picture, also after it was saved again."""
+    tested = list(_thumbnails(test, numbers))
+    found = set[int]()
+    for _, learned_ML in _thumbnails(training, range(len(training))):
+        for numbers_N, tested_NL in tested:
+            found.update(numbers_N[_have_copies(tested_NL, learned_ML)].tolist())
+    return found
+
+
+def _have_copies(tested_NL: Thumbnails, learned_ML: Thumbnails) -> npt.NDArray[np.bool_]:
+    nearest_N = (np.square(learned_ML).sum(axis=1) - 2 * tested_NL @ learned_ML.T).argmin(axis=1)
+    differences_NL = np.abs(tested_NL - learned_ML[nearest_N])
+    is_close_N = np.square(differences_NL).mean(axis=1) <= COPY_RMS**2
+    return np.asarray(is_close_N & (differences_NL.max(axis=1) <= COPY_LARGEST))
+
+
+def _thumbnails(stored: Stored, numbers: Sequence[int]) -> Iterator[tuple[Numbers, Thumbnails]]:
+    """Yield the numbers and thumbnails of the readable pictures, a block at a time."""
+    for start in range(0, len(numbers), BLOCK):
+        block_N = np.array(numbers[start : start + BLOCK])
+        pictures_NCHW, reasons = stored.read(block_N, THUMBNAIL, Colours(), ignore)
+        if len(pictures_NCHW):
+            centred_NL = pictures_NCHW.reshape(len(pictures_NCHW), -1).astype(np.float32) - 128
+            yield block_N[~np.isin(block_N, list(reasons))], centred_NL

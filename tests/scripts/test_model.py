@@ -1,0 +1,167 @@
+"""A `Model` is evaluated on labelled pictures, and behaves well inside other programs."""
+
+import csv
+import io
+import json
+import pickle
+import struct
+import subprocess
+import sys
+import warnings
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import bitfleet
+import numpy as np
+import pytest
+from bitfleet.local.photo_fleet import link
+from PIL import Image
+from scipy.stats import binomtest
+from sklearn.metrics import accuracy_score, confusion_matrix, precision_recall_fscore_support
+from support.inputs.foreign_networks import write_network
+from support.inputs.photographs import photographs
+
+from export.card import card
+
+KINDS = ("flower", "pagoda", "person")
+HOSTILE = "=1+1<img src=x onerror=alert(1)>.png"
+
+
+@pytest.fixture(scope="module")
+def home(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The test folder has 12 pictures that count, one of them in a wrong folder, and three that do not."""
+    home = tmp_path_factory.mktemp("home")
+    link(home / "set/train", {name: photographs(name)[:6] for name in KINDS})
+    link(home / "set/test", {name: photographs(name)[6:10] for name in KINDS} | {"parcel": photographs("parcel")[:1]})
+    min((home / "set/test/flower").iterdir()).rename(home / "set/test/pagoda" / HOSTILE)
+    with Image.open(photographs("person")[0]) as learned:
+        learned.save(home / "set/test/person/copy.tif")
+    (home / "set/test/person/broken.jpg").write_text("")
+    write_network(home / "small")
+    return home
+
+
+@pytest.fixture(scope="module")
+def model(home: Path) -> bitfleet.Model:
+    return bitfleet.learn(home / "set", start=home / "small")
+
+
+def test_the_figures_are_those_of_scikit_learn() -> None:
+    classes = ("a", "b", "never answered", "no pictures")
+    random = np.random.default_rng(0)
+    labels = random.choice(classes[:3], 200).tolist()
+    answers = random.choice(["a", "b", "no pictures", "unknown"], 200).tolist()
+    found = bitfleet.Evaluation(classes, tuple(map(bitfleet.Prediction, [""] * 200, labels, answers, [0.5] * 200)))
+    precision, recall, _, support = precision_recall_fscore_support(
+        labels, answers, labels=classes, zero_division=np.nan
+    )
+    ours = np.array([(each.precision, each.recall, each.pictures) for each in found.by_class], float)
+    np.testing.assert_allclose(ours.T, [precision, recall, support])
+    matrix = confusion_matrix(labels, answers, labels=[*classes, "unknown"])
+    assert [list(row.values()) for row in found.confusion.values()] == matrix[:-1].tolist()
+    assert found.accuracy == accuracy_score(labels, answers)
+    assert found.range == pytest.approx(binomtest(found.right, 200).proportion_ci(0.9, "wilson"), abs=1e-4)
+
+
+def test_learn_reports_the_test_folder_and_what_it_leaves_out(home: Path, model, tmp_path: Path) -> None:
+    found = model.evaluation
+    assert found == model.evaluate(home / "set")
+    assert found.pictures == 12
+    assert all(model(each.picture).label == each.answer for each in found.predictions)
+    for note, words in zip(found.notes, ("no class 'parcel': 1 picture", "copy.tif", "broken.jpg"), strict=True):
+        assert words in note
+    assert (model.accuracy.value, model.accuracy.range) == (found.accuracy, found.range)
+    file = model.export(tmp_path / "model.onnx")
+    assert bitfleet.load(file).accuracy == model.accuracy
+    assert f"| flower | {found.by_class[0].right} | 3 |" in card(file.read_bytes())
+    assert len(json.loads(json.dumps(found.as_dict()))["mistakes"]) == 12 - found.right
+
+
+def test_the_test_folder_does_not_change_the_model(home: Path, model, tmp_path: Path, caplog) -> None:
+    link(tmp_path / "set/train", {name: photographs(name)[:6] for name in KINDS})
+    link(tmp_path / "set/test", {name: photographs(name)[:2] for name in KINDS})
+    other = bitfleet.learn(tmp_path / "set", start=home / "small")
+    assert "all test pictures are copies" in caplog.text
+    assert other.evaluation is None
+    assert other.classify(files := list(photographs("parcel"))) == model.classify(files)
+    assert "pictures right" in card(other.export(tmp_path / "other.onnx").read_bytes())
+
+
+def test_pictures_of_other_classes_cannot_be_evaluated(model, tmp_path: Path) -> None:
+    link(tmp_path, {"cat": photographs("parcel")[:1], "dog": photographs("parcel")[1:2]})
+    with pytest.raises(bitfleet.Error, match="are of 'cat', 'dog': expected 'flower'"):
+        model.evaluate(tmp_path)
+
+
+def test_an_archive_with_numbers_for_classes_is_evaluated(model, tmp_path: Path) -> None:
+    pictures_NHWC = np.random.default_rng(0).integers(0, 256, (4, 32, 32, 3), np.uint8)
+    np.savez(tmp_path / "set.npz", pictures=pictures_NHWC, labels=[0, 1, 1, 7])
+    found = model.evaluate(tmp_path / "set.npz")
+    assert [each.label for each in found.predictions] == ["flower", "pagoda", "pagoda"]
+    assert found.notes[-1] == "there is no test picture of 'person'"
+
+
+def test_a_table_has_no_formulas() -> None:
+    found = bitfleet.Evaluation(("@a",), (bitfleet.Prediction(HOSTILE, "@a", "@a", 1.0),))
+    assert list(csv.reader(io.StringIO(found.as_csv())))[1] == [f"'{HOSTILE}", "'@a", "'@a", "1.0000", "1"]
+
+
+def test_a_pickled_model_gives_the_same_answers(model) -> None:
+    classify = pickle.loads(pickle.dumps(model.classify))
+    files = list(photographs("flower")[:2])
+    assert classify(files) == [model(file) for file in files]
+    assert (classify.__self__.rungs, classify.__self__.evaluation) == (model.rungs, model.evaluation)
+
+
+def test_a_forked_child_answers_and_exits(model, tmp_path: Path) -> None:
+    script = """if True:
+        import os, signal, sys, bitfleet
+        model = bitfleet.load(sys.argv[1], threads=2)
+        answer = model(sys.argv[2])
+        if not os.fork():
+            signal.alarm(60)
+            sys.exit(model([sys.argv[2]] * 20) != [answer] * 20)
+        print(os.wait()[1])
+    """
+    command = [sys.executable, "-c", script, model.export(tmp_path / "model.onnx"), photographs("flower")[0]]
+    assert subprocess.run(command, capture_output=True, text=True, check=True).stdout == "0\n"
+
+
+def test_threads_leave_the_warning_filters_alone(model) -> None:
+    before = list(warnings.filters)
+    with ThreadPoolExecutor(4) as pool:
+        assert len(set(map(str, pool.map(model, [photographs("flower")[0]] * 40)))) == 1
+    assert warnings.filters == before
+
+
+def test_an_image_with_odd_exif_is_turned_like_its_file(model, tmp_path: Path) -> None:
+    turned_with_text_for_a_number = struct.pack("<IH HHII HHI4s I", 8, 2, 0x112, 3, 1, 6, 0x11A, 2, 3, b"72", 0)
+    with Image.open(photographs("person")[0]) as image:
+        image.convert("RGB").save(tmp_path / "a.jpg", exif=b"Exif\0\0II*\0" + turned_with_text_for_a_number)
+    with Image.open(tmp_path / "a.jpg") as image:
+        assert model([image, image]) == [model(tmp_path / "a.jpg")] * 2
+
+
+def test_bad_input_raises_only_our_error(home: Path, model, tmp_path: Path) -> None:
+    with Image.open(photographs("flower")[0]) as closed:
+        pass
+    for picture in (
+        None,
+        b"",
+        "a\0",
+        [[[1], [2, 3]]],
+        np.zeros((2, 9, 9, 3), np.uint8),
+        closed,
+        Image.new("L", (0, 0)),
+    ):
+        with pytest.raises(bitfleet.Error):
+            model(picture)
+    for function in (bitfleet.load, bitfleet.learn, model.evaluate, model.export):
+        with pytest.raises(bitfleet.Error, match="None: expected a path"):
+            function(None)
+    with pytest.raises(bitfleet.Error, match="threads = 0"):
+        bitfleet.load(model.export(tmp_path / "model.onnx"), threads=0)
+    with pytest.raises(bitfleet.Error, match="max_ms = '5'"):
+        bitfleet.learn(home / "set", max_ms="5")
+    with pytest.raises(bitfleet.Error, match=r"not \.tflite: name it model\.onnx"):
+        model.export(tmp_path / "model.tflite")
