@@ -19,7 +19,7 @@ from typing import Final
 from edge.camera_config import SYSTEM_PREFIXES
 from edge.data import DataError
 from edge.data.captures import FROM_CAMERA
-from edge.data.class_folders import SYSTEM, by_class, files_below, is_picture
+from edge.data.class_folders import SYSTEM, by_class, files_below, is_picture, is_unlabelled
 from edge.storage.files import NEW_PICTURES, sync_folder, write_atomic
 from protocol.classifier.class_names import quoted, simplified
 from protocol.classifier.confidence import UNKNOWN
@@ -267,7 +267,7 @@ def class_name(typed: str) -> str:
         raise ValueError("A name becomes a folder, so it cannot contain a slash or start with a dot.")
     if SEPARATOR in name:
         raise ValueError(f"A name cannot contain {SEPARATOR!r}, which follows the question in a folder's name.")
-    if name.lower() in RESERVED | SYSTEM:
+    if name.lower() in RESERVED | SYSTEM or is_unlabelled(name):
         raise ValueError(f"The name {quoted(name)} is reserved. Choose another one.")
     return name
 

@@ -1,12 +1,20 @@
-"""Finds the pictures under a folder and derives their classes from the folder names."""
+"""Finds the pictures under a folder and derives their classes from the folder names.
+
+The folders of one level have two readings: each is a class, or one of them holds the classes and the others are further
+parts of a data set. The second explains the files if every folder is named like such a part, or if the classes repeat
+in another part. If a split holds classes but nothing explains its neighbours, the layout is in doubt.
+"""
 
 import os
 import re
 import unicodedata
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from itertools import islice, pairwise
 from pathlib import Path
 from typing import Final
 
+from protocol.classifier.class_names import simplified
 from protocol.classifier.questions import SEPARATOR
 
 SYSTEM: Final = frozenset(
@@ -39,7 +47,9 @@ PICTURES: Final = (
 EDGE_IMPULSE: Final = "info.labels"
 """The table of labels in an export from Edge Impulse, which is JSON."""
 TABLES: Final = (".csv", ".tsv", EDGE_IMPULSE)
-ANNOTATIONS: Final = (".json", ".xml", ".labels")
+EXPORTS: Final = (".json", ".xml")
+"""Files that may be the export of a labelling tool."""
+ANNOTATIONS: Final = (*EXPORTS, ".labels")
 DESCRIPTIONS: Final = (*TABLES, *ANNOTATIONS, ".md", ".html", ".txt", ".aae", ".xmp", ".pp3", ".dop", ".thm", ".srt")
 """Suffixes of sidecar files, which are ignored. Other files that are not pictures are reported as unreadable."""
 RECORDINGS: Final = (
@@ -52,6 +62,16 @@ TRAINING: Final = ("train", "training")
 HELD_OUT: Final = ("test", "testing", "val", "valid", "validation")
 COLLECTIONS: Final = frozenset({"data", "dataset", "images", "img", "imgs", "photos", "pictures"})
 """A folder with one of these names is not a class if it is the only folder."""
+UNLABELLED: Final = frozenset({"no label", "nolabel", "unlabeled", "unlabelled"})
+"""What labelling tools call pictures without a class. It is never a class."""
+_BESIDE_SPLITS: Final = frozenset(
+    {"annotations", "inference", "labels", "masks", "pred", "predict", "prediction", "predictions", "unsorted"}
+)
+"""Words for other parts of a data set. Among classes, they are classes."""
+_NEGATIONS: Final = frozenset({"no", "non", "not", "without"})
+_NAMED_AFTER_CLASS: Final = (re.compile(r"(.+)-!-\d+\.\w+"), re.compile(r"([^\W\d]+)\.\d+\.\w+"))
+"""Teachable Machine's `cat-!-7.jpg`, and Kaggle's `cat.7.jpg`."""
+_DATE: Final = re.compile(r"(19|20)\d\d\b|20\d{6}|day[-_ ]?\d", re.IGNORECASE)
 
 
 def pictures_of(folder: Path, on_error: Callable[[OSError], object] | None = None) -> Iterator[Path]:
@@ -77,43 +97,147 @@ def files_below(folder: Path, on_error: Callable[[OSError], object] | None = Non
             return True
         target = Path(os.path.realpath(path))
         around = next((place for place in (target, *target.parents) if place in read), None)
-        if target in above or (around and all(map(_is_visible, target.relative_to(around).parts))):
+        if target in above or (around and all(map(is_visible, target.relative_to(around).parts))):
             return False
         read.add(target)
         above.update(target.parents)
         return True
 
     for place, folders, files in os.walk(folder, onerror=on_error, followlinks=True):
-        folders[:] = [name for name in sorted(folders) if _is_visible(name) and is_new(Path(place, name))]
+        folders[:] = [name for name in sorted(folders) if is_visible(name) and is_new(Path(place, name))]
         below = Path(place).relative_to(folder).as_posix()
-        yield from (name if below == "." else f"{below}/{name}" for name in sorted(files) if _is_visible(name))
+        yield from (name if below == "." else f"{below}/{name}" for name in sorted(files) if is_visible(name))
+
+
+@dataclass(frozen=True, slots=True)
+class Layout:
+    """What the folders say about the pictures. Folders are given as paths, such as `set/train`.
+
+    Attributes:
+        classes: the files of each class, sorted by class name.
+        place: the folder that holds the classes; empty for the source itself.
+        unused: the folders that are other parts of the set.
+        unlabelled: the folders beside the classes whose name says that they have none.
+        rival: a class folder that could be the split with the real classes; `is_ambiguous` if that is as likely.
+    """
+
+    classes: dict[str, list[str]] = field(default_factory=dict)
+    place: str = ""
+    unused: tuple[str, ...] = ()
+    unlabelled: tuple[str, ...] = ()
+    rival: str = ""
+    is_ambiguous: bool = False
+
+
+class _Folder:
+    """A folder with the files below it. `inner` names its subfolders, except those of `train/train/images/1.jpg`."""
+
+    def __init__(self, name: str, files: list[str], depth: int) -> None:
+        self.name = name
+        self.files = files
+        self.path = "/".join(files[0].split("/")[: depth + 1])
+        self.part = part_of(name)
+        self.inner = set[str]()
+        wrappers = {simplified(name), *COLLECTIONS}
+        for folder in {file.rpartition("/")[0] for file in files}:
+            below = map(simplified, folder.split("/")[depth + 1 :])
+            self.inner.update(islice((each for each in below if each not in wrappers), 1))
+
+    @property
+    def may_hold_classes(self) -> bool:
+        return bool(self.inner) and (self.part is not None or self.name.lower() in COLLECTIONS)
+
+    @property
+    def is_part(self) -> bool:
+        """Whether its name is that of a part of a data set. A folder of scripts or weights is one, too."""
+        is_named = self.part is not None or self.name.lower() in COLLECTIONS or is_unlabelled(self.name)
+        has_pictures = any(file.lower().endswith(PICTURES) or "." not in file[-6:] for file in self.files)
+        return is_named or not _BESIDE_SPLITS.isdisjoint(_words(self.name)) or not has_pictures
 
 
 def by_class(names: Iterable[str], *, held_out: bool = False, depth: int = 0) -> dict[str, list[str]]:
-    """Group the files in class folders by class, sorted by class name.
+    """Group the files in class folders by class, sorted by class name. The arguments are those of `layout_of`."""
+    return layout_of(names, held_out=held_out, depth=depth).classes
 
-    If the set is split into train/ and val/ or test/, only one split is used.
+
+def layout_of(names: Iterable[str], *, held_out: bool = False, depth: int = 0) -> Layout:
+    """Find the class folders. If the set is split into train/ and val/ or test/, only one split is used.
 
     Args:
         names: file names from `files_below`.
         held_out: use the held-out split instead of the training split.
         depth: the number of folders above the class folders.
     """
-    folders: dict[str, list[str]] = {}
+    files: dict[str, list[str]] = {}
     for name in names:
         above = name.split("/")[:-1]
         if len(above) > depth:
             # macOS may store accented letters in decomposed form.
-            folders.setdefault(unicodedata.normalize("NFC", above[depth]), []).append(name)
+            files.setdefault(unicodedata.normalize("NFC", above[depth]), []).append(name)
+    folders = [_Folder(name, files[name], depth) for name in sorted(files)]
+    holders = _holders(folders, depth)
+    repeats = [] if holders else _repeats(folders)
+    if held_out:
+        holders = holders or [folder for folder in repeats if folder.part in HELD_OUT]
+    if not holders:
+        return _as_classes([folder for folder in folders if folder not in repeats], repeats)
+    chosen = min(holders, key=lambda folder: part_order(folder.name, held_out=held_out))
+    if chosen.part is None and sum(folder.part is None for folder in holders) > 1:
+        return replace(_as_classes(folders, ()), rival=chosen.path, is_ambiguous=True)
+    inside = layout_of(chosen.files, held_out=held_out, depth=depth + 1)
+    others = tuple(folder.path for folder in folders if folder is not chosen)
+    return replace(inside, place=inside.place or chosen.path, unused=others + inside.unused)
+
+
+def _holders(folders: Sequence[_Folder], depth: int) -> list[_Folder]:
+    """Return the folders that hold classes, if that reading explains all folders of this level."""
     if len(folders) == 1:
-        ((only, inside),) = folders.items()
-        if only.lower() in COLLECTIONS or _have_several_folders(inside, depth + 1):
-            return by_class(inside, held_out=held_out, depth=depth + 1)
-    divided = [name for name, files in folders.items() if any(file.count("/") > depth + 1 for file in files)]
-    if divided and all(map(part_of, folders)):
-        chosen = min(divided, key=lambda name: part_order(name, held_out=held_out))
-        return by_class(folders[chosen], held_out=held_out, depth=depth + 1)
-    return dict(sorted(folders.items()))
+        (only,) = folders
+        if only.name.lower() in COLLECTIONS or _have_several_folders(only.files, depth + 1):
+            return [only]
+    if _are_kinds([folder.name for folder in folders]):
+        return []
+    holders = [folder for folder in folders if folder.may_hold_classes]
+    trained = {name for folder in holders if folder.part in TRAINING for name in folder.inner}
+    tested = {name for folder in holders if folder.part in HELD_OUT for name in folder.inner}
+    if trained & tested or all(folder.part for folder in folders):
+        return holders
+    if all(folder.is_part for folder in folders) and any(folder.part not in HELD_OUT for folder in holders):
+        return holders
+    return []
+
+
+def _repeats(folders: Sequence[_Folder]) -> list[_Folder]:
+    """Return the folders that have their neighbours' classes again: a split, or a second copy of the set."""
+    names = {simplified(folder.name) for folder in folders}
+    nested = [folder for folder in folders if len(folder.inner & names) > 1]
+    if not nested:
+        return []
+    present = {file for folder in folders for file in folder.files}
+
+    def is_copy(folder: _Folder) -> bool:
+        above = folder.path[: folder.path.rfind("/") + 1]
+        return all(above + file.removeprefix(f"{folder.path}/") in present for file in folder.files)
+
+    return [folder for folder in nested if folder.is_part or (len(nested) == 1 and is_copy(folder))]
+
+
+def _as_classes(folders: Sequence[_Folder], unused: Sequence[_Folder]) -> Layout:
+    classes = [folder for folder in folders if not is_unlabelled(folder.name)]
+    layout = Layout(
+        {folder.name: folder.files for folder in classes},
+        place=folders[0].path.rpartition("/")[0] if folders else "",
+        unused=tuple(folder.path for folder in unused),
+        unlabelled=tuple(folder.path for folder in folders if is_unlabelled(folder.name)),
+    )
+    for folder in classes:
+        is_split = folder.part in TRAINING or folder.name.lower() == "dataset"
+        if is_split and len(folder.inner) > 1 and not all(map(_DATE.match, folder.inner)):
+            others = [other for other in classes if not other.is_part]
+            is_ambiguous = len(others) == 1 and not others[0].inner
+            is_ambiguous |= any(other.part in HELD_OUT for other in classes)
+            return replace(layout, rival=folder.path, is_ambiguous=is_ambiguous)
+    return layout
 
 
 def _have_several_folders(names: Iterable[str], depth: int) -> bool:
@@ -122,10 +246,58 @@ def _have_several_folders(names: Iterable[str], depth: int) -> bool:
     return len(folders) > 1 and () not in folders
 
 
+def by_file_name(names: Sequence[str]) -> Mapping[str, list[str]]:
+    """Group pictures that are all named after their classes. Empty unless there are several of several classes."""
+    pictures = [name for name in names if name.lower().endswith(PICTURES)]
+    for pattern in _NAMED_AFTER_CLASS:
+        classes: dict[str, list[str]] = {}
+        for name in pictures:
+            found = pattern.fullmatch(unicodedata.normalize("NFC", name.rpartition("/")[2]))
+            if found is None:
+                break
+            classes.setdefault(found[1], []).append(name)
+        else:
+            if len(pictures) > len(classes) > 1:
+                return dict(sorted(classes.items()))
+    return {}
+
+
+def is_unlabelled(name: str) -> bool:
+    return simplified(name).strip("_") in UNLABELLED
+
+
 def part_of(name: str) -> str | None:
     """Return the split that a folder or file is named after, as in `train_images`, `Test` or `val.csv`."""
-    words = () if SEPARATOR in name else re.findall("[a-z]+", name.lower())  # `train = coming` is a class
-    return next((word for word in words if word in {*TRAINING, *HELD_OUT}), None)
+    if SEPARATOR in name:  # `train = coming` is a class
+        return None
+    for before, word in pairwise(["", *_words(name)]):
+        if word in {*TRAINING, *HELD_OUT} and before not in _NEGATIONS:  # so is `no train`
+            return word
+    return None
+
+
+def are_splits(names: Sequence[str]) -> bool:
+    """Whether folders without subfolders are parts of a data set, like `train` beside `test` or `train_masks`."""
+    parts = [part_of(name) for name in names]
+    if len(names) < 2 or set(parts).isdisjoint(TRAINING):
+        return False
+    if parts.count(None) <= 1 and not set(parts).isdisjoint(HELD_OUT):
+        return True
+    known = {*TRAINING, *HELD_OUT, *COLLECTIONS, *_BESIDE_SPLITS, "set"}
+    return all(_words(name) and known.issuperset(_words(name)) for name in names)
+
+
+def _are_kinds(names: Sequence[str]) -> bool:
+    """Whether each name has the same split's word and one of its own, as `freight train` and `local train` do."""
+    if len({part_of(name) for name in names}) > 1 or len(names) < 2 or are_splits(names):
+        return False
+    words = [set(_words(name)) for name in names]
+    shared = set.intersection(*words)
+    return part_of(names[0]) is not None and all(each - shared for each in words)
+
+
+def _words(name: str) -> list[str]:
+    return re.findall("[a-z]+", name.lower())
 
 
 def part_order(name: str, *, held_out: bool) -> int:
@@ -134,5 +306,5 @@ def part_order(name: str, *, held_out: bool) -> int:
     return (*wanted, None, *other).index(part_of(name))
 
 
-def _is_visible(name: str) -> bool:
+def is_visible(name: str) -> bool:
     return not name.startswith(".") and name.lower() not in SYSTEM

@@ -1,7 +1,6 @@
 """Tables that name pictures and their classes, such as `labels.csv`."""
 
 import csv
-import json
 import re
 import unicodedata
 from collections.abc import Callable, Mapping, Sequence
@@ -11,9 +10,11 @@ from os.path import commonprefix
 from pathlib import Path
 from typing import Final
 
-from edge.data.class_folders import EDGE_IMPULSE, HELD_OUT, PICTURES, TRAINING, part_of, part_order
+from edge.data.class_folders import EDGE_IMPULSE, EXPORTS, PICTURES, is_unlabelled, part_of, part_order
 from edge.data.csv_text import numbered_rows
 from edge.data.dataset import DataError
+from edge.data.tool_exports import choices_in, is_bookkeeping, is_of_label_studio, rows_of_export, uploaded_name
+from protocol.classifier.class_names import simplified
 from protocol.cli.text import plural
 from protocol.cli.text_files import NotText, text_of
 
@@ -39,6 +40,8 @@ _PICTURE_COLUMNS: Final = 16
 """How many columns are searched for picture names if the header does not help."""
 _NAMED: Final = 3
 """How many examples a message lists."""
+_IN_NAMES: Final = re.compile(r"[\d./\\]")
+"""What file names have, and headings do not."""
 _YES, _NO = frozenset({"1", "1.0"}), frozenset({"0", "0.0", ""})
 
 
@@ -50,6 +53,12 @@ class PictureIndex:
 
     def find(self, cells: Sequence[str]) -> list[str | None]:
         """Return the picture that each cell names: None if it is missing, SEVERAL if it is ambiguous."""
+        found = self._find(cells)
+        if None not in found or (original := list(map(uploaded_name, cells))) == list(cells):
+            return found
+        return [picture or other for picture, other in zip(found, self._find(original), strict=True)]
+
+    def _find(self, cells: Sequence[str]) -> list[str | None]:
         paths = [_path(cell) for cell in cells]
         optional = _optional_folders({path for path in paths if path})
         index = self._by_ending(max((path.count("/") for path in paths), default=0))
@@ -114,12 +123,14 @@ class LabelTable:
         class_names: all classes sorted by name, including those with no local picture.
         notes: a message for each kind of mismatch.
         says_label: whether the name of the table or column confirms that these are labels.
+        remarks: messages about rows that are skipped on purpose.
     """
 
     labels: dict[str, str]
     class_names: list[str]
     notes: list[str]
     says_label: bool
+    remarks: Sequence[str] = ()
 
 
 def read_label_table(path: Path, pictures: PictureIndex, *, held_out: bool = False) -> LabelTable:
@@ -131,32 +142,65 @@ def read_label_table(path: Path, pictures: PictureIndex, *, held_out: bool = Fal
         DataError: the file is unreadable, names no local picture, or has no clear class column.
     """
     rows = _read_rows(path, pictures)
-    header = rows.pop(0) if rows and _is_header(rows[0], pictures) else []
+    header = _pop_header(rows, pictures)
     if not rows:
         what = "has only a header, or an empty column" if header else "is empty, or has only one column"
         raise DataError(f"{path} {what}: expected a row with file name and class for each picture")
     columns = list(zip_longest(*rows, fillvalue=""))
     headers = [*header, *[""] * len(columns)][: len(columns)]
-    named, found = _picture_column(headers, columns, pictures)
+    named, found = _picture_column(path, headers, columns, pictures)
     if not any(found):
         first = f"; its first row: {', '.join(rows[0])}"
         raise DataError(f"{path}: expected names of pictures that are in its folder{first}")
-    others = {number: column for number, column in enumerate(columns) if number != named and any(column)}
-    others = {number: column for number, column in others.items() if headers[number]} or others  # not row numbers
-    parts = next((number for number, column in others.items() if all(map(part_of, filter(None, column)))), None)
+    others = _other_columns(headers, columns, named, found)
+    parts = next((number for number, column in others.items() if _are_splits(headers[number], column)), None)
     other_parts = _rows_of_others(others.pop(parts), held_out=held_out) if parts is not None else set()
     if not others:
         raise DataError(f"{path}: expected a column with classes beside the names of pictures")
-    labels: Sequence[str] | None = _one_hot_classes(headers, others)
-    says_label = labels is not None or has_label_word(path.stem)
+    labels = _one_hot_classes(headers, others)
+    says_label = labels is not None or has_label_word(path.stem) or is_of_label_studio(headers)
     if labels is None:
         chosen = _label_column(path, headers, others)
-        labels, says_label = others[chosen], says_label or has_label_word(headers[chosen])
-    class_names = list(map(_class_name, labels))
+        labels = [choices_in(path, cell) for cell in others[chosen]]
+        says_label = says_label or has_label_word(headers[chosen])
+    class_names = [[*filter(None, map(_class_name, names))] for names in labels]
     classes, notes = _matched(path, columns[named], found, class_names, pictures)
-    for row in other_parts:
-        classes.pop(found[row] or "", None)
-    return LabelTable(classes, sorted({*class_names} - {""}), notes, says_label)
+    remarks = []
+    if skipped := [name for row in sorted(other_parts) if classes.pop(name := found[row] or "", None)]:
+        remarks.append(f"{path}: {counted(skipped, 'picture', 'of another split')}")
+    if long := [name for name, row in zip(columns[named], rows, strict=True) if header and any(row[len(header) :])]:
+        remarks.append(f"{path}: {counted(long, 'row', 'with cells beyond the header, which are ignored')}")
+    return LabelTable(classes, sorted({name for names in class_names for name in names}), notes, says_label, remarks)
+
+
+def _pop_header(rows: list[list[str]], pictures: PictureIndex) -> list[str]:
+    """Remove the header and return it. Of two, the upper one only groups the columns."""
+    second = [cell for row in rows[1:2] for cell in row]
+    has_picture_word = any(_words(cell) & PICTURE_WORDS for cell in second)
+    if has_picture_word and not any(map(_IN_NAMES.search, second)) and not any(pictures.find([*rows[0], *second])):
+        del rows[0]
+    return rows.pop(0) if rows and _is_header(rows[0], pictures) else []
+
+
+def _other_columns(
+    headers: Sequence[str], columns: Sequence[Sequence[str]], named: int, found: Sequence[str | None]
+) -> dict[int, Sequence[str]]:
+    """Return the columns that may have the classes. Rows of totals or units are blanked."""
+    names = columns[named]
+    are_words = any(picture and not _IN_NAMES.search(name) for name, picture in zip(names, found, strict=True))
+    strays = {row for row, name in enumerate(names) if not (name and (are_words or _IN_NAMES.search(name)))}
+    is_studio = is_of_label_studio(headers)
+    others: dict[int, Sequence[str]] = {}
+    for number, column in enumerate(columns):
+        cells = ["" if row in strays else cell for row, cell in enumerate(column)] if strays else column
+        if number != named and any(cells) and not (is_studio and is_bookkeeping(headers[number])):
+            others[number] = cells
+    return {number: column for number, column in others.items() if headers[number]} or others  # not row numbers
+
+
+def _are_splits(header: str, column: Sequence[str]) -> bool:
+    """A column called `label` has classes, even if they are `valid` or `freight train`."""
+    return _words(header).isdisjoint({"class", "label", "labels"}) and all(map(part_of, filter(None, column)))
 
 
 def _read_rows(path: Path, pictures: PictureIndex) -> list[list[str]]:
@@ -165,24 +209,11 @@ def _read_rows(path: Path, pictures: PictureIndex) -> list[list[str]]:
         if path.stat().st_size > MAX_BYTES:
             raise DataError(f"{path}: {path.stat().st_size} bytes, expected at most {MAX_BYTES}")
         text = unicodedata.normalize("NFC", _text(path.read_bytes(), pictures))  # macOS may decompose accents
-        if path.name.lower().endswith(EDGE_IMPULSE):
-            return _of_edge_impulse(path, text)
+        if path.name.lower().endswith((EDGE_IMPULSE, *EXPORTS)):
+            return rows_of_export(path, text)
         return [row for _, row in numbered_rows(text) if sum(map(bool, row)) > 1]
     except (NotText, csv.Error, OSError) as error:
         raise DataError(f"{path}: {error}") from error
-
-
-def _of_edge_impulse(path: Path, text: str) -> list[list[str]]:
-    """Turn the list of files into rows. Those with bounding boxes, or without a label, are left out."""
-    try:
-        files = [each for each in json.loads(text)["files"] if not each.get("boundingBoxes")]
-        rows = [[each["path"], each["label"].get("label") or "", each.get("category")] for each in files]
-    except (ValueError, LookupError, TypeError, AttributeError, RecursionError) as error:
-        raise DataError(f"{path}: expected JSON with a list of files and labels, as Edge Impulse writes it") from error
-    rows = [[str(file), str(label), HELD_OUT[0] if part in HELD_OUT else TRAINING[0]] for file, label, part in rows]
-    if not any(label for _, label, _ in rows):
-        raise DataError(f"{path}: expected one label for each picture; bounding boxes cannot be used")
-    return [["path", "label", "split"], *rows]
 
 
 def _text(data: bytes, pictures: PictureIndex) -> str:
@@ -206,7 +237,7 @@ def _text(data: bytes, pictures: PictureIndex) -> str:
 
 def _is_header(row: Sequence[str], pictures: PictureIndex) -> bool:
     """Return whether the row contains headings rather than file names."""
-    words = [cell for cell in row if not re.search(r"[\d./\\]", cell)]
+    words = [cell for cell in row if not _IN_NAMES.search(cell)]
     if any(_words(cell) & (PICTURE_WORDS | LABEL_WORDS) for cell in words):
         return True
     return len(words) == len(row) and not any(pictures.find(row))
@@ -221,28 +252,51 @@ def _words(header: str) -> set[str]:
 
 
 def _picture_column(
-    headers: Sequence[str], columns: Sequence[Sequence[str]], pictures: PictureIndex
+    path: Path, headers: Sequence[str], columns: Sequence[Sequence[str]], pictures: PictureIndex
 ) -> tuple[int, list[str | None]]:
-    """The column that names the most pictures, and the picture of each row."""
+    """The column that names the most pictures, and the picture of each row. File names come before bare numbers.
+
+    Raises:
+        DataError: numbers match the pictures, but the table's file names say otherwise.
+    """
     words = dict(enumerate(map(_words, headers)))
     named = [number for number in words if words[number] & PICTURE_WORDS and not words[number] & LABEL_WORDS]
+    named.sort(key=lambda number: words[number] == {"id"})  # it may only number the rows
+    files = [number for number, column in enumerate(columns) if _are_file_names(column)]
     # The values 1 and 2 in a column such as "epoch" do not refer to 1.png and 2.png.
     others = [number for number, column in enumerate(columns) if not (headers[number] and _are_numbers(column))]
-    for candidates in (named, others[:_PICTURE_COLUMNS]):
+    choices = [[number for number in named if number in files], named, others[:_PICTURE_COLUMNS]]
+    for candidates in [files] if is_of_label_studio(headers) else choices:
         found = {number: pictures.find(columns[number]) for number in candidates}
         best = max(found, key=lambda number: len({*found[number]} - {None, SEVERAL}), default=0)
-        if any(found.get(best, ())):
-            return best, found[best]
+        if not any(found.get(best, ())):
+            continue
+        local = [number for number in files if "://" not in columns[number][0]]  # downloads are named by their id
+        if local and _are_numbers(columns[best]) and pictures.find(columns[local[0]]) != found[best]:
+            raise DataError(
+                f"{path}: the pictures may be named by the numbers in column {headers[best] or best + 1}, or by column"
+                f" {headers[local[0]] or local[0] + 1}, as in {columns[local[0]][0]}: remove the wrong column"
+            )
+        return best, found[best]
     return 0, []
 
 
-def _one_hot_classes(headers: Sequence[str], columns: Mapping[int, Sequence[str]]) -> list[str] | None:
-    """Return the classes of a table with one-hot columns, or None for other tables."""
+def _are_file_names(column: Sequence[str]) -> bool:
+    some = column[:_SAMPLE_NAMES]
+    return 2 * sum(uploaded_name(cell).lower().endswith(PICTURES) for cell in some) > len(some)
+
+
+def _one_hot_classes(headers: Sequence[str], columns: Mapping[int, Sequence[str]]) -> list[list[str]] | None:
+    """Return the classes of each row of a table with one-hot columns, or None for other tables."""
     if len(columns) < 2 or not set().union(*columns.values()) <= _YES | _NO:
         return None
+    names = [headers[number] for number in columns]
     rows = zip(*columns.values(), strict=True)
-    marked = [[number for number, cell in zip(columns, row, strict=True) if cell in _YES] for row in rows]
-    return [headers[row[0]] for row in marked] if all(len(row) == 1 for row in marked) else None
+    marked = [[name for name, cell in zip(names, row, strict=True) if cell in _YES] for row in rows]
+    single = sum(len(row) == 1 for row in marked)
+    if any(_words(name) <= LABEL_WORDS for name in names):  # it may be a label beside a flag
+        return marked if single == len(marked) else None
+    return marked if 2 * single > len(marked) else None
 
 
 def _rows_of_others(parts: Sequence[str], *, held_out: bool) -> set[int]:
@@ -262,7 +316,7 @@ def _label_column(path: Path, headers: Sequence[str], columns: Mapping[int, Sequ
     left = left or [number for number in columns if not words[number] & PICTURE_WORDS] or list(columns)
     for narrower in (
         lambda number: words[number] and words[number] <= LABEL_WORDS,
-        lambda number: headers[number].lower() == "label",
+        lambda number: headers[number].lower() in {"label", "choice"},
     ):
         if len(left) > 1:
             left = list(filter(narrower, left)) or left
@@ -282,7 +336,7 @@ def _different(numbers: Sequence[int], columns: Mapping[int, Sequence[str]]) -> 
 
 
 def _are_numbers(column: Sequence[str]) -> bool:
-    return all(map(str.isdecimal, column))
+    return all(cell.isdecimal() for cell in column if cell)
 
 
 def is_one_to_one(pairs: set[tuple[str, str]]) -> bool:
@@ -290,26 +344,29 @@ def is_one_to_one(pairs: set[tuple[str, str]]) -> bool:
 
 
 def _class_name(label: str) -> str:
-    """Remove the `.0` that spreadsheets append to integers. Their error values, like `#N/A`, are no class."""
-    if re.fullmatch(r"#(N/A|NV|[A-ZÄÖÜ0-9/¡¿]+[!?])|Err:\d+", label):
+    """Remove what programs add to integers, as in `7.0` and `7.0e+00`. Error values, like `#N/A`, are no class."""
+    label = re.sub(r"[\0\t\n\r]+", " ", label).strip()
+    if re.fullmatch(r"#(N/A|NV|[A-ZÄÖÜ0-9/¡¿]+[!?])|Err:\d+|NaN|NULL|<NA>|\\N", label) or is_unlabelled(label):
         return ""
+    if re.fullmatch(r"\d(\.\d+)?[eE]\+0\d", label) and float(label).is_integer():
+        return str(int(float(label)))
     return re.sub(r"^(\d+)\.0+$", r"\1", label)
 
 
 def _matched(
-    path: Path, cells: Sequence[str], found: Sequence[str | None], labels: Sequence[str], pictures: PictureIndex
+    path: Path, cells: Sequence[str], found: Sequence[str | None], labels: Sequence[list[str]], pictures: PictureIndex
 ) -> tuple[dict[str, str], list[str]]:
     """Return the class of each labelled picture, and a message for each kind of unmatched row or picture."""
     classes: dict[str, str] = {}
     missing: list[str] = []
     unclear: list[str] = []
     contradicted: dict[str, None] = {}
-    for cell, picture, label in zip(cells, found, labels, strict=True):
+    for cell, picture, names in zip(cells, found, labels, strict=True):
         if picture is None:
             missing.append(cell)
         elif picture == SEVERAL:
             unclear.append(cell)
-        elif label and classes.setdefault(picture, label) != label:
+        elif any(simplified(classes.setdefault(picture, name)) != simplified(name) for name in names):
             contradicted[picture] = None
     for picture in contradicted:
         del classes[picture]

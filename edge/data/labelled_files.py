@@ -1,22 +1,30 @@
 """Finds the picture files of a source, and labels them from their folders or a table."""
 
 import errno
-from collections.abc import Iterable, Sequence
+import os
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache, partial
-from itertools import islice
+from itertools import accumulate, islice
 from pathlib import Path
 from typing import Final
+from unicodedata import normalize
 
 from edge.data.class_folders import (
     ANNOTATIONS,
+    EXPORTS,
     HELD_OUT,
     PICTURES,
     TABLES,
     TRAINING,
-    by_class,
+    Layout,
+    are_splits,
+    by_file_name,
     files_below,
     is_picture,
+    is_visible,
+    layout_of,
     part_of,
     part_order,
     pictures_of,
@@ -30,6 +38,8 @@ from edge.data.label_table import (
     is_one_to_one,
     read_label_table,
 )
+from edge.data.tool_exports import is_export
+from protocol.classifier.class_names import listed, quoted, simplified
 
 MAX_FILES: Final = 2_000_000
 """Twice as many as ImageNet has; their names take half a gigabyte."""
@@ -50,12 +60,14 @@ class LabelledFiles:
         labels: the class name of each file.
         class_names: all classes sorted by name, including those with no local picture.
         notes: messages about what was skipped.
+        remarks: how the source was read, where that is not obvious: other splits, spellings and doubts.
     """
 
     paths: list[Path]
     labels: list[str]
     class_names: list[str]
     notes: list[str] = field(default_factory=list)
+    remarks: list[str] = field(default_factory=list)
 
 
 def labelled_files(source: Path, *, held_out: bool = False) -> LabelledFiles:
@@ -76,20 +88,109 @@ def labelled_files(source: Path, *, held_out: bool = False) -> LabelledFiles:
     if len(files) > MAX_FILES:
         raise DataError(f"{folder}: more than {MAX_FILES:,} files, expected a folder with only pictures")
     pictures = list(filter(is_picture, files))
-    if source == folder:
-        classes = by_class(pictures, held_out=held_out)
-        table = _choose_table(folder, files, pictures, classes, held_out=held_out)
+    if source != folder:
+        given = read_label_table(source, PictureIndex(pictures), held_out=held_out)
+        return _from_table(folder, given, notes, held_out=held_out)
+    layout = layout_of(pictures, held_out=held_out)
+    if table := _choose_table(folder, files, pictures, layout, held_out=held_out):
+        return _from_table(folder, table, notes, held_out=held_out)
+    if classes := _named_after_classes(layout, pictures, held_out=held_out):
+        remarks = [f"{folder}: the classes are taken from the names of the files"]
     else:
-        table = read_label_table(source, PictureIndex(pictures), held_out=held_out)
-    if table is None:
-        _reject_splits(folder, classes, files)
-        if loose := [name for name in pictures if "/" not in name and name.lower().endswith(PICTURES)]:
-            notes.append(f"{folder}: {counted(loose, 'picture', 'outside the class folders')}")
-        labels = {name: label for label, names in classes.items() for name in names}
-        return LabelledFiles([folder / name for name in labels], list(labels.values()), list(classes), notes)
-    names = sorted(_outside(TRAINING if held_out else HELD_OUT, table.labels))
-    labels_of = [table.labels[name] for name in names]
-    return LabelledFiles([folder / name for name in names], labels_of, table.class_names, [*notes, *table.notes])
+        _reject_ambiguous(folder, layout)
+        _reject_splits(folder, layout.classes, files)
+        classes = layout.classes
+        remarks = list(_remarks(folder, layout))
+    labels = {name: label for label, names in classes.items() for name in names}
+    notes += _outside_classes(folder, layout, [name for name in pictures if name not in labels])
+    return _merged(folder, labels, list(classes), notes, remarks)
+
+
+def _from_table(folder: Path, table: LabelTable, notes: list[str], *, held_out: bool) -> LabelledFiles:
+    """Skip the pictures in the folders of other splits. A class folder, like `valid`, is not one."""
+    places = {(name.rpartition("/")[0], simplified(label)) for name, label in table.labels.items()}
+    names = sorted(table.labels)
+    if not is_one_to_one(places):
+        wanted = set(_outside(TRAINING if held_out else HELD_OUT, names))
+        names = [name for name in names if name in wanted or _is_filed_under(name, table.labels[name])]
+    labels = {name: table.labels[name] for name in names}
+    remarks = [*table.remarks]
+    if others := sorted(table.labels.keys() - labels.keys()):
+        remarks.append(f"{folder}: {counted(others, 'picture', 'of another split')}")
+    return _merged(folder, labels, table.class_names, [*notes, *table.notes], remarks)
+
+
+def _is_filed_under(name: str, label: str) -> bool:
+    """Whether the first folder that is named like a split is the picture's class."""
+    return simplified(next(filter(part_of, name.split("/")[:-1]), "")) == simplified(label)
+
+
+def _merged(
+    folder: Path, labels: Mapping[str, str], class_names: Sequence[str], notes: list[str], remarks: list[str]
+) -> LabelledFiles:
+    """Give equivalent spellings of a class the most common one. Single letters differ, as in a set of handwriting."""
+    counts = Counter(labels.values())
+    first: dict[str, str] = {}
+    spelled: dict[str, str] = {}
+    for name in sorted(class_names, key=lambda name: -counts[name]):
+        key = name if len(name) == 1 and name.isalpha() else simplified(normalize("NFKC", name)).removesuffix(".")
+        spelled[name] = first.setdefault(key, name)
+        if spelled[name] != name:
+            remarks.append(f"{folder}: {quoted(name)} is taken as another spelling of {quoted(spelled[name])}")
+    paths = [folder / name for name in labels]
+    return LabelledFiles(paths, [spelled[name] for name in labels.values()], sorted(first.values()), notes, remarks)
+
+
+def _named_after_classes(layout: Layout, pictures: Sequence[str], *, held_out: bool) -> Mapping[str, list[str]]:
+    """Take the classes from the file names, if there are no folders, or only splits."""
+    if not layout.classes:
+        return by_file_name(pictures)
+    if not _are_only_splits(layout):
+        return {}
+    splits = sorted(layout.classes, key=partial(part_order, held_out=held_out))
+    return next(filter(None, (by_file_name(layout.classes[name]) for name in splits)), {})
+
+
+def _are_only_splits(layout: Layout) -> bool:
+    return all(map(part_of, layout.classes)) or are_splits(list(layout.classes))
+
+
+def _outside_classes(folder: Path, layout: Layout, names: Sequence[str]) -> Iterator[str]:
+    """Say why these files have no class. Those in other parts of the set are as they should be."""
+    for place in layout.unlabelled:
+        inside = [name for name in names if name.startswith(f"{place}/")]
+        yield f"{folder}: {counted(inside, 'picture', 'without a class')}"
+    explained = tuple(f"{place}/" for place in (*layout.unused, *layout.unlabelled))
+    above = {"", *accumulate(layout.place.split("/"), "{}/{}".format)}
+    loose = [name for name in names if not name.startswith(explained) and name.rpartition("/")[0] in above]
+    if pictures := [name for name in loose if name.lower().endswith(PICTURES)]:
+        yield f"{folder}: {counted(pictures, 'picture', 'outside the class folders')}"
+    for path in (folder / name for name in loose if not name.lower().endswith(PICTURES)):
+        if path.is_symlink() and not path.exists():
+            yield f"{path}: links to {path.readlink()}, which does not exist. Is a disk not mounted?"
+        elif path.suffix.lower() == ".zip":
+            yield f"{path}: an archive inside the folder; unpack it to use its pictures"
+
+
+def _remarks(folder: Path, layout: Layout) -> Iterator[str]:
+    if layout.unused:
+        place = layout.place or "the other folders"
+        yield f"{folder}: the classes are in {place}; not learned from: {', '.join(layout.unused)}"
+    if layout.rival:
+        yield f"{folder / layout.rival} is taken as one class. If its folders are the classes, give it as the source"
+    used = {*layout.classes, *(place.rpartition("/")[2] for place in (*layout.unused, *layout.unlabelled))}
+    _, subfolders, _ = next(os.walk(folder / layout.place), ("", [], []))
+    empty = [name for name in sorted(filter(is_visible, subfolders)) if normalize("NFC", name) not in used]
+    if layout.classes and empty:
+        yield f"{folder / layout.place}: {counted(empty, 'folder', 'without pictures of its own')}"
+
+
+def _reject_ambiguous(folder: Path, layout: Layout) -> None:
+    if layout.is_ambiguous:
+        raise DataError(
+            f"{folder}: the classes may be {listed(list(layout.classes))}, or the folders in {layout.rival}. For the"
+            f" latter, give {folder / layout.rival} as the source; for the former, rename that folder"
+        )
 
 
 def _note_unreadable(notes: list[str], error: OSError) -> None:
@@ -101,9 +202,9 @@ def _note_unreadable(notes: list[str], error: OSError) -> None:
 
 def _reject_splits(folder: Path, classes: dict[str, list[str]], files: Sequence[str]) -> None:
     """Do not take splits for classes. A single `train` without annotations may be a device's only class."""
-    parts = [part_of(name) for name in classes]
     is_annotated = any(name.lower().endswith((*ANNOTATIONS, ".txt")) for name in files)
-    if all(parts) and set(parts) & set(TRAINING) and (len(parts) > 1 or (is_annotated and [*classes] == parts)):
+    is_alone = len(classes) == 1 and next(iter(classes)) in TRAINING
+    if are_splits(list(classes)) or (is_alone and is_annotated):
         raise DataError(
             f"{folder}: its folders are splits ({', '.join(classes)}), but hold no classes: expected a folder for each"
             f" class, as in {min(classes, key=partial(part_order, held_out=False))}/cat/1.jpg, or a table of labels."
@@ -117,18 +218,22 @@ def _folder_of_pictures(table: Path) -> Path:
 
 
 def _choose_table(
-    folder: Path, files: Sequence[str], pictures: Sequence[str], classes: dict[str, list[str]], *, held_out: bool
+    folder: Path, files: Sequence[str], pictures: Sequence[str], layout: Layout, *, held_out: bool
 ) -> LabelTable | None:
     """Return the table that defines the classes, or None if the folders do.
 
     Raises:
         DataError: a table contradicts the folders or another table, or the only source of labels is unusable.
     """
-    has_classes = bool(classes) and not all(map(part_of, classes))
+    classes = layout.classes
+    has_classes = not _are_only_splits(layout)
     has_several = has_classes and len(classes) > 1
     names = [name for name in files if name.lower().endswith(TABLES) and EXAMPLE not in name.lower()]
+    near = [name for name in files if f"{layout.place}/".startswith(name[: name.rfind("/") + 1])]
     if has_several:
-        names = [name for name in names if "/" not in name]
+        names = sorted(set(names).intersection(near))
+    exports = [name for name in near if name.lower().endswith(EXPORTS)][:MAX_TABLES]
+    names += [name for name in exports if is_export(folder / name)]
     if len(names) > MAX_TABLES:
         names = [name for name in names if has_label_word(Path(name).stem)][:MAX_TABLES]
     tables, errors = _read_tables(folder, names, pictures, held_out=held_out)

@@ -22,7 +22,7 @@ def load(source: Path, *, input_shape: Shape, classes: Classes = None) -> Datase
     """Read a device's pictures.
 
     Args:
-        source: class folders, a label table or its folder, a folder of IDX files, or an `.npz` archive.
+        source: class folders, a label table or its folder, a folder of IDX files, a zip of these, or an `.npz` file.
         input_shape: the network's input (C, H, W), to which pictures are converted.
         classes: the fleet's class names in order, or their number. If None, the local classes are used.
 
@@ -43,20 +43,25 @@ def open_source(source: Path, *, held_out: bool = False) -> "LabelledPictures":
         DataError: the path is not a picture source, or permission is denied.
     """
     # Imported lazily, because Pillow would cost an idle agent 3 MB.
-    from edge.data.class_folders import TABLES  # noqa: PLC0415
+    from edge.data.archive import is_archive, unpacked  # noqa: PLC0415
+    from edge.data.class_folders import EXPORTS, TABLES  # noqa: PLC0415
     from edge.data.idx import has_idx, open_idx  # noqa: PLC0415
     from edge.data.npz import is_npz, open_npz  # noqa: PLC0415
     from edge.data.source import open_folder  # noqa: PLC0415
 
+    if is_archive(source):
+        source = unpacked(source)
     if source.is_dir():
         reader: Reader = open_idx if has_idx(source) else open_folder
-    elif source.is_file() and source.name.lower().endswith(TABLES):
+    elif source.is_file() and source.name.lower().endswith((*TABLES, *EXPORTS)):
         reader = open_folder
     elif source.is_file() and is_npz(source):
         reader = open_npz
     else:
         found = "a file" if source.exists() else "nothing"
-        raise DataError(f"{source}: found {found}, expected a folder of pictures or IDX files, or an .npz archive")
+        raise DataError(
+            f"{source}: found {found}, expected a folder of pictures or IDX files, or an .npz archive, or a zip file"
+        )
     try:
         return reader(source, held_out=held_out)
     except PermissionError as error:

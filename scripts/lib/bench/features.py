@@ -11,7 +11,6 @@ from typing import Final
 
 import numpy as np
 from bitfleet.machine.evidence import Figure, at_most, measured
-from PIL import Image
 
 from bench.harness import finish, in_new_process, limited, options, resident_peak_mb, scratch, timed
 from edge.classifier.copies import checked_for_copies
@@ -56,9 +55,9 @@ def _written(count: int) -> Path:
     rng = np.random.default_rng(0)
     for number in range(count):
         camera = number // NETWORK.classes % CAMERAS
-        path = folder / str(number % NETWORK.classes) / f"cam{camera}_{number}.bmp"
+        path = folder / str(number % NETWORK.classes) / f"cam{camera}_{number}.pgm"
         path.parent.mkdir(parents=True, exist_ok=True)
-        Image.fromarray(rng.integers(0, 256, NETWORK.input_shape[1:], np.uint8)).save(path)
+        path.write_bytes(b"P5 8 8 255 " + rng.bytes(64))
     return folder
 
 

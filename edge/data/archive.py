@@ -1,0 +1,145 @@
+"""Unpacks a zip file of pictures into the cache, once for all programs and until the file changes."""
+
+import fcntl
+import lzma
+import os
+import re
+import shutil
+import stat
+import time
+import zlib
+from collections.abc import Sequence
+from contextlib import suppress
+from hashlib import sha256
+from pathlib import Path
+from typing import Final
+from zipfile import BadZipFile, ZipFile, ZipInfo, is_zipfile
+
+from edge.data.dataset import DataError
+
+MAX_BYTES: Final = 20_000_000_000
+"""An archive may unpack to this much, and to half of the free disk space."""
+MAX_FILES: Final = 500_000
+"""Their list takes 250 MB of memory."""
+KEPT_S: Final = 7 * 86_400
+"""An unpacked archive is deleted after it has not been used for this long."""
+_FOLDER: Final = "unpacked-pictures"
+_BLOCK_BYTES: Final = 4096
+"""What the smallest file or folder takes on a disk."""
+_ENCRYPTED: Final = 1
+_UTF_8: Final = 1 << 11
+"""Flags of a member."""
+_DAMAGED: Final = (BadZipFile, EOFError, NotImplementedError, ValueError, lzma.LZMAError, zlib.error)
+
+
+def is_archive(path: Path) -> bool:
+    """Whether it is a zip file of anything but NumPy's arrays. One that is called `.zip` may be damaged."""
+    if not path.is_file() or path.suffix == ".npz":
+        return False
+    if not is_zipfile(path):
+        return path.suffix.lower() == ".zip"
+    with suppress(OSError), path.open("rb") as file:
+        head = file.read(30)  # the first member's header; reading the whole list would slow down every scan
+        return not file.read(int.from_bytes(head[26:28], "little")).endswith(b".npy")
+    return True
+
+
+def unpacked(archive: Path) -> Path:
+    """Return the folder with the archive's files.
+
+    Raises:
+        DataError: it is damaged, encrypted or too large, a path leaves it, or the cache cannot be written.
+    """
+    try:
+        found = archive.stat()
+        place = _cache() / sha256(os.fsencode(archive.resolve())).hexdigest()[:12]
+        folder = place / f"{found.st_size:x}-{found.st_mtime_ns:x}" / archive.name
+        place.mkdir(0o700, parents=True, exist_ok=True)
+        if not folder.is_dir():
+            _unpack_once(archive, folder)
+        if _is_older(place, KEPT_S / 7):
+            place.touch()
+        _forget_unused(place.parent)
+    except _DAMAGED as error:
+        raise DataError(f"{archive}: damaged or unsupported zip file ({error}); unpack it yourself") from error
+    except OSError as error:
+        raise DataError(f"{archive}: cannot be unpacked ({error}); unpack it yourself") from error
+    return folder
+
+
+def _cache() -> Path:
+    """The agent's service can only write to its state folder."""
+    if state := os.environ.get("STATE_DIRECTORY"):
+        return Path(state.partition(":")[0], _FOLDER)
+    return Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache").expanduser() / "bitfleet" / _FOLDER
+
+
+def _unpack_once(archive: Path, folder: Path) -> None:
+    """Replace what was unpacked from this path before. The folder appears only when it is complete."""
+    place = folder.parent.parent
+    with (place / "lock").open("ab") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if folder.is_dir():
+            return
+        for old in filter(Path.is_dir, place.iterdir()):
+            shutil.rmtree(old)
+        partial = place / "partial"
+        try:
+            (partial / folder.name).mkdir(parents=True)
+            _unpack(archive, partial / folder.name)
+            partial.rename(folder.parent)
+        finally:
+            shutil.rmtree(partial, ignore_errors=True)
+
+
+def _unpack(archive: Path, folder: Path) -> None:
+    """Write plain files only. `ZipFile` never reads more of a member than its declared size."""
+    with ZipFile(archive) as opened:
+        members = [member for member in opened.infolist() if not member.filename.endswith(("/", "\\"))]
+        names = [_checked_name(archive, member) for member in members]
+        _check_size(archive, members, names, shutil.disk_usage(folder).free)
+        for member, name in zip(members, names, strict=True):
+            path = folder / name
+            path.parent.mkdir(parents=True, exist_ok=True)
+            with opened.open(member) as source, path.open("xb") as file:
+                shutil.copyfileobj(source, file)
+            written_s = time.mktime((*member.date_time, 0, 0, -1))  # it may be the only sign of the picture's day
+            os.utime(path, (written_s, written_s))
+
+
+def _checked_name(archive: Path, member: ZipInfo) -> str:
+    name = member.filename.replace("\\", "/")
+    if not member.flag_bits & _UTF_8:
+        with suppress(UnicodeError):
+            name = name.encode("cp437").decode()  # macOS and Linux write UTF-8 without saying so
+    if re.match(r"/|[A-Za-z]:/", name) or ".." in name.split("/"):
+        raise DataError(f"{archive}: the path {name[:200]!r} leaves the archive; nothing was unpacked")
+    if stat.S_ISLNK(member.external_attr >> 16):
+        raise DataError(f"{archive}: {name[:200]!r} is a link, expected only files; nothing was unpacked")
+    if member.flag_bits & _ENCRYPTED:
+        raise DataError(f"{archive}: it has a password; unpack it yourself")
+    return name
+
+
+def _check_size(archive: Path, members: Sequence[ZipInfo], names: Sequence[str], free_bytes: int) -> None:
+    if len(members) > MAX_FILES:
+        raise DataError(f"{archive}: {len(members):,} files, expected at most {MAX_FILES:,}; unpack it yourself")
+    folders = sum(folder.count("/") + 1 for folder in {name.rpartition("/")[0] for name in names})
+    size_bytes = sum(max(member.file_size, _BLOCK_BYTES) for member in members) + folders * _BLOCK_BYTES
+    limit_bytes = min(MAX_BYTES, free_bytes // 2)
+    if size_bytes > limit_bytes:
+        raise DataError(
+            f"{archive}: unpacks to {size_bytes / 1e6:,.0f} MB, expected at most {limit_bytes / 1e6:,.0f} MB (half of"
+            f" the free disk space, up to {MAX_BYTES / 1e9:.0f} GB); unpack it yourself"
+        )
+
+
+def _is_older(path: Path, age_s: float) -> bool:
+    return time.time() - path.stat().st_mtime > age_s
+
+
+def _forget_unused(cache: Path) -> None:
+    for place in cache.iterdir():
+        with suppress(OSError):
+            if _is_older(place, KEPT_S):
+                shutil.rmtree(place)
