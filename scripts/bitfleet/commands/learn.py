@@ -14,8 +14,9 @@ from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, T
 
 from bitfleet import learning
 from bitfleet.commands.evaluate import require_writable
-from bitfleet.errors import Error
-from bitfleet.model import Model, OnProgress, require_onnx_name
+from bitfleet.errors import Error, as_error
+from bitfleet.model import Model, OnProgress, path_of, require_onnx_name
+from edge.data.load import open_source
 from export.files import LEARNED
 from export.writer import PREFIX
 from protocol.cli.terminal import Table, console, say
@@ -46,6 +47,9 @@ def learn(
         bitfleet learn ~/pictures --max-ms 5 --train --out small.onnx
     """
     file = _checked(out)
+    with as_error():
+        for line in open_source(path_of(pictures)).overview():
+            say(line, stderr=as_json)
     with _bar() as progress:
         model = learning.learn(
             pictures, budget=budget, inferences=inferences, max_ms=max_ms, train=train, start=start, progress=progress
