@@ -3,7 +3,7 @@
 from collections.abc import Collection
 from typing import Final
 
-from sqlalchemy import ColumnElement, func, select
+from sqlalchemy import ColumnElement, bindparam, func, select
 from sqlalchemy.orm import Session
 
 from aggregator import devices
@@ -17,6 +17,7 @@ from protocol.wire.messages import Offer, Outcome, Receipt
 from protocol.wire.schema import from_map, unpack_map
 
 OPEN_TASKS: Final = frozenset({TaskState.OFFERED, TaskState.UPLOADING})
+_OPEN_TASK: Final = select(Task.id).where(Task.device == bindparam("device"), Task.state.in_(OPEN_TASKS)).limit(1)
 _NEWEST: Final = per_job(
     lambda session: select(Round).where(Round.of_job(session)).order_by(Round.number.desc()).limit(1)
 )
@@ -71,6 +72,10 @@ def declined(session: Session, names: Collection[str]) -> dict[str, str]:
     last = newest.group_by(Task.device).subquery()
     tasks = select(Task.device, Task.note).join(last, (Task.device == last.c.device) & (Task.round == last.c.round))
     return dict(session.execute(tasks.where(Task.state == TaskState.DECLINED)).all())
+
+
+def has_open_task(session: Session, device: str) -> bool:
+    return session.scalar(_OPEN_TASK, {"device": device}) is not None
 
 
 def mark_missed(session: Session, meant: ColumnElement[bool]) -> None:

@@ -298,16 +298,20 @@ def _at_leaves(context: JobContext) -> int | None:
 
 
 def _unable(session: JobSession, context: JobContext, newest: Round | None, members: int) -> Mapping[str, Exclusion]:
-    """Find the devices that cannot take part in a first round. This loads every device."""
+    """Find the devices that cannot take part in a first round. Empty as soon as enough others can."""
     if MANY < members < context.job.least and context.fleet.leaves is None:
         return {}  # a large fleet is still joining, and is reported as too small anyway
     model = versions.newest(session)
     if model is None or model.version or (newest is not None and newest.state not in FINISHED):
         return {}
     found = dict[str, Exclusion]()
+    examined = 0
     for some in devices.in_portions(session):
         rows = [row for row in some if row.info.samples]  # others are reported separately
         found |= eligibility.excluded(session, context, rows, newest.number + 1 if newest else 1)
+        examined += len(rows)
+        if examined - len(found) >= context.job.least:
+            return {}
     return {name: exclusion for name, exclusion in found.items() if exclusion.code in eligibility.UNABLE}
 
 

@@ -23,7 +23,7 @@ from aggregator.storage.records import DeviceReport
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, MaskSum, Round, RoundCode, Task, TaskState
 from aggregator.storage.uploads import Upload
-from aggregator.tasks import OPEN_TASKS
+from aggregator.tasks import OPEN_TASKS, has_open_task
 from aggregator.uplink import ingest
 from protocol.errors import Malformed, Refusal, RemoteProtocolError
 from protocol.privacy.masks import check_size
@@ -235,7 +235,7 @@ def _on_birth(session: JobSession, context: JobContext, device: Device, birth: B
         classes.send_class_names(session, context, device)
     if returned and not device.quarantined:
         planning.offer_again(session, context, device)
-        for kind in kinds.of_job(context.job):
+        for kind in kinds.of_job(context.job) if has_open_task(session, device.id) else ():
             kind.offer_again(session, context, device)
     if returned:
         rollout.remind(session, context.fleet, device)

@@ -21,7 +21,7 @@ from statistics import median
 from typing import Any, Final, Self
 
 import psutil
-from bitfleet.local.processes import cpu_s
+from bitfleet.local.processes import AggregatorApiError, cpu_s
 from bitfleet.machine.evidence import Figure, at_least, at_most, measured
 from fleets import postgres
 from sqlalchemy import func, insert, select
@@ -211,12 +211,19 @@ class _Trial:
             home.populate(home.members, begin=home.first, sums=True, reports=True, training_s=TRAINING_S)
             online = select(func.count()).select_from(Device).where(Device.status == "online", Device.precision != "")
             self._until(lambda home=home, online=online: home.read(online) == home.members, "all devices are known")  # type: ignore[misc]
-        self._root.api.post("/api/v1/rounds/resume")
+        self._until(self._resume, "the aggregator has caught up with their telemetry")
         self._until(
             lambda: self._newest().pictures == PICTURES * self._agents and self._is_at_rest(),
             "the first version is made",
         )
         self.install("install")
+
+    def _resume(self) -> bool:
+        try:
+            self._root.api.post("/api/v1/rounds/resume")
+        except AggregatorApiError:
+            return False
+        return True
 
     def change(self) -> tuple[float, float, float, float]:
         """Return the processor time of a version without and with the idle share, its duration, and that share."""
