@@ -83,11 +83,15 @@ def next_step(
     if state is None:
         payload = base_payload(model, precisions, str(first(recipe)), seed)
         return payload, state_of(payload)
+    payload = _changes(model, precisions, state, recipe, seed)
+    return payload, apply_step(state, payload)
+
+
+def _changes(model: GlobalModel, precisions: Sequence[Precision], state: bytes, recipe: Recipe, seed: int) -> bytes:
     # With error feedback the next step corrects the error, so `eden` can use its biased, more accurate variant.
     recipe = replace(recipe, feedback="ef")
     header = Header(model.architecture, str(recipe), join(precisions), Content.DELTA, SOME, header_seed(recipe, seed))
     tensors, held = model.tensors(*precisions), decode(state).tensors
     for spec in (*header.layout.weights, *header.layout.deltas):
-        tensors[spec.name] = tensors[spec.name] - held[spec.name]
-    payload = encode(header, tensors, np.random.default_rng(seed))
-    return payload, apply_step(state, payload)
+        tensors[spec.name] = tensors[spec.name] - held.pop(spec.name)
+    return encode(header, tensors, np.random.default_rng(seed))

@@ -52,10 +52,9 @@ def apply_step(state: bytes, step: bytes) -> bytes:
             f"step of {payload.header.architecture} at {payload.header.precision}: expected"
             f" {before.header.architecture} at {before.header.precision}"
         )
-    tensors = before.tensors | payload.tensors
-    for spec in (*payload.header.layout.weights, *payload.header.layout.deltas):
-        tensors[spec.name] = before.tensors[spec.name] + tensors[spec.name]
-    return _written(Payload(before.header, tensors))
+    for spec in (*payload.header.layout.weights, *payload.header.layout.deltas):  # frees each summand right away
+        before.tensors[spec.name] = before.tensors[spec.name] + payload.tensors.pop(spec.name)
+    return _written(Payload(before.header, before.tensors | payload.tensors))
 
 
 def cheapest(steps: Sequence[Step], base: bytes, base_bytes: int, held: Collection[bytes]) -> Sequence[Step] | None:
