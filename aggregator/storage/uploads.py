@@ -1,7 +1,7 @@
 """Reassemble incoming uploads from their chunks, in memory.
 
 A restart loses them, which is safe: devices repeat their manifest until they get a receipt, and the reply lists the
-missing chunks. Memory is limited by a quota on the announced sizes, and by allowing one upload per device.
+missing chunks. Memory is limited by a quota on the announced sizes, and by allowing two uploads per device.
 """
 
 import math
@@ -19,6 +19,8 @@ BURST_S: Final = 5.0
 """A queue waits while this many bytes were requested this recently. Uploads arrive faster than they are checked."""
 SILENT_S: Final = 600.0
 """An upload whose manifest was last sent this long ago is given up. Its device starts again if it comes back."""
+PER_DEVICE: Final = 2
+"""A device may send sums and trained layers together. On a slow link, each would displace the other forever."""
 MAX_FAILURES: Final = 3
 """Number of digest mismatches after which an upload is rejected, so that a faulty device does not retry forever."""
 
@@ -55,10 +57,10 @@ class Upload:
 
 @dataclass
 class Uploads:
-    """Open uploads by device."""
+    """Open uploads by device and task, oldest first."""
 
     quota_bytes: int = DEFAULT_QUOTA_BYTES
-    _open: dict[str, Upload] = field(default_factory=dict, init=False)
+    _open: dict[tuple[str, str], Upload] = field(default_factory=dict, init=False)
 
     def begin(self, device: str, manifest: Manifest) -> Upload | None:
         """Resume the upload for this manifest or start a new one. Return None if that would exceed the quota.
@@ -66,14 +68,16 @@ class Uploads:
         Raises:
             Malformed: the announced sizes are out of bounds.
         """
-        current = self._open.get(device)
+        current = self.of(device, manifest.task)
         if current is not None and _same(current.manifest, manifest):
             return current
         upload = Upload(manifest, Assembly(manifest.payload_bytes, manifest.chunk_bytes, manifest.digest))
-        self._open.pop(device, None)
+        self.drop(device, manifest.task)
+        for task in self._tasks_of(device)[: 1 - PER_DEVICE]:
+            self.drop(device, task)
         if self.announced_bytes + manifest.payload_bytes > self.quota_bytes:
             return None
-        self._open[device] = upload
+        self._open[device, manifest.task] = upload
         return upload
 
     def is_crowded(self, queue: str, now_s: float) -> bool:
@@ -82,21 +86,27 @@ class Uploads:
 
     def next_waiting(self, queue: str, now_s: float) -> tuple[str, Upload] | None:
         """Return the device and the upload that have waited longest in a queue, if there is room for it."""
-        waiting = next((each for each in self._open.items() if each[1].waits and each[1].queue == queue), None)
-        return None if waiting is None or self.is_crowded(queue, now_s) else waiting
+        for (device, _), upload in self._open.items():
+            if upload.waits and upload.queue == queue:
+                return None if self.is_crowded(queue, now_s) else (device, upload)
+        return None
 
     def of(self, device: str, task: str) -> Upload | None:
-        upload = self._open.get(device)
-        return upload if upload is not None and upload.manifest.task == task else None
+        return self._open.get((device, task))
 
-    def drop(self, device: str) -> None:
-        self._open.pop(device, None)
+    def drop(self, device: str, task: str | None = None) -> None:
+        """Give up a device's upload for a task, or all of its uploads."""
+        for each in self._tasks_of(device) if task is None else [task]:
+            self._open.pop((device, each), None)
+
+    def _tasks_of(self, device: str) -> list[str]:
+        return [task for sender, task in self._open if sender == device]
 
     def clear(self) -> None:
         self._open.clear()
 
     def drop_silent(self, now_s: float) -> None:
-        self._open = {name: each for name, each in self._open.items() if now_s - each.announced_s < SILENT_S}
+        self._open = {key: each for key, each in self._open.items() if now_s - each.announced_s < SILENT_S}
 
     @property
     def announced_bytes(self) -> int:

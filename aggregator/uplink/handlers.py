@@ -265,7 +265,7 @@ def _on_decline(session: JobSession, context: JobContext, device: Device, declin
     kind = kinds.of_round(asked_in)
     if task.state in OPEN_TASKS and (asked_in.state in rounds.ACCEPTING or kind.keeps_sums or kind.outlasts):
         task.state, task.note = TaskState.DECLINED, f"{decline.reason}: {decline.detail}"
-        context.uploads.drop(device.id)
+        context.uploads.drop(device.id, task.id)
 
 
 # --- mask sums, which helpers upload like updates: manifest, missing chunks, receipt ---

@@ -158,12 +158,12 @@ def payload_of(session: Session, context: JobContext, device: str, upload: Uploa
     try:
         data = upload.payload()
     except RemoteProtocolError:
-        context.uploads.drop(device)
+        context.uploads.drop(device, upload.manifest.task)
         raise
     if data is None:
         _ask(session, context, device, upload)
     else:
-        context.uploads.drop(device)
+        context.uploads.drop(device, upload.manifest.task)
         while waiting := context.uploads.next_waiting(upload.queue, context.fleet.monotonic()):
             _ask(session, context, *waiting)
     return data

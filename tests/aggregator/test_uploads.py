@@ -1,4 +1,4 @@
-"""Uploads in memory: one per device, limited in size, and requested again if incomplete."""
+"""Uploads in memory: two per device, limited in size, and requested again if incomplete."""
 
 from hashlib import sha256
 
@@ -26,12 +26,20 @@ def test_the_same_manifest_continues_the_same_upload() -> None:
     assert list(from_bitmap(again.assembly.missing, 2)) == [1]
 
 
-@pytest.mark.parametrize("changed", [manifest(b"other123"), manifest(b"12345678", "u"), manifest(b"12345678", "t", 8)])
-def test_another_manifest_of_the_device_replaces_its_upload(changed: Manifest) -> None:
+@pytest.mark.parametrize("changed", [manifest(b"other123"), manifest(b"12345678", "t", 8)])
+def test_another_manifest_for_a_task_replaces_its_upload(changed: Manifest) -> None:
     uploads = Uploads()
     first = uploads.begin("a", manifest(b"12345678"))
     assert uploads.begin("a", changed) is not first
     assert uploads.announced_bytes == 8
+
+
+def test_a_device_keeps_its_two_newest_uploads() -> None:
+    uploads = Uploads()
+    begun = [uploads.begin("a", manifest(b"12345678", task)) for task in "tuv"]
+    assert [uploads.of("a", task) for task in "tuv"] == [None, *begun[1:]]
+    uploads.drop("a", "v")
+    assert uploads.begin("a", manifest(b"12345678", "u")) is begun[1]
 
 
 def test_uploads_of_different_devices_are_separate() -> None:
