@@ -61,8 +61,8 @@ def start(given: Mapping[str, Any]) -> bool:
             with closing(Camera(given["device"], given["fleet"], folder, learner, choices, sleep_s)) as camera:
                 if sleep_s:
                     return _answer_once(camera, state_dir)
-                camera.saves_energy = given.get("saves_energy", False)
-                _run(camera, state_dir, account, Budget.parse(given.get("budget", MAINS)))
+                budget = Budget.parse(given.get("budget", MAINS))
+                _run(camera, state_dir, account, budget, sleeps=given.get("sleeps", False))
     except AlreadyRunning:
         sys.exit(f"error: {state_dir}: another camera is running here; stop it, or add this one on its page")
     except (DataError, OSError) as error:
@@ -74,14 +74,14 @@ def _is_alone(state_dir: Path) -> bool:
     return not (state_dir / MEMBERSHIP_FILE).exists()
 
 
-def _run(camera: Camera, state_dir: Path, account: ProcessAccount, budget: Budget) -> None:
+def _run(camera: Camera, state_dir: Path, account: ProcessAccount, budget: Budget, *, sleeps: bool) -> None:
     from edge.camera.page.server import serving  # noqa: PLC0415 (a wake has no page)
 
     stopping = _on_signal()
     folder = state_dir / CAMERA_FOLDER
     with serving(camera, Keys(folder, camera.choices.config.page_key_sha256), folder) as address:
         log.info("the page is at %s; 'bitfleet-edge open' prints a link with a key", address)
-        reporter = StatusReporter(state_dir, address, budget)
+        reporter = StatusReporter(state_dir, address, budget, sleeps=sleeps)
 
         def on_tick() -> None:
             account.tick()

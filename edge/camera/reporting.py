@@ -4,14 +4,14 @@ import logging
 from pathlib import Path
 from typing import Final
 
-from edge.budget import above_idle_j
+from edge.budget import above_idle_j, budget_in_force
 from edge.camera import status
 from edge.camera.camera import Camera
 from edge.camera.pace import Pace
 from edge.machine.board import processor
 from edge.storage.files import MEMBERSHIP_FILE
 from protocol.costs.boards import board_of, idle_watts
-from protocol.costs.budget import J_PER_WH, Budget, idle_j_per_day
+from protocol.costs.budget import J_PER_WH, MAINS, Budget, idle_j_per_day
 
 log = logging.getLogger(__name__)
 
@@ -20,9 +20,14 @@ QUIET_S: Final = 2.0
 
 
 class StatusReporter:
-    """Call `report` regularly. `page` is the address of the camera's page. `budget` applies while it has no fleet."""
+    """Call `report` regularly. `page` is the address of the camera's page. `budget` is the device's own.
 
-    def __init__(self, state_dir: Path, page: str, budget: Budget | None = None) -> None:
+    A device saves energy if it `sleeps` on a schedule, and whenever it has a budget.
+    """
+
+    def __init__(self, state_dir: Path, page: str, budget: Budget | None = None, *, sleeps: bool = False) -> None:
+        self._own_budget = budget or Budget.parse(MAINS)
+        self._sleeps = sleeps
         self._above_idle_j = above_idle_j(budget) if budget else 0.0
         idle_j = idle_j_per_day(idle_watts(processor()))
         if budget and budget.is_below_idle(idle_j):
@@ -38,6 +43,7 @@ class StatusReporter:
         if now_s >= self._pace_due_s:
             self._pace_due_s = now_s + QUIET_S
             self._set_pace(camera.pace)
+            camera.saves_energy = self._sleeps or self._has_budget()
         library, problems = camera.learner.library, camera.problems
         for problem in problems:
             if problem not in self._logged:
@@ -53,6 +59,10 @@ class StatusReporter:
             self._status = status.Status(self._status.page, waiting, self._label_changes, camera.fault, per_day)
             self._due_s = now_s + status.REFRESH_S
             status.write(self._state_dir, self._status)
+
+    def _has_budget(self) -> bool:
+        budget = budget_in_force(self._state_dir, self._own_budget)
+        return not budget.is_mains and budget.j_per_day > 0
 
     def _set_pace(self, pace: Pace) -> None:
         if self._above_idle_j and not (self._state_dir / MEMBERSHIP_FILE).exists():

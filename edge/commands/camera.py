@@ -19,7 +19,7 @@ from edge.commands.options import BudgetOption, ConfigFile, DeviceName, Sleep, S
 from edge.commands.wake import check_sleep, end_wake, synchronize
 from edge.config import Config, ConfigError
 from edge.joining.membership import load_membership
-from edge.power.battery import Battery, supply_of
+from edge.power.battery import Battery
 from edge.power.policy import LONGEST_SLEEP_S
 from edge.settings import settings_of
 from edge.storage.files import CAMERA_FOLDER, CAMERA_PICTURES, AlreadyRunning
@@ -96,7 +96,7 @@ def camera(
         "device": member.device if member and not is_known else settings.device,
         "fleet": member.fleet if member else "",
         "camera": asdict(chosen),
-        "saves_energy": supply_of(settings).saves_energy,
+        "sleeps": settings.sleep_s > 0,
     }
     if once:
         _wake(settings, arguments, has_fleet=member is not None)
