@@ -28,6 +28,7 @@ from aggregator.api.words import USES
 from aggregator.budgets.balance import balances
 from aggregator.context import FleetContext, JobContext
 from aggregator.devices import PORTION
+from aggregator.members import liveness
 from aggregator.models import deployed, evaluation, versions
 from aggregator.storage import columns
 from aggregator.storage.history import DAY_S
@@ -35,6 +36,7 @@ from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Outgoing, RefusalCount, Round
 from aggregator.tasks import newest_round
 from protocol.classifier.accuracy import Accuracy
+from protocol.wire.messages import Status
 
 STEP_S: Final = (0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 20.0, 60.0, 300.0)
 """Histogram buckets, covering everything from a small test network to ResNet18 with a thousand devices."""
@@ -79,7 +81,7 @@ class Metrics(Collector):
         """Read the current values from the store and the process."""
         fleet = self._fleet
         with fleet.store.reading() as session:
-            yield from _from_store(session)
+            yield from _from_store(session, fleet.clock())
             yield from _accounts(session, fleet.clock())
             yield from _problems(session, fleet)
         yield from _jobs(fleet.jobs)
@@ -97,7 +99,7 @@ class Metrics(Collector):
         )
 
 
-def _from_store(session: Session) -> Iterator[Metric]:
+def _from_store(session: Session, now: float) -> Iterator[Metric]:
     rounds = select(Round.job, Round.state, func.count()).group_by(Round.job, Round.state)
     yield _series(Gauge, "bitfleet_rounds", "Rounds by job and state", ["job", "state"], session.execute(rounds))
 
@@ -109,7 +111,8 @@ def _from_store(session: Session) -> Iterator[Metric]:
     sizes = "Size of accepted updates, as sent and as 32-bit floats"
     yield _series(Counter, "bitfleet_update_bytes", sizes, ["form"], forms)
 
-    state = case((Device.revoked, "revoked"), else_=Device.status).label("standing")
+    is_asleep = liveness.are_asleep(now)
+    state = case((Device.revoked, "revoked"), (is_asleep, Status.SLEEPING.value), else_=Device.status).label("standing")
     precision = func.coalesce(func.nullif(Device.precision, ""), "undecided").label("chosen")
     devices = session.execute(select(state, precision, func.count()).group_by("standing", "chosen"))
     yield _series(Gauge, "bitfleet_devices", "Devices by state and chosen precision", ["state", "precision"], devices)

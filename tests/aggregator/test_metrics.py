@@ -18,6 +18,7 @@ from aggregator.health import Kind
 from aggregator.monitoring.metrics import Metrics
 from aggregator.storage.tables import Export
 from aggregator.uplink import handlers
+from protocol.wire.messages import Status
 
 LABELS = {"job", "state", "precision", "purpose", "source", "code", "kind", "form", "direction", "step", "le", "answer"}
 LABELS |= {"severity", "use"}
@@ -144,3 +145,16 @@ def test_alerts_use_existing_metrics_and_kinds(samples: list[Sample]) -> None:
     matchers = [matcher for selector in found for matcher in selector.matchers.matchers if matcher.name == "kind"]
     *own_alerts, others = (set(matcher.value.split("|")) for matcher in matchers)
     assert set().union(*own_alerts) < others < set(Kind)
+
+
+def test_a_device_that_sleeps_on_a_schedule_is_offline_only_when_overdue(fleet: Fleet) -> None:
+    def states() -> set[str]:
+        families = [each for each in metrics_of(fleet).registry.collect() if each.name == "bitfleet_devices"]
+        return {sample.labels["state"] for sample in families[0].samples}
+
+    (device,) = fleet.connected("a")
+    device.say_birth(sync_s=600.0)
+    device.say_state(Status.OFFLINE)
+    assert states() == {"sleeping"}
+    fleet.clock.pass_(3600)
+    assert states() == {"offline"}
