@@ -50,6 +50,13 @@ def above_idle_j(device: Device) -> float | None:
     return device.info_or_blank.budget_share * budget.above_idle_j(waiting_j(device))
 
 
+def needed_j(device: Device) -> float | None:
+    """Return the smallest budget above idle that works at a device's present charge. None if none does."""
+    smallest_j = device.choice.smallest_j_per_day
+    share = device.info_or_blank.budget_share
+    return smallest_j / share if smallest_j and share else None
+
+
 def pictures_per_day(device: Device) -> int:
     """Return how many answers the budget must cover.
 

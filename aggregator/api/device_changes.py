@@ -257,7 +257,7 @@ def effect_on(session: JobSession, device: Device, before: Choice | None) -> Eff
         before=before,
         after=choice_of(session, device),
         better=_choice(session, device, min(better, key=lambda need: need.j_per_day)) if better else None,
-        needs_j_per_day=device.choice.smallest_j_per_day if exceeds else None,
+        needs_j_per_day=allowance.needed_j(device) if exceeds else None,
         awaited=_awaited(device, awaited) if awaited else None,
         pictures_per_day=device.choice.inferences_per_day if awaited else allowance.answers_per_day(device),
         idle_wh_per_day=waiting_j / J_PER_WH if knows_board else None,

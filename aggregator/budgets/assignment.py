@@ -103,6 +103,9 @@ def apply(choices: Choices) -> list[Device]:
     changed = []
     for device, choice in choices:
         precision, reason, basis = _columns(choice)
+        share = device.info_or_blank.budget_share
+        if precision and share < 1 and not allowance.budget_of(device).is_mains:
+            reason += f"; while its battery is low, it may spend only {share:.0%} of any budget"
         if (precision, reason, basis.stored) != (device.precision, device.reason, device.choice.stored):
             device.precision = precision
             device.reason = reason

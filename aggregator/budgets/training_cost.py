@@ -5,6 +5,8 @@ from typing import Final
 
 from aggregator.allocation.backends import reported
 from aggregator.allocation.explain import at_least, figure
+from aggregator.budgets import round_bits
+from aggregator.budgets.round_bits import Bits, RoundCost
 from aggregator.budgets.training_budget import Account
 from aggregator.settings.job import TOP, Job
 from aggregator.storage.tables import Device
@@ -39,7 +41,7 @@ def shortfall(job: Job, able: Sequence[Device], rung: Precision, accounts: Mappi
         return ""
     row = min(short, key=lacking.__getitem__)
     account = accounts[row.id]
-    round_j = _round_j(job, row, rung, account, passes)
+    round_j = _cost(job, row, rung, account, passes).needed_j(round_bits.choices(job)[0])
     left_j = max(0.0, account.limit_j - account.spent_j)
     return (
         f"a round would take {row.id} about {figure(round_j)} J, and it has {figure(left_j)} J left today. Add a device"
@@ -48,23 +50,38 @@ def shortfall(job: Job, able: Sequence[Device], rung: Precision, accounts: Mappi
     )
 
 
+def bits_of(
+    job: Job, invited: Sequence[Device], rung: Precision, accounts: Mapping[str, Account], passes: int, rounds_left: int
+) -> dict[str, Bits]:
+    """Choose each device's bits for a round."""
+    chosen = {row.id: round_bits.choices(job)[0] for row in invited}
+    for row in invited:
+        if account := accounts.get(row.id):
+            cost = _cost(job, row, rung, account, passes)
+            chosen[row.id] = round_bits.best(job, cost, account.limit_j - account.spent_j, rounds_left)
+    return chosen
+
+
 def _lacking_j(job: Job, device: Device, rung: Precision, account: Account, passes: int) -> float:
-    return account.spent_j + _round_j(job, device, rung, account, passes) - account.limit_j
+    fewest = round_bits.choices(job)[-1]
+    return account.spent_j + _cost(job, device, rung, account, passes).needed_j(fewest) - account.limit_j
 
 
-def _round_j(job: Job, device: Device, rung: Precision, account: Account, passes: int) -> float:
-    """Estimate a round's energy from that of the device's inferences, with its first download and its update.
+def _cost(job: Job, device: Device, rung: Precision, account: Account, passes: int) -> RoundCost:
+    """Estimate a round's energy from that of the device's inferences.
 
     A budget for everything must also cover what follows the last round: new layers, and all features again.
     """
     network = network_of(rung, job.network)
-    inference_mj = _top_mj(device) * network.multiply_adds / job.network.multiply_adds
-    training_mj = min(passes, job.epochs * device.info.samples) * PASS_COST * inference_mj
-    download_mj = job.link.down_mj(network.parameters)
-    round_mj = training_mj + download_mj + job.link.up_mj(network.parameters // 8)
-    if account.is_leftover:
-        round_mj += download_mj + device.info.samples * inference_mj
-    return float(round_mj) / MJ_PER_J
+    inference_j = _top_mj(device) / MJ_PER_J * network.multiply_adds / job.network.multiply_adds
+    download_j = job.link.down_mj(network.parameters) / MJ_PER_J
+    afterwards_j = download_j + device.info.samples * inference_j if account.is_leftover else 0.0
+    return RoundCost(
+        training_j=min(passes, job.epochs * device.info.samples) * PASS_COST * inference_j,
+        reserve_j=download_j + afterwards_j,
+        up_j=job.link.up_mj(network.parameters // 8) / MJ_PER_J,
+        down_j=job.link.down_mj(network.parameters // 8) / MJ_PER_J,
+    )
 
 
 def _top_mj(device: Device) -> float:

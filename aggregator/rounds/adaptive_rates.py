@@ -60,13 +60,18 @@ def decide(
     with context.store.reading() as session:
         rows = session.scalars(select(Round).where(Round.number < number).order_by(Round.number))
         earlier, side = (
-            [row for row in rows if row.coding or not among_others],
+            [row for row in rows if is_decided(row) or not among_others],
             side_bytes(model.architecture, names, SOME_PICTURES),
         )
         seen = _seen(session, job, number, earlier, weights, invited, side)
     rates = policy(job.rates, job.recipe, job.downlink).rates(seen)
     ups = dict(zip((device.id for device in invited), rates.up, strict=True))
     return {**asdict(rates), "up": ups, "weights": to_plain(weights)}
+
+
+def is_decided(current: Round) -> bool:
+    """Whether a round's coding is that of a policy, and not of its devices' budgets."""
+    return "weights" in current.coding
 
 
 def with_updates(session: Session, job: Job, merged: Round, spreads: Spreads) -> dict[str, Any]:

@@ -9,7 +9,6 @@ from sqlalchemy import select
 
 from aggregator import classes
 from aggregator.budgets.training_budget import DAY_S
-from aggregator.merge import MAX_UPDATES
 from aggregator.models import backbone, ladder, quantizing, versions
 from aggregator.policy import pretrained
 from aggregator.policy.reasons import LEAF, Ending
@@ -148,7 +147,7 @@ def _failures(now: Occasion) -> list[str]:
 
 def _trainers(now: Occasion, name: str) -> Trainers:
     rung = parse_rung(name)
-    ready = now.first(MAX_UPDATES)
+    ready = tune.candidates(now)
     count = len(tune.trainers(now, ready, rung)) + sum(tune.leaves_for(now, rung).values())
     if count < now.context.job.least and (why := tune.why_unaffordable(now, ready, rung)):
         return Trainers(count, why)

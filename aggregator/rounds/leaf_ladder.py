@@ -5,7 +5,6 @@ from sqlalchemy.orm import Session
 from aggregator.budgets import assignment
 from aggregator.context import JobContext
 from aggregator.leaves.messages import JobState, LeafBackbone, LeafLadder, TrainingProgress, Version
-from aggregator.merge import MAX_UPDATES
 from aggregator.models import backbone, exports, ladder, versions
 from aggregator.policy.reasons import Ending
 from aggregator.rounds.kinds import collected_sums, paused_training, score, trials, tune, version_state
@@ -99,7 +98,7 @@ def report(now: Occasion, top_news: int) -> LeafLadder:
     released = ladder.released(session)
     wanted = ladder.run_or_wanted(session)
     rows = (*released.values(), *(row for row in versions.on_trial(session) if row.backbone))
-    ready = now.first(MAX_UPDATES) if now.context.job.training_share else []
+    ready = tune.candidates(now) if now.context.job.training_share else []
     training = paused_training.under_way(session)
     return LeafLadder(
         backbones={row.backbone: _backbone(now, row, top_news if row is released[""] else None) for row in rows},

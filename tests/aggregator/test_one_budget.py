@@ -1,8 +1,10 @@
 """One budget covers answers, labels and training, in that order."""
 
+from dataclasses import replace
+
 import pytest
 from support.fleets.fleet import Opener
-from support.fleets.ladder_fleet import Ladder
+from support.fleets.ladder_fleet import ENERGY_MJ, LADDER, Ladder
 from support.fleets.month import BOARD, OWNERS, RIGHT, Month
 
 from aggregator.allocation.limits import Limits
@@ -10,11 +12,12 @@ from aggregator.allocation.options import Common, Member, options_of
 from aggregator.allocation.rungs import expected
 from aggregator.api import device_changes, fleet_commands, queries
 from aggregator.api.bulk_schemas import ChangeAnswer, SetBudget
+from aggregator.budgets import round_bits
 from aggregator.commands.export import _over_limits
 from aggregator.config import ConfigError, load
 from aggregator.errors import CommandRefused
 from aggregator.policy.reasons import Why
-from aggregator.storage.tables import Model
+from aggregator.storage.tables import Energy, Model, Round
 from protocol.model.rungs import parse_rung
 from protocol.networks import resnet18_layout
 
@@ -58,6 +61,7 @@ def test_a_low_charge_lowers_the_budget(zero: Ladder) -> None:
     """BF-221."""
     zero.fleet.devices["a"].say_birth(budget="200 J a day", budget_share=0.25)
     assert zero.fleet.device("a").choice.limits["budget"] == 50
+    assert zero.fleet.device("a").reason.endswith("it may spend only 25% of any budget")
 
 
 def test_a_budget_below_idle_says_that_only_sleep_helps(zero: Ladder) -> None:
@@ -125,3 +129,27 @@ def test_a_precision_that_no_agent_runs_is_rejected(tmp_path) -> None:
     assert len(job(*(f"W{bits}A8" for bits in range(8, 0, -1))).precisions) == 8
     with pytest.raises(ConfigError, match="no agent runs W8A4"):
         job("W8A8", "W8A4@96")
+
+
+def test_a_device_that_cannot_afford_one_bit_sends_half_a_bit_and_is_merged(open_fleet: Opener) -> None:
+    ladder = Ladder.of(open_fleet, RIGHT, "a", downlink="delta:eden:2", medium="lte", min_devices=2)
+    ladder.join("b", energy_mj=dict.fromkeys(ENERGY_MJ, 1e-9))
+    job = ladder.fleet.job
+    round_j = (job.link.down_mj(job.network.parameters) + 0.75 * job.link.up_mj(job.network.parameters // 8)) / 1000
+    while not ladder.rung("W8A8").trained:
+        spent_j = sum(row.energy_mj for row in ladder.fleet.rows(Energy) if row.device == "b") / 1000
+        fleet_commands.set_training_budget(ladder.fleet.shared, "b", spent_j + round_j)
+        ladder.fleet.clock.pass_(60)
+        ladder.step()
+    assert {offer.recipe for offer in ladder.trainings("a")} == {"eden:1"}
+    assert [offer.recipe for offer in ladder.trainings("b")] == ["eden:0.5"] * 4
+    assert {row.coding["down"] for row in ladder.fleet.rows(Round) if row.coding} == {"delta:eden:1"}
+
+
+@pytest.mark.parametrize(
+    ("left_j", "bits"), [(1000, (1, 2)), (442, (1, 1)), (434, (0.5, 1)), (400, (1, 2)), (115, (0.5, 1))]
+)
+def test_bits_fall_only_if_that_pays_for_a_round(left_j: float, bits: tuple[float, float]) -> None:
+    job = replace(LADDER, downlink="delta:eden:2")
+    cost = round_bits.RoundCost(training_j=100, reserve_j=12, up_j=5, down_j=3)
+    assert round_bits.best(job, cost, left_j, rounds_left=4) == bits

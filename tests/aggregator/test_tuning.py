@@ -13,7 +13,7 @@ from aggregator.health import Kind
 from aggregator.models.trainable import trainable
 from aggregator.mqtt.presence import GRACE_S
 from aggregator.policy.reasons import Ending, Why
-from aggregator.rounds.kinds import solve
+from aggregator.rounds.kinds import solve, tune
 from aggregator.rounds.kinds.rungs import ROUNDS
 from aggregator.settings.mains import MAINS_J_PER_DAY
 from aggregator.storage import uploads
@@ -328,3 +328,11 @@ def test_preparing_a_network_for_training_does_not_change_its_answers(name: str)
     before, after = (reference_of(network, precision, each).logits(pictures) for each in (tensors, prepared))
     assert np.abs(after - before).mean() < 0.02 * np.abs(before).mean()
     assert not np.array_equal(prepared["layer1.0.conv1.weight"], tensors["layer1.0.conv1.weight"])
+
+
+def test_devices_take_turns_if_a_round_cannot_merge_all(open_fleet: Opener, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tune, "MAX_UPDATES", 1)
+    ladder = Ladder.of(open_fleet, BETTER, "abc")
+    ladder.rest()
+    assert len(ladder.trainings()) == 4
+    assert sum(bool(ladder.trainings(name)) for name in "abc") > 1

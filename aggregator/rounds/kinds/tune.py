@@ -5,17 +5,18 @@ pictures that training holds back. A training takes several rounds, with a rate 
 makes a version on trial. After the last one, the classifier is solved again and the result measured.
 """
 
+import random
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 from math import cos, pi, sqrt
-from typing import Final
+from typing import Any, Final
 
 import numpy as np
 from sqlalchemy import ColumnElement, select
 
 from aggregator import classes, devices
-from aggregator.budgets import training_budget, training_cost
+from aggregator.budgets import round_bits, training_budget, training_cost
 from aggregator.context import JobContext
 from aggregator.leaves.messages import RoundTerms
 from aggregator.merge import MAX_UPDATES
@@ -23,6 +24,7 @@ from aggregator.merge.global_model import GlobalModel, profile_specs, shared_spe
 from aggregator.models import backbone, base_models, versions
 from aggregator.models.trainable import trainable
 from aggregator.policy.reasons import Ending
+from aggregator.rates import FIXED
 from aggregator.rounds import adaptive_rates
 from aggregator.rounds.kinds import paused_training, rungs, trials, weights
 from aggregator.rounds.kinds.base import Collect, Occasion, Rejection, Step, Tally
@@ -63,7 +65,7 @@ class Tune(WeightKind):
         return frozenset({"training_share"}).union(weights.SETTINGS | {"training_passes"} if job.training_share else ())
 
     def devices_for(self, now: Occasion, base: Model) -> Sequence[Device]:
-        return now.select(trainers(now, now.first(MAX_UPDATES), parse_rung(backbone.rung_of(base))))
+        return now.select(trainers(now, candidates(now), parse_rung(backbone.rung_of(base))))
 
     def terms(self, context: JobContext, number: int, step: Step) -> RoundTerms:
         """Also store the model that devices start from."""
@@ -91,9 +93,8 @@ class Tune(WeightKind):
         )
 
     def prepare(self, context: JobContext, current: Round, step: Step) -> None:
-        start, rounds = context.models.read(terms_of(current).start), rungs.rounds_of(step.rung)
-        names = str(precision_of(step.rung))
-        current.coding = adaptive_rates.decide(context, current.number, start, step.devices, names, among_others=True)
+        rounds = rungs.rounds_of(step.rung)
+        current.coding = _coding(context, current, step)
         current.note = f"{step.rung} is trained, round {step.model.trained % rounds + 1} of {rounds}"
 
     def work_for(self, context: JobContext, current: Round, base: Model, rows: Sequence[Device]) -> dict[Device, Work]:
@@ -172,6 +173,24 @@ class Tune(WeightKind):
 TUNE: Final = Tune()
 
 
+def _coding(context: JobContext, current: Round, step: Step) -> dict[str, Any]:
+    """Choose a round's bits by the job's `rates`, or else by its devices' budgets."""
+    job = context.job
+    terms = terms_of(current)
+    if step.paused is not None and step.only_merges:
+        return dict(step.paused.coding)
+    if job.rates != FIXED:
+        start = context.models.read(terms.start)
+        names = str(precision_of(step.rung))
+        return adaptive_rates.decide(context, current.number, start, step.devices, names, among_others=True)
+    with context.store.reading() as session:
+        accounts = training_budget.with_leftovers(session, step.devices, context.fleet.clock())
+    rounds = rungs.rounds_of(step.rung)
+    rounds_left = rounds - step.model.trained % rounds
+    chosen = training_cost.bits_of(job, step.devices, step.rung, accounts, terms.most_steps * job.batch, rounds_left)
+    return round_bits.coding(job, chosen)
+
+
 def _pause(current: Round, until: str) -> Rejection:
     return Rejection(f"training of {terms_of(current).rung} goes on in the background {until}", ending=Ending.PAUSED)
 
@@ -195,6 +214,12 @@ def why_unable(job: Job, device: Device, rung: Precision) -> str:
     if CAPABILITY not in device.info.codecs:
         return "its agent has no compiled kernels"
     return devices.lacks_memory(device, network_of(rung, job.network), (precision_of(rung),), method_of(job), job.batch)
+
+
+def candidates(now: Occasion) -> list[Device]:
+    """Return the eligible devices. A fleet that has more than a round can merge draws others for each round."""
+    names = sorted(now.names_there)
+    return now.first(MAX_UPDATES, random.Random(now.number).sample(names, min(len(names), MAX_UPDATES)))
 
 
 def trainers(now: Occasion, ready: Sequence[Device], rung: Precision) -> list[Device]:

@@ -81,7 +81,7 @@ class WeightSum(Sum):
         return classifier_only.covered(model) if self._alone or self.classifier_alone else model
 
     def _measure(self, update: CodedPayload) -> None:
-        if self.current.coding and update.header.content is not Content.HEAD:
+        if adaptive_rates.is_decided(self.current) and update.header.content is not Content.HEAD:
             self.reach.add(update)
 
     @property
