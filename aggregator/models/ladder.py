@@ -22,7 +22,7 @@ from aggregator.storage import columns
 from aggregator.storage.store import JobSession, per_job
 from aggregator.storage.tables import Device, Model, Round, RoundCode
 from protocol.model.precision import Precision
-from protocol.model.rungs import needs_training
+from protocol.model.rungs import needs_training, parse_rung
 
 WITHDRAWN_AT_ROOT: Final = 0
 """A leaf does not know all rounds. This number in `Model.trained_in` stands for one that its root has withdrawn."""
@@ -97,7 +97,9 @@ def objections_for(found: Mapping[str, Standing], runs: str) -> dict[str, str]:
     top = found[str(TOP)]
     own = found.get(runs)
     objections = {name: each.objection for name, each in found.items()}
-    if own is None or own.objection:
+    if own is not None and own.objection and _may_stay(runs, own, top):
+        objections[runs] = ""
+    elif own is None or own.objection:
         own = top
     for name, each in found.items():
         is_level = covers(each.coverage, own.coverage) and covers(top.coverage, each.coverage)
@@ -108,6 +110,15 @@ def objections_for(found: Mapping[str, Standing], runs: str) -> dict[str, str]:
         elif not is_level:
             objections[name] = BEHIND
     return objections
+
+
+def _may_stay(name: str, own: Standing, top: Standing) -> bool:
+    """Whether a device keeps a rung that nobody may move to: it only awaits new scores, or the top rung lags."""
+    if not own.coverage:
+        return False
+    is_usable = own.is_trained or not needs_training(parse_rung(name))
+    is_top_behind = not covers(top.coverage, own.coverage) or (top.is_withdrawn and not own.is_withdrawn)
+    return (own.objection == UNMEASURED and is_usable) or is_top_behind
 
 
 def credited(found: Mapping[str, Standing]) -> dict[str, float]:

@@ -109,7 +109,10 @@ SENTENCES: Final[Mapping[Why, str]] = {
     Why.NOT_QUANTIZED: "The network could not be quantized at {rung}: {detail}. This is tried again every minute.",
     Why.OLD_LEAF: "Training and lower rungs wait for a newer release on {names}.",
     Why.ABSENT_SUMS: "The next model at {rung} waits for {names}, with pictures of {classes} that it would lack.",
-    Why.NO_SCORER: "{rung} waits for a device that can measure its accuracy: one with pictures and a current agent.",
+    Why.NO_SCORER: (
+        "{rung} waits for a device that can measure its accuracy: one with a few pictures of a class, and a current"
+        " agent."
+    ),
     Why.ABSENT_SCORES: "Trained {rung} waits for {devices} to connect and measure its accuracy.",
     Why.TRAINING_OFF: "Training is turned off (training_share = 0).",
     Why.NOT_NEEDED: "No device runs {rung} or waits for it.",

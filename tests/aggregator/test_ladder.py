@@ -8,12 +8,14 @@ from rich.console import Console
 from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import Ladder
 
+from aggregator.allocation.rungs import UNMEASURED
 from aggregator.api import queries
 from aggregator.api.ladder import ladder_view
 from aggregator.commands.devices import explanation
 from aggregator.dashboard.ladder import chart
 from aggregator.dashboard.virtual_dom import drawn
 from aggregator.models.handout import Selection, hand_out
+from aggregator.models.ladder import Standing, objections_for
 from aggregator.rounds import closing
 from aggregator.storage.tables import Model
 from protocol.classifier import feature_sums
@@ -180,3 +182,18 @@ def test_a_rung_can_be_rolled_back_on_its_own(open_fleet: Opener) -> None:
     assert (ladder.runs("a"), ladder.runs("b")) == ("W4A4", "W8A8")
     assert ladder.models["a"][-1].version > trained.version
     assert not ladder.rung("W4A4").trained
+
+
+@pytest.mark.parametrize(
+    ("objection", "top", "allowed"),
+    [
+        (UNMEASURED, Standing(None, coverage={"ant": 20}), {"W8A8", "W4A4"}),
+        (UNMEASURED, Standing(None, coverage={"ant": 20}, is_withdrawn=True), {"W4A4"}),
+        ("too low", Standing(None, coverage={"ant": 20}), {"W8A8"}),
+        ("too low", Standing(None, coverage={"ant": 10}), {"W4A4"}),
+    ],
+)
+def test_a_device_leaves_a_barred_rung_only_for_a_sound_one(objection: str, top: Standing, allowed: set[str]) -> None:
+    found = {"W8A8": top, "W4A4": Standing(None, objection, coverage={"ant": 20})}
+    assert {name for name, why in objections_for(found, "W4A4").items() if not why} == allowed
+    assert objections_for(found, "W8A8")["W4A4"] == objection

@@ -60,6 +60,8 @@ class Device:
         home: the aggregator that it has joined.
         labelled: how many pictures it has ever had, which numbers the next one.
         announced: the pictures that it had when it last told the fleet.
+        charge: the share of its budget that its battery allows.
+        sync_s: how long it has said that it sleeps, and `left_at` since when. 0 if it leaves without a word.
         jobs: every job that it has worked for.
         backbones: the files that it has downloaded to compute features.
     """
@@ -75,6 +77,9 @@ class Device:
     is_forgotten: bool = False
     budget_j: float | None = None
     training_budget_j: float | None = None
+    charge: float = 1.0
+    sync_s: float = 0.0
+    left_at: float = 0.0
     group: str = ""
     job: str = MAIN
     jobs: set[str] = field(default_factory=lambda: {MAIN})
@@ -94,6 +99,10 @@ class Device:
     def readable(self) -> frozenset[Picture]:
         return self.pictures if self.is_mounted else frozenset()
 
+    @property
+    def limit_j(self) -> float | None:
+        return None if self.budget_j is None else self.charge * self.budget_j
+
     # --- the connection ---
 
     def connect(self, world: "World") -> None:
@@ -108,6 +117,7 @@ class Device:
         """The broker sends the last will. Only a training survives; other open offers are repeated."""
         self._send(world, TOPICS.device(self.name, "state"), State(Status.OFFLINE, self.session))
         self.is_online = False
+        self.left_at = world.clock.wall()
         self.tasks.clear()
 
     def announce(self, world: "World") -> None:
@@ -117,6 +127,7 @@ class Device:
             self.announced = self.pictures
         digest = self.model.offer.digest if self.model else b""
         birth = replace(_usual_birth(), session=self.session, model_digest=digest, **self._about_pictures(world))
+        birth = replace(birth, sync_s=self.sync_s, budget_share=self.charge)
         self._send(world, TOPICS.device(self.name, "birth"), birth)
 
     def _about_pictures(self, world: "World") -> dict[str, object]:

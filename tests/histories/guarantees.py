@@ -13,12 +13,13 @@ from histories.device import Device
 from histories.model_files import ModelFile
 from histories.pictures import KINDS, Picture
 from histories.violation import Code, Violation
+from sqlalchemy import select
 
 from aggregator.api import device_changes, queries
 from aggregator.api.bulk_schemas import SetBudget
 from aggregator.api.ladder import ladder_view
 from aggregator.health import Kind, Problem
-from aggregator.storage.tables import MAIN
+from aggregator.storage.tables import MAIN, DeviceSums
 from protocol.wire.messages import Offer
 
 if TYPE_CHECKING:
@@ -43,7 +44,7 @@ def _described(pictures: Collection[Picture]) -> str:
 
 def _best_rung(device: Device) -> str:
     """Return the highest rung within a device's budget. Empty if there is none."""
-    return next((rung for rung, mj in ENERGY_MJ.items() if device.budget_j is None or mj <= device.budget_j), "")
+    return next((rung for rung, mj in ENERGY_MJ.items() if device.limit_j is None or mj <= device.limit_j), "")
 
 
 class Judge:
@@ -90,7 +91,7 @@ class Judge:
         self.changed_at = self._world.clock.wall()
         for job, titles in self.titles.items():
             devices = [each for each in self._world.members if each.job == job]
-            present = {titles[picture.kind] for device in devices for picture in device.readable}
+            present = {titles[picture.kind] for device in devices for picture in device.readable & device.announced}
             decided = {kind for kind, title in titles.items() if title != kind}
             decided |= {kind for kind in KINDS if any(titles[other] == titles[kind] for other in decided)}
             self.unsure |= {(job, kind) for kind in decided if titles[kind] not in present}
@@ -132,7 +133,14 @@ class Judge:
     def _is_explained(self, problems: list[Problem], device: str) -> bool:
         """Whether the fleet says that a device's sums are damaged, or that its labels are distrusted."""
         is_damaged = any(problem.kind is Kind.DAMAGED for problem in named_in(problems, device))
-        return is_damaged or self._is_distrusted(self._world.devices[device])
+        owner = self._world.devices[device]
+        return is_damaged or self._replaces_damaged_sums(owner) or self._is_distrusted(owner)
+
+    def _replaces_damaged_sums(self, device: Device) -> bool:
+        """Health names such a device only while it is away."""
+        damaged = select(DeviceSums.device).where(DeviceSums.device == device.name, DeviceSums.is_damaged)
+        with self._world.aggregators[device.home].fleet.store.reading() as session:
+            return device.is_online and session.scalar(damaged.limit(1)) is not None
 
     def _is_distrusted(self, device: Device) -> bool:
         fleet = self._world.aggregators[device.home].fleet
@@ -210,8 +218,8 @@ class Judge:
             return set(queries.classes_view(session, context).names)
 
     def _limit_gaps(self, device: Device) -> Iterator[Violation]:
-        if device.model and device.budget_j is not None and ENERGY_MJ[device.model.rung] > device.budget_j:
-            detail = f"{device.name} holds {device.model}, over its budget of {device.budget_j:g} J"
+        if device.model and device.limit_j is not None and ENERGY_MJ[device.model.rung] > device.limit_j:
+            detail = f"{device.name} holds {device.model}, over its limit of {device.limit_j:g} J"
             yield Violation(Code.OVER_LIMIT, detail)
 
     def usable_rung(self, device: Device) -> str:
@@ -222,6 +230,12 @@ class Judge:
             rungs = ladder_view(session, context.job).rungs
         is_rejected = any(each.precision == fitting and each.objection and each.pictures for each in rungs)
         return "" if is_rejected else fitting
+
+    def lacks_pictures_to_measure(self, device: Device) -> bool:
+        """Whether a job has so few pictures that no rung can be measured, and health says that it waits."""
+        counts = Counter(picture.kind for picture in self.wanted(device.job))
+        is_said = any(problem.kind is Kind.WORK_WAITS for problem in self._world.problems())
+        return max(counts.values(), default=0) < LEAST_ANSWERED and is_said
 
     def advised_budget_j(self, device: Device) -> float | None:
         """Return the budget that the fleet advises for a device that exceeds its own."""
@@ -274,3 +288,16 @@ class Judge:
         self._world.counts["gaps that health had to name"] += 1
         if not any(each.needs_attention and each.kind is not Kind.OFFLINE for each in self._world.problems()):
             raise Violation(Code.NOT_WELL, str(gap))
+
+    def check_sleepers(self) -> None:
+        """A device that sleeps on a schedule is reported once it is overdue, and not before."""
+        sleepers = [device for device in self._world.members if device.sync_s and not device.is_online]
+        if not sleepers or any(each.fleet.presence.is_settling for each in self._world.aggregators.values()):
+            return
+        offline = [problem for problem in self._world.problems() if problem.kind is Kind.OFFLINE]
+        for device in sleepers:
+            away_s = self._world.clock.wall() - device.left_at
+            is_reported = any(device.name in problem.devices for problem in offline)
+            if (away_s <= device.sync_s and is_reported) or (away_s > 3 * device.sync_s + 600 and not is_reported):
+                said = "is reported" if is_reported else "is not reported"
+                raise Violation(Code.SLEEPER, f"{device.name} {said} after {away_s:g} s of {device.sync_s:g}")

@@ -123,8 +123,10 @@ def _over_budget(world: World) -> list[Device]:
 
 def _follow_advice(world: World, device: Device, period: Callable[[float], None]) -> None:
     """The fleet must name a budget that works."""
+    if world.judge.lacks_pictures_to_measure(device):
+        return
     advised_j = world.judge.advised_budget_j(device)
-    said = f"{device.name} holds {device.model}, over its budget of {device.budget_j:g} J"
+    said = f"{device.name} holds {device.model}, over its limit of {device.limit_j:g} J"
     if advised_j is None:
         raise Violation(Code.OVER_LIMIT, f"{said}, and the fleet names no budget that would work")
     if rung := world.judge.usable_rung(device):

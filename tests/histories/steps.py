@@ -132,6 +132,7 @@ def _check_health(world: World) -> None:
     if world.clock.wall() - world.judge.changed_at >= FEW_MINUTES_S:
         world.counts["health checks"] += 1
         world.judge.check_all_is_well()
+        world.judge.check_sleepers()
 
 
 # --- devices and their pictures ---
@@ -190,9 +191,25 @@ def mount(world: World, name: str) -> None:
     world.devices[name].announce(world)
 
 
-@step(3, _members(lambda device: device.is_online))
+@step(2, _members(lambda device: device.is_online))
 def sleep(world: World, name: str) -> None:
     world.devices[name].disconnect(world)
+
+
+@step(1.5, _members(lambda device: device.is_online, (60, 3600)))
+def doze(world: World, name: str, seconds: str) -> None:
+    """From now on, sleep on a schedule that the fleet knows. Nothing makes the device keep it."""
+    device = world.devices[name]
+    device.sync_s = float(seconds)
+    device.announce(world)
+    device.disconnect(world)
+
+
+@step(1.5, _members(lambda device: device.budget_j is not None, (1, 1, 0.5, 0.25)))
+def charge(world: World, name: str, share: str) -> None:
+    world.devices[name].charge = float(share)
+    world.devices[name].announce(world)
+    world.judge.excuse_trainings()
 
 
 @step(5, _members(lambda device: not device.is_online))
@@ -207,7 +224,7 @@ def _joules(word: str) -> float | None:
     return None if word == "none" else float(word)
 
 
-@step(3, _members(lambda _: True, ("none", "none", 60, 60, 60, 30, 10)))
+@step(3, _members(lambda _: True, ("none", "none", 120, 60, 60, 60, 30, 10)))
 def budget(world: World, name: str, joules: str) -> None:
     world.set_budget(world.devices[name], _joules(joules))
 

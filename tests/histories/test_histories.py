@@ -33,8 +33,12 @@ REGRESSIONS = {
     "a device that changes job stops training": "start solved; add-job; regroup fir",
     "labels do not discard training": "start solved; steady-labels 4",
     "devices that wake in turns get a rung": "start trained; budget oak 60; settle in-turns",
+    "the advised budget allows for a low charge": "start two-rungs; charge fir 0.25; settle together",
     "a budget that needs one bit is met or explained": "start two-rungs; budget oak 30; settle together",
-    "devices of leaves get a rung": "start solved-with-leaves; budget oak 60; settle together",
+    "devices of leaves get a rung, and lose a withdrawn model": (
+        "start empty-with-leaves; join oak ant bee; budget oak 60; settle together; delete oak everything all;"
+        " settle together"
+    ),
 }
 SEEDED = settings(
     max_examples=3,

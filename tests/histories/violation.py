@@ -22,6 +22,7 @@ class Code(StrEnum):
     OVER_LIMIT = "limit.not-met"
     BAD_ADVICE = "limit.bad-advice"
     NOT_WELL = "all-is-well.untrue"
+    SLEEPER = "all-is-well.sleeper"
     BAD_COMMAND = "all-is-well.command-fails"
     CRASH = "crash.exception"
 

@@ -2,6 +2,7 @@
 
     scripts/bench/histories                                   200 histories of 50 steps
     scripts/bench/histories --histories 2000 --leaves 0.05 --jobs 4
+    scripts/bench/histories --minutes 30                      as many of them as begin within that time
     scripts/bench/histories --replay 'start trained; forget fir; restore main 1; settle together'
     scripts/bench/histories --shrink 'start trained; …'       the same, after leaving out every step that it can
 
@@ -11,11 +12,14 @@ Histories with leaves need PostgreSQL.
 """
 
 import sys
+import time
 from argparse import Namespace
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from importlib import import_module
+from itertools import takewhile
+from math import inf
 from multiprocessing import get_context
 from statistics import mean
 from typing import Any, Final
@@ -33,6 +37,7 @@ def main() -> None:
     parser = options(__doc__, quick=f"{QUICK_HISTORIES} histories")
     parser.add_argument("--histories", type=int, default=200, metavar="N", help="how many to play (200)")
     parser.add_argument("--steps", type=int, default=50, metavar="N", help="the steps of each (50)")
+    parser.add_argument("--minutes", type=float, default=inf, metavar="M", help="begin none after this time")
     parser.add_argument("--seed", type=int, default=0, metavar="S", help="the same seed gives the same histories (0)")
     parser.add_argument("--leaves", type=float, default=0.0, metavar="SHARE", help="the share with two leaves (0)")
     parser.add_argument("--jobs", type=int, default=1, metavar="J", help="how many processes play them (1)")
@@ -63,18 +68,20 @@ def _random(arguments: Namespace) -> list[Any]:
     count = QUICK_HISTORIES if arguments.quick else arguments.histories
     seeds = [f"{arguments.seed}/{number}" for number in range(count)]
     if arguments.jobs == 1:
-        return _play(seeds, arguments.steps, arguments.leaves)
+        return _play(seeds, arguments)
     _history_module()  # to unpickle the outcomes
     with ProcessPoolExecutor(arguments.jobs, get_context("spawn")) as pool:
         shares = [seeds[first :: arguments.jobs] for first in range(arguments.jobs)]
-        running = [pool.submit(_play, share, arguments.steps, arguments.leaves) for share in shares]
+        running = [pool.submit(_play, share, arguments) for share in shares]
         return [outcome for each in running for outcome in each.result()]
 
 
-def _play(seeds: Iterable[str], steps: int, leaves_share: float) -> list[Any]:
+def _play(seeds: Iterable[str], arguments: Namespace) -> list[Any]:
     history = _history_module()
+    end_s = time.monotonic() + 60 * arguments.minutes
+    in_time = takewhile(lambda _: time.monotonic() < end_s, seeds)
     with history.workshop() as shop:
-        return [_reported(history.draw(shop, seed, steps, leaves_share)) for seed in seeds]
+        return [_reported(history.draw(shop, seed, arguments.steps, arguments.leaves)) for seed in in_time]
 
 
 def _reported(outcome: Any) -> Any:
