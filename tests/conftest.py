@@ -79,6 +79,8 @@ def pytest_configure() -> None:
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     for stage in ("devices", "converters"):
         items[:] = [item for item in items if (item.get_closest_marker(stage) is not None) == config.getoption(stage)]
+    slow_files = {item.path for item in items if item.get_closest_marker("slow")}
+    items.sort(key=lambda item: item.path not in slow_files)  # so that no worker begins one when the others are done
 
 
 def pytest_collection_finish() -> None:
