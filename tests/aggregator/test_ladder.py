@@ -14,13 +14,14 @@ from aggregator.api.ladder import ladder_view
 from aggregator.commands.devices import explanation
 from aggregator.dashboard.ladder import chart
 from aggregator.dashboard.virtual_dom import drawn
+from aggregator.models import evaluation
 from aggregator.models.handout import Selection, hand_out
 from aggregator.models.ladder import Standing, objections_for
 from aggregator.rounds import closing
 from aggregator.storage.tables import Model
 from protocol.classifier import feature_sums
 from protocol.cli.progress import ignore
-from protocol.wire.messages import Backend, Cost, EnergySource
+from protocol.wire.messages import Answers, Backend, Cost, EnergySource
 
 RIGHT = {"W8A8": (90, 90), "W4A4": (86, 86), "W1A4": (50, 50)}
 
@@ -161,6 +162,21 @@ def test_the_chart_has_each_device_on_its_rung_and_its_budget_as_a_line(ladder: 
     assert [(each["name"], each["value"]) for each in rungs["data"]] == [("W4A4", (40, 0.86)), ("W8A8", (100, 0.9))]
     assert [(each["name"], each["value"]) for each in devices["data"]] == [("a", (40, 0.86)), ("b", (100, 0.9))]
     assert budgets["markLine"]["data"] == [{"name": "budget of a", "xAxis": 60}]
+
+
+def test_the_ladder_shows_the_accuracy_of_a_versions_evaluation(ladder: Ladder) -> None:
+    def shown(*answers: Answers) -> tuple[float | None, float | None]:
+        device.say_birth(rated=bytes.fromhex(ladder.released().held_out), answers=answers)
+        with context.store.reading() as session:
+            top = ladder_view(session, context.job, context=context).rungs[0]
+            return top.accuracy, evaluation.by_version(session, context)[top.version].overall
+
+    ladder.budget("a", 60)
+    ladder.rest()
+    context = ladder.fleet.context
+    device = ladder.fleet.devices["b"]
+    assert shown(Answers(0, 0, 50), Answers(1, 0, 50)) == (0.9, 0.9), "both devices have scored it"
+    assert shown(Answers(0, 0, 50)) == (None, None)
 
 
 def test_export_writes_the_rung_of_each_device(ladder: Ladder) -> None:

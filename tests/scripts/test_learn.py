@@ -105,6 +105,7 @@ def test_two_commands_give_the_answer_beside_a_users_own_modules(home: Path, mod
         (tmp_path / name).write_text("raise SystemExit('it was run')")
     assert "bitfleet learn FOLDER" in typed(tmp_path, "classify", photographs("flower")[0], code=1)
     shown = typed(tmp_path, "learn", home / "pictures", "--start", home / "small")
+    assert re.match(r"\d+ pictures: " + ", ".join(rf"'{name}' \d+" for name in model.classes), shown)
     assert re.search(r"W8A8 +32 .* chosen", shown)
     assert len(re.findall(r"(?m)^W\dA\d", shown)) == len(model.rungs) > 2
     assert "not known yet" in shown

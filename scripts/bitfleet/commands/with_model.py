@@ -13,17 +13,17 @@ from edge.config import default_state_dir, read_config
 from edge.inference.runtime import NoModel
 from edge.storage.files import MODELS_FOLDER
 from export.files import LEARNED
-from protocol.cli.terminal import say
+from protocol.cli.text import printable
 
 
 @wraps(of_infer.infer)
 def classify(**options: Any) -> None:
     if not (options["model"] or _names_an_agent(options)) and LEARNED.is_file() and not options["watch"]:
         options |= {"model": LEARNED}
-        say(str(LEARNED), label="model", stderr=True)
+        print(f"model: {LEARNED}", file=sys.stderr)
     elif not (options["model"] or options["state"] or options["config"]):
         options |= {"state": agent_state()}
-        say(f"the agent's, in {options['state']}", label="model", stderr=True)
+        print(printable(f"model: the agent's, in {options['state']}"), file=sys.stderr)  # `say` takes long to import
     of_infer.infer(**options)
 
 

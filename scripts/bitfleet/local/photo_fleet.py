@@ -87,7 +87,8 @@ class PhotoFleet(ProcessFleet):
     def _has_learned(self, pictures: int) -> bool:
         newest = self.newest()
         judged = newest["evaluation"] or {}
-        return judged.get("pictures") == pictures and self.running(newest["version"]) == set(self.agents)
+        reported = sum(each["pictures"] for each in judged.get("classes", ()))
+        return reported == pictures and self.running(newest["version"]) == set(self.agents)
 
     def settled(self) -> dict[str, Json]:
         """Wait until the fleet is at rest, with every device on the newest version of its rung. Return them by id."""
