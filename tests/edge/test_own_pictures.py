@@ -40,6 +40,23 @@ def look(data: Path, faults: dict[str, str]) -> Callable[[], tuple[bool, Record]
     return lambda: (pictures.keep(pictures.look()), journal.record)
 
 
+def test_a_service_unpacks_a_zip_file_in_its_state_folder_and_logs_each_class(
+    data: Path,
+    look: Callable[[], tuple[bool, Record]],
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setenv("STATE_DIRECTORY", str(data.with_name("state")))
+    caplog.set_level("INFO")
+    for name in ("cat/1.png", "cat/2.png", "dog/1.png"):
+        add_picture(data.with_name("set") / name)
+    Path(shutil.make_archive(str(data), "zip", data.with_name("set"))).rename(data)
+    assert look()[1].own_classes == ("cat", "dog")
+    assert not look()[0]
+    assert caplog.text.count("3 pictures: 'cat' 2, 'dog' 1") == 1
+    assert len(list(data.with_name("state").rglob("*.png"))) == 3
+
+
 def test_pictures_are_counted_after_each_change(
     data: Path, faults: dict[str, str], look: Callable[[], tuple[bool, Record]], caplog: pytest.LogCaptureFixture
 ) -> None:
