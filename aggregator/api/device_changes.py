@@ -36,7 +36,7 @@ from aggregator.storage.tables import Device, Export, Model, Task
 from aggregator.tasks import mark_missed
 from protocol.cli.text import plural
 from protocol.costs.budget import J_PER_WH, MAINS_J_PER_DAY, Budget
-from protocol.model.rungs import parse_rung
+from protocol.model.rungs import needs_training, parse_rung
 
 LARGE_LOSS: Final = 0.1
 """A loss of accuracy that deserves a warning: ten points."""
@@ -246,7 +246,7 @@ def effect_on(session: JobSession, device: Device, before: Choice | None) -> Eff
     better = [need for need in excluded if (need.accuracy or 0.0) > accuracy]
     fitting = (need for need in device.choice.barred if need.is_pending and not need.exceeds)
     awaited = next(fitting, None) if chosen.exceeds else None
-    exceeds = ENERGY in chosen.exceeds and awaited is None
+    exceeds = ENERGY in chosen.exceeds and (awaited is None or _needs_training(awaited.precision))
     budget = allowance.budget_of(device)
     waiting_j = allowance.waiting_j(device)
     answers_j = awaited.j_per_day if awaited else allowance.answers_j(device)
@@ -264,6 +264,11 @@ def effect_on(session: JobSession, device: Device, before: Choice | None) -> Eff
         is_below_idle=knows_board and budget.is_below_idle(waiting_j),
         battery_days=budget.battery_days(waiting_j + answers_j) if knows_board else None,
     )
+
+
+def _needs_training(rung: str) -> bool:
+    """Such a rung may never come: nobody may be able to afford its training, or it may stay too inaccurate."""
+    return needs_training(parse_rung(rung))
 
 
 def _awaited(device: Device, need: Alternative) -> Choice:
@@ -337,7 +342,8 @@ def _outcome(same: Sequence[Effect]) -> Iterator[str]:
         yield f"{before.precision} → {_weights(after)}, accuracy {accuracy}, {earlier} → {energy} J/day."
     if awaited := same[0].awaited:
         energy = _range(each.awaited for each in same)
-        yield f"{_weights(awaited)} fits with {energy} J/day, and is used once devices have measured it."
+        done = "trained it well enough" if _needs_training(awaited.precision) else "measured it"
+        yield f"{_weights(awaited)} fits with {energy} J/day, and is used once devices have {done}."
     if better:
         needed = at_least(max(each.better.j_per_day for each in same if each.better))
         gain = "" if better.accuracy is None else f" ({_accuracy(better)})"
@@ -362,7 +368,8 @@ def _warnings(effects: Sequence[Effect]) -> Iterator[str]:
         smallest = f"{at_least(needed)} J/day"
         if idle_wh_per_day:
             smallest = f"{at_least(idle_wh_per_day + needed / J_PER_WH)} Wh a day"
-        yield f"No precision fits the budget of {_names(unfit)}. The smallest budget that works is {smallest}."
+        yet = " yet" if all(each.awaited for each in unfit) else ""
+        yield f"No precision fits the budget of {_names(unfit)}{yet}. The smallest budget that works is {smallest}."
     if harmed := [each for each in effects if _loss(each.before, each.after) > LARGE_LOSS]:
         yield f"Accuracy falls by more than {100 * LARGE_LOSS:.0f} points on {_names(harmed)}."
 

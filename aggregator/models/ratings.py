@@ -143,7 +143,7 @@ def _reported(session: JobSession, context: JobContext) -> Evaluation | None:
         return None
     found = evaluation.by_version(session, context)
     models = {version: session.get_one(Model, version) for version in found}
-    found = {version: each for version, each in found.items() if not models[version].rung}
+    found = {version: each for version, each in found.items() if not (models[version].rung or each.is_partial)}
     pictures = sum({models[version].held_out: each.reported for version, each in found.items()}.values())
     for version, each in found.items():
         is_recent = context.fleet.clock() - models[version].made_at < REPORTING_S

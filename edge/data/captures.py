@@ -2,7 +2,6 @@
 
 import os
 import re
-import warnings
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -17,7 +16,7 @@ from PIL import ExifTags, Image
 
 from edge.data.dataset import DataError
 from edge.data.parallel import decoded
-from edge.data.picture_file import read_picture
+from edge.data.picture_file import quietly, read_picture
 from edge.storage.files import write_atomic
 
 DAY_S: Final = 86_400
@@ -112,7 +111,7 @@ def _record(path: Path | None, key: bytes) -> npt.NDArray[Any]:
 
 def _exif_time(path: Path) -> float:
     try:
-        with warnings.catch_warnings(action="ignore"), Image.open(path) as picture:
+        with quietly(), Image.open(path) as picture:
             exif = picture.getexif() if "exif" in picture.info or picture.format == "TIFF" else Image.Exif()
             return time_in(str(exif.get_ifd(ExifTags.IFD.Exif).get(ExifTags.Base.DateTimeOriginal, "")))
     except Exception:  # noqa: BLE001 (damaged tags raise all kinds, and the picture is usable without them)

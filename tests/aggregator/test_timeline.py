@@ -49,7 +49,7 @@ def test_a_solved_fleet_charts_what_its_devices_report(open_fleet: Opener) -> No
         joined(fleet, name, ant=range(right), bee=range(right))
         round_of(fleet)
         judges = bytes.fromhex(fleet.rows(Model)[-1].held_out)
-        first.say_birth(rated=judges, answers=(Answers(0, 0, right), Answers(0, 1, 10 - right)))
+        first.say_birth(rated=judges, answers=(Answers(0, 0, right), Answers(1, 0, 10 - right)))
     with fleet.context.store.reading() as session:
         assert [accuracy for _, accuracy in timeline.rated_by_devices(session, fleet.context)] == [0.8, 0.9]
 

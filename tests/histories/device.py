@@ -115,6 +115,8 @@ class Device:
 
     def disconnect(self, world: "World") -> None:
         """The broker sends the last will. Only a training survives; other open offers are repeated."""
+        if self.sync_s:
+            self.announce(world)  # an agent is heard all the time, and its next wake counts from then
         self._send(world, TOPICS.device(self.name, "state"), State(Status.OFFLINE, self.session))
         self.is_online = False
         self.left_at = world.clock.wall()

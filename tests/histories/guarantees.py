@@ -19,6 +19,7 @@ from aggregator.api import device_changes, queries
 from aggregator.api.bulk_schemas import SetBudget
 from aggregator.api.ladder import ladder_view
 from aggregator.health import Kind, Problem
+from aggregator.policy.reasons import LEAF
 from aggregator.storage.tables import MAIN, DeviceSums
 from protocol.wire.messages import Offer
 
@@ -33,8 +34,10 @@ ABOUT_THE_DEVICE = {Kind.OFFLINE, Kind.NO_PICTURES, Kind.TRAINING_BUDGET, Kind.B
 """These problems name a device, but do not say that a model lacks its pictures or waits for it."""
 
 
-def named_in(problems: Iterable[Problem], device: str) -> list[Problem]:
-    return [problem for problem in problems if device in problem.devices or device in problem.summary]
+def named_in(problems: Iterable[Problem], device: Device) -> list[Problem]:
+    """A root has only the total of each leaf's sums, and so it may name the leaf."""
+    names = device.name, f"{LEAF}{device.home}"
+    return [each for each in problems if device.name in each.devices or any(name in each.summary for name in names)]
 
 
 def _described(pictures: Collection[Picture]) -> str:
@@ -126,14 +129,14 @@ class Judge:
         for title, count in Counter(titles[picture.kind] for picture in lost).items():
             if count > MOST_MISSING * of_class[title]:
                 raise Violation(Code.LOST, detail)
-        is_said = all(named_in(problems, picture.device) for picture in lost)
+        is_said = all(named_in(problems, self._world.devices[picture.device]) for picture in lost)
         if file.rung == before.rung and not is_said:  # another rung may be a label behind
             raise Violation(Code.LOST_SILENTLY, detail)
 
     def _is_explained(self, problems: list[Problem], device: str) -> bool:
         """Whether the fleet says that a device's sums are damaged, or that its labels are distrusted."""
-        is_damaged = any(problem.kind is Kind.DAMAGED for problem in named_in(problems, device))
         owner = self._world.devices[device]
+        is_damaged = any(problem.kind is Kind.DAMAGED for problem in named_in(problems, owner))
         return is_damaged or self._replaces_damaged_sums(owner) or self._is_distrusted(owner)
 
     def _replaces_damaged_sums(self, device: Device) -> bool:
@@ -268,12 +271,12 @@ class Judge:
     def waits_for_absent(self, problems: list[Problem]) -> bool:
         """Whether health says that the fleet waits for a device which really cannot send its sums."""
         absent = [
-            device.name
+            device
             for device in self._world.devices.values()
             if not device.is_forgotten
             and (device.is_revoked or device.training_budget_j == 0 or not device.is_mounted or len(device.jobs) > 1)
         ]
-        return any(each.kind not in ABOUT_THE_DEVICE for name in absent for each in named_in(problems, name))
+        return any(each.kind not in ABOUT_THE_DEVICE for device in absent for each in named_in(problems, device))
 
     def known_gap(self) -> Violation | None:
         """Return a gap that the fleet can know of, since it concerns only devices that are online."""

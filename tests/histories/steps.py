@@ -201,7 +201,6 @@ def doze(world: World, name: str, seconds: str) -> None:
     """From now on, sleep on a schedule that the fleet knows. Nothing makes the device keep it."""
     device = world.devices[name]
     device.sync_s = float(seconds)
-    device.announce(world)
     device.disconnect(world)
 
 
@@ -345,7 +344,7 @@ def obey(world: World) -> None:
 def _place_devices(world: World) -> None:
     world.jobs = {name: context.job for name, context in world.root.fleet.jobs.items()}
     world.judge.excuse_trainings()
-    for device in world.members:
+    for device in world.devices.values():
         device.job = device.group if device.group in world.jobs else MAIN
         device.jobs.add(device.job)
     world.deliver(ROOT)

@@ -30,10 +30,14 @@ REGRESSIONS = {
     "a class is renamed back": "start solved; rename main cat; wait 70; rename main cat; settle together",
     "health notices an old name": "start solved; rename main cat; wait 70; rename main cat; wait 400",
     "devices of a removed job return": "start trained; add-job; regroup fir; wait 70; remove-job; settle together",
+    "a model is withdrawn although another job's device has left sums": (
+        "start solved; add-job; regroup fir; wait 70; delete oak everything all; settle together"
+    ),
     "a device that changes job stops training": "start solved; add-job; regroup fir",
     "labels do not discard training": "start solved; steady-labels 4",
     "devices that wake in turns get a rung": "start trained; budget oak 60; settle in-turns",
     "the advised budget allows for a low charge": "start two-rungs; charge fir 0.25; settle together",
+    "a budget is advised if nobody can train one bit": "start two-rungs; revoke oak; budget fir 30; settle together",
     "a budget that needs one bit is met or explained": "start two-rungs; budget oak 30; settle together",
     "devices of leaves get a rung, and lose a withdrawn model": (
         "start empty-with-leaves; join oak ant bee; budget oak 60; settle together; delete oak everything all;"

@@ -6,7 +6,7 @@ from contextlib import suppress
 from functools import lru_cache
 from hashlib import sha256
 
-from sqlalchemy import ColumnElement, Row, or_, select, update
+from sqlalchemy import ColumnElement, Row, func, or_, select, update
 from sqlalchemy.orm import Session, aliased
 
 from aggregator import classes
@@ -57,6 +57,13 @@ def _is_usable(job: str, backbone: str) -> ColumnElement[bool]:
     trusted = select(Device.id).where(Device.job == job, Device.quarantined == "")
     is_trusted = or_(DeviceSums.leaf != "", DeviceSums.device.in_(trusted))
     return (DeviceSums.backbone == backbone) & ~DeviceSums.is_damaged & is_trusted
+
+
+def count(session: Session, model: Model) -> int:
+    """Count the sums for a version's backbone, damaged or distrusted ones too, but not those of other jobs' devices."""
+    moved = select(Device.id).where(Device.job != model.job)
+    stored = select(func.count()).where(DeviceSums.backbone == model.backbone, DeviceSums.device.not_in(moved))
+    return session.scalar(stored) or 0
 
 
 def has_any(session: Session, model: Model) -> bool:

@@ -313,8 +313,7 @@ def _without_classes(context: JobContext, current: Round, base: Model, total: Fe
     """End a round without a classifier. If pictures were deleted, the model that knows them is withdrawn."""
     with changed(context, current) as (session, moved):
         total.record(session, moved)
-        stored = session.scalar(select(func.count()).where(DeviceSums.backbone == base.backbone))
-        is_deleted = bool(base.held_out) and _is_top(base) and stored == len(total.parts)
+        is_deleted = bool(base.held_out) and _is_top(base) and collected_sums.count(session, base) == len(total.parts)
         origin = backbone.origin(session).version
     if not is_deleted:
         why = f"pictures of {len(total.sums.labels)} class: expected at least two, to tell them apart"

@@ -98,7 +98,9 @@ def test_updates_that_crash_or_do_not_start_are_undone_and_a_good_one_stays(tmp_
             assert (birth.agent, birth.failed_attempt, birth.failure) == (b"", 1, SILENT)
 
             write_agent(tmp_path / "works", "1.2")
-            data.unlink()  # an agent on trial has no time to count pictures
+            # An agent on trial has no time to count pictures. It removes them itself, unnoticed by the old one.
+            with (tmp_path / "works" / "site" / "edge" / "__init__.py").open("a") as package:
+                package.write(f"import pathlib; pathlib.Path({str(data)!r}).unlink(missing_ok=True)\n")
             works = offer(aggregator, tmp_path / "works", "1.2", birth.build)
             birth = aggregator.wait_for(Birth, lambda birth: birth.agent == works.digest)
             assert birth.samples == 6
