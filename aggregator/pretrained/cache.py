@@ -25,7 +25,7 @@ from export.version import installed_version
 VARIABLE: Final = "BITFLEET_CACHE"
 OFF: Final = "off"
 MAX_BYTES: Final = 400_000_000
-"""Enough for the five rungs of the default network, of 47 MB each, and a few of another."""
+"""Enough for the five rungs of the default network, of 30 MB each, in two versions."""
 _SUBFOLDER: Final = "networks"
 """Old files are deleted, so they must not be in the very folder that a user names."""
 

@@ -30,7 +30,7 @@ class MeasureCommand(TyperCommand):
 def measure(
     models: Annotated[
         list[Path] | None,
-        typer.Argument(help="Files that bitfleet-export wrote, ONNX or nested; default: those installed here."),
+        typer.Argument(help="ONNX image classifiers from any program, or nested files; default: those installed here."),
     ] = None,
     batch: Annotated[str, typer.Option("--batch", help="Pictures per inference, as a comma-separated list.")] = "1",
     precision: Annotated[

@@ -20,6 +20,7 @@ from edge.inference.providers import ProviderFailed, selected
 from edge.inference.runtime import NoModel, Runtime
 from edge.measure.compare import between, caveats, within
 from edge.measure.document import Document, Plan, read_document, write_document
+from edge.measure.foreign import ForeignFile, is_foreign
 from edge.measure.history import Entry, entries_of, remember
 from edge.measure.on_provider import OnProvider, Trial
 from edge.measure.per_call import MIN_READINGS
@@ -86,10 +87,15 @@ def subjects_of(
 ) -> list[Subject]:
     state_dir, precisions = settings.state_dir, _precisions(precision)
     batches, train_batches = _batches("batch", batch), _batches("train-batch", train_batch)
-    files = [model for path in models for model in models_in(path, precisions)]
-    if not files and train is None:
-        files = list(_installed(state_dir))
+    files = [] if models or train is not None else list(_installed(state_dir))
     subjects = _inferences(files, precisions, batches, plan.threads, settings.data)
+    for path in models:
+        found = models_in(path, precisions)
+        if any(is_foreign(data) for _, data in found):
+            subjects += [ForeignFile(path, size, plan.threads, settings.data) for size in batches]
+        else:
+            files += found
+            subjects += _inferences(found, precisions, batches, plan.threads, settings.data)
     if train is not None:
         steps = product(precisions or ("fp32",), train_batches)
         subjects += [TrainingStep(train, name, size, plan.threads) for name, size in steps]

@@ -209,6 +209,15 @@ def session_of(data: bytes, threads: int = 1) -> Any:
     return session
 
 
+def session_at(path: Path, threads: int = 1) -> Any:
+    """Like `session_of`, for another program's file, whose weights may be in files next to it."""
+    onnxruntime = runtime()
+    try:
+        return onnxruntime.InferenceSession(path, session_options(threads), providers=["CPUExecutionProvider"])
+    except _runtime_errors() as error:
+        raise ModelRefused(f"ONNX Runtime {onnxruntime.__version__} rejected the model: {_why(error)}") from error
+
+
 @cache
 def _with_threads() -> WeakSet[Any]:
     """The sessions that have threads. A forked child must never free them: it would wait for threads that it lacks."""

@@ -19,7 +19,7 @@ from typing import Final
 
 from edge.measure.document import Document, Measured, from_plain
 from edge.measure.per_call import Latency
-from edge.measure.subject import ADDED_LATER, Kind
+from edge.measure.subject import ADDED_LATER, FOREIGN, Kind
 from edge.storage.files import set_aside, write_atomic
 from protocol.costs.backends import CPU
 from protocol.wire.messages import Cost, EnergySource
@@ -69,6 +69,8 @@ def entries_of(document: Document, threads: int = 1) -> Iterator[Entry]:
         if facts.kind is not Kind.INFERENCE or facts.batch != 1 or document.plan.threads != threads or latency is None:
             continue
         if (facts.architecture, facts.precision) in seen or facts.provider != CPU:
+            continue
+        if facts.architecture.startswith(FOREIGN):
             continue
         seen.add((facts.architecture, facts.precision))
         energy_mj, source = _energy(subject, latency)

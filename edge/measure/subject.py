@@ -27,6 +27,8 @@ from protocol.model.precision import Precision
 
 ADDED_LATER: Final = {"optional": True}
 """Marks a field that older files lack."""
+FOREIGN: Final = "foreign:"
+"""How the architecture of another program's model begins. Its file name stands in for the precision."""
 PATIENCE_S: Final = 600.0
 """Allowed on top of the window length. Small boards run out of memory before a single step takes this long."""
 

@@ -68,6 +68,17 @@ BOARDS: Final = {
     "AGX Orin": _orin(9.2, 55.6),
 }
 """Keys are parts of the model name in the device tree. The first match wins."""
+SHORT_NAMES: Final = {
+    "pi-zero-2": ("Raspberry Pi Zero 2", "neon"),
+    "pi3": ("Raspberry Pi 3", "neon"),
+    "pi3b+": ("Raspberry Pi 3 Model B Plus", "neon"),
+    "pi4": ("Raspberry Pi 4", "neon"),
+    "pi5": ("Raspberry Pi 5", "neon-dot"),
+    "orin-nano": ("Orin Nano", "neon-dot"),
+    "orin-nx": ("Orin NX", "neon-dot"),
+    "agx-orin": ("AGX Orin", "neon-dot"),
+}
+"""What users type for a board, with its key in `BOARDS` and the kernels of its processor."""
 OTHER_ARM: Final = Board(1.0, 3.0, _PI_4.multiply_adds_per_s, 3.0)
 """An unknown ARM board is assumed to resemble a Raspberry Pi 4."""
 OTHER: Final = Board(8.0, 3.0, 40e9, 10.0)

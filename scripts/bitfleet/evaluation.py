@@ -6,11 +6,12 @@ from collections import Counter
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from functools import cached_property
+from html import escape
 from typing import Any
 
 from protocol.classifier import accuracy
 from protocol.classifier.confidence import UNKNOWN
-from protocol.cli.text import spreadsheet_cell
+from protocol.cli.text import printable, spreadsheet_cell
 
 
 @dataclass(frozen=True)
@@ -123,3 +124,21 @@ class Evaluation:
 
     def __repr__(self) -> str:
         return f"<bitfleet.Evaluation {self}>"
+
+    def _repr_html_(self) -> str:
+        """Show the classes as a table in a notebook."""
+        rows = ["<tr><th>class<th>pictures<th>right<th>precision<th>recall"]
+        for each in self.by_class:
+            cells = (
+                escape(printable(each.name)),
+                each.pictures,
+                each.right,
+                percent(each.precision),
+                percent(each.recall),
+            )
+            rows.append("<tr>" + "".join(f"<td>{cell}" for cell in cells))
+        return f"<p>{self}</p><table>{''.join(rows)}</table>"
+
+
+def percent(share: float | None) -> str:
+    return "" if share is None else f"{share:.1%}"

@@ -8,6 +8,7 @@ from functools import partial
 from numbers import Integral
 from os import PathLike
 from pathlib import Path
+from types import MappingProxyType
 from typing import Any, Final, TypeAlias, overload
 
 import numpy as np
@@ -97,6 +98,15 @@ class Accuracy:
     range: tuple[float, float] | None
     summary: str
     advice: str
+    on_similar: float | None = None
+    """If there is no `value`, the accuracy on pictures like those that were learned, which is an upper bound."""
+
+    @property
+    def figure(self) -> str:
+        """The accuracy for a table."""
+        if self.value is not None:
+            return f"{self.value:.0%}"
+        return "" if self.on_similar is None else f"≤{self.on_similar:.0%}"
 
     def __str__(self) -> str:
         return self.summary
@@ -126,6 +136,9 @@ class Rung:
     pixels: int
     size_bytes: int
     cost: Measurement
+    name: str = ""
+    accuracy: Accuracy | None = None
+    """None if `learn` did not make this rung."""
 
 
 @dataclass(frozen=True)
@@ -144,12 +157,14 @@ class Model:
 
     Attributes:
         accuracy: what `learn` has found, which the file keeps; None for other models.
+        others: the models of the other rungs by name, if `learn` made them all.
         rungs, evaluation: the choices of `learn`, and its results on the test folder; empty and None for other models.
     """
 
     accuracy: Accuracy | None = None
     rungs: tuple[Rung, ...] = ()
     evaluation: Evaluation | None = None
+    others: Mapping[str, "Model"] = MappingProxyType({})
 
     def __init__(self, onnx: bytes, *, threads: int = 1) -> None:
         require_threads(threads)
@@ -247,6 +262,19 @@ class Model:
             write_atomic(file, self._onnx, mode=0o644)
         return file
 
+    def report(self, path: StrPath, evaluation: Evaluation | None = None) -> Path:
+        """Write one HTML file with the rungs and an evaluation, by default that of `learn`. Return its path."""
+        file = path_of(path)
+        if file.suffix.lower() not in {".html", ".htm"}:
+            raise Error(f"{file}: expected a name that ends in .html")
+        try:
+            from bitfleet.report.model import render  # noqa: PLC0415 (the extra `edge` has no Jinja)
+        except ModuleNotFoundError as error:
+            raise Error(lacking(error, "a report", "all") or str(error)) from error
+        with as_error(), naming(file):
+            write_atomic(file, render(self, evaluation or self.evaluation).encode(), mode=0o644)
+        return file
+
     def __repr__(self) -> str:
         return f"<bitfleet.Model {self.precision} at {self.pixels} pixels, {len(self.classes)} classes>"
 
@@ -306,7 +334,7 @@ def _stated_accuracy(facts: Mapping[str, str]) -> Accuracy | None:
     with suppress(KeyError, TypeError, ValueError):
         stated = json.loads(facts[LEARNED_ACCURACY])
         limits = stated["range"] and tuple(stated["range"])
-        return Accuracy(stated["value"], limits, stated["summary"], stated["advice"])
+        return Accuracy(stated["value"], limits, stated["summary"], stated["advice"], stated["on_similar"])
     return None
 
 

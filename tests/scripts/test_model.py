@@ -8,6 +8,7 @@ import struct
 import subprocess
 import sys
 import warnings
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -20,11 +21,20 @@ from scipy.stats import binomtest
 from sklearn.metrics import accuracy_score, confusion_matrix, precision_recall_fscore_support
 from support.inputs.foreign_networks import write_network
 from support.inputs.photographs import photographs
+from support.servers.chromium import chromium
 
+from export.calibration import synthetic
 from export.card import card
 
 KINDS = ("flower", "pagoda", "person")
 HOSTILE = "=1+1<img src=x onerror=alert(1)>.png"
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _few_calibration_pictures() -> Iterator[None]:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(synthetic, "ENOUGH", 2)
+        yield
 
 
 @pytest.fixture(scope="module")
@@ -43,7 +53,7 @@ def home(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def model(home: Path) -> bitfleet.Model:
-    return bitfleet.learn(home / "set", start=home / "small")
+    return bitfleet.learn(home / "set", start=home / "small", board="pi4")
 
 
 def test_the_figures_are_those_of_scikit_learn() -> None:
@@ -77,14 +87,78 @@ def test_learn_reports_the_test_folder_and_what_it_leaves_out(home: Path, model,
     assert len(json.loads(json.dumps(found.as_dict()))["mistakes"]) == 12 - found.right
 
 
-def test_the_test_folder_does_not_change_the_model(home: Path, model, tmp_path: Path, caplog) -> None:
+@pytest.fixture(scope="module")
+def ladder(home: Path, model) -> bitfleet.Model:
+    """All rungs, of which the top one is too slow."""
+    max_ms = 0.9 * model.rungs[0].cost.latency_ms
+    return bitfleet.learn(home / "set", start=home / "small", board="pi4", max_ms=max_ms, all_rungs=True)
+
+
+def test_a_board_is_predicted_and_all_rungs_are_tested(model, ladder) -> None:
+    top = ladder.rungs[0].cost
+    assert top.energy_source == "predicted"
+    assert top.energy_mj == pytest.approx(top.latency_ms * (6.4 - 2.7) / 4)
+    assert (ladder.precision, ladder.pixels) == ("W8A8", 24)
+    assert ladder.others["W8A8"].evaluation == model.evaluation
+    for rung in ladder.rungs:
+        made = ladder.others.get(rung.name, ladder)
+        assert (made.precision, made.pixels, made.evaluation.accuracy) == (
+            rung.precision,
+            rung.pixels,
+            rung.accuracy.value,
+        )
+    assert [rung.accuracy for rung in model.rungs] == [model.accuracy, None, None, None, None]
+
+
+def test_a_rung_is_taken_and_does_not_depend_on_the_test_folder(home: Path, ladder, tmp_path: Path, caplog) -> None:
     link(tmp_path / "set/train", {name: photographs(name)[:6] for name in KINDS})
     link(tmp_path / "set/test", {name: photographs(name)[:2] for name in KINDS})
-    other = bitfleet.learn(tmp_path / "set", start=home / "small")
+    lowest = ladder.rungs[-1].name
+    found = bitfleet.learn(tmp_path / "set", start=home / "small", board="pi4", rung=lowest)
+    assert f"a fleet would not use {lowest}" in caplog.text
     assert "all test pictures are copies" in caplog.text
-    assert other.evaluation is None
-    assert other.classify(files := list(photographs("parcel"))) == model.classify(files)
-    assert "pictures right" in card(other.export(tmp_path / "other.onnx").read_bytes())
+    assert found.evaluation is None
+    assert found.classify(files := list(photographs("parcel"))) == ladder.others[lowest].classify(files)
+    assert "pictures right" in card(found.export(tmp_path / "other.onnx").read_bytes())
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"board": "pi9"}, "expected one of pi-zero-2, "),
+        ({"rung": "W3"}, "expected one of W8A8, W8A8@24"),
+        ({"rung": "W8A8", "max_ms": 5}, "only one of them"),
+    ],
+)
+def test_an_impossible_choice_is_explained(home: Path, options, message) -> None:
+    with pytest.raises(bitfleet.Error, match=message):
+        bitfleet.learn(home / "set", start=home / "small", **options)
+
+
+@pytest.mark.processes
+def test_the_report_shows_everything_without_requests_or_markup(home: Path, ladder, tmp_path: Path) -> None:
+    picture = str(home / "set/test/pagoda" / HOSTILE)
+    results = [(picture, "items", "<b>", 0.99), (picture, "<b>", "unknown", 0.0), ("gone.jpg", "items", "<b>", 0.6)]
+    predictions = tuple(bitfleet.Prediction(*each) for each in [*results, (picture, "<b>", "<b>", 0.9)])
+    found = bitfleet.Evaluation(("items", "<b>"), predictions, ("<script>alert(1)</script>",))
+    url = ladder.report(tmp_path / "report.html", found).as_uri()
+    with chromium() as browser:
+        page = browser.new_page(viewport={"width": 390, "height": 800})
+        events = []
+        page.on("request", lambda request: events.append(request.url))
+        page.on("console", lambda message: events.append(message.text))
+        page.goto(url)
+        assert page.locator(".matrix td").all_inner_texts() == ["0", "2", "0", "0", "1", "1"]
+        assert page.locator("section", has_text="Labels to check").locator("figure").count() == 1
+        assert page.evaluate("[...document.images].map(each => each.naturalWidth)") == [144, 144]
+        assert page.locator("svg", has_text="predicted").count() == 2
+        assert all(text in page.inner_text("body") for text in (HOSTILE, *found.notes))
+        assert page.evaluate("document.documentElement.scrollWidth") == 390
+    assert events == [url]
+    assert "&lt;b&gt;" in found._repr_html_()
+    assert (
+        "No test pictures" in bitfleet.load(ladder.export(tmp_path / "a.onnx")).report(tmp_path / "a.html").read_text()
+    )
 
 
 def test_pictures_of_other_classes_cannot_be_evaluated(model, tmp_path: Path) -> None:

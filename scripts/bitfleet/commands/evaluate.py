@@ -9,7 +9,7 @@ import typer
 
 from bitfleet.commands.with_model import agent_state
 from bitfleet.errors import Error
-from bitfleet.evaluation import Evaluation
+from bitfleet.evaluation import Evaluation, percent
 from bitfleet.installed import device
 from bitfleet.model import Model, load
 from edge.storage.files import write_atomic
@@ -30,6 +30,7 @@ def evaluate(
         Path | None, typer.Option(help="An ONNX file of bitfleet.", show_default=f"{LEARNED}, or the agent's")
     ] = None,
     csv: Annotated[Path | None, typer.Option(help="Write the answer for each picture to this file.")] = None,
+    report: Annotated[Path | None, typer.Option(help="Write a report with pictures to this HTML file.")] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
 ) -> None:
     """Compare a model's answers with the classes of pictures that it has not learned from.
@@ -39,9 +40,10 @@ def evaluate(
     Examples:
         bitfleet evaluate ~/pictures/test
 
-        bitfleet evaluate ~/pictures --model small.onnx --csv answers.csv
+        bitfleet evaluate ~/pictures --model small.onnx --csv answers.csv --report report.html
     """
     require_writable("--csv", csv, ".csv")
+    require_writable("--report", report, ".html")
     chosen = _model(model)
     with progress_bar("evaluating") as advance:
         found = chosen.evaluate(pictures, progress=lambda _, done: advance(round(1000 * (done or 0)), 1000))
@@ -49,6 +51,8 @@ def evaluate(
         say(note, label="warning", style="yellow", stderr=True)
     if csv:
         write_text(csv, found.as_csv())
+    if report:
+        chosen.report(report, found)
     if as_json:
         print(json.dumps(found.as_dict()))
         return
@@ -94,8 +98,7 @@ def _tables(found: Evaluation) -> list[Table]:
 def _classes(found: Evaluation) -> Table:
     table = Table("class", "pictures", "right", "precision", "recall")
     for each in found.by_class:
-        shares = ("" if share is None else f"{share:.1%}" for share in (each.precision, each.recall))
-        table.add_row(each.name, f"{each.pictures:,}", f"{each.right:,}", *shares)
+        table.add_row(each.name, f"{each.pictures:,}", f"{each.right:,}", percent(each.precision), percent(each.recall))
     return table
 
 

@@ -15,11 +15,13 @@ from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, T
 from bitfleet import learning
 from bitfleet.commands.evaluate import require_writable
 from bitfleet.errors import Error, as_error
+from bitfleet.local.rung_costs import PREDICTED
 from bitfleet.model import Model, OnProgress, path_of, require_onnx_name
 from edge.data.load import open_source
 from export.files import LEARNED
 from export.writer import PREFIX
 from protocol.cli.terminal import Table, console, say
+from protocol.costs.boards import SHORT_NAMES
 from protocol.costs.energy import MJ_PER_J
 
 
@@ -30,6 +32,16 @@ def learn(
     budget: Annotated[float | None, typer.Option(help="Joules per day that the model may use.")] = None,
     inferences: Annotated[int, typer.Option(help="Pictures per day that the budget must cover.")] = 1000,
     max_ms: Annotated[float | None, typer.Option(help="Milliseconds that one picture may take.")] = None,
+    board: Annotated[
+        str | None, typer.Option(help=f"Use predictions for a board instead of timing here: {', '.join(SHORT_NAMES)}.")
+    ] = None,
+    rung: Annotated[
+        str | None, typer.Option(help="Take this rung, such as W4A4@96, instead of giving a limit.")
+    ] = None,
+    all_rungs: Annotated[
+        bool, typer.Option("--all-rungs", help="Also write the other rungs, and show their accuracy.")
+    ] = False,
+    report: Annotated[Path | None, typer.Option(help="Write a report to this HTML file.")] = None,
     train: Annotated[bool, typer.Option("--train", help="Also train the other layers; takes minutes.")] = False,
     start: Annotated[
         Path | None, typer.Option(help="Another pretrained ResNet18: its name on huggingface.co, or a folder.")
@@ -44,24 +56,47 @@ def learn(
     Examples:
         bitfleet learn ~/pictures
 
+        bitfleet learn ~/pictures --board pi4 --max-ms 50
+
+        bitfleet learn ~/pictures --all-rungs --report report.html
+
         bitfleet learn ~/pictures --max-ms 5 --train --out small.onnx
     """
     file = _checked(out)
+    require_writable("--report", report, ".html")
     with as_error():
         for line in open_source(path_of(pictures)).overview():
             say(line, stderr=as_json)
     with _bar() as progress:
         model = learning.learn(
-            pictures, budget=budget, inferences=inferences, max_ms=max_ms, train=train, start=start, progress=progress
+            pictures,
+            budget=budget,
+            inferences=inferences,
+            max_ms=max_ms,
+            board=board,
+            rung=rung,
+            all_rungs=all_rungs,
+            train=train,
+            start=start,
+            progress=progress,
         )
     model.export(file)
+    others = {name: str(each.export(file.with_stem(f"{file.stem}-{name}"))) for name, each in model.others.items()}
+    if report:
+        model.report(report)
     assert model.accuracy is not None
     if as_json:
         facts = {"file": str(file), "precision": model.precision, "pixels": model.pixels, "classes": model.classes}
         results = {"accuracy": asdict(model.accuracy), "evaluation": model.evaluation and model.evaluation.as_dict()}
-        print(json.dumps(facts | results | {"rungs": list(map(asdict, model.rungs))}))
+        print(json.dumps(facts | results | {"rungs": list(map(asdict, model.rungs)), "others": others}))
         return
     console().print(_table(model, inferences))
+    if board:
+        say(f"time and energy on {board} are predicted from published figures, not measured", label="note")
+    if others:
+        say(", ".join(others.values()), label="other rungs")
+    if report:
+        say(str(report), label="report")
     say(f"{model.accuracy}. {model.accuracy.advice}".strip(), label="result")
     option = "" if file == LEARNED else f" --model {quote(str(file))}"
     say(
@@ -104,10 +139,17 @@ def _bar() -> Iterator[OnProgress]:
 def _table(model: Model, inferences: int) -> Table:
     sources = {rung.cost.energy_source for rung in model.rungs}
     energy = f"mJ, {' or '.join(sorted(sources))}"
-    table = Table("rung", "pixels", "MB", "ms", energy, "with idle", f"J per {inferences:,}", "")
+    time = "ms, predicted" if PREDICTED in sources else "ms"
+    table = Table("rung", "pixels", "accuracy", "MB", time, energy, "with idle", f"J per {inferences:,}", "")
     for rung in model.rungs:
         cost, is_chosen = rung.cost, (rung.precision, rung.pixels) == (model.precision, model.pixels)
         daily_j = cost.energy_mj * inferences / MJ_PER_J
         figures = rung.size_bytes / 1e6, cost.latency_ms, cost.energy_mj, cost.total_mj, daily_j
-        table.add_row(rung.precision, str(rung.pixels), *(f"{each:,.1f}" for each in figures), "chosen" * is_chosen)
+        table.add_row(
+            rung.name,
+            str(rung.pixels),
+            rung.accuracy.figure if rung.accuracy else "",
+            *(f"{each:,.1f}" for each in figures),
+            "chosen" * is_chosen,
+        )
     return table

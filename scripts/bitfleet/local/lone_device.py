@@ -18,7 +18,7 @@ from edge.training.process import FeaturesRequest
 from edge.training.task import Send
 from protocol.classifier.class_names import sendable
 from protocol.model.architecture import Tensors
-from protocol.wire.messages import Answers, Birth, Offer
+from protocol.wire.messages import Answers, Birth, Cost, Offer
 from protocol.wire.schema import MAX_MAP_BYTES
 from protocol.wire.tasks import TaskKind, kind_of
 
@@ -68,6 +68,28 @@ class LoneDevice:
             if file is None or not version.held_out:
                 raise Error(f"{self._site.data}: no model could be made. {self._obstacle()}".strip())
         return device, version, file
+
+    def want(self, rung: str) -> None:
+        """Announce costs and a limit that only this rung meets, so that the fleet makes it."""
+        costs = (
+            Cost(each.precision, 1 if each.precision == rung else 100, 1, each.source) for each in self._birth.costs
+        )
+        self._birth = replace(self._birth, costs=tuple(costs), max_latency_ms=10.0, budget_j_per_day=0.0)
+        self._fleet.announce(self.name, self._birth)
+
+    def made(self, rung: str) -> tuple[Model, Export] | None:
+        """Return a rung's version and file, even if it is too inaccurate for the fleet. None if it was not made."""
+        with self._fleet.context.store.reading() as session:
+            released = ladder.released(session)
+            version = released.get(rung, released[""])
+            file = session.get(Export, (version.version, rung))
+        return (version, file) if file and version.held_out else None
+
+    def objection(self, rung: str) -> str:
+        """Say why a fleet would not give this rung to a device. Empty if it would."""
+        context = self._fleet.context
+        with context.store.reading() as session:
+            return ladder.standings(session, context.job)[rung].objection
 
     def _obstacle(self) -> str:
         context = self._fleet.context

@@ -1,10 +1,10 @@
-"""Time every rung of a fleet on this machine, before any but the top one has been quantized."""
+"""Time every rung of a fleet on this machine, or predict it for a board, before the lower ones are quantized."""
 
 import json
 import logging
 import platform
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import asdict
 from datetime import UTC, datetime
 from pathlib import Path
@@ -21,39 +21,54 @@ from bitfleet.errors import Error
 from bitfleet.model import Measurement, Model, Rung
 from edge.inference.session import runtime
 from edge.machine.board import processor
+from edge.machine.stopwatch import MS_PER_S
 from edge.measure.pictures import pictures_or_noise
 from edge.meters.choose import AUTO, open_meter
 from export.passes import to_onnx
 from export.writer import attach_metadata
+from protocol.costs.boards import BOARDS, SHORT_NAMES
+from protocol.costs.speed import relative_time
 from protocol.model.initial import derive_profile
 from protocol.model.precision import FP32, Precision
 from protocol.model.rungs import network_of, precision_of
 
 OnStep = Callable[[str], object]
 FITTED_INPUTS: Final = 4
+PREDICTED: Final = "predicted"
 
 log = logging.getLogger("bitfleet")
 
 
 def measured(context: JobContext, data: Path, classes: int, begin: OnStep, *, refresh: bool) -> dict[str, Rung]:
     """Return the rungs by name. Without `refresh`, they may have been timed earlier today, on other pictures."""
-    job = context.job
-    if classes > job.network.classes:
-        raise Error(f"{classes:,} classes: expected at most {job.network.classes:,}")
-    begin("quantizing the network")
-    top = _at_top(context)
+    top = _at_top(context, begin)
 
     def measure() -> bytes:
         found = _timed(context, top, _sample(data, context), classes, begin)
         return json.dumps({name: asdict(rung) for name, rung in found.items()}).encode()
 
-    key = cache.key_of("timings", top, str(classes), *map(str, job.lower_rungs), _conditions())
+    key = cache.key_of("timings", top, str(classes), *map(str, context.job.lower_rungs), _conditions())
     stored = json.loads(cache.cached(key, measure, refresh=refresh))
     rungs = {name: Rung(**fields | {"cost": Measurement(**fields["cost"])}) for name, fields in stored.items()}
     for name, rung in rungs.items():
         if rung.cost.note:
             log.warning("the energy of %s is %s", name, rung.cost.note)
     return rungs
+
+
+def predicted(context: JobContext, board: str, classes: int, begin: OnStep) -> dict[str, Rung]:
+    """Return the rungs by name, with the costs that a fleet expects of a board that has not measured them."""
+    name, kernels = SHORT_NAMES[board]
+    core = BOARDS[name]
+    network = context.job.network
+    top_ms = MS_PER_S * network.multiply_adds / core.multiply_adds_per_s
+    found = {}
+    for rung, onnx in _files(context, _at_top(context, begin), classes):
+        latency_ms = top_ms * relative_time(network, rung, kernels)
+        cost = Measurement(latency_ms, core.core_w * latency_ms, PREDICTED, (core.core_w + core.idle_w) * latency_ms)
+        pixels = network_of(rung, network).input_shape[-1]
+        found[str(rung)] = Rung(str(precision_of(rung)), pixels, len(onnx), cost, str(rung))
+    return found
 
 
 def _conditions() -> str:
@@ -73,20 +88,26 @@ def _sample(data: Path, context: JobContext) -> Path:
 
 def _timed(context: JobContext, top: str, pictures: Path, classes: int, begin: OnStep) -> dict[str, Rung]:
     """Measure every rung with the network's weights and the user's pictures, because the kernels skip zeros."""
-    pretrained = context.models.read(top)
-    layer_KJ = np.ones((classes, backbone.classifier_of(pretrained).shape[1]), np.float32)
-    model = backbone.with_classifier(pretrained, np.arange(classes), layer_KJ, classes)
     found = {}
-    for rung in (TOP, *context.job.lower_rungs):
+    for rung, onnx in _files(context, top, classes):
         begin(f"measuring {rung}")
-        onnx = _roughly_quantized(model, rung)
         timed = Model(onnx)
-        found[str(rung)] = Rung(timed.precision, timed.pixels, len(onnx), timed.measure(pictures=pictures))
+        found[str(rung)] = Rung(timed.precision, timed.pixels, len(onnx), timed.measure(pictures=pictures), str(rung))
     return found
 
 
-def _at_top(context: JobContext) -> str:
+def _files(context: JobContext, top: str, classes: int) -> Iterator[tuple[Precision, bytes]]:
+    """Yield each rung with a file of its size and speed."""
+    pretrained = context.models.read(top)
+    layer_KJ = np.ones((classes, backbone.classifier_of(pretrained).shape[1]), np.float32)
+    model = backbone.with_classifier(pretrained, np.arange(classes), layer_KJ, classes)
+    for rung in (TOP, *context.job.lower_rungs):
+        yield rung, _roughly_quantized(model, rung)
+
+
+def _at_top(context: JobContext, begin: OnStep) -> str:
     """Quantize the network for the top rung, which the fleet would do next anyway. Return its digest."""
+    begin("quantizing the network")
     with context.store.reading() as session:
         origin = backbone.origin(session)
     quantizing.request(context, origin.backbone, origin.digest, str(TOP))

@@ -30,9 +30,9 @@ from statistics import median
 from typing import Any, Final
 
 import psutil
-from bitfleet.demo.report import svg
 from bitfleet.local.processes import AggregatorApiError, cpu_s
 from bitfleet.machine.evidence import Figure, at_least, at_most, measured
+from bitfleet.report.plots import svg
 from matplotlib.figure import Figure as Plot
 from rich.status import Status as StatusLine
 from sqlalchemy import func, select

@@ -1,0 +1,118 @@
+"""Run a fleet of one device until it has made a rung, and test the result."""
+
+import json
+from collections.abc import Collection
+from dataclasses import asdict, dataclass, replace
+from typing import Final
+
+from aggregator.models import evaluation as held_back
+from bitfleet.errors import Error
+from bitfleet.evaluation import Evaluation
+from bitfleet.local.in_process import Aggregator
+from bitfleet.local.lone_device import LoneDevice
+from bitfleet.local.steps import Steps
+from bitfleet.model import LEARNED_ACCURACY, Accuracy, Model, evaluate
+from bitfleet.selection import Splits
+from edge.data.dataset import DataError
+from export.writer import attach_metadata
+from protocol.classifier.accuracy import NOT_KNOWN
+from protocol.classifier.class_names import listed
+from protocol.wire.messages import Offer
+from protocol.wire.tasks import TaskKind, kind_of
+
+DOING: Final = {TaskKind.SUM: "reading the pictures", TaskKind.SCORE: "testing", TaskKind.TUNE: "training"}
+
+
+@dataclass(frozen=True)
+class RungMaker:
+    """Runs the fleet until it has the rungs that are asked for."""
+
+    fleet: Aggregator
+    device: LoneDevice
+    steps: Steps
+    splits: Splits | None
+
+    def choose(self, fitting: Collection[str]) -> str:
+        """Let the fleet choose within the device's limits, and return the rung, which must be one of `fitting`."""
+        self._work()
+        row, _, _ = self.device.assigned()
+        if row.precision not in fitting:
+            raise Error(
+                f"no rung that fits is good enough: {row.reason}{'' if self._trains else '. Training may help'}"
+            )
+        return row.precision
+
+    def insist_on(self, rung: str) -> str:
+        if not self.make(rung):
+            raise Error(f"{rung} could not be made")
+        return rung
+
+    def make(self, rung: str) -> bool:
+        """Make a rung whatever it costs, with a warning if a fleet would not use it. Return whether that worked."""
+        self.device.want(rung)
+        self._work()
+        self.device.assigned()  # explains why no model at all can be made
+        if objection := self.device.objection(rung):
+            self.steps.warn(f"a fleet would not use {rung}: {objection}")
+        return self.device.made(rung) is not None
+
+    def model(self, rung: str) -> Model:
+        """Test a rung that has been made, and return its model."""
+        made = self.device.made(rung)
+        assert made is not None
+        version, file = made
+        if self._trains and not version.trained:
+            self.steps.warn(f"the layers are unchanged at {rung}: training was not needed, not possible, or no better")
+        self.steps.begin(f"testing {rung}")
+        accuracy = _accuracy(self.device.evaluate(version, file))
+        return _finished(self.fleet.blobs.get(file.digest), accuracy, self.splits, self.steps)
+
+    @property
+    def _trains(self) -> bool:
+        return bool(self.fleet.context.job.training_share)
+
+    def _work(self) -> None:
+        while offer := self.fleet.next_offers(lambda: self.steps.begin("quantizing the network")).get(self.device.name):
+            self.steps.begin(_describe(offer))
+            self.device.work(offer)
+
+
+def _describe(offer: Offer) -> str:
+    return f"{DOING.get(kind_of(offer), 'training')} at {offer.precision}, round {offer.round}"
+
+
+def _finished(onnx: bytes, accuracy: Accuracy, splits: Splits | None, steps: Steps) -> Model:
+    """Evaluate a file on the test split, and return a model whose file states its accuracy."""
+    tested = None
+    if splits is not None:
+        try:
+            tested = evaluate(Model(onnx), splits, steps.progress)
+        except DataError as error:
+            steps.warn(f"the test pictures are not used: {error}")
+    stated = asdict(accuracy)
+    if tested is not None:
+        for note in tested.notes:
+            steps.warn(note)
+        stated = asdict(_with_test(accuracy, tested)) | {"by_class": list(map(asdict, tested.by_class))}
+    model = Model(attach_metadata(onnx, {LEARNED_ACCURACY: json.dumps(stated)}))
+    model.evaluation = tested
+    return model
+
+
+def _with_test(accuracy: Accuracy, tested: Evaluation) -> Accuracy:
+    """The test split gives the accuracy, unless it lacks half of the classes or more."""
+    untested = [each.name for each in tested.by_class if not each.pictures]
+    if 2 * len(untested) >= len(tested.classes):
+        return replace(accuracy, summary=f"{accuracy}. On test pictures of only some classes: {tested}")
+    advice = f"Not measured yet: {listed(untested)}. Add test pictures." if untested else ""
+    return Accuracy(tested.accuracy, tested.range, f"on the test pictures: {tested}", advice)
+
+
+def _accuracy(found: held_back.Evaluation | None) -> Accuracy:
+    if found is None:
+        return Accuracy(None, None, NOT_KNOWN, "To measure it, add more pictures of each class.")
+    claim, mistakes = found.claim, found.accuracy.confusions
+    summary = str(found).removesuffix(", on 1 device") + (f". {mistakes}" if mistakes else "")
+    if claim is None:
+        return Accuracy(None, None, summary, found.advice, found.figure)
+    return Accuracy(claim.accuracy, claim.range, summary, found.advice)

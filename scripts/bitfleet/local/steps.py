@@ -1,0 +1,45 @@
+"""Report what `learn` is doing."""
+
+import logging
+import sys
+from typing import Any
+
+from bitfleet.model import OnProgress
+
+log = logging.getLogger("bitfleet")
+
+
+class Steps:
+    """Passes on the progress of the steps, and logs each note once."""
+
+    def __init__(self, progress: OnProgress | None) -> None:
+        self.progress = progress or _in_notebook()
+        self._step = ""
+        self._noted = set[str]()
+
+    def begin(self, step: str) -> None:
+        self._step = step
+        self.progress(step, None)
+
+    def on_event(self, event: dict[str, Any]) -> None:
+        if event["event"] == "progress":
+            self.progress(self._step, event["fraction"])
+        elif event["event"] == "note":
+            self.warn(event["message"])
+
+    def warn(self, message: str) -> None:
+        if message not in self._noted:
+            self._noted.add(message)
+            log.warning("%s", message)
+
+
+def _in_notebook() -> OnProgress:
+    """Print each step once in a notebook, where minutes of silence look like a hang. Elsewhere, print nothing."""
+    shown = set[str]()
+
+    def show(step: str, _: float | None) -> None:
+        if "ipykernel" in sys.modules and step not in shown:
+            shown.add(step)
+            print(step, flush=True)
+
+    return show

@@ -1,0 +1,14 @@
+"""Fill in a report's template, which extends `frame.html.j2`."""
+
+from pathlib import Path
+
+from jinja2 import Environment, FileSystemLoader
+
+from protocol.cli.text import printable
+
+
+def filled(template: str, /, **values: object) -> str:
+    """Render a template, named by its path in the package. Values are escaped unless they are marked as safe."""
+    environment = Environment(loader=FileSystemLoader(Path(__file__).parents[1]), autoescape=True)
+    environment.filters["printable"] = printable
+    return environment.get_template(template).render(values)

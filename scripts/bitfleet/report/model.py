@@ -1,0 +1,84 @@
+"""The report on one model: its rungs, and the confusions and mistakes of an evaluation."""
+
+import io
+from base64 import b64encode
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Final
+
+from PIL import Image
+
+from bitfleet.evaluation import Evaluation, percent
+from bitfleet.model import Model, Rung
+from bitfleet.report.frame import filled
+from bitfleet.report.plots import COLOURS, INK, inline, page
+from edge.data.dataset import DataError
+from edge.data.picture_file import read_picture
+
+SUSPECT_CONFIDENCE: Final = 0.9
+"""A model that disagrees with a label this confidently is often right."""
+MOST_THUMBNAILS: Final = 48
+"""In each of the two galleries. One takes about 6 kB."""
+THUMBNAIL: Final = (3, 144, 144)
+MATRIX_CLASSES: Final = 40
+"""A larger confusion matrix cannot be read."""
+
+
+def render(model: Model, evaluation: Evaluation | None) -> str:
+    mistakes = evaluation.mistakes if evaluation else ()
+    return filled(
+        "report/model.html.j2",
+        model=model,
+        evaluation=evaluation,
+        suspects=[each for each in mistakes if each.confidence >= SUSPECT_CONFIDENCE],
+        mistakes=[each for each in mistakes if each.confidence < SUSPECT_CONFIDENCE],
+        plots=_plots(model.rungs),
+        percent=percent,
+        thumbnail=_thumbnail,
+        most_thumbnails=MOST_THUMBNAILS,
+        matrix_classes=MATRIX_CLASSES,
+    )
+
+
+def _thumbnail(picture: str) -> str:
+    """Return a data URL. Empty if the picture is in an archive, or is gone."""
+    try:
+        pixels_CHW = read_picture(Path(picture), THUMBNAIL)
+    except DataError:
+        return ""
+    jpeg = io.BytesIO()
+    Image.fromarray(pixels_CHW.transpose(1, 2, 0)).save(jpeg, "JPEG", quality=80)
+    return f"data:image/jpeg;base64,{b64encode(jpeg.getvalue()).decode()}"
+
+
+def _plots(rungs: Sequence[Rung]) -> dict[str, str]:
+    """Return plots by title, if there are accuracies to compare."""
+    rated = [rung for rung in rungs if _accuracy(rung) is not None]
+    if len(rated) < 2:
+        return {}
+    source = " or ".join(sorted({rung.cost.energy_source for rung in rated}))
+    time = "ms, predicted" if source == "predicted" else "ms"
+    return {
+        "Accuracy against latency": _plot(rated, time, lambda rung: rung.cost.latency_ms),
+        "Accuracy against energy": _plot(rated, f"mJ, {source}", lambda rung: rung.cost.energy_mj),
+    }
+
+
+def _accuracy(rung: Rung) -> float | None:
+    if rung.accuracy is None:
+        return None
+    return rung.accuracy.on_similar if rung.accuracy.value is None else rung.accuracy.value
+
+
+def _plot(rungs: Sequence[Rung], unit: str, cost_of: Callable[[Rung], float]) -> str:
+    """Plot each rung with the range of its accuracy, if that is known."""
+    has_ranges = all(rung.accuracy and rung.accuracy.range for rung in rungs)
+    figure, axes = page(unit, "accuracy, %" if has_ranges else "accuracy at most, %")
+    for rung, colour in zip(rungs, COLOURS, strict=False):
+        axes.scatter(cost_of(rung), 100 * (_accuracy(rung) or 0), s=50, color=colour, label=rung.name, clip_on=False)
+        if rung.accuracy and rung.accuracy.range:
+            axes.vlines(cost_of(rung), *(100 * limit for limit in rung.accuracy.range), color=colour)
+    axes.set_xlim(left=0)
+    axes.set_ylim(top=min(100, axes.get_ylim()[1]))
+    axes.legend(frameon=False, labelcolor=INK, fontsize="small", loc="center left", bbox_to_anchor=(1, 0.5))
+    return inline(figure)

@@ -1,0 +1,77 @@
+"""`measure` takes the ONNX image classifiers of other programs."""
+
+from pathlib import Path
+
+import numpy as np
+import onnx
+import pytest
+from onnx import TensorProto, helper, numpy_helper
+from support.commands.edge_support import export
+
+from edge.commands.measuring import subjects_of
+from edge.config import read_config
+from edge.measure.document import Plan
+from edge.measure.foreign import ForeignFile
+from edge.measure.history import entries_of
+from edge.measure.run import measure
+from edge.measure.subject import MeasureError
+from edge.meters.base import ModelledMeter
+
+PLAN = Plan(1, 0.01, 0.01)
+
+
+def write_model(path: Path, *shapes: list, kind: int = TensorProto.FLOAT, values: int = 1) -> Path:
+    """Write a model that needs a multiple of `values` numbers, and has its weights in a second file."""
+    nodes = [
+        helper.make_node("Cast", ["x0"], ["floats"], to=TensorProto.FLOAT),
+        helper.make_node("Constant", [], ["rows"], value_ints=[-1, values]),
+        helper.make_node("Reshape", ["floats", "rows"], ["flat"]),
+        helper.make_node("MatMul", ["flat", "weight"], ["scores"]),
+    ]
+    inputs = [helper.make_tensor_value_info(f"x{at}", kind, shape) for at, shape in enumerate(shapes)]
+    outputs = [helper.make_tensor_value_info("scores", TensorProto.FLOAT, None)]
+    weight = numpy_helper.from_array(np.ones((values, 2), np.float32), "weight")
+    graph = helper.make_graph(nodes, "theirs", inputs, outputs, [weight])
+    model = helper.make_model(graph, ir_version=9, opset_imports=[helper.make_opsetid("", 17)])
+    onnx.save(model, path, save_as_external_data=True, location="weights.data", size_threshold=0)
+    return path
+
+
+def test_theirs_is_compared_with_ours_but_not_reported_to_the_fleet(tmp_path: Path) -> None:
+    (tmp_path / "ours.onnx").write_bytes(export())
+    files = [write_model(tmp_path / "their|s.onnx", ["N", 3, "H", "W"]), tmp_path / "ours.onnx"]
+    subjects = subjects_of(read_config(None, {"state_dir": tmp_path}), PLAN, files, None, "1", None, "1")
+    found = measure(subjects, ModelledMeter(), PLAN)
+    assert found.subjects[0].label == "their-s.onnx@224, batch 1"
+    assert all(each.energy.net_mj > 0 for each in found.subjects)
+    assert [entry.precision for entry in entries_of(found)] == ["W8A8"]
+
+
+@pytest.mark.parametrize(
+    ("shape", "kind", "picture"),
+    [
+        ([2, 20, 30, 3], TensorProto.UINT8, "3x20x30"),
+        ([None, None, None, 1], TensorProto.INT8, "1x224x224"),
+        (["N", "C", 28, 28], TensorProto.FLOAT16, "3x28x28"),
+    ],
+)
+def test_layout_and_type_follow_the_input(shape: list, kind: int, picture: str, tmp_path: Path) -> None:
+    with ForeignFile(write_model(tmp_path / "a.onnx", shape, kind=kind), 2) as subject:
+        assert subject.facts.architecture.endswith(picture)
+        assert subject.first_call_ms > 0
+
+
+@pytest.mark.parametrize(
+    ("shapes", "message"),
+    [
+        ([[1, 3, 8, 8], [1, 2]], "it takes x0 .*, x1 .*: expected one input"),
+        ([[1, 768]], "expected one input, of pictures"),
+        ([[1, 12, 8, 8]], "1 or 3 channels"),
+        ([[4, 3, 8, 8]], "give --batch 4"),
+        ([[1, 3, "H", "W"]], "it fails on pictures of 224 pixels"),
+    ],
+)
+def test_what_is_no_image_classifier_is_explained(shapes: list, message: str, tmp_path: Path) -> None:
+    file = write_model(tmp_path / "a.onnx", *shapes, values=5 if "H" in shapes[0] else 1)
+    with pytest.raises(MeasureError, match=f"model a.onnx: .*{message}"), ForeignFile(file, 1):
+        pass
