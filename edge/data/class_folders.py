@@ -234,10 +234,15 @@ def _as_classes(folders: Sequence[_Folder], unused: Sequence[_Folder]) -> Layout
         is_split = folder.part in TRAINING or folder.name.lower() == "dataset"
         if is_split and len(folder.inner) > 1 and not all(map(_DATE.match, folder.inner)):
             others = [other for other in classes if not other.is_part]
-            is_ambiguous = len(others) == 1 and not others[0].inner
+            is_ambiguous = len(others) == 1 and not others[0].inner and not _could_be_class(folder.name)
             is_ambiguous |= any(other.part in HELD_OUT for other in classes)
             return replace(layout, rival=folder.path, is_ambiguous=is_ambiguous)
     return layout
+
+
+def _could_be_class(name: str) -> bool:
+    """`train` may be a vehicle and `training` an activity, but `train_images` and `dataset` are neither."""
+    return {*COLLECTIONS, "set"}.isdisjoint(_words(name))
 
 
 def _have_several_folders(names: Iterable[str], depth: int) -> bool:

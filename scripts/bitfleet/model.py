@@ -334,7 +334,7 @@ def _stated_accuracy(facts: Mapping[str, str]) -> Accuracy | None:
     with suppress(KeyError, TypeError, ValueError):
         stated = json.loads(facts[LEARNED_ACCURACY])
         limits = stated["range"] and tuple(stated["range"])
-        return Accuracy(stated["value"], limits, stated["summary"], stated["advice"], stated["on_similar"])
+        return Accuracy(stated["value"], limits, stated["summary"], stated["advice"], stated.get("on_similar"))
     return None
 
 

@@ -157,7 +157,8 @@ def test_a_folder_and_its_zip_file_have_one_reading(tmp_path: Path, kind: str) -
 @pytest.mark.parametrize(
     ("files", "message"),
     [
-        (pets("train/") | empty("new/1.jpg"), "may be 'new', 'train', or the folders in train.* give .*set/train as"),
+        (pets("dataset/") | empty("new/1.jpg"), "may be 'dataset', 'new', or the folders in .*set/dataset as"),
+        (pets("train_images/") | empty("new/1.jpg"), "or the folders in train_images"),
         (pets("images/", "photos/"), "may be 'images', 'photos', or the folders in images"),
         (empty("a_train/1.jpg", "a_test/1.jpg", "other/1.jpg"), "its folders are splits"),
         (empty("train_images/1.jpg", "train_masks/1.jpg"), "its folders are splits"),
@@ -175,6 +176,12 @@ def test_a_folder_and_its_zip_file_have_one_reading(tmp_path: Path, kind: str) -
 def test_other_files_are_rejected_with_what_decides(tmp_path: Path, files: Files, message: str) -> None:
     with pytest.raises(DataError, match=message):
         open_source(written(tmp_path / "set", files))
+
+
+def test_trains_in_subfolders_are_one_class_with_a_remark(tmp_path: Path) -> None:
+    found = labelled_files(written(tmp_path, empty("train/freight/1.jpg", "train/local/1.jpg", "bus/1.jpg")))
+    assert found.labels == ["bus", "train", "train"]
+    assert f"{tmp_path / 'train'} is taken as one class" in found.remarks[0]
 
 
 def test_a_split_beside_the_classes_is_held_out(tmp_path: Path) -> None:

@@ -255,13 +255,15 @@ def test_training_runs_and_is_reported(home: Path, model, tmp_path: Path, caplog
         (["a.png", "b.png"], "expected one folder of pictures for each class"),
         (["cat/a.png", "dog/broken.jpg"], "only of 'cat': expected at least two classes"),
         (["train/a.png", "valid/b.png"], "its folders are splits"),
-        (["cat/a.png", "Cat/b.png"], "no model could be made"),
+        (["cat/a.png", "Cat/b.png"], "only of 'Cat': expected at least two classes"),
+        (["cat/a.png", "dog/a.png", "cat/b.png"], "no model could be made"),
     ],
 )
 def test_unusable_pictures_are_explained(home: Path, files, message, tmp_path: Path) -> None:
-    for name, photograph in zip(files, photographs("flower"), strict=False):
-        (tmp_path / name).parent.mkdir(exist_ok=True)
-        (tmp_path / name).write_bytes(b"" if "broken" in name else photograph.read_bytes())
+    first, second = (file.read_bytes() for file in photographs("flower")[:2])
+    for path in (tmp_path / name for name in files):
+        path.parent.mkdir(exist_ok=True)
+        path.write_bytes({"a": first, "b": second, "broken": b""}[path.stem])
     with pytest.raises(bitfleet.Error, match=message):
         bitfleet.learn(tmp_path, start=home / "small")
 
