@@ -14,11 +14,14 @@ import traceback
 from collections import deque
 from collections.abc import Callable, Generator, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from multiprocessing import get_context, parent_process
 from multiprocessing.connection import Connection, wait
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, cast
 
 from threadpoolctl import threadpool_limits
+
+from protocol.cli.progress import Progress
 
 Task = TypeVar("Task")
 Result = TypeVar("Result")
@@ -53,6 +56,27 @@ def run_all(
                 if error is not None:
                     raise error
                 yield busy.pop(pipe), result
+
+
+def run_one(function: Callable[[Task, Progress], Result], task: Task, progress: Progress) -> Result | None:
+    """Run one task in a worker, and pass on its progress. Return None if the worker died."""
+    reports, reporting = get_context("spawn").Pipe(duplex=False)
+    with reports, reporting, worker(partial(_with_reports, function, reporting)) as pipe:
+        with suppress(OSError):  # the worker is dead, which `recv` reports below
+            pipe.send(task)
+        while reports in wait([reports, pipe]):
+            progress(*reports.recv())
+        try:
+            result, error = pipe.recv()
+        except (EOFError, OSError):
+            return None
+    if error is not None:
+        raise error
+    return cast("Result", result)
+
+
+def _with_reports(function: Callable[[Task, Progress], Result], reporting: Connection, task: Task) -> Result:
+    return function(task, lambda done, total: reporting.send((done, total)))
 
 
 @contextmanager

@@ -5,6 +5,7 @@ the kernel kills the child rather than the aggregator. Only a service does so: a
 """
 
 import logging
+import time
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from hashlib import sha256
@@ -18,7 +19,8 @@ from aggregator.models import calibrating
 from aggregator.policy.reasons import Wait, Why
 from aggregator.storage.tables import QuantizedBackbone
 from export.blas import one_thread
-from export.workers import run_all
+from export.workers import run_one
+from protocol.cli.progress import ProgressLog
 
 LARGE: Final = 1_000_000
 """Networks with fewer parameters are quantized in less time than a process takes to start."""
@@ -33,6 +35,7 @@ class _State:
 
     running: tuple[str, str, Future[bytes]] | None = None
     failures: dict[str, tuple[str, float]] = field(default_factory=dict)
+    fraction: float = 0.0
 
 
 _STATES: Final = WeakKeyDictionary[JobContext, _State]()
@@ -56,12 +59,20 @@ def request(context: JobContext, backbone: str, digest: str, rung: str, expected
 
 def _work(context: JobContext, digest: str, rung: str, expected: str, result: Future[bytes]) -> None:
     task = context.fleet.blobs.folder, digest, rung
+    state = _STATES[context]
+    lines = ProgressLog(log.info, time.monotonic)
+
+    def report(done: int, total: int) -> None:
+        state.fraction = done / total
+        lines.update(f"quantizing the network at {rung}", state.fraction)
+
+    report(0, 1)
     try:
         if context.job.network.parameters < LARGE or not context.fleet.has_background:
             with one_thread():
-                made: bytes | None = calibrating.quantize(task)
+                made: bytes | None = calibrating.quantize(task, report)
         else:
-            made = dict(run_all(calibrating.quantize_in_child, {rung: task}, workers=1))[rung]
+            made = run_one(calibrating.quantize_in_child, task, report)
         if not made:
             result.set_exception(AggregatorError("its process was killed, probably for lack of memory"))
         elif expected not in {"", sha256(made).hexdigest()}:
@@ -101,6 +112,13 @@ def failure(context: JobContext, rung: str) -> str:
 
 def is_running(context: JobContext) -> bool:
     return _STATES.get(context, _State()).running is not None
+
+
+def under_way(context: JobContext) -> tuple[str, float] | None:
+    """Return the rung that is being quantized, if any, and the fraction of that work that is done."""
+    state = _STATES.get(context, _State())
+    running = state.running
+    return None if running is None else (running[1], state.fraction)
 
 
 def progress(context: JobContext, rung: str) -> str:

@@ -26,6 +26,7 @@ from edge.storage.journal import Task
 from edge.storage.lifecycle import Lifecycle
 from edge.storage.outbox import Entry
 from edge.training.task import Progress
+from protocol.cli.progress import ProgressLog
 from protocol.wire.messages import Offer, Outcome, Receipt
 
 log = logging.getLogger(__name__)
@@ -87,6 +88,7 @@ class BackgroundTraining:
         self._monotonic = monotonic
         self._lane = BackgroundLane(context)
         self._turns = Turns(monotonic())
+        self._progress_log = ProgressLog(log.info, monotonic)
         self._running: Offer | None = None
         self._is_stopping = False
         self._uploaded = ""
@@ -192,6 +194,7 @@ class BackgroundTraining:
                 self._lane.move(event)
             case Progress(fraction=fraction):
                 self._context.reporter.training_progress = fraction
+                self._progress_log.update(f"device {self._device}: training", fraction)
             case Trained(energy=energy):
                 self._lane.move(Lifecycle.ENCODING)
                 self._context.report_meter(self._health, self._meter, energy)

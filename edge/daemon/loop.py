@@ -45,6 +45,7 @@ from edge.power.traffic import Allowance
 from edge.power.wakes import Outcome
 from edge.storage.lifecycle import GATED, Lifecycle
 from edge.training.task import Progress
+from protocol.cli.progress import ProgressLog
 from protocol.errors import LocalProtocolError
 from protocol.wire.messages import (
     AgentOffer,
@@ -127,6 +128,7 @@ class Agent:
         self._device, self._fleet, self._work, self._models, self._health = device, parts.fleet, work, models, health
         self._updater, self._journal, self._monotonic = parts.updater, device.journal, monotonic
         rng = rng or random.Random()
+        self._progress_log = ProgressLog(log.info, monotonic)
         # put() of a SimpleQueue may be called from a signal handler; that of a Queue may deadlock there.
         self._inbox: SimpleQueue[_Event] = SimpleQueue()
         self._link = self._make_link(parts, rng)
@@ -328,6 +330,7 @@ class Agent:
                 self._context.move(event)
             case Progress(fraction=fraction):
                 self._reporter.progress = fraction
+                self._progress_log.update(f"device {self._device.name}: working on its task", fraction)
             case Trained():
                 self._tasks.on_trained(event)
             case Finished():

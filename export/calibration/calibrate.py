@@ -92,7 +92,7 @@ def calibrated(weights: Weights, precision: Precision, pictures_NCHW: UInt8, pro
     return tensors
 
 
-def stepped(weights: Weights, precision: Precision, pictures_NCHW: UInt8) -> Tensors:
+def stepped(weights: Weights, precision: Precision, pictures_NCHW: UInt8, progress: Progress = ignore) -> Tensors:
     """Like `calibrated`, but set only the steps and keep the trained weights and moments.
 
     That is enough at eight bits, takes half the time and needs only a few pictures.
@@ -100,7 +100,7 @@ def stepped(weights: Weights, precision: Precision, pictures_NCHW: UInt8) -> Ten
     Raises:
         ExportError: see `calibrated`.
     """
-    return _stepped(weights, precision, chosen(pictures_NCHW, weights.architecture), ignore)[0]
+    return _stepped(weights, precision, chosen(pictures_NCHW, weights.architecture), progress)[0]
 
 
 def _stepped(

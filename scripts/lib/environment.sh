@@ -41,7 +41,7 @@ environment() {
     say "installing bitfleet with the extras of '$extras' (a minute or two, once)"
     quietly pip_install --editable ".[$extras]"
     for module in edge.commands.app export.cli aggregator.service edge.training.reference.trainer; do
-        "$PYTHON" -c "import $module" >/dev/null 2>&1 || true # compiles what most commands use
+        with_heartbeat "$PYTHON" -c "import $module" >/dev/null || true # compiles what most commands use
     done
     touch "$venv/bitfleet-$extras-$state"
     say "ready"
@@ -176,13 +176,29 @@ quietly() {
 
 # Run a command silently; return false if it failed and another package source might work.
 attempt() {
-    output=$("$@" 2>&1) && return
+    output=$(with_heartbeat "$@") && return
     case $output in
     *"No space left"* | *"quota exceeded"* | *"No usable temporary"* | *"Permission denied"* | *"Read-only file system"*)
         stop "$(reason "$output")"
         ;;
     esac
     return 1
+}
+
+# Run a command with its errors in its output. A second pipe closes when it ends, which stops the heartbeat.
+with_heartbeat() (
+    set -o pipefail
+    exec 3>&1
+    { "$@" >&3 2>&3 || exit; } | heartbeat
+)
+
+# Print a line every ten seconds until standard input closes. The `read` of macOS gives both the same status.
+heartbeat() {
+    local since=$SECONDS
+    until read -r -t 10 || ((SECONDS - since < 9)); do
+        say "still installing ($SECONDS s so far)"
+        since=$SECONDS
+    done
 }
 
 # Explain a known pip or venv failure in one sentence, with its fix. Print any other output in full.

@@ -23,7 +23,7 @@ from export.batch import ExportJob, export_all
 from export.cache import DIGEST_BYTES, Cache
 from export.check import Export
 from export.errors import ExportError
-from export.workers import run_all
+from export.workers import run_all, run_one
 from protocol.model.precision import Precision
 from protocol.networks import resnet18
 
@@ -151,6 +151,19 @@ def test_an_unexpected_error_in_a_worker_is_raised_with_its_traceback() -> None:
     with pytest.raises(ValueError, match=r"(?s)invalid literal.*In the worker:\nTraceback"):
         list(run_all(int, {"a": "no number"}, workers=1))
     assert active_children() == []
+
+
+def _counts_or_dies(total: int, progress) -> int:
+    for done in range(1, total + 1):
+        progress(done, total)
+    return total or os._exit(1)
+
+
+def test_one_task_passes_on_its_progress_and_survives_its_worker() -> None:
+    reports = []
+    assert run_one(_counts_or_dies, 2, lambda *report: reports.append(report)) == 2
+    assert reports == [(1, 2), (2, 2)]
+    assert run_one(_counts_or_dies, 0, print) is None
 
 
 def test_an_interruption_does_not_wait_for_running_jobs() -> None:

@@ -47,7 +47,7 @@ def _remembering_quantize() -> Callable[..., bytes]:
     quantize = calibrating.quantize
     memo = Memo()
 
-    def remembered(task):
+    def remembered(task, _progress):
         folder, digest, rung = task
         BlobReader(folder).get(digest)  # a damaged file must still fail
         return memo.get((digest, rung), lambda: quantize(task))

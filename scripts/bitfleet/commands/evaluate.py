@@ -11,11 +11,12 @@ from bitfleet.commands.with_model import agent_state
 from bitfleet.errors import Error
 from bitfleet.evaluation import Evaluation, percent
 from bitfleet.installed import device
+from bitfleet.local.status_line import status_line
 from bitfleet.model import Model, load
 from edge.storage.files import write_atomic
 from export.files import LEARNED
 from protocol.cli.os_errors import naming
-from protocol.cli.terminal import Table, console, progress_bar, say
+from protocol.cli.terminal import Table, console, say
 from protocol.cli.text import printable
 
 MATRIX_CLASSES: Final = 10
@@ -45,8 +46,8 @@ def evaluate(
     require_writable("--csv", csv, ".csv")
     require_writable("--report", report, ".html")
     chosen = _model(model)
-    with progress_bar("evaluating") as advance:
-        found = chosen.evaluate(pictures, progress=lambda _, done: advance(round(1000 * (done or 0)), 1000))
+    with status_line(console(stderr=True), "looking at the pictures") as progress:
+        found = chosen.evaluate(pictures, progress=progress)
     for note in found.notes:
         say(note, label="warning", style="yellow", stderr=True)
     if csv:

@@ -10,12 +10,12 @@ from shlex import quote
 from typing import Annotated
 
 import typer
-from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, TimeElapsedColumn
 
 from bitfleet import learning
 from bitfleet.commands.evaluate import require_writable
 from bitfleet.errors import Error, as_error
 from bitfleet.local.rung_costs import PREDICTED
+from bitfleet.local.status_line import status_line
 from bitfleet.model import Model, OnProgress, path_of, require_onnx_name
 from edge.data.load import open_source
 from export.files import LEARNED
@@ -67,7 +67,7 @@ def learn(
     with as_error():
         for line in open_source(path_of(pictures)).overview():
             say(line, stderr=as_json)
-    with _bar() as progress:
+    with _reporting() as progress:
         model = learning.learn(
             pictures,
             budget=budget,
@@ -121,19 +121,14 @@ class _Warnings(logging.Handler):
 
 
 @contextmanager
-def _bar() -> Iterator[OnProgress]:
-    columns = TextColumn("{task.description:36}"), BarColumn(24), TaskProgressColumn(), TimeElapsedColumn()
-    stderr, handler = console(stderr=True), _Warnings(logging.WARNING)
+def _reporting() -> Iterator[OnProgress]:
+    handler = _Warnings(logging.WARNING)
     learning.log.addHandler(handler)
-    with Progress(
-        *columns, console=stderr, transient=True, disable=not stderr.is_terminal, refresh_per_second=4
-    ) as bar:
-        task = bar.add_task("looking at the pictures", total=1.0)
-        try:
-            # A task that is complete would stop its clock.
-            yield lambda step, done: bar.update(task, description=step, completed=min(done or 0.0, 0.999))
-        finally:
-            learning.log.removeHandler(handler)
+    try:
+        with status_line(console(stderr=True), "looking at the pictures") as progress:
+            yield progress
+    finally:
+        learning.log.removeHandler(handler)
 
 
 def _table(model: Model, inferences: int) -> Table:

@@ -70,7 +70,7 @@ class Aggregator:
         data = seal(message, topic=topic, sender=name, stamp=stamp, time_ms=0, key=key_of(name))
         handlers.on_message(self.context.fleet, topic, data)
 
-    def next_offers(self, on_quantizing: Callable[[], object] = lambda: None) -> dict[str, Offer]:
+    def next_offers(self, on_quantizing: Callable[[str, float], object] = lambda *_: None) -> dict[str, Offer]:
         """Advance until a round is collecting, and return its offers by device. Empty if the fleet is at rest."""
         offers, idle = dict[str, Offer](), 0
         while idle < 2:
@@ -85,8 +85,8 @@ class Aggregator:
                 idle = 0
             elif offers:
                 break
-            elif quantizing.is_running(self.context):
-                on_quantizing()
+            elif under_way := quantizing.under_way(self.context):
+                on_quantizing(*under_way)
                 time.sleep(0.2)
             else:
                 self._now_s, idle = self._now_s + PACE_S + 1, idle + 1

@@ -72,7 +72,7 @@ class RungMaker:
         return bool(self.fleet.context.job.training_share)
 
     def _work(self) -> None:
-        while offer := self.fleet.next_offers(lambda: self.steps.begin("quantizing the network")).get(self.device.name):
+        while offer := self.fleet.next_offers(self.steps.on_quantizing).get(self.device.name):
             self.steps.begin(_describe(offer))
             self.device.work(offer)
 

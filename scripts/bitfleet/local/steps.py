@@ -21,6 +21,9 @@ class Steps:
         self._step = step
         self.progress(step, None)
 
+    def on_quantizing(self, rung: str, fraction: float) -> None:
+        self.progress(f"quantizing the network at {rung}", fraction)
+
     def on_event(self, event: dict[str, Any]) -> None:
         if event["event"] == "progress":
             self.progress(self._step, event["fraction"])
