@@ -53,6 +53,7 @@ def request(context: JobContext, backbone: str, digest: str, rung: str, expected
     result = Future[bytes]()
     result.add_done_callback(lambda _: context.fleet.wake())
     state.running = backbone, rung, result
+    state.fraction = 0.0
     # A daemon thread, so that shutdown does not wait for it.
     Thread(target=_work, args=(context, digest, rung, expected, result), name="quantize", daemon=True).start()
 
@@ -66,7 +67,6 @@ def _work(context: JobContext, digest: str, rung: str, expected: str, result: Fu
         state.fraction = done / total
         lines.update(f"quantizing the network at {rung}", state.fraction)
 
-    report(0, 1)
     try:
         if context.job.network.parameters < LARGE or not context.fleet.has_background:
             with one_thread():

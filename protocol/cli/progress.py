@@ -28,13 +28,16 @@ class StepTimer:
     def _begin(self, step: str, fraction: float | None) -> None:
         self.step = step
         self.fraction = fraction
-        self.began_s = self._updated_s = self._clock()
+        self.began_s = self._first_s = self._updated_s = self._clock()
         self._first_fraction = fraction or 0.0
 
     def update(self, step: str, fraction: float | None) -> None:
         """Note how much of a step is done, if that is known. If it is less than before, the step has begun again."""
         if step != self.step or (fraction or 0.0) < (self.fraction or 0.0):
             self._begin(step, fraction)
+        elif fraction and not self.fraction:  # what came before, such as loading, says nothing about the speed
+            self.fraction = self._first_fraction = fraction
+            self._first_s = self._clock()
         elif fraction != self.fraction:
             self.fraction = fraction
             self._updated_s = self._clock()
@@ -43,7 +46,7 @@ class StepTimer:
         gained = (self.fraction or 0.0) - self._first_fraction
         if self.fraction is None or self.fraction >= 1 or gained <= 0:
             return f"{self.step} ({span(self._clock() - self.began_s)} so far)"
-        left_s = (self._updated_s - self.began_s) * (1 - self.fraction) / gained
+        left_s = (self._updated_s - self._first_s) * (1 - self.fraction) / gained
         return f"{self.step}: {self.fraction:.0%}, about {span(max(1, round(left_s)))} left"
 
 

@@ -15,10 +15,12 @@ def test_the_time_left_follows_from_the_speed_of_the_step() -> None:
     timer.update("reading", None)
     now_s = 20.0
     assert str(timer) == "reading (20 s so far)"
+    timer.update("reading", 0.05)
+    now_s = 36.0
     timer.update("reading", 0.25)
     assert str(timer) == "reading: 25%, about 60 s left"
     timer.update("reading", 0.1)
-    now_s = 30.0
+    now_s = 46.0
     timer.update("reading", 0.55)
     assert str(timer) == "reading: 55%, about 10 s left"
 
