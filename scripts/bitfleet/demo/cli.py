@@ -1,15 +1,16 @@
 """Runs a whole fleet on one machine: an aggregator, a broker and several agents, in separate processes.
 
-By default it is the fleet that `serve` and `run` give (`photo_demo`). From scratch, the pictures are split unevenly,
+By default it is a pretrained fleet with small inputs (`photo_demo`). From scratch, the pictures are split unevenly,
 one agent is killed while it trains, and each precision runs on at least one device.
 """
 
 import json
+import os
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from tempfile import TemporaryDirectory
+from tempfile import TemporaryDirectory, mkdtemp
 from typing import Annotated, Any, Final
 
 import typer
@@ -20,10 +21,11 @@ from rich.table import Table
 from aggregator.errors import StartError
 from aggregator.pretrained import network as pretrained
 from bitfleet.cli import as_script
-from bitfleet.demo.launch import DemoError, DemoFleet, console, say
+from bitfleet.demo.launch import PREFIX, DemoError, DemoFleet, console, say
 from bitfleet.demo.outcome import evaluate
-from bitfleet.demo.photo_demo import photo_demo
+from bitfleet.demo.photo_demo import FOR_DIGITS, FOR_PHOTOGRAPHS, photo_demo
 from bitfleet.demo.report import render
+from bitfleet.local.status_line import status_line
 from bitfleet.samples import HELD_OUT, PACKAGED, SHAPE, gather, write_folders
 from edge.data import DataError
 from edge.data.idx import has_idx
@@ -35,6 +37,7 @@ from protocol.networks import resnet18
 FROM_SCRATCH: Final = frozenset({"scratch", "width", "rounds", "precisions"})
 """Options that imply training from scratch."""
 PACKAGED_HELD_OUT: Final = 2 / 3
+OUTPUT: Final = Path("demo-output")
 
 
 def demo(
@@ -74,22 +77,31 @@ def demo(
 
     Starts an aggregator with its own broker, and agents on mains power and on two tighter budgets. They solve a
     classifier for a pretrained ResNet18, get a model that fits their budget, and train it with one-bit updates. A table
-    shows energy, accuracy and traffic. Everything but the download of the network stays on this machine.
+    shows energy, accuracy and traffic, and demo-output gets the models and a report. Everything but the download of the
+    network stays on this machine.
 
     --scratch, --width, --rounds, --precisions, IDX files and .npz files train a network from scratch instead. That demo
-    kills one agent midway, and also writes an HTML report.
+    kills one agent midway.
     """
     began_s = time.monotonic()
     with _answering(), ExitStack() as stack:
         folder = _working_folder(keep, stack)
         is_pretrained = data in PACKAGED or _holds_photographs(data)
         if is_pretrained and not any(_is_given(context, name) for name in FROM_SCRATCH) and _has_network():
-            source, held_out = Path(data), HELD_OUT
+            source, held_out, inputs = Path(data), HELD_OUT, FOR_PHOTOGRAPHS
             if data in PACKAGED:
-                source, held_out = folder / "packaged", PACKAGED_HELD_OUT
+                source, held_out, inputs = folder / "packaged", PACKAGED_HELD_OUT, FOR_DIGITS
                 say(f"the pictures are a sample of {_written(data, source, seed)}")
             answered = photo_demo(
-                source, devices or 3, folder, broker=broker, alpha=alpha, seed=seed, held_out=held_out
+                source,
+                devices or 3,
+                folder,
+                output=_output(keep),
+                broker=broker,
+                alpha=alpha,
+                seed=seed,
+                held_out=held_out,
+                inputs=inputs,
             )
             _write(json_file, answered | {"wall_s": time.monotonic() - began_s})
             return
@@ -126,7 +138,7 @@ def _answering() -> Iterator[None]:
 def _has_network() -> bool:
     """Download the pretrained network unless it is cached. If the hub is out of reach, say so."""
     try:
-        with console.status("downloading the pretrained network (47 MB, once)"):
+        with status_line(console, "downloading the pretrained network, 47 MB", PREFIX):
             pretrained.DEFAULT.fetch(pretrained.WEIGHTS, pretrained.DEFAULT_SHA256)
     except pretrained.Unreachable:
         say("the pretrained network cannot be downloaded from huggingface.co, so this fleet trains from scratch")
@@ -178,6 +190,16 @@ def _working_folder(keep: Path | None, stack: ExitStack) -> Path:
         raise DemoError(f"--keep {keep}: expected a new or empty folder")
     keep.mkdir(parents=True, exist_ok=True)
     return keep.absolute()
+
+
+def _output(keep: Path | None) -> Path:
+    """Return the folder for the models and the report. It is a temporary one if the current folder is read-only."""
+    folder = (keep or OUTPUT).absolute()
+    with suppress(OSError):
+        folder.mkdir(exist_ok=True)
+    if folder.is_dir() and os.access(folder, os.W_OK):
+        return folder
+    return Path(mkdtemp(prefix="bitfleet-demo-output-"))
 
 
 def _show(result: dict[str, Any]) -> None:

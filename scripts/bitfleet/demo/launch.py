@@ -23,6 +23,7 @@ JOURNAL_POLLS: Final = 10
 """Reads of the journal per poll. A device with few pictures trains for less than a second."""
 KILL_FROM_ROUND: Final = 2
 """In the first round, agents are still waiting for their trainers to start."""
+PREFIX: Final = "[demo] "
 console: Final = Console(highlight=False)
 
 
@@ -31,7 +32,7 @@ class DemoError(Error):
 
 
 def say(text: str) -> None:
-    console.print(shown(f"[demo] {text}"), soft_wrap=True)
+    console.print(shown(f"{PREFIX}{text}"), soft_wrap=True)
 
 
 class DemoFleet(ProcessFleet):

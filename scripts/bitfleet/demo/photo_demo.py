@@ -1,8 +1,7 @@
-"""The demo of the default fleet: devices with different budgets share pictures, and are tested on others."""
+"""The demo of a pretrained fleet: devices with different budgets share pictures, and are tested on others."""
 
 import time
-from collections.abc import Mapping, Sequence
-from itertools import cycle
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -10,23 +9,40 @@ import numpy as np
 from rich import box
 from rich.table import Table
 
-from bitfleet.demo.launch import INFERENCES_PER_DAY, DemoError, console, name_of, say
-from bitfleet.local.photo_fleet import Json, PhotoFleet, Photographs, found_in, infer, link, need_of, percent, tested
+from bitfleet.demo.ladder_fleet import Inputs, LadderFleet
+from bitfleet.demo.launch import INFERENCES_PER_DAY, PREFIX, DemoError, console, name_of, say
+from bitfleet.errors import Error
+from bitfleet.evaluation import Evaluation
+from bitfleet.local.photo_fleet import Json, Photographs, found_in, infer, link, need_of
+from bitfleet.local.status_line import status_line
+from bitfleet.model import Accuracy, Model, Rung, load
+from bitfleet.report.model import render
 from bitfleet.samples import HELD_OUT, deal
 from edge.data import DataError
 from protocol.classifier.class_names import same_names
-from protocol.cli.terminal import shown
 
-BUDGETS: Final = (None, 0.7, 0.45)
-"""Mains power, and two fractions of the energy that the top rung takes."""
-PASSES: Final = 960
-"""A third of the default, so that three rungs are trained in two minutes on two cores."""
+FOR_DIGITS: Final = Inputs(96, 64)
+FOR_PHOTOGRAPHS: Final = Inputs(128, 96)
+"""A real fleet's top rung has 224 pixels, which would take minutes longer."""
+HEADERS: Final = (
+    *("\ndevice", "budget\nJ/day", "\nruns", "input\npixels", "takes\nJ/day"),
+    *("right\nbefore", "after\ntraining", "updates\nMB", "of\nfp32"),
+)
 
 
 def photo_demo(
-    data: Path, devices: int, folder: Path, *, broker: str, alpha: float, seed: int, held_out: float = HELD_OUT
+    data: Path,
+    devices: int,
+    folder: Path,
+    *,
+    output: Path,
+    broker: str,
+    alpha: float,
+    seed: int,
+    held_out: float = HELD_OUT,
+    inputs: Inputs = FOR_PHOTOGRAPHS,
 ) -> Json:
-    """Let a fleet learn from class folders, and test each device's model on the pictures that were held back.
+    """Let a fleet in `folder` learn from class folders, test its models, and write them and a report to `output`.
 
     Raises:
         DemoError: there are too few photographs.
@@ -39,88 +55,126 @@ def photo_demo(
     link(test := folder / "held-back", held_back)
     learned, kept = sum(map(_count, shares)), _count(held_back)
     say(f"{len(shares)} devices share {learned:,} pictures in {len(held_back)} classes; {kept:,} are held back")
-    job = {"min_devices": len(shares), "gather_s": 0, "training_share": 0.0, "training_passes": PASSES}
-    with (
-        console.status("") as status,
-        PhotoFleet(folder, lambda doing: status.update(shown(doing)), job, {"broker": broker}) as fleet,
-    ):
-        for index, share in enumerate(shares):
-            fleet.join(name_of(index), share, inferences_per_day=INFERENCES_PER_DAY)
-        first = fleet.settled()
-        say(f"every device has a model after {time.monotonic() - began_s:.0f} s; now some get an energy budget")
-        for (name, device), budget in zip(first.items(), cycle(BUDGETS), strict=False):
-            if budget is not None:
-                fleet.set_budget(name, round(budget * need_of(device).j_per_day))
-        fleet.settled()
-        untrained = fleet.rung_files()
-        say(f"their rungs are made after {time.monotonic() - began_s:.0f} s; now the devices train them")
-        fleet.change(training_share=1.0)
-        rows = _rows(fleet, fleet.settled(), untrained, test)
-        evaluation = fleet.api.get(f"/api/v1/models/{rows[0]['version']}")["evaluation"]
-        *answers, summary = infer(test, "--state", folder / name_of(0))
+    with status_line(console, "the aggregator starts", PREFIX) as progress:
+        with LadderFleet(folder, progress, inputs, len(shares), broker) as fleet:
+            for index, share in enumerate(shares):
+                fleet.join(name_of(index), share, inferences_per_day=INFERENCES_PER_DAY)
+            first = _first_answer(load(fleet.first_model()), held_back)
+            say(f"first answer, after {time.monotonic() - began_s:.0f} s: {first}")
+            trained = fleet.train()
+            progress("testing and measuring the exported files", None)
+            files = {each["precision"]: fleet.file_of(each) for each in trained.values()}
+            tests = {file: load(file).evaluate(test) for file in {*files.values(), *fleet.untrained.values()}}
+            rows = list(_rows(fleet, trained, files, tests))
+            evaluation = fleet.api.get(f"/api/v1/models/{rows[0]['version']}")["evaluation"]
+            *answers, summary = infer(test, "--state", folder / name_of(0))
+        rungs = [_exported(name, file, tests[file], test, output) for name, file in files.items()]
+        top = files[rows[0]["precision"]]
+        report = _write_report(output, load(top), tests[top], rungs, rows)
     _show(rows)
     accuracy, answer = summary["summary"]["accuracy"], _sample(answers, seed)
     say(f"on {name_of(0)}, {accuracy['right']:,} of {accuracy['pictures']:,} held-back photographs are right")
     say(described(answer))
+    for rung in rungs:
+        cost = f"{rung.cost.latency_ms:.2f} ms and {rung.cost.energy_mj:.1f} mJ ({rung.cost.energy_source}) a picture"
+        say(f"{_file_of(rung.name, output)}: {rung.size_bytes / 1e6:.1f} MB, {cost}")
+    say(f"report: {report}")
     return {"devices": rows, "evaluation": evaluation, "held_back": accuracy, "answer": answer}
 
 
-def _rows(fleet: PhotoFleet, devices: Mapping[str, Json], untrained: Mapping[str, Path], test: Path) -> list[Json]:
+def _first_answer(model: Model, held_back: Photographs) -> str:
+    """Describe the answer for the first held-back picture that is readable."""
+    for label, files in held_back.items():
+        for file in files:
+            try:
+                answer = model.classify(file)
+            except Error:
+                continue
+            return described(
+                {"picture": file.name, "label": label, "class": answer.label, "confidence": answer.confidence}
+            )
+    raise DemoError("none of the held-back pictures is readable")
+
+
+def _rows(
+    fleet: LadderFleet, devices: Mapping[str, Json], files: Mapping[str, Path], tests: Mapping[Path, Evaluation]
+) -> Iterator[Json]:
     rungs = {each["precision"]: each for each in fleet.api.get("/api/v1/ladder")["rungs"]}
-    runs = {name: fleet.file_of(device) for name, device in devices.items()}
-    files = {*runs.values(), *(untrained.get(device["precision"]) for device in devices.values())}
-    right = {file: percent(tested(test, file)) for file in files if file}
     trained = [each for each in fleet.api.every("/api/v1/updates") if each["accepted"] and each["loss"]]
-    rows = []
     for name, device in devices.items():
-        rung, own = rungs[device["precision"]], [each for each in trained if each["device"] == name]
-        before = untrained.get(device["precision"])
-        rows.append(
-            {
-                "name": name,
-                "budget_j_per_day": device["limit_j_per_day"],
-                "precision": device["precision"],
-                "pixels": rung["pixels"],
-                "version": device["model_version"],
-                "needs_j_per_day": need_of(device).j_per_day,
-                "energy_source": need_of(device).source,
-                "percent_before": right[before] if before else None,
-                "percent_after": right[runs[name]],
-                "is_trained": rung["trained"],
-                "update_bytes": sum(each["payload_bytes"] for each in own),
-                "update_fp32_bytes": sum(each["fp32_bytes"] for each in own),
-                "reason": device["reason"],
-            }
-        )
-    return rows
+        precision = device["precision"]
+        own = [each for each in trained if each["device"] == name]
+        before = fleet.untrained.get(precision)
+        yield {
+            "name": name,
+            "budget_j_per_day": device["limit_j_per_day"],
+            "precision": precision,
+            "pixels": rungs[precision]["pixels"],
+            "version": device["model_version"],
+            "needs_j_per_day": need_of(device).j_per_day,
+            "energy_source": need_of(device).source,
+            "percent_before": 100 * tests[before].accuracy if before else None,
+            "percent_after": 100 * tests[files[precision]].accuracy,
+            "is_trained": rungs[precision]["trained"],
+            "update_bytes": sum(each["payload_bytes"] for each in own),
+            "update_fp32_bytes": sum(each["fp32_bytes"] for each in own),
+            "reason": device["reason"],
+        }
+
+
+def _file_of(rung: str, output: Path) -> Path:
+    return output / f"model-{rung}.onnx"
+
+
+def _exported(name: str, file: Path, tested: Evaluation, pictures: Path, output: Path) -> Rung:
+    """Copy a rung's file to the output folder, and measure it."""
+    model = load(file)
+    size_bytes = model.export(_file_of(name, output)).stat().st_size
+    accuracy = Accuracy(tested.accuracy, tested.range, str(tested), "")
+    return Rung(model.precision, model.pixels, size_bytes, model.measure(pictures=pictures), name, accuracy)
+
+
+def _write_report(output: Path, model: Model, tested: Evaluation, rungs: Sequence[Rung], rows: Sequence[Json]) -> Path:
+    model.rungs = tuple(rungs)
+    table = {"headers": HEADERS, "cells": map(_cells, rows), "notes": _notes(rows)}
+    file = output / "demo-report.html"
+    file.write_text(render(model, tested, "demo/devices.html.j2", devices=rows, **table), encoding="utf-8")
+    return file
 
 
 def _show(rows: Sequence[Json]) -> None:
     table = Table(title="Results by device", title_justify="left", box=box.SIMPLE_HEAD, padding=(0, 1, 0, 0))
-    table.add_column("\ndevice")
-    for header in ("budget\nJ/day", "\nruns", "input\npixels", "takes\nJ/day", "right\nbefore", "after\ntraining"):
-        table.add_column(header, justify="right", no_wrap=True)
-    for header in ("updates\nMB", "of\nfp32"):
+    table.add_column(HEADERS[0])
+    for header in HEADERS[1:]:
         table.add_column(header, justify="right", no_wrap=True)
     for row in rows:
-        table.add_row(
-            row["name"],
-            "mains" if row["budget_j_per_day"] is None else f"{row['budget_j_per_day']:,.0f}",
-            row["precision"].partition("@")[0],
-            str(row["pixels"]),
-            f"{row['needs_j_per_day']:,.0f}",
-            *("" if row[key] is None else f"{row[key]:.1f} %" for key in ("percent_before", "percent_after")),
-            f"{row['update_bytes'] / 1e6:.1f}",
-            f"1/{row['update_fp32_bytes'] / row['update_bytes']:.1f}" if row["update_bytes"] else "",
-        )
+        table.add_row(*_cells(row))
     console.print(table)
+    for note in _notes(rows):
+        say(note)
+
+
+def _cells(row: Json) -> tuple[str, ...]:
+    return (
+        row["name"],
+        "mains" if row["budget_j_per_day"] is None else f"{row['budget_j_per_day']:,.0f}",
+        row["precision"].partition("@")[0],
+        str(row["pixels"]),
+        f"{row['needs_j_per_day']:,.0f}",
+        *("" if row[key] is None else f"{row[key]:.1f} %" for key in ("percent_before", "percent_after")),
+        f"{row['update_bytes'] / 1e6:.1f}",
+        f"1/{row['update_fp32_bytes'] / row['update_bytes']:.1f}" if row["update_bytes"] else "",
+    )
+
+
+def _notes(rows: Sequence[Json]) -> Iterator[str]:
     sources = " or ".join(sorted({row["energy_source"] for row in rows}))
-    say(f"energy is {sources}, for {INFERENCES_PER_DAY:,} pictures a day; accuracy is on the held-back pictures")
-    for precision in dict.fromkeys(row["precision"] for row in rows if not row["is_trained"]):
-        say(f"{precision} is unchanged: training was not needed, not possible, or made it no better")
+    yield f"energy is {sources}, for {INFERENCES_PER_DAY:,} pictures a day; accuracy is on the held-back pictures"
+    if unchanged := dict.fromkeys(row["precision"] for row in rows if not row["is_trained"]):
+        yield f"unchanged: {', '.join(unchanged)}. The demo trains only its lowest rung, and keeps it if it is better"
     for row in rows:
         if row["budget_j_per_day"] is not None and row["needs_j_per_day"] > row["budget_j_per_day"]:
-            say(f"{row['name']}: {row['reason']}")
+            yield f"{row['name']}: {row['reason']}"
 
 
 def _sample(rows: Sequence[Json], seed: int) -> Json:

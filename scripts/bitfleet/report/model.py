@@ -24,10 +24,11 @@ MATRIX_CLASSES: Final = 40
 """A larger confusion matrix cannot be read."""
 
 
-def render(model: Model, evaluation: Evaluation | None) -> str:
+def render(model: Model, evaluation: Evaluation | None, template: str = "report/model.html.j2", **more: object) -> str:
+    """Return the report. Another `template` extends the usual one, and gets `more` values."""
     mistakes = evaluation.mistakes if evaluation else ()
     return filled(
-        "report/model.html.j2",
+        template,
         model=model,
         evaluation=evaluation,
         suspects=[each for each in mistakes if each.confidence >= SUSPECT_CONFIDENCE],
@@ -37,6 +38,7 @@ def render(model: Model, evaluation: Evaluation | None) -> str:
         thumbnail=_thumbnail,
         most_thumbnails=MOST_THUMBNAILS,
         matrix_classes=MATRIX_CLASSES,
+        **more,
     )
 
 
