@@ -17,7 +17,7 @@ from protocol.model.precision import Precision
 from protocol.model.rungs import needs_training
 
 UNMEASURED: Final = "devices have not measured its accuracy yet"
-UNTRAINED: Final = "devices have not trained it yet, and so few bits need that"
+UNTRAINED: Final = "devices have not trained it yet, and it is too inaccurate without training"
 BEHIND: Final = "it has yet to learn the newest labels"
 SAVES_NOTHING: Final = "it would take this device as long as a rung with more bits"
 WITHDRAWN: Final = "its trained layers were withdrawn, and are being replaced"

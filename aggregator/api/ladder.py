@@ -40,6 +40,7 @@ class RungView(BaseModel):
     energy_mj: float | None = Field(
         description="of one inference, as the median over the listed devices that have run it"
     )
+    latency_ms: float | None = Field(default=None, description="of one inference, from the same devices")
     source: str = Field(description="of the energy: measured, modelled or predicted")
     devices: int = Field(description="number of devices that are assigned to it")
 
@@ -87,6 +88,7 @@ def ladder_view(
         name = str(rung)
         rating = standings[name].rating
         needs = [need for need in costs[name] if need.source != Source.PREDICTED] or costs[name]
+        latencies_ms = [need.latency_ms for need in needs if need.latency_ms]
         file = session.get(Export, (rating.version, name)) if rating else None
         accuracy = rating.accuracy if rating else None
         if rating and rating.version in evaluated:
@@ -102,6 +104,7 @@ def ladder_view(
                 objection=standings[name].objection,
                 model_bytes=file.model_bytes if file else None,
                 energy_mj=median(need.energy_mj for need in needs) if needs else None,
+                latency_ms=median(latencies_ms) if latencies_ms else None,
                 source=" or ".join(sorted({need.source for need in needs})),
                 devices=counts[name],
             )

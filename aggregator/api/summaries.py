@@ -91,7 +91,7 @@ def how_to_rate(context: JobContext) -> str:
     if has_labels or context.fleet.root is not None or release.of(context.job).devices_evaluate:
         return ""
     setting = "serve --holdout FOLDER" if context.name == MAIN else f'holdout = "FOLDER" under [jobs.{context.name}]'
-    return f"To measure it: {setting}."
+    return f"To measure the accuracy: {setting}."
 
 
 def privacy(session: Session, job: Job) -> PrivacyView:

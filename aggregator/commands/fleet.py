@@ -1,5 +1,6 @@
 """Commands of `bitfleet-aggregator` that show the fleet's status and leaves, and open its web page."""
 
+import os
 import time
 import webbrowser
 from functools import partial
@@ -12,8 +13,9 @@ from rich.text import Text
 
 from aggregator.api.client import ClientError
 from aggregator.api.columns import Columns
-from aggregator.api.words import Json, ago, at, not_asked, presence
+from aggregator.api.words import Json, ago, at, not_asked, presence, round_state
 from aggregator.commands.console import JobOption, JsonOption, Server, query, show, table_of
+from aggregator.commands.invitation import url_for_devices
 from aggregator.ports import LOOPBACK
 from protocol.classifier.class_names import quoted
 from protocol.cli.terminal import Table, say, shown
@@ -42,11 +44,19 @@ SEVERITIES: Final = {"critical": "red", "warning": "yellow", "info": "blue"}
 
 def open_page(server: Server) -> None:
     """Print a link that signs you in to the web page, and open it if there is a browser. It works once."""
+    url = server.url
+    is_over_ssh = "SSH_CONNECTION" in os.environ
+    if is_over_ssh and url.startswith("https:"):  # without TLS, the link's code must not cross the network
+        url = url_for_devices(url)
     try:
-        link = server.sign_in_link()
+        link = server.sign_in_link(url)
     except ClientError:  # without a token, or with an older aggregator, the page asks
-        link = server.url
+        link = url
     say(link)
+    address = urlsplit(url)
+    if is_over_ssh and address.hostname in LOOPBACK:
+        tunnel = f"ssh -L {address.port}:{address.netloc}"
+        say(f"This link works only on this machine. Connect with '{tunnel}', or serve with --lan.", stderr=True)
     webbrowser.open(link)
 
 
@@ -91,7 +101,7 @@ def _all_is_well(headline: Json | None) -> list[Text]:
 
 
 def _fleet(answer: Json) -> Text:
-    where = _progress(answer["round"], answer["rounds_planned"], answer["state"])
+    where = _progress(answer["round"], answer["rounds_planned"], round_state(answer["state"]))
     why = f": {answer['paused_because']}" if answer["paused_because"] else ""
     held = f", paused{why}" if answer["paused"] else ""
     if not held and answer.get("next_round_at"):

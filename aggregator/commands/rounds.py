@@ -3,7 +3,7 @@
 from rich.console import Group, RenderableType
 from rich.text import Text
 
-from aggregator.api.words import Json, at, size
+from aggregator.api.words import Json, at, round_state, size
 from aggregator.commands.console import JobOption, JsonOption, Server, query, show
 from protocol.cli.terminal import Table, say, shown
 
@@ -19,7 +19,8 @@ def round_table(answer: list[Json]) -> RenderableType:
         tasks = ", ".join(f"{count} {state}" for state, count in sorted(row["tasks"].items()))
         saved = f"1/{row['update_fp32_bytes'] / row['update_bytes']:.1f}" if row["update_bytes"] else ""
         up = size(row["update_bytes"]) if row["update_bytes"] else ""  # a root does not see the updates of its leaves
-        table.add_row(str(row["number"]), row["state"], str(row["base_version"]), tasks, up, saved, row["note"])
+        state = round_state(row["state"])
+        table.add_row(str(row["number"]), state, str(row["base_version"]), tasks, up, saved, row["note"])
     return table
 
 

@@ -5,7 +5,7 @@ from math import ceil, floor
 from typing import Any, Final, NamedTuple
 
 from aggregator.dashboard.virtual_dom import CHART, Node
-from protocol.cli.text import printable
+from protocol.cli.text import plural, printable
 
 COLOURS: Final = ("#14968f", "#c98a1b", "#7a6ff0", "#5b8def", "#b3679b", "#6b8e23", "#8c959f")
 """These avoid the red and green that indicate states."""
@@ -23,11 +23,6 @@ AS_TEXT: Final = """({ name, value }) => Object.assign(document.createElement("d
 })"""
 """The tooltip of a mark. ECharts would read a string as HTML, and marks quote what people wrote."""
 NAME_AS_TEXT: Final = '({ name }) => Object.assign(document.createElement("div"), { textContent: name })'
-PERCENT: Final = {
-    "axisLabel": {"color": GREY, ":formatter": "share => (100 * share).toFixed(0) + ' %'"},
-    "scale": True,
-    "minInterval": 0.01,  # closer ticks would all have the same label
-}
 
 Point = tuple[float, float]
 Points = Sequence[Point]
@@ -52,7 +47,8 @@ def lines(series: Mapping[str, Points], *, y: str, marks: Sequence[Mark] = ()) -
         }
         for name, points in series.items()
     ]
-    _chart(drawn, _axis("") | {"type": "time"}, _axis(y) | PERCENT, y, 300, marks)
+    shares = [share for points in series.values() for _, share in points]
+    _chart(drawn, _axis("") | {"type": "time"}, _percent_axis(y, shares), y, 300, marks)
 
 
 def columns(
@@ -77,13 +73,21 @@ def columns(
 
 
 def ladder(rungs: Mapping[str, Point], devices: Sequence[tuple[str, Point]], budgets: Mapping[str, float]) -> None:
-    """Draw accuracy (0 to 1) against mJ: a line through the rungs, a dot per device, and a line per budget."""
+    """Draw accuracy (0 to 1) against mJ: a line through the rungs, a dot per device, and a line per budget.
+
+    Rungs are named above their points, devices below theirs, and budgets at the top. A device's or a budget's name is
+    left out if it would cover another.
+    """
+    label = {"show": True, "formatter": "{b}", "color": GREY, "distance": 8}
+    named = {"tooltip": {"trigger": "item", ":formatter": NAME_AS_TEXT}}
     steps = {
         "name": "rungs",
         "type": "line",
         "symbol": "emptyCircle",
         "symbolSize": 16,
-        "label": {"show": True, "formatter": "{b}", "color": GREY, "distance": 8},
+        "z": 8,  # above the budgets' lines
+        "label": label | {"fontWeight": "bold"},
+        "labelLayout": {"moveOverlap": "shiftY"},
         "data": [{"name": name, "value": point} for name, point in sorted(rungs.items(), key=lambda each: each[1])],
     }
     dots = {
@@ -91,26 +95,42 @@ def ladder(rungs: Mapping[str, Point], devices: Sequence[tuple[str, Point]], bud
         "type": "scatter",
         "symbolSize": 8,
         "z": 10,
-        "data": [{"name": printable(name), "value": point} for name, point in devices],
+        "label": label | {"position": "bottom", "width": 96, "overflow": "truncate"},
+        "labelLayout": {"hideOverlap": True},
+        "data": [{"name": name, "value": point} for name, point in _grouped(devices)],
     }
+    energies_mj = [at for at, _ in (*rungs.values(), *(point for _, point in devices))]
+    widest = 1.2 * max(energies_mj)
+    in_range = {printable(name): at for name, at in budgets.items() if at <= widest}
     limits = {
         "name": "budgets",
-        "type": "line",
+        "type": "scatter",
+        "yAxisIndex": 1,
+        "symbol": "diamond",
+        "symbolSize": 8,
+        "label": label | {"position": "top", "distance": 4, "width": 128, "overflow": "truncate"},
+        "labelLayout": {"hideOverlap": True},
+        "data": [{"name": name, "value": (at, 1)} for name, at in in_range.items()],
         "markLine": {
             "silent": True,
             "symbol": "none",
-            "label": {"formatter": "{b}", "color": GREY, "position": "insideStartTop"},
-            "data": [{"name": printable(name), "xAxis": at} for name, at in budgets.items()],
+            "label": {"show": False},
+            "data": [{"name": name, "xAxis": at} for name, at in in_range.items()],
         },
     }
-    named = {"tooltip": {"trigger": "item", ":formatter": NAME_AS_TEXT}}
-    widest = 1.15 * max(at for at, _ in (*rungs.values(), *(point for _, point in devices)))
-    across = {"min": 0, "max": widest, "axisLabel": {"color": GREY, "formatter": "{value} mJ", "showMaxLabel": False}}
-    accuracies = [accuracy for _, accuracy in rungs.values()]
-    span = {"min": max(0, floor(10 * min(accuracies) - 0.5) / 10), "max": min(1, ceil(10 * max(accuracies) + 0.2) / 10)}
-    drawn = [steps | named, dots | named, *([limits] if budgets else [])]
-    label = "Accuracy against energy per picture"
-    _chart(drawn, _axis("") | across, _axis("") | PERCENT | span, label, 320, (), trigger="item")
+    ticks = {"color": GREY, "formatter": "{value} mJ", "showMaxLabel": False, "hideOverlap": True}
+    across = _axis("") | {"min": 0, "max": widest, "axisLabel": ticks}
+    upwards = _percent_axis("", [accuracy for _, accuracy in rungs.values()])
+    drawn = [steps | named, dots | named, *([limits | named] if in_range else [])]
+    _chart(drawn, across, upwards, "Accuracy against energy per picture", 320, (), trigger="item")
+
+
+def _grouped(devices: Sequence[tuple[str, Point]]) -> list[tuple[str, Point]]:
+    """Give devices at the same point one name."""
+    names = dict[Point, list[str]]()
+    for name, point in devices:
+        names.setdefault(point, []).append(printable(name))
+    return [(some[0] if len(some) == 1 else plural(len(some), "device"), point) for point, some in names.items()]
 
 
 def _chart(
@@ -157,6 +177,18 @@ def _marks(marks: Sequence[Mark]) -> dict[str, Any]:
             "lineStyle": {"color": GREY, "opacity": 0.6},
             "data": [{"xAxis": 1000 * mark.at} for mark in marks],
         },
+    }
+
+
+def _percent_axis(name: str, shares: Sequence[float]) -> dict[str, Any]:
+    """An axis with round ticks and some room around `shares`. ECharts' own range may go beyond 100 %."""
+    low = max(0, floor(10 * min(shares) - 0.2))
+    high = min(10, ceil(10 * max(shares) + 0.2))
+    return _axis(name) | {
+        "axisLabel": {"color": GREY, ":formatter": "share => (100 * share).toFixed(0) + ' %'"},
+        "min": low / 10,
+        "max": high / 10,
+        "interval": 0.05 if high - low <= 3 else 0.1,
     }
 
 

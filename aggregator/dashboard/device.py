@@ -20,7 +20,6 @@ from aggregator.dashboard.devices import budget, runs
 from aggregator.dashboard.dialogs import offer
 from aggregator.dashboard.frame import Page
 from aggregator.dashboard.live import Missing, PageContext
-from aggregator.dashboard.models import download
 from aggregator.dashboard.parts import (
     Cell,
     Column,
@@ -28,6 +27,7 @@ from aggregator.dashboard.parts import (
     bar,
     box,
     card,
+    download,
     facts,
     heading,
     link,
@@ -244,7 +244,7 @@ def _model(view: View) -> None:
     link(f"version {version}", f"/models?version={version}&job={view.device.job}")
     if view.file:
         say(" · ")
-        download(version, view.file)
+        download(version, view.file.precision, view.file.digest)
 
 
 def _agent(agent: DeviceAgentView) -> None:

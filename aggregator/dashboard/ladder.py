@@ -1,15 +1,61 @@
-"""The ladder on the page: a chart of accuracy against energy, and a table of the rungs."""
+"""The ladder on the page: a table with one row for each rung, and a chart of accuracy against energy."""
 
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from typing import Final
 
+from aggregator.allocation.rungs import UNMEASURED
 from aggregator.api.ladder import LadderView, RungView
+from aggregator.context import JobContext
 from aggregator.dashboard import charts, words
-from aggregator.dashboard.devices import runs
-from aggregator.dashboard.parts import Column, box, card, link, small, table
+from aggregator.dashboard.parts import Column, box, card, choice, download, link, say, small, table
+from aggregator.models import backbone
+from aggregator.models.deployed import Deployed
+from aggregator.models.evaluation import Evaluation
+from aggregator.models.ladder import released
+from aggregator.storage.store import JobSession
+from aggregator.storage.tables import Export
 from protocol.cli.text import plural
 
 BUDGETS: Final = 8
 """More lines would hide the rungs."""
+SIMILAR: Final = "on similar pictures"
+"""Qualifies an accuracy that may be too high, since no whole days or objects were held back."""
+
+
+@dataclass(frozen=True, slots=True)
+class Row:
+    """A rung. `file` is its newest model, unless it has none or has stopped learning because nobody needs it."""
+
+    rung: RungView
+    file: Export | None
+    evaluation: Evaluation | None
+    devices: int
+
+
+def rows_of(
+    session: JobSession,
+    context: JobContext,
+    found: LadderView,
+    running: Sequence[Deployed],
+    evaluated: Mapping[int, Evaluation],
+) -> list[Row]:
+    models = {backbone.rung_of(row): row for row in released(session).values() if row.held_out}
+    devices = Counter[str]()
+    for each in running:
+        devices[each.precision] += each.devices
+    rows = []
+    for rung in found.rungs:
+        name = rung.precision
+        model = models.get(name)
+        if model is None or (model.rung and rung.version is None and not devices[name]):
+            rows.append(Row(rung, None, None, devices[name]))
+            continue
+        file = session.get(Export, (model.version, name))
+        is_kept = file is not None and file.digest in context.fleet.blobs
+        rows.append(Row(rung, file if is_kept else None, evaluated.get(model.version), devices[name]))
+    return rows
 
 
 def chart(found: LadderView) -> None:
@@ -31,29 +77,83 @@ def chart(found: LadderView) -> None:
         )
 
 
-def show(found: LadderView) -> None:
-    def devices(rung: RungView) -> object:
-        return link(plural(rung.devices, "device"), f"/devices?precision={rung.precision}") if rung.devices else "none"
+def show(rows: Sequence[Row], query: Mapping[str, str], version: int) -> None:
+    """List the rungs. The row of `version` is highlighted, and a rung's name opens its details."""
 
-    columns: list[Column[RungView]] = [
-        Column("Weights", lambda rung: runs(rung.precision)),
-        Column("Input", lambda rung: f"{rung.pixels} pixels", number=True),
-        Column("Accuracy", lambda rung: words.percent(rung.accuracy), number=True),
-        Column("Energy per picture", _energy, number=True),
-        Column("Devices", devices, number=True),
-        Column("State", lambda rung: small(_state(rung)), wide=True),
+    def name(row: Row) -> None:
+        rung = row.rung
+        if row.file is None:
+            say(rung.precision)
+        else:
+            choice(rung.precision, {**query, "version": str(row.file.version)})
+        _below(f"{words.weights(rung.precision)}, {rung.pixels} pixels")
+
+    columns: list[Column[Row]] = [
+        Column("Rung", name, wide=True),
+        Column("Accuracy", _accuracy, number=True),
+        Column("Per picture", _cost, number=True),
+        Column("Devices", _devices, number=True),
+        Column("File", _file, number=True),
+        Column("State", lambda row: small(_state(row)), wide=True),
     ]
-    with card("Ladder", "accuracy against energy per picture", "flush") as element:
-        element.key = "ladder"
-        chart(found)
-        table(found.rungs, columns)
+    chosen = next((at for at, row in enumerate(rows) if row.file and row.file.version == version), None)
+    with card("Ladder", "each device runs the most accurate rung that fits its budget", "flush rungs"):
+        table(rows, columns, chosen)
+        if any(_is_estimated(row.rung) for row in rows):
+            say("~ is estimated, not measured with a meter.", "inset soft small gap", "p")
 
 
-def _energy(rung: RungView) -> str:
-    return ("~" if rung.energy_mj and rung.source != "measured" else "") + words.joules(rung.energy_mj)
+def _below(note: str) -> None:
+    say(note, "soft small", "div")
 
 
-def _state(rung: RungView) -> str:
+def show_accuracy(found: Evaluation | None, measured: float | None = None) -> object:
+    """Fill a cell with a version's accuracy and the pictures that it applies to. `measured` is the fallback."""
+    accuracy = found.overall if found else measured
+    if accuracy is None:
+        return words.NOTHING
+    say(words.percent(accuracy))
+    if found:
+        _below(found.claim.applies_to if found.claim else SIMILAR)
+    return None
+
+
+def _accuracy(row: Row) -> object:
+    return show_accuracy(row.evaluation, row.rung.accuracy)
+
+
+def _is_estimated(rung: RungView) -> bool:
+    return bool(rung.energy_mj) and rung.source != "measured"
+
+
+def _cost(row: Row) -> object:
+    rung = row.rung
+    if not rung.energy_mj:
+        return words.NOTHING
+    say(f"{'~' if _is_estimated(rung) else ''}{words.joules(rung.energy_mj)}")
+    if rung.latency_ms:
+        _below(f"{words.figure(rung.latency_ms)} ms")
+    return None
+
+
+def _devices(row: Row) -> object:
+    if not row.devices:
+        return "none"
+    return link(plural(row.devices, "device"), f"/devices?precision={row.rung.precision}")
+
+
+def _file(row: Row) -> object:
+    if row.file is None:
+        return words.NOTHING
+    download(row.file.version, row.file.precision, row.file.digest)
+    _below(f"version {row.file.version}, {words.size(row.file.model_bytes)}")
+    return None
+
+
+def _state(row: Row) -> str:
+    rung = row.rung
+    if row.file is None and rung.objection in {"", UNMEASURED}:
+        return "Made when a device needs it."
     if rung.objection:
         return f"Not offered: {rung.objection}."
-    return "Trained by the fleet." if rung.trained else "Not trained."
+    return "Fine-tuned on the fleet's pictures." if rung.trained else "Pretrained layers, with the fleet's classes."

@@ -1,13 +1,13 @@
-"""The Models page: versions, their files and accuracy, the devices that run them, and rollback."""
+"""The Models page: rungs or versions, their files and accuracy, the devices that run them, and rollback."""
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Final
 
 from sqlalchemy import func, select
 
 from aggregator.api import summaries
-from aggregator.api.client import API
 from aggregator.api.ladder import ladder_view
 from aggregator.api.models import (
     LISTED,
@@ -31,6 +31,7 @@ from aggregator.dashboard.parts import (
     box,
     card,
     choice,
+    download,
     empty,
     heading,
     link,
@@ -39,8 +40,9 @@ from aggregator.dashboard.parts import (
     table,
     when,
 )
-from aggregator.models import deployed, versions
+from aggregator.models import deployed, evaluation, versions
 from aggregator.models.ladder import released
+from aggregator.settings.job import TOP
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Export, Model
 from protocol.classifier.class_names import quoted
@@ -50,6 +52,8 @@ from protocol.cli.text import plural
 STEP: Final = 10
 CHARTED: Final = 200
 """The number of versions in the chart; more points would not be distinguishable."""
+NO_RUNGS: Final = "The first model is made as soon as devices have pictures of two classes."
+NO_FILES: Final = "After each successful round, the model is exported at every precision that devices run."
 
 
 class View:
@@ -62,20 +66,29 @@ class View:
         self.current = {row.version for row in released(session).values()} if self.ladder.rungs else {newest}
         self.rows = model_views(session, job, Window(context.shown(STEP)), exported=True).rows
         self.whole = session.scalar(select(func.count()).select_from(Model).where(Model.of_job(session), *LISTED)) or 0
+        running = deployed.in_fleet(session, job)
+        self.evaluated = evaluation.by_version(session, job)
+        self.rungs = ladder.rows_of(session, job, self.ladder, running, self.evaluated) if self.ladder.rungs else []
         if asked.isdecimal() and len(asked) < 10:
             version = int(asked)
-        elif self.ladder.rungs:
-            version = versions.current(session).version  # the top rung, although a lower one may be newer
+        elif self.rungs:
+            version = _most_used(self.rungs) or versions.current(session).version
         else:
             version = self.rows[0].version if self.rows else 0
         chosen = model_view(session, job, version)
         self.chosen = chosen if chosen and chosen.exports else None
-        self.running = {(each.version, each.precision): each.devices for each in deployed.in_fleet(session, job)}
+        self.running = {(each.version, each.precision): each.devices for each in running}
         self.accuracies = _accuracies(session, newest)
         models = [*self.rows, *([chosen] if chosen else [])]
         files = {model.digest for model in models} | {export.digest for model in models for export in model.exports}
         self.gone = {digest for digest in files if digest not in job.fleet.blobs}
         self.changes = timeline.View(session, context)
+
+
+def _most_used(rungs: Sequence[ladder.Row]) -> int:
+    """Return the version of the rung with the most devices, or of the higher one in a tie. 0 if none has a file."""
+    by_devices = sorted(rungs, key=lambda row: -row.devices)
+    return next((row.file.version for row in by_devices if row.file), 0)
 
 
 def _accuracies(session: JobSession, newest: int) -> Mapping[str, list[tuple[float, float]]]:
@@ -92,21 +105,56 @@ def show(context: PageContext, view: View) -> None:
     with heading("Models"):
         if any(rung.trained for rung in view.ladder.rungs):
             offer(context, "reset_model", "Reset training", questions.reset_model(), "danger")
-    if view.chosen is None:
-        empty(
-            "No model files yet",
-            "After each successful round, the model is exported at every precision that devices run.",
-        )
+    if not (view.chosen or view.rows):
+        empty("No model files yet", NO_RUNGS if view.rungs else NO_FILES)
         return
     with box("stack"):
-        if view.ladder.rungs:
-            ladder.show(view.ladder)
-        _files(context, view, view.chosen)
-        if view.chosen.evaluation:
-            _classes(view.chosen.evaluation)
+        if view.rungs:
+            _ladder(context, view)
+        if view.chosen is None:
+            empty("This version has no files", "Choose one of the versions below.")
+        elif view.rungs:
+            _of_rung(context, view, view.chosen)
+        else:
+            _files(context, view, view.chosen)
+            if view.chosen.evaluation:
+                with card("Accuracy by class", classes="flush"):
+                    _classes(view.chosen.evaluation)
         series = {name if view.ladder.rungs else words.bits_of(name): each for name, each in view.accuracies.items()}
         timeline.show(context, view.changes, series)
         _versions(context, view)
+
+
+def _ladder(context: PageContext, view: View) -> None:
+    ladder.show(view.rungs, context.query, view.chosen.version if view.chosen else 0)
+    if sum(bool(rung.energy_mj and rung.accuracy is not None) for rung in view.ladder.rungs) > 1:
+        with card("Accuracy against energy per picture", classes="flush"):
+            ladder.chart(view.ladder)
+
+
+def _of_rung(context: PageContext, view: View, model: ModelView) -> None:
+    """Show the details of a version. Only an earlier one has its files here, since the ladder has the newest."""
+    with card(f"{_rung_of(model)}, version {model.version}", classes="flush") as element:
+        element.key = "files"
+        with box("row inset"):
+            with box("soft", "span"):
+                say("Created " if model.version in view.current else "An earlier version, created ")
+                when(model.made_at)
+            in_ladder = {row.file.digest for row in view.rungs if row.file}
+            for file in model.exports:
+                if file.digest not in view.gone | in_ladder:
+                    with box("named", "span"):
+                        download(model.version, file.precision, file.digest)
+                        say(f"{file.precision}, {words.size(file.model_bytes)}", "soft small")
+            _offer_restore(context, view, model)
+        if model.coverage:
+            say(_made_from(model), "inset", "p")
+        if model.evaluation:
+            _classes(model.evaluation)
+
+
+def _rung_of(model: ModelView) -> str:
+    return model.rung or str(TOP)
 
 
 def _files(context: PageContext, view: View, model: ModelView) -> None:
@@ -114,16 +162,18 @@ def _files(context: PageContext, view: View, model: ModelView) -> None:
         count = view.running.get((model.version, file.precision), 0)
         return link(plural(count, "device"), f"/devices?precision={file.precision}") if count else "none"
 
+    def link_to(file: ExportView) -> None:
+        if file.digest in view.gone:
+            say("no longer kept")
+        else:
+            download(model.version, file.precision, file.digest)
+
     columns: list[Column[ExportView]] = [
         Column("Weights", lambda file: runs(file.precision)),
         Column("Accuracy", lambda file: words.percent(file.accuracy), number=True),
         Column("Size", lambda file: words.size(file.model_bytes), number=True),
         Column("Devices that run it", devices, number=True),
-        Column(
-            "File",
-            lambda file: "no longer kept" if file.digest in view.gone else download(model.version, file),
-            number=True,
-        ),
+        Column("File", link_to, number=True),
     ]
     with card(f"Version {model.version}", classes="flush") as element:
         element.key = "files"
@@ -149,11 +199,6 @@ def _made_from(model: ModelView) -> str:
     return f"{made} It lacks {plural(sum(model.missing.values()), 'picture')} of {some_of(sorted(model.missing))}."
 
 
-def download(version: int, export: ExportView | Export) -> None:
-    name = f"model-{version}-{export.precision}.onnx"
-    link("Download", f"{API}/blobs/{export.digest}").props |= {"download": name, "aria-label": f"Download {name}"}
-
-
 def _offer_restore(context: PageContext, view: View, model: ModelView) -> None:
     if model.version not in view.current and model.digest not in view.gone:
         offer(context, "restore", "Roll back", questions.restore(model.version))
@@ -167,15 +212,15 @@ def _versions(context: PageContext, view: View) -> None:
     def name(model: ModelView) -> None:
         with box("named", "span"):
             choice(f"Version {model.version}", {**context.query, "version": str(model.version)})
-            if model.rung:
-                say(model.rung, "soft small")
-            if model.version in view.current:
+            if view.rungs:
+                say(_rung_of(model), "soft small")
+            elif model.version in view.current:
                 badge("accepted", "current")
 
     columns: list[Column[ModelView]] = [
         Column("Version", name),
         Column("Created", lambda model: when(model.made_at, "at"), number=True),
-        Column("Accuracy", _accuracy, number=True),
+        Column("Accuracy", partial(_accuracy, view), number=True),
         Column("Devices that run it", lambda model: str(counts[model.version] or words.NOTHING), number=True),
         Column("", lambda model: _offer_restore(context, view, model), number=True),
     ]
@@ -185,14 +230,13 @@ def _versions(context: PageContext, view: View) -> None:
         show_more(context.query, len(view.rows), STEP, view.whole)
 
 
-def _accuracy(model: ModelView) -> str:
+def _accuracy(view: View, model: ModelView) -> object:
     """Format the range of held-out accuracy across a version's files, or else the accuracy that devices measured."""
     rated = sorted(export.accuracy for export in model.exports if export.accuracy is not None)
     if rated:
         return " to ".join(dict.fromkeys(map(words.percent, (rated[0], rated[-1]))))
-    if model.evaluation is None:
-        return words.percent(None)
-    return " to ".join(f"{end:.0%}" for end in model.evaluation.range or ()) or "not known yet"
+    measured = next((rung.accuracy for rung in view.ladder.rungs if rung.version == model.version), None)
+    return ladder.show_accuracy(view.evaluated.get(model.version), measured)
 
 
 def show_evaluation(found: EvaluationView) -> None:
@@ -215,12 +259,11 @@ def _classes(found: EvaluationView) -> None:
             lambda row: f"{row.taken_for} ({row.confused:,})" if row.confused else words.NOTHING,
         ),
     ]
-    with card("Accuracy by class", classes="flush"):
-        with box("inset"):
-            show_evaluation(found)
-        table(found.classes[:CLASSES_SHOWN], columns)
-        if len(found.classes) > CLASSES_SHOWN:
-            say(f"{len(found.classes) - CLASSES_SHOWN:,} more classes have higher accuracy.", "inset soft small", "p")
+    with box("inset"):
+        show_evaluation(found)
+    table(found.classes[:CLASSES_SHOWN], columns)
+    if len(found.classes) > CLASSES_SHOWN:
+        say(f"{len(found.classes) - CLASSES_SHOWN:,} more classes have higher accuracy.", "inset soft small", "p")
 
 
 PAGE: Final = Page("/models", "Models", View, show)

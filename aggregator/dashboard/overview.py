@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any, Final
 
 from sqlalchemy import select
@@ -12,14 +13,14 @@ from aggregator.api.ladder import ladder_view
 from aggregator.api.models import evaluation_view
 from aggregator.api.paging import Window
 from aggregator.api.rounds import RoundView, round_views
-from aggregator.dashboard import attention, ladder, questions, rounds, words
+from aggregator.dashboard import attention, ladder, progress, questions, rounds
 from aggregator.dashboard.devices import offer_devices
 from aggregator.dashboard.dialogs import offer
 from aggregator.dashboard.frame import Page
 from aggregator.dashboard.leaves import show_leaves
 from aggregator.dashboard.live import PageContext
 from aggregator.dashboard.models import show_evaluation
-from aggregator.dashboard.parts import Column, box, card, empty, heading, legend, link, say, stat, table, when
+from aggregator.dashboard.parts import Column, box, card, empty, heading, link, say, stat, table, when
 from aggregator.dashboard.presence import COLUMNS, doing, presence_of, show_device
 from aggregator.dashboard.rounds import answer_bar, show_state
 from aggregator.health import Kind, headline
@@ -47,6 +48,7 @@ class View:
         self.version, self.running = queries.newest_version(session), deployed.in_fleet(session, job)
         self.evaluation = evaluation_view(evaluation.newest(session, job))
         self.ladder = ladder_view(session, job.job, context=job)
+        self.progress = progress.read(session, job) if self.ladder.rungs else None
         self.how_to_rate = summaries.how_to_rate(job)
         self.privacy = summaries.privacy(session, job.job)
         self.groups, self.leaves = summaries.groups(session), queries.leaf_views(fleet)
@@ -55,6 +57,8 @@ class View:
         self.devices = Counter(summaries.device_counts(session)) + at_leaves
         counts = {"online": self.devices["online"], "devices": self.devices[""]}
         self.headline = headline(self.attention.problems, self.running, **counts, well_since=fleet.well_since)
+        if self.progress and self.devices[""] and self.headline.severity is None:
+            self.headline = replace(self.headline, text="All is well")  # the rest would list the rungs' versions
 
 
 def _awaited(session: JobSession, number: int) -> Sequence[Any]:
@@ -69,11 +73,13 @@ def show(context: PageContext, view: View) -> None:
     if not (view.devices.get("") or view.leaves or view.rounds):
         _without_devices(context, view)
         return
-    with heading("Overview", view.activity):
+    with heading("Overview", "" if view.progress else view.activity):
         _offer_job(context, view)
     with box("grid"):
         attention.show_well(view.headline)
         attention.show(context, view.attention)
+        if view.progress:
+            progress.show(view.progress, view.activity)
         _figures(view)
         if any(rung.devices and rung.accuracy is not None for rung in view.ladder.rungs[1:]):
             with card("Ladder", "accuracy against energy per picture", "w12 flush") as element:
@@ -88,7 +94,8 @@ def show(context: PageContext, view: View) -> None:
         if view.privacy.private:
             _privacy(view.privacy)
         if view.rounds:
-            _current(view)
+            if not view.progress or view.awaited:
+                _current(view)
             _latest(view.rounds)
 
 
@@ -123,9 +130,18 @@ def _figures(view: View) -> None:
         return
     accuracy = deployed.describe_accuracy(view.running)
     notes = [f"{accuracy[0].upper()}{accuracy[1:]}."] if accuracy else ["Accuracy not measured yet.", view.how_to_rate]
+    if view.progress:
+        stat("Devices run", _rungs_in_use(view), " ".join(filter(None, notes)), "/models")
+        return
     if view.version > max(each.version for each in view.running):
         notes.append(f"The newest version is {view.version}.")
     stat("Devices run", deployed.describe_versions(view.running).capitalize(), " ".join(filter(None, notes)), "/models")
+
+
+def _rungs_in_use(view: View) -> str:
+    """Name the precisions that devices run, the most common first."""
+    *others, last = dict.fromkeys(each.precision for each in view.running)
+    return f"{', '.join(others)} and {last}" if others else last
 
 
 def _current(view: View) -> None:
@@ -135,7 +151,8 @@ def _current(view: View) -> None:
         with box("row"):
             show_state(current)
             link("Details", f"/rounds/{current.number}", "small")
-        legend(answer_bar(current, tall=True), words.ANSWERS.__getitem__)
+        answer_bar(current, tall=True)
+        say(rounds.answers_in_words(current), "soft small gap", "p")
         if view.awaited:
             waits = sum(current.tasks.get(state, 0) for state in ("offered", "uploading"))
             say(f"Waiting for {plural(waits, 'device')}", "soft small gap", "p")

@@ -7,6 +7,7 @@ from functools import partial
 from typing import Any, Final, Generic, TypeVar
 from urllib.parse import urlencode
 
+from aggregator.api.client import API
 from aggregator.api.columns import LONG, Columns, Time, cell_of
 from aggregator.api.words import Json
 from aggregator.dashboard.virtual_dom import Node
@@ -51,6 +52,11 @@ def link(words: str, target: str, classes: str = "") -> Node:
     element = say(words, classes, "a")
     element.props["href"] = target
     return element
+
+
+def download(version: int, precision: str, digest: str) -> None:
+    name = f"model-{version}-{precision}.onnx"
+    link("Download", f"{API}/blobs/{digest}").props |= {"download": name, "aria-label": f"Download {name}"}
 
 
 def choice(words: str, query: Mapping[str, str], classes: str = "") -> Node:

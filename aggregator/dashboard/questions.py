@@ -293,24 +293,14 @@ def set_group(devices: Devices, group: str, groups: Sequence[str]) -> Question:
     )
 
 
-def joules(text: str) -> float | None:
-    """Parse joules per day, such as `20`, `20,5` or `mains`. Return None for an empty field."""
-    if text.lower() == MAINS or not text:
-        return MAINS_J_PER_DAY if text else None
-    if re.fullmatch(r"\d+,\d{3}", text):
+def parse_budget(text: str) -> float | str | None:
+    """Parse a budget as the command line does, but allow a decimal comma. Return None for an empty field."""
+    if not text:
+        return None
+    if re.search(r"\d,\d{3}(?!\d)", text):
         raise CommandRefused(Fault.INVALID, f"{text!r} is ambiguous: remove the comma")
     try:
-        return float(text.replace(",", "."))
-    except ValueError:
-        raise CommandRefused(Fault.INVALID, f"{text!r}: expected a number of joules, or {MAINS}") from None
-
-
-def _budget(text: str) -> float | str | None:
-    """Like `joules`, but also with a unit."""
-    if not re.search(r"\d *[a-df-z]", text.lower()):
-        return joules(text)
-    try:
-        return Budget.parse(text).for_api
+        return Budget.parse(text.replace(",", ".")).for_api
     except ValueError as error:
         raise CommandRefused(Fault.INVALID, f"{text!r}: {error}") from None
 
@@ -336,7 +326,7 @@ def set_budget(devices: Devices, limit_j: float | str | None = None) -> Question
         "The aggregator picks a model that fits, and the device trains from what is left.",
         "Set budget",
         "The budget of {who} is set",
-        lambda values: SetBudget(action="set_budget", joules_per_day=_budget(values["joules"])),
+        lambda values: SetBudget(action="set_budget", joules_per_day=parse_budget(values["joules"])),
         Field("joules", "Battery or daily limit", value, below=below),
     )
 
@@ -348,7 +338,7 @@ def set_training_budget(devices: Devices, limit_j: float | None = None) -> Quest
         "Energy for training, sending updates and receiving models. Enter 0 to keep a device out of rounds.",
         "Set budget",
         "The training budget of {who} is set",
-        lambda values: SetBudget(action="set_training_budget", joules_per_day=joules(values["joules"])),
+        lambda values: SetBudget(action="set_training_budget", joules_per_day=parse_budget(values["joules"])),
         _limit_field(limit_j),
     )
 

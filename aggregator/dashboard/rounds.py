@@ -13,7 +13,6 @@ from aggregator.dashboard.dialogs import offer
 from aggregator.dashboard.frame import Page
 from aggregator.dashboard.live import PageContext
 from aggregator.dashboard.parts import (
-    TONES,
     Column,
     badge,
     bar,
@@ -95,13 +94,14 @@ def answer_counts(row: RoundView) -> dict[str, int]:
     return {state: row.tasks[state] for state in words.ANSWERS if row.tasks.get(state)}
 
 
-def answer_bar(row: RoundView, *, tall: bool = False) -> dict[str, int]:
-    """Draw a bar of the offers by state, and return the counts."""
-    counts = answer_counts(row)
+def answers_in_words(row: RoundView) -> str:
+    return ", ".join(f"{count} {words.ANSWERS[state]}" for state, count in answer_counts(row).items())
+
+
+def answer_bar(row: RoundView, *, tall: bool = False) -> None:
+    """Draw the share of the selected devices whose answer was accepted."""
     whole = sum(row.tasks.values()) or 1
-    summary = ", ".join(f"{count} {words.ANSWERS[state]}" for state, count in counts.items())
-    bar([(count / whole, TONES[state]) for state, count in counts.items()], tall=tall, label=summary)
-    return counts
+    bar([(row.tasks.get("accepted", 0) / whole, "good")], tall=tall, label=answers_in_words(row))
 
 
 STATES: Final[Sequence[Column[RoundView]]] = (

@@ -27,7 +27,7 @@ def show(context: PageContext, view: View, held_out: Mapping[str, charts.Points]
     found, series = view.events, held_out or ({"on devices": view.by_devices} if view.by_devices else {})
     kind = context.query.get("changes", "")
     chosen = [event for event in found if kind in {"", event.kind}]
-    if series:
+    if any(len(points) > 1 for points in series.values()):
         begin = min(at for points in series.values() for at, _ in points)
         marks = [charts.Mark(event.at, event.text) for event in chosen if event.at >= begin]
         with card("Does the model get better?", "by bits of the weights" if held_out else ""):

@@ -115,7 +115,7 @@ class Evaluation:
     def advice(self) -> str:
         """Say which pictures it takes to know the accuracy. Empty if it is known for all classes."""
         if self.held_back == HeldBack.COPIES:
-            return "To measure it, remove the copies. Training varies the pictures itself."
+            return "To measure the accuracy, remove the copies. Training varies the pictures itself."
         if not self.held_back:
             return CURE
         of = "day" if self.held_back == HeldBack.DAYS else "object or site"

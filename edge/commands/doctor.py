@@ -229,9 +229,17 @@ def check_broker(config: Config) -> Finding:
     return passed(f"{address} speaks MQTT {VERSION_NAMES[connection.version]}, {packets}")
 
 
+def _without_data(config: Config) -> Finding:
+    """The agent may have been given its pictures on the command line."""
+    if samples := read_record(config.state_dir / JOURNAL_FILE).samples:
+        detail = f"not checked: the agent last had {plural(samples, 'picture')}, but the settings name no folder"
+        return warning(detail, "give doctor the same --data as the agent")
+    return warning("none set: this device only runs inference", "set data to train as well")
+
+
 def check_data(config: Config) -> Finding:
     if config.data is None:
-        return warning("none set: this device only runs inference", "set data to train as well")
+        return _without_data(config)
     from edge.data.source import in_fleet  # noqa: PLC0415 (imports Pillow)
 
     record = read_record(config.state_dir / JOURNAL_FILE)

@@ -23,13 +23,13 @@ from edge.data import DataError
 from edge.inference.answers import Answer, Classifier, NamesOf, Skipped, Summary, Tally
 from edge.inference.backend import InUse
 from edge.inference.models import Following, Models, from_file, require_classes
-from edge.inference.runtime import Runtime
+from edge.inference.runtime import NoModel, Runtime
 from edge.inference.session import UNTESTED
 from edge.inference.sources import STANDARD_INPUT, FrameFormat, Source, stored, streamed
 from edge.machine.account import ACCOUNT_FILE, Account
 from edge.machine.process_account import ProcessAccount
 from edge.machine.processor_time import Timesheet
-from edge.storage.files import JOURNAL_FILE, MODELS_FOLDER
+from edge.storage.files import CAMERA_FOLDER, CAMERA_PICTURES, JOURNAL_FILE, MEMBERSHIP_FILE, MODELS_FOLDER
 from protocol.classifier.class_names import is_number, positions
 from protocol.classifier.confidence import UNKNOWN
 from protocol.cli.text import printable
@@ -171,6 +171,11 @@ def _models(
     runtime, notes = Runtime.restore(settings.state_dir / MODELS_FOLDER, batch=batch, threads=threads, opener=opener)
     for note in notes:
         _warn(note)
+    state = settings.state_dir
+    is_lone_camera = (state / CAMERA_FOLDER).is_dir() and not (state / MEMBERSHIP_FILE).exists()
+    if runtime.current is None and is_lone_camera and not watch:
+        pictures = settings.data or state / CAMERA_PICTURES
+        raise NoModel(f"a camera without a fleet has no model file: make one with 'bitfleet learn {pictures}'")
     if not watch:
         yield lambda: runtime.serving
         return

@@ -78,7 +78,7 @@ def measure(
 
     After a warm-up, all models and steps take turns in random order, one window at a time. Ratios have a 95 % interval,
     and differences within the noise are not reported. Ctrl-C keeps the finished windows. Results for batch size 1 are
-    sent in the device's next birth message, and the aggregator uses them for planning. Models also run on each
+    reported when the agent next connects, and the aggregator uses them for planning. Models also run on each
     execution provider that is installed.
 
     Examples:

@@ -204,14 +204,14 @@ def _print_json(plain: dict[str, Any]) -> None:
 
 
 def _print_entries(entries: list[Entry], *, stderr: bool) -> None:
-    """Print the results that the next birth message will include."""
+    """Print the results that the agent will report."""
     for entry in entries:
         if entry.flag:
             again = "Measure again to confirm the result, or use --believe"
             say(f"{entry.precision}: {entry.flag}. {again}", label="not believed", style="red", stderr=stderr)
         else:
             cost = f"{entry.latency_ms:.3g} ms, {entry.energy_mj:.3g} mJ ({entry.source})"
-            say(f"next birth: {entry.precision} {cost}", stderr=stderr)
+            say(f"to be reported to the aggregator: {entry.precision} {cost}", stderr=stderr)
 
 
 def compare(first: Path, second: Path, json_file: Path | None) -> None:

@@ -13,7 +13,7 @@ from export.commands.console import JsonOption, ModelArgument, PicturesOption, a
 from export.compare import Comparison, compare, require_alike
 from export.describe import Description, describe, identify
 from export.errors import ExportError
-from export.prediction import Figure, Measurement, predict, read_measured
+from export.prediction import Figure, Measurement, Source, predict, read_measured
 from export.usage import read_class_names
 from export.writer import parse, read_metadata
 from protocol.cli.terminal import Table, console, say
@@ -21,6 +21,8 @@ from protocol.model.architecture import Architecture
 from protocol.model.precision import Precision
 
 FLIPS_SHOWN: Final = 10
+_LONGEST_WORD: Final = 128
+"""A longer value without spaces is encoded data. Digests and signatures are not longer."""
 
 
 def inspect_model(
@@ -41,7 +43,7 @@ def inspect_model(
         bitfleet-export inspect w4.onnx --measured monday.json
 
     With --measured, time and energy are those of the same network and precision in that file, or predicted from the
-    most similar one. Without it, energy is modelled.
+    most similar one. Without it, only --json has an energy, which is modelled for a custom chip.
     """
     data, architecture, precision = read_model(path)
     with about(path):
@@ -56,7 +58,7 @@ def inspect_model(
     say(f"a picture takes: latency {_figure_text(found.latency_ms, 'ms')}")
     say(f"                 energy {_figure_text(found.energy_mj, 'mJ')}")
     say(f"the file has {description.file_bytes:,} bytes and this metadata:")
-    show(dict(description.metadata), as_json=False)
+    show({name: _abridged(value) for name, value in description.metadata.items()}, as_json=False)
 
 
 def read_model(path: Path) -> tuple[bytes, Architecture, Precision]:
@@ -88,9 +90,15 @@ def _layer_table(description: Description) -> Table:
 
 
 def _figure_text(figure: Figure | None, unit: str) -> str:
-    if figure is None:
+    if figure is None or figure.source is Source.MODELLED:  # a custom chip says nothing about a board
         return "unknown without --measured"
     return f"{figure.value:.3g} {unit}, {figure.source} ({figure.basis})"
+
+
+def _abridged(value: str) -> str:
+    if len(value) > _LONGEST_WORD and " " not in value and not value.startswith(("[", "{")):
+        return f"{len(value):,} characters of data; --json prints them"
+    return value
 
 
 def _millions(count: int) -> str:

@@ -13,7 +13,9 @@ from protocol.wire.messages import HeldBack
 CONFUSIONS_SHOWN: Final = 3
 APPLIES_TO: Final = {HeldBack.DAYS.value: "on other days", HeldBack.OBJECTS.value: "on other objects or sites"}
 NOT_KNOWN: Final = "accuracy on other days not known yet"
-CURE: Final = "To measure it, add pictures of another day, or sort them into a subfolder for each object or site."
+CURE: Final = (
+    "To measure the accuracy, add pictures of another day, or sort them into a subfolder for each object or site."
+)
 ALIKE: Final = 0.15
 """The correlation between the results of two pictures of one day or object. This much was seen among meters."""
 _Z: Final = 1.645

@@ -139,7 +139,7 @@ def failed(*arguments: str, **environment: str) -> str:
 
 def test_status_names_round_devices_and_broker(state: Path) -> None:
     text = said(state, "status")
-    assert "test: round 1 of 1, announced; model 1; 2 of 2 devices online; broker mqtt://127.0.0.1:1883" in text
+    assert "test: round 1 of 1, finished; model 1; 2 of 2 devices online; broker mqtt://127.0.0.1:1883" in text
     assert told(state, "status")["round"] == 1
 
 
@@ -453,3 +453,5 @@ def test_open_says_where_the_page_is(state: Path, monkeypatch: pytest.MonkeyPatc
     result = CliRunner().invoke(app, ["open", "--state", str(state)])
     assert shown == [result.stdout.strip()]
     assert shown[0].startswith("http://127.0.0.1:")
+    over_ssh = CliRunner().invoke(app, ["open", "--state", str(state)], env={"SSH_CONNECTION": "yes"})
+    assert "works only on this machine. Connect with 'ssh -L " in over_ssh.stderr

@@ -246,4 +246,6 @@ def test_no_figure_is_shown_that_nobody_measured(open_fleet: Opener, tmp_path: P
     assert "W8A8" in explained
     assert "estimated" not in explained
     assert "Accuracy has not been measured for each precision" in explained
-    assert "accuracy not measured yet. To measure it: serve --holdout FOLDER." in typed(fleet, tmp_path, "status")
+    assert "accuracy not measured yet. To measure the accuracy: serve --holdout FOLDER." in typed(
+        fleet, tmp_path, "status"
+    )

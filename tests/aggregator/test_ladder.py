@@ -5,13 +5,14 @@ from io import StringIO
 
 import pytest
 from rich.console import Console
-from support.fleets.fleet import Opener
+from support.fleets.fleet import TOPICS, Opener
 from support.fleets.ladder_fleet import Ladder
 
 from aggregator.allocation.rungs import UNMEASURED
 from aggregator.api import queries
 from aggregator.api.ladder import ladder_view
 from aggregator.commands.devices import explanation
+from aggregator.dashboard import charts, progress
 from aggregator.dashboard.ladder import chart
 from aggregator.dashboard.virtual_dom import drawn
 from aggregator.models import evaluation
@@ -21,7 +22,7 @@ from aggregator.rounds import closing
 from aggregator.storage.tables import Model
 from protocol.classifier import feature_sums
 from protocol.cli.progress import ignore
-from protocol.wire.messages import Answers, Backend, Cost, EnergySource
+from protocol.wire.messages import Answers, Backend, Cost, EnergySource, Offer, Telemetry
 
 RIGHT = {"W8A8": (90, 90), "W4A4": (86, 86), "W1A4": (50, 50)}
 
@@ -162,6 +163,40 @@ def test_the_chart_has_each_device_on_its_rung_and_its_budget_as_a_line(ladder: 
     assert [(each["name"], each["value"]) for each in rungs["data"]] == [("W4A4", (40, 0.86)), ("W8A8", (100, 0.9))]
     assert [(each["name"], each["value"]) for each in devices["data"]] == [("a", (40, 0.86)), ("b", (100, 0.9))]
     assert budgets["markLine"]["data"] == [{"name": "budget of a", "xAxis": 60}]
+
+
+def test_an_accuracy_axis_ends_at_100_percent() -> None:
+    (node,) = drawn(lambda: charts.lines({"on devices": [(0.0, 0.97), (1.0, 1.0)]}, y="accuracy"))
+    axis, _ = node.props["options"]["yAxis"]
+    assert (axis["min"], axis["max"]) == (0.9, 1.0)
+
+
+def test_the_overview_knows_the_step_of_a_training_and_the_time_left(open_fleet: Opener) -> None:
+    def now() -> progress.Progress:
+        with ladder.fleet.context.store.reading() as session:
+            return progress.read(session, ladder.fleet.context)
+
+    ladder = Ladder.of(open_fleet, {"W8A8": (80, 90)})
+    device = ladder.fleet.devices["a"]
+    ladder.fleet.run()
+    assert now().title == "Making the first model"
+    while not now().step:
+        ladder.answer(device)
+        ladder.fleet.run()
+    assert now() == progress.Progress("Training W8A8", "Step 1 of 4.", 0.0, is_timed=True, left_s=None)
+
+    ladder.fleet.clock.pass_(20)
+    (offer,) = device.take(Offer)
+    device.send(TOPICS.device("a", "tele"), Telemetry("TRAINING", offer.task, 0.5, 0, 0, 0, 0.0))
+    ladder.fleet.run()
+    assert now().left_s == pytest.approx(20 + 3 * 40, abs=1)
+
+    device.inbox.append(offer)
+    ladder.answer(device)
+    ladder.fleet.run()
+    assert (now().step, now().left_s) == ("Step 2 of 4.", pytest.approx(3 * 20, abs=1))
+    ladder.rest()
+    assert now() == progress.Progress("Nothing to learn")
 
 
 def test_the_ladder_shows_the_accuracy_of_a_versions_evaluation(ladder: Ladder) -> None:

@@ -17,6 +17,8 @@ from edge.commands.doctor import Finding, Verdict, examine
 from edge.config import Config
 from edge.inference.runtime import Runtime
 from edge.joining.membership import MEMBERSHIP_FILE, Membership, device_key, save_membership
+from edge.storage.files import JOURNAL_FILE
+from edge.storage.journal import Journal
 from protocol.wire.identity import Identity
 from protocol.wire.signing import SigningKey
 
@@ -212,6 +214,14 @@ def test_a_helpers_roster_is_read(member: Config, tmp_path: Path) -> None:
     for text, verdict in ((lines[0], Verdict.FAIL), ("pi-1", Verdict.FAIL), ("\n".join(lines), Verdict.PASS)):
         roster.write_text(text)
         assert found(replace(config, helper_roster=roster))["roster"].verdict is verdict
+
+
+def test_an_agent_with_pictures_from_its_command_line_is_not_said_to_have_none(member: Config) -> None:
+    config = replace(member, data=None)
+    assert "only runs inference" in doctor.check_data(config).detail
+    journal, _ = Journal.open(config.state_dir / JOURNAL_FILE)
+    journal.change(samples=60)
+    assert "the agent last had 60 pictures" in doctor.check_data(config).detail
 
 
 def test_a_camera_that_has_not_stored_a_picture_yet_is_not_a_failure(member: Config, tmp_path: Path) -> None:

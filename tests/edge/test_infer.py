@@ -396,3 +396,9 @@ def test_invalid_options_are_reported_before_anything_is_read(
     done = edge("infer", *arguments, "--state", tmp_path, expect=1)
     assert reason in done.stderr
     assert done.stderr.strip().count("\n") == 0
+
+
+def test_a_camera_without_a_fleet_says_how_to_get_a_model_file(tmp_path: Path) -> None:
+    (tmp_path / "camera").mkdir()
+    done = edge("infer", "a.png", "--state", tmp_path, expect=1)
+    assert f"'bitfleet learn {tmp_path}/camera/pictures'" in " ".join(done.stderr.split())

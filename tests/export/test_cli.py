@@ -94,6 +94,7 @@ def test_a_terminal_gets_tables(run: Run, weights: Write, tmp_path: Path) -> Non
     assert code == 0
     assert "layer4.1.conv2" in text
     assert "32×32×3×3" in text
+    assert "energy unknown without --measured" in text
 
 
 @pytest.mark.parametrize("name", ["fp32", "W4A8", "W3A8", "W1A8"])

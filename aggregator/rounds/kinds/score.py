@@ -86,7 +86,7 @@ class Score(RoundKind):
         return RoundTerms(leaves=shares, scored=step.model.backbone, ladder=True, rung=str(step.rung))
 
     def prepare(self, context: JobContext, current: Round, step: Step) -> None:  # noqa: ARG002
-        current.note = f"{step.rung} is measured"
+        current.note = f"{step.rung} is being measured"
 
     def work_for(self, context: JobContext, current: Round, base: Model, rows: Sequence[Device]) -> dict[Device, Work]:  # noqa: ARG002
         work, size_bytes = solve.with_features(context, base), len(context.fleet.blobs.get(base.held_out))

@@ -95,7 +95,7 @@ class Tune(WeightKind):
     def prepare(self, context: JobContext, current: Round, step: Step) -> None:
         rounds = rungs.rounds_of(step.rung)
         current.coding = _coding(context, current, step)
-        current.note = f"{step.rung} is trained, round {step.model.trained % rounds + 1} of {rounds}"
+        current.note = f"{step.rung} is being trained, step {step.model.trained % rounds + 1} of {rounds}"
 
     def work_for(self, context: JobContext, current: Round, base: Model, rows: Sequence[Device]) -> dict[Device, Work]:
         if not rows:

@@ -26,7 +26,7 @@ page.refresh = async () => {
       return await page.refresh();
     }
     [page.now, page.question] = [now, now.question];
-    $("h1").textContent = document.title = now.device;
+    $("h1").textContent = document.title = `bitfleet camera on ${now.device}`;
     showProblems(now.problems);
     showQuestions();
     showLive();

@@ -1,6 +1,7 @@
 """Arranges the waiting pictures in rows, so that one click labels many of them."""
 
 from collections import defaultdict
+from math import ceil
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -17,6 +18,8 @@ AT_ONCE: Final = 200
 PER_ROW: Final = 10
 MIN_ROWS: Final = 12
 """With fewer rows, rare classes share one with others."""
+FIRST_PER_ROW: Final = 3
+"""Before there are labels, few pictures make fewer rows than that, with about this many each."""
 SINGLES: Final = 5
 
 
@@ -42,7 +45,8 @@ def rows_of(learner: Learner, question: str = "") -> list[Row]:
     looks_NI = appearance(x_NI, learner.features.roots)
     if classifier is None or classifier.layer_KJ is None:
         newest_M = np.arange(len(pictures))[-AT_ONCE:]
-        return [Row([pictures[at] for at in rows_M]) for rows_M in _grouped(looks_NI, newest_M)]
+        least = min(MIN_ROWS, max(2, ceil(len(newest_M) / FIRST_PER_ROW)))
+        return [Row([pictures[at] for at in rows_M]) for rows_M in _grouped(looks_NI, newest_M, least)]
     p_NK = np.concatenate([classifier.classify_features(part)[:, :-1] for part in _blocks(x_NI)])
     certainty_N = np.diff(np.sort(p_NK, axis=1)[:, -2:])[:, 0]  # 0 for unknown pictures
     order_M = np.argsort(certainty_N, kind="stable")[:AT_ONCE]
@@ -66,6 +70,6 @@ def _blocks(x_NI: Float32) -> list[Float32]:
     return np.split(x_NI, range(AT_ONCE, len(x_NI), AT_ONCE))
 
 
-def _grouped(x_NI: Float32, rows_M: Int64) -> list[Int64]:
-    count = max(MIN_ROWS, len(rows_M) // PER_ROW)
+def _grouped(x_NI: Float32, rows_M: Int64, least: int = MIN_ROWS) -> list[Int64]:
+    count = max(least, len(rows_M) // PER_ROW)
     return [rows_M[group] for group in groups(x_NI[rows_M], count)] if len(rows_M) else []

@@ -1,7 +1,7 @@
 // The forms for questions, cameras and Home Assistant.
 
 import { enterBox, enteredBox, showLive } from "./live.js";
-import { $, button, change, changed, guarded, make, page } from "./shared.js";
+import { $, button, change, changed, guarded, page, plural } from "./shared.js";
 
 const form = $("#region");
 let edited = null; // the name of the region in the form; null for a new one
@@ -15,6 +15,11 @@ export function showSetup() {
     $("#camera-list").replaceChildren(...names.slice(1).map((name) =>
       button(`Remove ${name}`, () => change("camera", { name, source: "" }))));
   }
+  const isNew = questions.every((each) => !each.question && !each.labelled);
+  if (changed("is-new", isNew) && isNew) $("#regions").open = true; // asking a question is the first step
+  const labelled = questions.find((each) => !each.question)?.labelled ?? 0;
+  form.elements.adopt.parentElement.hidden = edited !== null || !labelled || !unnamedRegion();
+  $("#adopted").textContent = `Keep the ${plural(labelled, "picture")} labelled so far for this question`;
   const known = [...new Set([...questions.map((each) => each.question), ...ofFleet])].filter(Boolean);
   if (changed("known", known)) $("#known").replaceChildren(...known.map((name) => new Option(name)));
   $("#fleet-questions").textContent = ofFleet.length ? `Your fleet asks: ${ofFleet.join(", ")}.` : "";
@@ -23,6 +28,12 @@ export function showSetup() {
   }
   $("#connection").textContent = mqtt ? `${connected ? "Connected" : "Not connected"} to ${mqtt}` : "";
   if (changed("send-pictures", hasPictures)) $("#send-pictures").checked = hasPictures;
+}
+
+// The region whose labels a new question can take over: the only one that asks the unnamed question.
+function unnamedRegion() {
+  const unnamed = page.now.regions.filter((each) => !each.question);
+  return unnamed.length === 1 && unnamed[0].camera === form.elements.camera.value ? unnamed[0] : undefined;
 }
 
 function edit(region) {
@@ -37,13 +48,15 @@ function edit(region) {
     enterBox(region.box);
     form.elements.region.focus();
   }
+  showSetup();
   showLive();
 }
 
 form.onsubmit = guarded(async () => {
-  const { region, question, camera, zoom } = form.elements;
+  const { region, question, camera, zoom, adopt } = form.elements;
   const values = { question: question.value, camera: camera.value, zoom: zoom.checked, box: enteredBox() };
-  page.question = (await change("region", { old: edited, name: region.value, ...values })).question;
+  const adopted = adopt.checked && !adopt.parentElement.hidden ? unnamedRegion()?.region : undefined;
+  page.question = (await change("region", { old: edited ?? adopted ?? null, name: region.value, ...values })).question;
   edit(null);
   await page.refresh();
 });

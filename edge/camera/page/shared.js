@@ -18,6 +18,9 @@ export const page = {
   refresh: async () => {},
 };
 const undos = [];
+const MESSAGE_MS = 6000; // a message stays this long, plus the time to read it, or for as long as it can be undone
+const MS_PER_LETTER = 50;
+let hiding;
 
 export const classesOf = (question) => page.now.questions.find((each) => each.question === question)?.classes ?? [];
 
@@ -62,6 +65,8 @@ export function say(message) {
   $("footer").hidden = false;
   $("#message").textContent = message;
   $("#undo").hidden = !undos.length;
+  clearTimeout(hiding);
+  if (!undos.length) hiding = setTimeout(() => ($("footer").hidden = true), MESSAGE_MS + MS_PER_LETTER * message.length);
 }
 
 // Wraps an event handler, so that its errors are shown.

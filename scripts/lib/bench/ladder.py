@@ -133,7 +133,8 @@ def _training(fleet: PhotoFleet, data: Path, part: str, results: Results) -> Non
     updates = [
         each
         for each in fleet.api.every("/api/v1/updates")
-        if each["loss"] and fleet.api.get(f"/api/v1/rounds/{each['round']}")["note"].startswith(f"{rung} is trained")
+        if each["loss"]
+        and fleet.api.get(f"/api/v1/rounds/{each['round']}")["note"].startswith(f"{rung} is being trained")
     ]
     if updates:
         results.add(f"{part}.bits", data, max(32 * each["payload_bytes"] / each["fp32_bytes"] for each in updates))

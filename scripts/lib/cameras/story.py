@@ -38,7 +38,6 @@ def play(fleet: Journey, page: Page, early: Sequence[Frame], later: Sequence[Fra
     expect.set_options(timeout=PATIENCE_MS)
     door = fleet.home("door", {"source": str(_uploads(fleet.folder / "door"))})
     page.goto(door.link)
-    page.get_by_text("Questions", exact=True).click()
     for question in ("visitor", "light"):
         page.get_by_label("Question", exact=True).fill(question)
         page.get_by_role("button", name="Ask this question").click()

@@ -1,5 +1,6 @@
 """The top of the overview in a real browser: a fall in accuracy, its button, and an empty job's problems."""
 
+import re
 from pathlib import Path
 
 import pytest
@@ -47,16 +48,30 @@ def test_the_faulty_device_is_named_first_and_one_button_undoes_its_harm(open_fl
         expect(page.get_by_text("No devices yet")).to_be_hidden()
 
 
-def test_the_models_page_says_what_a_version_was_made_from_and_resets_its_training(open_fleet: Opener) -> None:
-    ladder = Ladder.of(open_fleet, {"W8A8": (80, 90)})
+def test_the_models_page_has_a_row_for_each_rung_and_resets_their_training(open_fleet: Opener) -> None:
+    ladder = Ladder.of(open_fleet, {"W8A8": (80, 90), "W4A4": (86, 86)}, "abc")
+    ladder.budget("c", 60)
     ladder.rest()
+    top = ladder.released().version
     ladder.fleet.context.store.close()
     with served(ladder.fleet.folder, "ladder") as server, chromium() as browser:
-        page = browser.new_page()
-        page.goto(f"{server.url}/login?next=/models")
+        page = browser.new_page(viewport={"width": 390, "height": 844})
+        page.goto(f"{server.url}/login")
         page.get_by_label("Token").fill(TOKEN)
         page.keyboard.press("Enter")
-        expect(page.get_by_text(f"100 pictures in 2 classes, with {ROUNDS} rounds of training")).to_be_visible()
+        expect(page.locator(".stat-value").last).to_have_text("W8A8 and W4A4")
+        page.get_by_role("link", name="Models").click()
+        rungs = page.locator(".rungs tbody tr")
+        expect(rungs).to_contain_text(
+            [re.compile(each) for each in ("W8A8.*90.0%.*100 mJ.*2 devices", "W4A4.*86.0%.*1 device", "W1A4.*none")]
+        )
+        expect(rungs.get_by_role("link", name="Download")).to_have_count(2)
+        expect(page.get_by_role("heading", name=f"W8A8, version {top}")).to_be_visible()
+        expect(page.get_by_text("current")).to_have_count(0)
+        expect(page.get_by_text(f"300 pictures in 2 classes, with {ROUNDS} rounds of training")).to_be_visible()
+        assert page.evaluate("document.documentElement.scrollWidth") == 390
+        rungs.get_by_role("link", name="W4A4", exact=True).click()
+        expect(page.get_by_text("with pretrained layers")).to_be_visible()
         page.get_by_role("button", name="Reset training").click()
         page.get_by_role("dialog").get_by_role("button", name="Reset", exact=True).click()
         expect(page.get_by_text("Devices will get the pretrained network at W8A8")).to_be_visible()

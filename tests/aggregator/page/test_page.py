@@ -192,7 +192,7 @@ def test_it_shows_what_the_api_says(window: Window, fleet: Served) -> None:
 def test_it_says_how_good_the_model_is(window: Window) -> None:
     window.open("/")
     window.sees("On similar pictures: 418 of 440 pictures right (95 %), on 22 devices.")
-    window.sees("To measure it, add pictures of another day")
+    window.sees("To measure the accuracy, add pictures of another day")
     window.sees("22 of 220 '0' are mistaken for '1'")
     window.follow("All classes")
     expect(window.page.get_by_role("row").filter(has_text="1 (")).to_contain_text("198 of 220")
@@ -393,7 +393,7 @@ def test_a_dialog_stays_open_while_the_page_behind_it_changes(window: Window, fl
         window.sees(f"training {percent}%")
     page.keyboard.type("5x")
     page.keyboard.press("Enter")
-    window.sees("'20,5x': expected a number of joules")
+    window.sees("'20,5x': expected joules a day")
     page.keyboard.press("Backspace")
     page.keyboard.press("Enter")
     expect(window.dialog).to_have_count(0)

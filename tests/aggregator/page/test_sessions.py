@@ -145,16 +145,17 @@ def test_join_tokens_are_shown_only_to_operators(fleet: Fleet) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "value"), [("20,5", 20.5), ("20.5", 20.5), ("0", 0.0), ("", None), ("mains", MAINS_J_PER_DAY)]
+    ("text", "value"),
+    [("20,5", 20.5), ("20.5", 20.5), ("0", 0.0), ("", None), ("mains", MAINS_J_PER_DAY), ("2,5 Wh", "2.5 Wh a day")],
 )
-def test_a_budget_is_read_as_people_write_it(text: str, value: float | None) -> None:
-    assert questions.joules(text) == value
+def test_a_budget_is_read_as_people_write_it(text: str, value: float | str | None) -> None:
+    assert questions.parse_budget(text) == value
 
 
-@pytest.mark.parametrize("text", ["1,000", "much", "1 2"])
+@pytest.mark.parametrize("text", ["1,000", "1,000 Wh", "much", "1 2", "nan", "-1"])
 def test_a_budget_that_is_not_a_single_number_is_rejected(text: str) -> None:
     with pytest.raises(CommandRefused, match=text):
-        questions.joules(text)
+        questions.parse_budget(text)
 
 
 def test_a_restart_keeps_sessions_except_those_that_were_signed_out(fleet: Fleet) -> None:

@@ -136,6 +136,12 @@ def test_rows_are_pure_at_first_and_later_start_with_strangers(tmp_path: Path) -
     assert ([each.number for each in first.pictures], first.is_uncertain, last.suggestion) == ([45], True, "red")
 
 
+def test_the_first_few_pictures_share_rows(tmp_path: Path) -> None:
+    learner = learner_in(tmp_path)
+    fill(learner.library, labelled=False, red=6, blue=5)
+    assert len(rows_of(caught_up(learner))) == 4
+
+
 def test_features_survive_a_restart_but_not_another_backbone(tmp_path: Path) -> None:
     learner = learner_in(tmp_path)
     fill(learner.library, labelled=True, red=3, blue=3)

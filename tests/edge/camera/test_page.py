@@ -108,6 +108,8 @@ def test_an_owner_labels_by_keyboard_and_mouse_while_another_window_is_open(tmp_
         while page.locator("#rows [data-id]").count() < 48:
             page.get_by_role("button", name="Group again").click()
         assert "#" not in page.url
+        expect(page).to_have_title("bitfleet camera on door")
+        expect(page.get_by_label("Question", exact=True)).to_be_visible()  # the first step
         with opened(browser, home) as other:
             expect(other.locator("#rows .row")).to_have_count(12)
             size = rows.first.locator("[data-id]").count()
@@ -154,6 +156,15 @@ def test_an_owner_labels_by_keyboard_and_mouse_while_another_window_is_open(tmp_
         expect(rows.first).to_be_focused()
         rows.first.get_by_role("button", name="Delete").click()
         expect(page.get_by_role("status")).to_have_text("Deleted 1 picture.")
+        labelled = labels(home)
+        page.get_by_label("Question", exact=True).fill("colour")
+        expect(page.get_by_label(f"Keep the {sum(labelled.values())} pictures labelled so far")).to_be_checked()
+        page.clock.install()
+        page.get_by_role("button", name="Ask this question").click()
+        expect(page.locator(".seen")).to_have_text("colour: red")
+        assert {name: labels(home)[f"colour = {name}"] for name in labelled} == labelled
+        page.clock.fast_forward(7000)
+        expect(page.locator("footer")).to_be_hidden()
         home.open("--new")
         expect(page.locator("#locked")).to_be_visible()
         expect(page.locator("#live")).to_be_hidden()

@@ -67,7 +67,7 @@ def test_the_installed_models_are_measured_and_the_next_birth_carries_them(tmp_p
         runtime.install(model, slot_of(model, version, precision))
     Journal.open(tmp_path / "journal")
     told = edge("measure", *SHORT, "--state", tmp_path)
-    assert "next birth: W8A8" in told.stdout
+    assert "to the aggregator: W8A8" in told.stdout
     entries = read_history(tmp_path)
     assert [(entry.precision, entry.architecture, entry.flag) for entry in entries] == [
         ("W8A8", SPEC, ""),
@@ -75,14 +75,14 @@ def test_the_installed_models_are_measured_and_the_next_birth_carries_them(tmp_p
     ]
     assert {entry.source for entry in entries} == {EnergySource.MODELLED}
     chosen = edge("measure", *SHORT, "--precision", "fp32", "--state", tmp_path)
-    assert "next birth: fp32" in chosen.stdout
-    assert "next birth: W8A8" not in chosen.stdout
+    assert "to the aggregator: fp32" in chosen.stdout
+    assert "to the aggregator: W8A8" not in chosen.stdout
 
 
 def test_a_figure_that_contradicts_its_history_is_ignored_until_it_repeats(tmp_path: Path, models: list[Path]) -> None:
     Journal.open(tmp_path / "journal")
     measure = ("measure", models[1], *SHORT, "--state", tmp_path)
-    assert "next birth: W8A8" in edge(*measure).stdout
+    assert "to the aggregator: W8A8" in edge(*measure).stdout
     path = tmp_path / "measured.json"
     plain = json.loads(path.read_bytes())
     plain["entries"][0]["latency_ms"] *= 1000
@@ -91,7 +91,7 @@ def test_a_figure_that_contradicts_its_history_is_ignored_until_it_repeats(tmp_p
     assert "not believed: W8A8: latency" in told
     assert "where this device's own history says" in told
     again = (edge(*measure).stdout for _ in range(8))  # on a busy machine, two consecutive runs may differ a lot
-    assert any("next birth: W8A8" in told for told in again)
+    assert any("to the aggregator: W8A8" in told for told in again)
 
 
 def test_training_steps_at_two_precisions(tmp_path: Path) -> None:
