@@ -70,7 +70,7 @@ class LadderFleet(PhotoFleet):
         self._targets = dict(zip(self.agents, cycle(self._rungs), strict=False))
         self._changed_s = time.monotonic()
         self.until(self._is_done, "the lowest rung is trained", TRAINING_S, POLL_S)
-        self.api.post("/api/v1/pause")
+        self.api.post("/api/v1/rounds/pause")
         self.until(self._have_their_models, "the devices run their models", PATIENCE_S, POLL_S)
         return self._devices()
 

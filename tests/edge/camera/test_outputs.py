@@ -257,7 +257,8 @@ def test_the_entities_go_with_the_setting(url: str, assistant: MqttClient, tmp_p
 
     brokers = Brokers(tmp_path, "door", "home")
     eventually(lambda: publish(url) or announced(tmp_path), "it is announced")
-    assert json.loads(assistant.on(CONFIG)[-1])["device"]["identifiers"][1] == unique("home", "door")
+    heard = eventually(lambda: assistant.on(CONFIG), "the announcement arrives")
+    assert json.loads(heard[-1])["device"]["identifiers"][1] == unique("home", "door")
     if restarts:
         brokers.close()
         brokers = Brokers(tmp_path, "door", "home")
