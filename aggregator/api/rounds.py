@@ -61,6 +61,7 @@ class RoundView(BaseModel):
     closed_at: float | None
     note: str
     kind: str = Field(default="", description="train, calibrate, vote, solve, score, tune, make or restore")
+    rung: str = Field(default="", description="the rung that it worked on; empty without a ladder")
     ending: str = Field(default="", description="why it made no version, such as failed or paused; empty otherwise")
     tasks: dict[str, int] = Field(description="how many offers are in each state")
     update_bytes: int
@@ -149,7 +150,7 @@ class UpdateView(BaseModel):
 def round_views(session: Session, window: Window, *, newest_first: bool) -> Page[RoundView]:
     rows = page_of(session, Round, [], [Round.number], window, newest_first=newest_first)
     totals = _totals(session, {row.number: _leaf_parts(session, row) for row in rows.rows})
-    return rows.map(lambda row: view(RoundView, row, **totals[row.number]))
+    return rows.map(lambda row: view(RoundView, row, rung=terms_of(row).rung, **totals[row.number]))
 
 
 def round_detail(session: Session, number: int) -> RoundDetail | None:
@@ -168,6 +169,7 @@ def round_detail(session: Session, number: int) -> RoundDetail | None:
         RoundDetail,
         row,
         **_totals(session, {number: parts})[number],
+        rung=terms_of(row).rung,
         offers=offers,
         late=late,
         rates=row.coding.get("reason", ""),

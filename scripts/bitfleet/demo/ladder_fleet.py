@@ -57,10 +57,16 @@ class LadderFleet(PhotoFleet):
         self._changed_s = 0.0
 
     def first_model(self) -> Path:
-        """Wait until a device runs the first classifier, and return its file."""
+        """Wait until the devices run the first classifier, and return its file. Rounds are then paused."""
         self._progress("the devices start, and compute the features of their pictures", None)
-        self.wait(lambda: self.running(1), "a device has a model")
-        return self.file_of(self.api.get(f"/api/v1/devices/{min(self.running(1))}"))
+        self.until(self._have_a_model, "the devices have a model", PATIENCE_S, POLL_S)
+        return self.file_of(self.api.get(f"/api/v1/devices/{min(self.agents)}"))
+
+    def _have_a_model(self) -> bool:
+        """Pause during the first round that works, or the fleet would train the top rung before there are budgets."""
+        is_under_way = any(not row["ending"] for row in self.api.every("/api/v1/rounds"))
+        self.api.post(f"/api/v1/rounds/{'pause' if is_under_way else 'resume'}")
+        return self.running(1) >= self.agents.keys()
 
     def train(self) -> dict[str, Json]:
         """Give budgets to two of three devices, and wait until the lowest rung is trained. Return the devices by id.
@@ -68,6 +74,9 @@ class LadderFleet(PhotoFleet):
         A fleet would go on to train the higher rungs, which gain little and would double the demo's time.
         """
         self._targets = dict(zip(self.agents, cycle(self._rungs), strict=False))
+        for device in self._devices().values():
+            self._steer(device)
+        self.api.post("/api/v1/rounds/resume")
         self._changed_s = time.monotonic()
         self.until(self._is_done, "the lowest rung is trained", TRAINING_S, POLL_S)
         self.api.post("/api/v1/rounds/pause")
@@ -103,7 +112,7 @@ class LadderFleet(PhotoFleet):
 
     def _is_trained(self, rung: str, rounds: Sequence[Json]) -> bool:
         """Whether the fleet has gone on to train another rung, or has nothing left to do."""
-        own = [row for row in rounds if row["kind"] == RoundCode.TUNE and row["note"].startswith(f"{rung} ")]
+        own = [row for row in rounds if row["kind"] == RoundCode.TUNE and row["rung"] == rung]
         done = sum(row["number"] in self._printed for row in own) / rounds_of(parse_rung(rung))
         self._progress(f"training {rung}" if done < 1 else f"testing the trained {rung}", done if done < 1 else None)
         last = max(rounds, key=itemgetter("number"))
@@ -133,7 +142,7 @@ class LadderFleet(PhotoFleet):
         if row["kind"] == RoundCode.TUNE and row["closed_at"] and updates and row["number"] not in self._printed:
             self._printed.add(row["number"])
             sizes = f"{size(row['update_bytes'])} instead of {size(row['update_fp32_bytes'])}"
-            say(f"{row['note']}: {plural(updates, 'one-bit update')}, {sizes}")
+            say(f"a round of training for {row['rung']}: {plural(updates, 'one-bit update')}, {sizes}")
 
 
 def budget_for(needs_j: Sequence[float], budget_j: float | None) -> float | None:

@@ -22,7 +22,7 @@ from edge.data import DataError
 from protocol.classifier.class_names import same_names
 
 FOR_DIGITS: Final = Inputs(96, 64)
-FOR_PHOTOGRAPHS: Final = Inputs(128, 96)
+FOR_PHOTOGRAPHS: Final = Inputs(160, 96)
 """A real fleet's top rung has 224 pixels, which would take minutes longer."""
 HEADERS: Final = (
     *("\ndevice", "budget\nJ/day", "\nruns", "input\npixels", "takes\nJ/day"),
