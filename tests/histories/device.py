@@ -35,7 +35,6 @@ from protocol.wire.messages import (
     RoundState,
     State,
     Status,
-    Telemetry,
 )
 from protocol.wire.tasks import TaskKind, kind_of
 
@@ -116,8 +115,9 @@ class Device:
 
     def disconnect(self, world: "World") -> None:
         """The broker sends the last will. Only a training survives; other open offers are repeated."""
-        if self.sync_s:  # an agent reports all the time, and its next wake counts from the last report
-            self._send(world, TOPICS.device(self.name, "tele"), Telemetry("idle", "", 0.0, 0, 0, 0, 0.0))
+        if self.sync_s:  # without telemetry, the next wake counts from a session's first birth
+            self.session += 1
+            self.announce(world)
         self._send(world, TOPICS.device(self.name, "state"), State(Status.OFFLINE, self.session))
         self.is_online = False
         self.left_at = world.clock.wall()
