@@ -16,13 +16,12 @@ from export.errors import ExportError
 from export.prediction import Figure, Measurement, Source, predict, read_measured
 from export.usage import read_class_names
 from export.writer import parse, read_metadata
+from protocol.classifier.confidence import CENTRES
 from protocol.cli.terminal import Table, console, say
 from protocol.model.architecture import Architecture
 from protocol.model.precision import Precision
 
 FLIPS_SHOWN: Final = 10
-_LONGEST_WORD: Final = 128
-"""A longer value without spaces is encoded data. Digests and signatures are not longer."""
 
 
 def inspect_model(
@@ -58,7 +57,7 @@ def inspect_model(
     say(f"a picture takes: latency {_figure_text(found.latency_ms, 'ms')}")
     say(f"                 energy {_figure_text(found.energy_mj, 'mJ')}")
     say(f"the file has {description.file_bytes:,} bytes and this metadata:")
-    show({name: _abridged(value) for name, value in description.metadata.items()}, as_json=False)
+    show({name: _abridged(name, value) for name, value in description.metadata.items()}, as_json=False)
 
 
 def read_model(path: Path) -> tuple[bytes, Architecture, Precision]:
@@ -95,10 +94,8 @@ def _figure_text(figure: Figure | None, unit: str) -> str:
     return f"{figure.value:.3g} {unit}, {figure.source} ({figure.basis})"
 
 
-def _abridged(value: str) -> str:
-    if len(value) > _LONGEST_WORD and " " not in value and not value.startswith(("[", "{")):
-        return f"{len(value):,} characters of data; --json prints them"
-    return value
+def _abridged(name: str, value: str) -> str:
+    return f"{len(value):,} characters of data; --json prints them" if name == CENTRES else value
 
 
 def _millions(count: int) -> str:

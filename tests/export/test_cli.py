@@ -16,7 +16,8 @@ from export.bundle import read_bundle
 from export.check import Export
 from export.errors import CheckFailed
 from export.passes import to_onnx
-from export.writer import read_metadata
+from export.writer import attach_metadata, read_metadata
+from protocol.classifier.confidence import CENTRES
 from protocol.codec.payload import Content, Header, encode
 from protocol.model.architecture import Architecture, Tensors
 from protocol.model.precision import FP32, Precision
@@ -95,6 +96,8 @@ def test_a_terminal_gets_tables(run: Run, weights: Write, tmp_path: Path) -> Non
     assert "layer4.1.conv2" in text
     assert "32×32×3×3" in text
     assert "energy unknown without --measured" in text
+    (tmp_path / "w8.onnx").write_bytes(attach_metadata((tmp_path / "w8.onnx").read_bytes(), {CENTRES: "QUJD REVG"}))
+    assert "9 characters of data" in run("inspect", tmp_path / "w8.onnx")[1]
 
 
 @pytest.mark.parametrize("name", ["fp32", "W4A8", "W3A8", "W1A8"])

@@ -136,8 +136,8 @@ class Judge:
     def _is_explained(self, problems: list[Problem], device: str) -> bool:
         """Whether the fleet says that a device's sums are damaged, or that its labels are distrusted."""
         owner = self._world.devices[device]
-        is_damaged = any(problem.kind is Kind.DAMAGED for problem in named_in(problems, owner))
-        return is_damaged or self._replaces_damaged_sums(owner) or self._is_distrusted(owner)
+        is_said = any(problem.kind in {Kind.DAMAGED, Kind.LABELS} for problem in named_in(problems, owner))
+        return is_said or self._replaces_damaged_sums(owner) or self._is_distrusted(owner)
 
     def _replaces_damaged_sums(self, device: Device) -> bool:
         """Health names such a device only while it is away."""
