@@ -72,6 +72,7 @@ class _Case:
     def narrower(self, option: Option) -> Option | None:
         """Return the next narrower precision, but only if no narrower precision saves energy."""
         below = [each for each in self.options[self.options.index(option) :] if each.way == option.way][1:]
+        below = [each for each in below if each.memory_bytes <= option.memory_bytes]  # a wider rung may be worse
         return below[0] if below and all(each.energy_mj > (1 - EQUAL) * option.energy_mj for each in below) else None
 
 

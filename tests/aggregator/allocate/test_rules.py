@@ -80,6 +80,12 @@ class TestOfOneDevice:
         decision = one(policy, member(1.0, costs={}, latency_ms=same))
         assert (names([decision]), decision.feasible) == (["W8A8"], False)
 
+    def test_a_wider_precision_is_not_said_to_save_memory(self, policy: Policy) -> None:
+        """On a ladder, a trained narrow rung can be the most accurate."""
+        decision = one(policy, member(400.0, precisions=(ALL[1], ALL[0])))
+        assert names([decision]) == ["W4A8"]
+        assert "saves" not in decision.reason
+
     def test_if_nothing_fits_the_smallest_working_budget_is_given(self, policy: Policy) -> None:
         decision = one(policy, member(10.0))
         assert (names([decision]), decision.feasible) == (["W1A8"], False)
