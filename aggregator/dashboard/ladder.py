@@ -119,7 +119,10 @@ def show_accuracy(found: Evaluation | None, measured: float | None = None) -> ob
 
 
 def _accuracy(row: Row) -> object:
-    return show_accuracy(row.evaluation, row.rung.accuracy)
+    shown = show_accuracy(row.evaluation, row.rung.accuracy)
+    if row.evaluation is None and row.rung.accuracy is not None:
+        _below("on held-back pictures")
+    return shown
 
 
 def _is_estimated(rung: RungView) -> bool:
