@@ -18,8 +18,8 @@ from aggregator.settings.job import TOP, Job
 from bitfleet.errors import Error, as_error
 from bitfleet.local.in_process import Aggregator
 from bitfleet.local.lone_device import LoneDevice
-from bitfleet.local.rung_costs import PREDICTED, measured, predicted
-from bitfleet.local.rung_maker import RungMaker
+from bitfleet.local.rung_costs import FITTED_INPUTS, PREDICTED, measured, predicted  # noqa: F401 (a released name)
+from bitfleet.local.rung_maker import DOING, RungMaker  # noqa: F401 (a released name)
 from bitfleet.local.stand_in import BIRTH
 from bitfleet.local.steps import Steps
 from bitfleet.model import Measurement, Model, OnProgress, Rung, StrPath, path_of
