@@ -5,7 +5,6 @@ Only its time and energy are of interest, so pictures are scaled to the range of
 
 import re
 import time
-from collections.abc import Callable
 from hashlib import sha256
 from itertools import cycle
 from pathlib import Path
@@ -15,9 +14,9 @@ import numpy as np
 import numpy.typing as npt
 
 from edge.inference.session import ModelRefused, Pictures, session_at
-from edge.machine.stopwatch import NS_PER_MS, Calls, repeat
+from edge.machine.stopwatch import NS_PER_MS
 from edge.measure.pictures import batches_of, pictures_or_noise
-from edge.measure.subject import FOREIGN, Facts, Kind, MeasureError
+from edge.measure.subject import FOREIGN, Facts, InProcess, Kind, MeasureError
 from protocol.model.architecture import Shape
 
 USUAL_PIXELS: Final = 224
@@ -36,7 +35,7 @@ def is_foreign(model: bytes) -> bool:
     return b"bitfleet.architecture" not in model
 
 
-class ForeignFile:
+class ForeignFile(InProcess):
     """Inference of one batch on the CPU, with the session options of bitfleet's own models.
 
     Raises MeasureError if it is not a model, or does not take one batch of pictures.
@@ -54,7 +53,6 @@ class ForeignFile:
         name = re.sub(r"[^\w.-]", "-", path.name)  # it goes into Markdown
         self.facts = Facts(Kind.INFERENCE, architecture, name, batch, sha256(path.read_bytes()).hexdigest(), None, 0.0)
         self.load_ms = self.first_call_ms = 0.0
-        self._call: Callable[[], object] | None = None
 
     def __enter__(self) -> Self:
         began_ns = time.perf_counter_ns()
@@ -67,13 +65,6 @@ class ForeignFile:
             reason = str(error).strip().partition("\n")[0]
             raise self._error(f"it fails on pictures of {self.facts.pixels} pixels: {reason}") from error
         return self
-
-    def __exit__(self, *_: object) -> None:
-        self._call = None
-
-    def run(self, for_s: float, at_least: int) -> Calls:
-        assert self._call is not None, "a subject runs inside its block"
-        return repeat(self._call, for_s, at_least, self._threads)
 
     def _session(self) -> Any:
         try:

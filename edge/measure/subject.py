@@ -98,7 +98,21 @@ class Subject(Protocol):
         ...
 
 
-class ModelFile:
+class InProcess:
+    """The part of a subject that repeats a call in this process. The subject sets `_call` on entry."""
+
+    _threads: int
+    _call: Callable[[], object] | None = None
+
+    def __exit__(self, *_: object) -> None:
+        self._call = None
+
+    def run(self, for_s: float, at_least: int) -> Calls:
+        assert self._call is not None, "a subject runs inside its block"
+        return repeat(self._call, for_s, at_least, self._threads)
+
+
+class ModelFile(InProcess):
     """Inference of one batch with a model file, using the same session options as the agent's runtime.
 
     It runs on a few of `pictures`, or on noise if there are none.
@@ -114,7 +128,6 @@ class ModelFile:
         self.facts = Facts(Kind.INFERENCE, network.spec, str(precision), batch, digest, accuracy, modelled_mj)
         self.load_ms = self.first_call_ms = 0.0
         self._batches = cycle(batches_of(pictures_or_noise(network.input_shape, pictures), batch))
-        self._call: Callable[[], object] | None = None
 
     def __enter__(self) -> Self:
         began_ns = time.perf_counter_ns()
@@ -123,13 +136,6 @@ class ModelFile:
         self._call = lambda: session.run([OUTPUT_NAME], {INPUT_NAME: next(self._batches)})
         self.first_call_ms = self.run(0, 1).p50_ms
         return self
-
-    def __exit__(self, *_: object) -> None:
-        self._call = None
-
-    def run(self, for_s: float, at_least: int) -> Calls:
-        assert self._call is not None, "a subject runs inside its block"
-        return repeat(self._call, for_s, at_least, self._threads)
 
     def _session(self) -> Any:
         try:
