@@ -88,9 +88,13 @@ def demo(
         folder = _working_folder(keep, stack)
         is_pretrained = data in PACKAGED or _holds_photographs(data)
         if is_pretrained and not any(_is_given(context, name) for name in FROM_SCRATCH) and _has_network():
-            source, held_out, inputs = Path(data), HELD_OUT, FOR_PHOTOGRAPHS
+            source = Path(data)
+            held_out = HELD_OUT
+            inputs = FOR_PHOTOGRAPHS
             if data in PACKAGED:
-                source, held_out, inputs = folder / "packaged", PACKAGED_HELD_OUT, FOR_DIGITS
+                source = folder / "packaged"
+                held_out = PACKAGED_HELD_OUT
+                inputs = FOR_DIGITS
                 say(f"the pictures are a sample of {_written(data, source, seed)}")
             answered = photo_demo(
                 source,

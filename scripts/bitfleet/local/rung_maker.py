@@ -111,7 +111,8 @@ def _with_test(accuracy: Accuracy, tested: Evaluation) -> Accuracy:
 def _accuracy(found: held_back.Evaluation | None) -> Accuracy:
     if found is None:
         return Accuracy(None, None, NOT_KNOWN, "To measure it, add more pictures of each class.")
-    claim, mistakes = found.claim, found.accuracy.confusions
+    claim = found.claim
+    mistakes = found.accuracy.confusions
     summary = str(found).removesuffix(", on 1 device") + (f". {mistakes}" if mistakes else "")
     if claim is None:
         return Accuracy(None, None, summary, found.advice, found.figure)
