@@ -1,6 +1,7 @@
 """The ladder in the API: each rung's accuracy and energy, and where devices and their budgets stand."""
 
 from collections import Counter, defaultdict
+from contextlib import suppress
 from statistics import median
 from typing import Final
 
@@ -12,12 +13,14 @@ from aggregator.allocation import allowance
 from aggregator.api.auth import JobApiDep
 from aggregator.api.routing import MISSING, reading_router
 from aggregator.context import JobContext
-from aggregator.models import evaluation, ladder, versions
+from aggregator.models import evaluation, exports, ladder, versions
 from aggregator.settings.job import TOP, Job
+from aggregator.storage.blobs import BlobError
 from aggregator.storage.records import Alternative
 from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device, Export
+from aggregator.storage.tables import Device, Export, Model
 from export.prediction import Source
+from protocol.classifier import model_labelled
 from protocol.costs.energy import MJ_PER_J
 from protocol.model.rungs import network_of
 
@@ -35,6 +38,9 @@ class RungView(BaseModel):
     accuracy: float | None = Field(description="on the devices' pictures, by classifiers that had not seen them")
     pictures: int
     trained: bool
+    model_labelled: int = Field(
+        default=0, description="pictures that the top rung has labelled for it; they are not part of the accuracy"
+    )
     objection: str = Field(description="why no device may run it; empty if they may")
     model_bytes: int | None
     energy_mj: float | None = Field(
@@ -101,6 +107,7 @@ def ladder_view(
                 accuracy=accuracy,
                 pictures=rating.pictures if rating else 0,
                 trained=standings[name].is_trained,
+                model_labelled=_model_labelled(session, context, rating.version) if context and rating else 0,
                 objection=standings[name].objection,
                 model_bytes=file.model_bytes if file else None,
                 energy_mj=median(need.energy_mj for need in needs) if needs else None,
@@ -110,6 +117,13 @@ def ladder_view(
             )
         )
     return LadderView(rungs=rungs, devices=places)
+
+
+def _model_labelled(session: JobSession, context: JobContext, version: int) -> int:
+    row = session.get_one(Model, version)
+    with suppress(BlobError):  # it is being repaired
+        return int(exports.confidence_facts(context.fleet.blobs, row, row.rung).get(model_labelled.COUNT, 0))
+    return 0
 
 
 def _place(row: Device, need: Alternative) -> PlaceView:

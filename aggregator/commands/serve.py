@@ -88,7 +88,7 @@ class ServiceOptions:
         typer.Option(
             help="What a new fleet starts from: a pretrained ResNet18 (its name on huggingface.co, or a folder), or"
             " weights written by 'bitfleet-export adopt'.",
-            show_default="timm/resnet18.a1_in1k",
+            show_default="timm/resnet18.tv_in1k",
         ),
     ] = None
     log_format: Annotated[

@@ -159,4 +159,7 @@ def _state(row: Row) -> str:
         return "Made when a device needs it."
     if rung.objection:
         return f"Not offered: {rung.objection}."
-    return "Fine-tuned on the fleet's pictures." if rung.trained else "Pretrained layers, with the fleet's classes."
+    state = "Fine-tuned on the fleet's pictures." if rung.trained else "Pretrained layers, with the fleet's classes."
+    if rung.model_labelled:
+        return f"{state} Also learned from {rung.model_labelled:,} model-labelled pictures."
+    return state

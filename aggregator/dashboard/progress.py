@@ -10,15 +10,13 @@ from aggregator.context import JobContext
 from aggregator.dashboard import words
 from aggregator.dashboard.parts import bar, card, say
 from aggregator.models import backbone, quantizing, versions
-from aggregator.rounds.kinds import paused_training
-from aggregator.rounds.kinds.rungs import rounds_of
+from aggregator.rounds.kinds import paused_training, schedule
 from aggregator.rounds.planning import terms_of
 from aggregator.storage import columns
 from aggregator.storage.records import DeviceReport
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import FINISHED, Device, Model, Pause, Round, RoundCode, RoundState, Task
 from aggregator.tasks import OPEN_TASKS, newest_round
-from protocol.model.rungs import parse_rung
 from protocol.wire.messages import Status
 
 _EARLIER_ROUNDS: Final = 3
@@ -84,8 +82,9 @@ def _of_round(session: JobSession, context: JobContext, current: Round) -> Progr
         left_s = max(round_s - elapsed_s, 0.0)
     if current.kind != RoundCode.TUNE:
         return Progress(_title(current, base, rung), is_timed=True, left_s=left_s)
-    rounds = rounds_of(parse_rung(rung))
-    over = base.trained % rounds
+    place = schedule.of_round(current, base)
+    rounds = place.rounds
+    over = place.done
     if left_s is not None:
         left_s += (rounds - over - 1) * (usual_s or own_s or 0.0)
     return Progress(f"Training {rung}", f"Step {over + 1} of {rounds}.", over / rounds, is_timed=True, left_s=left_s)

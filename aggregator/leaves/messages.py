@@ -62,13 +62,16 @@ class RoundTerms:
         pictures: the number of pictures per class in masked sums; empty if each device's sums are known.
         calibrates: whether devices only calibrate, without training.
         ladder: whether the round works on the ladder. Only the listed leaves take part in such a round.
-        scored: the backbone whose accuracy is measured; empty in other kinds of round.
+        scored: the backbone whose accuracy is measured, or that a lower rung is made from; otherwise empty.
         rung, start, architecture, most_steps: what is tuned, from which model, with which network, and for how long.
         first_round: the round in which this round of training began, before it was paused. 0 if it cannot pause.
         only_merges: whether it merges the updates of the paused round, without asking devices.
         trained_pictures, trained_classes: the size of the fleet's data when it was tuned.
         trained: on a leaf, that of the version that the round has brought.
         solved: `Model.solved` of its classifier.
+        rounds, rounds_done, rate_share, round_passes: see `aggregator.rounds.kinds.schedule.Schedule`.
+        outcome: in the last round of a training, how its result compared (`aggregator.policy.trials.Outcome`).
+        rungs: the rungs that share this training, beginning with `rung`; empty if that trains alone.
     """
 
     learning_rate: float = 0.0
@@ -93,6 +96,12 @@ class RoundTerms:
     solved: dict[str, Any] = field(default_factory=dict)
     first_round: int = 0
     only_merges: bool = False
+    rounds: int = 0
+    rounds_done: int = 0
+    rate_share: float = 1.0
+    round_passes: int = 0
+    outcome: str = ""
+    rungs: list[str] = field(default_factory=list)
 
 
 @dataclass(frozen=True, slots=True)

@@ -146,6 +146,8 @@ def _objection(rung: Precision, rating: Rating | None, best: Rating | None, *, i
 def in_demand(session: JobSession, context: JobContext) -> list[Precision]:
     """List the rungs that devices run or wait for, here or at leaves, from the lowest."""
     names = session.once(run_or_wanted) | wanted_at_leaves(context.fleet, context.name)
+    if not names.isdisjoint(map(str, context.job.sharing_rungs)):
+        names.add(str(TOP))  # it carries their training
     return [rung for rung in (*reversed(context.job.lower_rungs), TOP) if str(rung) in names]
 
 

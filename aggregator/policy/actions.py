@@ -11,6 +11,13 @@ class MakeRung:
 
 
 @dataclass(frozen=True, slots=True)
+class ShareLayers:
+    """Put the top rung's trained layers on trial for a lower rung."""
+
+    rung: str
+
+
+@dataclass(frozen=True, slots=True)
 class Solve:
     """Ask devices for the sums that a version lacks, and solve its classifier."""
 
@@ -42,4 +49,4 @@ class Merge:
     version: int
 
 
-Action = MakeRung | Solve | Measure | Train | Merge
+Action = MakeRung | ShareLayers | Solve | Measure | Train | Merge

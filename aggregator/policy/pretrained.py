@@ -1,7 +1,7 @@
 """What a pretrained fleet does next.
 
     made ──> solved ──> measured ──> approved ──> released ──> trained ─┐
-               ↑            └─> dropped, if no better                   │
+               ↑            └─> dropped, if worse                       │
                └────────────────────────────────────────────────────────┘
 
 Only rungs that devices run or wait for are worked on. A job has one round at a time, so labels and other work take
@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from aggregator.policy import training
-from aggregator.policy.actions import Action, MakeRung, Measure, Solve
+from aggregator.policy.actions import Action, MakeRung, Measure, ShareLayers, Solve
 from aggregator.policy.reasons import Wait, Why
 from aggregator.policy.snapshot import Rung, Snapshot, Version
 from aggregator.policy.trials import Judgement, judge
@@ -130,6 +130,8 @@ def _next_backbone(rung: Rung) -> Iterator[Action | Wait]:
     if trial is None:
         if rung.released is None or rung.released.is_withdrawn:
             yield from _from_pretrained(rung)
+        elif rung.lacks_shared_layers and rung.is_wanted and rung.released.score.pictures:
+            yield ShareLayers(rung.name)
     elif not trial.is_in_training and (rung.is_wanted or trial.is_approved):
         yield from _try(rung, trial)
 

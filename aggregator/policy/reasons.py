@@ -27,6 +27,8 @@ class Ending(StrEnum):
     RESTORED = "restored"
     HELD_BACK = "held-back"
     NO_BETTER = "no-better"
+    DIVERGED = "diverged"
+    """Its training begins again at a lower rate."""
     TOO_FEW_CLASSES = "too-few-classes"
     COUNTS_LATER = "counts-later"
     """A leaf has submitted its sum, which the root merges in its next round."""
@@ -54,6 +56,7 @@ class Why(StrEnum):
     JUST_FAILED = "just-failed"
     NO_TRAINER = "no-trainer"
     DEVICES_TRAIN = "devices-train"
+    SHARES_TRAINING = "shares-training"
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,6 +104,7 @@ _ROUTINE: Final = frozenset(
         Why.ALL_RIGHT,
         Why.UP_TO_DATE,
         Why.JUST_FAILED,
+        Why.SHARES_TRAINING,
     }
 )
 FORGET: Final = "If a device is gone for good: bitfleet-aggregator forget {device}"
@@ -129,6 +133,7 @@ SENTENCES: Final[Mapping[Why, str]] = {
     Why.JUST_FAILED: "A training round has just failed, and is tried again in a minute.",
     Why.NO_TRAINER: "Training of {rung} waits for {devices} that can train it: {detail}.",
     Why.DEVICES_TRAIN: "{rung} is being trained on {devices}, while the fleet goes on learning new labels.",
+    Why.SHARES_TRAINING: "{rung} is trained together with the top rung.",
 }
 
 

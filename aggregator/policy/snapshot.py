@@ -60,12 +60,16 @@ class Version:
 
 @dataclass(frozen=True, slots=True)
 class Training:
-    """A rung's last training: how many pictures and classes the fleet had, how long it took, and how long ago."""
+    """A rung's last training: how many pictures and classes the fleet had, how long it took, and how long ago.
+
+    It `is_unfinished` if it has diverged, or was still gaining.
+    """
 
     pictures: int
     classes: int
     took_s: float
     age_s: float
+    is_unfinished: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,6 +80,8 @@ class Rung:
         is_wanted: whether devices run it or wait for it.
         needs_training: whether it has so few bits that no device may run it untrained.
         is_quantized: whether the pretrained network exists at its precision; if that has failed, `failure` says why.
+        shares_training: whether it is trained together with the top rung, if any device can train that.
+        lacks_shared_layers: whether it has yet to try the top rung's trained layers.
     """
 
     name: str
@@ -87,6 +93,8 @@ class Rung:
     is_quantized: bool = True
     failure: str = ""
     last_training: Training | None = None
+    shares_training: bool = False
+    lacks_shared_layers: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -58,17 +58,24 @@ def _after_pause(paused: PausedRound, rung: Rung) -> Merge | Wait | None:
 
 
 def _why_not_begin(fleet: Snapshot, rung: Rung, released: Version) -> Wait | None:
+    if rung.shares_training and fleet.find_trainers(fleet.top.name).count >= fleet.least_trainers:
+        return Wait(Why.SHARES_TRAINING, rung.name)
     is_useless = rung.needs_training and not released.is_trained
-    if released.score.right == released.score.pictures and not is_useless:
+    sharing = [each.released for each in fleet.rungs if rung.is_top and each.shares_training and each.released]
+    if all(each.score.right == each.score.pictures for each in (released, *sharing)) and not is_useless:
         return Wait(Why.ALL_RIGHT, rung.name)
     if released.score.held_back < LEAST_HELD_BACK:
         return Wait(Why.TOO_FEW_PICTURES, rung.name, count=4 * LEAST_HELD_BACK)
+    return _why_not_again(fleet, rung, is_useless=is_useless)
+
+
+def _why_not_again(fleet: Snapshot, rung: Rung, *, is_useless: bool) -> Wait | None:
     last = rung.last_training
     if last is None:
         return None
     has_grown = abs(fleet.pictures - last.pictures) >= GROWTH * last.pictures or fleet.classes > last.classes
     is_retried = is_useless and last.age_s >= RETRY_S
-    if not (has_grown or is_retried):
+    if not (has_grown or is_retried or last.is_unfinished):
         return Wait(Why.UP_TO_DATE, rung.name)
     rest_s = last.took_s * (1 / fleet.training_share - 1) - last.age_s
     return Wait(Why.RESTING, rung.name, seconds=rest_s) if rest_s > 0 else None

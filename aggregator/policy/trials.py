@@ -1,6 +1,7 @@
 """Judge a version on trial."""
 
-from enum import Enum, auto
+from enum import Enum, StrEnum, auto
+from math import sqrt
 from typing import Final
 
 from aggregator.policy.coverage import TOLERANCE
@@ -10,6 +11,23 @@ ENOUGH_DEVICES: Final = 50
 """A comparison on this many devices does not wait for others."""
 PATIENCE_S: Final = 7 * 86_400.0
 """How long a comparison waits for devices that connect only now and then."""
+MERIT_SPREAD: Final = 0.55
+"""The standard deviation of the change in one picture's merit, between a rung before and after training."""
+CHANCE: Final = 1.0
+"""A loss of up to this many standard errors is put down to chance."""
+CERTAIN: Final = 2.0
+"""A gain of this many standard errors is worth another training."""
+RUIN: Final = 0.3
+"""A certain loss of this much merit, about 15 points of accuracy, is put down to the rate."""
+
+
+class Outcome(StrEnum):
+    """How a trained version compares with the one in use. The values are stored: only add."""
+
+    GAINED = "gained"
+    LEVEL = "level"
+    WORSE = "worse"
+    RUINED = "ruined"
 
 
 class Judgement(Enum):
@@ -22,20 +40,35 @@ class Judgement(Enum):
 
 
 def judge(comparison: Comparison, *, is_measured: bool, has_rival: bool) -> Judgement:
-    """A version must beat its rival, the rung's released version. One that no device may run is no rival."""
+    """A version must not be worse than its rival, the rung's released version. One that no device may run is no rival.
+
+    Training nearly always helps, and a few held-back pictures cannot show that. So they only have to rule out harm.
+    """
     if not is_measured:
         return Judgement.UNDECIDED
     if not has_rival:
         return Judgement.APPROVED
     if not _is_complete(comparison):
         return Judgement.UNDECIDED
+    outcome = outcome_of(comparison)
+    if outcome is None:
+        return Judgement.NOT_COMPARED
+    return Judgement.APPROVED if outcome in {Outcome.GAINED, Outcome.LEVEL} else Judgement.NO_BETTER
+
+
+def outcome_of(comparison: Comparison) -> Outcome | None:
+    """Compare the mean merits. None if no held-back picture was measured with both versions."""
     before = comparison.before
     after = comparison.after
     if not (before.held_back and after.held_back):
-        return Judgement.NOT_COMPARED
-    if after.merit / after.held_back > before.merit / before.held_back:
-        return Judgement.APPROVED
-    return Judgement.NO_BETTER
+        return None
+    gain = after.merit / after.held_back - before.merit / before.held_back
+    error = MERIT_SPREAD / sqrt(after.held_back)
+    if gain > CERTAIN * error:
+        return Outcome.GAINED
+    if gain >= -CHANCE * error:
+        return Outcome.LEVEL
+    return Outcome.RUINED if -gain > max(RUIN, CERTAIN * error) else Outcome.WORSE
 
 
 def _is_complete(comparison: Comparison) -> bool:

@@ -156,20 +156,23 @@ CONFIG: Final = "config.json"
 WEIGHTS: Final = "model.safetensors"
 CARD: Final = "README.md"
 
-DEFAULT: Final = Repository("timm/resnet18.a1_in1k", "491b427b45c94c7fb0e78b5474cc919aff584bbf")
-"""timm's ResNet18, trained on ImageNet (R. Wightman et al., "ResNet strikes back", arXiv 2110.00476)."""
-DEFAULT_SHA256: Final = "80c49dee3da4822c009c5a7fe591e9223c5a2cfcf95a4067ca4dfb5a7b89c612"
-DEFAULT_LICENCE: Final = "apache-2.0"
+DEFAULT: Final = Repository("timm/resnet18.tv_in1k", "bbd144b3e5565108aad885f145491d11bc6ce807")
+"""torchvision's ResNet18, trained on ImageNet (K. He et al., "Deep Residual Learning", arXiv 1512.03385)."""
+DEFAULT_SHA256: Final = "694f673df6520a3158624e8a89af086f59923ee4cd7436fe5bc3bc71d295ad81"
+DEFAULT_LICENCE: Final = "bsd-3-clause"
 DEFAULT_CONFIG: Final[Mapping[str, Any]] = {
     "architecture": "resnet18",
     "input_size": (3, 224, 224),
-    "crop_pct": 0.95,
+    "crop_pct": 0.875,
     "mean": (0.485, 0.456, 0.406),
     "std": (0.229, 0.224, 0.225),
 }
 """The relevant part of the default network's `config.json`, so that offline machines need only the weights."""
-DEFAULT_ARCHITECTURE: Final = "resnet18:width=1,stem=7x7,input=3x224x224,classes=1000,zero=114,crop=95"
+DEFAULT_ARCHITECTURE: Final = "resnet18:width=1,stem=7x7,input=3x224x224,classes=1000,zero=114,crop=88"
 """The default network's architecture after import."""
+FORMER: Final = Repository("timm/resnet18.a1_in1k", "491b427b45c94c7fb0e78b5474cc919aff584bbf")
+"""The default of earlier releases. Machines without internet have only its weights, so it needs no other file."""
+_FORMER_SHA256: Final = "80c49dee3da4822c009c5a7fe591e9223c5a2cfcf95a4067ca4dfb5a7b89c612"
 SPARE: Final = 1000
 """Outputs reserved for the devices' classes. Each adds 2 kB to a file and no measurable time."""
 FAMILY: Final = "resnet18"
@@ -206,7 +209,10 @@ def load(start: Path) -> Pretrained:
     if repository is None:
         return _of_folder(start)
     if repository == Repository(DEFAULT.name):
-        return _adopted(DEFAULT_CONFIG, _default_weights(), DEFAULT.page, DEFAULT_LICENCE)
+        return _adopted(DEFAULT_CONFIG, _pinned_weights(DEFAULT, DEFAULT_SHA256), DEFAULT.page, DEFAULT_LICENCE)
+    if repository == Repository(FORMER.name):
+        weights = _pinned_weights(FORMER, _FORMER_SHA256)
+        return _adopted({**DEFAULT_CONFIG, "crop_pct": 0.95}, weights, FORMER.page, "apache-2.0")
     try:
         config = _configuration(repository.fetch(CONFIG), repository.page)  # check before the large download
         weights = repository.fetch(WEIGHTS)
@@ -221,11 +227,11 @@ def load(start: Path) -> Pretrained:
     return _adopted(config, weights, repository.page, licence)
 
 
-def _default_weights() -> Path:
+def _pinned_weights(repository: Repository, sha256: str) -> Path:
     try:
-        return DEFAULT.fetch(WEIGHTS, DEFAULT_SHA256)
+        return repository.fetch(WEIGHTS, sha256)
     except Unreachable as error:
-        place = DEFAULT.place(WEIGHTS)
+        place = repository.place(WEIGHTS)
         with suppress(OSError):
             place.parent.mkdir(parents=True, exist_ok=True)
         raise StartError(

@@ -11,7 +11,7 @@ from sqlalchemy import delete, func, select, update
 
 from aggregator.context import FleetContext, JobContext
 from aggregator.models import backbone, ladder, versions
-from aggregator.rounds.kinds import trials
+from aggregator.rounds.kinds import collected_sums, trials
 from aggregator.rounds.kinds.paused_training import IS_TUNING
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import (
@@ -61,6 +61,8 @@ def delete_sums(session: JobSession, context: JobContext, member: Device) -> int
         has_read_them = Round.state.in_([RoundState.MERGING, RoundState.VALIDATING])
         if context.fleet.root is None:
             session.execute(update(Round).where(is_solving, has_read_them).values(is_withdrawn=True))
+            for name in {row.job for row in rows}:
+                collected_sums.note_deletion(session, name, context.fleet.clock())
     session.enter(job)
     if context.job.solves:
         _leave_out(session, member.id)

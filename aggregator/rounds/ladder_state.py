@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
+from statistics import fmean
 from typing import Final
 
 from sqlalchemy import select
@@ -13,13 +14,23 @@ from aggregator.models import backbone, ladder, quantizing, versions
 from aggregator.policy import pretrained
 from aggregator.policy.reasons import LEAF, Ending
 from aggregator.policy.snapshot import PausedRound, Rung, Snapshot, Trainers, Training, Version
-from aggregator.rounds.kinds import paused_training, rungs, score, solve, tune, version_state, wanted_sums
+from aggregator.rounds.kinds import (
+    paused_training,
+    rungs,
+    schedule,
+    score,
+    shared_layers,
+    solve,
+    tune,
+    version_state,
+    wanted_sums,
+)
 from aggregator.rounds.kinds.base import Occasion
 from aggregator.rounds.kinds.paused_training import IS_TUNING
 from aggregator.rounds.planning import terms_of
 from aggregator.settings.job import TOP
 from aggregator.storage import columns
-from aggregator.storage.tables import FINISHED, Model, Round, RoundState
+from aggregator.storage.tables import FINISHED, Model, Round
 from protocol.model.precision import Precision
 from protocol.model.rungs import needs_training, parse_rung
 
@@ -69,6 +80,7 @@ def _rung(
     row = released.get(key)
     trial = on_trial.get(key)
     integers = backbone.quantized(now.session, backbone.origin(now.session).backbone).get(name)
+    shares_training = rung != TOP and rung in now.context.job.sharing_rungs
     return Rung(
         name,
         released=_version(now, row) if row else None,
@@ -79,6 +91,8 @@ def _rung(
         is_quantized=integers is not None and integers not in now.context.fleet.blobs.damaged,
         failure=quantizing.failure(now.context, name),
         last_training=_last_training(now, rung),
+        shares_training=shares_training,
+        lacks_shared_layers=shares_training and shared_layers.are_untried(now.session, released[""], row),
     )
 
 
@@ -114,21 +128,27 @@ def _other_work_in(now: Occasion, in_use: set[str]) -> int:
 
 def _last_training(now: Occasion, rung: Precision) -> Training | None:
     """A training that was withdrawn does not count, so that the rung is trained again."""
-    done = select(Round).where(IS_TUNING, Round.state == RoundState.ANNOUNCED, columns.ROUND_RUNG == str(rung))
-    done = done.where(Round.number > backbone.origin(now.session).version).order_by(Round.number.desc())
-    rounds = now.session.scalars(done.limit(rungs.rounds_of(rung))).all()
-    made = now.session.get(Model, rounds[0].number) if rounds else None
-    if made is None or ladder.is_withdrawn(now.session, made):
+    rounds = schedule.last_rounds(now.session, rung, rungs.rounds_of(rung))
+    if not rounds:
         return None
-    if made.trained % rungs.rounds_of(rung):  # it was dropped half-way
-        return None
-    took_s = 0.0
-    for row in rounds:
-        first = now.session.get(Round, terms_of(row).first_round) or row
-        took_s += (row.closed_at or 0.0) - first.opened_at
-    terms = terms_of(rounds[-1])
-    age_s = abs(now.context.fleet.clock() - (rounds[0].closed_at or 0.0))
-    return Training(terms.trained_pictures, terms.trained_classes, max(solve.PACE_S, took_s), age_s)
+    last = rounds[0]
+    place = schedule.of_stored(now.session, last)
+    if last.ending != Ending.DIVERGED:
+        made = now.session.get(Model, last.number)
+        if made is None or ladder.is_withdrawn(now.session, made):
+            return None
+        if not place.is_last:  # it was dropped half-way
+            return None
+    took_s = (place.done + 1) * fmean(_duration_s(now, row) for row in rounds[: place.done + 1])
+    age_s = abs(now.context.fleet.clock() - (last.closed_at or 0.0))
+    terms = terms_of(last)
+    is_unfinished = schedule.is_unfinished(now.session, last)
+    return Training(terms.trained_pictures, terms.trained_classes, max(solve.PACE_S, took_s), age_s, is_unfinished)
+
+
+def _duration_s(now: Occasion, row: Round) -> float:
+    first = now.session.get(Round, terms_of(row).first_round) or row
+    return (row.closed_at or 0.0) - first.opened_at
 
 
 def _paused(now: Occasion) -> PausedRound | None:

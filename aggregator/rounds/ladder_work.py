@@ -9,7 +9,7 @@ from aggregator.policy import actions
 from aggregator.policy.actions import Action
 from aggregator.policy.pretrained import Plan, next_action
 from aggregator.rounds import forgetting, ladder_state
-from aggregator.rounds.kinds import paused_training, score, solve, trials, tune
+from aggregator.rounds.kinds import paused_training, score, shared_layers, solve, trials, tune
 from aggregator.rounds.kinds.base import Due, Occasion, Step
 from aggregator.rounds.kinds.score import SCORE
 from aggregator.rounds.kinds.solve import SOLVE
@@ -67,6 +67,8 @@ def _carry_out(now: Occasion, action: Action) -> Due:
     rung = parse_rung(action.rung)
     if isinstance(action, actions.MakeRung):
         return partial(trials.make_rung, now.context, now.number, rung)
+    if isinstance(action, actions.ShareLayers):
+        return partial(shared_layers.put_on_trial, now.context, now.number, rung)
     base = now.session.get_one(Model, action.version)
     match action:
         case actions.Solve():

@@ -38,7 +38,15 @@ as few as possible are dropped, starting from the end.
 """
 
 SOLVED: Final[Mapping[str, Any]] = MappingProxyType(
-    {"classifier": "solved", "calibrate_every": 0, "learning_rate": 0.01, "epochs": 16, "batch": 8}
+    {
+        "classifier": "solved",
+        "calibrate_every": 0,
+        "learning_rate": 0.01,
+        "epochs": 16,
+        "batch": 8,
+        "passes_per_picture": 3.0,
+        "unlabelled_pictures": 1000,
+    }
 )
 """Overrides for a solved classifier. Its backbone is already well trained, and `training_passes` limits the epochs."""
 LADDER: Final = (("W8A8", 1.0), ("W8A8", 5 / 7), ("W4A4", 4 / 7), ("W4A4", 3 / 7), ("W1A4", 3 / 7))
@@ -104,7 +112,8 @@ def fill(
     Raises:
         refusal: the given values are rejected with and without defaults.
     """
-    for some in _fewer_and_fewer({key: value for key, value in defaults.items() if key not in given}):
+    decided = {*given, *(["passes_per_picture"] if "training_passes" in given else [])}  # a length that is set holds
+    for some in _fewer_and_fewer({key: value for key, value in defaults.items() if key not in decided}):
         try:
             return make({**some, **given})
         except refusal:

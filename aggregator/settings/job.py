@@ -28,7 +28,7 @@ from protocol.costs.link_energy import CELL, Link, link_of
 from protocol.model.architecture import Architecture, Norm
 from protocol.model.method import DEFAULT_METHOD, Method
 from protocol.model.precision import FP32, MAX_PROFILES, Precision
-from protocol.model.rungs import Resized, network_of
+from protocol.model.rungs import Resized, needs_training, network_of
 from protocol.privacy import votes
 from protocol.wire.messages import MAX_HELPERS
 
@@ -165,6 +165,10 @@ class Job:
     hours: str = ""
     training_passes: Annotated[int, Field(ge=1, le=10**9, description="1 to 1e9")] = 2880
     """How many pictures the whole fleet trains on to improve one rung, counting repeats."""
+    passes_per_picture: Annotated[float, Field(ge=0, le=1000, description="0 (a fixed length) to 1000")] = 0.0
+    """If this asks for more than `training_passes`, a training takes that long, and is repeated while it gains."""
+    unlabelled_pictures: Annotated[int, Field(ge=0, le=10_000, description="0 (none) to 10000")] = 0
+    """How many unlabelled pictures of a device the top rung labels for the lower rungs."""
 
     def __post_init__(self) -> None:
         self._check_private()
@@ -324,6 +328,16 @@ class Job:
         """The rungs that need a classifier and a measured accuracy of their own. Masks would hide that accuracy."""
         has_ladder = self.solves and not self.helpers
         return tuple(each for each in self.precisions if has_ladder and each != TOP and each.activation_bits <= 8)
+
+    @property
+    def sharing_rungs(self) -> tuple[Precision, ...]:
+        """The rungs that one training serves, beginning with the top. Empty if each rung trains alone.
+
+        Rungs below four bits always do: they have to move the weights much further than the others can bear.
+        """
+        if not self.solves or Method.parse(self.method).base != "mqat":
+            return ()
+        return (TOP, *(each for each in self.lower_rungs if not needs_training(each)))
 
     @property
     def top_precisions(self) -> list[str]:

@@ -8,7 +8,7 @@ of its fold. Decisions use probabilities at a fixed scale. The confidence that i
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from math import inf
 from typing import Final, Self
 
@@ -174,9 +174,9 @@ def fit(
     if fleet is not None and own:
         theirs = [titles[label] for label in fleet.labels_K.tolist()]
         classes = (*theirs, *(name for name in own if name not in theirs))
-        start_FKJ = np.pad(fleet.layers_FKJ, ((0, 0), (0, len(classes) - len(theirs)), (0, 0)))
+        start = fleet.mixed(fleet.labels_K, np.eye(len(classes), len(theirs), dtype=np.float32))
         if len(classes) > 1:
-            candidates.append(_candidate(labelled, classes, folds, replace(fleet, layers_FKJ=start_FKJ)))
+            candidates.append(_candidate(labelled, classes, folds, start))
     return max(candidates, key=_merit) if candidates else Classifier.of_model(titles, factor)
 
 

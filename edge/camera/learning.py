@@ -216,7 +216,7 @@ class Learner:
         names, (pictures, x_NI) = lesson.names, self.features.of(lesson.pictures)
         titles, groups = [names.title(each.answer) for each in pictures], self._groups(pictures)
         labelled = Labelled(x_NI, titles, groups.folds_N, model.roots, groups.held_back)
-        fleet = fleet_classifiers(lesson.held_out, names.outputs)
+        fleet = fleet_classifiers(lesson.held_out, names.outputs, model.facts)
         classifier = fit(labelled, names.outputs, fleet, model.folds, model.factor)
         at_night = self.features.at_night(pictures)
         review = Review.of(classifier, pictures, titles, at_night, groups) if classifier else None

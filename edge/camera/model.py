@@ -1,7 +1,7 @@
 """The fleet's model as the camera uses it: features of pictures, and the fleet's classifiers."""
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from hashlib import sha256
@@ -113,18 +113,17 @@ class Installed:
         return FleetClasses(classes, model.titles, decode_same(model.facts)), data
 
 
-def fleet_classifiers(data: bytes, outputs: Sequence[str]) -> HeldOut | None:
+def fleet_classifiers(data: bytes, outputs: Sequence[str], facts: Mapping[str, str] | None = None) -> HeldOut | None:
     """Decode the held-out classifiers for the `outputs` of a question (`Names`). None if it has none.
 
-    The classifiers are linear in the labels, so outputs of the same class are added up.
+    The classifiers are linear in the labels, so outputs of the same class are added up. `facts` are the model's.
     """
     try:
-        found = held_out.decode(data).only([at for at, name in enumerate(outputs) if name])
+        found = held_out.decode(data).corrected(facts or {}).only([at for at, name in enumerate(outputs) if name])
     except ProtocolError:
         return None
     if not len(found.labels_K):
         return None
     names_K = np.array([outputs[label] for label in found.labels_K.tolist()])
     first_C = np.sort(np.unique(names_K, return_index=True)[1])
-    layers = [found.layers_FKJ[:, names_K == name].sum(axis=1) for name in names_K[first_C]]
-    return HeldOut(found.labels_K[first_C], np.stack(layers, axis=1))
+    return found.mixed(found.labels_K[first_C], (names_K[first_C, None] == names_K).astype(np.float32))

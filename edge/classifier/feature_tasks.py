@@ -20,6 +20,7 @@ from edge.classifier.copies import checked_for_copies
 from edge.classifier.feature_cache import Features, features_of
 from edge.classifier.feature_model import FeatureModel, Scale
 from edge.classifier.personal import MAX_PICTURES, adapt
+from edge.classifier.teaching import model_labelled_sums
 from edge.classifier.trainer import with_one
 from edge.data.dataset import DataError, Labels, Numbers
 from edge.data.load import open_source
@@ -27,6 +28,7 @@ from edge.data.parallel import on_threads
 from edge.data.source import in_fleet
 from edge.inference.session import ModelRefused
 from edge.storage.arrays import write_arrays
+from edge.training.process import Teaching
 from edge.training.task import Progress, Report, Send, TrainerError, left_out, progress_sender, serve
 from protocol.classifier.accuracy import APPLIES_TO
 from protocol.classifier.confidence import cross_validated_scale, usual_scale
@@ -34,6 +36,7 @@ from protocol.classifier.estimates import without_own
 from protocol.classifier.feature_sums import FOLDS, FeatureSums, encode
 from protocol.classifier.held_out import HeldOut, Score, decode, encode_score
 from protocol.classifier.questions import labels_by_question
+from protocol.errors import RemoteProtocolError
 from protocol.model.pooling import roots_of
 from protocol.model.precision import Float32, UInt8
 
@@ -114,13 +117,14 @@ def _unseen(features: Features, model: FeatureModel, held_out: HeldOut, fleet_pi
 
 
 def _results(
-    request: dict[str, Any], model: FeatureModel, found: "_Found", held_out: HeldOut | None
+    request: dict[str, Any], model: FeatureModel, found: "_Found", held_out: HeldOut | None, guessed: bytes
 ) -> dict[str, npt.NDArray[Any]]:
     features = found.features
     if held_out is None:
         sums = sums_of(features)
         sums = sums.with_scale(scale_of(features, model, len(request["fleet"] or sums.labels)))
-        return {"payload": np.frombuffer(encode(sums, bytes.fromhex(request["backbone"]), found.state), np.uint8)}
+        payload = encode(sums, bytes.fromhex(request["backbone"]), found.state, guessed)
+        return {"payload": np.frombuffer(payload, np.uint8)}
     unseen = _unseen(features, model, held_out, request.get("fleet_pictures", 0))
     if request["backbone"]:
         score = score_of(features, model.scale, unseen, model.folds, request["fleet"])
@@ -142,12 +146,13 @@ def answer(request: dict[str, Any], threads: int, send: Send) -> None:
         model = FeatureModel(path)
         with on_threads(threads):  # each runs whole pictures, so none waits for the others after every layer
             found = _features(request, model, result.parent, send)
+            guessed = _model_labelled(request, model, result.parent, send)
     except ModelRefused as error:
         raise TrainerError(f"model {path.name}: {error}") from error
     features = found.features
     for note in (*left_out(features.contradictions), *left_out(features.skipped), *features.notes):
         send({"event": "note", "message": note})
-    tensors = _results(request, model, found, held_out)
+    tensors = _results(request, model, found, held_out, guessed)
     if request.get("pipe") and "payload" in tensors:
         send({"event": "payload", "data": b64encode(tensors.pop("payload").tobytes()).decode()})
     groups = judged(features, held_out, model.folds).groups if held_out else None
@@ -166,6 +171,21 @@ def answer(request: dict[str, Any], threads: int, send: Send) -> None:
         groups=len(np.unique(groups.groups_N)) if groups and groups.held_back else 0,
     )
     write_arrays(result, tensors, {"report": asdict(report)}, lasting=False)
+
+
+def _model_labelled(request: dict[str, Any], model: FeatureModel, folder: Path, send: Send) -> bytes:
+    """Return the sums of unlabelled pictures, if there is a teacher. Its failure must not hold up the labels."""
+    if not request.get("teaching"):
+        return b""
+    progress = progress_sender(send)
+    teaching = Teaching(**request["teaching"])
+    try:
+        return model_labelled_sums(
+            Path(request["data"]), model, teaching, folder, lambda done: progress(Progress(done, 0, 0.0))
+        )
+    except (OSError, MemoryError, ModelRefused, RemoteProtocolError) as error:
+        send({"event": "note", "message": f"unlabelled pictures are left out: {error}"})
+        return b""
 
 
 class _Found(NamedTuple):

@@ -50,7 +50,7 @@ def adapt(features: Features, model: FeatureModel, held_out: HeldOut) -> Adapted
         own_KJ = nearby(w_KJ, x_NJ[~here_N], y_NK[~here_N], roots)
         right += _right(own_KJ, x_NJ[here_N], y_NK[here_N])
         right_before += _right(w_KJ, x_NJ[here_N], y_NK[here_N])
-    layer_KJ = nearby(held_out.whole(), x_NJ, y_NK, roots) * factor_of(model.facts)
+    layer_KJ = nearby(held_out.corrected(model.facts).whole(), x_NJ, y_NK, roots) * factor_of(model.facts)
     layer_KJ[:, :-1] *= model.scale.step
     layer_KJ[:, -1] -= layer_KJ[:, :-1].sum(axis=1) * model.scale.zero
     classifier = PersonalClassifier(model.features, held_out.labels_K, layer_KJ.astype(np.float32))

@@ -21,7 +21,7 @@ from edge.measure.history import costs_for_birth
 from edge.meters.base import Accuracy
 from edge.storage.opened_rounds import OpenedRounds
 from edge.training.process import TRAINABLE, can_train, has_engine
-from protocol.classifier import feature_sums
+from protocol.classifier import feature_sums, model_labelled
 from protocol.codec.recipe import STAGES
 from protocol.costs.backends import CPU
 from protocol.costs.training_memory import ENGINE
@@ -32,7 +32,7 @@ from protocol.privacy import masked_sums, votes
 from protocol.privacy.sealing import introduce
 from protocol.wire.messages import MAX_ANSWERS, REASON, Answers, Birth, Fault
 from protocol.wire.schema import MAX_MAP_BYTES, to_map
-from protocol.wire.tasks import BACKGROUND
+from protocol.wire.tasks import BACKGROUND, SHARED
 
 _MIN_PACKET_BYTES = 1024
 """The smallest packet size that a birth can state. A broker with a lower limit is unusable anyway."""
@@ -104,14 +104,14 @@ def _room_bytes(birth: Birth, packet_bytes: int) -> int:
 
 def abilities() -> dict[str, Any]:
     """Return the birth fields that depend only on this machine and its software."""
-    engine = (ENGINE, TUNE, BACKGROUND) if has_engine() else ()
+    engine = (ENGINE, TUNE, BACKGROUND, SHARED) if has_engine() else ()
     tasks = votes.CAPABILITY, feature_sums.CAPABILITY, masked_sums.CAPABILITY, rungs.CAPABILITY, STORED
     return {
         "version": installed_version("bitfleet"),
         "processor": processor()[:128],
         "cores": os.cpu_count() or 1,
         "memory_bytes": usable_memory_bytes(),
-        "codecs": (*STAGES, *tasks, *engine),
+        "codecs": (*STAGES, *tasks, model_labelled.CAPABILITY, *engine),
         "precisions": TRAINABLE,
         "kernels": kernels(installed_version("onnxruntime")),
     }

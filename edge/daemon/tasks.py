@@ -4,8 +4,9 @@ All randomness except votes derives from the offer's seed and the device's name.
 produces the same bytes, and the aggregator cannot count it twice. Simulations run the same code, on another `Site`.
 """
 
+import logging
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from hashlib import sha256
 from pathlib import Path
 from types import MappingProxyType
@@ -13,9 +14,11 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
+from edge.connection.downloads import DownloadError
 from edge.daemon.voting import masked_sums_of, masked_vote, vote
+from edge.data.unlabelled import unlabelled_files
 from edge.storage.files import HELD_OUT_FILE, SCORED_FILE, has_digest
-from edge.training.process import FeaturesRequest, TrainingRequest
+from edge.training.process import FeaturesRequest, Teaching, TrainingRequest
 from edge.training.task import TrainingResult, TrainingTask, read_tensors, write_tensors
 from protocol import networks
 from protocol.codec.payload import Header, decode, encode_with_feedback
@@ -32,6 +35,10 @@ FEATURES_SUFFIX: Final = ".features.onnx"
 """The suffix of a model file used only for features. The name starts with the backbone's and the file's digests."""
 FEATURES_FILES: Final = 4
 """How many such files are kept: one for each other rung of the default ladder, and for a backbone on trial."""
+TEACHER_FILE: Final = "teacher"
+TEACHER_PRECISION: Final = "W8A8"
+
+log = logging.getLogger(__name__)
 
 
 class TaskDeclined(Exception):
@@ -111,6 +118,7 @@ def _fetch_base(site: Site, offer: Offer) -> TrainingRequest:
         calibrate_steps=offer.calibrate_steps,
         method=offer.method,
         most_steps=offer.most_steps,
+        rungs=offer.rungs,
         moment_pictures=MOMENT_PICTURES if offer.epochs else None,
     )
     # The last update that changed weights has its own file, which `bitfleet-edge codecs` reads.
@@ -141,30 +149,57 @@ def _encode_votes(site: Site, offer: Offer, result: TrainingResult) -> Encoded:
 
 
 def _fetch_features(site: Site, offer: Offer) -> FeaturesRequest:
-    model, held_out = site.installed(offer) or _features_file(site, offer), None
-    if offer.held_out:
-        held_out = site.folder / HELD_OUT_FILE  # those of the installed model
-        if not has_digest(held_out, offer.held_out.hex()):
-            held_out = site.download(offer.held_out, offer.held_out_bytes).replace(site.folder / SCORED_FILE)
+    model = site.installed(offer) or _features_file(site, offer.backbone, offer.base, offer.base_bytes)
+    held_out = _held_out_file(site, offer.held_out, offer.held_out_bytes, SCORED_FILE) if offer.held_out else None
     result = site.folder / "sums.msgpack"
     return FeaturesRequest(
-        model, site.data, result, _classes(site, offer), offer.classes, offer.backbone, held_out, None, offer.pictures
+        model,
+        site.data,
+        result,
+        _classes(site, offer),
+        offer.classes,
+        offer.backbone,
+        held_out,
+        fleet_pictures=offer.pictures,
+        teaching=_teaching(site, offer),
     )
 
 
-def _features_file(site: Site, offer: Offer) -> Path:
-    """Download a model file for the offer's backbone. It is kept, because later versions have the same backbone."""
-    backbone = offer.backbone.hex()
+def _teaching(site: Site, offer: Offer) -> Teaching | None:
+    """Fetch the teacher, if there is anything for it to label. Labels do not wait for one that is missing."""
+    if not (offer.teachers and unlabelled_files(site.data)):
+        return None
+    (teacher,) = offer.teachers
+    try:
+        model = site.installed(replace(offer, backbone=teacher.backbone, precision=TEACHER_PRECISION))
+        model = model or _features_file(site, teacher.backbone, teacher.model, teacher.model_bytes)
+        held_out = _held_out_file(site, teacher.held_out, teacher.held_out_bytes, TEACHER_FILE)
+    except DownloadError as error:
+        log.warning("unlabelled pictures are left out: %s", error)
+        return None
+    return Teaching(str(model.absolute()), str(held_out.absolute()), teacher.pictures, teacher.seconds)
+
+
+def _held_out_file(site: Site, digest: bytes, size_bytes: int, name: str) -> Path:
+    """Download held-out classifiers under a name, unless they are those of the installed model."""
+    installed = site.folder / HELD_OUT_FILE
+    if has_digest(installed, digest.hex()):
+        return installed
+    return site.download(digest, size_bytes).replace(site.folder / name)
+
+
+def _features_file(site: Site, backbone: bytes, file: bytes, file_bytes: int) -> Path:
+    """Download a model file for a backbone. It is kept, because later versions have the same backbone."""
     kept = sorted(site.folder.glob(f"*{FEATURES_SUFFIX}"), key=lambda path: path.stat().st_mtime_ns, reverse=True)
     for path in kept:
         of, digest = path.name.removesuffix(FEATURES_SUFFIX).split("-")
-        if of == backbone and has_digest(path, digest):
+        if of == backbone.hex() and has_digest(path, digest):
             path.touch()
             return path
-    fetched = site.download(offer.base, offer.base_bytes)
+    fetched = site.download(file, file_bytes)
     for path in kept[FEATURES_FILES - 1 :]:
         path.unlink()
-    return fetched.replace(site.folder / f"{backbone}-{offer.base.hex()}{FEATURES_SUFFIX}")
+    return fetched.replace(site.folder / f"{backbone.hex()}-{file.hex()}{FEATURES_SUFFIX}")
 
 
 def _encode_features(site: Site, offer: Offer, result: TrainingResult) -> Encoded:

@@ -6,6 +6,7 @@ import numpy as np
 from PIL import Image
 
 from edge.data import Pictures
+from protocol.model.architecture import Shape
 
 MAX_SHIFT: Final = 2
 """The augmentation shift in pixels: enough to prevent memorising a few hundred pictures, too small to crop objects."""
@@ -53,6 +54,15 @@ def cropped(pictures_NCHW: Pictures, rng: np.random.Generator) -> Pictures:
 def varied(pictures_NCHW: Pictures, rng: np.random.Generator) -> Pictures:
     """Show each picture as another camera might on another day: moved, scaled and relit, but never mirrored."""
     return np.stack([_relit(_moved(picture_CHW, rng), rng) for picture_CHW in pictures_NCHW])
+
+
+def resized(pictures_NCHW: Pictures, shape: Shape) -> Pictures:
+    """Reduce pictures to the input of a lower rung."""
+    if pictures_NCHW.shape[1:] == shape:
+        return pictures_NCHW
+    planes = map(Image.fromarray, pictures_NCHW.reshape(-1, *pictures_NCHW.shape[2:]))
+    size = shape[2], shape[1]
+    return np.stack([each.resize(size, Image.Resampling.BICUBIC) for each in planes]).reshape(-1, *shape)
 
 
 def _moved(picture_CHW: Pictures, rng: np.random.Generator) -> Pictures:

@@ -109,6 +109,16 @@ class TrainingRequest:
 
 
 @dataclass(frozen=True, slots=True)
+class Teaching:
+    """The paths of a `Teacher`'s files, and its limits."""
+
+    model: str
+    held_out: str
+    pictures: int
+    seconds: float
+
+
+@dataclass(frozen=True, slots=True)
 class FeaturesRequest:
     """A request for feature sums. Shared fields are as in `TrainingRequest`.
 
@@ -127,6 +137,7 @@ class FeaturesRequest:
     held_out: Path | None = None
     personal: Path | None = None
     fleet_pictures: int = 0
+    teaching: Teaching | None = None
 
     @property
     def module(self) -> str:
@@ -137,7 +148,8 @@ class FeaturesRequest:
         optional = {"held_out": self.held_out, "personal": self.personal}
         paths |= {name: "" if path is None else str(path.absolute()) for name, path in optional.items()}
         names = {"classes": self.classes, "fleet": self.fleet}
-        return json.dumps({"backbone": self.backbone.hex(), "fleet_pictures": self.fleet_pictures, **names, **paths})
+        others = {"fleet_pictures": self.fleet_pictures, "teaching": self.teaching and asdict(self.teaching)}
+        return json.dumps({"backbone": self.backbone.hex(), **others, **names, **paths})
 
 
 def threads_for(request: TrainingRequest | FeaturesRequest, available: int) -> int:

@@ -30,6 +30,8 @@ A new classifier starts with gradients of nearly this norm. Clipping them to 1 c
 """
 LONGEST_TUNING_GRADIENT: Final = 1.0
 """The limit when tuning the backbone of a solved classifier. The network is already good, and larger steps diverge."""
+MOST_EVALUATED: Final = 128
+"""Held-back pictures behind the accuracy of one update. A trained backbone is measured on all, after its last round."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,7 +117,8 @@ class _Session:
         self._task, self._dataset, self.learner = task, dataset, learner
         self._method = Method.parse(task.method)
         if self._method.leaves_classifier:
-            self.training_N, self.held_out_N = _without_held_back(dataset)
+            self.training_N, held_back_N = _without_held_back(dataset)
+            self.held_out_N = held_back_N[:: 1 + len(held_back_N) // MOST_EVALUATED]
         else:
             self.training_N, self.held_out_N = split_numbers(dataset, task.held_out, SPLIT_SEED)
         self._rng = np.random.default_rng(task.seed)

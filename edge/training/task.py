@@ -78,6 +78,7 @@ class TrainingTask:
         moment_pictures: how many pictures to measure moments on; None for all, 0 to keep the base's moments.
         augment: whether to shift pictures by a few pixels, which helps with small sets.
         most_steps: if set, training ends after this many batches, even within an epoch.
+        rungs: if set, each step trains one of these (`protocol.model.rungs`). They share the outputs equally.
     """
 
     architecture: str
@@ -92,6 +93,7 @@ class TrainingTask:
     moment_pictures: int | None = None
     augment: bool = True
     most_steps: int = 0
+    rungs: Sequence[str] = ()
 
     def __post_init__(self) -> None:
         bounds = {

@@ -133,10 +133,10 @@ class Centres:
         return np.asarray((distances_NK > self.limits_K).all(axis=1))
 
 
-def encode(sums: FeatureSums, roots: int) -> bytes:
-    """Return the metadata for the model files of a classifier solved from these sums, as JSON."""
+def encode(sums: FeatureSums, roots: int, more: Mapping[str, str] | None = None) -> bytes:
+    """Return the metadata for the model files of a classifier solved from these sums, and `more`, as JSON."""
     centres, scale = Centres.of(sums, roots), sums.scale or usual_scale(len(sums.labels))
-    return json.dumps({SCALE: f"{scale:.1f}"} | (centres.facts() if centres else {})).encode()
+    return json.dumps({SCALE: f"{scale:.1f}"} | (centres.facts() if centres else {}) | dict(more or {})).encode()
 
 
 def decode(data: bytes) -> dict[str, str]:

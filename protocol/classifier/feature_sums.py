@@ -12,7 +12,7 @@ picture can be evaluated by a classifier that has not seen its label (`held_out`
 
 Layout: `BFFS`, version byte 1, little-endian uint32 header length, msgpack header with integer keys, and finally a
 zlib stream of int64 in byte planes, lowest first: the upper triangle of P, row by row, then Σ x of every row of
-`SumsHeader.rows`.
+`SumsHeader.rows`. The sums of model-labelled pictures may follow, in the same layout (`model_labelled`).
 """
 
 import struct
@@ -28,7 +28,7 @@ import numpy.typing as npt
 
 from protocol.errors import Incomplete, LocalProtocolError, Malformed, RemoteProtocolError, Unsupported
 from protocol.model.precision import UInt8
-from protocol.wire.messages import MAX_CLASSES
+from protocol.wire.messages import MAX_CLASSES, MAX_PAYLOAD_BYTES
 from protocol.wire.reader import Reader
 from protocol.wire.schema import Blob, Int, Record, Sequence, from_map, key, to_map, unpack_map
 
@@ -75,6 +75,7 @@ class SumsHeader:
         inputs: the number of features.
         rows: sorted by class and fold.
         scale_tenths: ten times the `scale` of the sums.
+        model_labelled_bytes: the size of the sums that follow these.
     """
 
     backbone: bytes = key(1, Blob(32))
@@ -82,6 +83,7 @@ class SumsHeader:
     inputs: int = key(3, Int(1, MAX_INPUTS))
     rows: tuple[Row, ...] = key(4, Sequence(Record(Row), MAX_CLASSES * FOLDS))
     scale_tenths: int = key(5, Int(0, 10 * MAX_SCALE), default=0)
+    model_labelled_bytes: int = key(6, Int(0, MAX_PAYLOAD_BYTES), default=0)
 
 
 @dataclass(frozen=True)
@@ -181,8 +183,8 @@ def coarse(codes_NI: UInt8) -> Int64:
     return (codes_NI.astype(np.int64) + (1 << COARSENESS_BITS - 1)) >> COARSENESS_BITS
 
 
-def encode(sums: FeatureSums, backbone: bytes, source: bytes) -> bytes:
-    """Encode the sums. The result is deterministic on a given machine.
+def encode(sums: FeatureSums, backbone: bytes, source: bytes, model_labelled: bytes = b"") -> bytes:
+    """Encode the sums, followed by other encoded ones. The result is deterministic on a given machine.
 
     Raises:
         LocalProtocolError: there are no pictures, or too many.
@@ -190,12 +192,13 @@ def encode(sums: FeatureSums, backbone: bytes, source: bytes) -> bytes:
     if not sums.count:
         raise LocalProtocolError("sums over no pictures: expected at least one")
     rows = tuple(Row(label, fold, sums.pictures[label, fold]) for label, fold in sorted(sums.pictures))
-    header = SumsHeader(backbone, source, sums.inputs, rows, round(10 * sums.scale))
+    header = SumsHeader(backbone, source, sums.inputs, rows, round(10 * sums.scale), len(model_labelled))
     values_N = np.concatenate(
         [sums.products_II[_upper(sums.inputs)], *(sums.labelled[row.label, row.fold] for row in rows)]
     )
     planes = values_N.astype("<i8").view(np.uint8).reshape(-1, 8).T.tobytes()
-    return start(MAGIC, to_map(header)) + zlib.compress(planes)  # level 9 saves 0.3 % in three times as long
+    stream = zlib.compress(planes)  # level 9 saves 0.3 % in three times as long
+    return start(MAGIC, to_map(header)) + stream + model_labelled
 
 
 def decode(data: bytes | memoryview) -> tuple[SumsHeader, FeatureSums]:
@@ -218,7 +221,9 @@ def read(data: bytes | memoryview) -> tuple[SumsHeader, FeatureSums]:
     header, reader = read_header(data)
     inputs, rows = header.inputs, header.rows
     triangle = inputs * (inputs + 1) // 2
-    values_N = _unpacked(reader, triangle + len(rows) * inputs)
+    rest = reader.rest()
+    own = rest[: max(0, len(rest) - header.model_labelled_bytes)]
+    values_N = _unpacked(Reader(own), triangle + len(rows) * inputs)
     labelled = values_N[triangle:].reshape(-1, inputs)
     kinds = [(row.label, row.fold) for row in rows]
     sums = FeatureSums(
@@ -227,6 +232,12 @@ def read(data: bytes | memoryview) -> tuple[SumsHeader, FeatureSums]:
         {kind: row.pictures for kind, row in zip(kinds, rows, strict=True)},
     )
     return header, sums.with_scale(header.scale_tenths / 10)
+
+
+def model_labelled_in(data: bytes) -> bytes:
+    """Return the encoded sums of model-labelled pictures that follow these sums. Empty if there are none."""
+    size_bytes = read_header(data)[0].model_labelled_bytes
+    return data[-size_bytes:] if size_bytes else b""
 
 
 def read_header(data: bytes | memoryview) -> tuple[SumsHeader, Reader]:

@@ -10,8 +10,9 @@ A `Score` is `BFSC`, version byte 1, and its fields in order: three little-endia
 """
 
 import struct
-from collections.abc import Collection
-from dataclasses import astuple, dataclass
+from base64 import b64decode
+from collections.abc import Collection, Mapping
+from dataclasses import astuple, dataclass, replace
 from typing import Any, Final
 
 import numpy as np
@@ -28,6 +29,8 @@ VERSION: Final = 1
 _START: Final = "<BHH"
 SCORE_MAGIC: Final = b"BFSC"
 _SCORE: Final = "<IIIf"
+CORRECTION: Final = "model_labelled_correction"
+"""The key in a model file's metadata for `HeldOut.correction_KJ`, as float16 in base64."""
 
 
 @dataclass(frozen=True)
@@ -37,10 +40,25 @@ class HeldOut:
     Attributes:
         labels_K: the classes that they predict.
         layers_FKJ: float32[F, K, I + 1].
+        correction_KJ: what model-labelled pictures add to the fleet's own classifier, if anything. It is not encoded.
     """
 
     labels_K: Int64
     layers_FKJ: Float32
+    correction_KJ: Float32 | None = None
+
+    def corrected(self, facts: Mapping[str, str]) -> "HeldOut":
+        """Add the correction from a model file's metadata, if that has one for these classes."""
+        try:
+            values = np.frombuffer(b64decode(facts[CORRECTION]), "<f2").reshape(self.layers_FKJ.shape[1:])
+        except (KeyError, ValueError):
+            return self
+        return replace(self, correction_KJ=values.astype(np.float32))
+
+    def mixed(self, labels_C: Int64, shares_CK: Float32) -> "HeldOut":
+        """Return classifiers for other classes, each of which is a weighted sum of the present ones."""
+        correction_CJ = None if self.correction_KJ is None else shares_CK @ self.correction_KJ
+        return HeldOut(labels_C, shares_CK @ self.layers_FKJ, correction_CJ)
 
     def answers(self, x_NI: Float32, folds_N: Int64) -> Int64:
         """Predict each picture's class, int64[N], from its dequantized features."""
@@ -66,12 +84,13 @@ class HeldOut:
     def only(self, labels: Collection[int]) -> "HeldOut":
         """Leave out all other classes."""
         is_kept_K = np.isin(self.labels_K, list(labels))
-        return HeldOut(self.labels_K[is_kept_K], self.layers_FKJ[:, is_kept_K])
+        correction_KJ = None if self.correction_KJ is None else self.correction_KJ[is_kept_K]
+        return HeldOut(self.labels_K[is_kept_K], self.layers_FKJ[:, is_kept_K], correction_KJ)
 
     def whole(self, dtype: type[np.floating] = np.float64) -> npt.NDArray[Any]:
         """Return the fleet's own classifier [K, I + 1]: it is linear in the labels, and each is in all but one."""
         layer_KJ: npt.NDArray[Any] = self.layers_FKJ.astype(dtype).sum(axis=0) / (FOLDS - 1)
-        return layer_KJ
+        return layer_KJ if self.correction_KJ is None else layer_KJ + self.correction_KJ
 
     def for_training(self) -> Float32:
         """Return the classifier float32[K, I + 1] that has seen no label of the folds that training holds back."""

@@ -98,8 +98,8 @@ def solve(sums: FeatureSums, step: float, roots: int = 0) -> Solved:
     layers_FKJ = SHARPNESS * solved_JFK.transpose(1, 2, 0)
     layers_FKJ[..., :-1] /= step * (1 << COARSENESS_BITS)
     labels_K = np.array(labels, np.int64)
-    held_out = HeldOut(labels_K, np.stack([_rounded(layer) for layer in layers_FKJ[1:]]).astype(np.float32))
-    return Solved(labels_K, _rounded(layers_FKJ[0]), held_out)
+    held_out = HeldOut(labels_K, np.stack([rounded(layer) for layer in layers_FKJ[1:]]).astype(np.float32))
+    return Solved(labels_K, rounded(layers_FKJ[0]), held_out)
 
 
 class Dual:
@@ -282,6 +282,7 @@ def products(sums: FeatureSums, roots: int = 0, strength: float = 1.0) -> Float6
     return products_JJ
 
 
-def _rounded(values: npt.NDArray[Any]) -> Float64:
+def rounded(values: npt.NDArray[Any]) -> Float64:
+    """Round a solution to `_GRID`."""
     unit = np.exp2(np.ceil(np.log2(np.abs(values).max() or 1.0))) * _GRID
     return np.asarray(np.rint(values / unit) * unit)

@@ -47,6 +47,7 @@ MAX_STEPS: Final = 32
 HELPER_KEY_BYTES: Final = 32
 SEED_BOX_BYTES: Final = 64
 """A seed of 16 bytes, encrypted for one helper."""
+MAX_RUNGS: Final = 16
 MAX_HELPERS: Final = 4
 """One helper is enough to hide updates. Each additional helper costs every device another pass over its update."""
 MAX_LANE_BITS: Final = 16
@@ -331,6 +332,26 @@ class Helper:
 
 
 @dataclass(frozen=True, slots=True)
+class Teacher:
+    """The top rung, with which a device labels its unlabelled pictures (`protocol.classifier.model_labelled`).
+
+    Attributes:
+        model: a file that computes the features of `backbone`.
+        held_out: the classifiers for them.
+        pictures: the most pictures to label.
+        seconds: how long the device may compute features that it has not cached.
+    """
+
+    backbone: bytes = key(1, Blob(32))
+    model: bytes = key(2, Blob(32))
+    model_bytes: int = key(3, Int(1, MAX_PAYLOAD_BYTES))
+    held_out: bytes = key(4, Blob(32))
+    held_out_bytes: int = key(5, Int(1, MAX_PAYLOAD_BYTES))
+    pictures: int = key(6, COUNT)
+    seconds: float = key(7, SECONDS)
+
+
+@dataclass(frozen=True, slots=True)
 class Offer:
     """Aggregator → one device: a training task, and how to encode its update.
 
@@ -355,6 +376,8 @@ class Offer:
         most_steps: if set, training ends after this many batches, even within an epoch.
         pictures: how many pictures `held_out` was solved from; 0 if unknown.
         background: whether this training outlasts its round, and runs next to feature sums and scores.
+        rungs: if set, each step of a `+tune` task trains one of these, under its own part of the classifier.
+        teachers: if there is one, feature sums are followed by those of the pictures that it has labelled.
     """
 
     task: str = key(1, TASK)
@@ -392,6 +415,8 @@ class Offer:
     most_steps: int = key(33, COUNT, default=0)
     pictures: int = key(34, COUNT, default=0)
     background: bool = key(35, Flag(), default=False)
+    rungs: tuple[str, ...] = key(36, Sequence(Text(32), MAX_RUNGS), default=())
+    teachers: tuple[Teacher, ...] = key(37, Sequence(Record(Teacher), 1), default=())
 
     @property
     def newest(self) -> Step:

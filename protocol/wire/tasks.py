@@ -10,6 +10,8 @@ from protocol.wire.messages import Offer
 
 BACKGROUND: Final = "background"
 """Among `Birth.codecs`: the device supports `Offer.background`."""
+SHARED: Final = "shared-training"
+"""Among `Birth.codecs`: the device supports `Offer.rungs`."""
 
 
 class TaskKind(Enum):

@@ -66,7 +66,7 @@ def learn(
         board: choose by the predicted costs on this board, such as "pi4", instead of those on this machine.
         rung: take this rung, such as "W4A4@96", instead of choosing by limits.
         all_rungs: also make the other rungs, for their accuracy. They are the model's `others`.
-        train: also train the network's other layers. The result is kept only if it is better.
+        train: also train the network's other layers. The result is kept unless it is worse.
         start: another pretrained network, by its name on huggingface.co or its folder.
         progress: called as the work goes on.
 
@@ -85,7 +85,7 @@ def learn(
         raise Error(NO_TRAINER)
     data, steps = path_of(pictures).absolute(), Steps(progress)
     with as_error(), one_thread(), _temporary_folder() as folder:
-        birth = replace(_birth(data), budget_j_per_day=budget or 0.0, max_latency_ms=max_ms or 0.0)
+        birth = replace(birth_of(data), budget_j_per_day=budget or 0.0, max_latency_ms=max_ms or 0.0)
         birth = replace(birth, training_budget_j_per_day=MAINS_J_PER_DAY)  # the budget is for the model, not this PC
         birth = replace(birth, inferences_per_day=inferences)
         steps.begin("loading the pretrained network")
@@ -139,7 +139,7 @@ def _temporary_folder() -> Iterator[Path]:
             raise
 
 
-def _birth(data: Path) -> Birth:
+def birth_of(data: Path) -> Birth:
     """Describe this machine and its pictures, as an agent would."""
     source = open_source(data)
     labels_N = source.counted(None, TRY_S).labels_N

@@ -108,7 +108,9 @@ BETTER = Comparison(SCORE, Score(pictures=100, right=90, held_back=25, merit=11)
     ("comparison", "expected"),
     [
         (BETTER, Judgement.APPROVED),
-        (replace(BETTER, after=SCORE), Judgement.NO_BETTER),
+        (replace(BETTER, after=replace(SCORE, merit=SCORE.merit - 2)), Judgement.APPROVED),
+        (replace(BETTER, after=replace(SCORE, merit=SCORE.merit - 3)), Judgement.NO_BETTER),
+        (Comparison(Score(4000, 0, 1000, 1000), Score(4000, 0, 1000, 980), devices=9), Judgement.NO_BETTER),
         (replace(BETTER, before=Score()), Judgement.NOT_COMPARED),
         (replace(BETTER, outstanding=1), Judgement.APPROVED),
         (replace(BETTER, outstanding=2), Judgement.UNDECIDED),
@@ -116,7 +118,7 @@ BETTER = Comparison(SCORE, Score(pictures=100, right=90, held_back=25, merit=11)
         (replace(BETTER, outstanding=1000, devices=ENOUGH_DEVICES), Judgement.APPROVED),
     ],
 )
-def test_a_trial_must_beat_its_rival_on_enough_devices(comparison, expected):
+def test_a_trial_must_not_be_worse_beyond_chance_on_enough_devices(comparison, expected):
     assert judge(comparison, is_measured=True, has_rival=True) is expected
 
 

@@ -1,4 +1,4 @@
-"""Devices train the rungs in use at their own precision, and the result is released only if it is better."""
+"""Devices train the rungs in use at their own precision, and the result is released unless it is worse."""
 
 import numpy as np
 import pytest
@@ -54,7 +54,7 @@ def test_a_rung_that_training_makes_worse_stays_as_it_was(open_fleet: Opener) ->
     ladder = Ladder.of(open_fleet, {"W8A8": (90, 80)})
     ladder.rest()
     assert len(ladder.trainings()) == ROUNDS
-    assert "trained W8A8 is no better on 25 held-back pictures" in notes(ladder)
+    assert "trained W8A8 is worse on 25 held-back pictures" in notes(ladder)
     assert {offer.version for offer in ladder.models["a"]} == {1}
     ladder.fleet.shared.keep = Keep(rounds=1, mb=0)
     retention.remove_old(ladder.fleet.shared)

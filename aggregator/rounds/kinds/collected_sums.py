@@ -5,6 +5,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache
 from hashlib import sha256
+from typing import Final
 
 from sqlalchemy import ColumnElement, Row, func, or_, select, update
 from sqlalchemy.orm import Session, aliased
@@ -15,7 +16,8 @@ from aggregator.models import ladder, versions
 from aggregator.rounds.kinds.base import Part
 from aggregator.settings.job import Job
 from aggregator.storage.blobs import BlobError
-from aggregator.storage.tables import Device, DeviceSums, LeafSum, Model, Task, Update
+from aggregator.storage.store import JobSession
+from aggregator.storage.tables import Device, DeviceSums, KeyValue, LeafSum, Model, Task, Update
 from aggregator.tasks import offer_of
 from protocol.classifier import feature_sums
 from protocol.classifier.feature_sums import FeatureSums, SumsHeader
@@ -24,6 +26,7 @@ from protocol.wire.messages import NO_PICTURES
 
 Stored = Row[str, str, str, str, int, int, float, str, float]
 """The columns of `DeviceSums` that `usable` reads. Loading 10,000 as objects would take ten times as long."""
+_DELETED: Final = "sums-deleted:"
 
 
 def usable(session: Session, model: Model) -> Sequence[Stored]:
@@ -80,7 +83,26 @@ def fingerprint(session: Session, rows: Sequence[Stored | Part]) -> str:
     parts += [f"-{at}" for at in classes.ignored(session)]
     if known := classes.known(session):
         parts += [f"{at}:{title!r}" for at, title in known.classes.items() if title != known.names[at]]
+    if at := deleted_at(session):  # a lower rung may have learned from the deleted sums through its teacher
+        parts.append(f"deleted {at!r}")
     return sha256(" ".join(parts).encode()).hexdigest()
+
+
+def note_deletion(session: Session, job: str, now: float) -> None:
+    """Note that all sums of a device were deleted."""
+    session.merge(KeyValue(name=f"{_DELETED}{job}", value=repr(now).encode()))
+
+
+def deleted_at(session: Session) -> float:
+    """Return the time of the last `note_deletion` for the session's job, or 0."""
+    assert isinstance(session, JobSession)
+    found = session.get(KeyValue, f"{_DELETED}{session.job}")
+    return float(found.value) if found else 0.0
+
+
+def coverage_of(session: Session, sums: FeatureSums) -> dict[str, int]:
+    """Count the pictures of a total by class name."""
+    return naming(session)({str(each): sums.of_label(each) for each in sums.labels})
 
 
 def naming(session: Session) -> Callable[[Mapping[str, int]], dict[str, int]]:

@@ -1,4 +1,4 @@
-"""The length of a rung's training."""
+"""The least length of a rung's training. `schedule` makes it longer if there are many pictures."""
 
 from typing import Final
 

@@ -19,8 +19,8 @@ from aggregator.models import ladder, scores
 from aggregator.policy.pretrained import can_release, judgement
 from aggregator.policy.reasons import Ending
 from aggregator.policy.snapshot import Comparison
-from aggregator.policy.trials import Judgement
-from aggregator.rounds.kinds import solve, trials, version_state, wanted_sums
+from aggregator.policy.trials import Judgement, outcome_of
+from aggregator.rounds.kinds import schedule, solve, trials, version_state, wanted_sums
 from aggregator.rounds.kinds.base import Checked, Collect, Occasion, Part, Rejection, RoundKind, Step, Sum, Tally
 from aggregator.rounds.kinds.solve import SOLVE
 from aggregator.rounds.moves import move
@@ -153,6 +153,9 @@ class Score(RoundKind):
                 rung, trial = version_state.with_trial(session, context, base)
                 is_current = not wanted_sums.has_changed(session, context, base)
             found = judgement(rung, trial)
+            if found is not Judgement.UNDECIDED and (outcome := outcome_of(trial.comparison)):
+                with context.store.transaction() as session:
+                    schedule.note_outcome(session, base, outcome)
             if found in {Judgement.NO_BETTER, Judgement.NOT_COMPARED}:
                 return trials.drop(context, current, _objection(rung.name, found, trial.comparison), Ending.NO_BETTER)
             is_approved = found is Judgement.APPROVED
@@ -240,4 +243,4 @@ def _objection(rung: str, found: Judgement, comparison: Comparison) -> str:
     before = comparison.before
     after = comparison.after
     values = f"validation score {after.merit / after.held_back:.2f}, before {before.merit / before.held_back:.2f}"
-    return f"trained {rung} is no better on {after.held_back} held-back pictures: {values}"
+    return f"trained {rung} is worse on {after.held_back} held-back pictures: {values}"

@@ -7,7 +7,7 @@ later go into the next version. A device's sums are kept until it sends new ones
 import logging
 import math
 import random
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property
@@ -25,7 +25,7 @@ from aggregator.models.base_models import BaseModel
 from aggregator.policy.pretrained import can_release
 from aggregator.policy.reasons import Ending
 from aggregator.rounds import failures, gate, planning
-from aggregator.rounds.kinds import collected_sums, total_sums, trials, version_state, wanted_sums
+from aggregator.rounds.kinds import collected_sums, teaching, total_sums, trials, version_state, wanted_sums
 from aggregator.rounds.kinds.base import Checked, Collect, Due, Occasion, Part, Rejection, RoundKind, Step, Sum, Tally
 from aggregator.rounds.kinds.total_sums import Combine, Trusted
 from aggregator.rounds.kinds.wanted_sums import NO_SUMS, WAIT_S
@@ -36,7 +36,7 @@ from aggregator.storage import columns
 from aggregator.storage.blobs import BlobError
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, DeviceSums, LeafSum, Model, Round, RoundCode, RoundState, Task, Update
-from protocol.classifier import confidence, feature_sums, held_out, ridge
+from protocol.classifier import confidence, feature_sums, held_out, model_labelled, ridge
 from protocol.classifier.estimates import MOST_SITES, at_new_site
 from protocol.classifier.feature_sums import FeatureSums
 from protocol.cli.heap import release_memory
@@ -114,11 +114,15 @@ class FeatureTotal(Sum):
 
 
 class _Solution(NamedTuple):
-    """What a round finds in the background. `solved` is None if there are fewer than two classes."""
+    """What a round finds in the background. `solved` is None if there are fewer than two classes.
+
+    `facts` say what model-labelled pictures have changed in it.
+    """
 
     total: FeatureTotal
     solved: ridge.Solved | None
     new_site: float | None = None
+    facts: Mapping[str, str] = {}
 
 
 class Solve(RoundKind):
@@ -129,8 +133,8 @@ class Solve(RoundKind):
     failure = "the classifier was not solved"
     keeps_sums = is_patient = True
 
-    def settings(self, job: Job) -> frozenset[str]:  # noqa: ARG002
-        return frozenset({"deadline_factor"})
+    def settings(self, job: Job) -> frozenset[str]:
+        return frozenset({"deadline_factor", *(["unlabelled_pictures"] if job.lower_rungs else [])})
 
     def due(self, now: Occasion) -> Iterator[Due]:
         """For masked sums and on a leaf, and so only for the top rung."""
@@ -151,7 +155,11 @@ class Solve(RoundKind):
     def work_for(self, context: JobContext, current: Round, base: Model, rows: Sequence[Device]) -> dict[Device, Work]:
         work = with_features(context, base)
         is_fresh = context.job.calibrates_steps(current.number, base.precisions, [backbone.precision_at(base)])
-        return dict.fromkeys(rows, replace(work, fields={**work.fields, "calibrate_steps": is_fresh}))
+        work = replace(work, fields={**work.fields, "calibrate_steps": is_fresh})
+        found = dict.fromkeys(rows, work)
+        for row, teacher in teaching.teachers_for(context, base, rows).items():
+            found[row] = replace(work, fields={**work.fields, "teachers": (teacher,)})
+        return found
 
     def deadline(self, job: Job) -> tuple[float, float]:
         return job.deadline_factor, WAIT_S
@@ -167,6 +175,7 @@ class Solve(RoundKind):
         sums = collected_sums.require_fitting(context, data, offer.backbone.hex())
         if sums.count != manifest.samples:
             raise Malformed(f"sums over {sums.count} pictures: the manifest says {manifest.samples}")
+        teaching.check(context, offer.teachers, offer.backbone.hex(), data)
         return Checked(4 * (sums.products_II.size + sums.inputs * len(sums.labelled)))
 
     def check_sum(self, context: JobContext, terms: RoundTerms, data: bytes) -> None:
@@ -213,7 +222,8 @@ class Solve(RoundKind):
 
     def finish(self, context: JobContext, current: Round, collect: Collect) -> Rejection | None:
         """Solve the classifier, and attach it to the base."""
-        total, solved, new_site = context.in_background(current.number, lambda: self._solve(context, current, collect))
+        solution = context.in_background(current.number, lambda: self._solve(context, current, collect))
+        total, solved, new_site, taught = solution
         with context.store.reading() as session:
             base = session.get_one(Model, current.base_version)
             weights = backbone.weights_of(session, base, context.fleet.blobs.damaged)
@@ -232,12 +242,14 @@ class Solve(RoundKind):
             context.models.read(weights), solved.labels_K, solved.layer_KJ, network.classes
         )
         digest, classifiers = context.models.write(model, like=weights), blobs.put(held_out.encode(solved.held_out))
-        facts = blobs.put(confidence.encode(sums, roots_of(network)))
+        facts = blobs.put(confidence.encode(sums, roots_of(network), taught))
         found = Model(pictures=sums.count, confidence=facts, new_site=new_site)
         with move(context, RoundState.VALIDATING) as (session, moved):
             total.record(session, moved)
             found.sums = terms_of(moved).sums
-            found.coverage = collected_sums.naming(session)({str(each): sums.of_label(each) for each in sums.labels})
+            found.coverage = collected_sums.coverage_of(session, sums)
+            if taught:
+                moved.note = f"{base.rung} has also learned from {taught[model_labelled.COUNT]} model-labelled pictures"
             moved.candidate = digest
             moved.terms = moved.terms | {"held_out": classifiers, "solved": found.solved}
         return None
@@ -250,8 +262,16 @@ class Solve(RoundKind):
             base = session.get_one(Model, current.base_version)
             integers = backbone.integers_of(session, base)
         step = backbone.features_step(context.models.read(integers), backbone.precision_at(base))
-        solved = ridge.solve(total.sums, step, roots_of(context.job.network))
-        return _Solution(total, solved, None if base.rung else total.at_new_site(base.new_site))
+        roots = roots_of(context.job.network)
+        solved = ridge.solve(total.sums, step, roots)
+        if not base.rung:
+            return _Solution(total, solved, total.at_new_site(base.new_site))
+        guessed = teaching.total(context, total.parts, total.sums)
+        if guessed is None:
+            return _Solution(total, solved)
+        layer_KJ = model_labelled.solve(total.sums, guessed, step, roots)
+        facts = model_labelled.facts(guessed, layer_KJ - solved.layer_KJ)
+        return _Solution(total, replace(solved, layer_KJ=layer_KJ), facts=facts)
 
     def commit(self, context: JobContext, current: Round, base: Model) -> Rejection | None:
         """Release a new classifier for a backbone in use. One on trial stays there until the policy lets it go."""

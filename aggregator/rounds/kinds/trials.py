@@ -45,35 +45,36 @@ def make_rung(context: JobContext, number: int, rung: Precision) -> None:
         BlobError, ModelError, ExportError: it is damaged, or differs from its reference.
     """
     name = str(rung)
-    now = context.fleet.clock()
-    row = Model(version=number, made_at=now, rung="" if rung == TOP else name, trained=0, held_out="")
+    row = Model(version=number, rung="" if rung == TOP else name, trained=0, held_out="")
     with context.store.reading() as session:
         origin = backbone.origin(session)
         released = ladder.released(session)
         row.digest = backbone.quantized(session, origin.backbone)[name] if row.rung else origin.digest
-    row.precisions = [name]
     row.is_approved = row.rung in released
     if row.rung:
         file = features(context, row)
     else:
         row.backbone = origin.backbone
         file = features_of(context, origin, number)
-    made = Round(
-        number=number,
-        kind=RoundCode.MAKE,
-        state=RoundState.ANNOUNCED,
-        note=f"{name} returns to the pretrained network" if row.is_approved else f"{name} is made",
-        base_version=origin.version,
-        candidate=row.digest,
-        opened_at=now,
-        closed_at=now,
-    )
+    note = f"{name} returns to the pretrained network" if row.is_approved else f"{name} is made"
+    record(context, Round(note=note, base_version=origin.version), row, file)
+
+
+def record(context: JobContext, made: Round, row: Model, file: ModelFile) -> None:
+    """Put a version on trial that no device has worked on. `made` has the note and the base of its round."""
+    name = backbone.rung_of(row)
+    row.precisions = [name]
+    made.number = row.version
+    made.kind = RoundCode.MAKE
+    made.state = RoundState.ANNOUNCED
+    made.candidate = row.digest
+    made.opened_at = made.closed_at = row.made_at = context.fleet.clock()
     with context.store.transaction() as session:
         session.add(made)
         if row.rung:
             session.merge(QuantizedBackbone(backbone=row.backbone, precision=name, digest=row.digest))
         add(session, context, row, [file])
-        announce_state(session, context, made, released[""].version)
+        announce_state(session, context, made, ladder.released(session)[""].version)
     committed(context, made)
 
 

@@ -2,17 +2,19 @@
 
 The classifier stays fixed, which lets devices with different classes train together. It has not seen the labels of the
 pictures that training holds back. A training takes several rounds, with a rate that falls along a cosine, and each
-makes a version on trial. After the last one, the classifier is solved again and the result measured.
+makes a version on trial (`schedule`). After the last one, the classifier is solved again and the result measured.
+
+With `mqat`, the top rung's training also serves lower rungs, which get its layers afterwards (`shared_layers`).
 """
 
 import random
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from functools import partial
-from math import cos, pi, sqrt
+from math import log
+from statistics import median_low
 from typing import Any, Final
 
-import numpy as np
 from sqlalchemy import ColumnElement, select
 
 from aggregator import classes, devices
@@ -20,38 +22,34 @@ from aggregator.budgets import round_bits, training_budget, training_cost
 from aggregator.context import JobContext
 from aggregator.leaves.messages import RoundTerms
 from aggregator.merge import MAX_UPDATES
-from aggregator.merge.global_model import GlobalModel, profile_specs, shared_specs
-from aggregator.models import backbone, base_models, versions
-from aggregator.models.trainable import trainable
+from aggregator.merge.global_model import GlobalModel
+from aggregator.models import backbone, base_models, training_start, versions
 from aggregator.policy.reasons import Ending
 from aggregator.rates import FIXED
 from aggregator.rounds import adaptive_rates
-from aggregator.rounds.kinds import paused_training, rungs, trials, weights
+from aggregator.rounds.kinds import paused_training, schedule, trials, weights
 from aggregator.rounds.kinds.base import Collect, Occasion, Rejection, Step, Tally
 from aggregator.rounds.kinds.paused_training import IS_TUNING
+from aggregator.rounds.kinds.schedule import Schedule
 from aggregator.rounds.kinds.weights import WeightKind, WeightSum
 from aggregator.rounds.planning import Coding, Work, seed_of, terms_of
 from aggregator.rounds.steps import announced
-from aggregator.settings.job import Job
+from aggregator.settings.job import TOP, Job
 from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device, DeviceSums, Model, Round, RoundCode, RoundState, Update
-from protocol.classifier import held_out
-from protocol.classifier.ridge import SHARPNESS
+from aggregator.storage.tables import Device, DeviceSums, LeafSum, Model, Round, RoundCode, RoundState, Update
 from protocol.codec.recipe import Recipe
 from protocol.model.method import TUNE as CAPABILITY
 from protocol.model.method import Method
-from protocol.model.precision import Precision
+from protocol.model.precision import Precision, join
 from protocol.model.rungs import needs_training, network_of, parse_rung, precision_of
-from protocol.wire.tasks import BACKGROUND
+from protocol.wire.tasks import BACKGROUND, SHARED
 
 RATE: Final = 0.15
 """Adam's rate for a `learning_rate` of 1, as a fraction of the weights' range."""
 FEW_BITS_RATE: Final = 1.0
 """The same below four bits, where a weight has further to go until its code changes."""
-LEAST_PASSES: Final = 80
-"""Pictures per device and round. With fewer, an update would hardly be worth its bytes."""
-LOGIT_SCALE: Final = 3.0
-"""Times √classes, this scale of the classifier's scores gives probabilities that match its accuracy."""
+LEAST_GUESSING_LOSS: Final = 1.0
+"""Guessing between two classes has a loss of 0.69, which a few wrong labels can reach too."""
 
 
 class Tune(WeightKind):
@@ -62,7 +60,8 @@ class Tune(WeightKind):
     outlasts = True
 
     def settings(self, job: Job) -> frozenset[str]:
-        return frozenset({"training_share"}).union(weights.SETTINGS | {"training_passes"} if job.training_share else ())
+        of_training = weights.SETTINGS | {"training_passes", "passes_per_picture"}
+        return frozenset({"training_share"}).union(of_training if job.training_share else ())
 
     def devices_for(self, now: Occasion, base: Model) -> Sequence[Device]:
         return now.select(trainers(now, candidates(now), parse_rung(backbone.rung_of(base))))
@@ -71,37 +70,48 @@ class Tune(WeightKind):
         """Also store the model that devices start from."""
         if step.paused is not None:
             return replace(terms_of(step.paused), leaves=dict(step.leaves), only_merges=step.only_merges)
-        job, row, rung, rounds = context.job, step.model, step.rung, rungs.rounds_of(step.rung)
-        start = _first_start(context, row, rung) if row.released else context.models.read(row.digest)
-        rate = job.learning_rate * (FEW_BITS_RATE if needs_training(rung) else RATE)
+        job, row, rung = context.job, step.model, step.rung
+        count = len(step.devices) + sum(step.leaves.values())
+        sharing = training_start.sharing(context, row) if row.released and not row.rung else {}
         with context.store.reading() as session:
             pictures = versions.current(session).pictures
             known = classes.known(session)
-        return RoundTerms(
-            learning_rate=rate * (1 + cos(pi * (row.trained % rounds + 0.5) / rounds)) / 2,
+            if row.released:
+                place = schedule.first(session, job, rung, pictures, count, len(sharing))
+                names = list(map(str, sharing)) if len(sharing) > 1 else []
+            else:
+                place = schedule.following(session, row)
+                names = terms_of(session.get_one(Round, row.version)).rungs
+        start = training_start.of(context, row, sharing) if row.released else context.models.read(row.digest)
+        terms = RoundTerms(
+            learning_rate=job.learning_rate * (FEW_BITS_RATE if needs_training(rung) else RATE) * place.rate,
             steps=list(_codec_steps(context, row, start)),
             leaves=dict(step.leaves),
-            method=method_of(job),
+            method=method_of(job, is_shared=bool(names)),
             ladder=True,
             rung=str(rung),
+            rungs=names,
             start=context.models.write(start) if row.released else row.digest,
             architecture=start.architecture,
-            most_steps=max(1, _passes(job, len(step.devices) + sum(step.leaves.values())) // job.batch),
+            most_steps=max(1, _round_passes(context, step, place, count) // job.batch),
             trained_pictures=pictures,
             trained_classes=len(known.classes) if known else 0,
             first_round=number,
         )
+        return place.into(terms)
 
     def prepare(self, context: JobContext, current: Round, step: Step) -> None:
-        rounds = rungs.rounds_of(step.rung)
-        current.coding = _coding(context, current, step)
-        current.note = f"{step.rung} is being trained, step {step.model.trained % rounds + 1} of {rounds}"
+        place = schedule.of_round(current, step.model)
+        current.coding = _coding(context, current, step, place)
+        current.note = f"{step.rung} is being trained, step {place.done + 1} of {place.rounds}"
+        if others := terms_of(current).rungs[1:]:
+            current.note += f", together with {', '.join(others)}"
 
     def work_for(self, context: JobContext, current: Round, base: Model, rows: Sequence[Device]) -> dict[Device, Work]:
         if not rows:
             return {}
         job, number, terms = context.job, current.number, terms_of(current)
-        start, precision = context.models.read(terms.start), str(precision_of(parse_rung(terms.rung)))
+        start, precision = context.models.read(terms.start), _precisions(terms)
         with context.store.reading() as session:  # devices have a base model only from the last round of this training
             last = select(Round.number).where(IS_TUNING, Round.number < number).order_by(Round.number.desc())
             anew = base.released or session.scalar(last.limit(1)) != base.version
@@ -110,8 +120,9 @@ class Tune(WeightKind):
         fields = {
             "architecture": start.architecture,
             "table": start.network.digest,
-            "classes": classes.names_of(context)[: start.network.classes],
+            "classes": classes.names_of(context)[: start.network.classes // max(1, len(terms.rungs))],
             "method": terms.method,
+            "rungs": tuple(terms.rungs),
             "epochs": job.epochs,
             "most_steps": terms.most_steps,
             "codec_steps": tuple(terms.steps),
@@ -156,24 +167,28 @@ class Tune(WeightKind):
     def new_sum(self, context: JobContext, current: Round) -> WeightSum:
         return WeightSum(context, current, context.models.read(terms_of(current).start))
 
-    def finish(self, context: JobContext, current: Round, collect: Collect) -> None:
+    def finish(self, context: JobContext, current: Round, collect: Collect) -> Rejection | None:
+        if divergence := _divergence(context, current):
+            why = f"training of {terms_of(current).rung} has diverged, and begins again at a lower rate: {divergence}"
+            return trials.drop(context, current, why, Ending.DIVERGED)
         collect(total := self.new_sum(context, current))
         model, memory = weights.stepped(context, current, total.base, total.model())
         weights.propose(context, total, backbone.with_frozen(model, total.base), memory)
+        return None
 
     def commit(self, context: JobContext, current: Round, base: Model) -> None:
         made = trials.successor(current, base, backbone="", held_out="")
         made.trained += 1
         made.trained_in = [*base.trained_in, current.number]
         made.is_approved = False
-        is_last = not made.trained % rungs.rounds_of(parse_rung(backbone.rung_of(made)))
+        is_last = schedule.of_round(current, base).is_last
         trials.keep(context, made, trials.features(context, made) if is_last else None)
 
 
 TUNE: Final = Tune()
 
 
-def _coding(context: JobContext, current: Round, step: Step) -> dict[str, Any]:
+def _coding(context: JobContext, current: Round, step: Step, place: Schedule) -> dict[str, Any]:
     """Choose a round's bits by the job's `rates`, or else by its devices' budgets."""
     job = context.job
     terms = terms_of(current)
@@ -181,12 +196,11 @@ def _coding(context: JobContext, current: Round, step: Step) -> dict[str, Any]:
         return dict(step.paused.coding)
     if job.rates != FIXED:
         start = context.models.read(terms.start)
-        names = str(precision_of(step.rung))
+        names = _precisions(terms)
         return adaptive_rates.decide(context, current.number, start, step.devices, names, among_others=True)
     with context.store.reading() as session:
         accounts = training_budget.with_leftovers(session, step.devices, context.fleet.clock())
-    rounds = rungs.rounds_of(step.rung)
-    rounds_left = rounds - step.model.trained % rounds
+    rounds_left = place.rounds - place.done
     chosen = training_cost.bits_of(job, step.devices, step.rung, accounts, terms.most_steps * job.batch, rounds_left)
     return round_bits.coding(job, chosen)
 
@@ -201,10 +215,11 @@ def leaves_for(now: Occasion, rung: Precision) -> dict[str, int]:
     return {name: count for name, each in ladders.items() if (count := each.trainers.get(str(rung)))}
 
 
-def method_of(job: Job) -> str:
-    """Return the method for all rungs. Steps are learned unless the job has `qat`, and each rung trains on its own."""
+def method_of(job: Job, *, is_shared: bool = False) -> str:
+    """Return the method of a training. Steps are learned unless the job has `qat`."""
     given = Method.parse(job.method)
-    return str(Method("qat" if given.base == "qat" else "oqfl", kure=given.kure, stored=True, tune=True))
+    alone = "qat" if given.base == "qat" else "oqfl"
+    return str(Method("mqat" if is_shared else alone, kure=given.kure, stored=True, tune=True))
 
 
 def why_unable(job: Job, device: Device, rung: Precision) -> str:
@@ -213,7 +228,12 @@ def why_unable(job: Job, device: Device, rung: Precision) -> str:
         return "its agent is too old" if device.info_or_blank.trains else "it has no trainer"
     if CAPABILITY not in device.info.codecs:
         return "its agent has no compiled kernels"
-    return devices.lacks_memory(device, network_of(rung, job.network), (precision_of(rung),), method_of(job), job.batch)
+    is_shared = rung == TOP and len(job.sharing_rungs) > 1
+    if is_shared and SHARED not in device.info.codecs:
+        return "its agent is too old to train several rungs together"
+    precisions = _distinct_precisions(job.sharing_rungs if is_shared else [rung])
+    method = method_of(job, is_shared=is_shared)
+    return devices.lacks_memory(device, network_of(rung, job.network), precisions, method, job.batch)
 
 
 def candidates(now: Occasion) -> list[Device]:
@@ -227,7 +247,7 @@ def trainers(now: Occasion, ready: Sequence[Device], rung: Precision) -> list[De
     job = now.context.job
     able = _able(now, ready, rung)
     accounts = training_budget.with_leftovers(now.session, able, now.context.fleet.clock())
-    return training_cost.affording(job, able, rung, accounts, partial(_passes, job))
+    return training_cost.affording(job, able, rung, accounts, partial(schedule.usual_passes, job))
 
 
 def why_unaffordable(now: Occasion, ready: Sequence[Device], rung: Precision) -> str:
@@ -235,7 +255,7 @@ def why_unaffordable(now: Occasion, ready: Sequence[Device], rung: Precision) ->
     job = now.context.job
     able = _able(now, ready, rung)
     accounts = training_budget.with_leftovers(now.session, able, now.context.fleet.clock())
-    return training_cost.shortfall(job, able, rung, accounts, _passes(job, job.least))
+    return training_cost.shortfall(job, able, rung, accounts, schedule.usual_passes(job, job.least))
 
 
 def _able(now: Occasion, ready: Sequence[Device], rung: Precision) -> list[Device]:
@@ -245,8 +265,46 @@ def _able(now: Occasion, ready: Sequence[Device], rung: Precision) -> list[Devic
     return [row for row in willing if not why_unable(now.context.job, row, rung)]
 
 
-def _passes(job: Job, devices: int) -> int:
-    return max(LEAST_PASSES, job.training_passes // (rungs.ROUNDS * devices))
+def _round_passes(context: JobContext, step: Step, place: Schedule, devices: int) -> int:
+    """Return each device's passes. Rounds get longer only if all can afford it, which is unknown for a leaf's."""
+    job = context.job
+    usual = schedule.usual_passes(job, devices)
+    wanted = schedule.wanted_passes(job, place, devices)
+    if wanted == usual or step.leaves:
+        return usual
+    with context.store.reading() as session:
+        accounts = training_budget.with_leftovers(session, step.devices, context.fleet.clock())
+    able = training_cost.affording(job, step.devices, step.rung, accounts, lambda _: wanted)
+    return wanted if len(able) == len(step.devices) else usual
+
+
+def _divergence(context: JobContext, current: Round) -> str:
+    """Say by how much a round's devices did worse than guessing. Empty if they did not, or no lower rate is left.
+
+    An untrained rung with few bits begins that badly. The median keeps one device from stopping a training.
+    """
+    terms = terms_of(current)
+    with context.store.reading() as session:
+        base = session.get_one(Model, current.base_version)
+        losses = [
+            loss
+            for table in (Update, LeafSum)
+            for loss in session.scalars(select(table.loss).filter_by(merged=current.number))
+        ]
+    place = schedule.of_round(current, base)
+    is_beginning = needs_training(parse_rung(terms.rung)) and 2 * place.done < place.rounds
+    guessing = max(LEAST_GUESSING_LOSS, log(max(1, terms.trained_classes)))
+    if is_beginning or not place.can_slow_down or not losses or median_low(losses) <= guessing:
+        return ""
+    return f"loss {median_low(losses):.2f}, expected below {guessing:.2f}"
+
+
+def _precisions(terms: RoundTerms) -> str:
+    return join(_distinct_precisions(map(parse_rung, terms.rungs or [terms.rung])))
+
+
+def _distinct_precisions(rungs: Iterable[Precision]) -> tuple[Precision, ...]:
+    return tuple(dict.fromkeys(map(precision_of, rungs)))
 
 
 def _codec_steps(context: JobContext, row: Model, start: GlobalModel) -> tuple[float, ...]:
@@ -256,21 +314,3 @@ def _codec_steps(context: JobContext, row: Model, start: GlobalModel) -> tuple[f
     with context.store.reading() as session:
         before = terms_of(session.get_one(Round, row.version)).start
     return announced(context.models.read(before), start) if before in context.fleet.blobs else ()
-
-
-def _first_start(context: JobContext, row: Model, rung: Precision) -> GlobalModel:
-    """Return the model with which the training of a released version begins."""
-    with context.store.reading() as session:
-        integers, same = backbone.integers_of(session, row), classes.joined(session)
-    classifiers, precision = held_out.decode(context.fleet.blobs.get(row.held_out)), precision_of(rung)
-    layers = dict(zip(classifiers.labels_K.tolist(), classifiers.for_training(), strict=True))
-    layer_KJ = np.stack([*layers.values()]) * (LOGIT_SCALE * sqrt(len(layers)) / SHARPNESS)
-    aliases = {at: [*layers].index(to) for at, to in same.items() if to in layers}  # devices label with either name
-    labels_K, layer_KJ = np.array([*layers, *aliases]), np.concatenate([layer_KJ, layer_KJ[[*aliases.values()]]])
-    model = backbone.with_classifier(context.models.read(integers), labels_K, layer_KJ, int(labels_K.max()) + 1)
-    network, tensors = model.network, model.tensors(precision)
-    if not row.trained:
-        tensors = trainable(network, precision, tensors)
-    shared = {spec.name: tensors[spec.name] for spec in shared_specs(network)}
-    profile = {spec.name: tensors[spec.name] for spec in profile_specs(network, precision)}
-    return GlobalModel(network.spec, shared, {str(precision): profile})

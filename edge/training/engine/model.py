@@ -10,6 +10,7 @@ from edge.training.engine.workspace import pages
 from edge.training.task import check_step, tensor_for
 from protocol.model.architecture import LOG_STEPS, MOMENTS, Architecture, Kind, Layer, Role, Tensors
 from protocol.model.precision import Float32, Precision
+from protocol.model.rungs import network_of, precision_of
 from protocol.model.weights import require_nested
 
 PANEL: Final = 16
@@ -65,11 +66,13 @@ class Model:
 
 
 class Profile:
-    """The tensors that one precision uses: the shared ones, and its own moments and steps."""
+    """The tensors that one precision uses: the shared ones, and its own moments and steps. It may be a rung."""
 
     def __init__(self, model: Model, precision: Precision) -> None:
-        self.model, self.precision, self.architecture = model, precision, model.architecture
-        mine = (spec for spec in model.specs if spec.profile in {"", str(precision)})
+        self.model = model
+        self.precision = precision_of(precision)
+        self.architecture = network_of(precision, model.architecture)
+        mine = (spec for spec in model.specs if spec.profile in {"", str(self.precision)})
         self._names = {(spec.owner, spec.role): spec.name for spec in mine}
 
     def name(self, owner: str, role: Role) -> str:

@@ -1,4 +1,4 @@
-"""The only device of a fleet within this process. It does the agent's tasks on a folder of pictures."""
+"""A device of a fleet within this process. It does the agent's tasks on a folder of pictures."""
 
 from dataclasses import replace
 from itertools import starmap
@@ -24,12 +24,12 @@ from protocol.wire.tasks import TaskKind, kind_of
 
 
 class LoneDevice:
-    """It has the name that an agent would take here, because the randomness of training follows from the name."""
+    """By default it has the name that an agent would take here, because the randomness of training follows from it."""
 
-    def __init__(self, fleet: Aggregator, data: Path, folder: Path, birth: Birth, send: Send) -> None:
+    def __init__(self, fleet: Aggregator, data: Path, folder: Path, birth: Birth, send: Send, name: str = "") -> None:
         self._fleet, self._birth, self._send = fleet, birth, send
         self._residuals = dict[tuple[str, str], Tensors]()
-        self.name = default_device()
+        self.name = name or default_device()
         self._site = Site(
             fleet=fleet.context.fleet.topics.fleet,
             name=self.name,
@@ -48,8 +48,9 @@ class LoneDevice:
         (path := self._site.folder / digest).write_bytes(self._fleet.blobs.get(digest))
         return path
 
-    def work(self, offer: Offer) -> None:
-        encoded, report = answer(self._site, offer, self._send, usable_cores())
+    def work(self, offer: Offer, threads: int = 0) -> int:
+        """Do a task, by default on all cores, and return the bytes of its update."""
+        encoded, report = answer(self._site, offer, self._send, threads or usable_cores())
         if encoded.residual:
             self._residuals[offer.architecture, offer.precision] = encoded.residual
         if kind_of(offer) is TaskKind.SUM and (source := bytes.fromhex(report.source)) != self._birth.source:
@@ -57,6 +58,7 @@ class LoneDevice:
             self._birth = replace(self._birth, source=source, samples=report.samples, classes=sendable(report.classes))
             self._fleet.announce(self.name, self._birth)
         self._fleet.upload(self.name, offer, encoded.payload, report)
+        return len(encoded.payload)
 
     def assigned(self) -> tuple[Device, Model, Export]:
         """Return the device's row, and the version and file that it may run. Raises Error if there is none."""

@@ -62,7 +62,7 @@ class RungMaker:
         assert made is not None
         version, file = made
         if self._trains and not version.trained:
-            self.steps.warn(f"the layers are unchanged at {rung}: training was not needed, not possible, or no better")
+            self.steps.warn(f"the layers are unchanged at {rung}: training was not needed, not possible, or harmful")
         self.steps.begin(f"testing {rung}")
         accuracy = _accuracy(self.device.evaluate(version, file))
         return _finished(self.fleet.blobs.get(file.digest), accuracy, self.splits, self.steps)

@@ -167,7 +167,7 @@ def _counts() -> dict[str, tuple[Select[int] | Select[str], str]]:
     return {
         "training.merged": (training.where(Round.number.in_(select(Model.version))), "rounds of training"),
         "training.paused": (training.where(Round.ending == Ending.PAUSED), "rounds that paused for other work"),
-        "training.rejected": (select(Round.number).where(Round.ending == Ending.NO_BETTER), "trials, as no better"),
+        "training.rejected": (select(Round.number).where(Round.ending == Ending.NO_BETTER), "trials, as worse"),
         "updates.merged": (updates.where(Update.merged.is_not(None)), "trained updates"),
         "updates.unmerged": (updates.where(Update.merged.is_(None)), "rejected, or still waiting at the end"),
         "updates.cancelled": (cancelled, "training tasks that ended without an update"),

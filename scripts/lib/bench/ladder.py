@@ -38,6 +38,7 @@ from aggregator.settings.initial_model import USUAL
 from aggregator.settings.job import TOP
 from aggregator.storage.records import DeviceChoice
 from bench.harness import console, finish, inference_ms, limited, options, ratios, resident_peak_mb, scratch
+from bench.learning_fleet import disjoint
 from export import ort
 from export.calibration import synthetic
 from export.calibration.calibrate import stepped
@@ -181,18 +182,9 @@ def _fleet(data: Path, part: str) -> Iterator[PhotoFleet]:
         for index, name in enumerate(DEVICES):
             own: Photographs = {label: files[index :: len(DEVICES)] for label, files in photographs.items()}
             if part == "disjoint":
-                own = _disjoint(photographs, index)
+                own = disjoint(photographs, index, len(DEVICES))
             fleet.join(name, own, inferences_per_day=INFERENCES)
         yield fleet
-
-
-def _disjoint(photographs: Photographs, index: int) -> Photographs:
-    """Return a device's classes. If there are fewer than devices, those that get the same class share its pictures."""
-    names = list(photographs)
-    if len(names) >= len(DEVICES):
-        return {name: photographs[name] for name in names[index :: len(DEVICES)]}
-    owners = range(index % len(names), len(DEVICES), len(names))
-    return {names[index % len(names)]: photographs[names[index % len(names)]][owners.index(index) :: len(owners)]}
 
 
 @contextmanager

@@ -106,6 +106,32 @@ def test_a_few_epochs_learn_the_digits(digits: Dataset, precision: str) -> None:
     assert report.loss < 1.0
 
 
+LAYOUT = "resnet18-layout:width=0.125,stem=3x3,input=1x16x16,classes=20"
+TOGETHER = {"method": "mqat+stored+tune", "calibrate_steps": False, "batch": 4, "learning_rate": 0.001}
+
+
+def test_rungs_that_train_together_each_use_their_own_size_steps_and_outputs(digits: Dataset, monkeypatch) -> None:
+    """BF-163."""
+    task, base = task_for(LAYOUT, "W8A8+W4A4", rungs=("W8A8", "W4A4@8"), most_steps=12, **TOGETHER)
+    seen, backward = set(), Pass.backward
+
+    def watched(self: Pass, gradient_NK: np.ndarray):
+        halves = tuple(bool(half.any()) for half in np.split(gradient_NK, 2, axis=1))
+        seen.add((str(self._profile.precision), self._rows.input_shape[-1], halves))
+        return backward(self, gradient_NK)
+
+    monkeypatch.setattr(Pass, "backward", watched)
+    update = train(task, base, digits, ignore).tensors
+    assert seen == {("W8A8", 16, (True, False)), ("W4A4", 8, (False, True))}
+    assert all(update[f"{each}layer2.0.conv1.weight_log_step"].any() for each in ("", "W4A4/"))
+
+
+@pytest.mark.parametrize("rungs", [("W8A8", "W2A8"), ("W8A8", "W4A4@32"), ("W4A4@8", "W8A8"), ("W8A8",) * 3])
+def test_rungs_that_do_not_fit_the_task_are_rejected(digits: Dataset, rungs: tuple[str, ...]) -> None:
+    with pytest.raises(TrainerError, match=r"^rungs? W"):
+        train(*task_for(LAYOUT, "W8A8+W4A4", rungs=rungs, **TOGETHER), digits, ignore)
+
+
 def test_any_number_of_threads_gives_the_same_bits(digits: Dataset) -> None:
     task, base = task_for(RESNET.replace("0.125", "0.375"), "W4A8", calibrate_steps=False, held_out=0)
     first, *others = (train(task, base, digits.take(np.arange(29)), ignore, threads).tensors for threads in (1, 2, 5))

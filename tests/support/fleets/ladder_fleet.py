@@ -1,6 +1,7 @@
 """Scripted fleets with a ladder. A test says how accurate each rung is, and the devices report that."""
 
 import time
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
 from support.fleets.fleet import Fleet, Opener, ScriptedDevice
@@ -20,7 +21,7 @@ from protocol.model import rungs
 from protocol.model.method import STORED, TUNE
 from protocol.model.rungs import parse_rung
 from protocol.wire.messages import Cost, EnergySource, ModelOffer, Offer, Status
-from protocol.wire.tasks import BACKGROUND
+from protocol.wire.tasks import BACKGROUND, SHARED
 
 ENERGY_MJ = {"W8A8": 100.0, "W4A4": 40.0, "W1A4": 20.0}
 """With 1,000 inferences a day, these are also the joules per day."""
@@ -30,16 +31,20 @@ PICTURES = {"ant": range(50), "bee": range(50)}
 
 @dataclass
 class Ladder:
-    """A fleet, and the percent right by rung before and after training."""
+    """A fleet, and the percent right by rung before and after each training. The last one stays.
+
+    `loss_of` gives the loss that a device reports for an offer of training.
+    """
 
     fleet: Fleet
-    right: dict[str, tuple[int, int]]
+    right: dict[str, tuple[int, ...]]
     offers: list[tuple[str, Offer]] = field(default_factory=list)
     models: dict[str, list[ModelOffer]] = field(default_factory=dict)
     silent: set[str] = field(default_factory=set)
+    loss_of: Callable[[str, Offer], float] = lambda _device, _offer: 0.5
 
     @classmethod
-    def of(cls, open_fleet: Opener, right: dict[str, tuple[int, int]], names: str = "a", **job) -> "Ladder":
+    def of(cls, open_fleet: Opener, right: dict[str, tuple[int, ...]], names: str = "a", **job) -> "Ladder":
         made = cls(ready(open_fleet(replace(LADDER, **job))), right)
         for name in names:
             made.join(name)
@@ -49,7 +54,7 @@ class Ladder:
         device = joined(self.fleet, name, **pictures)
         costs = tuple(Cost(rung, mj, mj, EnergySource.MEASURED) for rung, mj in energy_mj.items())
         usual = {
-            "codecs": (*device.birth["codecs"], STORED, TUNE, BACKGROUND, rungs.CAPABILITY),
+            "codecs": (*device.birth["codecs"], STORED, TUNE, BACKGROUND, SHARED, rungs.CAPABILITY),
             "precisions": tuple(ENERGY_MJ),
             "costs": costs,
             "inferences_per_day": 1000,
@@ -112,15 +117,26 @@ class Ladder:
         self.offers.append((device.name, offer))
         if offer.held_out:
             row = next(row for row in self.fleet.rows(Model) if row.version == self._round(offer).base_version)
-            right = self.right[row.rung or "W8A8"][bool(row.trained)] * device.samples // 100
-            score = Score(device.samples, right, device.samples // 4, right / 4)
+            right = self._percent(row) * device.samples // 100
+            score = Score(
+                device.samples, right, device.samples // 4, 2 * (device.samples // 4) * right / device.samples
+            )
             device.upload(offer, encode_score(score), loss=0.0, accuracy=0.0)
+            receipt = device.receipt()
+        elif offer.epochs:
+            device.upload(offer, device.train(offer), loss=self.loss_of(device.name, offer))
             receipt = device.receipt()
         else:
             device.inbox.append(offer)
             receipt = device.deliver_update()
         device.inbox += training
         assert receipt.outcome == "accepted" or (offer.background and receipt.refusal == "late"), receipt
+
+    def _percent(self, row: Model) -> int:
+        percents = self.right[row.rung or "W8A8"]
+        begun = [each for each in self.fleet.rows(Round) if each.number in row.trained_in]
+        trainings = sum(not each.terms.get("rounds_done") for each in begun)
+        return percents[min(max(trainings, bool(row.trained)), len(percents) - 1)]
 
     def _round(self, offer: Offer) -> Round:
         return next(row for row in self.fleet.rows(Round) if row.number == offer.round)
