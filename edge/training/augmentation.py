@@ -62,7 +62,7 @@ def resized(pictures_NCHW: Pictures, shape: Shape) -> Pictures:
         return pictures_NCHW
     planes = map(Image.fromarray, pictures_NCHW.reshape(-1, *pictures_NCHW.shape[2:]))
     size = shape[2], shape[1]
-    return np.stack([each.resize(size, Image.Resampling.BICUBIC) for each in planes]).reshape(-1, *shape)
+    return np.stack([np.asarray(each.resize(size, Image.Resampling.BICUBIC)) for each in planes]).reshape(-1, *shape)
 
 
 def _moved(picture_CHW: Pictures, rng: np.random.Generator) -> Pictures:

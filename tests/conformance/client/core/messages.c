@@ -39,6 +39,10 @@ static const struct field SPENT = {.kind = MAP, .of = SPENT_FIELDS};
 static const struct field STEP = {.kind = MAP, .of = STEP_FIELDS};
 static const struct field HELPER_FIELDS[] = {{0}, {TEXT_TO(64)}, {DIGEST}, {DIGEST}, {BYTES_TO(64)}, {0}};
 static const struct field HELPER = {.kind = MAP, .of = HELPER_FIELDS};
+static const struct field TEACHER_FIELDS[] = {
+    {0}, {DIGEST}, {DIGEST}, {INTEGER_IN(1, POWER(30))}, {DIGEST}, {INTEGER_IN(1, POWER(30))}, {COUNT}, {SECONDS}, {0}};
+static const struct field TEACHER = {.kind = MAP, .of = TEACHER_FIELDS};
+static const struct field RUNG = {TEXT_TO(32)};
 static const struct field FAULT = {.kind = MAP, .of = FAULT_FIELDS};
 static const struct field ANSWERS_FIELDS[] = {{0}, {INTEGER_IN(0, 9999)}, {INTEGER_IN(0, 9999)}, {COUNT}, {0}};
 static const struct field ANSWERS = {.kind = MAP, .of = ANSWERS_FIELDS};
@@ -142,6 +146,8 @@ static const struct field OFFER_FIELDS[] = {
     [OFFER_MOST_STEPS] = {COUNT, LATER},
     [OFFER_PICTURES] = {COUNT, LATER},
     [OFFER_BACKGROUND] = {A_FLAG, LATER},
+    [OFFER_RUNGS] = {LIST_TO(16, &RUNG), LATER},
+    [OFFER_TEACHERS] = {LIST_TO(1, &TEACHER), LATER},
     {0},
 };
 static const struct field DECLINE_FIELDS[] = {

@@ -1,4 +1,4 @@
-/* The message definitions: tests/conformance/v1/tables/messages-21.json as data (BF-015). */
+/* The message definitions: tests/conformance/v1/tables/messages-22.json as data (BF-015). */
 #pragma once
 #include "msgpack.h"
 
@@ -127,7 +127,9 @@ enum {
     OFFER_HELD_OUT_BYTES,
     OFFER_MOST_STEPS,
     OFFER_PICTURES,
-    OFFER_BACKGROUND
+    OFFER_BACKGROUND,
+    OFFER_RUNGS,
+    OFFER_TEACHERS
 };
 enum { DECLINE_TASK = 1, DECLINE_REASON, DECLINE_DETAIL, DECLINE_RETRY_AFTER_S, DECLINE_DEVICES };
 enum {
