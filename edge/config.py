@@ -6,6 +6,7 @@ errors too, because a misspelled limit would otherwise be silently ignored.
 
 import re
 import socket
+import sys
 from collections.abc import Mapping
 from dataclasses import dataclass, fields, replace
 from datetime import time
@@ -133,6 +134,8 @@ def read_config(path: Path | None = None, overrides: Mapping[str, Any] | None = 
     if (overrides or {}).get("budget") is not None:
         values.pop("budget_j_per_day", None)
     config = parse_config(values | {key: value for key, value in (overrides or {}).items() if value is not None})
+    if config.trainer_memory_bytes and sys.platform == "darwin":
+        raise ConfigError("trainer_memory_bytes: expected 0 on macOS, which cannot limit the memory of a process")
     if (found := state_format(config.state_dir)) > FORMAT:
         raise ConfigError(
             f"{config.state_dir} has format {found}, from a newer version of bitfleet, and this one reads up to"

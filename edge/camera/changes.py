@@ -3,7 +3,7 @@
 from typing import Final
 
 import numpy as np
-from PIL import Image
+from PIL import Image, ImageFilter
 
 from edge.data.fit import is_grey
 from protocol.model.precision import Float32
@@ -24,13 +24,27 @@ FLAT: Final = 4
 DARK: Final = 14
 WHITE: Final = 245
 """A picture is blank if its levels span less than `FLAT`, or all are below `DARK` or above `WHITE`."""
+CARD_SHARE: Final = 0.9
+CARD_LEVELS: Final = range(48, 208)
+"""A card has this share of its pixels at one grey of these levels. Night and glare can be as even, outside them."""
 
 
 def is_blank(frame: Image.Image) -> bool:
     """Whether a frame shows nothing. Its top and bottom do not count, because cameras write the time there."""
     middle = 0, 0.15 * frame.height, frame.width, 0.85 * frame.height
     small_HWC = np.asarray(frame.resize((SIDE // 2, SIDE // 4), Image.Resampling.BOX, middle, reducing_gap=2.0))
-    return bool(np.ptp(small_HWC, axis=(0, 1)).max() < FLAT or small_HWC.max() < DARK or small_HWC.min() > WHITE)
+    is_flat = np.ptp(small_HWC, axis=(0, 1)).max() < FLAT
+    return bool(is_flat or small_HWC.max() < DARK or small_HWC.min() > WHITE) or _is_card(frame)
+
+
+def _is_card(frame: Image.Image) -> bool:
+    """Whether a program has drawn the frame, as text on grey: it has no noise, and nothing but thin lines."""
+    pixels_HWC = np.asarray(frame.resize((SIDE, SIDE), Image.Resampling.NEAREST), np.int16)
+    level = int(np.median(pixels_HWC))
+    if level not in CARD_LEVELS or (np.abs(pixels_HWC - level) <= 1).mean() < CARD_SHARE:
+        return False
+    without_text = frame.resize((2 * SIDE, 2 * SIDE), Image.Resampling.NEAREST).filter(ImageFilter.MedianFilter(7))
+    return bool(np.ptp(np.asarray(without_text)) < 2 * FLAT)
 
 
 class Changes:

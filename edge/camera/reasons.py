@@ -22,6 +22,7 @@ _REASONS: Final = {
     "permission denied": ("permission denied",),
     "the device is busy": ("resource busy",),
     "the server reports an error": ("server error", "5xx", "service unavailable"),
+    "it rejects the transport": ("protocol not supported",),
     "the data is not video": ("invalid data",),
 }
 

@@ -19,7 +19,7 @@ from edge.camera_config import CameraConfig
 VISIT_GAP_S: Final = 30.0
 """From a folder or topic, a picture after a pause this long begins a new visit."""
 PICTURE_SIDE: Final = 480
-BLANK: Final = "the picture is blank: the lens may be covered, or there is no light"
+BLANK: Final = "the picture is blank: the lens may be covered, there is no light, or the stream has lost its camera"
 REST_S: Final = 10.0
 """A sensor is closed during a pause this long. To save energy, a camera looks at a still scene only this often."""
 STILL_S: Final = 60.0

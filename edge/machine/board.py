@@ -2,6 +2,7 @@
 
 import os
 import platform
+import re
 import time
 from contextlib import suppress
 from functools import cache
@@ -14,8 +15,13 @@ from protocol.costs.energy import MJ_PER_J
 PAGE_BYTES: Final = 4096
 """The maximum size of a sysfs file."""
 DEVICE_TREE: Final = Path("/proc/device-tree")
-SENSORS: Final = ("hwmon/hwmon*/temp*_input", "hwmon/hwmon*/device/temp*_input", "thermal/thermal_zone*/temp")
-"""Temperature files under /sys/class, in millidegrees. The first pattern that yields a reading is used."""
+_ZONES: Final = "thermal/thermal_zone*/temp"
+SENSORS: Final = ("hwmon/hwmon*/temp*_input", "hwmon/hwmon*/device/temp*_input", _ZONES)
+"""Temperature files under /sys/class, in millidegrees."""
+_PROCESSOR: Final = re.compile(
+    r"coretemp|k8temp|k10temp|zenpower|x86_pkg|cpu|gpu.therm|soc|core\d*.thermal|^tj", re.IGNORECASE
+)
+"""The names that Intel's and AMD's drivers and the device trees of boards give to the processor's sensors."""
 MILLIDEGREES: Final = 1000
 BEGINNING_S: Final = 1_735_689_600.0
 """2025-01-01, the fallback if file modification times were lost."""
@@ -67,18 +73,25 @@ def work_mj(processor_s: float) -> float:
 
 
 def read_temperature_c(devices: Path = Path("/sys/class")) -> float | None:
-    """Return the temperature of the board's hottest sensor, or None if there is no sensor.
+    """Return the temperature of the processor's hottest sensor, or else of the hottest thermal zone, or None.
 
-    The files are read directly, because psutil returns nothing if any one sensor fails.
+    Mainboards have unconnected inputs that read over 100 °C. The files are read directly, because psutil returns
+    nothing if any one sensor fails.
     """
-    for pattern in SENSORS:
+    own = [path for pattern in SENSORS for path in devices.glob(pattern) if _PROCESSOR.search(_name_of(path))]
+    for paths in (own, devices.glob(_ZONES)):
         found = []
-        for path in devices.glob(pattern):
+        for path in paths:
             with suppress(OSError, ValueError):
                 found.append(int(read_text(path)) / MILLIDEGREES)
         if found:
             return max(found)
     return None
+
+
+def _name_of(sensor: Path) -> str:
+    """Return the name of a sensor's chip, or the type of its zone."""
+    return read_optional(sensor.with_name("name")) or read_optional(sensor.with_name("type"))
 
 
 def clock_is_unset(now_s: float) -> bool:

@@ -3,15 +3,22 @@
 from importlib.util import find_spec
 from typing import Final
 
-from protocol.operators.library import BINARY
+from protocol.operators.library import BINARY, QUANTIZED
 
 COST: Final = (
     "8-bit models take up to twice as long, fewer bits save no time, and training the whole network needs PyTorch"
 )
 """See docs/inference-speed.md."""
+_COSTS: Final = {
+    QUANTIZED: "8-bit models take up to twice as long, and fewer bits save no time",
+    BINARY: "one-bit activations save no time",
+    "edge.training.engine._kernels": "training the whole network needs PyTorch",
+}
+"""The same for each extension alone."""
 REMEDY: Final = "install a released wheel, or run 'apt install gcc python3-dev' and install bitfleet again"
 
 
 def cost_of_missing_kernels() -> str:
     """Return an empty string if the kernels are installed. Without a C compiler, pip leaves them all out."""
-    return "" if find_spec(BINARY) else COST
+    costs = [cost for module, cost in _COSTS.items() if find_spec(module) is None]
+    return COST if len(costs) == len(_COSTS) else "; ".join(costs)

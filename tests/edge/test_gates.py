@@ -65,7 +65,7 @@ def test_this_machines_sensors_can_be_read_or_are_absent() -> None:
 
 def write_sensor(devices: Path, name: str, text: str) -> None:
     path = devices / name
-    path.parent.mkdir(parents=True)
+    path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(text)
 
 
@@ -86,6 +86,16 @@ def test_a_failing_sensor_loses_only_its_own_reading(tmp_path: Path) -> None:
     write_sensor(tmp_path, "thermal/thermal_zone2/temp", "not a number\n")
     with switched_off(tmp_path / "thermal/thermal_zone1/temp"):
         assert read_temperature_c(tmp_path) == 61.5
+
+
+@pytest.mark.parametrize(("chip", "expected"), [("coretemp", 30), ("k10temp", 30), ("cpu_thermal", 30), ("nvme", 45)])
+def test_other_sensors_than_the_processors_do_not_count(tmp_path: Path, chip: str, expected: int) -> None:
+    for at, (name, value) in enumerate([(chip, "30000"), ("nct6776", "109000"), ("amdgpu", "95000")]):
+        write_sensor(tmp_path, f"hwmon/hwmon{at}/name", name)
+        write_sensor(tmp_path, f"hwmon/hwmon{at}/temp1_input", value)
+    write_sensor(tmp_path, "thermal/thermal_zone0/type", "acpitz")
+    write_sensor(tmp_path, "thermal/thermal_zone0/temp", "45000")
+    assert read_temperature_c(tmp_path) == expected
 
 
 def test_if_no_sensor_answers_there_is_no_temperature(tmp_path: Path) -> None:

@@ -1,5 +1,6 @@
 """An installation without a C compiler says what it is missing."""
 
+import os
 import shutil
 import subprocess
 import sys
@@ -7,6 +8,7 @@ import sysconfig
 from pathlib import Path
 
 import pytest
+from bitfleet.machine import extension
 
 from aggregator import health
 from aggregator.health.facts import DeviceFacts, FleetFacts
@@ -15,6 +17,7 @@ from protocol.wire.messages import Fault
 
 pytestmark = pytest.mark.processes
 ROOT = Path(__file__).parents[2]
+MACH_O = bytes.fromhex("cffaedfe")
 DOCTOR = """
 import sys
 sys.path.append(sys.argv[1])  # the libraries, but not the installed bitfleet
@@ -31,6 +34,26 @@ def test_doctor_says_what_missing_kernels_cost(tmp_path: Path):
         [sys.executable, "-S", "-c", DOCTOR, sysconfig.get_path("purelib")], cwd=tmp_path, text=True
     )
     assert said.startswith(f"warn bitfleet was installed without compiled kernels: {COST} install a released wheel")
+
+
+def test_a_single_extension_that_was_not_built_is_reported(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setitem(sys.modules, "protocol.operators._quantized", None)
+    assert cost_of_missing_kernels() == "8-bit models take up to twice as long, and fewer bits save no time"
+
+
+@pytest.mark.parametrize("module", extension.modules())
+def test_the_kernels_compile_for_apple_silicon(module: str, tmp_path: Path):
+    """Neither optimized nor linked, which takes minutes. This machine's Python headers stand in for a Mac's."""
+    headers = Path(sysconfig.get_path("include"))
+    shutil.copytree(headers, tmp_path / "python")
+    for own in headers.parent.glob(f"{sysconfig.get_config_var('MULTIARCH')}/{headers.name}/pyconfig.h"):
+        shutil.copy(own, tmp_path / "python")  # Debian's usual one only picks this by architecture
+    compiler = [sys.executable, "-m", "ziglang", "cc", "-target", "aarch64-macos", *extension.flags(module), "-O0"]
+    options = ["-c", "-Werror=implicit-function-declaration", f"-I{extension.NATIVE}", "-Ipython", "-o", "file.o"]
+    environment = os.environ | {"ZIG_GLOBAL_CACHE_DIR": str(tmp_path), "ZIG_LOCAL_CACHE_DIR": str(tmp_path)}
+    for source in extension.sources(module):
+        subprocess.run([*compiler, *options, source], cwd=tmp_path, env=environment, check=True)
+        assert (tmp_path / "file.o").read_bytes().startswith(MACH_O)
 
 
 def test_status_names_devices_and_aggregators_without_kernels():

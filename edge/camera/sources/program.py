@@ -20,7 +20,8 @@ from edge.inference.sources import FrameFormat
 BOARD_FORMAT: Final = FrameFormat(640, 480, "yuv420p")
 """Rows of 640 bytes need no padding on any board."""
 JETSON: Final = (
-    *("gst-launch-1.0", "--quiet", "nvarguscamerasrc", "silent=true", "!", "video/x-raw(memory:NVMM),framerate=5/1"),
+    *("gst-launch-1.0", "--quiet", "nvarguscamerasrc", "silent=true"),
+    *("!", "video/x-raw(memory:NVMM),width=1640,height=1232,framerate=5/1"),  # 1920×1080 is a crop of an IMX219
     *("!", "nvvidconv", "!", "video/x-raw,format=I420,width=640,height=480", "!", "filesink", "location=/dev/fd/{fd}"),
 )
 """The plugin prints to standard output, so frames go through another descriptor."""

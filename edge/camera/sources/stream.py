@@ -1,6 +1,8 @@
 """Frames from RTSP and HTTP streams, read by PyAV (the extra `camera`)."""
 
 import time
+from errno import EPROTONOSUPPORT
+from functools import partial
 from importlib.util import find_spec
 from typing import Any, Final
 
@@ -9,6 +11,7 @@ from edge.camera.http_client import Response, host_of
 from edge.camera.reasons import CameraError, error_for, reason_for
 from edge.camera.sources import rtsp
 from edge.camera.sources.frames import FIRST_FRAME_S, STALL_S, Frames
+from protocol.cli.urls import without_pin
 
 OPTIONS: Final = {"analyzeduration": "1000000"}
 RTSP_OPTIONS: Final = {
@@ -17,6 +20,10 @@ RTSP_OPTIONS: Final = {
     "protocol_whitelist": "tcp,rtp,udp",
 }
 PLAYLIST_OPTIONS: Final = {"http_persistent": "0", "http_multiple": "0", "live_start_index": "-1"}
+
+
+class _NotSetUp(CameraError):
+    """A stream could not be opened, in a way that another transport may avoid."""
 
 
 def require_pyav(name: str) -> None:
@@ -29,11 +36,18 @@ def require_pyav(name: str) -> None:
 
 
 def frames(url: str, *, decode_all: bool = False) -> Frames:
-    """Read an RTSP stream."""
+    """Read an RTSP stream over TCP, or else over UDP. That would bypass a relay, and with it TLS."""
     require_pyav(host_of(url))
     with rtsp.readable(url) as plain:
-        timeout = FIRST_FRAME_S, STALL_S
-        yield from _frames(plain, host_of(url), RTSP_OPTIONS, decode_all=decode_all, timeout=timeout)
+        read = partial(_frames, plain, host_of(url), decode_all=decode_all, timeout=(FIRST_FRAME_S, STALL_S))
+        try:
+            yield from read(RTSP_OPTIONS)
+        except _NotSetUp as error:
+            if plain != without_pin(url)[0]:
+                raise CameraError(
+                    f"{error}; if it has only UDP, that needs rtsp:// and an MD5 login, or none"
+                ) from None
+            yield from read(RTSP_OPTIONS | {"rtsp_transport": "udp"})
 
 
 def of_response(response: Response, head: bytes, url: str, *, decode_all: bool) -> Frames:
@@ -85,6 +99,7 @@ def _frames(file: Any, name: str, options: dict[str, str], *, decode_all: bool, 
 
     from edge.camera.sources.video import Video  # noqa: PLC0415 (the same)
 
+    opened = None
     try:
         with av.open(file, "r", container_options=OPTIONS | options, **more) as opened:
             if not opened.streams.video:
@@ -96,5 +111,7 @@ def _frames(file: Any, name: str, options: dict[str, str], *, decode_all: bool, 
     except av.ExitError:
         raise CameraError(f"{name} stopped sending frames") from None
     except av.FFmpegError as error:  # its text contains the URL, and with it the password
-        raise error_for(f"{name}: {reason_for(error.strerror, type(error).__name__)}") from None
+        message = f"{name}: {reason_for(error.strerror, type(error).__name__)}"
+        is_rejected = error.errno == EPROTONOSUPPORT or isinstance(error, av.InvalidDataError)
+        raise (_NotSetUp(message) if is_rejected and opened is None else error_for(message)) from None
     raise CameraError(f"{name} ended the stream")

@@ -56,9 +56,10 @@ class NetworkCamera(ThreadingHTTPServer):
 def rtsp_camera(
     password: str = "secret",  # noqa: S107 (on loopback)
     pem: Path | None = None,
+    transport: str = "any",
 ) -> Iterator[tuple["subprocess.Popen[str]", str]]:
     """Run an RTSP camera that shows a blue wall, and yield its process and URL."""
-    command = ["/usr/bin/python3", "-I", str(Path(__file__).with_name("rtsp_server.py")), password]
+    command = ["/usr/bin/python3", "-I", str(Path(__file__).with_name("rtsp_server.py")), password, transport]
     command += [str(pem)] if pem else []
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as server:
         assert server.stdout is not None

@@ -1,5 +1,6 @@
-"""An RTSP camera on loopback, for Debian's Python with GStreamer: rtsp_server.py PASSWORD [PEM]. Prints its port.
+"""An RTSP camera on loopback, for Debian's Python with GStreamer: rtsp_server.py PASSWORD TRANSPORT [PEM].
 
+It prints its port. TRANSPORT is `udp` or `any`.
 Unless the password is empty, it requires a digest login as admin. PEM has a key and a certificate for TLS.
 """
 
@@ -16,6 +17,8 @@ factory.set_launch(
     "( videotestsrc is-live=true pattern=blue ! video/x-raw,format=I420,width=320,height=240,framerate=10/1"
     " ! jpegenc ! rtpjpegpay name=pay0 )"
 )
+if sys.argv[2] == "udp":
+    factory.set_protocols(GstRtsp.RTSPLowerTrans.UDP)
 auth, token, rights = GstRtspServer.RTSPAuth(), GstRtspServer.RTSPToken(), GstRtspServer.RTSPPermissions()
 token.set_string("media.factory.role", "admin")
 for right in ("access", "construct"):
@@ -23,7 +26,7 @@ for right in ("access", "construct"):
 factory.set_permissions(rights)
 auth.set_supported_methods(GstRtsp.RTSPAuthMethod.DIGEST)
 auth.add_digest("admin", sys.argv[1], token)
-for pem in sys.argv[2:]:
+for pem in sys.argv[3:]:
     auth.set_tls_certificate(Gio.TlsCertificate.new_from_file(pem))
 server = GstRtspServer.RTSPServer(address="127.0.0.1", service="0")
 if sys.argv[1]:

@@ -408,6 +408,14 @@ def test_a_frozen_rtsp_camera_is_reported_and_comes_back() -> None:
         sees(running, "blue")
 
 
+def test_an_rtsp_camera_with_only_udp_is_read_unless_that_would_bypass_the_relay() -> None:
+    needs_rtsp()
+    with rtsp_camera(transport="udp") as (_, url), reading(url) as running:
+        sees(running, "blue")
+    with rtsp_camera("long" * 40, transport="udp") as (_, url), pytest.raises(CameraError, match="if it has only UDP"):
+        next(stream.frames(url))
+
+
 def test_streams_name_the_extra_that_they_need(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "av", None)
     with pytest.raises(CameraError, match=r"127\.0\.0\.1:1 needs PyAV: run pip install '\.\[camera\]'"):

@@ -1,5 +1,6 @@
 """Which frames are kept, and how frames become answers."""
 
+import io
 from math import inf
 from pathlib import Path
 
@@ -98,6 +99,18 @@ def test_a_picture_without_content_is_blank_even_with_noise_and_a_clock(colour: 
     ImageDraw.Draw(frame).text((10, 10), "2026-01-01 03:00:00", "white", font_size=40)
     assert is_blank(frame)
     assert not any(is_blank(Scenes([GARDEN], 0).lit(GARDEN, light)) for light in (0.1, 1.0, 2.0))
+
+
+def test_a_grey_card_with_text_is_blank_but_a_grey_wall_with_a_visitor_is_not() -> None:
+    card = Image.new("RGB", (640, 480), (128, 128, 128))
+    wall = Scenes([GARDEN], 0).lit(card, 1.0)
+    for frame in (card, wall):
+        ImageDraw.Draw(frame).text((40, 220), "NO CAMERA SINCE 07:12\nNOW 07:15:31", "white", font_size=24)
+    card.save(file := io.BytesIO(), "JPEG", quality=70)
+    assert is_blank(Image.open(file))
+    assert not is_blank(wall)
+    ImageDraw.Draw(card).ellipse((300, 300, 350, 340), "black")
+    assert not is_blank(card)
 
 
 def test_a_blank_picture_gets_no_class_and_is_not_kept(tmp_path: Path) -> None:

@@ -4,7 +4,9 @@
 
 #include <arm_neon.h>
 #include <string.h>
+#ifdef __linux__
 #include <sys/auxv.h>
+#endif
 
 #define TARGET
 #define INLINED __attribute__((always_inline)) static inline
@@ -125,5 +127,11 @@ INLINED uint64_t nonzero(V x)
 /* Whether one instruction adds up four products of bytes. */
 static int has_dot_products(void)
 {
+#if defined(__linux__)
     return getauxval(AT_HWCAP) >> 20 & 1; /* HWCAP_ASIMDDP */
+#elif defined(__APPLE__)
+    return 1; /* since the M1 */
+#else
+    return 0;
+#endif
 }
