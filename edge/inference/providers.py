@@ -5,8 +5,9 @@ classifier nor another batch size needs a new engine, which TensorRT takes minut
 """
 
 import re
+import sys
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import redirect_stdout, suppress
 from hashlib import sha256
 from itertools import count
 from math import prod
@@ -64,6 +65,15 @@ def selected(setting: str) -> list[str]:
     return [setting] if setting in _PROVIDERS else [] if setting == CPU else installed()
 
 
+def _form_for(provider: _Provider, precision: str) -> Form:
+    """Floats are too far from a model that has learned with activations of fewer than eight bits."""
+    if precision == "fp32":
+        return Form.FLOAT
+    if provider.form is Form.FLOAT and not precision.endswith(("A8", "A32")):
+        return Form.QDQ
+    return provider.form
+
+
 class Engine:
     """A model in the form for one provider. Raises ProviderFailed, and so do its methods.
 
@@ -76,8 +86,8 @@ class Engine:
             raise ProviderFailed("this build of ONNX Runtime does not have it")
         self._provider = _PROVIDERS[provider]
         try:
-            is_float = onnx_file.metadata(model).get("bitfleet.precision") == "fp32"
-            graph = onnx_file.Model(rewritten(model, Form.FLOAT if is_float else self._provider.form))
+            precision = onnx_file.metadata(model).get("bitfleet.precision", "")
+            graph = onnx_file.Model(rewritten(model, _form_for(self._provider, precision)))
         except (Inexpressible, ValueError, LookupError) as error:
             raise ProviderFailed(str(error)) from error
         exact = ExactFile(model)
@@ -105,6 +115,9 @@ class Engine:
         own, others = dict(self._provider.options), []
         if native != _CUDA:  # these optimize the graph themselves
             options.graph_optimization_level = runtime().GraphOptimizationLevel.ORT_DISABLE_ALL
+        else:
+            with suppress(AttributeError), redirect_stdout(sys.stderr):  # since 1.21
+                runtime().preload_dlls()  # finds the CUDA libraries that pip has installed
         if native == _OPENVINO:
             own["num_of_threads"] = str(threads)  # no `cache_dir`: 1.24 writes that file again at every load
         elif native == _TENSORRT:

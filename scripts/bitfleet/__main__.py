@@ -8,6 +8,8 @@ from protocol.cli.entry import starting
 
 
 def main() -> None:
+    if sys.platform == "win32" and sys.argv[1:2] == ["flash"]:
+        sys.exit("error: flash needs Linux or macOS. On Windows, write the card with Raspberry Pi Imager, and use WSL")
     if problem := hiding_file("export"):
         sys.exit(f"error: {problem}")
     with starting("bitfleet", "all"):

@@ -9,10 +9,12 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 
 import numpy as np
+import onnx
 import pytest
 from support.commands.edge_command import COMMAND, ENVIRONMENT, ROOT, edge
 from support.commands.edge_support import DEVICE, NETWORK, PICTURES, ScriptedAggregator, broker, export, write_digits
 
+from edge.inference import providers
 from edge.inference.backend import ENGINES_FOLDER
 from edge.inference.providers import ProviderFailed
 from edge.measure.on_provider import Trial
@@ -51,6 +53,15 @@ def openvino(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "sitecustomize.py").write_text(FAULTS)
     monkeypatch.setitem(ENVIRONMENT, "PYTHONPATH", f"{WHEEL}{os.pathsep}{tmp_path}")
     monkeypatch.setenv("PYTHONPATH", f"{WHEEL}{os.pathsep}{tmp_path}")
+
+
+@pytest.mark.parametrize(("precision", "rounds"), [("W8A8", False), ("W4A4", True)])
+def test_a_gpu_gets_the_rounding_of_narrow_activations(
+    monkeypatch: pytest.MonkeyPatch, precision: str, rounds: bool
+) -> None:
+    monkeypatch.setattr(providers, "installed", lambda: ["cuda"])
+    backbone = onnx.load_from_string(providers.Engine(export(0, precision), "cuda")._backbone)
+    assert any(node.op_type == "QuantizeLinear" for node in backbone.graph.node) == rounds
 
 
 @pytest.fixture

@@ -6,7 +6,7 @@ A card for a Raspberry Pi:
 
 A Jetson:
 
-    bitfleet flash jetson --device orin-1 | ssh jetson sudo bash
+    bitfleet flash jetson ada@orin.local --device orin-1
 
 On the aggregator's machine, this finds its address and creates the token. Elsewhere, give --aggregator and --token.
 """
@@ -14,9 +14,10 @@ On the aggregator's machine, this finds its address and creates the token. Elsew
 import base64
 import os
 import re
+import shutil
 import subprocess
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from hashlib import file_digest
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -28,10 +29,11 @@ from rich.progress import BarColumn, DownloadColumn, Progress, TimeRemainingColu
 
 from aggregator.commands.option_groups import with_groups
 from bitfleet.cli import as_script
-from bitfleet.flash import FlashError, agent_package
+from bitfleet.flash import FlashError, agent_package, pictures, ssh
 from bitfleet.flash import pi_os as pi
 from bitfleet.flash.batch import WRITTEN, identities, read_cards
 from bitfleet.flash.boot_partition import BootPartition, boot_partition, find, read_table
+from bitfleet.flash.contents import contents
 from bitfleet.flash.disks import Disk
 from bitfleet.flash.fleet import Fleet
 from bitfleet.flash.options import (
@@ -46,6 +48,7 @@ from bitfleet.flash.options import (
     Settings,
     Source,
     Target,
+    TimeZone,
     Yes,
 )
 from bitfleet.flash.pi_os import give
@@ -67,6 +70,7 @@ console = Console(stderr=True)
 CACHE: Final = agent_package.cache()
 STEPS: Final = "Single steps"
 PACKED: Final = ".zst"
+CLUSTER_BYTES: Final = 4096
 IMAGE: Final = slot.OUTPUT / f"bitfleet.img{PACKED}"
 
 Output = Annotated[Path, typer.Argument(help="Output file; compressed if it ends in .zst.")]
@@ -135,35 +139,49 @@ def _packages(given: list[Path] | None) -> list[Path]:
 @app.command()
 @with_groups
 def card(
-    image: Source,
-    disk: Reader,
+    image: Annotated[Path, typer.Argument(help="An image of a whole card, or the boot folder of a mounted card.")],
+    disk: Annotated[Path | None, typer.Argument(help="The card to write the image on, like /dev/sdb.")] = None,
     *,
     package: Packages = None,
     who: Identity,
     network: Network,
     login: Login,
+    data: Annotated[Path | None, typer.Option(help="Labelled pictures to copy onto the card.")] = None,
+    time_zone: TimeZone = "",
     yes: Yes = False,
 ) -> None:
     """Prepare a Raspberry Pi card from a stock Raspberry Pi OS: runs write, pi-os and identity.
 
-    Nothing is written until the card, the image, the agent's package and the token are known to be good.
+    Nothing is written until the card, the image, the agent's package and the token are known to be good. A card from
+    Raspberry Pi Imager keeps its Wi-Fi, login and time zone.
 
-    Example:
+    Examples:
         bitfleet flash card raspios-lite-arm64.img.xz /dev/sdb --device pi-attic
+
+        bitfleet flash card /Volumes/bootfs --device pi-attic --data ~/pictures
     """
-    wifi, person, target = network.chosen(), login.chosen(), _checked(image, disk)
+    if image.is_dir() != (disk is None):
+        raise FlashError("expected an image and a card, or only the boot folder of a mounted card")
+    wifi, person, target = network.chosen(), login.chosen(), disk and _checked(image, disk)
     draft = who.draft()
-    packages = _packages(package)
+    with pictures.packed(data, draft) as archive:
+        packages = _packages(package)
 
-    def fill(boot: BootPartition, file: BootFile = draft) -> None:
-        pi.prepare(boot, packages, wifi=wifi, person=person)
-        give(boot, file)
+        def fill(boot: BootPartition, file: BootFile = draft) -> None:
+            pi.prepare(boot, packages, wifi=wifi, person=person, time_zone=time_zone)
+            give(boot, pictures.put(boot, archive, file))
 
-    _rehearse(image, fill)
-    file = who.boot_file()
-    with _written(image, target, yes=yes):
-        fill(find(disk), file)
-    say(f"{disk}: ready; the board asks to join as {who}", stderr=True)
+        if target is None:
+            _rehearse_mounted(image, fill)
+        else:
+            _rehearse(image, fill)
+        file = who.boot_file()
+        with _written(image, target, yes=yes) if target else nullcontext():
+            fill(boot := find(disk or image), file)
+            summary = contents(boot)
+    say(f"{disk or image}: ready; the board asks to join as {who}", stderr=True)
+    for line in summary:
+        say(f"  {line}", stderr=True)
     who.print_camera_link(file)
 
 
@@ -186,6 +204,7 @@ def pi_os(
     package: Packages = None,
     network: Network,
     login: Login,
+    time_zone: TimeZone = "",
     manifest: Annotated[Path | None, typer.Option(help="Also write a manifest for Raspberry Pi Imager.")] = None,
 ) -> None:
     """Make a stock Raspberry Pi OS (64-bit, 2025-11-24 or later) install the agent on first boot.
@@ -197,7 +216,7 @@ def pi_os(
         raise FlashError(f"--manifest: Raspberry Pi Imager writes image files, and {image} is not one")
     wifi, person, boot = network.chosen(), login.chosen(), find(image)
     pi.check_system(boot)
-    pi.prepare(boot, packages := _packages(package), wifi=wifi, person=person)
+    pi.prepare(boot, packages := _packages(package), wifi=wifi, person=person, time_zone=time_zone)
     say(f"{image}: installs {', '.join(one.name for one in packages)} at its first boot", stderr=True)
     if manifest is not None:
         manifest.write_bytes(imager_manifest(image))
@@ -228,21 +247,33 @@ def identity(image: Target, who: Identity, network: Network) -> None:
 @app.command()
 @with_groups
 def jetson(
+    destination: Annotated[str, typer.Argument(metavar="[USER@HOST]", help="The Jetson, as ssh knows it.")] = "",
+    *,
     who: Identity,
     source: Annotated[str, typer.Option(help="A wheel for aarch64, as a file or URL; default: these files.")] = "",
     container: Annotated[str, typer.Option(help="Container image with Python, for JetPack 6.")] = CONTAINER,
 ) -> None:
-    """Print an installer for one Jetson with JetPack 6 or 7. It holds the token: do not keep it.
+    """Install the agent on a Jetson with JetPack 6 or 7, over SSH. Run it again to repair or upgrade.
+
+    Without USER@HOST, the installer is printed instead. It holds the token: do not keep it.
 
     Example:
-        bitfleet flash jetson --aggregator https://10.0.0.2:8700 --token TOKEN | ssh jetson sudo bash
+        bitfleet flash jetson ada@orin.local --device orin-1
     """
     _check_words(source, container)
     if who.draft().settings.get("sleep_s"):
         raise FlashError(
             "--sleep, sleep_s: only a card switches itself off; on a Jetson, start 'run --once' by a timer"
         )
-    print(installer(who.boot_file(), source, container), end="")
+    _data_folder(who.draft())
+    if not destination:
+        print(installer(who.boot_file(), source, container), end="")
+        return
+    with ssh.logged_in(destination) as remote:  # before a token is created
+        file = who.boot_file()
+        remote.install(installer(file, source, container))
+    say(f"{destination}: ready; it asks to join as {who}", stderr=True)
+    who.print_camera_link(file)
 
 
 @app.command()
@@ -299,6 +330,23 @@ def _rehearse(image: Path, fill: Callable[[BootPartition], None]) -> None:
         fill(find(copy))
 
 
+def _rehearse_mounted(folder: Path, fill: Callable[[BootPartition], None]) -> None:
+    """Like `_rehearse`, on a copy of a mounted partition's files."""
+    pi.check_system(find(folder))
+    with TemporaryDirectory() as name:
+        for file in filter(Path.is_file, folder.iterdir()):
+            shutil.copyfile(file, Path(name, file.name))
+        before_bytes = _size_bytes(Path(name))
+        fill(find(Path(name)))
+        lacking_bytes = _size_bytes(Path(name)) - before_bytes - shutil.disk_usage(folder).free
+    if lacking_bytes > 0:
+        raise FlashError(f"{folder}: the boot partition is {lacking_bytes / 1e6:.0f} MB too small: copy fewer pictures")
+
+
+def _size_bytes(folder: Path) -> int:
+    return sum(file.stat().st_size + CLUSTER_BYTES for file in folder.iterdir())
+
+
 @contextmanager
 def _written(image: Path, card: Disk, *, yes: bool) -> Iterator[None]:
     """Write the image, and keep the card open exclusively during the block, so that no desktop mounts it."""
@@ -325,6 +373,14 @@ def _check_words(source: str, container: str) -> None:
         raise FlashError(f"--source {source}: expected a file or a URL, since bitfleet is in no package index")
 
 
+def _data_folder(file: BootFile) -> str:
+    """Return the setting `data`, which goes into a shell script, a systemd unit and an option of Docker."""
+    data = str(file.settings.get("data", ""))
+    if data and not re.fullmatch(r"/[\w ./+=@-]+", data):
+        raise FlashError(f"data = {data!r}: expected a full path on the Jetson, of letters, digits, spaces and ./+=@-_")
+    return data
+
+
 def installer(file: BootFile, source: str = "", container: str = CONTAINER) -> str:
     """Return the script for one Jetson. It carries bitfleet, unless `source` is a URL or a path on the Jetson."""
     carried, name = b"", ""
@@ -337,6 +393,7 @@ def installer(file: BootFile, source: str = "", container: str = CONTAINER) -> s
         source = f"bitfleet[{extra}]@{source}" if "://" in source else f"{source}[{extra}]"
     script = Path(__file__).with_name("jetson.sh").read_text()
     values = {"BOOT_FILE": file.dump().decode().rstrip(), "SOURCE": source, "CONTAINER": container}
+    values["DATA"] = _data_folder(file)
     values |= {"CARRIED": name, "ARCHIVE": base64.encodebytes(carried).decode(), "CAMERA": "yes" * has_camera}
     return re.sub("@([A-Z_]+)@", lambda found: values[found[1]], script)
 

@@ -44,6 +44,11 @@ class Disk:
         blocks = sysfs / "class" / "block"
         name = path.resolve().name
         known = ", ".join(f"/dev/{one.name}" for one in sorted(blocks.glob("*")) if (one / "device").exists())
+        if not blocks.exists():
+            raise FlashError(
+                f"{path}: only Linux can write an image. Write it with Raspberry Pi Imager, insert the card again, and"
+                " give its folder: bitfleet flash card /Volumes/bootfs"
+            )
         if not (blocks / name).exists():
             raise FlashError(f"{path}: not a disk; this machine has {known or 'none'}")
         if (blocks / name / "partition").exists():

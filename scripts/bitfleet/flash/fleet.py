@@ -4,17 +4,23 @@ Like the other commands, this finds an aggregator on this machine. For another, 
 (an operator's or administrator's token) and BITFLEET_CA (the aggregator's `tls/ca.crt`).
 """
 
+import platform
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from ipaddress import ip_address, ip_network
 from pathlib import Path
-from typing import Self
+from typing import Final, Self
+from urllib.parse import urlsplit
 
 from aggregator.api.client import ClientError, find
 from aggregator.commands.invitation import url_for_devices
 from aggregator.storage.state_dir import likely_state_dir, read_endpoint
 from bitfleet.flash import FlashError
 from protocol.cli.urls import is_loopback
+
+WSL_NETWORK: Final = ip_network("172.16.0.0/12")
+"""WSL 2 takes its address from here, behind a NAT, unless it mirrors the network of Windows."""
 
 
 @dataclass(frozen=True)
@@ -35,12 +41,18 @@ class Fleet:
         raise FlashError("no aggregator: give its address as devices see it, --aggregator https://10.0.0.2:8700")
 
     def check_reachable(self) -> None:
-        """Reject a loopback address, which would point the board at itself."""
+        """Reject a loopback address, which would point the board at itself, and one that only Windows can reach."""
         with suppress(ValueError):  # the boot file reports a malformed URL
             if is_loopback(self.url):
                 raise FlashError(
                     f"on the board, {self.url} is the board itself. Start the aggregator with --lan, or give its"
                     " network address. If the aggregator runs on the board, add --allow-loopback"
+                )
+            is_derived = self.url != self.from_here
+            if is_derived and _is_wsl() and ip_address(urlsplit(self.url).hostname or "") in WSL_NETWORK:
+                raise FlashError(
+                    f"boards cannot reach {self.url}, which is inside WSL. Set networkingMode=mirrored in .wslconfig,"
+                    " or forward the aggregator's ports and give the address of Windows as --aggregator"
                 )
 
     def join_token(self, *, days: float, group: str, note: str) -> str:
@@ -54,6 +66,10 @@ class Fleet:
                 f"no join token: {error}. On another machine than the aggregator's, give --token, or set BITFLEET_TOKEN"
                 " to an operator's token and BITFLEET_CA to the aggregator's tls/ca.crt"
             ) from error
+
+
+def _is_wsl() -> bool:
+    return "microsoft" in platform.release().lower()
 
 
 def _state(environment: Mapping[str, str]) -> Path:

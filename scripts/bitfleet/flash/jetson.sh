@@ -1,7 +1,5 @@
 #!/usr/bin/env bash
-# Makes a Jetson a member of a bitfleet fleet. Written by bitfleet flash jetson; run it there as root, once:
-#
-#     ssh jetson sudo bash < install.sh
+# Makes a Jetson a member of a bitfleet fleet. Written by bitfleet flash jetson; run it there as root.
 #
 # On JetPack 7 the agent runs in a virtual environment. JetPack 6 has only Python 3.10, so it uses a container.
 # Run the script again to repair or upgrade. It carries bitfleet itself, and downloads only its libraries.
@@ -15,6 +13,8 @@ SOURCE='@SOURCE@'
 CARRIED='@CARRIED@'
 CONTAINER='@CONTAINER@'
 CAMERA='@CAMERA@'
+DATA='@DATA@'
+GPU_RUNTIME='onnxruntime-gpu>=1.29,<1.33'
 STATE=/var/lib/bitfleet-edge
 PREFIX=/opt/bitfleet
 UNITS=/etc/systemd/system
@@ -58,15 +58,31 @@ by_environment() {
     apt-get install -y -qq python3-venv python3-dev gcc # a source that is not a wheel compiles its kernels
     [ -x "$PREFIX/bin/python" ] || python3 -m venv "$PREFIX"
     (cd "$work" && "$PREFIX/bin/pip" install --quiet --upgrade "$SOURCE")
+    add_gpu_runtime
     edge=("$PREFIX/bin/bitfleet-edge")
     open="-u bitfleet ${edge[*]}"
     unit edge "User=bitfleet" "ExecStart=${edge[*]} run --config /etc/bitfleet/edge.toml"
     [ -z "$CAMERA" ] || unit camera "User=bitfleet" "ExecStart=${edge[*]} camera --config /etc/bitfleet/edge.toml"
 }
 
+# Both builds of ONNX Runtime own the same files, and every upgrade of bitfleet brings the CPU's back.
+add_gpu_runtime() {
+    local pip=$PREFIX/bin/pip cpu_runtime
+    cpu_runtime=$("$pip" freeze | grep '^onnxruntime==')
+    echo "bitfleet: installing the GPU's runtime and its libraries, which take a few GB"
+    "$pip" uninstall --quiet --yes onnxruntime onnxruntime-gpu 2>/dev/null
+    if "$pip" install --quiet "${GPU_RUNTIME/>/[cuda,cudnn]>}" && "$PREFIX/bin/python" -c 'import onnxruntime'; then
+        return
+    fi
+    "$pip" uninstall --quiet --yes onnxruntime-gpu 2>/dev/null
+    "$pip" install --quiet "$cpu_runtime"
+    echo "bitfleet: the GPU's runtime could not be installed, so models run on the CPU; run this again to retry" >&2
+}
+
+# The build uses the host's network, because JetPack 6.2 lacks a kernel module that Docker's bridge needs.
 by_container() {
     command -v docker >/dev/null || fail "docker is missing: apt-get install nvidia-container docker.io"
-    docker build --quiet --tag bitfleet-edge --file - "$work" <<RECIPE
+    docker build --quiet --network host --tag bitfleet-edge --file - "$work" <<RECIPE
 FROM $CONTAINER
 COPY . /source
 RUN cd /source && pip install --no-cache-dir '$SOURCE'
@@ -76,8 +92,17 @@ RECIPE
     local folders="--volume $STATE:$STATE --volume /etc/bitfleet:/etc/bitfleet --volume /sys:/sys:ro"
     edge=(docker run --rm --network host --runtime nvidia $folders --volume /run/bitfleet-join:/run/bitfleet-join bitfleet-edge)
     open="docker exec bitfleet-camera bitfleet-edge"
+    if [ -n "$DATA" ]; then
+        [ -e "$DATA" ] || install -d -o bitfleet -g bitfleet "$DATA" # Docker would make it for root
+        folders+=" --volume \"$DATA:$DATA\""
+    fi
     contained edge run "$folders"
-    [ -z "$CAMERA" ] || contained camera camera "$folders"
+    [ -z "$CAMERA" ] || contained camera camera "$folders $(camera_options)"
+}
+
+# Video devices have the major number 81. The rule also allows those that are plugged in later.
+camera_options() {
+    echo "--volume /dev:/dev --device-cgroup-rule \"c 81:* rw\" --group-add video"
 }
 
 # Writes the unit bitfleet-$1, which runs the command $2 in a container with the folders $3.

@@ -39,6 +39,9 @@ Aggregator = Annotated[
 ]
 Days = Annotated[float, typer.Option(help="Days until newly requested tokens expire.")]
 AllowLoopback = Annotated[bool, typer.Option("--allow-loopback", help="Accept an aggregator on the board itself.")]
+TimeZone = Annotated[
+    str, typer.Option(help="The board's time zone, like Europe/Berlin; default: the card's own, or this machine's.")
+]
 Settings = Annotated[Path | None, typer.Option(help="TOML file with additional agent settings.")]
 
 

@@ -10,14 +10,14 @@ import json
 import re
 import shutil
 import subprocess
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from hashlib import sha256
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final
 
-from bitfleet.flash import FlashError
+from bitfleet.flash import FlashError, cloud_init
 from bitfleet.flash.boot_partition import BootPartition
 from bitfleet.flash.wifi import FILE, WiFi
 from edge.first_boot.boot_file import NAME, BootFile
@@ -34,6 +34,9 @@ RADIO_ON: Final = (["rfkill", "unblock", "wifi"], ["nmcli", "radio", "wifi", "on
 """Images come with the radio off, and netplan does not turn it on."""
 LOCK_S: Final = 600
 """How long to wait for the dpkg lock, which the system holds while it checks for updates on first boot."""
+_INSTALL: Final = ["apt-get", "install", "--yes", "-o", f"DPkg::Lock::Timeout={LOCK_S}"]
+_NO_WIZARD: Final = ["systemctl", "mask", "--now", "userconfig.service"]
+"""Otherwise the setup wizard waits for a user name at the console and blocks the later steps."""
 SYSTEM_USERS: Final = (
     "backup,bin,bitfleet,bitfleet-sensors,daemon,games,irc,list,lp,mail,man,messagebus,news,nobody,proxy,sshd,sync,sys,"
     "uucp,www-data"
@@ -59,15 +62,28 @@ class Person:
 
 
 def prepare(
-    boot: BootPartition, packages: Sequence[Path], *, wifi: WiFi | None = None, person: Person | None = None
+    boot: BootPartition,
+    packages: Sequence[Path],
+    *,
+    wifi: WiFi | None = None,
+    person: Person | None = None,
+    time_zone: str = "",
 ) -> None:
-    """Put everything onto the boot partition of a Raspberry Pi OS that has not started yet."""
+    """Put everything onto the boot partition of a Raspberry Pi OS that has not started yet.
+
+    Its own settings, such as those from Raspberry Pi Imager, stay unless others are given.
+    """
     check_system(boot)
     for package in packages:
         check_package(package)
+    own = cloud_init.read(boot, "user-data")
+    if zone := cloud_init.checked_zone(time_zone) if time_zone else own.get("timezone") or cloud_init.own_zone():
+        own["timezone"] = zone
+    keeps_network = wifi is None and cloud_init.read(boot, "network-config")
+    network = text_of(boot.read("network-config")).encode() if keeps_network else network_config(wifi)
+    user = user_data(packages, person, own)
     for package in packages:
         boot.write(package.name, package)
-    user, network = user_data(packages, person), network_config(wifi)
     boot.write("user-data", user)
     boot.write("network-config", network)
     boot.write("meta-data", meta_data("", sha256(user + network).hexdigest()))
@@ -96,21 +112,26 @@ def radio_rules(wifi: WiFi) -> str:
     return f"cfg80211.ieee80211_regdom={wifi.country}"
 
 
-def user_data(packages: Sequence[Path], person: Person | None) -> bytes:
-    """Return cloud-init's instructions for the first boot."""
-    waiting = ["-o", f"DPkg::Lock::Timeout={LOCK_S}"]
-    install = ["apt-get", "install", "--yes", *waiting, *(f"{BOARD_FOLDER}/{package.name}" for package in packages)]
-    wanted: dict[str, Any] = {
-        "manage_etc_hosts": True,
-        "ssh_pwauth": False,
-        # Otherwise the setup wizard waits for a user name at the console and blocks the later steps.
-        "bootcmd": [["systemctl", "mask", "--now", "userconfig.service"]],
-        "runcmd": [*RADIO_ON, install],
-    }
-    if person is not None:  # otherwise only the default user exists, with neither password nor key
-        wanted["users"] = [_user(person)]
-        wanted["runcmd"].append(["systemctl", "enable", "--now", "ssh"])
-    return b"#cloud-config\n" + _json(wanted)
+def user_data(packages: Sequence[Path], person: Person | None, own: Mapping[str, Any] | None = None) -> bytes:
+    """Return cloud-init's instructions for the first boot, added to the card's `own`."""
+    wanted: dict[str, Any] = {"manage_etc_hosts": True, "ssh_pwauth": False, **(own or {})}
+    if own and own.get("enable_ssh") and "ssh_pwauth" not in own:
+        del wanted["ssh_pwauth"]
+    commands = [*RADIO_ON, [*_INSTALL, *(f"{BOARD_FOLDER}/{package.name}" for package in packages)]]
+    if person is not None:  # otherwise a stock card has only the default user, with neither password nor key
+        others = [
+            each for each in wanted.get("users") or () if isinstance(each, str) or each.get("name") != person.name
+        ]
+        wanted["users"] = [*others, _user(person)]
+        commands.append(["systemctl", "enable", "--now", "ssh"])
+    earlier = [each for each in wanted.get("runcmd") or () if each[: len(_INSTALL)] != _INSTALL]
+    wanted["runcmd"] = [*(each for each in earlier if each not in commands), *commands]
+    wanted["bootcmd"] = [*(each for each in wanted.get("bootcmd") or () if each != _NO_WIZARD), _NO_WIZARD]
+    return _cloud_config(wanted)
+
+
+def _cloud_config(values: dict[str, Any]) -> bytes:
+    return b"#cloud-config\n" + _json(values)
 
 
 def network_config(wifi: WiFi | None) -> bytes:
@@ -141,7 +162,7 @@ def _user(person: Person) -> dict[str, Any]:
 
 
 def _json(values: dict[str, Any]) -> bytes:
-    return (json.dumps(values, indent=1, ensure_ascii=False) + "\n").encode()
+    return (json.dumps(values, indent=1, ensure_ascii=False, default=str) + "\n").encode()
 
 
 def check_package(path: Path) -> None:
@@ -209,4 +230,6 @@ def give(boot: BootPartition, file: BootFile, wifi: WiFi | None = None) -> None:
         boot.write(FILE, wifi.supplicant)
     if file.device and "meta-data" in names:
         boot.write("meta-data", meta_data(file.device, sha256(content).hexdigest()))
+    if file.device and "hostname" in (own := cloud_init.read(boot, "user-data")):  # it would override the one above
+        boot.write("user-data", _cloud_config(own | {"hostname": file.device}))
     boot.write(NAME, content)

@@ -26,6 +26,7 @@ PROGRAMS = (
     "systemd-analyze",
     "make",
     "upsd",
+    "sshd",
     "umockdev-wrapper",
     *HEADERS,
 )

@@ -1,0 +1,55 @@
+"""Puts labelled pictures on a card's boot partition, as one zip file, since FAT forbids many file names."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Final
+from zipfile import ZipFile
+
+from bitfleet.flash import FlashError
+from bitfleet.flash.boot_partition import BootPartition
+from bitfleet.flash.pi_os import BOARD_FOLDER
+from edge.data.archive import is_archive
+from edge.data.class_folders import files_below
+from edge.data.load import open_source
+from edge.first_boot.boot_file import BootFile
+
+FILE: Final = "pictures.zip"
+MOST_BYTES: Final = 500_000_000
+"""The whole boot partition of Raspberry Pi OS is hardly larger."""
+
+
+@contextmanager
+def packed(data: Path | None, file: BootFile) -> Iterator[Path | None]:
+    """Yield a zip file of a folder, after checking that an agent can learn from it. Raises FlashError or DataError."""
+    if data is None:
+        yield None
+        return
+    if file.settings.keys() & {"data", "camera"}:
+        raise FlashError("--data: the settings have pictures already, from data or a camera")
+    open_source(data)
+    if is_archive(data):
+        yield data
+        return
+    if not data.is_dir():
+        raise FlashError(f"--data {data}: expected a folder or a zip file")
+    names = [name for name in files_below(data) if (data / name).is_file()]
+    if (size_bytes := sum((data / name).stat().st_size for name in names)) > MOST_BYTES:
+        raise FlashError(
+            f"--data {data}: {size_bytes / 1e6:,.0f} MB do not fit on a boot partition: reduce the pictures"
+        )
+    with TemporaryDirectory() as folder:
+        with ZipFile(archive := Path(folder, FILE), "w", strict_timestamps=False) as opened:
+            for name in names:
+                opened.write(data / name, name)
+        yield archive
+
+
+def put(boot: BootPartition, archive: Path | None, file: BootFile) -> BootFile:
+    """Copy the zip file, if there is one, and return the boot file that names it."""
+    if archive is None:
+        return file
+    boot.write(FILE, archive)
+    return replace(file, settings={**file.settings, "data": f"{BOARD_FOLDER}/{FILE}"})

@@ -1,0 +1,123 @@
+"""`flash card` on a mounted card that Raspberry Pi Imager has written."""
+
+import json
+import platform
+import shutil
+from pathlib import Path
+
+import pytest
+from bitfleet.flash import FlashError
+from bitfleet.flash.fleet import Fleet
+from bitfleet.local.photo_fleet import link
+from support.commands.flash_command import AGGREGATOR, flash
+from support.inputs.cards import PI_OS, package
+from support.inputs.photographs import photographs
+
+from edge.data.load import open_source
+from edge.first_boot.boot_file import BootFile
+
+pytestmark = pytest.mark.processes
+USER_DATA = """#cloud-config
+hostname: raspberrypi
+timezone: Europe/Berlin
+users:
+- name: ada
+  passwd: "$y$j9T$salt$hash"
+ssh_pwauth: true
+runcmd:
+  - [ rfkill, unblock, wifi ]
+  - echo hello
+"""
+NETWORK = """network:
+  version: 2
+  wifis:
+    wlan0:
+      access-points:
+        "Küche":
+          password: 01234567
+"""
+
+
+@pytest.fixture
+def boot(tmp_path: Path) -> Path:
+    (folder := tmp_path / "bootfs").mkdir()
+    for name, text in PI_OS.items():
+        (folder / name).write_text(text)
+    return folder
+
+
+def prepare(boot: Path, *options: str | Path, expect: int = 0, zone: str = "America/Los_Angeles") -> str:
+    agent = boot.with_name("edge_arm64.deb")
+    given = (
+        "--package",
+        agent if agent.exists() else package(agent),
+        "--token",
+        "bf1.secret.print",
+        "--device",
+        "door",
+    )
+    return flash("card", boot, *AGGREGATOR, *given, *options, expect=expect, more={"TZ": zone})
+
+
+def user_data(boot: Path) -> dict:
+    return json.loads((boot / "user-data").read_text().removeprefix("#cloud-config"))
+
+
+def files(boot: Path) -> dict[str, bytes]:
+    return {file.name: file.read_bytes() for file in boot.iterdir()}
+
+
+def test_a_stock_card_gets_its_owners_time_zone_and_what_it_lacks_is_named(boot: Path) -> None:
+    said = prepare(boot)
+    assert user_data(boot)["timezone"] == "America/Los_Angeles"
+    assert all(f"{what}: none" in said for what in ("pictures", "Wi-Fi", "login"))
+    assert "expected a name like" in prepare(boot, "--time-zone", "Pacific", expect=1)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_the_settings_of_imager_stay_even_if_windows_has_saved_them(boot: Path, encoding: str) -> None:
+    for name, text in (("user-data", USER_DATA), ("network-config", NETWORK)):
+        (boot / name).write_text(text, encoding, newline="\r\n")
+    prepare(boot)
+    said = prepare(boot)
+    found = user_data(boot)
+    assert (found["timezone"], found["hostname"], found["ssh_pwauth"]) == ("Europe/Berlin", "door", True)
+    assert found["users"] == [{"name": "ada", "passwd": "$y$j9T$salt$hash"}]
+    assert [each[0] for each in found["runcmd"]] == ["e", "rfkill", "nmcli", "apt-get"]
+    assert (boot / "network-config").read_text() == NETWORK
+    assert "Wi-Fi: set" in said
+    assert "login: set" in said
+
+
+def test_damaged_settings_stop_the_command_and_their_passwords_are_not_shown(boot: Path) -> None:
+    (boot / "network-config").write_text('password: "hunter2\n')
+    before = files(boot)
+    said = prepare(boot, expect=1)
+    assert ("network-config is not valid YAML" in said, "hunter2" in said, files(boot)) == (True, False, before)
+
+
+def test_pictures_are_copied_in_a_form_that_the_agent_reads(boot: Path, tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    link(tmp_path / "data", {"what: a flower?": photographs("flower")[:3], "pagoda": photographs("pagoda")[:2]})
+    prepare(boot, "--data", tmp_path / "data")
+    assert BootFile.parse((boot / "bitfleet.toml").read_bytes()).settings == {"data": "/boot/firmware/pictures.zip"}
+    assert open_source(boot / "pictures.zip").overview() == open_source(tmp_path / "data").overview()
+    assert "have pictures already" in prepare(boot, "--data", tmp_path / "data", "--camera", expect=1)
+    assert "expected one folder of pictures" in prepare(boot, "--data", tmp_path / "data/pagoda", expect=1)
+
+
+def test_a_partition_that_is_too_small_is_left_as_it_was(boot: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    usage = shutil.disk_usage(boot)._replace(free=100)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
+    before = files(boot)
+    assert "too small" in prepare(boot, expect=1)
+    assert files(boot) == before
+
+
+def test_an_address_inside_wsl_is_rejected_unless_it_was_given(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(platform, "release", lambda: "6.6.87.2-microsoft-standard-WSL2")
+    inside, mirrored, here = (f"https://{host}:8700" for host in ("172.22.4.9", "192.168.1.9", "127.0.0.1"))
+    Fleet(mirrored, here, {}).check_reachable()
+    Fleet(inside, inside, {}).check_reachable()
+    with pytest.raises(FlashError, match="inside WSL"):
+        Fleet(inside, here, {}).check_reachable()
