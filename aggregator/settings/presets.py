@@ -51,9 +51,7 @@ PRESETS: Final[Mapping[str, Preset]] = MappingProxyType(
         "fbq": Preset(
             "one-bit weights, updates with one bit per weight", "oqfl", "sign", precisions=(Precision(1, 8),)
         ),
-        "qrfl": Preset(
-            "one model for every bit width; needs an architecture with codes=nested", "best", precisions=_MANY
-        ),
+        "qrfl": Preset("one model for every bit width; from scratch, it needs codes=nested", "best", precisions=_MANY),
         "oqfl": Preset("four-bit weights and activations with learned steps", "oqfl", precisions=(Precision(4, 4),)),
         "fedaq": Preset(
             "adapts bits in both directions to a radio budget of 0.1 J per round, or 10 J if pretrained; see --rates",

@@ -242,7 +242,7 @@ class _Trial:
 
     def train(self) -> Training:
         before = self._newest().version
-        trained = select(Model.version).where(Model.trained == ROUNDS, Model.backbone != "")
+        trained = select(Model.version).where(Model.trained >= ROUNDS, Model.backbone != "")
         label_at_s = 0.0
 
         def label_until_trained() -> bool:
