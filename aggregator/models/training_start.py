@@ -5,6 +5,7 @@ The last layer then has the outputs of one rung after another.
 """
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from math import sqrt
 from typing import Final
 
@@ -60,9 +61,10 @@ def of(context: JobContext, row: Model, rungs: Mapping[Precision, Model]) -> Glo
     labels_K = np.concatenate([at * outputs + labels_K for at, (labels_K, _) in enumerate(heads)])
     layer_KJ = np.concatenate([layer_KJ for _, layer_KJ in heads])
     model = backbone.with_classifier(context.models.read(integers), labels_K, layer_KJ, len(heads) * outputs)
-    model = _only(model, precision_of(rung)) if row.trained and len(rungs) == 1 else model
     if not row.trained:
         model = _trainable(model, precision_of(rung))
+    trained = {str(precision_of(each)) for each in rungs}  # other profiles would not follow the weights
+    model = replace(model, profiles={name: each for name, each in model.profiles.items() if name in trained})
     for each, own in rungs.items():
         model = with_precision(context, model, precision_of(each), own)
     return model
@@ -77,12 +79,7 @@ def with_precision(context: JobContext, model: GlobalModel, precision: Precision
     own = context.models.read(digest).profiles[str(backbone.precision_at(like))]
     steps = {name: values for name, values in own.items() if name.endswith(f".{Role.ACTIVATION_LOG_STEP}")}
     profile = derive_profile(model.network, precision, model.shared, model.profiles[str(TOP)] | steps)
-    return GlobalModel(model.architecture, model.shared, {**model.profiles, str(precision): profile})
-
-
-def _only(model: GlobalModel, precision: Precision) -> GlobalModel:
-    """Drop the profiles of an earlier shared training, which would not follow the weights."""
-    return GlobalModel(model.architecture, model.shared, {str(precision): model.profiles[str(precision)]})
+    return replace(model, profiles={**model.profiles, str(precision): profile})
 
 
 def _trainable(model: GlobalModel, precision: Precision) -> GlobalModel:

@@ -28,8 +28,7 @@ from edge.data.parallel import on_threads
 from edge.data.source import in_fleet
 from edge.inference.session import ModelRefused
 from edge.storage.arrays import write_arrays
-from edge.training.process import Teaching
-from edge.training.task import Progress, Report, Send, TrainerError, left_out, progress_sender, serve
+from edge.training.task import Progress, Report, Send, Teaching, TrainerError, left_out, progress_sender, serve
 from protocol.classifier.accuracy import APPLIES_TO
 from protocol.classifier.confidence import cross_validated_scale, usual_scale
 from protocol.classifier.estimates import without_own

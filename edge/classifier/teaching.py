@@ -15,7 +15,7 @@ from edge.data.fit import Colours
 from edge.data.source import StoredFiles
 from edge.data.unlabelled import unlabelled_files
 from edge.storage.files import CAMERA_FOLDER
-from edge.training.process import Teaching
+from edge.training.task import Teaching
 from protocol.classifier import feature_sums, held_out, model_labelled
 from protocol.model.precision import UInt8
 

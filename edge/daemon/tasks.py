@@ -18,8 +18,8 @@ from edge.connection.downloads import DownloadError
 from edge.daemon.voting import masked_sums_of, masked_vote, vote
 from edge.data.unlabelled import unlabelled_files
 from edge.storage.files import HELD_OUT_FILE, SCORED_FILE, has_digest
-from edge.training.process import FeaturesRequest, Teaching, TrainingRequest
-from edge.training.task import TrainingResult, TrainingTask, read_tensors, write_tensors
+from edge.training.process import FeaturesRequest, TrainingRequest
+from edge.training.task import Teaching, TrainingResult, TrainingTask, read_tensors, write_tensors
 from protocol import networks
 from protocol.codec.payload import Header, decode, encode_with_feedback
 from protocol.costs.energy import MOMENT_PICTURES

@@ -36,7 +36,7 @@ import psutil
 from edge.config import TrainerLimits
 from edge.cores import THREAD_BYTES, usable_cores
 from edge.machine.processor_time import Timesheet
-from edge.training.task import OUT_OF_MEMORY, PAUSE, RESUME, Progress, TrainerError, TrainingTask
+from edge.training.task import OUT_OF_MEMORY, PAUSE, RESUME, Progress, Teaching, TrainerError, TrainingTask
 from protocol.errors import ProtocolError
 from protocol.model.method import DEFAULT_METHOD, Method
 from protocol.model.precision import OF_AGENTS
@@ -106,16 +106,6 @@ class TrainingRequest:
         model = "" if self.model is None else str(self.model.absolute())
         names = {"classes": self.classes, "fleet": self.fleet}
         return json.dumps({"task": asdict(self.task), "model": model, **names, **paths})
-
-
-@dataclass(frozen=True, slots=True)
-class Teaching:
-    """The paths of a `Teacher`'s files, and its limits."""
-
-    model: str
-    held_out: str
-    pictures: int
-    seconds: float
 
 
 @dataclass(frozen=True, slots=True)

@@ -109,6 +109,16 @@ class TrainingTask:
 
 
 @dataclass(frozen=True, slots=True)
+class Teaching:
+    """The paths of a `Teacher`'s files, and its limits."""
+
+    model: str
+    held_out: str
+    pictures: int
+    seconds: float
+
+
+@dataclass(frozen=True, slots=True)
 class Progress:
     """Progress of training: `fraction` from 0 to 1, and the mean loss of the epoch so far."""
 

@@ -93,7 +93,10 @@ def test_a_fleet_without_a_network_starts_from_the_default_one(tmp_path: Path) -
     )
     assert settings(tmp_path, precisions=["W8A8"]).job.precisions == (Precision(8, 8),)
     network, mean, deviation = networks.parse(DEFAULT_ARCHITECTURE), DEFAULT_CONFIG["mean"], DEFAULT_CONFIG["std"]
-    assert (network.input_shape, network.crop) == (DEFAULT_CONFIG["input_size"], 100 * DEFAULT_CONFIG["crop_pct"])
+    assert (network.input_shape, network.crop) == (
+        DEFAULT_CONFIG["input_size"],
+        round(100 * DEFAULT_CONFIG["crop_pct"]),
+    )
     assert (network.zero, network.classes) == (Preprocessing(mean, deviation).zero, SPARE)
 
 

@@ -7,7 +7,7 @@ from support.fleets.ladder_fleet import LADDER, Ladder
 
 from aggregator.api import fleet_commands
 from aggregator.config import load
-from aggregator.policy.reasons import Ending
+from aggregator.policy.reasons import Ending, Why
 from aggregator.rounds.kinds.rungs import ROUNDS
 from aggregator.storage.tables import Round
 
@@ -63,6 +63,16 @@ def test_a_long_training_is_repeated_until_it_gains_no_more(open_fleet: Opener) 
     ladder.rest()
     assert first_rates(ladder) == [1, 1, 1]
     assert ladder.rung("W8A8").accuracy == 0.86
+
+
+def test_a_long_training_is_not_repeated_after_the_operator_has_gone_back(open_fleet: Opener) -> None:
+    ladder = fleet_of(open_fleet, {"W8A8": (70, 80, 85)})
+    ladder.rest()
+    assert ladder.waits(Why.RESTING)
+    fleet_commands.go_back(ladder.fleet.context, 1)
+    ladder.fleet.clock.pass_(86_400)
+    ladder.rest()
+    assert (first_rates(ladder), ladder.released().trained) == ([1], 0)
 
 
 @pytest.mark.parametrize(("given", "expected"), [({}, 3), ({"training_passes": 500}, 0)])

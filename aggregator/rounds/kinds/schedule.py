@@ -8,7 +8,7 @@ from sqlalchemy import select
 from sqlalchemy.orm import Session
 
 from aggregator.leaves.messages import RoundTerms
-from aggregator.models import backbone
+from aggregator.models import backbone, ladder
 from aggregator.policy.reasons import Ending
 from aggregator.policy.trials import Outcome
 from aggregator.rounds.kinds.paused_training import IS_TUNING
@@ -127,12 +127,14 @@ def has_diverged(last: Round) -> bool:
 def is_unfinished(session: Session, last: Round) -> bool:
     """Whether the training that ended with this round is followed by another, on the same pictures.
 
-    A short training has shown each picture many times, so only a long one goes on while it gains.
+    A short training has shown each picture many times, so only a long one goes on, while it gains and is in use.
     """
     schedule = of_stored(session, last)
     if has_diverged(last):
         return schedule.can_slow_down
-    return terms_of(last).outcome == Outcome.GAINED and bool(schedule.round_passes)
+    if terms_of(last).outcome != Outcome.GAINED or not schedule.round_passes:
+        return False
+    return any(last.number in row.trained_in for row in ladder.released(session).values())
 
 
 def note_outcome(session: Session, trial: Model, outcome: Outcome) -> None:

@@ -49,7 +49,7 @@ def test_the_faulty_device_is_named_first_and_one_button_undoes_its_harm(open_fl
 
 
 def test_the_models_page_has_a_row_for_each_rung_and_resets_their_training(open_fleet: Opener) -> None:
-    ladder = Ladder.of(open_fleet, {"W8A8": (80, 90), "W4A4": (86, 86)}, "abc")
+    ladder = Ladder.of(open_fleet, {"W8A8": (80, 90), "W4A4": (86, 78)}, "abc")
     ladder.budget("c", 60)
     ladder.rest()
     top = ladder.released().version
