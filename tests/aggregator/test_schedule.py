@@ -54,8 +54,7 @@ def test_rounds_get_longer_only_if_every_device_can_afford_that(open_fleet: Open
     fleet_commands.set_training_budget(ladder.fleet.shared, "a", 120.0)
     while len(ladder.trainings("b")) < 3:
         ladder.step()
-    assert passes(ladder, "b")[0] == 248
-    assert max(passes(ladder, "a")[2:], default=0) <= 120
+    assert passes(ladder, "a")[::2] == passes(ladder, "b")[::2] == [248, 120]
 
 
 def test_a_long_training_is_repeated_until_it_gains_no_more(open_fleet: Opener) -> None:

@@ -69,15 +69,14 @@ class Tune(WeightKind):
     def terms(self, context: JobContext, number: int, step: Step) -> RoundTerms:
         """Also store the model that devices start from."""
         if step.paused is not None:
-            return replace(terms_of(step.paused), leaves=dict(step.leaves), only_merges=step.only_merges)
+            return _resumed(context, step, step.paused)
         job, row, rung = context.job, step.model, step.rung
-        count = len(step.devices) + sum(step.leaves.values())
         sharing = training_start.sharing(context, row) if row.released and not row.rung else {}
         with context.store.reading() as session:
             pictures = versions.current(session).pictures
             known = classes.known(session)
             if row.released:
-                place = schedule.first(session, job, rung, pictures, count, len(sharing))
+                place = schedule.first(session, job, rung, pictures, _device_count(step), len(sharing))
                 names = list(map(str, sharing)) if len(sharing) > 1 else []
             else:
                 place = schedule.following(session, row)
@@ -93,7 +92,7 @@ class Tune(WeightKind):
             rungs=names,
             start=context.models.write(start) if row.released else row.digest,
             architecture=start.architecture,
-            most_steps=max(1, _round_passes(context, step, place, count) // job.batch),
+            most_steps=_most_steps(context, step, place),
             trained_pictures=pictures,
             trained_classes=len(known.classes) if known else 0,
             first_round=number,
@@ -265,9 +264,27 @@ def _able(now: Occasion, ready: Sequence[Device], rung: Precision) -> list[Devic
     return [row for row in willing if not why_unable(now.context.job, row, rung)]
 
 
-def _round_passes(context: JobContext, step: Step, place: Schedule, devices: int) -> int:
+def _resumed(context: JobContext, step: Step, paused: Round) -> RoundTerms:
+    """Return the terms of a paused round. Other devices that join it may not afford as many steps."""
+    terms = replace(terms_of(paused), leaves=dict(step.leaves), only_merges=step.only_merges)
+    if step.only_merges:
+        return terms
+    affordable = _most_steps(context, step, schedule.of_round(paused, step.model))
+    return replace(terms, most_steps=min(terms.most_steps, affordable))
+
+
+def _device_count(step: Step) -> int:
+    return max(1, len(step.devices) + sum(step.leaves.values()))
+
+
+def _most_steps(context: JobContext, step: Step, place: Schedule) -> int:
+    return max(1, _round_passes(context, step, place) // context.job.batch)
+
+
+def _round_passes(context: JobContext, step: Step, place: Schedule) -> int:
     """Return each device's passes. Rounds get longer only if all can afford it, which is unknown for a leaf's."""
     job = context.job
+    devices = _device_count(step)
     usual = schedule.usual_passes(job, devices)
     wanted = schedule.wanted_passes(job, place, devices)
     if wanted == usual or step.leaves:

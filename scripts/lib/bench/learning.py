@@ -25,7 +25,7 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any, Final
 
-from bitfleet.machine.evidence import Bound, Figure, at_most, measured
+from bitfleet.machine.evidence import Figure, at_most, measured
 from bitfleet.report import plots
 
 from aggregator.pretrained.network import DEFAULT_CONFIG
@@ -141,7 +141,8 @@ def _fleet_figures(prefix: str, outcomes: Mapping[Run, Outcome], rungs: Sequence
     yield _mean(f"{prefix}passes", values(lambda each: each.passes), "pictures", "that a fleet was asked to train on")
     yield _mean(f"{prefix}time", values(lambda each: each.cpu_s), "s", "of processor time for that, on all devices")
     yield _mean(f"{prefix}sent", values(lambda each: each.payload_bytes / 1e6), "MB", "in all updates of a fleet")
-    yield _mean(f"{prefix}bits", values(lambda each: each.bits_per_weight), "bits", "per weight", MOST_BITS)
+    most_bits = max(each.bits_per_weight for each in outcomes.values())
+    yield measured(f"{prefix}bits", most_bits, "bits", MOST_BITS, "per weight, in the largest update", digits=2)
 
 
 def _central_figures(prefix: str, results: Mapping[Run, Central], split: str) -> Iterator[Figure]:
@@ -153,11 +154,11 @@ def _central_figures(prefix: str, results: Mapping[Run, Central], split: str) ->
         )
 
 
-def _mean(name: str, values: Values, unit: str, note: str, bound: Bound | None = None) -> Figure:
+def _mean(name: str, values: Values, unit: str, note: str) -> Figure:
     """The mean over sets and seeds. The spread is that of the seeds."""
     seeds = [fmean(value for run, value in values.items() if run.seed == seed) for seed in {run.seed for run in values}]
     note += "; " + ", ".join(f"{folder} {value:.4g}" for folder, value in _by_set(values).items())
-    return measured(name, fmean(seeds), unit, bound, note, values=seeds, digits=2)
+    return measured(name, fmean(seeds), unit, None, note, values=seeds, digits=2)
 
 
 def _by_set(values: Values) -> dict[str, float]:
