@@ -90,7 +90,8 @@ def following(session: Session, base: Model) -> Schedule:
 def first(session: Session, job: Job, rung: Precision, pictures: int, devices: int, rungs: int = 1) -> Schedule:
     """Return the schedule of a new training. If several `rungs` share it, it takes half as long as they would alone."""
     wanted = job.passes_per_picture * pictures
-    rounds, round_passes = ROUNDS, 0
+    rounds = ROUNDS
+    round_passes = 0
     if wanted > job.training_passes:
         short_rounds = ceil(wanted / (devices * usual_passes(job, devices)))
         long_rounds = ceil(wanted / (devices * usual_passes(job, 1)))

@@ -70,7 +70,9 @@ class Tune(WeightKind):
         """Also store the model that devices start from."""
         if step.paused is not None:
             return _resumed(context, step, step.paused)
-        job, row, rung = context.job, step.model, step.rung
+        job = context.job
+        row = step.model
+        rung = step.rung
         sharing = training_start.sharing(context, row) if row.released and not row.rung else {}
         with context.store.reading() as session:
             pictures = versions.current(session).pictures
@@ -110,7 +112,8 @@ class Tune(WeightKind):
         if not rows:
             return {}
         job, number, terms = context.job, current.number, terms_of(current)
-        start, precision = context.models.read(terms.start), _precisions(terms)
+        start = context.models.read(terms.start)
+        precision = _precisions(terms)
         with context.store.reading() as session:  # devices have a base model only from the last round of this training
             last = select(Round.number).where(IS_TUNING, Round.number < number).order_by(Round.number.desc())
             anew = base.released or session.scalar(last.limit(1)) != base.version

@@ -162,7 +162,9 @@ def card(
     """
     if image.is_dir() != (disk is None):
         raise FlashError("expected an image and a card, or only the boot folder of a mounted card")
-    wifi, person, target = network.chosen(), login.chosen(), disk and _checked(image, disk)
+    wifi = network.chosen()
+    person = login.chosen()
+    target = disk and _checked(image, disk)
     draft = who.draft()
     with pictures.packed(data, draft) as archive:
         packages = _packages(package)
