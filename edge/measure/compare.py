@@ -64,6 +64,9 @@ class Interval:
     def excludes_one(self) -> bool:
         return self.low > 1 or self.high < 1
 
+    def inverted(self) -> "Interval":
+        return Interval(1 / self.ratio, 1 / self.high, 1 / self.low)
+
 
 class Verdict(StrEnum):
     """How the second compares with the first."""
@@ -96,7 +99,10 @@ class Comparison:
     def sentence(self) -> str:
         if self.elapsed is None or self.worked is None:
             return f"{self.verdict}: {self.reason}"
-        ratios = [f"{_describe(self.elapsed)} in {ELAPSED}", f"{_describe(self.worked)} in {WORKED}"]
+        elapsed, worked = self.elapsed, self.worked
+        if self.verdict is Verdict.SLOWER:  # "slower, 5×" instead of "slower, 0.2×"
+            elapsed, worked = elapsed.inverted(), worked.inverted()
+        ratios = [f"{_describe(elapsed)} in {ELAPSED}", f"{_describe(worked)} in {WORKED}"]
         first, other = reversed(ratios) if self.decided_by == WORKED else ratios
         if self.verdict is Verdict.NO_DIFFERENCE:
             return f"{self.verdict}: {first}, {self.reason}"

@@ -130,6 +130,12 @@ def test_elapsed_time_stretched_by_other_load_does_not_favour_the_shorter_model(
     assert found.sentence.startswith("faster, 2× [1.98, 2.02] in processor time (7.6"), found.sentence
 
 
+def test_a_slower_model_is_described_by_how_many_times_as_long_it_takes() -> None:
+    (found,) = within(document(measured([2.0, 2.02, 2.0], "a"), measured([10.0, 10.1, 10.0], "b")))
+    assert found.sentence.startswith("slower, 5× [5, 5] in "), found.sentence
+    assert found.worked.ratio == pytest.approx(0.2)
+
+
 def test_a_yardstick_that_moved_doubles_the_margin_except_between_boards() -> None:
     before = document(measured([5.0, 5.01, 5.0, 5.01]), yardstick_ms=[1.0] * 4)
     after = document(measured([6.0, 6.01, 6.0, 6.01]), yardstick_ms=[1.11] * 4)
