@@ -17,6 +17,7 @@ from export.describe import Description, describe, identify
 from export.errors import ExportError
 from export.usage import instructions, listed, read_class_names
 from export.writer import parse
+from protocol.cli.spelling import spell
 from protocol.cli.text import markdown
 from protocol.model.architecture import Architecture
 from protocol.model.precision import Precision
@@ -118,7 +119,7 @@ def _accuracy(facts: Mapping[str, str]) -> list[str]:
         return ["## Accuracy at this precision", "", *_as_learned(facts["learned_accuracy"])]
     if "accuracy" not in facts:
         if "backbone" in facts:
-            text = "Not stated in this file. Devices measure it on their pictures, and `bitfleet evaluate` on yours."
+            text = f"Not stated in this file. Devices measure it on their pictures, and `{spell('evaluate')}` on yours."
             return ["## Accuracy at this precision", "", text]
         return ["## Accuracy at this precision", "", "Not evaluated: the pictures had no labels."]
     overall = f"{_ratio(facts['accuracy']):.2%} of the pictures checked are classified correctly."
@@ -145,7 +146,7 @@ def _as_learned(text: str) -> list[str]:
     except (ValueError, TypeError, KeyError, RecursionError) as error:
         raise ExportError(f"metadata learned_accuracy = {text[:80]!r}: expected what `learn` writes") from error
     head = ["", "| class | correct | total | precision | recall |", "|---:|---:|---:|---:|---:|"] if rows else []
-    return [f"Measured by `bitfleet learn`: {summary}", *head, *rows]
+    return [f"Measured by `{spell('learn')}`: {summary}", *head, *rows]
 
 
 def _percent(share: float | None) -> str:

@@ -32,6 +32,7 @@ from export.version import VersionOption
 from export.weights import load_weights
 from export.writer import parse
 from protocol.cli.os_errors import describe
+from protocol.cli.spelling import spell
 from protocol.cli.terminal import progress_bar, say
 from protocol.errors import ExpectedError
 from protocol.wire.signing import VerifyKey
@@ -41,7 +42,7 @@ app = typer.Typer(
     context_settings={"help_option_names": ["-h", "--help"]},
     rich_markup_mode="rich",
     help="Export models at the bit-width each device can afford, and prove that they compute what was trained.",
-    epilog="Start with: bitfleet model build --weights weights.bf --precision W4A8 --out model.onnx",
+    epilog=f"Start with: {spell('build')} --weights weights.bf --precision W4A8 --out model.onnx",
 )
 
 

@@ -13,6 +13,7 @@ from aggregator.api.words import Json, ago, size
 from aggregator.commands.console import JsonOption, Server, show
 from aggregator.commands.option_groups import with_groups
 from aggregator.members.stages import SHARES, SOAK_S, TOLERANCE
+from protocol.cli.spelling import spell
 from protocol.cli.terminal import say
 from protocol.cli.text_files import text_of
 
@@ -20,7 +21,7 @@ SIGNATURE: Final = ".sig"
 """The suffix of the file with a bundle's hex signature, written by `scripts/package bundle`."""
 PERCENTS: Final = ",".join(f"{100 * share:g}" for share in SHARES)
 
-VersionArgument = Annotated[str, typer.Argument(help="The agent's version, as 'bitfleet device agents list' shows it.")]
+VersionArgument = Annotated[str, typer.Argument(help=f"The agent's version, as '{spell('agents list')}' shows it.")]
 
 
 def add(

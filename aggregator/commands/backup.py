@@ -54,7 +54,7 @@ def _name_damaged(damaged: list[str]) -> None:
 
 
 def restore_backup(
-    source: Annotated[Path, typer.Argument(help="A file written by 'bitfleet service backup'.")],
+    source: Annotated[Path, typer.Argument(help=f"A file written by '{spell('backup')}'.")],
     *,
     database: Annotated[
         str, typer.Option(help="URL of an empty PostgreSQL database to restore into.", envvar="BITFLEET_DATABASE")

@@ -291,7 +291,7 @@ def _forgotten(device: str, answer: Json) -> str:
 def quarantine(
     devices: DevicesArgument = None,
     *,
-    reason: Annotated[str, typer.Option(help="The reason, which 'bitfleet explain' shows.")],
+    reason: Annotated[str, typer.Option(help=f"The reason, which '{spell('explain')}' shows.")],
     bulk: Bulk,
 ) -> None:
     """Stop assigning training to devices until you release them; they keep their model.

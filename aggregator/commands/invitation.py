@@ -7,6 +7,7 @@ from urllib.parse import urlsplit
 from aggregator.api.client import Client
 from aggregator.beacon import interfaces
 from aggregator.ports import LOOPBACK
+from protocol.cli.spelling import spell
 
 
 def url_for_devices(url: str) -> str:
@@ -21,7 +22,7 @@ def url_for_devices(url: str) -> str:
 def invitation(server: Client, token: str, url: str = "") -> list[str]:
     """Return the lines that tell how to use a join token. `url` is the address that devices use, if it is known."""
     url = url or url_for_devices(server.url)
-    lines = [f"  bitfleet run --aggregator {url} --token {token} --data ~/pictures"]
+    lines = [f"  {spell('run')} --aggregator {url} --token {token} --data ~/pictures"]
     if urlsplit(url).hostname in LOOPBACK:
         lines.append("That works only on this machine. For other devices, start the aggregator with --lan.")
     return lines

@@ -103,7 +103,7 @@ def _write(path: Path, data: bytes) -> None:
 
 
 def restore(
-    version: Annotated[int, typer.Argument(help="The version to roll back to; 'bitfleet model list' lists them.")],
+    version: Annotated[int, typer.Argument(help=f"The version to roll back to; '{spell('model list')}' lists them.")],
     server: Server,
     job: JobOption = "main",
 ) -> None:

@@ -9,12 +9,13 @@ from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, ClassVar
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final
 
 import typer
 
 from aggregator.settings.presets import PRESETS
 from export.version import installed_version
+from protocol.cli.spelling import spell
 from protocol.cli.terminal import say
 
 if TYPE_CHECKING:
@@ -22,6 +23,8 @@ if TYPE_CHECKING:
     from aggregator.service import Service
 
 ConfigOption = Annotated[Path | None, typer.Option(help="TOML file with settings; see docs/reference/settings.md.")]
+FIRST_STEPS: Final = f"'{spell('open')}' signs you in, and '{spell('token')}' adds a device"
+"""Takes the place of the invitation in a log, which must hold no secrets."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -88,7 +91,7 @@ class ServiceOptions:
         Path | None,
         typer.Option(
             help="What a new fleet starts from: a pretrained ResNet18 (its name on huggingface.co, or a folder), or"
-            " weights written by 'bitfleet model adopt'.",
+            f" weights written by '{spell('adopt')}'.",
             show_default="timm/resnet18.tv_in1k",
         ),
     ] = None
@@ -222,7 +225,7 @@ def overrides_of(service: ServiceOptions, job: JobOptions) -> dict[str, Any]:
 
 def _with_hint(_: "Service") -> AbstractContextManager[object]:
     """This command often writes to a log, so it prints no secrets."""
-    logging.getLogger("bitfleet.aggregator").info("'bitfleet open' signs you in, and 'bitfleet token' adds a device")
+    logging.getLogger("bitfleet.aggregator").info(FIRST_STEPS)
     return nullcontext()
 
 

@@ -12,6 +12,7 @@ from aggregator.commands.console import DeviceArgument, JsonOption, Server, show
 from aggregator.commands.invitation import invitation
 from aggregator.commands.option_groups import with_groups
 from aggregator.security.roles import Role
+from protocol.cli.spelling import spell
 from protocol.cli.terminal import say
 
 UserArgument = Annotated[str, typer.Argument(help="Name of the user.")]
@@ -78,9 +79,9 @@ def token(
     uses: Annotated[int, typer.Option(help="How many devices may join with it.")] = 1,
     ttl: Annotated[float, typer.Option(help="Seconds until it expires.")] = 3600.0,
     group: Annotated[str, typer.Option(help="Group for the devices that join with this token.")] = "",
-    note: Annotated[str, typer.Option(help="A note that 'bitfleet device tokens' shows.")] = "",
+    note: Annotated[str, typer.Option(help=f"A note that '{spell('tokens')}' shows.")] = "",
     revoke: Annotated[
-        str | None, typer.Option(help="Revoke this token instead; 'bitfleet device tokens' lists them.")
+        str | None, typer.Option(help=f"Revoke this token instead; '{spell('tokens')}' lists them.")
     ] = None,
     as_json: JsonOption = False,
 ) -> None:

@@ -40,6 +40,7 @@ from aggregator.dashboard.reverse_proxy import UnderPath, inside
 from aggregator.dashboard.sessions import LIVES_S, Sessions
 from aggregator.security.roles import ANONYMOUS, Role
 from aggregator.security.secret_files import ADMIN_TOKEN
+from protocol.cli.spelling import spell
 from protocol.cli.text import printable
 
 FOLDER: Final = Path(__file__).parent
@@ -72,7 +73,7 @@ _LOGIN_PAGE = """<!doctype html>
 <body style="margin: 0">
 <main class="login card">
 <h1>Sign in</h1>
-<p class="soft">Run <code>bitfleet open</code> on the aggregator's machine. Or enter your user token, or the one in
+<p class="soft">Run <code>{command}</code> on the aggregator's machine. Or enter your user token, or the one in
 the file <code style="overflow-wrap: anywhere">{file}</code>.</p>
 {trouble}
 <form method="post" action="login">
@@ -256,4 +257,6 @@ def login_page(target: str, trouble: str = "", state: Path | None = None) -> str
     """Render a plain form, which needs no scripts and suits password managers. It redirects to `target`."""
     notice = f'<p class="notice" role="alert">{escape(trouble)}</p>' if trouble else ""
     file = escape(printable(str(state.absolute() / ADMIN_TOKEN))) if state else f"STATE/{ADMIN_TOKEN}"
-    return _LOGIN_PAGE.format(file=file, target=escape(target, quote=True), trouble=notice, nicegui=nicegui.__version__)
+    return _LOGIN_PAGE.format(
+        command=spell("open"), file=file, target=escape(target, quote=True), trouble=notice, nicegui=nicegui.__version__
+    )

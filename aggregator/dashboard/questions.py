@@ -169,7 +169,7 @@ def _how_to_join(url: str, token: str) -> None:
         tag="p",
     )
     command(spell("run --data ~/pictures"))
-    say("For a Raspberry Pi's SD card, bitfleet.toml and bitfleet flash need only the token.", "soft small", "p")
+    say(f"For a Raspberry Pi's SD card, bitfleet.toml and {spell('flash')} need only the token.", "soft small", "p")
     command(token)
     if urlsplit(url).hostname in LOOPBACK:
         words = "works only on this machine. For other devices, open this page at the machine's network address."

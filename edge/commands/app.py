@@ -49,23 +49,23 @@ COLOURS: Final = {Verdict.PASS: "green", Verdict.WARN: "yellow", Verdict.FAIL: "
 FLEET: Final = "Fleet"
 CHECKS: Final = "Checks"
 app = typer.Typer(
-    help="""The bitfleet agent: joins a fleet, trains on this device's pictures, runs the model that fits it.
+    help=f"""The bitfleet agent: joins a fleet, trains on this device's pictures, runs the model that fits it.
 
     To start, on a Raspberry Pi with pictures in class folders below ~/pictures:
 
-        bitfleet agent join --aggregator http://10.0.0.2:8700 --token TOKEN
+        {spell("join")} --aggregator http://10.0.0.2:8700 --token TOKEN
 
-        bitfleet doctor --aggregator http://10.0.0.2:8700 --data ~/pictures
+        {spell("doctor")} --aggregator http://10.0.0.2:8700 --data ~/pictures
 
-        bitfleet run --aggregator http://10.0.0.2:8700 --data ~/pictures
+        {spell("run")} --aggregator http://10.0.0.2:8700 --data ~/pictures
 
-        bitfleet classify ~/pictures
+        {spell("classify")} ~/pictures
 
-        bitfleet camera --data ~/pictures
+        {spell("camera")} --data ~/pictures
 
-        bitfleet measure
+        {spell("measure")}
 
-        bitfleet agent codecs
+        {spell("codecs")}
 
     Keep permanent settings in a TOML file, named by --config or BITFLEET_EDGE_CONFIG.
     """,

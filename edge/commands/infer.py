@@ -176,7 +176,7 @@ def _models(
     is_lone_camera = (state / CAMERA_FOLDER).is_dir() and not (state / MEMBERSHIP_FILE).exists()
     if runtime.current is None and is_lone_camera and not watch:
         pictures = settings.data or state / CAMERA_PICTURES
-        raise NoModel(f"a camera without a fleet has no model file: make one with 'bitfleet learn {pictures}'")
+        raise NoModel(f"a camera without a fleet has no model file: make one with '{spell('learn', pictures)}'")
     if not watch:
         yield lambda: runtime.serving
         return

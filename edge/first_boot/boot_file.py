@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, Self
 
 from edge.config import ConfigError, parse_config, unknown
+from protocol.cli.spelling import spell
 from protocol.cli.text_files import NotText, toml_of
 from protocol.wire.token_kinds import is_placeholder
 
@@ -34,9 +35,9 @@ class BootFile:
 
     def __post_init__(self) -> None:
         if len(self.token.split()) != 1 or not self.token.isprintable():
-            raise ConfigError("token: expected what 'bitfleet token' prints, without spaces or line breaks")
+            raise ConfigError(f"token: expected what '{spell('token')}' prints, without spaces or line breaks")
         if is_placeholder(self.token):
-            raise ConfigError(f"token: {self.token} only stands for one: 'bitfleet token' prints a real one")
+            raise ConfigError(f"token: {self.token} only stands for one: '{spell('token')}' prints a real one")
         parse_config(self.values)
 
     @property

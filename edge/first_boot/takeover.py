@@ -20,6 +20,7 @@ from edge.first_boot.boot_file import NAME, BootFile, to_toml
 from edge.joining.membership import forget_membership
 from edge.machine.waiting import Waiting, waiting_file
 from edge.storage.files import remove, write_atomic
+from protocol.cli.spelling import spell
 from protocol.errors import ExpectedError
 
 BOOT_FOLDERS: Final = (Path("/boot/firmware"), Path("/boot"))
@@ -81,7 +82,7 @@ def _take_over(file: Path, settings: Path) -> str:
 
 def _keep_settings(path: Path, values: dict[str, object], config: Config) -> None:
     """Write the settings so that only the agent can read them, because a meter's URL may contain a password."""
-    head = f"# From {NAME} on the boot partition. Run bitfleet doctor to check these settings.\n"
+    head = f"# From {NAME} on the boot partition. Run {spell('doctor')} to check these settings.\n"
     write_atomic(path, (head + to_toml(values)).encode(), mode=0o640)
     os.chown(path, -1, config.state_dir.stat().st_gid)
 

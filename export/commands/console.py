@@ -16,12 +16,15 @@ from export.errors import ExportError
 from export.files import write_together
 from export.pictures import Pictures, chosen
 from protocol.classifier.accuracy import Accuracy
+from protocol.cli.spelling import spell
 from protocol.cli.terminal import Table, class_table, console, progress_bar, say
 from protocol.errors import ProtocolError
 from protocol.model.architecture import Architecture
 
 ModelArgument = Annotated[Path, typer.Argument(metavar="MODEL", help="An exported .onnx file, or a bundle's folder.")]
-WeightsOption = Annotated[Path, typer.Option("--weights", help="A weights file from 'bitfleet model list --download'.")]
+WeightsOption = Annotated[
+    Path, typer.Option("--weights", help=f"A weights file from '{spell('model list --download')}'.")
+]
 PicturesOption = Annotated[
     Path | None,
     typer.Option(

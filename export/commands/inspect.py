@@ -17,6 +17,7 @@ from export.prediction import Figure, Measurement, Source, predict, read_measure
 from export.usage import read_class_names
 from export.writer import parse, read_metadata
 from protocol.classifier.confidence import CENTRES
+from protocol.cli.spelling import spell
 from protocol.cli.terminal import Table, console, say
 from protocol.model.architecture import Architecture
 from protocol.model.precision import Precision
@@ -29,7 +30,7 @@ def inspect_model(
     *,
     measured: Annotated[
         Path | None,
-        typer.Option("--measured", help="The output of 'bitfleet measure --json' on the target device."),
+        typer.Option("--measured", help=f"The output of '{spell('measure --json')}' on the target device."),
     ] = None,
     as_json: JsonOption = False,
 ) -> None:

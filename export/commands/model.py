@@ -30,6 +30,7 @@ from export.errors import ExportError
 from export.nested import write_nested
 from export.pictures import Pictures, names_of_folders
 from export.weights import Weights, load_weights
+from protocol.cli.spelling import spell
 from protocol.cli.terminal import progress_bar
 from protocol.cli.text_files import text_of
 from protocol.model.architecture import Architecture
@@ -244,7 +245,7 @@ def nested(
 
 
 def cut(
-    path: Annotated[Path, typer.Argument(metavar="NESTED", help="A file that 'bitfleet model nested' wrote.")],
+    path: Annotated[Path, typer.Argument(metavar="NESTED", help=f"A file that '{spell('nested')}' wrote.")],
     *,
     precision: Annotated[str, typer.Option("--precision", help="The precision to extract.")],
     out: Annotated[Path, typer.Option("--out", help="The ONNX file to write.")],

@@ -86,6 +86,21 @@ def test_every_advised_command_begins_with_bitfleet() -> None:
     assert not stray, "\n".join(stray)
 
 
+def literal_commands(source: str) -> list[str]:
+    """List the commands in strings that do not come from `spell`. A docstring cannot call it."""
+    nodes = list(ast.walk(ast.parse(source)))
+    docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
+    strings = (text_of(node) for node in nodes if isinstance(node, ast.Constant) and node not in docstrings)
+    return [line for text in strings if text for line in commands(text)]
+
+
+def test_one_function_spells_the_commands() -> None:
+    assert literal_commands("""def f(): "See 'bitfleet open'."; return "Try 'bitfleet status'." """) == ["status"]
+    files = (path for package in PACKAGES for path in (ROOT / package).rglob("*.py"))
+    literal = [f"{path.relative_to(ROOT)}: {line}" for path in files for line in literal_commands(path.read_text())]
+    assert not literal, "\n".join(literal)
+
+
 @pytest.mark.parametrize(
     ("text", "expected"),
     [

@@ -9,6 +9,7 @@ from urllib.parse import urlsplit
 
 from edge.settings.camera import CameraConfig
 from edge.storage.files import write_atomic
+from protocol.cli.spelling import spell
 
 CERTIFICATE_FILE: Final = "page.pem"
 HOME_DOMAINS: Final = ("", ".local", ".lan", ".home.arpa", ".internal")
@@ -48,7 +49,7 @@ def make_certificate(folder: Path, config: CameraConfig) -> None:
     if (folder / CERTIFICATE_FILE).exists():
         return
     key = ec.generate_private_key(ec.SECP256R1())
-    subject = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, f"bitfleet camera {host_name()}"[:64])])
+    subject = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, spell("camera", host_name())[:64])])
     names = [name for name in (f"{host_name()}.local", "localhost", *config.page_names) if name.isascii()]
     # Fixed dates, because a board's clock may not be set yet.
     valid = datetime(2020, 1, 1, tzinfo=UTC), datetime(2120, 1, 1, tzinfo=UTC)

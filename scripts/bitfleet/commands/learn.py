@@ -20,6 +20,7 @@ from bitfleet.model import Model, OnProgress, path_of, require_onnx_name
 from edge.data.load import open_source
 from export.files import LEARNED
 from export.writer import PREFIX
+from protocol.cli.spelling import spell
 from protocol.cli.terminal import Table, console, say
 from protocol.costs.boards import SHORT_NAMES
 from protocol.costs.energy import MJ_PER_J
@@ -100,7 +101,7 @@ def learn(
     say(f"{model.accuracy}. {model.accuracy.advice}".strip(), label="result")
     option = "" if file == LEARNED else f" --model {quote(str(file))}"
     say(
-        f"{len(model.classes):,} classes. Try it: bitfleet classify photo.jpg{option}",
+        f"{len(model.classes):,} classes. Try it: {spell('classify photo.jpg')}{option}",
         label=str(file),
     )
 

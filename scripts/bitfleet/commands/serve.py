@@ -15,10 +15,11 @@ import typer
 
 from aggregator.api.client import Client, ClientError, find
 from aggregator.commands.invitation import invitation, url_for_devices
-from aggregator.commands.serve import ConfigOption, JobOptions, ServiceOptions, overrides_of, run
+from aggregator.commands.serve import FIRST_STEPS, ConfigOption, JobOptions, ServiceOptions, overrides_of, run
 from aggregator.mqtt import exit_with_parent
 from aggregator.storage.state_dir import LOCAL_AGENT
 from bitfleet.errors import Error
+from protocol.cli.spelling import spell
 from protocol.cli.terminal import say
 
 if TYPE_CHECKING:
@@ -85,7 +86,7 @@ def _accompany(data: Path | None, service: "Service", stopping: Event) -> None:
     try:
         server = find(service.endpoint.http, settings.state_dir, {})
         if not sys.stdout.isatty() or settings.log_format != "text" or settings.root:
-            log.info("'bitfleet open' signs you in, and 'bitfleet token' adds a device")  # no secrets in a log
+            log.info(FIRST_STEPS)
         else:
             _invite(server, has_page=settings.page, url=settings.advertise_http)
         if data is not None:
@@ -99,9 +100,9 @@ def _invite(server: Client, *, has_page: bool, url: str) -> None:
     """`url` is the address for other machines, if the settings have one. The owner's browser may be on one too."""
     url, token = url or url_for_devices(server.url), server.post("/tokens", {"note": "printed by serve"})["token"]
     if has_page:
-        say("Sign in to the web page, within 15 minutes ('bitfleet open' makes a new link):")
+        say(f"Sign in to the web page, within 15 minutes ('{spell('open')}' makes a new link):")
         say(f"  {server.sign_in_link(url if url.startswith('https:') else '')}")
-    say("Paste this on a device, within an hour ('bitfleet token' makes the line for the next):")
+    say(f"Paste this on a device, within an hour ('{spell('token')}' makes the line for the next):")
     for line in invitation(server, token, url):
         say(line)
 

@@ -16,6 +16,7 @@ from aggregator.commands.serve import ConfigOption
 from aggregator.storage.state_dir import default_state_dir, running
 from bitfleet.commands.serve import DataOption, check_pictures
 from bitfleet.errors import Error
+from protocol.cli.spelling import spell
 from protocol.cli.terminal import say
 
 NAME: Final = "bitfleet.service"
@@ -79,7 +80,7 @@ def install(
     if not (_is_root() or _lingers()):
         say("it stops when you log out, unless you run: sudo loginctl enable-linger $USER", label="warning")
     say(f"{_file()} is enabled and starting. Its log: journalctl{' --user' * (not _is_root())} -fu bitfleet")
-    sign_in = "bitfleet open" if state == default_state_dir() else f"bitfleet open --state {shlex.quote(str(state))}"
+    sign_in = spell("open") if state == default_state_dir() else spell("open --state", shlex.quote(str(state)))
     say(f"To sign in: {'sudo ' * _is_root()}{sign_in}")
 
 
@@ -134,7 +135,7 @@ def _file() -> Path:
 
 def _require_systemd() -> None:
     if not (Path("/run/systemd/system").is_dir() and shutil.which("systemctl")):
-        raise Error("systemd does not run on this machine: start 'bitfleet serve' with its own service manager")
+        raise Error(f"systemd does not run on this machine: start '{spell('serve')}' with its own service manager")
 
 
 def _require_public(path: Path) -> None:

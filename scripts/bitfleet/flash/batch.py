@@ -21,6 +21,7 @@ from bitfleet.flash.fleet import Fleet
 from edge.data.csv_text import DELIMITERS, numbered_rows
 from edge.first_boot.boot_file import NAME, BootFile
 from edge.storage.files import write_atomic
+from protocol.cli.spelling import spell
 from protocol.cli.text_files import NotText, text_of
 from protocol.errors import LocalProtocolError
 from protocol.wire.topics import check_name
@@ -101,7 +102,7 @@ def identities(
                 raise FlashError(
                     f"{card.device}: its card was already written for another group, aggregator or other settings:"
                     f" remove {path.parent} to write it again; to move a device that has joined, run"
-                    f" 'bitfleet device group {card.device} GROUP'"
+                    f" '{spell('group', card.device, 'GROUP')}'"
                 )
             token = token or fleet.join_token(days=days, group=card.group, note=f"card of {card.device}")
             path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)

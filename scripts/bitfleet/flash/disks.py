@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final, Self
 
 from bitfleet.flash import FlashError
+from protocol.cli.spelling import spell
 
 SECTOR_BYTES: Final = 512
 """The unit of sizes in sysfs, regardless of the disk's own sector size."""
@@ -47,7 +48,7 @@ class Disk:
         if not blocks.exists():
             raise FlashError(
                 f"{path}: only Linux can write an image. Write it with Raspberry Pi Imager, insert the card again, and"
-                " give its folder: bitfleet flash card /Volumes/bootfs"
+                f" give its folder: {spell('flash card /Volumes/bootfs')}"
             )
         if not (blocks / name).exists():
             raise FlashError(f"{path}: not a disk; this machine has {known or 'none'}")

@@ -32,6 +32,7 @@ from bitfleet.simulation.report import plot, table
 from bitfleet.simulation.setup import TIERS, Tier
 from edge.storage.files import write_atomic
 from protocol import networks
+from protocol.cli.spelling import spell
 from protocol.model.precision import join, parse_several
 from protocol.privacy import votes
 
@@ -245,7 +246,7 @@ def _preset(name: str | None) -> dict[str, Any]:
     if name is None:
         return {}
     if "," in name:
-        raise SimulationError(f"preset {name!r}: expected one; 'bitfleet compare' takes several")
+        raise SimulationError(f"preset {name!r}: expected one; '{spell('compare')}' takes several")
     if name not in PRESETS:
         raise SimulationError(f"preset {name!r}: expected one of {', '.join(PRESETS)}")
     preset = PRESETS[name]
