@@ -7,9 +7,10 @@ import sys
 from pathlib import Path
 
 import pytest
-from bench import tables
 from bitfleet.machine import evidence
 from support.commands.documents import ROOT
+
+from docs import benchmarks
 
 RESULTS = ROOT / "docs" / "results"
 AGGREGATOR = ROOT / "docs" / "reference" / "benchmarks-aggregator.md"
@@ -29,11 +30,6 @@ def records(tmp_path: Path) -> Path:
     return shutil.copytree(RESULTS, tmp_path / "results") / "bench"
 
 
-def test_regenerating_changes_nothing() -> None:
-    for file, text in tables.generated():
-        assert file.read_text() == text, f"run scripts/bench/tables, after moving any edits to {tables.TEMPLATES}"
-
-
 @pytest.mark.parametrize(
     ("when", "commit", "remarks"),
     [
@@ -45,7 +41,7 @@ def test_regenerating_changes_nothing() -> None:
 def test_a_new_record_brings_its_figures_date_and_remarks(records: Path, when: str, commit: str, remarks: str) -> None:
     fields = {"when": f"{when}T00:00:00+00:00", "commit": commit, "command": "scripts/bench/chaos --seed 7 --json x"}
     replace_record(records, "chaos", {"service.kills": 1234}, **fields)
-    lines = dict(tables.generated(records))[AGGREGATOR].splitlines()
+    lines = dict(benchmarks.generated(records))[AGGREGATOR].splitlines()
     assert any(line.startswith("| the aggregator | 1,234 |") for line in lines)
     (source,) = (line for line in lines if line.startswith(f"- {when}"))
     assert source.endswith(f"`scripts/bench/chaos --seed 7`.{remarks}")
@@ -54,14 +50,14 @@ def test_a_new_record_brings_its_figures_date_and_remarks(records: Path, when: s
 @pytest.mark.parametrize(("accuracy", "is_listed"), [(74.4, True), (74.5, False)])
 def test_a_goal_is_listed_while_it_is_missed(records: Path, accuracy: float, *, is_listed: bool) -> None:
     replace_record(records, "learning", {"W4A4@96.after": accuracy})
-    assert ("| at least 74.5 % |" in dict(tables.generated(records))[OVERVIEW]) == is_listed
+    assert ("| at least 74.5 % |" in dict(benchmarks.generated(records))[OVERVIEW]) == is_listed
 
 
 @pytest.mark.parametrize(
     ("value", "digits", "shown"), [(77.55, 1, "77.6"), (2880.0, 0, "2,880"), (-0.12, 2, "−0.12"), (-0.01, 1, "0.0")]
 )
 def test_numbers_are_rounded_as_they_are_written(value: float, digits: int, shown: str) -> None:
-    assert tables.number(value, digits) == shown
+    assert benchmarks.number(value, digits) == shown
 
 
 def test_no_record_names_a_folder_outside_the_project() -> None:

@@ -10,10 +10,9 @@ import sys
 from argparse import ArgumentParser, RawDescriptionHelpFormatter
 from itertools import chain
 
-from bench import tables
 from bitfleet.package.source import ROOT
 
-from docs import reference, site
+from docs import benchmarks, reference, site
 
 
 def main() -> None:
@@ -25,7 +24,7 @@ def main() -> None:
     parser.add_argument("--serve", action="store_true", help="Serve the site on this machine after building it.")
     options = parser.parse_args()
 
-    pages = chain(reference.generated(), tables.generated())
+    pages = chain(reference.generated(), benchmarks.generated())
     outdated = {file: text for file, text in pages if not file.exists() or file.read_text(encoding="utf-8") != text}
     if options.check:
         for file in outdated:

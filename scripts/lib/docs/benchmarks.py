@@ -1,16 +1,12 @@
-"""Write the benchmark pages, and the README's table of models, from the records in docs/results.
+"""The benchmark pages, and the README's table of models, from the records in docs/results.
 
-    scripts/bench/idle --json docs/results/bench/idle.json     replace a record
-    scripts/bench/tables                                       and write its figures into the pages
-
-The text of the pages is in the Jinja templates of scripts/lib/bench/pages. `audit.toml` there lists the changes to the
-code that make older records doubtful. A newer record loses that remark by itself.
+The text of the pages is in the Jinja templates of `benchmark_pages`. `audit.toml` there lists the changes to the code
+that make older records doubtful. A newer record loses that remark by itself.
 """
 
 import json
 import re
 import tomllib
-from argparse import ArgumentParser, RawDescriptionHelpFormatter
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from datetime import datetime
@@ -22,11 +18,10 @@ from bitfleet.machine.evidence import Bound, Figure, read
 from bitfleet.package.source import ROOT
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
 
-TEMPLATES: Final = Path(__file__).with_name("pages")
-RECORDS: Final = ROOT / "docs" / "results" / "bench"
-README_TABLE: Final = re.compile(
-    r"(?<=<!-- default models, filled by scripts/bench/tables -->\n).*?(?=<!-- end of default models -->)", re.DOTALL
-)
+from docs.markdown import MANUAL, filled
+
+TEMPLATES: Final = Path(__file__).with_name("benchmark_pages")
+RECORDS: Final = MANUAL / "results" / "bench"
 
 
 @dataclass(frozen=True)
@@ -67,26 +62,14 @@ class Record:
         return self.noted(figure, f"[;,] {name} #")
 
 
-def main() -> None:
-    parser = ArgumentParser("scripts/bench/tables", description=__doc__, formatter_class=RawDescriptionHelpFormatter)
-    parser.parse_args()
-    for file, text in generated():
-        if not file.exists() or file.read_text(encoding="utf-8") != text:
-            file.write_text(text, encoding="utf-8")
-            print(f"wrote {file.relative_to(ROOT)}")
-
-
 def generated(records: Path = RECORDS) -> Iterator[tuple[Path, str]]:
     """Yield each file that shows figures, with the text that it should have."""
     jinja = _environment(records)
     for template in sorted(TEMPLATES.glob("benchmarks*.md.j2")):
-        yield ROOT / "docs" / "reference" / template.stem, jinja.get_template(template.name).render()
+        yield MANUAL / "reference" / template.stem, jinja.get_template(template.name).render()
     readme = ROOT / "README.md"
-    table = jinja.get_template("default-models.md.j2").render()
-    text, count = README_TABLE.subn(lambda _: table, readme.read_text(encoding="utf-8"))
-    if count != 1:
-        raise LookupError(f"{readme} has the markers of its table {count} times: expected once")
-    yield readme, text
+    table = jinja.get_template("default-models.md.j2").render().strip()
+    yield readme, filled(readme.read_text(encoding="utf-8"), {"default models": table})
 
 
 def number(value: float, digits: int = 0) -> str:
