@@ -13,10 +13,15 @@ from pathlib import Path
 import numpy as np
 import psutil
 import pytest
+from bitfleet import load
 from bitfleet.demo import cli
+from bitfleet.demo.ladder_fleet import Inputs, LadderFleet
 from bitfleet.demo.photo_demo import described
+from bitfleet.local.photo_fleet import need_of
 from bitfleet.samples import handwritten
 from support.inputs.photographs import SUBJECTS, photographs
+
+from protocol.costs.budget import MAINS_J_PER_DAY
 
 DEMO = Path(cli.__file__)
 
@@ -89,6 +94,30 @@ def test_photographs_start_from_a_pretrained_network(tmp_path: Path) -> None:
     assert result["answer"]["label"] in Path(result["answer"]["picture"]).parts
     assert described(result["answer"]) in done.stdout
     assert children_of(tmp_path) == []
+
+
+@pytest.mark.slow
+def test_the_demo_waits_for_a_device_that_returns_to_an_older_rung(tmp_path: Path) -> None:
+    with LadderFleet(tmp_path, lambda *_: None, Inputs(96, 32), 1, "embedded") as fleet:
+        agent = psutil.Process(fleet.join("pi", {kind: photographs(kind) for kind in SUBJECTS}).pid)
+
+        def device() -> dict:
+            return fleet.api.get("/api/v1/devices/pi")
+
+        fleet.change(training_share=0.0)
+        fleet.wait(lambda: device()["model_version"], "the device has a model")
+        fleet.set_budget("pi", 0.5 * need_of(device()).j_per_day)
+        fleet.wait(lambda: device()["precision"] != "W8A8", "a lower rung is chosen")
+        lower = fleet.on_their_rungs()["pi"]
+        agent.suspend()
+        try:
+            fleet.set_budget("pi", MAINS_J_PER_DAY)
+            fleet.wait(lambda: device()["precision"] == "W8A8", "the top rung is chosen")
+            assert (device()["model_version"], device()["versions_behind"]) == (lower["model_version"], 0)
+            assert not fleet.is_on_its_rung(device())
+        finally:
+            agent.resume()
+        assert load(fleet.file_of(fleet.on_their_rungs()["pi"])).pixels == 96
 
 
 def test_without_the_hub_the_demo_says_so_and_trains_from_scratch(tmp_path: Path) -> None:

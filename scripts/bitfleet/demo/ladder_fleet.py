@@ -80,14 +80,28 @@ class LadderFleet(PhotoFleet):
         self._changed_s = time.monotonic()
         self.until(self._is_done, "the lowest rung is trained", TRAINING_S, POLL_S)
         self.api.post("/api/v1/rounds/pause")
-        self.until(self._have_their_models, "the devices run their models", PATIENCE_S, POLL_S)
-        return self._devices()
+        return self.on_their_rungs()
+
+    def on_their_rungs(self) -> dict[str, Json]:
+        """Wait until each device runs the newest version of the rung that was chosen for it. Return them by id."""
+        devices = dict[str, Json]()
+
+        def have_arrived() -> bool:
+            devices.update(self._devices())
+            return all(map(self.is_on_its_rung, devices.values()))
+
+        self.until(have_arrived, "the devices run their models", PATIENCE_S, POLL_S)
+        return devices
+
+    def is_on_its_rung(self, device: Json) -> bool:
+        """A device that is changing rungs still reports a version of the previous one, which may be newer."""
+        if device["versions_behind"]:
+            return False
+        exports = self.api.get(f"/api/v1/models/{device['model_version']}")["exports"]
+        return any(each["precision"] == device["precision"] for each in exports)
 
     def _devices(self) -> dict[str, Json]:
         return {name: self.api.get(f"/api/v1/devices/{name}") for name in self.agents}
-
-    def _have_their_models(self) -> bool:
-        return not any(each["versions_behind"] for each in self.api.every("/api/v1/devices"))
 
     def _is_done(self) -> bool:
         """Look closer only if a round has changed or none is open, since requests take the aggregator's time."""
