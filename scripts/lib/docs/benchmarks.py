@@ -1,4 +1,4 @@
-"""The benchmark pages, and the README's table of models, from the records in docs/results.
+"""The benchmark pages, and the tables of other pages, from the records in docs/results.
 
 The text of the pages is in the Jinja templates of `benchmark_pages`. `audit.toml` there lists the changes to the code
 that make older records doubtful. A newer record loses that remark by itself.
@@ -22,6 +22,11 @@ from docs.markdown import MANUAL, filled
 
 TEMPLATES: Final = Path(__file__).with_name("benchmark_pages")
 RECORDS: Final = MANUAL / "results" / "bench"
+PARTS: Final = {
+    ROOT / "README.md": ("default-models",),
+    MANUAL / "development" / "kernels.md": ("inference-speed", "around-the-network"),
+}
+"""The templates that fill a part of another page."""
 
 
 @dataclass(frozen=True)
@@ -67,9 +72,9 @@ def generated(records: Path = RECORDS) -> Iterator[tuple[Path, str]]:
     jinja = _environment(records)
     for template in sorted(TEMPLATES.glob("benchmarks*.md.j2")):
         yield MANUAL / "reference" / template.stem, jinja.get_template(template.name).render()
-    readme = ROOT / "README.md"
-    table = jinja.get_template("default-models.md.j2").render().strip()
-    yield readme, filled(readme.read_text(encoding="utf-8"), {"default models": table})
+    for file, names in PARTS.items():
+        parts = {name: jinja.get_template(f"{name}.md.j2").render().strip() for name in names}
+        yield file, filled(file.read_text(encoding="utf-8"), parts)
 
 
 def number(value: float, digits: int = 0) -> str:
