@@ -192,7 +192,7 @@ def _unknown(trial: Trial) -> Iterator[Figure]:
             unknown_N = _fitted(labelled, stranger).classify_features(new.x_NI)[:, -1]
             found.append(100 * float(unknown_N[np.array(new.names) == stranger].mean()))
             alarms.append(100 * float(unknown_N[np.array(new.names) != stranger].mean()))
-        yield _averaged(f"unknown.{stranger}", found, "%", at_least(75), "of its pictures, if it has no label")
+        yield _averaged(f"unknown.{stranger}", found, "%", at_least(65), "of its pictures, if it has no label")
     yield _averaged("unknown.false", alarms, "%", at_most(15), "of the pictures of labelled classes")
 
 

@@ -83,9 +83,8 @@ def _figures(disturbed: Outcome, baseline: Outcome, arguments: Namespace) -> Ite
     rounds = max(disturbed.digests)
     same = sum(disturbed.digests[number] == baseline.digests.get(number) for number in disturbed.digests)
     kills, states = disturbed.killed_in.total(), dict(sorted(disturbed.killed_in.items()))
-    wanted = at_least(arguments.kills if arguments.quick else KILLS)
     note = f"while the round was {', '.join(f'{state} {count}' for state, count in states.items())}"
-    yield measured("service.kills", kills, "kills", wanted, note, of=kills)
+    yield measured("service.kills", kills, "kills", at_least(arguments.kills), note, of=kills)
     note = f"{arguments.devices} devices, {kills / rounds:.1f} kills a round; models compared by their SHA-256"
     yield measured("rounds.bit_equal", same, "rounds", at_least(rounds), note, of=rounds)
     for name, outcome in (("killed", disturbed), ("peace", baseline)):

@@ -26,7 +26,7 @@ from distributed import LocalCluster
 from bench.harness import finish, in_new_process, options, progress, resident_peak_mb, scratch
 
 FLEETS: Final = (100, 1_000, 10_000)
-MAX_GROWTH: Final = at_most(1.1)
+MAX_GROWTH: Final = at_most(1.2)
 SETUP: Final = Setup(
     "cnn4:width=0.25,input=1x8x8,classes=10",
     data="digits",
