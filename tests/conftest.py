@@ -79,8 +79,9 @@ def pytest_configure() -> None:
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     for stage in ("devices", "converters"):
         items[:] = [item for item in items if (item.get_closest_marker(stage) is not None) == config.getoption(stage)]
-    slow_files = {item.path for item in items if item.get_closest_marker("slow")}
-    items.sort(key=lambda item: item.path not in slow_files)  # so that no worker begins one when the others are done
+    for marker in ("processes", "slow"):  # long files go first, so that no worker begins one when the others are done
+        files = {item.path for item in items if item.get_closest_marker(marker)}
+        items[:] = [item for item in items if item.path in files] + [item for item in items if item.path not in files]
 
 
 def pytest_collection_finish() -> None:

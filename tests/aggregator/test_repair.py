@@ -133,6 +133,7 @@ def test_damaged_weights_are_replaced_by_those_of_an_earlier_round(open_fleet):
     assert (fleet.version(), fleet.model().to_bytes()) == (3, before)
 
 
+@pytest.mark.slow
 def test_a_fleet_with_a_trained_ladder_recovers_from_the_loss_of_any_file(open_fleet):
     ladder = Ladder.of(open_fleet, {"W8A8": (80, 90), "W4A4": (70, 85)}, precisions=LADDER.precisions[:2])
     ladder.join("small")

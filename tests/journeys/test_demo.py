@@ -45,6 +45,7 @@ def children_of(folder: Path) -> list[str]:
     return found
 
 
+@pytest.mark.slow
 def test_the_demo_runs_to_its_end_and_leaves_no_process(tmp_path: Path) -> None:
     """Uses the embedded broker; tests/chaos and the service's tests also cover Mosquitto."""
     digits, data = handwritten(), tmp_path / "digits.npz"

@@ -34,7 +34,7 @@ from protocol.privacy.masked_update import read
 from protocol.privacy.masks import MaskedSum, sum_of_masks
 from protocol.wire.identity import Identity
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 DEVICES = ("attic", "cellar", "kitchen")
 JOB = PLAIN_JOB | {
     "architecture": "cnn4:width=0.5,input=1x32x32,classes=10,norm=group",
@@ -56,7 +56,6 @@ PIECE = 24
 """A length at which two random strings never share a substring."""
 
 
-@pytest.mark.slow
 def test_a_killed_fleet_ends_its_round_and_nobody_holds_a_single_vote(tmp_path: Path) -> None:
     state = tmp_path / "aggregator"
     with Children(tmp_path) as children:

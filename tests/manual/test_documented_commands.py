@@ -162,6 +162,7 @@ def follow(reader: Reader, page: str) -> None:
                 reader.type(command)
 
 
+@pytest.mark.slow
 def test_the_first_fleet_starts_in_an_empty_home(tmp_path: Path) -> None:
     write_network(tmp_path / "small")
     with Reader(tmp_path, INSTEAD | {"bitfleet serve": lambda _: "bitfleet serve --start small"}) as reader:

@@ -1,12 +1,12 @@
 """Programs written for an earlier version keep working, because its public interface still exists."""
 
+import json
 import subprocess
 import sys
 from importlib import import_module
 from pathlib import Path
 
 import pytest
-from compatibility.surface import missing
 
 from protocol.old_names import RENAMED
 
@@ -40,12 +40,17 @@ MISSING = [
 ]
 
 
-@pytest.mark.parametrize("file", SNAPSHOTS, ids=lambda file: file.parent.name)
-def test_nothing_is_missing_that_an_earlier_version_offered(file: Path) -> None:
-    """Runs in a separate process, since it imports every module."""
-    command = [sys.executable, ROOT / "scripts" / "lib" / "compatibility" / "surface.py"]
-    told = subprocess.run(command, cwd=ROOT, input=file.read_text(), capture_output=True, text=True, check=False)
-    assert (told.returncode, told.stdout) == (0, ""), told.stderr
+def test_nothing_is_missing_that_an_earlier_version_offered(tmp_path: Path) -> None:
+    """Runs in a separate process, since it imports every module. An invented version shows that gaps are found."""
+    (invented := tmp_path / "surface.json").write_text(json.dumps(EARLIER))
+    command = [sys.executable, ROOT / "scripts" / "lib" / "compatibility" / "surface.py", *SNAPSHOTS, invented]
+    told = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert told.returncode == 0, told.stderr
+    assert len(SNAPSHOTS) >= 4
+    lines = told.stdout.splitlines()
+    assert len(lines) == len(MISSING), told.stdout
+    for line, expected in zip(lines, MISSING, strict=True):
+        assert line.startswith(f"{invented}: {expected}")
 
 
 def test_an_old_name_gives_the_renamed_object_and_a_warning() -> None:
@@ -55,10 +60,3 @@ def test_an_old_name_gives_the_renamed_object_and_a_warning() -> None:
         for old, new in pairs.items():
             with pytest.warns(DeprecationWarning, match=f"{old} is now {new}"):
                 assert getattr(module, old) is getattr(module, new)
-
-
-def test_each_kind_of_thing_that_is_missing_is_reported() -> None:
-    lines = list(missing(EARLIER))
-    assert len(lines) == len(MISSING), lines
-    for line, expected in zip(lines, MISSING, strict=True):
-        assert line.startswith(expected)

@@ -42,6 +42,7 @@ def test_a_single_extension_that_was_not_built_is_reported(monkeypatch: pytest.M
 
 
 @pytest.mark.parametrize("module", extension.modules())
+@pytest.mark.slow
 def test_the_kernels_compile_for_apple_silicon(module: str, tmp_path: Path):
     """Neither optimized nor linked, which takes minutes. This machine's Python headers stand in for a Mac's."""
     headers = Path(sysconfig.get_path("include"))

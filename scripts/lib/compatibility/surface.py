@@ -1,6 +1,6 @@
 """Describes the public interface of this checkout, and finds what it lacks compared with an earlier version.
 
-    python scripts/lib/compatibility/surface.py < SURFACE.json    prints one line for each thing that is missing
+    python scripts/lib/compatibility/surface.py SURFACE.json…    prints one line for each thing that is missing
 
 `scripts/golden --snapshot VERSION` writes such files.
 """
@@ -266,5 +266,6 @@ def _lacks(what: str, earlier: Iterable[str], now: Iterable[str]) -> Iterator[st
 if __name__ == "__main__":
     warnings.simplefilter("ignore")
     sys.path.insert(0, str(ROOT))
-    for line in missing(json.load(sys.stdin)):
-        print(line)
+    for file in map(Path, sys.argv[1:]):
+        for line in missing(json.loads(file.read_text(encoding="utf-8"))):
+            print(f"{file}: {line}")

@@ -34,6 +34,7 @@ def output_of(*command: str | Path) -> str:
     return result.stdout
 
 
+@pytest.mark.slow
 def test_no_kernel_reads_or_writes_beyond_its_memory(tmp_path: Path) -> None:
     program = built(tmp_path, "gcc", "avx2" if _kernels.use() == "avx2" else "baseline", *SANITIZED)
     assert output_of(program, "21", "1") == f"{_kernels.use()}: 21 cases as defined\n"

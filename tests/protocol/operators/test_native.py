@@ -50,6 +50,7 @@ def test_every_path_matches_the_definition(build: Build) -> None:
     assert f"{WHOLE} layers as defined" in output_of([build("gcc")], WHOLE, 1)
 
 
+@pytest.mark.slow
 def test_no_path_reads_or_writes_beyond_its_memory(build: Build) -> None:
     assert "20 layers as defined" in output_of([build("gcc", *SANITIZED)], 20, 2)
 
@@ -64,6 +65,7 @@ def test_the_devices_processors_compute_the_same(build: Build) -> None:
 
 
 @pytest.mark.parametrize("build", [QUANTIZED], indirect=True)
+@pytest.mark.slow
 def test_arms_dot_products_stay_within_their_memory(build: Build, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ASAN_OPTIONS", "detect_leaks=0")  # that needs ptrace, which QEMU lacks
     program = build("aarch64-linux-gnu-gcc", *SANITIZED)

@@ -110,6 +110,7 @@ def test_every_feature_that_the_kernels_ask_for_is_detected():
 
 
 @pytest.mark.skipif(NATIVE is None, reason="packages are for Linux")
+@pytest.mark.slow
 def test_the_packages_commands_run_with_its_kernels(tmp_path: Path):
     """The package is for this processor, and borrows this environment's libraries."""
     needs("dpkg-deb")

@@ -27,6 +27,8 @@ ENERGY_MJ = {"W8A8": 100.0, "W4A4": 40.0, "W1A4": 20.0}
 """With 1,000 inferences a day, these are also the joules per day."""
 LADDER = replace(SOLVED, precisions=tuple(map(parse_rung, ENERGY_MJ)), recipe="eden:1")
 PICTURES = {"ant": range(50), "bee": range(50)}
+ONE_CHUNK = 65_536
+"""Each chunk is a transaction, and other tests cover how they are joined."""
 
 
 @dataclass
@@ -124,7 +126,7 @@ class Ladder:
             device.upload(offer, encode_score(score), loss=0.0, accuracy=0.0)
             receipt = device.receipt()
         elif offer.epochs:
-            device.upload(offer, device.train(offer), loss=self.loss_of(device.name, offer))
+            device.upload(offer, device.train(offer), loss=self.loss_of(device.name, offer), chunk_bytes=ONE_CHUNK)
             receipt = device.receipt()
         else:
             device.inbox.append(offer)

@@ -98,6 +98,7 @@ def test_a_paused_round_that_nobody_needs_does_not_wait_for_its_devices(open_fle
     assert ladder.fleet.rows(Round)[-1].note == "no device needs W4A4 any more"
 
 
+@pytest.mark.slow
 def test_a_restart_after_every_step_changes_nothing(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, BETTER, "ab")
     ladder.budget("a", 60)
@@ -117,6 +118,7 @@ def test_robust_rules_merge_the_training(open_fleet: Opener, rule: str) -> None:
 
 
 @pytest.mark.parametrize("preset", ["fbq", "qrfl", "oqfl", "fedaq", "fedzip"])
+@pytest.mark.slow
 def test_a_preset_applies_to_this_training(open_fleet: Opener, tmp_path, preset: str) -> None:
     job = load(environment={}, overrides={"state_dir": tmp_path / "other", "job": {"preset": preset}}).job
     assert job.solves
