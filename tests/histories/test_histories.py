@@ -3,6 +3,9 @@
 `scripts/bench/histories` plays many more, and replays and shrinks one that fails.
 """
 
+import os
+import subprocess
+import sys
 from collections.abc import Iterator
 
 import pytest
@@ -13,6 +16,7 @@ from histories.world import Workshop
 from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_state_machine_as_test
+from support.commands.documents import ROOT
 from support.servers.programs import needs
 
 REGRESSIONS = {
@@ -110,3 +114,13 @@ def test_a_history_that_once_broke_a_guarantee_keeps_it(shop: Workshop, name: st
     outcome = history.replay(shop, REGRESSIONS[name])
     assert not outcome.code, outcome.detail
     assert outcome.text == REGRESSIONS[name], "a step has become impossible"
+
+
+@pytest.mark.processes
+@pytest.mark.slow
+def test_the_benchmark_replays_a_history(tmp_path) -> None:
+    command = [sys.executable, "-P", "-m", "bench", "histories", "--replay", "start solved; wait 10"]
+    environment = os.environ | {"PYTHONPATH": str(ROOT / "scripts" / "lib")}
+    ran = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
+    assert ran.returncode == 0, ran.stdout + ran.stderr
+    assert ran.stdout.split()[:2] == ["histories.played", "1"]

@@ -4,24 +4,20 @@ The aggregator is real, and the devices are scripted (tests/support/fleets/month
 and so are the radio and the agent's own waiting.
 """
 
-import sys
 from collections.abc import Iterator
-from importlib import import_module
 from typing import Final
 
 from bitfleet.machine.evidence import Figure, at_most, measured
-from bitfleet.package.source import ROOT
 
-from bench.harness import progress, scratch
+from bench.harness import of_the_tests, progress, scratch
 
 DAYS: Final = 30
 MOST: Final = 1.1
 
 
 def figures(*, quick: bool) -> Iterator[Figure]:
-    sys.path.append(str(ROOT / "tests"))
-    fleets = import_module("support.fleets.fleet")
-    script = import_module("support.fleets.month")
+    fleets = of_the_tests("support.fleets.fleet")
+    script = of_the_tests("support.fleets.month")
     folder = scratch() / "month"
     folder.mkdir()
     month = script.Month.begin(lambda job: fleets.Fleet(folder, job), script.OWNERS)

@@ -11,11 +11,13 @@ from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import replace
 from functools import cache, partial
+from importlib import import_module
 from multiprocessing import get_context
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from bitfleet.machine.evidence import Figure, figure_table, write
+from bitfleet.package.source import ROOT
 from rich.console import Console, RenderableType
 from rich.progress import track
 
@@ -64,6 +66,12 @@ def scratch() -> Path:
     folder = tempfile.mkdtemp(prefix="bitfleet-bench-")
     atexit.register(shutil.rmtree, folder, ignore_errors=True)
     return Path(folder)
+
+
+def of_the_tests(module: str) -> Any:
+    """Import a module below `tests`. The checkout is added too, or test folders would hide the packages they test."""
+    sys.path += [folder for folder in (str(ROOT), str(ROOT / "tests")) if folder not in sys.path]
+    return import_module(module)
 
 
 def in_new_process(function: Callable[..., T], *arguments: Any) -> T:

@@ -11,13 +11,11 @@ history ends by letting the fleet settle, or at its first violation. The steps a
 Histories with leaves need PostgreSQL.
 """
 
-import sys
 import time
 from argparse import Namespace
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
-from importlib import import_module
 from itertools import takewhile
 from math import inf
 from multiprocessing import get_context
@@ -25,11 +23,11 @@ from statistics import mean
 from typing import Any, Final
 
 from bitfleet.machine.evidence import Figure, at_most, measured
-from bitfleet.package.source import ROOT
 
-from bench.harness import finish, limited, options
+from bench.harness import finish, limited, of_the_tests, options
 
 GUARANTEES: Final = ("nothing-lost", "stays-removed", "arrives", "training", "limit", "all-is-well", "crash")
+HISTORY: Final = "histories.history"
 QUICK_HISTORIES: Final = 3
 
 
@@ -50,14 +48,8 @@ def main() -> None:
     finish(arguments, figures, ("numpy", "onnxruntime", "sqlalchemy"), "\n".join(map(str.rstrip, lines)))
 
 
-def _history_module() -> Any:
-    """Import the histories, which belong to the tests."""
-    sys.path.insert(0, str(ROOT / "tests"))
-    return import_module("histories.history")
-
-
 def _given(arguments: Namespace) -> list[Any]:
-    history = _history_module()
+    history = of_the_tests(HISTORY)
     with history.workshop() as shop:
         replayed = [_reported(history.replay(shop, text)) for text in arguments.replay]
         shrunk = [_reported(history.shrink(shop, text)) for text in arguments.shrink]
@@ -69,7 +61,7 @@ def _random(arguments: Namespace) -> list[Any]:
     seeds = [f"{arguments.seed}/{number}" for number in range(count)]
     if arguments.jobs == 1:
         return _play(seeds, arguments)
-    _history_module()  # to unpickle the outcomes
+    of_the_tests(HISTORY)  # to unpickle the outcomes
     with ProcessPoolExecutor(arguments.jobs, get_context("spawn")) as pool:
         shares = [seeds[first :: arguments.jobs] for first in range(arguments.jobs)]
         running = [pool.submit(_play, share, arguments) for share in shares]
@@ -77,7 +69,7 @@ def _random(arguments: Namespace) -> list[Any]:
 
 
 def _play(seeds: Iterable[str], arguments: Namespace) -> list[Any]:
-    history = _history_module()
+    history = of_the_tests(HISTORY)
     end_s = time.monotonic() + 60 * arguments.minutes
     in_time = takewhile(lambda _: time.monotonic() < end_s, seeds)
     with history.workshop() as shop:
