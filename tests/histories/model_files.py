@@ -27,6 +27,8 @@ from protocol.operators import onnx_file
 from protocol.wire.messages import ModelOffer, Offer
 
 Labelled = dict[Picture, int]
+_Uploads = dict[str, dict[int, Labelled]]
+"""By device and checksum."""
 
 
 class _Total(NamedTuple):
@@ -128,7 +130,8 @@ class Provenance:
     """
 
     def __init__(self) -> None:
-        self._sums = dict[str, dict[str, dict[int, Labelled]]]()
+        self._sums = defaultdict[str, dict[str, _Uploads]](dict)
+        """By backbone and job. Two jobs may have the same sums under different labels."""
         self._rounds = defaultdict[tuple[str, str, int], list[_TrainingRound]](list)
         self.trainers = dict[str, set[str]]()
 
@@ -136,8 +139,8 @@ class Provenance:
         sums = feature_sums.read(payload)[1]
         summed = {picture: offer.classes.index(picture.kind) for picture in pictures if picture.kind in offer.classes}
         assert len(summed) == sums.count
-        of_backbone = self._sums.setdefault(offer.backbone.hex(), {})
-        of_backbone.setdefault(device, {0: {}})[_checksum(sums)] = summed
+        uploads = self._sums[offer.backbone.hex()].setdefault(offer.job, {})
+        uploads.setdefault(device, {0: {}})[_checksum(sums)] = summed
 
     def note_training_offer(self, offer: Offer) -> None:
         rounds = self._rounds[_line_of(offer.job, offer.precision, offer.architecture)]
@@ -164,18 +167,25 @@ class Provenance:
     def file_of(self, offer: ModelOffer, data: bytes) -> ModelFile:
         if not offer.held_out:
             return ModelFile(offer, data, frozenset())
-        uploads = list(self._sums[facts_of(data)["backbone"]].values())
         total = _TOTALS[offer.held_out]
-        half = len(uploads) // 2
-        second_halves = _totals(uploads[half:])
-        for checksum, first in _totals(uploads[:half]).items():
-            second = second_halves.get(total.checksum - checksum)
-            if second is not None:
-                return ModelFile(offer, data, _learned(dict(ChainMap(*first, *second)), total))
+        for uploads in self._sums[facts_of(data)["backbone"]].values():
+            for summed in _adding_up_to(total, list(uploads.values())):
+                if (pictures := _learned(summed, total)) is not None:
+                    return ModelFile(offer, data, pictures)
         raise AssertionError(f"version {offer.version} was not solved from one upload of each device for its backbone")
 
 
-def _learned(summed: Labelled, total: _Total) -> frozenset[Picture]:
+def _adding_up_to(total: _Total, uploads: Sequence[dict[int, Labelled]]) -> Iterator[Labelled]:
+    """Yield the pictures of each choice of one upload per device that has the total's checksum."""
+    half = len(uploads) // 2
+    second_halves = _totals(uploads[half:])
+    for checksum, first in _totals(uploads[:half]).items():
+        second = second_halves.get(total.checksum - checksum)
+        if second is not None:
+            yield dict(ChainMap(*first, *second))
+
+
+def _learned(summed: Labelled, total: _Total) -> frozenset[Picture] | None:
     """Leave out the pictures of removed classes. Other labels that the total lacks were merged into its own."""
     absent = sorted(set(summed.values()) - total.labels)
     for count in range(len(absent) + 1):
@@ -183,7 +193,7 @@ def _learned(summed: Labelled, total: _Total) -> frozenset[Picture]:
             pictures = frozenset(picture for picture, label in summed.items() if label not in removed)
             if len(pictures) == total.pictures:
                 return pictures
-    raise AssertionError(f"a classifier has {total.pictures} labels for {len(summed)} pictures")
+    return None
 
 
 def _totals(uploads: Sequence[dict[int, Labelled]]) -> dict[int, list[Labelled]]:
