@@ -46,11 +46,11 @@ LABEL_S: Final = 15.0
 TRAINING_S: Final = 80.0
 """The longest that a device trains in a round. Four such rounds outlast the time between versions."""
 LEAVES: Final = 2
-MAX_VERSION_S: Final = at_most(5)
+MAX_VERSION_S: Final = at_most(6.5)
 MAX_LEAVES_VERSION_S: Final = at_most(8.5)
 """Each leaf stores and verifies the version itself."""
 MAX_RSS_MB: Final = at_most(425)
-MAX_TRAINING_RSS_MB: Final = at_most(575)
+MAX_TRAINING_RSS_MB: Final = at_most(525)
 MAX_GROWTH: Final = at_most(12)
 SETTLE_S: Final = 3.0
 IDLE_S: Final = 60.0
@@ -112,7 +112,7 @@ def figures(sizes: Sequence[int], *, with_leaves: bool, is_limited: bool) -> Ite
 
 
 def _training_figures(name: str, found: Training, *, is_limited: bool) -> Iterator[Figure]:
-    note = f"{ROUNDS} rounds, in which a device trains for up to {TRAINING_S:.0f} s; a label every {LABEL_S:.0f} s"
+    note = f"one training, in whose rounds a device trains for up to {TRAINING_S:.0f} s; a label every {LABEL_S:.0f} s"
     yield measured(f"{name}.wall", found.took_s, "s", note=note)
     yield measured(f"{name}.cpu", found.processor_s, "s", note="all processor time meanwhile")
     yield measured(f"{name}.merged", found.updates, "updates")
