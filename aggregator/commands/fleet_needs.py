@@ -47,17 +47,17 @@ class Cost:
     source: str = SOURCE
 
 
-MEMBER: Final = Cost("CPU time per round and device, selected or not", 7.03, "ms", "service.cpu_per_device")
-INGEST: Final = Cost("to receive an update", 24.1, "ms", "ingest.cpu_per_update")
-MERGE: Final = Cost("to merge an update of 1.43 MB", 4.65, "ms", "merge.cpu_per_update")
-TELEMETRY: Final = Cost("to store a telemetry message", 0.806, "ms", "telemetry.cpu_per_message")
-AGGREGATOR: Final = Cost("memory of an aggregator", 247.0, "MB", "service.rss")
-DEVICE: Final = Cost("additional memory per device", 59.1, "kB", "service.rss_per_device")
+MEMBER: Final = Cost("CPU time per round and device, selected or not", 4.6, "ms", "service.cpu_per_device")
+INGEST: Final = Cost("to receive an update", 10.4, "ms", "ingest.cpu_per_update")
+MERGE: Final = Cost("to merge an update of 1.43 MB", 3.52, "ms", "merge.cpu_per_update")
+TELEMETRY: Final = Cost("to store a telemetry message", 0.426, "ms", "telemetry.cpu_per_message")
+AGGREGATOR: Final = Cost("memory of an aggregator", 245.0, "MB", "service.rss")
+DEVICE: Final = Cost("additional memory per device", 53.3, "kB", "service.rss_per_device")
 COSTS: Final = (MEMBER, INGEST, MERGE, TELEMETRY, AGGREGATOR, DEVICE)
-VERSION: Final = Cost("CPU time to make and offer a version", 3.58, "s", "default.10000.version", SOLVED_SOURCE)
-DELIVERY: Final = Cost("for each device that installs it", 13.1, "ms", "default.10000.delivery", SOLVED_SOURCE)
-PATCH: Final = Cost("fetched by a device, with ten classes", 173.0, "kB", "default.10000.down", SOLVED_SOURCE)
-PEAK: Final = Cost("memory of an aggregator with 10,000 devices", 388.0, "MB", "default.10000.rss", SOLVED_SOURCE)
+VERSION: Final = Cost("CPU time to make and offer a version", 5.4, "s", "default.10000.version", SOLVED_SOURCE)
+DELIVERY: Final = Cost("for each device that installs it", 8.26, "ms", "default.10000.delivery", SOLVED_SOURCE)
+PATCH: Final = Cost("fetched by a device, with ten classes", 170.0, "kB", "default.10000.down", SOLVED_SOURCE)
+PEAK: Final = Cost("memory of an aggregator with 10,000 devices", 396.0, "MB", "default.10000.rss", SOLVED_SOURCE)
 SOLVED_COSTS: Final = (VERSION, DELIVERY, PATCH, PEAK, TELEMETRY)
 SUMS_MS: Final = 120.0
 """To receive a device's sums and check their labels, as in the first round of that benchmark."""

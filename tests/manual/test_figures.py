@@ -30,21 +30,18 @@ def records(tmp_path: Path) -> Path:
     return shutil.copytree(RESULTS, tmp_path / "results") / "bench"
 
 
-@pytest.mark.parametrize(
-    ("when", "commit", "remarks"),
-    [
-        ("2030-01-02", "1" * 40, ""),
-        ("2030-01-02", "1" * 40 + "-dirty", " Its exact source is not in the repository's history."),
-        ("2020-01-02", "1" * 40, " **Predates** a rewrite of the aggregator's rounds."),
-    ],
-)
-def test_a_new_record_brings_its_figures_date_and_remarks(records: Path, when: str, commit: str, remarks: str) -> None:
-    fields = {"when": f"{when}T00:00:00+00:00", "commit": commit, "command": "scripts/bench/chaos --seed 7 --json x"}
+def test_a_new_record_brings_its_figures_date_and_command(records: Path) -> None:
+    fields = {"when": "2030-01-02T00:00:00+00:00", "command": "scripts/bench/chaos --seed 7 --json x"}
     replace_record(records, "chaos", {"service.kills": 1234}, **fields)
     lines = dict(benchmarks.generated(records))[AGGREGATOR].splitlines()
     assert any(line.startswith("| the aggregator | 1,234 |") for line in lines)
-    (source,) = (line for line in lines if line.startswith(f"- {when}"))
-    assert source.endswith(f"`scripts/bench/chaos --seed 7`.{remarks}")
+    (source,) = (line for line in lines if line.startswith("- 2030-01-02"))
+    assert source.endswith("`scripts/bench/chaos --seed 7`.")
+
+
+def test_every_record_is_of_committed_code() -> None:
+    commits = {file.name: json.loads(file.read_text())["commit"] for file in (RESULTS / "bench").glob("*.json")}
+    assert not [name for name, commit in commits.items() if commit.endswith("-dirty")]
 
 
 @pytest.mark.parametrize(("accuracy", "is_listed"), [(74.4, True), (74.5, False)])

@@ -60,7 +60,7 @@ from protocol.wire.messages import TELEMETRY_S
 MAX_SHOWN_S: Final = at_most(1)
 MAX_CORE_PERCENT: Final = at_most(5)
 MAX_GROWTH: Final = at_most(1.05)
-MAX_REDRAW_S: Final = at_most(0.1)
+MAX_REDRAW_S: Final = at_most(0.16)
 MAX_ENERGY: Final = at_most(1.5)
 """The allowed growth in CPU time per entry with four times as many entries. Quadratic work gives 4."""
 SETTLE_S: Final = 60

@@ -1,12 +1,10 @@
 """The benchmark pages, and the tables of other pages, from the records in docs/results.
 
-The text of the pages is in the Jinja templates of `benchmark_pages`. `audit.toml` there lists the changes to the code
-that make older records doubtful. A newer record loses that remark by itself.
+The text of the pages is in the Jinja templates of `benchmark_pages`.
 """
 
 import json
 import re
-import tomllib
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from datetime import datetime
@@ -31,20 +29,13 @@ PARTS: Final = {
 
 @dataclass(frozen=True)
 class Record:
-    """One run of a benchmark. In a template, `record["name"]` is a figure, and `record("name", 1)` its value as text.
-
-    Attributes:
-        predates: the changes since the run that may have changed its figures.
-        is_traceable: whether it names a commit of the main branch, without uncommitted changes.
-    """
+    """One run of a benchmark. In a template, `record["name"]` is a figure, and `record("name", 1)` its text."""
 
     name: str
     when: datetime
     processor: str
     command: str
     figures: Mapping[str, Figure]
-    predates: list[str]
-    is_traceable: bool
 
     def __getitem__(self, figure: str) -> Figure:
         return self.figures[figure]
@@ -61,6 +52,10 @@ class Record:
         if found is None:
             raise LookupError(f"{self.name}: the note of {figure} lacks {pattern!r}")
         return float(found[1])
+
+    def largest(self, ending: str) -> float:
+        """Return the largest of the figures whose names have this ending."""
+        return max(figure.value for name, figure in self.figures.items() if name.endswith(ending))
 
     def of_set(self, figure: str, name: str) -> float:
         """Return one picture set's part of a mean."""
@@ -84,30 +79,24 @@ def number(value: float, digits: int = 0) -> str:
 
 
 def _environment(records: Path) -> Environment:
-    audit = tomllib.loads((TEMPLATES / "audit.toml").read_text(encoding="utf-8"))
     jinja = Environment(  # noqa: S701 (Markdown)
         loader=FileSystemLoader(TEMPLATES), undefined=StrictUndefined, trim_blocks=True, keep_trailing_newline=True
     )
     jinja.filters["number"] = number
-    jinja.globals["record"] = lambda name: _record(records / f"{name}.json", audit)
+    jinja.globals["record"] = lambda name: _record(records / f"{name}.json")
     jinja.globals["comparison"] = lambda name: _comparison(records / f"{name}.json")
     jinja.globals["Bound"] = Bound
-    jinja.tests["recorded"] = lambda name: (records / f"{name}.json").exists()
     return jinja
 
 
-def _record(file: Path, audit: Mapping[str, Any]) -> Record:
+def _record(file: Path) -> Record:
     document = json.loads(file.read_text(encoding="utf-8"))
-    when = datetime.fromisoformat(document["when"])
-    commit = document["commit"]
     return Record(
         name=file.stem,
-        when=when,
+        when=datetime.fromisoformat(document["when"]),
         processor=document["machine"]["cpu"],
         command=re.sub(r" --json \S+", "", document["command"]),
         figures={figure.name: figure for figure in read(file)},
-        predates=[each["what"] for each in audit["change"] if file.stem in each["records"] and when < each["when"]],
-        is_traceable=not commit.endswith("-dirty") and not commit.startswith(tuple(audit["outside_history"])),
     )
 
 
