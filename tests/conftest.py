@@ -79,9 +79,10 @@ def pytest_configure() -> None:
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     for stage in ("devices", "converters"):
         items[:] = [item for item in items if (item.get_closest_marker(stage) is not None) == config.getoption(stage)]
-    for marker in ("processes", "slow"):  # long files go first, so that no worker begins one when the others are done
-        files = {item.path for item in items if item.get_closest_marker(marker)}
-        items[:] = [item for item in items if item.path in files] + [item for item in items if item.path not in files]
+    slow_files = {item.path for item in items if item.get_closest_marker("slow")}
+    process_files = {item.path for item in items if item.get_closest_marker("processes")}
+    # Long files go first, so that no worker begins one when the others are done.
+    items.sort(key=lambda item: (item.path not in slow_files, item.path not in process_files))
 
 
 def pytest_collection_finish() -> None:

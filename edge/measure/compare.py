@@ -99,9 +99,11 @@ class Comparison:
     def sentence(self) -> str:
         if self.elapsed is None or self.worked is None:
             return f"{self.verdict}: {self.reason}"
-        elapsed, worked = self.elapsed, self.worked
+        elapsed = self.elapsed
+        worked = self.worked
         if self.verdict is Verdict.SLOWER:  # "slower, 5×" instead of "slower, 0.2×"
-            elapsed, worked = elapsed.inverted(), worked.inverted()
+            elapsed = elapsed.inverted()
+            worked = worked.inverted()
         ratios = [f"{_describe(elapsed)} in {ELAPSED}", f"{_describe(worked)} in {WORKED}"]
         first, other = reversed(ratios) if self.decided_by == WORKED else ratios
         if self.verdict is Verdict.NO_DIFFERENCE:

@@ -95,10 +95,7 @@ class LadderFleet(PhotoFleet):
 
     def is_on_its_rung(self, device: Json) -> bool:
         """A device that is changing rungs still reports a version of the previous one, which may be newer."""
-        if device["versions_behind"]:
-            return False
-        exports = self.api.get(f"/api/v1/models/{device['model_version']}")["exports"]
-        return any(each["precision"] == device["precision"] for each in exports)
+        return not device["versions_behind"] and device["precision"] in self.digests(device["model_version"])
 
     def _devices(self) -> dict[str, Json]:
         return {name: self.api.get(f"/api/v1/devices/{name}") for name in self.agents}

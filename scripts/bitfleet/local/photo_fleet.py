@@ -133,13 +133,17 @@ class PhotoFleet(ProcessFleet):
         """The devices that run this version or a newer one."""
         return {device["id"] for device in self.api.every("/api/v1/devices") if device["model_version"] >= version}
 
+    def digests(self, version: int) -> dict[str, str]:
+        """Return the digests of a version's ONNX files, by precision."""
+        exports = self.api.get(f"/api/v1/models/{version}")["exports"]
+        return {export["precision"]: export["digest"] for export in exports}
+
     def file(self, version: int, precision: str) -> Path:
         """Wait for a version's ONNX file at this precision, and download it."""
         found = dict[str, str]()
 
         def is_made() -> bool:
-            exports = self.api.get(f"/api/v1/models/{version}")["exports"]
-            found.update({export["precision"]: export["digest"] for export in exports})
+            found.update(self.digests(version))
             return precision in found
 
         self.wait(is_made, f"the file of {precision} exists")
