@@ -4,9 +4,12 @@ from pathlib import Path
 from typing import Final
 
 from edge.machine.board import processor, read_optional
+from edge.policy.credit import Limit
 from edge.storage.files import MEMBERSHIP_FILE, write_atomic
 from protocol.costs.boards import idle_watts
-from protocol.costs.budget import Budget, idle_j_per_day
+from protocol.costs.budget import BURST_S, DAY_S, HOUR_S, Budget, idle_j_per_day
+from protocol.costs.energy import MJ_PER_J
+from protocol.wire.spending import Spending
 
 BUDGET_FILE: Final = "budget"
 
@@ -34,3 +37,22 @@ def budget_in_force(state_dir: Path, own: Budget) -> Budget:
 def above_idle_j(budget: Budget) -> float:
     """Return what a budget leaves in a day if this board never sleeps; 0 on mains power."""
     return 0.0 if budget.is_mains else budget.above_idle_j(idle_j_per_day(idle_watts(processor())))
+
+
+def limit_of(
+    budget: Budget, today: Spending, *, share: float = 1.0, sleep_s: float = 0.0, covers_training: bool = True
+) -> Limit | None:
+    """Return what a budget allows after the idle power of `today`, at a battery's `share`. None on mains power.
+
+    A device that sleeps for longer than a burst keeps all that it has earned meanwhile.
+    """
+    if budget.is_mains:
+        return None
+    if today.seconds >= HOUR_S:
+        idle_j = (today.idle_mj + today.measured_idle_mj) / MJ_PER_J * DAY_S / today.seconds
+    else:
+        idle_j = idle_j_per_day(idle_watts(processor()))
+    j_per_day = budget.above_idle_j(idle_j)
+    if budget.includes_idle:
+        j_per_day = float(f"{j_per_day:.3g}")  # each change is written to the card
+    return Limit(budget, share * j_per_day, covers_training, min(DAY_S, max(BURST_S, sleep_s)))

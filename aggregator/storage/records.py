@@ -10,7 +10,7 @@ from types import MappingProxyType
 from typing import Any, Final, Never, Self, dataclass_transform
 
 from protocol.wire.messages import Answers, Backend, Birth, Cost, EnergySource, Fault, Telemetry
-from protocol.wire.spending import Spending
+from protocol.wire.spending import BudgetUse, Spending
 
 Json = dict[str, Any]
 _EMPTY: Final[Mapping[str, Any]] = MappingProxyType({})
@@ -94,6 +94,8 @@ _IRRELEVANT_TO_CHOICE: Final = frozenset(
         "model_digest",
         "most_per_day",
         "offered_budget",
+        "offered_training_budget",
+        "lacks_energy",
         "version",
         "build",
         "agent",
@@ -161,6 +163,9 @@ class DeviceInfo(Record):
     backend: str = ""
     budget: str = ""
     offered_budget: str = ""
+    offered_training_budget: str = ""
+    lacks_energy: bool = False
+    frame_mj: float = 0.0
 
     @classmethod
     def of(cls, birth: Birth) -> Self:
@@ -201,6 +206,7 @@ class DeviceReport(Record):
     has_battery: bool = False
     charge_percent: int = 0
     is_charging: bool = False
+    budget_use: Mapping[str, Any] = _EMPTY
     received_at: float = 0.0
     error_at: float = 0.0
     clock_ahead_s: float = 0.0
@@ -223,6 +229,10 @@ class DeviceReport(Record):
     @property
     def totals(self) -> Spending:
         return Spending(**self.account)
+
+    @property
+    def use(self) -> BudgetUse:
+        return BudgetUse(**self.budget_use)
 
     @property
     def has_account(self) -> bool:

@@ -7,6 +7,8 @@ The file has two pages, each a complete copy with a checksum. One is on disk, an
 until it is synced too; then they swap. So a save wears one page of the card, and a power cut damages at most one copy.
 
 The account keeps its own time, because the wall clock of a board may jump by years (`_passed`).
+
+It also holds the credit of the device's budget, so that all processes spend from the same one.
 """
 
 import fcntl
@@ -17,13 +19,15 @@ import time
 import zlib
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
-from typing import Final, Self
+from typing import Any, Final, Self
 
 from edge.machine.board import boot_id, clock_is_unset, processor
+from edge.policy.credit import Credit, Limit
 from edge.storage.files import CAMERA_FOLDER, PAGE_BYTES, sync_folder
 from protocol.costs.boards import idle_watts
+from protocol.costs.budget import Budget
 from protocol.costs.energy import MJ_PER_J
 from protocol.wire.spending import NOTHING, Spending, Use
 
@@ -38,6 +42,10 @@ QUIET_SAVE_S: Final = 3600.0
 STARTED_AFTER_S: Final = 30.0
 FIRST_SAVE_S: Final = 10.0
 """The interval starts this short and doubles, so that a board whose timer cuts the power still counts its wakes."""
+UNSAVED_SHARE: Final = 0.03
+"""A process saves early once it has spent this share of a burst, which the others cannot see until then."""
+QUIET_EARLY_S: Final = 120.0
+"""Overhead alone is saved early at most this often, and work every `FIRST_SAVE_S`."""
 SYNC_EVERY_S: Final = 60.0
 """Programs that start every second would otherwise force a write each."""
 METER_LASTS_S: Final = 2 * SAVE_EVERY_S
@@ -80,6 +88,7 @@ class _Book:
         metered_until_s: until when idle power is left to the agent's meter.
         saves: tells the newer page from the older.
         page: the page that the next save overwrites.
+        credit: None on mains power.
     """
 
     at: Moment
@@ -89,6 +98,7 @@ class _Book:
     sync_due_s: float = 0.0
     saves: int = 0
     page: int = 0
+    credit: Credit | None = None
 
     def plus(self, spent: Spending, now: Moment, idle_w: float, *, is_metered: bool) -> Self:
         """Return the book at `now`, with `spent` and the idle power since the last save."""
@@ -125,6 +135,7 @@ class _Book:
             "sync_due_s": self.sync_due_s,
             "saves": self.saves,
             "page": self.page,
+            "credit": self.credit and _encode_credit(self.credit),
         }
         text = json.dumps(plain, separators=(",", ":")).encode()
         return (b"%08x %s" % (zlib.crc32(text), text)).ljust(PAGE_BYTES - 1) + b"\n"
@@ -144,7 +155,18 @@ class _Book:
             sync_due_s=plain["sync_due_s"],
             saves=plain["saves"],
             page=plain["page"],
+            credit=_decode_credit(plain["credit"]) if plain.get("credit") else None,
         )
+
+
+def _encode_credit(credit: Credit) -> dict[str, Any]:
+    return asdict(credit) | {"hours_j": {hour: round(joules, 4) for hour, joules in credit.hours_j.items()}}
+
+
+def _decode_credit(plain: dict[str, Any]) -> Credit:
+    limit = Limit(**plain["limit"] | {"budget": Budget(**plain["limit"]["budget"])})
+    hours_j = {int(hour): joules for hour, joules in plain["hours_j"].items()}
+    return Credit(**plain | {"limit": limit, "hours_j": hours_j})
 
 
 def _hour(seconds: float) -> int:
@@ -162,6 +184,9 @@ class Account:
     `add` saves when it is time, and so does the end of a `with` block. No method raises OSError: if the file
     cannot be written, the entries stay in memory and `problem` says why.
 
+    Attributes:
+        is_setting_up: whether this process does work now that is needed only once, and so is not charged to the credit.
+
     Args:
         idle_w: the board's idle power; by default from `protocol.costs.boards`.
         clock: for simulations.
@@ -171,6 +196,11 @@ class Account:
         self, state_dir: Path, *, idle_w: float | None = None, clock: Callable[[], Moment] = Moment.now
     ) -> None:
         self.problem = ""
+        self.is_setting_up = False
+        self._uncharged = NOTHING
+        self._limit: Limit | None = None
+        self._is_new_limit = False
+        self._seen_limit: Limit | None = None
         self._path = state_dir / ACCOUNT_FILE
         self._idle_w = idle_watts(processor()) if idle_w is None else idle_w
         self._clock = clock
@@ -192,9 +222,33 @@ class Account:
         with self._lock:
             self._forget_parent()
             self._unsaved += Spending.of(use, energy_mj, pictures)
+            if use is Use.MEASURED_IDLE or not self.is_setting_up:
+                self._uncharged += Spending.of(use, energy_mj)
             self._is_metered |= use is Use.MEASURED_IDLE
             if self._is_due():
                 self.save()
+
+    def charge_radio(self, use: Use, energy_mj: float) -> None:
+        """Charge only the credit. The aggregator adds the radio to the account's totals itself."""
+        with self._lock:
+            if not self.is_setting_up:
+                self._uncharged += Spending.of(use, energy_mj)
+
+    def keep(self, limit: Limit | None, *, overrides: bool = True) -> None:
+        """Set the limit of all processes; None for mains power. Unless it `overrides`, that of another one stays."""
+        with self._lock:
+            before = self.credit()
+            is_new = limit != (before and before.limit) and (overrides or before is None)
+            if is_new:
+                self.save()  # the past belongs to the former limit
+            self._limit = limit
+            if is_new:
+                self._is_new_limit = True
+                self.save()
+
+    def credit(self) -> Credit | None:
+        """Return what the device may spend now. None on mains power."""
+        return self._read().credit
 
     def today(self) -> Spending:
         """Return the last 24 hours: what all processes have saved, and what this one has added since."""
@@ -222,6 +276,9 @@ class Account:
         interval_s = min(max(FIRST_SAVE_S, self._saved_at_s - self._blank.at.uptime_s), SAVE_EVERY_S)
         if is_quiet and interval_s >= STARTED_AFTER_S:
             interval_s = QUIET_SAVE_S
+        limit = self._seen_limit
+        if limit is not None and limit.charge_j(self._uncharged) > UNSAVED_SHARE * limit.burst_j:
+            interval_s = min(interval_s, QUIET_EARLY_S if is_quiet else FIRST_SAVE_S)
         return self._clock().uptime_s >= self._saved_at_s + interval_s
 
     def _forget_parent(self) -> None:
@@ -229,6 +286,7 @@ class Account:
         if self._pid != os.getpid():
             self._pid = os.getpid()
             self._unsaved = NOTHING
+            self._uncharged = NOTHING
 
     def _read(self) -> _Book:
         with self._lock:
@@ -238,7 +296,23 @@ class Account:
 
     def _current(self, saved: _Book | None) -> _Book:
         """Call this under the file's lock, so that no other process saves a later moment in between."""
-        return (saved or self._blank).plus(self._unsaved, self._clock(), self._idle_w, is_metered=self._is_metered)
+        before = saved or self._blank
+        book = before.plus(self._unsaved, self._clock(), self._idle_w, is_metered=self._is_metered)
+        credit = self._under_limit(before.credit)
+        self._seen_limit = credit.limit if credit else None
+        if credit is None:
+            return replace(book, credit=None)
+        passed = book.totals.since(before.totals)
+        spent = replace(self._uncharged, seconds=passed.seconds, idle_mj=passed.idle_mj)
+        return replace(book, credit=credit.after(spent, is_spread=bool(self.problem)))
+
+    def _under_limit(self, saved: Credit | None) -> Credit | None:
+        """This process's limit also applies if the file has lost its own."""
+        if saved is not None and not self._is_new_limit:
+            return saved
+        if self._limit is None:
+            return None
+        return saved.under(self._limit) if saved else Credit.full(self._limit)
 
     def _write(self, file: int) -> None:
         saved = _newest(os.pread(file, 2 * PAGE_BYTES, 0))
@@ -249,6 +323,8 @@ class Account:
             book = replace(book, page=1 - page, sync_due_s=book.totals.seconds + SYNC_EVERY_S)
         os.pwrite(file, replace(book, saves=book.saves + 1).encode(), page * PAGE_BYTES)
         self._unsaved = NOTHING
+        self._uncharged = NOTHING
+        self._is_new_limit = False
         self._is_metered = False
         if saved is None:
             self._hand_to_owner(file)

@@ -34,6 +34,7 @@ class ProcessAccount:
         self.timesheet = timesheet
         self._rest = rest
         self._settled_s = _settled_before_s()
+        self._has_settled = False
         self._due_s = time.monotonic() + SETTLE_EVERY_S
 
     def __enter__(self) -> Self:
@@ -51,9 +52,17 @@ class ProcessAccount:
     def settle(self) -> None:
         """Bring the account up to date."""
         self._due_s = time.monotonic() + SETTLE_EVERY_S
+        self._has_settled = True
         for use, cpu_s, pictures in self.timesheet.take():
             self._add(use, cpu_s, pictures)
         self._add(self._rest, max(0.0, total_cpu_s() - self._settled_s), 0)
+
+    def set_setting_up(self, *, active: bool) -> None:
+        """Begin or end work that is needed only once, and does not count against the budget."""
+        if active != self.account.is_setting_up:
+            if not active or self._has_settled:  # starting the process is a part of a setup that it begins with
+                self.settle()
+            self.account.is_setting_up = active
 
     def _add(self, use: Use, cpu_s: float, pictures: int) -> None:
         self._settled_s += cpu_s

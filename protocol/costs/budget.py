@@ -12,7 +12,10 @@ import re
 from dataclasses import dataclass
 from typing import Final, Self
 
+HOUR_S: Final = 3600.0
 DAY_S: Final = 86_400.0
+BURST_S: Final = HOUR_S
+"""A device saves up this much of its budget. So in any period, it spends at most the budget of an hour more."""
 J_PER_WH: Final = 3600.0
 MAINS: Final = "mains"
 MAINS_J_PER_DAY: Final = 1e12
@@ -23,7 +26,7 @@ PACED_SHARE: Final = 0.95
 """A camera that has to look less often plans to spend this share of its allowance."""
 LEAST_SHARE: Final = 0.05
 """Answers may take this share of a budget even if idle power takes all of it. A device that stopped answering would
-gain almost no battery life."""
+gain almost no battery life. New models have the same share."""
 FORMS: Final = "joules a day (40), watt-hours a day (5Wh), a battery and its days (88Wh for 30 days), or mains"
 LEAST: Final = 0.01
 MOST: Final = 100_000

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from protocol.errors import Refusal
 from protocol.wire.schema import Blob, Choice, Flag, Int, Real, Record, Sequence, Text, key
-from protocol.wire.spending import NOTHING, Spending
+from protocol.wire.spending import NO_BUDGET, NOTHING, BudgetUse, Spending
 
 BUDGET = Text(64)
 """The text of a `protocol.costs.budget.Budget`."""
@@ -208,6 +208,9 @@ class Birth:
         backend: the one of its `backends` that it uses, and that `costs` are for.
         sync_s: if the device disconnects between its wakes, how long until it connects again.
         budget_share: the share of its budget that its battery's charge allows now.
+        offered_training_budget: that of the last `ModelOffer`.
+        lacks_energy: whether it puts off new models, and declines offers that `may_wait`.
+        frame_mj: what its camera takes to fetch, decode and compare a frame; 0 if unknown.
     """
 
     session: int = key(1, COUNT)
@@ -254,6 +257,9 @@ class Birth:
     offered_budget: str = key(42, BUDGET, default="")
     sync_s: float = key(43, SECONDS, default=0.0)
     budget_share: float = key(44, Real(0, 1), default=1.0)
+    offered_training_budget: str = key(45, BUDGET, default="")
+    lacks_energy: bool = key(46, Flag(), default=False)
+    frame_mj: float = key(47, ENERGY, default=0.0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -280,6 +286,7 @@ class Telemetry:
     has_battery: bool = key(13, Flag(), default=False)
     charge_percent: int = key(14, Int(0, 100), default=0)
     is_charging: bool = key(15, Flag(), default=False)
+    budget_use: BudgetUse = key(16, Record(BudgetUse), default=NO_BUDGET)
 
 
 NEEDS_OPERATOR: Final = "waits for you: "
@@ -378,6 +385,8 @@ class Offer:
         background: whether this training outlasts its round, and runs next to feature sums and scores.
         rungs: if set, each step of a `+tune` task trains one of these, under its own part of the classifier.
         teachers: if there is one, feature sums are followed by those of the pictures that it has labelled.
+        may_wait: whether the device pays for these sums or this score only from what its budget leaves.
+        is_setup: whether the device needs them once, to move to the rung that its budget allows.
     """
 
     task: str = key(1, TASK)
@@ -417,6 +426,8 @@ class Offer:
     background: bool = key(35, Flag(), default=False)
     rungs: tuple[str, ...] = key(36, Sequence(Text(32), MAX_RUNGS), default=())
     teachers: tuple[Teacher, ...] = key(37, Sequence(Record(Teacher), 1), default=())
+    may_wait: bool = key(38, Flag(), default=False)
+    is_setup: bool = key(39, Flag(), default=False)
 
     @property
     def newest(self) -> Step:
@@ -514,7 +525,8 @@ class ModelOffer:
     If `held_out` is set, the device evaluates that blob's classifiers on its pictures (`protocol.classifier.held_out`).
     `precision` may name a rung (`protocol.model.rungs`). If `most_per_day` is set, even this model exceeds the budget,
     and a camera classifies at most that many pictures a day. `pictures` is as in `Offer`. An empty `backend` leaves
-    that choice to the device. `budget` is set by an operator, and replaces the device's own.
+    that choice to the device. `budget` and `training_budget` are set by an operator, and replace the device's own.
+    The joules per megabyte are those of the job's radio.
     """
 
     version: int = key(1, ROUND)
@@ -529,6 +541,9 @@ class ModelOffer:
     pictures: int = key(10, COUNT, default=0)
     backend: str = key(11, BACKEND, default="")
     budget: str = key(12, BUDGET, default="")
+    training_budget: str = key(13, BUDGET, default="")
+    sent_j_per_mb: float = key(14, ENERGY, default=0.0)
+    received_j_per_mb: float = key(15, ENERGY, default=0.0)
 
 
 @dataclass(frozen=True, slots=True)

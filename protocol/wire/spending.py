@@ -4,7 +4,7 @@ from dataclasses import dataclass, fields
 from enum import StrEnum
 from typing import Final, Self
 
-from protocol.wire.schema import Real, key
+from protocol.wire.schema import Real, Text, key
 
 _AMOUNT: Final = Real(0, 1e15)
 
@@ -29,9 +29,9 @@ class Spending:
         pictures: how many were classified for a user, not counting speed tests and scores.
         idle_mj: the board's idle power, for the time that it was on and no meter was read.
         measured_idle_mj: what a meter has measured, less the four uses below.
-        overhead_mj: bitfleet's processes while they start, wait, and install and test models.
-        answers_mj: reading and classifying pictures.
-        learning_mj: feature sums and scores, and what a camera learns by itself.
+        overhead_mj: bitfleet's processes while they start and wait.
+        answers_mj: fetching, decoding and classifying pictures.
+        learning_mj: feature sums and scores, installing and timing models, and what a camera learns by itself.
         training_mj: training the network's layers.
     """
 
@@ -77,3 +77,25 @@ class Spending:
 
 _FIELDS: Final = tuple(field.name for field in fields(Spending))
 NOTHING: Final = Spending()
+
+
+@dataclass(frozen=True, slots=True)
+class BudgetUse:
+    """How much of its budget a device has used, by its own account.
+
+    Attributes:
+        budget: the budget that it keeps; empty if it has none.
+        used_j: what has counted against that in the last `seconds`: a day, or the time since the budget was set.
+        waiting_j_per_day: what its processes take without any work; 0 until that is known.
+    """
+
+    budget: str = key(1, Text(64), default="")
+    used_j: float = key(2, _AMOUNT, default=0.0)
+    seconds: float = key(3, _AMOUNT, default=0.0)
+    waiting_j_per_day: float = key(4, _AMOUNT, default=0.0)
+
+    def __bool__(self) -> bool:
+        return bool(self.budget)
+
+
+NO_BUDGET: Final = BudgetUse()

@@ -12,6 +12,8 @@ BACKGROUND: Final = "background"
 """Among `Birth.codecs`: the device supports `Offer.background`."""
 SHARED: Final = "shared-training"
 """Among `Birth.codecs`: the device supports `Offer.rungs`."""
+KEEPS_BUDGET: Final = "keeps-budget"
+"""Among `Birth.codecs`: the device keeps its budgets by itself (BF-230)."""
 
 
 class TaskKind(Enum):
