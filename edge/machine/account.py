@@ -166,7 +166,7 @@ def _encode_credit(credit: Credit) -> dict[str, Any]:
 def _decode_credit(plain: dict[str, Any]) -> Credit:
     limit = Limit(**plain["limit"] | {"budget": Budget(**plain["limit"]["budget"])})
     hours_j = {int(hour): joules for hour, joules in plain["hours_j"].items()}
-    return Credit(**plain | {"limit": limit, "hours_j": hours_j})
+    return replace(Credit(**plain), limit=limit, hours_j=hours_j)
 
 
 def _hour(seconds: float) -> int:
