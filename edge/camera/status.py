@@ -12,6 +12,8 @@ from edge.storage.files import CAMERA_FOLDER, write_atomic
 REFRESH_S: Final = 60.0
 """The file is touched this often. The number of waiting pictures is updated only then, to hide when visits begin."""
 STALE_S: Final = 2.5 * REFRESH_S
+MAX_FRAME_MJ: Final = 1e7
+"""A larger figure is damaged."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,6 +26,7 @@ class Status:
         label_changes: changes whenever the owner has labelled pictures.
         problem: what the owner has to fix, or an empty string.
         per_day: how many pictures a day it classifies, or would if it had no limit; 0 until that is known.
+        frame_mj: what a look takes without the network; 0 until that is known.
     """
 
     page: str
@@ -31,17 +34,35 @@ class Status:
     label_changes: int = 0
     problem: str = ""
     per_day: int = 0
+    frame_mj: float = 0.0
 
 
 def _file(state_dir: Path) -> Path:
     return state_dir / CAMERA_FOLDER / "status.json"
 
 
+def _frame_file(state_dir: Path) -> Path:
+    """Earlier releases reject a status with a field that they do not know."""
+    return state_dir / CAMERA_FOLDER / "frame-mj"
+
+
+def _read_frame_mj(state_dir: Path) -> float:
+    try:
+        frame_mj = float(_frame_file(state_dir).read_bytes())
+    except (OSError, ValueError):
+        return 0.0
+    return frame_mj if 0 < frame_mj < MAX_FRAME_MJ else 0.0
+
+
 def write(state_dir: Path, status: Status) -> None:
     """Store the status. If it is unchanged or the disk is full, only its time is updated."""
     with suppress(OSError):
+        if status.frame_mj != _read_frame_mj(state_dir):
+            write_atomic(_frame_file(state_dir), str(status.frame_mj).encode())
         if status != read(state_dir):
-            write_atomic(_file(state_dir), json.dumps(asdict(status)).encode())
+            fields = asdict(status)
+            del fields["frame_mj"]
+            write_atomic(_file(state_dir), json.dumps(fields).encode())
     with suppress(OSError):
         os.utime(_file(state_dir))
 
@@ -49,7 +70,7 @@ def write(state_dir: Path, status: Status) -> None:
 def read(state_dir: Path) -> Status | None:
     """Return the last status, or None if the camera has never run or was stopped."""
     try:
-        return Status(**json.loads(_file(state_dir).read_bytes()))
+        return Status(**json.loads(_file(state_dir).read_bytes()), frame_mj=_read_frame_mj(state_dir))
     except (OSError, ValueError, TypeError):
         return None
 

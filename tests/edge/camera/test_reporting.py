@@ -1,5 +1,6 @@
 """What the agent passes on about its camera."""
 
+import json
 import os
 from pathlib import Path
 from types import SimpleNamespace
@@ -38,3 +39,14 @@ def test_the_agent_reports_a_camera_that_fails_or_is_killed(tmp_path: Path, monk
     gone = f"camera: {NOT_RUNNING}"
     assert announced == [("", gone), (PAGE, ""), (PAGE, "camera: no frames"), (PAGE, gone)]
     assert context.reporter.unlabelled == 55
+
+
+def test_the_cost_of_a_frame_adds_no_field_that_earlier_releases_reject(tmp_path: Path) -> None:
+    (tmp_path / "camera").mkdir()
+    written = status.Status(PAGE, frame_mj=120.0)
+    status.write(tmp_path, written)
+    assert status.read(tmp_path) == written
+    stored = json.loads((tmp_path / "camera" / "status.json").read_bytes())
+    assert list(stored) == ["page", "waiting", "label_changes", "problem", "per_day"]
+    (tmp_path / "camera" / "frame-mj").write_text("nan")
+    assert status.read(tmp_path) == status.Status(PAGE)
