@@ -207,7 +207,7 @@ def limits(device: Device) -> Limits:
     """Return a device's limits. A 0 from the device means no limit, whereas a 0 from the operator means zero."""
     info = device.info
     return Limits(
-        j_per_day=allowance.above_idle_j(device),
+        j_per_day=allowance.for_model_j(device),
         latency_ms=info.max_latency_ms or None,
         memory_bytes=MODEL_MEMORY * info.memory_bytes or None,
     )

@@ -4,10 +4,13 @@ from typing import Final
 
 from aggregator.storage.tables import Device
 from protocol.costs.boards import idle_watts
-from protocol.costs.budget import MAINS_J_PER_DAY, USUAL_INFERENCES, Budget, idle_j_per_day
+from protocol.costs.budget import LEAST_SHARE, MAINS_J_PER_DAY, USUAL_INFERENCES, Budget, idle_j_per_day
 from protocol.costs.energy import MJ_PER_J
+from protocol.wire.tasks import KEEPS_BUDGET
 
 NO_LIMIT: Final = Budget(joules=MAINS_J_PER_DAY)
+AWAKE_SHARE: Final = 0.9
+"""A board whose account has this share of its idle power does not sleep, whatever it announces."""
 
 
 def set_by_operator(device: Device) -> Budget | None:
@@ -34,12 +37,45 @@ def budget_of(device: Device) -> Budget:
     return stated if stated.j_per_day else NO_LIMIT
 
 
-def waiting_j(device: Device) -> float:
-    """Return what a device spends in a day without any work. Without an account, it is assumed never to sleep."""
-    report = device.report
-    if report.idle_j_per_day:
-        return report.idle_j_per_day + report.overhead_j_per_day
+def keeps_budget(device: Device) -> bool:
+    return KEEPS_BUDGET in device.info_or_blank.codecs
+
+
+def paces_itself(device: Device) -> bool:
+    """Whether it is a camera that looks only as often as its budget allows."""
+    return bool(device.info_or_blank.camera) and keeps_budget(device)
+
+
+def sleeps(device: Device) -> bool:
+    """Whether the board switches itself off. A device on a metered link announces its absences too."""
+    return bool(device.info_or_blank.sync_s) and device.report.idle_j_per_day < AWAKE_SHARE * _awake_j(device)
+
+
+def _awake_j(device: Device) -> float:
     return idle_j_per_day(idle_watts(device.info_or_blank.processor))
+
+
+def idle_j(device: Device) -> float:
+    """Return a day's idle power, with an older agent's overhead. Without an account, the board is assumed to be on."""
+    report = device.report
+    if not report.idle_j_per_day:
+        return _awake_j(device)
+    return report.idle_j_per_day + (0.0 if keeps_budget(device) else report.overhead_j_per_day)
+
+
+def is_below_idle(device: Device) -> bool:
+    """Whether the device could keep its budget only by sleeping, and does not sleep."""
+    return device.has_info and not sleeps(device) and budget_of(device).is_below_idle(idle_j(device))
+
+
+def measured_waiting_j(device: Device) -> float:
+    """Return what its processes take in a day without any work; 0 until the device has measured that."""
+    return device.report.waiting_j_per_day if keeps_budget(device) else 0.0
+
+
+def waiting_j(device: Device) -> float:
+    """Return what the whole board spends in a day without any work."""
+    return idle_j(device) + measured_waiting_j(device)
 
 
 def above_idle_j(device: Device) -> float | None:
@@ -47,7 +83,25 @@ def above_idle_j(device: Device) -> float | None:
     budget = budget_of(device)
     if budget.is_mains:
         return None
-    return device.info_or_blank.budget_share * budget.above_idle_j(waiting_j(device))
+    return device.info_or_blank.budget_share * budget.above_idle_j(idle_j(device))
+
+
+def for_answers_j(device: Device) -> float | None:
+    """Return what waiting leaves of `above_idle_j`."""
+    limit_j = above_idle_j(device)
+    if limit_j is None:
+        return None
+    return max(limit_j - measured_waiting_j(device), LEAST_SHARE * limit_j if paces_itself(device) else 0.0)
+
+
+def for_model_j(device: Device) -> float | None:
+    """Return what waiting and a camera's frames leave for the network. It decides the rung."""
+    limit_j = for_answers_j(device)
+    return None if limit_j is None else max(0.0, limit_j - frames_j(device))
+
+
+def frames_j(device: Device) -> float:
+    return device.info_or_blank.frame_mj * pictures_per_day(device) / MJ_PER_J
 
 
 def needed_j(device: Device) -> float | None:
@@ -74,7 +128,9 @@ def answers_j(device: Device) -> float:
     """Return the daily energy of the answers that were planned for a device."""
     choice = device.choice
     need = choice.alternative(device.precision)
-    return 0.0 if need is None else need.energy_mj * answers_per_day(device) / MJ_PER_J
+    if need is None:
+        return 0.0
+    return (need.energy_mj + device.info_or_blank.frame_mj) * answers_per_day(device) / MJ_PER_J
 
 
 def answers_per_day(device: Device) -> int:
@@ -87,5 +143,6 @@ def left_j(device: Device) -> float | None:
     budget = budget_of(device)
     if budget.is_mains:
         return None
-    fixed_j = waiting_j(device) if budget.includes_idle else device.report.overhead_j_per_day
+    overhead_j = measured_waiting_j(device) if keeps_budget(device) else device.report.overhead_j_per_day
+    fixed_j = waiting_j(device) if budget.includes_idle else overhead_j
     return max(0.0, device.info_or_blank.budget_share * budget.j_per_day - fixed_j - answers_j(device))

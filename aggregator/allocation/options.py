@@ -121,6 +121,7 @@ class Member:
         has_engine: whether it trains with the engine, and not with PyTorch.
         modelled_mj: the energy per inference that it derived from processor time, by precision.
         backends: the provider and threads that these figures are for, by precision.
+        has_upkeep: whether its budget pays for more than its options, so that only `advice` knows one that works.
     """
 
     name: str
@@ -140,6 +141,7 @@ class Member:
     has_engine: bool = False
     modelled_mj: Mapping[str, float] = field(default_factory=dict)
     backends: Mapping[str, str] = field(default_factory=dict)
+    has_upkeep: bool = False
 
 
 @dataclass(frozen=True)

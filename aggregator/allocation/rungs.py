@@ -62,8 +62,9 @@ def with_others(
     )
     awaited = next((each for each in barred if each in wanted and not member.limits.broken(each.needs)), None)
     unmeasured = [each for each in barred if objections[str(each.precision)] == UNMEASURED]
-    if awaited is None and choice.smallest_j_per_day:  # a budget for such a rung has it made and measured
-        possible = (each.j_per_day for each in unmeasured if not needs_training(each.precision))
+    if choice.smallest_j_per_day and (awaited is None or not needs_training(awaited.precision)):
+        within_reach = [*unmeasured, awaited] if awaited else unmeasured  # a budget for such a rung has it made
+        possible = (each.j_per_day for each in within_reach if not needs_training(each.precision))
         choice |= DeviceChoice(smallest_j_per_day=min([choice.smallest_j_per_day, *possible]))
     reason = decision.reason
     if awaited is not None:
@@ -72,7 +73,7 @@ def with_others(
             reason = f"{decision.option.precision} exceeds its {' and '.join(exceeded)}; {why}"
         else:
             reason = f"{reason}; {why}"
-        if ENERGY in exceeded:
+        if ENERGY in exceeded and not member.has_upkeep:
             reason += f"; a budget of {at_least(decision.option.j_per_day)} J/day would work now"
     return replace(decision, reason=reason, inputs=choice.stored)
 
@@ -153,12 +154,13 @@ def with_trial(decision: Decision, common: Common, member: Member, top: Precisio
     return replace(decision, option=option, reason=reason, inputs=choice.stored)
 
 
-def with_pace(decision: Decision, member: Member) -> Decision:
-    """Let a camera that exceeds its energy budget look less often."""
-    budget_j = member.limits.j_per_day
+def with_pace(decision: Decision, member: Member, answers_j: float | None = None, frame_mj: float = 0.0) -> Decision:
+    """Let a camera that exceeds its energy budget look less often. `answers_j` is for its frames and its network."""
+    budget_j = answers_j or member.limits.j_per_day
     if budget_j is None or ENERGY not in member.limits.broken(decision.option.needs):
         return decision
-    most = most_pictures(budget_j, decision.option.energy_mj)
-    reason = f"{decision.reason}; its camera looks less often, at most {figure(most)} times a day"
+    most = most_pictures(budget_j, decision.option.energy_mj + frame_mj)
+    bound = "a forecast" if member.has_upkeep else "at most"
+    reason = f"{decision.reason}; its camera looks less often, {bound} {figure(most)} times a day"
     choice = _choice(decision) | DeviceChoice(most_per_day=most)
     return replace(decision, reason=reason, inputs=choice.stored)

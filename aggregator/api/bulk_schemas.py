@@ -92,7 +92,10 @@ class Effect(BaseModel):
     before: Choice | None = Field(description="null while no precision is chosen")
     after: Choice | None
     better: Choice | None = Field(description="the cheapest more accurate precision, if only the budget excludes it")
-    needs_j_per_day: float | None = Field(description="the smallest budget that works, if no precision fits")
+    needs_j_per_day: float | None = Field(description="the smallest budget that works, if this one is smaller")
+    fits_answers: bool = Field(default=False, description="whether a precision fits the planned answers")
+    waiting_j_per_day: float = Field(default=0.0, description="what its processes take without work; 0 if unknown")
+    is_waiting_measured: bool = Field(default=False, description="false while that is predicted from its board")
     awaited: Choice | None = Field(default=None, description="a rung that fits, but that has to be measured first")
     pictures_per_day: int | None = Field(default=None, description="how many answers are planned")
     idle_wh_per_day: float | None = Field(default=None, description="modelled; only if the budget is in watt-hours")

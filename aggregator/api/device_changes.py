@@ -9,7 +9,7 @@ from sqlalchemy import func, select
 from sqlalchemy.orm import Session
 
 from aggregator import devices, quarantine
-from aggregator.allocation import allowance
+from aggregator.allocation import advice, allowance
 from aggregator.allocation.explain import at_least, figure
 from aggregator.allocation.limits import ENERGY
 from aggregator.api.bulk_schemas import (
@@ -244,31 +244,28 @@ def effect_on(session: JobSession, device: Device, before: Choice | None) -> Eff
     excluded = [need for need in device.choice.needs if list(need.exceeds) == [ENERGY]]
     accuracy = 1.0 if chosen.accuracy is None else chosen.accuracy
     better = [need for need in excluded if (need.accuracy or 0.0) > accuracy]
-    fitting = (need for need in device.choice.barred if need.is_pending and not need.exceeds)
-    awaited = next(fitting, None) if chosen.exceeds else None
-    exceeds = ENERGY in chosen.exceeds and (awaited is None or _needs_training(awaited.precision))
+    awaited = device.choice.awaited(device.precision)
     budget = allowance.budget_of(device)
     waiting_j = allowance.waiting_j(device)
     answers_j = awaited.j_per_day if awaited else allowance.answers_j(device)
-    knows_board = budget.includes_idle and device.has_info
+    knows_idle = bool(device.report.idle_j_per_day) or not allowance.sleeps(device)
+    knows_board = budget.includes_idle and device.has_info and knows_idle
     return Effect(
         device=device.id,
         pictures=device.info_or_blank.samples,
         before=before,
         after=choice_of(session, device),
         better=_choice(session, device, min(better, key=lambda need: need.j_per_day)) if better else None,
-        needs_j_per_day=allowance.needed_j(device) if exceeds else None,
+        needs_j_per_day=allowance.needed_j(device) if advice.is_too_small(device) else None,
+        fits_answers=not advice.fits_no_precision(device),
+        waiting_j_per_day=advice.expected_waiting_j(device),
+        is_waiting_measured=bool(allowance.measured_waiting_j(device)),
         awaited=_awaited(device, awaited) if awaited else None,
         pictures_per_day=device.choice.inferences_per_day if awaited else allowance.answers_per_day(device),
-        idle_wh_per_day=waiting_j / J_PER_WH if knows_board else None,
-        is_below_idle=knows_board and budget.is_below_idle(waiting_j),
+        idle_wh_per_day=allowance.idle_j(device) / J_PER_WH if knows_board else None,
+        is_below_idle=allowance.is_below_idle(device),
         battery_days=budget.battery_days(waiting_j + answers_j) if knows_board else None,
     )
-
-
-def _needs_training(rung: str) -> bool:
-    """Such a rung may never come: nobody may be able to afford its training, or it may stay too inaccurate."""
-    return needs_training(parse_rung(rung))
 
 
 def _awaited(device: Device, need: Alternative) -> Choice:
@@ -342,12 +339,13 @@ def _outcome(same: Sequence[Effect]) -> Iterator[str]:
         yield f"{before.precision} → {_weights(after)}, accuracy {accuracy}, {earlier} → {energy} J/day."
     if awaited := same[0].awaited:
         energy = _range(each.awaited for each in same)
-        done = "trained it well enough" if _needs_training(awaited.precision) else "measured it"
+        done = "trained it well enough" if needs_training(parse_rung(awaited.precision)) else "measured it"
         yield f"{_weights(awaited)} fits with {energy} J/day, and is used once devices have {done}."
     if better:
         needed = at_least(max(each.better.j_per_day for each in same if each.better))
         gain = "" if better.accuracy is None else f" ({_accuracy(better)})"
-        yield f"The next better precision, {better.precision}{gain}, needs {needed} J/day."
+        part = " for the network alone" if same[0].waiting_j_per_day else ""
+        yield f"The next better precision, {better.precision}{gain}, needs {needed} J/day{part}."
     if pictures := [each.pictures_per_day for each in same if each.pictures_per_day]:
         yield f"That is for {_between(pictures)} pictures a day."
     if days := [each.battery_days for each in same if each.battery_days]:
@@ -361,17 +359,25 @@ def _warnings(effects: Sequence[Effect]) -> Iterator[str]:
             f"Idle power alone exceeds the budget of {_names(idling)}, with about {idle_wh} Wh a day. No model can"
             " change that: let the board sleep between pictures."
         )
-    unfit = [each for each in effects if each.needs_j_per_day and not each.is_below_idle]
-    if unfit:
-        needed = max(each.needs_j_per_day or 0.0 for each in unfit)
-        idle_wh_per_day = max(each.idle_wh_per_day or 0.0 for each in unfit)
-        smallest = f"{at_least(needed)} J/day"
-        if idle_wh_per_day:
-            smallest = f"{at_least(idle_wh_per_day + needed / J_PER_WH)} Wh a day"
-        yet = " yet" if all(each.awaited for each in unfit) else ""
-        yield f"No precision fits the budget of {_names(unfit)}{yet}. The smallest budget that works is {smallest}."
+    short = [each for each in effects if each.needs_j_per_day and not each.is_below_idle]
+    for same in _grouped(short, lambda each: each.fits_answers):
+        yield " ".join(_too_small(same))
     if harmed := [each for each in effects if _loss(each.before, each.after) > LARGE_LOSS]:
         yield f"Accuracy falls by more than {100 * LARGE_LOSS:.0f} points on {_names(harmed)}."
+
+
+def _too_small(same: Sequence[Effect]) -> Iterator[str]:
+    if same[0].fits_answers:
+        yield f"The budget of {_names(same)} leaves too little for waiting, labels and new models."
+    else:
+        yet = " yet" if all(each.awaited for each in same) else ""
+        yield f"No precision fits the budget of {_names(same)}{yet}."
+    neediest = max(same, key=lambda each: each.needs_j_per_day or 0.0)
+    if neediest.waiting_j_per_day:
+        takes = "takes" if neediest.is_waiting_measured else "is predicted to take"
+        yield f"Waiting {takes} {figure(neediest.waiting_j_per_day)} J/day."
+    idle_wh = max(each.idle_wh_per_day or 0.0 for each in same)
+    yield f"The smallest budget that works is {advice.as_budget(neediest.needs_j_per_day or 0.0, idle_wh)}."
 
 
 def _loss(before: Choice | None, after: Choice | None) -> float:

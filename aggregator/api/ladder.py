@@ -127,7 +127,7 @@ def _model_labelled(session: JobSession, context: JobContext, version: int) -> i
 
 
 def _place(row: Device, need: Alternative) -> PlaceView:
-    budget_j = allowance.above_idle_j(row)
+    budget_j = allowance.for_model_j(row)
     inferences = allowance.pictures_per_day(row)
     budget_mj = budget_j * MJ_PER_J / inferences if budget_j is not None and inferences else None
     return PlaceView(device=row.id, precision=row.precision, energy_mj=need.energy_mj, budget_mj=budget_mj)

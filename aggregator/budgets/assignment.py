@@ -9,7 +9,7 @@ from sqlalchemy import func, select
 from sqlalchemy.orm import Session
 
 from aggregator import devices
-from aggregator.allocation import allowance, backends, rungs
+from aggregator.allocation import advice, allowance, backends, rungs
 from aggregator.allocation.accuracy import Expected, expected
 from aggregator.allocation.limits import Limits
 from aggregator.allocation.options import Common, Member, Previous, filter_measurements, latencies, modelled
@@ -103,13 +103,15 @@ def apply(choices: Choices) -> list[Device]:
     changed = []
     for device, choice in choices:
         precision, reason, basis = _columns(choice)
-        share = device.info_or_blank.budget_share
-        if precision and share < 1 and not allowance.budget_of(device).is_mains:
-            reason += f"; while its battery is low, it may spend only {share:.0%} of any budget"
-        if (precision, reason, basis.stored) != (device.precision, device.reason, device.choice.stored):
+        before = (device.precision, device.reason, device.choice.stored)
+        basis = advice.with_upkeep(device, basis)
+        if (precision, basis.stored) != (device.precision, device.choice.stored):
             device.precision = precision
-            device.reason = reason
             device.choice = basis
+        if precision:
+            reason = "; ".join([reason, *advice.clauses(device)])
+        if (precision, reason, basis.stored) != before:
+            device.reason = reason
             changed.append(device)
     return changed
 
@@ -168,7 +170,7 @@ def _on_ladder(
         decision = rungs.with_trial(decision, common, member, TOP, backends.untried(row.birth, str(TOP)))
         decided[row.id] = rungs.as_measured(decision, measured)
         if row.info.camera and devices.knows_rungs(row):
-            decided[row.id] = rungs.with_pace(decided[row.id], member)
+            decided[row.id] = rungs.with_pace(decided[row.id], member, allowance.for_answers_j(row), row.info.frame_mj)
     return [
         (row, decided.get(row.id) or (_why_none([TOP]) if devices.knows_network(job, row) else TOO_OLD)) for row in rows
     ]
@@ -259,6 +261,7 @@ def _member(session: JobSession, job: Job, row: Device, precisions: Sequence[Pre
         processor=row.info.processor,
         kernels=info.kernels,
         backends=names,
+        has_upkeep=allowance.keeps_budget(row),
         has_engine=ENGINE in row.info.codecs,
         modelled_mj=modelled(costs) if devices.knows_rungs(row) else {},  # others count time spent waiting for a core
     )

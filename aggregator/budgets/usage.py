@@ -17,6 +17,8 @@ from protocol.costs.budget import USUAL_INFERENCES
 
 CHANGE: Final = 0.05
 """Smaller changes are ignored, so that the precision is not chosen again every hour."""
+FALL: Final = 0.15
+"""Waiting may take most of a budget, so its noise would change the rung back and forth. Plans keep to its peaks."""
 
 
 def on_telemetry(session: Session, device: Device, before: DeviceReport, now: float) -> bool:
@@ -25,17 +27,20 @@ def on_telemetry(session: Session, device: Device, before: DeviceReport, now: fl
         pictures_per_day=before.pictures_per_day,
         idle_j_per_day=before.idle_j_per_day,
         overhead_j_per_day=before.overhead_j_per_day,
+        waiting_j_per_day=_steady(device.report.use.waiting_j_per_day, before.waiting_j_per_day),
     )
-    if before.received_at // HOUR_S == now // HOUR_S or not device.has_info:
+    if not device.has_info or allowance.budget_of(device).is_mains:
         return False
-    if allowance.budget_of(device).is_mains:
-        return False
+    has_changed = device.report.waiting_j_per_day != before.waiting_j_per_day
+    if before.received_at // HOUR_S == now // HOUR_S:
+        return has_changed
     history.write(session)  # the ledger must include this report
     renew(session, [device], now)
     choice = device.choice
-    limit_j = allowance.above_idle_j(device) or 0.0
+    limit_j = allowance.for_model_j(device) or 0.0
     chosen_for_j = (choice.limits or {}).get(ENERGY, 0.0)
-    return _differs(limit_j, chosen_for_j) or _differs(allowance.pictures_per_day(device), choice.inferences_per_day)
+    has_changed |= _differs(limit_j, chosen_for_j)
+    return has_changed or _differs(allowance.pictures_per_day(device), choice.inferences_per_day)
 
 
 def renew(session: Session, devices: Sequence[Device], now: float) -> None:
@@ -62,6 +67,11 @@ def _figures(spending: RecentSpending) -> DeviceReport:
         idle_j_per_day=spending.week.idle_j * DAY_S / spending.known_s,
         overhead_j_per_day=spending.per_day.overhead_j,
     )
+
+
+def _steady(measured_j: float, planned_j: float) -> float:
+    is_noise = (1 - FALL) * planned_j <= measured_j <= (1 + CHANGE) * planned_j
+    return planned_j if is_noise or not measured_j else measured_j
 
 
 def _differs(now: float, before: float) -> bool:

@@ -63,6 +63,7 @@ class Kind(StrEnum):
     OVER_BUDGET = "over-budget"
     ROLLOUT = "agent-rollout"
     TRAINING_BUDGET = "training-budget"
+    WAITS_FOR_ENERGY = "waits-for-energy"
     THROTTLED = "throttled"
     ONE_CLASS = "one-class"
     OLD_AGENT = "old-agent"

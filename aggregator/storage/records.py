@@ -189,6 +189,7 @@ class DeviceReport(Record):
         account: the last totals of its account, even if later messages had none. They arrived at `account_at`.
         account_since: from when the history has its account; 0 for an agent without one.
         pictures_per_day, idle_j_per_day, overhead_j_per_day: from its account if it has a budget; 0 if unknown.
+        waiting_j_per_day: that of `use`, without its noise.
     """
 
     lifecycle: str = ""
@@ -216,6 +217,7 @@ class DeviceReport(Record):
     pictures_per_day: int = 0
     idle_j_per_day: float = 0.0
     overhead_j_per_day: float = 0.0
+    waiting_j_per_day: float = 0.0
 
     @classmethod
     def of(cls, telemetry: Telemetry) -> Self:
@@ -278,14 +280,14 @@ class DeviceChoice(Record):
     """What was chosen for a device besides its precision, and on what basis.
 
     Attributes:
-        feasible: whether it stays within its `limits`; if not, `smallest_j_per_day` is the least budget that works.
+        feasible: whether it stays within its `limits`. `smallest_j_per_day` is the least budget that works.
         uses: its share of each of the fleet's limits.
         history_mj: the measured energy of an inference that is believed, by precision. `doubts` explains the others.
         needs: the precisions that it could run.
         barred: the rungs that it may not run.
         wants: the rungs that it runs or waits for, separated by spaces.
         backends: the backend for each precision; `backend` is that of the chosen one.
-        most_per_day: how many pictures its camera may classify; 0 for no limit.
+        most_per_day: how many pictures its camera can afford; 0 for all. Only older agents take it as a limit.
         program, fleet: the solver's result and the fleet's limits, if devices were decided together.
     """
 
@@ -322,6 +324,13 @@ class DeviceChoice(Record):
     def alternatives(self) -> list[Alternative]:
         """What the device could run, followed by the rungs that it may not run."""
         return [*self.needs, *self.barred]
+
+    def awaited(self, precision: str) -> Alternative | None:
+        """Return the rung that fits and is being prepared, if `precision` exceeds a limit."""
+        chosen = self.alternative(precision)
+        if chosen is None or not chosen.exceeds:
+            return None
+        return next((each for each in self.barred if each.is_pending and not each.exceeds), None)
 
     def alternative(self, precision: str) -> Alternative | None:
         return next((each for each in self.alternatives if each.precision == precision), None)

@@ -12,6 +12,8 @@ import re
 from dataclasses import dataclass
 from typing import Final, Self
 
+from protocol.costs.boards import OTHER, board_of
+
 HOUR_S: Final = 3600.0
 DAY_S: Final = 86_400.0
 BURST_S: Final = HOUR_S
@@ -27,6 +29,15 @@ PACED_SHARE: Final = 0.95
 LEAST_SHARE: Final = 0.05
 """Answers may take this share of a budget even if idle power takes all of it. A device that stopped answering would
 gain almost no battery life. New models have the same share."""
+LEARNING_SHARE: Final = 0.2
+"""The smallest budget that works leaves this share for labels and new models."""
+LEAST_LOOKS: Final = 1440
+"""A camera works if it can look once a minute."""
+AGENT_WAITING_S: Final = 100.0
+CAMERA_WAITING_S: Final = 150.0
+"""Generous figures for the processor time that each process takes on a PC, in a day without work."""
+SLOWER_PYTHON: Final = 2.0
+"""Assumed: a board that runs networks n times slower than a PC runs Python n + 2 times slower."""
 FORMS: Final = "joules a day (40), watt-hours a day (5Wh), a battery and its days (88Wh for 30 days), or mains"
 LEAST: Final = 0.01
 MOST: Final = 100_000
@@ -125,6 +136,20 @@ class Budget:
         if not (self.battery_wh and spent_j_per_day):
             return None
         return self.battery_wh * J_PER_WH / spent_j_per_day
+
+
+def smallest_budget_j(waiting_j: float, answers_j: float) -> float:
+    """Return the smallest daily budget above idle power that works, given what waiting and answers take in a day."""
+    return (waiting_j + answers_j) / (1 - LEARNING_SHARE)
+
+
+def predicted_waiting_j(processor: str, *, has_camera: bool) -> float:
+    """Predict what a device's processes take in a day without any work."""
+    board = board_of(processor)
+    seconds = AGENT_WAITING_S + (CAMERA_WAITING_S if has_camera else 0.0)
+    if board is not OTHER:
+        seconds *= SLOWER_PYTHON + OTHER.multiply_adds_per_s / board.multiply_adds_per_s
+    return seconds * board.core_w
 
 
 def most_pictures(above_idle_j: float, picture_mj: float) -> int:

@@ -1,0 +1,81 @@
+"""The smallest budget that works for a device, as every screen advises it."""
+
+from aggregator.allocation import allowance
+from aggregator.allocation.explain import at_least, figure
+from aggregator.allocation.limits import ENERGY
+from aggregator.storage.records import DeviceChoice
+from aggregator.storage.tables import Device
+from protocol.costs.budget import J_PER_WH, LEAST_LOOKS, predicted_waiting_j, smallest_budget_j
+from protocol.costs.energy import MJ_PER_J
+from protocol.model.rungs import needs_training, parse_rung
+
+
+def expected_waiting_j(device: Device) -> float:
+    """Return what its processes take in a day, measured or else predicted; 0 for an agent that keeps no budget."""
+    if not allowance.keeps_budget(device):
+        return 0.0
+    info = device.info
+    return allowance.measured_waiting_j(device) or predicted_waiting_j(info.processor, has_camera=bool(info.camera))
+
+
+def with_upkeep(device: Device, choice: DeviceChoice) -> DeviceChoice:
+    """Add waiting, frames and learning to the smallest budget of a new choice, which covers only the network."""
+    answers_j = choice.smallest_j_per_day
+    if answers_j is None or not allowance.keeps_budget(device):
+        return choice
+    if device.info.camera:
+        wanted = max(1, choice.inferences_per_day)
+        looks = min(wanted, LEAST_LOOKS) if allowance.sleeps(device) else LEAST_LOOKS
+        answers_j = looks * (answers_j / wanted + device.info.frame_mj / MJ_PER_J)
+    return choice | DeviceChoice(smallest_j_per_day=smallest_budget_j(expected_waiting_j(device), answers_j))
+
+
+def fits_no_precision(device: Device) -> bool:
+    """A rung that needs training does not count: nobody may afford that, or it may stay too inaccurate."""
+    chosen = device.choice.alternative(device.precision)
+    if chosen is None or ENERGY not in chosen.exceeds:
+        return False
+    awaited = device.choice.awaited(device.precision)
+    return awaited is None or needs_training(parse_rung(awaited.precision))
+
+
+def is_too_small(device: Device) -> bool:
+    """Whether the device's budget is below the smallest that works."""
+    budget = allowance.budget_of(device)
+    adapts_sleep = budget.includes_idle and allowance.sleeps(device)
+    if adapts_sleep or not allowance.keeps_budget(device):
+        return fits_no_precision(device)
+    idle_j = allowance.idle_j(device) if budget.includes_idle else 0.0
+    return round(budget.j_per_day - idle_j - (allowance.needed_j(device) or 0.0), 6) < 0
+
+
+def smallest(device: Device, spent_j: float = 0.0) -> str:
+    """Format the smallest budget that works and covers `spent_j`, in the unit of the present one. Empty if unknown."""
+    idle_j = allowance.idle_j(device) if allowance.budget_of(device).includes_idle else 0.0
+    needed_j = allowance.needed_j(device)
+    if needed_j is None:
+        return ""
+    return as_budget(max(needed_j, spent_j - idle_j), idle_j / J_PER_WH)
+
+
+def as_budget(needed_j: float, idle_wh: float) -> str:
+    return f"{at_least(idle_wh + needed_j / J_PER_WH)} Wh a day" if idle_wh else f"{at_least(needed_j)} J/day"
+
+
+def clauses(device: Device) -> list[str]:
+    """Return what a budget adds to the reason for the device's choice."""
+    if allowance.budget_of(device).is_mains:
+        return []
+    found = []
+    advised = smallest(device) if allowance.keeps_budget(device) and is_too_small(device) else ""
+    if waiting_j := allowance.measured_waiting_j(device):
+        found.append(f"waiting takes another {figure(waiting_j)} J/day")
+    elif advised:
+        found.append(f"waiting is predicted to take another {figure(expected_waiting_j(device))} J/day")
+    if device.info.frame_mj:
+        found.append(f"each frame takes {figure(device.info.frame_mj)} mJ")
+    if advised:
+        found.append(f"the smallest budget that works is {advised}")
+    if device.info.budget_share < 1:
+        found.append(f"while its battery is low, it may spend only {device.info.budget_share:.0%} of any budget")
+    return found
