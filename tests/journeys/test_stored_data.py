@@ -9,12 +9,14 @@ import shutil
 import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
+from dataclasses import asdict
 from functools import partial
 from hashlib import sha256
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
+import bitfleet
 import httpx
 import numpy as np
 import pytest
@@ -29,22 +31,32 @@ from support.servers.mqtt_client import eventually
 from typer.testing import CliRunner
 
 from aggregator import ports
+from aggregator.api.accounts import account_views
 from aggregator.cli import app as aggregator_commands
 from aggregator.config import load
 from aggregator.context import JobContext
 from aggregator.settings.stored_jobs import stored_jobs
 from aggregator.storage.backup import tarfile
-from aggregator.storage.tables import CALIBRATION, MAIN, Round, Task
+from aggregator.storage.tables import CALIBRATION, MAIN, Device, Round, Task
 from aggregator.tasks import offer_of
+from edge.budget import read_offered
+from edge.config import read_config
+from edge.inference import kernel_choice
 from edge.inference.session import identify, metadata, session_of, verified_session
+from edge.machine.account import Account
+from edge.power import traffic, wakes
+from edge.power.battery import Battery
 from export.cli import app as export_commands
 from protocol.codec.payload import read
+from protocol.costs.energy import MJ_PER_J
 from protocol.wire.messages import Offer
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]
 
 COMPATIBILITY = Path(__file__).parents[1] / "golden" / "compatibility"
 SNAPSHOTS = sorted(COMPATIBILITY.glob("*/stored.tar.xz"))
+LADDERS = ("b8b41eab/ladder.tar.xz", "b9be3ea8/ladder.tar.xz")
+WITH_ACCOUNTS = LADDERS[1]
 SETTINGS = (
     *("architecture", "precision", "recipe", "method", "epochs", "batch", "learning_rate", "deadline_s"),
     *("calibrate_steps", "codec_steps", "broadcast"),
@@ -130,12 +142,13 @@ def test_a_pretrained_fleet_and_its_camera_go_on_learning(
     ]
 
 
-def test_a_fleet_with_two_trained_rungs_learns_a_new_class_on_both(tmp_path: Path) -> None:
-    expected = unpack("b8b41eab/ladder.tar.xz", tmp_path)
+@pytest.mark.parametrize("archive", LADDERS)
+def test_a_fleet_with_two_trained_rungs_learns_a_new_class_on_both(tmp_path: Path, archive: str) -> None:
+    expected = unpack(archive, tmp_path)
     probe = tmp_path / "probe"
-    rungs = {name: rung for name, (_, rung, _) in expected["devices"].items()}
+    rungs = {name: expected["devices"][name][1] for name in ("door", "kitchen")}
     assert answers(probe, "--model", tmp_path / "model.onnx") == expected["answers of model.onnx"]
-    for name in rungs:
+    for name in expected["devices"]:
         assert answers(probe, "--state", tmp_path / name) == expected["answers"]
 
     job = {"gather_s": 0.0, "training_share": 0.0}  # a training could move a device to a third rung
@@ -174,8 +187,71 @@ def test_a_fleet_with_two_trained_rungs_learns_a_new_class_on_both(tmp_path: Pat
         assert answers(probe, "--state", tmp_path / name) == [*expected["answers"], "owl"]
 
 
-def test_a_camera_keeps_its_questions_labels_and_history(tmp_path: Path) -> None:
-    expected = unpack("b8b41eab/ladder.tar.xz", tmp_path)
+def test_a_fleet_keeps_its_budgets_its_ledger_and_the_origin_of_its_versions(tmp_path: Path) -> None:
+    expected = unpack(WITH_ACCOUNTS, tmp_path)
+    overrides = {"state_dir": tmp_path / "fleet", "http_port": 0, "broker_port": 0}
+    with running(load(environment={}, overrides=overrides)) as (service, http):
+        assert {row["id"]: row["budget"] for row in http.get("/api/v1/devices").json()} == expected["budgets"]
+        models = {row["version"]: row for row in http.get("/api/v1/models").json()}
+        assert sorted(models) == expected["versions"]
+        for version, origin in expected["provenance"].items():
+            assert {key: models[int(version)][key] for key in origin} == origin
+
+        refused = http.post(f"/api/v1/models/{expected['withdrawn version']}/restore")
+        assert refused.status_code == 409
+        assert "before a reset" in refused.json()["detail"]
+
+        written_at = max(row["made_at"] for row in models.values())
+        with service.api.fleet.store.reading() as session:
+            for name, account in expected["accounts on the day of writing"].items():
+                (shown,) = account_views(session, [session.get_one(Device, name)], written_at)
+                assert shown.model_dump(include=set(account)) == pytest.approx(account, abs=0.001)
+
+
+def test_devices_keep_their_budgets_and_accounts(tmp_path: Path) -> None:
+    expected = unpack(WITH_ACCOUNTS, tmp_path)
+    for name in ("door", "kitchen"):
+        assert read_offered(tmp_path / name) == expected["budgets"][name]
+    for name, account in expected["accounts on the day of writing"].items():
+        totals = Account(tmp_path / name).totals()
+        assert totals.pictures == account["pictures"]
+        for use in ("answers", "learning", "training"):
+            assert getattr(totals, f"{use}_mj") / MJ_PER_J == pytest.approx(account[f"{use}_j"], abs=0.001)
+
+
+def test_a_sleeping_device_keeps_its_charge_schedule_and_traffic(tmp_path: Path) -> None:
+    expected = unpack(WITH_ACCOUNTS, tmp_path)
+    state = tmp_path / "trap"
+    battery = Battery(read_config(tmp_path / "trap.toml", {"state_dir": str(state)}))
+    assert str(battery.supply.budget) == expected["budgets"]["trap"]
+    assert battery.percent == expected["accounts on the day of writing"]["trap"]["charge_percent"]
+    for module in (wakes, traffic):
+        assert asdict(module.load(state)).items() >= json.loads((state / module.FILE).read_text()).items()
+
+
+def test_a_choice_of_kernels_applies_only_on_the_machine_that_made_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    expected = unpack(WITH_ACCOUNTS, tmp_path)
+    assert answers(tmp_path / "probe", "--state", tmp_path / "porch") == expected["answers of porch"]
+    file = tmp_path / "porch" / kernel_choice.CHOICES_FILE
+    monkeypatch.setattr(kernel_choice, "_machine", lambda: json.loads(file.read_text())["machine"])
+    assert {"porch": kernel_choice._read(file)} == expected["kernel choices"]
+    monkeypatch.setattr(kernel_choice, "_machine", lambda: "another machine")
+    assert kernel_choice._read(file) == {}
+
+
+def test_a_learned_model_keeps_its_accuracy(tmp_path: Path) -> None:
+    expected = unpack(WITH_ACCOUNTS, tmp_path)["evaluation of model.onnx"]
+    model = bitfleet.load(tmp_path / "model.onnx")
+    assert model.accuracy.value == expected["right"] / expected["pictures"]
+    evaluation = model.evaluate(tmp_path / "learned-pictures" / "test").as_dict()
+    assert {key: evaluation[key] for key in expected} == expected
+
+
+@pytest.mark.parametrize("archive", LADDERS)
+def test_a_camera_keeps_its_questions_labels_and_history(tmp_path: Path, archive: str) -> None:
+    expected = unpack(archive, tmp_path)
     with stored_camera(tmp_path, tmp_path / "frame.png", list(expected["seen"].values())) as page:
         regions = page("now")["regions"]
         assert {each["region"]: [each["question"], each["box"]] for each in regions} == expected["regions"]
