@@ -10,7 +10,7 @@ from sqlalchemy import event, text
 from sqlalchemy.orm import Session
 from support.fleets.fleet import SERVER_KEY, TOPICS, Clock
 
-from aggregator import classes, health, repair, retention, rounds
+from aggregator import classes, health, repair
 from aggregator.context import FleetContext, JobContext
 from aggregator.health import Problem
 from aggregator.leaves.client import RootClient
@@ -22,6 +22,7 @@ from aggregator.monitoring import leaf_report
 from aggregator.rounds.paths import leaves
 from aggregator.settings import defaults
 from aggregator.settings.job import Job
+from aggregator.stepping import step
 from aggregator.storage import outbox
 from aggregator.storage.blobs import BlobError, Blobs
 from aggregator.storage.store import Store
@@ -73,9 +74,7 @@ class Aggregator:
 
     def _advance(self, context: JobContext, expects_errors: bool) -> bool:
         try:
-            repair.mend(context)
-            retention.tidy(context)
-            moved = rounds.advance(context)
+            moved = step(context).has_moved
         except Exception as error:
             if not (expects_errors and (self.fleet.blobs.damaged or isinstance(error, BlobError))):
                 raise

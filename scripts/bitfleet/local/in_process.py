@@ -8,12 +8,12 @@ from importlib import import_module
 from itertools import count
 from typing import Final
 
-from aggregator import retention, rounds
 from aggregator.config import Config
 from aggregator.context import FleetContext, JobContext
 from aggregator.members import joining
 from aggregator.models import quantizing, versions
 from aggregator.rounds.kinds.solve import PACE_S
+from aggregator.stepping import step
 from aggregator.storage import outbox
 from aggregator.storage.blobs import Blobs
 from aggregator.storage.store import Store
@@ -74,8 +74,7 @@ class Aggregator:
         """Advance until a round is collecting, and return its offers by device. Empty if the fleet is at rest."""
         offers, idle = dict[str, Offer](), 0
         while idle < 2:
-            retention.tidy(self.context)
-            has_moved = rounds.advance(self.context)
+            has_moved = step(self.context).has_moved
             with self.context.store.transaction() as session:
                 rows = outbox.pending(session)
                 sent = ((row.topic.split("/")[4], outbox.message_of(row)) for row in rows)

@@ -16,12 +16,13 @@ from sqlalchemy import select
 from support.inputs.strategies import SHALLOW, SMALL
 from virtual.agent import invented_tensors
 
-from aggregator import classes, repair, retention, rounds
+from aggregator import classes, rounds
 from aggregator.context import FleetContext, JobContext
 from aggregator.members import joining, placing
 from aggregator.merge.global_model import GlobalModel
 from aggregator.models import versions
 from aggregator.settings.job import Job
+from aggregator.stepping import step
 from aggregator.storage import outbox
 from aggregator.storage.blobs import Blobs
 from aggregator.storage.state_dir import BLOBS, database_of, note_database
@@ -314,11 +315,7 @@ class Fleet:
 
     def advance(self) -> bool:
         """Advance every job by one step, and return whether any did something."""
-        moved = []
-        for context in self.shared.jobs.values():
-            repair.mend(context)
-            retention.tidy(context)
-            moved.append(rounds.advance(context))
+        moved = [step(context).has_moved for context in self.shared.jobs.values()]
         return any(moved)
 
     def until(self, state: str) -> None:

@@ -1,0 +1,24 @@
+"""One step of a job. The coordinator, `learn` and the tests' fleets all advance their jobs with it."""
+
+import time
+from dataclasses import dataclass
+
+from aggregator import repair, retention, rounds
+from aggregator.context import JobContext
+
+
+@dataclass(frozen=True, slots=True)
+class Step:
+    """Whether a round has moved, and the processor time that the rounds took, without repairs and clean-up."""
+
+    has_moved: bool
+    rounds_s: float
+
+
+def step(context: JobContext) -> Step:
+    """Replace damaged files, remove old ones, and move the round once. Call this on the thread that writes."""
+    repair.mend(context)
+    retention.tidy(context)
+    began_s = time.thread_time()
+    has_moved = rounds.advance(context)
+    return Step(has_moved, time.thread_time() - began_s)
