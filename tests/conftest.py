@@ -13,7 +13,8 @@ from pathlib import Path
 import paho.mqtt.client
 import pytest
 from hypothesis import HealthCheck, settings
-from support.servers.programs import PROGRAMS, find
+from support.servers import programs
+from support.servers.programs import CI
 
 
 def _new_home() -> str:
@@ -32,7 +33,6 @@ if "PYTEST_XDIST_WORKER" not in os.environ:  # workers inherit it, so each netwo
     os.environ["BITFLEET_CACHE"] = str(Path.home() / "shared-cache")
 os.environ["ORT_DISABLE_TELEMETRY"] = "1"  # for tests that import onnxruntime before our packages do
 signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background job ignores it, and its children would
-CI = os.environ.get("CI") == "true"
 
 settings.register_profile(
     "bitfleet",
@@ -69,10 +69,10 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--converters", action="store_true", help="only build files with the converters of accelerators")
 
 
-def pytest_configure() -> None:
+def pytest_configure(config: pytest.Config) -> None:
     """In CI nothing may be skipped because a program is missing."""
-    missing = [program for program in PROGRAMS if find(program) is None]
-    if CI and missing:
+    config.pluginmanager.register(programs)
+    if CI and (missing := programs.missing()):
         raise pytest.UsageError(f"CI lacks {', '.join(missing)}: .ci/run installs what the suite needs")
 
 

@@ -1,16 +1,15 @@
 """Reads sources in tests, with short time limits."""
 
-import os
 import time
 from contextlib import suppress
 from itertools import cycle
-from pathlib import Path
 
 import numpy as np
 import pytest
 from camera_support import COLOURS
 from PIL import Image
 from support.servers.mqtt_client import eventually
+from support.servers.programs import RTSP_SERVER, needs
 
 from edge.camera.sources import choose, feed, folder, program, snapshot, stream
 from edge.camera.sources.feed import Feed
@@ -47,9 +46,7 @@ def says(running: Feed, words: str) -> str:
 
 
 def needs_rtsp() -> None:
-    is_installed = any(Path("/usr/lib").glob("*/girepository-1.0/GstRtspServer-1.0.typelib"))
-    if not is_installed and os.environ.get("CI") != "true":
-        pytest.skip("gir1.2-gst-rtsp-server-1.0 is not installed")
+    needs(RTSP_SERVER)
 
 
 def endless(content_type: str, pieces: list[bytes], request) -> None:

@@ -11,6 +11,7 @@ import numpy as np
 import numpy.typing as npt
 import pytest
 from support.commands.documents import rows, section
+from support.servers.programs import skip_outside_ci
 
 from export.check import export_model
 from export.reference import reference_of
@@ -44,8 +45,8 @@ def test_files_run_in_the_oldest_runtime_that_they_name(
     tmp_path: Path,
 ) -> None:
     wheel = FOLDER / f"{version}.0"
-    if not wheel.exists() and os.environ.get("CI") != "true":
-        pytest.skip(f"ONNX Runtime {version}.0 is not installed: {INSTALL.format(wheel.name)}")
+    if not wheel.exists():
+        skip_outside_ci(f"ONNX Runtime {version}.0 is not installed: {INSTALL.format(wheel.name)}")
     names, pictures = [name for name, oldest in NAMED.items() if oldest == version], digits[0][:8]
     np.save(tmp_path / "pictures.npy", pictures)
     for name in names:

@@ -27,6 +27,7 @@ from support.commands.edge_support import (
 )
 from support.fleets.fleet import Fleet
 from support.fleets.ladder_fleet import Ladder
+from support.servers.programs import skip_outside_ci
 
 from edge.config import Config
 from edge.daemon.backends import Backends, merged
@@ -69,8 +70,8 @@ assert (model.run(pictures[0]).features_I == exact.run(pictures[0]).features_I).
 
 @pytest.fixture
 def openvino(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    if not WHEEL.exists() and os.environ.get("CI") != "true":
-        pytest.skip(f"needs: {sys.executable} -m pip install --no-deps --target {WHEEL} onnxruntime-openvino")
+    if not WHEEL.exists():
+        skip_outside_ci(f"needs: {sys.executable} -m pip install --no-deps --target {WHEEL} onnxruntime-openvino")
     (tmp_path / "sitecustomize.py").write_text(FAULTS)
     monkeypatch.setitem(ENVIRONMENT, "PYTHONPATH", f"{WHEEL}{os.pathsep}{tmp_path}")
     monkeypatch.setenv("PYTHONPATH", f"{WHEEL}{os.pathsep}{tmp_path}")

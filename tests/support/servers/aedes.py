@@ -1,14 +1,12 @@
 """Aedes, an MQTT broker that shares no code with Mosquitto or ours, from npm."""
 
-import os
 import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-import pytest
-from support.servers.programs import needs
+from support.servers.programs import needs, skip_outside_ci
 
 from aggregator.mqtt.broker import BrokerUrl
 
@@ -27,8 +25,8 @@ server.listen(0, "{HOST}", () => console.log(server.address().port))
 def aedes() -> Iterator[BrokerUrl]:
     """Run Aedes with its defaults: MQTT 3.1.1, and everything in memory."""
     node = needs("node")
-    if not FOLDER.exists() and os.environ.get("CI") != "true":
-        pytest.skip(f"Aedes is not installed: {INSTALL}")
+    if not FOLDER.exists():
+        skip_outside_ci(f"Aedes is not installed: {INSTALL}")
     with subprocess.Popen([node, "--input-type=module", "-e", SERVER], cwd=FOLDER, stdout=subprocess.PIPE) as process:
         assert process.stdout
         try:

@@ -1,51 +1,123 @@
-"""External programs that the suite needs. If one is missing, its tests are skipped; in CI, the run does not start."""
+"""External programs that the suite uses. A test that lacks one is skipped; in CI, it fails.
 
+`needs` returns a program's path. A test need not call it, because it may start a program through a fixture, the product
+or a child process: `pytest_runtest_makereport` also skips a test whose failure names a program that is missing here.
+"""
+
+import os
+import re
+import subprocess
+import traceback
+from collections.abc import Generator, Iterator
 from pathlib import Path
+from typing import NoReturn
 
 import pytest
 from bitfleet.machine import installed
 
-HEADERS = ("mosquitto.h", "curl/curl.h", "cjson/cJSON.h", "sodium.h", "openssl/evp.h")
+CI = os.environ.get("CI") == "true"
+HEADERS = {
+    "mosquitto.h": "libmosquitto-dev",
+    "curl/curl.h": "libcurl4-openssl-dev",
+    "cjson/cJSON.h": "libcjson-dev",
+    "sodium.h": "libsodium-dev",
+    "openssl/evp.h": "libssl-dev",
+}
 """Headers of C libraries, which are looked up like programs."""
-PROGRAMS = (
-    "mosquitto",
-    "initdb",
-    "pgbouncer",
-    "nginx",
-    "curl",
-    "prometheus",
-    "chromium-headless-shell",
-    "node",
-    "gcc",
-    "aarch64-linux-gnu-gcc",
-    "qemu-aarch64",
-    "mcopy",
-    "xz",
-    "zstd",
-    "dpkg-deb",
-    "systemd-analyze",
-    "make",
-    "upsd",
-    "sshd",
-    "umockdev-wrapper",
-    *HEADERS,
+RTSP_SERVER = "GstRtspServer-1.0.typelib"
+PROGRAMS = {
+    "mosquitto": "mosquitto",
+    "initdb": "postgresql",
+    "pgbouncer": "pgbouncer",
+    "nginx": "nginx-light",
+    "curl": "curl",
+    "prometheus": "prometheus",
+    "chromium-headless-shell": "chromium-headless-shell",
+    "node": "nodejs",
+    "gcc": "gcc",
+    "aarch64-linux-gnu-gcc": "gcc-aarch64-linux-gnu",
+    "qemu-aarch64": "qemu-user",
+    "mcopy": "mtools",
+    "xz": "xz-utils",
+    "zstd": "zstd",
+    "dpkg-deb": "dpkg",
+    "systemd-analyze": "systemd",
+    "make": "make",
+    "upsd": "nut-server",
+    "ssh": "openssh-client",
+    "ssh-keygen": "openssh-client",
+    "sshd": "openssh-server",
+    "umockdev-wrapper": "umockdev",
+    "ip": "iproute2",
+    "ps": "procps",
+    "buildah": "buildah",
+    "bwrap": "bubblewrap",
+    "mmdebstrap": "mmdebstrap",
+    RTSP_SERVER: "gir1.2-gst-rtsp-server-1.0",
+    **HEADERS,
+}
+"""Debian's packages, by program."""
+COMPLAINTS = (
+    r"No such file or directory: '(\S*/)?{program}'",
+    r"\b{program}\W? ?(No such file or directory|(command )?not found)",
+    r"\b{program}(': the program)? is not installed",
+    r"\b(install|apt-get install[\w .-]*) {package}(?![\w-])",
 )
+"""How Python, shells, compilers and our own programs report that a program is missing."""
 
 
 def find(program: str) -> str | None:
-    """The path of `program`, which may be a header, or None."""
+    """The path of `program`, which may be a header or a GObject library, or None."""
     if program.endswith(".h"):
         folders = [Path("/usr/include"), Path("/usr/local/include"), *Path("/usr/include").glob("*-linux-gnu")]
-        return next((str(folder / program) for folder in folders if (folder / program).is_file()), None)
-    return installed.find(program)
+    elif program.endswith(".typelib"):
+        folders = list(Path("/usr/lib").glob("*/girepository-1.0"))
+    else:
+        return installed.find(program)
+    return next((str(folder / program) for folder in folders if (folder / program).is_file()), None)
+
+
+def missing() -> list[str]:
+    return [program for program in PROGRAMS if find(program) is None]
+
+
+def skip_outside_ci(reason: str) -> NoReturn:
+    if CI:
+        pytest.fail(reason)
+    pytest.skip(reason)
 
 
 def needs(program: str) -> str:
-    """Return the path of `program`, or skip the test."""
-    path = find(program)
-    if path is None:
-        pytest.skip(f"{program} is not installed")
-    return path
+    """Return the path of `program`, or end the test."""
+    return find(program) or skip_outside_ci(f"{program} is not installed")
 
 
-needs_mosquitto = pytest.mark.skipif(find("mosquitto") is None, reason="the program mosquitto is not installed")
+needs_mosquitto = pytest.mark.skipif(not CI and find("mosquitto") is None, reason="mosquitto is not installed")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(
+    item: pytest.Item, call: pytest.CallInfo[None]
+) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    report = yield
+    if report.failed and call.excinfo and not CI:
+        output = "\n".join([*_messages(call.excinfo.value), report.capstderr, report.caplog])
+        if program := _blamed(output):
+            report.outcome = "skipped"
+            report.longrepr = (str(item.path), (item.location[1] or 0) + 1, f"{program} is not installed")
+    return report
+
+
+def _messages(error: BaseException) -> Iterator[str]:
+    """The messages of an error and its causes, and a failed child's output. Source lines could name any program."""
+    yield from traceback.format_exception(error, limit=0)
+    if isinstance(error, subprocess.CalledProcessError):
+        yield os.fsdecode(error.stderr or "")
+
+
+def _blamed(output: str) -> str | None:
+    for program in missing():
+        complaint = "|".join(COMPLAINTS).format(program=re.escape(program), package=re.escape(PROGRAMS[program]))
+        if re.search(complaint, output, re.IGNORECASE):
+            return program
+    return None

@@ -1,0 +1,73 @@
+"""A missing program skips a test, however the test starts it. In CI, the test fails."""
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+pytestmark = pytest.mark.processes
+
+ROOT = Path(__file__).parents[2]
+HIDES_MOSQUITTO = """
+import shutil
+which = shutil.which
+shutil.which = lambda name, **more: {"mosquitto": None, "nginx": "/bin/nginx"}.get(name, which(name, **more))
+"""
+TESTS = """
+import subprocess, sys
+import pytest
+from support.servers.programs import needs
+from aggregator.mqtt import broker
+
+@pytest.fixture(scope="module")
+def shared():
+    broker.choose("mosquitto")
+
+def test_lacks_what_it_declares():
+    needs("mosquitto")
+
+@pytest.mark.parametrize("turn", [1, 2])
+def test_lacks_it_in_a_fixture(shared, turn):
+    pass
+
+def test_lacks_it_for_tls(tmp_path):
+    with broker.open_broker("auto", host="127.0.0.1", port=0, folder=tmp_path, report=print, guard=object()):
+        pass
+
+def test_lacks_its_command():
+    subprocess.run(["mosquitto", "-h"])
+
+def test_lacks_it_in_a_shell():
+    assert subprocess.run("mosquitto -h", shell=True).returncode == 0
+
+def test_lacks_it_in_a_child():
+    code = "from aggregator.mqtt import broker; broker.choose('mosquitto')"
+    subprocess.run([sys.executable, "-c", code], capture_output=True, check=True)
+
+def test_fails_for_another_reason():
+    assert broker.choose("auto") == "mosquitto"  # mosquitto is not installed
+
+def test_fails_although_the_program_is_installed():
+    subprocess.run(["nginx", "-v"])
+"""
+
+
+@pytest.mark.parametrize(("ci", "outcomes"), [("", {"SKIPPED"}), ("true", {"FAILED", "ERROR"})])
+def test_only_a_missing_program_excuses_a_failure(tmp_path: Path, ci: str, outcomes: set[str]) -> None:
+    (tmp_path / "sitecustomize.py").write_text(HIDES_MOSQUITTO)
+    (tmp_path / "test_ways.py").write_text(TESTS)
+    environment = {
+        "CI": ci,
+        "PATH": str(tmp_path),
+        "PYTHONPATH": os.pathsep.join(map(str, (tmp_path, ROOT, ROOT / "tests"))),
+        "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
+    }
+    command = [sys.executable, "-m", "pytest", "-v", "-p", "support.servers.programs", "--basetemp", tmp_path / "tmp"]
+    ran = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
+    lacking = re.findall(r"::test_lacks\S+ ([A-Z]+)", ran.stdout)
+    assert len(lacking) == 7, ran.stdout + ran.stderr
+    assert set(lacking) == outcomes, ran.stdout
+    assert re.findall(r"::test_fails\S+ ([A-Z]+)", ran.stdout) == ["FAILED", "FAILED"]
