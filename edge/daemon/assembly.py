@@ -16,6 +16,7 @@ from edge.connection.mqtt import Address
 from edge.connection.trust import Trust
 from edge.daemon.agent_account import AgentAccount
 from edge.daemon.backends import Backends
+from edge.daemon.budgeting import Budgeting
 from edge.daemon.context import Device, Fleet, Health, Models, Work
 from edge.daemon.energy_ledger import Counts, EnergyLedger
 from edge.daemon.gates import (
@@ -93,10 +94,12 @@ def assembled(
     recent_log, launch = RecentLog(device), Launch.read()
     faults = dict[str, str]()
     slots = None if launch is None else Slots(launch)
+    device_account = Account(folder)
+    device_account.is_setting_up = not journal.record.costs
     with (
         recent_log.listening(),
         open_meter(config.meter) as opened,
-        AgentAccount(Account(folder), opened.meter) as account,
+        AgentAccount(device_account, opened.meter) as account,
         ExitStack() as stack,
         CrashLoop(journal) as crash_loop,
         Rescue(slots) as rescue,
@@ -146,6 +149,7 @@ def assembled(
         )
         server_key, broker = VerifyKey(bytes.fromhex(membership.server_key)), Address.parse(membership.broker)
         renewal = Renewal(config, membership, trust, key, http)
+        power = Power(config, faults, once=once)
         yield AgentParts(
             Device(device, config, journal, key, Topics(membership.fleet)),
             Fleet(server_key, broker, lambda: trust.broker(membership.broker_trust), renewal, locator),
@@ -157,7 +161,8 @@ def assembled(
                 Waiting(device),
                 recent_log,
                 faults,
-                Power(config, faults, once=once),
+                power,
+                Budgeting(config, journal, account, power),
             ),
             pictures,
             Updater(slots, downloads, config.release_key, folder / MODELS_FOLDER),

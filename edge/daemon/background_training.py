@@ -2,14 +2,14 @@
 
 It has its own lane: a worker, a trainer process, an outbox and a place in the journal (`Record.training`). The journal
 says what is wanted, and `advance` stops or starts work to match. The trainer pauses while the agent computes something
-else, which keeps that fast and the energy of the two apart.
+else, which keeps that fast and the energy of the two apart. It also pauses while its budget has no energy for it.
 """
 
 import logging
 import random
 from collections.abc import Callable
 from concurrent.futures import Future
-from enum import Enum, auto
+from dataclasses import replace
 from functools import partial
 from math import inf
 from typing import Final
@@ -17,11 +17,14 @@ from typing import Final
 from edge.daemon.context import AgentContext, BackgroundLane, Health, Models, Work
 from edge.daemon.gates import first_closed
 from edge.daemon.local_update import Trained, make_update
-from edge.daemon.offers import check_offer, decline, is_expired, reason_for
+from edge.daemon.offers import check_offer, decline, decline_for_energy, is_expired, reason_for
 from edge.daemon.tasks import TaskDeclined
 from edge.daemon.uploader import Uploader
 from edge.joining.locator import Locator
 from edge.meters.pausable import PausableMeter
+from edge.policy.offers import Admission, admit
+from edge.policy.snapshot import Run, Tasks
+from edge.policy.work import Course, Demand, Turns, steer, steered
 from edge.storage.journal import Task
 from edge.storage.lifecycle import Lifecycle
 from edge.storage.outbox import Entry
@@ -31,35 +34,7 @@ from protocol.wire.messages import Offer, Outcome, Receipt
 
 log = logging.getLogger(__name__)
 
-LONGEST_PAUSE_S: Final = 60.0
-"""After yielding for this long, training takes every second turn. Steady labels could otherwise stop it for good."""
-
-
-class Demand(Enum):
-    """What the rest of the agent needs of the processor."""
-
-    NOTHING = auto()
-    PRIORITY = auto()
-    """It computes features."""
-    EVERYTHING = auto()
-    """It measures a model, or a gate is closed."""
-
-
-class Turns:
-    """Decides when training pauses. It earns a second of pause with each second that it runs."""
-
-    def __init__(self, now_s: float) -> None:
-        self._credit_s = LONGEST_PAUSE_S
-        self._decided_s = now_s
-        self._is_paused = False
-
-    def should_pause(self, demand: Demand, now_s: float) -> bool:
-        elapsed_s = now_s - self._decided_s
-        earned_s = -elapsed_s if self._is_paused else elapsed_s
-        self._credit_s = min(LONGEST_PAUSE_S, max(0.0, self._credit_s + earned_s))
-        self._decided_s = now_s
-        self._is_paused = demand is Demand.EVERYTHING or (demand is Demand.PRIORITY and self._credit_s > 0)
-        return self._is_paused
+HELD: Final = "training is paused until its budget has energy again"
 
 
 class BackgroundTraining:
@@ -94,23 +69,43 @@ class BackgroundTraining:
         self._uploaded = ""
         """The last task that reached the outbox. A late offer for it is ignored."""
         self.uploader = Uploader(context, self._lane, work, locator, rng)
+        self._run: Run | None = None
+        self._course = Course.GO_ON
+        self._due_s = 0.0
         task = self._journal.record.training
         if task is not None and is_expired(task, clock()):
             self._journal.note(training=None)
+        elif task is not None:
+            self._begin_run(task)
 
     @property
     def is_running(self) -> bool:
         """Whether an update is being made."""
         return self._running is not None
 
-    def on_offer(self, offer: Offer) -> None:
-        if offer.task in {self._journal.record.done, self._uploaded} or self.uploader.holds(offer.task):
-            self.uploader.retry_now()
-        elif self._is_wanted(offer.task):
-            self._journal.change(training=Task(offer, self._clock()))  # restarts the deadline
-        else:
-            self.cancel()
-            self._accept(offer)
+    @property
+    def is_working(self) -> bool:
+        """Whether it makes or sends an update, and does not wait for energy."""
+        return self._lane.worker.busy and not (self.is_running and self._course is Course.HOLD)
+
+    def on_offer(self, offer: Offer, tasks: Tasks) -> None:
+        closed = first_closed(self._health.gates_for(offer))
+        is_done = offer.task in {self._journal.record.done, self._uploaded} or self.uploader.holds(offer.task)
+        match admit(offer, tasks, self._health.budgeting.energy, is_done=is_done, is_gated=closed is not None):
+            case Admission.RESEND:
+                self.uploader.retry_now()
+            case Admission.RENEW:
+                self._journal.change(training=Task(offer, self._clock()))
+                self._due_s = self._monotonic() + offer.deadline_s
+            case Admission.GATED if closed:
+                self.cancel()
+                decline(self._context, offer, closed.reason, closed.detail, closed.retry_after_s)
+            case Admission.NO_ENERGY:
+                self.cancel()
+                decline_for_energy(self._context, offer)
+            case _:
+                self.cancel()
+                self._accept(offer)
 
     def on_receipt(self, receipt: Receipt) -> None:
         """Cancel the task if the receipt rejects it, or pass the receipt on. Raises Revoked."""
@@ -126,6 +121,7 @@ class BackgroundTraining:
             self._journal.change(training=None)
 
     def advance(self, demand: Demand, *, may_start: bool) -> None:
+        self._ask_policy()
         task = self._journal.record.training
         if self._running is not None:
             self._steer(self._running, demand)
@@ -135,7 +131,7 @@ class BackgroundTraining:
             self.uploader.advance()
         elif (entry := self.uploader.next_entry()) is not None:
             self._upload(entry)
-        elif task is not None and may_start:
+        elif task is not None and may_start and self._course is Course.GO_ON:
             self._start(task.offer)
             self._steer(task.offer, demand)
 
@@ -150,9 +146,6 @@ class BackgroundTraining:
 
     def _accept(self, offer: Offer) -> None:
         """The offer's classes may be days old, so they do not replace those in the journal."""
-        if (closed := first_closed(self._health.gates_for(offer))) is not None:
-            decline(self._context, offer, closed.reason, closed.detail, closed.retry_after_s)
-            return
         try:
             check_offer(self._context.device, self._work.folder, offer)
         except TaskDeclined as declined:
@@ -161,6 +154,35 @@ class BackgroundTraining:
         if offer.precision != self._journal.record.precision:
             self._context.link.listen(offer.precision)
         self._journal.change(training=Task(offer, self._clock()), precision=offer.precision)
+        self._begin_run(Task(offer, self._clock()))
+
+    def _begin_run(self, task: Task) -> None:
+        self._run = Run(task.offer, self._health.budgeting.energy.training_j_per_day)
+        self._course = Course.GO_ON
+        self._due_s = self._monotonic() + task.left_s(self._clock())
+
+    def _ask_policy(self) -> None:
+        """Set the course. A training that is to finish early does so, whatever happens meanwhile."""
+        reporter = self._context.reporter
+        reporter.training_note = ""
+        if self._run is None or not self._is_wanted(self._run.offer.task) or self._course is Course.FINISH:
+            return
+        offer = self._run.offer
+        has_started = self._running is not None and self._running.task == offer.task and not self._is_stopping
+        if has_started and self._lane.lifecycle is Lifecycle.ENCODING:
+            self._course = Course.GO_ON
+            return
+        progress = reporter.training_progress if has_started else 0.0
+        run = replace(self._run, progress=progress, left_s=self._due_s - self._monotonic())
+        self._course = steer(run, self._health.budgeting.energy)
+        self._run = steered(run, self._course)
+        if self._course is Course.HOLD:
+            reporter.training_note = HELD
+        elif self._course is Course.FINISH and has_started:
+            log.info("device %s, round %d: ends its training early, to keep its budget", self._device, offer.round)
+        elif self._course is not Course.GO_ON:
+            decline_for_energy(self._context, offer)
+            self._journal.change(training=None)
 
     def _start(self, offer: Offer) -> None:
         log.info("device %s, round %d: starts task %s at %s", self._device, offer.round, offer.task, offer.precision)
@@ -177,8 +199,12 @@ class BackgroundTraining:
         if self._is_stopping:
             self._interrupt()  # repeatedly, as the worker may be about to start a trainer
             return
-        self._work.trainer.set_paused(paused=self._turns.should_pause(demand, self._monotonic()))
-        self._meter.set_paused(paused=demand is not Demand.NOTHING)  # the other work accounts for the whole board
+        if self._course is Course.FINISH:
+            self._work.trainer.finish_early()
+        is_held = self._course is Course.HOLD
+        self._turns = self._turns.after(demand, self._monotonic())
+        self._work.trainer.set_paused(paused=is_held or self._turns.is_paused)
+        self._meter.set_paused(paused=is_held or demand is not Demand.NOTHING)  # other work accounts for the board
 
     def _interrupt(self) -> None:
         self._work.downloads.stop.set()

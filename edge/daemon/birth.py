@@ -32,7 +32,7 @@ from protocol.privacy import masked_sums, votes
 from protocol.privacy.sealing import introduce
 from protocol.wire.messages import MAX_ANSWERS, REASON, Answers, Birth, Fault
 from protocol.wire.schema import MAX_MAP_BYTES, to_map
-from protocol.wire.tasks import BACKGROUND, SHARED
+from protocol.wire.tasks import BACKGROUND, KEEPS_BUDGET, SHARED
 
 _MIN_PACKET_BYTES = 1024
 """The smallest packet size that a birth can state. A broker with a lower limit is unusable anyway."""
@@ -76,10 +76,14 @@ def describe(parts: AgentParts, session: int, packet_bytes: int) -> Birth:
         most_per_day=status.read_pace(config.state_dir),
         sync_s=parts.health.power.sync_s,
         budget_share=parts.health.power.battery.share,
+        offered_training_budget=record.training_budget,
+        lacks_energy=parts.health.budgeting.energy.is_lacking,
+        frame_mj=parts.pictures.frame_mj,
         **abilities(),
         **_helper(parts.device, parts.opened_rounds),
         **asdict(parts.updater.agent_info),
     )
+    birth = replace(birth, codecs=(*birth.codecs, KEEPS_BUDGET))
     if record.backends:
         whole = replace(birth, backends=record.backends, backend=str(choice))
         birth = whole if _room_bytes(whole, packet_bytes) >= 0 else birth

@@ -17,6 +17,7 @@ from edge.config import Config
 from edge.connection.downloads import Broadcasts, Downloads
 from edge.connection.link import Link
 from edge.connection.mqtt import Address, LinkError
+from edge.daemon.budgeting import Budgeting
 from edge.daemon.energy_ledger import EnergyLedger
 from edge.daemon.gates import Gate
 from edge.daemon.power import Power
@@ -94,6 +95,7 @@ class Health:
     recent_log: RecentLog
     faults: dict[str, str]
     power: Power
+    budgeting: Budgeting
 
     def gates_for(self, offer: Offer) -> Sequence[Gate]:
         return self.gates if offer.backbone else (*self.gates, self.power)

@@ -19,7 +19,7 @@ from edge.inference.session import PersonalClassifier
 from edge.storage.files import HELD_OUT_FILE, SCORED_FILE, has_digest
 from edge.storage.journal import Evaluation
 from edge.training.process import FeaturesRequest
-from edge.training.task import TrainingResult
+from edge.training.task import Progress, TrainingResult
 from protocol.cli.text import plural
 
 log = logging.getLogger(__name__)
@@ -51,6 +51,7 @@ class Evaluator:
         self._tried, self._due_s = "", monotonic()
         self._interrupted = False
         self.running = False
+        self.progress = 0.0
 
     @property
     def _wanted(self) -> Evaluation | None:
@@ -93,6 +94,10 @@ class Evaluator:
             self._fetched = wanted.held_out
 
     @property
+    def is_pending(self) -> bool:
+        return self._wanted is not None
+
+    @property
     def ready(self) -> bool:
         wanted = self._wanted
         return wanted is not None and self._fetched == wanted.held_out
@@ -101,10 +106,11 @@ class Evaluator:
         """Evaluate the model. The agent must be idle and the worker free."""
         wanted, self._interrupted, self.running = self._wanted, False, True
         assert wanted is not None
+        self.progress = 0.0
         self._context.worker.run(lambda: self._evaluate(wanted), lambda future: self._on_evaluated(wanted, future))
 
     def interrupt(self) -> None:
-        """Stop the evaluation in favour of other work. It resumes afterwards."""
+        """Stop the evaluation in favour of other work, or for lack of energy. It resumes afterwards."""
         self._interrupted = True
         self._work.trainer.stop()
 
@@ -130,7 +136,7 @@ class Evaluator:
             personal=personal if config.personal else None,
             fleet_pictures=self._device.journal.record.fleet_pictures,
         )
-        result = compute(self._work, request, TIMEOUT_S).result
+        result = compute(self._work, request, TIMEOUT_S, self._on_progress).result
         self._models.runtime.personalize(PersonalClassifier.read(personal))
         if "right" in result.tensors:
             right, right_before, pictures = result.tensors["right"].tolist()
@@ -138,6 +144,9 @@ class Evaluator:
             uses = "uses" if right > right_before else "does not use"
             log.info("device %s: %s a classifier adapted to its own pictures: %s", self._device.name, uses, how)
         return result
+
+    def _on_progress(self, progress: Progress) -> None:
+        self.progress = progress.fraction
 
     def _on_evaluated(self, wanted: Evaluation, future: Future[TrainingResult]) -> None:
         self.running = False

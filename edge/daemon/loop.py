@@ -23,7 +23,7 @@ from edge.connection.link import Link
 from edge.connection.mqtt import LinkError
 from edge.daemon.agent_update import AgentUpdate
 from edge.daemon.assembly import AgentParts
-from edge.daemon.background_training import BackgroundTraining, Demand
+from edge.daemon.background_training import BackgroundTraining
 from edge.daemon.birth import describe
 from edge.daemon.classes import learn, open_question
 from edge.daemon.context import AgentContext, Finished
@@ -34,6 +34,7 @@ from edge.daemon.mask_sums import MaskSums
 from edge.daemon.model_update import ModelUpdate
 from edge.daemon.offers import has_valid_names
 from edge.daemon.pictures import FolderWatch
+from edge.daemon.scheduler import Scheduler
 from edge.daemon.stay import Activity, Stay
 from edge.daemon.telemetry import Reporter
 from edge.daemon.training_tasks import TrainingTasks
@@ -41,6 +42,7 @@ from edge.daemon.uploader import Revoked, Uploader
 from edge.joining.join import join_command
 from edge.joining.locator import Moved
 from edge.machine.waiting import Watchdog
+from edge.policy.work import Demand, demand_of
 from edge.power.traffic import Allowance
 from edge.power.wakes import Outcome
 from edge.storage.lifecycle import GATED, Lifecycle
@@ -155,7 +157,20 @@ class Agent:
         self._model_update = ModelUpdate(self._context, models, work.meter, parts.backends)
         self._evaluator = Evaluator(self._context, work, models, monotonic, self._model_update.verify)
         self._folder_watch = FolderWatch(self._context, parts.pictures, monotonic, once=health.power.is_once)
+        self._scheduler = Scheduler(
+            self._context,
+            health,
+            work.trainer,
+            self._uploader,
+            self._mask_sums,
+            self._agent_update,
+            self._model_update,
+            self._tasks,
+            self._evaluator,
+            self._training,
+        )
         self._power = health.power
+        self._budgeting = health.budgeting
         self._stay: Stay | None = None
         self._heard_s = monotonic()
         self.has_left = False
@@ -234,7 +249,7 @@ class Agent:
         slots = self._updater.slots
         if lifecycle is Lifecycle.UPDATING or self._agent_update.armed or (slots is not None and slots.on_trial):
             return Activity.UPDATING
-        is_training = self._training.is_running and self._demand() is not Demand.EVERYTHING
+        is_training = self._training.is_running and demand_of(self._scheduler.foreground) is not Demand.EVERYTHING
         if is_training or (self._context.worker.busy and not self._uploader.is_sending):
             return Activity.WORKING
         is_sending = any(uploader.is_sending for uploader in self._uploaders) and not self._is_lost()
@@ -253,9 +268,12 @@ class Agent:
         self._inbox.put(_Revoked(reason))
 
     def _is_resting(self) -> bool:
-        if self._stay is not None or not self._power.battery.supply.saves_energy:
+        saves_energy = self._power.battery.supply.saves_energy or self._budgeting.energy.credit is not None
+        if self._stay is not None or not saves_energy:
             return False
-        is_idle = self._context.lifecycle is Lifecycle.IDLE and not self._training.is_running
+        is_idle = self._context.lifecycle is Lifecycle.IDLE and not (
+            self._training.is_working or self._evaluator.running
+        )
         return is_idle and self._monotonic() - self._heard_s > RESTING_TICK_S
 
     def _next_event(self) -> _Event | None:
@@ -295,6 +313,8 @@ class Agent:
                 self._tasks.on_round(event)
             case ModelOffer():
                 self._model_update.on_offer(event)
+                if self._budgeting.on_offer(event):
+                    self._context.announce()
             case AgentOffer():
                 self._agent_update.on_offer(event)
             case Classes():
@@ -343,7 +363,7 @@ class Agent:
             log.warning("device %s: offer dropped: task %r, shard %r", self._device.name, offer.task, offer.shard)
         elif is_background(offer):
             self._tasks.give_way()
-            self._training.on_offer(offer)
+            self._training.on_offer(offer, self._tasks.accepted)
         else:
             if is_tuning(offer):
                 self._training.cancel()
@@ -358,9 +378,7 @@ class Agent:
 
     def _advance(self) -> None:
         worker = self._context.worker
-        if self._power.advance(sum(self._reporter.byte_counts())):
-            self._context.announce()
-        self._reporter.charge = self._power.battery.level
+        self._follow_energy()
         if not worker.busy and not self._agent_update.armed:
             self._resume()
             if self._resumed:
@@ -368,36 +386,27 @@ class Agent:
                 if not self._is_resting():  # tasks and the camera check the file before they read it
                     self._model_update.verify_if_due()
                 self._model_update.follow_backend()
-                self._next_step()
+                self._scheduler.take_step()
             if not worker.busy:
                 self._work.trainer.stop_if_idle()
-        elif self._evaluator.running and self._next_work() is not None:
-            self._evaluator.interrupt()
+        else:
+            self._scheduler.steer()
         if self._resumed and not self._agent_update.armed and self._context.lifecycle not in GATED:
-            self._model_update.download()
+            self._model_update.download(self._budgeting.energy)
             self._evaluator.download()
-        self._advance_training()
+        self._scheduler.advance_training(is_resumed=self._resumed)
+        self._scheduler.book()
         self._folder_watch.look()
         self._report_waiting()
         self._reporter.report()
 
-    def _advance_training(self) -> None:
-        task, lifecycle = self._journal.record.task, self._context.lifecycle
-        trains_already = task is not None and not task.offer.backbone
-        is_updating = lifecycle is Lifecycle.UPDATING or self._agent_update.ready or self._agent_update.armed
-        is_free = not (trains_already or is_updating or lifecycle in GATED or self._power.check())
-        was_running = self._training.is_running
-        self._training.advance(self._demand(), may_start=self._resumed and is_free)
-        if self._training.is_running and not was_running and not self._context.worker.busy:
-            self._work.trainer.stop()  # an idle process would take memory from the training
-
-    def _demand(self) -> Demand:
-        lifecycle = self._context.lifecycle
-        if lifecycle in GATED or self._model_update.is_measuring or self._power.battery.is_low:
-            return Demand.EVERYTHING
-        if lifecycle is Lifecycle.TRAINING or self._evaluator.running:
-            return Demand.PRIORITY
-        return Demand.NOTHING
+    def _follow_energy(self) -> None:
+        has_changed = self._power.advance(sum(self._reporter.byte_counts()))
+        if self._budgeting.advance() or has_changed:
+            self._context.announce()
+        self._reporter.charge = self._power.battery.level
+        self._reporter.credit = self._budgeting.energy.credit
+        self._folder_watch.saves_energy = self._budgeting.energy.credit is not None
 
     def _report_waiting(self) -> None:
         """Report what the agent waits for, on the board and in telemetry."""
@@ -430,33 +439,6 @@ class Agent:
         self._uploader.forget()
         self._tasks.pick_up()
         self._resumed = True
-
-    def _next_step(self) -> None:
-        match self._context.lifecycle:
-            case Lifecycle.IDLE:
-                if (start := self._next_work()) is not None:
-                    start()
-                elif self._evaluator.ready:
-                    self._evaluator.start()
-                elif not self._power.is_once:  # each wake would measure again
-                    self._model_update.compare_if_due()
-            case Lifecycle.UPLOADING | Lifecycle.AWAIT_RECEIPT:
-                self._uploader.advance()
-            case Lifecycle.SAFE_MODE if self._agent_update.ready:
-                self._agent_update.start()
-
-    def _next_work(self) -> Callable[[], None] | None:
-        """Return the function that starts the most urgent work, or None if nothing is ready."""
-        if (entry := self._uploader.next_entry()) is not None:
-            return partial(self._uploader.start, entry)
-        is_training = self._training.is_running
-        if self._mask_sums.ready:  # a whole round waits for masks
-            return self._mask_sums.start
-        if self._agent_update.ready and not is_training:  # a restart would lose the training
-            return self._agent_update.start
-        if self._model_update.ready:
-            return self._model_update.start
-        return self._tasks.start if self._tasks.ready(may_train=not is_training) else None
 
     def _check_gates(self) -> None:
         """Apply the gates. Work in progress finishes first."""

@@ -11,7 +11,6 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from edge.budget import write_offered
 from edge.camera import status
 from edge.daemon.backends import Backends
 from edge.daemon.context import AgentContext, Models
@@ -19,8 +18,13 @@ from edge.inference.runtime import ModelSlot, model_path
 from edge.inference.session import ModelRefused
 from edge.measure.quick import measure_cost
 from edge.meters.base import Meter
+from edge.policy import payment
+from edge.policy.credit import has_surplus
+from edge.policy.payment import Payment
+from edge.policy.snapshot import Energy, Installed
 from edge.storage.journal import Evaluation
 from edge.storage.lifecycle import Lifecycle
+from protocol.costs.backends import CPU
 from protocol.wire.messages import Cost, ModelOffer
 
 log = logging.getLogger(__name__)
@@ -42,25 +46,36 @@ class ModelUpdate:
         self._downloaded: tuple[ModelOffer, Path | bytes] | None = None
         self.is_measuring = False
         """Whether a model is being installed or timed, which other work would disturb."""
+        self.payment = Payment.LEARNING
+        """That of the newest download, which also pays for the model's installation and evaluation."""
+        self.is_fetching = False
         self._measured: dict[tuple[str, str], tuple[float, Cost]] = {}
         self._due_s, self._pause_s, self._verify_at_s = 0.0, RETRY_S, time.monotonic() + VERIFY_S
 
     def on_offer(self, offer: ModelOffer) -> None:
         self._offer, self._due_s, self._pause_s = offer, 0.0, RETRY_S
         self._context.journal.note(backend=offer.backend)
-        state_dir = self._context.device.config.state_dir
-        has_new_budget = write_offered(state_dir, offer.budget)
-        if status.write_pace(state_dir, offer.most_per_day) or has_new_budget:
+        if status.write_pace(self._context.device.config.state_dir, offer.most_per_day):
             self._context.announce()
 
-    def download(self) -> None:
+    def download(self, energy: Energy) -> None:
         """Start downloading the offered model, unless another is being downloaded or waiting to be installed."""
         if self._offer is None or self._downloaded is not None or self._context.fetcher.busy:
             return
         if time.monotonic() < self._due_s:
             return
-        offer, self._offer = self._offer, None
-        if offer.digest != self._models.runtime.digest:
+        offer = self._offer
+        if offer.digest == self._models.runtime.digest:
+            self._offer = None
+            return
+        record = self._context.journal.record
+        slot = self._models.runtime.current
+        installed = Installed(slot.version, slot.precision) if slot else None
+        paid_from = payment.of_model(offer, installed, record.costs, record.labelled_in)
+        if payment.can_pay(paid_from, energy):
+            self._offer = None
+            self.payment = paid_from
+            self.is_fetching = True
             self._context.fetcher.run(lambda: self.fetch(offer), lambda future: self._on_fetched(offer, future))
 
     def verify_if_due(self) -> None:
@@ -78,24 +93,31 @@ class ModelUpdate:
     def ready(self) -> bool:
         return self._downloaded is not None
 
-    def start(self) -> None:
+    def start(self, energy: Energy) -> None:
         """Install the downloaded model. The agent must be idle and the worker free."""
         assert self._downloaded is not None
         offer, file = self._downloaded
         self._context.move(Lifecycle.DOWNLOADING)
         self.is_measuring = True
-        self._context.worker.run(partial(self._install_and_compare, offer, file), partial(self._on_installed, offer))
+        costs = {cost.precision: cost for cost in self._context.journal.record.costs}
+        known = None if has_surplus(energy.credit) else costs.get(offer.precision)
+        install = partial(self._install_and_compare, offer, file, known)
+        self._context.worker.run(install, partial(self._on_installed, offer))
 
-    def _install_and_compare(self, offer: ModelOffer, file: Path | bytes) -> Cost:
-        cost = self.install(offer, file)
-        self._backends.measure(self._models.downloads.stop)
+    def _install_and_compare(self, offer: ModelOffer, file: Path | bytes, known: Cost | None) -> Cost:
+        cost = self.install(offer, file, known)
+        if known is None or self._backends.choice.provider != CPU:  # an accelerator needs an engine for new layers
+            self._backends.measure(self._models.downloads.stop)
         return cost
 
-    def compare_if_due(self) -> None:
+    @property
+    def is_comparison_due(self) -> bool:
+        return self._backends.is_due
+
+    def compare(self) -> None:
         """Measure the backends again. The worker must be free."""
-        if self._backends.is_due:
-            self.is_measuring = True
-            self._context.worker.run(partial(self._backends.measure, self._models.downloads.stop), self._on_compared)
+        self.is_measuring = True
+        self._context.worker.run(partial(self._backends.measure, self._models.downloads.stop), self._on_compared)
 
     def _on_compared(self, future: Future[None]) -> None:
         self.is_measuring = False
@@ -118,8 +140,8 @@ class ModelUpdate:
                 return data
         return downloads.fetch(offer.digest, offer.model_bytes)
 
-    def install(self, offer: ModelOffer, file: Path | bytes) -> Cost:
-        """Install the downloaded model and return the cost of one inference on this device.
+    def install(self, offer: ModelOffer, file: Path | bytes, known: Cost | None = None) -> Cost:
+        """Install the downloaded model and return the cost of one inference, which is measured unless it is `known`.
 
         Raises ModelRefused or RemoteProtocolError if the model does not run or fails its self-test. The previous model
         then stays in use.
@@ -133,6 +155,8 @@ class ModelUpdate:
             self._models.runtime.keep_spare(file)
         elif isinstance(file, Path):  # the next version of a trained model shares nothing with it
             file.unlink()
+        if known is not None:
+            return known
         network, now_s = (re.sub(r"classes=\d+", "", slot.architecture), slot.precision), time.monotonic()
         measured = self._measured.get(network)
         if measured is None or now_s - measured[0] >= REMEASURE_S:
@@ -140,6 +164,7 @@ class ModelUpdate:
         return measured[1]
 
     def _on_fetched(self, offer: ModelOffer, future: Future[Path | bytes]) -> None:
+        self.is_fetching = False
         try:
             self._downloaded = offer, future.result()
         except Exception as error:  # noqa: BLE001 (library errors too; the previous model stays in use)

@@ -10,6 +10,7 @@ from edge.daemon.classes import objection
 from edge.daemon.context import AgentContext, Device
 from edge.daemon.tasks import TaskDeclined
 from edge.daemon.voting import objection_to_helpers
+from edge.policy.offers import energy_retry_s
 from edge.storage.journal import Task
 from edge.storage.outbox import OutboxFull
 from edge.training.process import NO_TRAINER, TRAINABLE, can_train
@@ -111,3 +112,7 @@ def decline(
     log.log(level, "device %s, round %d: declined (%s): %s", context.device.name, offer.round, reason, detail)
     after_s = RETRY_AFTER_S[reason] if retry_after_s is None else retry_after_s
     context.decline(offer.round, Decline(offer.task, reason, detail[: REASON.limit], after_s))
+
+
+def decline_for_energy(context: AgentContext, offer: Offer) -> None:
+    decline(context, offer, DeclineReason.THROTTLED, "its budget leaves no energy for this now", energy_retry_s(offer))

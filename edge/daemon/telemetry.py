@@ -19,6 +19,7 @@ from edge.connection.mqtt import LinkError
 from edge.daemon.agent_account import AgentAccount
 from edge.inference.runtime import Runtime
 from edge.machine.waiting import Waiting
+from edge.policy.credit import Credit
 from edge.power.policy import Level
 from edge.storage.journal import Journal
 from edge.storage.lifecycle import Lifecycle
@@ -26,6 +27,7 @@ from protocol.cli.text import OneLine, printable
 from protocol.cli.urls import without_login
 from protocol.wire.enrolment import TOKEN_MARK
 from protocol.wire.messages import LOG_LINE, LOG_LINES, REASON, TELEMETRY_S, Cost, Telemetry
+from protocol.wire.spending import NO_BUDGET
 
 MAX_BYTES: Final = 32 * 1024
 LINE_OVERHEAD: Final = 3
@@ -113,6 +115,8 @@ class Reporter:
         self.training_lifecycle = Lifecycle.IDLE
         self.training_progress = 0.0
         self.note = ""
+        self.training_note = ""
+        self.credit: Credit | None = None
         self.charge: Level | None = None
 
     def byte_counts(self) -> tuple[int, int]:
@@ -145,8 +149,9 @@ class Reporter:
         telemetry = self._telemetry()
         if since_s < self._interval_s and self._sent is not None and _is_unchanged(telemetry, self._sent):
             return
+        budget_use = self.credit.use if self.credit else NO_BUDGET
         with suppress(LinkError):
-            self._link.report(replace(telemetry, account=self._account.totals()))
+            self._link.report(replace(telemetry, account=self._account.totals(), budget_use=budget_use))
         self._error_sent += 1
         self._sent, self._sent_at_s = telemetry, self._monotonic()
 
@@ -170,7 +175,7 @@ class Reporter:
             received_bytes=received_bytes,
             model_version=0 if slot is None else slot.version,
             latency_p50_ms=0.0 if cost is None else cost.latency_ms,
-            note=(f"waits for {missing}" if missing else self.note)[: REASON.limit],
+            note=(f"waits for {missing}" if missing else self.training_note or self.note)[: REASON.limit],
             error=self._error if tells_error else "",
             error_age_s=self._log.error_age_s if tells_error else 0.0,
             unlabelled=self.unlabelled,

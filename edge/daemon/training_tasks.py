@@ -2,7 +2,7 @@
 
 Tasks run one at a time. An accepted offer stays in the journal until its update is in the outbox, so that it can be
 resumed after a restart. Sums and scores queue behind it, in memory, because the aggregator repeats their offers.
-A failed task is declined with a reason. `edge.daemon.local_update` does the actual work.
+A failed task is declined with a reason. `edge.policy` decides, and `edge.daemon.local_update` does the work.
 """
 
 import logging
@@ -15,23 +15,25 @@ from edge.daemon.classes import learn
 from edge.daemon.context import AgentContext, Health, Models, Work
 from edge.daemon.gates import first_closed
 from edge.daemon.local_update import Trained, installed, make_update
-from edge.daemon.offers import RETRY_AFTER_S, check_offer, decline, is_expired, reason_for
+from edge.daemon.offers import RETRY_AFTER_S, check_offer, decline, decline_for_energy, is_expired, reason_for
 from edge.daemon.tasks import TaskDeclined
 from edge.daemon.uploader import Uploader
+from edge.policy import payment
+from edge.policy.offers import Admission, Subject, admit, in_the_way, is_over, labelled_in, outlasts_round, subject
+from edge.policy.snapshot import Run, Tasks
+from edge.policy.work import Course, steer
 from edge.storage.journal import Task
 from edge.storage.lifecycle import Lifecycle
 from edge.storage.outbox import Entry
 from edge.training.task import TrainerError
 from protocol.model.method import Method
 from protocol.wire.messages import DeclineReason, Offer, RoundState
-from protocol.wire.tasks import TaskKind, kind_of, trains_classifier_alone
+from protocol.wire.tasks import is_tuning, trains_classifier_alone
 
 log = logging.getLogger(__name__)
 
 ROUND_STATE_WAIT_S: Final = 10.0
 """How long an offer from before a restart waits for its round's state before it is resumed anyway."""
-ACCEPTING: Final = frozenset({"planned", "offered", "collecting", "extended", "starved"})
-"""Phases of a round in which an update still counts."""
 DEADLINE_FACTOR: Final = 2.0
 """The training timeout as a multiple of the time until the deadline. The aggregator extends a round once."""
 MIN_TIMEOUT_S: Final = 60.0
@@ -61,10 +63,13 @@ class TrainingTasks:
         self._work, self._models, self._health = work, models, health
         self._device, self._journal = context.device.name, context.journal
         self._waiting: Task | None = None
-        self._queue: dict[tuple[str, bytes, TaskKind], Offer] = {}
+        self._queue: dict[Subject, Offer] = {}
         self._features_retry_s = FEATURES_RETRY_S
         self._stopped = ""
         """The task whose training was stopped."""
+        self._course = Course.GO_ON
+        self._accepted_j_per_day = 0.0
+        self._rounds = dict[str, RoundState]()
         self._wait_until_s = monotonic()
 
     def pick_up(self) -> None:
@@ -75,59 +80,72 @@ class TrainingTasks:
         if is_expired(task, self._clock()) or self._uploader.holds(task.offer.task):
             self._journal.change(task=None)
             self._waiting = None
-        elif _outlasts_round(task.offer):
+        elif outlasts_round(task.offer):
             self._waiting = task
         else:
             self._waiting, self._wait_until_s = task, self._monotonic() + ROUND_STATE_WAIT_S
 
     def on_round(self, state: RoundState) -> None:
         """Drop a waiting task whose round is over, and stop backbone training that is no longer needed."""
-        self._stop_training(state)
-        task = self._waiting
-        if task is None or state.job != task.offer.job or _outlasts_round(task.offer):
-            return
-        if state.round == task.offer.round and state.phase in ACCEPTING:
-            self._wait_until_s = self._monotonic()
-        elif state.round >= task.offer.round:
-            log.info("device %s, round %d: the round is over, its task is dropped", self._device, task.offer.round)
-            self._journal.change(task=None)
-            self._waiting = None
-
-    def _stop_training(self, state: RoundState) -> None:
-        """Stop backbone training whose round is over. It is never merged late, and it holds up the feature sums."""
+        self._rounds[state.job] = state
         task = self._journal.record.task
-        if task is None or self._context.lifecycle is not Lifecycle.TRAINING:
+        if task is None:
             return
         offer = task.offer
-        is_over = state.round > offer.round or (state.round == offer.round and state.phase not in ACCEPTING)
-        if state.job == offer.job and is_over and kind_of(offer) is TaskKind.TUNE:
+        if not is_over(offer, state):
+            if (state.job, state.round) == (offer.job, offer.round):
+                self._wait_until_s = self._monotonic()
+        elif self._waiting is not None:
+            log.info("device %s, round %d: the round is over, its task is dropped", self._device, offer.round)
+            self._journal.change(task=None)
+            self._waiting = None
+        elif self._context.lifecycle is Lifecycle.TRAINING and is_tuning(offer):  # it is never merged late
             self._stopped = offer.task
             self._work.trainer.stop()
 
-    def on_offer(self, offer: Offer) -> None:
-        task, current = Task(offer, self._clock()), self._journal.record.task
-        if offer.task == self._journal.record.done or self._uploader.holds(offer.task):
-            self._uploader.retry_now()
-        elif current is not None and current.offer.task == offer.task:
-            self._journal.change(task=task)  # restarts the deadline
-            if self._waiting is not None:
-                self._waiting, self._wait_until_s = task, self._monotonic()
-        elif (other := self._in_the_way(offer)) is not None:
-            decline(self._context, offer, DeclineReason.BUSY, f"busy with task {other.task}")
-        elif (closed := first_closed(self._health.gates_for(offer))) is not None:
-            decline(self._context, offer, closed.reason, closed.detail, closed.retry_after_s)
-        else:
-            self._accept(offer)
-
-    def _in_the_way(self, offer: Offer) -> Offer | None:
-        """Return the task because of which an offer must be declined."""
+    @property
+    def accepted(self) -> Tasks:
         record = self._journal.record
-        if record.training is not None and not offer.backbone:  # two trainings would share their files
-            return record.training.offer
-        if record.task is None or self._waiting is not None:
-            return None
-        running = record.task.offer
-        return None if _outlasts_round(offer) and _outlasts_round(running) else running
+        return Tasks(
+            current=record.task.offer if record.task else None,
+            has_started=self._waiting is None,
+            has_queue=bool(self._queue),
+            training=record.training.offer if record.training else None,
+        )
+
+    def on_offer(self, offer: Offer) -> None:
+        tasks = self.accepted
+        closed = first_closed(self._health.gates_for(offer))
+        is_done = offer.task == self._journal.record.done or self._uploader.holds(offer.task)
+        match admit(offer, tasks, self._health.budgeting.energy, is_done=is_done, is_gated=closed is not None):
+            case Admission.RESEND:
+                self._uploader.retry_now()
+            case Admission.RENEW:
+                self._journal.change(task=Task(offer, self._clock()))
+                if self._waiting is not None:
+                    self._waiting = self._journal.record.task
+                    self._wait_until_s = self._monotonic()
+            case Admission.BUSY if other := in_the_way(offer, tasks):
+                decline(self._context, offer, DeclineReason.BUSY, f"busy with task {other.task}")
+            case Admission.GATED if closed:
+                decline(self._context, offer, closed.reason, closed.detail, closed.retry_after_s)
+            case Admission.NO_ENERGY:
+                decline_for_energy(self._context, offer)
+            case admission:
+                self._accept(offer, admission)
+
+    def steer(self) -> None:
+        """End the running task early if its energy is gone."""
+        task = self._journal.record.task
+        if task is None or self._context.lifecycle is not Lifecycle.TRAINING:
+            return
+        if self._course is Course.GO_ON:
+            run = Run(task.offer, self._accepted_j_per_day, self._context.reporter.progress)
+            self._course = steer(run, self._health.budgeting.energy)
+        if self._course is Course.FINISH:
+            self._work.trainer.finish_early()
+        elif self._course is Course.STOP:
+            self._work.trainer.stop()
 
     def give_way(self) -> None:
         """Drop a waiting task that trains weights, because training in the background replaces it."""
@@ -151,6 +169,13 @@ class TrainingTasks:
             self._make_next(next(iter(self._queue.values())))
         assert self._waiting is not None
         offer, self._waiting = self._waiting.offer, None
+        energy = self._health.budgeting.energy
+        if not payment.can_pay(payment.of_task(offer, energy), energy, has_begun=True):
+            decline_for_energy(self._context, offer)
+            self._journal.change(task=None)
+            return
+        self._course = Course.GO_ON
+        self._accepted_j_per_day = energy.training_j_per_day
         log.info("device %s, round %d: starts task %s at %s", self._device, offer.round, offer.task, offer.precision)
         self._context.move(Lifecycle.DOWNLOADING)
         make = partial(
@@ -178,7 +203,12 @@ class TrainingTasks:
         error = future.exception()
         if error is None:
             self._features_retry_s = FEATURES_RETRY_S
+            first = labelled_in(offer, self._rounds.get(offer.job), self._journal.record.labelled_in)
+            self._journal.note(labelled_in=first)
             self._uploader.start(future.result())
+        elif isinstance(error, TrainerError) and self._course is Course.STOP:
+            decline_for_energy(self._context, offer)
+            self._context.move(Lifecycle.IDLE, task=None)
         elif isinstance(error, TrainerError) and self._stopped == offer.task:
             log.info("device %s, round %d: the round is over, training stops", self._device, offer.round)
             self._context.move(Lifecycle.IDLE, task=None)
@@ -194,7 +224,7 @@ class TrainingTasks:
         self._context.reporter.note = detail
         self._context.move(Lifecycle.IDLE, task=None)
 
-    def _accept(self, offer: Offer) -> None:
+    def _accept(self, offer: Offer, admission: Admission) -> None:
         try:
             check_offer(self._context.device, self._work.folder, offer)
         except TaskDeclined as declined:
@@ -203,18 +233,10 @@ class TrainingTasks:
             return
         if offer.classes not in {(), self._journal.record.classes}:  # the same list keeps its open question
             learn(self._context.device, offer.classes)
-        if self._must_queue(offer):
-            self._queue[_subject(offer)] = offer
+        if admission is Admission.QUEUE:
+            self._queue[subject(offer)] = offer
         else:
             self._make_next(offer)
-
-    def _must_queue(self, offer: Offer) -> bool:
-        current = self._journal.record.task
-        if not _outlasts_round(offer):
-            return False
-        if current is None or not _outlasts_round(current.offer):
-            return current is None and bool(self._queue)
-        return self._waiting is None or _subject(current.offer) != _subject(offer)
 
     def _make_next(self, offer: Offer) -> None:
         """Put an offer into the journal, in place of a waiting one. Its deadline starts now."""
@@ -228,16 +250,6 @@ class TrainingTasks:
         architecture = record.architecture if is_rung else offer.architecture
         self._journal.change(task=task, architecture=architecture, precision=precision)
         self._waiting, self._wait_until_s = task, self._monotonic()
-        if replaced is not None and _outlasts_round(replaced.offer):
-            self._queue.setdefault(_subject(replaced.offer), replaced.offer)
-        self._queue.pop(_subject(offer), None)
-
-
-def _outlasts_round(offer: Offer) -> bool:
-    """Sums and scores count after their round has closed, unless they are masked for it."""
-    return bool(offer.backbone) and not offer.helpers
-
-
-def _subject(offer: Offer) -> tuple[str, bytes, TaskKind]:
-    """Of two offers with the same subject, only the newer one is needed."""
-    return offer.job, offer.backbone, kind_of(offer)
+        if replaced is not None and outlasts_round(replaced.offer):
+            self._queue.setdefault(subject(replaced.offer), replaced.offer)
+        self._queue.pop(subject(offer), None)

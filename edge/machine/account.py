@@ -222,7 +222,7 @@ class Account:
         with self._lock:
             self._forget_parent()
             self._unsaved += Spending.of(use, energy_mj, pictures)
-            if use is Use.MEASURED_IDLE or not self.is_setting_up:
+            if use in {Use.MEASURED_IDLE, Use.TRAINING} or not self.is_setting_up:
                 self._uncharged += Spending.of(use, energy_mj)
             self._is_metered |= use is Use.MEASURED_IDLE
             if self._is_due():

@@ -32,7 +32,7 @@ class ProcessAccount:
     def __init__(self, account: Account, timesheet: Timesheet, rest: Use = Use.OVERHEAD) -> None:
         self.account = account
         self.timesheet = timesheet
-        self._rest = rest
+        self.rest = rest
         self._settled_s = _settled_before_s()
         self._has_settled = False
         self._due_s = time.monotonic() + SETTLE_EVERY_S
@@ -53,9 +53,11 @@ class ProcessAccount:
         """Bring the account up to date."""
         self._due_s = time.monotonic() + SETTLE_EVERY_S
         self._has_settled = True
-        for use, cpu_s, pictures in self.timesheet.take():
-            self._add(use, cpu_s, pictures)
-        self._add(self._rest, max(0.0, total_cpu_s() - self._settled_s), 0)
+        entries = self.timesheet.take()
+        total_s = total_cpu_s()
+        for use, cpu_s, pictures in [*entries, (self.rest, total_s, 0)]:
+            unsettled_s = max(0.0, total_s - self._settled_s)  # a part may have gone to `rest` while the work ran
+            self._add(use, min(cpu_s, unsettled_s), pictures)
 
     def set_setting_up(self, *, active: bool) -> None:
         """Begin or end work that is needed only once, and does not count against the budget."""

@@ -90,6 +90,8 @@ class Record:
         member: the membership that this state belongs to (`Membership.identity`), if any.
         aggregator: the URL at which the device joined, using the token with `token_digest`.
         leaf: if set, the URL to use instead, because the device was sent to a leaf or the aggregator has moved.
+        training_budget, sent_j_per_mb, received_j_per_mb: those of the last `ModelOffer`.
+        labelled_in: the first version that can have the device's newest labels.
     """
 
     lifecycle: Lifecycle = Lifecycle.UNPROVISIONED
@@ -124,6 +126,10 @@ class Record:
     training: Task | None = None
     shares: Mapping[str, str] = field(default_factory=dict)
     machine_boot: str = ""
+    training_budget: str = ""
+    sent_j_per_mb: float = 0.0
+    received_j_per_mb: float = 0.0
+    labelled_in: int = 0
 
     def home(self, aggregator: str) -> str:
         """Return the URL that the device actually uses if its settings name this aggregator."""

@@ -36,7 +36,7 @@ import psutil
 from edge.config import TrainerLimits
 from edge.cores import THREAD_BYTES, usable_cores
 from edge.machine.processor_time import Timesheet
-from edge.training.task import OUT_OF_MEMORY, PAUSE, RESUME, Progress, Teaching, TrainerError, TrainingTask
+from edge.training.task import FINISH, OUT_OF_MEMORY, PAUSE, RESUME, Progress, Teaching, TrainerError, TrainingTask
 from protocol.errors import ProtocolError
 from protocol.model.method import DEFAULT_METHOD, Method
 from protocol.model.precision import OF_AGENTS
@@ -248,6 +248,11 @@ class Trainer:
             self._paused_since_s = time.monotonic() if paused else None
         self._pass_on_pause()
 
+    def finish_early(self) -> None:
+        """Make the running training end after its present step, with the result so far."""
+        if (child := self._child) is not None:
+            child.finish_early()
+
     @property
     def paused_s(self) -> float:
         """The length of all pauses so far."""
@@ -350,6 +355,9 @@ class TrainerChild:
         if paused != self._is_paused:
             self._is_paused = paused
             self._write(PAUSE if paused else RESUME)
+
+    def finish_early(self) -> None:
+        self._write(FINISH)
 
     def _write(self, line: str) -> bool:
         assert self._process.stdin is not None

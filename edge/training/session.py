@@ -15,7 +15,16 @@ import numpy as np
 from edge.data import Dataset, Pictures
 from edge.data.dataset import Labels, Numbers, split_numbers
 from edge.training.augmentation import cropped, shifted, varied
-from edge.training.task import SPLIT_SEED, Progress, Report, TrainerError, TrainingResult, TrainingTask, check_fit
+from edge.training.task import (
+    SPLIT_SEED,
+    Progress,
+    Report,
+    TrainerError,
+    TrainingResult,
+    TrainingTask,
+    check_fit,
+    finishing,
+)
 from protocol import networks
 from protocol.classifier.feature_sums import HELD_OUT_FOLDS, fold_of
 from protocol.costs.training_memory import MEASURE_BATCH
@@ -142,6 +151,10 @@ class _Session:
                 self._require_finite(found.loss, f"epoch {epoch}, step {done} of {steps}")
                 score += found
                 progress(Progress(done / steps, epoch, score.loss))
+                if finishing.is_set():
+                    self.learner.check_steps()
+                    self.held_out_N = self.held_out_N[:: 1 + len(self.held_out_N) // MEASURE_BATCH]
+                    return score
             self.learner.check_steps()
         return score
 

@@ -38,8 +38,12 @@ PROGRESS_S: Final = 1.0
 """The interval between progress messages. Each one wakes the agent, which delays the trainer on a busy board."""
 PAUSE: Final = "pause"
 RESUME: Final = "resume"
+FINISH: Final = "finish"
 """Lines that the agent may send during a task."""
+finishing: Final = threading.Event()
+"""Set in a trainer's process when its training is to end after the present step."""
 _PAUSE_POLL_S: Final = 0.1
+_LONG_PAUSE_POLL_S: Final = 1.0
 OUT_OF_MEMORY: Final = re.compile(
     # the last two come from extension modules that do not check their allocations
     r"can't allocate memory|not enough memory|bad_alloc|failed to allocate|failed to map segment|MemoryError"
@@ -295,8 +299,10 @@ class _Pause:
             signal.pthread_kill(self._main_thread, signal.SIGUSR1)
 
     def _sleep(self, *_: object) -> None:
+        poll_s = _PAUSE_POLL_S
         while self._is_active:
-            time.sleep(_PAUSE_POLL_S)
+            time.sleep(poll_s)
+            poll_s = min(1.02 * poll_s, _LONG_PAUSE_POLL_S)  # a long pause is there to save energy
 
 
 def start_child() -> tuple[TextIO, "queue.SimpleQueue[str]", int]:
@@ -317,7 +323,10 @@ def start_child() -> tuple[TextIO, "queue.SimpleQueue[str]", int]:
         for line in sys.stdin:
             if line.strip() in {PAUSE, RESUME}:
                 pause.set(active=line.strip() == PAUSE)
+            elif line.strip() == FINISH:
+                finishing.set()
             else:
+                finishing.clear()
                 lines.put(line)
         os._exit(0)  # exit at the end of input, even in the middle of a task
 

@@ -18,15 +18,17 @@ from support.commands.edge_support import DEVICE, NETWORK, PICTURES, TOPICS, Scr
 from support.servers.mqtt_client import eventually
 
 from edge.config import Config
-from edge.daemon.background_training import LONGEST_PAUSE_S, Demand, Turns
+from edge.daemon.background_training import HELD
 from edge.daemon.training_tasks import FEATURES_RETRY_S
 from edge.data.load import open_source
+from edge.machine.account import Account
 from edge.storage.journal import read_record
 from export.check import export_model
 from protocol.model.initial import initial_tensors
 from protocol.model.precision import Precision
-from protocol.wire.messages import Birth, Decline, Manifest, Offer, Outcome, Receipt, Telemetry
-from protocol.wire.tasks import BACKGROUND
+from protocol.wire.messages import Birth, Decline, DeclineReason, Manifest, Offer, Outcome, Receipt, Telemetry
+from protocol.wire.spending import Use
+from protocol.wire.tasks import BACKGROUND, KEEPS_BUDGET
 
 pytestmark = pytest.mark.processes
 CLASSES = ("cat", "dog")
@@ -73,13 +75,13 @@ class Scene:
         fields = {"method": "oqfl+stored+tune", "classes": CLASSES, "background": True, "most_steps": 2}
         return self.aggregator.offer(task, learning_rate=0.001, **fields | changes)
 
-    def ask_sums(self, task: str, layers: bytes = b"layers") -> None:
+    def ask_sums(self, task: str, layers: bytes = b"layers", **changes: Any) -> None:
         backbone, precision = sha256(layers).digest(), Precision.parse("W8A8")
         tensors, facts = initial_tensors(NETWORK, precision, 0), {"backbone": backbone.hex()}
         model = export_model(NETWORK, precision, tensors, pictures_NCHW=PICTURES, metadata=facts).model
         digest = self.aggregator.keep(model)
         fields = {"features": digest, "base": digest, "base_bytes": len(model), "backbone": backbone}
-        self.aggregator.offer(task, 2, recipe="fp32", epochs=0, classes=CLASSES, **fields)
+        self.aggregator.offer(task, 2, recipe="fp32", epochs=0, classes=CLASSES, **fields | changes)
 
     def accept(self, task: str) -> Manifest:
         manifest: Manifest = self.aggregator.wait_for(Manifest, lambda each: each.task == task)
@@ -249,10 +251,63 @@ def test_models_arrive_while_a_share_hangs(scene: Scene, monkeypatch: pytest.Mon
         assert aggregator.wait_for(Birth, lambda birth: not birth.faults).source == before.source
 
 
-def test_training_gets_half_of_the_time_however_many_labels_arrive() -> None:
-    turns = Turns(0.0)
-    paused = [turns.should_pause(Demand.PRIORITY, float(second)) for second in range(1000)]
-    assert all(paused[: int(LONGEST_PAUSE_S)])
-    assert sum(paused[-500:]) == 250
-    assert turns.should_pause(Demand.EVERYTHING, 5000.0)
-    assert not turns.should_pause(Demand.NOTHING, 5001.0)
+ENDLESS = {"epochs": 1000, "most_steps": 0, "batch": 2}
+AMPLE_J = 1e6
+
+
+def _overdraw(scene: Scene) -> None:
+    """Answers of the user's own program take all of the credit."""
+    with Account(scene.device.folder) as account:
+        account.add(Use.ANSWERS, 1000 * AMPLE_J)
+        account.add(Use.LEARNING, 1000 * AMPLE_J)
+
+
+def test_a_training_pauses_without_energy_and_sends_what_it_has_when_its_budget_is_lowered(scene: Scene) -> None:
+    """BF-230, BF-232."""
+    aggregator = scene.aggregator
+    model = export(1)
+    with scene.device.running(replace(scene.config, budget_j_per_day=AMPLE_J)):
+        assert KEEPS_BUDGET in aggregator.wait_for(Birth).codecs
+        scene.install(1)
+        scene.train("tune", **ENDLESS)
+        aggregator.wait_for(Telemetry, lambda said: said.task == "tune" and said.progress)
+        _overdraw(scene)
+        held = aggregator.wait_for(Telemetry, lambda said: said.note == HELD)
+        assert held.budget_use.used_j > AMPLE_J
+        scene.ask_sums("labels")
+        scene.accept("labels")
+        aggregator.offer_model(model, 1, budget="2000000 J a day")
+        resumed = aggregator.wait_for(Telemetry, lambda said: said.budget_use.budget == "2000000 J a day")
+        assert resumed.note != HELD
+        aggregator.wait_for(Telemetry, lambda said: said.task == "tune" and said.progress > held.progress)
+        aggregator.offer_model(model, 1, training_budget="0 J a day")
+        scene.accept("tune")
+    with scene.device.running(scene.config):
+        aggregator.wait_for(Birth, lambda birth: birth.budget == "mains" and birth.offered_training_budget)
+        scene.train("again")
+        assert aggregator.wait_for(Decline).reason is DeclineReason.THROTTLED
+
+
+def test_a_restart_brings_no_energy_and_only_new_labels_pass_without_it(scene: Scene) -> None:
+    """BF-231."""
+    aggregator = scene.aggregator
+    config = replace(scene.config, budget_j_per_day=AMPLE_J)
+    with scene.device.running(config):
+        aggregator.wait_for(Birth)
+        scene.install(1)
+        scene.train("tune", **ENDLESS)
+        aggregator.wait_for(Telemetry, lambda said: said.task == "tune" and said.progress)
+    _overdraw(scene)
+    with scene.device.running(config):
+        aggregator.wait_for(Birth, lambda birth: birth.lacks_energy)
+        assert aggregator.wait_for(Telemetry, lambda said: said.note == HELD).lifecycle == "idle"
+        offered = aggregator.offer_model(export(2), 2, held_out=aggregator.keep(b"classifiers"), held_out_bytes=11)
+        scene.ask_sums("other-rung", may_wait=True)
+        declined = aggregator.wait_for(Decline)
+        assert (declined.task, declined.reason, declined.retry_after_s) == ("other-rung", DeclineReason.THROTTLED, 0)
+        with scene.holding(PICTURE):
+            scene.ask_sums("labels")
+            scene.waiter(PICTURE)
+            assert not list(scene.device.folder.rglob(f"{offered.digest.hex()}*"))
+        scene.accept("labels")
+        aggregator.wait_for(Birth, lambda birth: birth.model_digest == offered.digest)

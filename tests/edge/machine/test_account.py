@@ -16,7 +16,9 @@ from edge.machine.board import work_mj
 from edge.machine.process_account import ProcessAccount
 from edge.machine.processor_time import Timesheet
 from edge.meters.base import Accuracy, ModelledMeter
+from edge.policy.credit import Limit
 from edge.storage.files import PAGE_BYTES
+from protocol.costs.budget import Budget
 from protocol.wire.spending import Use
 
 IDLE_W = 2.0
@@ -185,3 +187,61 @@ def test_with_a_meter_the_total_is_what_it_measured_even_if_work_is_saved_late(b
     spent = board.process().totals().since(before)
     assert (spent.idle_mj, spent.answers_mj) == (0.0, 2e6)
     assert spent.total_mj == pytest.approx(5e6, rel=1e-3)
+
+
+LIMIT = Limit(Budget(joules=2400), 2400)
+"""Its burst is 100 J."""
+
+
+def test_all_processes_spend_one_credit_which_outlasts_power_cuts_and_clock_jumps(board: Board) -> None:
+    agent = board.process()
+    agent.add(Use.LEARNING, 1e9)
+    agent.keep(LIMIT)
+    board.spend(50_000)
+    board.run(36)
+    agent.add(Use.TRAINING, 30_000)
+    board.reboot(0)
+    board.spend(0)
+    board.now = replace(board.now, wall_s=board.now.wall_s + YEAR_S)
+    after = board.process()
+    after.keep(LIMIT)
+    assert (after.credit().left_j, after.credit().use.used_j) == pytest.approx((21, 80))
+    board.reboot(YEAR_S)
+    assert board.process().credit().left_j == pytest.approx(100)
+
+
+def test_setting_up_is_in_the_account_but_not_charged_and_the_radio_the_other_way_round(board: Board) -> None:
+    agent = board.process()
+    agent.keep(LIMIT)
+    agent.charge_radio(Use.LEARNING, 1000)
+    agent.is_setting_up = True
+    agent.add(Use.LEARNING, 500_000)
+    assert (agent.credit().left_j, agent.today().learning_mj) == pytest.approx((99, 500_000))
+
+
+def test_the_limit_holds_if_the_account_is_damaged_or_cannot_be_written(board: Board) -> None:
+    agent = board.process()
+    agent.keep(LIMIT)
+    board.run(DAY_S)
+    (board.folder / ACCOUNT_FILE).write_bytes(b"damaged")
+    agent.add(Use.TRAINING, 90_000)
+    assert board.process().credit().left_j == pytest.approx(10)
+    (board.folder / ACCOUNT_FILE).unlink()
+    (board.folder / ACCOUNT_FILE).mkdir()
+    agent = board.process()
+    agent.keep(LIMIT)
+    agent.add(Use.TRAINING, 150_000)
+    assert agent.credit().left_j == pytest.approx(-50)
+    board.run(HOUR_S)
+    assert agent.credit().left_j == pytest.approx(50)
+
+
+def test_a_busy_day_with_a_budget_fits_one_page(board: Board) -> None:
+    agent = board.process()
+    agent.keep(Limit(Budget(wh=88_888.123, days=30.5), 1e7 / 3))
+    board.run(10 * YEAR_S)
+    for _ in range(30):
+        board.run(HOUR_S + 1 / 3)
+        for use in Use:
+            agent.add(use, 1e9 / 3, pictures=10**6)
+    assert (board.folder / ACCOUNT_FILE).stat().st_size == 2 * PAGE_BYTES

@@ -1,0 +1,100 @@
+"""Whether an offer is accepted, queued or declined, and how long it counts."""
+
+from enum import Enum, auto
+from typing import Final
+
+from edge.policy import payment
+from edge.policy.snapshot import Energy, Tasks
+from protocol.wire.messages import Offer, RoundState
+from protocol.wire.tasks import is_background
+
+ACCEPTING: Final = frozenset({"planned", "offered", "collecting", "extended", "starved"})
+"""Phases of a round in which an update still counts."""
+TRAINING_RETRY_S: Final = 600.0
+"""About the time in which a budget earns enough to start training again."""
+
+Subject = tuple[str, bytes, bool]
+
+
+class Admission(Enum):
+    """The answer to an offer."""
+
+    RESEND = auto()
+    """It is done, and its update may have been lost."""
+    RENEW = auto()
+    """It was accepted before. Its deadline starts again."""
+    BUSY = auto()
+    GATED = auto()
+    NO_ENERGY = auto()
+    QUEUE = auto()
+    ACCEPT = auto()
+    """It takes the place of a task that has not started, or of the training in the background."""
+
+
+def admit(offer: Offer, tasks: Tasks, energy: Energy, *, is_done: bool, is_gated: bool) -> Admission:
+    if is_done:
+        return Admission.RESEND
+    same = tasks.training if is_background(offer) else tasks.current
+    if same is not None and same.task == offer.task:
+        return Admission.RENEW
+    if in_the_way(offer, tasks) is not None:
+        return Admission.BUSY
+    if is_gated:
+        return Admission.GATED
+    if not payment.can_pay(payment.of_task(offer, energy), energy):
+        return Admission.NO_ENERGY
+    return Admission.QUEUE if _must_queue(offer, tasks) else Admission.ACCEPT
+
+
+def in_the_way(offer: Offer, tasks: Tasks) -> Offer | None:
+    """Return the task because of which an offer must be declined."""
+    if is_background(offer):
+        return None
+    if tasks.training is not None and not offer.backbone:  # two trainings would share their files
+        return tasks.training
+    if tasks.current is None or not tasks.has_started:
+        return None
+    return None if outlasts_round(offer) and outlasts_round(tasks.current) else tasks.current
+
+
+def _must_queue(offer: Offer, tasks: Tasks) -> bool:
+    if not outlasts_round(offer):
+        return False
+    if tasks.current is None:
+        return tasks.has_queue
+    return outlasts_round(tasks.current) and (tasks.has_started or subject(tasks.current) != subject(offer))
+
+
+def energy_retry_s(offer: Offer) -> float:
+    """A delay after sums would hold up labels too. `Birth.lacks_energy` tells the aggregator when to ask again."""
+    return 0.0 if offer.backbone else TRAINING_RETRY_S
+
+
+def outlasts_round(offer: Offer) -> bool:
+    """Sums and scores count after their round has closed, unless they are masked for it."""
+    return bool(offer.backbone) and not offer.helpers
+
+
+def subject(offer: Offer) -> Subject:
+    """Of two offers with the same subject, only the newer one is needed."""
+    return offer.job, offer.backbone, bool(offer.held_out)
+
+
+def is_over(offer: Offer, state: RoundState) -> bool:
+    """Whether a task has ended with its round."""
+    if state.job != offer.job or outlasts_round(offer) or is_background(offer):
+        return False
+    return _accepting_round(state) > offer.round
+
+
+def labelled_in(done: Offer, state: RoundState | None, before: int) -> int:
+    """Return the first version that can have the device's newest labels, after a task is `done`."""
+    if not done.backbone or done.held_out or done.may_wait:
+        return before
+    if state is None or state.job != done.job:
+        return done.round
+    return max(done.round, _accepting_round(state))
+
+
+def _accepting_round(state: RoundState) -> int:
+    return state.round if state.phase in ACCEPTING else state.round + 1
