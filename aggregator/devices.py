@@ -14,7 +14,7 @@ from aggregator.pretrained.layout import has_layout
 from aggregator.settings.job import Job
 from aggregator.storage.records import DeviceInfo, DeviceReport
 from aggregator.storage.store import per_job
-from aggregator.storage.tables import Device
+from aggregator.storage.tables import Device, KeyValue
 from protocol import networks
 from protocol.costs.training_memory import ENGINE, peak_bytes
 from protocol.model import rungs
@@ -37,6 +37,8 @@ SAME_ERROR_S: Final = 30.0
 """The tolerance for recognizing a repeated error. Telemetry is buffered, so the computed start time varies."""
 MAX_RETRY_S: Final = 24 * 3600.0
 """The longest pause that a device can request. It also limits the effect of a clock that jumps back."""
+TRAINING_BUDGET_KEY: Final = "training-budget/"
+"""The key prefix for the training budgets that operators have set."""
 MAX_TELEMETRY_PER_S: Final = 100
 """The maximum telemetry rate of the whole fleet. Handling it takes about 5 % of a core."""
 
@@ -211,6 +213,12 @@ def limits(device: Device) -> Limits:
         latency_ms=info.max_latency_ms or None,
         memory_bytes=MODEL_MEMORY * info.memory_bytes or None,
     )
+
+
+def training_budgets(session: Session) -> dict[str, float]:
+    """Return the daily joules for training that operators have set, by device."""
+    rows = session.scalars(select(KeyValue).where(KeyValue.name.startswith(TRAINING_BUDGET_KEY)))
+    return {row.name.removeprefix(TRAINING_BUDGET_KEY): float(row.value) for row in rows}
 
 
 def costs(device: Device) -> list[Cost]:

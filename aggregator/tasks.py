@@ -11,12 +11,15 @@ from aggregator.context import FleetContext
 from aggregator.settings.job import Job
 from aggregator.storage import outbox
 from aggregator.storage.store import per_job
-from aggregator.storage.tables import FINISHED, Device, LeafSum, Round, RoundCode, Task, TaskState, Update
+from aggregator.storage.tables import FINISHED, Device, KeyValue, LeafSum, Round, RoundCode, Task, TaskState, Update
 from protocol.errors import Refusal
-from protocol.wire.messages import Offer, Outcome, Receipt
+from protocol.wire.messages import DeclineReason, Offer, Outcome, Receipt
 from protocol.wire.schema import from_map, unpack_map
 
 OPEN_TASKS: Final = frozenset({TaskState.OFFERED, TaskState.UPLOADING})
+PUT_OFF: Final = f"{DeclineReason.THROTTLED}: "
+"""Begins the note on a task that was declined or stopped to save energy, or because of heat."""
+_PUT_OFF_AT_LEAF: Final = "put-off-at-leaf:"
 _OPEN_TASK: Final = select(Task.id).where(Task.device == bindparam("device"), Task.state.in_(OPEN_TASKS)).limit(1)
 _NEWEST: Final = per_job(
     lambda session: select(Round).where(Round.of_job(session)).order_by(Round.number.desc()).limit(1)
@@ -72,6 +75,19 @@ def declined(session: Session, names: Collection[str]) -> dict[str, str]:
     last = newest.group_by(Task.device).subquery()
     tasks = select(Task.device, Task.note).join(last, (Task.device == last.c.device) & (Task.round == last.c.round))
     return dict(session.execute(tasks.where(Task.state == TaskState.DECLINED)).all())
+
+
+def was_put_off(session: Session, numbers: Collection[int]) -> bool:
+    """Whether a device of these rounds, here or at a leaf, lacked the energy. That is no failure."""
+    own = select(Task.round).where(Task.round.in_(numbers), Task.note.startswith(PUT_OFF))
+    if session.scalar(own.limit(1)) is not None:
+        return True
+    at_leaf = session.get(KeyValue, f"{_PUT_OFF_AT_LEAF}{session.info['job']}")
+    return at_leaf is not None and int(at_leaf.value) in numbers
+
+
+def note_put_off_at_leaf(session: Session, job: str, number: int) -> None:
+    session.merge(KeyValue(name=f"{_PUT_OFF_AT_LEAF}{job}", value=str(number).encode()))
 
 
 def has_open_task(session: Session, device: str) -> bool:

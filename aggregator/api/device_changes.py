@@ -37,6 +37,7 @@ from aggregator.tasks import mark_missed
 from protocol.cli.text import plural
 from protocol.costs.budget import J_PER_WH, MAINS_J_PER_DAY, Budget
 from protocol.model.rungs import needs_training, parse_rung
+from protocol.wire.tasks import KEEPS_BUDGET
 
 LARGE_LOSS: Final = 0.1
 """A loss of accuracy that deserves a warning: ten points."""
@@ -87,6 +88,8 @@ def apply(fleet: FleetContext, ids: Sequence[str], change: Change) -> ChangeAnsw
             case SetBudget(action="set_budget"):
                 for row in _in_batches(session, _set_budget(session, fleet, rows, _budget(change))):
                     exports.offer_model(session, placing.enter(session, fleet, row), row)
+            case SetBudget():
+                _set_training_budget(session, fleet, rows, _budget(change))
             case SetGroup():
                 _set_group(session, fleet, rows, change.group)
             case _:
@@ -196,6 +199,16 @@ def _set_budget(
     return _choose(session, fleet, rows)
 
 
+def _set_training_budget(
+    session: JobSession, fleet: FleetContext, rows: Sequence[Device], budget: Budget | None
+) -> None:
+    with session.no_autoflush:
+        for row in _in_batches(session, rows):
+            training_budget.set_limit(session, row.id, None if budget is None else budget.joules)
+    for row in _in_batches(session, [row for row in rows if KEEPS_BUDGET in row.info_or_blank.codecs]):
+        exports.offer_model(session, placing.enter(session, fleet, row), row)
+
+
 def _set_group(session: JobSession, fleet: FleetContext, rows: Sequence[Device], group: str) -> None:
     for row in rows:
         row.group = group
@@ -204,9 +217,6 @@ def _set_group(session: JobSession, fleet: FleetContext, rows: Sequence[Device],
 
 def _change_one(session: JobSession, context: JobContext, row: Device, change: Change) -> None:
     match change:
-        case SetBudget():
-            budget = _budget(change)
-            training_budget.set_limit(session, row.id, None if budget is None else budget.joules)
         case SetQuarantine():
             quarantine.shut_out(session, context, row, change.reason)
         case Release():

@@ -17,6 +17,7 @@ from sqlalchemy import func, select
 from sqlalchemy.orm import Session
 
 from aggregator.allocation import allowance
+from aggregator.devices import TRAINING_BUDGET_KEY, training_budgets
 from aggregator.settings.mains import MAINS_J_PER_DAY
 from aggregator.storage.tables import Device, Energy, KeyValue, Round
 from protocol.costs.energy import MJ_PER_J
@@ -32,8 +33,7 @@ AHEAD_S: Final = 3600.0
 They are ignored, so as not to block devices.
 """
 COUNTED: Final = (Purpose.TRAINING, Purpose.UP, Purpose.DOWN)
-_FACT: Final = "training-budget/"
-"""The key prefix for limits set by operators."""
+set_by_operators: Final = training_budgets
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,26 +82,20 @@ class Account:
 
 
 def set_by_operator(session: Session, device: str) -> float | None:
-    fact = session.get(KeyValue, _FACT + device)
+    fact = session.get(KeyValue, TRAINING_BUDGET_KEY + device)
     return None if fact is None else float(fact.value)
 
 
 def set_limit(session: Session, device: str, joules: float | None) -> None:
     """Set the operator's limit. None restores the device's own."""
     if joules is not None:
-        session.merge(KeyValue(name=_FACT + device, value=repr(joules).encode()))
-    elif (fact := session.get(KeyValue, _FACT + device)) is not None:
+        session.merge(KeyValue(name=TRAINING_BUDGET_KEY + device, value=repr(joules).encode()))
+    elif (fact := session.get(KeyValue, TRAINING_BUDGET_KEY + device)) is not None:
         session.delete(fact)
 
 
 def stated(device: Device) -> float:
     return device.info_or_blank.training_budget_j_per_day
-
-
-def set_by_operators(session: Session) -> dict[str, float]:
-    """Return the limits that operators have set, by device."""
-    rows = session.scalars(select(KeyValue).where(KeyValue.name.startswith(_FACT)))
-    return {row.name.removeprefix(_FACT): float(row.value) for row in rows}
 
 
 def accounts(session: Session, devices: Iterable[Device], now: float) -> dict[str, Account]:

@@ -40,6 +40,7 @@ class Version:
     scores: dict[str, Any] = field(default_factory=dict)
     coverage: dict[str, int] = field(default_factory=dict)
     is_withdrawn: bool = False
+    is_approved: bool = False
 
     @property
     def digests(self) -> list[str]:
@@ -174,6 +175,8 @@ class LeafBackbone:
     Attributes:
         news: how many devices have new sums for it; at least 1 if the leaf's total has changed.
         able: how many devices, online or not, can measure it; `scorers`, how many could add a score now.
+        excused_pictures: on trial, those that its total lacks because of its devices' budgets.
+        waiting_to_sum, waiting_to_score: some of the devices whose work for it waits for their energy.
     """
 
     version: int
@@ -181,6 +184,9 @@ class LeafBackbone:
     has_sums: bool = False
     scorers: int = 0
     able: int = 0
+    excused_pictures: int = 0
+    waiting_to_sum: list[str] = field(default_factory=list)
+    waiting_to_score: list[str] = field(default_factory=list)
 
 
 @dataclass(frozen=True, slots=True)
@@ -271,6 +277,7 @@ class SumNote:
         samples: their total number of pictures.
         loss: their mean training loss, in nats.
         classifier_alone: whether the sum includes classifier-only updates.
+        was_put_off: whether it is empty because the leaf's devices lack the energy.
     """
 
     job: str
@@ -281,6 +288,7 @@ class SumNote:
     samples: int
     loss: float
     classifier_alone: bool
+    was_put_off: bool = False
 
 
 JOB_STATE: Final = TypeAdapter(JobState)

@@ -4,8 +4,8 @@ Each version is a model of one rung, with its own backbone and classifier. The t
 (`versions.current`). A lower one is made when a device needs it, and is released only after devices have measured it.
 """
 
-from collections.abc import Mapping
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 from sqlalchemy import Select, bindparam, func, select
@@ -16,7 +16,9 @@ from aggregator.allocation.rungs import BEHIND, UNMEASURED, UNTRAINED, WITHDRAWN
 from aggregator.context import FleetContext, JobContext
 from aggregator.models import backbone, scores, versions
 from aggregator.models.falls import FALL_POINTS, Drop, Rating
+from aggregator.policy import pretrained
 from aggregator.policy.coverage import Pictures, covers
+from aggregator.policy.snapshot import Version
 from aggregator.settings.job import TOP, Job
 from aggregator.storage import columns
 from aggregator.storage.store import JobSession, per_job
@@ -31,13 +33,18 @@ _WITHDRAWN_ROUNDS: Final = select(Round.number).where(Round.is_withdrawn, Round.
 
 @dataclass(frozen=True, slots=True)
 class Standing:
-    """A rung's accuracy if it is measured, why no device may run it if none may, and the pictures behind it."""
+    """A rung's accuracy if it is measured, why no device may run it if none may, and the pictures behind it.
+
+    Rungs may be measured by different devices. `ranked` is the top rung's accuracy, plus the difference between the two
+    on the devices that have measured both.
+    """
 
     rating: Rating | None
     objection: str = ""
     is_trained: bool = False
     coverage: Pictures = field(default_factory=dict)
     is_withdrawn: bool = False
+    ranked: Rating | None = None
 
 
 def released(session: Session) -> dict[str, Model]:
@@ -58,6 +65,12 @@ def backbones(session: Session) -> set[str]:
     return {row.backbone for row in (*released(session).values(), *versions.on_trial(session))}
 
 
+def carries_labels(row: Model) -> bool:
+    """Whether solving a version brings labels to devices: it is released, or only lacks the newest ones."""
+    trial = Version(row.version, is_approved=row.is_approved, has_classifier=bool(row.held_out))
+    return row.released or pretrained.carries_labels(trial)
+
+
 def withdrawn_rounds(session: Session) -> set[int]:
     """Return the training rounds whose results must not be used (`aggregator.rounds.forgetting`)."""
     return set(session.scalars(_WITHDRAWN_ROUNDS))
@@ -70,23 +83,49 @@ def is_withdrawn(session: Session, row: Model) -> bool:
 def standings(session: JobSession, job: Job) -> dict[str, Standing]:
     """Return the standing of the top rung and of each lower one, by name."""
     rows = {backbone.rung_of(row): row for row in released(session).values()}
-    ratings = dict[str, Rating]()
-    for name in rows.keys() & map(str, (TOP, *job.lower_rungs)):
-        score = scores.total(rows[name])
-        if score.pictures:
-            ratings[name] = Rating(rows[name].version, name, score.right / score.pictures, score.pictures)
-    best = max(ratings.values(), key=lambda each: (each.accuracy, each.version), default=None)
+    listed = rows.keys() & map(str, (TOP, *job.lower_rungs))
+    ranked = {name: each for name in listed if (each := _ranked(rows[name], rows[str(TOP)]))}
+    best = max(ranked.values(), key=lambda each: (each.accuracy, each.version), default=None)
     found = {}
     for rung in (TOP, *job.lower_rungs):
         name = str(rung)
         row = rows.get(name)
         is_trained = row is not None and bool(row.trained)
-        objection = "" if rung == TOP else _objection(rung, ratings.get(name), best, is_trained=is_trained)
+        drop = _compared(rows[best.precision], row) if best and row else None
+        objection = "" if rung == TOP else _objection(rung, drop, is_trained=is_trained)
         if row is None:
             found[name] = Standing(None, objection)
         else:
-            found[name] = Standing(ratings.get(name), objection, is_trained, row.coverage, is_withdrawn(session, row))
+            found[name] = Standing(
+                _rating(row), objection, is_trained, row.coverage, is_withdrawn(session, row), ranked.get(name)
+            )
     return found
+
+
+def _rating(row: Model, names: Iterable[str] | None = None) -> Rating | None:
+    score = scores.total(row, names)
+    if not score.pictures:
+        return None
+    return Rating(row.version, backbone.rung_of(row), score.right / score.pictures, score.pictures)
+
+
+def _compared(one: Model, other: Model) -> Drop | None:
+    """Rate two versions on the devices that have measured both, or else on all. None unless both are measured."""
+    for names in (one.scores.keys() & other.scores.keys(), None):
+        before = _rating(one, names)
+        after = _rating(other, names)
+        if before and after:
+            return Drop(before, after)
+    return None
+
+
+def _ranked(row: Model, top: Model) -> Rating | None:
+    drop = _compared(top, row)
+    overall = _rating(top)
+    if drop is None or overall is None:
+        return _rating(row)
+    accuracy = drop.after.accuracy + (overall.accuracy - drop.before.accuracy)
+    return replace(drop.after, accuracy=min(1.0, max(0.0, accuracy)))
 
 
 def objections_for(found: Mapping[str, Standing], runs: str) -> dict[str, str]:
@@ -125,19 +164,20 @@ def credited(found: Mapping[str, Standing]) -> dict[str, float]:
     """Return the accuracy by which measured rungs are ranked. A lower one counts as better only beyond chance."""
     higher, accuracies = list[Rating](), dict[str, float]()
     for name, each in found.items():
-        if (own := each.rating) is not None:
+        if (own := each.ranked or each.rating) is not None:
             ties = (accuracies[other.precision] for other in higher if not Drop(own, other).exceeds(0))
             accuracies[name] = min([own.accuracy, *ties])
             higher += [] if each.objection else [own]
     return accuracies
 
 
-def _objection(rung: Precision, rating: Rating | None, best: Rating | None, *, is_trained: bool) -> str:
-    if rating is None or best is None:
+def _objection(rung: Precision, drop: Drop | None, *, is_trained: bool) -> str:
+    if drop is None:
         return UNMEASURED
-    if Drop(best, rating).exceeds(FALL_POINTS):
+    if drop.exceeds(FALL_POINTS):
+        best = drop.before
         return (
-            f"its precision is too low for these pictures: {rating.accuracy:.0%} accuracy"
+            f"its precision is too low for these pictures: {drop.after.accuracy:.0%} accuracy"
             f" {'after' if is_trained else 'before'} training, against {best.accuracy:.0%} at {best.precision}"
         )
     return UNTRAINED if needs_training(rung) and not is_trained else ""

@@ -53,6 +53,17 @@ def gap_of(missing: Mapping[str, Pictures], learned: Pictures, online: Collectio
     )
 
 
+def dispensable(senders: Mapping[str, Pictures], learned: Pictures) -> set[str]:
+    """Select senders, in their order, whose pictures together stay within the tolerance."""
+    total = Counter[str]()
+    found = set[str]()
+    for sender, pictures in senders.items():
+        if all(total[name] + count <= TOLERANCE * learned.get(name, 0) for name, count in pictures.items()):
+            total.update(pictures)
+            found.add(sender)
+    return found
+
+
 def covers(one: Pictures, other: Pictures) -> bool:
     """Whether a model has about as many pictures of each class as another. True if its pictures are unknown."""
     return not one or all(one.get(name, 0) >= (1 - TOLERANCE) * count for name, count in other.items())

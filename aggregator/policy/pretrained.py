@@ -8,7 +8,7 @@ Only rungs that devices run or wait for are worked on. A job has one round at a 
 turns: each model in use gets the new labels, then one round does something else. Neither can starve the other.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
 from aggregator.policy import training
@@ -92,6 +92,7 @@ def _other_work(fleet: Snapshot, *, is_idle: bool, trains: bool) -> Iterator[Act
         yield from _first_scores(fleet, rung)
     for rung in fleet.rungs:
         yield from _next_backbone(rung)
+        yield from _late_sums(rung)
     if not trains:
         return  # no round makes way for old scores
     yield from _training(fleet)
@@ -122,7 +123,7 @@ def _first_scores(fleet: Snapshot, rung: Rung) -> Iterator[Action | Wait]:
     elif rung.is_top or not (version.has_changed or version.gap.is_closing):
         yield from _measure(rung, version)
         if not version.can_measure:
-            yield Wait(Why.NO_SCORER, rung.name)
+            yield _for_scores(version, Wait(Why.NO_SCORER, rung.name))
 
 
 def _next_backbone(rung: Rung) -> Iterator[Action | Wait]:
@@ -156,18 +157,40 @@ def _try(rung: Rung, trial: Version) -> Iterator[Action | Wait]:
     elif trial.can_measure:
         yield from _measure(rung, trial)
     elif not trial.score.pictures:
-        yield Wait(Why.NO_SCORER, rung.name)
+        yield _for_scores(trial, Wait(Why.NO_SCORER, rung.name))
     elif judgement(rung, trial) is Judgement.UNDECIDED:
+        wait = Wait(Why.ABSENT_SCORES, rung.name, count=trial.comparison.outstanding)
         if rung.released is not None:
             yield from _measure(rung, rung.released)
-        yield Wait(Why.ABSENT_SCORES, rung.name, count=trial.comparison.outstanding)
+            wait = _for_scores(rung.released, wait)
+        yield _for_scores(trial, wait)
     elif not trial.just_failed:
         yield Measure(rung.name, trial.number)
 
 
 def _absent(rung: Rung, version: Version) -> Iterator[Wait]:
-    if not version.gap.is_closing:
-        yield Wait(Why.ABSENT_SUMS, rung.name, version.gap.holders, version.gap.classes)
+    gap = version.gap
+    if gap.is_closing:
+        return
+    if away := tuple(name for name in gap.holders if name not in version.energy.sums):
+        yield Wait(Why.ABSENT_SUMS, rung.name, away, gap.classes)
+    yield from _for_sums(rung, version, gap.holders)
+
+
+def _late_sums(rung: Rung) -> Iterator[Wait]:
+    """A model in use does not stop for a device without energy, but lacks its pictures meanwhile."""
+    if rung.released is not None and not rung.released.gap.is_too_wide:
+        yield from _for_sums(rung, rung.released, rung.released.energy.sums)
+
+
+def _for_sums(rung: Rung, version: Version, senders: Iterable[str]) -> Iterator[Wait]:
+    if names := tuple(name for sender in senders for name in version.energy.sums.get(sender, ())):
+        yield Wait(Why.LACKS_ENERGY, rung.name, names)
+
+
+def _for_scores(version: Version, otherwise: Wait) -> Wait:
+    names = tuple(version.energy.scores)
+    return Wait(Why.LACKS_ENERGY, otherwise.rung, names) if names else otherwise
 
 
 def _measure(rung: Rung, version: Version) -> Iterator[Measure]:

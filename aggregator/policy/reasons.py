@@ -44,6 +44,7 @@ class Why(StrEnum):
     ABSENT_SUMS = "absent-sums"
     NO_SCORER = "no-scorer"
     ABSENT_SCORES = "absent-scores"
+    LACKS_ENERGY = "lacks-energy"
     TRAINING_OFF = "training-off"
     NOT_NEEDED = "not-needed"
     NOT_MEASURED = "not-measured"
@@ -119,6 +120,7 @@ SENTENCES: Final[Mapping[Why, str]] = {
         " agent."
     ),
     Why.ABSENT_SCORES: "Trained {rung} waits for {devices} to connect and measure its accuracy.",
+    Why.LACKS_ENERGY: "The next model at {rung} waits for {names} to save up energy within the budget.",
     Why.TRAINING_OFF: "Training is turned off (training_share = 0).",
     Why.NOT_NEEDED: "No device runs {rung} or waits for it.",
     Why.NOT_MEASURED: "{rung} is trained after devices have measured it.",

@@ -1,6 +1,6 @@
 """What the policy knows about a job. `aggregator.rounds.ladder_state` reads it from the database."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from aggregator.policy.coverage import Gap
@@ -21,6 +21,14 @@ class Comparison:
     devices: int = 0
     outstanding: int = 0
     waited_s: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class EnergyWaits:
+    """The devices whose work for a version waits for their energy. `sums` are by sender: the device, or its leaf."""
+
+    sums: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    scores: Sequence[str] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +64,7 @@ class Version:
     comparison: Comparison = field(default_factory=Comparison)
     just_failed: bool = False
     solved_in: int = 0
+    energy: EnergyWaits = field(default_factory=EnergyWaits)
 
 
 @dataclass(frozen=True, slots=True)

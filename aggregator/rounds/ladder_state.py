@@ -11,9 +11,9 @@ from sqlalchemy import select
 from aggregator import classes
 from aggregator.budgets.training_budget import DAY_S
 from aggregator.models import backbone, ladder, quantizing, versions
-from aggregator.policy import pretrained
+from aggregator.models.ladder import carries_labels
 from aggregator.policy.reasons import LEAF, Ending
-from aggregator.policy.snapshot import PausedRound, Rung, Snapshot, Trainers, Training, Version
+from aggregator.policy.snapshot import EnergyWaits, PausedRound, Rung, Snapshot, Trainers, Training, Version
 from aggregator.rounds.kinds import (
     paused_training,
     rungs,
@@ -67,12 +67,6 @@ def read(now: Occasion, *, trains: bool = True) -> Snapshot:
     return replace(found, paused=_paused(now), gone=wanted_sums.gone(session, context), failures=_failures(now))
 
 
-def carries_labels(row: Model) -> bool:
-    """Whether solving a version brings labels to devices: it is released, or only lacks the newest ones."""
-    trial = Version(row.version, is_approved=row.is_approved, has_classifier=bool(row.held_out))
-    return row.released or pretrained.carries_labels(trial)
-
-
 def _rung(
     now: Occasion, rung: Precision, released: Mapping[str, Model], on_trial: Mapping[str, Model], *, is_wanted: bool
 ) -> Rung:
@@ -112,7 +106,20 @@ def _version(now: Occasion, row: Model, rival: Model | None = None) -> Version:
         is_paced=is_paced,
         can_measure=score.can_measure(now, row),
         solved_in=solved_in,
+        energy=_energy_waits(now, row),
     )
+
+
+def _energy_waits(now: Occasion, row: Model) -> EnergyWaits:
+    sums = {name: [name] for name in sorted(wanted_sums.waiting_for_energy(now.session, row))}
+    scores = sorted(score.waiting_for_energy(now, row))
+    leaves = now.context.fleet.leaves
+    for name, each in leaves.ladders(now.context.name).items() if leaves else ():
+        if part := each.backbones.get(row.backbone):
+            scores += part.waiting_to_score
+            if part.waiting_to_sum:
+                sums[f"{LEAF}{name}"] = part.waiting_to_sum
+    return EnergyWaits(sums, scores)
 
 
 def _just_failed(now: Occasion, row: Model) -> bool:

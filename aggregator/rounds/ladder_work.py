@@ -4,7 +4,7 @@ from functools import partial
 from typing import Final, assert_never
 
 from aggregator.context import JobContext
-from aggregator.models import backbone, quantizing
+from aggregator.models import backbone, ladder, quantizing
 from aggregator.policy import actions
 from aggregator.policy.actions import Action
 from aggregator.policy.pretrained import Plan, next_action
@@ -45,7 +45,7 @@ def must_yield(now: Occasion, current: Round) -> bool:
         can_pause = paused_training.in_fleet(now.session, now.context, current).can_pause
         return can_pause and _plan(now, trains=False).action is not None
     base = now.session.get_one(Model, current.base_version)
-    brings_labels = current.kind == RoundCode.SOLVE and ladder_state.carries_labels(base)
+    brings_labels = current.kind == RoundCode.SOLVE and ladder.carries_labels(base)
     if brings_labels or abs(now.context.fleet.clock() - current.opened_at) < TURN_S:
         return False
     action = _plan(now, trains=False).action

@@ -27,7 +27,7 @@ from aggregator.rounds.paths import leaves
 from aggregator.rounds.planning import terms_of
 from aggregator.settings import defaults, shared_job
 from aggregator.storage.tables import Model, Round, RoundCode, RoundState
-from aggregator.tasks import mean_loss
+from aggregator.tasks import mean_loss, was_put_off
 
 COUNTS_LATER: Final = "these updates count in its next round"
 Step = Callable[[JobContext, Round], bool]
@@ -63,7 +63,11 @@ def _on_ladder(context: JobContext, root: RootClient, last: Round | None, given:
         return False
     if is_new and opening.plan(context, last, given):
         return True
-    root.hand_in(SumNote(context.name, root.name, given.number, sha256().hexdigest(), 0, 0, 0.0, False), b"")
+    with context.store.reading() as session:
+        is_put_off = was_put_off(session, [given.number])
+    root.hand_in(
+        SumNote(context.name, root.name, given.number, sha256().hexdigest(), 0, 0, 0.0, False, is_put_off), b""
+    )
     return False
 
 

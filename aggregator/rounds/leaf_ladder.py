@@ -1,5 +1,7 @@
 """A leaf's copy of its root's ladder, and its report on what it could add to it."""
 
+from typing import Final
+
 from sqlalchemy.orm import Session
 
 from aggregator.budgets import assignment
@@ -7,12 +9,15 @@ from aggregator.context import JobContext
 from aggregator.leaves.messages import JobState, LeafBackbone, LeafLadder, TrainingProgress, Version
 from aggregator.models import backbone, exports, ladder, versions
 from aggregator.policy.reasons import Ending
-from aggregator.rounds.kinds import collected_sums, paused_training, score, trials, tune, version_state
+from aggregator.rounds.kinds import collected_sums, paused_training, score, trials, tune, version_state, wanted_sums
 from aggregator.rounds.kinds.base import Occasion
 from aggregator.rounds.kinds.solve import news_for
 from aggregator.rounds.planning import terms_of
 from aggregator.storage.tables import Model
 from protocol.model.rungs import parse_rung
+
+MOST_NAMED: Final = 20
+"""A report is sent every few seconds, so it names only this many devices that wait."""
 
 
 def model_of(context: JobContext, version: Version) -> Model:
@@ -51,7 +56,7 @@ def _is_level(session: Session, state: JobState) -> bool:
         row = session.get(Model, version.number)
         if row is None or row.scores != version.scores or _has_new_files(session, version):
             return False
-        if row.trained_in != _trained_in(version):
+        if row.trained_in != _trained_in(version) or row.is_approved != version.is_approved:
             return False
     return True
 
@@ -77,6 +82,7 @@ def _copy(context: JobContext, state: JobState) -> None:
             stored = session.get_one(Model, version.number)
             stored.scores = version.scores
             stored.trained_in = _trained_in(version)
+            stored.is_approved = version.is_approved
             stored.on_trial = version.number in on_trial
             stored.released = not stored.on_trial
             if is_new or _has_new_files(session, version):
@@ -118,5 +124,8 @@ def _backbone(now: Occasion, row: Model, news: int | None) -> LeafBackbone:
         news=news_for(now, row) if news is None else news,
         has_sums=collected_sums.has_any(now.session, row),
         scorers=score.scorers_at_leaf(now, row, able),
-        able=len(able),
+        able=len(version_state.expected_to_score(now.session, now.context, row)),
+        excused_pictures=sum(wanted_sums.excused(now.session, row).values()) if row.on_trial else 0,
+        waiting_to_sum=sorted(wanted_sums.waiting_for_energy(now.session, row))[:MOST_NAMED],
+        waiting_to_score=sorted(score.waiting_for_energy(now, row))[:MOST_NAMED],
     )

@@ -186,6 +186,7 @@ class DeviceReport(Record):
         error: the last error, even if later messages had none. It began at `error_at`.
         clock_ahead_s: how far the device's clock is ahead; 0 if it has none.
         moved_at: when its task last made progress.
+        has_put_off: whether it has declined work for lack of energy since its last telemetry or birth message.
         account: the last totals of its account, even if later messages had none. They arrived at `account_at`.
         account_since: from when the history has its account; 0 for an agent without one.
         pictures_per_day, idle_j_per_day, overhead_j_per_day: from its account if it has a budget; 0 if unknown.
@@ -212,6 +213,7 @@ class DeviceReport(Record):
     error_at: float = 0.0
     clock_ahead_s: float = 0.0
     moved_at: float = 0.0
+    has_put_off: bool = False
     account_at: float = 0.0
     account_since: float = 0.0
     pictures_per_day: int = 0

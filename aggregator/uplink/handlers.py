@@ -19,11 +19,11 @@ from aggregator.rounds.paths import masked
 from aggregator.rounds.paths.masked import Masking
 from aggregator.security import duplicates
 from aggregator.storage import outbox
-from aggregator.storage.records import DeviceReport
+from aggregator.storage.records import DeviceInfo, DeviceReport
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, MaskSum, Round, RoundCode, Task, TaskState
 from aggregator.storage.uploads import Upload
-from aggregator.tasks import OPEN_TASKS, has_open_task
+from aggregator.tasks import OPEN_TASKS, has_open_task, offer_of
 from aggregator.uplink import ingest
 from protocol.errors import Malformed, Refusal, RemoteProtocolError
 from protocol.privacy.masks import check_size
@@ -33,6 +33,7 @@ from protocol.wire.messages import (
     TELEMETRY_S,
     Birth,
     Decline,
+    DeclineReason,
     Log,
     Manifest,
     Outcome,
@@ -222,13 +223,14 @@ def _on_birth(session: JobSession, context: JobContext, device: Device, birth: B
     The model comes first, because a device that trains only the classifier needs it for the task.
     """
     returned = devices.returns(device, birth)
-    before = device.info_or_blank.inputs_to_choice
+    before = device.info_or_blank
     named = classes.own_names(device)
     if not devices.on_birth(device, birth, context.fleet.clock()):
         return
+    _end_energy_pauses(device, before)
     if birth.source == NO_PICTURES and forgetting.delete_sums(session, context, device):
         log.info("device %s has deleted all its pictures, so its sums are deleted too", device.id)
-    if not device.choice.is_made or device.info.inputs_to_choice != before:
+    if not device.choice.is_made or device.info.inputs_to_choice != before.inputs_to_choice:
         assignment.assign(session, context.job, device)
     exports.offer_model(session, context, device)
     if returned or classes.own_names(device) != named:
@@ -240,6 +242,18 @@ def _on_birth(session: JobSession, context: JobContext, device: Device, birth: B
     if returned:
         rollout.remind(session, context.fleet, device)
         masked.remind(session, context.fleet, device)
+
+
+def _end_energy_pauses(device: Device, before: DeviceInfo) -> None:
+    """A birth message says whether the device lacks energy now, and with a new budget it may train again."""
+    if device.report.has_put_off:
+        device.report |= DeviceReport(has_put_off=False)
+    if _budgets(device.info) != _budgets(before):
+        device.retry_at = device.train_retry_at = 0.0
+
+
+def _budgets(info: DeviceInfo) -> tuple[object, ...]:
+    return info.budget, info.training_budget_j_per_day, info.offered_budget, info.offered_training_budget
 
 
 def _on_manifest(session: JobSession, context: JobContext, device: Device, manifest: Manifest, at_s: float) -> None:
@@ -260,6 +274,8 @@ def _on_decline(session: JobSession, context: JobContext, device: Device, declin
     retry_at = context.fleet.clock() + min(decline.retry_after_s, devices.MAX_RETRY_S)
     if asked_in.kind == RoundCode.TUNE:
         device.train_retry_at = retry_at
+    elif decline.reason is DeclineReason.THROTTLED and offer_of(task).may_wait:
+        device.report |= DeviceReport(has_put_off=True)  # a pause would hold up its labels too
     else:
         device.retry_at = retry_at
     kind = kinds.of_round(asked_in)

@@ -62,6 +62,11 @@ def _is_usable(job: str, backbone: str) -> ColumnElement[bool]:
     return (DeviceSums.backbone == backbone) & ~DeviceSums.is_damaged & is_trusted
 
 
+def is_learned(model: Model) -> ColumnElement[bool]:
+    """SQL condition for the usable sums whose labels are trusted."""
+    return is_usable(model) & (DeviceSums.doubt == "")
+
+
 def count(session: Session, model: Model) -> int:
     """Count the sums for a version's backbone, damaged or distrusted ones too, but not those of other jobs' devices."""
     moved = select(Device.id).where(Device.job != model.job)
@@ -70,7 +75,7 @@ def count(session: Session, model: Model) -> int:
 
 
 def has_any(session: Session, model: Model) -> bool:
-    trusted = select(DeviceSums.device).where(is_usable(model), DeviceSums.doubt == "")
+    trusted = select(DeviceSums.device).where(is_learned(model))
     return session.scalar(trusted.limit(1)) is not None
 
 

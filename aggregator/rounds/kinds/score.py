@@ -20,7 +20,7 @@ from aggregator.policy.pretrained import can_release, judgement
 from aggregator.policy.reasons import Ending
 from aggregator.policy.snapshot import Comparison
 from aggregator.policy.trials import Judgement, outcome_of
-from aggregator.rounds.kinds import schedule, solve, trials, version_state, wanted_sums
+from aggregator.rounds.kinds import budgeted, schedule, solve, trials, version_state, wanted_sums
 from aggregator.rounds.kinds.base import Checked, Collect, Occasion, Part, Rejection, RoundKind, Step, Sum, Tally
 from aggregator.rounds.kinds.solve import SOLVE
 from aggregator.rounds.moves import move
@@ -29,7 +29,7 @@ from aggregator.settings.job import Job
 from aggregator.storage import columns
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import FINISHED, Device, LeafSum, Model, Round, RoundCode, RoundState, Task, Update
-from aggregator.tasks import OPEN_TASKS, mark_missed, tasks_of
+from aggregator.tasks import OPEN_TASKS, mark_missed, tasks_of, was_put_off
 from protocol.classifier import held_out
 from protocol.errors import Malformed
 from protocol.wire.messages import Manifest, Offer
@@ -96,7 +96,9 @@ class Score(RoundKind):
             "held_out_bytes": size_bytes,
             "pictures": base.pictures,
         }
-        return dict.fromkeys(rows, replace(work, fields=fields))
+        with context.store.reading() as session:
+            urgencies = budgeted.urgency_of_scores(session, base, [row.id for row in rows])
+        return budgeted.with_flags(dict.fromkeys(rows, replace(work, fields=fields)), urgencies)
 
     def deadline(self, job: Job) -> tuple[float, float]:
         return SOLVE.deadline(job)
@@ -130,7 +132,7 @@ class Score(RoundKind):
         if tally.ready or not tally.offered:  # without devices, the round judges the scores that are stored
             return RoundState.MERGING
         only_leaves_were_asked = not tasks_of(now.session, current.number)  # they report their own failures
-        if tally.must_yield or tally.gone or only_leaves_were_asked:
+        if tally.must_yield or tally.gone or only_leaves_were_asked or was_put_off(now.session, [current.number]):
             return Rejection("more scores are collected when their devices send them", ending=Ending.PAUSED)
         return Rejection("no device has measured the accuracy")
 
@@ -143,6 +145,7 @@ class Score(RoundKind):
         with move(context, RoundState.VALIDATING) as (session, moved):
             base = session.get_one(Model, current.base_version)
             base.scores = scores.with_new(base, measured)
+            _drop_unrenewed(session, context, base)
             moved.candidate = base.digest
 
     def commit(self, context: JobContext, current: Round, base: Model) -> Rejection | None:
@@ -172,6 +175,26 @@ class Score(RoundKind):
 
 
 SCORE: Final = Score()
+
+
+def _drop_unrenewed(session: JobSession, context: JobContext, model: Model) -> None:
+    """Drop the inherited scores of devices that no longer measure a rung, or they would count for ever."""
+    inherited = model.scores.keys() - scores.fresh(model)
+    if inherited.isdisjoint(budgeted.members(session)):
+        return
+    spared = budgeted.spared_scores(session, context, model, version_state.able_to_score(session, model))
+    kept = model.scores.keys() - (inherited & spared)
+    if scores.total(model, kept).pictures:
+        model.scores = {name: score for name, score in model.scores.items() if name in kept}
+
+
+def waiting_for_energy(now: Occasion, model: Model) -> set[str]:
+    """Name the devices that have yet to measure a version's backbone, and do so when they have the energy."""
+    unscored = budgeted.without_energy(now.session) - model.scores.keys()
+    if not (unscored and model.held_out):
+        return set()
+    expected = version_state.expected_to_score(now.session, now.context, model)
+    return budgeted.waiting_to_score(now.session, model, unscored & expected)
 
 
 def can_measure(now: Occasion, model: Model) -> bool:
@@ -215,6 +238,8 @@ def _to_ask(now: Occasion, model: Model, able: set[str]) -> set[str]:
     due = able - scores.fresh(model)
     if not due:
         return due
+    due -= budgeted.spared_scores(now.session, now.context, model, able)
+    due -= budgeted.waiting_to_score(now.session, model, due)
     is_recent = Task.offered_at > now.context.fleet.clock() - wanted_sums.WAIT_S
     working = select(Task.device).where(
         Task.round.in_(_rounds_of(model.backbone)), Task.state.in_(OPEN_TASKS), is_recent

@@ -25,7 +25,7 @@ from aggregator.models.base_models import BaseModel
 from aggregator.policy.pretrained import can_release
 from aggregator.policy.reasons import Ending
 from aggregator.rounds import failures, gate, planning
-from aggregator.rounds.kinds import collected_sums, teaching, total_sums, trials, version_state, wanted_sums
+from aggregator.rounds.kinds import budgeted, collected_sums, teaching, total_sums, trials, version_state, wanted_sums
 from aggregator.rounds.kinds.base import Checked, Collect, Due, Occasion, Part, Rejection, RoundKind, Step, Sum, Tally
 from aggregator.rounds.kinds.total_sums import Combine, Trusted
 from aggregator.rounds.kinds.wanted_sums import NO_SUMS, WAIT_S
@@ -36,6 +36,7 @@ from aggregator.storage import columns
 from aggregator.storage.blobs import BlobError
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, DeviceSums, LeafSum, Model, Round, RoundCode, RoundState, Task, Update
+from aggregator.tasks import was_put_off
 from protocol.classifier import confidence, feature_sums, held_out, model_labelled, ridge
 from protocol.classifier.estimates import MOST_SITES, at_new_site
 from protocol.classifier.feature_sums import FeatureSums
@@ -159,7 +160,10 @@ class Solve(RoundKind):
         found = dict.fromkeys(rows, work)
         for row, teacher in teaching.teachers_for(context, base, rows).items():
             found[row] = replace(work, fields={**work.fields, "teachers": (teacher,)})
-        return found
+        if context.job.helpers:  # a masked total needs every device
+            return found
+        with context.store.reading() as session:
+            return budgeted.with_flags(found, budgeted.urgency_of_sums(session, base, [row.id for row in rows]))
 
     def deadline(self, job: Job) -> tuple[float, float]:
         return job.deadline_factor, WAIT_S
@@ -213,7 +217,12 @@ class Solve(RoundKind):
         base = now.session.get_one(Model, current.base_version)
         if _has_enough(now, current, base):
             return RoundState.MERGING
-        if tally.must_yield or tally.gone or (tally.ready and base.on_trial):
+        if (
+            tally.must_yield
+            or tally.gone
+            or (tally.ready and base.on_trial)
+            or was_put_off(now.session, [current.number])
+        ):
             return Rejection("more sums are collected when their devices send them", ending=Ending.PAUSED)
         return Rejection("no device has sent sums over its pictures")
 

@@ -14,7 +14,7 @@ from sqlalchemy.orm import Session
 from aggregator.budgets import training_budget
 from aggregator.context import JobContext
 from aggregator.models import backbone, ladder, versions
-from aggregator.rounds.kinds import collected_sums
+from aggregator.rounds.kinds import budgeted, collected_sums
 from aggregator.rounds.kinds.base import Part
 from aggregator.storage.records import DeviceReport
 from aggregator.storage.tables import Device, Model
@@ -43,7 +43,8 @@ def teachers_for(context: JobContext, base: Model, rows: Sequence[Device]) -> di
         top = versions.current(session)
         file = backbone.features_file(session, top.backbone)
         limited = training_budget.with_leftovers(session, able, context.fleet.clock())
-    able = [row for row in able if row.id not in limited]
+        keeping = {name for name, each in budgeted.members(session).items() if each.keeps_budget}
+    able = [row for row in able if row.id not in limited and row.id not in keeping]
     if not able or file is None or top.held_out not in context.fleet.blobs:
         return {}
     teacher = Teacher(

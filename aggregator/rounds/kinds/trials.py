@@ -158,7 +158,7 @@ def _missing(session: Session, context: JobContext, base: Model) -> dict[str, in
     if context.fleet.root is not None:
         return {}
     carried = wanted_sums.still_missing(session, before, base.backbone) if before else {}
-    return carried | dict(wanted_sums.gap(session, context, base).missing) if base.on_trial else carried
+    return carried | wanted_sums.of_absent(session, context, base) if base.on_trial else carried
 
 
 def serve(session: JobSession, context: JobContext, current: Round, made: Model | None = None) -> None:

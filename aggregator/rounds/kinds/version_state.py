@@ -8,7 +8,7 @@ from aggregator.context import JobContext
 from aggregator.models import backbone, ladder, scores
 from aggregator.policy.coverage import Gap
 from aggregator.policy.snapshot import Comparison, Rung, Version
-from aggregator.rounds.kinds import collected_sums, wanted_sums
+from aggregator.rounds.kinds import budgeted, collected_sums, wanted_sums
 from aggregator.storage import columns
 from aggregator.storage.tables import Device, DeviceSums, Model
 from protocol.model.rungs import CAPABILITY, needs_training, parse_rung
@@ -48,7 +48,7 @@ def read(session: Session, context: JobContext, row: Model, rival: Model | None 
 
 def _comparison(session: Session, context: JobContext, trial: Model, rival: Model) -> Comparison:
     both = trial.scores.keys() & rival.scores.keys()
-    able = len(able_to_score(session, trial) & able_to_score(session, rival))
+    able = len(expected_to_score(session, context, trial) & expected_to_score(session, context, rival))
     for each in context.fleet.leaves.ladders(context.name, online=False).values() if context.fleet.leaves else ():
         parts = (each.backbones.get(row.backbone) for row in (trial, rival))
         able += min((part.able for part in parts if part is not None), default=0)
@@ -61,8 +61,14 @@ def _comparison(session: Session, context: JobContext, trial: Model, rival: Mode
     )
 
 
+def expected_to_score(session: Session, context: JobContext, row: Model) -> set[str]:
+    """Name those of `able_to_score` that have measured a version's backbone, or will be asked to."""
+    able = able_to_score(session, row)
+    return able - (budgeted.spared_scores(session, context, row, able) - row.scores.keys())
+
+
 def able_to_score(session: Session, row: Model) -> set[str]:
     """Name the members, online or not, whose sums a version was solved from, and whose agent can measure it."""
-    summed = select(DeviceSums.device).where(collected_sums.is_usable(row), DeviceSums.doubt == "")
+    summed = select(DeviceSums.device).where(collected_sums.is_learned(row))
     is_able = devices.belongs(session) & columns.CODECS.contains(f'"{CAPABILITY}"')
     return set(session.scalars(select(Device.id).where(is_able, Device.id.in_(summed))))

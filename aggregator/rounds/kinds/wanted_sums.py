@@ -3,6 +3,7 @@
 import json
 from collections import Counter
 from collections.abc import Collection
+from dataclasses import replace
 from functools import lru_cache
 from typing import Final
 
@@ -15,7 +16,7 @@ from aggregator.leaves.registry import AWAY_S
 from aggregator.models import versions
 from aggregator.policy.coverage import Gap, Pictures, gap_of
 from aggregator.policy.reasons import LEAF, Ending
-from aggregator.rounds.kinds import collected_sums
+from aggregator.rounds.kinds import budgeted, collected_sums
 from aggregator.storage import columns
 from aggregator.storage.tables import Device, DeviceSums, Model, Round, Task
 from aggregator.tasks import OPEN_TASKS
@@ -31,6 +32,32 @@ NO_SUMS: Final = "none"
 
 
 def outdated_devices(session: Session, model: Model) -> set[str]:
+    """Name the devices that should send sums for a version's backbone, and whose budget is no obstacle."""
+    due = _needed(session, model)
+    return due and due - budgeted.waiting_to_sum(session, model, due)
+
+
+def waiting_for_energy(session: Session, model: Model) -> set[str]:
+    """Name the devices whose sums a version needs, and gets when they have the energy."""
+    if not budgeted.without_energy(session):
+        return set()
+    return budgeted.waiting_to_sum(session, model, _needed(session, model))
+
+
+def excused(session: Session, model: Model) -> dict[str, int]:
+    """Count the pictures of the devices that are not asked for a version's sums because of their budgets."""
+    members = budgeted.members(session)
+    due = _without_current_sums(session, model) if members else set()
+    names = budgeted.spared_sums(session, model, due) | budgeted.waiting_to_sum(session, model, due)
+    return {name: members[name].pictures for name in names}
+
+
+def _needed(session: Session, model: Model) -> set[str]:
+    due = _without_current_sums(session, model)
+    return due and due - budgeted.spared_sums(session, model, due)
+
+
+def _without_current_sums(session: Session, model: Model) -> set[str]:
     """Name the devices with pictures whose sums for a version's backbone are missing or out of date."""
     known = classes.known(session)
     if known is None:
@@ -129,9 +156,24 @@ def gap(session: Session, context: JobContext, model: Model) -> Gap:
     by_name = collected_sums.naming(session)
     missing = {
         device or f"{LEAF}{leaf}": by_name(Counter(learned) - Counter(summed or {}))
-        for device, leaf, learned, summed in session.execute(rows.where(_is_learned(top), may_lack))
+        for device, leaf, learned, summed in session.execute(rows.where(collected_sums.is_learned(top), may_lack))
     }
-    return gap_of(missing, top.coverage, _about_to_send(session, context, model) if missing else ())
+    if not missing:
+        return Gap()
+    spared = budgeted.spared_sums(session, model, set(missing))
+    waiting = budgeted.waiting_to_sum(session, model, set(missing))
+    found = gap_of(missing, top.coverage, _about_to_send(session, context, model) - spared - waiting)
+    return replace(found, holders=tuple(name for name in found.holders if name not in spared))
+
+
+def of_absent(session: Session, context: JobContext, model: Model) -> dict[str, int]:
+    """Count the pictures that a backbone lacks, by device or leaf, except those that are `excused`."""
+    missing = Counter(gap(session, context, model).missing)
+    ladders = context.fleet.leaves.ladders(context.name) if context.fleet.leaves else {}
+    for name, each in ladders.items():
+        if own := each.backbones.get(model.backbone):
+            missing[f"{LEAF}{name}"] -= own.excused_pictures
+    return dict(missing - Counter(excused(session, model)))
 
 
 def gone(session: Session, context: JobContext) -> Gap:
@@ -139,14 +181,12 @@ def gone(session: Session, context: JobContext) -> Gap:
     top = versions.current(session)
     is_away = (Device.status == Status.OFFLINE.value) & (Device.seen_at < context.fleet.clock() - GONE_S)
     names = select(Device.id).where(Device.revoked | is_away)
-    rows = select(DeviceSums.device, DeviceSums.labels).where(_is_learned(top), DeviceSums.device.in_(names))
+    rows = select(DeviceSums.device, DeviceSums.labels).where(
+        collected_sums.is_learned(top), DeviceSums.device.in_(names)
+    )
     by_name = collected_sums.naming(session)
     missing: dict[str, Pictures] = {device: by_name(labels) for device, labels in session.execute(rows)}
     return gap_of(missing, top.coverage)
-
-
-def _is_learned(top: Model) -> ColumnElement[bool]:
-    return collected_sums.is_usable(top) & (DeviceSums.doubt == "")
 
 
 def _about_to_send(session: Session, context: JobContext, model: Model) -> set[str]:

@@ -27,7 +27,7 @@ from aggregator.rounds.planning import terms_of
 from aggregator.settings import shared_job
 from aggregator.settings.job import Job
 from aggregator.storage.tables import LeafSum, Model, Round, RoundCode, RoundState
-from aggregator.tasks import newest_round
+from aggregator.tasks import newest_round, note_put_off_at_leaf
 from protocol.codec.recipe import Recipe
 from protocol.errors import RemoteProtocolError
 
@@ -141,10 +141,14 @@ def take(
 
 
 def _store(context: JobContext, kind: RoundKind, note: SumNote, refusal: str, data: bytes) -> None:
-    row = LeafSum(**asdict(note), refusal=refusal, received_at=context.fleet.clock())
+    fields = asdict(note)
+    del fields["was_put_off"]
+    row = LeafSum(**fields, refusal=refusal, received_at=context.fleet.clock())
     with context.store.transaction() as session:
         if session.get(LeafSum, (note.round, note.leaf)) is not None:
             return
+        if note.was_put_off:
+            note_put_off_at_leaf(session, context.name, note.round)
         if note.digest and kind.keeps_sums:
             kind.keep(session, context, row, data)
             row.digest = ""
@@ -195,6 +199,7 @@ def _version(session: Session, row: Model, files: list[ModelFile]) -> Version:
         scores=row.scores,
         coverage=row.coverage,
         is_withdrawn=ladder.is_withdrawn(session, row),
+        is_approved=row.is_approved,
     )
 
 

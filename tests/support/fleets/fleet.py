@@ -207,8 +207,8 @@ class ScriptedDevice:
             self.upload(offer, self.train(offer))
         return self.receipt()
 
-    def decline(self, offer: Offer, retry_after_s: float = 0.0) -> None:
-        message = Decline(offer.task, DeclineReason.BUSY, "busy", retry_after_s)
+    def decline(self, offer: Offer, retry_after_s: float = 0.0, reason: DeclineReason = DeclineReason.BUSY) -> None:
+        message = Decline(offer.task, reason, reason.value, retry_after_s)
         self.send(TOPICS.response(self.name, offer.task), message)
 
     def missing(self, payload: bytes) -> list[int]:

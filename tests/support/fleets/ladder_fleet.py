@@ -21,7 +21,7 @@ from protocol.model import rungs
 from protocol.model.method import STORED, TUNE
 from protocol.model.rungs import parse_rung
 from protocol.wire.messages import Cost, EnergySource, ModelOffer, Offer, Status
-from protocol.wire.tasks import BACKGROUND, SHARED
+from protocol.wire.tasks import BACKGROUND, KEEPS_BUDGET, SHARED
 
 ENERGY_MJ = {"W8A8": 100.0, "W4A4": 40.0, "W1A4": 20.0}
 """With 1,000 inferences a day, these are also the joules per day."""
@@ -62,6 +62,12 @@ class Ladder:
             "inferences_per_day": 1000,
         }
         device.say_birth(**usual | birth)
+        return device
+
+    def join_on_budget(self, name: str, j_per_day: float, pictures=PICTURES, **birth) -> ScriptedDevice:
+        """Add a device whose agent keeps its budget."""
+        device = self.join(name, pictures, budget_j_per_day=j_per_day, **birth)
+        device.say_birth(codecs=(*device.birth["codecs"], KEEPS_BUDGET))
         return device
 
     def label(self, name: str, **added: range) -> None:
@@ -105,6 +111,7 @@ class Ladder:
                     "most_per_day": model.most_per_day,
                     "backend": model.backend,
                     "offered_budget": model.budget,
+                    "offered_training_budget": model.training_budget,
                 }
                 device.say_birth(model_digest=model.digest, **repeated)
             while device.has_offer and name not in self.silent:
