@@ -14,11 +14,13 @@ from pathlib import Path
 from typing import Any, Final
 
 from edge.camera import status
+from edge.camera.accounting import Accountant
 from edge.camera.camera import Camera
 from edge.camera.choices import Choices
 from edge.camera.launch import SETTINGS
 from edge.camera.learning import Learner
 from edge.camera.library import Library
+from edge.camera.limits import OwnLimit
 from edge.camera.outputs.states import State
 from edge.camera.page.address import address_of, host_name
 from edge.camera.page.keys import Keys
@@ -27,6 +29,7 @@ from edge.camera.sources.pi import with_view
 from edge.data import DataError
 from edge.machine.account import Account
 from edge.machine.process_account import ProcessAccount
+from edge.machine.processor_time import Timesheet
 from edge.settings.camera import CameraConfig
 from edge.storage.files import CAMERA_FOLDER, MEMBERSHIP_FILE, AlreadyRunning, exclusive_lock
 from protocol.classifier.confidence import UNKNOWN
@@ -57,13 +60,15 @@ def start(given: Mapping[str, Any]) -> bool:
             library, folder = Library(Path(given["data"]), config.keep_bytes), state_dir / CAMERA_FOLDER
             is_alone = partial(_is_alone, state_dir) if given["may_fetch"] else bool
             learner = Learner(library, state_dir, model, given["threads"], is_alone)
-            account = stack.enter_context(ProcessAccount(Account(state_dir), learner.timesheet))
+            account = stack.enter_context(ProcessAccount(Account(state_dir), Timesheet()))
+            account.set_setting_up(active=not (sleep_s and learner.has_model_file))
+            limit = OwnLimit(state_dir, Budget.parse(given.get("budget", MAINS)), given.get("battery"), sleep_s)
             choices = Choices(folder / "choices.json", with_view(config, folder, library.folder))
             with closing(Camera(given["device"], given["fleet"], folder, learner, choices, sleep_s)) as camera:
+                accountant = Accountant(camera, account, limit, sleeps=given.get("sleeps", False))
                 if sleep_s:
-                    return _answer_once(camera, state_dir)
-                budget = Budget.parse(given.get("budget", MAINS))
-                _run(camera, state_dir, account, budget, sleeps=given.get("sleeps", False))
+                    return _answer_once(camera, state_dir, accountant)
+                _run(camera, state_dir, accountant)
     except AlreadyRunning:
         sys.exit(f"error: {state_dir}: another camera is running here; stop it, or add this one on its page")
     except (DataError, OSError) as error:
@@ -75,27 +80,27 @@ def _is_alone(state_dir: Path) -> bool:
     return not (state_dir / MEMBERSHIP_FILE).exists()
 
 
-def _run(camera: Camera, state_dir: Path, account: ProcessAccount, budget: Budget, *, sleeps: bool) -> None:
+def _run(camera: Camera, state_dir: Path, accountant: Accountant) -> None:
     from edge.camera.page.server import serving  # noqa: PLC0415 (a wake has no page)
 
     stopping = _on_signal()
     folder = state_dir / CAMERA_FOLDER
     with serving(camera, Keys(folder, camera.choices.config.page_key_sha256), folder) as address:
         log.info("the page is at %s; '%s' prints a link with a key", address, spell("agent open"))
-        reporter = StatusReporter(state_dir, address, budget, sleeps=sleeps)
+        reporter = StatusReporter(state_dir, address)
 
         def on_tick() -> None:
-            account.tick()
+            accountant.tick()
             reporter.report(camera, time.monotonic())
 
         camera.run(stopping, _print_state, on_tick)
     status.clear(state_dir)
 
 
-def _answer_once(camera: Camera, state_dir: Path) -> bool:
+def _answer_once(camera: Camera, state_dir: Path, accountant: Accountant) -> bool:
     """Answer, and leave the status for the agent. A signal also cancels the rest of the wake."""
     stopping = _on_signal()
-    camera.answer_once(stopping, _print_state)
+    camera.answer_once(stopping, _print_state, accountant.tick)
     if stopping.is_set():
         sys.exit()
     for number in _SIGNALS:

@@ -21,6 +21,7 @@ from edge.camera.pace import Pace
 from edge.camera.sources.frames import FIRST_FRAME_S
 from edge.camera.view import View
 from edge.camera.visits import Visits
+from edge.machine.processor_time import Timesheet
 from edge.machine.waiting import Watchdog
 from edge.settings.camera import Box
 from edge.storage.files import VISITED_FILE
@@ -32,6 +33,8 @@ DONE_WITHIN_S: Final = 30.0
 EXPIRE_EVERY_S: Final = 600.0
 DOZE_S: Final = 8
 """The longest pause of the whole loop while all sources are closed. Home Assistant's states are then still repeated."""
+ALERT_S: Final = 5.0
+"""After a change on the page, the loop does not doze until it has learned that and told the agent."""
 IN_USE_S: Final = 60.0
 """How long the page counts as in use after a request."""
 OUTPUTS_S: Final = 35.0
@@ -47,6 +50,8 @@ class Camera:
         views: each camera, by name.
         states: the state of each region, by name.
         saves_energy: whether to look less often at still scenes while nobody uses the page.
+        was_looking: whether a source was open, or a frame was handled, in the last pass of the loop.
+        page_timesheet: the processor time of the page's requests.
 
     Args:
         sleep_s: for `answer_once`, the longest time until the next wake; 0 for `run`.
@@ -58,7 +63,11 @@ class Camera:
         self._is_once = sleep_s > 0
         self._visited_file = folder / VISITED_FILE
         self._in_use_until_s = float("-inf")
+        self._alert_until_s = float("-inf")
+        self._woken = threading.Event()
         self.saves_energy = False
+        self.was_looking = False
+        self.page_timesheet = Timesheet()
         self.device, self.learner, self.choices, config = device, learner, choices, choices.config
         self.pace = Pace()
         self.brokers = Brokers(folder, device, fleet, sleep_s)
@@ -80,7 +89,7 @@ class Camera:
     def problems(self) -> list[str]:
         """What the owner should know, most important first."""
         found = [problem for view in self.views.values() for problem in view.problems]
-        found += [self.learner.problem, self.pace.note]
+        found += [self.learner.problem]
         found += [output.problem for output in (self.brokers.current, *self._actions) if output]
         if any(state.subject.classes for state in self.states.values()):
             found += [why_never(rule, self.states.values()) for rule in self.choices.config.when]
@@ -94,6 +103,7 @@ class Camera:
     def do(self, work: Callable[[], Result]) -> Result:
         """Run something between two frames. For other threads. Raises its errors, or TimeoutError."""
         self._requests.put((work, request := Future[Result]()))
+        self.on_edit()
         try:
             return request.result(DONE_WITHIN_S)
         finally:
@@ -101,33 +111,60 @@ class Camera:
 
     def run(self, stopping: threading.Event, on_change: Callable[[State], None], on_tick: Callable[[], None]) -> None:
         """`on_change` is called with each new state of a region."""
-        watchdog, is_busy = Watchdog(), True
+        watchdog = Watchdog()
+        threading.Thread(target=self._wake_at, args=(stopping,), name="stop", daemon=True).start()
+        is_busy = True
         while not stopping.is_set():
-            for view in self.views.values():
-                view.saves_energy = self.saves_energy and not self._is_in_use
-                view.step(0.0 if is_busy else TICK_S / len(self.views))
+            self._look(0.0 if is_busy or self._may_doze else TICK_S)
             self._publish(on_change, time.monotonic())
             self._serve_request()
+            self.learner.saves_energy = self.saves_energy and not self._is_alert
             end_s = time.monotonic() + TICK_S
             while (is_busy := self.learner.step(time.monotonic())) and time.monotonic() < end_s:
                 pass
             on_tick()
             watchdog.feed()
-            for _ in range(DOZE_S):
-                if is_busy or not self._may_doze or stopping.wait(1.0):
-                    break
+            if not is_busy and self._may_doze:
+                self._doze()
 
-    def answer_once(self, stopping: threading.Event, on_change: Callable[[State], None]) -> None:
+    def _wake_at(self, stopping: threading.Event) -> None:
+        stopping.wait()
+        self._woken.set()
+
+    def _look(self, within_s: float) -> None:
+        has_turn = self.pace.take_turn(time.monotonic())
+        self.was_looking = False
+        for view in self.views.values():
+            view.saves_energy = self.saves_energy and not self._is_in_use
+            view.has_turn = has_turn or (view.has_turn and not self.pace.is_stopped)
+            self.was_looking |= view.step(within_s / len(self.views))
+
+    def _doze(self) -> None:
+        """Wait until a look is due, a frame arrives, or the page has work."""
+        longest_s = DOZE_S if self.learner.model is not None else 1.0
+        if self._is_alert:
+            longest_s = TICK_S
+        due_s = min(view.next_step_s for view in self.views.values())
+        if self._woken.wait(min(longest_s, due_s - time.monotonic())):
+            self._woken.clear()
+
+    def answer_once(
+        self, stopping: threading.Event, on_change: Callable[[State], None], on_tick: Callable[[], object] = bool
+    ) -> None:
         """Learn, classify one frame of each camera, and wait until the outputs have the answers."""
         watchdog = Watchdog()
         while not stopping.is_set() and (self.learner.step(time.monotonic()) or self.learner.problem == FETCHING):
             stopping.wait(TICK_S if self.learner.model is None else 0.0)
+            on_tick()
             watchdog.feed()
+        on_tick()
         waiting = list(self.views.values())
         end_s = time.monotonic() + FIRST_FRAME_S
         while waiting and time.monotonic() < end_s and not stopping.is_set():
             waiting = [view for view in waiting if not view.look_once(TICK_S)]
         self._publish(on_change, time.monotonic())
+        self.was_looking = True
+        on_tick()
         end_s = time.monotonic() + OUTPUTS_S
         while not self._outputs_are_done and time.monotonic() < end_s and not stopping.wait(TICK_S / 2):
             self.brokers.publish(self.choices.config, self.states.values(), time.monotonic())
@@ -140,13 +177,22 @@ class Camera:
             with suppress(OSError):
                 self._visited_file.touch()
 
+    def on_edit(self) -> None:
+        """Note that the owner changes something. For other threads."""
+        self._alert_until_s = time.monotonic() + ALERT_S
+        self._woken.set()
+
+    @property
+    def _is_alert(self) -> bool:
+        return time.monotonic() < self._alert_until_s
+
     @property
     def _is_in_use(self) -> bool:
         return time.monotonic() < self._in_use_until_s
 
     @property
     def _may_doze(self) -> bool:
-        return not self._is_in_use and all(view.is_resting for view in self.views.values())
+        return all(view.is_resting for view in self.views.values())
 
     @property
     def _outputs_are_done(self) -> bool:
@@ -166,7 +212,7 @@ class Camera:
         for name in self.views.keys() - same:
             self.views[name].close()
         self.views = {
-            name: same.get(name) or View(name, each, self.learner, self.pace, once=self._is_once)
+            name: same.get(name) or View(name, each, self.learner, self.pace, once=self._is_once, wake=self._woken.set)
             for name, each in wanted.items()
         }
         for view in self.views.values():

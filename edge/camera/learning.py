@@ -37,6 +37,9 @@ CHECK_S: Final = 2.0
 """How often the agent's files and the labels are checked for changes."""
 SCANNING: Final = 0.005
 """The largest share of time spent looking for files that other programs have changed."""
+SAVING_CHECK_S: Final = 30.0
+SAVING_SCANNING: Final = 0.0001
+"""The same two on a device that saves energy."""
 RELOAD_S: Final = 60.0
 """The pause before a model that failed is loaded again."""
 NO_MODEL: Final = "waiting for the fleet's network: is the agent running with the same state folder?"
@@ -77,6 +80,8 @@ class Learner:
         problem: why there is no model, or an empty string.
         asked: the questions of the regions. Those that have pictures are learned too.
         timesheet: the processor time of learning, and of the answers with its model.
+        saves_energy: whether to check for changes less often.
+        has_energy: without it, only new labels are learned, and what a question needs to be answered at all.
     """
 
     def __init__(
@@ -88,6 +93,8 @@ class Learner:
         is_alone: Callable[[], bool] = bool,
     ) -> None:
         self.timesheet = Timesheet()
+        self.saves_energy = False
+        self.has_energy = True
         self.library, self._state_dir, self._folder = library, state_dir, state_dir / CAMERA_FOLDER
         self._installed, self._is_alone = Installed(state_dir, model_file, threads), is_alone
         self.fetcher, self.corrections = Fetcher(self._folder), Corrections(self._folder / "classes.json")
@@ -100,7 +107,13 @@ class Learner:
         self._lessons: dict[str, _Lesson] = {}
         self._learned: dict[str, _Lesson] = {}
         self._backlog: list[Picture] = []
-        self._check_at_s = self._scan_at_s = self._load_at_s = float("-inf")
+        self._last_fitted: dict[str, _Lesson] = {}
+        self._scan_cpu_s = 0.0
+        self._checked_s = self._scanned_s = self._load_at_s = float("-inf")
+
+    @property
+    def has_model_file(self) -> bool:
+        return bool(self._installed.paths())
 
     def of(self, question: str = "") -> Knowledge:
         return self._knowledge.get(simplified(question), _NOTHING)
@@ -116,22 +129,34 @@ class Learner:
 
     def step(self, now_s: float) -> bool:
         """Do one piece of work, and return whether more is waiting."""
-        if now_s >= self._check_at_s:
+        pause_s = SAVING_CHECK_S if self.saves_energy and self.model is not None else CHECK_S
+        if now_s >= self._checked_s + pause_s:
             self._check(now_s)
         if self.model is None:
             return False
         if (due := self._due()) and not (self._backlog and self._backlog[-1].label):
             with self.timesheet.timing(Use.LEARNING):
                 self._fit(self.model, due[0])
-        elif self._backlog:
+        elif self._backlog and (due or self.has_energy):
             with self.timesheet.timing(Use.LEARNING):
                 self.features.compute(self.library.folder, self._backlog.pop(), self.model)
         elif self.features.needs_tidying:
             self.features.tidy(self.library.all())
-        return bool(self._backlog or self._due())
+        return bool((self._backlog and self.has_energy) or self._due())
 
     def _due(self) -> list[str]:
-        return [question for question, lesson in self._lessons.items() if lesson != self._learned.get(question)]
+        due = [question for question, lesson in self._lessons.items() if lesson != self._learned.get(question)]
+        return [question for question in due if self.has_energy or not self._can_wait(question)]
+
+    def _can_wait(self, question: str) -> bool:
+        """Whether only the model is new, and there is a classifier for all classes meanwhile."""
+        lesson = self._lessons[question]
+        last = self._last_fitted.get(question)
+        known = self.of(question)
+        if last is None or known.classifier is None:
+            return False
+        has_same_labels = last.pictures == lesson.pictures and last.names == lesson.names
+        return has_same_labels and set(known.classes) <= set(known.classifier.answers)
 
     def least_useful(self, waiting: Sequence[Picture]) -> list[Picture]:
         """Order waiting pictures for deletion: those that resemble a newer one come first."""
@@ -140,17 +165,19 @@ class Learner:
         return list(dict.fromkeys([*ordered, *waiting]))
 
     def _check(self, now_s: float) -> None:
-        self._check_at_s = now_s + CHECK_S
-        if now_s >= self._scan_at_s:
+        self._checked_s = now_s
+        if now_s >= self._scanned_s + self._scan_cpu_s / (SAVING_SCANNING if self.saves_energy else SCANNING):
             began_s = time.process_time()
             self.library.scan()
-            self._scan_at_s = now_s + (time.process_time() - began_s) / SCANNING
+            self._scanned_s = now_s
+            self._scan_cpu_s = time.process_time() - began_s
         paths = self._installed.paths()
         if paths and self._installed.follow_backend():
             self.model, self._paths = None, []
         if paths != self._paths or (self.model is None and now_s >= self._load_at_s):
             self._paths, self._load_at_s = paths, now_s + RELOAD_S
-            self._load(paths)
+            with self.timesheet.timing(Use.LEARNING):
+                self._load(paths)
         if self.model is None and self._is_alone():
             self.problem = self.fetcher.step(now_s)
             return
@@ -213,6 +240,7 @@ class Learner:
 
     def _fit(self, model: Model, question: str) -> None:
         lesson = self._learned[question] = self._lessons[question]
+        self._last_fitted[question] = lesson
         names, (pictures, x_NI) = lesson.names, self.features.of(lesson.pictures)
         titles, groups = [names.title(each.answer) for each in pictures], self._groups(pictures)
         labelled = Labelled(x_NI, titles, groups.folds_N, model.roots, groups.held_back)

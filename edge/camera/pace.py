@@ -1,84 +1,106 @@
-"""Count how often a camera classifies, and hold it to what its energy budget allows."""
+"""What a camera's looks cost, and when its budget allows the next (`edge.policy.frames`)."""
 
-import time
-from collections.abc import Iterator
-from contextlib import contextmanager
-from math import exp
-from typing import Final
+from collections import deque
+from math import inf
+from statistics import fmean
+from typing import Final, NamedTuple
 
-from protocol.costs.budget import most_pictures
+from edge.camera.demand import Demand
+from edge.machine.board import work_mj
+from edge.policy import frames
+from edge.policy.credit import Credit
+from protocol.costs.energy import MJ_PER_J
 
-DAY_S: Final = 86_400.0
-SAVED_S: Final = 3600.0
-"""A quiet camera saves up this much of its allowance, so that it can follow a visit closely."""
-KNOWN_AFTER_S: Final = 600.0
-"""A shorter count says little about a day."""
-CHANGE: Final = 0.1
-"""The reported rate changes only by this fraction or more, at most once an hour, so it does not reveal visits."""
-NEWEST_SHARE: Final = 0.1
-"""The weight of the newest picture in the mean time of a picture."""
+AVERAGED_LOOKS: Final = 16
+PAGE_PAUSES_S: Final = (1.0, 60.0)
+"""The shortest and the longest time between two refreshes of an open page."""
+
+
+class Cost(NamedTuple):
+    """The energy of a look: for opening the source, fetching, decoding and comparing, and for the network."""
+
+    frame_j: float = 0.0
+    network_j: float = 0.0
 
 
 class Pace:
-    """A token bucket for inferences, and a moving average of how many are wanted.
+    """Shared by all cameras of a device. While it is paced, each may look once in a turn.
 
     Attributes:
-        most_per_day: the limit; 0 for none.
-        per_day: the reported rate; 0 until it is known.
-        picture_s: the mean processor time of a picture; 0 before the first.
+        credit: as last read; None on mains power.
+        looks: how many frames the cameras have handled.
+        cost: the mean of the last looks.
+        pause_s: the present time between two turns; 0 at full speed.
+        refresh_cpu_s: what the last refresh of the page took.
     """
 
     def __init__(self) -> None:
-        self.most_per_day = self.per_day = 0
-        self._tokens, self._wanted, self._watched_s = 1.0, 0.0, 0.0
-        self._at_s: float | None = None
-        self._report_at_s = 0.0
-        self.picture_s = 0.0
-        self._is_ample = False
-
-    @contextmanager
-    def timing(self) -> Iterator[None]:
-        """Time the classification of one picture."""
-        began_s = time.process_time()
-        yield
-        took_s = time.process_time() - began_s
-        self.picture_s += (took_s - self.picture_s) * (NEWEST_SHARE if self.picture_s else 1.0)
-
-    def fit(self, above_idle_j: float, core_w: float) -> None:
-        """Set the limit from a budget, as the aggregator does for a camera in a fleet."""
-        if not self.picture_s:
-            return
-        most = most_pictures(above_idle_j, 1000 * self.picture_s * core_w)
-        self._is_ample |= not self.most_per_day  # the owner hears of the limit once it holds a picture back
-        if abs(most - self.most_per_day) > CHANGE * self.most_per_day:
-            self.most_per_day = most
-
-    def count(self) -> None:
-        """Count a picture that the camera would classify if it had no limit."""
-        self._wanted += 1
-
-    def take(self) -> bool:
-        """Return whether a picture may be classified now, and if so, charge it to the allowance."""
-        is_allowed = not self.most_per_day or self._tokens >= 1
-        self._tokens -= is_allowed and bool(self.most_per_day)
-        self._is_ample &= is_allowed
-        return is_allowed
-
-    def advance(self, now_s: float) -> None:
-        if self._at_s is None:
-            self._at_s, self._report_at_s = now_s, now_s + KNOWN_AFTER_S
-        passed_s, self._at_s = now_s - self._at_s, now_s
-        per_s, fading = self.most_per_day / DAY_S, exp(-passed_s / DAY_S)
-        self._tokens = min(self._tokens + passed_s * per_s, max(1.0, SAVED_S * per_s))
-        self._wanted, self._watched_s = self._wanted * fading, self._watched_s * fading + DAY_S * (1 - fading)
-        if now_s >= self._report_at_s:
-            self._report_at_s, found = now_s + SAVED_S, DAY_S * self._wanted / self._watched_s
-            if abs(found - self.per_day) > CHANGE * self.per_day:
-                self.per_day = int(float(f"{found:.2g}"))
+        self.demand = Demand()
+        self.credit: Credit | None = None
+        self.is_paced = False
+        self.looks = 0
+        self.cost = Cost()
+        self.pause_s = 0.0
+        self.refresh_cpu_s = 0.0
+        self.due_s = -inf
+        self._core_w = work_mj(1.0) / MJ_PER_J
+        self._costs = deque[Cost](maxlen=AVERAGED_LOOKS)
+        self._unfinished = Cost()
+        self._measured_looks = 0
+        self._turn_j = 0.0
+        self._turn_at_s = 0.0
 
     @property
-    def note(self) -> str:
-        """A sentence for the owner if the camera has to look less often."""
-        if not self.most_per_day or self._is_ample:
-            return ""
-        return f"to stay within its energy budget, this camera classifies at most {self.most_per_day:,} pictures a day"
+    def has_new_looks(self) -> bool:
+        return self.looks > self._measured_looks
+
+    @property
+    def is_stopped(self) -> bool:
+        return self.pause_s == inf
+
+    def spend(self, frame_cpu_s: float, network_cpu_s: float, *, has_failed: bool = False) -> None:
+        """Add processor time. That of a source which `has_failed` is paid for, but says nothing about a look."""
+        frame_j = self._unfinished.frame_j + self._core_w * frame_cpu_s
+        network_j = self._unfinished.network_j + self._core_w * network_cpu_s
+        self._turn_j += self._core_w * (frame_cpu_s + network_cpu_s)
+        self._unfinished = Cost() if has_failed or self.has_new_looks else Cost(frame_j, network_j)
+        if new := self.looks - self._measured_looks:
+            if self._measured_looks == 1:
+                self._costs.clear()  # the first look also loads libraries
+            self._measured_looks = self.looks
+            self._costs.extend([Cost(frame_j / new, network_j / new)] * new)
+            self.cost = Cost(*map(fmean, zip(*self._costs, strict=True)))
+
+    def follow(self, credit: Credit | None, now_s: float, *, is_setting_up: bool = False) -> None:
+        """Plan the next turn. A setup leaves the credit full however long it takes, so its frames are paced anyway."""
+        self.credit = credit
+        look_j = sum(self.cost)
+        self.is_paced = frames.is_paced(credit, look_j, was_paced=self.is_paced) or bool(credit and is_setting_up)
+        if credit is None or not self.is_paced:
+            self.pause_s = 0.0
+            self.due_s = -inf
+            return
+        since_s = now_s - self._turn_at_s
+        self.due_s = self._turn_at_s + frames.pause_s(credit, self._turn_j, since_s)
+        self.pause_s = frames.pause_s(credit, max(self._turn_j, look_j), since_s)
+
+    def take_turn(self, now_s: float) -> bool:
+        """Begin a turn if the last one is paid for."""
+        if now_s < self.due_s:
+            return False
+        self.forgive()
+        self._turn_at_s = now_s
+        return True
+
+    def forgive(self) -> None:
+        """Let the next turn begin without a pause."""
+        self._turn_j = 0.0
+
+    def polling_pause_s(self, cpu_s: float) -> float:
+        return frames.polling_pause_s(self.credit, self._core_w * cpu_s)
+
+    @property
+    def page_pause_s(self) -> float:
+        shortest_s, longest_s = PAGE_PAUSES_S
+        pause_s = self.polling_pause_s(self.refresh_cpu_s) if self.is_paced else 0.0
+        return min(max(shortest_s, pause_s), longest_s)

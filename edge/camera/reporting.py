@@ -1,50 +1,42 @@
-"""Logs the camera's problems, keeps its status file up to date, and sets its pace."""
+"""Logs the camera's problems, and keeps its status file up to date."""
 
 import logging
 from pathlib import Path
 from typing import Final
 
-from edge.budget import above_idle_j, budget_in_force
 from edge.camera import status
 from edge.camera.camera import Camera
 from edge.camera.pace import Pace
-from edge.machine.board import processor
-from edge.storage.files import MEMBERSHIP_FILE
-from protocol.costs.boards import board_of, idle_watts
-from protocol.costs.budget import J_PER_WH, MAINS, Budget, idle_j_per_day
+from protocol.costs.budget import HOUR_S
+from protocol.costs.energy import MJ_PER_J
 
 log = logging.getLogger(__name__)
 
 QUIET_S: Final = 2.0
 """The agent hears of new labels after this long without another one."""
+FRAME_KNOWN_S: Final = 20.0
+FRAME_CHANGE: Final = 0.25
+"""A frame's cost is reported after this time, and again if it changes by this share. The pause grows to an hour."""
+PACED: Final = "this camera looks less often, because of its energy budget"
 
 
 class StatusReporter:
-    """Call `report` regularly. `page` is the address of the camera's page. `budget` is the device's own.
+    """Call `report` regularly. `page` is the address of the camera's page."""
 
-    A device saves energy if it `sleeps` on a schedule, and whenever it has a budget.
-    """
-
-    def __init__(self, state_dir: Path, page: str, budget: Budget | None = None, *, sleeps: bool = False) -> None:
-        self._own_budget = budget or Budget.parse(MAINS)
-        self._sleeps = sleeps
-        self._above_idle_j = above_idle_j(budget) if budget else 0.0
-        idle_j = idle_j_per_day(idle_watts(processor()))
-        if budget and budget.is_below_idle(idle_j):
-            log.warning(
-                "idle power alone, %.3g Wh a day, exceeds the budget unless the board sleeps", idle_j / J_PER_WH
-            )
-        self._core_w = board_of(processor()).core_w
-        self._state_dir, self._status = state_dir, status.Status(page)
+    def __init__(self, state_dir: Path, page: str) -> None:
+        self._state_dir = state_dir
+        self._status = status.Status(page)
         self._logged: list[str] = []
-        self._label_changes, self._due_s, self._pace_due_s = 0, 0.0, 0.0
+        self._label_changes = 0
+        self._due_s = 0.0
+        self._frame_due_s: float | None = None
+        self._frame_pause_s = FRAME_KNOWN_S
 
     def report(self, camera: Camera, now_s: float) -> None:
-        if now_s >= self._pace_due_s:
-            self._pace_due_s = now_s + QUIET_S
-            self._set_pace(camera.pace)
-            camera.saves_energy = self._sleeps or self._has_budget()
-        library, problems = camera.learner.library, camera.problems
+        library = camera.learner.library
+        problems = camera.problems
+        if camera.pace.is_paced and camera.learner.model is not None:
+            problems.append(PACED)
         for problem in problems:
             if problem not in self._logged:
                 log.warning("%s", problem)
@@ -54,18 +46,26 @@ class StatusReporter:
         if library.label_changes != self._label_changes:
             self._label_changes = library.label_changes
             self._due_s = now_s + QUIET_S if self._due_s else 0.0
-        if now_s >= self._due_s or camera.fault != self._status.problem:
-            waiting, per_day = len(library.waiting()), camera.pace.per_day
-            self._status = status.Status(self._status.page, waiting, self._label_changes, camera.fault, per_day)
+        frame_mj = self._frame_mj(camera.pace, now_s)
+        if now_s >= self._due_s or camera.fault != self._status.problem or frame_mj != self._status.frame_mj:
+            self._status = status.Status(
+                page=self._status.page,
+                waiting=len(library.waiting()),
+                label_changes=self._label_changes,
+                problem=camera.fault,
+                per_day=camera.pace.demand.per_day,
+                frame_mj=frame_mj,
+            )
             self._due_s = now_s + status.REFRESH_S
             status.write(self._state_dir, self._status)
 
-    def _has_budget(self) -> bool:
-        budget = budget_in_force(self._state_dir, self._own_budget)
-        return not budget.is_mains and budget.j_per_day > 0
-
-    def _set_pace(self, pace: Pace) -> None:
-        if self._above_idle_j and not (self._state_dir / MEMBERSHIP_FILE).exists():
-            pace.fit(self._above_idle_j, self._core_w)
-        else:
-            pace.most_per_day = status.read_pace(self._state_dir)
+    def _frame_mj(self, pace: Pace, now_s: float) -> float:
+        reported_mj = self._status.frame_mj
+        if self._frame_due_s is None:
+            self._frame_due_s = now_s + FRAME_KNOWN_S
+        if now_s < self._frame_due_s or not pace.looks:
+            return reported_mj
+        self._frame_pause_s = min(2 * self._frame_pause_s, HOUR_S)
+        self._frame_due_s = now_s + self._frame_pause_s
+        found_mj = float(f"{pace.cost.frame_j * MJ_PER_J:.2g}")
+        return found_mj if abs(found_mj - reported_mj) > FRAME_CHANGE * reported_mj else reported_mj

@@ -35,16 +35,23 @@ class Smoother:
     def clear(self) -> None:
         self._frames.clear()
 
-    def add(self, answers: Sequence[str], probabilities_K: Float32, factor: float = 1.0) -> Answer | None:
-        """Add a frame, and return the answer. None until the window is full. `factor` is that of the `Classifier`."""
+    def add(
+        self, answers: Sequence[str], probabilities_K: Float32, factor: float = 1.0, *, is_alone: bool = False
+    ) -> Answer | None:
+        """Add a frame, and return the answer. None until the window is full. `factor` is that of the `Classifier`.
+
+        A frame that `is_alone` fills the window.
+        """
         self._frames.append(dict(zip(answers, probabilities_K.tolist(), strict=True)))
+        if is_alone:
+            self._frames.extend([self._frames[-1]] * (self._frames.maxlen or 0))
         if len(self._frames) != self._frames.maxlen:
             return None
         mean = {name: float(np.mean([frame.get(name, 0.0) for frame in self._frames])) for name in answers}
         best = max(mean, key=mean.__getitem__)
         if mean[best] >= SURE:
             self._seen = best
-        elif mean.get(self._seen, 0.0) < UNLIKELY or len(self._frames) == 1:
+        elif mean.get(self._seen, 0.0) < UNLIKELY or len(self._frames) == 1 or is_alone:
             self._seen = UNKNOWN
         return Answer(self._seen, _calibrated(mean, factor).get(self._seen, 0.0))
 

@@ -93,7 +93,7 @@ def _pace_file(state_dir: Path) -> Path:
 
 
 def read_pace(state_dir: Path) -> int:
-    """Return how many pictures a day the device's energy budget allows the camera to classify; 0 for any number."""
+    """Return `most_per_day` of the last offer, which the agent only echoes. The camera follows the credit."""
     try:
         return min(max(0, int(_pace_file(state_dir).read_bytes())), 1 << 40)
     except (OSError, ValueError):

@@ -1,8 +1,10 @@
 """One camera of the device: its source, its latest frame, and the answers of its regions."""
 
 import time
+from collections.abc import Callable
 from contextlib import ExitStack
 from io import BytesIO
+from math import inf
 from typing import Final
 
 from PIL import Image
@@ -24,6 +26,10 @@ REST_S: Final = 10.0
 """A sensor is closed during a pause this long. To save energy, a camera looks at a still scene only this often."""
 STILL_S: Final = 60.0
 """A scene is still once nothing has changed for this long."""
+ALONE_S: Final = 3.0
+"""Frames that a budget keeps further apart than this are not averaged."""
+CURRENT_S: Final = 150.0
+"""An answer is withdrawn once the budget has delayed the next look by this long."""
 _NEVER_S: Final = float("-inf")
 
 
@@ -34,14 +40,32 @@ class View:
         frame: the latest picture; None while there is none.
         visit: increases when a picture begins a new visit, which those of a continuous source never do.
         saves_energy: whether a still scene is looked at less often.
+        has_turn: whether the budget allows a look.
+        seen_at_s: when `frame` was handled.
     """
 
-    def __init__(self, name: str, config: CameraConfig, learner: Learner, pace: Pace, *, once: bool = False) -> None:
+    def __init__(
+        self,
+        name: str,
+        config: CameraConfig,
+        learner: Learner,
+        pace: Pace,
+        *,
+        once: bool = False,
+        wake: Callable[[], object] = bool,
+    ) -> None:
         self.name, self.config, self._learner = name, config, learner
-        self._feed = Feed(source_of(config), config.every_s)
-        self.watcher = Watcher(learner, {}, pace, is_continuous=self._feed.is_continuous and not once)
+        self._feed = Feed(source_of(config), config.every_s, wake, pace.polling_pause_s)
+        if self._feed.is_continuous and not once:
+            self._feed.rest()
+        self._pace = pace
+        self.has_turn = True
+        self.seen_at_s = 0.0
+        self._is_open = False
+        self._was_paced = False
+        self._arrivals = 0
+        self.watcher = Watcher(learner, {}, pace.demand, is_continuous=self._feed.is_continuous and not once)
         self.saves_energy = False
-        self._opens_at_s = _NEVER_S
         self.frame: Image.Image | None = None
         self.visit, self._due_s, self._new_at_s, self._is_news = 0, 0.0, _NEVER_S, False
         self._running = ExitStack()
@@ -50,25 +74,82 @@ class View:
     def close(self) -> None:
         self._running.close()
 
-    def step(self, within_s: float) -> None:
-        """Handle the next frame, if it is due and arrives in time."""
-        is_continuous, self._is_news = self._feed.is_continuous, self._is_news and not self._has_answered
-        if (left_s := self._due_s - time.monotonic()) > 0:
+    def step(self, within_s: float) -> bool:
+        """Handle the next frame, if it is due and arrives in time. Returns whether it did more than wait."""
+        self._is_news = self._is_news and not self._has_answered
+        self._feed.is_paced = self._pace.is_paced
+        self._was_paced |= self._pace.is_paced
+        was_looking = self._step_stream(within_s) if self._feed.is_continuous else self._step_pictures(within_s)
+        if self._pace.is_paced:
+            self.watcher.reclassify()
+        return was_looking
+
+    @property
+    def _may_look(self) -> bool:
+        return self.has_turn or not self._pace.is_paced
+
+    def _step_stream(self, within_s: float) -> bool:
+        feed = self._feed
+        was_open = self._is_open
+        left_s = self._due_s - time.monotonic()
+        if not self._is_open and left_s <= 0 and self._may_look:
+            self._is_open = True
+            feed.resume()
+        if self._is_open and feed.is_resting:  # it has closed itself, after one frame or a failure
+            self._is_open = False
+            self.has_turn = False
+            self._due_s = time.monotonic() + self.config.every_s
+            self._take(0.0)
+        elif not self._is_open or feed.is_paced:
+            time.sleep(within_s)
+        elif left_s > 0:
             time.sleep(min(left_s, within_s))
-        elif (frame := self._feed.next_picture(within_s)) is not None:
-            now_s = time.monotonic()
-            self.frame, self._due_s = frame, now_s + is_continuous * self.config.every_s
-            self._is_news = not frame.info.get(IS_OLD)
-            if self._is_news and not is_continuous:
-                self.visit, self._new_at_s = self.visit + (now_s - self._new_at_s > VISIT_GAP_S), now_s
-            self.watcher.see(frame, now_s)
-            if is_continuous:
-                self._rest(now_s)
-        if self._feed.problem and is_continuous and self.frame is not None:
+        else:
+            self._take(within_s)
+        if feed.problem and self.frame is not None:
             self.frame = None
             self.watcher.forget()
+        return was_open or self._is_open or self._pace.has_new_looks
+
+    def _step_pictures(self, within_s: float) -> bool:
+        if not self._may_look:
+            time.sleep(within_s)
+            return False
+        was_looking = self._take(within_s)
         if self.frame is not None:
-            self.watcher.catch_up(self.frame, time.monotonic())
+            was_looking |= self.watcher.catch_up(self.frame, time.monotonic())
+        self.has_turn = not was_looking
+        return was_looking
+
+    def _take(self, within_s: float) -> bool:
+        frame = self._feed.next_picture(within_s)
+        if frame is None:
+            return False
+        now_s = time.monotonic()
+        is_alone = self._was_paced and now_s - self.seen_at_s > ALONE_S
+        stands_for = self._frames_since_look(now_s) if self._was_paced else 1.0
+        self._is_news = not frame.info.get(IS_OLD)
+        if self._is_news and not self._feed.is_continuous:
+            arrived_s = self._feed.last_frame_s if self._was_paced else now_s
+            self.visit += arrived_s - self._new_at_s > VISIT_GAP_S
+            self._new_at_s = arrived_s
+        self.frame = frame
+        self.seen_at_s = now_s
+        self.has_turn = False
+        self._was_paced = False
+        self._arrivals = self._feed.arrivals
+        self._pace.looks += 1
+        self.watcher.see(frame, now_s, stands_for, is_alone=is_alone)
+        if self._feed.is_continuous:
+            self._due_s = now_s + self.config.every_s
+            self._rest(now_s)
+        return True
+
+    def _frames_since_look(self, now_s: float) -> float:
+        """Return how many frames a camera without a budget would have handled."""
+        if not self._feed.is_continuous:
+            return max(1, self._feed.arrivals - self._arrivals)
+        return 1.0 if self.frame is None else max(1.0, (now_s - self.seen_at_s) / self.config.every_s)
 
     def _rest(self, now_s: float) -> None:
         """Close the source if the next frame is needed late enough."""
@@ -77,12 +158,26 @@ class View:
         if self.saves_energy and is_still:
             pause_s = max(pause_s, REST_S)
         if pause_s >= REST_S and (self.saves_energy or self._feed.is_sensor):
-            self._due_s = self._opens_at_s = now_s + pause_s - self._feed.is_sensor * WARM_UP_S
-            self._feed.rest(self._opens_at_s)
+            self._due_s = now_s + pause_s - self._feed.is_sensor * WARM_UP_S
+            self._is_open = False
+            self._feed.rest()
 
     @property
     def is_resting(self) -> bool:
-        return time.monotonic() < self._opens_at_s
+        """Whether no step is needed before `next_step_s`, unless `wake` is called."""
+        if self._pace.is_paced:
+            return True
+        return not self._is_open if self._feed.is_continuous else self.saves_energy
+
+    @property
+    def next_step_s(self) -> float:
+        if self._feed.is_continuous:
+            has_work = not self._is_open
+        else:
+            has_work = self._feed.has_picture or (self.frame is not None and self.watcher.is_outdated)
+        if not has_work:
+            return inf
+        return self._due_s if self._may_look else max(self._due_s, self._pace.due_s)
 
     def look_once(self, within_s: float) -> bool:
         """Wait for a frame, close the source, and classify the frame. Returns whether that is done, or has failed."""
@@ -92,6 +187,7 @@ class View:
         self.close()
         self.frame = frame
         self._is_news = True
+        self._pace.looks += 1
         self._new_at_s = now_s = time.monotonic()
         for region in self.watcher.regions.values():
             region.keeper.resume(now_s)
@@ -101,7 +197,17 @@ class View:
     @property
     def answers(self) -> dict[str, Answer | None]:
         answers = self.watcher.answers
-        return dict.fromkeys(answers) if self._feed.problem or self._learner.model is None else answers
+        is_unknown = self._feed.problem or self._learner.model is None or self._is_behind
+        return dict.fromkeys(answers) if is_unknown else answers
+
+    @property
+    def _is_behind(self) -> bool:
+        """Whether the budget has held up a look, so that the last answers may no longer be true."""
+        if not self._was_paced:
+            return False
+        if self._feed.is_continuous:
+            return time.monotonic() - self.seen_at_s > self.config.every_s + CURRENT_S
+        return self._pace.is_stopped or (self._feed.has_picture and not self._may_look)
 
     @property
     def _has_answered(self) -> bool:

@@ -7,11 +7,11 @@ from PIL import Image
 
 from edge.camera.changes import Changes, is_blank
 from edge.camera.classifier import Classifier
+from edge.camera.demand import Demand
 from edge.camera.keeping import Keeper
 from edge.camera.learning import Learner
 from edge.camera.library import NoSpace, Picture
 from edge.camera.model import Model, Outputs
-from edge.camera.pace import Pace
 from edge.camera.smoothing import SURE, WINDOW, Answer, Smoother
 from edge.camera.zoom import Zoom, within
 from edge.data.fit import fit_picture
@@ -38,8 +38,8 @@ class Watched:
         focus: the part of the region that is classified.
     """
 
-    def __init__(self, region: Region, learner: Learner, pace: Pace, *, is_continuous: bool) -> None:
-        self.region, self._learner, self._pace, self._is_continuous = region, learner, pace, is_continuous
+    def __init__(self, region: Region, learner: Learner, demand: Demand, *, is_continuous: bool) -> None:
+        self.region, self._learner, self._demand, self._is_continuous = region, learner, demand, is_continuous
         self._changes = Changes()
         self.keeper = Keeper(learner, region.question)
         self._zoom, self.focus = Zoom(), ALL
@@ -50,10 +50,10 @@ class Watched:
         self._classifier: Classifier | None = None
         self._is_new = self._is_unsure = self._was_unsure = False
         self.answer: Answer | None = None
-        self.classified_at_s = 0.0
+        self._had_changed = False
         self.changed_at_s = float("-inf")
 
-    def see(self, frame: Image.Image, now_s: float) -> bool:
+    def see(self, frame: Image.Image, now_s: float, stands_for: float = 1.0, *, is_alone: bool = False) -> bool:
         """Handle a frame, and return whether it was kept. Raises NoSpace, but only after updating the answer."""
         self._picture, model = cut(frame, self.region.box), self._learner.model
         if model is None:
@@ -66,20 +66,32 @@ class Watched:
         if has_changed:
             self.changed_at_s = now_s
         if has_changed or _name_of(model) != self._model_name or now_s >= self._refresh_at_s:
-            self._outputs, self._model_name, self._refresh_at_s = None, _name_of(model), now_s + REFRESH_S
-            self._pace.count()
-        if self._outputs is None and not self._pace.take():
-            self.answer = None if has_changed and not self._is_continuous else self.answer  # it is another picture's
-            return False
-        self.classified_at_s = now_s if self._outputs is None else self.classified_at_s
+            self._demand.count(self._wanted(now_s, stands_for, has_changed=has_changed))
+            self._outputs = None
+            self._refresh_at_s = now_s + REFRESH_S
+        self._had_changed = has_changed
         outputs = self._run(model)
-        self._classify(outputs)
+        self._classify(outputs, is_alone=is_alone)
         if self._is_continuous and now_s < self._changes.settled_at_s:
             return False
         is_new, is_unsure = self._is_new, self._is_unsure and (self._is_new or not self._was_unsure)
         self._is_new, self._was_unsure = False, self._is_unsure
         wanted = self.keeper.wants(outputs.features_I, now_s, has_changed=is_new, is_unsure=is_unsure)
         return wanted and self.keep(now_s) is not None
+
+    def _wanted(self, now_s: float, frames: float, *, has_changed: bool) -> float:
+        """Estimate how many of these frames needed the network. Two changes in a row count as constant movement."""
+        if has_changed and (self._had_changed or not self._is_continuous):
+            return frames
+        return min(frames, 1 + max(0.0, now_s - self._refresh_at_s) / REFRESH_S)
+
+    def reclassify(self) -> None:
+        """Answer from the latest picture alone, if the answer is missing or outdated and the network is not needed."""
+        model = self._learner.model
+        if model is None or self._picture is None or self._outputs is None or _name_of(model) != self._model_name:
+            return
+        if self.answer is None or self.is_outdated:
+            self._classify(self._outputs, is_alone=True)
 
     def keep(self, now_s: float) -> Picture | None:
         """Keep the latest picture. Returns None if there is no picture or no model yet. Raises NoSpace."""
@@ -105,19 +117,19 @@ class Watched:
     def _run(self, model: Model) -> Outputs:
         assert self._picture is not None
         if self._outputs is None or _name_of(model) != self._model_name:
-            with self._learner.timesheet.timing(Use.ANSWERS, pictures=1), self._pace.timing():
+            with self._learner.timesheet.timing(Use.ANSWERS, pictures=1):
                 self._outputs = model.run(fit_picture(self._picture, model.input_shape))
             self._model_name = _name_of(model)
         return self._outputs
 
-    def _classify(self, outputs: Outputs) -> None:
+    def _classify(self, outputs: Outputs, *, is_alone: bool) -> None:
         classifier = self._classifier = self._newest
         if classifier is None:
             self.answer, self._is_unsure = None, False
             return
         probabilities_K = classifier.classify(outputs)
         self._is_unsure = bool(probabilities_K[:-1].max() < SURE)
-        self.answer = self._smoother.add(classifier.answers, probabilities_K, classifier.factor)
+        self.answer = self._smoother.add(classifier.answers, probabilities_K, classifier.factor, is_alone=is_alone)
 
 
 def _name_of(model: Model) -> str:
@@ -134,9 +146,14 @@ class Watcher:
     """
 
     def __init__(
-        self, learner: Learner, regions: Mapping[str, Region], pace: Pace | None = None, *, is_continuous: bool = True
+        self,
+        learner: Learner,
+        regions: Mapping[str, Region],
+        demand: Demand | None = None,
+        *,
+        is_continuous: bool = True,
     ) -> None:
-        self._learner, self._pace, self._is_continuous = learner, pace or Pace(), is_continuous
+        self._learner, self._demand, self._is_continuous = learner, demand or Demand(), is_continuous
         self.regions: dict[str, Watched] = {}
         self.problem, self.is_blank = "", False
         self.set_regions(regions)
@@ -147,25 +164,37 @@ class Watcher:
         self.regions = {name: before.pop(each, self._watched(each)) for name, each in regions.items()}
 
     def _watched(self, region: Region) -> Watched:
-        return Watched(region, self._learner, self._pace, is_continuous=self._is_continuous)
+        return Watched(region, self._learner, self._demand, is_continuous=self._is_continuous)
 
-    def see(self, frame: Image.Image, now_s: float) -> None:
-        self._pace.advance(now_s)
+    def see(self, frame: Image.Image, now_s: float, stands_for: float = 1.0, *, is_alone: bool = False) -> None:
+        """Handle a frame. On a budget it `stands_for` several, and may be too long after the last to be averaged."""
         self.is_blank = is_blank(frame)
         if self.is_blank:
             self.forget()
             return
-        for region in sorted(self.regions.values(), key=lambda region: region.classified_at_s):  # they take turns
+        for region in self.regions.values():
             try:
-                if region.see(frame, now_s):
+                if region.see(frame, now_s, stands_for, is_alone=is_alone):
                     self.problem = ""
             except NoSpace as error:
                 self.problem = f"new pictures are not kept: {error}"
+        self._demand.advance(now_s)
 
-    def catch_up(self, frame: Image.Image, now_s: float) -> None:
+    def reclassify(self) -> None:
+        for region in self.regions.values():
+            region.reclassify()
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether `catch_up` has work."""
+        return not (self._is_continuous or self.is_blank) and any(each.is_outdated for each in self.regions.values())
+
+    def catch_up(self, frame: Image.Image, now_s: float) -> bool:
         """Apply new regions, models and classifiers to the last frame of a source whose next may be hours away."""
-        if not (self._is_continuous or self.is_blank) and any(each.is_outdated for each in self.regions.values()):
-            self.see(frame, now_s)
+        if not self.is_outdated:
+            return False
+        self.see(frame, now_s)
+        return True
 
     def forget(self) -> None:
         """Drop all frames from before an outage."""

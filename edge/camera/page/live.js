@@ -5,21 +5,30 @@ import { $, all, button, change, changed, classesOf, make, page, percent, reques
 
 const EDGES = ["left", "top", "right", "bottom"];
 const MAX_BUTTONS = 8;
+const LIVE_S = 5;
 const fields = $("#region").elements;
 
 export const enteredBox = () => EDGES.map((edge) => fields[edge].value / 100);
 export const enterBox = (box) => EDGES.forEach((edge, at) => (fields[edge].value = Math.round(100 * box[at])));
 const caption = ({ region, seen }) => (region ? `${region}: ` : "") + (seen ?? "no answer");
 
+function takenAt(age) {
+  if (!(age > LIVE_S)) return "";
+  if (age < 120) return `, ${age} s ago`;
+  return age < 7200 ? `, ${Math.round(age / 60)} min ago` : `, ${Math.round(age / 3600)} h ago`;
+}
+
 export function showLive() {
   const { cameras, regions } = page.now;
   if (changed("cameras", cameras.map((each) => each.camera))) $("#live").replaceChildren(...cameras.map(liveOf));
   all(".live").forEach((live, at) => {
-    const [{ camera, live: url }, picture] = [cameras[at], $("img", live)];
+    const [{ camera, live: url, frame, age_s: age }, picture] = [cameras[at], $("img", live)];
     live.hidden = !url;
-    if (url && picture.complete) picture.src = `${url}&at=${Date.now()}`;
+    const source = `${url}&at=${frame}`;
+    const isShown = picture.getAttribute("src") === source && picture.naturalWidth;
+    if (url && picture.complete && !isShown) picture.src = source;
     const boxes = regions.filter((each) => each.camera === camera).map((each) =>
-      boxAt(each.box, caption(each) + percent(each)));
+      boxAt(each.box, caption(each) + percent(each) + takenAt(age)));
     if ($("#regions").open && fields.camera.value === camera) boxes.push(boxAt(enteredBox(), "", "box entered"));
     $("div", live).replaceChildren(...boxes);
   });

@@ -1,4 +1,4 @@
-// Asks the device for its state every second, and lets each part of the page show it.
+// Asks the device for its state every second, or less often on a budget, and lets each part of the page show it.
 
 import { showClasses } from "./classes.js";
 import { showHistory } from "./history.js";
@@ -7,7 +7,6 @@ import { showRows } from "./rows.js";
 import { showSetup } from "./setup.js";
 import { $, button, changed, get, make, page } from "./shared.js";
 
-const PAUSE_MS = 1000;
 let requests = 0;
 
 // The key follows the # of a link, so that it reaches no log. It moves to storage that only this origin can read.
@@ -59,9 +58,10 @@ function showQuestions() {
     button(name || "Unnamed question", choose(name), { ariaPressed: String(name === page.question) })));
 }
 
+document.onvisibilitychange = () => document.hidden || page.refresh();
 onhashchange = storeKey;
 storeKey();
 for (;;) {
   if (!document.hidden) await page.refresh();
-  await new Promise((resume) => setTimeout(resume, PAUSE_MS));
+  await new Promise((resume) => setTimeout(resume, 1000 * (page.now.refresh_s ?? 1)));
 }

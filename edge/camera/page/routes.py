@@ -1,11 +1,13 @@
 """What the page can ask for. Each route takes the request's values, and returns JSON or raises ValueError."""
 
+import time
 from collections.abc import Callable, Mapping
 from typing import Final
 
 from edge.camera.editing import pictures_of
-from edge.camera.page import history, labelling, setup
+from edge.camera.page import budget, history, labelling, setup
 from edge.camera.page.request import Json, Request, live_path
+from edge.camera.view import View
 from protocol.classifier.class_names import simplified
 from protocol.cli.text import printable
 from protocol.cli.urls import without_login
@@ -19,10 +21,7 @@ def now(request: Request) -> Json:
     states, learner, broker = camera.states, camera.learner, camera.brokers.current
     asked = [*(region.question for region in config.regions.values()), *learner.library.questions()]
     names = {simplified(name): name for name in reversed(asked)}
-    cameras = [
-        {"camera": name, "live": request.signed(live_path(name)) if view.frame is not None else ""}
-        for name, view in camera.views.items()
-    ]
+    cameras = [_of_camera(request, view) for view in camera.views.values()]
     return _of_question(request, request.question) | {
         "device": camera.device,
         "live": cameras[0]["live"],
@@ -35,11 +34,24 @@ def now(request: Request) -> Json:
         ],
         "questions": [_of_question(request, names[key]) for key in dict.fromkeys(map(simplified, asked))],
         "fleet_questions": learner.fleet.questions[:MAX_CLASSES_SHOWN],
-        "problems": camera.problems,
+        "problems": [*camera.problems, *budget.notes(camera.pace, config.every_s)],
+        "refresh_s": camera.pace.page_pause_s,
         "visits": camera.visits.changes,
         "mqtt": without_login(config.mqtt),
         "mqtt_pictures": config.mqtt_pictures,
         "connected": broker is not None and broker.is_connected and not broker.problem,
+    }
+
+
+def _of_camera(request: Request, view: View) -> Json:
+    """`frame` changes with the picture, so that the page loads each only once."""
+    if view.frame is None:
+        return {"camera": view.name, "live": ""}
+    return {
+        "camera": view.name,
+        "live": request.signed(live_path(view.name)),
+        "frame": round(1000 * view.seen_at_s),
+        "age_s": round(time.monotonic() - view.seen_at_s),
     }
 
 

@@ -8,6 +8,7 @@ import hmac
 import json
 import logging
 import secrets
+import select
 import socket
 import ssl
 import sys
@@ -30,6 +31,7 @@ from edge.camera.page.keys import Keys, digest_of
 from edge.camera.page.request import Request, is_picture, jpeg_at
 from edge.camera.page.routes import ROUTES
 from edge.data import DataError
+from protocol.wire.spending import Use
 
 log = logging.getLogger(__name__)
 
@@ -62,6 +64,7 @@ class _Rejected(Exception):
 
 class _Server(ThreadingTCPServer):
     allow_reuse_address = daemon_threads = True
+    timeout = 0
     request_queue_size = MAX_CONNECTIONS
 
     def __init__(self, camera: Camera, keys: Keys, tls: ssl.SSLContext | None) -> None:
@@ -72,6 +75,11 @@ class _Server(ThreadingTCPServer):
         self.working = threading.Lock()
         """Requests are handled one at a time, which bounds memory."""
         super().__init__((config.page_host, config.page_port), _Handler)
+
+    def serve_until(self, closed: socket.socket) -> None:
+        """Unlike `serve_forever`, this does not wake twice a second."""
+        while closed not in select.select([self.socket, closed], [], [])[0]:
+            self.handle_request()
 
     def signature(self, digest: str, path: str) -> str:
         return hmac.new(self._secret, f"{digest} {path}".encode(), "sha256").hexdigest()[:32]
@@ -104,6 +112,16 @@ class _Handler(BaseHTTPRequestHandler):
 
     def log_message(self, *_: Any) -> None:
         """Log nothing, because URLs contain signatures."""
+
+    def handle_one_request(self) -> None:
+        camera = self.server.camera
+        self.path = ""
+        began_s = time.thread_time()
+        super().handle_one_request()
+        cpu_s = time.thread_time() - began_s
+        camera.page_timesheet.add(Use.ANSWERS, cpu_s)
+        if self.path.partition("?")[0] == "/now":
+            camera.pace.refresh_cpu_s = cpu_s
 
     def do_GET(self) -> None:
         path, _, query = self.path.removeprefix("/").partition("?")
@@ -169,6 +187,9 @@ class _Handler(BaseHTTPRequestHandler):
         except (OSError, NoSpace) as error:
             reason = getattr(error, "strerror", None) or str(error) or "the camera is busy"
             raise _Rejected(HTTPStatus.INSUFFICIENT_STORAGE, f"Not saved: {reason}.") from error
+        finally:
+            if self.command == "POST":
+                self.server.camera.on_edit()
 
     def _send(self, status: HTTPStatus, body: bytes, kind: str = "application/json") -> None:
         self.send_response(status)
@@ -194,9 +215,12 @@ def serving(camera: Camera, keys: Keys, folder: Path) -> Iterator[str]:
     except OSError as error:
         where = f"{config.page_host}, port {config.page_port}"
         raise OSError(f"cannot serve the page at {where}: {error.strerror}; change --host or --port") from error
-    with server:
-        threading.Thread(target=server.serve_forever, name="page", daemon=True).start()
+    closing, closed = socket.socketpair()
+    with server, closed:
+        thread = threading.Thread(target=server.serve_until, args=(closed,), name="page", daemon=True)
+        thread.start()
         try:
             yield address_of(config, host_name(), server.server_address[1])
         finally:
-            server.shutdown()
+            closing.close()
+            thread.join()

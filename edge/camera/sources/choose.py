@@ -45,7 +45,7 @@ def _source(config: CameraConfig) -> Source:  # noqa: PLR0911 (one for each kind
         return Source(partial(stream.frames, name, decode_all=config.decode_all))
     if name.startswith(("/dev/video", "/dev/v4l/")):
         return Source(partial(_usb, Path(name)), is_sensor=True)
-    return Source(Folder(Path(name).expanduser()).frames, is_continuous=False)
+    return Source(Folder(Path(name).expanduser()).frames, is_continuous=False, is_polled=True)
 
 
 def _usb(device: Path) -> Frames:

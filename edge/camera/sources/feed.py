@@ -3,7 +3,7 @@
 import logging
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from queue import Empty, Full, Queue
 from traceback import format_tb
@@ -13,7 +13,7 @@ from zlib import crc32
 from PIL import Image
 
 from edge.camera.reasons import CameraError, LoginRejected
-from edge.camera.sources.frames import KEY_FRAMES, DamagedFrame, Frame, Patience, Source
+from edge.camera.sources.frames import FIRST_FRAME_S, KEY_FRAMES, DamagedFrame, Frame, Patience, Source
 
 log = logging.getLogger(__name__)
 
@@ -29,20 +29,43 @@ QUEUED: Final = 8
 """Pictures from a source that is not continuous wait for their turn. With more, the source waits."""
 DAMAGED_IN_A_ROW: Final = 3
 """This many damaged frames are reported as a problem."""
+NO_INTACT: Final = "the camera sends no intact pictures"
 
 
 class Feed:
-    """The frames of a source. From a continuous source, only the newest is kept."""
+    """The frames of a source. From a continuous source, only the newest is kept.
 
-    def __init__(self, source: Source, every_s: float) -> None:
+    Attributes:
+        is_paced: whether only the newest picture of any source is kept, and a continuous one is closed after a frame.
+        arrivals: how many frames the source has sent.
+
+    Args:
+        wake: called when a picture waits that is not part of a running stream, or the source has been closed.
+        polling_pause_s: the pause after a search for pictures that took this much processor time.
+    """
+
+    def __init__(
+        self,
+        source: Source,
+        every_s: float,
+        wake: Callable[[], object] = bool,
+        polling_pause_s: Callable[[float], float] = lambda _: 0.0,
+    ) -> None:
+        self._wake = wake
+        self._polling_pause_s = polling_pause_s
+        self._polled_cpu_s = 0.0
+        self.is_paced = False
+        self.arrivals = 0
+        self._wanted = threading.Event()
+        self._wanted.set()
         self.is_continuous = source.is_continuous
         self._source, self._every_s = source, every_s
         self._frames: Queue[Frame] = Queue(1 if source.is_continuous else QUEUED)
         self.is_sensor = source.is_sensor
         self._stopping = threading.Event()
-        self._opens_at_s = float("-inf")
+        self._resumed_s = float("-inf")
         self._failure, self._damage, self._damaged = "", "", 0
-        self._heard_s = self._last_frame_s = time.monotonic()
+        self._heard_s = self.last_frame_s = time.monotonic()
         self._patience, self._repeats = Patience(), _Repeats(max(FROZEN_S, 2 * every_s))
 
     @contextmanager
@@ -53,12 +76,26 @@ class Feed:
             yield self
         finally:
             self._stopping.set()
+            self._wanted.set()
             thread.join(1.0)
 
-    def rest(self, until_s: float) -> None:
-        """Close the source, and open it again at this monotonic time. Frames from before then are dropped."""
-        self._opens_at_s = until_s
+    def rest(self) -> None:
+        """Close the source until `resume`."""
+        self._wanted.clear()
         self._discard()
+
+    def resume(self) -> None:
+        self._discard()
+        self._resumed_s = time.monotonic()
+        self._wanted.set()
+
+    @property
+    def is_resting(self) -> bool:
+        return not self._wanted.is_set()
+
+    @property
+    def has_picture(self) -> bool:
+        return not self._frames.empty()
 
     @property
     def has_failed(self) -> bool:
@@ -73,17 +110,19 @@ class Feed:
         now_s, silent_s = time.monotonic(), self._patience.usual_s(max(SILENT_S, self._every_s))
         if self._failure:
             return self._failure
-        if now_s - max(self._heard_s, self._opens_at_s) > silent_s:
+        if not self.is_resting and now_s - max(self._heard_s, self._resumed_s) > silent_s:
             return "the camera does not respond"
         if self._damaged >= DAMAGED_IN_A_ROW:
             return f"the camera sends damaged pictures ({self._damage})"
         if self._repeats.is_frozen:
             return "the picture is frozen: it has been exactly the same for a minute or more"
-        is_overdue = self.is_continuous and now_s - max(self._last_frame_s, self._opens_at_s) > silent_s + self._every_s
-        return "the camera sends no intact pictures" if is_overdue else ""
+        is_overdue = self.is_continuous and now_s - max(self.last_frame_s, self._resumed_s) > silent_s + self._every_s
+        return NO_INTACT if is_overdue and not self.is_resting else ""
 
     def next_picture(self, within_s: float) -> Image.Image | None:
         """Return the next intact picture, or None if there is none in time. See also `IS_OLD`."""
+        while self.is_paced and self._frames.qsize() > 1:
+            self._discard()
         try:
             picture = self._frames.get(timeout=within_s)()
         except Empty:
@@ -100,12 +139,12 @@ class Feed:
 
     def _run(self) -> None:
         failures = rejections = 0
-        while not self._stopping.is_set():
+        while not self._stopping.is_set() and self._wanted.wait() and not self._stopping.is_set():
             began_s, pause_s = time.monotonic(), 0.0
             try:
                 self._read()
             except LoginRejected as error:
-                rejections = 0 if self._last_frame_s > began_s else rejections
+                rejections = 0 if self.last_frame_s > began_s else rejections
                 pause_s, rejections = REJECTED_S[min(rejections, len(REJECTED_S) - 1)], rejections + 1
                 self._failure = f"{error}; the next try is after {pause_s / 60:.0f} minutes or a restart"
             except CameraError as error:
@@ -114,42 +153,67 @@ class Feed:
                 if not self._failure:
                     log.error("unexpected error while reading the camera:\n%s", "".join(format_tb(error.__traceback__)))  # noqa: TRY400
                 self._failure = f"cannot read the camera: {type(error).__name__}"
-            if self._is_resting:
-                self._discard()
-                self._stopping.wait(max(pause_s, self._opens_at_s - time.monotonic()))
+            if self._takes_one:
+                self._wanted.clear()
+            was_closed = self.is_resting and not self._failure
+            self._wake()
+            if was_closed:
                 continue
             failures = 0 if self._heard_s - began_s > RETRY_S[-1] else failures
             self._stopping.wait(pause_s or RETRY_S[min(failures, len(RETRY_S) - 1)])
             failures += 1
 
     @property
-    def _is_resting(self) -> bool:
-        return time.monotonic() < self._opens_at_s
+    def _takes_one(self) -> bool:
+        return self.is_paced and self.is_continuous
 
     def _read(self) -> None:
+        opened_s = time.monotonic()
+        longest_s = FIRST_FRAME_S + self._every_s
         self._patience.start()
         with closing(self._source.frames()) as frames:
             for frame in frames:
-                if self._stopping.is_set() or self._is_resting:
+                if self._stopping.is_set() or self.is_resting:
                     return
                 self._heard_s = time.monotonic()
                 self._patience.stop()
-                if frame is not None:
-                    self._last_frame_s = self._heard_s
-                    self._put(frame)
                 if frame is not None or not self.is_continuous:
                     self._failure = ""
+                if frame is not None:
+                    self.last_frame_s = self._heard_s
+                    self._put(frame)
+                    if self._takes_one:
+                        return
+                elif self._takes_one and self._heard_s - max(opened_s, self.last_frame_s) > longest_s:
+                    raise CameraError(NO_INTACT)
+                elif self._source.is_polled:
+                    self._pay_for_polling()
                 self._patience.start()
 
+    def _pay_for_polling(self) -> None:
+        began_s = time.monotonic()
+        cpu_s = time.thread_time() - self._polled_cpu_s
+        while (left_s := began_s + self._polling_pause_s(cpu_s) - time.monotonic()) > 0:
+            if self._stopping.wait(min(left_s, SILENT_S / 2)):
+                return
+            self._heard_s = time.monotonic()
+        self._polled_cpu_s = time.thread_time()
+
     def _put(self, frame: Frame) -> None:
+        self.arrivals += 1
         while not self._stopping.is_set():
+            replaces = self.is_continuous or self.is_paced
+            is_first = not self.has_picture
             try:
-                return self._frames.put(frame, block=not self.is_continuous, timeout=0.5)
+                self._frames.put(frame, block=not replaces, timeout=0.5)
             except Full:
                 self._heard_s = time.monotonic()
-                if self.is_continuous:
+                if replaces:
                     self._discard()
-        return None
+            else:
+                if is_first and not self.is_continuous:
+                    self._wake()
+                return
 
     def _discard(self) -> None:
         try:

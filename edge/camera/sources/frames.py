@@ -48,12 +48,14 @@ class Source:
         is_continuous: False if pictures arrive only when something happens. Then each one counts by itself.
         turns: what makes its pictures upright.
         is_sensor: whether this board powers it while it is open.
+        is_polled: whether it searches for pictures, and loses none if it is held up.
     """
 
     frames: Callable[[], Frames]
     is_continuous: bool = True
     turns: tuple[Image.Transpose, ...] = ()
     is_sensor: bool = False
+    is_polled: bool = False
 
 
 class Patience:

@@ -14,16 +14,11 @@ from support.commands.edge_support import broker
 from support.servers.mqtt_client import MqttClient, eventually
 from support.servers.programs import needs
 
-from edge.budget import write_offered
 from edge.camera import status, view
-from edge.camera.camera import Camera
-from edge.camera.choices import Choices
 from edge.camera.pace import Pace
-from edge.camera.reporting import StatusReporter
 from edge.camera.view import View
 from edge.first_boot.boot_file import to_toml
 from edge.settings.camera import WHOLE, CameraConfig
-from edge.storage.files import MEMBERSHIP_FILE
 
 pytestmark = pytest.mark.processes
 SENSOR = """
@@ -90,16 +85,3 @@ def test_to_save_energy_the_source_is_closed_while_the_scene_is_still(
         eventually(has_started_three_times, "the third start", within_s=60, pause_s=0.01)
         assert not Path("/proc", log.read_text().split()[0]).exists()
         assert (watched.frame is not None, watched.fault) == (True, "")
-
-
-def test_a_running_camera_follows_its_operators_budget(tmp_path: Path) -> None:
-    (tmp_path / MEMBERSHIP_FILE).touch()
-    choices = Choices(tmp_path / "choices.json", CameraConfig.parse({"source": str(tmp_path)}))
-    reporter = StatusReporter(tmp_path, "")
-    saves = []
-    with closing(Camera("door", "", tmp_path, learner_in(tmp_path), choices)) as camera:
-        for minute, budget in enumerate(["", "5Wh", "mains"]):
-            write_offered(tmp_path, budget)
-            reporter.report(camera, 60.0 * minute)
-            saves.append(camera.saves_energy)
-    assert saves == [False, True, False]

@@ -1,0 +1,93 @@
+"""Books the camera's processor time by its use, and tells the camera what the device's credit allows."""
+
+import time
+from math import inf
+from typing import Final
+
+from edge.camera.camera import Camera
+from edge.camera.limits import OwnLimit
+from edge.machine.process_account import ProcessAccount
+from edge.machine.processor_time import total_cpu_s
+from edge.policy.credit import may_learn
+from protocol.wire.spending import Use
+
+READ_EVERY_S: Final = 2.0
+"""The credit is read at most this often, and after each piece of work."""
+QUIET_SETTLE_S: Final = 60.0
+"""A camera that only waits adds that to the account this often."""
+
+
+class Accountant:
+    """Call `tick` after each pass of the camera's loop.
+
+    Learning, the network and the page time themselves. The rest of a pass, in all threads, counts as answers if a
+    camera was looking, and otherwise as waiting. Child processes read frames or act on answers.
+
+    A device saves energy if it `sleeps` on a schedule, and whenever it has a budget.
+    """
+
+    def __init__(self, camera: Camera, process: ProcessAccount, limit: OwnLimit, *, sleeps: bool = False) -> None:
+        self._camera = camera
+        self._process = process
+        self._account = process.account
+        self._limit = limit
+        self._sleeps = sleeps
+        self._own_cpu_s = time.process_time()
+        self._children_cpu_s = total_cpu_s() - self._own_cpu_s
+        self._read_at_s = -inf
+        self._settle_at_s = -inf
+        self.tick()
+
+    def tick(self) -> None:
+        camera = self._camera
+        now_s = time.monotonic()
+        is_due = now_s >= self._read_at_s
+        has_looked = camera.pace.has_new_looks or (camera.was_looking and (is_due or camera.pace.is_paced))
+        has_learned = self._book(with_children=has_looked or self._account.is_setting_up)
+        has_worked = has_looked or has_learned
+        if self._account.is_setting_up and camera.learner.model is not None:
+            self._process.set_setting_up(active=False)
+            camera.pace.forgive()
+        if (has_worked and camera.pace.credit) or now_s >= self._settle_at_s:
+            self._settle_at_s = now_s + QUIET_SETTLE_S
+            self._process.settle()
+            is_due = True
+        elif camera.pace.credit is None:
+            self._process.tick()
+        if is_due:
+            self._follow_credit(now_s)
+
+    def _book(self, *, with_children: bool) -> bool:
+        """Book the time since the last call, and return whether any of it was learning."""
+        camera = self._camera
+        timesheet = self._process.timesheet
+        timed = camera.learner.timesheet.take()
+        own_cpu_s = time.process_time()
+        rest_s = own_cpu_s - self._own_cpu_s
+        self._own_cpu_s = own_cpu_s
+        for use, cpu_s, pictures in (*timed, *camera.page_timesheet.take()):
+            timesheet.add(use, cpu_s, pictures=pictures)
+            rest_s -= cpu_s
+        frame_s = max(0.0, rest_s) if camera.was_looking else 0.0
+        if with_children:
+            frame_s += self._new_children_cpu_s()
+        if frame_s:
+            timesheet.add(Use.ANSWERS, frame_s)
+        network_s = sum(cpu_s for use, cpu_s, _ in timed if use is Use.ANSWERS)
+        camera.pace.spend(frame_s, network_s, has_failed=camera.was_looking and bool(camera.fault))
+        return any(use is Use.LEARNING for use, _, _ in timed)
+
+    def _new_children_cpu_s(self) -> float:
+        """During the setup, a child prepares the network."""
+        before_s = self._children_cpu_s
+        self._children_cpu_s = max(before_s, total_cpu_s() - time.process_time())
+        return 0.0 if self._account.is_setting_up else self._children_cpu_s - before_s
+
+    def _follow_credit(self, now_s: float) -> None:
+        camera = self._camera
+        self._read_at_s = now_s + READ_EVERY_S
+        self._limit.apply(self._account, now_s)
+        credit = self._account.credit()
+        camera.pace.follow(credit, now_s, is_setting_up=self._account.is_setting_up)
+        camera.saves_energy = self._sleeps or credit is not None
+        camera.learner.has_energy = may_learn(credit, has_begun=camera.learner.has_energy)
