@@ -8,7 +8,7 @@ from edge.machine.board import processor
 from edge.policy.credit import Credit
 from protocol.cli.text import plural
 from protocol.costs.boards import idle_watts
-from protocol.costs.budget import DAY_S, HOUR_S, J_PER_WH, idle_j_per_day
+from protocol.costs.budget import DAY_S, HOUR_S, J_PER_WH, LEAST_LOOKS, idle_j_per_day, smallest_budget_j
 
 
 def notes(pace: Pace, every_s: float) -> list[str]:
@@ -36,7 +36,7 @@ def _waiting(credit: Credit, look_j: float) -> str:
     waiting_j = credit.use.waiting_j_per_day
     if waiting_j <= credit.limit.j_per_day:
         return ""
-    smallest_j = ceil((waiting_j + look_j * DAY_S / 60) / 0.8)
+    smallest_j = ceil(smallest_budget_j(waiting_j, LEAST_LOOKS * look_j))
     return (
         f"waiting alone takes {waiting_j:,.0f} J a day, which exceeds the energy budget;"
         f" the smallest budget that works is {smallest_j:,.0f} J a day above idle power"
