@@ -64,7 +64,7 @@ def measure(
         bool, typer.Option("--markdown", help="Print Markdown with the conditions, to paste into a report.")
     ] = False,
     believe: Annotated[
-        bool, typer.Option("--believe", help="Accept the results even if they contradict this device's history.")
+        bool, typer.Option("--believe", help="Accept results that are throttled or contradict this device's history.")
     ] = False,
     data: Annotated[
         Path | None, typer.Option("--data", help="Pictures to time the models with; default: the agent's, or noise.")

@@ -151,7 +151,10 @@ def report(document: Document, json_file: Path | None, plot: Path | None, *, as_
 def keep(document: Document, state_dir: Path, threads: int, *, believe: bool, stderr: bool) -> None:
     """Add the results to the history of this device's agent, if it has one."""
     if (state_dir / JOURNAL_FILE).exists():
-        entries = entries_of(document, threads)
+        subjects = tuple(each for each in document.subjects if believe or not each.throttled)
+        if len(subjects) < len(document.subjects):  # the measurement itself may have heated the board
+            say("throttled figures are reported to the aggregator only with --believe", stderr=stderr)
+        entries = entries_of(replace(document, subjects=subjects), threads)
         _print_entries(remember(state_dir, entries, believe=believe), stderr=stderr)
 
 

@@ -223,7 +223,7 @@ def _compare(
     else:
         verdict = Verdict.FASTER if deciding.ratio > 1 else Verdict.SLOWER
     decided_by = WORKED if single else ELAPSED
-    return Comparison(first.label, second.label, elapsed, worked, decided_by, noise, verdict, reason)
+    return Comparison(first.marked_label, second.marked_label, elapsed, worked, decided_by, noise, verdict, reason)
 
 
 def _describe(ratio: Interval) -> str:
@@ -232,7 +232,7 @@ def _describe(ratio: Interval) -> str:
 
 def _too_few(first: Measured, second: Measured, found: int) -> Comparison:
     reason = f"{found} windows that count on both sides, expected {MIN_WINDOWS} or more"
-    return Comparison(first.label, second.label, None, None, "", SAME_PROGRAM, Verdict.UNKNOWN, reason)
+    return Comparison(first.marked_label, second.marked_label, None, None, "", SAME_PROGRAM, Verdict.UNKNOWN, reason)
 
 
 def _workload(subject: Measured) -> tuple[str, int]:

@@ -48,7 +48,7 @@ def read_throttling(root: Path = Path("/"), ask_pi: Callable[[], str] | None = N
 
 
 def throttled_between(before: Throttling | None, after: Throttling | None) -> str:
-    """Return why a window between these two states must be excluded, or an empty string."""
+    """Return why a window between these two states was throttled, or an empty string."""
     if before is None or after is None:
         return ""
     reasons = dict.fromkeys((*before.active, *after.active))

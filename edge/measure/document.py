@@ -1,7 +1,7 @@
 """The result of a measurement, in memory and as JSON. `schema.json` beside this file describes every value."""
 
 import json
-from dataclasses import asdict, dataclass, fields, is_dataclass
+from dataclasses import asdict, dataclass, field, fields, is_dataclass
 from enum import StrEnum
 from math import isfinite
 from pathlib import Path
@@ -68,7 +68,10 @@ class Window:
 
 @dataclass(frozen=True, slots=True)
 class Measured:
-    """The measurement of one subject. Latency and energy cover all valid windows, and are None if there are none."""
+    """The measurement of one subject. Latency and energy cover all valid windows, and are None if there are none.
+
+    If most windows were throttled, those are the valid ones, and `throttled` gives the reason.
+    """
 
     label: str
     facts: Facts
@@ -78,6 +81,11 @@ class Measured:
     latency: Latency | None
     energy: CallEnergy | None
     windows: tuple[Window, ...]
+    throttled: str = field(default="", metadata=ADDED_LATER)
+
+    @property
+    def marked_label(self) -> str:
+        return f"{self.label} (throttled)" if self.throttled else self.label
 
     @property
     def counted(self) -> tuple[Window, ...]:
@@ -156,7 +164,7 @@ def _single(kind: Any, value: Any, where: str) -> Any:
 
 def _dataclass(kind: Any, value: dict[str, Any], where: str) -> Any:
     hints = get_type_hints(kind)
-    names = [field.name for field in fields(kind) if field.name in value or field.metadata != ADDED_LATER]
+    names = [each.name for each in fields(kind) if each.name in value or each.metadata != ADDED_LATER]
     for name in names:
         if name not in value:
             raise PlainError(f"{where} has no {name!r}: expected {', '.join(names)}")

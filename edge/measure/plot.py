@@ -74,7 +74,7 @@ def write_plot(path: Path, document: Document) -> None:
 
 def _shapes(document: Document) -> Iterator[Shape]:
     """A row for each subject above an axis that begins at 0, so that lengths can be compared."""
-    left = EDGE + LETTER * max(len(printable(subject.label)) for subject in document.subjects) + 8
+    left = EDGE + LETTER * max(len(printable(subject.marked_label)) for subject in document.subjects) + 8
     left = min(left, WIDTH / 2)
     latencies = [subject.latency for subject in document.subjects if subject.latency is not None]
     medians = [window.p50_ms for subject in document.subjects for window in subject.counted]
@@ -91,7 +91,7 @@ def _shapes(document: Document) -> Iterator[Shape]:
     yield Word(WIDTH - EDGE, bottom + 36, AXIS, "end")
     for number, (subject, colour) in enumerate(zip(document.subjects, cycle(COLOURS), strict=False)):
         middle = TOP + ROW * (number + 0.5)
-        yield Word(left - 8, middle + 4, subject.label, "end")
+        yield Word(left - 8, middle + 4, subject.marked_label, "end")
         if (latency := subject.latency) is None:
             continue
         p50, p90, end = (left + scale * ms for ms in (latency.p50_ms, latency.p90_ms, latency.p99_ms or latency.max_ms))

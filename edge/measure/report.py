@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import repeat
+from statistics import median
 from typing import Final
 
 from rich.console import Group, RenderableType
@@ -61,10 +62,7 @@ def notes_on(document: Document) -> Iterator[str]:
         if subject.warm_up.calls and not subject.warm_up.steady:
             seconds = subject.warm_up.seconds
             yield f"{subject.label}: the median still moved by more than 2 % after {seconds:.0f} s of warm-up"
-        rejected = [window.rejected for window in subject.windows if window.rejected]
-        if rejected:
-            windows = plural(len(subject.windows), "window")
-            yield f"{subject.label}: {len(rejected)} of {windows} do not count: {rejected[0]}"
+        yield from _throttling(subject)
         if subject.facts.agreement is not None:
             yield f"{subject.label}: agrees with the CPU on {subject.facts.agreement:.0%} of the pictures"
             if subject.energy is not None and subject.energy.source is EnergySource.MODELLED:
@@ -74,6 +72,15 @@ def notes_on(document: Document) -> Iterator[str]:
             yield f"{subject.label}: {share:.0%} of its time was spent waiting for a core: other programs were running"
         if subject.energy is not None and subject.energy.note:
             yield f"{subject.label}: {subject.energy.note}"
+
+
+def _throttling(subject: Measured) -> Iterator[str]:
+    if subject.throttled:
+        yield f"{subject.label}: measured while {subject.throttled}; check the power supply and the cooling"
+    if rejected := [window for window in subject.windows if window.rejected]:
+        share = f"{len(rejected)} of {plural(len(subject.windows), 'window')}"
+        p50_ms = median(window.p50_ms for window in rejected)
+        yield f"{subject.label}: {share} do not count: {rejected[0].rejected}; their p50 is {_number(p50_ms)} ms"
 
 
 def _waited(document: Document, latency: Latency) -> float:
@@ -90,7 +97,7 @@ def _rows(document: Document) -> Iterator[tuple[str, ...]]:
     columns = _energy_columns(document).values()
     for subject in document.subjects:
         energies = (_number(None) if subject.energy is None else cell(subject.energy) for cell in columns)
-        yield (subject.label, subject.facts.pixels, *_times(subject), *energies)
+        yield (subject.marked_label, subject.facts.pixels, *_times(subject), *energies)
 
 
 def _times(subject: Measured) -> Iterator[str]:

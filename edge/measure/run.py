@@ -7,7 +7,7 @@ to the subjects themselves.
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from functools import partial
 from math import hypot
@@ -161,7 +161,9 @@ def _measured(traces: Sequence[_Trace], meter: Meter, baseline: Baseline | None)
         label = facts.label_with_size if differ_in_size else facts.label
         seen[label] += 1
         again = f" #{seen[label]}" if seen[label] > 1 else ""
-        counted = [(calls, energy) for calls, window, energy in trace.windows if not window.rejected]
+        windows, throttled = _by_majority([window for _, window, _ in trace.windows])
+        turns = {window.turn for window in windows if not window.rejected}
+        counted = [(calls, energy) for calls, window, energy in trace.windows if window.turn in turns]
         energies = [energy for _, energy in counted]
         latency = latency_of([calls for calls, _ in counted]) if counted else None
         yield Measured(
@@ -172,8 +174,17 @@ def _measured(traces: Sequence[_Trace], meter: Meter, baseline: Baseline | None)
             warm_up=trace.warm_up,
             latency=latency,
             energy=None if latency is None else energy_of(energies, latency.modelled_mj, meter.description, baseline),
-            windows=tuple(window for _, window, _ in trace.windows),
+            windows=windows,
+            throttled=throttled,
         )
+
+
+def _by_majority(windows: Sequence[Window]) -> tuple[tuple[Window, ...], str]:
+    """If most windows were throttled, that is how the board runs: count those instead, and return the reason."""
+    reasons = [window.rejected for window in windows if window.rejected]
+    if 2 * len(reasons) <= len(windows):
+        return tuple(windows), ""
+    return tuple(replace(window, rejected="" if window.rejected else "not throttled") for window in windows), reasons[0]
 
 
 def yardstick() -> Callable[[], object]:

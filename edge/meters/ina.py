@@ -84,6 +84,12 @@ def positive(high: float, unit: str) -> Callable[[str], float]:
     return parse
 
 
+def _sign(direction: str) -> int:
+    if direction not in {"forward", "reverse"}:
+        raise ValueError("expected forward or reverse")
+    return 1 if direction == "forward" else -1
+
+
 class Bus(Protocol):
     """The SMBus methods that are needed. Words are little-endian."""
 
@@ -192,9 +198,12 @@ def _calibration(factor: float, shunt_ohm: float, max_a: float, mask: int) -> in
 
 
 class InaSensor:
-    """One chip, at an address of the I2C bus /dev/i2c-`bus`."""
+    """One chip, at an address of the I2C bus /dev/i2c-`bus`. `sign` is that of the current that the board draws."""
 
-    def __init__(self, chip: Chip, bus: int, address: int, open_bus: Callable[[int], Bus] | None = None) -> None:
+    def __init__(
+        self, chip: Chip, bus: int, address: int, open_bus: Callable[[int], Bus] | None = None, sign: int = 1
+    ) -> None:
+        self._sign = sign
         self._chip, self._number, self._address = chip, bus, address
         self._open_bus = open_bus or _smbus
         self._bus: Bus | None = None
@@ -221,10 +230,14 @@ class InaSensor:
         time.sleep(SETTLE_S)
 
     def read(self) -> float:
-        """Read the power in milliwatts. Raises MeterError if the current is negative or out of range."""
-        current_ma = signed(self._read(self._chip.current)) * self._chip.current_ma
+        """Read the power in milliwatts. Raises MeterError if the current flows backwards or is out of range."""
+        current_ma = self._sign * signed(self._read(self._chip.current)) * self._chip.current_ma
         if current_ma < 0.0:
-            raise MeterError(f"{self._name}: {current_ma:g} mA, expected more than 0; are IN+ and IN− swapped?")
+            other = "reverse" if self._sign > 0 else "forward"
+            raise MeterError(
+                f"{self._name}: {current_ma:g} mA, expected more than 0; are IN+ and IN− swapped, as on some UPS hats?"
+                f" Then use direction={other}. A hat cannot measure the board while its battery charges"
+            )
         if current_ma >= FULL * self._chip.max_a * _MA_PER_A:
             raise MeterError(f"{self._name}: {current_ma:g} mA, expected less than {self._chip.max_a:g} A")
         return self._read(self._chip.power) * self._chip.power_mw
@@ -259,9 +272,11 @@ def ina(kind: str, argument: str) -> PowerMeter:
 
     Raises ValueError.
     """
-    values = parse_options(argument, _WHERE if kind == "ina260" else _WHERE | _SHUNT)
+    options = _WHERE if kind == "ina260" else _WHERE | _SHUNT
+    values = parse_options(argument, options | {"direction": _sign})
+    sign = values.get("direction", 1)
     bus, address = values.get("bus", 1), values.get("address", ADDRESSES.start)
     if kind == "ina260":
-        return PowerMeter(InaSensor(ina260(), bus, address))
+        return PowerMeter(InaSensor(ina260(), bus, address, sign=sign))
     chip = {"ina219": ina219, "ina226": ina226}[kind](values.get("shunt", 0.1), values.get("max"))
-    return PowerMeter(InaSensor(chip, bus, address))
+    return PowerMeter(InaSensor(chip, bus, address, sign=sign))

@@ -15,6 +15,8 @@ SUPPLIES: Final = Path("/sys/class/power_supply")
 NUT_PORT: Final = 3493
 TIMEOUT_S: Final = 3.0
 """The agent's thread waits for a gauge."""
+PLAUSIBLE_PERCENT: Final = (-10.0, 120.0)
+"""A gauge that estimates the charge from the voltage overshoots at both ends. One that has failed reads 255."""
 _LINE_BYTES: Final = 512
 
 
@@ -61,13 +63,13 @@ def _from_kernel(supply: Path) -> Reading | None:
 
 def _capacity(supply: Path) -> float | None:
     """Some drivers report only amounts, and a worn battery may hold more than it calls full."""
-    if (capacity := read_optional(supply / "capacity")).isdecimal():
-        return min(100.0, float(capacity))
+    if (capacity := read_optional(supply / "capacity")).removeprefix("-").isdecimal():
+        return _clamped(float(capacity))
     for amount in ("energy", "charge"):
         now = read_optional(supply / f"{amount}_now")
         full = read_optional(supply / f"{amount}_full")
-        if now.isdecimal() and full.isdecimal() and int(full):
-            return min(100.0, 100 * int(now) / int(full))
+        if now.removeprefix("-").isdecimal() and full.isdecimal() and int(full):
+            return _clamped(100 * int(now) / int(full))
     return None
 
 
@@ -106,7 +108,12 @@ def _from_command(command: Sequence[str]) -> Reading:
 
 def _percent(text: str, source: str) -> float:
     """Take the only number, as in `battery: 63.2`. In an error message, a number would mean something else."""
-    found = re.fullmatch(r'\s*(?:[A-Za-z_.]+ ?[:=] *)?(\d+(?:\.\d+)?) ?%?"?\s*', text)
-    if found is None or float(found[1]) > 100:
+    found = re.fullmatch(r'\s*(?:[A-Za-z_.]+ ?[:=] *)?(-?\d+(?:\.\d+)?) ?%?"?\s*', text)
+    lowest, highest = PLAUSIBLE_PERCENT
+    if found is None or not lowest <= float(found[1]) <= highest:
         raise GaugeError(f"{source}: expected a charge from 0 to 100")
-    return float(found[1])
+    return _clamped(float(found[1]))
+
+
+def _clamped(percent: float) -> float:
+    return min(100.0, max(0.0, percent))

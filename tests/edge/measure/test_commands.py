@@ -19,6 +19,7 @@ from edge.cli import main
 from edge.inference.runtime import Runtime
 from edge.measure.document import SCHEMA_FILE, read_document, write_document
 from edge.measure.history import read_history
+from edge.storage.files import JOURNAL_FILE
 from edge.storage.journal import Journal
 from protocol.wire.messages import EnergySource
 
@@ -197,3 +198,24 @@ def test_every_error_is_one_line(
         assert ended.value.code == 1
         assert message in told, arguments
         assert told.strip().count("\n") == 0, told
+
+
+@pytest.mark.parametrize(("calm_windows", "counted", "is_throttled"), [(0, 4, True), (1, 3, True), (2, 2, False)])
+def test_a_throttled_board_has_figures_that_are_marked(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, calm_windows: int, counted: int, *, is_throttled: bool
+) -> None:
+    (firmware := tmp_path / "vcgencmd").write_text(
+        f'#!/bin/sh\necho >> "$0.calls"\n[ $(wc -l < "$0.calls") -gt {1 + 2 * calm_windows} ] && bits=50005\n'
+        "echo throttled=0x${bits:-0}\n"
+    )
+    firmware.chmod(0o755)
+    monkeypatch.setitem(ENVIRONMENT, "PATH", f"{tmp_path}:{os.environ['PATH']}")
+    (model := tmp_path / "model.onnx").write_bytes(export())
+    (tmp_path / JOURNAL_FILE).touch()
+    out = tmp_path / "run.json"
+    told = edge("measure", model, *SHORT, "--meter", "none", "--json", out, "--state", tmp_path)
+    (subject,) = read_document(out).subjects
+    assert len(subject.counted) == counted
+    assert subject.latency.samples == sum(window.calls for window in subject.counted)
+    assert ("batch 1 (throttled)" in told.stdout) is is_throttled
+    assert bool(read_history(tmp_path)) is not is_throttled

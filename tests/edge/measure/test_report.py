@@ -60,7 +60,7 @@ def test_caveats_are_noted() -> None:
         "interrupted: the results cover only the finished windows",
         "idle power moved",
         "one: the median still moved by more than 2 % after 20 s of warm-up",
-        "one: 1 of 3 windows do not count: throttled: under-voltage",
+        "one: 1 of 3 windows do not count: throttled: under-voltage; their p50 is 5 ms",
         "two: 60% of its time was spent waiting for a core: other programs were running",
     ]
 

@@ -5,12 +5,14 @@ of the data sheets, and loses its state when its supply fails.
 """
 
 from dataclasses import dataclass, field
+from functools import partial
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from support.contracts.meter_contract import MeterContract, Rig
 
+from edge.meters import choose
 from edge.meters import ina as module
 from edge.meters.base import Absent, MeterError
 from edge.meters.ina import Chip, InaSensor, ina, ina219, ina226, ina260, signed, swapped
@@ -58,6 +60,7 @@ class Silicon:
 
     def _computed(self, register: int) -> int:
         current, power = self._measured()
+        power = abs(power)
         if self.kind == "ina260":
             return {1: current, 3: power}.get(register, self.ids.get(register, self.registers.get(register, 0)))
         return {3: power, 4: current}.get(register, self.ids.get(register, self.registers.get(register, 0)))
@@ -179,6 +182,18 @@ def test_impossible_currents_are_errors(kind: str, amperes: float, error: str):
         one.read()
 
 
+@pytest.mark.parametrize("kind", CHIPS)
+def test_a_hat_may_measure_backwards(kind: str, monkeypatch: pytest.MonkeyPatch):
+    bus = Silicon(kind, amperes=-0.5)
+    monkeypatch.setattr(module, "_smbus", lambda _: bus)
+    monkeypatch.setattr(choose, "LOOK_S", 0.01)
+    assert "direction=reverse" in choose.probe_meter(kind, lambda: ina(kind, "")).problem
+    reverse = partial(ina, kind, "direction=reverse")
+    assert choose.probe_meter(kind, reverse).watts == pytest.approx(2.55, rel=0.01)
+    bus.amperes = 0.5
+    assert "charges" in choose.probe_meter(kind, reverse).problem
+
+
 def test_a_chip_that_is_sold_as_an_ina226_is_one():
     bus = silicon("ina226")
     bus.ids |= {0xFE: 0x190F, 0xFF: 0x0000}
@@ -207,6 +222,7 @@ def test_a_chip_that_does_not_keep_its_settings_is_reported():
         ("ina219", "address=0x20", "expected a whole number from 64 to 79"),
         ("ina219", "shunt=0", "number above 0, at most 100 Ω"),
         ("ina219", "shunt", "'shunt': expected bus=…, address=…, shunt=…, max=…"),
+        ("ina219", "direction=up", "expected forward or reverse"),
         ("ina219", "bus=1,bus=2", "each once at most"),
         ("ina219", "shunt=0.1,max=4", r"max=4 A: expected at most 3.2 A, where 0.1 Ω drop 0.32 V"),
         ("ina226", "shunt=0.1,max=0.001", "calibration .* expected 1 to 32767: increase max"),

@@ -99,7 +99,7 @@ def test_a_command_prints_the_charge(said: str) -> None:
     assert gauges.read("auto", ["echo", said]) == Reading(63.5, is_discharging=True)
 
 
-@pytest.mark.parametrize("script", ["echo I2C error 5", "echo 255", "echo -3", "true", "echo 50; exit 1"])
+@pytest.mark.parametrize("script", ["echo I2C error 5", "echo 255", "echo -30", "true", "echo 50; exit 1"])
 def test_other_output_is_no_charge(script: str) -> None:
     with pytest.raises(GaugeError, match="battery_command"):
         gauges.read("auto", ["sh", "-c", script])
@@ -157,3 +157,9 @@ def test_a_gauge_that_sticks_is_not_believed_until_it_moves(tmp_path: Path) -> N
 def test_a_damaged_record_is_replaced(tmp_path: Path, damage: str) -> None:
     (tmp_path / FILE).write_text(damage)
     assert Board(tmp_path).wake(70).percent == 70
+
+
+@pytest.mark.parametrize(("said", "percent"), [("104", 100), ("-3", 0)])
+def test_a_gauge_may_overshoot(tmp_path: Path, said: str, percent: float) -> None:
+    assert gauges.read("auto", ["echo", f"Battery: {said}.4%"]).percent == percent
+    assert gauges.read("auto", supplies=write_supplies(tmp_path, BAT0=LOW | {"capacity": said})).percent == percent
