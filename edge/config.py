@@ -108,12 +108,18 @@ class Config:
     battery_command: tuple[str, ...] = ()
     metered_mb_per_month: float = 0.0
     budget: Budget | None = None
+    off_w: float = 0.0
 
     @property
     def own_budget(self) -> Budget:
         """The budget of the settings. An operator's may replace it (`edge.budget`)."""
         budget = self.budget or Budget(joules=self.budget_j_per_day)
         return budget if budget.j_per_day else Budget(joules=MAINS_J_PER_DAY)
+
+    @property
+    def depends_on_bootloader(self) -> bool:
+        """Whether the board sleeps with neither an add-on nor a power that its owner has measured."""
+        return bool(self.sleep_s) and not (self.sleep_command or self.off_w)
 
     @property
     def token_path(self) -> Path:
@@ -267,6 +273,7 @@ _CHECKS: Final[Checks] = {
     "sync_s": real(0, 7 * 86_400, "s"),
     "sleep_command": words,
     "wake_j": real(0, 1e6, "J"),
+    "off_w": real(0, 100, "W"),
     "battery": _battery,
     "battery_command": words,
     "metered_mb_per_month": real(0, 1e9, "MB"),

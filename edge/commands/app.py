@@ -31,7 +31,7 @@ from edge.commands.options import (
     Version,
 )
 from edge.commands.settings import settings_of
-from edge.commands.wake import check_sleep, wake
+from edge.commands.wake import check_sleep, wake, warn_of_budget
 from edge.config import Config, read_config
 from edge.daemon import service
 from edge.data import DataError
@@ -184,7 +184,7 @@ def run(
 
         bitfleet run --config /etc/bitfleet/edge.toml
 
-        bitfleet run --config edge.toml --budget "88Wh for 30 days"
+        bitfleet run --config edge.toml --budget "88Wh for 30 days" --once --sleep 600
     """
     limits = {
         "budget": budget,
@@ -197,6 +197,7 @@ def run(
     # On the first start this is probably a typo. Later it may be a share that is not mounted yet.
     if data is not None and not (settings.state_dir / MEMBERSHIP_FILE).exists() and not data.exists():
         raise DataError(f"--data {data}: no such file or folder")
+    warn_of_budget(settings, once=once)
     if once:
         wake(settings, token)
     else:

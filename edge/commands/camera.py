@@ -16,7 +16,7 @@ from edge.camera.page.address import address_of, host_name, make_certificate
 from edge.camera.page.keys import Keys
 from edge.commands.options import BudgetOption, ConfigFile, DeviceName, Sleep, StateDir
 from edge.commands.settings import settings_of
-from edge.commands.wake import check_sleep, end_wake, synchronize
+from edge.commands.wake import check_sleep, end_wake, synchronize, warn_of_budget
 from edge.config import Config, ConfigError
 from edge.joining.membership import load_membership
 from edge.power.battery import Battery
@@ -86,6 +86,7 @@ def camera(
     member, place = load_membership(settings.state_dir), announced(folder)
     if member is not None and budget is not None:
         raise ConfigError(f"--budget: this camera is in a fleet; use '{spell('budget')} {member.device}'")
+    warn_of_budget(settings, once=once)
     is_known = place is not None and place[1].device == settings.device  # to Home Assistant, from before it joined
     arguments = {
         "state_dir": settings.state_dir,

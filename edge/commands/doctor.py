@@ -16,6 +16,7 @@ from typing import Final
 import psutil
 import urllib3
 
+from edge.budget import budget_in_force
 from edge.camera import status
 from edge.config import AUTO, Config, ConfigError
 from edge.connection.connection_errors import CLOCK, JOIN, UNKNOWN_AUTHORITY, explain
@@ -43,6 +44,9 @@ from edge.machine.memory import MEGABYTE, MEMORY_LIMIT_ADVICE, limits_memory, me
 from edge.machine.waiting import waiting_file
 from edge.meters.base import MeterError
 from edge.meters.choose import open_meter, watts_now
+from edge.power import halt
+from edge.power.battery import off_watts
+from edge.power.shortfall import own_shortfall
 from edge.storage.files import JOURNAL_FILE, MODELS_FOLDER, NEW_PICTURES
 from edge.storage.journal import read_record
 from edge.training.process import can_train, has_engine
@@ -124,6 +128,10 @@ def examine(config: Config) -> list[Finding]:
         "meter": check_meter(config),
         "clock": check_clock(config),
     }
+    if budget_in_force(config.state_dir, config.own_budget).includes_idle:
+        findings["budget"] = check_budget(config)
+    if config.sleep_s:
+        findings["sleep"] = check_sleeping(config)
     if has_nvidia_gpu():
         findings["gpu"] = check_gpu(config)
     if config.helper_least:
@@ -403,6 +411,21 @@ def check_meter(config: Config) -> Finding:
     if notes and spec != AUTO:
         return warning(f"{notes}; energy will be modelled", METER_ADVICE)
     return passed(f"{what.name}{f' ({notes})' if notes else ''}: energy will be modelled and labelled as such")
+
+
+def check_budget(config: Config) -> Finding:
+    if short := own_shortfall(config, has_timer=config.sleep_s > 0):
+        return warning(short.detail, short.advice)
+    return passed("more than the board uses without any work")
+
+
+def check_sleeping(config: Config) -> Finding:
+    if problem := halt.problem(config):
+        return warning(problem, "correct that, and restart the board")
+    if halt.load() is None:
+        advice = "systemctl restart bitfleet-sleep, unless your own timer switches the board off"
+        return warning("sleep_s is set, but bitfleet-sleep.service is not running", advice)
+    return passed(f"it plans with {off_watts(config):g} W while asleep")
 
 
 def check_clock(config: Config) -> Finding:

@@ -56,8 +56,8 @@ BudgetOption = Annotated[
     str | None,
     typer.Option(
         "--budget",
-        help="A battery ('88Wh for 30 days'), watt-hours a day (5Wh), or joules a day above idle power (40). 0 or"
-        " 'mains' means no limit.",
+        help="Joules a day above idle power (5000), watt-hours a day for the whole board (300Wh), or the battery of a"
+        " board that sleeps ('88Wh for 30 days'). 0 or 'mains' means no limit.",
     ),
 ]
 Meter = Annotated[

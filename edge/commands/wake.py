@@ -6,12 +6,19 @@ from edge.config import Config, ConfigError
 from edge.machine.waiting import READY, notify
 from edge.power import wakes
 from edge.power.battery import Battery
+from edge.power.shortfall import own_shortfall
 from edge.storage.files import MEMBERSHIP_FILE
 
 
 def check_sleep(sleep_s: float | None, *, once: bool) -> None:
     if sleep_s is not None and not once:
         raise ConfigError("--sleep: expected only with --once")
+
+
+def warn_of_budget(settings: Config, *, once: bool) -> None:
+    """Only a warning, because a device that has stopped cannot be given another budget."""
+    if short := own_shortfall(settings, has_timer=once):
+        print(f"warning: {short}", file=sys.stderr, flush=True)
 
 
 def wake(settings: Config, token: str | None = None) -> None:

@@ -1,18 +1,21 @@
 """The agent's view of its battery and its metered link: whether it may train, and whether it stays connected."""
 
+import logging
 import time
 from collections.abc import Callable
 from typing import Final
 
 from edge.config import Config
 from edge.daemon.gates import MINUTE_S, Closed
-from edge.power import policy, traffic, wakes
+from edge.power import halt, policy, traffic, wakes
 from edge.power.battery import Battery
 from edge.power.traffic import Allowance
 from edge.power.wakes import Outcome
 from edge.storage.lifecycle import Lifecycle
 from protocol.costs.budget import DAY_S
 from protocol.wire.messages import DeclineReason
+
+log = logging.getLogger(__name__)
 
 LOOK_EVERY_S: Final = MINUTE_S
 RETRY_S: Final = 10 * MINUTE_S
@@ -110,6 +113,15 @@ class Power:
         self._faults["gauge"] = battery.problem
         self._faults["battery"] = low if battery.is_low else ""
         self._faults["link"] = spent if self._allowance is Allowance.NOTHING else ""
+        self._note_sleep()
+        if all(self._faults[part] for part in ("battery", "link", "sleep")):
+            self._faults["gauge"] = ""  # a birth holds eight faults, and the agent's other parts have five
+
+    def _note_sleep(self) -> None:
+        problem = halt.problem(self._config)
+        if problem and problem != self._faults.get("sleep"):
+            log.warning("device %s: %s", self._config.device, problem)
+        self._faults["sleep"] = problem
 
     def _count(self, total_bytes: int) -> None:
         if not self._config.metered_mb_per_month:

@@ -31,11 +31,15 @@ def set_alarm(sleep_s: float, command: Sequence[str] = (), clock: Path = CLOCK) 
     return wake_at
 
 
+def check_clock(clock: Path) -> None:
+    if not (clock / "wakealarm").exists():
+        raise AlarmError("this board has no real-time clock with an alarm: set sleep_command")
+
+
 def _set_clock(clock: Path, seconds: int) -> None:
     """The alarm is relative, because the clock may never have been set. A pending one has to be cleared first."""
     file = clock / "wakealarm"
-    if not file.exists():
-        raise AlarmError("this board has no real-time clock with an alarm: set sleep_command")
+    check_clock(clock)
     try:
         file.write_text("0", encoding="ascii")
         file.write_text(f"+{seconds}", encoding="ascii")

@@ -7,13 +7,18 @@ from typing import Final
 from edge.budget import budget_in_force
 from edge.config import Config
 from edge.machine.board import processor
-from edge.power import gauges, policy, stored
+from edge.power import gauges, halt, policy, stored
 from edge.power.policy import Level, Supply, Trouble
 from protocol.costs.boards import board_of
 
 FILE: Final = "battery.json"
 SAVE_EVERY_S: Final = 3600.0
 """Spares the card. A device that sleeps also saves once in each wake."""
+
+
+def off_watts(config: Config) -> float:
+    """Return the board's power between wakes."""
+    return config.off_w or (halt.load() or halt.Halt()).off_w
 
 
 def supply_of(config: Config) -> Supply:
@@ -26,6 +31,7 @@ def supply_of(config: Config) -> Supply:
         sync_s=config.sync_s,
         wake_j=config.wake_j or policy.wake_j(board),
         sync_j=policy.sync_j(board),
+        off_w=off_watts(config),
     )
 
 

@@ -37,7 +37,7 @@ SYNC_S: Final = 20.0
 SENSOR_J: Final = 2.5
 """Two seconds of a Raspberry Pi camera, at the 1.25 W of its documentation."""
 OFF_W: Final = 0.015
-"""The 3 mA of a Raspberry Pi 5 that waits for its alarm."""
+"""The 3 mA of a Raspberry Pi 5 that waits for its alarm, with `POWER_OFF_ON_HALT=1`."""
 
 
 class Trouble(Enum):
@@ -96,6 +96,7 @@ class Supply:
         budget: None if it has none.
         sleep_s: the shortest time between two wakes; 0 if it does not sleep.
         wake_j: what a wake costs the whole board, and `sync_j` what synchronizing adds every `sync_s`.
+        off_w: the board's power between wakes.
     """
 
     budget: Budget | None = None
@@ -104,6 +105,7 @@ class Supply:
     sync_s: float = 3600.0
     wake_j: float = 0.0
     sync_j: float = 0.0
+    off_w: float = OFF_W
 
     @property
     def saves_energy(self) -> bool:
@@ -143,7 +145,7 @@ def next_sleep_s(supply: Supply, percent: float | None) -> float:
 def _sleep_s(supply: Supply, spent_share: float) -> float:
     if supply.budget is None or not supply.budget.includes_idle:
         return supply.sleep_s / max(spent_share, supply.sleep_s / DAY_S) if supply.sleep_s else 0.0
-    watts = spent_share * supply.budget.j_per_day / DAY_S - OFF_W
+    watts = spent_share * supply.budget.j_per_day / DAY_S - supply.off_w
     if watts <= 0:
         return DAY_S
     sleep_s = (supply.wake_j + supply.sync_j) / watts

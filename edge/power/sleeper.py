@@ -11,14 +11,17 @@ import logging
 import subprocess
 import sys
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
 from edge.config import Config, ConfigError, read_config
+from edge.machine.board import DEVICE_TREE, read_optional
 from edge.machine.waiting import READY, RUN_FOLDER, notify
-from edge.power import alarm, stored
+from edge.power import alarm, bootloader, halt, policy, stored
 from edge.power.battery import Battery
+from edge.power.bootloader import HALTED_W, SETTING, Bootloader, BootloaderError
+from edge.power.halt import Halt
 from edge.storage.files import CAMERA_FOLDER, MEMBERSHIP_FILE, VISITED_FILE, write_atomic
 
 log = logging.getLogger(__name__)
@@ -37,6 +40,8 @@ LONGEST_WAKE_S: Final = 3 * 3600.0
 """Longer than the agent stays for training."""
 POLL_S: Final = 0.2
 AWAKE_POLL_S: Final = 10.0
+LOGIN_CLASSES: Final = frozenset({"user", "user-early", "user-light", "user-early-light"})
+"""systemd also has sessions for lingering users, cron jobs and login screens."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,9 +80,17 @@ class Board:
         """Say what keeps the board on, or return an empty string."""
         if any(any(self.path(boot).glob(f"{AWAKE_FILE}*")) for boot in ("/boot/firmware", "/boot")):
             return f"the boot partition has the file {AWAKE_FILE}"
-        if any(each.is_file() for each in self.path("/run/systemd/sessions").glob("*")):
+        if any(_is_login(each) for each in self.path("/run/systemd/sessions").glob("*")):
             return "somebody is logged in"
         return "packages are being installed" if _is_locked(self.path("/var/lib/dpkg/lock-frontend")) else ""
+
+
+def _is_login(session: Path) -> bool:
+    """A session is `closing` after its logout, for as long as one of its processes remains."""
+    if not session.is_file():
+        return False
+    values = dict(line.split("=", 1) for line in read_optional(session).splitlines() if "=" in line)
+    return values.get("CLASS", "user") in LOGIN_CLASSES and values.get("STATE") != "closing"
 
 
 def _is_locked(path: Path) -> bool:
@@ -98,6 +111,10 @@ class Sleeper:
         self._battery = Battery(config, saves=False)  # root must not write into the agent's folder
         self._sleep_file = board.path("/var/lib/bitfleet-sleep/sleep.json")
         self._once_file = board.path("/run/bitfleet-sleep/once")
+        self._changed_file = board.path("/var/lib/bitfleet-sleep/bootloader-before.conf")
+        self._halt = Halt()
+        self._to_change: Bootloader | None = None
+        self._will_wake = True
         self._awake_until_s = 0.0
         self._visited_at = self._visit()
 
@@ -105,8 +122,10 @@ class Sleeper:
         """Return once the board is shutting down."""
         self._battery.look()
         booted_at = time.time() - self._board.monotonic()
-        if is_owners_boot(stored.load(self._sleep_file, Sleep), booted_at) and not self._battery.is_low:
+        is_attended = is_owners_boot(stored.load(self._sleep_file, Sleep), booted_at) and not self._battery.is_low
+        if is_attended:
             self._stay_awake()
+        self._inspect(is_attended=is_attended)
         self._choose(once=not self._why_awake())
         notify(READY)
         while not (self._once_file.exists() and self._finish_wake()):
@@ -128,20 +147,94 @@ class Sleeper:
         return False
 
     def _switch_off(self) -> bool:
+        """Return whether the board is shutting down."""
         self._battery.look()
-        try:
-            alarm_at = alarm.set_alarm(
-                self._battery.next_sleep_s, self._config.sleep_command, self._board.path(alarm.CLOCK)
-            )
-        except alarm.AlarmError as error:
-            log.error("stays on, because no alarm is set: %s", error)  # noqa: TRY400 (expected)
-        else:
-            stored.save(self._sleep_file, Sleep(time.time(), alarm_at))
-            log.info("sleeps for %.0f s", alarm_at - time.time())
-            if self._board.systemctl("poweroff", "--check-inhibitors=yes"):
+        if self._to_change is not None and self._change_bootloader(self._to_change):
+            if self._board.systemctl("reboot", "--check-inhibitors=yes"):
                 return True
+        elif self._will_wake and self._sleep():
+            return True
         self._stay_awake()
         return False
+
+    def _sleep(self) -> bool:
+        supply = replace(self._battery.supply, off_w=self._config.off_w or self._halt.off_w)
+        sleep_s = policy.next_sleep_s(supply, self._battery.percent)
+        try:
+            alarm_at = alarm.set_alarm(sleep_s, self._config.sleep_command, self._board.path(alarm.CLOCK))
+        except alarm.AlarmError as error:
+            self._report_staying_on(str(error))
+            return False
+        stored.save(self._sleep_file, Sleep(time.time(), alarm_at))
+        log.info("sleeps for %.0f s", alarm_at - time.time())
+        if self._board.systemctl("poweroff", "--check-inhibitors=yes"):
+            return True
+        self._report_staying_on("systemd rejected the shutdown, which another program may be inhibiting")
+        return False
+
+    def _inspect(self, *, is_attended: bool) -> None:
+        """Publish what switching off will achieve, before the agent starts."""
+        self._report(Halt())
+        try:
+            if not self._config.sleep_command:
+                alarm.check_clock(self._board.path(alarm.CLOCK))
+            found = bootloader.read(self._board.path(DEVICE_TREE)) if self._config.depends_on_bootloader else None
+        except alarm.AlarmError as error:
+            self._report_staying_on(str(error))
+        except BootloaderError as error:
+            problem = f"it may draw {HALTED_W} W while asleep: its bootloader cannot be read ({error})"
+            self._report(Halt(HALTED_W, problem=f"{problem}. Install rpi-eeprom, or measure the power and set off_w"))
+        else:
+            if found is not None and not found.powers_off:
+                self._plan_change(found, is_attended=is_attended)
+
+    def _plan_change(self, found: Bootloader, *, is_attended: bool) -> None:
+        """The change waits for the end of the wake, because a first boot may still install packages and reboot."""
+        if self._changed_file.exists():
+            self._keep_bootloader(found, "the change has been tried before")
+        elif not is_attended:
+            self._keep_bootloader(found, "that needs a start by hand, with a charged battery")
+        else:
+            try:
+                found.check_safe()
+            except BootloaderError as error:
+                self._keep_bootloader(found, str(error))
+            else:
+                self._to_change = found
+
+    def _change_bootloader(self, found: Bootloader) -> bool:
+        """Return whether only a reboot is missing. The attempt is recorded first, so that it never becomes a loop."""
+        if self._changed_file.exists():
+            return True
+        if self._battery.is_low:
+            self._keep_bootloader(found, "the battery is low")
+            return False
+        try:
+            write_atomic(self._changed_file, found.configuration.encode())
+            found.set_power_off()
+        except (BootloaderError, OSError) as error:
+            self._keep_bootloader(found, str(error))
+            return False
+        log.info("has set %s=1 in the bootloader", SETTING)
+        return True
+
+    def _keep_bootloader(self, found: Bootloader, why: str) -> None:
+        self._to_change = None
+        self._will_wake = found.wakes
+        advice = f"Set {SETTING}=1 with 'sudo rpi-eeprom-config --edit'. The bootloader was left as it is: {why}"
+        if found.wakes:
+            self._report(Halt(HALTED_W, problem=f"it draws about {HALTED_W} W while asleep. {advice}"))
+        else:
+            self._report_staying_on(f"its bootloader might not wake it. {advice}")
+
+    def _report_staying_on(self, why: str) -> None:
+        self._report(replace(self._halt, stays_on=True, problem=f"it cannot switch itself off: {why}"))
+
+    def _report(self, found: Halt) -> None:
+        if found.problem:
+            log.error("%s", found.problem)
+        self._halt = found
+        halt.save(self._board.path(halt.FILE), found)
 
     def _wait_while_awake(self) -> None:
         logged = ""

@@ -29,7 +29,7 @@ from rich.progress import BarColumn, DownloadColumn, Progress, TimeRemainingColu
 
 from aggregator.commands.option_groups import with_groups
 from bitfleet.cli import as_script
-from bitfleet.flash import FlashError, agent_package, pictures, ssh
+from bitfleet.flash import FlashError, agent_package, pictures, power, ssh
 from bitfleet.flash import pi_os as pi
 from bitfleet.flash.batch import WRITTEN, identities, read_cards
 from bitfleet.flash.boot_partition import BootPartition, boot_partition, find, read_table
@@ -168,6 +168,7 @@ def card(
     person = login.chosen()
     target = disk and _checked(image, disk)
     draft = who.draft()
+    power.warn(draft.settings)
     with pictures.packed(data, draft) as archive:
         packages = _packages(package)
 
@@ -238,7 +239,7 @@ def identity(image: Target, who: Identity, network: Network) -> None:
         bitfleet flash identity --image /dev/sdb --aggregator https://10.0.0.2:8700 --wifi Attic --country DE
     """
     boot, wifi = find(image), network.chosen()
-    who.draft()
+    power.warn(who.draft().settings)
     pi.check_boots(boot)  # before a token is created
     file = who.boot_file()
     give(boot, file, wifi)
@@ -270,6 +271,7 @@ def jetson(
             "--sleep, sleep_s: only a card switches itself off; on a Jetson, start 'run --once' by a timer"
         )
     _data_folder(who.draft())
+    power.warn(who.draft().settings, power.JETSON)
     if not destination:
         print(installer(who.boot_file(), source, container), end="")
         return
@@ -301,6 +303,7 @@ def batch(
     if (image is None) != (disk is None):
         raise FlashError("--image and --disk go together: what to write, and where")
     cards, more = read_cards(table), read_toml(settings) if settings else {}
+    power.warn(more)
     fleet = Fleet.of(aggregator, os.environ)
     if not allow_loopback:
         fleet.check_reachable()

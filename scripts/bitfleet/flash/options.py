@@ -69,7 +69,8 @@ class Identity:
         typer.Option(help="Switch the board off for this many seconds between wakes. Needs a Pi 5, or sleep_command."),
     ] = None
     budget: Annotated[
-        str, typer.Option(help="Energy budget: a battery ('88Wh for 30 days'), watt-hours a day (5Wh) or joules a day.")
+        str,
+        typer.Option(help="Joules a day, watt-hours a day (300Wh), or a battery ('88Wh for 30 days', with --sleep)."),
     ] = ""
 
     @cached_property

@@ -1,5 +1,7 @@
 """A board switches itself off only if it will wake again, and if nothing keeps it awake."""
 
+import json
+import os
 import subprocess
 import sys
 import time
@@ -10,7 +12,8 @@ from pathlib import Path
 import pytest
 
 from edge.config import parse_config
-from edge.power import alarm, stored
+from edge.power import alarm, halt, stored
+from edge.power.bootloader import WAKES_SINCE
 from edge.power.sleeper import AGENT, AWAKE_S, CAMERA, WAKE_S, Board, Sleep, Sleeper, is_owners_boot
 
 HOUR_S = 3600
@@ -57,12 +60,18 @@ class ScriptedBoard(Board):
             self.modes.append(self.mode)
         elif words[0] == "poweroff":
             self.modes.append("off")
+        elif words[0] == "reboot":
+            self.modes.append("reboot")
         return not (words[0] == "is-active" and self.is_crashing)
 
     def boot(self, **settings: object) -> None:
         command = ["sh", "-c", f'echo "$BITFLEET_SLEEP_S $BITFLEET_WAKE_AT" > {self.root}/alarm']
         usual = {"state_dir": self.root / "state", "sleep_s": 600, "sleep_command": command, "camera": {}}
         Sleeper(parse_config(usual | {"battery": "none"} | settings), self).run()
+
+    @property
+    def published(self) -> halt.Halt:
+        return halt.Halt(**json.loads(self.path(halt.FILE).read_bytes()))
 
     def touch(self, path: str) -> Path:
         (file := self.root / path).parent.mkdir(parents=True, exist_ok=True)
@@ -89,6 +98,8 @@ def test_without_an_alarm_the_board_stays_on_and_works(board: ScriptedBoard, com
         board.boot(sleep_command=command)
     assert board.modes[:3] == ["awake", "once", "awake"]
     assert "off" not in board.modes
+    assert board.published.stays_on
+    assert "sleep_command" in board.published.problem
 
 
 def test_a_clock_that_does_not_keep_its_alarm_is_noticed(board: ScriptedBoard) -> None:
@@ -136,3 +147,89 @@ def test_a_board_that_the_owner_switches_on_stays_awake_while_its_page_is_used(b
 def test_neither_a_stopped_clock_nor_a_power_cut_looks_like_the_owner() -> None:
     last = Sleep(began_at=1000, alarm_at=1600)
     assert [is_owners_boot(last, booted_at) for booted_at in (0, 1005, 1300, 1600, 9999)] == [0, 0, 1, 0, 0]
+
+
+@pytest.mark.parametrize("session", ["CLASS=manager", "CLASS=background", "CLASS=greeter", "CLASS=user\nSTATE=closing"])
+def test_not_every_session_is_a_login(board: ScriptedBoard, session: str) -> None:
+    board.touch("run/systemd/sessions/1").write_text(session)
+    assert not board.why_awake()
+    board.touch("run/systemd/sessions/2").write_text("STATE=active\nCLASS=user\n")
+    assert board.why_awake() == "somebody is logged in"
+
+
+BUILT_AT = "proc/device-tree/chosen/bootloader/build-timestamp"
+BOOT_MODE = "proc/device-tree/chosen/bootloader/boot-mode"
+FACTORY = "[all]\nPOWER_OFF_ON_HALT=0\nBOOT_ORDER=0xf461\n"
+
+
+@pytest.fixture
+def pi_5(board: ScriptedBoard, monkeypatch: pytest.MonkeyPatch) -> ScriptedBoard:
+    """At its first boot. The bootloader's settings are in `eeprom`, and changed ones go to `pending`."""
+    board.touch("var/lib/bitfleet-sleep/sleep.json").unlink()
+    board.touch("proc/device-tree/model").write_text("Raspberry Pi 5 Model B Rev 1.0\0")
+    board.touch(BUILT_AT).write_bytes(WAKES_SINCE.to_bytes(4))
+    board.touch(BOOT_MODE).write_bytes(b"\0\0\0\1")
+    board.touch("eeprom").write_text(FACTORY)
+    board.touch("image").write_text(f"\0BUILD_TIMESTAMP={WAKES_SINCE}\0")
+    programs = {
+        "rpi-eeprom-config": 'if [ "$1" = --apply ]; then [ ! -e locked ] && cp "$2" pending; else cat eeprom; fi',
+        "rpi-eeprom-update": "echo $PWD/image",
+    }
+    for name, script in programs.items():
+        (program := board.touch(f"bin/{name}")).write_text(f"#!/bin/sh\ncd {board.root}\n{script}\n")
+        program.chmod(0o755)
+    monkeypatch.setenv("PATH", str(board.root / "bin"), prepend=os.pathsep)
+    board.touch("sys/class/rtc/rtc0/since_epoch").write_text("0")
+    board.touch("sys/class/rtc/rtc0/wakealarm")
+    monkeypatch.setattr(alarm, "read_text", lambda file: file.read_text().removeprefix("+"))  # as the kernel does
+    return board
+
+
+@pytest.mark.parametrize(("takes_effect", "off_w"), [(True, 0.015), (False, 1.4)])
+def test_a_pi_5_changes_its_bootloader_once(pi_5: ScriptedBoard, off_w: float, *, takes_effect: bool) -> None:
+    pi_5.boot(sleep_command=[])
+    assert (pi_5.root / "pending").read_text() == "[all]\nBOOT_ORDER=0xf461\n[all]\nPOWER_OFF_ON_HALT=1\n"
+    if takes_effect:
+        (pi_5.root / "pending").replace(pi_5.root / "eeprom")
+    pi_5.boot(sleep_command=[])
+    assert pi_5.modes == ["once", "reboot", "once", "off"]
+    assert pi_5.published.off_w == off_w
+
+
+@pytest.mark.parametrize(
+    ("file", "text", "why"),
+    [
+        ("proc/device-tree/hat/product", "Sense HAT", "a HAT"),
+        ("eeprom", FACTORY + "FREEZE_VERSION=1", "FREEZE_VERSION"),
+        ("eeprom", FACTORY + "WAIT_FOR_POWER_BUTTON=1", "WAIT_FOR_POWER_BUTTON"),
+        ("eeprom", "", "cannot be read"),
+        (BOOT_MODE, "\0\0\0\6", "boots from its card"),
+        ("image", "BUILD_TIMESTAMP=1700000000", "older version"),
+        ("locked", "", "status 1"),
+        ("var/lib/bitfleet-sleep/sleep.json", '{"began_at": 0, "alarm_at": 600}', "by hand"),
+    ],
+)
+def test_otherwise_it_reports_and_plans_with_the_true_power(
+    pi_5: ScriptedBoard, file: str, text: str, why: str
+) -> None:
+    pi_5.touch(file).write_text(text)
+    pi_5.boot(sleep_command=[], budget="36Wh", wake_j=200, sync_s=604_800)
+    assert pi_5.modes[-1] == "off"
+    assert not (pi_5.root / "pending").exists()
+    assert why in pi_5.published.problem
+    sleep_s = int((pi_5.path(alarm.CLOCK) / "wakealarm").read_text())
+    assert sleep_s == pytest.approx(200 / (1.5 - 1.4), rel=0.01)
+
+
+def test_a_pi_5_that_might_not_wake_stays_on(pi_5: ScriptedBoard) -> None:
+    pi_5.touch("proc/device-tree/hat/product")
+    pi_5.touch(BUILT_AT).write_bytes((WAKES_SINCE - 1).to_bytes(4))
+    with pytest.raises(StillOn):
+        pi_5.boot(sleep_command=[])
+    assert pi_5.published.stays_on
+
+
+@pytest.mark.parametrize("settings", [{}, {"sleep_command": [], "off_w": 0.5}])
+def test_an_add_on_or_a_measured_power_leaves_the_bootloader_alone(pi_5: ScriptedBoard, settings: dict) -> None:
+    pi_5.boot(**settings)
+    assert pi_5.modes == ["once", "off"]

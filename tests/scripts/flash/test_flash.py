@@ -152,6 +152,8 @@ def test_a_batch_has_a_token_for_each_card_and_resumes(tmp_path: Path) -> None:
         table.write_text("device,group\npi-1,kitchen\n")
         assert "set BITFLEET_TOKEN" in flash(*arguments, expect=1)
         assert "expected header" in flash(*arguments, more={"BITFLEET_TOKEN": "wrong"}, expect=1)
+        (settings := tmp_path / "more.toml").write_text('budget = "5Wh"')
+        assert "cannot be kept" in flash(*arguments, "--settings", settings, expect=1)
         flash(*arguments, more=operator)
         table.write_text("device,group\npi-1,kitchen\npi-2,Küche\npi-3,\n")
         flash(*arguments, "--image", image, "--disk", reader, sent="\ny\n" * 3, more=operator)

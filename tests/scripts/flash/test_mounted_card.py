@@ -121,3 +121,19 @@ def test_an_address_inside_wsl_is_rejected_unless_it_was_given(monkeypatch: pyte
     Fleet(inside, inside, {}).check_reachable()
     with pytest.raises(FlashError, match="inside WSL"):
         Fleet(inside, here, {}).check_reachable()
+
+
+def test_a_budget_that_idle_power_exceeds_is_named_with_its_board(boot: Path) -> None:
+    said = prepare(boot, "--budget", "88Wh for 30 days")
+    assert all(part in said for part in ("Zero 2 W", "14.4 Wh a day", "6.1 days", "--sleep 600"))
+    assert "on a Raspberry Pi 4 or" in prepare(boot, "--budget", "50Wh")
+    assert "while asleep" in prepare(boot, "--budget", "0.3Wh", "--sleep", "600")
+    assert "cannot be kept" not in prepare(boot, "--budget", "88Wh for 30 days", "--sleep", "600")
+
+
+def test_the_other_commands_check_the_budget_too(boot: Path, tmp_path: Path) -> None:
+    prepare(boot)
+    (settings := tmp_path / "more.toml").write_text('budget = "5Wh"')
+    given = (*AGGREGATOR, "--token", "bf1.secret.print", "--settings", settings)
+    assert "cannot be kept" in flash("identity", "--image", boot, *given)
+    assert "on a Jetson Orin Nano" in flash("jetson", "--source", "/opt/bitfleet.whl", *given)
