@@ -1,4 +1,7 @@
-"""A device: its pictures, and the agent's side of the protocol. `agent_code` computes its tasks."""
+"""A device: its pictures, and the agent's side of the protocol.
+
+The agent's policy (`edge.policy`) decides what it does, and `agent_code` computes its tasks.
+"""
 
 from dataclasses import dataclass, field, replace
 from functools import cache
@@ -8,6 +11,8 @@ from bitfleet.local.stand_in import BIRTH, key_of, manifest_of
 from histories.aggregators import ENERGY_MJ
 from histories.model_files import ModelFile
 from histories.pictures import Picture
+from histories.power import Power
+from histories.spending import DAY_S, INSTALL_J, TASK_J, TRAINING_INFERENCES, Expense, Expenses
 from support.fleets.fleet import TOPICS
 
 from aggregator.context import FleetContext
@@ -15,7 +20,12 @@ from aggregator.storage.blobs import BlobError
 from aggregator.storage.tables import MAIN
 from aggregator.uplink import handlers
 from edge.daemon.birth import abilities
-from edge.daemon.training_tasks import ACCEPTING, NEW_CLASSES_S, RETRY_AFTER_S
+from edge.daemon.training_tasks import NEW_CLASSES_S, RETRY_AFTER_S
+from edge.policy import offers, payment, work
+from edge.policy.offers import Admission
+from edge.policy.payment import Payment
+from edge.policy.snapshot import Installed, Run, Tasks
+from edge.policy.work import Course
 from edge.training.task import TrainerError
 from protocol.wire.chunks import chunk_at, chunk_count
 from protocol.wire.envelope import Stamp, seal
@@ -36,20 +46,30 @@ from protocol.wire.messages import (
     State,
     Status,
 )
-from protocol.wire.tasks import TaskKind, kind_of
+from protocol.wire.spending import Use
+from protocol.wire.tasks import KEEPS_BUDGET, TaskKind, is_background, kind_of
 
 if TYPE_CHECKING:
     from histories.world import World
 
 TRAINING_S = 600.0
 """The simulated time of one training task. Sums and scores take none."""
+STEER_S = 30.0
+"""How often a training asks the policy."""
+HELD_S = 900.0
+"""The longest step of the clock while a training waits for energy."""
+DECLINED = "tasks declined for energy"
+BLOCK = 4
+"""The pictures between two reports of progress."""
+PICTURE_J = {rung.partition("@")[0]: mj / 1000 for rung, mj in ENERGY_MJ.items()}
 
 
 @cache
 def _usual_birth() -> Birth:
     costs = tuple(Cost(rung, mj, mj, EnergySource.MEASURED) for rung, mj in ENERGY_MJ.items())
     of_agent = abilities()
-    return replace(BIRTH, codecs=of_agent["codecs"], precisions=of_agent["precisions"], costs=costs)
+    codecs = *of_agent["codecs"], KEEPS_BUDGET
+    return replace(BIRTH, codecs=codecs, precisions=of_agent["precisions"], costs=costs)
 
 
 @dataclass
@@ -64,6 +84,9 @@ class Device:
         sync_s: how long it has said that it sleeps, and `left_at` since when. 0 if it leaves without a word.
         jobs: every job that it has worked for.
         backbones: the files that it has downloaded to compute features.
+        cached: the pictures whose features it has, by backbone.
+        tried: the rungs that it has run.
+        owed_models: how many more models its own labels may bring: one from before them, and one with them.
     """
 
     name: str
@@ -90,10 +113,23 @@ class Device:
     to_install: ModelOffer | None = None
     backbones: dict[str, bytes] = field(default_factory=dict)
     tasks: list[Offer] = field(default_factory=list)
-    training: Offer | None = None
+    run: Run | None = None
     training_base: bytes = b""
     training_left_s: float = 0.0
     uploaded: dict[str, Offer] = field(default_factory=dict)
+    cached: dict[bytes, set[Picture]] = field(default_factory=dict)
+    tried: set[str] = field(default_factory=set)
+    labelled_in: int = 0
+    owed_models: int = 0
+    power: Power = field(default_factory=Power)
+    said_lacking: bool = False
+
+    def __post_init__(self) -> None:
+        self.expenses = Expenses(self.name)
+
+    @property
+    def training(self) -> Offer | None:
+        return self.run and self.run.offer
 
     @property
     def readable(self) -> frozenset[Picture]:
@@ -130,7 +166,17 @@ class Device:
             self.announced = self.pictures
         digest = self.model.offer.digest if self.model else b""
         birth = replace(_usual_birth(), session=self.session, model_digest=digest, **self._about_pictures(world))
-        birth = replace(birth, sync_s=self.sync_s, budget_share=self.charge)
+        self.power.set_limit(self.charge)
+        self.said_lacking = self.power.energy.is_lacking
+        birth = replace(
+            birth,
+            sync_s=self.sync_s,
+            budget_share=self.charge,
+            budget="mains",
+            offered_budget=self.power.budget,
+            offered_training_budget=self.power.training_budget,
+            lacks_energy=self.said_lacking,
+        )
         self._send(world, TOPICS.device(self.name, "birth"), birth)
 
     def _about_pictures(self, world: "World") -> dict[str, object]:
@@ -160,7 +206,11 @@ class Device:
     def receive(self, world: "World", message: Message) -> None:
         match message:
             case ModelOffer():
-                self.to_install = message
+                self.to_install = None if self.model and self.model.offer.digest == message.digest else message
+                if self.power.on_offer(message):
+                    self.expenses.entries.clear()
+                    self.announce(world)
+                    self._steer(world)
                 self.install(world)
             case Offer():
                 self._on_offer(world, message)
@@ -171,26 +221,51 @@ class Device:
 
     def install(self, world: "World") -> None:
         """Install the offered model. If its download fails, the next call tries again."""
-        if self.to_install is None:
+        offer = self.to_install
+        if offer is None:
             return
-        file = world.download_model(self, self.to_install)
-        if file is not None:
-            self.model = file
-            self.to_install = None
-            self.announce(world)
+        installed = self.model and Installed(self.model.offer.version, self.model.rung)
+        costs = [cost for cost in _usual_birth().costs if cost.precision in self.tried]
+        paid_from = payment.of_model(offer, installed, costs, self.labelled_in)
+        if not payment.can_pay(paid_from, self.power.energy):
+            return
+        file = world.download_model(self, offer)
+        if file is None:
+            return
+        if paid_from is not Payment.SETUP:
+            is_update = file.rung == self.model.rung and bool(offer.held_out) and self.jobs == {MAIN}
+            self._spend(world, Use.LEARNING, INSTALL_J, could_wait=is_update and not self.owed_models)
+        self.owed_models = max(0, self.owed_models - 1)
+        self.tried.add(file.rung)
+        self.model = file
+        self.to_install = None
+        self.announce(world)
 
     def _on_offer(self, world: "World", offer: Offer) -> None:
-        known = [*self.tasks, self.training]
-        if offer.task in self.uploaded or any(each and each.task == offer.task for each in known):
-            return
-        if self.training and not self.training.background:
-            self._decline(world, offer, DeclineReason.BUSY)
-        elif self.readable and not any(picture.kind in offer.classes for picture in self.readable):
-            self._decline(world, offer, DeclineReason.NO_DATA, NEW_CLASSES_S)
-        elif kind_of(offer) is not TaskKind.TUNE:
-            self.tasks.append(offer)
-        else:
-            self._begin_training(world, offer)
+        match offers.admit(
+            offer, self._accepted, self.power.energy, is_done=offer.task in self.uploaded, is_gated=False
+        ):
+            case Admission.RENEW if self.training and self.training.task == offer.task:
+                self.run = replace(self.run, left_s=offer.deadline_s)
+            case Admission.RESEND | Admission.RENEW:
+                pass
+            case Admission.BUSY:
+                self._decline(world, offer, DeclineReason.BUSY)
+            case Admission.NO_ENERGY:
+                self._decline_for_energy(world, offer)
+            case _ if self.readable and not any(picture.kind in offer.classes for picture in self.readable):
+                self._decline(world, offer, DeclineReason.NO_DATA, NEW_CLASSES_S)
+            case _ if kind_of(offer) is TaskKind.TUNE:
+                self._begin_training(world, offer)
+            case admission:
+                others = [each for each in self.tasks if offers.subject(each) != offers.subject(offer)]
+                self.tasks = [*others, offer] if admission is Admission.QUEUE else [offer, *others]
+
+    @property
+    def _accepted(self) -> Tasks:
+        if self.training and not is_background(self.training):
+            return Tasks(self.training, has_started=True, has_queue=bool(self.tasks))
+        return Tasks(next(iter(self.tasks), None), has_queue=len(self.tasks) > 1, training=self.training)
 
     def _begin_training(self, world: "World", offer: Offer) -> None:
         self._drop_training(world)
@@ -199,15 +274,12 @@ class Device:
         except BlobError:
             self._decline(world, offer, DeclineReason.DOWNLOAD_FAILED)
             return
-        self.training = offer
+        self.run = Run(offer, self.power.energy.training_j_per_day, left_s=offer.deadline_s)
         self.training_left_s = TRAINING_S
         world.provenance.note_training_offer(offer)
 
     def _on_round(self, world: "World", state: RoundState) -> None:
-        offer = self.training
-        if offer is None or offer.job != state.job or offer.background:
-            return
-        if state.round > offer.round or (state.round == offer.round and state.phase not in ACCEPTING):
+        if self.training and offers.is_over(self.training, state):
             self._drop_training(world)
 
     def _on_receipt(self, world: "World", receipt: Receipt) -> None:
@@ -226,11 +298,96 @@ class Device:
     def _drop_training(self, world: "World") -> None:
         if self.training and self.training_left_s < TRAINING_S:
             world.counts["training tasks discarded"] += 1
-        self.training = None
+        self.run = None
 
     def _decline(self, world: "World", offer: Offer, reason: DeclineReason, retry_s: float | None = None) -> None:
-        decline = Decline(offer.task, reason, reason.value, retry_s or RETRY_AFTER_S[reason])
+        decline = Decline(offer.task, reason, reason.value, RETRY_AFTER_S[reason] if retry_s is None else retry_s)
         self._send(world, TOPICS.response(self.name, offer.task), decline)
+
+    # --- energy ---
+
+    def _spend(self, world: "World", use: Use, joules: float, *, could_wait: bool, ago_s: float = 0.0) -> None:
+        expense = Expense(world.clock.wall() - ago_s, use, joules, could_wait)
+        if self.model is not None:  # budgets come with a model
+            self.expenses.add(expense, self.limit_j, self.training_budget_j)
+        self.power.spend(use, joules)
+
+    def _report_energy(self, world: "World") -> None:
+        if self.power.energy.is_lacking != self.said_lacking:
+            world.judge.note_change()
+            self.announce(world)
+
+    def _decline_for_energy(self, world: "World", offer: Offer) -> None:
+        world.counts[DECLINED] += 1
+        self._report_energy(world)
+        self._decline(world, offer, DeclineReason.THROTTLED, offers.energy_retry_s(offer))
+
+    @property
+    def busy_s(self) -> float:
+        """How long the clock may move until its training needs the aggregator."""
+        if not self.run.was_held:
+            return self.training_left_s
+        return max(STEER_S, min(HELD_S, self.run.left_s - work.LAST_SHARE * self.run.offer.deadline_s))
+
+    def pass_time(self, world: "World", seconds: float) -> None:
+        """Catch up with the clock."""
+        while seconds > 0 and self.is_online and self.run and self.training_left_s > 0:
+            step_s = min(STEER_S, seconds, self.training_left_s if not self.run.is_held else STEER_S)
+            self._answer(world, step_s, seconds)
+            seconds -= step_s
+            self._train(world, step_s, seconds)
+        self._answer(world, seconds, seconds)
+        if self.is_online:
+            self.install(world)
+            self._report_energy(world)
+
+    def _answer(self, world: "World", seconds: float, ago_s: float) -> None:
+        """While the device is online, the user's program classifies pictures."""
+        j_per_day = ENERGY_MJ[self.model.rung] if self.model and self.is_online else 0.0
+        joules = j_per_day * seconds / DAY_S
+        self.expenses.entries.append(Expense(world.clock.wall() - ago_s, Use.ANSWERS, joules, could_wait=False))
+        self.power.pass_time(seconds, j_per_day)
+
+    def _train(self, world: "World", seconds: float, ago_s: float) -> None:
+        self.run = replace(self.run, left_s=self.run.left_s - seconds)
+        if self._steer(world) is Course.GO_ON:
+            joules = TRAINING_INFERENCES * PICTURE_J[self.training.precision] * seconds / TRAINING_S
+            self._spend(world, Use.TRAINING, joules, could_wait=True, ago_s=ago_s)
+            self.training_left_s -= seconds
+
+    def _steer(self, world: "World") -> Course | None:
+        if self.run is None or self.training_left_s <= 0:
+            return None
+        run = replace(self.run, progress=1 - self.training_left_s / TRAINING_S)
+        course = work.steer(run, self.power.energy)
+        self.run = work.steered(run, course)
+        if course is Course.HOLD and not run.was_held:
+            world.counts["trainings paused for energy"] += 1
+        elif course is Course.FINISH:
+            world.counts["trainings ended early"] += 1
+            self.training_left_s = 0.0
+        elif course is Course.STOP:
+            self._drop_training(world)
+            self._decline_for_energy(world, run.offer)
+        return course
+
+    def _pay_for_features(self, world: "World", offer: Offer) -> bool:
+        """Return whether the policy lets the task get through all pictures."""
+        paid_from = payment.of_task(offer, self.power.energy)
+        if not payment.can_pay(paid_from, self.power.energy):
+            return False
+        cached = self.cached.setdefault(offer.backbone, set())
+        missing = sorted(self.pictures - cached)
+        for start in range(0, len(missing) or 1, BLOCK):
+            if work.steer(Run(offer, 0.0, start / (len(missing) or 1)), self.power.energy) is Course.STOP:
+                world.counts["sums interrupted"] += 1
+                return False
+            block = missing[start : start + BLOCK]
+            cached.update(block)
+            if paid_from is not Payment.SETUP:
+                joules = TASK_J + len(block) * PICTURE_J[offer.precision]
+                self._spend(world, Use.LEARNING, joules, could_wait=offer.may_wait)
+        return True
 
     # --- tasks ---
 
@@ -246,7 +403,7 @@ class Device:
             offer = self.tasks.pop(0)
         else:
             offer = self.training
-            self.training = None
+            self.run = None
         if not any(picture.kind in offer.classes for picture in self.readable):
             self._decline(world, offer, DeclineReason.TRAINING_FAILED)
             return
@@ -255,6 +412,9 @@ class Device:
         except BlobError:
             self._decline(world, offer, DeclineReason.DOWNLOAD_FAILED)
             return
+        if offer.backbone and not self._pay_for_features(world, offer):
+            self._decline_for_energy(world, offer)
+            return
         try:
             payload, samples = world.code_of(self.name).answer(offer, self.pictures, base, classifiers)
         except TrainerError:
@@ -262,7 +422,11 @@ class Device:
             return
         if kind_of(offer) is TaskKind.SUM:
             world.on_summed(self, offer, payload)
+            if not offer.may_wait:
+                self.owed_models = 2
+        self.labelled_in = offers.labelled_in(offer, world.retained[self.home].get(offer.job), self.labelled_in)
         self._upload(world, offer, payload, samples)
+        self._report_energy(world)
 
     def _download(self, world: "World", offer: Offer) -> tuple[bytes, bytes]:
         blobs = self._fleet(world).blobs

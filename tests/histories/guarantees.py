@@ -278,6 +278,11 @@ class Judge:
         ]
         return any(each.kind not in ABOUT_THE_DEVICE for device in absent for each in named_in(problems, device))
 
+    def waiting_for_energy(self, problems: list[Problem]) -> list[Device]:
+        """List the devices that really lack energy, and of which health says that work waits for them."""
+        said = [each for each in problems if each.kind in {Kind.WAITS_FOR_ENERGY, Kind.WORK_WAITS}]
+        return [device for device in self._world.members if device.said_lacking and named_in(said, device)]
+
     def known_gap(self) -> Violation | None:
         """Return a gap that the fleet can know of, since it concerns only devices that are online."""
         asleep = [device.name for device in self._world.members if not device.is_online]
@@ -289,7 +294,10 @@ class Judge:
         if gap is None:
             return
         self._world.counts["gaps that health had to name"] += 1
-        if not any(each.needs_attention and each.kind is not Kind.OFFLINE for each in self._world.problems()):
+        problems = self._world.problems()
+        if self.waiting_for_energy(problems):
+            return
+        if not any(each.needs_attention and each.kind is not Kind.OFFLINE for each in problems):
             raise Violation(Code.NOT_WELL, str(gap))
 
     def check_sleepers(self) -> None:

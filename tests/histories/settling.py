@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 
-from histories.device import TRAINING_S, Device
+from histories.device import DECLINED, TRAINING_S, Device
 from histories.violation import Code, Violation
 from histories.world import World
 
@@ -42,7 +42,9 @@ def together(world: World) -> None:
 
     def period(pause_s: float) -> None:
         is_training = any(device.training for device in world.online)
-        world.wait(TRAINING_S if is_training else pause_s, until=lambda: not is_training and _is_training(world))
+        is_held = any(device.run and device.run.was_held for device in world.online)
+        training_s = HOUR_S if is_held else TRAINING_S
+        world.wait(training_s if is_training else pause_s, until=lambda: not is_training and _is_training(world))
 
     _settle(world, period)
 
@@ -81,15 +83,19 @@ def _come_to_rest(world: World, period: Callable[[float], None]) -> bool:
     """Run until nothing is missing, or health rightly says why. Return whether it is only a matter of budgets."""
     pauses = list(PATIENCE_S)
     for _ in range(MOST_PERIODS):
-        before = world.counts.total()
+        before = _progress(world)
         period(pauses[0])
-        is_busy = world.counts.total() > before
+        is_busy = _progress(world) > before
         if not _gaps(world):
             return False
         pauses = list(PATIENCE_S) if is_busy else pauses[1:]
         if not pauses:
             return _judge_at_rest(world)
     raise Violation(Code.NEVER_RESTS, f"the fleet is still busy, and {_gaps(world)[0]}")
+
+
+def _progress(world: World) -> int:
+    return world.counts.total() - world.counts[DECLINED]
 
 
 def _gaps(world: World) -> list[Violation]:
@@ -106,6 +112,9 @@ def _judge_at_rest(world: World) -> bool:
         return False
     if world.judge.distrusts_any():
         world.counts["settled with distrusted labels"] += 1
+        return False
+    if any(device.budget_j == 0 for device in world.judge.waiting_for_energy(problems)):
+        world.counts["settled with a budget of 0"] += 1
         return False
     is_waiting = world.judge.waits_for_absent(problems)
     for gap in _gaps(world):
@@ -161,6 +170,7 @@ def _label_and_wait(world: World, device: Device) -> None:
     was_current = not any(gap.code is Code.NO_LABEL for gap in world.judge.gaps(world.members))
     world.label(device, min(device.pictures).kind, 1)
     world.wait(LABEL_EVERY_S)
-    late = [gap for gap in world.judge.gaps(world.members) if gap.code is Code.NO_LABEL]
+    paying = [each for each in world.members if not each.said_lacking]
+    late = [gap for gap in world.judge.gaps(paying) if gap.code is Code.NO_LABEL]
     if was_current and late and not world.judge.distrusts_any():
         raise Violation(Code.LABEL_WAITS, f"after {LABEL_EVERY_S:g} s, {late[0].detail}")

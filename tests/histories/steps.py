@@ -207,6 +207,7 @@ def doze(world: World, name: str, seconds: str) -> None:
 @step(1.5, _members(lambda device: device.budget_j is not None, (1, 1, 0.5, 0.25)))
 def charge(world: World, name: str, share: str) -> None:
     world.devices[name].charge = float(share)
+    world.devices[name].expenses.entries.clear()
     world.devices[name].announce(world)
     world.judge.excuse_trainings()
 
@@ -223,7 +224,7 @@ def _joules(word: str) -> float | None:
     return None if word == "none" else float(word)
 
 
-@step(3, _members(lambda _: True, ("none", "none", 120, 60, 60, 60, 30, 10)))
+@step(3, _members(lambda _: True, ("none", "none", 120, 60, 60, 60, 30, 10, 0)))
 def budget(world: World, name: str, joules: str) -> None:
     world.set_budget(world.devices[name], _joules(joules))
 

@@ -12,12 +12,15 @@ import pytest
 from histories import history
 from histories.history import ENDS, STARTS, WITH_LEAVES, History
 from histories.steps import STEPS
+from histories.violation import Code
 from histories.world import Workshop
 from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_state_machine_as_test
 from support.commands.documents import ROOT
 from support.servers.programs import needs
+
+from edge.policy.work import Course
 
 REGRESSIONS = {
     "restoring version 0 keeps the classes": "start trained; restore main 0; wait 400",
@@ -48,6 +51,13 @@ REGRESSIONS = {
         " settle together"
     ),
 }
+BROKEN_RULES = {
+    "payment.has_surplus": (True, "start empty; join oak ant bee; budget oak 120; " + "wait 700; " * 3, Code.OVERSPENT),
+    "snapshot.may_learn": (True, "start trained; budget oak 10; " + "label fir ant 1; wait 70; " * 9, Code.OVERSPENT),
+    "work._steer_training": (Course.GO_ON, "start solved; training-budget oak 0; wait 70", Code.TRAINING_BUDGET),
+    "offers.in_the_way": ("a task", "start solved; steady-labels 4", Code.LABEL_WAITS),
+}
+"""Functions of the agent's policy, each with a wrong answer and a history that notices it."""
 SEEDED = settings(
     max_examples=3,
     stateful_step_count=20,
@@ -114,6 +124,15 @@ def test_a_history_that_once_broke_a_guarantee_keeps_it(shop: Workshop, name: st
     outcome = history.replay(shop, REGRESSIONS[name])
     assert not outcome.code, outcome.detail
     assert outcome.text == REGRESSIONS[name], "a step has become impossible"
+
+
+@pytest.mark.parametrize("function", BROKEN_RULES)
+@pytest.mark.slow
+def test_a_broken_rule_of_the_agent_breaks_a_guarantee(shop: Workshop, function: str, monkeypatch) -> None:
+    answer, text, code = BROKEN_RULES[function]
+    assert history.replay(shop, text).detail == ""
+    monkeypatch.setattr(f"edge.policy.{function}", lambda *_, **__: answer)
+    assert history.replay(shop, text).code == code
 
 
 @pytest.mark.processes

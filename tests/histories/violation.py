@@ -21,6 +21,8 @@ class Code(StrEnum):
     LABEL_WAITS = "training.label-waits"
     OVER_LIMIT = "limit.not-met"
     BAD_ADVICE = "limit.bad-advice"
+    OVERSPENT = "spending.budget"
+    TRAINING_BUDGET = "spending.training-budget"
     NOT_WELL = "all-is-well.untrue"
     SLEEPER = "all-is-well.sleeper"
     BAD_COMMAND = "all-is-well.command-fails"

@@ -237,7 +237,7 @@ class World:
         tick_s = FIRST_TICK_S
         self.run()
         while seconds > 0 and not until():
-            busy_s = [device.training_left_s for device in self.online if device.training]
+            busy_s = [device.busy_s for device in self.online if device.training]
             step_s = min(tick_s, seconds, *busy_s)
             before = self.moves
             self.tick(step_s)
@@ -260,6 +260,5 @@ class World:
             liveness.expire(aggregator.fleet, self.clock.steady())
             if self.is_damaged:
                 aggregator.scrubber.run()
-        for device in self.online:
-            device.training_left_s -= seconds
-            device.install(self)
+        for device in self.members:
+            device.pass_time(self, seconds)

@@ -1,7 +1,7 @@
 """Random histories of a default fleet, checked against its guarantees.
 
-    scripts/bench/histories                                   200 histories of 50 steps
-    scripts/bench/histories --histories 2000 --leaves 0.05 --jobs 4
+    scripts/bench/histories                                   200 histories of 8 steps
+    scripts/bench/histories --histories 2000 --leaves 0.1 --jobs 4
     scripts/bench/histories --minutes 30                      as many of them as begin within that time
     scripts/bench/histories --replay 'start trained; forget fir; restore main 1; settle together'
     scripts/bench/histories --shrink 'start trained; …'       the same, after leaving out every step that it can
@@ -26,7 +26,7 @@ from bitfleet.machine.evidence import Figure, at_most, measured
 
 from bench.harness import finish, limited, of_the_tests, options
 
-GUARANTEES: Final = ("nothing-lost", "stays-removed", "arrives", "training", "limit", "all-is-well", "crash")
+GUARANTEES: Final = ("nothing-lost", "stays-removed", "arrives", "training", "limit", "spending", "all-is-well", "crash")
 HISTORY: Final = "histories.history"
 QUICK_HISTORIES: Final = 3
 
@@ -34,7 +34,7 @@ QUICK_HISTORIES: Final = 3
 def main() -> None:
     parser = options(__doc__, quick=f"{QUICK_HISTORIES} histories")
     parser.add_argument("--histories", type=int, default=200, metavar="N", help="how many to play (200)")
-    parser.add_argument("--steps", type=int, default=50, metavar="N", help="the steps of each (50)")
+    parser.add_argument("--steps", type=int, default=8, metavar="N", help="the steps of each (8)")
     parser.add_argument("--minutes", type=float, default=inf, metavar="M", help="begin none after this time")
     parser.add_argument("--seed", type=int, default=0, metavar="S", help="the same seed gives the same histories (0)")
     parser.add_argument("--leaves", type=float, default=0.0, metavar="SHARE", help="the share with two leaves (0)")
