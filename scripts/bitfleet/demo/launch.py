@@ -15,7 +15,8 @@ from edge.storage.files import JOURNAL_FILE
 from edge.storage.journal import read_record
 from protocol.cli.terminal import shown
 
-INFERENCES_PER_DAY: Final = 100_000
+INFERENCES_PER_DAY: Final = 1_000_000
+"""As for video. With far fewer, most of a budget would go to the agent's waiting."""
 ROUND_TIMEOUT_S: Final = 600.0
 POLL_S: Final = 1.0
 """Devices report every two seconds, and each request for the status takes processor time from them."""
