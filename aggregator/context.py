@@ -240,6 +240,7 @@ class JobContext:
         has_exports: whether no device is waiting for an export.
         failed_exports: versions and precisions that failed their check. They are not retried until a restart.
         tidied_after: the round after which this process last removed old files.
+        training_checked_s: when `aggregator.rounds.stopping` has last looked at the training.
         waits: why work on the ladder could not go on when the policy was last asked.
         differences: what is not as it should be (`aggregator.health.differences`).
     """
@@ -266,6 +267,7 @@ class JobContext:
         self._working = Lock()
         self.has_exports = False
         self.tidied_after = -1
+        self.training_checked_s = -math.inf
         self.waits: tuple[Wait, ...] = ()
         self.differences = Watch()
         if is_listed:

@@ -12,7 +12,7 @@ from aggregator.context import LOG_WAIT_S, FleetContext, JobContext
 from aggregator.errors import CommandRefused, Fault
 from aggregator.members import labels, placing
 from aggregator.policy.reasons import Ending
-from aggregator.rounds import forgetting
+from aggregator.rounds import forgetting, stopping
 from aggregator.storage import outbox
 from aggregator.storage.blobs import BlobError
 from aggregator.storage.tables import Device, Pause, RoundState
@@ -116,11 +116,16 @@ def _member(session: Session, device: str) -> Device:
 
 
 def abort_round(context: JobContext) -> int:
-    """Abort the current round and return its number. The next one begins after `extension_s`, or at `resume`."""
+    """Abort the current round and return its number. The next one begins after `extension_s`, or at `resume`.
+
+    A training that goes on in the background counts as the current round.
+    """
+    if (training := stopping.abort_training(context)) is not None:
+        return training
     current = rounds.newest(context)
     if current is None or RoundState.ABORTED not in rounds.MOVES[current.state]:
         raise CommandRefused(Fault.CONFLICT, "no round is running: there is nothing to abort")
-    rounds.abort(context, "aborted by the operator", Ending.ABORTED_BY_OPERATOR)
+    rounds.abort(context, stopping.BY_OPERATOR, Ending.ABORTED_BY_OPERATOR)
     return current.number
 
 
@@ -156,6 +161,7 @@ def pause(context: JobContext) -> None:
 def resume(context: JobContext) -> None:
     """Resume rounds, skipping any wait after a failed or aborted round."""
     rounds.end_rest(context)
+    stopping.end_hold(context)
     with context.store.transaction() as session:
         pause = session.get(Pause, ())
         if pause is not None:

@@ -46,6 +46,7 @@ class Account:
         round_j: expected for one more round; 0 if unknown.
         until: when one more round fits again; 0 if it fits now, or never will.
         is_leftover: whether the limit is what the device's budget leaves, because it has no training budget.
+        pass_j: what its last training took for a picture, scaled to the top rung; 0 if unknown.
     """
 
     limit_j: float
@@ -53,6 +54,7 @@ class Account:
     round_j: float = 0.0
     until: float = 0.0
     is_leftover: bool = False
+    pass_j: float = 0.0
 
     @property
     def allows_a_round(self) -> bool:

@@ -1,23 +1,89 @@
 """Estimate what a round of a rung's training costs a device, and decide who can afford it."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import replace
+from math import inf
 from typing import Final
+
+from sqlalchemy import func, select
+from sqlalchemy.orm import Session
 
 from aggregator.allocation.backends import reported
 from aggregator.allocation.explain import at_least, figure
-from aggregator.budgets import round_bits
+from aggregator.budgets import round_bits, training_budget
 from aggregator.budgets.round_bits import Bits, RoundCost
-from aggregator.budgets.training_budget import Account
+from aggregator.budgets.training_budget import COST_KNOWN_S, Account
+from aggregator.context import JobContext
 from aggregator.settings.job import TOP, Job
-from aggregator.storage.tables import Device
+from aggregator.storage.tables import Device, Round, RoundCode, Task, Update
+from aggregator.tasks import offer_of
+from protocol import networks
 from protocol.cli.spelling import spell
 from protocol.costs.backends import CPU
+from protocol.costs.budget import BURST_S, DAY_S
 from protocol.costs.energy import MJ_PER_J
 from protocol.model.precision import Precision
 from protocol.model.rungs import network_of
+from protocol.wire.tasks import KEEPS_BUDGET
 
 PASS_COST: Final = 6.0
-"""Training on a picture takes at most the energy of this many inferences at W8A8 and the same size."""
+"""Training on a picture takes about the energy of this many inferences at W8A8 and the same size."""
+GOOD_PART: Final = 0.5
+"""A device that cannot pay this share of a round before the deadline would mostly keep the others waiting."""
+
+
+def accounts(session: Session, context: JobContext, rows: Collection[Device]) -> dict[str, Account]:
+    """Return the accounts of the devices whose training is limited, with what it has cost them lately."""
+    found = training_budget.with_leftovers(session, rows, context.fleet.clock())
+    passes_j = _last_passes_j(session, context, list(found))
+    return {name: replace(each, pass_j=passes_j.get(name, 0.0)) for name, each in found.items()}
+
+
+def _last_passes_j(session: Session, context: JobContext, names: Collection[str]) -> dict[str, float]:
+    """Return `Account.pass_j` for those of the devices that have trained."""
+    if not names:
+        return {}
+    is_recent = Round.opened_at > context.fleet.clock() - COST_KNOWN_S
+    trainings = select(Round.number).where(Round.kind == RoundCode.TUNE, is_recent)
+    newest = select(Update.device, func.max(Update.round).label("round")).group_by(Update.device)
+    last = newest.where(Update.accepted, Update.device.in_(names), Update.round.in_(trainings)).subquery()
+    rows = select(Task, Update.samples, Update.energy_mj).join(Update, Update.task == Task.id)
+    rows = rows.join(last, (Update.device == last.c.device) & (Update.round == last.c.round))
+    found = {}
+    for task, samples, energy_mj in session.execute(rows):
+        offer = offer_of(task)
+        passes = min(offer.most_steps * offer.batch or inf, offer.epochs * samples)
+        size = networks.parse(offer.architecture).multiply_adds / context.job.network.multiply_adds
+        found[task.device] = energy_mj / MJ_PER_J / max(1, passes) / size
+    return found
+
+
+def total_j(session: Session, context: JobContext, rows: Sequence[Device], rung: Precision, passes: int) -> float:
+    """Estimate what a round takes on all of these devices, with or without a budget."""
+    passes_j = _last_passes_j(session, context, [row.id for row in rows])
+    bits = round_bits.choices(context.job)[0]
+    unlimited = {row: Account(inf, is_leftover=True, pass_j=passes_j.get(row.id, 0.0)) for row in rows}
+    return sum(_cost(context.job, row, rung, account, passes).needed_j(bits) for row, account in unlimited.items())
+
+
+def is_slow(job: Job, device: Device, rung: Precision, account: Account, passes: int) -> bool:
+    """Whether a device would pause for most of a round, since it earns its budget evenly through the day."""
+    if not account.is_leftover or KEEPS_BUDGET not in device.info.codecs:
+        return False
+    earned_j = account.limit_j * (BURST_S + job.deadline_s) / DAY_S
+    return device.info.lacks_energy or earned_j < GOOD_PART * _cost(job, device, rung, account, passes).training_j
+
+
+def unable_to_finish(
+    job: Job, training: Sequence[Device], rung: Precision, accounts: Mapping[str, Account], passes: int
+) -> list[str]:
+    """Name the devices whose round no longer fits. Its reserve is left out, so that a small change stops none."""
+    limited = {row: accounts[row.id] for row in training if row.id in accounts}
+    return [
+        row.id
+        for row, account in limited.items()
+        if account.spent_j + _cost(job, row, rung, account, passes).training_j >= account.limit_j
+    ]
 
 
 def affording(
@@ -69,16 +135,17 @@ def _lacking_j(job: Job, device: Device, rung: Precision, account: Account, pass
 
 
 def _cost(job: Job, device: Device, rung: Precision, account: Account, passes: int) -> RoundCost:
-    """Estimate a round's energy from that of the device's inferences.
+    """Estimate a round's energy from that of the device's inferences, or from its last training if that took more.
 
     A budget for everything must also cover what follows the last round: new layers, and all features again.
     """
     network = network_of(rung, job.network)
-    inference_j = _top_mj(device) / MJ_PER_J * network.multiply_adds / job.network.multiply_adds
+    size = network.multiply_adds / job.network.multiply_adds
+    inference_j = size * _top_mj(device) / MJ_PER_J
     download_j = job.link.down_mj(network.parameters) / MJ_PER_J
     afterwards_j = download_j + device.info.samples * inference_j if account.is_leftover else 0.0
     return RoundCost(
-        training_j=min(passes, job.epochs * device.info.samples) * PASS_COST * inference_j,
+        training_j=min(passes, job.epochs * device.info.samples) * max(PASS_COST * inference_j, size * account.pass_j),
         reserve_j=download_j + afterwards_j,
         up_j=job.link.up_mj(network.parameters // 8) / MJ_PER_J,
         down_j=job.link.down_mj(network.parameters // 8) / MJ_PER_J,

@@ -142,6 +142,7 @@ class JobState:
         root_key: the root's public key in hex, for verifying passes (`aggregator.leaves.passes`).
         rungs, trials: the released versions of lower rungs, and the versions on trial.
         training: the `first_round` of the training round that is open or paused; 0 for none.
+        stops_training: whether the unfinished tasks of that round are cancelled.
         patches: the files that come as patches, each with the digests of its base and its patch.
     """
 
@@ -155,6 +156,7 @@ class JobState:
     rungs: list[Version] = field(default_factory=list)
     trials: list[Version] = field(default_factory=list)
     training: int = 0
+    stops_training: bool = False
 
     @property
     def exchanged(self) -> set[str]:
@@ -193,7 +195,8 @@ class LeafBackbone:
 class TrainingProgress:
     """The devices of a training round: those whose update awaits merging, and those still training, online or not.
 
-    `can_pause` says whether all of the latter go on when the round is paused.
+    `can_pause` says whether all of the latter go on when the round is paused. Once none is `working`,
+    `was_put_off` says whether any has declined or was stopped to save energy.
     """
 
     first_round: int = 0
@@ -201,6 +204,7 @@ class TrainingProgress:
     working: int = 0
     away: int = 0
     can_pause: bool = True
+    was_put_off: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -212,6 +216,8 @@ class LeafLadder:
         wanted: the rungs that its devices run or wait for.
         trainers: how many devices could train each rung now.
         withdrawn: the training rounds that used devices which it has forgotten since.
+        last_resort: the rungs whose `trainers` should only train if no others can.
+        round_j, committed_j: with `fleet_j_per_day`, a round's cost by rung, and `training_limit.committed_j`.
     """
 
     backbones: dict[str, LeafBackbone] = field(default_factory=dict)
@@ -219,6 +225,9 @@ class LeafLadder:
     trainers: dict[str, int] = field(default_factory=dict)
     training: TrainingProgress = field(default_factory=TrainingProgress)
     withdrawn: list[int] = field(default_factory=list)
+    last_resort: list[str] = field(default_factory=list)
+    round_j: dict[str, float] = field(default_factory=dict)
+    committed_j: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)

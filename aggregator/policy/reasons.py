@@ -21,7 +21,7 @@ class Ending(StrEnum):
     PAUSED = "paused"
     """Its devices go on working, and a later round uses their answers."""
     SUPERSEDED = "superseded"
-    """What it worked on was dropped or forgotten meanwhile."""
+    """What it worked on was dropped or forgotten meanwhile, or its training was stopped to save energy."""
     ABORTED_BY_OPERATOR = "aborted-by-operator"
     ABORTED_FOR_RESTORE = "aborted-for-restore"
     RESTORED_BY_OPERATOR = "restored-by-operator"
@@ -57,6 +57,8 @@ class Why(StrEnum):
     TOO_MANY_FAILURES = "too-many-failures"
     JUST_FAILED = "just-failed"
     NO_TRAINER = "no-trainer"
+    FLEET_LIMIT = "fleet-limit"
+    ABORTED = "aborted"
     DEVICES_TRAIN = "devices-train"
     SHARES_TRAINING = "shares-training"
 
@@ -72,6 +74,8 @@ class Wait:
     count: int = 0
     seconds: float = 0.0
     detail: str = ""
+    needed_j: float = 0.0
+    left_j: float = 0.0
 
     @property
     def devices(self) -> tuple[str, ...]:
@@ -91,6 +95,8 @@ class Wait:
             devices=plural(self.count, "device"),
             span=span(self.seconds),
             detail=self.detail,
+            needed_j=self.needed_j,
+            left_j=self.left_j,
         )
         if self.why in {Why.ABSENT_SUMS, Why.GONE_DEVICES} and self.devices:
             return f"{sentence} {FORGET.format(device=self.devices[0])}"
@@ -135,6 +141,11 @@ SENTENCES: Final[Mapping[Why, str]] = {
     Why.TOO_MANY_FAILURES: "Training pauses for a day, since {count} rounds have failed; the last: {detail}.",
     Why.JUST_FAILED: "A training round has just failed, and is tried again in a minute.",
     Why.NO_TRAINER: "Training of {rung} waits for {devices} that can train it: {detail}.",
+    Why.FLEET_LIMIT: (
+        "Training of {rung} waits for energy: a round takes about {needed_j:,.1f} J, and fleet_j_per_day leaves"
+        " {left_j:,.1f} J today."
+    ),
+    Why.ABORTED: f"Training was aborted. It goes on in {{span}}, or immediately with '{spell('resume')}'.",
     Why.DEVICES_TRAIN: "{rung} is being trained on {devices}, while the fleet goes on learning new labels.",
     Why.SHARES_TRAINING: "{rung} is trained together with the top rung.",
 }

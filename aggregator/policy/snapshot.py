@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from math import inf
 
 from aggregator.policy.coverage import Gap
 from protocol.classifier.held_out import Score
@@ -118,10 +119,15 @@ class PausedRound:
 
 @dataclass(frozen=True, slots=True)
 class Trainers:
-    """How many devices could train a rung now. `obstacle` says why one of the others cannot."""
+    """How many devices could train a rung now. `obstacle` says why one of the others cannot.
+
+    If the fleet has an energy limit, a round would take `round_j` of the `fleet_left_j`.
+    """
 
     count: int
     obstacle: str = ""
+    round_j: float = 0.0
+    fleet_left_j: float = inf
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,6 +141,7 @@ class Snapshot:
         failures: the notes on the training rounds that have failed in the last day.
         old_leaves: the leaves whose release cannot work on the ladder.
         other_work_in: the last round that did something else than bring labels to a model in use.
+        held_s: how much longer training waits after an operator has aborted it.
     """
 
     rungs: Sequence[Rung]
@@ -149,6 +156,7 @@ class Snapshot:
     old_leaves: Sequence[str] = ()
     is_quantizing: bool = False
     other_work_in: int = 0
+    held_s: float = 0.0
 
     @property
     def top(self) -> Rung:

@@ -16,12 +16,14 @@ RETRY_S: Final = 86_400.0
 """A rung that is useless untrained is trained again this long after a training that was not released."""
 
 
-def next_round(fleet: Snapshot, rung: Rung) -> Train | Merge | Wait:  # noqa: C901, PLR0911 (one reason after another)
+def next_round(fleet: Snapshot, rung: Rung) -> Train | Merge | Wait:  # noqa: C901, PLR0911, PLR0912 (one reason after another)
     """Return a rung's next round of training, or the reason why there is none."""
     if not fleet.training_share:
         return Wait(Why.TRAINING_OFF)
     if fleet.old_leaves:
         return Wait(Why.OLD_LEAF, names=fleet.old_leaves)
+    if fleet.held_s:
+        return Wait(Why.ABORTED, seconds=fleet.held_s)
     if fleet.paused is not None and (found := _after_pause(fleet.paused, rung)) is not None:
         return found
     if not rung.is_wanted:
@@ -45,6 +47,8 @@ def next_round(fleet: Snapshot, rung: Rung) -> Train | Merge | Wait:  # noqa: C9
     trainers = fleet.find_trainers(rung.name)
     if trainers.count < fleet.least_trainers:
         return Wait(Why.NO_TRAINER, rung.name, count=fleet.least_trainers, detail=trainers.obstacle)
+    if trainers.round_j >= trainers.fleet_left_j:
+        return Wait(Why.FLEET_LIMIT, rung.name, needed_j=trainers.round_j, left_j=trainers.fleet_left_j)
     return Train(rung.name, fleet.paused.version if fleet.paused else base.number)
 
 

@@ -19,7 +19,7 @@ from typing import Final
 from aggregator.context import JobContext
 from aggregator.models import exports
 from aggregator.policy.reasons import Ending
-from aggregator.rounds import leaf
+from aggregator.rounds import leaf, stopping
 from aggregator.rounds.closing import announce, merge, validate
 from aggregator.rounds.collecting import close, collect, offer_rest
 from aggregator.rounds.failing import abort, end_rest, resting_until
@@ -59,6 +59,7 @@ def advance(context: JobContext) -> bool:
         abort(context, why, Ending.SUPERSEDED)
         end_rest(context)
         return True
+    stopping.check(context)
     steps, begin = (_STEPS, plan) if context.fleet.root is None else (_LEAF_STEPS, leaf.plan)
     moved = steps[current.state](context, current) if current and current.state in steps else begin(context, current)
     return moved or exports.keep_missing(context)

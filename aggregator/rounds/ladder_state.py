@@ -1,6 +1,6 @@
 """Read the policy's snapshot of a job with a solved classifier. Queries are narrow, since a fleet may be large."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from statistics import fmean
@@ -8,7 +8,8 @@ from typing import Final
 
 from sqlalchemy import select
 
-from aggregator import classes
+from aggregator import classes, devices
+from aggregator.budgets import training_limit
 from aggregator.budgets.training_budget import DAY_S
 from aggregator.models import backbone, ladder, quantizing, versions
 from aggregator.models.ladder import carries_labels
@@ -21,6 +22,7 @@ from aggregator.rounds.kinds import (
     score,
     shared_layers,
     solve,
+    training_team,
     tune,
     version_state,
     wanted_sums,
@@ -30,7 +32,8 @@ from aggregator.rounds.kinds.paused_training import IS_TUNING
 from aggregator.rounds.planning import terms_of
 from aggregator.settings.job import TOP
 from aggregator.storage import columns
-from aggregator.storage.tables import FINISHED, Model, Round
+from aggregator.storage.tables import FINISHED, Device, Model, Round, Task
+from aggregator.tasks import PUT_OFF
 from protocol.cli.spelling import spell
 from protocol.model.precision import Precision
 from protocol.model.rungs import needs_training, parse_rung
@@ -64,7 +67,13 @@ def read(now: Occasion, *, trains: bool = True) -> Snapshot:
     )
     if not (trains and found.training_share and top.held_out):
         return found
-    return replace(found, paused=_paused(now), gone=wanted_sums.gone(session, context), failures=_failures(now))
+    return replace(
+        found,
+        paused=_paused(now),
+        gone=wanted_sums.gone(session, context),
+        failures=_failures(now),
+        held_s=paused_training.held_s(context, paused_training.newest(session)),
+    )
 
 
 def _rung(
@@ -176,10 +185,27 @@ def _failures(now: Occasion) -> list[str]:
 def _trainers(now: Occasion, name: str) -> Trainers:
     rung = parse_rung(name)
     ready = tune.candidates(now)
-    count = len(tune.trainers(now, ready, rung)) + sum(tune.leaves_for(now, rung).values())
-    if count < now.context.job.least and (why := tune.why_unaffordable(now, ready, rung)):
+    team = tune.team(now, ready, rung)
+    count = team.count
+    if count >= now.context.job.least:
+        if not now.context.job.fleet_j_per_day:
+            return Trainers(count)
+        round_j = training_team.round_j(now.session, now.context, team)
+        return Trainers(count, round_j=round_j, fleet_left_j=training_limit.left_j(now.session, now.context))
+    if why := tune.why_unaffordable(now, ready, rung) or _why_put_off(now, ready):
         return Trainers(count, why)
-    for device in ready if count < now.context.job.least else ():
+    for device in ready:
         if why := tune.why_unable(now.context.job, device, rung):
             return Trainers(count, f"{device.id} cannot, because {why}")
     return Trainers(count, f"'{spell('device list')}' shows why the others cannot")
+
+
+def _why_put_off(now: Occasion, ready: Sequence[Device]) -> str:
+    """Describe a device that has put off its last training. Empty if there is none."""
+    at = now.context.fleet.clock()
+    resting = next((row for row in ready if devices.rests(row.train_retry_at, at)), None)
+    if resting is None:
+        return ""
+    notes = select(Task.note).where(Task.device == resting.id, Task.round.in_(select(Round.number).where(IS_TUNING)))
+    note = now.session.scalar(notes.order_by(Task.round.desc()).limit(1)) or ""
+    return f"{resting.id} has put it off ({note.removeprefix(PUT_OFF)})" if note.startswith(PUT_OFF) else ""

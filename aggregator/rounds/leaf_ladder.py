@@ -4,12 +4,21 @@ from typing import Final
 
 from sqlalchemy.orm import Session
 
-from aggregator.budgets import assignment
+from aggregator.budgets import assignment, training_limit
 from aggregator.context import JobContext
 from aggregator.leaves.messages import JobState, LeafBackbone, LeafLadder, TrainingProgress, Version
 from aggregator.models import backbone, exports, ladder, versions
 from aggregator.policy.reasons import Ending
-from aggregator.rounds.kinds import collected_sums, paused_training, score, trials, tune, version_state, wanted_sums
+from aggregator.rounds.kinds import (
+    collected_sums,
+    paused_training,
+    score,
+    training_team,
+    trials,
+    tune,
+    version_state,
+    wanted_sums,
+)
 from aggregator.rounds.kinds.base import Occasion
 from aggregator.rounds.kinds.solve import news_for
 from aggregator.rounds.planning import terms_of
@@ -106,12 +115,17 @@ def report(now: Occasion, top_news: int) -> LeafLadder:
     rows = (*released.values(), *(row for row in versions.on_trial(session) if row.backbone))
     ready = tune.candidates(now) if now.context.job.training_share else []
     training = paused_training.under_way(session)
+    teams = {name: tune.team(now, ready, parse_rung(name)) for name in map(backbone.rung_of, released.values())}
+    has_limit = bool(now.context.job.fleet_j_per_day)
     return LeafLadder(
         backbones={row.backbone: _backbone(now, row, top_news if row is released[""] else None) for row in rows},
         wanted=sorted(wanted - {""}),
-        trainers={
-            name: len(tune.trainers(now, ready, parse_rung(name))) for name in map(backbone.rung_of, released.values())
+        trainers={name: each.count for name, each in teams.items()},
+        last_resort=[name for name, each in teams.items() if each.is_last_resort],
+        round_j={
+            name: training_team.round_j(now.session, now.context, each) for name, each in teams.items() if has_limit
         },
+        committed_j=training_limit.committed_j(session, now.context) if has_limit else 0.0,
         training=paused_training.progress(session, now.context, training) if training else TrainingProgress(),
         withdrawn=sorted(ladder.withdrawn_rounds(session)),
     )

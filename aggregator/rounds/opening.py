@@ -20,7 +20,7 @@ from aggregator.rounds.planning import remaining_s
 from aggregator.settings.job import TOP
 from aggregator.storage import history
 from aggregator.storage.store import JobSession
-from aggregator.storage.tables import FINISHED, Model, Pause, Round, RoundState
+from aggregator.storage.tables import FINISHED, Model, Pause, Round, RoundCode, RoundState
 from aggregator.tasks import has_ended, tasks_of, trains_everything
 from protocol.model.rungs import parse_rung
 
@@ -129,8 +129,8 @@ def have_gathered(session: Session, context: JobContext) -> bool:
 
 
 def _resting(context: JobContext, last: Round | None) -> bool:
-    """Whether the last round failed and the pause after it is not over."""
-    return last is not None and last.state in FAILED and remaining_s(context, last) > 0
+    """Whether the last round failed and the pause after it is not over. That of a training holds only training."""
+    return last is not None and last.state in FAILED and last.kind != RoundCode.TUNE and remaining_s(context, last) > 0
 
 
 def outdated(context: JobContext, current: Round) -> str:

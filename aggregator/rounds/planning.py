@@ -18,7 +18,7 @@ from aggregator.settings.job import Hours, Job
 from aggregator.storage import outbox
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Round, RoundState, Task, TaskState
-from aggregator.tasks import OPEN_TASKS, newest_round, offer_of, tasks_of
+from aggregator.tasks import OPEN_TASKS, PUT_OFF, newest_round, offer_of, tasks_of
 from protocol.codec.recipe import Recipe
 from protocol.wire.chunks import MAX_BROADCAST_BYTES
 from protocol.wire.messages import Offer
@@ -142,7 +142,7 @@ def offer_again(session: JobSession, context: JobContext, device: Device) -> Non
     with session.no_autoflush:  # the code that creates tasks flushes them
         own = tasks_of(session, current.number, device.id)
     for task in own:
-        if task.state in OPEN_TASKS | {TaskState.MISSED}:
+        if task.state in OPEN_TASKS | {TaskState.MISSED} and not task.note.startswith(PUT_OFF):
             task.state, task.note = TaskState.OFFERED, ""
             offer(session, context, task, left_s, awaited=False)
 

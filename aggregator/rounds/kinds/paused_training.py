@@ -11,15 +11,18 @@ from sqlalchemy import ColumnElement, Select, func, select, update
 from sqlalchemy.orm import Session
 
 from aggregator import devices
+from aggregator.budgets import training_limit
 from aggregator.context import JobContext
 from aggregator.leaves.messages import TrainingProgress
 from aggregator.models import ladder
 from aggregator.policy.reasons import Ending
 from aggregator.rounds import planning
+from aggregator.rounds.kinds.base import Rejection
 from aggregator.rounds.planning import terms_of
 from aggregator.storage import columns
+from aggregator.storage.store import JobSession
 from aggregator.storage.tables import FINISHED, Device, LeafSum, Model, Round, RoundCode, RoundState, Task, Update
-from aggregator.tasks import OPEN_TASKS, cancel
+from aggregator.tasks import OPEN_TASKS, cancel, was_put_off
 from protocol.wire.messages import Status
 from protocol.wire.tasks import BACKGROUND
 
@@ -27,12 +30,38 @@ IS_TUNING = Round.kind == RoundCode.TUNE
 _NEWEST: Final = select(Round).where(IS_TUNING).order_by(Round.number.desc()).limit(1)
 
 
+def newest(session: Session) -> Round | None:
+    return session.scalar(_NEWEST)
+
+
 def under_way(session: Session) -> Round | None:
     """Return the training round that is open or paused, unless its result would be of no use."""
-    newest = session.scalar(_NEWEST)
-    if newest is None or (newest.state in FINISHED and newest.ending != Ending.PAUSED):
+    row = newest(session)
+    if row is None or (row.state in FINISHED and row.ending != Ending.PAUSED):
         return None
-    return newest if is_of_use(session, newest) else None
+    return row if is_of_use(session, row) else None
+
+
+def held_s(context: JobContext, row: Round | None) -> float:
+    """Return how much longer training waits, because an operator has aborted this round."""
+    if row is None or row.state is not RoundState.ABORTED or row.deadline_at <= (row.closed_at or 0.0):
+        return 0.0
+    now = context.fleet.clock()
+    return row.deadline_at - now if now < row.deadline_at <= now + context.job.extension_s else 0.0
+
+
+def must_stop(session: JobSession, context: JobContext, row: Round) -> bool:
+    """Whether a round's devices stop: it was aborted, nobody needs its rung, or the fleet's energy is used up."""
+    if context.fleet.root is not None:
+        state = context.fleet.root.state(context.name)
+        return state is not None and (state.stops_training or state.training != terms_of(row).first_round)
+    if held_s(context, row) or not training_limit.left_j(session, context):
+        return True
+    return not _is_wanted(session, context, row)
+
+
+def _is_wanted(session: JobSession, context: JobContext, row: Round) -> bool:
+    return terms_of(row).rung in map(str, ladder.in_demand(session, context))
 
 
 def is_of_use(session: Session, row: Round) -> bool:
@@ -86,6 +115,7 @@ def progress(session: Session, context: JobContext, row: Round) -> TrainingProgr
         working=working,
         away=len(training) - working,
         can_pause=bool(terms_of(row).first_round) and all(goes_on for _, _, goes_on in training),
+        was_put_off=not working and was_put_off(session, session.scalars(rounds).all()),
     )
 
 
@@ -120,6 +150,7 @@ def in_fleet(session: Session, context: JobContext, row: Round) -> TrainingProgr
         working=sum(each.working for each in parts),
         away=sum(each.away for each in parts) + len(silent),
         can_pause=is_heard and all(each.can_pause for each in parts),
+        was_put_off=any(each.was_put_off for each in parts),
     )
 
 
@@ -159,17 +190,25 @@ def settle(context: JobContext) -> None:
 def _end_if_empty(context: JobContext, paused: Round) -> None:
     with context.store.reading() as session:
         found = in_fleet(session, context, paused)
-        is_wanted = terms_of(paused).rung in map(str, ladder.in_demand(session, context))
+        is_wanted = _is_wanted(session, context, paused)
     if found.updates or found.working:
         return
-    if not found.away:
-        end(context, paused, Ending.FAILED, "no device has trained layers")
-    elif not is_wanted:  # it would keep other rungs from training until its devices are back
+    if not is_wanted:  # it would keep other rungs from training until its devices are back
         end(context, paused, Ending.SUPERSEDED, f"no device needs {terms_of(paused).rung} any more")
+    elif not found.away:
+        why = without_updates(found)
+        end(context, paused, why.ending, why.note)
+
+
+def without_updates(found: TrainingProgress) -> Rejection:
+    """Say why a round of training ends with nothing to merge."""
+    if found.was_put_off:
+        return Rejection("training was stopped to save energy", ending=Ending.SUPERSEDED)
+    return Rejection("no device has trained layers")
 
 
 def end(context: JobContext, paused: Round, ending: Ending, note: str) -> None:
-    """End a paused round for good."""
+    """Change why a paused round has ended."""
     with context.store.transaction() as session:
         row = session.get_one(Round, paused.number)
         row.ending = ending

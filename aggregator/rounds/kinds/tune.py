@@ -10,7 +10,6 @@ With `mqat`, the top rung's training also serves lower rungs, which get its laye
 import random
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
-from functools import partial
 from math import log
 from statistics import median_low
 from typing import Any, Final
@@ -18,7 +17,7 @@ from typing import Any, Final
 from sqlalchemy import ColumnElement, select
 
 from aggregator import classes, devices
-from aggregator.budgets import round_bits, training_budget, training_cost
+from aggregator.budgets import round_bits, training_cost, training_limit
 from aggregator.context import JobContext
 from aggregator.leaves.messages import RoundTerms
 from aggregator.merge import MAX_UPDATES
@@ -27,10 +26,11 @@ from aggregator.models import backbone, base_models, training_start, versions
 from aggregator.policy.reasons import Ending
 from aggregator.rates import FIXED
 from aggregator.rounds import adaptive_rates
-from aggregator.rounds.kinds import paused_training, schedule, trials, weights
+from aggregator.rounds.kinds import paused_training, schedule, training_team, trials, weights
 from aggregator.rounds.kinds.base import Collect, Occasion, Rejection, Step, Tally
 from aggregator.rounds.kinds.paused_training import IS_TUNING
 from aggregator.rounds.kinds.schedule import Schedule
+from aggregator.rounds.kinds.training_team import Team
 from aggregator.rounds.kinds.weights import WeightKind, WeightSum
 from aggregator.rounds.planning import Coding, Work, seed_of, terms_of
 from aggregator.rounds.steps import announced
@@ -164,7 +164,7 @@ class Tune(WeightKind):
         left = paused_training.in_fleet(now.session, now.context, current)
         if left.can_pause and not tally.time_is_up and (left.away or left.working or left.updates):
             return _pause(current, "until its devices are back")
-        return Rejection("no device has trained layers")
+        return paused_training.without_updates(left)
 
     def new_sum(self, context: JobContext, current: Round) -> WeightSum:
         return WeightSum(context, current, context.models.read(terms_of(current).start))
@@ -201,7 +201,7 @@ def _coding(context: JobContext, current: Round, step: Step, place: Schedule) ->
         names = _precisions(terms)
         return adaptive_rates.decide(context, current.number, start, step.devices, names, among_others=True)
     with context.store.reading() as session:
-        accounts = training_budget.with_leftovers(session, step.devices, context.fleet.clock())
+        accounts = training_cost.accounts(session, context, step.devices)
     rounds_left = place.rounds - place.done
     chosen = training_cost.bits_of(job, step.devices, step.rung, accounts, terms.most_steps * job.batch, rounds_left)
     return round_bits.coding(job, chosen)
@@ -212,9 +212,8 @@ def _pause(current: Round, until: str) -> Rejection:
 
 
 def leaves_for(now: Occasion, rung: Precision) -> dict[str, int]:
-    """Return the online leaves that can train a rung, with their number of devices."""
-    ladders = now.context.fleet.leaves.ladders(now.context.name) if now.context.fleet.leaves else {}
-    return {name: count for name, each in ladders.items() if (count := each.trainers.get(str(rung)))}
+    """Return the online leaves that should train a rung, with their number of devices."""
+    return dict(team(now, candidates(now), rung).leaves) if now.context.fleet.leaves else {}
 
 
 def method_of(job: Job, *, is_shared: bool = False) -> str:
@@ -244,19 +243,20 @@ def candidates(now: Occasion) -> list[Device]:
     return now.first(MAX_UPDATES, random.Random(now.number).sample(names, min(len(names), MAX_UPDATES)))
 
 
+def team(now: Occasion, ready: Sequence[Device], rung: Precision) -> Team:
+    """Select among the devices that can train a rung and whose labels are trusted, and among the leaves."""
+    return training_team.choose(now, _able(now, ready, rung), rung)
+
+
 def trainers(now: Occasion, ready: Sequence[Device], rung: Precision) -> list[Device]:
-    """Select the devices that can train a rung, whose labels are trusted, and whose budget covers a round."""
-    job = now.context.job
-    able = _able(now, ready, rung)
-    accounts = training_budget.with_leftovers(now.session, able, now.context.fleet.clock())
-    return training_cost.affording(job, able, rung, accounts, partial(schedule.usual_passes, job))
+    return list(team(now, ready, rung).devices)
 
 
 def why_unaffordable(now: Occasion, ready: Sequence[Device], rung: Precision) -> str:
     """Say what training would take on the device that lacks the least energy for it. Empty if none lacks any."""
     job = now.context.job
     able = _able(now, ready, rung)
-    accounts = training_budget.with_leftovers(now.session, able, now.context.fleet.clock())
+    accounts = training_cost.accounts(now.session, now.context, able)
     return training_cost.shortfall(job, able, rung, accounts, schedule.usual_passes(job, job.least))
 
 
@@ -293,7 +293,10 @@ def _round_passes(context: JobContext, step: Step, place: Schedule) -> int:
     if wanted == usual or step.leaves:
         return usual
     with context.store.reading() as session:
-        accounts = training_budget.with_leftovers(session, step.devices, context.fleet.clock())
+        accounts = training_cost.accounts(session, context, step.devices)
+        left_j = training_limit.left_j(session, context)
+        if job.fleet_j_per_day and training_cost.total_j(session, context, step.devices, step.rung, wanted) > left_j:
+            return usual
     able = training_cost.affording(job, step.devices, step.rung, accounts, lambda _: wanted)
     return wanted if len(able) == len(step.devices) else usual
 

@@ -171,6 +171,7 @@ def state(context: JobContext) -> JobState:
         rungs = [_version(session, row, kept_of(session, row.version)) for row in lower]
         trials = [_trial(session, row) for row in versions.on_trial(session)]
         training = paused_training.under_way(session)
+        stops_training = training is not None and paused_training.must_stop(session, context, training)
     return JobState(
         fleet=context.fleet.topics.fleet,
         settings=shared_job.to_plain(context.job),
@@ -181,6 +182,7 @@ def state(context: JobContext) -> JobState:
         rungs=rungs,
         trials=trials,
         training=terms_of(training).first_round if training else 0,
+        stops_training=stops_training,
     )
 
 

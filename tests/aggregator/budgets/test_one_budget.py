@@ -134,6 +134,7 @@ def test_a_precision_that_no_agent_runs_is_rejected(tmp_path) -> None:
 def test_a_device_that_cannot_afford_one_bit_sends_half_a_bit_and_is_merged(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, RIGHT, "a", downlink="delta:eden:2", medium="lte", min_devices=2)
     ladder.join("b", energy_mj=dict.fromkeys(ENERGY_MJ, 1e-9))
+    ladder.reported = {"energy_mj": 0.0}
     job = ladder.fleet.job
     round_j = (job.link.down_mj(job.network.parameters) + 0.75 * job.link.up_mj(job.network.parameters // 8)) / 1000
     while not ladder.rung("W8A8").trained:

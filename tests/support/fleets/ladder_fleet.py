@@ -35,7 +35,7 @@ ONE_CHUNK = 65_536
 class Ladder:
     """A fleet, and the percent right by rung before and after each training. The last one stays.
 
-    `loss_of` gives the loss that a device reports for an offer of training.
+    `loss_of` gives the loss that a device reports for an offer of training, and `reported` its manifest's other fields.
     """
 
     fleet: Fleet
@@ -44,6 +44,7 @@ class Ladder:
     models: dict[str, list[ModelOffer]] = field(default_factory=dict)
     silent: set[str] = field(default_factory=set)
     loss_of: Callable[[str, Offer], float] = lambda _device, _offer: 0.5
+    reported: dict[str, float] = field(default_factory=dict)
 
     @classmethod
     def of(cls, open_fleet: Opener, right: dict[str, tuple[int, ...]], names: str = "a", **job) -> "Ladder":
@@ -133,7 +134,13 @@ class Ladder:
             device.upload(offer, encode_score(score), loss=0.0, accuracy=0.0)
             receipt = device.receipt()
         elif offer.epochs:
-            device.upload(offer, device.train(offer), loss=self.loss_of(device.name, offer), chunk_bytes=ONE_CHUNK)
+            device.upload(
+                offer,
+                device.train(offer),
+                loss=self.loss_of(device.name, offer),
+                chunk_bytes=ONE_CHUNK,
+                **self.reported,
+            )
             receipt = device.receipt()
         else:
             device.inbox.append(offer)

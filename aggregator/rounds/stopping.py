@@ -1,0 +1,99 @@
+"""Stop a round of training that is under way, whether it is open or paused.
+
+Only unfinished tasks are cancelled. Finished updates are merged as usual, and a training later goes on from its last
+merged round.
+"""
+
+from typing import Final
+
+from sqlalchemy import select
+from sqlalchemy.orm import Session
+
+from aggregator.budgets import training_cost
+from aggregator.context import JobContext
+from aggregator.policy.reasons import Ending
+from aggregator.rounds.failing import abort
+from aggregator.rounds.kinds import paused_training
+from aggregator.rounds.moves import MOVES
+from aggregator.rounds.planning import terms_of
+from aggregator.storage import columns
+from aggregator.storage.tables import FINISHED, Device, Round, RoundState, Task, TaskState
+from aggregator.tasks import PUT_OFF, cancel
+from protocol.model.rungs import parse_rung
+from protocol.wire.tasks import KEEPS_BUDGET
+
+CHECK_EVERY_S: Final = 4.0
+"""A check reads a column of every device. This is a little less than the coordinator's longest rest."""
+BY_OPERATOR: Final = "aborted by the operator"
+
+
+def check(context: JobContext) -> None:
+    """Cancel training that the fleet no longer wants, or that an agent would continue beyond its budget."""
+    now_s = context.fleet.monotonic()
+    if not context.job.solves or now_s < context.training_checked_s + CHECK_EVERY_S:
+        return
+    context.training_checked_s = now_s
+    with context.store.reading() as session:
+        row = paused_training.under_way(session)
+        if row is None or row.state is RoundState.PLANNED:
+            return
+        names = _still_training(session, row)
+        if names and not paused_training.must_stop(session, context, row):
+            names = _over_budget(session, context, row, names)
+    if names:
+        with context.store.transaction() as session:
+            _cancel(session, context, row, names)
+
+
+def _is_unfinished(row: Round) -> columns.Condition:
+    return Task.round.in_(paused_training.numbers(row)) & (Task.state == TaskState.OFFERED)
+
+
+def _still_training(session: Session, row: Round) -> list[str]:
+    return list(session.scalars(select(Task.device).where(_is_unfinished(row))))
+
+
+def _over_budget(session: Session, context: JobContext, row: Round, names: list[str]) -> list[str]:
+    """An agent that keeps its budget ends early by itself, and sends what it has."""
+    is_older = ~columns.CODECS.contains(f'"{KEEPS_BUDGET}"')
+    older = session.scalars(select(Device).where(Device.id.in_(names), is_older)).all()
+    if not older:
+        return []
+    job = context.job
+    terms = terms_of(row)
+    accounts = training_cost.accounts(session, context, older)
+    return training_cost.unable_to_finish(job, older, parse_rung(terms.rung), accounts, terms.most_steps * job.batch)
+
+
+def _cancel(session: Session, context: JobContext, row: Round, names: list[str]) -> None:
+    meant = _is_unfinished(row) & Task.device.in_(names)
+    for task in session.scalars(select(Task).where(meant)).all():
+        task.note = f"{PUT_OFF}the aggregator has stopped this training"
+    cancel(session, context.fleet, meant)
+
+
+def abort_training(context: JobContext) -> int | None:
+    """Stop training, and hold it for `extension_s`. Return its round, or None if there is none to stop."""
+    with context.store.reading() as session:
+        row = paused_training.under_way(session)
+        if row is None or not (row.state in FINISHED or RoundState.ABORTED in MOVES[row.state]):
+            return None
+        has_updates = bool(paused_training.in_fleet(session, context, row).updates)
+    ending = Ending.PAUSED if has_updates else Ending.ABORTED_BY_OPERATOR
+    if row.state in FINISHED:
+        paused_training.end(context, row, ending, BY_OPERATOR)
+    else:
+        abort(context, BY_OPERATOR, ending)
+    with context.store.transaction() as session:
+        _cancel(session, context, row, _still_training(session, row))
+        session.get_one(Round, row.number).deadline_at = context.fleet.clock() + context.job.extension_s
+    context.newest_round = None
+    return row.number
+
+
+def end_hold(context: JobContext) -> None:
+    with context.store.transaction() as session:
+        row = paused_training.newest(session)
+        if row is not None and paused_training.held_s(context, row):
+            row.deadline_at = context.fleet.clock()
+    context.newest_round = None
