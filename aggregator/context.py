@@ -141,6 +141,9 @@ class Watch:
         self.is_overdue = False
         self._since_s: Mapping[Any, float] = {}
 
+    def ages_s(self, now_s: float) -> dict[Any, float]:
+        return {each: now_s - first_s for each, first_s in self._since_s.items()}
+
     def follow(self, found: Iterable[H], now_s: float) -> dict[H, float]:
         """Replace the findings, and return the age of each. Several threads may call this."""
         since_s = {each: self._since_s.get(each, now_s) for each in found}

@@ -18,7 +18,7 @@ def expected_waiting_j(device: Device) -> float:
     return allowance.measured_waiting_j(device) or predicted_waiting_j(info.processor, has_camera=bool(info.camera))
 
 
-def with_upkeep(device: Device, choice: DeviceChoice) -> DeviceChoice:
+def with_upkeep(device: Device, precision: str, choice: DeviceChoice) -> DeviceChoice:
     """Add waiting, frames and learning to the smallest budget of a new choice, which covers only the network."""
     answers_j = choice.smallest_j_per_day
     if answers_j is None or not allowance.keeps_budget(device):
@@ -27,6 +27,9 @@ def with_upkeep(device: Device, choice: DeviceChoice) -> DeviceChoice:
         wanted = max(1, choice.inferences_per_day)
         looks = min(wanted, LEAST_LOOKS) if allowance.sleeps(device) else LEAST_LOOKS
         answers_j = looks * (answers_j / wanted + device.info.frame_mj / MJ_PER_J)
+        chosen = choice.alternative(precision)
+        if chosen and list(chosen.exceeds) == [ENERGY]:
+            choice |= DeviceChoice(feasible=True)  # it looks less often
     return choice | DeviceChoice(smallest_j_per_day=smallest_budget_j(expected_waiting_j(device), answers_j))
 
 
@@ -55,7 +58,7 @@ def smallest(device: Device, spent_j: float = 0.0) -> str:
     needed_j = allowance.needed_j(device)
     if needed_j is None:
         return ""
-    return as_budget(max(needed_j, spent_j - idle_j), idle_j / J_PER_WH)
+    return as_budget(max(needed_j, smallest_budget_j(0.0, spent_j - idle_j)), idle_j / J_PER_WH)
 
 
 def as_budget(needed_j: float, idle_wh: float) -> str:

@@ -1,5 +1,6 @@
 """Which budget applies to a device, and what that leaves for answers, labels and training."""
 
+from functools import lru_cache
 from typing import Final
 
 from aggregator.storage.tables import Device
@@ -14,9 +15,7 @@ AWAKE_SHARE: Final = 0.9
 
 
 def set_by_operator(device: Device) -> Budget | None:
-    if device.budget_j_per_day is None:
-        return None
-    return Budget.parse(device.budget) if device.budget else Budget(joules=device.budget_j_per_day)
+    return None if device.budget_j_per_day is None else budget_of(device)
 
 
 def set_budget(device: Device, budget: Budget | None) -> None:
@@ -27,13 +26,19 @@ def set_budget(device: Device, budget: Budget | None) -> None:
 
 def budget_of(device: Device) -> Budget:
     """Return the operator's budget, or else the device's own. Only from an operator does 0 mean zero."""
-    if (budget := set_by_operator(device)) is not None:
-        return budget
     info = device.info_or_blank
+    return budget_from(device.budget, device.budget_j_per_day, info.budget, info.budget_j_per_day)
+
+
+@lru_cache(maxsize=1024)
+def budget_from(operators: str, operators_j: float | None, own: str, own_j: float) -> Budget:
+    """Like `budget_of`, from the stored texts and joules."""
+    if operators_j is not None:
+        return Budget.parse(operators) if operators else Budget(joules=operators_j)
     try:
-        stated = Budget.parse(info.budget)
+        stated = Budget.parse(own)
     except ValueError:  # an older agent states only joules, and a newer one may know more forms
-        stated = Budget(joules=info.budget_j_per_day)
+        stated = Budget(joules=own_j)
     return stated if stated.j_per_day else NO_LIMIT
 
 
@@ -46,26 +51,37 @@ def paces_itself(device: Device) -> bool:
     return bool(device.info_or_blank.camera) and keeps_budget(device)
 
 
-def sleeps(device: Device) -> bool:
-    """Whether the board switches itself off. A device on a metered link announces its absences too."""
-    return bool(device.info_or_blank.sync_s) and device.report.idle_j_per_day < AWAKE_SHARE * _awake_j(device)
+def awake_j(processor: str, sync_s: float, counted_j: float) -> float:
+    """Return a day's idle power of a board that stays on, or 0 if it sleeps. `counted_j` is its account's, or 0.
+
+    `sync_s` alone proves nothing: a device on a metered link announces its absences too.
+    """
+    published_j = idle_j_per_day(idle_watts(processor))
+    if sync_s and counted_j < AWAKE_SHARE * published_j:
+        return 0.0
+    return counted_j or published_j
 
 
 def _awake_j(device: Device) -> float:
-    return idle_j_per_day(idle_watts(device.info_or_blank.processor))
+    info = device.info_or_blank
+    return awake_j(info.processor, info.sync_s, device.report.idle_j_per_day)
+
+
+def sleeps(device: Device) -> bool:
+    return not _awake_j(device)
 
 
 def idle_j(device: Device) -> float:
     """Return a day's idle power, with an older agent's overhead. Without an account, the board is assumed to be on."""
     report = device.report
     if not report.idle_j_per_day:
-        return _awake_j(device)
+        return idle_j_per_day(idle_watts(device.info_or_blank.processor))
     return report.idle_j_per_day + (0.0 if keeps_budget(device) else report.overhead_j_per_day)
 
 
 def is_below_idle(device: Device) -> bool:
     """Whether the device could keep its budget only by sleeping, and does not sleep."""
-    return device.has_info and not sleeps(device) and budget_of(device).is_below_idle(idle_j(device))
+    return device.has_info and budget_of(device).is_below_idle(_awake_j(device))
 
 
 def measured_waiting_j(device: Device) -> float:

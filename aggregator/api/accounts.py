@@ -24,16 +24,17 @@ class AccountView(BaseModel):
     display_name: str
     has_account: bool = Field(description="false for an older agent, which reports only the energy of its rounds")
     idle_j: float = Field(description="the board's idle power; with a meter, whatever the other uses do not explain")
-    overhead_j: float = Field(description="starting, waiting, and installing and testing models")
+    overhead_j: float = Field(description="starting and waiting")
     answers_j: float
-    learning_j: float = Field(description="feature sums and scores, and what a camera learns by itself")
+    learning_j: float = Field(description="feature sums, scores, new models, and what a camera learns by itself")
     training_j: float
     radio_j: float
     total_j: float
     pictures: int = Field(description="how many it classified")
     budget: str = Field(examples=["mains", "40 J a day", "88 Wh for 30 days"])
     budget_used: float | None = Field(
-        description="1 is a day's budget; idle power counts only against watt-hours; null for mains and 0"
+        description="in the last 24 hours, or since the budget was set; 1 is a day's budget; idle power counts only"
+        " against watt-hours; null for mains, for 0, and while it is unknown"
     )
     charge_percent: int | None = Field(description="null without a gauge")
     is_charging: bool

@@ -367,7 +367,7 @@ def _warnings(effects: Sequence[Effect]) -> Iterator[str]:
         idle_wh = _between([each.idle_wh_per_day or 0.0 for each in idling])
         yield (
             f"Idle power alone exceeds the budget of {_names(idling)}, with about {idle_wh} Wh a day. No model can"
-            " change that: let the board sleep between pictures."
+            " change that: let the board sleep between pictures with --sleep."
         )
     short = [each for each in effects if each.needs_j_per_day and not each.is_below_idle]
     for same in _grouped(short, lambda each: each.fits_answers):

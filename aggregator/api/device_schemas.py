@@ -43,6 +43,7 @@ class Standing(BaseModel):
     versions_behind: int = Field(default=0, description="how many versions it lags behind its job's newest model")
     error: str = Field(default="", description="the last error that it reported; empty if none")
     error_at: float = Field(default=0.0, description="when that error occurred; 0 if none")
+    budget_used: float | None = Field(default=None, description="as in its account; 1 is a day's budget")
 
 
 class DeviceView(Standing):
@@ -117,6 +118,7 @@ class DeviceDetail(DeviceView):
     telemetry: dict[str, Any]
     decision: dict[str, Any] = Field(description="the inputs to the choice of its precision")
     feasible: bool = Field(description="whether it stays within its limits")
+    smallest_budget: str = Field(default="", description="the smallest that works, if its budget is smaller")
     doubts: list[str] = Field(description="implausible measurements that are ignored, with reasons")
     left_out: str = Field(default="", description="why its pictures are not used; empty if they are")
     update_bytes: int = Field(description="total size of its accepted updates as sent")

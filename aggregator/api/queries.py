@@ -9,13 +9,13 @@ from sqlalchemy import ColumnElement, exists, func, or_, select
 from sqlalchemy.orm import InstrumentedAttribute, Session, defer
 
 from aggregator import classes, devices, health, quarantine
-from aggregator.allocation import allowance
+from aggregator.allocation import advice, allowance
 from aggregator.api import device_schemas, fleet_schemas
 from aggregator.api.members import device_agent_view
 from aggregator.api.models import ClassesView, ClassView, DoubtView
 from aggregator.api.paging import ALL, Page, Window, page_of, view
 from aggregator.api.rounds import update_bytes
-from aggregator.budgets import training_budget
+from aggregator.budgets import balance, training_budget
 from aggregator.budgets.training_budget import DAY_S
 from aggregator.classes.lists import ClassList
 from aggregator.context import FleetContext, JobContext
@@ -114,6 +114,7 @@ def device_detail(session: JobSession, fleet: FleetContext, name: str) -> device
         **standing[name],
         public_key=row.public_key.hex(),
         feasible=row.choice.feasible,
+        smallest_budget=advice.smallest(row) if advice.is_too_small(row) else "",
         doubts=list(row.choice.doubts),
         left_out=session.scalar(select(DeviceSums.doubt).where(DeviceSums.device == name)) or "",
         update_bytes=payload_bytes,
@@ -250,6 +251,7 @@ def _standing(session: JobSession, rows: Sequence[Device], now: float) -> dict[s
     updates = last_updates(session, [row.id for row in rows])
     files = select(Export.job, Model.rung, func.max(Export.version)).join(Model).where(Model.released)
     newest = {(job, rung): version for job, rung, version in session.execute(files.group_by(Export.job, Model.rung))}
+    used = balance.used_shares(session, rows, now)
     session.enter(before)
     found = {}
     for row in rows:
@@ -263,6 +265,7 @@ def _standing(session: JobSession, rows: Sequence[Device], now: float) -> dict[s
             "versions_behind": max(0, version - row.report.model_version),
             "error": error,
             "error_at": error_at,
+            "budget_used": used.get(row.id),
         }
     return found
 

@@ -25,6 +25,10 @@ USES: Final = {
     "radio": ("up", "down"),
 }
 """The uses in a device's account, and their purposes in the history."""
+USED_MEANS: Final = (
+    "“Used” is the share of a day's budget, over the last 24 hours or since the budget was set. It leaves out joining,"
+    " and training that has its own budget. Idle power counts only against watt-hours."
+)
 ENERGY_SOURCES: Final = {"measured": "", "modelled": "~"}
 """The prefix that marks figures from each source."""
 ACCURACY_SOURCES: Final = {"rated": "measured", "prior": "estimated"}
@@ -87,6 +91,10 @@ def ago(second: float) -> str:
 def at(second: float) -> str:
     """Format an upcoming time in the local zone, with the time remaining."""
     return f"at {time.strftime('%H:%M', time.localtime(second))} (in {span(second - time.time())})"
+
+
+def used(share: float | None) -> str:
+    return "" if share is None else f"{share:.0%}"
 
 
 def charge(percent: int | None, *, is_charging: bool) -> str:

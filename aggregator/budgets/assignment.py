@@ -104,7 +104,7 @@ def apply(choices: Choices) -> list[Device]:
     for device, choice in choices:
         precision, reason, basis = _columns(choice)
         before = (device.precision, device.reason, device.choice.stored)
-        basis = advice.with_upkeep(device, basis)
+        basis = advice.with_upkeep(device, precision, basis)
         if (precision, basis.stored) != (device.precision, device.choice.stored):
             device.precision = precision
             device.choice = basis

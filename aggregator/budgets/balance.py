@@ -1,13 +1,13 @@
-"""A device's last 24 hours against its budget, and how long its battery lasts at that rate."""
+"""How much of its budget a device has used, as every screen shows it, and how long its battery lasts."""
 
-from collections.abc import Collection
-from dataclasses import dataclass
-from typing import Final
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass, replace
+from typing import Final, NamedTuple, Self
 
 from sqlalchemy.orm import Session
 
 from aggregator.allocation import allowance
-from aggregator.budgets import energy_ledger
+from aggregator.budgets import energy_ledger, training_budget
 from aggregator.budgets.energy_ledger import Spent
 from aggregator.storage.history import DAY_S, HOUR_S
 from aggregator.storage.tables import Device
@@ -15,6 +15,68 @@ from protocol.costs.budget import Budget
 
 KNOWN_AFTER_S: Final = HOUR_S
 """A shorter time says little about a day, because joining takes most of its energy."""
+FRESH_S: Final = HOUR_S
+"""How long a device's own figure is shown, after two of its announced absences."""
+
+
+class Reading(NamedTuple):
+    """What "used" depends on. `kept` and `used_j` are from the `BudgetUse` that arrived at `received_at`."""
+
+    name: str
+    budget: Budget
+    keeps_budget: bool
+    kept: str
+    used_j: float
+    received_at: float
+    sync_s: float
+    own_training_j: float | None
+
+    @classmethod
+    def of(cls, device: Device) -> Self:
+        use = device.report.use
+        return cls(
+            name=device.id,
+            budget=allowance.budget_of(device),
+            keeps_budget=allowance.keeps_budget(device),
+            kept=use.budget,
+            used_j=use.used_j,
+            received_at=device.report.received_at,
+            sync_s=device.info_or_blank.sync_s,
+            own_training_j=training_budget.stated(device),
+        )
+
+    def is_current(self, now: float) -> bool:
+        return self.kept == str(self.budget) and now - self.received_at <= FRESH_S + 2 * self.sync_s
+
+
+def used_joules(session: Session, readings: Iterable[Reading], now: float) -> dict[str, float]:
+    """Return what counts against each budget, where that is known: the device's figure, or an older agent's ledger."""
+    limited = [each for each in readings if not each.budget.is_mains]
+    older = [each for each in limited if not each.keeps_budget]
+    own_j = {each.name: each.used_j for each in limited if each.keeps_budget and each.is_current(now)}
+    spent = counted(session, older, energy_ledger.today_since(now))
+    return own_j | {name: each.total_j for name, each in spent.items()}
+
+
+def counted(session: Session, readings: Collection[Reading], since: float) -> dict[str, Spent]:
+    """Return the uses in a day of the ledger that count against each budget."""
+    if not readings:
+        return {}
+    spent = energy_ledger.spent_between(session, [each.name for each in readings], since, since + DAY_S)
+    separate = training_budget.set_by_operators(session)
+    for each in readings:
+        if not each.budget.includes_idle:
+            spent[each.name] = replace(spent[each.name], idle_j=0.0)
+        if each.own_training_j or each.name in separate:
+            spent[each.name] = replace(spent[each.name], training_j=0.0)
+    return spent
+
+
+def used_shares(session: Session, devices: Iterable[Device], now: float) -> dict[str, float]:
+    """Return the share of a day's budget that each device has used, unless that is unknown or the budget is 0."""
+    readings = {each.id: Reading.of(each) for each in devices if allowance.budget_of(each).j_per_day}
+    used_j = used_joules(session, readings.values(), now)
+    return {name: joules / readings[name].budget.j_per_day for name, joules in used_j.items()}
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,14 +87,7 @@ class Balance:
     known_s: float
     budget: Budget
     charge_percent: int | None
-
-    @property
-    def used(self) -> float | None:
-        """The share of a day's budget that is spent. None on mains power, and for a budget of 0."""
-        if self.budget.is_mains or not self.budget.j_per_day:
-            return None
-        counted_j = self.spent.total_j if self.budget.includes_idle else self.spent.above_idle_j
-        return counted_j / self.budget.j_per_day
+    used: float | None = None
 
     @property
     def battery_days(self) -> float | None:
@@ -52,12 +107,14 @@ def balances(session: Session, devices: Collection[Device], now: float) -> dict[
     """Return a balance for each of the devices, by id."""
     since = energy_ledger.today_since(now)
     spent = energy_ledger.spent_between(session, [device.id for device in devices], since, since + DAY_S)
+    used = used_shares(session, devices, now)
     return {
         device.id: Balance(
             spent=spent[device.id],
             known_s=energy_ledger.known_s(device, since, now),
             budget=allowance.budget_of(device),
             charge_percent=device.report.charge_percent if device.report.has_battery else None,
+            used=used.get(device.id),
         )
         for device in devices
     }

@@ -17,7 +17,7 @@ from sqlalchemy.orm import Session
 
 from aggregator.settings.job import Job
 from aggregator.storage import history
-from aggregator.storage.history import DAY_S, HOUR_S, HOURS
+from aggregator.storage.history import DAY_S, FLEET, HOUR_S, HOURS
 from aggregator.storage.tables import Device, Energy, Task
 from aggregator.tasks import offer_of
 from protocol.costs.energy import MJ_PER_J
@@ -118,6 +118,13 @@ def spent_between(session: Session, names: Collection[str], since: float, until:
     rows = select(HOURS.c.device, *sums).where(HOURS.c.device.in_(names), HOURS.c.start >= since, HOURS.c.start < until)
     found = {name: Spent(*amounts) for name, *amounts in session.execute(rows.group_by(HOURS.c.device))}
     return {name: found.get(name, Spent()) for name in names}
+
+
+def spent_by_job(session: Session, job: str, now: float) -> Spent:
+    """Return what all devices of a job spent in this hour and the 23 before it."""
+    sums = select(*(func.coalesce(func.sum(column), 0.0) for column in _COLUMNS.values()))
+    is_today = HOURS.c.start.between(today_since(now), now)
+    return Spent(*session.execute(sums.where(HOURS.c.device == FLEET, HOURS.c.job == job, is_today)).one())
 
 
 def book_telemetry(session: Session, job: Job, device: Device, telemetry: Telemetry, now: float) -> None:

@@ -12,9 +12,9 @@ from rich.console import Group, RenderableType
 from rich.text import Text
 
 from aggregator.allocation.backends import described
-from aggregator.allocation.explain import at_least
+from aggregator.allocation.limits import ENERGY
 from aggregator.api.columns import Columns
-from aggregator.api.words import Json, ago, expected_accuracies, not_asked, presence, size
+from aggregator.api.words import Json, ago, expected_accuracies, not_asked, presence, size, used
 from aggregator.commands.console import (
     Bulk,
     DeviceArgument,
@@ -146,7 +146,7 @@ def explanation(device: Json) -> RenderableType:
     if choice.is_on_ladder:
         basis = (
             "Devices measure each rung on their own pictures; a lower one is preferred only if it is better by more"
-            " than chance. The bars are energy, and │ is the budget."
+            " than chance. The bars are a forecast of energy, and │ is what the budget leaves for the network."
         )
     elif accuracies:
         basis = (
@@ -157,18 +157,18 @@ def explanation(device: Json) -> RenderableType:
         basis = "Accuracy has not been measured for each precision, so more bits are assumed to be better."
     return Group(
         name + shown(f" runs {device['precision']}: {device['reason']}"),
-        *_part(choice),
+        *_part(device, choice),
         shown(f"{'When asked, it' if excluded else 'It'} trains {device['trains']}."),
         *lines,
         *(shown(f"round {cause['round']}: {cause['reason']}") for cause in device["quarantine"]["causes"][-5:]),
-        _table(device, choice, accuracies),
+        _table(choice, accuracies),
         *(shown(f"{need.precision} is not offered: {need.objection}.") for need in choice.barred),
         *map(shown, described(device["birth"], device["precision"])),
         shown(basis),
     )
 
 
-def _table(device: Json, choice: DeviceChoice, accuracies: dict[str, str]) -> Table:
+def _table(choice: DeviceChoice, accuracies: dict[str, str]) -> Table:
     needs = choice.alternatives
     columns: dict[str, Callable[[Alternative], str]] = {
         "precision": lambda need: need.precision,
@@ -181,7 +181,7 @@ def _table(device: Json, choice: DeviceChoice, accuracies: dict[str, str]) -> Ta
         "exceeds": lambda need: ", ".join(need.exceeds),
     }
     if choice.is_on_ladder and (most_j := max(need.j_per_day for need in needs)):
-        columns["energy"] = lambda need: bar(need.j_per_day, most_j, _limit_j(device))
+        columns["energy"] = lambda need: bar(need.j_per_day, most_j, (choice.limits or {}).get(ENERGY))
     table = Table(*columns)
     for need in needs:
         table.add_row(*(shown(cell(need)) for cell in columns.values()))
@@ -192,13 +192,17 @@ def _joules(value: float) -> str:
     return f"{value:,.0f}" if value >= 1000 else f"{value:.3g}"
 
 
-def _part(choice: DeviceChoice) -> list[Text]:
+def _part(device: Json, choice: DeviceChoice) -> list[Text]:
     lines = []
     if choice.recipe:
         lines.append(shown(f"in a round: {plural(choice.epochs, 'epoch')}, updates compressed with {choice.recipe}"))
-    if not choice.feasible:
-        least = choice.smallest_j_per_day
-        would = "" if least is None else f"; the smallest budget that works is {at_least(least)} J/day"
+    if share := used(device.get("budget_used")):
+        lines.append(shown(f"Its budget is {device['budget']}, {share} used."))
+    if awaited := choice.awaited(device["precision"]):
+        lines.append(shown(f"It changes to {awaited.precision} once that is ready."))
+    elif not choice.feasible:
+        least = device.get("smallest_budget")
+        would = f"; the smallest budget that works is {least}" if least else ""
         lines.append(Text("its limits cannot be met", "red") + shown(would))
     return lines
 

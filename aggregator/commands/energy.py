@@ -11,7 +11,7 @@ from rich.console import Group, RenderableType
 
 from aggregator.api.client import Client, ClientError
 from aggregator.api.time_zones import local_zone
-from aggregator.api.words import ENERGY_SOURCES, USES, Json, battery_life, charge, size
+from aggregator.api.words import ENERGY_SOURCES, USED_MEANS, USES, Json, battery_life, charge, size, used
 from aggregator.commands.console import Bulk, JsonOption, Server, id_of, query, show
 from protocol.cli.terminal import Table, shown
 from protocol.costs.budget import Budget
@@ -25,8 +25,9 @@ BudgetArguments = Annotated[
     list[str] | None,
     typer.Argument(
         metavar="[DEVICE]... [LIMIT]",
-        help="Device ids or names, followed by a limit: joules per day (for budget also watt-hours, as in 5Wh), 'mains'"
-        " (no limit) or 'own' (the limit in the device's settings). For one device or a group, the default is 'own'.",
+        help="Device ids or names, followed by a limit: joules per day (for budget also watt-hours, as in 80Wh),"
+        " 'mains' (no limit) or 'own' (the limit in the device's settings). For one device or a group, the default is"
+        " 'own'.",
         show_default=False,
     ),
 ]
@@ -125,11 +126,11 @@ def _account_table(accounts: list[Json]) -> RenderableType:
             f"{row['idle_j'] / row['total_j']:.0%}" if row["idle_j"] else "",
             f"{row['pictures']:,}" if row["has_account"] else "not counted",
             row["budget"],
-            "" if row["budget_used"] is None else f"{row['budget_used']:.0%}",
+            used(row["budget_used"]),
             charge(row["charge_percent"], is_charging=row["is_charging"]),
             battery_life(row["days_left"], row["battery_days"]),
         )
-    return Group(table, shown("Idle power counts against a budget in watt-hours, but not against one in joules."))
+    return Group(table, shown(USED_MEANS))
 
 
 def _name(row: Json) -> str:
@@ -183,13 +184,13 @@ def budget(
 
     Watt-hours include the board's idle power, and joules do not.
 
-    [bold]bitfleet budget pi-kitchen 88Wh --days 30[/bold]
+    [bold]bitfleet budget pi-kitchen 600Wh --days 7[/bold]
 
-    [bold]bitfleet budget pi-kitchen 5Wh[/bold]
+    [bold]bitfleet budget pi-kitchen 80Wh[/bold]
 
     [bold]bitfleet budget pi-kitchen pi-hall mains[/bold]
 
-    [bold]bitfleet budget --group lab 250 --dry-run[/bold]
+    [bold]bitfleet budget --group lab 4000 --dry-run[/bold]
     """
     _set_budget(bulk, arguments, "set_budget", "energy", days)
 
@@ -199,7 +200,7 @@ def training_budget(arguments: BudgetArguments = None, *, bulk: Bulk) -> None:
 
     The limit applies to any 24-hour period. Rounds skip a device while training would exceed its limit.
 
-    [bold]bitfleet device training-budget pi-kitchen 10[/bold]
+    [bold]bitfleet device training-budget pi-kitchen 5000[/bold]
 
     [bold]bitfleet device training-budget pi-kitchen mains[/bold]
     """

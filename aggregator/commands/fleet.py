@@ -13,7 +13,7 @@ from rich.text import Text
 
 from aggregator.api.client import ClientError
 from aggregator.api.columns import Columns
-from aggregator.api.words import Json, ago, at, not_asked, presence, round_state
+from aggregator.api.words import Json, ago, at, not_asked, presence, round_state, used
 from aggregator.commands.console import JobOption, JsonOption, Server, query, show, table_of
 from aggregator.commands.invitation import url_for_devices
 from aggregator.ports import LOOPBACK
@@ -40,6 +40,7 @@ DEVICES: Final[Columns] = {
     "doing": lambda row: row["lifecycle"] if row["status"] != Status.OFFLINE else "",
     "progress": lambda row: f"{row['progress']:.0%}" if row["task"] and row["status"] != Status.OFFLINE else "",
     "precision": "precision",
+    "budget used": lambda row: used(row.get("budget_used")),
     "last update": lambda row: ago(row.get("last_update_at", 0.0)),
 }
 SEVERITIES: Final = {"critical": "red", "warning": "yellow", "info": "blue"}

@@ -14,7 +14,8 @@ from aggregator.allocation.backends import described
 from aggregator.api import queries, summaries
 from aggregator.api.device_schemas import DeviceAgentView, DeviceDetail, Receipt, limit_j
 from aggregator.api.ladder import LadderView, ladder_view
-from aggregator.api.words import expected_accuracies
+from aggregator.api.words import expected_accuracies, used
+from aggregator.budgets import energy_ledger
 from aggregator.dashboard import ladder, questions, words
 from aggregator.dashboard.devices import budget, runs
 from aggregator.dashboard.dialogs import offer
@@ -39,10 +40,12 @@ from aggregator.dashboard.parts import (
 from aggregator.dashboard.presence import doing, presence_of, show_presence
 from aggregator.dashboard.words import NOTHING
 from aggregator.health import Kind
+from aggregator.health.overspending import TOLERANCE
 from aggregator.health.wordings import WORDINGS
 from aggregator.members.rollout import RolloutState
 from aggregator.quarantine import Cause
 from aggregator.rounds.eligibility import ENERGY, Exclusion
+from aggregator.storage.history import DAY_S
 from aggregator.storage.records import Alternative, DeviceChoice, DeviceInfo, DeviceReport
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Export, Round, Update
@@ -105,6 +108,8 @@ class View:
     groups: list[str]
     pace: Pace | None
     ladder: LadderView
+    training_j: float = 0.0
+    """In the last 24 hours, as on the Energy page."""
 
 
 def read(session: JobSession, context: PageContext) -> View:
@@ -123,7 +128,9 @@ def read(session: JobSession, context: PageContext) -> View:
     job = context.api.fleet.jobs[device.job]
     rungs = ladder_view(session, job.job, name, job)
     session.enter(before)
-    return View(device, file if is_kept else None, {} if rungs.rungs else found, groups, pace, rungs)
+    since = energy_ledger.today_since(context.now)
+    spent = energy_ledger.spent_between(session, [name], since, since + DAY_S)[name]
+    return View(device, file if is_kept else None, {} if rungs.rungs else found, groups, pace, rungs, spent.training_j)
 
 
 def show(context: PageContext, view: View) -> None:
@@ -140,7 +147,7 @@ def show(context: PageContext, view: View) -> None:
         if DeviceInfo.view(device.birth).camera:
             _camera(device)
         _state(view)
-        _energy(context, device)
+        _energy(context, view)
         _precision(view)
         if device.quarantine.causes:
             _causes(device.quarantine.causes)
@@ -258,31 +265,42 @@ def _offer_training_budget(context: PageContext, device: DeviceDetail) -> None:
     offer(context, "set_training_budget", "Change training budget", question)
 
 
-def _energy(context: PageContext, device: DeviceDetail) -> None:
-    limit = device.limit_j_per_day
-    need = DeviceChoice.view(device.decision).alternative(device.precision)
+def _energy(context: PageContext, view: View) -> None:
+    device = view.device
+    choice = DeviceChoice.view(device.decision)
+    need = choice.alternative(device.precision)
     with card("Energy per day", classes="w4"):
         cells: dict[str, Cell] = {"Budget": budget(device), "Set by": _by(device)}
         rounds_j = _rounds_j(device)
-        if need:
-            cells["Running the model"] = _j_per_day(need | Alternative(j_per_day=need.j_per_day - rounds_j))
+        if device.smallest_budget:
+            cells["Smallest that works"] = device.smallest_budget
+        if choice.most_per_day:
+            cells["Looks, forecast"] = f"{choice.most_per_day:,}"
+        elif need:
+            cells["Model, forecast"] = _j_per_day(need | Alternative(j_per_day=need.j_per_day - rounds_j))
         if rounds_j:
             cells["Planned rounds"] = f"~{words.figure(rounds_j)} J"
         cells["Training budget"] = _training_limit(device)
-        cells["Training, 24 h"] = words.joules(device.trained_in_a_day_mj)
+        cells["Training, 24 h"] = words.joules(1e3 * view.training_j)
         facts(cells)
-        if need and limit:
-            share = need.j_per_day / limit
-            with box("share"):
-                bar([(share, "good" if share <= 1 else "bad")], tall=True, label=f"{share:.0%} of the budget")
-                what = "The model and the rounds take" if rounds_j else "Running the model takes"
-                say(f"{what} {share:.0%} of the budget", "soft small number", "div")
+        if device.limit_j_per_day:
+            _used(device.budget_used)
         link("Energy over time", f"/energy?device={device.id}&job={device.job}", "small")
         with box("row foot-row"):
             is_typed = device.above_idle_j_per_day and device.budget_j_per_day is not None
             current = device.budget if is_typed else device.budget_j_per_day
             offer(context, "set_budget", "Change budget", questions.set_budget(device.id, current))
             _offer_training_budget(context, device)
+
+
+def _used(share: float | None) -> None:
+    with box("share"):
+        if share is None:
+            say("It has not reported lately how much of this budget it has used.", "soft small", "div")
+            return
+        label = f"{used(share)} of the budget used"
+        bar([(share, "good" if share <= TOLERANCE else "bad")], tall=True, label=label)
+        say(label, "soft small number", "div")
 
 
 def _rounds_j(device: DeviceDetail) -> float:
@@ -340,7 +358,7 @@ def _options(needs: Sequence[Alternative], accuracies: Mapping[str, float], chos
     columns: list[Column[Alternative]] = [
         Column("Weights", lambda need: runs(need.precision)),
         Column("Accuracy", accuracy, number=True),
-        Column("Energy per day", _j_per_day, number=True),
+        Column("Forecast per day", _j_per_day, number=True),
         Column("Latency", lambda need: f"{need.latency_ms:.3g} ms" if need.latency_ms else NOTHING, number=True),
         Column("Memory", lambda need: words.size(need.memory_bytes) if need.memory_bytes else NOTHING, number=True),
         Column("Exceeds", lambda need: ", ".join(need.exceeds) or NOTHING, wide=True),

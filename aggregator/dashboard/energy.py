@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 from datetime import tzinfo
+from functools import partial
 from math import ceil, fsum
 from typing import Final
 
@@ -11,11 +12,26 @@ from aggregator import devices
 from aggregator.api import timeline
 from aggregator.api.accounts import AccountView, account_views
 from aggregator.api.history import HistoryDevice, HistoryFigures, HistoryPoint, HistoryView, Step, begin, history_view
-from aggregator.api.words import USES, battery_life, charge
+from aggregator.api.words import USED_MEANS, USES, battery_life, charge, used
 from aggregator.dashboard import charts, words
 from aggregator.dashboard.frame import Page
 from aggregator.dashboard.live import PageContext
-from aggregator.dashboard.parts import Column, box, card, choice, empty, facts, heading, show_more, table, tabs
+from aggregator.dashboard.parts import (
+    Cell,
+    Column,
+    badge,
+    box,
+    card,
+    choice,
+    empty,
+    facts,
+    heading,
+    say,
+    show_more,
+    table,
+    tabs,
+)
+from aggregator.health.overspending import TOLERANCE
 from aggregator.storage import columns
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device
@@ -77,7 +93,7 @@ def show(context: PageContext, view: View) -> None:
         whole_mj, measured_mj = _total_mj(points), _total_mj(points, EnergySource.MEASURED)
         share = f"{words.joules(whole_mj)}, {measured_mj / whole_mj:.0%} of it measured, the rest estimated"
         with card("How much energy do the devices use?" if not view.device else "How much energy does it use?", share):
-            charts.columns(spent, unit="J", starts=starts, marks=view.budgets)
+            _energy_chart(spent, starts, view.budgets)
         with card("How much do they send and receive?" if not view.device else "How much does it send and receive?"):
             traffic = {
                 "sent": {point.start: point.sent_bytes for point in points},
@@ -88,19 +104,32 @@ def show(context: PageContext, view: View) -> None:
             _devices(context, view.history.devices)
 
 
+def _energy_chart(
+    spent: Mapping[str, Mapping[float, float]], starts: Sequence[float], marks: Sequence[charts.Mark]
+) -> None:
+    """Idle power would dwarf every use that a budget controls, so it is only stated."""
+    if work := {use: amounts for use, amounts in spent.items() if use != "idle"}:
+        charts.columns(work, unit="J", starts=starts, marks=marks)
+    if "idle" in spent:
+        idle = words.joules(1e3 * fsum(spent["idle"].values()))
+        say(f"The chart leaves out {idle} of idle power, which only sleeping reduces.", "soft small", "p")
+
+
 def _last_day(account: AccountView) -> None:
     spent_j = {use: getattr(account, f"{use}_j") for use in USES}
-    rows = {
+    rows: dict[str, Cell] = {
         use.capitalize(): f"{words.joules(1e3 * joules)} ({joules / account.total_j:.0%})"
         for use, joules in spent_j.items()
         if joules
     }
     rows["Pictures"] = f"{account.pictures:,}" if account.has_account else "not counted by this agent"
-    rows["Budget"] = _budget(account)
+    rows["Budget"] = partial(_budget, account)
     rows["Charge"] = charge(account.charge_percent, is_charging=account.is_charging)
     rows["Battery lasts"] = battery_life(account.days_left, account.battery_days)
     with card("Where did the energy go in the last 24 hours?", words.joules(1e3 * account.total_j)):
         facts({name: text for name, text in rows.items() if text}, two=True)
+        if account.budget_used is not None:
+            say(USED_MEANS, "soft small gap", "p")
 
 
 def _budgets(context: PageContext, accounts: Sequence[AccountView]) -> None:
@@ -114,14 +143,20 @@ def _budgets(context: PageContext, accounts: Sequence[AccountView]) -> None:
     ]
     with card("Do budgets and batteries hold?", classes="flush"):
         table(accounts[:shown], cells)
+        say(USED_MEANS, "inset soft small", "p")
         if len(accounts) > shown:
             show_more(context.query, shown, STEP)
 
 
-def _budget(account: AccountView) -> str:
-    if account.budget_used is None:
-        return account.budget
-    return f"{account.budget}, {account.budget_used:.0%} used"
+def _budget(account: AccountView) -> None:
+    share = account.budget_used
+    if share is None:
+        say(account.budget)
+    elif share <= TOLERANCE:
+        say(f"{account.budget}, {used(share)} used")
+    else:
+        say(f"{account.budget} ")
+        badge("refused", f"{used(share)} used")
 
 
 def _starts(history: HistoryView, zone: tzinfo) -> Sequence[float]:

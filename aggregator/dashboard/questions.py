@@ -318,9 +318,7 @@ def _limit_field(limit_j: float | None) -> Field:
 
 def set_budget(devices: Devices, limit_j: float | str | None = None) -> Question:
     value = limit_j if isinstance(limit_j, str) else _limit_field(limit_j).value
-    below = (
-        f"Such as 88 Wh for 30 days, 5 Wh (a day), 40 (joules a day) or {MAINS}. Empty for the device's own setting."
-    )
+    below = f"Such as 600 Wh for 7 days, 80 Wh (a day), 4000 (joules a day) or {MAINS}. Empty for the device's own."
     return _change(
         devices,
         "Energy budget of {who}",

@@ -4,7 +4,7 @@ import logging
 import threading
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Annotated, Any, Final
 
 from pydantic import Field
@@ -35,14 +35,20 @@ def current(session: JobSession, fleet: FleetContext) -> list[Problem]:
     """
     leaves = fleet.leaves.all() if fleet.leaves else ()
     of_leaves = [_of_leaf(leaf.name, each) for leaf in leaves if leaf.is_there for each in leaf.report.problems]
-    found, before = [*find(read(session, fleet)), *of_leaves], session.job
+    before = session.job
+    of_budgets = list[Problem]()
+    for name, context in fleet.jobs.items():
+        session.enter(name)
+        of_budgets += (of_job(each, name, len(fleet.jobs)) for each in overspending.problems(session, context))
+    over_budget = frozenset(name for each in of_budgets if each.kind is Kind.OVER_BUDGET for name in each.devices)
+    found = [*find(replace(read(session, fleet), over_budget=over_budget)), *of_leaves]
     for name, context in fleet.jobs.items():
         session.enter(name)
         own = [*accuracy.problems(session, context, of_leaves), *breakdowns.problems(session, context)]
-        own += overspending.problems(session, context)
         own += differences.problems(session, context, [*found, *own])
         found += (of_job(each, name, len(fleet.jobs)) for each in own)
     session.enter(before)
+    found += of_budgets  # only now, because they do not explain a difference
     is_well = not any(problem.needs_attention for problem in found)
     fleet.well_since = (fleet.well_since or fleet.clock()) if is_well else 0.0
     return sorted(found, key=urgency)

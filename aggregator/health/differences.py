@@ -6,7 +6,7 @@ label makes a difference for a moment, so a difference is a problem only when no
 
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum, auto
 from typing import Final
 
@@ -59,6 +59,7 @@ class Difference:
     rung: str
     state: object
     device: str = ""
+    waits_for_energy: bool = False
 
 
 _SUMMARIES: Final[Mapping[Lack, str]] = {
@@ -68,6 +69,7 @@ _SUMMARIES: Final[Mapping[Lack, str]] = {
     Lack.SUMS: "The model at {rungs} lacks the newest pictures of {devices}",
     Lack.MODEL: "The newest model at {rungs} has not reached {devices}",
 }
+_PUT_OFF: Final = {Lack.SUMS: "send feature sums", Lack.MODEL: "install the newest model"}
 
 
 def problems(session: JobSession, context: JobContext, known: Sequence[Problem]) -> Iterator[Problem]:
@@ -79,6 +81,22 @@ def problems(session: JobSession, context: JobContext, known: Sequence[Problem])
             by_lack[difference.lack][difference] = age_s
     for lack, ages_s in by_lack.items():
         yield _problem(session, context, lack, ages_s)
+    yield from _waiting_for_energy(context)
+
+
+def _waiting_for_energy(context: JobContext) -> Iterator[Problem]:
+    """This may last for days, so it is taken from the last comparison."""
+    ages_s = context.differences.ages_s(context.fleet.monotonic())
+    waiting = [each for each in ages_s if each.waits_for_energy]
+    if not waiting:
+        return
+    names = tuple(sorted({each.device for each in waiting}))
+    work = " and ".join(sorted({_PUT_OFF[each.lack] for each in waiting}))
+    summary = f"{subject(names)} {'waits' if len(names) == 1 else 'wait'} for energy to {work}"
+    remedy = "Wait, or raise the budget."
+    command = spell("explain", names[0])
+    since = context.fleet.clock() - max(ages_s[each] for each in waiting)
+    yield Problem(Kind.WAITS_FOR_ENERGY, Severity.INFO, summary, remedy, command, "set_budget", since, devices=names)
 
 
 def _overdue(session: JobSession, context: JobContext) -> dict[Difference, float]:
@@ -90,9 +108,12 @@ def _overdue(session: JobSession, context: JobContext) -> dict[Difference, float
     if not watch.is_overdue and now_s - watch.compared_s < COMPARE_EVERY_S:
         return {}
     found = list(_differences(session, context))
+    if found:
+        lacking = set(session.scalars(select(Device.id).where(devices.belongs(session), columns.LACKS_ENERGY)))
+        found = [replace(each, waits_for_energy=True) if each.device in lacking else each for each in found]
     ages_s = watch.follow(found, now_s)
     grace_s = _grace_s(session, context) if found else GRACE_S
-    overdue = {difference: age_s for difference, age_s in ages_s.items() if age_s >= grace_s}
+    overdue = {each: age_s for each, age_s in ages_s.items() if age_s >= grace_s and not each.waits_for_energy}
     watch.is_overdue = bool(overdue)
     return overdue
 

@@ -52,6 +52,8 @@ class DeviceFacts:
         rests_until: when its training budget allows it to train again; 0 if it already does.
         contradicts: whether its labels contradict those of the other devices.
         exceeds: its own limits that its precision exceeds.
+        awaits: a rung within those limits that is not ready yet.
+        only_skips_tuning: whether `retry_at` applies to fine-tuning alone.
     """
 
     name: str
@@ -79,6 +81,8 @@ class DeviceFacts:
     rests_until: float = 0.0
     contradicts: bool = False
     exceeds: Sequence[str] = ()
+    awaits: str = ""
+    only_skips_tuning: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,6 +120,7 @@ class JobFacts:
         helpers: the secure aggregation helpers that its round is waiting for, each with the reason.
         classes_grow: whether classes are added automatically.
         unable: the devices that cannot take part, and why; set only until there is a model.
+        sums_are_free: whether it learns labels from devices that have no energy for training.
     """
 
     name: str
@@ -135,6 +140,7 @@ class JobFacts:
     paused_by: str = ""
     is_off_hours: bool = False
     waits: tuple[Wait, ...] = ()
+    sums_are_free: bool = False
 
     @property
     def is_running(self) -> bool:
@@ -161,6 +167,7 @@ class FleetFacts:
         is_settling: whether devices may still be reconnecting after a restart.
         rival: why another aggregator seems to use this fleet's name; empty if none does.
         asleep: the job of each device that is offline as announced. They count as online, as last reported.
+        over_budget: the devices that `overspending` reports.
     """
 
     now: float
@@ -180,3 +187,4 @@ class FleetFacts:
     rival: str = ""
     has_kernels: bool = True
     asleep: Mapping[str, str] = field(default_factory=dict)
+    over_budget: frozenset[str] = frozenset()

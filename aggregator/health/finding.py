@@ -11,6 +11,7 @@ from aggregator.classes.growing import COMMAND
 from aggregator.health.facts import CLOCK_OFF_S, DeviceFacts, FleetFacts, GroupFacts, JobFacts
 from aggregator.health.pretrained import waiting_work
 from aggregator.health.problem import Kind, Problem, Severity
+from aggregator.health.unmet_limits import has_unmet_limit
 from aggregator.health.wordings import CAMERA_REMEDY, FLEET_LIMIT, LIMIT_REMEDIES, WORDINGS, subject
 from aggregator.members.rollout import version_order
 from aggregator.rounds.moves import ACCEPTING
@@ -132,6 +133,7 @@ def _starved(known: FleetFacts, job: JobFacts) -> Iterator[Problem]:
 
 
 _NO_PICTURES: Final = "without pictures"
+_NO_ENERGY: Final = "out of energy budget"
 
 
 def _too_few(known: FleetFacts, job: JobFacts) -> Iterator[Problem]:
@@ -159,7 +161,10 @@ def _too_few(known: FleetFacts, job: JobFacts) -> Iterator[Problem]:
         summary = f"The next round needs {needed}, {ready} {_is(ready)} ready{_because(absent)}"
         remedy = "Bring devices back or add some, or lower min_devices (in a private job, least) in the job's settings."
         severity = Severity.CRITICAL
-        if ready + absent[_NO_PICTURES] >= job.min_devices:
+        if ready + absent[_NO_ENERGY] >= job.min_devices:
+            severity = Severity.INFO
+            remedy = "Wait, or give devices a larger budget for training."
+        elif ready + absent[_NO_PICTURES] >= job.min_devices:
             remedy = "Give devices pictures: set their 'data' folder, or label pictures on a camera's page."
             if job.due_round == 1:  # every new camera begins without labels
                 summary, severity = f"The first round waits for pictures on {needed}", Severity.WARNING
@@ -169,7 +174,7 @@ def _too_few(known: FleetFacts, job: JobFacts) -> Iterator[Problem]:
 def _absent(known: FleetFacts, job: JobFacts) -> Counter[str]:
     """Count the job's devices that cannot be selected, by reason."""
     away = [group for group in known.groups if group.job == job.name and group.is_offline and not group.quarantined]
-    reasons = (_absence(device, known.now) for device in known.devices if device.job == job.name)
+    reasons = (_absence(device, job, known.now) for device in known.devices if device.job == job.name)
     return Counter({Status.OFFLINE.value: sum(len(group.names) for group in away)}) + Counter(filter(None, reasons))
 
 
@@ -183,7 +188,7 @@ def _is(count: int) -> str:
     return "is" if count == 1 else "are"
 
 
-def _absence(device: DeviceFacts, now: float) -> str:
+def _absence(device: DeviceFacts, job: JobFacts, now: float) -> str:
     """Say why a device cannot be selected, completing "it is …". Empty if it can be."""
     if device.quarantined:
         return "in quarantine"
@@ -191,9 +196,11 @@ def _absence(device: DeviceFacts, now: float) -> str:
         return device.status.replace("-", " ").replace("safe", "in safe")
     if device.samples == 0:
         return _NO_PICTURES
-    if device.rests_until:
-        return "out of energy budget"
-    return "paused after declining" if device.retry_at > now else ""
+    if device.rests_until and not job.sums_are_free:
+        return _NO_ENERGY
+    if device.retry_at <= now or device.only_skips_tuning:
+        return ""
+    return _NO_ENERGY if device.declined.startswith(DeclineReason.THROTTLED) else "paused after declining"
 
 
 # --- the fleet ---
@@ -285,7 +292,7 @@ _SIGNS: Final = {
     Kind.OUT_OF_MEMORY: ("out of memory", "memory runs out", "not enough memory"),
 }
 """Phrases that identify the cause of an error."""
-_HARMLESS: Final = frozenset({DeclineReason.BUSY, DeclineReason.SLEEPING})
+_HARMLESS: Final = frozenset({DeclineReason.BUSY, DeclineReason.SLEEPING, DeclineReason.THROTTLED})
 """Reasons for declining that resolve themselves."""
 
 
@@ -362,8 +369,6 @@ def _troubles_of_group(group: GroupFacts, newest: str) -> Iterator[_Trouble]:
 def _troubles_of_work(device: DeviceFacts, now: float) -> Iterator[_Trouble]:
     """Yield the main reason why a device does not take part in rounds."""
     declined = "" if device.declined.partition(":")[0] in _HARMLESS else device.declined
-    if device.declined.startswith(DeclineReason.THROTTLED) and any(each.part == "battery" for each in device.faults):
-        declined = ""  # the fault says so
     faults = [fault.reason for fault in device.faults]
     is_over = device.error_at < max(device.delivered_at, now - DAY_S)
     if device.status == Status.THROTTLED:
@@ -400,7 +405,7 @@ def _troubles_of_settings(device: DeviceFacts, known: FleetFacts) -> Iterator[_T
     if device.certificate_until:
         left = span(max(0.0, device.certificate_until - known.now))
         yield _Trouble(Kind.CERTIFICATE, (device.name,), f"it expires in {left}", until=device.certificate_until)
-    if device.feasible is False:
+    if has_unmet_limit(device, known):
         yield _Trouble(Kind.BUDGET, (device.name,), device.reason)
     if device.contradicts:
         yield _Trouble(Kind.LABELS, (device.name,))

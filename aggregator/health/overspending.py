@@ -1,61 +1,165 @@
-"""Devices whose answers exceed their energy budget. bitfleet never holds back the answers of a user's program."""
+"""Budgets that are not kept, or cannot be. Waiting, new labels and a user's own answers are never refused."""
 
-from collections.abc import Iterator
-from typing import Final
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping
+from enum import Enum, auto
+from typing import Any, Final, NamedTuple
 
-from sqlalchemy import func, select
+from sqlalchemy import select
 
 from aggregator import devices
-from aggregator.allocation import allowance
-from aggregator.budgets import energy_ledger
+from aggregator.allocation import advice, allowance
+from aggregator.allocation.explain import figure
+from aggregator.budgets import balance, energy_ledger
+from aggregator.budgets.balance import Reading
 from aggregator.context import JobContext
 from aggregator.health.problem import Kind, Problem, Severity
 from aggregator.health.wordings import subject
 from aggregator.storage import columns
-from aggregator.storage.history import DAY_S, HOURS
+from aggregator.storage.history import DAY_S, HOUR_S
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device
 from protocol.cli.spelling import spell
 from protocol.cli.text import plural
-from protocol.costs.budget import LEAST_SHARE
-from protocol.costs.energy import MJ_PER_J
+from protocol.costs.budget import J_PER_WH
 
 TOLERANCE: Final = 1.1
-"""A camera that keeps to its pace may be this far off, because the cost of a picture varies."""
-REMEDY: Final = "Classify fewer pictures, or raise the budget. The device goes on answering."
+"""A device that keeps its budget may be this far above it, with its burst and the work that it had begun."""
+REMEDY: Final = "Classify or label fewer pictures, or raise the budget. The device goes on answering."
+
+
+class Cause(Enum):
+    """Why a budget is not kept. Only the first that applies is reported."""
+
+    IDLE = auto()
+    ZERO = auto()
+    WAITING = auto()
+    WORK = auto()
+
+
+_REMEDIES: Final[Mapping[Cause, str]] = {
+    Cause.IDLE: "Let the board sleep between pictures with --sleep, or raise the budget.",
+    Cause.ZERO: "Raise the budget, or switch the device off.",
+    Cause.WAITING: "Raise the budget.",
+    Cause.WORK: REMEDY,
+}
+
+
+class _Budgeted(NamedTuple):
+    """A device with a budget. `idle_j` is 0 if it sleeps, and `waiting_j` until it is measured."""
+
+    reading: Reading
+    idle_j: float
+    waiting_j: float
 
 
 def problems(session: JobSession, context: JobContext) -> Iterator[Problem]:
-    since = energy_ledger.today_since(context.fleet.clock())
-    of_today = (HOURS.c.device == Device.id) & (HOURS.c.start >= since) & (HOURS.c.start < since + DAY_S)
-    answers_mj = select(func.sum(HOURS.c.inference_modelled_mj)).where(of_today).scalar_subquery()
-    may_exceed = answers_mj > LEAST_SHARE * MJ_PER_J * columns.BUDGET_J_PER_DAY  # every budget allows this much
-    suspects = [each for each in devices.members(session, columns.HAS_BUDGET, may_exceed) if each.report.has_account]
-    if not suspects:
-        return
-    spent = energy_ledger.spent_between(session, [each.id for each in suspects], since, since + DAY_S)
-    allowed_j = {each.id: _allowed_j(each) for each in suspects}
-    names = tuple(name for name in allowed_j if spent[name].answers_j > TOLERANCE * allowed_j[name])
-    if not names:
-        return
-    first = spent[names[0]]
-    cause = (
-        f"{plural(round(first.pictures), 'answer')} took {first.answers_j:,.0f} J in the last 24 hours,"
-        f" and the budget allows {allowed_j[names[0]]:,.0f} J"
-    )
-    exceed = "exceeds its energy budget:" if len(names) == 1 else "exceed their energy budgets: for example,"
-    yield Problem(
-        Kind.OVER_BUDGET,
-        Severity.WARNING,
-        f"{subject(names)} {exceed} {cause}",
-        REMEDY,
-        spell("energy", names[0]),
-        "set_budget",
-        devices=names,
-    )
+    now = context.fleet.clock()
+    budgeted = list(_budgeted(session))
+    used_j = balance.used_joules(session, (each.reading for each in budgeted), now)
+    by_cause = defaultdict[Cause, list[str]](list)
+    for each in budgeted:
+        if cause := _cause(each, used_j.get(each.reading.name, 0.0)):
+            by_cause[cause].append(each.reading.name)
+    for cause, names in by_cause.items():
+        yield _over_budget(session, cause, tuple(names), used_j.get(names[0], 0.0), now)
+    if older := tuple(each.reading.name for each in budgeted if not each.reading.keeps_budget):
+        yield _older_agents(older)
+    yield from _of_fleet(session, context)
 
 
-def _allowed_j(device: Device) -> float:
-    """A falling charge lowers what a device may spend, but does not make its earlier answers a fault."""
-    whole_j = allowance.budget_of(device).above_idle_j(allowance.waiting_j(device))
-    return max(whole_j, allowance.above_idle_j(device) or 0.0)
+def _budgeted(session: JobSession) -> Iterator[_Budgeted]:
+    """Read only a few fields, because thousands of whole rows take seconds."""
+    rows = select(
+        Device.id,
+        Device.budget,
+        Device.budget_j_per_day,
+        columns.OWN_BUDGET,
+        columns.OWN_BUDGET_J_PER_DAY,
+        columns.PROCESSOR,
+        columns.IDLE_J_PER_DAY,
+        columns.WAITING_J_PER_DAY,
+        columns.KEEPS_ITS_BUDGET,
+        columns.KEPT_BUDGET,
+        columns.USED_J,
+        columns.RECEIVED_AT,
+        columns.SYNC_S,
+        columns.TRAINING_BUDGET_J_PER_DAY,
+    ).where(devices.belongs(session), columns.HAS_BUDGET, columns.CODECS.is_not(None))
+    found: Iterable[Any] = session.execute(rows.order_by(Device.id))
+    for name, operators, operators_j, own, own_j, processor, idle_j, waiting_j, *use in found:
+        reading = Reading(name, allowance.budget_from(operators, operators_j, own, own_j), *use)
+        yield _Budgeted(reading, allowance.awake_j(processor, reading.sync_s, idle_j), waiting_j)
+
+
+def _cause(device: _Budgeted, used_j: float) -> Cause | None:
+    """Compare with the whole budget: a falling charge does not make earlier work a fault."""
+    budget = device.reading.budget
+    idle_j = device.idle_j if budget.includes_idle else 0.0
+    if budget.is_below_idle(idle_j):
+        return Cause.IDLE
+    if not budget.j_per_day and device.reading.keeps_budget:
+        return Cause.ZERO
+    if idle_j + device.waiting_j > budget.j_per_day:
+        return Cause.WAITING
+    return Cause.WORK if used_j > TOLERANCE * budget.j_per_day else None
+
+
+def _over_budget(session: JobSession, cause: Cause, names: tuple[str, ...], used_j: float, now: float) -> Problem:
+    device = session.get_one(Device, names[0])
+    budget = allowance.budget_of(device)
+    match cause:
+        case Cause.IDLE:
+            detail = f"idle power alone takes about {figure(allowance.idle_j(device) / J_PER_WH)} Wh a day"
+        case Cause.ZERO:
+            detail = "it still waits, learns its own labels, and answers your programs"
+        case Cause.WAITING:
+            detail = f"waiting alone takes {figure(device.report.use.waiting_j_per_day)} J a day above idle power"
+        case Cause.WORK:
+            amount = f"{used_j / budget.j_per_day:.0%}" if budget.j_per_day else f"{figure(used_j)} J"
+            detail = f"it has used {amount}{_largest_use(session, device, now)}"
+    summary = f"{device.id} exceeds its energy budget of {budget}: {detail}"
+    if len(names) > 1:
+        summary = f"{subject(names)} exceed their energy budgets: for example, {device.id} has {budget}, and {detail}"
+    remedy = _REMEDIES[cause]
+    if smallest := advice.smallest(device, used_j if cause is Cause.WORK else 0.0):
+        verb = "works" if allowance.measured_waiting_j(device) else "is predicted to work"
+        remedy += f" For {device.id}, a budget of {smallest} {verb}."
+    command = spell("energy", device.id)
+    return Problem(Kind.OVER_BUDGET, Severity.WARNING, summary, remedy, command, "set_budget", devices=names)
+
+
+def _largest_use(session: JobSession, device: Device, now: float) -> str:
+    began_at = (now - (device.report.use.seconds or DAY_S)) // HOUR_S * HOUR_S
+    since = max(began_at, energy_ledger.today_since(now))
+    spent = balance.counted(session, [Reading.of(device)], since)[device.id]
+    uses_j = {
+        "idle power": spent.idle_j,
+        "starting and waiting": spent.overhead_j,
+        plural(round(spent.pictures), "answer"): spent.answers_j,
+        "labels and new models": spent.learning_j,
+        "training": spent.training_j,
+        "its radio": spent.radio_j,
+    }
+    return f", mainly for {max(uses_j, key=uses_j.__getitem__)}" if spent.total_j else ""
+
+
+def _older_agents(names: tuple[str, ...]) -> Problem:
+    whose = "its energy budget" if len(names) == 1 else "their energy budgets"
+    summary = f"{subject(names)} cannot keep {whose}: an agent of an earlier release only runs a model that fits"
+    command = spell("agents devices")
+    return Problem(Kind.OLD_AGENT, Severity.WARNING, summary, "Update the agent.", command, devices=names)
+
+
+def _of_fleet(session: JobSession, context: JobContext) -> Iterator[Problem]:
+    limit_j = context.job.fleet_j_per_day
+    if not limit_j:
+        return
+    spent_j = energy_ledger.spent_by_job(session, context.name, context.fleet.clock()).above_idle_j
+    if spent_j > TOLERANCE * limit_j:
+        summary = (
+            f"The fleet exceeds its limit of {figure(limit_j)} J a day: its devices have used {figure(spent_j)} J"
+            " above idle power in the last 24 hours"
+        )
+        remedy = "Raise fleet_j_per_day, or give the devices that use the most their own budgets."
+        yield Problem(Kind.OVER_BUDGET, Severity.WARNING, summary, remedy, spell("energy --last 24h"))

@@ -24,7 +24,7 @@ from aggregator.rounds import eligibility, planning
 from aggregator.rounds.eligibility import Exclusion
 from aggregator.rounds.paths import leaves, masked
 from aggregator.storage import audit, columns
-from aggregator.storage.records import Alternative, read_fault
+from aggregator.storage.records import DeviceChoice, read_fault
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import (
     FINISHED,
@@ -152,6 +152,7 @@ def _devices(session: Session, fleet: FleetContext, now: float) -> list[DeviceFa
         columns.TRAINING_BUDGET_J_PER_DAY,
         columns.SAMPLES,
         columns.VERSION,
+        ~devices.rests(Device.retry_at, now),
     )
     suspect = or_(
         status != Status.ONLINE.value,
@@ -171,11 +172,13 @@ def _devices(session: Session, fleet: FleetContext, now: float) -> list[DeviceFa
     )
     told_in_groups = (status == Status.OFFLINE.value) & (Device.quarantined == "")
     rows = [_facts(row) for row in session.execute(selected.where(~Device.revoked, ~told_in_groups, suspect))]
+    exceeds, awaits = _exceeded(session, [row.name for row in rows if row.feasible is False])
     found: dict[str, Mapping[str, Any]] = {
         "declined": declined(session, [row.name for row in rows if devices.rests(row.retry_at, now)]),
         "delivered_at": last_updates(session, [row.name for row in rows if row.error_at > now - DAY_S]),
         "refused": refused,
-        "exceeds": _exceeded(session, [row.name for row in rows if row.feasible is False]),
+        "exceeds": exceeds,
+        "awaits": awaits,
         "certificate_until": certificates,
         "contradicts": dict.fromkeys(contradicting, True),
         "rests_until": _spent(
@@ -190,7 +193,9 @@ def _devices(session: Session, fleet: FleetContext, now: float) -> list[DeviceFa
 
 
 def _facts(row: Any) -> DeviceFacts:
-    return replace(DeviceFacts(*row), faults=[read_fault(each) for each in row.faults or ()])
+    *leading, only_skips_tuning = row
+    faults = [read_fault(each) for each in row.faults or ()]
+    return replace(DeviceFacts(*leading), faults=faults, only_skips_tuning=only_skips_tuning)
 
 
 def last_updates(session: Session, names: Collection[str]) -> dict[str, float]:
@@ -208,16 +213,18 @@ def last_updates(session: Session, names: Collection[str]) -> dict[str, float]:
     return {name: received_at for name, received_at in found if received_at is not None}
 
 
-def _exceeded(session: Session, names: Collection[str]) -> dict[str, list[str]]:
-    if not names:
-        return {}
-    rows = session.execute(select(Device.id, Device.precision, columns.NEEDS).where(Device.id.in_(names)))
-    exceeded = {}
-    for name, chosen, needs in rows:
-        for need in map(Alternative.view, needs or ()):
-            if need.precision == chosen:
-                exceeded[name] = list(need.exceeds)
-    return exceeded
+def _exceeded(session: Session, names: Collection[str]) -> tuple[dict[str, Sequence[str]], dict[str, str]]:
+    """Return the limits that each device exceeds, and the rung that it waits for."""
+    rows = select(Device.id, Device.precision, columns.NEEDS, columns.BARRED).where(Device.id.in_(names))
+    exceeds = {}
+    awaits = {}
+    for name, precision, needs, barred in session.execute(rows) if names else ():
+        choice = DeviceChoice.view({"needs": needs or (), "barred": barred or ()})
+        if chosen := choice.alternative(precision):
+            exceeds[name] = chosen.exceeds
+        if awaited := choice.awaited(precision):
+            awaits[name] = awaited.precision
+    return exceeds, awaits
 
 
 def _refused(session: Session, context: JobContext) -> dict[str, str]:
@@ -275,6 +282,7 @@ def _job(session: JobSession, context: JobContext, members: int) -> JobFacts:
         _paused_by(session, paused) if paused and paused.since else "",
         bool(planning.resumes_at(context)),
         context.waits,
+        context.job.solves and not context.job.helpers,
     )
 
 

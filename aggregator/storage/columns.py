@@ -10,6 +10,7 @@ from sqlalchemy import BigInteger, ColumnElement, cast, func
 
 from aggregator.storage.tables import Device, Round
 from protocol.costs.budget import MAINS_J_PER_DAY
+from protocol.wire.tasks import KEEPS_BUDGET
 
 Text = ColumnElement[str]
 Count = ColumnElement[int]
@@ -24,6 +25,10 @@ def _text(field: Any) -> Text:
 
 def _count(field: Any) -> Count:
     return func.coalesce(field.as_integer(), 0)
+
+
+def _amount(field: Any) -> ColumnElement[float]:
+    return func.coalesce(field.as_float(), 0.0)
 
 
 # Device.birth
@@ -51,6 +56,10 @@ RATED: Final = _text(Device.birth["rated"])
 ANSWERS: Final[Lists] = Device.birth["answers"].as_json()
 HELD_BACK: Final = _text(Device.birth["held_back"])
 SYNC_S: Final[ColumnElement[float]] = func.coalesce(Device.birth["sync_s"].as_float(), 0.0)
+PROCESSOR: Final = _text(Device.birth["processor"])
+OWN_BUDGET: Final = _text(Device.birth["budget"])
+OWN_BUDGET_J_PER_DAY: Final = _amount(Device.birth["budget_j_per_day"])
+KEEPS_ITS_BUDGET: Final[Condition] = CODECS.contains(f'"{KEEPS_BUDGET}"')
 LACKS_ENERGY: Final[Condition] = Device.birth["lacks_energy"].as_boolean()
 GROUPS: Final = _count(Device.birth["groups"])
 BUDGET_J_PER_DAY: Final[ColumnElement[float | None]] = func.coalesce(
@@ -68,6 +77,11 @@ ERROR: Final = _text(Device.telemetry["error"])
 ERROR_AT: Final[ColumnElement[float]] = func.coalesce(Device.telemetry["error_at"].as_float(), 0.0)
 MOVED_AT: Final[ColumnElement[float | None]] = Device.telemetry["moved_at"].as_float()
 CLOCK_AHEAD_S: Final[ColumnElement[float | None]] = Device.telemetry["clock_ahead_s"].as_float()
+RECEIVED_AT: Final = _amount(Device.telemetry["received_at"])
+IDLE_J_PER_DAY: Final = _amount(Device.telemetry["idle_j_per_day"])
+WAITING_J_PER_DAY: Final = _amount(Device.telemetry["budget_use", "waiting_j_per_day"])
+KEPT_BUDGET: Final = _text(Device.telemetry["budget_use", "budget"])
+USED_J: Final = _amount(Device.telemetry["budget_use", "used_j"])
 # 32 bits would overflow at 2 GB.
 SENT_BYTES: Final[ColumnElement[Any]] = cast(Device.telemetry["sent_bytes"].as_string(), BigInteger)
 RECEIVED_BYTES: Final[ColumnElement[Any]] = cast(Device.telemetry["received_bytes"].as_string(), BigInteger)
@@ -75,6 +89,7 @@ RECEIVED_BYTES: Final[ColumnElement[Any]] = cast(Device.telemetry["received_byte
 # Device.decision
 FEASIBLE: Final[ColumnElement[bool | None]] = Device.decision["feasible"].as_boolean()
 NEEDS: Final[Lists] = Device.decision["needs"].as_json()
+BARRED: Final[Lists] = Device.decision["barred"].as_json()
 WANTS: Final = _text(Device.decision["wants"])
 CHOSEN_MOST_PER_DAY: Final = _count(Device.decision["most_per_day"])
 CHOSEN_BACKEND: Final = _text(Device.decision["backend"])

@@ -21,7 +21,7 @@ groups:
         annotations:
           summary: "bitfleet does not release new versions, because they are much less accurate"
       - alert: BitfleetDevices
-        expr: bitfleet_problems{kind!~"accuracy-fell|harmful-updates|version-held-back|broker|reconnecting|second-aggregator|no-exchange|disk-full|paused|classes|too-few-devices|starved|helper|throttled|training-budget|one-class|old-agent|no-kernels"} > 0
+        expr: bitfleet_problems{kind!~"accuracy-fell|harmful-updates|version-held-back|broker|reconnecting|second-aggregator|no-exchange|disk-full|paused|classes|too-few-devices|starved|helper|throttled|training-budget|waits-for-energy|one-class|old-agent|no-kernels"} > 0
         for: 30m
         labels: {severity: warning}
         annotations:

@@ -9,6 +9,7 @@ from support.fleets.fleet import TOPICS, Fleet, ScriptedDevice
 from typer.testing import CliRunner
 
 from aggregator import health
+from aggregator.api import fleet_commands
 from aggregator.budgets.energy_ledger import RecentSpending, recent_spending
 from aggregator.cli import app
 from aggregator.monitoring.home_assistant import state_of
@@ -83,15 +84,18 @@ def test_a_round_counts_once_with_or_without_an_account(fleet: Fleet) -> None:
     assert recent(fleet).known_s == 0
 
 
-def test_answers_beyond_the_budget_are_a_problem_until_they_are_a_day_old(fleet: Fleet) -> None:
+def test_an_older_agents_account_beyond_the_budget_is_a_problem_until_it_is_a_day_old(fleet: Fleet) -> None:
     a, _ = fleet.connected("a", "b")
-    a.say_birth(budget_j_per_day=40.0)
+    a.say_birth(budget_j_per_day=64.0)
     report(a, AN_HOUR * 4, 4 * HOUR_S)
     assert overspending(fleet) == []
     report(a, AN_HOUR * 5, HOUR_S)
     assert overspending(fleet) == [
-        "a exceeds its energy budget: 500 answers took 50 J in the last 24 hours, and the budget allows 40 J"
+        "a exceeds its energy budget of 64 J a day: it has used 125%, mainly for 500 answers"
     ]
+    fleet_commands.set_training_budget(fleet.shared, "a", 20)
+    assert overspending(fleet) == [], "training now has its own budget"
+    fleet_commands.set_training_budget(fleet.shared, "a", None)
     report(a, AN_HOUR * 5, DAY_S)
     assert overspending(fleet) == []
 

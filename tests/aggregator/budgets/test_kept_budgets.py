@@ -6,11 +6,20 @@ import pytest
 from support.fleets.fleet import TOPICS, Opener
 from support.fleets.ladder_fleet import Ladder
 
+from aggregator import health
 from aggregator.allocation import allowance
-from aggregator.api import device_changes
+from aggregator.api import device_changes, fleet_commands, queries
+from aggregator.api.accounts import account_views
 from aggregator.api.bulk_schemas import ChangeAnswer, SetBudget
+from aggregator.health import Kind, Problem
+from aggregator.health.differences import GRACE_S
+from aggregator.monitoring.home_assistant import state_of
+from aggregator.monitoring.metrics import Metrics
+from aggregator.policy.reasons import Wait, Why
+from aggregator.storage.tables import Device
+from protocol.costs.budget import HOUR_S
 from protocol.wire.messages import Telemetry
-from protocol.wire.spending import BudgetUse
+from protocol.wire.spending import BudgetUse, Spending
 from protocol.wire.tasks import KEEPS_BUDGET
 
 RIGHT = {"W8A8": (90, 90), "W4A4": (86, 86), "W1A4": (50, 50)}
@@ -38,6 +47,28 @@ def report(ladder: Ladder, used_j: float = 0.0, waiting_j: float = 0.0, **more: 
     use = BudgetUse(str(allowance.budget_of(ladder.fleet.device("a"))), used_j, 3600.0, waiting_j)
     telemetry = Telemetry("idle", "", 0.0, 0, 0, 0, 0.0, budget_use=use, **more)
     ladder.fleet.devices["a"].send(TOPICS.device("a", "tele"), telemetry)
+
+
+def problems(ladder: Ladder) -> list[Problem]:
+    with ladder.fleet.context.store.reading() as session:
+        return health.current(session, ladder.fleet.shared)
+
+
+def alarms(ladder: Ladder) -> list[Problem]:
+    return [each for each in problems(ladder) if each.needs_attention]
+
+
+def used_everywhere(ladder: Ladder) -> set[float | None]:
+    fleet = ladder.fleet
+    with fleet.context.store.reading() as session:
+        row = session.get_one(Device, "a")
+        views = [
+            queries.device_detail(session, fleet.shared, "a"),
+            *queries.live(session, fleet.context),
+            *account_views(session, [row], fleet.clock.wall()),
+        ]
+        percent = state_of(session, row, fleet.clock.wall())["budget_used"]
+    return {percent and percent / 100, *(each.budget_used for each in views)}
 
 
 def test_the_smallest_budget_covers_waiting_even_if_a_rung_fits_the_answers(ladder: Ladder) -> None:
@@ -73,5 +104,114 @@ def test_a_camera_needs_one_look_a_minute_and_pays_for_its_frames(ladder: Ladder
     answer = set_budget(ladder, 2000)
     assert not answer.warnings
     assert answer.effects[0].pictures_per_day == 9500
+    assert not alarms(ladder), "it looks less often, as planned"
     set_budget(ladder, 4000)
     assert ladder.fleet.device("a").precision == "W4A4", "without its frames, W8A8 would fit"
+
+
+def test_used_is_the_devices_own_figure_while_that_is_recent_and_for_this_budget(ladder: Ladder) -> None:
+    set_budget(ladder, 2000)
+    report(ladder, 500, account=Spending(60, learning_mj=9e6))
+    assert used_everywhere(ladder) == {0.25}
+    metrics = Metrics(ladder.fleet.shared, connected=lambda: True, waiting=lambda: 0, lag_s=lambda: 0.0).registry
+    assert metrics.get_sample_value("bitfleet_highest_budget_used_ratio") == 0.25
+    set_budget(ladder, 200)
+    assert used_everywhere(ladder) == {None}
+    assert not alarms(ladder)
+    report(ladder, 100)
+    assert used_everywhere(ladder) == {0.5}
+    ladder.fleet.clock.pass_(HOUR_S + 1)
+    assert used_everywhere(ladder) == {None}
+
+
+def test_the_whole_account_is_compared_with_the_budget(ladder: Ladder) -> None:
+    set_budget(ladder, 2000)
+    report(ladder, 2200, 500)
+    assert not alarms(ladder)
+    report(ladder, 2400, 500, account=Spending(60, learning_mj=2e6, idle_mj=9e6))
+    (problem,) = alarms(ladder)
+    assert problem.summary.endswith("it has used 120%, mainly for labels and new models")
+    assert problem.remedy.endswith("a budget of 3000 J/day works.")
+
+
+def test_waiting_is_a_problem_only_once_it_is_measured(ladder: Ladder) -> None:
+    set_budget(ladder, 200)
+    report(ladder)
+    assert not alarms(ladder)
+    report(ladder, 5, 360)
+    (problem,) = alarms(ladder)
+    assert "waiting alone takes 360 J a day" in problem.summary
+    assert problem.remedy.endswith("a budget of 500 J/day works.")
+
+
+def test_a_budget_of_zero_is_one_problem_and_has_no_share(ladder: Ladder) -> None:
+    set_budget(ladder, 0)
+    report(ladder, 5)
+    (problem,) = alarms(ladder)
+    assert "it still waits" in problem.summary
+    assert used_everywhere(ladder) == {None}
+
+
+@pytest.mark.parametrize(("idle_w", "stays_on"), [(10.0, True), (0.1, False)])
+def test_idle_power_is_a_problem_unless_the_board_really_sleeps(ladder: Ladder, idle_w: float, stays_on: bool) -> None:
+    announce(ladder, budget="88 Wh for 30 days", budget_j_per_day=528.0)
+    (problem,) = alarms(ladder)
+    assert problem.summary.endswith("idle power alone takes about 240 Wh a day")
+    assert "--sleep" in problem.remedy
+    announce(ladder, sync_s=HOUR_S)
+    assert not alarms(ladder)
+    ladder.fleet.clock.pass_(2 * HOUR_S)
+    report(ladder, account=Spending(2 * HOUR_S, idle_mj=2e3 * HOUR_S * idle_w))
+    assert bool(alarms(ladder)) == stays_on
+    assert set_budget(ladder, "88Wh for 30 days").effects[0].is_below_idle == stays_on
+
+
+def test_an_older_agent_is_a_problem_only_with_a_budget(ladder: Ladder) -> None:
+    announce(ladder, codecs=tuple(each for each in ladder.fleet.device("a").info.codecs if each != KEEPS_BUDGET))
+    assert not alarms(ladder)
+    assert not set_budget(ladder, 200).warnings
+    assert [(each.kind, each.devices) for each in alarms(ladder)] == [(Kind.OLD_AGENT, ("a",))]
+
+
+def test_a_rung_that_is_being_prepared_is_no_alarm(ladder: Ladder) -> None:
+    set_budget(ladder, 60)
+    while ladder.runs("a") != "W4A4":
+        assert not alarms(ladder)
+        ladder.step()
+
+
+def test_a_rung_that_nobody_can_measure_is_an_alarm(ladder: Ladder) -> None:
+    set_budget(ladder, 60)
+    ladder.fleet.context.waits = (Wait(Why.NO_SCORER, "W4A4"),)
+    assert [each.kind for each in alarms(ladder)] == [Kind.BUDGET]
+
+
+def test_a_training_budget_that_is_used_up_is_no_alarm(ladder: Ladder) -> None:
+    fleet_commands.set_training_budget(ladder.fleet.shared, "a", 1e-6)
+    with ladder.fleet.context.store.transaction() as session:
+        session.get_one(Device, "a").train_retry_at = ladder.fleet.clock.wall() + 600
+    assert not alarms(ladder)
+
+
+def test_a_device_that_lacks_energy_is_not_out_of_date(ladder: Ladder) -> None:
+    def kinds_after(seconds: float) -> set[Kind]:
+        ladder.fleet.clock.pass_(seconds)
+        return {each.kind for each in problems(ladder) if each.devices == ("a",)} - {Kind.OLD_AGENT}
+
+    announce(ladder, model_digest=bytes(32), lacks_energy=True)
+    for seconds in (health.CHECK_EVERY_S, 1, 2 * GRACE_S):
+        assert kinds_after(seconds) == {Kind.WAITS_FOR_ENERGY}
+    assert not alarms(ladder)
+    announce(ladder, lacks_energy=False)
+    assert not kinds_after(health.CHECK_EVERY_S), "it gets time to catch up"
+    assert kinds_after(2 * GRACE_S) == {Kind.OUT_OF_DATE}
+
+
+def test_the_fleets_ledger_is_compared_with_its_limit(open_fleet: Opener) -> None:
+    ladder = Ladder.of(open_fleet, dict(RIGHT), "a", training_share=0.0, fleet_j_per_day=1000.0)
+    ladder.rest()
+    report(ladder, account=Spending(60, training_mj=9e5, idle_mj=9e6))
+    assert not alarms(ladder)
+    report(ladder, account=Spending(120, training_mj=2e6, idle_mj=9e6))
+    (problem,) = alarms(ladder)
+    assert problem.summary.startswith("The fleet exceeds its limit of 1,000 J a day")

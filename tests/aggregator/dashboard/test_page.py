@@ -266,7 +266,7 @@ def test_a_round_lists_doubted_updates_first_and_has_round_ticks(window: Window)
     expect(window.page.locator("tbody tr").first).to_contain_text(re.compile("pi-kitchen-2.*far larger than"))
     expect(window.page.locator(".ticks span")).to_have_text(["0 min", "5 min", "10 min", "15 min", "20 min"])
     window.follow("pi-kitchen-2")
-    for fact, value in {"Last seen": "ago", "Running the model": "~140 J", "Planned rounds": "~100 J"}.items():
+    for fact, value in {"Last seen": "ago", "Model, forecast": "~140 J", "Planned rounds": "~100 J"}.items():
         expect(window.page.locator(f"dt:has-text('{fact}') + dd")).to_contain_text(value)
 
 
@@ -585,7 +585,7 @@ def test_every_problem_is_on_the_overview_with_its_remedy(window: Window, fleet:
         Kind.REFUSED_SUM,
         *(Kind.ACCURACY_FELL, Kind.HELD_BACK, Kind.HARMFUL, Kind.OUTLIER, Kind.LOW_ACCURACY),
         *(Kind.RIVAL, Kind.BROKER, Kind.RECONNECTING, Kind.DAMAGED, Kind.FAILING),
-        *(Kind.WORK_WAITS, Kind.MISSING_PICTURES, Kind.OUT_OF_DATE, Kind.OVER_BUDGET),
+        *(Kind.WORK_WAITS, Kind.MISSING_PICTURES, Kind.OUT_OF_DATE, Kind.OVER_BUDGET, Kind.WAITS_FOR_ENERGY),
     }  # these rule out other problems, or need a different fleet
     assert {problem["kind"] for problem in problems} >= set(Kind) - others
     window.open("/login")

@@ -1,0 +1,28 @@
+"""Whether a device that exceeds a limit needs its operator, or only has to wait for its rung."""
+
+from typing import Final
+
+from aggregator.allocation.limits import ENERGY
+from aggregator.health.facts import DeviceFacts, FleetFacts, JobFacts
+from aggregator.policy.reasons import Why
+from protocol.model.rungs import needs_training, parse_rung
+
+_NOT_MADE: Final = frozenset({Why.NOT_QUANTIZED, Why.OLD_LEAF, Why.ABSENT_SUMS, Why.NO_SCORER, Why.ABSENT_SCORES})
+_NOT_TRAINED: Final = frozenset(
+    {Why.TRAINING_OFF, Why.TOO_FEW_PICTURES, Why.GONE_DEVICES, Why.TOO_MANY_FAILURES, Why.NO_TRAINER}
+)
+
+
+def has_unmet_limit(device: DeviceFacts, known: FleetFacts) -> bool:
+    if device.feasible is not False:
+        return False
+    if device.name in known.over_budget and list(device.exceeds) == [ENERGY]:
+        return False  # that problem says more
+    return not any(job.name == device.job and _prepares(job, device.awaits) for job in known.jobs)
+
+
+def _prepares(job: JobFacts, rung: str) -> bool:
+    if not rung or job.paused or job.has_ended:
+        return False
+    obstacles = _NOT_MADE | _NOT_TRAINED if needs_training(parse_rung(rung)) else _NOT_MADE
+    return not any(wait.why in obstacles and wait.rung in {rung, ""} for wait in job.waits)
