@@ -17,6 +17,7 @@ from aggregator.context import JobContext
 from aggregator.health.problem import Kind, Problem, Severity
 from aggregator.health.wordings import subject
 from aggregator.models import backbone, ladder, versions
+from aggregator.policy.reasons import Why
 from aggregator.rounds import eligibility, planning
 from aggregator.rounds.kinds import collected_sums, wanted_sums
 from aggregator.rounds.kinds.solve import DEVICE_PACE_S
@@ -109,7 +110,8 @@ def _overdue(session: JobSession, context: JobContext) -> dict[Difference, float
         return {}
     found = list(_differences(session, context))
     if found:
-        lacking = set(session.scalars(select(Device.id).where(devices.belongs(session), columns.LACKS_ENERGY)))
+        lacks_energy = columns.LACKS_ENERGY | columns.HAS_PUT_OFF
+        lacking = set(session.scalars(select(Device.id).where(devices.belongs(session), lacks_energy)))
         found = [replace(each, waits_for_energy=True) if each.device in lacking else each for each in found]
     ages_s = watch.follow(found, now_s)
     grace_s = _grace_s(session, context) if found else GRACE_S
@@ -136,7 +138,10 @@ def _differences(session: JobSession, context: JobContext) -> Iterator[Differenc
     for row in in_use:
         yield from _of_sums(session, context, row)
     if has_ladder(context):
-        yield from _of_versions(session, context, in_use)
+        explained = {wait.rung for wait in context.waits if wait.why is Why.LACKS_ENERGY}
+        for each in _of_versions(session, context, in_use):
+            if each.lack is Lack.LAYERS or each.rung not in explained:  # withdrawn layers matter whatever the cause
+                yield each
 
 
 def _has_rounds(session: JobSession, context: JobContext) -> bool:

@@ -26,7 +26,16 @@ from bitfleet.machine.evidence import Figure, at_most, measured
 
 from bench.harness import finish, limited, of_the_tests, options
 
-GUARANTEES: Final = ("nothing-lost", "stays-removed", "arrives", "training", "limit", "spending", "all-is-well", "crash")
+GUARANTEES: Final = (
+    "nothing-lost",
+    "stays-removed",
+    "arrives",
+    "training",
+    "limit",
+    "spending",
+    "all-is-well",
+    "crash",
+)
 HISTORY: Final = "histories.history"
 QUICK_HISTORIES: Final = 3
 
