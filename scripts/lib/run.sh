@@ -6,7 +6,8 @@ folder=$(cd "$(dirname "$0")" && pwd)
 cd "$folder/../.."
 source scripts/lib/environment.sh
 case $name in
-budget | inference | training) environment bench ;;
+budget) environment bench,dev ;; # with the tests' cameras and fleets
+inference | training) environment bench ;;
 camera | chaos | cluster | histories | page) environment dev ;;
 flower | merge | private)
     environment demo

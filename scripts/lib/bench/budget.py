@@ -2,6 +2,7 @@
 
     scripts/bench/budget
     scripts/bench/budget --part precisions
+    scripts/bench/budget --part kept --minutes 30 --data FOLDER
     scripts/bench/budget --json docs/results/bench/budget.json
 
 Each part is a module, `budget_PART.py`, which describes its method and has a function `figures(quick=...)`.
@@ -20,6 +21,7 @@ PARTS: Final = {
     "solar": "a simulated year on a solar panel",
     "month": "whether any of 30 simulated days exceeds a budget",
     "account": "whether a device's account matches the kernel's count of its processor time",
+    "kept": "whether real cameras, agents and trainers keep their budgets, by the kernel's count",
 }
 
 
@@ -27,9 +29,17 @@ def main() -> None:
     parser = options(__doc__, quick="short runs, without limits")
     described = "; ".join(f"{name}: {purpose}" for name, purpose in PARTS.items())
     parser.add_argument("--part", action="append", choices=PARTS, help=f"run only this part ({described})")
-    parser.add_argument("--data", type=Path, metavar="FOLDER", help="for account: class folders in train and test")
+    parser.add_argument(
+        "--data", type=Path, metavar="FOLDER", help="for account and kept: class folders in train and test"
+    )
+    parser.add_argument("--minutes", type=int, default=30, help="for kept: how long the devices are measured")
     arguments = parser.parse_args()
-    extra = {"bench.budget_account": {"data": arguments.data}}
+    if arguments.minutes < 1:
+        parser.error(f"--minutes {arguments.minutes}: expected at least 1")
+    extra = {
+        "bench.budget_account": {"data": arguments.data},
+        "bench.budget_kept": {"data": arguments.data, "minutes": arguments.minutes},
+    }
     parts = [import_module(f"bench.budget_{name}") for name in arguments.part or PARTS]
     figures = [
         figure for part in parts for figure in part.figures(quick=arguments.quick, **extra.get(part.__name__, {}))

@@ -44,7 +44,7 @@ for file in sys.argv[2:]:
 
 def figures(*, quick: bool, data: Path | None = None) -> Iterator[Figure]:
     """`data` has the class folders `train` and `test`; by default, handwritten digits."""
-    data = data or _digits(scratch() / "digits")
+    data = data or write_digits(scratch() / "digits")
     labelled = {name: files[:: max(1, len(files) // LABELLED)] for name, files in found_in(data / "train").items()}
     with (
         console.status("") as status,
@@ -114,7 +114,7 @@ def _ended_cpu_s() -> float:
     return usage.ru_utime + usage.ru_stime
 
 
-def _digits(folder: Path) -> Path:
+def write_digits(folder: Path) -> Path:
     digits = load_digits()
     for number, (pixels_HW, label) in enumerate(zip(digits.images[:600], digits.target, strict=False)):
         place = folder / ("train" if number % 2 else "test") / str(label)

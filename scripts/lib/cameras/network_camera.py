@@ -2,6 +2,7 @@
 
 import random
 import subprocess
+import sys
 import threading
 import time
 from collections.abc import Iterator
@@ -57,14 +58,18 @@ def rtsp_camera(
     password: str = "secret",  # noqa: S107 (on loopback)
     pem: Path | None = None,
     transport: str = "any",
+    film: Path | None = None,
 ) -> Iterator[tuple["subprocess.Popen[str]", str]]:
-    """Run an RTSP camera that shows a blue wall, and yield its process and URL."""
+    """Run an RTSP camera that shows a blue wall or repeats a film, and yield its process and URL."""
     command = ["/usr/bin/python3", "-I", str(Path(__file__).with_name("rtsp_server.py")), password, transport]
-    command += [str(pem)] if pem else []
+    command += [str(pem or ""), str(film or "")]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as server:
         assert server.stdout is not None
         try:
-            scheme, port = "rtsps" if pem else "rtsp", int(server.stdout.readline())
+            scheme = "rtsps" if pem else "rtsp"
+            port = server.stdout.readline().strip()
+            if not port:
+                sys.exit("the RTSP server did not start: apt-get install gir1.2-gst-rtsp-server-1.0 python3-gi")
             yield server, f"{scheme}://admin:{quote(password, safe='')}@127.0.0.1:{port}/cam"
         finally:
             server.kill()
