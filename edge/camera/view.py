@@ -167,7 +167,7 @@ class View:
         """Whether no step is needed before `next_step_s`, unless `wake` is called."""
         if self._pace.is_paced:
             return True
-        return not self._is_open if self._feed.is_continuous else self.saves_energy
+        return not self._is_open if self._feed.is_continuous else self._pace.credit is not None
 
     @property
     def next_step_s(self) -> float:
