@@ -34,13 +34,15 @@ from aggregator.merge.serialization import to_bytes
 from aggregator.models import deployed, scores
 from aggregator.monitoring import leaf_report
 from aggregator.mqtt.presence import GRACE_S
-from aggregator.policy.reasons import Why
+from aggregator.policy.reasons import Ending, Why
+from aggregator.rounds import stopping
 from aggregator.rounds.kinds import solve
 from aggregator.rounds.paths import leaves
 from aggregator.service import open_service
 from aggregator.settings import shared_job
 from aggregator.settings.job import Job
 from aggregator.settings.presets import PRESETS
+from aggregator.storage import history
 from aggregator.storage.tables import Device, DeviceSums, Export, LeafSum, Model, Round, Token
 from protocol.classifier import feature_sums
 from protocol.wire.enrolment import join_bytes
@@ -175,6 +177,32 @@ def test_leaves_share_the_devices_that_measure_a_version(tree, monkeypatch):
         ladders[north if name < "d" else east].join(name)
     grown.until(lambda: any(row.scores for row in root.rows(Model)))
     assert next(sorted(row.scores) for row in root.rows(Model) if row.scores) == ["a", "b", "d", "e"]
+
+
+def test_the_root_waits_for_a_leafs_energy_and_stops_its_training_at_the_fleets_limit(tree, monkeypatch):
+    monkeypatch.setattr(stopping, "CHECK_EVERY_S", 0.0)
+    grown = tree("north", rounds=0, job=replace(LADDER, precisions=LADDER.precisions[:1], fleet_j_per_day=1000.0))
+    root, north = grown.fleets.values()
+    ladder = Ladder(north, {"W8A8": (80, 90)})
+    device = ladder.join_on_budget("a", 1e5, lacks_energy=True)
+    trainings = []
+
+    def answer_all_but_training(_) -> None:
+        if north.rows(Round)[-1].kind == "tune":
+            trainings.append(device.offer())
+        else:
+            ladder.answer(device)
+
+    grown.answer = answer_all_but_training
+    grown.until(lambda: "waits for a to save up energy" in root.context.waits_for)
+    device.say_birth(lacks_energy=False)
+    grown.until(lambda: trainings)
+    with north.context.store.transaction() as session:
+        history.add(session, north.clock.wall(), "main", "a", training_modelled_mj=900_000.0)
+    grown.until(lambda: "fleet_j_per_day leaves 0.0 J" in root.context.waits_for)
+    receipt = device.receipt()
+    assert (receipt.task, receipt.outcome) == (trainings[0].task, "refused")
+    assert [fleet.rows(Round)[-1].ending for fleet in (root, north)] == [Ending.SUPERSEDED] * 2
 
 
 def test_training_waits_for_a_leaf_of_an_earlier_release(tree, monkeypatch):
