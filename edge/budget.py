@@ -40,7 +40,13 @@ def above_idle_j(budget: Budget) -> float:
 
 
 def limit_of(
-    budget: Budget, today: Spending, *, share: float = 1.0, sleep_s: float = 0.0, covers_training: bool = True
+    budget: Budget,
+    today: Spending,
+    *,
+    share: float = 1.0,
+    sleep_s: float = 0.0,
+    off_w: float = 0.0,
+    covers_training: bool = True,
 ) -> Limit | None:
     """Return what a budget allows after the idle power of `today`, at a battery's `share`. None on mains power.
 
@@ -55,4 +61,5 @@ def limit_of(
     j_per_day = budget.above_idle_j(idle_j)
     if budget.includes_idle:
         j_per_day = float(f"{j_per_day:.3g}")  # each change is written to the card
-    return Limit(budget, share * j_per_day, covers_training, min(DAY_S, max(BURST_S, sleep_s)))
+    burst_s = min(DAY_S, max(BURST_S, sleep_s))
+    return Limit(budget, share * j_per_day, covers_training, burst_s, off_w if sleep_s else 0.0)

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 from edge.budget import limit_of, read_offered
 from edge.machine.account import Account
 from edge.machine.board import read_optional
+from edge.policy.credit import Limit
 from edge.storage.files import CAMERA_FOLDER, MEMBERSHIP_FILE, write_atomic
 from protocol.costs.budget import Budget
 
@@ -42,7 +43,7 @@ class OwnLimit:
             return
         self._applied_to = (has_fleet, offered)
         self._due_s = now_s + RENEW_S
-        limit = None if offered else limit_of(self._budget, account.today(), share=self._share(), sleep_s=self._sleep_s)
+        limit = None if offered else self._limit(account)
         own = str(limit.budget) if limit else ""
         former = read_optional(self._state_dir / OWN_FILE)
         credit = account.credit()
@@ -52,11 +53,13 @@ class OwnLimit:
             with suppress(OSError):
                 write_atomic(self._state_dir / OWN_FILE, own.encode())
 
-    def _share(self) -> float:
-        if self._battery is None:
-            return 1.0
-        self._battery.look()
-        return self._battery.share
+    def _limit(self, account: Account) -> Limit | None:
+        battery = self._battery
+        if battery is None:
+            return limit_of(self._budget, account.today(), sleep_s=self._sleep_s)
+        battery.look()
+        off_w = battery.supply.off_w
+        return limit_of(self._budget, account.today(), share=battery.share, sleep_s=self._sleep_s, off_w=off_w)
 
 
 def _battery(state_dir: Path, budget: Budget, settings: Mapping[str, Any]) -> "Battery":

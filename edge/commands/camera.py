@@ -27,6 +27,8 @@ from protocol.cli.spelling import spell
 from protocol.cli.terminal import say
 from protocol.cli.urls import is_loopback
 
+_OF_BATTERY = ("battery", "battery_command", "min_battery_percent", "off_w")
+
 
 def camera(
     source: Annotated[
@@ -93,6 +95,7 @@ def camera(
         "data": settings.data or settings.state_dir / CAMERA_PICTURES,
         "threads": settings.threads,
         "budget": str(settings.own_budget),
+        "battery": {key: getattr(settings, key) for key in _OF_BATTERY},
         "model": model,
         "may_fetch": model is None and not settings.aggregator,
         "device": member.device if member and not is_known else settings.device,

@@ -107,7 +107,8 @@ class _Book:
         ended_s = began_s + passed_s
         metered_s = max(0.0, self.metered_until_s - began_s) if now.boot == self.at.boot else 0.0
         unmetered_s = max(0.0, awake_s - metered_s)
-        waited = Spending(seconds=passed_s, idle_mj=unmetered_s * idle_w * MJ_PER_J)
+        off_j = max(0.0, passed_s - awake_s) * self.credit.limit.off_w if self.credit else 0.0
+        waited = Spending(seconds=passed_s, idle_mj=(unmetered_s * idle_w + off_j) * MJ_PER_J)
         first = _hour(ended_s - DAY_S)
         last = _hour(ended_s)
         hours = {hour: self.hours.get(hour, NOTHING) for hour in range(max(0, first), last + 1)}

@@ -29,12 +29,14 @@ class Limit:
         j_per_day: what it allows above idle power, at the battery's charge.
         covers_training: false if training has a budget of its own.
         burst_s: how long the device may save up.
+        off_w: what a board that sleeps draws between its wakes.
     """
 
     budget: Budget
     j_per_day: float
     covers_training: bool = True
     burst_s: float = BURST_S
+    off_w: float = 0.0
 
     @property
     def watts(self) -> float:

@@ -57,7 +57,7 @@ class Fleet:
             return [_device(row) for row in self._server.every("/devices") if not row["revoked"]]
 
     def set_budget(self, device: str, joules_per_day: float | str | None) -> None:
-        """Limit a device's energy: joules a day, `"5Wh"` or `"88Wh for 30 days"`. None removes the limit."""
+        """Limit a device's energy: joules a day, `"70Wh"` or `"500Wh for 7 days"`. None removes the limit."""
         joules = MAINS_J_PER_DAY if joules_per_day is None else joules_per_day
         if isinstance(joules, str):
             try:

@@ -88,7 +88,11 @@ def _come_to_rest(world: World, period: Callable[[float], None]) -> bool:
         is_busy = _progress(world) > before
         if not _gaps(world):
             return False
-        pauses = list(PATIENCE_S) if is_busy else pauses[1:]
+        if is_busy:
+            saves_up = any(device.said_lacking for device in world.members)  # which takes more than minutes
+            pauses = list(PATIENCE_S[1:] if saves_up else PATIENCE_S)
+        else:
+            pauses = pauses[1:]
         if not pauses:
             return _judge_at_rest(world)
     raise Violation(Code.NEVER_RESTS, f"the fleet is still busy, and {_gaps(world)[0]}")

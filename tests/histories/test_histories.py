@@ -52,7 +52,7 @@ REGRESSIONS = {
     ),
 }
 BROKEN_RULES = {
-    "payment.has_surplus": (True, "start empty; join oak ant bee; budget oak 120; " + "wait 700; " * 3, Code.OVERSPENT),
+    "payment.has_surplus": (True, "start solved; budget oak 120; budget fir 120; wait 700; wait 700", Code.OVERSPENT),
     "snapshot.may_learn": (True, "start trained; budget oak 10; " + "label fir ant 1; wait 70; " * 9, Code.OVERSPENT),
     "work._steer_training": (Course.GO_ON, "start solved; training-budget oak 0; wait 70", Code.TRAINING_BUDGET),
     "offers.in_the_way": ("a task", "start solved; steady-labels 4", Code.LABEL_WAITS),

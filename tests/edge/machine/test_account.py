@@ -245,3 +245,9 @@ def test_a_busy_day_with_a_budget_fits_one_page(board: Board) -> None:
         for use in Use:
             agent.add(use, 1e9 / 3, pictures=10**6)
     assert (board.folder / ACCOUNT_FILE).stat().st_size == 2 * PAGE_BYTES
+
+
+def test_a_board_that_sleeps_uses_its_budget_while_it_is_off(board: Board) -> None:
+    board.process().keep(Limit(Budget(wh=50), 2400, off_w=1.4))
+    board.reboot(1000)
+    assert board.process().credit().use.used_j == pytest.approx(1400)
