@@ -156,9 +156,12 @@ def _of_fleet(session: JobSession, context: JobContext) -> Iterator[Problem]:
     if not limit_j:
         return
     spent_j = energy_ledger.spent_by_job(session, context.name, context.fleet.clock()).above_idle_j
+    leaves = context.fleet.leaves.ladders(context.name) if context.fleet.leaves else {}
+    spent_j += sum(each.committed_j for each in leaves.values())
+    verb = "used or planned" if leaves else "used"
     if spent_j > TOLERANCE * limit_j:
         summary = (
-            f"The fleet exceeds its limit of {figure(limit_j)} J a day: its devices have used {figure(spent_j)} J"
+            f"The fleet exceeds its limit of {figure(limit_j)} J a day: its devices have {verb} {figure(spent_j)} J"
             " above idle power in the last 24 hours"
         )
         remedy = "Raise fleet_j_per_day, or give the devices that use the most their own budgets."
