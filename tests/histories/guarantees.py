@@ -119,7 +119,7 @@ class Judge:
     def _check_nothing_lost(self, device: Device, before: ModelFile, file: ModelFile) -> None:
         titles = self.titles[device.job]
         kept = {picture for picture in before.pictures if not self.may_be_dropped(picture, device.job)}
-        lost = kept - file.pictures
+        lost = kept - file.pictures - self._spared(device, file, kept)
         if not lost or not (file.pictures or self.has_two_classes(kept, device.job)):
             return
         problems = self._world.problems()
@@ -192,12 +192,24 @@ class Judge:
         strangers = {each for each in file.pictures if device.job not in self._world.devices[each.device].jobs}
         if strangers:
             yield Violation(Code.NO_JOB, f"{device.name} of job {device.job} holds {_described(strangers)}")
-        if missing := wanted - file.pictures:
+        if missing := wanted - file.pictures - self._spared(device, file, wanted):
             is_of_job = any(file is each for each in self._installed[device.name, device.job])
             code = Code.NO_LABEL if is_of_job else Code.NO_JOB
             yield Violation(code, f"{device.name} holds {file}, which lacks {_described(missing)}")
         else:
             yield from self._name_gaps(device, file)
+
+    def _spared(self, holder: Device, file: ModelFile, wanted: set[Picture]) -> set[Picture]:
+        """Return the pictures that a lower rung may do without: a few, of devices on a budget that run another."""
+        if file.rung == next(iter(ENERGY_MJ)):
+            return set()
+        limited = [each for each in self._world.members if each.budget_j is not None and each.model]
+        others = {each.name for each in limited if each.model.rung != file.rung and each is not holder}
+        spared = {picture for picture in wanted - file.pictures if picture.device in others}
+        titles = self.titles[holder.job]
+        of_class = Counter(titles[picture.kind] for picture in wanted | file.pictures)
+        missing = Counter(titles[picture.kind] for picture in spared)
+        return spared if all(count <= MOST_MISSING * of_class[title] for title, count in missing.items()) else set()
 
     def _name_gaps(self, device: Device, file: ModelFile) -> Iterator[Violation]:
         titles = self.titles[device.job]
@@ -286,7 +298,10 @@ class Judge:
     def known_gap(self) -> Violation | None:
         """Return a gap that the fleet can know of, since it concerns only devices that are online."""
         asleep = [device.name for device in self._world.members if not device.is_online]
-        return next(self.gaps(self._world.online, asleep), None)
+        gaps = self.gaps(self._world.online, asleep)
+        if any(device.training and device.training.precision.startswith("W1") for device in self._world.online):
+            gaps = (gap for gap in gaps if gap.code is not Code.OVER_LIMIT)  # a rung in preparation is no alarm
+        return next(gaps, None)
 
     def check_all_is_well(self) -> None:
         """Call when the fleet has had a few minutes since the last change. A sleeper does not explain others' gaps."""
