@@ -9,8 +9,8 @@ from aggregator import devices
 from aggregator.allocation.rules import FLEET_ENERGY
 from aggregator.budgets.energy_ledger import today_since
 from aggregator.context import JobContext
+from aggregator.storage import columns
 from aggregator.storage.history import DAY_S, FIGURES, FLEET, HOURS
-from aggregator.storage.tables import Device
 from protocol.costs.energy import MJ_PER_J
 
 _ABOVE_IDLE = [HOURS.c[name] for name in FIGURES if name.endswith("_mj") and not name.startswith("idle")]
@@ -33,6 +33,6 @@ def committed_j(session: Session, context: JobContext) -> float:
     totals = select(*map(func.sum, (_ANSWERS, *_ABOVE_IDLE)))
     totals = totals.where(HOURS.c.device == FLEET, HOURS.c.job == context.name, is_today)
     answers_j, *spent_j = (float(each or 0.0) / MJ_PER_J for each in session.execute(totals).one())
-    planned = select(func.sum(Device.decision["uses", FLEET_ENERGY].as_float())).where(devices.belongs(session))
+    planned = select(func.sum(columns.planned_use(FLEET_ENERGY))).where(devices.belongs(session))
     planned_j = float(session.scalar(planned) or 0.0)
     return sum(spent_j) + max(0.0, planned_j - answers_j)

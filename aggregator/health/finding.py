@@ -282,6 +282,7 @@ class _Trouble:
 _FAULTS: Final = {
     "pictures": Kind.NO_PICTURES,
     "meter": Kind.METER,
+    "sleep": Kind.SLEEP,
     "kernels": Kind.NO_KERNELS,
     "battery": Kind.THROTTLED,
 }

@@ -57,6 +57,7 @@ class Kind(StrEnum):
     ERROR = "error"
     QUESTION = "question"
     METER = "meter"
+    SLEEP = "sleep"
     CLOCK = "clock"
     CERTIFICATE = "certificate"
     BUDGET = "budget"

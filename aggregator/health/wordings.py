@@ -118,6 +118,12 @@ WORDINGS: Final[Mapping[Kind, Wording]] = {
         command=spell("classes"),
         action="name_classes",
     ),
+    Kind.SLEEP: Wording(
+        "does not sleep as planned",
+        "do not sleep as planned",
+        remedy="Fix this on the board, or its battery will not last.",
+        command=spell("doctor"),
+    ),
     Kind.METER: Wording(
         "cannot read its energy meter",
         "cannot read their energy meters",

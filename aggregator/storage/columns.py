@@ -101,3 +101,9 @@ ROUND_HELD_OUT: Final = _text(Round.terms["held_out"])
 ROUND_SCORED: Final = _text(Round.terms["scored"])
 ROUND_RUNG: Final = _text(Round.terms["rung"])
 ROUND_FIRST: Final = _count(Round.terms["first_round"])
+
+
+def planned_use(limit: str) -> ColumnElement[float]:
+    """What a device's choice takes of one of the fleet's limits."""
+    share: ColumnElement[float] = Device.decision["uses", limit].as_float()
+    return share

@@ -34,7 +34,7 @@ LEARNING_SHARE: Final = 0.2
 LEAST_LOOKS: Final = 1440
 """A camera works if it can look once a minute."""
 AGENT_WAITING_S: Final = 100.0
-CAMERA_WAITING_S: Final = 150.0
+CAMERA_WAITING_S: Final = 50.0
 """Generous figures for the processor time that each process takes on a PC, in a day without work."""
 SLOWER_PYTHON: Final = 2.0
 """Assumed: a board that runs networks n times slower than a PC runs Python n + 2 times slower."""
