@@ -102,7 +102,7 @@ class BackgroundTraining:
                 decline(self._context, offer, closed.reason, closed.detail, closed.retry_after_s)
             case Admission.NO_ENERGY:
                 self.cancel()
-                decline_for_energy(self._context, offer)
+                decline_for_energy(self._context, offer, self._health.budgeting.energy)
             case _:
                 self.cancel()
                 self._accept(offer)
@@ -181,7 +181,7 @@ class BackgroundTraining:
         elif self._course is Course.FINISH and has_started:
             log.info("device %s, round %d: ends its training early, to keep its budget", self._device, offer.round)
         elif self._course is not Course.GO_ON:
-            decline_for_energy(self._context, offer)
+            decline_for_energy(self._context, offer, self._health.budgeting.energy)
             self._journal.change(training=None)
 
     def _start(self, offer: Offer) -> None:

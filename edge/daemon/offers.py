@@ -11,6 +11,7 @@ from edge.daemon.context import AgentContext, Device
 from edge.daemon.tasks import TaskDeclined
 from edge.daemon.voting import objection_to_helpers
 from edge.policy.offers import energy_retry_s
+from edge.policy.snapshot import Energy
 from edge.storage.journal import Task
 from edge.storage.outbox import OutboxFull
 from edge.training.process import NO_TRAINER, TRAINABLE, can_train
@@ -114,5 +115,6 @@ def decline(
     context.decline(offer.round, Decline(offer.task, reason, detail[: REASON.limit], after_s))
 
 
-def decline_for_energy(context: AgentContext, offer: Offer) -> None:
-    decline(context, offer, DeclineReason.THROTTLED, "its budget leaves no energy for this now", energy_retry_s(offer))
+def decline_for_energy(context: AgentContext, offer: Offer, energy: Energy) -> None:
+    retry_s = energy_retry_s(offer, energy)
+    decline(context, offer, DeclineReason.THROTTLED, "its budget leaves no energy for this now", retry_s)

@@ -130,7 +130,7 @@ class TrainingTasks:
             case Admission.GATED if closed:
                 decline(self._context, offer, closed.reason, closed.detail, closed.retry_after_s)
             case Admission.NO_ENERGY:
-                decline_for_energy(self._context, offer)
+                decline_for_energy(self._context, offer, self._health.budgeting.energy)
             case admission:
                 self._accept(offer, admission)
 
@@ -171,7 +171,7 @@ class TrainingTasks:
         offer, self._waiting = self._waiting.offer, None
         energy = self._health.budgeting.energy
         if not payment.can_pay(payment.of_task(offer, energy), energy, has_begun=True):
-            decline_for_energy(self._context, offer)
+            decline_for_energy(self._context, offer, self._health.budgeting.energy)
             self._journal.change(task=None)
             return
         self._course = Course.GO_ON
@@ -207,7 +207,7 @@ class TrainingTasks:
             self._journal.note(labelled_in=first)
             self._uploader.start(future.result())
         elif isinstance(error, TrainerError) and self._course is Course.STOP:
-            decline_for_energy(self._context, offer)
+            decline_for_energy(self._context, offer, self._health.budgeting.energy)
             self._context.move(Lifecycle.IDLE, task=None)
         elif isinstance(error, TrainerError) and self._stopped == offer.task:
             log.info("device %s, round %d: the round is over, training stops", self._device, offer.round)

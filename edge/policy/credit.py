@@ -120,6 +120,12 @@ class Credit:
         return hours_j | {now: hours_j.get(now, 0.0) + used_j}
 
     @property
+    def refill_s(self) -> float:
+        """How long it takes to save up a whole burst, if nothing is spent."""
+        limit = self.limit
+        return (limit.burst_j - self.left_j) / limit.watts if limit.watts else DAY_S
+
+    @property
     def use(self) -> BudgetUse:
         """The figures that every screen shows. The oldest hour counts by its share of the last day."""
         first_hour = (self.seconds - DAY_S) / HOUR_S

@@ -11,7 +11,7 @@ from protocol.wire.tasks import is_background
 ACCEPTING: Final = frozenset({"planned", "offered", "collecting", "extended", "starved"})
 """Phases of a round in which an update still counts."""
 TRAINING_RETRY_S: Final = 600.0
-"""About the time in which a budget earns enough to start training again."""
+"""The shortest delay after declining a training. Each offer may cost the fleet a round."""
 
 Subject = tuple[str, bytes, bool]
 
@@ -65,9 +65,13 @@ def _must_queue(offer: Offer, tasks: Tasks) -> bool:
     return outlasts_round(tasks.current) and (tasks.has_started or subject(tasks.current) != subject(offer))
 
 
-def energy_retry_s(offer: Offer) -> float:
+def energy_retry_s(offer: Offer, energy: Energy) -> float:
     """A delay after sums would hold up labels too. `Birth.lacks_energy` tells the aggregator when to ask again."""
-    return 0.0 if offer.backbone else TRAINING_RETRY_S
+    if offer.backbone:
+        return 0.0
+    if energy.credit is None or energy.training_budget_j is not None:
+        return TRAINING_RETRY_S
+    return max(TRAINING_RETRY_S, energy.credit.refill_s)
 
 
 def outlasts_round(offer: Offer) -> bool:

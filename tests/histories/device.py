@@ -320,7 +320,7 @@ class Device:
     def _decline_for_energy(self, world: "World", offer: Offer) -> None:
         world.counts[DECLINED] += 1
         self._report_energy(world)
-        self._decline(world, offer, DeclineReason.THROTTLED, offers.energy_retry_s(offer))
+        self._decline(world, offer, DeclineReason.THROTTLED, offers.energy_retry_s(offer, self.power.energy))
 
     @property
     def busy_s(self) -> float:

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from edge.policy.credit import Credit, Limit
-from edge.policy.offers import Admission, admit, labelled_in
+from edge.policy.offers import Admission, admit, energy_retry_s, labelled_in
 from edge.policy.payment import Payment, of_model
 from edge.policy.snapshot import Energy, Installed, Ready, Run, Tasks
 from edge.policy.work import LONGEST_PAUSE_S, Course, Demand, Next, Turns, next_work, steer
@@ -78,6 +78,11 @@ def test_models(rung: str, labelled: int, expected: Payment) -> None:
     costs = [Cost(name, 1, mj, EnergySource.MODELLED) for name, mj in (("W8A8", 9), ("W4A4", 5), ("W2A4", 3))]
     offer = ModelOffer(9, "cnn4", rung, b"", 1, "", held_out=b"classifiers")
     assert of_model(offer, Installed(7, "W4A4"), costs, labelled) is expected
+
+
+def test_a_device_in_debt_is_not_asked_to_train_until_it_could_have_saved_up() -> None:
+    assert energy_retry_s(TUNE, energy(-200)) == pytest.approx(3 * 3600)
+    assert energy_retry_s(OTHER_RUNG, energy(-200)) == 0
 
 
 def test_labels_that_miss_their_round_are_in_a_later_version() -> None:
