@@ -41,9 +41,16 @@ def admit(offer: Offer, tasks: Tasks, energy: Energy, *, is_done: bool, is_gated
         return Admission.BUSY
     if is_gated:
         return Admission.GATED
-    if not payment.can_pay(payment.of_task(offer, energy), energy):
+    if not _has_energy(offer, energy):
         return Admission.NO_ENERGY
     return Admission.QUEUE if _must_queue(offer, tasks) else Admission.ACCEPT
+
+
+def _has_energy(offer: Offer, energy: Energy) -> bool:
+    """A training may also begin with a pause, unless the device is in debt."""
+    if payment.can_save_up(offer, energy):
+        return energy.credit is None or energy.credit.left_j > 0
+    return payment.can_pay(payment.of_task(offer, energy), energy)
 
 
 def in_the_way(offer: Offer, tasks: Tasks) -> Offer | None:

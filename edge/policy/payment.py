@@ -6,7 +6,7 @@ from enum import Enum, auto
 from edge.policy.credit import has_surplus
 from edge.policy.snapshot import Energy, Installed
 from protocol.wire.messages import Cost, ModelOffer, Offer
-from protocol.wire.tasks import is_tuning
+from protocol.wire.tasks import is_background, is_tuning
 
 
 class Payment(Enum):
@@ -54,3 +54,8 @@ def can_pay(payment: Payment, energy: Energy, *, has_begun: bool = False) -> boo
     if energy.training_budget_j is not None:
         return energy.trained_j < energy.training_budget_j
     return has_surplus(energy.credit, has_begun=has_begun)
+
+
+def can_save_up(offer: Offer, energy: Energy) -> bool:
+    """Whether a task can wait for energy. A training budget that is used up would not return within the round."""
+    return is_background(offer) and not energy.sleeps and energy.training_budget_j is None

@@ -8,7 +8,6 @@ from edge.policy import payment
 from edge.policy.credit import has_surplus
 from edge.policy.payment import Payment
 from edge.policy.snapshot import Energy, Foreground, Ready, Run
-from protocol.wire.tasks import is_background
 
 LAST_SHARE: Final = 0.15
 """A training that its budget has slowed down ends when this share of its time is left, so that its update counts."""
@@ -77,9 +76,7 @@ def _steer_training(run: Run, energy: Energy) -> Course:
         return Course.FINISH if run.progress else Course.STOP
     if payment.can_pay(Payment.TRAINING, energy, has_begun=not run.is_held):
         return Course.GO_ON
-    if is_background(run.offer) and not energy.sleeps and energy.training_budget_j is None:
-        return Course.HOLD
-    return Course.FINISH
+    return Course.HOLD if payment.can_save_up(run.offer, energy) else Course.FINISH
 
 
 def steered(run: Run, course: Course) -> Run:
