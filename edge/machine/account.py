@@ -210,6 +210,7 @@ class Account:
         self._is_metered = False
         self._blank = _Book(clock())
         self._saved_at_s = self._blank.at.uptime_s
+        self._uncharged_since_s = self._saved_at_s
         self._pid = os.getpid()
 
     def __enter__(self) -> Self:
@@ -300,12 +301,21 @@ class Account:
         before = saved or self._blank
         book = before.plus(self._unsaved, self._clock(), self._idle_w, is_metered=self._is_metered)
         credit = self._under_limit(before.credit)
-        self._seen_limit = credit.limit if credit else None
         if credit is None:
+            self._seen_limit = None
             return replace(book, credit=None)
         passed = book.totals.since(before.totals)
+        self._notice(credit.limit, credit.seconds + passed.seconds)
         spent = replace(self._uncharged, seconds=passed.seconds, idle_mj=passed.idle_mj)
         return replace(book, credit=credit.after(spent, is_spread=bool(self.problem)))
+
+    def _notice(self, limit: Limit, age_s: float) -> None:
+        """A budget that another process has set `age_s` ago is not charged with what this one has spent before."""
+        is_new = self._seen_limit is None or self._seen_limit.budget != limit.budget
+        unsaved_s = self._clock().uptime_s - self._uncharged_since_s
+        if is_new and age_s < unsaved_s:
+            self._uncharged *= age_s / unsaved_s
+        self._seen_limit = limit
 
     def _under_limit(self, saved: Credit | None) -> Credit | None:
         """This process's limit also applies if the file has lost its own."""
@@ -325,6 +335,7 @@ class Account:
         os.pwrite(file, replace(book, saves=book.saves + 1).encode(), page * PAGE_BYTES)
         self._unsaved = NOTHING
         self._uncharged = NOTHING
+        self._uncharged_since_s = book.at.uptime_s
         self._is_new_limit = False
         self._is_metered = False
         if saved is None:

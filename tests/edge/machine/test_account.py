@@ -251,3 +251,12 @@ def test_a_board_that_sleeps_uses_its_budget_while_it_is_off(board: Board) -> No
     board.process().keep(Limit(Budget(wh=50), 2400, off_w=1.4))
     board.reboot(1000)
     assert board.process().credit().use.used_j == pytest.approx(1400)
+
+
+def test_a_new_budget_is_not_charged_with_what_other_processes_had_yet_to_save(board: Board) -> None:
+    with board.process() as camera:
+        camera.add(Use.ANSWERS, 500_000)
+        board.run(495)
+        board.process().keep(LIMIT)
+        board.run(5)
+    assert board.process().credit().use.used_j == pytest.approx(5)
