@@ -88,10 +88,13 @@ def infeasible(member: Member, options: Sequence[Option], option: Option) -> str
     limits, name = member.limits, str(option.precision)
     against = contradiction(limits, [each.needs for each in options])
     if against == (ENERGY,):
-        reason = f"nothing fits {figure(limits.j_per_day or 0.0)} J/day; {name} comes closest: {_sum(member, option)}"
+        limit = f"{figure(limits.j_per_day or 0.0)} J/day"
+        closest = f"{name} comes closest: {_sum(member, option)}"
         if member.has_upkeep:
-            return reason
-        return f"{reason}, so the smallest budget that works is {at_least(option.j_per_day)} J/day"
+            return f"nothing fits the {limit} that its budget leaves for the network; {closest}"
+        return (
+            f"nothing fits {limit}; {closest}, so the smallest budget that works is {at_least(option.j_per_day)} J/day"
+        )
     stated = " and ".join(f"{limit} of at most {_amount(limit, limits.by_name[limit])}" for limit in against)
     contradict = f"{stated} contradict each other" if len(against) > 1 else f"nothing satisfies {stated}"
     needs = option.needs
