@@ -98,16 +98,21 @@ static const struct field BIRTH_FIELDS[] = {
     [BIRTH_OFFERED_BUDGET] = {TEXT_TO(64), LATER},
     [BIRTH_SYNC_S] = {SECONDS, LATER},
     [BIRTH_BUDGET_SHARE] = {NUMBER_TO(1), LATER, .preset_number = 1},
+    [BIRTH_OFFERED_TRAINING_BUDGET] = {TEXT_TO(64), LATER},
+    [BIRTH_LACKS_ENERGY] = {A_FLAG, LATER},
+    [BIRTH_FRAME_MJ] = {ENERGY, LATER},
     {0},
 };
 static const struct field SPENDING_FIELDS[] = {
     {0}, {ENERGY, LATER}, {ENERGY, LATER}, {ENERGY, LATER}, {ENERGY, LATER},
     {ENERGY, LATER}, {ENERGY, LATER}, {ENERGY, LATER}, {ENERGY, LATER}, {0}};
+static const struct field BUDGET_USE_FIELDS[] = {
+    {0}, {TEXT_TO(64), LATER}, {ENERGY, LATER}, {ENERGY, LATER}, {ENERGY, LATER}, {0}};
 static const struct field TELEMETRY_FIELDS[] = {
     {0},     {TEXT_TO(24)},   {TEXT_TO(32)},         {NUMBER_TO(1)},        {COUNT},          {COUNT},
     {ROUND}, {NUMBER_TO(1e9)}, {TEXT_TO(400), LATER}, {TEXT_TO(400), LATER}, {SECONDS, LATER}, {COUNT, LATER},
     {.kind = MAP, .of = SPENDING_FIELDS, LATER}, {A_FLAG, LATER}, {INTEGER_IN(0, 100), LATER}, {A_FLAG, LATER},
-    {0}};
+    {.kind = MAP, .of = BUDGET_USE_FIELDS, LATER}, {0}};
 static const struct field SERVER_STATE_FIELDS[] = {{0}, {A_FLAG}, {TEXT_TO(64)}, {SECONDS, LATER}, {0}};
 static const struct field ROUND_STATE_FIELDS[] = {{0}, {ROUND}, {TEXT_TO(16)}, {ROUND}, {TEXT_TO(64), LATER}, {0}};
 static const struct field OFFER_FIELDS[] = {
@@ -148,6 +153,8 @@ static const struct field OFFER_FIELDS[] = {
     [OFFER_BACKGROUND] = {A_FLAG, LATER},
     [OFFER_RUNGS] = {LIST_TO(16, &RUNG), LATER},
     [OFFER_TEACHERS] = {LIST_TO(1, &TEACHER), LATER},
+    [OFFER_MAY_WAIT] = {A_FLAG, LATER},
+    [OFFER_IS_SETUP] = {A_FLAG, LATER},
     {0},
 };
 static const struct field DECLINE_FIELDS[] = {
@@ -188,6 +195,9 @@ static const struct field MODEL_OFFER_FIELDS[] = {
     [MODEL_OFFER_PICTURES] = {COUNT, LATER},
     [MODEL_OFFER_BACKEND] = {TEXT_TO(32), LATER},
     [MODEL_OFFER_BUDGET] = {TEXT_TO(64), LATER},
+    [MODEL_OFFER_TRAINING_BUDGET] = {TEXT_TO(64), LATER},
+    [MODEL_OFFER_SENT_J_PER_MB] = {ENERGY, LATER},
+    [MODEL_OFFER_RECEIVED_J_PER_MB] = {ENERGY, LATER},
     {0},
 };
 static const struct field AGENT_OFFER_FIELDS[] = {

@@ -2,7 +2,7 @@
 #pragma once
 #include "msgpack.h"
 
-enum { KEYS = 45 }; /* one more than the largest key */
+enum { KEYS = 48 }; /* one more than the largest key */
 
 /* A field's value. A list holds its packed items, with their number in `integer`. An enumeration holds its word, with
  * that word's index in `integer`. */
@@ -89,7 +89,10 @@ enum {
     BIRTH_BUDGET,
     BIRTH_OFFERED_BUDGET,
     BIRTH_SYNC_S,
-    BIRTH_BUDGET_SHARE
+    BIRTH_BUDGET_SHARE,
+    BIRTH_OFFERED_TRAINING_BUDGET,
+    BIRTH_LACKS_ENERGY,
+    BIRTH_FRAME_MJ
 };
 enum { SERVER_STATE_ONLINE = 1, SERVER_STATE_FLEET, SERVER_STATE_TELEMETRY_S };
 enum {
@@ -129,7 +132,9 @@ enum {
     OFFER_PICTURES,
     OFFER_BACKGROUND,
     OFFER_RUNGS,
-    OFFER_TEACHERS
+    OFFER_TEACHERS,
+    OFFER_MAY_WAIT,
+    OFFER_IS_SETUP
 };
 enum { DECLINE_TASK = 1, DECLINE_REASON, DECLINE_DETAIL, DECLINE_RETRY_AFTER_S, DECLINE_DEVICES };
 enum {
@@ -165,7 +170,10 @@ enum {
     MODEL_OFFER_MOST_PER_DAY,
     MODEL_OFFER_PICTURES,
     MODEL_OFFER_BACKEND,
-    MODEL_OFFER_BUDGET
+    MODEL_OFFER_BUDGET,
+    MODEL_OFFER_TRAINING_BUDGET,
+    MODEL_OFFER_SENT_J_PER_MB,
+    MODEL_OFFER_RECEIVED_J_PER_MB
 };
 enum { HEAD_VERSION = 1, HEAD_TYPE, HEAD_SENDER, HEAD_BOOT, HEAD_SEQUENCE, HEAD_TIME_MS, HEAD_BODY };
 enum { PAYLOAD_ARCHITECTURE = 1, PAYLOAD_RECIPE, PAYLOAD_PRECISION, PAYLOAD_CONTENT, PAYLOAD_PICTURES, PAYLOAD_SEED };
