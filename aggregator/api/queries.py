@@ -116,7 +116,7 @@ def device_detail(session: JobSession, fleet: FleetContext, name: str) -> device
         feasible=row.choice.feasible,
         smallest_budget=advice.smallest(row) if advice.is_too_small(row) else "",
         doubts=list(row.choice.doubts),
-        left_out=session.scalar(select(DeviceSums.doubt).where(DeviceSums.device == name)) or "",
+        left_out=session.scalar(select(func.max(DeviceSums.doubt)).where(DeviceSums.device == name)) or "",
         update_bytes=payload_bytes,
         update_fp32_bytes=fp32_bytes,
         spent_in_a_day_mj=spent_in_a_day_mj(session, name, now),

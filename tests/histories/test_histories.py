@@ -46,6 +46,10 @@ REGRESSIONS = {
     "the advised budget allows for a low charge": "start two-rungs; charge fir 0.25; settle together",
     "a budget is advised if nobody can train one bit": "start two-rungs; revoke oak; budget fir 30; settle together",
     "a budget that needs one bit is met or explained": "start two-rungs; budget oak 30; settle together",
+    "labels that only one rung distrusts are named": (
+        "start two-rungs; delete fir bee all; doze fir 3600; wait 70; add-job; join teak ant dog; merge main ant dog;"
+        " label fir elk 8; label teak elk 1; settle in-turns"
+    ),
     "devices of leaves get a rung, and lose a withdrawn model": (
         "start empty-with-leaves; join oak ant bee; budget oak 60; settle together; delete oak everything all;"
         " settle together"
