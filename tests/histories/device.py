@@ -314,6 +314,7 @@ class Device:
 
     def _report_energy(self, world: "World") -> None:
         if self.power.energy.is_lacking != self.said_lacking:
+            world.counts["returns of energy"] += self.said_lacking  # so that settling gives the fleet time to act
             world.judge.note_change()
             self.announce(world)
 

@@ -50,6 +50,10 @@ REGRESSIONS = {
         "start two-rungs; delete fir bee all; doze fir 3600; wait 70; add-job; join teak ant dog; merge main ant dog;"
         " label fir elk 8; label teak elk 1; settle in-turns"
     ),
+    "a root goes on when a leaf's device has energy again": (
+        "start two-rungs-with-leaves; delete fir bee one; label fir ant 1; forget oak; sleep fir; budget fir 10;"
+        " delete fir bee one; wait 70; restart root; settle together"
+    ),
     "devices of leaves get a rung, and lose a withdrawn model": (
         "start empty-with-leaves; join oak ant bee; budget oak 60; settle together; delete oak everything all;"
         " settle together"
