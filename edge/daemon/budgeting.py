@@ -18,7 +18,7 @@ from protocol.wire.messages import ModelOffer
 from protocol.wire.spending import Use
 
 WORKING_S: Final = 0.5
-WAITING_S: Final = 15.0
+WAITING_S: Final = 60.0
 """How often the account is read. That takes about a millisecond."""
 LIMIT_S: Final = 120.0
 """How often the limit follows the battery's charge and the idle power."""
