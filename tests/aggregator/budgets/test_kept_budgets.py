@@ -98,7 +98,7 @@ def test_measured_waiting_lowers_the_rung_and_its_noise_does_not_raise_it_again(
 
 def test_a_camera_needs_one_look_a_minute_and_pays_for_its_frames(ladder: Ladder) -> None:
     announce(ladder, **CAMERA)
-    assert set_budget(ladder, 0).effects[0].needs_j_per_day == pytest.approx((2000 + 144) / 0.8)
+    assert set_budget(ladder, 0).effects[0].needs_j_per_day == pytest.approx((1200 + 144) / 0.8)
     report(ladder, waiting_j=1000)
     ladder.rest()
     answer = set_budget(ladder, 2000)
