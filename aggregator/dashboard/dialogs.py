@@ -246,7 +246,9 @@ class _Dialog:
         if self._question.result:
             self._question.result(answer)
         with box("row"):
-            button("Done", self._dialog.close, "main-one").props["autofocus"] = True
+            done = button("Done", self._dialog.close, "main-one")
+            done.props["autofocus"] = True  # which applies only while the dialog is still opening
+            done.props[":onVnodeMounted"] = "node => node.el.focus({preventScroll: true})"
 
 
 def _notify(done: str, warnings: Sequence[str]) -> None:

@@ -24,6 +24,7 @@ FAULTS = {
     "no-compiler": Fault("kernels", "fewer bits save no time"),
     "no-pictures": Fault("pictures", "none of 6 files is a readable picture; the first: IMG_0412.jpg"),
     "no-meter": Fault("meter", "hwmon:ina226 has no channels"),
+    "sleepless": Fault("sleep", "this board cannot switch itself off"),
 }
 ERRORS = {
     "disk-full": "[Errno 28] No space left on device; waiting for the disk",
