@@ -9,13 +9,13 @@ from aggregator import devices
 from aggregator.context import JobContext
 from aggregator.health.problem import Kind, Problem, Severity
 from aggregator.health.wordings import subject
-from aggregator.models import backbone, ladder, quantizing, versions
+from aggregator.models import backbone, ladder, quantizing
 from aggregator.policy.reasons import LEAF
 from aggregator.rounds import failures
 from aggregator.settings.job import TOP
 from aggregator.storage import columns
 from aggregator.storage.store import JobSession
-from aggregator.storage.tables import MAIN, Bundle, Device, DeviceSums, Pause
+from aggregator.storage.tables import MAIN, MASKED, Bundle, Device, DeviceSums, Pause
 from protocol.cli.spelling import spell
 from protocol.cli.text import plural
 
@@ -53,7 +53,11 @@ def _lost_sums(session: JobSession, context: JobContext) -> Iterator[Problem]:
     """Damaged sums are only a problem if their sender cannot send them again."""
     is_there = select(Device.id).where(devices.are_there(session, context.fleet.clock()), columns.HAS_SAMPLES)
     lost = select(DeviceSums.device, DeviceSums.leaf).where(DeviceSums.is_damaged, DeviceSums.device.not_in(is_there))
-    rows = session.execute(lost.where(DeviceSums.backbone == session.once(versions.current).backbone)).all()
+    lost = lost.where(~DeviceSums.digest.startswith(MASKED)).distinct()
+    if session.execute(lost).first() is None:
+        return
+    in_use = [row.backbone for row in ladder.released(session).values() if row.scores or not row.rung]
+    rows = session.execute(lost.where(DeviceSums.backbone.in_(in_use))).all()
     if rows and not context.fleet.presence.is_settling:
         names = tuple(sorted(device or f"leaf aggregator {leaf}" for device, leaf in rows))
         yield Problem(

@@ -49,7 +49,7 @@ class Lack(Enum):
     SUMS = auto()
     """An online device has other pictures than its stored sums."""
     MODEL = auto()
-    """An online device does not run its rung's newest file."""
+    """A device that is online, or has left without energy, does not run its rung's newest file."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,8 +152,8 @@ def _of_files(session: JobSession, in_use: Collection[Model]) -> Iterator[Differ
     files = select(Export.precision, Export.digest).where(Export.version.in_([row.version for row in in_use]))
     right = [tuple(each) for each in session.execute(files)]
     is_wrong = tuple_(Device.precision, Device.model_digest).not_in(right)
-    is_online = devices.belongs(session) & (Device.status == Status.ONLINE.value)
-    rows = select(Device.id, Device.precision, Device.model_digest).where(is_online, Device.precision != "", is_wrong)
+    is_compared = devices.belongs(session) & ((Device.status == Status.ONLINE.value) | columns.LACKS_ENERGY)
+    rows = select(Device.id, Device.precision, Device.model_digest).where(is_compared, Device.precision != "", is_wrong)
     for name, precision, runs in session.execute(rows):
         yield Difference(Lack.MODEL, precision, runs, name)
 

@@ -23,6 +23,13 @@ from support.servers.programs import needs
 from edge.policy.work import Course
 
 REGRESSIONS = {
+    "damaged sums of a lower rung are reported": (
+        "start trained; budget oak 10; wait 70; label oak elk 8; sleep oak; label fir ant 1; damage fir sums; wake oak;"
+        " label fir elk 1; settle in-turns"
+    ),
+    "a device that left without energy is named": (
+        "start trained; budget oak 0; budget fir 10; wait 400; label fir ant 8; settle in-turns"
+    ),
     "restoring version 0 keeps the classes": "start trained; restore main 0; wait 400",
     "a new rung waits for an unmounted share": "start trained; unmount fir; budget oak 60; wait 70",
     "restore keeps new labels": "start trained; sleep fir; label oak dog 8; wait 70; restore main 1; wait 400",
