@@ -20,7 +20,6 @@ from aggregator.storage import columns
 from aggregator.storage.tables import FINISHED, Device, Round, RoundState, Task, TaskState
 from aggregator.tasks import PUT_OFF, cancel
 from protocol.model.rungs import parse_rung
-from protocol.wire.tasks import KEEPS_BUDGET
 
 CHECK_EVERY_S: Final = 4.0
 """A check reads a column of every device. This is a little less than the coordinator's longest rest."""
@@ -55,7 +54,7 @@ def _still_training(session: Session, row: Round) -> list[str]:
 
 def _over_budget(session: Session, context: JobContext, row: Round, names: list[str]) -> list[str]:
     """An agent that keeps its budget ends early by itself, and sends what it has."""
-    is_older = ~columns.CODECS.contains(f'"{KEEPS_BUDGET}"')
+    is_older = ~columns.KEEPS_ITS_BUDGET
     older = session.scalars(select(Device).where(Device.id.in_(names), is_older)).all()
     if not older:
         return []

@@ -25,7 +25,6 @@ from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, DeviceSums, Model
 from protocol.model.rungs import needs_training, parse_rung
 from protocol.wire.messages import Status
-from protocol.wire.tasks import KEEPS_BUDGET
 
 _IS_ONLINE = Device.status == Status.ONLINE.value
 
@@ -37,7 +36,7 @@ def members(session: Session) -> dict[str, BudgetedDevice]:
 
 
 def _members(session: Session) -> dict[str, BudgetedDevice]:
-    keeps_budget = columns.CODECS.contains(f'"{KEEPS_BUDGET}"')
+    keeps_budget = columns.KEEPS_ITS_BUDGET
     lacks_energy = _IS_ONLINE & (columns.LACKS_ENERGY | columns.HAS_PUT_OFF)
     rows = select(
         Device.id, Device.precision, columns.WANTS, columns.SAMPLES, Device.joined_at, keeps_budget, lacks_energy
