@@ -5,12 +5,12 @@ from typing import Final
 
 from sqlalchemy import select
 
-from aggregator import devices
+from aggregator import classes, devices
 from aggregator.context import JobContext
 from aggregator.health.problem import Kind, Problem, Severity
 from aggregator.health.wordings import subject
-from aggregator.models import backbone, ladder, quantizing
-from aggregator.policy.reasons import LEAF
+from aggregator.models import backbone, ladder, quantizing, versions
+from aggregator.policy.reasons import LEAF, some_of
 from aggregator.rounds import failures
 from aggregator.settings.job import TOP
 from aggregator.storage import columns
@@ -30,6 +30,8 @@ def problems(session: JobSession, context: JobContext) -> Iterator[Problem]:
     yield from _lost_files(session, context)
     yield from _lost_sums(session, context)
     yield from _missing_pictures(session, context)
+    if context.job.helpers:
+        yield from _missing_under_masks(session, context)
     if not (context.lost or session.get(Pause, ())):
         yield from _failing(session, context)
 
@@ -84,6 +86,23 @@ def _missing_pictures(session: JobSession, context: JobContext) -> Iterator[Prob
                 "Connect them, or forget a device that is gone for good.",
                 devices=tuple(name for name in names if not name.startswith(LEAF)),
             )
+
+
+def _missing_under_masks(session: JobSession, context: JobContext) -> Iterator[Problem]:
+    """Masked sums cannot be kept, so a version has only the pictures of the devices that took part in it."""
+    top = session.once(versions.current)
+    absent = select(DeviceSums.device, DeviceSums.pictures).join(Device, Device.id == DeviceSums.device)
+    absent = absent.where(DeviceSums.is_damaged, DeviceSums.backbone == top.backbone, Device.job == context.name)
+    rows = session.execute(absent.order_by(DeviceSums.device)).all()
+    known = classes.known(session)
+    if not rows or known is None:
+        return
+    names = tuple(row.device for row in rows)
+    summary = f"New models lack {plural(sum(row.pictures for row in rows), 'picture')} of {subject(names)}"
+    if lost := sorted(set(known.classes.values()) - set(top.coverage)):
+        summary += f", and do not know {some_of(lost)}"
+    remedy = "Secure aggregation needs them for every model. Connect them, or forget a device that is gone for good."
+    yield Problem(Kind.MISSING_PICTURES, Severity.WARNING, summary, remedy, devices=names)
 
 
 def _failing(session: JobSession, context: JobContext) -> Iterator[Problem]:

@@ -1,7 +1,7 @@
 """Rounds that solve the classifier from masked feature sums. The aggregator can read only their total.
 
 No sums are stored, so every round involves all devices. `DeviceSums` records only which devices, with which pictures,
-went into the newest version.
+went into the newest version. The rows of devices that have dropped out are marked as damaged, so they do not count.
 """
 
 from collections import Counter
@@ -10,7 +10,7 @@ from functools import cached_property
 from hashlib import sha256
 from typing import Final
 
-from sqlalchemy import delete, select
+from sqlalchemy import delete, select, update
 from sqlalchemy.orm import Session
 
 from aggregator import classes, devices
@@ -63,12 +63,16 @@ class MaskedTotal(FeatureTotal):
         """Record which devices went into the new version, omitting any that have since been removed."""
         counts = {str(label): self.sums.of_label(label) for label in self.sums.labels}
         current.terms = current.terms | {"sums": collected_sums.fingerprint(session, self.parts), "pictures": counts}
-        session.execute(delete(DeviceSums))
+        session.execute(delete(DeviceSums).where(~DeviceSums.digest.startswith(MASKED)))
+        session.execute(update(DeviceSums).values(is_damaged=True))
         for row in devices.members(session):
             if header := self._headers.get(row.id):
-                session.add(
+                session.merge(
                     DeviceSums(
+                        job=self.context.name,
                         device=row.id,
+                        leaf="",
+                        is_damaged=False,
                         backbone=header.backbone.hex(),
                         source=header.source.hex(),
                         digest=_state(row.id, header),

@@ -8,6 +8,7 @@ from support.fleets.mask_helpers import add_up, answer, answer_all, request_of, 
 from support.fleets.solved_fleet import SOLVED, has, joined, layer, ready, right, round_of
 
 from aggregator.api import fleet_commands, queries
+from aggregator.health import breakdowns
 from aggregator.rounds.kinds import solve
 from aggregator.storage.tables import DeviceSums, Model, Round, Update
 from protocol.classifier import feature_sums
@@ -142,6 +143,26 @@ def test_a_device_that_leaves_blocks_nobody_and_counts_again_later(fleet: Fleet,
     assert late.deliver_update().refusal == "late"
     masked_round(fleet)
     assert layer(fleet) == plain_layer(open_fleet, PICTURES)
+
+
+@pytest.mark.parametrize("returns", [True, False])
+def test_the_lost_class_of_an_absent_device_is_reported_until_it_returns_or_is_forgotten(fleet, returns):
+    def reported():
+        with fleet.context.store.reading() as session:
+            return [problem.summary for problem in breakdowns.problems(session, fleet.context)]
+
+    masked_round(fleet)
+    fleet.devices["c"].say_state(Status.OFFLINE)
+    for count in (21, 22):
+        has(fleet.devices["b"], bee=range(7, count))
+        masked_round(fleet)
+        assert reported() == ["New models lack 20 pictures of c, and do not know cat"]
+    if returns:
+        fleet.devices["c"].connect()
+        masked_round(fleet)
+    else:
+        fleet_commands.forget(fleet.shared, "c")
+    assert reported() == []
 
 
 def test_too_few_devices_make_no_version(fleet: Fleet) -> None:
