@@ -15,6 +15,7 @@ from aggregator.context import FleetContext, JobContext
 from aggregator.members import liveness, placing, rollout
 from aggregator.models import exports
 from aggregator.rounds import forgetting, kinds, planning
+from aggregator.rounds.kinds.collected_sums import has_no_labels
 from aggregator.rounds.paths import masked
 from aggregator.rounds.paths.masked import Masking
 from aggregator.security import duplicates
@@ -29,7 +30,6 @@ from protocol.errors import Malformed, Refusal, RemoteProtocolError
 from protocol.privacy.masks import check_size
 from protocol.wire.envelope import Envelope, Stamp, only, open_envelope
 from protocol.wire.messages import (
-    NO_PICTURES,
     TELEMETRY_S,
     Birth,
     Decline,
@@ -228,8 +228,9 @@ def _on_birth(session: JobSession, context: JobContext, device: Device, birth: B
     if not devices.on_birth(device, birth, context.fleet.clock()):
         return
     _end_energy_pauses(device, before)
-    if birth.source == NO_PICTURES and forgetting.delete_sums(session, context, device):
-        log.info("device %s has deleted all its pictures, so its sums are deleted too", device.id)
+    has_changed = returned or device.info.source != before.source
+    if has_changed and has_no_labels(session, device) and forgetting.delete_sums(session, context, device):
+        log.info("device %s has no usable label left, so its sums are deleted", device.id)
     if not device.choice.is_made or device.info.inputs_to_choice != before.inputs_to_choice:
         assignment.assign(session, context.job, device)
     exports.offer_model(session, context, device)

@@ -59,7 +59,7 @@ BACKEND: Final = Text(32)
 """A provider and a thread count, such as `cpu:4`."""
 PROBLEM: Final = Text(220)
 NO_PICTURES: Final = sha256().digest()
-"""The `source` of a device whose owner has deleted all of its pictures."""
+"""The `source` of a device that has no labelled picture left."""
 
 
 class EnergySource(StrEnum):

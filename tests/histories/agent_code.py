@@ -1,20 +1,44 @@
-"""The agent's real task code, run in this process. Equal tasks on equal pictures are computed once."""
+"""The agent's real scan and task code, run in this process. Equal tasks on equal pictures are computed once."""
 
 import json
 from collections.abc import Callable
+from contextlib import ExitStack
+from dataclasses import dataclass, field
 from importlib import import_module
 from pathlib import Path
 from typing import NamedTuple
 
 from bitfleet.local.stand_in import key_of
-from histories.pictures import Folder, Picture
+from histories.pictures import LEFTOVER_FILES, Folder, Picture
 from histories.shortcuts import Memo
 
+from edge.config import Config
+from edge.daemon.classes import announced
+from edge.daemon.pictures import OwnPictures
 from edge.daemon.tasks import STEPS, Site
-from edge.data.load import open_source
+from edge.storage.journal import Journal, Record
 from edge.training.task import read_result
-from protocol.wire.messages import Offer
+from protocol.wire.messages import REASON, Fault, Offer
 from protocol.wire.tasks import TaskKind, kind_of
+
+WITH_SETTING = "with-setting"
+"""The `data` setting was removed together with the pictures."""
+
+
+class Disk(NamedTuple):
+    """What a scan finds. `deletion` says how the last pictures were deleted."""
+
+    pictures: frozenset[Picture]
+    is_mounted: bool
+    deletion: str
+
+
+@dataclass(frozen=True)
+class Scanned:
+    """The journal after a scan, and the fields of the birth message that follow from it."""
+
+    record: Record = field(default_factory=Record)
+    birth: dict[str, object] = field(default_factory=dict)
 
 
 class Result(NamedTuple):
@@ -30,11 +54,37 @@ class AgentCode:
         self._pictures = Folder(folder / "pictures")
         self._work = folder / "work"
         self._work.mkdir(parents=True)
-        self._states = Memo()
+        self._scans = Memo()
         self._results = Memo(300)
 
-    def state_of(self, pictures: frozenset[Picture]) -> bytes:
-        return self._states.get(pictures, lambda: open_source(self._pictures.show(pictures)).state(None))
+    def scan(self, before: Scanned, disk: Disk) -> Scanned:
+        key = before.record.source, before.record.folder, disk
+        return self._scans.get(key, lambda: self._scan(before.record, disk))
+
+    def _scan(self, record: Record, disk: Disk) -> Scanned:
+        data = self._pictures.show(disk.pictures)
+        config = Config(self._work, self._name, data=None if disk.deletion == WITH_SETTING else data)
+        journal = Journal(self._work / "journal", record)
+        faults = dict[str, str]()
+        with ExitStack() as stack:
+            if disk.deletion in LEFTOVER_FILES:
+                stack.enter_context(self._pictures.with_leftover(disk.deletion))
+            if not disk.is_mounted:
+                stack.enter_context(self._pictures.unmounted())
+            pictures = OwnPictures(config, journal, faults)
+            pictures.keep(pictures.look())
+        classes, class_source = announced(config, journal.record)
+        samples = journal.record.samples
+        birth = {
+            "samples": samples,
+            "trains": samples > 0,
+            "trains_classifier": samples > 0,
+            "classes": classes,
+            "class_source": class_source,
+            "source": bytes.fromhex(journal.record.source),
+            "faults": tuple(Fault(part, reason[: REASON.limit]) for part, reason in faults.items() if reason),
+        }
+        return Scanned(journal.record, birth)
 
     def answer(self, offer: Offer, pictures: frozenset[Picture], base: bytes, classifiers: bytes) -> Result:
         """Do a task. `base` is the model to train or to compute features with, and `classifiers` are to be scored."""

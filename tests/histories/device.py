@@ -8,6 +8,7 @@ from functools import cache
 from typing import TYPE_CHECKING
 
 from bitfleet.local.stand_in import BIRTH, key_of, manifest_of
+from histories.agent_code import Disk, Scanned
 from histories.aggregators import ENERGY_MJ
 from histories.model_files import ModelFile
 from histories.pictures import Picture
@@ -30,13 +31,11 @@ from edge.training.task import TrainerError
 from protocol.wire.chunks import chunk_at, chunk_count
 from protocol.wire.envelope import Stamp, seal
 from protocol.wire.messages import (
-    NO_PICTURES,
     Birth,
     Cost,
     Decline,
     DeclineReason,
     EnergySource,
-    Fault,
     Message,
     ModelOffer,
     Offer,
@@ -94,6 +93,7 @@ class Device:
     pictures: frozenset[Picture] = frozenset()
     announced: frozenset[Picture] = frozenset()
     labelled: int = 0
+    deletion: str = ""
     is_mounted: bool = True
     is_online: bool = False
     is_revoked: bool = False
@@ -107,6 +107,7 @@ class Device:
     job: str = MAIN
     jobs: set[str] = field(default_factory=lambda: {MAIN})
 
+    scanned: Scanned = field(default_factory=Scanned)
     session: int = 0
     sequence: int = 0
     model: ModelFile | None = None
@@ -162,10 +163,12 @@ class Device:
     def announce(self, world: "World") -> None:
         if not self.is_online:
             return
+        disk = Disk(self.pictures, self.is_mounted, "" if self.pictures else self.deletion)
+        self.scanned = world.code_of(self.name).scan(self.scanned, disk)
         if self.is_mounted:
             self.announced = self.pictures
         digest = self.model.offer.digest if self.model else b""
-        birth = replace(_usual_birth(), session=self.session, model_digest=digest, **self._about_pictures(world))
+        birth = replace(_usual_birth(), session=self.session, model_digest=digest, **self.scanned.birth)
         self.power.set_limit(self.charge)
         self.said_lacking = self.power.energy.is_lacking
         birth = replace(
@@ -178,18 +181,6 @@ class Device:
             lacks_energy=self.said_lacking,
         )
         self._send(world, TOPICS.device(self.name, "birth"), birth)
-
-    def _about_pictures(self, world: "World") -> dict[str, object]:
-        if not self.readable:
-            source = NO_PICTURES if self.is_mounted else b""
-            return {"samples": 0, "trains": False, "source": source, "faults": (Fault("pictures", "none were found"),)}
-        return {
-            "samples": len(self.pictures),
-            "trains_classifier": True,
-            "classes": tuple(sorted({picture.kind for picture in self.pictures})),
-            "class_source": "folders",
-            "source": world.code_of(self.name).state_of(self.pictures),
-        }
 
     def _fleet(self, world: "World") -> FleetContext:
         return world.aggregators[self.home].fleet

@@ -1,6 +1,7 @@
 """Tiny generated pictures, and the folders in which devices keep them."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from functools import cache
 from io import BytesIO
 from os import utime
@@ -58,6 +59,7 @@ class Folder:
 
     def __init__(self, path: Path) -> None:
         self.path = path
+        self.path.mkdir(parents=True)
         self._pictures = frozenset[Picture]()
 
     def show(self, pictures: frozenset[Picture]) -> Path:
@@ -71,6 +73,22 @@ class Folder:
         self._pictures = pictures
         return self.path
 
+    @contextmanager
+    def with_leftover(self, leftover: str) -> Iterator[None]:
+        name, content = LEFTOVER_FILES[leftover]
+        file = self.path / name
+        file.parent.mkdir()
+        file.write_bytes(content)
+        yield
+        self._remove(file)
+
+    @contextmanager
+    def unmounted(self) -> Iterator[None]:
+        share = self.path.rename(self.path.with_name("share"))
+        self.path.mkdir()
+        yield
+        share.replace(self.path)
+
     def _remove(self, file: Path) -> None:
         file.unlink()
         if not any(file.parent.iterdir()):
@@ -82,3 +100,10 @@ def _encoded(picture: Picture) -> bytes:
     file = BytesIO()
     Image.fromarray(pixels_of(picture)).save(file, "PNG")
     return file.getvalue()
+
+
+LEFTOVER_FILES = {
+    "but-unlabelled": ("unlabelled/1.png", _encoded(Picture("", KINDS[0], 0))),
+    "but-damaged": (f"{KINDS[0]}/1.png", b"no picture"),
+}
+"""What may stay in a folder when its labelled pictures are deleted."""

@@ -8,9 +8,10 @@ from itertools import permutations, product
 
 from bitfleet.local.stand_in import key_of
 from histories import settling
+from histories.agent_code import WITH_SETTING
 from histories.aggregators import JOB, LEAVES, ROOT
 from histories.device import Device
-from histories.pictures import KINDS
+from histories.pictures import KINDS, LEFTOVER_FILES
 from histories.settling import DAY_S, MINUTE_S
 from histories.violation import Code, Violation
 from histories.world import World
@@ -166,16 +167,17 @@ def _deletions(world: World) -> Iterable[tuple[str, ...]]:
         kinds = sorted({picture.kind for picture in device.readable})
         yield from product([device.name], kinds, ("one", "all"))
         if kinds:
-            yield device.name, "everything", "all"
+            yield from product([device.name], ["everything"], ("all", *LEFTOVER_FILES, WITH_SETTING))
 
 
 @step(3, _deletions)
 def delete(world: World, name: str, kind: str, amount: str) -> None:
     device = world.devices[name]
     pictures = sorted(picture for picture in device.pictures if kind in {picture.kind, "everything"})
-    device.pictures -= set(pictures if amount == "all" else pictures[:1])
+    device.pictures -= set(pictures[:1] if amount == "one" else pictures)
+    device.deletion = amount
     device.announce(world)
-    if amount == "all":
+    if amount != "one":
         world.judge.excuse_trainings()
 
 

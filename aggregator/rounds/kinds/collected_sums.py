@@ -11,6 +11,7 @@ from sqlalchemy import ColumnElement, Row, func, or_, select, update
 from sqlalchemy.orm import Session, aliased
 
 from aggregator import classes
+from aggregator.classes.growing import GrowingList
 from aggregator.context import JobContext
 from aggregator.models import ladder, versions
 from aggregator.rounds.kinds.base import Part
@@ -175,6 +176,15 @@ def inputs_of(job: Job) -> int:
     return weight_shape[1]
 
 
+def has_no_labels(session: Session, device: Device) -> bool:
+    """Whether a device can read its pictures, and none has a class that the fleet learns or is about to add."""
+    own = classes.own_names(device)
+    if not own:
+        return device.info_or_blank.source == NO_PICTURES.hex()
+    known = classes.known(session)
+    return isinstance(known, GrowingList) and not known.with_names(own).has_place(device)
+
+
 def keep(session: Session, context: JobContext, received: Update | LeafSum, data: bytes) -> None:
     """Store accepted sums, replacing earlier ones from the same device or leaf aggregator."""
     header, _ = feature_sums.read_header(data)
@@ -182,7 +192,7 @@ def keep(session: Session, context: JobContext, received: Update | LeafSum, data
         device, leaf, names = received.device, "", offer_of(session.get_one(Task, received.task)).classes
     else:
         device, leaf, names = "", received.leaf, classes.names_of(context)
-    if device and session.get_one(Device, device).info_or_blank.source == NO_PICTURES.hex():
+    if device and has_no_labels(session, session.get_one(Device, device)):
         return  # they were deleted while the sums were on their way
     is_outdated = not {each.label for each in header.rows}.isdisjoint(classes.ignored(session))
     row = DeviceSums(

@@ -98,6 +98,29 @@ def test_an_emptied_folder_is_a_deletion_and_a_missing_share_is_not(
     assert (look()[1].samples, look()[1].source) == (0, NO_PICTURES.hex())
 
 
+@pytest.mark.parametrize("left", ["unlabelled/1.png", "1.png", "cat/damaged.png", "labels.csv"])
+def test_a_folder_without_a_usable_label_counts_as_emptied(data, look, left):
+    add_picture(data / "cat" / "1.png")
+    look()
+    (data / "cat" / "1.png").unlink()
+    if left.endswith("1.png"):
+        add_picture(data / left)
+    else:
+        (data / left).write_text("file,label\ncat/1.png,cat\n")
+    assert look()[1].source == NO_PICTURES.hex()
+    assert not look()[0]
+
+
+def test_a_label_file_that_is_rejected_deletes_nothing(data, faults, look):
+    add_picture(data / "1.png")
+    add_picture(data / "2.png")
+    (data / "labels.csv").write_text("file,label\n1.png,cat\n2.png,dog\n")
+    assert look()[1].samples == 2
+    (data / "labels.csv").write_text("file,anna,ben\n1.png,cat,fox\n2.png,dog,elk\n")
+    assert look()[1].source == ""
+    assert "labels.csv" in faults["pictures"]
+
+
 @pytest.mark.parametrize(("took_s", "expected_s"), [(0.0, LOOK_EVERY_S), (5.0, 1000.0)])
 def test_scanning_takes_a_small_share_of_the_time(took_s: float, expected_s: float) -> None:
     assert pause_s(took_s) == expected_s

@@ -51,6 +51,16 @@ def test_deleting_all_pictures_deletes_their_sums_but_a_missing_share_does_not(f
     assert exported_names(fleet) == {"ant", "bee"}
 
 
+def test_a_device_that_has_only_a_removed_class_left_has_no_sums(fleet):
+    has(fleet.devices["b"], dog=range(20), elk=range(20))
+    round_of(fleet)
+    assert "dog" in exported_names(fleet)
+    typed(fleet, "classes", "--remove", "elk")
+    has(fleet.devices["b"], elk=range(20))
+    round_of(fleet)
+    assert exported_names(fleet) == {"ant", "bee"}
+
+
 def test_a_fleet_without_pictures_withdraws_its_model_and_can_begin_again(fleet):
     device = fleet.devices["a"]
     device.say_birth(model_digest=device.take(ModelOffer)[-1].digest)
