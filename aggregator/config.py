@@ -27,10 +27,10 @@ from typing import Annotated, Any, Final, Literal
 from pydantic import AfterValidator, BeforeValidator, Field
 from sqlalchemy.exc import DBAPIError
 
+from aggregator.addresses.ports import LOOPBACK
 from aggregator.errors import AggregatorError, StartError
 from aggregator.leaves.exchange import Exchange
 from aggregator.mqtt.broker import AUTO, EMBEDDED, MOSQUITTO, BrokerUrl
-from aggregator.ports import LOOPBACK
 from aggregator.pretrained import layout
 from aggregator.security.authority import DEVICE_DAYS, check_names
 from aggregator.settings import defaults, initial_model, shared_job

@@ -20,18 +20,21 @@ from fastapi import FastAPI
 from numpy.lib.npyio import NpzFile
 from sqlalchemy import select
 
-from aggregator import classes, ports
+from aggregator import classes
+from aggregator.addresses import ports
+from aggregator.addresses.beacon import announcing
 from aggregator.api.app import build_app, serve_http
 from aggregator.api.context import ApiContext
-from aggregator.beacon import announcing
 from aggregator.config import FLEET, SYSTEM, Config, ConfigError, SecondaryJob
 from aggregator.context import FleetContext, HoldOut, JobContext, ignore
 from aggregator.coordinator import Coordinator
+from aggregator.devices import liveness
 from aggregator.health import watching
+from aggregator.ladder.sums import collected_sums
 from aggregator.leaves.client import RootClient
 from aggregator.leaves.exchange import Exchange
 from aggregator.leaves.registry import Leaves
-from aggregator.members import joining, liveness, placing
+from aggregator.members import joining, placing
 from aggregator.members.cards import CardMaker, Cards
 from aggregator.members.certificates import drop_queued, guarding, open_keyring
 from aggregator.models import ratings, versions
@@ -42,7 +45,6 @@ from aggregator.monitoring.notifications import notifying
 from aggregator.mqtt.broker import BrokerUrl, Guard, open_broker
 from aggregator.mqtt.connection import Link
 from aggregator.rounds import kinds, leaf, new_features
-from aggregator.rounds.kinds import collected_sums
 from aggregator.rounds.paths import leaves
 from aggregator.security import secret_files
 from aggregator.settings import defaults

@@ -3,8 +3,9 @@
 import time
 from dataclasses import dataclass
 
-from aggregator import repair, retention, rounds
+from aggregator import rounds
 from aggregator.context import JobContext
+from aggregator.upkeep import repair, retention
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,7 +16,7 @@ import uvicorn
 from fastapi import FastAPI, HTTPException
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from aggregator import ports
+from aggregator.addresses import ports
 from aggregator.api import (
     accounts,
     agent_routes,

@@ -10,12 +10,12 @@ from prometheus_client import CollectorRegistry
 from sqlalchemy.exc import SQLAlchemyError
 from starlette.requests import HTTPConnection
 
+from aggregator.addresses.ports import LOOPBACK
 from aggregator.api.users import AuditQuota, Throttle, digest_of, holder
 from aggregator.context import FleetContext, JobContext
 from aggregator.coordinator import Busy
 from aggregator.errors import CommandRefused
 from aggregator.members.cards import Cards
-from aggregator.ports import LOOPBACK
 from aggregator.security.roles import ANONYMOUS, Actor, Role
 from aggregator.storage import audit
 from aggregator.storage.feed import Feed

@@ -8,7 +8,7 @@ from typing import Final
 from sqlalchemy import func, select
 from sqlalchemy.orm import Session
 
-from aggregator import devices, quarantine
+from aggregator import devices
 from aggregator.allocation import advice, allowance
 from aggregator.allocation.explain import at_least, figure
 from aggregator.allocation.limits import ENERGY
@@ -24,16 +24,17 @@ from aggregator.api.bulk_schemas import (
     SetQuarantine,
 )
 from aggregator.api.words import some_of
-from aggregator.budgets import assignment, training_budget, usage
+from aggregator.budgets import training_budget, usage
 from aggregator.context import FleetContext, JobContext
+from aggregator.devices import labels
 from aggregator.errors import CommandRefused, Fault
-from aggregator.members import certificates, labels, placing
+from aggregator.ladder import assignment, forgetting
+from aggregator.members import certificates, placing
 from aggregator.models import exports
-from aggregator.rounds import forgetting
 from aggregator.storage.records import Alternative, DeviceChoice
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Export, Model, Task
-from aggregator.tasks import mark_missed
+from aggregator.tasks import mark_missed, quarantine
 from protocol.cli.text import plural
 from protocol.costs.budget import J_PER_WH, MAINS_J_PER_DAY, Budget
 from protocol.model.rungs import needs_training, parse_rung

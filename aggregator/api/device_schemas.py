@@ -4,9 +4,9 @@ from typing import Annotated, Any, Final
 
 from pydantic import BaseModel, Field, computed_field
 
-from aggregator.quarantine import Cause
 from aggregator.rounds.eligibility import Exclusion
 from aggregator.settings.mains import MAINS_J_PER_DAY
+from aggregator.tasks.quarantine import Cause
 from protocol.costs.budget import IN_WATT_HOURS
 
 DEVICE: Final = r"^[a-z0-9-]{1,64}$"

@@ -5,17 +5,20 @@ from typing import Final
 from sqlalchemy import select
 from sqlalchemy.orm import Session
 
-from aggregator import retention, rounds
+from aggregator import rounds
 from aggregator.api import device_changes
 from aggregator.api.bulk_schemas import Release, Revoke, SetBudget, SetGroup, SetQuarantine
 from aggregator.context import LOG_WAIT_S, FleetContext, JobContext
+from aggregator.devices import labels
 from aggregator.errors import CommandRefused, Fault
-from aggregator.members import labels, placing
+from aggregator.ladder import forgetting
+from aggregator.members import placing
 from aggregator.policy.reasons import Ending
-from aggregator.rounds import forgetting, stopping
+from aggregator.rounds import stopping
 from aggregator.storage import outbox
 from aggregator.storage.blobs import BlobError
 from aggregator.storage.tables import Device, Pause, RoundState
+from aggregator.upkeep import retention
 from protocol.wire.messages import LogRequest, Status
 
 BY_OPERATOR: Final = "an operator restored it"

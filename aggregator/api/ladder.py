@@ -13,7 +13,8 @@ from aggregator.allocation import allowance
 from aggregator.api.auth import JobApiDep
 from aggregator.api.routing import MISSING, reading_router
 from aggregator.context import JobContext
-from aggregator.models import evaluation, exports, ladder, versions
+from aggregator.ladder import status
+from aggregator.models import evaluation, exports, versions
 from aggregator.settings.job import TOP, Job
 from aggregator.storage.blobs import BlobError
 from aggregator.storage.records import Alternative
@@ -84,15 +85,15 @@ def ladder_view(
             costs[need.precision].append(need)
             if need.precision == row.precision:
                 places.append(_place(row, need))
-    counts, standings = (
+    counts, statuses = (
         Counter(session.scalars(select(Device.precision).where(members))),
-        ladder.standings(session, job),
+        status.of_rungs(session, job),
     )
     evaluated = evaluation.by_version(session, context) if context else {}
     rungs = []
     for rung in (TOP, *job.lower_rungs):
         name = str(rung)
-        rating = standings[name].rating
+        rating = statuses[name].rating
         needs = [need for need in costs[name] if need.source != Source.PREDICTED] or costs[name]
         latencies_ms = [need.latency_ms for need in needs if need.latency_ms]
         file = session.get(Export, (rating.version, name)) if rating else None
@@ -106,9 +107,9 @@ def ladder_view(
                 version=rating.version if rating else None,
                 accuracy=accuracy,
                 pictures=rating.pictures if rating else 0,
-                trained=standings[name].is_trained,
+                trained=statuses[name].is_trained,
                 model_labelled=_model_labelled(session, context, rating.version) if context and rating else 0,
-                objection=standings[name].objection,
+                objection=statuses[name].blocked_reason,
                 model_bytes=file.model_bytes if file else None,
                 energy_mj=median(need.energy_mj for need in needs) if needs else None,
                 latency_ms=median(latencies_ms) if latencies_ms else None,

@@ -8,7 +8,7 @@ from pydantic import BaseModel, ConfigDict, Field, model_validator
 from sqlalchemy import ColumnElement, select
 from sqlalchemy.orm import Session
 
-from aggregator import quarantine, rounds
+from aggregator import rounds
 from aggregator.api import fleet_commands
 from aggregator.api.auth import ApiDep, JobApiDep
 from aggregator.api.client import API
@@ -25,6 +25,7 @@ from aggregator.policy.reasons import Ending
 from aggregator.rounds import gate
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Export, Model, Round
+from aggregator.tasks import quarantine
 from protocol.model.network_table import network_table
 from protocol.model.precision import FP32
 from protocol.model.rungs import precision_of

@@ -8,7 +8,7 @@ from typing import Any
 from sqlalchemy import ColumnElement, exists, func, or_, select
 from sqlalchemy.orm import InstrumentedAttribute, Session, defer
 
-from aggregator import classes, devices, health, quarantine
+from aggregator import classes, devices, health
 from aggregator.allocation import advice, allowance
 from aggregator.api import device_schemas, fleet_schemas
 from aggregator.api.members import device_agent_view
@@ -19,16 +19,19 @@ from aggregator.budgets import balance, training_budget
 from aggregator.budgets.training_budget import DAY_S
 from aggregator.classes.lists import ClassList
 from aggregator.context import FleetContext, JobContext
+from aggregator.devices import liveness
 from aggregator.health.reading import last_updates
-from aggregator.members import liveness, rollout
+from aggregator.ladder.sums import collected_sums
+from aggregator.ladder.training import training_team
+from aggregator.members import rollout
 from aggregator.models import versions
 from aggregator.rounds import eligibility, kinds
-from aggregator.rounds.kinds import collected_sums, masked_solve, tune
+from aggregator.rounds.kinds import masked_solve, tune
 from aggregator.settings.job import TOP
 from aggregator.storage import columns
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, DeviceSums, Energy, Export, Model, Pause, RefusalCount, Round, Update
-from aggregator.tasks import newest_round
+from aggregator.tasks import newest_round, quarantine
 from protocol.wire.messages import Purpose, Status
 
 RECEIPTS_SHOWN = 50
@@ -296,7 +299,7 @@ def _trained_by(row: Device, context: JobContext) -> str:
         return devices.part(context.job, row)
     if not (tune.TUNE in own and context.job.training_share and row.has_info):
         return SUMS
-    reasons = [tune.why_unable(context.job, row, rung) for rung in (TOP, *context.job.lower_rungs)]
+    reasons = [training_team.why_unable(context.job, row, rung) for rung in (TOP, *context.job.lower_rungs)]
     return f"{SUMS} ({reasons[-1]})" if all(reasons) else LAYERS
 
 

@@ -26,8 +26,8 @@ from aggregator.api.routing import (
     writing_router,
 )
 from aggregator.rounds import ACCEPTING
-from aggregator.rounds.planning import terms_of
 from aggregator.storage.tables import Energy, LeafSum, PrunedUpdates, Round, Task, Update
+from aggregator.tasks.planning import terms_of
 
 reading = reading_router()
 writing = writing_router()

@@ -9,9 +9,8 @@ from fastapi.responses import PlainTextResponse
 from fastapi.sse import EventSourceResponse, ServerSentEvent
 from prometheus_client.exposition import choose_encoder
 
-from aggregator import added_jobs
 from aggregator import classes as fleet_classes
-from aggregator.api import fleet_commands, fleet_schemas, queries, summaries
+from aggregator.api import added_jobs, fleet_commands, fleet_schemas, queries, summaries
 from aggregator.api.auth import ApiDep, JobApiDep, authorized, still_authorized, watching
 from aggregator.api.context import ApiContext
 from aggregator.api.models import ClassesRequest, ClassesView, LearningPoint

@@ -10,7 +10,7 @@ from typing import Any
 from sqlalchemy import func, select
 from sqlalchemy.orm import Session
 
-from aggregator import health, retention, rounds
+from aggregator import health, rounds
 from aggregator.api import queries
 from aggregator.api.fleet_schemas import FilesView, PrivacyView, StatusView, StorageView, SummaryView
 from aggregator.api.models import LearningPoint, evaluation_view
@@ -27,6 +27,7 @@ from aggregator.settings.job import Job
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import MAIN, Device, Energy, Export, Model, Pause, Update
 from aggregator.tasks import newest_round
+from aggregator.upkeep import retention
 from export.version import installed_version
 from protocol.cli.urls import without_login
 from protocol.model.rungs import parse_rung

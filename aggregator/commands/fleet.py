@@ -11,12 +11,12 @@ import typer
 from rich.console import Group, RenderableType
 from rich.text import Text
 
+from aggregator.addresses.ports import LOOPBACK
 from aggregator.api.client import ClientError
 from aggregator.api.columns import Columns
 from aggregator.api.words import Json, ago, at, not_asked, presence, round_state, used
 from aggregator.commands.console import JobOption, JsonOption, Server, query, show, table_of
 from aggregator.commands.invitation import url_for_devices
-from aggregator.ports import LOOPBACK
 from protocol.classifier.class_names import quoted
 from protocol.cli.spelling import PROGRAM, spell
 from protocol.cli.terminal import Table, say, shown

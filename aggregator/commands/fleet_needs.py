@@ -13,8 +13,8 @@ from aggregator.allocation.options import Common
 from aggregator.allocation.ways import trial
 from aggregator.api.words import size
 from aggregator.devices import MAX_TELEMETRY_PER_S
+from aggregator.ladder.sums.collected_sums import inputs_of
 from aggregator.merge import MAX_UPDATES
-from aggregator.rounds.kinds.collected_sums import inputs_of
 from aggregator.settings.defaults import NEW_FLEET
 from aggregator.settings.downlink import Downlink
 from aggregator.settings.job import Job

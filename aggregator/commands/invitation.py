@@ -4,9 +4,9 @@ import socket
 from contextlib import suppress
 from urllib.parse import urlsplit
 
+from aggregator.addresses.beacon import interfaces
+from aggregator.addresses.ports import LOOPBACK
 from aggregator.api.client import Client
-from aggregator.beacon import interfaces
-from aggregator.ports import LOOPBACK
 from protocol.cli.spelling import spell
 
 

@@ -10,18 +10,19 @@ from urllib.parse import urlsplit
 from fastapi import APIRouter, Form, Request, Response
 from sqlalchemy import select
 
+from aggregator.addresses.beacon import interfaces
 from aggregator.api import problems
 from aggregator.api.bulk_schemas import ChangeAnswer
 from aggregator.api.context import ApiContext
-from aggregator.beacon import interfaces
 from aggregator.dashboard.dialogs import Field, Question, Values
 from aggregator.dashboard.ingress import url_for_devices
 from aggregator.dashboard.live import PageContext
 from aggregator.dashboard.parts import badge, box, button, command, facts, link, say
 from aggregator.dashboard.sessions import Sessions
 from aggregator.dashboard.virtual_dom import Node
+from aggregator.devices import labels
 from aggregator.errors import CommandRefused, Fault
-from aggregator.members import joining, labels
+from aggregator.members import joining
 from aggregator.members.cards import Build, Cards, Order, Pictures
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Applicant, Device, Token

@@ -43,12 +43,12 @@ from aggregator.health import Kind
 from aggregator.health.overspending import TOLERANCE
 from aggregator.health.wordings import WORDINGS
 from aggregator.members.rollout import RolloutState
-from aggregator.quarantine import Cause
 from aggregator.rounds.eligibility import ENERGY, Exclusion
 from aggregator.storage.history import DAY_S
 from aggregator.storage.records import Alternative, DeviceChoice, DeviceInfo, DeviceReport
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Export, Round, Update
+from aggregator.tasks.quarantine import Cause
 from protocol.cli.text import plural
 
 PACE_ROUNDS: Final = 5

@@ -13,7 +13,7 @@ from aggregator.dashboard.parts import Column, box, card, choice, download, link
 from aggregator.models import backbone
 from aggregator.models.deployed import Deployed
 from aggregator.models.evaluation import Evaluation
-from aggregator.models.ladder import released
+from aggregator.models.versions import released
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Export
 from protocol.cli.text import plural

@@ -41,7 +41,7 @@ from aggregator.dashboard.parts import (
     when,
 )
 from aggregator.models import deployed, evaluation, versions
-from aggregator.models.ladder import released
+from aggregator.models.versions import released
 from aggregator.settings.job import TOP
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Export, Model

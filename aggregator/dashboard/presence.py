@@ -8,7 +8,7 @@ from typing import Any, Final
 from sqlalchemy import select
 
 from aggregator.dashboard.parts import badge, box, link, say, when
-from aggregator.members.liveness import back_at
+from aggregator.devices.liveness import back_at
 from aggregator.storage.columns import SYNC_S
 from aggregator.storage.records import DeviceReport
 from aggregator.storage.store import JobSession

@@ -9,14 +9,14 @@ from sqlalchemy import select
 from aggregator.context import JobContext
 from aggregator.dashboard import words
 from aggregator.dashboard.parts import bar, card, say
+from aggregator.ladder.training import paused_training, schedule
 from aggregator.models import backbone, quantizing, versions
-from aggregator.rounds.kinds import paused_training, schedule
-from aggregator.rounds.planning import terms_of
 from aggregator.storage import columns
 from aggregator.storage.records import DeviceReport
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import FINISHED, Device, Model, Pause, Round, RoundCode, RoundState, Task
 from aggregator.tasks import OPEN_TASKS, newest_round
+from aggregator.tasks.planning import terms_of
 from protocol.wire.messages import Status
 
 _EARLIER_ROUNDS: Final = 3

@@ -8,6 +8,7 @@ from typing import Any, Final
 from urllib.parse import urlsplit
 
 from aggregator import classes
+from aggregator.addresses.ports import LOOPBACK
 from aggregator.api import bulk, device_routes, fleet_commands, routes, users
 from aggregator.api.agent_routes import roll_out
 from aggregator.api.bulk_schemas import (
@@ -28,7 +29,6 @@ from aggregator.dashboard.dialogs import Field, Question, Values
 from aggregator.dashboard.parts import box, command, say
 from aggregator.errors import CommandRefused, Fault
 from aggregator.members import joining, rollout
-from aggregator.ports import LOOPBACK
 from aggregator.security.roles import GIVEN
 from protocol.cli.spelling import spell
 from protocol.cli.text import plural

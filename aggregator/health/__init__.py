@@ -16,8 +16,8 @@ from aggregator.health.problem import Kind, Problem, Severity
 from aggregator.health.reading import read
 from aggregator.models import deployed
 from aggregator.models.deployed import Deployed
-from aggregator.repair import Scrubber
 from aggregator.storage.store import JobSession
+from aggregator.upkeep.repair import Scrubber
 from protocol.classifier.accuracy import NOT_KNOWN
 from protocol.cli.text import plural
 

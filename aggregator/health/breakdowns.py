@@ -5,13 +5,12 @@ from typing import Final
 
 from sqlalchemy import select
 
-from aggregator import classes, devices
+from aggregator import classes, devices, tasks
 from aggregator.context import JobContext
 from aggregator.health.problem import Kind, Problem, Severity
 from aggregator.health.wordings import subject
-from aggregator.models import backbone, ladder, quantizing, versions
+from aggregator.models import backbone, quantizing, versions
 from aggregator.policy.reasons import LEAF, some_of
-from aggregator.rounds import failures
 from aggregator.settings.job import TOP
 from aggregator.storage import columns
 from aggregator.storage.store import JobSession
@@ -58,7 +57,7 @@ def _lost_sums(session: JobSession, context: JobContext) -> Iterator[Problem]:
     lost = lost.where(~DeviceSums.digest.startswith(MASKED)).distinct()
     if session.execute(lost).first() is None:
         return
-    in_use = [row.backbone for row in ladder.released(session).values() if row.scores or not row.rung]
+    in_use = [row.backbone for row in versions.released(session).values() if row.scores or not row.rung]
     rows = session.execute(lost.where(DeviceSums.backbone.in_(in_use))).all()
     if rows and not context.fleet.presence.is_settling:
         names = tuple(sorted(device or f"leaf aggregator {leaf}" for device, leaf in rows))
@@ -76,7 +75,7 @@ def _missing_pictures(session: JobSession, context: JobContext) -> Iterator[Prob
     """A new backbone may be released without a few absent devices."""
     if not context.job.solves or context.fleet.root is not None:
         return
-    for row in ladder.released(session).values():
+    for row in versions.released(session).values():
         if names := sorted(row.missing):
             pictures = plural(sum(row.missing.values()), "picture")
             yield Problem(
@@ -107,13 +106,13 @@ def _missing_under_masks(session: JobSession, context: JobContext) -> Iterator[P
 
 def _failing(session: JobSession, context: JobContext) -> Iterator[Problem]:
     why, since = context.failure or ("", 0.0)
-    failed = failures.in_a_row(session)
+    failed = tasks.failed_in_a_row(session)
     if why and abs(context.fleet.clock() - since) >= STUCK_S:
         yield Problem(Kind.FAILING, Severity.CRITICAL, f"Rounds do not move on: {why}", CHECK_LOG, since=since)
     elif quantizing.has_failed(context, str(TOP)):
         yield Problem(Kind.FAILING, Severity.CRITICAL, quantizing.progress(context, str(TOP)).rstrip("."), CHECK_LOG)
     elif len(failed) >= REPEATS and context.fleet.root is None:
-        count = f"{len(failed)}{' or more' * (len(failed) == failures.COUNTED)}"
+        count = f"{len(failed)}{' or more' * (len(failed) == tasks.COUNTED_FAILURES)}"
         summary = f"{count} rounds in a row have failed; the last: {failed[0].note}"
         command = spell("rounds")
         yield Problem(

@@ -12,20 +12,20 @@ from typing import Final
 
 from sqlalchemy import func, select, tuple_
 
-from aggregator import classes, devices
+from aggregator import classes, devices, ladder
 from aggregator.context import JobContext
 from aggregator.health.problem import Kind, Problem, Severity
 from aggregator.health.wordings import subject
-from aggregator.models import backbone, ladder, versions
+from aggregator.ladder.sums import collected_sums, wanted_sums
+from aggregator.ladder.sums.wanted_sums import DEVICE_PACE_S
+from aggregator.ladder.work import has_ladder
+from aggregator.models import backbone, versions
 from aggregator.policy.reasons import Why
-from aggregator.rounds import eligibility, planning
-from aggregator.rounds.kinds import collected_sums, wanted_sums
-from aggregator.rounds.kinds.solve import DEVICE_PACE_S
-from aggregator.rounds.ladder_work import has_ladder
+from aggregator.rounds import eligibility
 from aggregator.storage import columns
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import MAIN, Device, DeviceSums, Export, Model, Pause, Task
-from aggregator.tasks import has_ended, newest_round
+from aggregator.tasks import has_ended, newest_round, planning
 from protocol.cli.spelling import spell
 from protocol.wire.messages import Status
 
@@ -37,7 +37,7 @@ COMPARE_EVERY_S: Final = 20.0
 """Comparing reads a column of every device, and the page asks far more often."""
 
 
-class Lack(Enum):
+class DriftKind(Enum):
     """What is not as it should be."""
 
     LAYERS = auto()
@@ -56,27 +56,27 @@ class Lack(Enum):
 class Difference:
     """`state` changes with every step towards closing it. It then counts as a new difference."""
 
-    lack: Lack
+    lack: DriftKind
     rung: str
     state: object
     device: str = ""
     waits_for_energy: bool = False
 
 
-_SUMMARIES: Final[Mapping[Lack, str]] = {
-    Lack.LAYERS: "The model at {rungs} still has layers from before a reset, or from a forgotten device",
-    Lack.RELEASE: "New or restored layers for {rungs} have not been released",
-    Lack.CLASSIFIER: "The model at {rungs} lacks the newest pictures or class names",
-    Lack.SUMS: "The model at {rungs} lacks the newest pictures of {devices}",
-    Lack.MODEL: "The newest model at {rungs} has not reached {devices}",
+_SUMMARIES: Final[Mapping[DriftKind, str]] = {
+    DriftKind.LAYERS: "The model at {rungs} still has layers from before a reset, or from a forgotten device",
+    DriftKind.RELEASE: "New or restored layers for {rungs} have not been released",
+    DriftKind.CLASSIFIER: "The model at {rungs} lacks the newest pictures or class names",
+    DriftKind.SUMS: "The model at {rungs} lacks the newest pictures of {devices}",
+    DriftKind.MODEL: "The newest model at {rungs} has not reached {devices}",
 }
-_PUT_OFF: Final = {Lack.SUMS: "send feature sums", Lack.MODEL: "install the newest model"}
+_PUT_OFF: Final = {DriftKind.SUMS: "send feature sums", DriftKind.MODEL: "install the newest model"}
 
 
 def problems(session: JobSession, context: JobContext, known: Sequence[Problem]) -> Iterator[Problem]:
     """Report the differences that stand still, except for devices that a `known` problem already names."""
     named = {name for problem in known if problem.needs_attention for name in problem.devices}
-    by_lack = defaultdict[Lack, dict[Difference, float]](dict)
+    by_lack = defaultdict[DriftKind, dict[Difference, float]](dict)
     for difference, age_s in _overdue(session, context).items():
         if difference.device not in named:
             by_lack[difference.lack][difference] = age_s
@@ -127,7 +127,7 @@ def _grace_s(session: JobSession, context: JobContext) -> float:
 
 
 def _differences(session: JobSession, context: JobContext) -> Iterator[Difference]:
-    released = ladder.released(session)
+    released = versions.released(session)
     if not released[""].held_out:
         return  # other problems say why there is no model yet
     wanted = set(map(str, ladder.in_demand(session, context)))
@@ -140,7 +140,9 @@ def _differences(session: JobSession, context: JobContext) -> Iterator[Differenc
     if has_ladder(context):
         explained = {wait.rung for wait in context.waits if wait.why is Why.LACKS_ENERGY}
         for each in _of_versions(session, context, in_use):
-            if each.lack is Lack.LAYERS or each.rung not in explained:  # withdrawn layers matter whatever the cause
+            if (
+                each.lack is DriftKind.LAYERS or each.rung not in explained
+            ):  # withdrawn layers matter whatever the cause
                 yield each
 
 
@@ -155,7 +157,7 @@ def _of_files(session: JobSession, in_use: Collection[Model]) -> Iterator[Differ
     is_compared = devices.belongs(session) & ((Device.status == Status.ONLINE.value) | columns.LACKS_ENERGY)
     rows = select(Device.id, Device.precision, Device.model_digest).where(is_compared, Device.precision != "", is_wrong)
     for name, precision, runs in session.execute(rows):
-        yield Difference(Lack.MODEL, precision, runs, name)
+        yield Difference(DriftKind.MODEL, precision, runs, name)
 
 
 def _of_sums(session: JobSession, context: JobContext, row: Model) -> Iterator[Difference]:
@@ -165,7 +167,7 @@ def _of_sums(session: JobSession, context: JobContext, row: Model) -> Iterator[D
     is_online = devices.belongs(session) & (Device.status == Status.ONLINE.value)
     moved_at = _moved_at(session, context, row)
     for name in outdated.intersection(session.scalars(select(Device.id).where(is_online))):
-        yield Difference(Lack.SUMS, backbone.rung_of(row), moved_at.get(name), name)
+        yield Difference(DriftKind.SUMS, backbone.rung_of(row), moved_at.get(name), name)
 
 
 def _of_versions(session: JobSession, context: JobContext, in_use: Collection[Model]) -> Iterator[Difference]:
@@ -174,15 +176,15 @@ def _of_versions(session: JobSession, context: JobContext, in_use: Collection[Mo
     for row in in_use:
         rung = backbone.rung_of(row)
         if ladder.is_withdrawn(session, row):
-            yield Difference(Lack.LAYERS, rung, row.backbone)
+            yield Difference(DriftKind.LAYERS, rung, row.backbone)
         stored = collected_sums.fingerprint(session, collected_sums.usable(session, row))
         has_other_sums = bool(stored and row.sums) and stored != row.sums
         if has_other_sums or not names.issuperset(row.coverage):  # the fingerprint has names too, but could be wrong
-            yield Difference(Lack.CLASSIFIER, rung, row.version)
+            yield Difference(DriftKind.CLASSIFIER, rung, row.version)
     for row in versions.on_trial(session):
         if row.is_approved:
             progress = max(_moved_at(session, context, row).values(), default=0.0)
-            yield Difference(Lack.RELEASE, backbone.rung_of(row), (row.backbone, progress))
+            yield Difference(DriftKind.RELEASE, backbone.rung_of(row), (row.backbone, progress))
 
 
 def _moved_at(session: JobSession, context: JobContext, row: Model) -> dict[str, float]:
@@ -193,7 +195,7 @@ def _moved_at(session: JobSession, context: JobContext, row: Model) -> dict[str,
     return {name: at or 0.0 for rows in (sent, working) for name, at in session.execute(rows)}
 
 
-def _problem(session: JobSession, context: JobContext, lack: Lack, ages_s: Mapping[Difference, float]) -> Problem:
+def _problem(session: JobSession, context: JobContext, lack: DriftKind, ages_s: Mapping[Difference, float]) -> Problem:
     names = tuple(sorted({each.device for each in ages_s} - {""}))
     rungs = " and ".join(sorted({each.rung for each in ages_s}))
     summary = _SUMMARIES[lack].format(rungs=rungs, devices=subject(names) if names else "")
@@ -202,7 +204,7 @@ def _problem(session: JobSession, context: JobContext, lack: Lack, ages_s: Mappi
         command = spell("rounds") + ("" if context.name == MAIN else f" --job {context.name}")
         remedy = "Check the recent rounds and the aggregator's log."
         return Problem(Kind.OUT_OF_DATE, Severity.WARNING, summary, remedy, command, since=since)
-    if lack is Lack.SUMS:
+    if lack is DriftKind.SUMS:
         summary += _why_not_asked(session, context, names[0])
     command = spell("logs", names[0])
     remedy = "Check the device's log."

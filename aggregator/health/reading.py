@@ -16,11 +16,12 @@ from aggregator import classes, devices
 from aggregator.budgets import training_budget
 from aggregator.budgets.training_budget import DAY_S
 from aggregator.context import FleetContext, JobContext
+from aggregator.devices import liveness
 from aggregator.health.facts import CLOCK_OFF_S, DeviceFacts, FleetFacts, GroupFacts, JobFacts, LeafFacts, RoundFacts
-from aggregator.members import liveness, rollout
+from aggregator.members import rollout
 from aggregator.merge import kernel
 from aggregator.models import versions
-from aggregator.rounds import eligibility, planning
+from aggregator.rounds import eligibility
 from aggregator.rounds.eligibility import Exclusion
 from aggregator.rounds.paths import leaves, masked
 from aggregator.storage import audit, columns
@@ -41,7 +42,7 @@ from aggregator.storage.tables import (
     TaskState,
     Update,
 )
-from aggregator.tasks import declined, has_ended, newest_round
+from aggregator.tasks import declined, has_ended, newest_round, planning
 from export.version import installed_version
 from protocol.wire.messages import NEEDS_OPERATOR, Status
 from protocol.wire.release import release_of

@@ -70,8 +70,8 @@ class RoundTerms:
         trained_pictures, trained_classes: the size of the fleet's data when it was tuned.
         trained: on a leaf, that of the version that the round has brought.
         solved: `Model.solved` of its classifier.
-        rounds, rounds_done, rate_share, round_passes: see `aggregator.rounds.kinds.schedule.Schedule`.
-        outcome: in the last round of a training, how its result compared (`aggregator.policy.trials.Outcome`).
+        rounds, rounds_done, rate_share, round_passes: see `aggregator.ladder.training.schedule.Schedule`.
+        outcome: in the last round of a training, how its result compared (`aggregator.policy.candidates.Outcome`).
         rungs: the rungs that share this training, beginning with `rung`; empty if that trains alone.
     """
 

@@ -18,11 +18,11 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from sqlalchemy import select
 from sqlalchemy.orm import Session
 
+from aggregator.addresses.ports import EVERY_ADDRESS
 from aggregator.config import Config
 from aggregator.context import FleetContext
 from aggregator.errors import CommandRefused, Fault
 from aggregator.mqtt.broker import BrokerUrl, NoBroker, take_over
-from aggregator.ports import EVERY_ADDRESS
 from aggregator.security.authority import Authority, RequestRefused, backdated, private_pem, requested_key
 from aggregator.security.keyring import CERTIFICATES, Keyring
 from aggregator.security.secret_files import write_whole

@@ -12,15 +12,16 @@ from typing import Final
 
 from sqlalchemy import delete, select
 
-from aggregator import quarantine
 from aggregator.context import MANUAL, FleetContext
+from aggregator.devices import labels
 from aggregator.errors import CommandRefused, Fault
 from aggregator.leaves.exchange import Invitation
-from aggregator.members import certificates, labels, placing
+from aggregator.members import certificates, placing
 from aggregator.storage import audit
 from aggregator.storage.records import DeviceChoice, DeviceInfo, DeviceReport
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Applicant, Device, Token, TokenUse
+from aggregator.tasks import quarantine
 from protocol.cli.spelling import spell
 from protocol.errors import Forged, ProtocolError
 from protocol.wire.enrolment import join_bytes, join_token, proof_bytes, split_token

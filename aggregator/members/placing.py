@@ -6,8 +6,8 @@ from typing import Final
 from sqlalchemy import select
 
 from aggregator import classes
-from aggregator.budgets import assignment
 from aggregator.context import FleetContext, JobContext
+from aggregator.ladder import assignment
 from aggregator.models import exports
 from aggregator.storage.records import DeviceChoice
 from aggregator.storage.store import JobSession

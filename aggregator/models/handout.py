@@ -16,7 +16,7 @@ from aggregator import classes, devices
 from aggregator.context import HoldOut, noise
 from aggregator.errors import AggregatorError
 from aggregator.merge.global_model import GlobalModel
-from aggregator.models import backbone, exports, ladder, versions
+from aggregator.models import backbone, exports, versions
 from aggregator.storage.blobs import BlobError, BlobReader
 from aggregator.storage.store import StoreReader
 from aggregator.storage.tables import Device, Export, Model, Round
@@ -171,7 +171,7 @@ def hand_out(
     with store.reading() as session:
         precisions = choose(session, selection)
         model = model_of(session, number)
-        rungs = ladder.released(session) if model.backbone and number is None else {}
+        rungs = versions.released(session) if model.backbone and number is None else {}
         fleet = fleet or _name(session, blobs)
     rows = {name: rungs.get(name, model) for name in precisions.values() if name}
     found = Handout(model.version, model.digest, precisions, {}, {})

@@ -6,7 +6,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Final
 
-from sqlalchemy import delete, select
+from sqlalchemy import Select, bindparam, delete, func, select
 from sqlalchemy.orm import Session
 
 from aggregator.context import JobContext
@@ -39,7 +39,7 @@ def prepare(context: JobContext, start: Path | None = None, first: GlobalModel |
     with context.store.reading() as session:
         model = newest(session)
     if model is not None:
-        with suppress(BlobError):  # `aggregator.repair` replaces the file
+        with suppress(BlobError):  # `aggregator.upkeep.repair` replaces the file
             _check_architecture(context, context.models.read(model.digest))
         if start is not None and not _began_with(context, start):
             raise JobMismatch(
@@ -165,3 +165,16 @@ def _check_architecture(context: JobContext, model: GlobalModel) -> None:
             f"job architecture {context.job.architecture!r}: the fleet's model in {context.store.database} is"
             f" {model.architecture!r}; go back to that architecture, or start a new fleet in another state folder"
         )
+
+
+def released(session: Session) -> dict[str, Model]:
+    """Return the newest released version of each rung, by `Model.rung`."""
+    rows = session.scalars(_released(session), {"origin": backbone.origin(session).version})
+    return {row.rung: row for row in rows}
+
+
+@per_job
+def _released(session: Session) -> Select[Model]:
+    since = Model.version >= bindparam("origin")
+    newest = select(func.max(Model.version)).where(Model.of_job(session), Model.released, since).group_by(Model.rung)
+    return select(Model).where(Model.version.in_(newest))

@@ -7,9 +7,10 @@ from sqlalchemy import func, select
 from aggregator import classes, devices, health
 from aggregator.api import summaries
 from aggregator.context import FleetContext, JobContext
+from aggregator.ladder import leaf_ladder
 from aggregator.leaves.messages import LeafJob, LeafReport
 from aggregator.models import evaluation
-from aggregator.rounds import absence, eligibility, kinds, leaf_ladder, opening
+from aggregator.rounds import absence, eligibility, kinds, opening
 from aggregator.storage.tables import Device
 from export.version import installed_version
 from protocol.wire.messages import Status
@@ -36,7 +37,7 @@ def report(fleet: FleetContext, advertised: str, port: int, host: str) -> LeafRe
 
 def _of_job(context: JobContext) -> LeafJob:
     with context.store.reading() as session:
-        now, own = eligibility.occasion(session, context, 0), kinds.of_job(context.job)
+        now, own = eligibility.fleet_view(session, context, 0), kinds.of_job(context.job)
         ready = own[0].news(now) if opening.have_gathered(session, context) else 0
         in_use = sorted(devices.precisions_in_use(session))
         named = [asdict(each) for each in classes.proposals(session)]

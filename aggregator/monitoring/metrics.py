@@ -27,8 +27,7 @@ from aggregator.api.rounds import energy_totals, update_bytes, update_counts
 from aggregator.api.words import USES
 from aggregator.budgets.balance import balances
 from aggregator.context import FleetContext, JobContext
-from aggregator.devices import PORTION
-from aggregator.members import liveness
+from aggregator.devices import PORTION, liveness
 from aggregator.models import deployed, evaluation, versions
 from aggregator.storage import columns
 from aggregator.storage.history import DAY_S

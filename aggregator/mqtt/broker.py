@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final, Self
 from urllib.parse import urlsplit
 
-from aggregator import ports
+from aggregator.addresses import ports
 from aggregator.errors import AggregatorError
 from aggregator.mqtt.supervisor import Child
 from aggregator.security.keyring import REVOKED, SERVER, Keyring

@@ -1,4 +1,4 @@
-"""What the policy can decide. `aggregator.rounds.ladder_work` carries it out."""
+"""What the policy can decide. `aggregator.ladder.work` carries it out."""
 
 from dataclasses import dataclass
 

@@ -13,31 +13,31 @@ Pictures = Mapping[str, int]
 
 
 @dataclass(frozen=True, slots=True)
-class Gap:
+class MissingData:
     """The pictures that the fleet has learned, and that a backbone has no feature sums for.
 
     Attributes:
         missing: their number, by device or leaf.
         classes: those of which too many are missing.
         holders: the devices and leaves that have the missing pictures of these classes.
-        is_closing: whether a device that is online is about to send some of them.
+        is_arriving: whether a device that is online is about to send some of them.
     """
 
     missing: Mapping[str, int] = field(default_factory=dict)
     classes: tuple[str, ...] = ()
     holders: tuple[str, ...] = ()
-    is_closing: bool = False
+    is_arriving: bool = False
 
     @property
-    def is_too_wide(self) -> bool:
+    def exceeds_tolerance(self) -> bool:
         return bool(self.classes)
 
     @property
     def allows_release(self) -> bool:
-        return not (self.is_too_wide or self.is_closing)
+        return not (self.exceeds_tolerance or self.is_arriving)
 
 
-def gap_of(missing: Mapping[str, Pictures], learned: Pictures, online: Collection[str] = ()) -> Gap:
+def gap_of(missing: Mapping[str, Pictures], learned: Pictures, online: Collection[str] = ()) -> MissingData:
     """Judge what is `missing` from each device or leaf, given what the fleet has `learned`."""
     missing = {sender: pictures for sender, pictures in missing.items() if pictures}
     total = Counter[str]()
@@ -45,11 +45,11 @@ def gap_of(missing: Mapping[str, Pictures], learned: Pictures, online: Collectio
         total.update(pictures)
     short = {name for name, count in total.items() if count > TOLERANCE * learned.get(name, 0)}
     holders = (sender for sender, pictures in missing.items() if not short.isdisjoint(pictures))
-    return Gap(
+    return MissingData(
         missing={sender: sum(pictures.values()) for sender, pictures in missing.items()},
         classes=tuple(sorted(short)),
         holders=tuple(sorted(holders)),
-        is_closing=any(sender in online for sender in missing),
+        is_arriving=any(sender in online for sender in missing),
     )
 
 

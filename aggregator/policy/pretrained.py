@@ -13,9 +13,9 @@ from dataclasses import dataclass
 
 from aggregator.policy import training
 from aggregator.policy.actions import Action, MakeRung, Measure, ShareLayers, Solve
+from aggregator.policy.candidates import Judgement, judge
 from aggregator.policy.reasons import Wait, Why
 from aggregator.policy.snapshot import Rung, Snapshot, Version
-from aggregator.policy.trials import Judgement, judge
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,15 +43,15 @@ def next_action(fleet: Snapshot, *, trains: bool = True) -> Plan:
 def _new_labels(fleet: Snapshot) -> Iterator[tuple[Rung, Version]]:
     """Yield the versions that devices run, or are about to, and that can be brought up to date now."""
     for rung in reversed(fleet.rungs):
-        if rung.trial is not None and carries_labels(rung.trial) and _needs_solving(rung, rung.trial):
-            yield rung, rung.trial
+        if rung.candidate is not None and carries_labels(rung.candidate) and _needs_solving(rung, rung.candidate):
+            yield rung, rung.candidate
         if rung.released is not None and _needs_solving(rung, rung.released):
             yield rung, rung.released
 
 
-def carries_labels(trial: Version) -> bool:
-    """Whether a version on trial only lacks the newest labels. Its first sums may take long, and are other work."""
-    return trial.is_approved and trial.has_classifier
+def carries_labels(candidate: Version) -> bool:
+    """Whether a candidate only lacks the newest labels. Its first sums may take long, and are other work."""
+    return candidate.is_approved and candidate.has_classifier
 
 
 def _needs_solving(rung: Rung, version: Version) -> bool:
@@ -59,24 +59,24 @@ def _needs_solving(rung: Rung, version: Version) -> bool:
         return False
     if version is rung.released:
         return version.can_ask or version.has_changed
-    if version.gap.is_too_wide:
+    if version.gap.exceeds_tolerance:
         return version.can_ask
     if version.is_approved:
         return version.can_ask or version.has_changed or can_release(rung, version)
     return version.has_changed or (version.can_ask and not version.has_classifier)
 
 
-def can_release(rung: Rung, trial: Version) -> bool:
-    """Whether a version on trial goes to devices once it is solved. They run a lower rung only if it is measured."""
-    return trial.is_approved and trial.gap.allows_release and (rung.is_top or bool(trial.score.pictures))
+def can_release(rung: Rung, candidate: Version) -> bool:
+    """Whether a candidate goes to devices once it is solved. They run a lower rung only if it is measured."""
+    return candidate.is_approved and candidate.gap.allows_release and (rung.is_top or bool(candidate.score.pictures))
 
 
-def judgement(rung: Rung, trial: Version) -> Judgement:
-    if trial.is_approved:
+def judgement(rung: Rung, candidate: Version) -> Judgement:
+    if candidate.is_approved:
         return Judgement.APPROVED
-    rival = rung.released
-    has_rival = rival is not None and (rival.is_trained or not rung.needs_training)
-    return judge(trial.comparison, is_measured=bool(trial.score.pictures), has_rival=has_rival)
+    baseline = rung.released
+    has_baseline = baseline is not None and (baseline.is_trained or not rung.needs_training)
+    return judge(candidate.comparison, is_measured=bool(candidate.score.pictures), has_baseline=has_baseline)
 
 
 def _other_work(fleet: Snapshot, *, is_idle: bool, trains: bool) -> Iterator[Action | Wait]:
@@ -118,23 +118,23 @@ def _first_scores(fleet: Snapshot, rung: Rung) -> Iterator[Action | Wait]:
         return
     if rung.is_top and len(fleet.rungs) == 1 and not fleet.training_share:
         return  # nothing is compared with it
-    if version.gap.is_too_wide:
+    if version.gap.exceeds_tolerance:
         yield from _absent(rung, version)
-    elif rung.is_top or not (version.has_changed or version.gap.is_closing):
+    elif rung.is_top or not (version.has_changed or version.gap.is_arriving):
         yield from _measure(rung, version)
         if not version.can_measure:
             yield _for_scores(version, Wait(Why.NO_SCORER, rung.name))
 
 
 def _next_backbone(rung: Rung) -> Iterator[Action | Wait]:
-    trial = rung.trial
-    if trial is None:
+    candidate = rung.candidate
+    if candidate is None:
         if rung.released is None or rung.released.is_withdrawn:
             yield from _from_pretrained(rung)
         elif rung.lacks_shared_layers and rung.is_wanted and rung.released.score.pictures:
             yield ShareLayers(rung.name)
-    elif not trial.is_in_training and (rung.is_wanted or trial.is_approved):
-        yield from _try(rung, trial)
+    elif not candidate.is_in_training and (rung.is_wanted or candidate.is_approved):
+        yield from _try(rung, candidate)
 
 
 def _from_pretrained(rung: Rung) -> Iterator[Action | Wait]:
@@ -146,31 +146,31 @@ def _from_pretrained(rung: Rung) -> Iterator[Action | Wait]:
         yield Wait(Why.QUANTIZING, rung.name)
 
 
-def _try(rung: Rung, trial: Version) -> Iterator[Action | Wait]:
+def _try(rung: Rung, candidate: Version) -> Iterator[Action | Wait]:
     """Sums and scores are collected whenever devices are online, in as many rounds as that takes."""
-    if not carries_labels(trial) and _needs_solving(rung, trial):
-        yield Solve(rung.name, trial.number)
-    if trial.gap.is_too_wide:
-        yield from _absent(rung, trial)
-    elif not trial.has_classifier or (trial.is_approved and (rung.is_top or trial.score.pictures)):
+    if not carries_labels(candidate) and _needs_solving(rung, candidate):
+        yield Solve(rung.name, candidate.number)
+    if candidate.gap.exceeds_tolerance:
+        yield from _absent(rung, candidate)
+    elif not candidate.has_classifier or (candidate.is_approved and (rung.is_top or candidate.score.pictures)):
         return
-    elif trial.can_measure:
-        yield from _measure(rung, trial)
-    elif not trial.score.pictures:
-        yield _for_scores(trial, Wait(Why.NO_SCORER, rung.name))
-    elif judgement(rung, trial) is Judgement.UNDECIDED:
-        wait = Wait(Why.ABSENT_SCORES, rung.name, count=trial.comparison.outstanding)
+    elif candidate.can_measure:
+        yield from _measure(rung, candidate)
+    elif not candidate.score.pictures:
+        yield _for_scores(candidate, Wait(Why.NO_SCORER, rung.name))
+    elif judgement(rung, candidate) is Judgement.UNDECIDED:
+        wait = Wait(Why.ABSENT_SCORES, rung.name, count=candidate.comparison.outstanding)
         if rung.released is not None:
             yield from _measure(rung, rung.released)
             wait = _for_scores(rung.released, wait)
-        yield _for_scores(trial, wait)
-    elif not trial.just_failed:
-        yield Measure(rung.name, trial.number)
+        yield _for_scores(candidate, wait)
+    elif not candidate.just_failed:
+        yield Measure(rung.name, candidate.number)
 
 
 def _absent(rung: Rung, version: Version) -> Iterator[Wait]:
     gap = version.gap
-    if gap.is_closing:
+    if gap.is_arriving:
         return
     if away := tuple(name for name in gap.holders if name not in version.energy.sums):
         yield Wait(Why.ABSENT_SUMS, rung.name, away, gap.classes)
@@ -179,7 +179,7 @@ def _absent(rung: Rung, version: Version) -> Iterator[Wait]:
 
 def _late_sums(rung: Rung) -> Iterator[Wait]:
     """A model in use does not stop for a device without energy, but lacks its pictures meanwhile."""
-    if rung.released is not None and not rung.released.gap.is_too_wide:
+    if rung.released is not None and not rung.released.gap.exceeds_tolerance:
         yield from _for_sums(rung, rung.released, rung.released.energy.sums)
 
 

@@ -49,7 +49,7 @@ class Why(StrEnum):
     NOT_NEEDED = "not-needed"
     NOT_MEASURED = "not-measured"
     BEING_TRIED = "being-tried"
-    ALL_RIGHT = "all-right"
+    NO_ERRORS = "no-errors"
     TOO_FEW_PICTURES = "too-few-pictures"
     UP_TO_DATE = "up-to-date"
     RESTING = "resting"
@@ -109,7 +109,7 @@ _ROUTINE: Final = frozenset(
         Why.NOT_NEEDED,
         Why.NOT_MEASURED,
         Why.BEING_TRIED,
-        Why.ALL_RIGHT,
+        Why.NO_ERRORS,
         Why.UP_TO_DATE,
         Why.JUST_FAILED,
         Why.SHARES_TRAINING,
@@ -131,7 +131,7 @@ SENTENCES: Final[Mapping[Why, str]] = {
     Why.NOT_NEEDED: "No device runs {rung} or waits for it.",
     Why.NOT_MEASURED: "{rung} is trained after devices have measured it.",
     Why.BEING_TRIED: "New layers for {rung} are being checked.",
-    Why.ALL_RIGHT: "{rung} classifies all pictures correctly.",
+    Why.NO_ERRORS: "{rung} classifies all pictures correctly.",
     Why.TOO_FEW_PICTURES: (
         "Training of {rung} needs about {count} pictures, or more days or objects, to hold back a quarter for checking."
     ),

@@ -1,10 +1,10 @@
-"""What the policy knows about a job. `aggregator.rounds.ladder_state` reads it from the database."""
+"""What the policy knows about a job. `aggregator.ladder.state` reads it from the database."""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from math import inf
 
-from aggregator.policy.coverage import Gap
+from aggregator.policy.coverage import MissingData
 from protocol.classifier.held_out import Score
 
 
@@ -34,7 +34,7 @@ class EnergyWaits:
 
 @dataclass(frozen=True, slots=True)
 class Version:
-    """A rung's released version, or its version on trial.
+    """A rung's released version, or its candidate.
 
     Attributes:
         is_in_training: whether its training has rounds to go. It has no backbone to compute features with until then.
@@ -59,7 +59,7 @@ class Version:
     has_changed: bool = False
     can_ask: bool = False
     is_paced: bool = False
-    gap: Gap = field(default_factory=Gap)
+    gap: MissingData = field(default_factory=MissingData)
     score: Score = field(default_factory=Score)
     can_measure: bool = False
     comparison: Comparison = field(default_factory=Comparison)
@@ -96,7 +96,7 @@ class Rung:
 
     name: str
     released: Version | None = None
-    trial: Version | None = None
+    candidate: Version | None = None
     is_top: bool = False
     is_wanted: bool = True
     needs_training: bool = False
@@ -151,7 +151,7 @@ class Snapshot:
     training_share: float = 0.0
     least_trainers: int = 1
     paused: PausedRound | None = None
-    gone: Gap = field(default_factory=Gap)
+    gone: MissingData = field(default_factory=MissingData)
     failures: Sequence[str] = ()
     old_leaves: Sequence[str] = ()
     is_quantizing: bool = False

@@ -30,18 +30,18 @@ def next_round(fleet: Snapshot, rung: Rung) -> Train | Merge | Wait:  # noqa: C9
         return Wait(Why.NOT_NEEDED, rung.name)
     if rung.released is None or not rung.released.score.pictures:
         return Wait(Why.NOT_MEASURED, rung.name)
-    if rung.released.is_withdrawn or (rung.trial is not None and not rung.trial.is_in_training):
+    if rung.released.is_withdrawn or (rung.candidate is not None and not rung.candidate.is_in_training):
         return Wait(Why.BEING_TRIED, rung.name)
-    is_under_way = rung.trial is not None or fleet.paused is not None
+    is_under_way = rung.candidate is not None or fleet.paused is not None
     if not is_under_way and (wait := _why_not_begin(fleet, rung, rung.released)) is not None:
         return wait
     if fleet.is_quantizing:  # a device is waiting for the new rung, and training would slow that down
         return Wait(Why.BEING_TRIED, rung.name)
-    if fleet.gone.is_too_wide:
+    if fleet.gone.exceeds_tolerance:
         return Wait(Why.GONE_DEVICES, rung.name, fleet.gone.holders, fleet.gone.classes)
     if len(fleet.failures) >= MOST_FAILURES:
         return Wait(Why.TOO_MANY_FAILURES, count=len(fleet.failures), detail=fleet.failures[-1])
-    base = rung.trial or rung.released
+    base = rung.candidate or rung.released
     if base.just_failed or not base.has_files:
         return Wait(Why.JUST_FAILED)
     trainers = fleet.find_trainers(rung.name)
@@ -67,7 +67,7 @@ def _why_not_begin(fleet: Snapshot, rung: Rung, released: Version) -> Wait | Non
     is_useless = rung.needs_training and not released.is_trained
     sharing = [each.released for each in fleet.rungs if rung.is_top and each.shares_training and each.released]
     if all(each.score.right == each.score.pictures for each in (released, *sharing)) and not is_useless:
-        return Wait(Why.ALL_RIGHT, rung.name)
+        return Wait(Why.NO_ERRORS, rung.name)
     if released.score.held_back < LEAST_HELD_BACK:
         return Wait(Why.TOO_FEW_PICTURES, rung.name, count=4 * LEAST_HELD_BACK)
     return _why_not_again(fleet, rung, is_useless=is_useless)

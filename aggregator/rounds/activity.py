@@ -8,15 +8,15 @@ from sqlalchemy import func, select
 
 from aggregator import classes, devices
 from aggregator.context import JobContext
-from aggregator.models import backbone, ladder, quantizing, versions
+from aggregator.models import backbone, quantizing, versions
 from aggregator.rounds import absence, kinds
 from aggregator.rounds.moves import ACCEPTING
 from aggregator.rounds.paths import leaves, masked
-from aggregator.rounds.planning import resumes_at, terms_of
 from aggregator.settings.job import TOP
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import FINISHED, Device, Export, Model, Pause, Round, RoundState, Task, TaskState
 from aggregator.tasks import OPEN_TASKS, has_ended, newest_round
+from aggregator.tasks.planning import resumes_at, terms_of
 from protocol.cli.text import plural, span
 
 FEW: Final = 2
@@ -54,7 +54,7 @@ def _between_rounds(session: JobSession, context: JobContext) -> str:
         return (
             "The first round is about to begin." if not model.version else "Devices will now compute the new features."
         )
-    for row in ladder.released(session).values():
+    for row in versions.released(session).values():
         behind, running = _running(session, row)
         if behind:
             return f"Version {row.version} is on its way: {running} of {running + behind} devices run it."

@@ -9,17 +9,19 @@ from sqlalchemy.orm import Session
 
 from aggregator.budgets import energy_ledger
 from aggregator.context import FleetContext, JobContext
-from aggregator.rounds import absence, eligibility, kinds, ladder_work, planning, selection
+from aggregator.ladder import work
+from aggregator.rounds import absence, eligibility, kinds
 from aggregator.rounds.failing import abort
-from aggregator.rounds.kinds.base import Rejection, Step, Tally
+from aggregator.rounds.kinds.base import Tally
 from aggregator.rounds.moves import changed, move
 from aggregator.rounds.paths import direct, leaves, masked
 from aggregator.rounds.paths.masked import Masking
-from aggregator.rounds.planning import remaining_s
 from aggregator.storage import history, outbox
 from aggregator.storage.blobs import BlobError
 from aggregator.storage.tables import Device, Model, Round, RoundState, Task, TaskState, Update
-from aggregator.tasks import OPEN_TASKS, at_work, mark_missed, offer_of, tasks_of
+from aggregator.tasks import OPEN_TASKS, at_work, mark_missed, offer_of, planning, selection, tasks_of
+from aggregator.tasks.planning import remaining_s
+from aggregator.tasks.view import Rejection, Step
 from protocol.wire.chunks import DEFAULT_CHUNK_BYTES, chunk_at, chunk_count
 
 SHORTEST_REST_S: Final = 5.0
@@ -86,11 +88,11 @@ def _tally(session: Session, context: JobContext, current: Round) -> Tally:
 def close(context: JobContext, current: Round) -> bool:
     """COLLECTING or EXTENDED → the state that the round's kind decides on."""
     with context.store.reading() as session:
-        now = eligibility.occasion(session, context, current.number)
+        view = eligibility.fleet_view(session, context, current.number)
         tally = _tally(session, context, current)
-        if tally.is_waiting and ladder_work.must_yield(now, current):
+        if tally.is_waiting and work.must_yield(view, current):
             tally = replace(tally, must_yield=True)
-        verdict = kinds.of_round(current).verdict(now, current, tally)
+        verdict = kinds.of_round(current).verdict(view, current, tally)
     if isinstance(verdict, Rejection):
         abort(context, verdict.note, verdict.ending)
         return True
@@ -175,7 +177,7 @@ def _offer_to(context: JobContext, current: Round, absent: list[Device], *, keep
     fresh = [device for device in absent if device.id not in waiting]
     kind = kinds.of_round(current)
     if not current.terms:  # the first release stored them only in the offers
-        terms = kind.terms(context, current.number, Step(kind, model, fresh))
+        terms = kind.terms(context, current.number, Step(kind.name, model, fresh))
         with changed(context, current) as (_, current):  # noqa: PLR1704 (the stored copy replaces it)
             current.terms = asdict(terms)
     made = planning.make_tasks(context, current, kind.work_for(context, current, model, fresh))

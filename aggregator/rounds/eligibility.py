@@ -19,14 +19,14 @@ from aggregator import classes, devices
 from aggregator.allocation import allowance
 from aggregator.allocation.explain import figure
 from aggregator.budgets import training_budget
-from aggregator.budgets.assignment import TOO_OLD, UNTRAINED
 from aggregator.budgets.training_budget import Account
 from aggregator.context import FleetContext, JobContext
-from aggregator.rounds import classifier_only, kinds
-from aggregator.rounds.kinds.base import Occasion
+from aggregator.ladder.assignment import TOO_OLD, UNTRAINED
+from aggregator.rounds import kinds
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import FINISHED, Device, Update
-from aggregator.tasks import OPEN_TASKS, at_work, declined, newest_round, tasks_of
+from aggregator.tasks import OPEN_TASKS, at_work, classifier_only, declined, newest_round, tasks_of
+from aggregator.tasks.view import FleetView
 from protocol.cli.spelling import spell
 from protocol.wire.messages import Status
 
@@ -94,8 +94,8 @@ def eligible(session: Session, context: JobContext, number: int, among: Sequence
     return [device for device in members if device.id not in found or found[device.id].code in allowed]
 
 
-def occasion(session: JobSession, context: JobContext, number: int) -> Occasion:
-    return Occasion(session, context, number, lambda among: eligible(session, context, number, among))
+def fleet_view(session: JobSession, context: JobContext, number: int) -> FleetView:
+    return FleetView(session, context, number, lambda among: eligible(session, context, number, among))
 
 
 def _log_changes(context: JobContext, members: Iterable[Device], found: Mapping[str, Exclusion]) -> None:

@@ -24,10 +24,10 @@ from aggregator.merge.global_model import GlobalModel
 from aggregator.merge.outliers import find_outliers
 from aggregator.models import ratings, release
 from aggregator.models.falls import Drop, Rating
-from aggregator.rounds.planning import terms_of
 from aggregator.settings.job import DEVICES, HOLD_OUT
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Model, Round, Update
+from aggregator.tasks.planning import terms_of
 from export.check import export_model
 from export.errors import ExportError
 from protocol.classifier import held_out

@@ -15,19 +15,20 @@ from typing import Any, Final
 from aggregator import classes
 from aggregator.context import JobContext, NotYet
 from aggregator.errors import AggregatorError
+from aggregator.ladder import leaf_ladder
 from aggregator.leaves.client import RootClient
 from aggregator.leaves.messages import JobState, RootRound, SumNote, Version
 from aggregator.models import exports, versions
 from aggregator.policy.reasons import Ending
-from aggregator.rounds import closing, kinds, leaf_ladder, opening, paths
+from aggregator.rounds import closing, kinds, opening, paths
 from aggregator.rounds.failing import abort
 from aggregator.rounds.kinds.base import Sum
-from aggregator.rounds.moves import ACCEPTING, changed, committed, move
+from aggregator.rounds.moves import ACCEPTING, changed, move
 from aggregator.rounds.paths import leaves
-from aggregator.rounds.planning import terms_of
 from aggregator.settings import defaults, shared_job
 from aggregator.storage.tables import Model, Round, RoundCode, RoundState
-from aggregator.tasks import mean_loss, was_put_off
+from aggregator.tasks import committed, mean_loss, was_put_off
+from aggregator.tasks.planning import terms_of
 
 COUNTS_LATER: Final = "these updates count in its next round"
 Step = Callable[[JobContext, Round], bool]

@@ -10,11 +10,9 @@ from sqlalchemy.orm import Session
 from aggregator.context import JobContext
 from aggregator.leaves.messages import ModelFile
 from aggregator.models import exports, ratings
-from aggregator.storage import outbox
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Model, Round, RoundState
-from aggregator.tasks import newest_round
-from protocol.wire import messages
+from aggregator.tasks import announce_state, committed, newest_round
 
 MOVES: Final[Mapping[RoundState, frozenset[RoundState]]] = MappingProxyType(
     {
@@ -88,18 +86,6 @@ def move(context: JobContext, to: RoundState) -> Iterator[tuple[JobSession, Roun
         yield session, current
         announce_state(session, context, current, current.number if to in MADE else current.base_version)
     committed(context, current)
-
-
-def committed(context: JobContext, current: Round) -> None:
-    """Cache a round's committed state, and notify the listener."""
-    context.newest_round = current
-    context.fleet.on_transition(context.name, current.number, current.state)
-
-
-def announce_state(session: Session, context: JobContext, current: Round, version: int) -> None:
-    """Publish the state of a round and the newest version."""
-    state = messages.RoundState(current.number, current.state.value, version, context.on_wire)
-    outbox.post(session, context.fleet.topics.round_state(context.on_wire), state, retain=True)
 
 
 @contextmanager

@@ -9,18 +9,18 @@ import logging
 from sqlalchemy import update
 
 from aggregator import devices
-from aggregator.budgets import assignment
 from aggregator.context import JobContext
+from aggregator.ladder import assignment
 from aggregator.models import backbone, ratings, versions
 from aggregator.policy.reasons import Ending
 from aggregator.pretrained import layout
 from aggregator.rounds.failing import abort
-from aggregator.rounds.moves import MOVES, committed, move, newest
+from aggregator.rounds.moves import MOVES, move, newest
 from aggregator.settings import defaults
 from aggregator.settings.initial_model import model_of
 from aggregator.settings.job import TOP
 from aggregator.storage.tables import Model, Round, RoundCode, RoundState, Task
-from aggregator.tasks import mark_missed
+from aggregator.tasks import committed, mark_missed
 from export.weights import Weights
 from protocol.model.precision import FP32
 

@@ -6,22 +6,32 @@ from typing import Final
 
 from sqlalchemy.orm import Session
 
-from aggregator import classes, devices, quarantine
+from aggregator import classes, devices
 from aggregator.context import JobContext
+from aggregator.ladder import work
 from aggregator.leaves.messages import RootRound
-from aggregator.models import ladder, versions
+from aggregator.models import versions
 from aggregator.rates.base import BudgetError
-from aggregator.rounds import eligibility, kinds, ladder_work, planning, selection
-from aggregator.rounds.kinds.base import Due, Occasion, Step
-from aggregator.rounds.moves import ACCEPTING, FAILED, announce_state, committed, move
+from aggregator.rounds import eligibility, kinds
+from aggregator.rounds.moves import ACCEPTING, FAILED, move
 from aggregator.rounds.paths import leaves, masked
 from aggregator.rounds.paths.masked import Masking
-from aggregator.rounds.planning import remaining_s
 from aggregator.settings.job import TOP
 from aggregator.storage import history
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import FINISHED, Model, Pause, Round, RoundCode, RoundState
-from aggregator.tasks import has_ended, tasks_of, trains_everything
+from aggregator.tasks import (
+    announce_state,
+    committed,
+    has_ended,
+    planning,
+    quarantine,
+    selection,
+    tasks_of,
+    trains_everything,
+)
+from aggregator.tasks.planning import remaining_s
+from aggregator.tasks.view import Due, FleetView, Step
 from protocol.model.rungs import parse_rung
 
 OF_ROOT: Final = 0.9
@@ -43,62 +53,64 @@ def plan(context: JobContext, last: Round | None, given: RootRound | None = None
         if context.fleet.space.is_short() or context.fleet.presence.is_settling or planning.resumes_at(context):
             return False
     classes.settle(context)
-    if ladder_work.has_ladder(context):
-        ladder_work.settle(context)
+    if work.has_ladder(context):
+        work.settle(context)
     with context.store.reading() as session:
-        now = eligibility.occasion(session, context, number)
-        step = _given(now, given) if given and given.terms.ladder else _due(now)
+        view = eligibility.fleet_view(session, context, number)
+        step = _given(view, given) if given and given.terms.ladder else _due(view)
         if step is None or masked.absent(session, context.job):
             return False
         if isinstance(step, Step):
-            masks = Masking.begin(session, context.job, step.kind.lanes(session, context.job, len(step.devices)))
+            kind = kinds.of_step(context.job, step)
+            masks = Masking.begin(session, context.job, kind.lanes(session, context.job, len(step.devices)))
             slowest = [device for device in step.devices if trains_everything(context.job, device)] or step.devices
-            deadline_s = selection.deadline_s(slowest, now.histories, *step.kind.deadline(context.job))
+            deadline_s = selection.deadline_s(slowest, view.histories, *kind.deadline(context.job))
     if not isinstance(step, Step):
         step()
         return True
     current = Round(number=number, state=RoundState.PLANNED, base_version=step.model.version, note="")
-    current.kind = step.kind.name
+    current.kind = kind.name
     current.masks, current.coding, current.votes = masks.to_store(), {}, {}
     current.deadline_s = min(deadline_s, OF_ROOT * given.left_s) if given else deadline_s
-    terms = replace(given.terms, leaves={}) if given else step.kind.terms(context, number, step)
+    terms = replace(given.terms, leaves={}) if given else kind.terms(context, number, step)
     current.terms = asdict(terms)
     return _open(context, current, step)
 
 
-def _due(now: Occasion) -> Due | None:
+def _due(view: FleetView) -> Due | None:
     """Return the most urgent work, if there is any."""
-    if ladder_work.has_ladder(now.context):
-        return ladder_work.due(now)
-    return next((each for kind in kinds.of_job(now.context.job) for each in kind.due(now)), None)
+    if work.has_ladder(view.context):
+        return work.due(view)
+    return next((each for kind in kinds.of_job(view.context.job) for each in kind.due(view)), None)
 
 
-def _given(now: Occasion, given: RootRound) -> Step | None:
+def _given(view: FleetView, given: RootRound) -> Step | None:
     """Return a leaf's part in a round that its root has opened on the ladder."""
     kind = kinds.of_ladder(given.terms)
     rung = parse_rung(given.terms.rung or str(TOP))
     if given.trial is not None:
-        base = now.session.get(Model, given.trial.number)
+        base = view.session.get(Model, given.trial.number)
     else:
-        base = ladder.released(now.session).get("" if rung == TOP else str(rung))
+        base = versions.released(view.session).get("" if rung == TOP else str(rung))
     if base is None:
         return None
-    root = now.context.fleet.root
+    root = view.context.fleet.root
     most = given.terms.leaves[root.name] if root and kind.is_sampled else None
-    invited = () if given.terms.only_merges else kind.devices_for(now, base)[:most]
-    return Step(kind, base, invited, rung=rung)
+    invited = () if given.terms.only_merges else kind.devices_for(view, base)[:most]
+    return Step(kind.name, base, invited, rung=rung)
 
 
 def _open(context: JobContext, current: Round, step: Step) -> bool:
     """Store a round with its tasks. If nothing fits its budget, pause the job instead."""
+    kind = kinds.of_step(context.job, step)
     try:
-        step.kind.prepare(context, current, step)
+        kind.prepare(context, current, step)
     except BudgetError as error:
         log.error("round %d is not opened, and the fleet paused: %s", current.number, error)  # noqa: TRY400
         with context.store.transaction() as session:
             session.merge(Pause(job=context.name, because=str(error), since=context.fleet.clock()))
         return False
-    tasks = planning.make_tasks(context, current, step.kind.work_for(context, current, step.model, step.devices))
+    tasks = planning.make_tasks(context, current, kind.work_for(context, current, step.model, step.devices))
     Masking.of(current.masks).add_to(tasks)
     with context.store.transaction() as session:
         current.opened_at = context.fleet.clock()
@@ -116,9 +128,9 @@ def _enough_are_there(session: JobSession, context: JobContext, number: int, las
 
     Once a ladder has a classifier, it keeps the sums of the others, so that one device is enough, or none.
     """
-    if ladder_work.has_ladder(context) and versions.current(session).held_out:
+    if work.has_ladder(context) and versions.current(session).held_out:
         return True
-    at_leaves = leaves.available(eligibility.occasion(session, context, number))
+    at_leaves = leaves.available(eligibility.fleet_view(session, context, number))
     there = devices.may_be_available(session, context.fleet.clock(), context.job.least) + at_leaves
     return there >= context.job.least and (last is not None or have_gathered(session, context))
 

@@ -9,20 +9,19 @@ from contextlib import contextmanager
 
 from sqlalchemy import update
 
-from aggregator import devices
-from aggregator.budgets import assignment
+from aggregator import devices, ladder
 from aggregator.context import JobContext
 from aggregator.errors import CommandRefused, Fault
-from aggregator.models import backbone, exports, ladder, ratings, release, scores
+from aggregator.ladder import assignment, candidates, forgetting
+from aggregator.models import backbone, exports, ratings, release, scores, versions
 from aggregator.policy.reasons import Ending
 from aggregator.pretrained.layout import has_layout
-from aggregator.rounds import forgetting
 from aggregator.rounds.failing import abort
-from aggregator.rounds.kinds import trials
-from aggregator.rounds.moves import announce_state, committed, newest
+from aggregator.rounds.moves import newest
 from aggregator.storage.blobs import BlobError
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import FINISHED, Model, QuantizedBackbone, Round, RoundCode, RoundState
+from aggregator.tasks import announce_state, committed
 
 
 def aborted_for(version: int) -> str:
@@ -47,7 +46,7 @@ def roll_back(context: JobContext, version: int, why: str, ending: Ending = Endi
         if ladder.is_withdrawn(session, old):
             cause = "with a device that was forgotten, or before a reset"
             raise CommandRefused(Fault.CONFLICT, f"model version {version} was trained {cause}")
-        in_use = ladder.released(session).get(old.rung) if old.backbone else None
+        in_use = versions.released(session).get(old.rung) if old.backbone else None
     if old.digest not in context.fleet.blobs:
         raise BlobError(f"model version {version} is no longer kept: see keep_rounds and keep_mb, or a backup")
     if not old.backbone:
@@ -106,14 +105,14 @@ def _release_again(context: JobContext, asked: Model, old: Model, why: str, endi
 
 def _put_on_trial(context: JobContext, old: Model, why: str, ending: Ending) -> int:
     rung = backbone.rung_of(old)
-    file = trials.features_of(context, old, _next_number(context))
+    file = candidates.features_of(context, old, _next_number(context))
     with _recorded(context, old, why, ending) as (session, row):
         made = _copy(old, row)
         made.is_approved = True
         if rung not in backbone.quantized(session, old.backbone):
             session.add(QuantizedBackbone(backbone=old.backbone, precision=rung, digest=old.digest))
-        trials.add(session, context, made, [file])
-        announce_state(session, context, row, ladder.released(session)[""].version)
+        candidates.add(session, context, made, [file])
+        announce_state(session, context, row, versions.released(session)[""].version)
     return row.number
 
 

@@ -11,14 +11,14 @@ from sqlalchemy.orm import Session
 
 from aggregator.budgets import training_cost
 from aggregator.context import JobContext
+from aggregator.ladder.training import paused_training
 from aggregator.policy.reasons import Ending
 from aggregator.rounds.failing import abort
-from aggregator.rounds.kinds import paused_training
 from aggregator.rounds.moves import MOVES
-from aggregator.rounds.planning import terms_of
 from aggregator.storage import columns
 from aggregator.storage.tables import FINISHED, Device, Round, RoundState, Task, TaskState
 from aggregator.tasks import PUT_OFF, cancel
+from aggregator.tasks.planning import terms_of
 from protocol.model.rungs import parse_rung
 
 CHECK_EVERY_S: Final = 4.0

@@ -32,7 +32,7 @@ class StoredJob:
         version, digest: identify the newest model.
         defaults: the job's initial defaults (`settings.defaults`); empty for jobs that predate them.
         last_architecture: that of the last start, for when the model cannot be read.
-        groups: those of a job that an operator has added (`aggregator.added_jobs`); otherwise empty.
+        groups: those of a job that an operator has added (`aggregator.api.added_jobs`); otherwise empty.
     """
 
     version: int

@@ -36,7 +36,7 @@ class BlobReader:
     """Read-only access to files named by their SHA-256, in up to 256 subfolders. Safe while an aggregator runs.
 
     Attributes:
-        damaged: the blobs that could not be read, until they are stored again (`aggregator.repair`).
+        damaged: the blobs that could not be read, until they are stored again (`aggregator.upkeep.repair`).
     """
 
     def __init__(self, folder: Path) -> None:

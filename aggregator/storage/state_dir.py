@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
-from aggregator import ports
+from aggregator.addresses import ports
 from aggregator.errors import AggregatorError, of_file
 from aggregator.security.secret_files import close_to_others, write_whole
 from protocol.cli.os_errors import naming

@@ -10,12 +10,14 @@ from sqlalchemy import select, tuple_
 from sqlalchemy.orm import Session
 
 from aggregator import classes, devices, rounds
-from aggregator.budgets import assignment, energy_ledger, usage
+from aggregator.budgets import energy_ledger, usage
 from aggregator.context import FleetContext, JobContext
-from aggregator.members import liveness, placing, rollout
+from aggregator.devices import liveness
+from aggregator.ladder import assignment, forgetting
+from aggregator.ladder.sums.collected_sums import has_no_labels
+from aggregator.members import placing, rollout
 from aggregator.models import exports
-from aggregator.rounds import forgetting, kinds, planning
-from aggregator.rounds.kinds.collected_sums import has_no_labels
+from aggregator.rounds import kinds
 from aggregator.rounds.paths import masked
 from aggregator.rounds.paths.masked import Masking
 from aggregator.security import duplicates
@@ -24,7 +26,7 @@ from aggregator.storage.records import DeviceInfo, DeviceReport
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, MaskSum, Round, RoundCode, Task, TaskState
 from aggregator.storage.uploads import Upload
-from aggregator.tasks import OPEN_TASKS, has_open_task, offer_of
+from aggregator.tasks import OPEN_TASKS, has_open_task, offer_of, planning
 from aggregator.uplink import ingest
 from protocol.errors import Malformed, Refusal, RemoteProtocolError
 from protocol.privacy.masks import check_size

@@ -15,7 +15,6 @@ from typing import Final
 
 from sqlalchemy.orm import Session
 
-from aggregator import quarantine
 from aggregator.budgets import energy_ledger
 from aggregator.context import FleetContext, JobContext
 from aggregator.rounds import ACCEPTING, kinds
@@ -24,7 +23,7 @@ from aggregator.storage import history, outbox
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, RefusalCount, Round, Task, TaskState, Update
 from aggregator.storage.uploads import Upload
-from aggregator.tasks import OPEN_TASKS, offer_of
+from aggregator.tasks import OPEN_TASKS, offer_of, quarantine
 from protocol.errors import Malformed, Refusal, RemoteProtocolError
 from protocol.privacy.sealing import require_boxes
 from protocol.wire.messages import Manifest, Need, Outcome, Receipt

@@ -35,7 +35,7 @@ from edge.daemon.model_update import ModelUpdate
 from edge.daemon.offers import has_valid_names
 from edge.daemon.pictures import FolderWatch
 from edge.daemon.scheduler import Scheduler
-from edge.daemon.stay import Activity, Stay
+from edge.daemon.stay import Activity, WakeSession
 from edge.daemon.telemetry import Reporter
 from edge.daemon.training_tasks import TrainingTasks
 from edge.daemon.uploader import Revoked, Uploader
@@ -171,7 +171,7 @@ class Agent:
         )
         self._power = health.power
         self._budgeting = health.budgeting
-        self._stay: Stay | None = None
+        self._stay: WakeSession | None = None
         self._heard_s = monotonic()
         self.has_left = False
         self._watchdog = Watchdog(monotonic)
@@ -230,7 +230,7 @@ class Agent:
         if not self._power.sync_s:
             self._stay = None
             return False
-        self._stay = self._stay or Stay(now_s)
+        self._stay = self._stay or WakeSession(now_s)
         if is_for_device:
             self._stay.on_message(now_s)
         activity = self._activity()

@@ -26,7 +26,7 @@ class Activity(Enum):
     UPDATING = auto()
 
 
-class Stay:
+class WakeSession:
     """One connection of a device that sleeps. Times are monotonic."""
 
     def __init__(self, now_s: float) -> None:

@@ -8,7 +8,7 @@ _MARKERS: Final = {
     "protocol": "SPEC.md",
     "export": "source_version.py",
     "edge": "cores.py",
-    "aggregator": "beacon.py",
+    "aggregator": "stepping.py",
 }
 """A file by which each of our packages is recognized."""
 

@@ -22,7 +22,8 @@ from support.inputs.strategies import SHALLOW
 from support.servers.mqtt_client import MqttClient, eventually
 from support.servers.programs import needs_mosquitto
 
-from aggregator import coordinator, ports
+from aggregator import coordinator
+from aggregator.addresses import ports
 from aggregator.config import Config, ConfigError, load
 from aggregator.models.versions import JobMismatch
 from aggregator.mqtt.broker import BrokerUrl

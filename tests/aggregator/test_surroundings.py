@@ -22,7 +22,7 @@ from support.inputs.strategies import SMALL
 from support.servers.mqtt_client import MqttClient, eventually
 from support.servers.programs import needs_mosquitto
 
-from aggregator import ports
+from aggregator.addresses import ports
 from aggregator.config import Config
 from aggregator.mqtt.broker import BrokerUrl, Guard, open_broker, protocol_level
 from aggregator.mqtt.presence import FleetNameTaken

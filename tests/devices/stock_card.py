@@ -16,7 +16,7 @@ from bitfleet.image.build import ROOT_START, finish
 from bitfleet.machine.debian_archive import RELEASE, mirror
 from board import MEMORY_MB, Board
 
-from aggregator import ports
+from aggregator.addresses import ports
 
 SYSTEM: Final = Path("~/.cache/bitfleet/tested-stock.tar").expanduser()
 """Built if it is missing."""

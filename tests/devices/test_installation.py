@@ -22,7 +22,7 @@ from board import HOST, Board
 from support.commands.flash_command import flash
 from support.servers.programs import needs
 
-from aggregator import ports
+from aggregator.addresses import ports
 
 pytestmark = [pytest.mark.devices, pytest.mark.timeout(3600)]
 SYSTEM = Path("~/.cache/bitfleet/tested-pc.img").expanduser()

@@ -10,13 +10,14 @@ from sqlalchemy import event, text
 from sqlalchemy.orm import Session
 from support.fleets.fleet import SERVER_KEY, TOPICS, Clock
 
-from aggregator import classes, health, repair
+from aggregator import classes, health
 from aggregator.context import FleetContext, JobContext
+from aggregator.devices import liveness
 from aggregator.health import Problem
 from aggregator.leaves.client import RootClient
 from aggregator.leaves.exchange import Exchange
 from aggregator.leaves.registry import Leaves
-from aggregator.members import joining, liveness, placing
+from aggregator.members import joining, placing
 from aggregator.models import versions
 from aggregator.monitoring import leaf_report
 from aggregator.rounds.paths import leaves
@@ -26,6 +27,7 @@ from aggregator.stepping import step
 from aggregator.storage import outbox
 from aggregator.storage.blobs import BlobError, Blobs
 from aggregator.storage.store import Store
+from aggregator.upkeep import repair
 from protocol.wire.messages import Message
 
 ENERGY_MJ = {"W8A8": 100.0, "W4A4": 40.0, "W1A4@8": 20.0}

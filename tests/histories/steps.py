@@ -17,8 +17,8 @@ from histories.violation import Code, Violation
 from histories.world import World
 from sqlalchemy import select
 
-from aggregator import added_jobs, classes, rounds
-from aggregator.api import fleet_commands
+from aggregator import classes, rounds
+from aggregator.api import added_jobs, fleet_commands
 from aggregator.context import FleetContext, JobContext
 from aggregator.errors import CommandRefused
 from aggregator.members import joining

@@ -18,8 +18,8 @@ from histories.violation import Code, Violation
 from support.fleets.fleet import Clock
 
 from aggregator.api import fleet_commands
+from aggregator.devices import liveness
 from aggregator.health import CHECK_EVERY_S, Problem
-from aggregator.members import liveness
 from aggregator.storage.blobs import BlobError
 from aggregator.storage.tables import MAIN
 from protocol.wire.messages import Message, ModelOffer, Offer, RoundState

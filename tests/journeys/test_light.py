@@ -18,7 +18,7 @@ from support.servers.programs import HEADERS, needs
 
 from aggregator.merge import PartialSum
 from aggregator.merge.global_model import GlobalModel
-from aggregator.rounds import classifier_only
+from aggregator.tasks import classifier_only
 from edge.classifier.trainer import Extractor
 from protocol.codec.payload import Content, read
 from protocol.model.precision import Precision

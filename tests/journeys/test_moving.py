@@ -14,7 +14,7 @@ from support.fleets.real_fleet import agent, config_of, running, token_of
 from support.servers.mqtt_client import eventually
 from support.servers.programs import needs, needs_mosquitto
 
-from aggregator import ports
+from aggregator.addresses import ports
 from aggregator.storage.backup import back_up, restore
 from edge.config import Config
 from edge.joining.join import TokenRefused
@@ -30,7 +30,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow, needs_mosquitto]
 KEY = SigningKey(bytes(32))
 IN_NAMESPACE = """
 import subprocess
-from aggregator import beacon
+from aggregator.addresses import beacon
 from edge.joining.locator import Beacons
 from protocol.wire.signing import SigningKey
 from time import sleep

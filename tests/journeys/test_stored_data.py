@@ -30,7 +30,7 @@ from support.fleets.real_fleet import agent, running
 from support.servers.mqtt_client import eventually
 from typer.testing import CliRunner
 
-from aggregator import ports
+from aggregator.addresses import ports
 from aggregator.api.accounts import account_views
 from aggregator.cli import app as aggregator_commands
 from aggregator.config import load
@@ -111,7 +111,7 @@ def test_a_fleet_continues_with_the_settings_that_it_had(stored: Path) -> None:
 def test_a_pretrained_fleet_and_its_camera_go_on_learning(
     tmp_path: Path, features: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("aggregator.rounds.kinds.solve.PACE_S", 1.0)
+    monkeypatch.setattr("aggregator.ladder.sums.wanted_sums.PACE_S", 1.0)
     expected = unpack("bbac9d40/pretrained.tar.xz", tmp_path)
     assert answers(tmp_path / "probe", "--state", tmp_path / "door") == expected["answers"]
     job = {"features": "layout"} if features == "layout" else {}

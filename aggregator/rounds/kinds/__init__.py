@@ -19,6 +19,7 @@ from aggregator.rounds.kinds.tune import TUNE
 from aggregator.rounds.kinds.vote import VOTE
 from aggregator.settings.job import Job
 from aggregator.storage.tables import Round, RoundCode
+from aggregator.tasks.view import Step
 from protocol.model.method import Method
 
 SHARED: Final = frozenset(
@@ -42,6 +43,10 @@ def of_round(row: Round) -> RoundKind:
     if row.kind == RoundCode.SOLVE and row.masks:
         return MASKED_SOLVE
     return _BY_CODE.get(row.kind, TRAIN)
+
+
+def of_step(job: Job, step: Step) -> RoundKind:
+    return next(kind for kind in of_job(job) if kind.name == step.kind)
 
 
 def of_ladder(terms: RoundTerms) -> RoundKind:

@@ -1,103 +1,25 @@
 """What the state machine asks of a kind of round, and what it provides for the answers."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
-from functools import cached_property
-from itertools import islice
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
 
-from sqlalchemy import ColumnElement, false, select
+from sqlalchemy import ColumnElement, false
 from sqlalchemy.orm import Session
 
-from aggregator import classes, devices
+from aggregator import devices
 from aggregator.context import JobContext
 from aggregator.leaves.messages import RoundTerms
 from aggregator.merge import MergeError
-from aggregator.models.falls import Drop
-from aggregator.policy.reasons import Ending
-from aggregator.rounds import selection
-from aggregator.rounds.planning import Work
-from aggregator.settings.job import TOP, Job
-from aggregator.storage import columns
+from aggregator.settings.job import Job
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, LeafSum, Model, Round, RoundCode, RoundState, Update
-from protocol.model.precision import Precision, parse_several
+from aggregator.tasks.planning import Work
+from aggregator.tasks.view import Due, FleetView, Part, Rejection, Step
+from protocol.model.precision import parse_several
 from protocol.privacy.masks import Lanes, MaskedSum
 from protocol.wire.messages import Manifest, Offer
-
-
-@dataclass
-class Occasion:
-    """The fleet as round `number` finds it. Each fact is read when a kind first needs it."""
-
-    session: JobSession
-    context: JobContext
-    number: int
-    find_ready: Callable[[Sequence[Device] | None], list[Device]]
-    """Returns those of some devices, or of all, that are eligible."""
-
-    @cached_property
-    def ready(self) -> list[Device]:
-        """The eligible devices, including those still training for an earlier round."""
-        return self.find_ready(None)
-
-    def first(self, most: int, names: Iterable[str] | None = None) -> list[Device]:
-        """Like `ready`, but load no more than it takes to find `most`, among `names` if those are given."""
-        found, left = list[Device](), iter(sorted(self.names_there if names is None else names))
-        while len(found) < most and (some := list(islice(left, min(most, devices.PORTION)))):
-            found += self.find_ready(devices.members(self.session, Device.id.in_(some)))
-        return found[:most]
-
-    @cached_property
-    def _is_there(self) -> ColumnElement[bool]:
-        return devices.are_there(self.session, self.context.fleet.clock()) & columns.HAS_SAMPLES
-
-    @cached_property
-    def names_there(self) -> set[str]:
-        """The online devices that have pictures. This is cheaper to find than `ready`."""
-        return set(self.session.scalars(select(Device.id).where(self._is_there)))
-
-    def names_that_can(self, capability: str, most: int | None = None) -> set[str]:
-        """Return those of `names_there` that list something among their codecs."""
-        can = columns.CODECS.contains(f'"{capability}"')
-        return set(self.session.scalars(select(Device.id).where(self._is_there, can).limit(most)))
-
-    @cached_property
-    def histories(self) -> dict[str, selection.History]:
-        return selection.histories(self.session, self.number)
-
-    @cached_property
-    def leaves(self) -> dict[str, int]:
-        """The leaves that have news for the job's main kind of round, with their number of devices."""
-        leaves = self.context.fleet.leaves
-        if leaves is None or ((question := classes.standing(self.session, self.context)) and isinstance(question, str)):
-            return {}
-        return leaves.with_devices(self.context.name)
-
-    def select(self, ready: Sequence[Device]) -> list[Device]:
-        """Select as many of these devices as the job wants in a round."""
-        return selection.among(self.session, self.context, self.number, ready, self.histories)
-
-
-@dataclass(frozen=True, slots=True)
-class Step:
-    """A round to open: its kind, the version that it starts from, its devices and its leaves.
-
-    It may go on with a `paused` round of training, or only merge that round's updates.
-    """
-
-    kind: "RoundKind"
-    model: Model
-    devices: Sequence[Device]
-    leaves: Mapping[str, int] = field(default_factory=dict)
-    rung: Precision = TOP
-    paused: Round | None = None
-    only_merges: bool = False
-
-
-Due = Step | Callable[[], None]
-"""A round, or work that needs no devices."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,33 +47,6 @@ class Tally:
     @property
     def is_waiting(self) -> bool:
         return bool(self.open) and not (self.time_is_up or self.must_yield)
-
-
-@dataclass(frozen=True, slots=True)
-class Rejection:
-    """Why a round ends without a version. `harm` is the fall that this prevents; `back_to`, a version to restore."""
-
-    note: str
-    harm: Drop | None = None
-    back_to: int | None = None
-    ending: Ending = Ending.FAILED
-
-
-@dataclass(frozen=True, slots=True)
-class Part:
-    """An accepted update, or the sum of a `leaf`. `samples` is its weight, which is reduced if it is late."""
-
-    digest: str
-    samples: int
-    device: str = ""
-    leaf: str = ""
-    task: str = ""
-    precision: str = ""
-    norm: float = 0.0
-    doubt: str = ""
-    received_at: float = 0.0
-    classifier_alone: bool = False
-    checked_at: float = 0.0
 
 
 class Sum(ABC):
@@ -235,7 +130,7 @@ class RoundKind(ABC):
 
     # --- opening ---
 
-    def due(self, now: Occasion) -> Iterator[Due]:  # noqa: ARG002
+    def due(self, view: FleetView) -> Iterator[Due]:  # noqa: ARG002
         """Yield what is due, the most urgent first. On a ladder, `aggregator.policy` decides instead."""
         return iter(())
 
@@ -291,7 +186,7 @@ class RoundKind(ABC):
         return false()
 
     @abstractmethod
-    def verdict(self, now: Occasion, current: Round, tally: Tally) -> RoundState | Rejection | None:
+    def verdict(self, view: FleetView, current: Round, tally: Tally) -> RoundState | Rejection | None:
         """Return the next state of a round that is collecting, or None to wait."""
 
     # --- closing ---
@@ -313,13 +208,13 @@ class RoundKind(ABC):
 
     # --- leaf aggregators ---
 
-    def news(self, now: Occasion) -> int:
+    def news(self, view: FleetView) -> int:
         """Count a leaf's devices for which its root should open a round of the job's main kind."""
-        return devices.may_be_available(now.session, now.context.fleet.clock())
+        return devices.may_be_available(view.session, view.context.fleet.clock())
 
-    def devices_for(self, now: Occasion, base: Model) -> Sequence[Device]:  # noqa: ARG002
+    def devices_for(self, view: FleetView, base: Model) -> Sequence[Device]:  # noqa: ARG002
         """Select the devices for a round on the ladder. A leaf does so when its root has opened one."""
-        return now.ready
+        return view.ready
 
     @abstractmethod
     def check_sum(self, context: JobContext, terms: RoundTerms, data: bytes) -> None:

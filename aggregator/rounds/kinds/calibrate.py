@@ -5,10 +5,10 @@ from typing import Final
 
 from aggregator.context import JobContext
 from aggregator.leaves.messages import RoundTerms
-from aggregator.rounds.kinds.base import Step
 from aggregator.rounds.kinds.train import Train
 from aggregator.settings.job import Job
 from aggregator.storage.tables import CALIBRATION, Round, RoundCode
+from aggregator.tasks.view import Step
 
 
 class Calibrate(Train):

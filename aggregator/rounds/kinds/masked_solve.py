@@ -15,16 +15,17 @@ from sqlalchemy.orm import Session
 
 from aggregator import classes, devices
 from aggregator.context import JobContext
+from aggregator.ladder.sums import collected_sums, wanted_sums
 from aggregator.merge import MAX_UPDATES
 from aggregator.models import versions
-from aggregator.rounds.kinds import collected_sums, wanted_sums
-from aggregator.rounds.kinds.base import Checked, Due, Occasion, Part, Rejection, Step, Tally
+from aggregator.rounds.kinds.base import Checked, Tally
 from aggregator.rounds.kinds.solve import FeatureTotal, Solve
-from aggregator.rounds.planning import terms_of
 from aggregator.settings.job import Job
 from aggregator.storage import columns
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import MASKED, Device, DeviceSums, LeafSum, Model, Round, RoundState, Update
+from aggregator.tasks.planning import terms_of
+from aggregator.tasks.view import Due, FleetView, Part, Rejection, Step
 from protocol.classifier.feature_sums import FeatureSums
 from protocol.cli.text import plural
 from protocol.errors import Malformed
@@ -91,16 +92,16 @@ class MaskedSolve(Solve):
     def settings(self, job: Job) -> frozenset[str]:
         return super().settings(job) | {"quorum"}
 
-    def due(self, now: Occasion) -> Iterator[Due]:
+    def due(self, view: FleetView) -> Iterator[Due]:
         """`quorum` applies to the devices behind the newest version: without them, the next would know less."""
-        session, job, model = now.session, now.context.job, versions.current(now.session)
-        if next(super().due(now), None) is not None:
-            working = wanted_sums.computing(session, now.context, model)
-            invited = [row for row in now.ready if row.id not in working][:MAX_UPDATES]
+        session, job, model = view.session, view.context.job, versions.current(view.session)
+        if next(super().due(view), None) is not None:
+            working = wanted_sums.computing(session, view.context, model)
+            invited = [row for row in view.ready if row.id not in working][:MAX_UPDATES]
             senders = {row.device for row in collected_sums.usable(session, model)}
             members = set(session.scalars(select(Device.id).where(devices.belongs(session))))
             if len(invited) >= max(job.least, job.quorum_of(len(members & senders))):
-                yield Step(self, model, invited)
+                yield Step(self.name, model, invited)
 
     def lanes(self, session: Session, job: Job, count: int) -> Lanes:  # noqa: ARG002
         known = classes.known(session)
@@ -132,13 +133,15 @@ class MaskedSolve(Solve):
     def still_counts(self, session: JobSession, job: Job, over: Round) -> bool:  # noqa: ARG002
         return False
 
-    def verdict(self, now: Occasion, current: Round, tally: Tally) -> RoundState | Rejection | None:
-        job, extended = now.context.job, current.state is RoundState.EXTENDED
+    def verdict(self, view: FleetView, current: Round, tally: Tally) -> RoundState | Rejection | None:
+        job, extended = view.context.job, current.state is RoundState.EXTENDED
         enough = tally.ready >= max(job.least, job.quorum_of(tally.offered))
         if tally.is_waiting and not (extended and enough):
             return None
-        model = now.session.get_one(Model, current.base_version)
-        if enough and (wanted_sums.has_changed(now.session, now.context, model) or _brings_news(now, current, model)):
+        model = view.session.get_one(Model, current.base_version)
+        if enough and (
+            wanted_sums.has_changed(view.session, view.context, model) or _brings_news(view, current, model)
+        ):
             return RoundState.MERGING
         if tally.open and not (enough or extended):
             return RoundState.EXTENDED
@@ -160,13 +163,13 @@ def _lanes(job: Job, offer: Offer) -> Lanes:
     return masked_sums.lanes_of(collected_sums.inputs_of(job), len(offer.classes))
 
 
-def _brings_news(now: Occasion, current: Round, model: Model) -> bool:
+def _brings_news(view: FleetView, current: Round, model: Model) -> bool:
     """Whether any of the received sums cover different pictures from those in the newest version."""
-    known = {row.digest for row in collected_sums.usable(now.session, model)}
+    known = {row.digest for row in collected_sums.usable(view.session, model)}
     arrived = select(Update.device, Update.digest).where(Update.round == current.number, Update.accepted)
     return any(
-        _state(device, masked_sums.read(now.context.fleet.blobs.get(digest))[0]) not in known
-        for device, digest in now.session.execute(arrived)
+        _state(device, masked_sums.read(view.context.fleet.blobs.get(digest))[0]) not in known
+        for device, digest in view.session.execute(arrived)
     )
 
 

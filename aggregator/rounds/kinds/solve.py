@@ -13,30 +13,31 @@ from dataclasses import replace
 from functools import cached_property
 from typing import Final, NamedTuple
 
-from sqlalchemy import delete, func, select
+from sqlalchemy import delete, select
 from sqlalchemy.orm import Session
 
-from aggregator import classes, devices
+from aggregator import classes, ladder
 from aggregator.context import JobContext
+from aggregator.ladder import candidates, version_state
+from aggregator.ladder.sums import budgeted, collected_sums, teaching, total_sums, wanted_sums
+from aggregator.ladder.sums.total_sums import Combine, Trusted
+from aggregator.ladder.sums.wanted_sums import NO_SUMS, WAIT_S
 from aggregator.leaves.messages import RoundTerms
-from aggregator.merge import MAX_UPDATES
-from aggregator.models import backbone, ladder, scores, versions
+from aggregator.models import backbone, scores, versions
 from aggregator.models.base_models import BaseModel
 from aggregator.policy.pretrained import can_release
 from aggregator.policy.reasons import Ending
-from aggregator.rounds import failures, gate, planning
-from aggregator.rounds.kinds import budgeted, collected_sums, teaching, total_sums, trials, version_state, wanted_sums
-from aggregator.rounds.kinds.base import Checked, Collect, Due, Occasion, Part, Rejection, RoundKind, Step, Sum, Tally
-from aggregator.rounds.kinds.total_sums import Combine, Trusted
-from aggregator.rounds.kinds.wanted_sums import NO_SUMS, WAIT_S
+from aggregator.rounds import committing, gate
+from aggregator.rounds.kinds.base import Checked, Collect, RoundKind, Sum, Tally
 from aggregator.rounds.moves import changed, move
-from aggregator.rounds.planning import Work, terms_of
 from aggregator.settings.job import Job
 from aggregator.storage import columns
 from aggregator.storage.blobs import BlobError
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, DeviceSums, LeafSum, Model, Round, RoundCode, RoundState, Task, Update
-from aggregator.tasks import was_put_off
+from aggregator.tasks import planning, was_put_off
+from aggregator.tasks.planning import Work, terms_of
+from aggregator.tasks.view import Due, FleetView, Part, Rejection, Step
 from protocol.classifier import confidence, feature_sums, held_out, model_labelled, ridge
 from protocol.classifier.estimates import MOST_SITES, at_new_site
 from protocol.classifier.feature_sums import FeatureSums
@@ -47,11 +48,6 @@ from protocol.model.pooling import roots_of
 from protocol.model.precision import FP32
 from protocol.wire.messages import Manifest, Offer
 
-PACE_S: Final = 60.0
-"""The longest pause after rounds that have failed."""
-LEAST_PACE_S: Final = 3.0
-DEVICE_PACE_S: Final = 0.03
-"""The least time between versions, and what each device adds: all of them fetch and evaluate each one."""
 MANY_SITES: Final = 100
 TOO_FEW: Final = "the fleet no longer has pictures of two classes"
 
@@ -137,20 +133,22 @@ class Solve(RoundKind):
     def settings(self, job: Job) -> frozenset[str]:
         return frozenset({"deadline_factor", *(["unlabelled_pictures"] if job.lower_rungs else [])})
 
-    def due(self, now: Occasion) -> Iterator[Due]:
+    def due(self, view: FleetView) -> Iterator[Due]:
         """For masked sums and on a leaf, and so only for the top rung."""
-        model = versions.current(now.session)
-        _, is_paced = last_turn(now.session, now.context, model)
-        if is_paced or not has_files(now.session, now.context, model):
+        model = versions.current(view.session)
+        _, is_paced = wanted_sums.last_turn(view.session, view.context, model)
+        if is_paced or not wanted_sums.has_files(view.session, view.context, model):
             return
-        invited = self.devices_for(now, model)
-        if invited or wanted_sums.has_changed(now.session, now.context, model):
-            yield Step(self, model, invited)
+        invited = self.devices_for(view, model)
+        if invited or wanted_sums.has_changed(view.session, view.context, model):
+            yield Step(self.name, model, invited)
 
     def terms(self, context: JobContext, number: int, step: Step) -> RoundTerms:  # noqa: ARG002
         """On the ladder, leaves send their sums even if those have not changed."""
         with context.store.reading() as session:
-            is_asked = not _is_top(step.model) or bool(wanted_sums.leaves_without_sums(session, context, step.model))
+            is_asked = not wanted_sums.is_main(step.model) or bool(
+                wanted_sums.leaves_without_sums(session, context, step.model)
+            )
         return RoundTerms(leaves=dict(step.leaves), backbone=step.model.backbone, ladder=is_asked, rung=str(step.rung))
 
     def work_for(self, context: JobContext, current: Round, base: Model, rows: Sequence[Device]) -> dict[Device, Work]:
@@ -173,7 +171,7 @@ class Solve(RoundKind):
         return "" if is_able else "its agent cannot add up features, which this fleet's classifier needs"
 
     def outdated(self, context: JobContext, current: Round) -> str:
-        return trials.why_outdated(context, current)
+        return candidates.why_outdated(context, current)
 
     def check(self, context: JobContext, offer: Offer, manifest: Manifest, data: bytes) -> Checked:
         sums = collected_sums.require_fitting(context, data, offer.backbone.hex())
@@ -211,17 +209,17 @@ class Solve(RoundKind):
     def still_counts(self, session: JobSession, job: Job, over: Round) -> bool:
         return terms_of(over).backbone in session.once(ladder.backbones) and not job.helpers
 
-    def verdict(self, now: Occasion, current: Round, tally: Tally) -> RoundState | Rejection | None:
+    def verdict(self, view: FleetView, current: Round, tally: Tally) -> RoundState | Rejection | None:
         if tally.is_waiting:
             return None
-        base = now.session.get_one(Model, current.base_version)
-        if _has_enough(now, current, base):
+        base = view.session.get_one(Model, current.base_version)
+        if _has_enough(view, current, base):
             return RoundState.MERGING
         if (
             tally.must_yield
             or tally.gone
             or (tally.ready and base.on_trial)
-            or was_put_off(now.session, [current.number])
+            or was_put_off(view.session, [current.number])
         ):
             return Rejection("more sums are collected when their devices send them", ending=Ending.PAUSED)
         return Rejection("no device has sent sums over its pictures")
@@ -285,28 +283,28 @@ class Solve(RoundKind):
     def commit(self, context: JobContext, current: Round, base: Model) -> Rejection | None:
         """Release a new classifier for a backbone in use. One on trial stays there until the policy lets it go."""
         terms = terms_of(current)
-        made = trials.successor(current, base, backbone=terms.backbone, held_out=terms.held_out, **terms.solved)
+        made = candidates.successor(current, base, backbone=terms.backbone, held_out=terms.held_out, **terms.solved)
         if context.fleet.root is not None:
             made.trained = terms.trained
-            return trials.release(context, current, made, base)
+            return committing.release(context, current, made, base)
         made.scores = scores.inherited(base)
         with context.store.reading() as session:
-            stays_on_trial = base.on_trial and not can_release(*version_state.with_trial(session, context, base))
+            stays_on_trial = base.on_trial and not can_release(*version_state.with_candidate(session, context, base))
             top = versions.current(session)
         if stays_on_trial:
-            trials.keep(context, made)
+            committing.keep(context, made)
             return None
         if not base.rung:
             _drop_unused_classes(context, top, made)
-        return trials.release(context, current, made, base, lambda: _must_pass(context, current, base))
+        return committing.release(context, current, made, base, lambda: _must_pass(context, current, base))
 
-    def news(self, now: Occasion) -> int:
-        if classes.known(now.session) is None:
-            return len(now.names_that_can(feature_sums.CAPABILITY))  # the root needs their class names
-        return news_for(now, versions.current(now.session))
+    def news(self, view: FleetView) -> int:
+        if classes.known(view.session) is None:
+            return len(view.names_that_can(feature_sums.CAPABILITY))  # the root needs their class names
+        return wanted_sums.news_for(view, versions.current(view.session))
 
-    def devices_for(self, now: Occasion, base: Model) -> Sequence[Device]:
-        return now.first(MAX_UPDATES, _online_to_ask(now, base))
+    def devices_for(self, view: FleetView, base: Model) -> Sequence[Device]:
+        return wanted_sums.senders(view, base)
 
 
 SOLVE: Final = Solve()
@@ -321,28 +319,28 @@ def with_features(context: JobContext, model: Model) -> Work:
     return Work(str(backbone.precision_at(model)), BaseModel(file.digest, file.model_bytes), str(FP32), fields=fields)
 
 
-def _is_top(row: Model) -> bool:
-    return not (row.rung or row.on_trial)
-
-
-def _has_enough(now: Occasion, current: Round, base: Model) -> bool:
+def _has_enough(view: FleetView, current: Round, base: Model) -> bool:
     """Whether the stored sums are worth a new classifier."""
-    if now.context.fleet.root is not None:
-        return terms_of(current).ladder or wanted_sums.has_changed(now.session, now.context, base)
+    if view.context.fleet.root is not None:
+        return terms_of(current).ladder or wanted_sums.has_changed(view.session, view.context, base)
     if base.on_trial:
-        rung, trial = version_state.with_trial(now.session, now.context, base)
-        if trial.gap.is_too_wide:
+        rung, candidate = version_state.with_candidate(view.session, view.context, base)
+        if candidate.gap.exceeds_tolerance:
             return False
-        if can_release(rung, trial):
+        if can_release(rung, candidate):
             return True
-    return wanted_sums.has_changed(now.session, now.context, base)
+    return wanted_sums.has_changed(view.session, view.context, base)
 
 
 def _without_classes(context: JobContext, current: Round, base: Model, total: FeatureTotal) -> Rejection:
     """End a round without a classifier. If pictures were deleted, the model that knows them is withdrawn."""
     with changed(context, current) as (session, moved):
         total.record(session, moved)
-        is_deleted = bool(base.held_out) and _is_top(base) and collected_sums.count(session, base) == len(total.parts)
+        is_deleted = (
+            bool(base.held_out)
+            and wanted_sums.is_main(base)
+            and collected_sums.count(session, base) == len(total.parts)
+        )
         origin = backbone.origin(session).version
     if not is_deleted:
         why = f"pictures of {len(total.sums.labels)} class: expected at least two, to tell them apart"
@@ -359,50 +357,6 @@ def _labels(context: JobContext, row: Model) -> set[int]:
     with suppress(BlobError):
         return set(held_out.decode(context.fleet.blobs.get(row.held_out)).labels_K.tolist()) if row.held_out else set()
     return set()
-
-
-def _online_to_ask(now: Occasion, model: Model) -> set[str]:
-    due = wanted_sums.to_ask(now.session, now.context, model)
-    return due and due & now.names_there
-
-
-def can_ask(now: Occasion, model: Model) -> bool:
-    """Whether a device or a leaf that is online has new sums for a version's backbone."""
-    return bool(leaves_for(now, model) or now.first(1, _online_to_ask(now, model)))
-
-
-def leaves_for(now: Occasion, model: Model) -> dict[str, int]:
-    if not model.held_out and model.on_trial and wanted_sums.awaits_reports(now.context, model):
-        return {}
-    found = wanted_sums.leaves_to_ask(now.session, now.context, model)
-    return found | now.leaves if _is_top(model) else found  # earlier releases report only the latter
-
-
-def news_for(now: Occasion, model: Model) -> int:
-    """Count a leaf's devices that have new sums for a backbone. At least 1 if its stored sums have changed."""
-    due = wanted_sums.to_ask(now.session, now.context, model)
-    able = len(due and due & now.names_that_can(feature_sums.CAPABILITY))
-    return min(MAX_UPDATES, able) or int(wanted_sums.has_changed(now.session, now.context, model))
-
-
-def has_files(session: Session, context: JobContext, model: Model) -> bool:
-    """Whether the backbone's weights, and the file that computes its features, are there and intact."""
-    file = backbone.features_file(session, model.backbone)
-    weights = backbone.quantized(session, model.backbone).get(backbone.rung_of(model))
-    return file is not None and weights not in context.fleet.blobs.damaged
-
-
-def last_turn(session: Session, context: JobContext, model: Model) -> tuple[int, bool]:
-    """Return the last round of sums for a backbone, and whether it is too soon for another. A leaf is never paced."""
-    of_backbone = select(Round.number, Round.closed_at).where(columns.ROUND_BACKBONE == model.backbone)
-    number, closed_at = session.execute(of_backbone.order_by(Round.number.desc()).limit(1)).first() or (0, None)
-    if closed_at is None or context.fleet.root is not None:
-        return number, False
-    leaves = context.fleet.leaves.all() if context.fleet.leaves else ()
-    members = session.scalar(select(func.count()).where(devices.belongs(session))) or 0
-    pace_s = max(LEAST_PACE_S, DEVICE_PACE_S * max([members, *(leaf.report.members for leaf in leaves)]))
-    backoff_s = min(PACE_S, LEAST_PACE_S * 2 ** len(failures.in_a_row(session)))
-    return number, 0 <= context.fleet.clock() - closed_at < max(pace_s, backoff_s)
 
 
 def _must_pass(context: JobContext, current: Round, base: Model) -> bool:

@@ -14,8 +14,8 @@ from sqlalchemy import ColumnElement, false, select
 from sqlalchemy.orm import Session
 
 from aggregator import devices
-from aggregator.budgets import assignment
 from aggregator.context import JobContext
+from aggregator.ladder import assignment
 from aggregator.leaves.messages import RoundTerms
 from aggregator.merge import MergeError, learning_rate
 from aggregator.merge.global_model import GlobalModel
@@ -23,18 +23,19 @@ from aggregator.models import base_models, exports, release, versions
 from aggregator.models.falls import Drop
 from aggregator.policy.reasons import Ending
 from aggregator.rates import FIXED
-from aggregator.rounds import adaptive_rates, classifier_only, gate
+from aggregator.rounds import adaptive_rates, gate
 from aggregator.rounds.kinds import weights
-from aggregator.rounds.kinds.base import Collect, Due, Occasion, Rejection, Step, Sum, Tally
+from aggregator.rounds.kinds.base import Collect, Sum, Tally
 from aggregator.rounds.kinds.weights import WeightKind, WeightSum, base_of
 from aggregator.rounds.moves import ACCEPTING, releasing
-from aggregator.rounds.planning import Coding, Work, seed_of, terms_of
 from aggregator.rounds.steps import announced
 from aggregator.settings.downlink import Downlink
 from aggregator.settings.job import SETTLE, Job
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, LeafSum, Model, Round, RoundCode, RoundState, Task, Update
-from aggregator.tasks import at_work, mark_missed, mean_loss, offer_of, trains_everything
+from aggregator.tasks import at_work, classifier_only, mark_missed, mean_loss, offer_of, trains_everything
+from aggregator.tasks.planning import Coding, Work, seed_of, terms_of
+from aggregator.tasks.view import Due, FleetView, Rejection, Step
 from protocol.codec.recipe import Recipe
 from protocol.model.method import STORED, Method
 from protocol.model.precision import Precision, join, parse_several
@@ -53,13 +54,13 @@ class Train(WeightKind):
             {"rounds_per_day", "quorum", "deadline_factor", "max_staleness", "buffer", "export_every"},
         )
 
-    def due(self, now: Occasion) -> Iterator[Due]:
-        job = now.context.job
-        if self._has_turn(job, now.number):
-            busy = at_work(now.session, job, now.number)
-            invited = [device for device in now.select(now.ready) if device.id not in busy]
-            if len(invited) + len(busy) + sum(now.leaves.values()) >= job.least:
-                yield Step(self, versions.current(now.session), invited, now.leaves)
+    def due(self, view: FleetView) -> Iterator[Due]:
+        job = view.context.job
+        if self._has_turn(job, view.number):
+            busy = at_work(view.session, job, view.number)
+            invited = [device for device in view.select(view.ready) if device.id not in busy]
+            if len(invited) + len(busy) + sum(view.leaves.values()) >= job.least:
+                yield Step(self.name, versions.current(view.session), invited, view.leaves)
 
     def _has_turn(self, job: Job, number: int) -> bool:
         return not job.calibrates(number)
@@ -140,8 +141,8 @@ class Train(WeightKind):
         is_recent = Round.base_version >= current.base_version - job.max_staleness
         return Update.round.in_(select(Round.number).where(is_recent, Round.state != RoundState.ABORTED))
 
-    def verdict(self, now: Occasion, current: Round, tally: Tally) -> RoundState | Rejection | None:
-        job, least, extended = now.context.job, current.votes.get("least", 1), current.state is RoundState.EXTENDED
+    def verdict(self, view: FleetView, current: Round, tally: Tally) -> RoundState | Rejection | None:
+        job, least, extended = view.context.job, current.votes.get("least", 1), current.state is RoundState.EXTENDED
         enough = tally.ready >= max(least, job.quorum_of(tally.offered))
         if not (tally.open or tally.at_work):
             return RoundState.MERGING if enough or (tally.ready >= least and not tally.gone) else RoundState.STARVED

@@ -2,13 +2,12 @@
 
 The classifier stays fixed, which lets devices with different classes train together. It has not seen the labels of the
 pictures that training holds back. A training takes several rounds, with a rate that falls along a cosine, and each
-makes a version on trial (`schedule`). After the last one, the classifier is solved again and the result measured.
+makes a candidate (`schedule`). After the last one, the classifier is solved again and the result measured.
 
 With `mqat`, the top rung's training also serves lower rungs, which get its layers afterwards (`shared_layers`).
 """
 
-import random
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from math import log
 from statistics import median_low
@@ -16,33 +15,32 @@ from typing import Any, Final
 
 from sqlalchemy import ColumnElement, select
 
-from aggregator import classes, devices
+from aggregator import classes
 from aggregator.budgets import round_bits, training_cost, training_limit
 from aggregator.context import JobContext
+from aggregator.ladder import candidates
+from aggregator.ladder.training import paused_training, schedule, training_start, training_team
+from aggregator.ladder.training.paused_training import IS_TUNING
+from aggregator.ladder.training.schedule import Schedule
 from aggregator.leaves.messages import RoundTerms
-from aggregator.merge import MAX_UPDATES
 from aggregator.merge.global_model import GlobalModel
-from aggregator.models import backbone, base_models, training_start, versions
+from aggregator.models import backbone, base_models, versions
 from aggregator.policy.reasons import Ending
 from aggregator.rates import FIXED
-from aggregator.rounds import adaptive_rates
-from aggregator.rounds.kinds import paused_training, schedule, training_team, trials, weights
-from aggregator.rounds.kinds.base import Collect, Occasion, Rejection, Step, Tally
-from aggregator.rounds.kinds.paused_training import IS_TUNING
-from aggregator.rounds.kinds.schedule import Schedule
-from aggregator.rounds.kinds.training_team import Team
+from aggregator.rounds import adaptive_rates, committing
+from aggregator.rounds.kinds import weights
+from aggregator.rounds.kinds.base import Collect, Tally
 from aggregator.rounds.kinds.weights import WeightKind, WeightSum
-from aggregator.rounds.planning import Coding, Work, seed_of, terms_of
 from aggregator.rounds.steps import announced
-from aggregator.settings.job import TOP, Job
+from aggregator.settings.job import Job
 from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device, DeviceSums, LeafSum, Model, Round, RoundCode, RoundState, Update
+from aggregator.storage.tables import Device, LeafSum, Model, Round, RoundCode, RoundState, Update
+from aggregator.tasks.planning import Coding, Work, seed_of, terms_of
+from aggregator.tasks.view import FleetView, Rejection, Step
 from protocol.codec.recipe import Recipe
-from protocol.model.method import TUNE as CAPABILITY
-from protocol.model.method import Method
-from protocol.model.precision import Precision, join
-from protocol.model.rungs import needs_training, network_of, parse_rung, precision_of
-from protocol.wire.tasks import BACKGROUND, SHARED
+from protocol.model.precision import join
+from protocol.model.rungs import needs_training, parse_rung
+from protocol.wire.tasks import BACKGROUND
 
 RATE: Final = 0.15
 """Adam's rate for a `learning_rate` of 1, as a fraction of the weights' range."""
@@ -63,8 +61,8 @@ class Tune(WeightKind):
         of_training = weights.SETTINGS | {"training_passes", "passes_per_picture"}
         return frozenset({"training_share"}).union(of_training if job.training_share else ())
 
-    def devices_for(self, now: Occasion, base: Model) -> Sequence[Device]:
-        return now.select(trainers(now, candidates(now), parse_rung(backbone.rung_of(base))))
+    def devices_for(self, view: FleetView, base: Model) -> Sequence[Device]:
+        return training_team.trainers(view, parse_rung(backbone.rung_of(base)))
 
     def terms(self, context: JobContext, number: int, step: Step) -> RoundTerms:
         """Also store the model that devices start from."""
@@ -88,7 +86,7 @@ class Tune(WeightKind):
             learning_rate=job.learning_rate * (FEW_BITS_RATE if needs_training(rung) else RATE) * place.rate,
             steps=list(_codec_steps(context, row, start)),
             leaves=dict(step.leaves),
-            method=method_of(job, is_shared=bool(names)),
+            method=training_team.method_of(job, is_shared=bool(names)),
             ladder=True,
             rung=str(rung),
             rungs=names,
@@ -141,9 +139,9 @@ class Tune(WeightKind):
 
     def outdated(self, context: JobContext, current: Round) -> str:
         if not terms_of(current).start:
-            return trials.OF_EARLIER_RELEASE
+            return candidates.OF_EARLIER_RELEASE
         with context.store.reading() as session:
-            return "" if context.fleet.root or paused_training.is_of_use(session, current) else trials.SUPERSEDED
+            return "" if context.fleet.root or paused_training.is_of_use(session, current) else candidates.SUPERSEDED
 
     def offer_again(self, session: JobSession, context: JobContext, device: Device) -> None:
         paused_training.offer_again(session, context, device)
@@ -154,14 +152,14 @@ class Tune(WeightKind):
     def late(self, job: Job, current: Round) -> ColumnElement[bool]:  # noqa: ARG002
         return Update.round.in_(paused_training.numbers(current))
 
-    def verdict(self, now: Occasion, current: Round, tally: Tally) -> RoundState | Rejection | None:
+    def verdict(self, view: FleetView, current: Round, tally: Tally) -> RoundState | Rejection | None:
         if tally.is_waiting:
             return None
         if tally.must_yield:
             return _pause(current, "while other work is done")
         if tally.ready:
             return RoundState.MERGING
-        left = paused_training.in_fleet(now.session, now.context, current)
+        left = paused_training.in_fleet(view.session, view.context, current)
         if left.can_pause and not tally.time_is_up and (left.away or left.working or left.updates):
             return _pause(current, "until its devices are back")
         return paused_training.without_updates(left)
@@ -172,19 +170,19 @@ class Tune(WeightKind):
     def finish(self, context: JobContext, current: Round, collect: Collect) -> Rejection | None:
         if divergence := _divergence(context, current):
             why = f"training of {terms_of(current).rung} has diverged, and begins again at a lower rate: {divergence}"
-            return trials.drop(context, current, why, Ending.DIVERGED)
+            return candidates.drop(context, current, why, Ending.DIVERGED)
         collect(total := self.new_sum(context, current))
         model, memory = weights.stepped(context, current, total.base, total.model())
         weights.propose(context, total, backbone.with_frozen(model, total.base), memory)
         return None
 
     def commit(self, context: JobContext, current: Round, base: Model) -> None:
-        made = trials.successor(current, base, backbone="", held_out="")
+        made = candidates.successor(current, base, backbone="", held_out="")
         made.trained += 1
         made.trained_in = [*base.trained_in, current.number]
         made.is_approved = False
         is_last = schedule.of_round(current, base).is_last
-        trials.keep(context, made, trials.features(context, made) if is_last else None)
+        committing.keep(context, made, candidates.features(context, made) if is_last else None)
 
 
 TUNE: Final = Tune()
@@ -209,62 +207,6 @@ def _coding(context: JobContext, current: Round, step: Step, place: Schedule) ->
 
 def _pause(current: Round, until: str) -> Rejection:
     return Rejection(f"training of {terms_of(current).rung} goes on in the background {until}", ending=Ending.PAUSED)
-
-
-def leaves_for(now: Occasion, rung: Precision) -> dict[str, int]:
-    """Return the online leaves that should train a rung, with their number of devices."""
-    return dict(team(now, candidates(now), rung).leaves) if now.context.fleet.leaves else {}
-
-
-def method_of(job: Job, *, is_shared: bool = False) -> str:
-    """Return the method of a training. Steps are learned unless the job has `qat`."""
-    given = Method.parse(job.method)
-    alone = "qat" if given.base == "qat" else "oqfl"
-    return str(Method("mqat" if is_shared else alone, kure=given.kure, stored=True, tune=True))
-
-
-def why_unable(job: Job, device: Device, rung: Precision) -> str:
-    """Say why a device cannot train a rung. Empty if it can."""
-    if not (device.info_or_blank.trains and devices.knows_rungs(device)):
-        return "its agent is too old" if device.info_or_blank.trains else "it has no trainer"
-    if CAPABILITY not in device.info.codecs:
-        return "its agent has no compiled kernels"
-    is_shared = rung == TOP and len(job.sharing_rungs) > 1
-    if is_shared and SHARED not in device.info.codecs:
-        return "its agent is too old to train several rungs together"
-    precisions = _distinct_precisions(job.sharing_rungs if is_shared else [rung])
-    method = method_of(job, is_shared=is_shared)
-    return devices.lacks_memory(device, network_of(rung, job.network), precisions, method, job.batch)
-
-
-def candidates(now: Occasion) -> list[Device]:
-    """Return the eligible devices. A fleet that has more than a round can merge draws others for each round."""
-    names = sorted(now.names_there)
-    return now.first(MAX_UPDATES, random.Random(now.number).sample(names, min(len(names), MAX_UPDATES)))
-
-
-def team(now: Occasion, ready: Sequence[Device], rung: Precision) -> Team:
-    """Select among the devices that can train a rung and whose labels are trusted, and among the leaves."""
-    return training_team.choose(now, _able(now, ready, rung), rung)
-
-
-def trainers(now: Occasion, ready: Sequence[Device], rung: Precision) -> list[Device]:
-    return list(team(now, ready, rung).devices)
-
-
-def why_unaffordable(now: Occasion, ready: Sequence[Device], rung: Precision) -> str:
-    """Say what training would take on the device that lacks the least energy for it. Empty if none lacks any."""
-    job = now.context.job
-    able = _able(now, ready, rung)
-    accounts = training_cost.accounts(now.session, now.context, able)
-    return training_cost.shortfall(job, able, rung, accounts, schedule.usual_passes(job, job.least))
-
-
-def _able(now: Occasion, ready: Sequence[Device], rung: Precision) -> list[Device]:
-    at = now.context.fleet.clock()
-    doubted = set(now.session.scalars(select(DeviceSums.device).where(DeviceSums.doubt != "")))
-    willing = (row for row in ready if row.id not in doubted and not devices.rests(row.train_retry_at, at))
-    return [row for row in willing if not why_unable(now.context.job, row, rung)]
 
 
 def _resumed(context: JobContext, step: Step, paused: Round) -> RoundTerms:
@@ -323,11 +265,7 @@ def _divergence(context: JobContext, current: Round) -> str:
 
 
 def _precisions(terms: RoundTerms) -> str:
-    return join(_distinct_precisions(map(parse_rung, terms.rungs or [terms.rung])))
-
-
-def _distinct_precisions(rungs: Iterable[Precision]) -> tuple[Precision, ...]:
-    return tuple(dict.fromkeys(map(precision_of, rungs)))
+    return join(training_team.distinct_precisions(map(parse_rung, terms.rungs or [terms.rung])))
 
 
 def _codec_steps(context: JobContext, row: Model, start: GlobalModel) -> tuple[float, ...]:

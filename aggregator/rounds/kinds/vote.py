@@ -11,12 +11,13 @@ from aggregator.merge.global_model import GlobalModel
 from aggregator.merge.vote_sum import VoteSum
 from aggregator.privacy import accountant
 from aggregator.privacy.accountant import Noise
-from aggregator.rounds import classifier_only
 from aggregator.rounds.kinds import weights
-from aggregator.rounds.kinds.base import Checked, Collect, Part, Step, Sum
+from aggregator.rounds.kinds.base import Checked, Collect, Sum
 from aggregator.rounds.kinds.train import Train
 from aggregator.settings.job import Job
 from aggregator.storage.tables import Device, Round, RoundCode
+from aggregator.tasks import classifier_only
+from aggregator.tasks.view import Part, Step
 from protocol.cli.text import plural
 from protocol.codec.payload import Content, Header, fp32_bytes
 from protocol.model.initial import derive_profile

@@ -7,7 +7,6 @@ from typing import Final
 import numpy as np
 from sqlalchemy.orm import Session
 
-from aggregator import quarantine
 from aggregator.context import JobContext
 from aggregator.leaves.messages import RoundTerms
 from aggregator.merge import MergeError, PartialSum, check_headroom, optimizers
@@ -17,11 +16,13 @@ from aggregator.merge.robust.clipping import whole_norm
 from aggregator.merge.serialization import from_bytes, to_bytes
 from aggregator.models.falls import Drop
 from aggregator.rates.base import Reach
-from aggregator.rounds import adaptive_rates, classifier_only, gate
-from aggregator.rounds.kinds.base import Checked, Part, RoundKind, Sum
+from aggregator.rounds import adaptive_rates, gate
+from aggregator.rounds.kinds.base import Checked, RoundKind, Sum
 from aggregator.rounds.moves import move
 from aggregator.storage.blobs import BlobError
 from aggregator.storage.tables import Device, Model, Round, RoundState, Update
+from aggregator.tasks import classifier_only, quarantine
+from aggregator.tasks.view import Part
 from protocol.codec.payload import CodedPayload, Content, Header, fp32_bytes, read, read_header
 from protocol.codec.recipe import Recipe
 from protocol.errors import Malformed, Refusal, RemoteProtocolError

@@ -5,11 +5,11 @@ from math import sqrt
 from sqlalchemy import ColumnElement, select
 from sqlalchemy.orm import Session
 
+from aggregator.ladder.sums import collected_sums
 from aggregator.rounds import kinds
-from aggregator.rounds.kinds import collected_sums
-from aggregator.rounds.kinds.base import Part
 from aggregator.settings.job import Job
 from aggregator.storage.tables import Device, Model, Round, Task, Update
+from aggregator.tasks.view import Part
 
 
 def parts(session: Session, current: Round) -> list[Part]:

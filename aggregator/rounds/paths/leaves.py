@@ -11,23 +11,24 @@ from typing import Final
 from sqlalchemy import ColumnElement, select, update
 from sqlalchemy.orm import Session
 
-from aggregator import classes
+from aggregator import classes, ladder
 from aggregator.context import FleetContext, JobContext
+from aggregator.ladder.training import paused_training
+from aggregator.ladder.training.paused_training import IS_TUNING
 from aggregator.leaves.exchange import ExchangeError
 from aggregator.leaves.messages import JobState, ModelFile, RootRound, RoundTerms, SumNote, Version
 from aggregator.leaves.registry import SumRejected
-from aggregator.models import backbone, ladder, versions
+from aggregator.models import backbone, versions
 from aggregator.models.exports import kept_of
 from aggregator.rounds import kinds
-from aggregator.rounds.kinds import paused_training
-from aggregator.rounds.kinds.base import Occasion, Part, RoundKind
-from aggregator.rounds.kinds.paused_training import IS_TUNING
+from aggregator.rounds.kinds.base import RoundKind
 from aggregator.rounds.moves import ACCEPTING, FAILED, MADE
-from aggregator.rounds.planning import terms_of
 from aggregator.settings import shared_job
 from aggregator.settings.job import Job
 from aggregator.storage.tables import LeafSum, Model, Round, RoundCode, RoundState
 from aggregator.tasks import newest_round, note_put_off_at_leaf
+from aggregator.tasks.planning import terms_of
+from aggregator.tasks.view import FleetView, Part
 from protocol.codec.recipe import Recipe
 from protocol.errors import RemoteProtocolError
 
@@ -45,16 +46,16 @@ class Tally:
     awaited: int = 0
 
 
-def available(now: Occasion) -> int:
+def available(view: FleetView) -> int:
     """Count the leaves' devices towards `min_devices`.
 
     If sums are kept, leaves offer only the devices that have new ones. The others count too: otherwise a sum that
     arrived late, or the new pictures of a few devices, would never open a round.
     """
-    context, leaves = now.context, now.context.fleet.leaves
+    context, leaves = view.context, view.context.fleet.leaves
     if leaves is None or not kinds.of_job(context.job)[0].keeps_sums:
-        return sum(now.leaves.values())
-    return sum(max(online, now.leaves.get(name, 0)) for name, online in leaves.online_devices(context.name).items())
+        return sum(view.leaves.values())
+    return sum(max(online, view.leaves.get(name, 0)) for name, online in leaves.online_devices(context.name).items())
 
 
 def tally(session: Session, context: JobContext, current: Round) -> Tally:
@@ -167,7 +168,7 @@ def state(context: JobContext) -> JobState:
         rows = session.scalars(select(Model).where(Model.version.in_(numbers)).order_by(Model.version)).all()
         made = [_version(session, row, kept_of(session, row.version)) for row in rows]
         given = _round(session, context, current) if current is not None else None
-        lower = [row for row in ladder.released(session).values() if row.rung] if latest.backbone else []
+        lower = [row for row in versions.released(session).values() if row.rung] if latest.backbone else []
         rungs = [_version(session, row, kept_of(session, row.version)) for row in lower]
         trials = [_trial(session, row) for row in versions.on_trial(session)]
         training = paused_training.under_way(session)

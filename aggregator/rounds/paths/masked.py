@@ -18,7 +18,6 @@ import msgpack
 from sqlalchemy import select, update
 from sqlalchemy.orm import Session
 
-from aggregator import quarantine
 from aggregator.context import FleetContext, JobContext
 from aggregator.privacy.accountant import values_of
 from aggregator.rounds import kinds
@@ -29,7 +28,7 @@ from aggregator.settings.job import Job
 from aggregator.storage import outbox
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import FINISHED, Device, MaskSum, Round, RoundState, Task, TaskState, Update
-from aggregator.tasks import offer_of
+from aggregator.tasks import offer_of, quarantine
 from protocol.codec.payload import decode
 from protocol.privacy.device_set import DeviceSet, Member
 from protocol.privacy.masks import Lanes, MaskedSum

@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from aggregator.api.words import size
+from aggregator.ladder.training.rungs import rounds_of
 from aggregator.pretrained import network as pretrained
-from aggregator.rounds.kinds.rungs import rounds_of
 from aggregator.storage.records import DeviceChoice
 from aggregator.storage.tables import RoundCode
 from bitfleet.demo.launch import say

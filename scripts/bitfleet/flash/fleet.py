@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Final, Self
 from urllib.parse import urlsplit
 
+from aggregator.addresses.beacon import interfaces
 from aggregator.api.client import ClientError, find
-from aggregator.beacon import interfaces
 from aggregator.commands.invitation import url_for_devices
 from aggregator.storage.state_dir import likely_state_dir, read_endpoint
 from bitfleet.flash import FlashError

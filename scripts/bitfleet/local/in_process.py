@@ -10,9 +10,9 @@ from typing import Final
 
 from aggregator.config import Config
 from aggregator.context import FleetContext, JobContext
+from aggregator.ladder.sums.wanted_sums import PACE_S
 from aggregator.members import joining
 from aggregator.models import quantizing, versions
-from aggregator.rounds.kinds.solve import PACE_S
 from aggregator.stepping import step
 from aggregator.storage import outbox
 from aggregator.storage.blobs import Blobs

@@ -5,7 +5,8 @@ from itertools import starmap
 from pathlib import Path
 
 from aggregator import classes, health
-from aggregator.models import evaluation, ladder
+from aggregator.ladder import status
+from aggregator.models import evaluation, versions
 from aggregator.storage.tables import Device, Export, Model
 from bitfleet.errors import Error
 from bitfleet.local.in_process import Aggregator, answer, compute
@@ -64,7 +65,7 @@ class LoneDevice:
         """Return the device's row, and the version and file that it may run. Raises Error if there is none."""
         context = self._fleet.context
         with context.store.reading() as session:
-            device, released = session.get_one(Device, self.name), ladder.released(session)
+            device, released = session.get_one(Device, self.name), versions.released(session)
             version = released.get(device.precision, released[""])
             file = session.get(Export, (version.version, device.precision))
             if file is None or not version.held_out:
@@ -82,7 +83,7 @@ class LoneDevice:
     def made(self, rung: str) -> tuple[Model, Export] | None:
         """Return a rung's version and file, even if it is too inaccurate for the fleet. None if it was not made."""
         with self._fleet.context.store.reading() as session:
-            released = ladder.released(session)
+            released = versions.released(session)
             version = released.get(rung, released[""])
             file = session.get(Export, (version.version, rung))
         return (version, file) if file and version.held_out else None
@@ -91,7 +92,7 @@ class LoneDevice:
         """Say why a fleet would not give this rung to a device. Empty if it would."""
         context = self._fleet.context
         with context.store.reading() as session:
-            return ladder.standings(session, context.job)[rung].objection
+            return status.of_rungs(session, context.job)[rung].blocked_reason
 
     def _obstacle(self) -> str:
         context = self._fleet.context

@@ -29,9 +29,9 @@ from virtual.agent import name_of
 from virtual.local_fleet import LocalFleet
 from virtual.summing import CLASSES, KINDS, PICTURES, source_of, sums_of
 
+from aggregator.ladder.sums.wanted_sums import DEVICE_PACE_S, LEAST_PACE_S
+from aggregator.ladder.training.rungs import ROUNDS
 from aggregator.models import scores
-from aggregator.rounds.kinds.rungs import ROUNDS
-from aggregator.rounds.kinds.solve import DEVICE_PACE_S, LEAST_PACE_S
 from aggregator.storage import columns
 from aggregator.storage.blobs import Blobs
 from aggregator.storage.state_dir import BLOBS, DATABASE

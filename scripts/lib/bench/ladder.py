@@ -31,9 +31,9 @@ from bitfleet.local.photo_fleet import Json, PhotoFleet, Photographs, found_in, 
 from bitfleet.machine.evidence import Bound, Figure, at_least, at_most, measured, typical
 
 from aggregator.allocation import options as allocation
+from aggregator.ladder.training.rungs import ROUNDS
 from aggregator.models.falls import Drop, Rating
 from aggregator.pretrained import network as pretrained
-from aggregator.rounds.kinds.rungs import ROUNDS
 from aggregator.settings.initial_model import USUAL
 from aggregator.settings.job import TOP
 from aggregator.storage.records import DeviceChoice

@@ -18,9 +18,9 @@ from bitfleet.model import Model
 from sqlalchemy import select
 
 from aggregator import config
-from aggregator.rounds.planning import terms_of
 from aggregator.settings.job import TOP
 from aggregator.storage.tables import Round
+from aggregator.tasks.planning import terms_of
 from export.blas import one_thread
 from protocol import networks
 from protocol.wire.messages import Cost, EnergySource, Offer

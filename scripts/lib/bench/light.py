@@ -30,7 +30,7 @@ from samples.narrow import real_pictures
 from aggregator.context import noise
 from aggregator.merge import PartialSum
 from aggregator.merge.global_model import GlobalModel
-from aggregator.rounds import classifier_only
+from aggregator.tasks import classifier_only
 from bench.harness import console, finish, limited, options
 from edge.classifier.feature_model import Extractor
 from edge.classifier.trainer import train as train_classifier

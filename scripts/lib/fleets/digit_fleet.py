@@ -14,8 +14,8 @@ from bitfleet.samples import load_digits
 from PIL import Image
 from sqlalchemy import select
 
+from aggregator.ladder.training.rungs import ROUNDS
 from aggregator.policy.reasons import Ending
-from aggregator.rounds.kinds.rungs import ROUNDS
 from aggregator.storage.tables import Device, Export, Model, Round, RoundCode, Update
 from fleets.mortal import MortalFleet, Schedules
 from protocol import networks

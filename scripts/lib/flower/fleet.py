@@ -15,7 +15,7 @@ import psutil
 from bench.turns import Player
 from bitfleet.package.source import ROOT
 
-from aggregator.ports import free_port
+from aggregator.addresses.ports import free_port
 from protocol.model.architecture import Tensors
 
 HOST: Final = "127.0.0.1"

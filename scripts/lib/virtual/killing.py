@@ -20,8 +20,8 @@ from fleets import postgres
 from fleets.digit_fleet import DEVICES, DigitFleet
 from sqlalchemy import select
 
+from aggregator.addresses.ports import quiet_port
 from aggregator.mqtt.broker import open_broker
-from aggregator.ports import quiet_port
 from aggregator.storage.databases import StoreError
 from aggregator.storage.state_dir import DATABASE
 from aggregator.storage.store import StoreReader

@@ -15,9 +15,9 @@ from aggregator.commands.devices import explanation
 from aggregator.dashboard import charts, progress
 from aggregator.dashboard.ladder import chart
 from aggregator.dashboard.virtual_dom import drawn
+from aggregator.ladder.status import RungStatus, objections_for
 from aggregator.models import evaluation
 from aggregator.models.handout import Selection, hand_out
-from aggregator.models.ladder import Standing, objections_for
 from aggregator.rounds import closing
 from aggregator.storage.tables import Model
 from protocol.classifier import feature_sums
@@ -256,13 +256,13 @@ def test_a_rung_can_be_rolled_back_on_its_own(open_fleet: Opener) -> None:
 @pytest.mark.parametrize(
     ("objection", "top", "allowed"),
     [
-        (UNMEASURED, Standing(None, coverage={"ant": 20}), {"W8A8", "W4A4"}),
-        (UNMEASURED, Standing(None, coverage={"ant": 20}, is_withdrawn=True), {"W4A4"}),
-        ("too low", Standing(None, coverage={"ant": 20}), {"W8A8"}),
-        ("too low", Standing(None, coverage={"ant": 10}), {"W4A4"}),
+        (UNMEASURED, RungStatus(None, coverage={"ant": 20}), {"W8A8", "W4A4"}),
+        (UNMEASURED, RungStatus(None, coverage={"ant": 20}, is_withdrawn=True), {"W4A4"}),
+        ("too low", RungStatus(None, coverage={"ant": 20}), {"W8A8"}),
+        ("too low", RungStatus(None, coverage={"ant": 10}), {"W4A4"}),
     ],
 )
-def test_a_device_leaves_a_barred_rung_only_for_a_sound_one(objection: str, top: Standing, allowed: set[str]) -> None:
-    found = {"W8A8": top, "W4A4": Standing(None, objection, coverage={"ant": 20})}
+def test_a_device_leaves_a_barred_rung_only_for_a_sound_one(objection: str, top: RungStatus, allowed: set[str]) -> None:
+    found = {"W8A8": top, "W4A4": RungStatus(None, objection, coverage={"ant": 20})}
     assert {name for name, why in objections_for(found, "W4A4").items() if not why} == allowed
     assert objections_for(found, "W8A8")["W4A4"] == objection

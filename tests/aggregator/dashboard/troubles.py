@@ -5,7 +5,8 @@ from sqlalchemy import select
 from support.fleets.fleet import Fleet
 from support.inputs.bundles import small_bundle
 
-from aggregator.budgets import assignment, training_budget
+from aggregator.budgets import training_budget
+from aggregator.ladder import assignment
 from aggregator.storage.tables import (
     Applicant,
     Bundle,

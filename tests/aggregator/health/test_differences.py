@@ -8,8 +8,8 @@ from aggregator import health
 from aggregator.api import fleet_commands
 from aggregator.health import Kind, Problem
 from aggregator.health.differences import GRACE_S
+from aggregator.ladder import work
 from aggregator.policy import pretrained
-from aggregator.rounds import ladder_work
 from protocol.wire.messages import ModelOffer
 
 RIGHT = {"W8A8": (80, 90)}
@@ -38,7 +38,7 @@ def ladder(open_fleet: Opener) -> Ladder:
 
 def stop_deciding(monkeypatch: pytest.MonkeyPatch) -> None:
     """Plant a fault that no rule knows."""
-    monkeypatch.setattr(ladder_work, "next_action", lambda *_, **__: pretrained.Plan(None))
+    monkeypatch.setattr(work, "next_action", lambda *_, **__: pretrained.Plan(None))
 
 
 def test_labels_that_are_never_asked_for_are_a_problem_until_they_arrive(ladder, monkeypatch):

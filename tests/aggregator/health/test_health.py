@@ -10,9 +10,10 @@ from support.fleets.fleet import JOB, Fleet, Opener, collecting
 
 from aggregator import health
 from aggregator.api import fleet_commands, queries, summaries
+from aggregator.devices import liveness
 from aggregator.health import Kind, Problem, Severity
 from aggregator.health.facts import DeviceFacts, FleetFacts, GroupFacts, JobFacts, RoundFacts
-from aggregator.members import joining, liveness
+from aggregator.members import joining
 from aggregator.security.roles import Actor, Role
 from aggregator.storage.tables import DeviceSums, Export, Model
 from protocol.wire.messages import Decline, DeclineReason, Fault, ModelOffer, Status, Telemetry

@@ -15,7 +15,7 @@ from support.fleets.fleet import Fleet
 from support.servers.mqtt_client import MqttClient, eventually
 from support.servers.programs import needs_mosquitto
 
-from aggregator import ports
+from aggregator.addresses import ports
 from aggregator.config import load
 from aggregator.dashboard.ingress import Ingress, User, url_for_devices, visit_of
 from aggregator.errors import AggregatorError

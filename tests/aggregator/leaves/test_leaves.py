@@ -19,11 +19,12 @@ from support.fleets.fleet import JOB, TOPICS, Fleet
 from support.fleets.ladder_fleet import LADDER, Ladder
 from support.fleets.leaf_tree import ROOT, SHARED
 
-from aggregator import classes, health, repair, retention
+from aggregator import classes, health
 from aggregator.api import fleet_commands
 from aggregator.config import ConfigError, load
 from aggregator.errors import CommandRefused
 from aggregator.health.problem import Kind
+from aggregator.ladder.sums import wanted_sums
 from aggregator.leaves import client, registry
 from aggregator.leaves.exchange import Exchange, ExchangeError
 from aggregator.leaves.messages import LeafReport, SumNote
@@ -36,7 +37,6 @@ from aggregator.monitoring import leaf_report
 from aggregator.mqtt.presence import GRACE_S
 from aggregator.policy.reasons import Ending, Why
 from aggregator.rounds import stopping
-from aggregator.rounds.kinds import solve
 from aggregator.rounds.paths import leaves
 from aggregator.service import open_service
 from aggregator.settings import shared_job
@@ -44,6 +44,7 @@ from aggregator.settings.job import Job
 from aggregator.settings.presets import PRESETS
 from aggregator.storage import history
 from aggregator.storage.tables import Device, DeviceSums, Export, LeafSum, Model, Round, Token
+from aggregator.upkeep import repair, retention
 from protocol.classifier import feature_sums
 from protocol.wire.enrolment import join_bytes
 from protocol.wire.messages import ModelOffer, Status
@@ -221,7 +222,7 @@ def test_devices_without_new_pictures_count_when_the_root_opens_a_round(tree):
 
     def next_layer() -> dict[str, bytes]:
         version = root.version() + 1
-        root.clock.pass_(solve.PACE_S)
+        root.clock.pass_(wanted_sums.PACE_S)
         grown.until(lambda: grown.have(version) and not root.shared.leaves.with_devices("main"))
         return solved_fleet.layer(north)
 

@@ -16,7 +16,7 @@ from support.fleets.real_fleet import NETWORK, running
 from support.servers import mqtt_client
 from support.servers.programs import needs
 
-from aggregator import ports
+from aggregator.addresses import ports
 from aggregator.api.client import following
 from aggregator.config import load
 from aggregator.leaves import passes

@@ -7,7 +7,7 @@ from support.fleets.fleet import JOB, TOPICS, Fleet, Opener, ScriptedDevice, col
 from support.fleets.solved_fleet import SOLVED, joined, ready
 
 from aggregator.api import fleet_commands
-from aggregator.members import liveness
+from aggregator.devices import liveness
 from aggregator.mqtt.presence import GRACE_S
 from aggregator.rounds import absence
 from aggregator.rounds.activity import activity

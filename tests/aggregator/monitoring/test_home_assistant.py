@@ -14,7 +14,7 @@ from support.inputs.strategies import SMALL
 from support.servers.mqtt_client import MqttClient, eventually
 from support.servers.programs import needs_mosquitto
 
-from aggregator import ports
+from aggregator.addresses import ports
 from aggregator.config import ConfigError, load
 from aggregator.monitoring.home_assistant import SENSORS
 from aggregator.mqtt.broker import BrokerUrl, open_broker

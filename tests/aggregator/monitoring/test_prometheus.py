@@ -17,7 +17,7 @@ from support.fleets.fleet import JOB, Opener, trained
 from support.servers.mqtt_client import eventually
 from support.servers.programs import needs
 
-from aggregator import ports
+from aggregator.addresses import ports
 from aggregator.api.app import build_app, serve_http
 from aggregator.monitoring.metrics import Metrics
 from aggregator.security.authority import AUTHORITY

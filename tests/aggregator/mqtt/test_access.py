@@ -11,7 +11,7 @@ from support.servers.certificates import Pass, certificate_rejected, pass_for
 from support.servers.mqtt_client import MqttClient, eventually
 from support.servers.programs import needs_mosquitto
 
-from aggregator import ports
+from aggregator.addresses import ports
 from aggregator.members.certificates import evict
 from aggregator.mqtt.broker import BrokerUrl, Guard, open_broker
 from aggregator.security.authority import Authority

@@ -15,7 +15,7 @@ from support.inputs.strategies import SMALL
 from support.servers.mqtt_client import MqttClient, eventually
 from support.servers.programs import needs_mosquitto
 
-from aggregator import ports
+from aggregator.addresses import ports
 from aggregator.commands.serve import run
 from aggregator.mqtt import broker
 from aggregator.mqtt.broker import (

@@ -17,7 +17,7 @@ from support.servers.mqtt_client import MqttClient, eventually
 from support.servers.programs import needs, needs_mosquitto
 from typer.testing import CliRunner
 
-from aggregator import ports
+from aggregator.addresses import ports
 from aggregator.cli import app
 from aggregator.config import ConfigError, load
 from aggregator.mqtt.broker import BrokerUrl, NoBroker, protocol_level

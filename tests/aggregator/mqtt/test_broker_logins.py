@@ -9,7 +9,7 @@ import pytest
 from support.servers.mqtt_client import eventually
 from support.servers.programs import needs, needs_mosquitto
 
-from aggregator import ports
+from aggregator.addresses import ports
 from aggregator.config import ConfigError, load
 from aggregator.mqtt.broker import BrokerUrl, NoBroker, protocol_level
 from aggregator.security.secret_files import admin_token

@@ -16,7 +16,7 @@ import pytest
 from support.servers.mqtt_client import MqttClient, eventually
 from support.servers.programs import needs, needs_mosquitto
 
-from aggregator import ports
+from aggregator.addresses import ports
 from aggregator.mqtt import broker, connection
 from aggregator.mqtt.broker import BrokerUrl, open_broker
 from aggregator.mqtt.connection import UNREAD, Connection, Link, PacketTooLarge, Received, Sent

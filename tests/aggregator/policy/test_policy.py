@@ -6,11 +6,11 @@ import pytest
 
 from aggregator.policy import training
 from aggregator.policy.actions import Merge, Solve, Train
-from aggregator.policy.coverage import Gap, covers, gap_of
+from aggregator.policy.candidates import ENOUGH_DEVICES, PATIENCE_S, Judgement, judge
+from aggregator.policy.coverage import MissingData, covers, gap_of
 from aggregator.policy.pretrained import next_action
 from aggregator.policy.reasons import LEAF, Wait, Why
 from aggregator.policy.snapshot import Comparison, PausedRound, Rung, Snapshot, Trainers, Training, Version
-from aggregator.policy.trials import ENOUGH_DEVICES, PATIENCE_S, Judgement, judge
 from protocol.classifier.held_out import Score
 
 pytestmark = pytest.mark.quick
@@ -49,14 +49,14 @@ def with_released(**changes):
         (Why.DEVICES_TRAIN, replace(FLEET, paused=PausedRound("int8", 4, updates=1, working=1))),
         (Why.NOT_NEEDED, with_top(is_wanted=False)),
         (Why.NOT_MEASURED, with_released(score=Score())),
-        (Why.BEING_TRIED, with_top(trial=Version(6))),
+        (Why.BEING_TRIED, with_top(candidate=Version(6))),
         (Why.BEING_TRIED, with_released(is_withdrawn=True)),
         (Why.BEING_TRIED, replace(FLEET, is_quantizing=True)),
-        (Why.ALL_RIGHT, with_released(score=Score(pictures=100, right=100, held_back=25))),
+        (Why.NO_ERRORS, with_released(score=Score(pictures=100, right=100, held_back=25))),
         (Why.TOO_FEW_PICTURES, with_released(score=Score(pictures=28, right=20, held_back=7))),
         (Why.UP_TO_DATE, with_top(last_training=Training(81, 2, took_s=10, age_s=1000))),
         (Why.RESTING, with_top(last_training=Training(80, 2, took_s=10, age_s=89))),
-        (Why.GONE_DEVICES, replace(FLEET, gone=Gap(classes=("cat",)))),
+        (Why.GONE_DEVICES, replace(FLEET, gone=MissingData(classes=("cat",)))),
         (Why.TOO_MANY_FAILURES, replace(FLEET, failures=["late"] * training.MOST_FAILURES)),
         (Why.JUST_FAILED, with_released(just_failed=True)),
         (Why.NO_TRAINER, replace(FLEET, least_trainers=2)),
@@ -72,7 +72,7 @@ def test_each_obstacle_to_training_has_its_reason(why, fleet):
         (FLEET, Train("int8", 5)),
         (with_top(last_training=Training(80, 2, took_s=10, age_s=91)), Train("int8", 5)),
         (with_top(last_training=Training(100, 1, took_s=10, age_s=91)), Train("int8", 5)),
-        (with_top(trial=Version(6, is_in_training=True)), Train("int8", 6)),
+        (with_top(candidate=Version(6, is_in_training=True)), Train("int8", 6)),
         (replace(FLEET, paused=PausedRound("int8", 4)), Train("int8", 4)),
         (replace(FLEET, paused=PausedRound("int8", 4, updates=1)), Merge("int8", 4)),
     ],
@@ -119,18 +119,18 @@ BETTER = Comparison(SCORE, Score(pictures=100, right=90, held_back=25, merit=11)
     ],
 )
 def test_a_trial_must_not_be_worse_beyond_chance_on_enough_devices(comparison, expected):
-    assert judge(comparison, is_measured=True, has_rival=True) is expected
+    assert judge(comparison, is_measured=True, has_baseline=True) is expected
 
 
 def test_a_trial_without_a_rival_only_needs_measuring():
-    assert judge(Comparison(), is_measured=False, has_rival=False) is Judgement.UNDECIDED
-    assert judge(Comparison(), is_measured=True, has_rival=False) is Judgement.APPROVED
+    assert judge(Comparison(), is_measured=False, has_baseline=False) is Judgement.UNDECIDED
+    assert judge(Comparison(), is_measured=True, has_baseline=False) is Judgement.APPROVED
 
 
 def test_a_gap_names_the_classes_that_lack_too_much_and_who_has_them():
     missing = {"a": {"cat": 6}, "b": {"cat": 5}, "c": {"dog": 10}, "d": {}}
     gap = gap_of(missing, {"cat": 100, "dog": 100}, online=["d"])
-    assert gap == Gap({"a": 6, "b": 5, "c": 10}, classes=("cat",), holders=("a", "b"))
+    assert gap == MissingData({"a": 6, "b": 5, "c": 10}, classes=("cat",), holders=("a", "b"))
     assert not gap.allows_release
 
 

@@ -9,6 +9,7 @@ from support.fleets.solved_fleet import SOLVED, has, joined, layer, ready, right
 
 from aggregator.api import fleet_commands, queries
 from aggregator.health import breakdowns
+from aggregator.ladder.sums import wanted_sums
 from aggregator.rounds.kinds import solve
 from aggregator.storage.tables import DeviceSums, Model, Round, Update
 from protocol.classifier import feature_sums
@@ -137,7 +138,7 @@ def test_a_device_that_leaves_blocks_nobody_and_counts_again_later(fleet: Fleet,
     without = plain_layer(open_fleet, {name: PICTURES[name] for name in "abc"})
     assert without.items() < layer(fleet).items(), "there are dogs, but no pictures of them"
     late = fleet.devices["d"]
-    fleet.clock.pass_(solve.PACE_S + 1)
+    fleet.clock.pass_(wanted_sums.PACE_S + 1)
     fleet.run()
     assert fleet.states(2) == [], "it is still at work, as far as anybody knows"
     assert late.deliver_update().refusal == "late"
@@ -200,7 +201,7 @@ def test_a_round_without_new_pictures_makes_no_version(fleet: Fleet) -> None:
     """This happens if the only device with new pictures cannot answer."""
     masked_round(fleet)
     has(fleet.devices["a"], ant=range(3))
-    fleet.clock.pass_(solve.PACE_S + 1)
+    fleet.clock.pass_(wanted_sums.PACE_S + 1)
     fleet.run()
     fleet.devices["a"].decline(fleet.devices["a"].offer())
     for name in "bcd":
@@ -220,7 +221,7 @@ def test_masks_can_be_turned_on_and_off(fleet: Fleet) -> None:
         assert fleet.version() == number
     versions = {row.digest for row in fleet.rows(Model) if row.version}
     assert len(versions) == 1, "the same pictures make the same model"
-    fleet.clock.pass_(solve.PACE_S + 1)
+    fleet.clock.pass_(wanted_sums.PACE_S + 1)
     fleet.run()
     files = [fleet.shared.blobs.get(digest)[:4] for digest in fleet.shared.blobs.sizes()]
     assert not {feature_sums.MAGIC, masked_sums.MAGIC} & set(files)

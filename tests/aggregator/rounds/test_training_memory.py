@@ -6,7 +6,7 @@ import pytest
 from support.fleets.fleet import BIRTH, JOB, Opener
 
 from aggregator import devices
-from aggregator.rounds.kinds import tune
+from aggregator.ladder.training import training_team
 from aggregator.settings.job import Job
 from aggregator.storage.tables import Device
 from protocol.costs.training_memory import ENGINE
@@ -48,7 +48,9 @@ def test_the_smallest_board_trains_the_rungs_below_the_top() -> None:
     job = Job(architecture=PHOTOGRAPHS, classifier="solved", batch=8)
     for memory_bytes, able in ((ZERO_2_W, [False, True]), (PI_3, [True, True])):
         device = board(memory_bytes, ENGINE, TUNE, rungs.CAPABILITY)
-        assert [not tune.why_unable(job, device, rungs.parse_rung(name)) for name in ("W8A8", "W8A8@160")] == able
+        assert [
+            not training_team.why_unable(job, device, rungs.parse_rung(name)) for name in ("W8A8", "W8A8@160")
+        ] == able
 
 
 def test_a_small_board_with_the_engine_is_offered_the_whole_network(open_fleet: Opener) -> None:

@@ -24,7 +24,7 @@ from support.fleets.fleet import Opener
 from support.servers.mqtt_client import WAIT_S, eventually
 from support.servers.programs import needs
 
-from aggregator import ports
+from aggregator.addresses import ports
 from aggregator.coordinator import Coordinator
 from aggregator.leaves.exchange import Exchange, ExchangeError, described
 from aggregator.leaves.messages import SumNote

@@ -12,7 +12,7 @@ import pytest
 from support.commands.edge_support import HOST, export, slot_of
 from typer.testing import CliRunner
 
-from aggregator import ports
+from aggregator.addresses import ports
 from aggregator.pretrained.layout import layout_spec
 from aggregator.pretrained.network import DEFAULT_ARCHITECTURE
 from aggregator.settings import defaults

@@ -18,7 +18,7 @@ from support.commands.edge_support import HOST, broker, reply, serving
 from support.servers.mqtt_client import MqttClient, eventually
 from support.servers.programs import needs, needs_mosquitto
 
-from aggregator import ports
+from aggregator.addresses import ports
 from aggregator.monitoring.home_assistant import unique
 from aggregator.mqtt.broker import open_broker
 from edge.camera.names import FleetClasses, Names

@@ -11,7 +11,7 @@ import pytest
 from pi5 import install
 from support.commands.edge_support import HOST, broker, export, reply, serving, slot_of, write_digits
 
-from aggregator import ports
+from aggregator.addresses import ports
 from edge.commands import doctor
 from edge.commands.doctor import Finding, Verdict, examine
 from edge.config import Config

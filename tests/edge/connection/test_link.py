@@ -15,7 +15,7 @@ from support.commands.edge_support import DEVICE, HOST, TOPICS, LowJitter, broke
 from support.servers.mqtt_client import MqttClient, eventually
 from support.servers.programs import needs, needs_mosquitto
 
-from aggregator import ports
+from aggregator.addresses import ports
 from aggregator.mqtt.broker import BrokerUrl, open_broker
 from edge.connection.link import LONG_PAUSE_S, Link
 from edge.connection.mqtt import (

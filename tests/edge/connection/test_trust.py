@@ -19,7 +19,7 @@ from support.commands.edge_support import HOST, LowJitter, reply, serving
 from support.servers.mqtt_client import eventually
 from support.servers.programs import needs_mosquitto
 
-from aggregator import ports
+from aggregator.addresses import ports
 from aggregator.mqtt.broker import BrokerUrl, Guard, open_broker
 from aggregator.security.authority import Authority
 from aggregator.security.keyring import Keyring

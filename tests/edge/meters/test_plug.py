@@ -13,7 +13,7 @@ from support.commands.edge_support import HOST, broker
 from support.contracts.meter_contract import MeterContract, Rig
 from support.servers.mqtt_client import MqttClient
 
-from aggregator import ports
+from aggregator.addresses import ports
 from aggregator.mqtt.broker import BrokerUrl, open_broker
 from edge.meters import plug as module
 from edge.meters.base import Accuracy, MeterError

@@ -14,7 +14,7 @@ import pytest
 from support.servers.mqtt_client import eventually
 from support.servers.programs import needs
 
-from aggregator import ports
+from aggregator.addresses import ports
 from edge.config import ConfigError, parse_config
 from edge.power import gauges
 from edge.power.battery import FILE, Battery

@@ -5,7 +5,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from edge.daemon.stay import AFTER_WORK_S, LONGEST_S, PATIENCE_S, QUIET_S, Activity, Stay
+from edge.daemon.stay import AFTER_WORK_S, LONGEST_S, PATIENCE_S, QUIET_S, Activity, WakeSession
 from edge.power import policy, traffic, wakes
 from edge.power.policy import Supply
 from edge.power.traffic import Allowance, Traffic
@@ -85,7 +85,7 @@ def test_without_a_network_attempts_become_as_rare_as_usual() -> None:
 def test_a_stay_ends_when_nothing_is_left_to_do(
     first: Activity, then: Activity, is_reachable: bool, wait_s: float, outcome: Outcome | None
 ) -> None:
-    stay = Stay(0)
+    stay = WakeSession(0)
     assert stay.outcome(first, 0, is_reachable=is_reachable) is None
     assert stay.outcome(then, wait_s - 1, is_reachable=is_reachable) is None
     assert stay.outcome(then, wait_s + 1, is_reachable=is_reachable) is outcome

@@ -18,7 +18,7 @@ from bitfleet.simulation import Setup, SimulationError, default_fleet, final_mod
 from bitfleet.simulation.cli import setups_of
 from bitfleet.simulation.setup import TIERS, Tier
 
-from aggregator.rounds.kinds.rungs import ROUNDS
+from aggregator.ladder.training.rungs import ROUNDS
 from export.weights import Weights, weights_file
 from protocol import networks
 from protocol.model.initial import initial_tensors

@@ -16,7 +16,7 @@ from bitfleet.samples import load_digits
 from PIL import Image
 from support.servers.mqtt_client import MqttClient, eventually
 
-from aggregator import ports
+from aggregator.addresses import ports
 from aggregator.mqtt.broker import BrokerUrl, open_broker
 from edge.inference.runtime import ModelSlot
 from export.check import export_model

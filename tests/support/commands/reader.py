@@ -15,7 +15,7 @@ import numpy as np
 from PIL import Image
 from support.servers.programs import needs
 
-from aggregator import ports
+from aggregator.addresses import ports
 from aggregator.storage.state_dir import read_endpoint
 
 ROOT: Final = Path(__file__).parents[3]

@@ -9,11 +9,11 @@ from support.fleets.solved_fleet import SOLVED, has, joined, ready
 
 from aggregator.api import fleet_commands
 from aggregator.api.ladder import ladder_view
+from aggregator.ladder.sums import wanted_sums
 from aggregator.models import quantizing
-from aggregator.models.ladder import released
+from aggregator.models.versions import released
 from aggregator.policy.reasons import Wait, Why
 from aggregator.rounds.activity import activity
-from aggregator.rounds.kinds import solve
 from aggregator.storage.tables import Model, Round
 from protocol.classifier.held_out import Score, encode_score
 from protocol.costs.budget import MAINS_J_PER_DAY
@@ -161,7 +161,7 @@ class Ladder:
         """Go on until the fleet has nothing left to do."""
         for _ in range(100):
             if not self.step():
-                self.fleet.clock.pass_(solve.PACE_S + 1)
+                self.fleet.clock.pass_(wanted_sums.PACE_S + 1)
                 if not self.step():
                     return
         raise AssertionError("the fleet does not come to rest")

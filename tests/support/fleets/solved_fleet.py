@@ -11,8 +11,8 @@ from support.fleets.fleet import JOB, Fleet, ScriptedDevice
 
 from aggregator import classes, health
 from aggregator.health import Kind, Problem
+from aggregator.ladder.sums import wanted_sums
 from aggregator.models import backbone, versions
-from aggregator.rounds.kinds import solve
 from aggregator.settings.job import TOP
 from aggregator.storage.tables import Model
 from protocol.classifier import feature_sums, held_out
@@ -95,7 +95,7 @@ def joined(fleet: Fleet, name: str, called: Mapping[str, str] | None = None, **p
 
 def round_of(fleet: Fleet) -> None:
     """Run one round, in which every selected device answers."""
-    fleet.clock.pass_(solve.PACE_S + 1)
+    fleet.clock.pass_(wanted_sums.PACE_S + 1)
     fleet.run()
     for device in fleet.devices.values():
         if device.has_offer:

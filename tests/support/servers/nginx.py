@@ -9,7 +9,7 @@ from support.commands.documents import blocks
 from support.servers.mqtt_client import eventually
 from support.servers.programs import needs
 
-from aggregator import ports
+from aggregator.addresses import ports
 from aggregator.security.keyring import SERVER, Keyring
 
 DOCUMENTED = next(blocks("docs/guides/web-page.md", "nginx")).text

@@ -10,8 +10,9 @@ from support.fleets.solved_fleet import SOLVED, has, joined, layer, ready, right
 
 from aggregator import classes
 from aggregator.api import fleet_commands
-from aggregator.rounds.forgetting import Forgotten
-from aggregator.rounds.kinds import solve, total_sums
+from aggregator.ladder.forgetting import Forgotten
+from aggregator.ladder.sums import total_sums, wanted_sums
+from aggregator.rounds.kinds import solve
 from aggregator.storage import uploads
 from aggregator.storage.tables import DeviceSums, Model, Update
 from protocol.model import patch
@@ -142,7 +143,7 @@ def test_a_lone_device_that_needs_longer_makes_a_model_as_soon_as_it_has_answere
     fleet.run()
     assert fleet.state() == "aborted"
     device.deliver_update()
-    fleet.clock.pass_(solve.PACE_S)
+    fleet.clock.pass_(wanted_sums.PACE_S)
     fleet.run()
     assert fleet.version() == 2
 

@@ -6,19 +6,20 @@ from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import LADDER, PICTURES, Ladder
 from support.fleets.solved_fleet import joined, problems
 
-from aggregator import retention
 from aggregator.api import fleet_commands, queries
 from aggregator.config import load
 from aggregator.health import Kind
+from aggregator.ladder.sums import wanted_sums
+from aggregator.ladder.training import training_team
+from aggregator.ladder.training.rungs import ROUNDS
 from aggregator.models.trainable import trainable
 from aggregator.mqtt.presence import GRACE_S
 from aggregator.policy.reasons import Ending, Why
-from aggregator.rounds.kinds import solve, tune
-from aggregator.rounds.kinds.rungs import ROUNDS
 from aggregator.settings.mains import MAINS_J_PER_DAY
 from aggregator.storage import uploads
 from aggregator.storage.disk_space import Keep
 from aggregator.storage.tables import Model, Round, Update
+from aggregator.upkeep import retention
 from export.calibration import synthetic
 from export.calibration.calibrate import calibrated
 from export.reference import reference_of
@@ -211,7 +212,7 @@ def test_training_pauses_after_rounds_have_failed(open_fleet: Opener) -> None:
             device.decline(offer)
             declined += 1
         ladder.fleet.run()
-        ladder.fleet.clock.pass_(10 * solve.PACE_S)
+        ladder.fleet.clock.pass_(10 * wanted_sums.PACE_S)
     assert declined == 3
     assert "Training pauses for a day" in ladder.says()
 
@@ -223,7 +224,7 @@ def test_labels_do_not_wait_for_training_and_no_training_is_lost(open_fleet: Ope
     for count in range(1, ROUNDS):
         ladder.fleet.run()
         ladder.label("b", cat=range(10 * count))
-        ladder.fleet.clock.pass_(solve.PACE_S)
+        ladder.fleet.clock.pass_(wanted_sums.PACE_S)
         while ladder.released().coverage.get("cat") != 10 * count:
             assert ladder.step() or ladder.released().coverage.get("cat") == 10 * count
         assert not ladder.released().trained
@@ -247,7 +248,7 @@ def test_updates_are_requested_a_few_at_a_time_and_sums_do_not_wait_for_them(ope
             if device.has_offer:
                 ladder.answer(device)
         fleet.run()
-    fleet.clock.pass_(solve.PACE_S)
+    fleet.clock.pass_(wanted_sums.PACE_S)
     for device in (a, b, c):
         device.take(Need)  # those of the first sums
     for device in (a, b):
@@ -275,7 +276,7 @@ def test_paused_training_waits_for_a_device_that_restarts(open_fleet: Opener) ->
         return {row.device: bool(row.merged) for row in ladder.fleet.rows(Update) if row.round == number}
 
     ladder.label("b", cat=range(10))
-    assert merged_after(solve.PACE_S) == {"b": False}
+    assert merged_after(wanted_sums.PACE_S) == {"b": False}
     assert ladder.fleet.rows(Round)[number - 1].ending == Ending.PAUSED
     ladder.sleep("a")
     ladder.fleet.run()
@@ -289,7 +290,7 @@ def test_an_agent_of_an_earlier_release_finishes_its_round_first(open_fleet: Ope
     device.say_birth(codecs=tuple(each for each in device.birth["codecs"] if each != BACKGROUND))
     ladder.until_training()
     ladder.fleet.run()
-    ladder.fleet.clock.pass_(solve.PACE_S)
+    ladder.fleet.clock.pass_(wanted_sums.PACE_S)
     ladder.join("b", PICTURES | {"cat": range(20)})
     ladder.fleet.run()
     assert (ladder.fleet.rows(Round)[-1].kind, device.offer().background) == ("tune", False)
@@ -333,7 +334,7 @@ def test_preparing_a_network_for_training_does_not_change_its_answers(name: str)
 
 
 def test_devices_take_turns_if_a_round_cannot_merge_all(open_fleet: Opener, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tune, "MAX_UPDATES", 1)
+    monkeypatch.setattr(training_team, "MAX_UPDATES", 1)
     ladder = Ladder.of(open_fleet, BETTER, "abc")
     ladder.rest()
     assert len(ladder.trainings()) == 4

@@ -1,0 +1,1 @@
+"""Where the aggregator is reached: its ports, and the beacon that announces its address."""

@@ -1,0 +1,116 @@
+"""Jobs that operators add while the aggregator runs. They are stored in the database, not in the settings file."""
+
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Final
+
+from sqlalchemy import delete, select
+
+from aggregator import config
+from aggregator.context import FleetContext, JobContext
+from aggregator.devices import labels
+from aggregator.errors import AggregatorError, CommandRefused, Fault
+from aggregator.members import placing
+from aggregator.merge.global_model import GlobalModel
+from aggregator.models import backbone, ratings, versions
+from aggregator.pretrained.layout import has_layout
+from aggregator.settings import defaults, initial_model
+from aggregator.settings.inheritance import inherit
+from aggregator.settings.job import Job
+from aggregator.settings.stored_jobs import groups_fact
+from aggregator.storage.tables import MAIN, KeyValue, Model, QuantizedBackbone
+from protocol.errors import ProtocolError
+from protocol.wire.topics import check_name
+
+MOST: Final = 100
+"""Each job has its own rounds, and keeps its feature sums in memory."""
+
+
+@dataclass(frozen=True)
+class NewJob:
+    """A job that is ready to be added. `first` is its untrained model; None if the job was there before."""
+
+    job: Job
+    first: GlobalModel | None
+    start: Path | None = None
+
+
+def prepare(fleet: FleetContext, name: str, groups: Sequence[str]) -> NewJob:
+    """Load the network of a new job, which may take a while. Any thread may call this. Raises CommandRefused.
+
+    It is the main job's pretrained network, or else the usual one. The default group has the job's name.
+    """
+    own = {"groups": list(dict.fromkeys(labels.checked(group, "group") for group in groups or [name]))}
+    _check(fleet, name, own["groups"])
+    try:
+        new = _with_defaults(fleet, name, own)
+    except AggregatorError as error:
+        raise CommandRefused(Fault.CONFLICT, str(error)) from error
+    return replace(new, job=inherit(new.job, fleet.jobs[MAIN].job))
+
+
+def _with_defaults(fleet: FleetContext, name: str, own: Mapping[str, object]) -> NewJob:
+    main = fleet.jobs[MAIN]
+    with fleet.store.of(name).reading() as session:
+        if (before := versions.newest(session)) is not None:
+            architecture = main.models.read(before.digest).architecture
+            return NewJob(config.job_like(own, architecture, defaults.noted(session, name)), None)
+    if main.job.solves and has_layout(main.job.network):
+        with main.store.reading() as session:
+            first = main.models.read(backbone.origin(session).digest)
+        return NewJob(config.job_like(own, first.architecture), first)
+    job = config.usual_job(own)
+    return NewJob(job, initial_model.starting_model(initial_model.USUAL, job.architecture), initial_model.USUAL)
+
+
+def _check(fleet: FleetContext, name: str, groups: Sequence[str]) -> None:
+    try:
+        check_name(name, "job")
+    except ProtocolError as error:
+        raise CommandRefused(Fault.INVALID, str(error)) from error
+    if not all(groups):
+        raise CommandRefused(Fault.INVALID, "a group has no name")
+    taken = [f"group {group!r} works for job {job}" for group in groups if (job := fleet.job_of_group(group)) != MAIN]
+    is_protected = fleet.jobs[MAIN].job.private is not None or bool(fleet.jobs[MAIN].job.helpers)
+    objections = {
+        f"job {name} exists already": name in fleet.jobs,
+        "; ".join(taken): bool(taken),
+        f"a fleet has at most {MOST} jobs": len(fleet.jobs) >= MOST,
+        "a fleet with leaf aggregators gets its jobs from the root's settings file": bool(fleet.root or fleet.leaves),
+        "a fleet with private rounds or masked sums gets its jobs from its settings file": is_protected,
+    }
+    if objection := next((text for text, applies in objections.items() if applies), ""):
+        raise CommandRefused(Fault.CONFLICT, objection)
+
+
+def add_job(fleet: FleetContext, name: str, new: NewJob) -> None:
+    """Start a job, and move the devices of its groups to it."""
+    _check(fleet, name, new.job.groups)
+    context = JobContext(fleet, new.job, name, start=new.start, is_listed=False)  # until it has a model
+    versions.prepare(context, new.start, new.first)
+    ratings.record_settings(context)
+    with fleet.store.of(None).transaction() as session:
+        session.merge(KeyValue(name=groups_fact(name), value=json.dumps(new.job.groups).encode()))
+        key = select(Model.backbone).where(Model.job == name, Model.version == 0).scalar_subquery()
+        for made in session.scalars(select(QuantizedBackbone).where(QuantizedBackbone.backbone == key)).all():
+            same = {"backbone": made.backbone, "precision": made.precision, "digest": made.digest}
+            session.merge(QuantizedBackbone(job=name, **same))
+    context.models.release()
+    fleet.jobs = fleet.jobs | {name: context}  # a new dictionary, since other threads iterate over the old one
+    placing.place_all(fleet)
+
+
+def remove_job(fleet: FleetContext, name: str) -> None:
+    """Stop a job that was added, and move its devices to the main job. Adding it again resumes it."""
+    if name not in fleet.jobs:
+        raise CommandRefused(Fault.NOT_FOUND, f"job {name!r} is not known")
+    with fleet.store.transaction() as session:
+        if session.get(KeyValue, groups_fact(name)) is None:
+            raise CommandRefused(Fault.CONFLICT, f"job {name} comes from the settings, so it cannot be removed here")
+        session.execute(delete(KeyValue).where(KeyValue.name == groups_fact(name)))
+    context = fleet.jobs[name]
+    context.job = replace(context.job, groups=())
+    placing.place_all(fleet)
+    fleet.jobs = {other: each for other, each in fleet.jobs.items() if other != name}

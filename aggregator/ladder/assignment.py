@@ -1,0 +1,318 @@
+"""Allocate precisions: read devices from the store, and write decisions back."""
+
+from collections import Counter, defaultdict
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
+from typing import Final
+
+from sqlalchemy import func, select
+from sqlalchemy.orm import Session
+
+from aggregator import devices
+from aggregator.allocation import advice, allowance, backends, rungs
+from aggregator.allocation.accuracy import Expected, expected
+from aggregator.allocation.limits import Limits
+from aggregator.allocation.options import Common, Member, Previous, filter_measurements, latencies, modelled
+from aggregator.allocation.rules import FLEET_ENERGY, FLEET_UPLINK, POLICIES, Decision
+from aggregator.allocation.ways import TrainingOption, trial
+from aggregator.budgets import training_budget
+from aggregator.context import JobContext
+from aggregator.ladder import status
+from aggregator.models import versions
+from aggregator.settings.job import TOP, Job
+from aggregator.settings.mains import MAINS_J_PER_DAY
+from aggregator.storage.records import DeviceChoice
+from aggregator.storage.store import JobSession
+from aggregator.storage.tables import Device, Export, Task, Update
+from aggregator.tasks import has_ended, newest_round, offer_of, trains_everything
+from export.prediction import Source
+from protocol.codec.recipe import Recipe
+from protocol.costs.boards import board_of
+from protocol.costs.energy import MJ_PER_J, passes_of
+from protocol.costs.training_memory import ENGINE
+from protocol.model.precision import FP32, Precision
+from protocol.wire.messages import EnergySource
+from protocol.wire.tasks import is_private
+
+RATED_VERSIONS: Final = 3
+"""Accuracy is averaged over this many versions. A single one is noisy, and older ones are less well trained."""
+
+UNTRAINED: Final = "it trains the classifier alone, and no device has trained the whole network yet"
+TOO_OLD: Final = "its agent is too old for this fleet's features"
+
+Choices = list[tuple[Device, Decision | str]]
+"""The decision for each device, or the reason why it cannot run any of the fleet's precisions."""
+
+
+NOTICEABLE: Final = 0.02
+"""A change in a rung's accuracy that makes a large fleet choose again."""
+
+
+def choose_all(session: JobSession, job: Job, trained: Collection[str], *, over: bool) -> Choices:
+    """Choose precisions for all devices together.
+
+    Devices that train everything can get any precision of the job. Others, and all devices once the job is over, get
+    one with a trained profile: activation steps and moments of another precision make a poor model.
+    """
+    least = {str(precision): job.min_per_precision for precision in job.precisions if job.min_per_precision}
+    return _chosen(session, job, devices.members(session), (), least, trained, over=over)
+
+
+def choose_rungs(session: JobSession, context: JobContext) -> set[str]:
+    """Choose every device's rung again, and return the rungs of those whose choice has changed.
+
+    A large fleet is loaded in portions, unless its devices share a limit, and only if the ladder has changed much.
+    """
+    job, found = context.job, set[str]()
+    count = session.scalar(select(func.count()).where(devices.belongs(session))) or 1
+    statuses = status.of_rungs(session, job)
+    shape: list[object] = [each.rating and round(each.rating.accuracy / NOTICEABLE) for each in statuses.values()]
+    shape += [(name, tuple(status.objections_for(statuses, name).values())) for name in statuses]
+    if count > devices.PORTION and shape == context.chosen_for:
+        return found
+    least = {str(precision): job.min_per_precision for precision in job.precisions if job.min_per_precision}
+    for rows in devices.in_portions(session, count if job.chooses_together else devices.PORTION):
+        before = {row.id: _offered_with(row) for row in rows}
+        found |= {
+            row.precision
+            for row in apply(_on_ladder(session, job, rows, (), least))
+            if _offered_with(row) != before[row.id]
+        }
+        session.flush()
+    context.chosen_for = shape
+    return found
+
+
+def _offered_with(row: Device) -> tuple[str, int, str]:
+    return row.precision, row.choice.most_per_day, row.choice.backend
+
+
+def assign(session: JobSession, job: Job, *rows: Device) -> None:
+    """Choose precisions for some devices. The others keep theirs, and their share of the fleet's limits."""
+    trained, over = session.once(versions.current).precisions, has_ended(job, session.once(newest_round))
+    ids = {row.id for row in rows}
+    others = [each for each in devices.members(session) if each.id not in ids] if job.chooses_together else []
+    running = Counter(each.precision for each in others)
+    wanted = [str(each) for each in job.precisions if running[str(each)] < job.min_per_precision]
+    held = Counter(row.precision or wanted[0] for row in rows if wanted)
+    least = {name: min(held[name], job.min_per_precision - running[name]) for name in wanted if held[name]}
+    apply(_chosen(session, job, rows, others, least, trained, over=over))
+
+
+def apply(choices: Choices) -> list[Device]:
+    """Write the choices to the device rows, and return the rows that changed."""
+    changed = []
+    for device, choice in choices:
+        precision, reason, basis = _columns(choice)
+        before = (device.precision, device.reason, device.choice.stored)
+        basis = advice.with_upkeep(device, precision, basis)
+        if (precision, basis.stored) != (device.precision, device.choice.stored):
+            device.precision = precision
+            device.choice = basis
+        if precision:
+            reason = "; ".join([reason, *advice.clauses(device)])
+        if (precision, reason, basis.stored) != before:
+            device.reason = reason
+            changed.append(device)
+    return changed
+
+
+def _columns(choice: Decision | str) -> tuple[str, str, DeviceChoice]:
+    """Return the values for `Device.precision`, `reason` and `choice`."""
+    if isinstance(choice, str):
+        return "", choice, DeviceChoice()
+    return str(choice.option.precision), choice.reason, DeviceChoice.view(dict(choice.inputs))
+
+
+def _chosen(
+    session: JobSession,
+    job: Job,
+    rows: Sequence[Device],
+    others: Sequence[Device],
+    least: Mapping[str, int],
+    trained: Collection[str],
+    *,
+    over: bool,
+) -> Choices:
+    if job.solves:
+        return _on_ladder(session, job, rows, others, least)
+    offered = {row.id: _offered(job, row, trained, over=over) for row in rows}
+    runnable = {row.id: devices.runnable(row, offered[row.id]) for row in rows}
+    members = [_trainer(session, job, row, runnable[row.id]) for row in rows if runnable[row.id]]
+    common = _common(job, [*rows, *others], others, least, expected(job.precisions, session.once(_rated)))
+    decided = _decided(job, common, members)
+    return [(row, decided.get(row.id) or _why_none(offered[row.id])) for row in rows]
+
+
+def _decided(job: Job, common: Common, members: Sequence[Member]) -> dict[str, Decision]:
+    return dict(zip([each.name for each in members], POLICIES[job.allocate]().choose(common, members), strict=True))
+
+
+def _on_ladder(
+    session: JobSession, job: Job, rows: Sequence[Device], others: Sequence[Device], least: Mapping[str, int]
+) -> Choices:
+    """Choose among the rungs that devices may run. One that has none of the job's runs the top rung."""
+    statuses = status.of_rungs(session, job)
+    objections = {runs: status.objections_for(statuses, runs) for runs in {row.precision for row in rows}}
+    measured = {name: each.rating.accuracy for name, each in statuses.items() if each.rating}
+    listed = [each for each in job.precisions if str(each) in statuses or each == FP32]
+    accuracy = rungs.expected(listed if TOP in listed else [TOP, *listed], status.credited(statuses))
+    common, members = _common(job, [*rows, *others], others, least, accuracy), {}
+    for row in (row for row in rows if devices.knows_network(job, row) and devices.runnable(row, [TOP])):
+        own = objections[row.precision]
+        usable = [each for each in devices.runnable(row, listed) if not own.get(str(each))] or [TOP]
+        best_first = sorted(usable, key=lambda each: -accuracy[str(each)].accuracy)
+        members[row.id] = _member(session, job, row, best_first)
+    decided = _decided(job, common, list(members.values()))
+    for row in (row for row in rows if row.id in decided):
+        member = members[row.id]
+        runnable = devices.runnable(row, listed)
+        decision = rungs.with_others(decided[row.id], common, member, runnable, objections[row.precision])
+        decision = rungs.with_trial(decision, common, member, TOP, backends.untried(row.birth, str(TOP)))
+        decided[row.id] = rungs.as_measured(decision, measured)
+        if row.info.camera and devices.knows_rungs(row):
+            decided[row.id] = rungs.with_pace(decided[row.id], member, allowance.for_answers_j(row), row.info.frame_mj)
+    return [
+        (row, decided.get(row.id) or (_why_none([TOP]) if devices.knows_network(job, row) else TOO_OLD)) for row in rows
+    ]
+
+
+def _why_none(offered: Sequence[Precision]) -> str:
+    """Say why a device cannot run any of the offered precisions."""
+    return f"it runs none of the fleet's precisions: {', '.join(map(str, offered))}" if offered else UNTRAINED
+
+
+def _offered(job: Job, row: Device, trained: Collection[str], *, over: bool) -> tuple[Precision, ...]:
+    offered = job.precisions
+    if trained and (over or not trains_everything(job, row)):
+        return tuple(precision for precision in offered if str(precision) in trained)
+    return offered
+
+
+def _common(
+    job: Job,
+    rows: Sequence[Device],
+    others: Sequence[Device],
+    least: Mapping[str, int],
+    accuracy: Mapping[str, Expected],
+) -> Common:
+    samples = [_samples(job, row) for row in rows if _samples(job, row)]
+    used = [row.choice.uses for row in others]
+
+    def left(limit: float, name: str) -> float | None:
+        return max(0.0, limit - sum(use.get(name, 0.0) for use in used)) if limit else None
+
+    return Common(
+        network=job.network,
+        accuracy=accuracy,
+        rounds_per_day=job.rounds_per_day,
+        mean_samples=sum(samples) / len(samples) if samples else 0.0,
+        uplink_mj=job.link.up_mj,
+        j_per_day=left(job.fleet_j_per_day, FLEET_ENERGY),
+        uplink_bytes=left(job.fleet_uplink_bytes, FLEET_UPLINK),
+        least=least,
+    )
+
+
+def _rated(session: Session) -> dict[str, list[float]]:
+    rows = select(Export.precision, Export.accuracy).where(Export.accuracy.is_not(None)).order_by(Export.version.desc())
+    rated = defaultdict[str, list[float]](list)
+    for precision, accuracy in session.execute(rows):
+        if accuracy is not None and len(rated[precision]) < RATED_VERSIONS:
+            rated[precision].append(accuracy)
+    return rated
+
+
+def _trainer(session: JobSession, job: Job, row: Device, precisions: Sequence[Precision]) -> Member:
+    """Like `_member`, for a device whose training is allocated together with its precision."""
+    member = replace(_member(session, job, row, precisions), ways=_ways(job, row))
+    training = _training(session, row) if job.rounds_per_day else None
+    return replace(member, training_mj=training[0], training_source=training[1]) if training else member
+
+
+def _saves_energy(session: JobSession, job: Job, row: Device) -> bool:
+    """Whether any energy budget applies to a device."""
+    own_j = training_budget.stated(row) or MAINS_J_PER_DAY
+    training_j = session.once(training_budget.set_by_operators).get(row.id, own_j)
+    return devices.limits(row).j_per_day is not None or training_j < MAINS_J_PER_DAY or bool(job.fleet_j_per_day)
+
+
+def _member(session: JobSession, job: Job, row: Device, precisions: Sequence[Precision]) -> Member:
+    info = row.info
+    chosen = backends.choices(row.birth, saves_energy=_saves_energy(session, job, row)) if info.backends else {}
+    costs = backends.costs_with(row.birth, info.costs, chosen)
+    names = {at: str(chosen[at]) for at in chosen}
+    before = row.choice.backends
+    history = row.choice.history_mj
+    # Another backend may well take a tenth of the energy.
+    believed = filter_measurements(costs, {at: mj for at, mj in history.items() if before.get(at) == names.get(at)})
+    return Member(
+        name=row.id,
+        precisions=tuple(precisions),
+        inferences_per_day=allowance.pictures_per_day(row),
+        limits=devices.limits(row),
+        costs=believed.energy_mj,
+        latency_ms=latencies(costs),
+        samples=_samples(job, row),
+        training_mj=None,
+        training_source=Source.PREDICTED,
+        ways=(TrainingOption("", 0),),
+        previous=_previous(row),
+        doubts=believed.doubts,
+        processor=row.info.processor,
+        kernels=info.kernels,
+        backends=names,
+        has_upkeep=allowance.keeps_budget(row),
+        has_engine=ENGINE in row.info.codecs,
+        modelled_mj=modelled(costs) if devices.knows_rungs(row) else {},  # others count time spent waiting for a core
+    )
+
+
+def _training(session: Session, row: Device) -> tuple[float, Source] | None:
+    """Estimate the mJ for one training pass over one picture from the newest update, preferring a measured one."""
+    trained = select(Update, Task).join(Task, Task.id == Update.task).where(Update.device == row.id)
+    trained = trained.where(Update.accepted, Update.samples > 0)
+    by_meter = Update.energy_source == EnergySource.MEASURED.value
+    newest = session.execute(trained.order_by(by_meter.desc(), Update.received_at.desc()).limit(1)).first()
+    if newest is None:
+        return None
+    update, task = newest
+    samples = row.info.samples if is_private(offer_of(task)) else update.samples
+    pictures = samples * passes_of(offer_of(task).epochs, samples)
+    if update.energy_source == EnergySource.MEASURED.value:
+        return float(update.energy_mj / pictures), Source.MEASURED
+    return float(MJ_PER_J * update.train_s * board_of(row.info.processor).core_w / pictures), Source.MODELLED
+
+
+def _samples(job: Job, row: Device) -> int:
+    return row.info.samples if devices.trains_everything(job, row) else 0
+
+
+def _ways(job: Job, row: Device) -> tuple[TrainingOption, ...]:
+    """List a device's training options: each recipe that it supports, with each of the job's epoch counts."""
+    usual = TrainingOption(job.recipe, job.epochs)
+    if not _samples(job, row):
+        return (TrainingOption("", 0),)
+    if not (job.recipes or job.epoch_choices or job.rounds_per_day or job.fleet_uplink_bytes):
+        return (usual,)
+    known = [each for each in job.all_recipes if Recipe.parse(each).stages <= set(row.info.codecs)]
+    ways = [_way(job.architecture, recipe, epochs) for recipe in known for epochs in job.all_epochs]
+    return tuple(ways) or (usual,)
+
+
+def _way(architecture: str, recipe: str, epochs: int) -> TrainingOption:
+    tried = trial(architecture, recipe)
+    return TrainingOption(recipe, epochs, tried.payload_bytes, tried.error)
+
+
+def _previous(row: Device) -> Previous | None:
+    choice = row.choice
+    if not row.precision or choice.limits is None:
+        return None
+    return Previous(
+        precision=row.precision,
+        recipe=choice.recipe,
+        epochs=choice.epochs,
+        limits=Limits.from_names(choice.limits),
+        inferences_per_day=choice.inferences_per_day,
+    )

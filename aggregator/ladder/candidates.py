@@ -1,0 +1,129 @@
+"""Candidates: the steps that make them, and that replace or drop them.
+
+A candidate is never changed. Each round stores its result as a new version, and takes its base off trial.
+"""
+
+from collections.abc import Collection
+from typing import Any, Final
+
+from sqlalchemy import bindparam, delete, select, update
+from sqlalchemy.orm import Session
+
+from aggregator import ladder
+from aggregator.context import JobContext
+from aggregator.leaves.messages import ModelFile
+from aggregator.models import backbone, exports, versions
+from aggregator.policy.reasons import Ending
+from aggregator.settings.job import TOP
+from aggregator.storage.tables import DeviceSums, Model, QuantizedBackbone, Round, RoundCode, RoundState
+from aggregator.tasks import announce_state, committed
+from aggregator.tasks.view import Rejection
+from protocol.model.precision import Precision
+
+OF_EARLIER_RELEASE: Final = "this release trains layers in another way"
+SUPERSEDED: Final = "what it worked on was forgotten, reset or replaced meanwhile"
+_IS_WITHDRAWN: Final = select(Round.is_withdrawn).where(Round.number == bindparam("number"))
+
+
+def why_outdated(context: JobContext, current: Round) -> str:
+    """Say why a round of sums or scores cannot go on. Empty if it can."""
+    with context.store.reading() as session:
+        base = session.get_one(Model, current.base_version)
+        is_withdrawn = session.scalar(_IS_WITHDRAWN, {"number": current.number})
+    return SUPERSEDED if is_withdrawn or not (base.released or base.on_trial) else ""
+
+
+def make_rung(context: JobContext, number: int, rung: Precision) -> None:
+    """Put the pretrained network on trial for a rung, and record that as a round without devices.
+
+    If the rung has a released version, its training was withdrawn, and there is nothing to compare.
+
+    Raises:
+        BlobError, ModelError, ExportError: it is damaged, or differs from its reference.
+    """
+    name = str(rung)
+    row = Model(version=number, rung="" if rung == TOP else name, trained=0, held_out="")
+    with context.store.reading() as session:
+        origin = backbone.origin(session)
+        released = versions.released(session)
+        row.digest = backbone.quantized(session, origin.backbone)[name] if row.rung else origin.digest
+    row.is_approved = row.rung in released
+    if row.rung:
+        file = features(context, row)
+    else:
+        row.backbone = origin.backbone
+        file = features_of(context, origin, number)
+    note = f"{name} returns to the pretrained network" if row.is_approved else f"{name} is made"
+    record(context, Round(note=note, base_version=origin.version), row, file)
+
+
+def record(context: JobContext, made: Round, row: Model, file: ModelFile) -> None:
+    """Put a candidate that no device has worked on. `made` has the note and the base of its round."""
+    name = backbone.rung_of(row)
+    row.precisions = [name]
+    made.number = row.version
+    made.kind = RoundCode.MAKE
+    made.state = RoundState.ANNOUNCED
+    made.candidate = row.digest
+    made.opened_at = made.closed_at = row.made_at = context.fleet.clock()
+    with context.store.transaction() as session:
+        session.add(made)
+        if row.rung:
+            session.merge(QuantizedBackbone(backbone=row.backbone, precision=name, digest=row.digest))
+        add(session, context, row, [file])
+        announce_state(session, context, made, versions.released(session)[""].version)
+    committed(context, made)
+
+
+def features(context: JobContext, row: Model) -> ModelFile:
+    """Give a version the key of its new backbone, and export the file that computes its features."""
+    row.backbone = backbone.key_of(context.models.read(row.digest), row.rung)
+    return features_of(context, row, row.version)
+
+
+def features_of(context: JobContext, row: Model, version: int) -> ModelFile:
+    """Export a version's backbone under a version number. The file has no classes, since they may be outdated."""
+    model = backbone.without_classes(context.models.read(row.digest))
+    bare = Model(backbone=row.backbone, rung=row.rung, trained=row.trained)
+    return exports.keep(context, model, version, backbone.rung_of(row), bare)
+
+
+def add(session: Session, context: JobContext, row: Model, files: Collection[ModelFile] = ()) -> None:
+    """Put a candidate, in place of the one that its rung had."""
+    session.execute(update(Model).where(Model.rung == row.rung, Model.on_trial).values(on_trial=False))
+    row.released = False
+    row.on_trial = True
+    session.add(row)
+    session.flush()
+    exports.register(session, context, row.version, files)
+
+
+def successor(current: Round, base: Model, *, backbone: str, held_out: str, **solved: Any) -> Model:
+    """Return the version that a round makes of its base. `solved` is as in `Model`."""
+    made = Model(version=current.number, digest=current.candidate, backbone=backbone, held_out=held_out, **solved)
+    made.rung = base.rung
+    made.precisions = base.precisions
+    made.trained = base.trained
+    made.trained_in = base.trained_in
+    made.is_approved = base.is_approved
+    return made
+
+
+def end(session: Session, version: int) -> None:
+    """Take a version off trial."""
+    session.execute(update(Model).where(Model.version == version, Model.on_trial).values(on_trial=False))
+
+
+def drop(context: JobContext, current: Round, why: str, ending: Ending) -> Rejection:
+    """Take a round's base off trial before the round fails, so that a restart does not try it again."""
+    with context.store.transaction() as session:
+        end(session, current.base_version)
+        forget_others(session)
+    return Rejection(why, ending=ending)
+
+
+def forget_others(session: Session) -> None:
+    """Delete the sums and quantized weights of all backbones that are neither in use, on trial nor the origin."""
+    used = {backbone.origin(session).backbone, *ladder.backbones(session)}
+    for table in (DeviceSums, QuantizedBackbone):
+        session.execute(delete(table).where(table.backbone.not_in(used)))

@@ -1,0 +1,141 @@
+"""A leaf's copy of its root's ladder, and its report on what it could add to it."""
+
+from typing import Final
+
+from sqlalchemy.orm import Session
+
+from aggregator import ladder
+from aggregator.budgets import training_limit
+from aggregator.context import JobContext
+from aggregator.ladder import assignment, candidates, version_state, wanted_scores
+from aggregator.ladder.sums import collected_sums, wanted_sums
+from aggregator.ladder.sums.wanted_sums import news_for
+from aggregator.ladder.training import paused_training, training_team
+from aggregator.leaves.messages import JobState, LeafBackbone, LeafLadder, TrainingProgress, Version
+from aggregator.models import backbone, exports, versions
+from aggregator.policy.reasons import Ending
+from aggregator.storage.tables import Model
+from aggregator.tasks.planning import terms_of
+from aggregator.tasks.view import FleetView
+from protocol.model.rungs import parse_rung
+
+MOST_NAMED: Final = 20
+"""A report is sent every few seconds, so it names only this many devices that wait."""
+
+
+def model_of(context: JobContext, version: Version) -> Model:
+    return Model(
+        job=context.name,
+        version=version.number,
+        digest=version.digest,
+        made_at=version.made_at,
+        precisions=list(version.precisions),
+        backbone=version.backbone,
+        held_out=version.held_out,
+        trained=version.trained,
+        pictures=version.pictures,
+        rung=version.rung,
+        scores=version.scores,
+        coverage=version.coverage,
+    )
+
+
+def adopt(context: JobContext, state: JobState) -> None:
+    """Between rounds, store the root's lower rungs, candidates and scores, and end a training that it has given up."""
+    with context.store.reading() as session:
+        is_level = _is_level(session, state)
+        paused = paused_training.under_way(session)
+    if not is_level:
+        _copy(context, state)
+    if paused is not None and terms_of(paused).first_round != state.training:
+        paused_training.end(context, paused, Ending.SUPERSEDED, "the root has gone on without these updates")
+    paused_training.settle(context)
+
+
+def _is_level(session: Session, state: JobState) -> bool:
+    if {row.version for row in versions.on_trial(session)} != {each.number for each in state.trials}:
+        return False
+    for version in (state.versions[-1], *state.rungs, *state.trials):
+        row = session.get(Model, version.number)
+        if row is None or row.scores != version.scores or _has_new_files(session, version):
+            return False
+        if row.trained_in != _trained_in(version) or row.is_approved != version.is_approved:
+            return False
+    return True
+
+
+def _trained_in(version: Version) -> list[int]:
+    return [ladder.WITHDRAWN_AT_ROOT] if version.is_withdrawn else []
+
+
+def _has_new_files(session: Session, version: Version) -> bool:
+    """The root exports a lower rung again if its file is damaged."""
+    return bool(version.rung) and exports.kept_of(session, version.number) != version.files
+
+
+def _copy(context: JobContext, state: JobState) -> None:
+    on_trial = {each.number for each in state.trials}
+    with context.store.transaction() as session:
+        for row in versions.on_trial(session):
+            row.on_trial = False
+        for version in (state.versions[-1], *state.rungs, *state.trials):
+            is_new = session.get(Model, version.number) is None
+            if is_new:
+                session.add(model_of(context, version))
+            stored = session.get_one(Model, version.number)
+            stored.scores = version.scores
+            stored.trained_in = _trained_in(version)
+            stored.is_approved = version.is_approved
+            stored.on_trial = version.number in on_trial
+            stored.released = not stored.on_trial
+            if is_new or _has_new_files(session, version):
+                for file in exports.of_version(session, version.number):
+                    session.delete(file)
+                session.flush()
+                exports.register(session, context, version.number, version.files)
+        session.flush()
+        candidates.forget_others(session)
+        moved = assignment.choose_rungs(session, context)
+        for row in versions.released(session).values():
+            if row.rung or not moved.isdisjoint(row.precisions):
+                exports.offer_to_members(session, context, row.version)
+
+
+def report(view: FleetView, top_news: int) -> LeafLadder:
+    """`top_news` is `Solve.news`, which the report has anyway."""
+    session = view.session
+    released = versions.released(session)
+    wanted = ladder.run_or_wanted(session)
+    rows = (*released.values(), *(row for row in versions.on_trial(session) if row.backbone))
+    ready = training_team.eligible(view) if view.context.job.training_share else []
+    training = paused_training.under_way(session)
+    teams = {
+        name: training_team.team(view, ready, parse_rung(name)) for name in map(backbone.rung_of, released.values())
+    }
+    has_limit = bool(view.context.job.fleet_j_per_day)
+    return LeafLadder(
+        backbones={row.backbone: _backbone(view, row, top_news if row is released[""] else None) for row in rows},
+        wanted=sorted(wanted - {""}),
+        trainers={name: each.count for name, each in teams.items()},
+        last_resort=[name for name, each in teams.items() if each.is_last_resort],
+        round_j={
+            name: training_team.round_j(view.session, view.context, each) for name, each in teams.items() if has_limit
+        },
+        committed_j=training_limit.committed_j(session, view.context) if has_limit else 0.0,
+        training=paused_training.progress(session, view.context, training) if training else TrainingProgress(),
+        withdrawn=sorted(ladder.withdrawn_rounds(session)),
+    )
+
+
+def _backbone(view: FleetView, row: Model, news: int | None) -> LeafBackbone:
+    able = version_state.able_to_score(view.session, row)
+    return LeafBackbone(
+        version=row.version,
+        news=news_for(view, row) if news is None else news,
+        has_sums=collected_sums.has_any(view.session, row),
+        scorers=wanted_scores.scorers_at_leaf(view, row, able),
+        able=len(version_state.expected_to_score(view.session, view.context, row)),
+        excused_pictures=sum(wanted_sums.excused(view.session, row).values()) if row.on_trial else 0,
+        waiting_to_sum=sorted(wanted_sums.waiting_for_energy(view.session, row))[:MOST_NAMED],
+        waiting_to_score=sorted(wanted_scores.waiting_for_energy(view, row))[:MOST_NAMED],
+    )

@@ -1,0 +1,203 @@
+"""Read the policy's snapshot of a job with a solved classifier. Queries are narrow, since a fleet may be large."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from statistics import fmean
+from typing import Final
+
+from sqlalchemy import select
+
+from aggregator import classes, devices, ladder
+from aggregator.budgets import training_limit
+from aggregator.budgets.training_budget import DAY_S
+from aggregator.ladder import carries_labels, shared_layers, version_state, wanted_scores
+from aggregator.ladder.sums import wanted_sums
+from aggregator.ladder.training import paused_training, rungs, schedule, training_team
+from aggregator.ladder.training.paused_training import IS_TUNING
+from aggregator.models import backbone, quantizing, versions
+from aggregator.policy.reasons import LEAF, Ending
+from aggregator.policy.snapshot import EnergyWaits, PausedRound, Rung, Snapshot, Trainers, Training, Version
+from aggregator.settings.job import TOP
+from aggregator.storage import columns
+from aggregator.storage.tables import FINISHED, Device, Model, Round, Task
+from aggregator.tasks import PUT_OFF
+from aggregator.tasks.planning import terms_of
+from aggregator.tasks.view import FleetView
+from protocol.cli.spelling import spell
+from protocol.model.precision import Precision
+from protocol.model.rungs import needs_training, parse_rung
+
+RECENT_ROUNDS: Final = 20
+"""More than one turn of all rungs and their candidates."""
+
+
+def read(view: FleetView, *, trains: bool = True) -> Snapshot:
+    """Read the snapshot. Unless the policy `trains`, leave out the state of training."""
+    session = view.session
+    context = view.context
+    released = versions.released(session)
+    top = released[""]
+    on_trial = {row.rung: row for row in versions.on_trial(session)}
+    old_leaves = context.fleet.leaves.without_ladder(context.name) if context.fleet.leaves else []
+    wanted = ladder.in_demand(session, context) if top.held_out else []
+    lower = [rung for rung in wanted if rung != TOP]
+    carriers = filter(carries_labels, [*released.values(), *on_trial.values()])
+    known = classes.known(session)
+    found = Snapshot(
+        rungs=[_rung(view, rung, released, on_trial, is_wanted=rung in wanted) for rung in (*lower, TOP)],
+        find_trainers=partial(_trainers, view),
+        pictures=top.pictures,
+        classes=len(known.classes) if known else 0,
+        training_share=context.job.training_share,
+        least_trainers=context.job.least,
+        old_leaves=tuple(f"{LEAF}{name}" for name in old_leaves),
+        is_quantizing=quantizing.is_running(context),
+        other_work_in=_other_work_in(view, {row.backbone for row in carriers}),
+    )
+    if not (trains and found.training_share and top.held_out):
+        return found
+    return replace(
+        found,
+        paused=_paused(view),
+        gone=wanted_sums.gone(session, context),
+        failures=_failures(view),
+        held_s=paused_training.held_s(context, paused_training.newest(session)),
+    )
+
+
+def _rung(
+    view: FleetView, rung: Precision, released: Mapping[str, Model], on_trial: Mapping[str, Model], *, is_wanted: bool
+) -> Rung:
+    name = str(rung)
+    key = "" if rung == TOP else name
+    row = released.get(key)
+    candidate = on_trial.get(key)
+    integers = backbone.quantized(view.session, backbone.origin(view.session).backbone).get(name)
+    shares_training = rung != TOP and rung in view.context.job.sharing_rungs
+    return Rung(
+        name,
+        released=_version(view, row) if row else None,
+        candidate=_version(view, candidate, row) if candidate else None,
+        is_top=rung == TOP,
+        is_wanted=is_wanted,
+        needs_training=needs_training(rung),
+        is_quantized=integers is not None and integers not in view.context.fleet.blobs.damaged,
+        failure=quantizing.failure(view.context, name),
+        last_training=_last_training(view, rung),
+        shares_training=shares_training,
+        lacks_shared_layers=shares_training and shared_layers.are_untried(view.session, released[""], row),
+    )
+
+
+def _version(view: FleetView, row: Model, baseline: Model | None = None) -> Version:
+    found = replace(version_state.read(view.session, view.context, row, baseline), just_failed=_just_failed(view, row))
+    if found.is_in_training:
+        return found
+    solved_in, is_paced = wanted_sums.last_turn(view.session, view.context, row)
+    # A large fleet is paced nearly always, and comparing sums reads every device. Only first scores ask meanwhile.
+    compares_sums = not (is_paced and found.score.pictures)
+    return replace(
+        found,
+        has_files=wanted_sums.has_files(view.session, view.context, row),
+        has_changed=compares_sums and wanted_sums.has_changed(view.session, view.context, row),
+        can_ask=compares_sums and wanted_sums.can_ask(view, row),
+        is_paced=is_paced,
+        can_measure=wanted_scores.can_measure(view, row),
+        solved_in=solved_in,
+        energy=_energy_waits(view, row),
+    )
+
+
+def _energy_waits(view: FleetView, row: Model) -> EnergyWaits:
+    sums = {name: [name] for name in sorted(wanted_sums.waiting_for_energy(view.session, row))}
+    scores = sorted(wanted_scores.waiting_for_energy(view, row))
+    leaves = view.context.fleet.leaves
+    for name, each in leaves.ladders(view.context.name).items() if leaves else ():
+        if part := each.backbones.get(row.backbone):
+            scores += part.waiting_to_score
+            if part.waiting_to_sum:
+                sums[f"{LEAF}{name}"] = part.waiting_to_sum
+    return EnergyWaits(sums, scores)
+
+
+def _just_failed(view: FleetView, row: Model) -> bool:
+    at = view.context.fleet.clock()
+    failed = select(Round.number).where(Round.number > row.version, Round.base_version == row.version)
+    failed = failed.where(Round.ending == Ending.FAILED, Round.closed_at.between(at - wanted_sums.PACE_S, at))
+    return view.session.scalar(failed.limit(1)) is not None
+
+
+def _other_work_in(view: FleetView, in_use: set[str]) -> int:
+    recent = select(Round.number, columns.ROUND_BACKBONE).order_by(Round.number.desc()).limit(RECENT_ROUNDS)
+    return next((number for number, summed in view.session.execute(recent) if summed not in in_use), 0)
+
+
+def _last_training(view: FleetView, rung: Precision) -> Training | None:
+    """A training that was withdrawn does not count, so that the rung is trained again."""
+    rounds = schedule.last_rounds(view.session, rung, rungs.rounds_of(rung))
+    if not rounds:
+        return None
+    last = rounds[0]
+    place = schedule.of_stored(view.session, last)
+    if last.ending != Ending.DIVERGED:
+        made = view.session.get(Model, last.number)
+        if made is None or ladder.is_withdrawn(view.session, made):
+            return None
+        if not place.is_last:  # it was dropped half-way
+            return None
+    took_s = (place.done + 1) * fmean(_duration_s(view, row) for row in rounds[: place.done + 1])
+    age_s = abs(view.context.fleet.clock() - (last.closed_at or 0.0))
+    terms = terms_of(last)
+    is_unfinished = schedule.is_unfinished(view.session, last)
+    return Training(
+        terms.trained_pictures, terms.trained_classes, max(wanted_sums.PACE_S, took_s), age_s, is_unfinished
+    )
+
+
+def _duration_s(view: FleetView, row: Round) -> float:
+    first = view.session.get(Round, terms_of(row).first_round) or row
+    return (row.closed_at or 0.0) - first.opened_at
+
+
+def _paused(view: FleetView) -> PausedRound | None:
+    row = paused_training.under_way(view.session)
+    if row is None or row.state not in FINISHED:
+        return None
+    found = paused_training.in_fleet(view.session, view.context, row)
+    return PausedRound(terms_of(row).rung, row.base_version, found.updates, found.working)
+
+
+def _failures(view: FleetView) -> list[str]:
+    failed = select(Round.note).where(IS_TUNING, Round.ending == Ending.FAILED)
+    today = failed.where(Round.closed_at > view.context.fleet.clock() - DAY_S)
+    return list(view.session.scalars(today.order_by(Round.number)))
+
+
+def _trainers(view: FleetView, name: str) -> Trainers:
+    rung = parse_rung(name)
+    ready = training_team.eligible(view)
+    team = training_team.team(view, ready, rung)
+    count = team.count
+    if count >= view.context.job.least:
+        if not view.context.job.fleet_j_per_day:
+            return Trainers(count)
+        round_j = training_team.round_j(view.session, view.context, team)
+        return Trainers(count, round_j=round_j, fleet_left_j=training_limit.left_j(view.session, view.context))
+    if why := training_team.why_unaffordable(view, ready, rung) or _why_put_off(view, ready):
+        return Trainers(count, why)
+    for device in ready:
+        if why := training_team.why_unable(view.context.job, device, rung):
+            return Trainers(count, f"{device.id} cannot, because {why}")
+    return Trainers(count, f"'{spell('device list')}' shows why the others cannot")
+
+
+def _why_put_off(view: FleetView, ready: Sequence[Device]) -> str:
+    """Describe a device that has put off its last training. Empty if there is none."""
+    at = view.context.fleet.clock()
+    resting = next((row for row in ready if devices.rests(row.train_retry_at, at)), None)
+    if resting is None:
+        return ""
+    notes = select(Task.note).where(Task.device == resting.id, Task.round.in_(select(Round.number).where(IS_TUNING)))
+    note = view.session.scalar(notes.order_by(Task.round.desc()).limit(1)) or ""
+    return f"{resting.id} has put it off ({note.removeprefix(PUT_OFF)})" if note.startswith(PUT_OFF) else ""

@@ -1,0 +1,135 @@
+"""Each rung's accuracy, and whether devices may run it."""
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
+
+from aggregator.allocation.rungs import BEHIND, UNMEASURED, UNTRAINED, WITHDRAWN
+from aggregator.ladder import is_withdrawn
+from aggregator.models import backbone, scores
+from aggregator.models.falls import FALL_POINTS, Drop, Rating
+from aggregator.models.versions import released
+from aggregator.policy.coverage import Pictures, covers
+from aggregator.settings.job import TOP, Job
+from aggregator.storage.store import JobSession
+from aggregator.storage.tables import Model
+from protocol.model.precision import Precision
+from protocol.model.rungs import needs_training, parse_rung
+
+
+@dataclass(frozen=True, slots=True)
+class RungStatus:
+    """A rung's accuracy if it is measured, why no device may run it if none may, and the pictures behind it.
+
+    Rungs may be measured by different devices. `ranked` is the top rung's accuracy, plus the difference between the two
+    on the devices that have measured both.
+    """
+
+    rating: Rating | None
+    blocked_reason: str = ""
+    is_trained: bool = False
+    coverage: Pictures = field(default_factory=dict)
+    is_withdrawn: bool = False
+    ranked: Rating | None = None
+
+
+def of_rungs(session: JobSession, job: Job) -> dict[str, RungStatus]:
+    """Return the status of the top rung and of each lower one, by name."""
+    rows = {backbone.rung_of(row): row for row in released(session).values()}
+    listed = rows.keys() & map(str, (TOP, *job.lower_rungs))
+    ranked = {name: each for name in listed if (each := _ranked(rows[name], rows[str(TOP)]))}
+    best = max(ranked.values(), key=lambda each: (each.accuracy, each.version), default=None)
+    found = {}
+    for rung in (TOP, *job.lower_rungs):
+        name = str(rung)
+        row = rows.get(name)
+        is_trained = row is not None and bool(row.trained)
+        drop = _compared(rows[best.precision], row) if best and row else None
+        objection = "" if rung == TOP else _objection(rung, drop, is_trained=is_trained)
+        if row is None:
+            found[name] = RungStatus(None, objection)
+        else:
+            found[name] = RungStatus(
+                _rating(row), objection, is_trained, row.coverage, is_withdrawn(session, row), ranked.get(name)
+            )
+    return found
+
+
+def _rating(row: Model, names: Iterable[str] | None = None) -> Rating | None:
+    score = scores.total(row, names)
+    if not score.pictures:
+        return None
+    return Rating(row.version, backbone.rung_of(row), score.right / score.pictures, score.pictures)
+
+
+def _compared(one: Model, other: Model) -> Drop | None:
+    """Rate two versions on the devices that have measured both, or else on all. None unless both are measured."""
+    for names in (one.scores.keys() & other.scores.keys(), None):
+        before = _rating(one, names)
+        after = _rating(other, names)
+        if before and after:
+            return Drop(before, after)
+    return None
+
+
+def _ranked(row: Model, top: Model) -> Rating | None:
+    drop = _compared(top, row)
+    overall = _rating(top)
+    if drop is None or overall is None:
+        return _rating(row)
+    accuracy = drop.after.accuracy + (overall.accuracy - drop.before.accuracy)
+    return replace(drop.after, accuracy=min(1.0, max(0.0, accuracy)))
+
+
+def objections_for(found: Mapping[str, RungStatus], runs: str) -> dict[str, str]:
+    """Say for each rung why a device that `runs` one may not move there. Empty if it may.
+
+    Rungs learn a label one after another, and a move in between must not undo it. The same goes for a reset.
+    """
+    top = found[str(TOP)]
+    own = found.get(runs)
+    objections = {name: each.blocked_reason for name, each in found.items()}
+    if own is not None and own.blocked_reason and _may_stay(runs, own, top):
+        objections[runs] = ""
+    elif own is None or own.blocked_reason:
+        own = top
+    for name, each in found.items():
+        is_level = covers(each.coverage, own.coverage) and covers(top.coverage, each.coverage)
+        if each.blocked_reason or each is own:
+            continue
+        if each.is_withdrawn and not own.is_withdrawn:
+            objections[name] = WITHDRAWN
+        elif not is_level:
+            objections[name] = BEHIND
+    return objections
+
+
+def _may_stay(name: str, own: RungStatus, top: RungStatus) -> bool:
+    """Whether a device keeps a rung that nobody may move to: it only awaits new scores, or the top rung lags."""
+    if not own.coverage:
+        return False
+    is_usable = own.is_trained or not needs_training(parse_rung(name))
+    is_top_behind = not covers(top.coverage, own.coverage) or (top.is_withdrawn and not own.is_withdrawn)
+    return (own.blocked_reason == UNMEASURED and is_usable) or is_top_behind
+
+
+def credited(found: Mapping[str, RungStatus]) -> dict[str, float]:
+    """Return the accuracy by which measured rungs are ranked. A lower one counts as better only beyond chance."""
+    higher, accuracies = list[Rating](), dict[str, float]()
+    for name, each in found.items():
+        if (own := each.ranked or each.rating) is not None:
+            ties = (accuracies[other.precision] for other in higher if not Drop(own, other).exceeds(0))
+            accuracies[name] = min([own.accuracy, *ties])
+            higher += [] if each.blocked_reason else [own]
+    return accuracies
+
+
+def _objection(rung: Precision, drop: Drop | None, *, is_trained: bool) -> str:
+    if drop is None:
+        return UNMEASURED
+    if drop.exceeds(FALL_POINTS):
+        best = drop.before
+        return (
+            f"its precision is too low for these pictures: {drop.after.accuracy:.0%} accuracy"
+            f" {'after' if is_trained else 'before'} training, against {best.accuracy:.0%} at {best.precision}"
+        )
+    return UNTRAINED if needs_training(rung) and not is_trained else ""

@@ -1,0 +1,1 @@
+"""The feature sums that a rung's classifier is solved from."""

@@ -1,0 +1,74 @@
+"""Read what the policy needs to judge a candidate. It is checked again before a candidate is released."""
+
+from sqlalchemy import select
+from sqlalchemy.orm import Session
+
+from aggregator import devices, ladder
+from aggregator.context import JobContext
+from aggregator.ladder.sums import budgeted, collected_sums, wanted_sums
+from aggregator.models import backbone, scores, versions
+from aggregator.policy.coverage import MissingData
+from aggregator.policy.snapshot import Comparison, Rung, Version
+from aggregator.storage import columns
+from aggregator.storage.tables import Device, DeviceSums, Model
+from protocol.model.rungs import CAPABILITY, needs_training, parse_rung
+
+
+def with_candidate(session: Session, context: JobContext, candidate: Model) -> tuple[Rung, Version]:
+    """Return a candidate, and its rung."""
+    name = backbone.rung_of(candidate)
+    baseline = versions.released(session).get(candidate.rung)
+    version = read(session, context, candidate, baseline)
+    rung = Rung(
+        name,
+        released=Version(baseline.version, is_trained=bool(baseline.trained)) if baseline else None,
+        candidate=version,
+        is_top=not candidate.rung,
+        needs_training=needs_training(parse_rung(name)),
+    )
+    return rung, version
+
+
+def read(session: Session, context: JobContext, row: Model, baseline: Model | None = None) -> Version:
+    """Read what does not depend on the devices that can be asked now. `baseline` is the version that it may replace."""
+    is_compared = baseline is not None and bool(row.held_out) and not row.is_approved
+    has_gap = bool(row.backbone) and (row.on_trial or not row.scores)  # devices run a measured rung in any case
+    return Version(
+        number=row.version,
+        is_trained=bool(row.trained),
+        is_in_training=not row.backbone,
+        is_approved=row.is_approved,
+        is_withdrawn=ladder.is_withdrawn(session, row),
+        has_classifier=bool(row.held_out),
+        gap=wanted_sums.gap(session, context, row) if has_gap else MissingData(),
+        score=scores.total(row),
+        comparison=_comparison(session, context, row, baseline) if baseline and is_compared else Comparison(),
+    )
+
+
+def _comparison(session: Session, context: JobContext, candidate: Model, baseline: Model) -> Comparison:
+    both = candidate.scores.keys() & baseline.scores.keys()
+    able = len(expected_to_score(session, context, candidate) & expected_to_score(session, context, baseline))
+    for each in context.fleet.leaves.ladders(context.name, online=False).values() if context.fleet.leaves else ():
+        parts = (each.backbones.get(row.backbone) for row in (candidate, baseline))
+        able += min((part.able for part in parts if part is not None), default=0)
+    return Comparison(
+        before=scores.total(baseline, both),
+        after=scores.total(candidate, both),
+        devices=len(both),
+        outstanding=max(0, able - len(both)),
+        waited_s=context.fleet.clock() - candidate.made_at,
+    )
+
+
+def expected_to_score(session: Session, context: JobContext, row: Model) -> set[str]:
+    """Name those of `able_to_score` that have measured a version's backbone, or will be asked to."""
+    able = able_to_score(session, row)
+    return able - (budgeted.spared_scores(session, context, row, able) - row.scores.keys())
+
+
+def able_to_score(session: Session, row: Model) -> set[str]:
+    """Name the members, online or not, whose sums a version was solved from, and whose agent can measure it."""
+    summed = select(DeviceSums.device).where(collected_sums.is_learned(row))
+    is_able = devices.belongs(session) & columns.CODECS.contains(f'"{CAPABILITY}"')
+    return set(session.scalars(select(Device.id).where(is_able, Device.id.in_(summed))))

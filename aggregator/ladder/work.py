@@ -1,0 +1,98 @@
+"""Ask the policy what a pretrained fleet does next, and turn its answer into a round."""
+
+from functools import partial
+from typing import Final, assert_never
+
+from aggregator import ladder
+from aggregator.context import JobContext
+from aggregator.ladder import candidates, forgetting, shared_layers, state, wanted_scores
+from aggregator.ladder.sums import wanted_sums
+from aggregator.ladder.training import paused_training, training_team
+from aggregator.models import backbone, quantizing
+from aggregator.policy import actions
+from aggregator.policy.actions import Action
+from aggregator.policy.pretrained import Plan, next_action
+from aggregator.storage.tables import Model, Round, RoundCode
+from aggregator.tasks.view import Due, FleetView, Step
+from protocol.model.rungs import parse_rung
+
+TURN_S: Final = 10.0
+"""How long a round of sums or scores may keep other work waiting. Answers that come later count too."""
+
+
+def has_ladder(context: JobContext) -> bool:
+    """Whether the policy decides on a job's rounds. Masked sums have only one rung, and a leaf follows its root."""
+    return context.job.solves and not context.job.helpers and context.fleet.root is None
+
+
+def settle(context: JobContext) -> None:
+    """Bring the stored state up to date with what leaves and devices have done since the last round."""
+    forgetting.follow_leaves(context)
+    paused_training.settle(context)
+
+
+def due(view: FleetView) -> Due | None:
+    action = _plan(view, trains=True).action
+    return None if action is None else _carry_out(view, action)
+
+
+def must_yield(view: FleetView, current: Round) -> bool:
+    """Whether an open round stops waiting for its devices, because other work is due."""
+    if not has_ladder(view.context):
+        return False
+    if current.kind == RoundCode.TUNE:
+        can_pause = paused_training.in_fleet(view.session, view.context, current).can_pause
+        return can_pause and _plan(view, trains=False).action is not None
+    base = view.session.get_one(Model, current.base_version)
+    brings_labels = current.kind == RoundCode.SOLVE and ladder.carries_labels(base)
+    if brings_labels or abs(view.context.fleet.clock() - current.opened_at) < TURN_S:
+        return False
+    action = _plan(view, trains=False).action
+    return isinstance(action, actions.Solve) and (action.version != base.version or current.kind == RoundCode.SCORE)
+
+
+def _plan(view: FleetView, *, trains: bool) -> Plan:
+    plan = next_action(state.read(view, trains=trains), trains=trains)
+    view.context.waits = plan.waits
+    for rung in plan.to_quantize:
+        origin = backbone.origin(view.session)
+        damaged = backbone.quantized(view.session, origin.backbone).get(rung, "")
+        source = origin.digest if damaged else backbone.integers_of(view.session, origin)
+        quantizing.request(view.context, origin.backbone, source, rung, expected=damaged)
+    return plan
+
+
+def _carry_out(view: FleetView, action: Action) -> Due:
+    rung = parse_rung(action.rung)
+    if isinstance(action, actions.MakeRung):
+        return partial(candidates.make_rung, view.context, view.number, rung)
+    if isinstance(action, actions.ShareLayers):
+        return partial(shared_layers.put_on_trial, view.context, view.number, rung)
+    base = view.session.get_one(Model, action.version)
+    match action:
+        case actions.Solve():
+            return Step(
+                RoundCode.SOLVE, base, wanted_sums.senders(view, base), wanted_sums.leaves_for(view, base), rung
+            )
+        case actions.Measure():
+            return Step(
+                RoundCode.SCORE, base, wanted_scores.scorers(view, base), wanted_scores.leaves_for(view, base), rung
+            )
+        case actions.Train():
+            paused = paused_training.under_way(view.session)
+            return Step(
+                RoundCode.TUNE,
+                base,
+                training_team.trainers(view, rung),
+                training_team.leaves_for(view, rung),
+                rung,
+                paused,
+            )
+        case actions.Merge():
+            paused = paused_training.under_way(view.session)
+            assert paused is not None, "the snapshot has it"
+            reports = paused_training.at_leaves(view.context, paused)
+            leaves = {name: each.updates for name, each in reports.items() if each.updates}
+            return Step(RoundCode.TUNE, base, (), leaves, rung, paused, only_merges=True)
+        case _:
+            assert_never(action)

@@ -1,0 +1,77 @@
+"""Judge a candidate."""
+
+from enum import Enum, StrEnum, auto
+from math import sqrt
+from typing import Final
+
+from aggregator.policy.coverage import TOLERANCE
+from aggregator.policy.snapshot import Comparison
+
+ENOUGH_DEVICES: Final = 50
+"""A comparison on this many devices does not wait for others."""
+PATIENCE_S: Final = 7 * 86_400.0
+"""How long a comparison waits for devices that connect only now and then."""
+SCORE_SPREAD: Final = 0.55
+"""The standard deviation of the change in one picture's validation score, between a rung before and after training."""
+TOLERATED_SIGMAS: Final = 1.0
+"""A loss of up to this many standard errors is put down to chance."""
+SIGNIFICANT_SIGMAS: Final = 2.0
+"""A gain of this many standard errors is worth another training."""
+DIVERGENCE_LOSS: Final = 0.3
+"""A certain loss of this much validation score, about 15 points of accuracy, is put down to the rate."""
+
+
+class Outcome(StrEnum):
+    """How a trained version compares with the one in use. The values are stored: only add."""
+
+    GAINED = "gained"
+    LEVEL = "level"
+    WORSE = "worse"
+    RUINED = "ruined"
+
+
+class Judgement(Enum):
+    """What becomes of a candidate."""
+
+    UNDECIDED = auto()
+    APPROVED = auto()
+    NO_BETTER = auto()
+    NOT_COMPARED = auto()
+
+
+def judge(comparison: Comparison, *, is_measured: bool, has_baseline: bool) -> Judgement:
+    """A candidate must not be worse than its baseline: the rung's released version, if devices may run that.
+
+    Training nearly always helps, and a few held-back pictures cannot show that. So they only have to rule out harm.
+    """
+    if not is_measured:
+        return Judgement.UNDECIDED
+    if not has_baseline:
+        return Judgement.APPROVED
+    if not _is_complete(comparison):
+        return Judgement.UNDECIDED
+    outcome = outcome_of(comparison)
+    if outcome is None:
+        return Judgement.NOT_COMPARED
+    return Judgement.APPROVED if outcome in {Outcome.GAINED, Outcome.LEVEL} else Judgement.NO_BETTER
+
+
+def outcome_of(comparison: Comparison) -> Outcome | None:
+    """Compare the mean validation scores. None if no held-back picture was measured with both versions."""
+    before = comparison.before
+    after = comparison.after
+    if not (before.held_back and after.held_back):
+        return None
+    gain = after.merit / after.held_back - before.merit / before.held_back
+    error = SCORE_SPREAD / sqrt(after.held_back)
+    if gain > SIGNIFICANT_SIGMAS * error:
+        return Outcome.GAINED
+    if gain >= -TOLERATED_SIGMAS * error:
+        return Outcome.LEVEL
+    return Outcome.RUINED if -gain > max(DIVERGENCE_LOSS, SIGNIFICANT_SIGMAS * error) else Outcome.WORSE
+
+
+def _is_complete(comparison: Comparison) -> bool:
+    if comparison.devices >= ENOUGH_DEVICES or comparison.waited_s >= PATIENCE_S:
+        return True
+    return comparison.outstanding <= TOLERANCE * (comparison.devices + comparison.outstanding)

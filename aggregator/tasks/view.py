@@ -1,0 +1,119 @@
+"""What rounds share with the code that plans them: a view of the fleet, the round to open, and its results."""
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+from itertools import islice
+
+from sqlalchemy import ColumnElement, select
+
+from aggregator import classes, devices
+from aggregator.context import JobContext
+from aggregator.models.falls import Drop
+from aggregator.policy.reasons import Ending
+from aggregator.settings.job import TOP
+from aggregator.storage import columns
+from aggregator.storage.store import JobSession
+from aggregator.storage.tables import Device, Model, Round, RoundCode
+from aggregator.tasks import selection
+from protocol.model.precision import Precision
+
+
+@dataclass
+class FleetView:
+    """The fleet as round `number` finds it. Each fact is read when a kind first needs it."""
+
+    session: JobSession
+    context: JobContext
+    number: int
+    find_ready: Callable[[Sequence[Device] | None], list[Device]]
+    """Returns those of some devices, or of all, that are eligible."""
+
+    @cached_property
+    def ready(self) -> list[Device]:
+        """The eligible devices, including those still training for an earlier round."""
+        return self.find_ready(None)
+
+    def first(self, most: int, names: Iterable[str] | None = None) -> list[Device]:
+        """Like `ready`, but load no more than it takes to find `most`, among `names` if those are given."""
+        found, left = list[Device](), iter(sorted(self.names_there if names is None else names))
+        while len(found) < most and (some := list(islice(left, min(most, devices.PORTION)))):
+            found += self.find_ready(devices.members(self.session, Device.id.in_(some)))
+        return found[:most]
+
+    @cached_property
+    def _is_there(self) -> ColumnElement[bool]:
+        return devices.are_there(self.session, self.context.fleet.clock()) & columns.HAS_SAMPLES
+
+    @cached_property
+    def names_there(self) -> set[str]:
+        """The online devices that have pictures. This is cheaper to find than `ready`."""
+        return set(self.session.scalars(select(Device.id).where(self._is_there)))
+
+    def names_that_can(self, capability: str, most: int | None = None) -> set[str]:
+        """Return those of `names_there` that list something among their codecs."""
+        can = columns.CODECS.contains(f'"{capability}"')
+        return set(self.session.scalars(select(Device.id).where(self._is_there, can).limit(most)))
+
+    @cached_property
+    def histories(self) -> dict[str, selection.History]:
+        return selection.histories(self.session, self.number)
+
+    @cached_property
+    def leaves(self) -> dict[str, int]:
+        """The leaves that have news for the job's main kind of round, with their number of devices."""
+        leaves = self.context.fleet.leaves
+        if leaves is None or ((question := classes.standing(self.session, self.context)) and isinstance(question, str)):
+            return {}
+        return leaves.with_devices(self.context.name)
+
+    def select(self, ready: Sequence[Device]) -> list[Device]:
+        """Select as many of these devices as the job wants in a round."""
+        return selection.among(self.session, self.context, self.number, ready, self.histories)
+
+
+@dataclass(frozen=True, slots=True)
+class Step:
+    """A round to open: its kind, the version that it starts from, its devices and its leaves.
+
+    It may go on with a `paused` round of training, or only merge that round's updates.
+    """
+
+    kind: RoundCode
+    model: Model
+    devices: Sequence[Device]
+    leaves: Mapping[str, int] = field(default_factory=dict)
+    rung: Precision = TOP
+    paused: Round | None = None
+    only_merges: bool = False
+
+
+Due = Step | Callable[[], None]
+"""A round, or work that needs no devices."""
+
+
+@dataclass(frozen=True, slots=True)
+class Rejection:
+    """Why a round ends without a version. `harm` is the fall that this prevents; `back_to`, a version to restore."""
+
+    note: str
+    harm: Drop | None = None
+    back_to: int | None = None
+    ending: Ending = Ending.FAILED
+
+
+@dataclass(frozen=True, slots=True)
+class Part:
+    """An accepted update, or the sum of a `leaf`. `samples` is its weight, which is reduced if it is late."""
+
+    digest: str
+    samples: int
+    device: str = ""
+    leaf: str = ""
+    task: str = ""
+    precision: str = ""
+    norm: float = 0.0
+    doubt: str = ""
+    received_at: float = 0.0
+    classifier_alone: bool = False
+    checked_at: float = 0.0

@@ -1,0 +1,220 @@
+"""Delete old files after a round, keeping those in use and as much history as the settings allow.
+
+    in use     the two newest models, and the two newest exported ones with their exports, since the older may still be
+               on its way to a device; files that devices run, and agents that can be rolled out; the base models of
+               open tasks, and the steps to them; updates that may still be merged; the newest version of each rung,
+               and those on trial; the round's candidate, and the
+               optimizer's memory; the last good version after a fall in accuracy
+    the past   `keep_rounds` released models with their exports, and as many rejected candidates, newest first, within
+               `keep_mb` together with the files in use
+
+All other files are removed. The folder itself is the list, so there is no state to lose, and files that a crash left
+without a row are removed too. Old rows are deleted afterwards (`pruning`).
+"""
+
+import logging
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from enum import StrEnum
+
+from sqlalchemy import ColumnExpressionArgument, or_, select
+from sqlalchemy.orm import Session
+
+from aggregator import rounds
+from aggregator.context import FleetContext, JobContext
+from aggregator.ladder import wanted_scores
+from aggregator.ladder.training import paused_training
+from aggregator.leaves.messages import RoundTerms
+from aggregator.models import backbone, base_models, ratings, versions
+from aggregator.rounds.paths import leaves, masked
+from aggregator.rounds.paths.direct import may_wait
+from aggregator.storage import columns
+from aggregator.storage.blobs import BlobReader
+from aggregator.storage.disk_space import MB
+from aggregator.storage.store import JobSession
+from aggregator.storage.tables import (
+    FINISHED,
+    MASKED,
+    Bundle,
+    Device,
+    DeviceSums,
+    Export,
+    Model,
+    QuantizedBackbone,
+    Round,
+    RoundState,
+    Task,
+    Update,
+)
+from aggregator.tasks import OPEN_TASKS, newest_round
+from aggregator.tasks.planning import terms_of
+from aggregator.upkeep import pruning
+
+log = logging.getLogger("bitfleet.aggregator")
+
+
+class Kind(StrEnum):
+    """What a file is for."""
+
+    MODEL = "models"
+    EXPORT = "exports"
+    BASE = "base models"
+    UPDATE = "updates"
+    MEMORY = "optimizer"
+    AGENT = "agents"
+
+
+Files = dict[str, Kind]
+"""Keyed by digest."""
+
+
+@dataclass(frozen=True, slots=True)
+class StoredFiles:
+    """The sizes of all stored files by digest, and the files to keep."""
+
+    sizes: Mapping[str, int]
+    staying: Files
+
+    @property
+    def old(self) -> list[str]:
+        return [digest for digest in self.sizes if digest not in self.staying]
+
+
+def tidy(context: JobContext) -> None:
+    """Remove old files and rows, once after each round and once at startup."""
+    last = rounds.newest(context)
+    over = last.number if last else 0
+    if context.tidied_after == over or (last is not None and last.state not in FINISHED):
+        return
+    context.tidied_after = over  # set first, so that a file that cannot be removed does not block rounds
+    if context.fleet.keep.rounds:
+        remove_old(context.fleet)
+    if context.job.solves:
+        pruning.end_overdue_tasks(context)
+        if context.fleet.keep.rounds:
+            pruning.prune(context, over)
+
+
+def remove_old(fleet: FleetContext) -> tuple[int, int]:
+    """Remove old files, unless another process is reading them. Return their number and total size."""
+    files, size_bytes = fleet.blobs.remove(stored_files(fleet).old)
+    if files:
+        log.info("%d old files removed, %d MB", files, size_bytes // MB)
+    return files, size_bytes
+
+
+def stored_files(fleet: FleetContext) -> StoredFiles:
+    """Classify the files of all jobs, including jobs that are no longer configured but may come back."""
+    sizes, staying, past = fleet.blobs.sizes(), _needed(fleet), list[tuple[float, Files]]()
+    for job in _jobs(fleet):
+        with fleet.store.of(job).reading() as session:
+            past += _past(session, fleet.keep.rounds or None)
+    with fleet.store.of(None).reading() as session:
+        staying = _with_bases(fleet.blobs, dict.fromkeys(_run_by_devices(session), Kind.EXPORT) | staying)
+    total = sum(sizes.get(digest, 0) for digest in staying)
+    for _, files in sorted(past, key=lambda item: item[0], reverse=True):
+        more = {digest: kind for digest, kind in _with_bases(fleet.blobs, files).items() if digest not in staying}
+        total += sum(sizes.get(digest, 0) for digest in more)
+        if fleet.keep.mb and total > fleet.keep.mb * MB:
+            break
+        staying |= more
+    return StoredFiles(sizes, staying)
+
+
+def all_in_use(fleet: FleetContext) -> Files:
+    """List the files that are checked for damage: those that may be needed until they are replaced."""
+    lasting = {Kind.MODEL, Kind.EXPORT, Kind.AGENT}
+    files = {digest: kind for digest, kind in _needed(fleet).items() if digest and kind in lasting}
+    with fleet.store.of(None).reading() as session:
+        intact = select(DeviceSums.digest).where(~DeviceSums.is_damaged, ~DeviceSums.digest.startswith(MASKED))
+        return _with_bases(fleet.blobs, files) | dict.fromkeys(session.scalars(intact), Kind.UPDATE)
+
+
+def _jobs(fleet: FleetContext) -> Sequence[str]:
+    with fleet.store.of(None).reading() as session:
+        return session.scalars(select(Model.job).distinct()).all()
+
+
+def _needed(fleet: FleetContext) -> Files:
+    with fleet.store.of(None).reading() as session:
+        found = dict.fromkeys(session.scalars(select(Bundle.digest)), Kind.AGENT)
+    for job in _jobs(fleet):
+        with fleet.store.of(job).reading() as session:
+            found |= in_use(session, fleet.jobs.get(job))
+    return found
+
+
+def _with_bases(blobs: BlobReader, files: Files) -> Files:
+    """Add the files that patched models and exports need."""
+    patched = {digest: kind for digest, kind in files.items() if digest and kind in {Kind.MODEL, Kind.EXPORT}}
+    return {base: kind for digest, kind in patched.items() if (base := blobs.base_of(digest))} | files
+
+
+def in_use(session: JobSession, context: JobContext | None) -> Files:
+    """List the files that the session's job needs now."""
+    found = dict.fromkeys(base_models.awaited(session), Kind.BASE)
+    found |= dict.fromkeys(session.scalars(select(DeviceSums.digest)), Kind.UPDATE)
+    found |= dict.fromkeys(session.scalars(select(QuantizedBackbone.digest)), Kind.MODEL)
+    exported = select(Export.version).distinct().order_by(Export.version.desc()).limit(2)
+    released = _newest(session, 2, Model.released.is_(True))  # newer versions may all be on trial or rejected
+    models = [*released, *_newest(session, 2), *_newest(session, 2, Model.version.in_(exported))]
+    if any(model.backbone for model in released):
+        found[backbone.origin(session).digest] = Kind.MODEL  # rungs are made from it
+        models += [*versions.released(session).values(), *versions.on_trial(session)]
+        tried = (backbone.features_file(session, model.backbone) for model in models if model.on_trial)
+        found |= {file.digest: Kind.EXPORT for file in tried if file is not None}
+        trained = select(Round).where(Round.number.in_([model.version for model in models if not model.backbone]))
+        found |= {terms_of(row).start: Kind.MODEL for row in session.scalars(trained)}  # for the next round's steps
+    memories = select(Round.memory).where(Round.number.in_({model.version for model in models}))
+    found |= dict.fromkeys(session.scalars(memories), Kind.MEMORY)
+    if context is not None and (fall := ratings.released_fall(session, context)):
+        models.append(session.get_one(Model, fall.before.version))
+    for _, files in _with_exports(session, models):
+        found |= files
+    if context is not None and context.fleet.root is not None and (state := context.fleet.root.state(context.name)):
+        found = dict.fromkeys(state.digests, Kind.MODEL) | found  # fetched from the root, but not yet adopted
+    if (training := paused_training.under_way(session)) is not None:
+        found[terms_of(training).start] = Kind.MODEL
+        of_training = select(Update.digest).where(Update.round.in_(paused_training.numbers(training)))
+        found |= dict.fromkeys(session.scalars(of_training), Kind.UPDATE)
+    late_scores = select(Update.digest).where(wanted_scores.unmerged({model.backbone for model in models}))
+    found |= dict.fromkeys(session.scalars(late_scores), Kind.UPDATE)
+    current = newest_round(session)
+    if current is not None:
+        found |= {current.candidate: Kind.MODEL, current.memory: Kind.MEMORY, current.device_set: Kind.UPDATE}
+        found[RoundTerms(**current.terms).start] = Kind.MODEL
+        found |= dict.fromkeys((asked.digest for asked in masked.sums(session, current)), Kind.UPDATE)
+        open_ = select(Task.base).where(or_(Task.round == current.number, Task.state.in_(OPEN_TASKS)))
+        found |= dict.fromkeys(session.scalars(open_.distinct()), Kind.BASE)
+        waiting = may_wait(context.job, current) if context else Update.round == current.number
+        unmerged = select(Update.digest).where(or_(Update.merged == current.number, waiting))
+        found |= dict.fromkeys(session.scalars(unmerged), Kind.UPDATE)
+        found |= dict.fromkeys(leaves.awaiting_merge(session, current.number), Kind.UPDATE)
+    return found
+
+
+def _newest(session: Session, count: int | None, *meant: ColumnExpressionArgument[bool]) -> Sequence[Model]:
+    return session.scalars(select(Model).where(*meant).order_by(Model.version.desc()).limit(count)).all()
+
+
+def _run_by_devices(session: Session) -> Iterable[str]:
+    running = columns.MODEL_DIGEST
+    return session.scalars(select(running).where(~Device.revoked, running != "").distinct())
+
+
+def _with_exports(session: Session, models: Sequence[Model]) -> Iterator[tuple[float, Files]]:
+    """Yield the time and files of each model. A model and its exports are only useful together."""
+    oldest, exports = min((model.version for model in models), default=0), defaultdict[int, Files](dict)
+    for version, digest in session.execute(select(Export.version, Export.digest).where(Export.version >= oldest)):
+        exports[version][digest] = Kind.EXPORT
+    for model in models:
+        yield model.made_at, dict.fromkeys(model.files, Kind.MODEL) | exports[model.version]
+
+
+def _past(session: Session, count: int | None) -> Iterator[tuple[float, Files]]:
+    """Yield the time and files of each recent version and rejected candidate."""
+    yield from _with_exports(session, _newest(session, count, Model.released.is_(True)))
+    held_back = select(Round).where(Round.state == RoundState.ROLLED_BACK).order_by(Round.number.desc())
+    for row in session.scalars(held_back.limit(count)):
+        yield row.opened_at, {row.candidate: Kind.MODEL}

@@ -1,0 +1,126 @@
+"""A training is as long as its pictures need, goes on while it gains, and slows down if it diverges."""
+
+import pytest
+from sqlalchemy import select
+from support.fleets.fleet import Opener
+from support.fleets.ladder_fleet import LADDER, Ladder
+
+from aggregator.api import fleet_commands
+from aggregator.config import load
+from aggregator.ladder.training.rungs import ROUNDS
+from aggregator.policy.reasons import Ending, Why
+from aggregator.storage.tables import Round
+
+LEVEL = {"W8A8": (90, 90)}
+MANY = {"ant": range(500), "bee": range(500)}
+RUINOUS = 5.0
+
+
+def fleet_of(open_fleet: Opener, right=LEVEL, names="abc", **job) -> Ladder:
+    ladder = Ladder.of(open_fleet, right, "", passes_per_picture=3.0, batch=8, **job)
+    for name in names:
+        ladder.join(name, MANY)
+    return ladder
+
+
+def passes(ladder: Ladder, name: str = "") -> list[int]:
+    return [each.most_steps * each.batch for each in ladder.trainings(name)]
+
+
+def first_rates(ladder: Ladder) -> list[float]:
+    """Return the rate with which each training began, relative to the first."""
+    rows = [row for row in ladder.fleet.rows(Round) if row.kind == "tune" and not row.terms["rounds_done"]]
+    return [round(row.terms["learning_rate"] / rows[0].terms["learning_rate"], 2) for row in rows]
+
+
+def test_few_pictures_get_the_usual_length_however_much_they_gain(open_fleet: Opener) -> None:
+    ladder = Ladder.of(open_fleet, {"W8A8": (60, 80, 95)}, "abc", passes_per_picture=3.0, batch=8)
+    ladder.rest()
+    assert sum(passes(ladder)) == LADDER.training_passes
+
+
+def test_many_pictures_get_more_rounds_and_one_falling_rate(open_fleet: Opener) -> None:
+    ladder = fleet_of(open_fleet)
+    ladder.rest()
+    rates = [each.learning_rate for each in ladder.trainings("a")]
+    assert (len(rates), sum(passes(ladder))) == (12, pytest.approx(3 * 3000, rel=0.02))
+    assert rates == sorted(set(rates), reverse=True)
+    assert ladder.released().trained == 12
+
+
+def test_rounds_get_longer_only_if_every_device_can_afford_that(open_fleet: Opener) -> None:
+    ladder = fleet_of(open_fleet, training_passes=1440)
+    ladder.until_training()
+    fleet_commands.set_training_budget(ladder.fleet.shared, "a", 120.0)
+    while len(ladder.trainings("b")) < 3:
+        ladder.step()
+    assert passes(ladder, "a")[::2] == passes(ladder, "b")[::2] == [248, 120]
+
+
+def test_a_long_training_is_repeated_until_it_gains_no_more(open_fleet: Opener) -> None:
+    ladder = fleet_of(open_fleet, {"W8A8": (70, 80, 85, 86)}, training_share=1.0)
+    ladder.rest()
+    assert first_rates(ladder) == [1, 1, 1]
+    assert ladder.rung("W8A8").accuracy == 0.86
+
+
+def test_a_long_training_is_not_repeated_after_the_operator_has_gone_back(open_fleet: Opener) -> None:
+    ladder = fleet_of(open_fleet, {"W8A8": (70, 80, 85)})
+    ladder.rest()
+    assert ladder.waits(Why.RESTING)
+    fleet_commands.go_back(ladder.fleet.context, 1)
+    ladder.fleet.clock.pass_(86_400)
+    ladder.rest()
+    assert (first_rates(ladder), ladder.released().trained) == ([1], 0)
+
+
+@pytest.mark.parametrize(("given", "expected"), [({}, 3), ({"training_passes": 500}, 0)])
+def test_a_length_that_is_set_holds_in_a_new_fleet(tmp_path, given, expected) -> None:
+    assert load(environment={}, overrides={"state_dir": tmp_path, "job": given}).job.passes_per_picture == expected
+
+
+def test_a_training_that_diverges_twice_is_stopped_twice_and_then_works(open_fleet: Opener) -> None:
+    ladder = Ladder.of(open_fleet, {"W8A8": (90, 94)}, "ab", training_share=1.0)
+    ladder.loss_of = lambda *_: RUINOUS if len(first_rates(ladder)) < 3 else 0.5
+    for _ in range(3):
+        ladder.rest()
+    assert first_rates(ladder) == [1, 0.33, 0.11]
+    assert len(ladder.trainings("a")) == 2 + ROUNDS
+    assert [row.ending for row in ladder.fleet.rows(Round) if row.ending] == 2 * [Ending.DIVERGED]
+    assert ladder.rung("W8A8").accuracy == 0.94
+
+
+def test_a_training_that_diverges_half_way_begins_again_from_the_version_in_use(open_fleet: Opener) -> None:
+    ladder = Ladder.of(open_fleet, {"W8A8": (90, 94)}, training_share=1.0)
+    ladder.loss_of = lambda *_: RUINOUS if len(ladder.trainings()) == 3 else 0.5
+    for _ in range(2):
+        ladder.rest()
+    assert (first_rates(ladder), ladder.released().trained) == ([1, 0.33], ROUNDS)
+
+
+def test_a_ruined_result_is_tried_at_lower_rates_and_then_left_alone(open_fleet: Opener) -> None:
+    ladder = Ladder.of(open_fleet, {"W8A8": (90, 50)}, training_share=1.0)
+    for _ in range(5):
+        ladder.rest()
+    assert first_rates(ladder) == [1, 0.33, 0.11]
+    assert not ladder.released().trained
+
+
+def test_one_device_with_a_high_loss_does_not_stop_the_others(open_fleet: Opener) -> None:
+    ladder = Ladder.of(open_fleet, {"W8A8": (90, 94)}, "abc")
+    ladder.loss_of = lambda name, _: 1e4 if name == "a" else 0.5
+    ladder.rest()
+    assert (first_rates(ladder), ladder.released().trained) == ([1], ROUNDS)
+
+
+def test_a_training_of_an_earlier_release_is_finished(open_fleet: Opener) -> None:
+    ladder = Ladder.of(open_fleet, {"W8A8": (90, 94)})
+    while len(ladder.trainings()) < 2:
+        ladder.step()
+    with ladder.fleet.context.store.transaction() as session:
+        for row in session.scalars(select(Round)):
+            new = {"rounds", "rounds_done", "rate_share", "round_passes", "outcome", "rungs"}
+            row.terms = {key: value for key, value in row.terms.items() if key not in new}
+    ladder.fleet.restart()
+    ladder.rest()
+    assert (len(ladder.trainings()), ladder.released().trained) == (ROUNDS, ROUNDS)
