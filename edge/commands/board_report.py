@@ -21,7 +21,6 @@ from edge.commands.doctor import METER_ADVICE, Finding, Verdict, failure, passed
 from edge.machine.binaries import CPUINFO, installed_version
 from edge.machine.board import processor
 from edge.machine.memory import MEGABYTE, MEMORY_LIMIT_ADVICE, limits_memory
-from edge.machine.stopwatch import MS_PER_S
 from edge.measure.conditions import Conditions, Moment, throttled_between
 from edge.measure.quick import PictureCost
 from edge.measure.report import MUCH_WAITING
@@ -29,7 +28,7 @@ from protocol import networks
 from protocol.cli.spelling import spell
 from protocol.cli.text import markdown, markdown_table, plural
 from protocol.costs.boards import board_of
-from protocol.costs.speed import relative_time
+from protocol.costs.speed import predicted_ms
 from protocol.model.rungs import parse_rung
 from protocol.wire.messages import EnergySource
 
@@ -204,9 +203,7 @@ def _rungs(results: Results) -> Iterator[tuple[str, ...]]:
 
 
 def _predicted_ms(rung: str, kernels: str) -> float:
-    network = networks.parse(NETWORK)
-    top_ms = MS_PER_S * network.multiply_adds / board_of(processor()).multiply_adds_per_s
-    return top_ms * relative_time(network, parse_rung(rung), kernels)
+    return predicted_ms(board_of(processor()), networks.parse(NETWORK), parse_rung(rung), kernels)
 
 
 def _system(conditions: Conditions) -> Iterator[tuple[str, str]]:

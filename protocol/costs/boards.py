@@ -6,8 +6,8 @@ This power is in addition to the board's idle power. It is the difference betwee
 number of cores, although the first core to wake draws more than its share. The figures are published measurements at
 the power supply, without a display or USB devices.
 
-Speeds are ncnn's for an int8 ResNet18 on one thread (github.com/Tencent/ncnn, benchmark/README.md). bitfleet runs
-8-bit models in ONNX Runtime, for which no such figures are published.
+Speeds are ncnn's for an int8 ResNet18 on one thread (github.com/Tencent/ncnn, benchmark/README.md). ONNX Runtime, for
+which no such figures are published, is assumed to be as fast. `protocol.costs.speed` adds what our kernels gain.
 """
 
 from dataclasses import dataclass
@@ -32,6 +32,10 @@ class Board:
     within: float
     multiply_adds_per_s: float
     idle_w: float
+
+    def time_ms(self, multiply_adds: int) -> float:
+        """Predict the time of an 8-bit network without our kernels."""
+        return 1e3 * multiply_adds / self.multiply_adds_per_s
 
 
 def _measured(idle_w: float, busy_w: float, resnet18_ms: float) -> Board:

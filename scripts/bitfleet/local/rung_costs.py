@@ -21,13 +21,12 @@ from bitfleet.errors import Error
 from bitfleet.model import Measurement, Model, Rung
 from edge.inference.session import runtime
 from edge.machine.board import processor
-from edge.machine.stopwatch import MS_PER_S
 from edge.measure.pictures import pictures_or_noise
 from edge.meters.choose import AUTO, open_meter
 from export.passes import to_onnx
 from export.writer import attach_metadata
 from protocol.costs.boards import BOARDS, SHORT_NAMES
-from protocol.costs.speed import relative_time
+from protocol.costs.speed import predicted_ms
 from protocol.model.initial import derive_profile
 from protocol.model.precision import FP32, Precision
 from protocol.model.rungs import network_of, precision_of
@@ -61,10 +60,9 @@ def predicted(context: JobContext, board: str, classes: int, begin: OnStep) -> d
     name, kernels = SHORT_NAMES[board]
     core = BOARDS[name]
     network = context.job.network
-    top_ms = MS_PER_S * network.multiply_adds / core.multiply_adds_per_s
     found = {}
     for rung, onnx in _files(context, _at_top(context, begin), classes):
-        latency_ms = top_ms * relative_time(network, rung, kernels)
+        latency_ms = predicted_ms(core, network, rung, kernels)
         cost = Measurement(latency_ms, core.core_w * latency_ms, PREDICTED, (core.core_w + core.idle_w) * latency_ms)
         pixels = network_of(rung, network).input_shape[-1]
         found[str(rung)] = Rung(str(precision_of(rung)), pixels, len(onnx), cost, str(rung))

@@ -4,9 +4,11 @@ import pytest
 
 from protocol import networks
 from protocol.costs.boards import OTHER_ARM, board_of, idle_watts
-from protocol.costs.speed import relative_time
-from protocol.model.precision import FP32
+from protocol.costs.speed import predicted_ms
+from protocol.model.precision import FP32, Precision
+from protocol.model.rungs import parse_rung
 
+W8A8 = Precision(8, 8)
 RESNET18 = networks.parse("resnet18:width=1,stem=7x7,input=3x224x224,classes=1000")
 NCNN_MS = {
     "Raspberry Pi Zero 2 W Rev 1.0": (479, 655),
@@ -24,15 +26,36 @@ EXECUTORCH_PI_5_MS = 8.75, 31.6
 @pytest.mark.parametrize("name", NCNN_MS)
 def test_predictions_are_within_a_quarter_of_ncnn(name: str) -> None:
     int8_ms, fp32_ms = NCNN_MS[name]
-    predicted_ms = 1000 * RESNET18.multiply_adds / board_of(name).multiply_adds_per_s
-    assert predicted_ms == pytest.approx(int8_ms, rel=0.25)
+    assert predicted_ms(board_of(name), RESNET18, W8A8, "") == pytest.approx(int8_ms, rel=0.25)
     if fp32_ms is not None:
-        assert predicted_ms * relative_time(RESNET18, FP32, "neon") == pytest.approx(fp32_ms, rel=0.25)
+        assert predicted_ms(board_of(name), RESNET18, FP32, "neon") == pytest.approx(fp32_ms, rel=0.25)
 
 
 def test_floats_on_a_pi_5_are_as_much_slower_as_in_executorch() -> None:
     int8_ms, fp32_ms = EXECUTORCH_PI_5_MS
-    assert relative_time(RESNET18, FP32, "neon-dot") == pytest.approx(fp32_ms / int8_ms, rel=0.25)
+    board = board_of("Raspberry Pi 5")
+    slower = predicted_ms(board, RESNET18, FP32, "neon-dot") / predicted_ms(board, RESNET18, W8A8, "")
+    assert slower == pytest.approx(fp32_ms / int8_ms, rel=0.25)
+
+
+@pytest.mark.parametrize(
+    ("kernels", "name", "inner_loop"),
+    [
+        ("neon-dot", "W8A8", 2.1),
+        ("neon-dot", "W4A4", 2.9),
+        ("neon", "W8A8", 2.0),
+        ("neon", "W4A4", 2.9),
+        ("neon", "W1A4", 3.4),
+    ],
+)
+def test_predictions_include_our_kernels_as_the_manual_derives(kernels: str, name: str, inner_loop: float) -> None:
+    ours_ms = predicted_ms(OTHER_ARM, RESNET18, parse_rung(name), kernels)
+    assert ours_ms / predicted_ms(OTHER_ARM, RESNET18, W8A8, "") == pytest.approx(1 / inner_loop + 0.21, abs=0.01)
+
+
+def test_a_narrow_network_gains_nothing_from_our_kernels() -> None:
+    narrow = networks.parse("resnet18:width=0.25,stem=7x7,input=3x224x224,classes=10")
+    assert predicted_ms(OTHER_ARM, narrow, W8A8, "neon") == predicted_ms(OTHER_ARM, narrow, W8A8, "")
 
 
 def test_idle_power_follows_the_name_in_the_device_tree() -> None:
