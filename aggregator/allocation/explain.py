@@ -6,7 +6,7 @@ Each energy figure is labelled as measured, modelled or predicted (see `options.
 from collections.abc import Sequence
 from math import ceil, floor, log10
 
-from aggregator.allocation.limits import ENERGY, LATENCY, MEMORY, Limits, contradiction
+from aggregator.allocation.limits import DOWNLOADS, ENERGY, LATENCY, MEMORY, Limits, contradiction
 from aggregator.allocation.options import ROOM, STAY, Member, Option
 
 _MEGABYTE = 1e6
@@ -39,6 +39,9 @@ def exceeds(member: Member, option: Option, limit: str) -> str:
     if limit == MEMORY:
         needs, leaves = apart(option.memory_bytes / _MEGABYTE, (limits.memory_bytes or 0.0) / _MEGABYTE)
         return f"{name} takes {needs} MB, its memory leaves {leaves}"
+    if limit == DOWNLOADS:
+        needs, leaves = apart((option.download_bytes or 0) / _MEGABYTE, (limits.download_bytes or 0.0) / _MEGABYTE)
+        return f"keeping {name} up to date takes a forecast {needs} MB a month, its metered link leaves {leaves}"
     left_j = (limits.j_per_day or 0.0) - option.uplink_j - option.training_j
     needs, leaves = apart(option.inference_j, left_j)
     if option.rounds:
@@ -134,6 +137,8 @@ def apart(one: float, other: float) -> tuple[str, str]:
 def _amount(limit: str, value: float) -> str:
     if limit == LATENCY:
         return f"{figure(value)} ms"
+    if limit == DOWNLOADS:
+        return f"{figure(value / _MEGABYTE)} MB a month"
     return f"{figure(value / _MEGABYTE)} MB" if limit == MEMORY else f"{figure(value)} J/day"
 
 

@@ -8,6 +8,7 @@ from typing import Final, Self
 ENERGY: Final = "budget"
 LATENCY: Final = "latency"
 MEMORY: Final = "memory"
+DOWNLOADS: Final = "downloads"
 EQUAL: Final = 0.05
 """Values within this fraction count as equal, because repeated measurements differ by that much."""
 
@@ -19,6 +20,8 @@ class Limits:
     j_per_day: float | None = None
     latency_ms: float | None = None
     memory_bytes: float | None = None
+    download_bytes: float | None = None
+    """What a metered link leaves for models in a month."""
 
     @property
     def by_name(self) -> dict[str, float]:
@@ -27,12 +30,17 @@ class Limits:
 
     @property
     def _every(self) -> tuple[tuple[str, float | None], ...]:
-        return (ENERGY, self.j_per_day), (LATENCY, self.latency_ms), (MEMORY, self.memory_bytes)
+        return (
+            (ENERGY, self.j_per_day),
+            (LATENCY, self.latency_ms),
+            (MEMORY, self.memory_bytes),
+            (DOWNLOADS, self.download_bytes),
+        )
 
     @classmethod
     def from_names(cls, named: Mapping[str, float]) -> Self:
         """The inverse of `by_name`."""
-        return cls(named.get(ENERGY), named.get(LATENCY), named.get(MEMORY))
+        return cls(named.get(ENERGY), named.get(LATENCY), named.get(MEMORY), named.get(DOWNLOADS))
 
     def broken(self, needs: Mapping[str, float | None]) -> tuple[str, ...]:
         """Return the names of the exceeded limits. Unknown needs are ignored."""

@@ -6,19 +6,19 @@ The energy of updates counts only if the job sets the rounds per day.
 
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
-from functools import cache, cached_property
+from functools import cache, cached_property, partial
 from math import prod
 from statistics import median
 from types import MappingProxyType
 from typing import Final
 
 from aggregator.allocation.accuracy import Expected
-from aggregator.allocation.limits import ENERGY, LATENCY, MEMORY, Limits
+from aggregator.allocation.limits import DOWNLOADS, ENERGY, LATENCY, MEMORY, Limits
 from aggregator.allocation.ways import TrainingOption, learning
 from export.prediction import Source
 from protocol.costs.boards import board_of
 from protocol.costs.energy import MJ_PER_J, TRAINING_PASSES, inference_energy, model_bytes
-from protocol.costs.speed import ENGINE_STEP, FLOAT, relative_time
+from protocol.costs.speed import ENGINE_STEP, FLOAT, relative_time, speed_up
 from protocol.model.architecture import Architecture
 from protocol.model.precision import Precision
 from protocol.model.rungs import network_of, parse_rung
@@ -50,6 +50,8 @@ def inferences(
     relative: Mapping[str, float],
     multiply_adds: int,
     modelled_mj: Mapping[str, float] = MappingProxyType({}),
+    *,
+    kernel_speed_up: float = 1.0,
 ) -> dict[str, Inference]:
     """Return the cost of an inference at each precision.
 
@@ -60,13 +62,14 @@ def inferences(
         relative: each precision's latency relative to W8A8 (`protocol.costs.speed`).
         multiply_adds: the network's operations per inference.
         modelled_mj: energy that the device derived from processor time, by precision.
+        kernel_speed_up: what its kernels gain at W8A8.
     """
     board = board_of(processor)
     modelled_mj = {
         name: mj for name, mj in modelled_mj.items() if mj >= LEAST_BUSY * board.core_w * measured_ms.get(name, 0.0)
     }
     times_ms = [time_ms / relative[name] for name, time_ms in measured_ms.items() if name in relative]
-    unit_ms = median(times_ms) if times_ms else 1e3 * multiply_adds / board.multiply_adds_per_s
+    unit_ms = median(times_ms) if times_ms else board.time_ms(multiply_adds) / kernel_speed_up
     energies_mj = [mj / relative[name] for name, mj in (measured_mj or modelled_mj).items() if name in relative]
     unit_mj = median(energies_mj) if energies_mj else unit_ms * board.core_w
     found = {}
@@ -122,6 +125,7 @@ class Member:
         modelled_mj: the energy per inference that it derived from processor time, by precision.
         backends: the provider and threads that these figures are for, by precision.
         has_upkeep: whether its budget pays for more than its options, so that only `advice` knows one that works.
+        download_bytes: on a metered link, the monthly downloads that keep each rung up to date.
     """
 
     name: str
@@ -142,6 +146,7 @@ class Member:
     modelled_mj: Mapping[str, float] = field(default_factory=dict)
     backends: Mapping[str, str] = field(default_factory=dict)
     has_upkeep: bool = False
+    download_bytes: Mapping[str, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -173,12 +178,32 @@ class Common:
         precisions = {name: parse_rung(name) for name in self.accuracy}
         return cache(lambda kernels: {name: relative_time(self.network, p, kernels) for name, p in precisions.items()})
 
+    @cached_property
+    def _speed_up(self) -> Callable[[str], float]:
+        return cache(partial(speed_up, self.network))
+
     def inferences(self, member: Member) -> dict[str, Inference]:
         """Return the cost of an inference on a device, by precision."""
         relative = self.relative_times(member.kernels)
         return inferences(
-            member.processor, member.costs, member.latency_ms, relative, self.network.multiply_adds, member.modelled_mj
+            member.processor,
+            member.costs,
+            member.latency_ms,
+            relative,
+            self.network.multiply_adds,
+            member.modelled_mj,
+            kernel_speed_up=self._speed_up(member.kernels),
         )
+
+    @cached_property
+    def arithmetic(self) -> dict[str, float]:
+        """Each rung's multiplications, relative to those at the network's own input size."""
+        whole = self.network.multiply_adds
+        return {name: network_of(parse_rung(name), self.network).multiply_adds / whole for name in self.accuracy}
+
+    @cached_property
+    def file_bytes(self) -> dict[str, int]:
+        return {name: model_bytes(self.network, parse_rung(name)) for name in self.accuracy}
 
     @cached_property
     def memory_bytes(self) -> dict[str, int]:
@@ -217,6 +242,7 @@ class Option:
     learning: float
     rounds: float = 0.0
     """The rounds per day that `uplink_j` and `training_j` cover."""
+    download_bytes: int | None = None
 
     @property
     def energy_mj(self) -> float:
@@ -237,7 +263,12 @@ class Option:
 
     @property
     def needs(self) -> dict[str, float | None]:
-        return {ENERGY: self.j_per_day, LATENCY: self.latency_ms, MEMORY: self.memory_bytes}
+        return {
+            ENERGY: self.j_per_day,
+            LATENCY: self.latency_ms,
+            MEMORY: self.memory_bytes,
+            DOWNLOADS: self.download_bytes,
+        }
 
 
 def options_of(common: Common, member: Member) -> list[Option]:
@@ -270,6 +301,7 @@ def _option(
         accuracy=common.accuracy[name],
         learning=learning(way, member.samples, common.mean_samples),
         rounds=rounds,
+        download_bytes=member.download_bytes.get(name),
     )
 
 

@@ -164,7 +164,8 @@ def _decided(case: _Case, option: Option | None, found: _Found | None = None, co
     if option is not None and found and found.fault:
         reason = f"{found.fault}; {reason}"
     option = option or case.nearest
-    if case.member.limits.j_per_day is not None and (narrower := case.narrower(option)) is not None:
+    is_metered = option.download_bytes is not None
+    if case.member.limits.j_per_day is not None and not is_metered and (narrower := case.narrower(option)) is not None:
         reason += explain.saves_nothing(option, narrower)
     inputs = _inputs(case, option, feasible=feasible)
     if found:
@@ -215,7 +216,7 @@ def _inputs(case: _Case, option: Option, *, feasible: bool) -> DeviceChoice:
 
 def alternative_of(member: Member, option: Option) -> Alternative:
     """Describe an option for `explain`."""
-    return Alternative(
+    found = Alternative(
         precision=str(option.precision),
         energy_mj=option.energy_mj,
         source=option.source.value,
@@ -226,6 +227,7 @@ def alternative_of(member: Member, option: Option) -> Alternative:
         accuracy_source=option.accuracy.source,
         exceeds=list(member.limits.broken(option.needs)),
     )
+    return found if option.download_bytes is None else found | Alternative(download_bytes=option.download_bytes)
 
 
 def need_of(member: Member, option: Option) -> dict[str, Any]:

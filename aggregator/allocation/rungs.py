@@ -7,9 +7,10 @@ from typing import Final
 
 from aggregator.allocation.accuracy import PRIOR_FP32, Expected
 from aggregator.allocation.explain import at_least, figure
-from aggregator.allocation.limits import ENERGY, EQUAL, MEMORY
+from aggregator.allocation.limits import DOWNLOADS, ENERGY, EQUAL, MEMORY, nearest
 from aggregator.allocation.options import STAY, Common, Member, Option, has_room, options_of
 from aggregator.allocation.rules import Decision, alternative_of
+from aggregator.allocation.savings import savings
 from aggregator.storage.records import Alternative, DeviceChoice
 from export.prediction import Source
 from protocol.costs.budget import most_pictures
@@ -91,9 +92,21 @@ def _saving_nothing(
         is_unmade = needs_training(option.precision) and objection in {UNMEASURED, UNTRAINED}
         if is_unmade and option.source is Source.PREDICTED and relative[name] > (1 - EQUAL) * fastest:
             found.add(name)
-        elif (not objection or objection in PENDING) and MEMORY not in member.limits.broken(option.needs):
+        elif (not objection or objection in PENDING) and not _is_too_large(member, option):
             fastest = min(fastest, relative[name])
     return found
+
+
+def _is_too_large(member: Member, option: Option) -> bool:
+    return not {MEMORY, DOWNLOADS}.isdisjoint(member.limits.broken(option.needs))
+
+
+def with_savings(
+    decision: Decision, common: Common, member: Member, top: Precision, rungs: Sequence[Precision]
+) -> Decision:
+    """Add what each of the lower rungs saves by its pixels and by its bits."""
+    choice = _choice(decision) | DeviceChoice(savings=savings(common, member, top, rungs))
+    return replace(decision, inputs=choice.stored)
 
 
 def as_measured(decision: Decision, measured: Mapping[str, float]) -> Decision:
@@ -124,7 +137,8 @@ def _wanted(member: Member, options: Sequence[Option], barred: Sequence[Option],
     if not (member.latency_ms and options):
         return []
     cheapest = min(range(len(options)), key=lambda at: options[at].energy_mj)
-    place = next((at for at, each in enumerate(options) if not member.limits.broken(each.needs)), cheapest)
+    closest = nearest(member.limits, [each.needs for each in options]) if member.download_bytes else cheapest
+    place = next((at for at, each in enumerate(options) if not member.limits.broken(each.needs)), closest)
     wanted = [options[place]]
     if not has_room(wanted[0], options[cheapest], member.limits) and str(wanted[0].precision) != runs:
         wanted[:0] = options[place + 1 : place + 2]
@@ -147,7 +161,7 @@ def with_trial(decision: Decision, common: Common, member: Member, top: Precisio
     if not untried or decision.option.precision == top or top not in member.precisions:
         return decision
     option = next(each for each in options_of(common, member) if each.precision == top)
-    if MEMORY in member.limits.broken(option.needs):
+    if _is_too_large(member, option):
         return decision
     reason = f"it tries {top} on {', '.join(untried)}, and takes {decision.option.precision} unless that fits"
     choice = _choice(decision) | DeviceChoice(backend=member.backends.get(str(top), ""))

@@ -13,6 +13,7 @@ from rich.text import Text
 
 from aggregator.allocation.backends import described
 from aggregator.allocation.limits import ENERGY
+from aggregator.allocation.savings import credited
 from aggregator.api.columns import Columns
 from aggregator.api.words import Json, ago, expected_accuracies, not_asked, presence, size, used
 from aggregator.commands.console import (
@@ -162,6 +163,7 @@ def explanation(device: Json) -> RenderableType:
         *lines,
         *(shown(f"round {cause['round']}: {cause['reason']}") for cause in device["quarantine"]["causes"][-5:]),
         _table(choice, accuracies),
+        *map(shown, credited(choice)),
         *(shown(f"{need.precision} is not offered: {need.objection}.") for need in choice.barred),
         *map(shown, described(device["birth"], device["precision"])),
         shown(basis),
@@ -178,6 +180,7 @@ def _table(choice: DeviceChoice, accuracies: dict[str, str]) -> Table:
         "expected accuracy": lambda need: accuracies.get(need.precision, ""),
         "ms": lambda need: "" if need.latency_ms is None else f"{need.latency_ms:.3g}",
         "memory": lambda need: "" if need.memory_bytes is None else size(need.memory_bytes),
+        "downloads/month": lambda need: "" if need.download_bytes is None else size(need.download_bytes),
         "exceeds": lambda need: ", ".join(need.exceeds),
     }
     if choice.is_on_ladder and (most_j := max(need.j_per_day for need in needs)):

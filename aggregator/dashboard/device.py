@@ -11,6 +11,7 @@ from sqlalchemy import select
 from sqlalchemy.orm import Session
 
 from aggregator.allocation.backends import described
+from aggregator.allocation.savings import credited
 from aggregator.api import queries, summaries
 from aggregator.api.device_schemas import DeviceAgentView, DeviceDetail, Receipt, limit_j
 from aggregator.api.ladder import LadderView, ladder_view
@@ -332,7 +333,7 @@ def _precision(view: View) -> None:
     device = view.device
     choice = DeviceChoice.view(device.decision)
     needs = choice.alternatives
-    title = f"Why {words.weights(device.precision)}?" if device.precision else "How many bits?"
+    title = f"Why {words.bits_and_pixels(device.precision)}?" if device.precision else "How many bits?"
     with card(title, device.precision, "w12 flush") as element:
         element.key = "precision"
         say(device.reason or "No precision yet. One is chosen when the next round starts.", "inset", "p")
@@ -342,7 +343,7 @@ def _precision(view: View) -> None:
             _options(needs, view.accuracies, chosen)
         for need in choice.barred:
             say(f"{need.precision} is not offered: {need.objection}.", "inset soft small", "p")
-        for note in (*described(device.birth, device.precision), *device.doubts):
+        for note in (*credited(choice), *described(device.birth, device.precision), *device.doubts):
             say(note, "inset soft small", "p")
 
 
@@ -363,6 +364,10 @@ def _options(needs: Sequence[Alternative], accuracies: Mapping[str, float], chos
         Column("Memory", lambda need: words.size(need.memory_bytes) if need.memory_bytes else NOTHING, number=True),
         Column("Exceeds", lambda need: ", ".join(need.exceeds) or NOTHING, wide=True),
     ]
+    if any(need.download_bytes for need in needs):
+        columns.insert(
+            -1, Column("Downloads per month", lambda need: words.size(need.download_bytes or 0), number=True)
+        )
     table(needs, columns, chosen)
 
 

@@ -5,7 +5,7 @@ from typing import Final
 from aggregator.allocation.explain import figure
 from aggregator.api.words import PURPOSES, size
 from aggregator.dashboard.parts import NOTHING
-from protocol.model.rungs import parse_rung
+from protocol.model.rungs import Resized, parse_rung
 
 __all__ = ["NOTHING", "PURPOSES", "figure", "joules", "percent", "ratio", "seconds", "size"]
 
@@ -40,6 +40,14 @@ ANSWERS: Final = {
 def weights(precision: str) -> str:
     """How many bits the weights have at a precision like `W4A8`."""
     return f"{bits_of(precision)} weights"
+
+
+def bits_and_pixels(name: str) -> str:
+    """Name what sets a rung apart from the top one, which has eight bits."""
+    rung = parse_rung(name)
+    if not isinstance(rung, Resized):
+        return weights(name)
+    return f"{rung.pixels} pixels" if rung.weight_bits == 8 else f"{rung.pixels} pixels and {weights(name)}"
 
 
 def bits_of(precision: str) -> str:

@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from aggregator.allocation.limits import ENERGY, LATENCY, MEMORY
+from aggregator.allocation.limits import DOWNLOADS, ENERGY, LATENCY, MEMORY
 from aggregator.health.problem import Kind, Severity
 from protocol.cli.spelling import spell
 
@@ -192,6 +192,7 @@ LIMIT_REMEDIES: Final[Mapping[str, str]] = {
     ENERGY: "Give the device a larger budget.",
     LATENCY: "Raise max_latency_ms in the device's settings, or use a smaller network.",
     MEMORY: "Add a precision with fewer bits to the job, or use a smaller network or a device with more memory.",
+    DOWNLOADS: "Raise metered_mb_per_month in the device's settings, or new models may reach it late.",
     FLEET_LIMIT: "Raise fleet_uplink_bytes or fleet_j_per_day, or lower min_per_precision, in the job's settings.",
 }
 """The remedy for `Kind.BUDGET`, by exceeded limit."""

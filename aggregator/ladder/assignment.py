@@ -16,6 +16,7 @@ from aggregator.allocation.options import Common, Member, Previous, filter_measu
 from aggregator.allocation.rules import FLEET_ENERGY, FLEET_UPLINK, POLICIES, Decision
 from aggregator.allocation.ways import TrainingOption, trial
 from aggregator.budgets import training_budget
+from aggregator.budgets.downloads import with_downloads
 from aggregator.context import JobContext
 from aggregator.ladder import status
 from aggregator.models import versions
@@ -162,13 +163,14 @@ def _on_ladder(
         own = objections[row.precision]
         usable = [each for each in devices.runnable(row, listed) if not own.get(str(each))] or [TOP]
         best_first = sorted(usable, key=lambda each: -accuracy[str(each)].accuracy)
-        members[row.id] = _member(session, job, row, best_first)
+        members[row.id] = with_downloads(session, job, row, _member(session, job, row, best_first), common.file_bytes)
     decided = _decided(job, common, list(members.values()))
     for row in (row for row in rows if row.id in decided):
         member = members[row.id]
         runnable = devices.runnable(row, listed)
         decision = rungs.with_others(decided[row.id], common, member, runnable, objections[row.precision])
         decision = rungs.with_trial(decision, common, member, TOP, backends.untried(row.birth, str(TOP)))
+        decision = rungs.with_savings(decision, common, member, TOP, runnable)
         decided[row.id] = rungs.as_measured(decision, measured)
         if row.info.camera and devices.knows_rungs(row):
             decided[row.id] = rungs.with_pace(decided[row.id], member, allowance.for_answers_j(row), row.info.frame_mj)

@@ -166,6 +166,7 @@ class DeviceInfo(Record):
     offered_training_budget: str = ""
     lacks_energy: bool = False
     frame_mj: float = 0.0
+    metered_mb_per_month: float = 0.0
 
     @classmethod
     def of(cls, birth: Birth) -> Self:
@@ -249,6 +250,7 @@ class Alternative(Record):
 
     Attributes:
         energy_mj: for one inference; `source` says how it is known.
+        download_bytes: on a metered link, the forecast for a month.
         accuracy_source: `rated` if `accuracy` was measured, or `prior`.
         exceeds: the names of the limits that it breaks.
         objection: why no device may run it; `is_pending` if that is expected to change.
@@ -260,11 +262,23 @@ class Alternative(Record):
     j_per_day: float = 0.0
     latency_ms: float | None = None
     memory_bytes: int | None = None
+    download_bytes: int | None = None
     accuracy: float | None = None
     accuracy_source: str = ""
     exceeds: Sequence[str] = ()
     objection: str = ""
     is_pending: bool = False
+
+
+class Saving(Record):
+    """The factors by which a rung's pixels and bits lower the energy, and by which its file is smaller."""
+
+    precision: str = ""
+    against: str = ""
+    by_pixels: float = 1.0
+    by_bits: float = 1.0
+    of_file: float = 1.0
+    source: str = ""
 
 
 class TrainingPlan(Record):
@@ -306,6 +320,7 @@ class DeviceChoice(Record):
     needs: Sequence[Alternative] = _list_of(Alternative.view)
     barred: Sequence[Alternative] = _list_of(Alternative.view)
     wants: str = ""
+    savings: Sequence[Saving] = _list_of(Saving.view)
     ways: Sequence[TrainingPlan] = _list_of(TrainingPlan.view)
     backends: Mapping[str, str] = _EMPTY
     backend: str = ""

@@ -79,6 +79,7 @@ def describe(parts: AgentParts, session: int, packet_bytes: int) -> Birth:
         offered_training_budget=record.training_budget,
         lacks_energy=parts.health.budgeting.energy.is_lacking,
         frame_mj=parts.pictures.frame_mj,
+        metered_mb_per_month=config.metered_mb_per_month,
         **abilities(),
         **_helper(parts.device, parts.opened_rounds),
         **asdict(parts.updater.agent_info),

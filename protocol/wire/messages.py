@@ -211,6 +211,7 @@ class Birth:
         offered_training_budget: that of the last `ModelOffer`.
         lacks_energy: whether it puts off new models, and declines offers that `may_wait`.
         frame_mj: what its camera takes to fetch, decode and compare a frame; 0 if unknown.
+        metered_mb_per_month: the limit of its link; 0 for none.
     """
 
     session: int = key(1, COUNT)
@@ -260,6 +261,7 @@ class Birth:
     offered_training_budget: str = key(45, BUDGET, default="")
     lacks_energy: bool = key(46, Flag(), default=False)
     frame_mj: float = key(47, ENERGY, default=0.0)
+    metered_mb_per_month: float = key(48, Real(0, 1e9), default=0.0)
 
 
 @dataclass(frozen=True, slots=True)

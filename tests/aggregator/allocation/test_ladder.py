@@ -67,6 +67,8 @@ def test_a_rung_far_below_the_best_is_not_offered_and_explain_names_the_precisio
     told = explained(ladder, "a")
     assert "W1A4 is not offered: its precision is too low for these pictures: 50% accuracy" in told
     assert "███│" in told
+    assert "W4A4 takes 2.5× less energy than W8A8 (measured), all from fewer bits." in told
+    assert "downloads" not in told
 
 
 @pytest.mark.parametrize(("right", "winner"), [(97, "W4A4"), (93, "W8A8")])

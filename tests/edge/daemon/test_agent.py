@@ -802,8 +802,10 @@ def test_a_wake_without_an_aggregator_gives_up(
 
 
 def test_an_agent_leaves_a_metered_link_whose_limit_is_reached(device: Device, aggregator: ScriptedAggregator) -> None:
+    """BF-222"""
     config = replace(device.config, metered_mb_per_month=0.005)
     with device.running(config) as agent:
+        assert aggregator.wait_for(Birth).metered_mb_per_month == 0.005
         eventually(lambda: agent.has_left, "the end of the connection", within_s=60)
     assert traffic.load(device.folder).used_bytes > 5000
     wakes.make_due(device.folder)

@@ -101,6 +101,7 @@ static const struct field BIRTH_FIELDS[] = {
     [BIRTH_OFFERED_TRAINING_BUDGET] = {TEXT_TO(64), LATER},
     [BIRTH_LACKS_ENERGY] = {A_FLAG, LATER},
     [BIRTH_FRAME_MJ] = {ENERGY, LATER},
+    [BIRTH_METERED_MB_PER_MONTH] = {NUMBER_TO(1e9), LATER},
     {0},
 };
 static const struct field SPENDING_FIELDS[] = {

@@ -1,0 +1,85 @@
+"""Forecast the downloads that keep a rung up to date, for devices on a metered link.
+
+A label changes only the classifier, whose patch is equally large on all rungs. Fine-tuning changes the whole file, and
+its size depends on the bits alone. A device with pictures also fetches a file for the sums of every rung in use, so it
+gains little by leaving a rung that other devices keep.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from math import inf
+from typing import Final
+
+from sqlalchemy import func, select
+from sqlalchemy.orm import Session
+
+from aggregator import devices
+from aggregator.allocation.options import Member
+from aggregator.settings.job import Job
+from aggregator.storage import columns
+from aggregator.storage.store import JobSession
+from aggregator.storage.tables import Device, Model
+from protocol.costs.budget import DAY_S
+
+MONTH_DAYS: Final = 30
+MODELS_SHARE: Final = 0.5
+"""Models may take this share of a link's limit. The rest is for the connection, sums and training."""
+PATCH_BYTES_PER_CLASS: Final = 17_000
+"""With the held-out classifiers, as measured by `scripts/bench/load` for the default network."""
+
+
+@dataclass(frozen=True, slots=True)
+class Month:
+    """How often a rung changes in a month, and how many classes it has."""
+
+    trainings: int
+    labels: int
+    classes: int
+
+
+def with_downloads(session: JobSession, job: Job, row: Device, member: Member, file_bytes: Mapping[str, int]) -> Member:
+    """Give a device on a metered link its limit, and each rung's monthly downloads."""
+    limit_mb = row.info.metered_mb_per_month
+    if not limit_mb:
+        return member
+    month = session.once(_last_month)
+    month = replace(month, trainings=max(1, month.trainings) if job.training_share else 0)
+    # Devices with the same limit would leave a rung together. What changes in this session counts at the next choice.
+    kept = {name for name, most_mb in session.once(_largest_limits).items() if most_mb > limit_mb} & file_bytes.keys()
+    forecast = {}
+    for name, size in file_bytes.items():
+        summed = kept | {name} if row.info.samples else set()
+        forecast[name] = monthly_bytes(month, size, sum(file_bytes[each] for each in summed))
+        if size > file_bytes.get(row.precision, 0):
+            forecast[name] += size  # the move itself, so that a device near its limit does not go back and forth
+    limits = replace(member.limits, download_bytes=MODELS_SHARE * limit_mb * 1e6)
+    return replace(member, limits=limits, download_bytes=forecast)
+
+
+def monthly_bytes(month: Month, file_bytes: int, for_sums_bytes: int) -> int:
+    """A device that is short of traffic connects once a day, so it skips the versions in between."""
+    patch_bytes = min(file_bytes, PATCH_BYTES_PER_CLASS * month.classes)
+    return month.trainings * (file_bytes + for_sums_bytes) + min(month.labels, MONTH_DAYS) * patch_bytes
+
+
+def _last_month(session: Session) -> Month:
+    """Count the changes of the busiest rung in the month before the newest version."""
+    solved = Model.of_job(session), Model.released, Model.held_out != ""
+    newest = session.scalar(select(Model).where(*solved).order_by(Model.version.desc()).limit(1))
+    if newest is None:
+        return Month(0, 0, 0)
+    since = newest.made_at - MONTH_DAYS * DAY_S
+    counts = select(func.count(Model.backbone.distinct()), func.count()).where(*solved, Model.made_at > since)
+    rungs = session.execute(counts.group_by(Model.rung)).all()
+    return Month(
+        trainings=max(backbones - 1 for backbones, _ in rungs),
+        labels=max(versions - backbones for backbones, versions in rungs),
+        classes=len(newest.coverage),
+    )
+
+
+def _largest_limits(session: Session) -> dict[str, float]:
+    """Return the largest monthly limit among the devices of each rung, in MB."""
+    limit_mb = columns.METERED_MB_PER_MONTH
+    rows = select(Device.precision, func.min(limit_mb), func.max(limit_mb)).where(devices.belongs(session))
+    return {name: most if least else inf for name, least, most in session.execute(rows.group_by(Device.precision))}

@@ -1,0 +1,60 @@
+"""A saving is credited to bits or to pixels, whichever made it."""
+
+import pytest
+
+from aggregator.allocation.options import Common, Member
+from aggregator.allocation.rungs import expected
+from aggregator.allocation.savings import credited, savings
+from aggregator.dashboard.words import bits_and_pixels
+from aggregator.settings.defaults import of_new
+from aggregator.settings.job import TOP
+from aggregator.storage.records import DeviceChoice
+from edge.board_check.synthetic import NETWORK
+from protocol import networks
+from protocol.costs.boards import BOARDS, SHORT_NAMES
+from protocol.costs.speed import predicted_ms
+from protocol.model.rungs import parse_rung
+
+DEFAULT = networks.parse(NETWORK)
+RUNGS = tuple(map(parse_rung, of_new(solves=True, starts=True, network=DEFAULT)["precisions"]))
+
+
+def sentences(rungs=RUNGS, **known) -> dict[str, str]:
+    found = savings(Common(DEFAULT, expected(rungs, {})), Member("a", rungs, 1000, **known), TOP, rungs)
+    return dict(each.split(" takes ") for each in credited(DeviceChoice(savings=found)))
+
+
+def test_a_saving_is_split_between_pixels_and_bits() -> None:
+    found = sentences(kernels="neon", costs={"W8A8": 100.0, "W8A8@160": 40.0})
+    assert found["W8A8@160"] == "2.5× less energy than W8A8 (measured), all from fewer pixels."
+    assert sentences(kernels="neon")["W4A4@96"] == (
+        "7.0× less energy than W8A8 (predicted), about 5.4× from fewer pixels, and 1.3× from fewer bits."
+        " Fewer bits make its file 1.9× smaller."
+    )
+
+
+def test_without_our_kernels_bits_save_only_bytes() -> None:
+    found = sentences(latency_ms={"W8A8": 60.0, "W1A4@96": 10.0})
+    assert found["W1A4@96"].startswith("6.0× less energy than W8A8 (modelled), all from fewer pixels. Fewer bits make")
+
+
+def test_one_bit_gets_no_more_credit_than_four_where_it_is_measured_as_no_cheaper() -> None:
+    found = sentences(kernels="avx2", costs={"W8A8": 60.0, "W4A4@96": 10.0, "W1A4@96": 10.0})
+    assert found["W1A4@96"].split(" Fewer")[0] == found["W4A4@96"].split(" Fewer")[0]
+
+
+def test_a_rung_that_costs_more_saves_nothing() -> None:
+    assert sentences(costs={"W8A8": 5e-324, "W4A4@96": 10.0})["W4A4@96"].startswith("no less energy than W8A8")
+    assert not sentences(tuple(map(parse_rung, ("fp32", "W4A4@320", "W8A8"))))
+
+
+def test_the_page_asks_about_what_sets_a_rung_apart() -> None:
+    asked = [bits_and_pixels(name) for name in ("W4A8", "W8A8@160", "W4A4@96")]
+    assert asked == ["4-bit weights", "160 pixels", "96 pixels and 4-bit weights"]
+
+
+@pytest.mark.parametrize(("board", "kernels"), SHORT_NAMES.values())
+def test_a_fleet_predicts_a_board_as_learn_does(board: str, kernels: str) -> None:
+    found = Common(DEFAULT, expected(RUNGS, {})).inferences(Member("a", RUNGS, 1, processor=board, kernels=kernels))
+    for rung in RUNGS:
+        assert found[str(rung)].time_ms == pytest.approx(predicted_ms(BOARDS[board], DEFAULT, rung, kernels))
