@@ -55,6 +55,14 @@ def test_no_text_counts_them(make: Callable[..., bytes]) -> None:
     assert "Classes: 0 cat, 2 dog, 3 fox." in parse(model).doc_string
 
 
+def test_a_float_model_without_any_class_passes_its_check(make_tensors: MakeTensors, digits: Digits) -> None:
+    """A pretrained fleet begins with such a model."""
+    tensors = make_tensors(NETWORK, FP32)
+    tensors["classifier.weight"][:] = 0
+    tensors["classifier.bias"][:] = -100
+    assert export_model(NETWORK, FP32, tensors, pictures_NCHW=digits[0][:2], metadata={}).model
+
+
 def test_no_answer_names_them(make: Callable[..., bytes], tmp_path: Path, digits: Digits) -> None:
     """BF-134."""
     np.savez(tmp_path / "some.npz", pictures=digits[0][:8])
