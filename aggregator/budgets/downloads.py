@@ -40,8 +40,6 @@ class Month:
 def with_downloads(session: JobSession, job: Job, row: Device, member: Member, file_bytes: Mapping[str, int]) -> Member:
     """Give a device on a metered link its limit, and each rung's monthly downloads."""
     limit_mb = row.info.metered_mb_per_month
-    if not limit_mb:
-        return member
     month = session.once(_last_month)
     month = replace(month, trainings=max(1, month.trainings) if job.training_share else 0)
     # Devices with the same limit would leave a rung together. What changes in this session counts at the next choice.

@@ -163,7 +163,9 @@ def _on_ladder(
         own = objections[row.precision]
         usable = [each for each in devices.runnable(row, listed) if not own.get(str(each))] or [TOP]
         best_first = sorted(usable, key=lambda each: -accuracy[str(each)].accuracy)
-        members[row.id] = with_downloads(session, job, row, _member(session, job, row, best_first), common.file_bytes)
+        members[row.id] = _member(session, job, row, best_first)
+        if row.info.metered_mb_per_month:
+            members[row.id] = with_downloads(session, job, row, members[row.id], common.file_bytes)
     decided = _decided(job, common, list(members.values()))
     for row in (row for row in rows if row.id in decided):
         member = members[row.id]
