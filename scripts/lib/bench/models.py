@@ -1,57 +1,94 @@
-"""Measure the size, time and energy of the default fleet's models, and predict them for boards.
+"""Measure what fewer bits and fewer pixels save and cost, and predict the times of boards.
 
-    scripts/bench/models --data SETS/goods --json docs/results/bench/models.json     about three minutes
+    scripts/bench/models --data SETS/goods SETS/fruit     about three minutes, and one more for each further set
 
-`bitfleet.learn` makes every rung of the default ladder from the folder's `train`. The files take turns on pictures of
-`test`, at batch 1 on one thread. Energy is modelled: that processor time, multiplied by the power of one core.
+A fleet makes the default rungs, and others that differ from them in one respect, from each folder's `train`. Their
+accuracy is that on `test`, without fine-tuning. The first folder's files take turns at batch 1 on one thread. Energy is
+modelled: that processor time, multiplied by the power of one core. The download for a new classifier is the patch from
+the second folder's file to the first one's.
 """
 
 from collections.abc import Callable, Iterator, Mapping
+from hashlib import sha256
 from itertools import cycle
 from pathlib import Path
-from statistics import median
+from statistics import fmean, median
 from typing import Final
 
-import bitfleet
+import numpy as np
 from bitfleet.machine.evidence import Figure, measured, typical
+from bitfleet.model import Model
 
-from bench.harness import finish, inference_ms, options, progress, scratch
+from bench.harness import finish, in_new_process, inference_ms, options, peak_mb, progress, scratch
+from bench.models_fleet import Files, learned
+from edge.board_check.synthetic import NETWORK, RUNGS
 from edge.inference.models import from_bytes
+from edge.inference.session import runtime
 from edge.machine.board import work_mj
 from edge.machine.stopwatch import MS_PER_S
 from edge.measure.pictures import batches_of, pictures_for
+from protocol import networks
+from protocol.costs.boards import BOARDS, SHORT_NAMES
+from protocol.costs.speed import predicted_ms
+from protocol.model import patch
+from protocol.model.rungs import parse_rung
 
-BOARDS: Final = ("pi-zero-2", "pi4", "pi5")
+PREDICTED_BOARDS: Final = ("pi-zero-2", "pi4", "pi5")
+OTHER_RUNGS: Final = ("W8A8@128", "W8A8@96", "W8A8@64", "W2A4@96")
+FLOAT_PIXELS: Final = 96
 TURNS: Final = 40
 
 
 def main() -> None:
-    parser = options(__doc__, quick="no predictions for boards")
-    parser.add_argument("--data", type=Path, required=True, metavar="FOLDER", help="class folders in train and test")
+    parser = options(__doc__, quick="only the default rungs")
+    parser.add_argument(
+        "--data", type=Path, nargs="+", required=True, metavar="FOLDER", help="class folders in train and test"
+    )
     arguments = parser.parse_args()
-    figures = list(_measured(_files(arguments.data / "train"), arguments.data / "test"))
-    for board in progress(() if arguments.quick else BOARDS, "predicting"):
-        figures += _predicted(arguments.data / "train", board)
+    sets = {data: _files(data / "train", is_quick=arguments.quick) for data in progress(arguments.data, "learning")}
+    first, *others = sets.values()
+    figures = list(_costs(first, arguments.data[0] / "test"))
+    for rung in progress(first, "testing"):
+        figures.append(_accuracy(rung, sets))
+        figures += _predicted(rung)
+        if others:
+            figures.append(_new_classifier(rung, others[0][rung], first[rung]))
     finish(arguments, figures, ("numpy", "onnxruntime"))
 
 
-def _files(pictures: Path) -> dict[str, bytes]:
-    """Return the ONNX file of each rung, from the top down."""
-    chosen = bitfleet.learn(pictures, all_rungs=True)
-    models = {rung.name: chosen.others.get(rung.name, chosen) for rung in chosen.rungs}
-    if len(chosen.others) + 1 < len(models):
-        raise SystemExit("some rungs could not be made")
-    return {name: model.export(scratch() / "model.onnx").read_bytes() for name, model in models.items()}
+def _files(pictures: Path, *, is_quick: bool) -> dict[str, Files]:
+    if is_quick:
+        return learned(pictures, RUNGS)
+    floats = learned(pictures, ["fp32"], FLOAT_PIXELS)  # a fleet has floats only at the size of its top rung
+    return learned(pictures, RUNGS + OTHER_RUNGS) | {f"fp32@{FLOAT_PIXELS}": floats["fp32"]}
 
 
-def _measured(files: Mapping[str, bytes], pictures: Path) -> Iterator[Figure]:
-    calls = {rung: _inference(onnx, pictures) for rung, onnx in files.items()}
+def _accuracy(rung: str, sets: Mapping[Path, Mapping[str, Files]]) -> Figure:
+    right = {data: 100 * Model(files[rung].onnx).evaluate(data / "test").accuracy for data, files in sets.items()}
+    note = "without fine-tuning; " + ", ".join(f"{data.name} {percent:.1f}" for data, percent in right.items())
+    return measured(f"{rung}.accuracy", fmean(right.values()), "%", note=note, digits=2)
+
+
+def _costs(files: Mapping[str, Files], pictures: Path) -> Iterator[Figure]:
+    calls = {rung: _inference(each.onnx, pictures) for rung, each in files.items()}
     turns = [{rung: inference_ms(call) for rung, call in calls.items()} for _ in range(TURNS)]
-    for rung, onnx in files.items():
+    for rung, each in files.items():
         times_ms = [turn[rung] for turn in turns]
-        yield measured(f"{rung}.file", len(onnx) / 1e6, "MB")
+        file = scratch() / "model.onnx"
+        file.write_bytes(each.onnx)
+        yield measured(f"{rung}.file", len(each.onnx) / 1e6, "MB")
         yield typical(f"{rung}.time", times_ms, "ms", note="processor time of a picture")
         yield measured(f"{rung}.energy", work_mj(median(times_ms) / MS_PER_S), "mJ", note="modelled, above idle")
+        yield measured(f"{rung}.memory", in_new_process(_memory_mb, file), "MB", note="peak growth of a process")
+
+
+def _memory_mb(file: Path) -> float:
+    def load_and_run() -> None:
+        session = from_bytes(file.read_bytes(), batch=1, threads=1).session
+        session.infer(np.zeros((1, *session.network.input_shape), np.uint8))
+
+    runtime()
+    return peak_mb(load_and_run)
 
 
 def _inference(onnx: bytes, pictures: Path) -> Callable[[], object]:
@@ -61,7 +98,15 @@ def _inference(onnx: bytes, pictures: Path) -> Callable[[], object]:
     return lambda: session.infer(next(singles))
 
 
-def _predicted(pictures: Path, board: str) -> Iterator[Figure]:
-    for rung in bitfleet.learn(pictures, board=board).rungs:
-        yield measured(f"{rung.name}.{board}.time", rung.cost.latency_ms, "ms", note="predicted")
-        yield measured(f"{rung.name}.{board}.energy", rung.cost.energy_mj, "mJ", note="predicted, above idle")
+def _new_classifier(rung: str, before: Files, after: Files) -> Figure:
+    patch_bytes = len(patch.make(before.onnx, sha256(before.onnx).digest(), after.onnx))
+    note = f"a patch of {patch_bytes} bytes, and the held-out classifiers"
+    return measured(f"{rung}.new_classifier", (patch_bytes + after.held_out_bytes) / 1e6, "MB", note=note)
+
+
+def _predicted(rung: str) -> Iterator[Figure]:
+    for board in PREDICTED_BOARDS:
+        name, kernels = SHORT_NAMES[board]
+        time_ms = predicted_ms(BOARDS[name], networks.parse(NETWORK), parse_rung(rung), kernels)
+        yield measured(f"{rung}.{board}.time", time_ms, "ms", note="predicted")
+        yield measured(f"{rung}.{board}.energy", time_ms * BOARDS[name].core_w, "mJ", note="predicted, above idle")

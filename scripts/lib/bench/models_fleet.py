@@ -1,0 +1,52 @@
+"""The fleet of `scripts/bench/models`: one device in this process, which makes rungs without fine-tuning them."""
+
+from collections.abc import Sequence
+from contextlib import closing
+from dataclasses import dataclass, replace
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from bitfleet.demo.ladder_fleet import resized_network
+from bitfleet.learning import birth_of
+from bitfleet.local.in_process import Aggregator
+from bitfleet.local.lone_device import LoneDevice
+
+from aggregator import config
+from aggregator.settings.job import TOP
+from protocol.wire.messages import Cost, EnergySource
+
+
+@dataclass(frozen=True)
+class Files:
+    """What a device downloads for a version: the model, and the held-out classifiers that evaluate it."""
+
+    onnx: bytes
+    held_out_bytes: int
+
+
+def learned(pictures: Path, rungs: Sequence[str], pixels: int = 0) -> dict[str, Files]:
+    """Return each rung's files. `pixels` replaces the input size of the default network."""
+    with TemporaryDirectory(prefix="bitfleet-bench-") as name:
+        folder = Path(name)
+        with closing(Aggregator(_settings(folder, rungs, pixels))) as fleet:
+            costs = tuple(Cost(str(each), 1, 1, EnergySource.MODELLED) for each in fleet.context.job.precisions)
+            device = LoneDevice(fleet, pictures, folder, replace(birth_of(pictures), costs=costs), lambda _: None, "a")
+            return {rung: _made(fleet, device, rung) for rung in rungs}
+
+
+def _settings(folder: Path, rungs: Sequence[str], pixels: int) -> config.Config:
+    precisions = list(dict.fromkeys([str(TOP), *rungs]))
+    job = {"gather_s": 0.0, "training_share": 0.0, "classifier": "solved", "precisions": precisions}
+    start = resized_network(folder / "start", pixels) if pixels else None
+    return config.load(environment={}, overrides={"state_dir": folder / "state", "start": start, "job": job})
+
+
+def _made(fleet: Aggregator, device: LoneDevice, rung: str) -> Files:
+    device.want(rung)
+    while offers := fleet.next_offers():
+        device.work(offers[device.name], threads=1)
+    made = device.made(rung)
+    if made is None:
+        raise SystemExit(f"{rung} could not be made")
+    version, file = made
+    return Files(fleet.blobs.get(file.digest), len(fleet.blobs.get(version.held_out)))
