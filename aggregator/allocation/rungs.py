@@ -8,6 +8,7 @@ from typing import Final
 from aggregator.allocation.accuracy import PRIOR_FP32, Expected
 from aggregator.allocation.explain import at_least, figure
 from aggregator.allocation.limits import DOWNLOADS, ENERGY, EQUAL, MEMORY, nearest
+from aggregator.allocation.objections import BEHIND, SAVES_NOTHING, UNMEASURED, UNTRAINED, WITHDRAWN, Objection
 from aggregator.allocation.options import STAY, Common, Member, Option, has_room, options_of
 from aggregator.allocation.rules import Decision, alternative_of
 from aggregator.allocation.savings import savings
@@ -17,11 +18,6 @@ from protocol.costs.budget import most_pictures
 from protocol.model.precision import Precision
 from protocol.model.rungs import needs_training
 
-UNMEASURED: Final = "devices have not measured its accuracy yet"
-UNTRAINED: Final = "devices have not trained it yet, and it is too inaccurate without training"
-BEHIND: Final = "it has yet to learn the newest labels"
-SAVES_NOTHING: Final = "it would take this device as long as a rung with more bits"
-WITHDRAWN: Final = "its trained layers were withdrawn, and are being replaced"
 PENDING: Final = frozenset({UNMEASURED, UNTRAINED, BEHIND, WITHDRAWN})
 """Objections that go away by themselves when a device needs the rung."""
 
@@ -39,7 +35,7 @@ def expected(rungs: Sequence[Precision], measured: Mapping[str, float]) -> dict[
 
 
 def with_others(
-    decision: Decision, common: Common, member: Member, rungs: Sequence[Precision], objections: Mapping[str, str]
+    decision: Decision, common: Common, member: Member, rungs: Sequence[Precision], objections: Mapping[str, Objection]
 ) -> Decision:
     """Add the rungs that a device may not run, and those that it waits for, to its decision.
 
@@ -80,7 +76,7 @@ def with_others(
 
 
 def _saving_nothing(
-    common: Common, member: Member, options: Sequence[Option], objections: Mapping[str, str]
+    common: Common, member: Member, options: Sequence[Option], objections: Mapping[str, Objection]
 ) -> set[str]:
     """Find the rungs that would have to be trained first, although the device is predicted to run them no faster."""
     relative = common.relative_times(member.kernels)
@@ -88,7 +84,7 @@ def _saving_nothing(
     fastest = inf
     for option in options:
         name = str(option.precision)
-        objection = objections.get(name, "")
+        objection = objections.get(name)
         is_unmade = needs_training(option.precision) and objection in {UNMEASURED, UNTRAINED}
         if is_unmade and option.source is Source.PREDICTED and relative[name] > (1 - EQUAL) * fastest:
             found.add(name)
@@ -124,8 +120,8 @@ def _choice(decision: Decision) -> DeviceChoice:
     return DeviceChoice.view(dict(decision.inputs))
 
 
-def _why(objection: str) -> Alternative:
-    return Alternative(objection=objection, is_pending=objection in PENDING)
+def _why(objection: Objection) -> Alternative:
+    return Alternative(objection=str(objection), is_pending=objection in PENDING)
 
 
 def _wanted(member: Member, options: Sequence[Option], barred: Sequence[Option], runs: str) -> list[Option]:

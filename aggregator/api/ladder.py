@@ -10,6 +10,7 @@ from sqlalchemy import select
 
 from aggregator import devices
 from aggregator.allocation import allowance
+from aggregator.allocation.objections import Blocked
 from aggregator.api.auth import JobApiDep
 from aggregator.api.routing import MISSING, reading_router
 from aggregator.context import JobContext
@@ -43,6 +44,7 @@ class RungView(BaseModel):
         default=0, description="pictures that the top rung has labelled for it; they are not part of the accuracy"
     )
     objection: str = Field(description="why no device may run it; empty if they may")
+    objection_code: Blocked | None = Field(default=None, description="the same as a code")
     model_bytes: int | None
     energy_mj: float | None = Field(
         description="of one inference, as the median over the listed devices that have run it"
@@ -94,6 +96,7 @@ def ladder_view(
     for rung in (TOP, *job.lower_rungs):
         name = str(rung)
         rating = statuses[name].rating
+        blocked = statuses[name].blocked_reason
         needs = [need for need in costs[name] if need.source != Source.PREDICTED] or costs[name]
         latencies_ms = [need.latency_ms for need in needs if need.latency_ms]
         file = session.get(Export, (rating.version, name)) if rating else None
@@ -109,7 +112,8 @@ def ladder_view(
                 pictures=rating.pictures if rating else 0,
                 trained=statuses[name].is_trained,
                 model_labelled=_model_labelled(session, context, rating.version) if context and rating else 0,
-                objection=statuses[name].blocked_reason,
+                objection=str(blocked or ""),
+                objection_code=blocked.code if blocked else None,
                 model_bytes=file.model_bytes if file else None,
                 energy_mj=median(need.energy_mj for need in needs) if needs else None,
                 latency_ms=median(latencies_ms) if latencies_ms else None,

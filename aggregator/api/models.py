@@ -239,6 +239,7 @@ def _model(session: Session, row: Model, evaluated: Evaluation | None) -> ModelV
     return view(
         ModelView,
         row,
+        rung=row.lower_rung,
         exports=files if row.held_out or not row.backbone else [],
         evaluation=evaluation_view(evaluated),
     )

@@ -30,7 +30,18 @@ from aggregator.rounds.kinds import masked_solve, tune
 from aggregator.settings.job import TOP
 from aggregator.storage import columns
 from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device, DeviceSums, Energy, Export, Model, Pause, RefusalCount, Round, Update
+from aggregator.storage.tables import (
+    TOP_RUNG,
+    Device,
+    DeviceSums,
+    Energy,
+    Export,
+    Model,
+    Pause,
+    RefusalCount,
+    Round,
+    Update,
+)
 from aggregator.tasks import newest_round, quarantine
 from protocol.wire.messages import Purpose, Status
 
@@ -259,7 +270,7 @@ def _standing(session: JobSession, rows: Sequence[Device], now: float) -> dict[s
     found = {}
     for row in rows:
         error, error_at = devices.last_error(row)
-        version = newest.get((row.job, row.precision)) or newest.get((row.job, ""), 0)
+        version = newest.get((row.job, row.precision)) or newest.get((row.job, TOP_RUNG), 0)
         found[row.id] = {
             "offline_since": row.seen_at if row.status == Status.OFFLINE else 0.0,
             "sync_s": row.info_or_blank.sync_s,

@@ -17,7 +17,7 @@ from aggregator.models import evaluation, release
 from aggregator.policy.reasons import Ending
 from aggregator.storage.audit import DONE
 from aggregator.storage.store import JobSession
-from aggregator.storage.tables import MAIN, Audit, Device, Model, Round, RoundState
+from aggregator.storage.tables import MAIN, TOP_RUNG, Audit, Device, Model, Round, RoundState
 from protocol.cli.text import plural
 from protocol.wire.messages import Status
 
@@ -70,7 +70,7 @@ def rated_by_devices(session: JobSession, context: JobContext) -> list[tuple[flo
     if not release.of(context.job).devices_evaluate:
         return []
     live = {version: each.overall for version, each in evaluation.by_version(session, context).items()}
-    rows = select(Model.version, Model.made_at, Model.rated_accuracy).where(Model.released, Model.rung == "")
+    rows = select(Model.version, Model.made_at, Model.rated_accuracy).where(Model.released, Model.rung == TOP_RUNG)
     newest = session.execute(rows.order_by(Model.version.desc()).limit(MOST)).all()
     points = ((at, live.get(version, saved)) for version, at, saved in reversed(newest))
     return [(at, accuracy) for at, accuracy in points if accuracy is not None]

@@ -40,7 +40,7 @@ from protocol.classifier.class_names import (
     simplified,
 )
 from protocol.classifier.feature_sums import FeatureSums
-from protocol.wire.messages import Classes
+from protocol.wire.messages import Classes, ClassSource
 
 log = logging.getLogger(__name__)
 
@@ -168,6 +168,16 @@ def open_question(session: Session, context: JobContext) -> str:
     if found is None:
         return next(iter(_ASKED.get(context, {}).values()), "")
     return found.lacks if isinstance(found, GrowingList) else ""
+
+
+def needs_answer(session: Session, context: JobContext) -> bool:
+    """Whether the first list waits for the operator, because names are doubtful or only numbers."""
+    if known(session) is not None:
+        return False
+    proposed = _all_proposals(session, context)
+    if any(each.names for each in proposed):
+        return bool(doubts(session, context))
+    return any(each.source == ClassSource.NUMBERS for each in proposed)
 
 
 def adopt(context: JobContext, given: Mapping[str, Any]) -> None:

@@ -5,12 +5,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from aggregator.allocation.rungs import UNMEASURED
+from aggregator.allocation.objections import Blocked
 from aggregator.api.ladder import LadderView, RungView
 from aggregator.context import JobContext
 from aggregator.dashboard import charts, words
 from aggregator.dashboard.parts import Column, box, card, choice, download, link, say, small, table
-from aggregator.models import backbone
 from aggregator.models.deployed import Deployed
 from aggregator.models.evaluation import Evaluation
 from aggregator.models.versions import released
@@ -41,7 +40,7 @@ def rows_of(
     running: Sequence[Deployed],
     evaluated: Mapping[int, Evaluation],
 ) -> list[Row]:
-    models = {backbone.rung_of(row): row for row in released(session).values() if row.held_out}
+    models = {row.rung: row for row in released(session).values() if row.held_out}
     devices = Counter[str]()
     for each in running:
         devices[each.precision] += each.devices
@@ -49,7 +48,7 @@ def rows_of(
     for rung in found.rungs:
         name = rung.precision
         model = models.get(name)
-        if model is None or (model.rung and rung.version is None and not devices[name]):
+        if model is None or (not model.is_top and rung.version is None and not devices[name]):
             rows.append(Row(rung, None, None, devices[name]))
             continue
         file = session.get(Export, (model.version, name))
@@ -155,7 +154,7 @@ def _file(row: Row) -> object:
 
 def _state(row: Row) -> str:
     rung = row.rung
-    if row.file is None and rung.objection in {"", UNMEASURED}:
+    if row.file is None and rung.objection_code in {None, Blocked.UNMEASURED}:
         return "Made when a device needs it."
     if rung.objection:
         return f"Not offered: {rung.objection}."

@@ -10,7 +10,7 @@ from aggregator.context import JobContext
 from aggregator.dashboard import words
 from aggregator.dashboard.parts import bar, card, say
 from aggregator.ladder.training import paused_training, schedule
-from aggregator.models import backbone, quantizing, versions
+from aggregator.models import quantizing, versions
 from aggregator.storage import columns
 from aggregator.storage.records import DeviceReport
 from aggregator.storage.store import JobSession
@@ -72,7 +72,7 @@ def _between_rounds(session: JobSession, context: JobContext) -> str:
 
 def _of_round(session: JobSession, context: JobContext, current: Round) -> Progress:
     base = session.get_one(Model, current.base_version)
-    rung = backbone.rung_of(base)
+    rung = base.rung
     own_s = _by_devices_s(session, current)
     usual_s = _usual_s(session, current, rung)
     round_s = usual_s if own_s is None else own_s

@@ -9,7 +9,7 @@ from aggregator import classes, devices, tasks
 from aggregator.context import JobContext
 from aggregator.health.problem import Kind, Problem, Severity
 from aggregator.health.wordings import subject
-from aggregator.models import backbone, quantizing, versions
+from aggregator.models import quantizing, versions
 from aggregator.policy.reasons import LEAF, some_of
 from aggregator.settings.job import TOP
 from aggregator.storage import columns
@@ -57,7 +57,7 @@ def _lost_sums(session: JobSession, context: JobContext) -> Iterator[Problem]:
     lost = lost.where(~DeviceSums.digest.startswith(MASKED)).distinct()
     if session.execute(lost).first() is None:
         return
-    in_use = [row.backbone for row in versions.released(session).values() if row.scores or not row.rung]
+    in_use = [row.backbone for row in versions.released(session).values() if row.scores or row.is_top]
     rows = session.execute(lost.where(DeviceSums.backbone.in_(in_use))).all()
     if rows and not context.fleet.presence.is_settling:
         names = tuple(sorted(device or f"leaf aggregator {leaf}" for device, leaf in rows))
@@ -81,7 +81,7 @@ def _missing_pictures(session: JobSession, context: JobContext) -> Iterator[Prob
             yield Problem(
                 Kind.MISSING_PICTURES,
                 Severity.WARNING,
-                f"The model at {backbone.rung_of(row)} lacks {pictures} of {subject(names)}",
+                f"The model at {row.rung} lacks {pictures} of {subject(names)}",
                 "Connect them, or forget a device that is gone for good.",
                 devices=tuple(name for name in names if not name.startswith(LEAF)),
             )

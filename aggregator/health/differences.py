@@ -19,12 +19,12 @@ from aggregator.health.wordings import subject
 from aggregator.ladder.sums import collected_sums, wanted_sums
 from aggregator.ladder.sums.wanted_sums import DEVICE_PACE_S
 from aggregator.ladder.work import has_ladder
-from aggregator.models import backbone, versions
+from aggregator.models import versions
 from aggregator.policy.reasons import Why
 from aggregator.rounds import eligibility
 from aggregator.storage import columns
 from aggregator.storage.store import JobSession
-from aggregator.storage.tables import MAIN, Device, DeviceSums, Export, Model, Pause, Task
+from aggregator.storage.tables import MAIN, TOP_RUNG, Device, DeviceSums, Export, Model, Pause, Task
 from aggregator.tasks import has_ended, newest_round, planning
 from protocol.cli.spelling import spell
 from protocol.wire.messages import Status
@@ -56,7 +56,7 @@ class DriftKind(Enum):
 class Difference:
     """`state` changes with every step towards closing it. It then counts as a new difference."""
 
-    lack: DriftKind
+    kind: DriftKind
     rung: str
     state: object
     device: str = ""
@@ -76,12 +76,12 @@ _PUT_OFF: Final = {DriftKind.SUMS: "send feature sums", DriftKind.MODEL: "instal
 def problems(session: JobSession, context: JobContext, known: Sequence[Problem]) -> Iterator[Problem]:
     """Report the differences that stand still, except for devices that a `known` problem already names."""
     named = {name for problem in known if problem.needs_attention for name in problem.devices}
-    by_lack = defaultdict[DriftKind, dict[Difference, float]](dict)
+    by_kind = defaultdict[DriftKind, dict[Difference, float]](dict)
     for difference, age_s in _overdue(session, context).items():
         if difference.device not in named:
-            by_lack[difference.lack][difference] = age_s
-    for lack, ages_s in by_lack.items():
-        yield _problem(session, context, lack, ages_s)
+            by_kind[difference.kind][difference] = age_s
+    for kind, ages_s in by_kind.items():
+        yield _problem(session, context, kind, ages_s)
     yield from _waiting_for_energy(context)
 
 
@@ -92,7 +92,7 @@ def _waiting_for_energy(context: JobContext) -> Iterator[Problem]:
     if not waiting:
         return
     names = tuple(sorted({each.device for each in waiting}))
-    work = " and ".join(sorted({_PUT_OFF[each.lack] for each in waiting}))
+    work = " and ".join(sorted({_PUT_OFF[each.kind] for each in waiting}))
     summary = f"{subject(names)} {'waits' if len(names) == 1 else 'wait'} for energy to {work}"
     remedy = "Wait, or raise the budget."
     command = spell("explain", names[0])
@@ -128,10 +128,10 @@ def _grace_s(session: JobSession, context: JobContext) -> float:
 
 def _differences(session: JobSession, context: JobContext) -> Iterator[Difference]:
     released = versions.released(session)
-    if not released[""].held_out:
+    if not released[TOP_RUNG].held_out:
         return  # other problems say why there is no model yet
     wanted = set(map(str, ladder.in_demand(session, context)))
-    in_use = [row for row in released.values() if not row.rung or row.rung in wanted]
+    in_use = [row for row in released.values() if row.is_top or row.rung in wanted]
     yield from _of_files(session, in_use)
     if context.job.helpers or not _has_rounds(session, context):  # masked sums wait for enough devices
         return
@@ -140,9 +140,7 @@ def _differences(session: JobSession, context: JobContext) -> Iterator[Differenc
     if has_ladder(context):
         explained = {wait.rung for wait in context.waits if wait.why is Why.LACKS_ENERGY}
         for each in _of_versions(session, context, in_use):
-            if (
-                each.lack is DriftKind.LAYERS or each.rung not in explained
-            ):  # withdrawn layers matter whatever the cause
+            if each.kind is DriftKind.LAYERS or each.rung not in explained:  # withdrawn layers always matter
                 yield each
 
 
@@ -167,14 +165,14 @@ def _of_sums(session: JobSession, context: JobContext, row: Model) -> Iterator[D
     is_online = devices.belongs(session) & (Device.status == Status.ONLINE.value)
     moved_at = _moved_at(session, context, row)
     for name in outdated.intersection(session.scalars(select(Device.id).where(is_online))):
-        yield Difference(DriftKind.SUMS, backbone.rung_of(row), moved_at.get(name), name)
+        yield Difference(DriftKind.SUMS, row.rung, moved_at.get(name), name)
 
 
 def _of_versions(session: JobSession, context: JobContext, in_use: Collection[Model]) -> Iterator[Difference]:
     known = classes.known(session)
     names = set(known.classes.values()) if known else set()
     for row in in_use:
-        rung = backbone.rung_of(row)
+        rung = row.rung
         if ladder.is_withdrawn(session, row):
             yield Difference(DriftKind.LAYERS, rung, row.backbone)
         stored = collected_sums.fingerprint(session, collected_sums.usable(session, row))
@@ -184,7 +182,7 @@ def _of_versions(session: JobSession, context: JobContext, in_use: Collection[Mo
     for row in versions.on_trial(session):
         if row.is_approved:
             progress = max(_moved_at(session, context, row).values(), default=0.0)
-            yield Difference(DriftKind.RELEASE, backbone.rung_of(row), (row.backbone, progress))
+            yield Difference(DriftKind.RELEASE, row.rung, (row.backbone, progress))
 
 
 def _moved_at(session: JobSession, context: JobContext, row: Model) -> dict[str, float]:
@@ -195,16 +193,16 @@ def _moved_at(session: JobSession, context: JobContext, row: Model) -> dict[str,
     return {name: at or 0.0 for rows in (sent, working) for name, at in session.execute(rows)}
 
 
-def _problem(session: JobSession, context: JobContext, lack: DriftKind, ages_s: Mapping[Difference, float]) -> Problem:
+def _problem(session: JobSession, context: JobContext, kind: DriftKind, ages_s: Mapping[Difference, float]) -> Problem:
     names = tuple(sorted({each.device for each in ages_s} - {""}))
     rungs = " and ".join(sorted({each.rung for each in ages_s}))
-    summary = _SUMMARIES[lack].format(rungs=rungs, devices=subject(names) if names else "")
+    summary = _SUMMARIES[kind].format(rungs=rungs, devices=subject(names) if names else "")
     since = context.fleet.clock() - max(ages_s.values())
     if not names:
         command = spell("rounds") + ("" if context.name == MAIN else f" --job {context.name}")
         remedy = "Check the recent rounds and the aggregator's log."
         return Problem(Kind.OUT_OF_DATE, Severity.WARNING, summary, remedy, command, since=since)
-    if lack is DriftKind.SUMS:
+    if kind is DriftKind.SUMS:
         summary += _why_not_asked(session, context, names[0])
     command = spell("logs", names[0])
     remedy = "Check the device's log."

@@ -121,6 +121,7 @@ class JobFacts:
         classes_grow: whether classes are added automatically.
         unable: the devices that cannot take part, and why; set only until there is a model.
         sums_are_free: whether it learns labels from devices that have no energy for training.
+        needs_answer: whether its `question` takes a decision, and not just more pictures.
     """
 
     name: str
@@ -141,6 +142,7 @@ class JobFacts:
     is_off_hours: bool = False
     waits: tuple[Wait, ...] = ()
     sums_are_free: bool = False
+    needs_answer: bool = False
 
     @property
     def is_running(self) -> bool:

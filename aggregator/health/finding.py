@@ -8,6 +8,7 @@ from typing import Final
 from aggregator.allocation.limits import ENERGY
 from aggregator.budgets.training_budget import DAY_S
 from aggregator.classes.growing import COMMAND
+from aggregator.devices.failures import Shortage, decline_reason, shortage_in
 from aggregator.health.facts import CLOCK_OFF_S, DeviceFacts, FleetFacts, GroupFacts, JobFacts
 from aggregator.health.pretrained import waiting_work
 from aggregator.health.problem import Kind, Problem, Severity
@@ -88,7 +89,7 @@ def _rejected_sums(_: FleetFacts, job: JobFacts) -> Iterator[Problem]:
 def _unknown_classes(_: FleetFacts, job: JobFacts) -> Iterator[Problem]:
     if job.question and job.classes_grow:
         summary = f"There is no model yet: {job.question}"
-        if COMMAND in job.question:
+        if job.needs_answer:
             yield Problem(Kind.CLASSES, Severity.CRITICAL, summary, "Answer the question.", COMMAND, "name_classes")
         else:
             yield Problem(Kind.CLASSES, Severity.CRITICAL, summary, "Add the pictures on any device.")
@@ -200,7 +201,7 @@ def _absence(device: DeviceFacts, job: JobFacts, now: float) -> str:
         return _NO_ENERGY
     if device.retry_at <= now or device.only_skips_tuning:
         return ""
-    return _NO_ENERGY if device.declined.startswith(DeclineReason.THROTTLED) else "paused after declining"
+    return _NO_ENERGY if decline_reason(device.declined) is DeclineReason.THROTTLED else "paused after declining"
 
 
 # --- the fleet ---
@@ -288,11 +289,7 @@ _FAULTS: Final = {
 }
 """Keyed by `Fault.part`."""
 _CAMERA: Final = "camera"
-_SIGNS: Final = {
-    Kind.DEVICE_DISK_FULL: ("no-space", "no space left"),
-    Kind.OUT_OF_MEMORY: ("out of memory", "memory runs out", "not enough memory"),
-}
-"""Phrases that identify the cause of an error."""
+_SHORTAGES: Final = {Shortage.DISK: Kind.DEVICE_DISK_FULL, Shortage.MEMORY: Kind.OUT_OF_MEMORY}
 _HARMLESS: Final = frozenset({DeclineReason.BUSY, DeclineReason.SLEEPING, DeclineReason.THROTTLED})
 """Reasons for declining that resolve themselves."""
 
@@ -369,7 +366,7 @@ def _troubles_of_group(group: GroupFacts, newest: str) -> Iterator[_Trouble]:
 
 def _troubles_of_work(device: DeviceFacts, now: float) -> Iterator[_Trouble]:
     """Yield the main reason why a device does not take part in rounds."""
-    declined = "" if device.declined.partition(":")[0] in _HARMLESS else device.declined
+    declined = "" if decline_reason(device.declined) in _HARMLESS else device.declined
     faults = [fault.reason for fault in device.faults]
     is_over = device.error_at < max(device.delivered_at, now - DAY_S)
     if device.status == Status.THROTTLED:
@@ -386,10 +383,9 @@ def _troubles_of_work(device: DeviceFacts, now: float) -> Iterator[_Trouble]:
         yield _Trouble(Kind.TRAINING_BUDGET, (device.name,), until=device.rests_until)
 
 
-def _kind_of(text: str, otherwise: Kind) -> Kind:
-    """Classify an error message from an agent or its operating system."""
-    text = text.lower()
-    return next((kind for kind, words in _SIGNS.items() if any(word in text for word in words)), otherwise)
+def _kind_of(error: str, otherwise: Kind) -> Kind:
+    shortage = shortage_in(error)
+    return otherwise if shortage is None else _SHORTAGES[shortage]
 
 
 def _troubles_of_settings(device: DeviceFacts, known: FleetFacts) -> Iterator[_Trouble]:

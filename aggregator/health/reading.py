@@ -265,6 +265,7 @@ def _spent(session: Session, now: float, names: Collection[str]) -> dict[str, fl
 def _job(session: JobSession, context: JobContext, members: int) -> JobFacts:
     session.enter(context.name)
     paused, newest = session.get(Pause, ()), newest_round(session)
+    question = classes.open_question(session, context)
     return JobFacts(
         context.name,
         members,
@@ -273,7 +274,7 @@ def _job(session: JobSession, context: JobContext, members: int) -> JobFacts:
         has_ended(context.job, newest),
         paused is not None,
         paused.because if paused else "",
-        classes.open_question(session, context),
+        question,
         masked.late(session, context.job, newest, context.fleet.clock()),
         _at_leaves(context),
         _refused_sums(session, newest.number if newest else 0),
@@ -284,6 +285,7 @@ def _job(session: JobSession, context: JobContext, members: int) -> JobFacts:
         bool(planning.resumes_at(context)),
         context.waits,
         context.job.solves and not context.job.helpers,
+        needs_answer=bool(question) and classes.needs_answer(session, context),
     )
 
 

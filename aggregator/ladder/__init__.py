@@ -11,9 +11,9 @@ from sqlalchemy.orm import Session
 
 from aggregator import devices
 from aggregator.context import FleetContext, JobContext
+from aggregator.ladder import stages
+from aggregator.ladder.stages import Stage
 from aggregator.models import versions
-from aggregator.policy import pretrained
-from aggregator.policy.snapshot import Version
 from aggregator.settings.job import TOP
 from aggregator.storage import columns
 from aggregator.storage.store import JobSession
@@ -32,8 +32,7 @@ def backbones(session: Session) -> set[str]:
 
 def carries_labels(row: Model) -> bool:
     """Whether solving a version brings labels to devices: it is released, or only lacks the newest ones."""
-    candidate = Version(row.version, is_approved=row.is_approved, has_classifier=bool(row.held_out))
-    return row.released or pretrained.carries_labels(candidate)
+    return stages.of(row) in {Stage.RELEASED, Stage.APPROVED}
 
 
 def withdrawn_rounds(session: Session) -> set[int]:

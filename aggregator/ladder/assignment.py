@@ -3,6 +3,7 @@
 from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
+from enum import Enum, auto
 from typing import Final
 
 from sqlalchemy import func, select
@@ -38,8 +39,20 @@ from protocol.wire.tasks import is_private
 RATED_VERSIONS: Final = 3
 """Accuracy is averaged over this many versions. A single one is noisy, and older ones are less well trained."""
 
-UNTRAINED: Final = "it trains the classifier alone, and no device has trained the whole network yet"
-TOO_OLD: Final = "its agent is too old for this fleet's features"
+
+class NoPrecision(Enum):
+    """Why a device has none of the fleet's precisions."""
+
+    UNTRAINED = auto()
+    TOO_OLD = auto()
+    UNSUPPORTED = auto()
+
+
+_SENTENCES: Final = {
+    NoPrecision.UNTRAINED: "it trains the classifier alone, and no device has trained the whole network yet",
+    NoPrecision.TOO_OLD: "its agent is too old for this fleet's features",
+    NoPrecision.UNSUPPORTED: "it runs none of the fleet's precisions: {offered}",
+}
 
 Choices = list[tuple[Device, Decision | str]]
 """The decision for each device, or the reason why it cannot run any of the fleet's precisions."""
@@ -68,7 +81,7 @@ def choose_rungs(session: JobSession, context: JobContext) -> set[str]:
     count = session.scalar(select(func.count()).where(devices.belongs(session))) or 1
     statuses = status.of_rungs(session, job)
     shape: list[object] = [each.rating and round(each.rating.accuracy / NOTICEABLE) for each in statuses.values()]
-    shape += [(name, tuple(status.objections_for(statuses, name).values())) for name in statuses]
+    shape += [(name, status.objections_for(statuses, name)) for name in statuses]
     if count > devices.PORTION and shape == context.chosen_for:
         return found
     least = {str(precision): job.min_per_precision for precision in job.precisions if job.min_per_precision}
@@ -142,7 +155,7 @@ def _chosen(
     members = [_trainer(session, job, row, runnable[row.id]) for row in rows if runnable[row.id]]
     common = _common(job, [*rows, *others], others, least, expected(job.precisions, session.once(_rated)))
     decided = _decided(job, common, members)
-    return [(row, decided.get(row.id) or _why_none(offered[row.id])) for row in rows]
+    return [(row, decided.get(row.id) or _describe_none(job, row, offered[row.id])) for row in rows]
 
 
 def _decided(job: Job, common: Common, members: Sequence[Member]) -> dict[str, Decision]:
@@ -161,7 +174,7 @@ def _on_ladder(
     common, members = _common(job, [*rows, *others], others, least, accuracy), {}
     for row in (row for row in rows if devices.knows_network(job, row) and devices.runnable(row, [TOP])):
         own = objections[row.precision]
-        usable = [each for each in devices.runnable(row, listed) if not own.get(str(each))] or [TOP]
+        usable = [each for each in devices.runnable(row, listed) if str(each) not in own] or [TOP]
         best_first = sorted(usable, key=lambda each: -accuracy[str(each)].accuracy)
         members[row.id] = _member(session, job, row, best_first)
         if row.info.metered_mb_per_month:
@@ -176,14 +189,23 @@ def _on_ladder(
         decided[row.id] = rungs.as_measured(decision, measured)
         if row.info.camera and devices.knows_rungs(row):
             decided[row.id] = rungs.with_pace(decided[row.id], member, allowance.for_answers_j(row), row.info.frame_mj)
-    return [
-        (row, decided.get(row.id) or (_why_none([TOP]) if devices.knows_network(job, row) else TOO_OLD)) for row in rows
-    ]
+    return [(row, decided.get(row.id) or _describe_none(job, row, [TOP])) for row in rows]
 
 
-def _why_none(offered: Sequence[Precision]) -> str:
-    """Say why a device cannot run any of the offered precisions."""
-    return f"it runs none of the fleet's precisions: {', '.join(map(str, offered))}" if offered else UNTRAINED
+def why_none(session: JobSession, job: Job, row: Device) -> NoPrecision:
+    """Say why a device that has no precision cannot get one."""
+    over = has_ended(job, session.once(newest_round))
+    return _why_none(job, row, _offered(job, row, session.once(versions.current).precisions, over=over))
+
+
+def _why_none(job: Job, row: Device, offered: Sequence[Precision]) -> NoPrecision:
+    if job.solves:
+        return NoPrecision.UNSUPPORTED if devices.knows_network(job, row) else NoPrecision.TOO_OLD
+    return NoPrecision.UNSUPPORTED if offered else NoPrecision.UNTRAINED
+
+
+def _describe_none(job: Job, row: Device, offered: Sequence[Precision]) -> str:
+    return _SENTENCES[_why_none(job, row, offered)].format(offered=", ".join(map(str, offered)))
 
 
 def _offered(job: Job, row: Device, trained: Collection[str], *, over: bool) -> tuple[Precision, ...]:

@@ -1,21 +1,22 @@
-"""Candidates: the steps that make them, and that replace or drop them.
+"""Candidates: the steps that make them, and that drop them.
 
-A candidate is never changed. Each round stores its result as a new version, and takes its base off trial.
+A candidate is never changed. Each round stores its result as a new version, and retires its base.
 """
 
 from collections.abc import Collection
 from typing import Any, Final
 
-from sqlalchemy import bindparam, delete, select, update
+from sqlalchemy import bindparam, delete, select
 from sqlalchemy.orm import Session
 
 from aggregator import ladder
 from aggregator.context import JobContext
+from aggregator.ladder import stages
+from aggregator.ladder.stages import Stage
 from aggregator.leaves.messages import ModelFile
 from aggregator.models import backbone, exports, versions
 from aggregator.policy.reasons import Ending
-from aggregator.settings.job import TOP
-from aggregator.storage.tables import DeviceSums, Model, QuantizedBackbone, Round, RoundCode, RoundState
+from aggregator.storage.tables import TOP_RUNG, DeviceSums, Model, QuantizedBackbone, Round, RoundCode, RoundState
 from aggregator.tasks import announce_state, committed
 from aggregator.tasks.view import Rejection
 from protocol.model.precision import Precision
@@ -30,11 +31,11 @@ def why_outdated(context: JobContext, current: Round) -> str:
     with context.store.reading() as session:
         base = session.get_one(Model, current.base_version)
         is_withdrawn = session.scalar(_IS_WITHDRAWN, {"number": current.number})
-    return SUPERSEDED if is_withdrawn or not (base.released or base.on_trial) else ""
+    return SUPERSEDED if is_withdrawn or stages.of(base) is Stage.RETIRED else ""
 
 
 def make_rung(context: JobContext, number: int, rung: Precision) -> None:
-    """Put the pretrained network on trial for a rung, and record that as a round without devices.
+    """Make the pretrained network a rung's candidate, and record that as a round without devices.
 
     If the rung has a released version, its training was withdrawn, and there is nothing to compare.
 
@@ -42,13 +43,13 @@ def make_rung(context: JobContext, number: int, rung: Precision) -> None:
         BlobError, ModelError, ExportError: it is damaged, or differs from its reference.
     """
     name = str(rung)
-    row = Model(version=number, rung="" if rung == TOP else name, trained=0, held_out="")
+    row = Model(version=number, rung=name, trained=0, held_out="")
     with context.store.reading() as session:
         origin = backbone.origin(session)
         released = versions.released(session)
-        row.digest = backbone.quantized(session, origin.backbone)[name] if row.rung else origin.digest
+        row.digest = origin.digest if row.is_top else backbone.quantized(session, origin.backbone)[name]
     row.is_approved = row.rung in released
-    if row.rung:
+    if not row.is_top:
         file = features(context, row)
     else:
         row.backbone = origin.backbone
@@ -58,8 +59,8 @@ def make_rung(context: JobContext, number: int, rung: Precision) -> None:
 
 
 def record(context: JobContext, made: Round, row: Model, file: ModelFile) -> None:
-    """Put a candidate that no device has worked on. `made` has the note and the base of its round."""
-    name = backbone.rung_of(row)
+    """Store a candidate that no device has worked on. `made` has the note and the base of its round."""
+    name = row.rung
     row.precisions = [name]
     made.number = row.version
     made.kind = RoundCode.MAKE
@@ -68,16 +69,16 @@ def record(context: JobContext, made: Round, row: Model, file: ModelFile) -> Non
     made.opened_at = made.closed_at = row.made_at = context.fleet.clock()
     with context.store.transaction() as session:
         session.add(made)
-        if row.rung:
+        if not row.is_top:
             session.merge(QuantizedBackbone(backbone=row.backbone, precision=name, digest=row.digest))
         add(session, context, row, [file])
-        announce_state(session, context, made, versions.released(session)[""].version)
+        announce_state(session, context, made, versions.released(session)[TOP_RUNG].version)
     committed(context, made)
 
 
 def features(context: JobContext, row: Model) -> ModelFile:
     """Give a version the key of its new backbone, and export the file that computes its features."""
-    row.backbone = backbone.key_of(context.models.read(row.digest), row.rung)
+    row.backbone = backbone.key_of(context.models.read(row.digest), row.lower_rung)
     return features_of(context, row, row.version)
 
 
@@ -85,15 +86,14 @@ def features_of(context: JobContext, row: Model, version: int) -> ModelFile:
     """Export a version's backbone under a version number. The file has no classes, since they may be outdated."""
     model = backbone.without_classes(context.models.read(row.digest))
     bare = Model(backbone=row.backbone, rung=row.rung, trained=row.trained)
-    return exports.keep(context, model, version, backbone.rung_of(row), bare)
+    return exports.keep(context, model, version, row.rung, bare)
 
 
-def add(session: Session, context: JobContext, row: Model, files: Collection[ModelFile] = ()) -> None:
-    """Put a candidate, in place of the one that its rung had."""
-    session.execute(update(Model).where(Model.rung == row.rung, Model.on_trial).values(on_trial=False))
-    row.released = False
-    row.on_trial = True
-    session.add(row)
+def add(
+    session: Session, context: JobContext, row: Model, files: Collection[ModelFile], base: Model | None = None
+) -> None:
+    """Store a candidate with its files. `base` is the version that devices have worked on, if they have."""
+    stages.add_candidate(session, row, base)
     session.flush()
     exports.register(session, context, row.version, files)
 
@@ -109,15 +109,10 @@ def successor(current: Round, base: Model, *, backbone: str, held_out: str, **so
     return made
 
 
-def end(session: Session, version: int) -> None:
-    """Take a version off trial."""
-    session.execute(update(Model).where(Model.version == version, Model.on_trial).values(on_trial=False))
-
-
 def drop(context: JobContext, current: Round, why: str, ending: Ending) -> Rejection:
-    """Take a round's base off trial before the round fails, so that a restart does not try it again."""
+    """Retire a round's base before the round fails, so that a restart does not try it again."""
     with context.store.transaction() as session:
-        end(session, current.base_version)
+        stages.retire(session, Model.version == current.base_version)
         forget_others(session)
     return Rejection(why, ending=ending)
 

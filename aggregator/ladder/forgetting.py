@@ -11,14 +11,15 @@ from sqlalchemy import delete, func, select, update
 
 from aggregator import ladder
 from aggregator.context import FleetContext, JobContext
-from aggregator.ladder import candidates
+from aggregator.ladder import candidates, stages
 from aggregator.ladder.sums import collected_sums
 from aggregator.ladder.training.paused_training import IS_TUNING
-from aggregator.models import backbone, versions
+from aggregator.models import versions
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import (
     MAIN,
     MASKED,
+    TOP_RUNG,
     Device,
     DeviceSums,
     LeafSum,
@@ -94,7 +95,7 @@ def forget(session: JobSession, context: JobContext, member: Device) -> Forgotte
     from_scratch = Round.kind.in_([RoundCode.TRAIN, RoundCode.CALIBRATE, RoundCode.VOTE])
     merged = select(func.count(Round.number.distinct()), func.min(Round.number))
     trained, first = session.execute(merged.where(Round.number == Update.merged, own, from_scratch)).one()
-    released = select(func.max(Model.version)).where(Model.released, Model.rung == "")
+    released = select(func.max(Model.version)).where(Model.released, Model.rung == TOP_RUNG)
     before = session.scalar(released.where(Model.version < first)) if trained else None
     return Forgotten(pictures, trained, before, tuple(dict.fromkeys(rungs)))
 
@@ -121,14 +122,14 @@ def withdraw(session: JobSession, fleet: FleetContext, numbers: Collection[int])
     session.execute(update(Round).where(IS_TUNING, Round.number.in_(numbers)).values(is_withdrawn=True))
     for row in versions.on_trial(session):
         if ladder.is_withdrawn(session, row):
-            row.on_trial = False
+            stages.retire(session, Model.version == row.version)
     affected = [row for row in versions.released(session).values() if not set(numbers).isdisjoint(row.trained_in)]
     in_use = ladder.run_or_wanted(session) | ladder.wanted_at_leaves(fleet, session.job or MAIN)
     for row in affected:
-        if row.rung and row.rung not in in_use:
+        if not row.is_top and row.rung not in in_use:
             row.scores = {}  # so that no device moves there before it is replaced
     candidates.forget_others(session)
-    return [backbone.rung_of(row) for row in affected]
+    return [row.rung for row in affected]
 
 
 def follow_leaves(context: JobContext) -> None:

@@ -7,14 +7,15 @@ from sqlalchemy.orm import Session
 from aggregator import ladder
 from aggregator.budgets import training_limit
 from aggregator.context import JobContext
-from aggregator.ladder import assignment, candidates, version_state, wanted_scores
+from aggregator.ladder import assignment, candidates, stages, version_state, wanted_scores
+from aggregator.ladder.stages import Stage
 from aggregator.ladder.sums import collected_sums, wanted_sums
 from aggregator.ladder.sums.wanted_sums import news_for
 from aggregator.ladder.training import paused_training, training_team
 from aggregator.leaves.messages import JobState, LeafBackbone, LeafLadder, TrainingProgress, Version
-from aggregator.models import backbone, exports, versions
+from aggregator.models import exports, versions
 from aggregator.policy.reasons import Ending
-from aggregator.storage.tables import Model
+from aggregator.storage.tables import TOP_RUNG, Model
 from aggregator.tasks.planning import terms_of
 from aggregator.tasks.view import FleetView
 from protocol.model.rungs import parse_rung
@@ -34,7 +35,7 @@ def model_of(context: JobContext, version: Version) -> Model:
         held_out=version.held_out,
         trained=version.trained,
         pictures=version.pictures,
-        rung=version.rung,
+        rung=version.rung or TOP_RUNG,
         scores=version.scores,
         coverage=version.coverage,
     )
@@ -76,8 +77,7 @@ def _has_new_files(session: Session, version: Version) -> bool:
 def _copy(context: JobContext, state: JobState) -> None:
     on_trial = {each.number for each in state.trials}
     with context.store.transaction() as session:
-        for row in versions.on_trial(session):
-            row.on_trial = False
+        stages.retire(session)
         for version in (state.versions[-1], *state.rungs, *state.trials):
             is_new = session.get(Model, version.number) is None
             if is_new:
@@ -85,9 +85,7 @@ def _copy(context: JobContext, state: JobState) -> None:
             stored = session.get_one(Model, version.number)
             stored.scores = version.scores
             stored.trained_in = _trained_in(version)
-            stored.is_approved = version.is_approved
-            stored.on_trial = version.number in on_trial
-            stored.released = not stored.on_trial
+            stages.follow_root(stored, is_candidate=version.number in on_trial, is_approved=version.is_approved)
             if is_new or _has_new_files(session, version):
                 for file in exports.of_version(session, version.number):
                     session.delete(file)
@@ -97,7 +95,7 @@ def _copy(context: JobContext, state: JobState) -> None:
         candidates.forget_others(session)
         moved = assignment.choose_rungs(session, context)
         for row in versions.released(session).values():
-            if row.rung or not moved.isdisjoint(row.precisions):
+            if not row.is_top or not moved.isdisjoint(row.precisions):
                 exports.offer_to_members(session, context, row.version)
 
 
@@ -106,15 +104,13 @@ def report(view: FleetView, top_news: int) -> LeafLadder:
     session = view.session
     released = versions.released(session)
     wanted = ladder.run_or_wanted(session)
-    rows = (*released.values(), *(row for row in versions.on_trial(session) if row.backbone))
+    rows = (*released.values(), *(row for row in versions.on_trial(session) if stages.of(row) is not Stage.TRAINING))
     ready = training_team.eligible(view) if view.context.job.training_share else []
     training = paused_training.under_way(session)
-    teams = {
-        name: training_team.team(view, ready, parse_rung(name)) for name in map(backbone.rung_of, released.values())
-    }
+    teams = {name: training_team.team(view, ready, parse_rung(name)) for name in released}
     has_limit = bool(view.context.job.fleet_j_per_day)
     return LeafLadder(
-        backbones={row.backbone: _backbone(view, row, top_news if row is released[""] else None) for row in rows},
+        backbones={row.backbone: _backbone(view, row, top_news if row is released[TOP_RUNG] else None) for row in rows},
         wanted=sorted(wanted - {""}),
         trainers={name: each.count for name, each in teams.items()},
         last_resort=[name for name, each in teams.items() if each.is_last_resort],

@@ -10,7 +10,7 @@ from aggregator.ladder.training import training_start
 from aggregator.merge.global_model import GlobalModel
 from aggregator.models import backbone, versions
 from aggregator.storage import columns
-from aggregator.storage.tables import Model, Round, RoundCode
+from aggregator.storage.tables import TOP_RUNG, Model, Round, RoundCode
 from protocol.model.precision import Precision
 from protocol.model.rungs import network_of, precision_of
 
@@ -33,7 +33,7 @@ def put_on_trial(context: JobContext, number: int, rung: Precision) -> None:
     name = str(rung)
     with context.store.reading() as session:
         released = versions.released(session)
-        top = released[""]
+        top = released[TOP_RUNG]
         integers = backbone.integers_of(session, top)
     precision = precision_of(rung)
     whole = training_start.with_precision(context, context.models.read(integers), precision, released[name])

@@ -20,7 +20,7 @@ from aggregator.policy.reasons import LEAF, Ending
 from aggregator.policy.snapshot import EnergyWaits, PausedRound, Rung, Snapshot, Trainers, Training, Version
 from aggregator.settings.job import TOP
 from aggregator.storage import columns
-from aggregator.storage.tables import FINISHED, Device, Model, Round, Task
+from aggregator.storage.tables import FINISHED, TOP_RUNG, Device, Model, Round, Task
 from aggregator.tasks import PUT_OFF
 from aggregator.tasks.planning import terms_of
 from aggregator.tasks.view import FleetView
@@ -37,7 +37,7 @@ def read(view: FleetView, *, trains: bool = True) -> Snapshot:
     session = view.session
     context = view.context
     released = versions.released(session)
-    top = released[""]
+    top = released[TOP_RUNG]
     on_trial = {row.rung: row for row in versions.on_trial(session)}
     old_leaves = context.fleet.leaves.without_ladder(context.name) if context.fleet.leaves else []
     wanted = ladder.in_demand(session, context) if top.held_out else []
@@ -70,9 +70,8 @@ def _rung(
     view: FleetView, rung: Precision, released: Mapping[str, Model], on_trial: Mapping[str, Model], *, is_wanted: bool
 ) -> Rung:
     name = str(rung)
-    key = "" if rung == TOP else name
-    row = released.get(key)
-    candidate = on_trial.get(key)
+    row = released.get(name)
+    candidate = on_trial.get(name)
     integers = backbone.quantized(view.session, backbone.origin(view.session).backbone).get(name)
     shares_training = rung != TOP and rung in view.context.job.sharing_rungs
     return Rung(
@@ -86,7 +85,7 @@ def _rung(
         failure=quantizing.failure(view.context, name),
         last_training=_last_training(view, rung),
         shares_training=shares_training,
-        lacks_shared_layers=shares_training and shared_layers.are_untried(view.session, released[""], row),
+        lacks_shared_layers=shares_training and shared_layers.are_untried(view.session, released[TOP_RUNG], row),
     )
 
 

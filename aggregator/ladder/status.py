@@ -3,9 +3,9 @@
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 
-from aggregator.allocation.rungs import BEHIND, UNMEASURED, UNTRAINED, WITHDRAWN
+from aggregator.allocation.objections import BEHIND, UNMEASURED, UNTRAINED, WITHDRAWN, Blocked, Objection
 from aggregator.ladder import is_withdrawn
-from aggregator.models import backbone, scores
+from aggregator.models import scores
 from aggregator.models.falls import FALL_POINTS, Drop, Rating
 from aggregator.models.versions import released
 from aggregator.policy.coverage import Pictures, covers
@@ -25,7 +25,7 @@ class RungStatus:
     """
 
     rating: Rating | None
-    blocked_reason: str = ""
+    blocked_reason: Objection | None = None
     is_trained: bool = False
     coverage: Pictures = field(default_factory=dict)
     is_withdrawn: bool = False
@@ -34,7 +34,7 @@ class RungStatus:
 
 def of_rungs(session: JobSession, job: Job) -> dict[str, RungStatus]:
     """Return the status of the top rung and of each lower one, by name."""
-    rows = {backbone.rung_of(row): row for row in released(session).values()}
+    rows = released(session)
     listed = rows.keys() & map(str, (TOP, *job.lower_rungs))
     ranked = {name: each for name in listed if (each := _ranked(rows[name], rows[str(TOP)]))}
     best = max(ranked.values(), key=lambda each: (each.accuracy, each.version), default=None)
@@ -44,7 +44,7 @@ def of_rungs(session: JobSession, job: Job) -> dict[str, RungStatus]:
         row = rows.get(name)
         is_trained = row is not None and bool(row.trained)
         drop = _compared(rows[best.precision], row) if best and row else None
-        objection = "" if rung == TOP else _objection(rung, drop, is_trained=is_trained)
+        objection = None if rung == TOP else _objection(rung, drop, is_trained=is_trained)
         if row is None:
             found[name] = RungStatus(None, objection)
         else:
@@ -58,7 +58,7 @@ def _rating(row: Model, names: Iterable[str] | None = None) -> Rating | None:
     score = scores.total(row, names)
     if not score.pictures:
         return None
-    return Rating(row.version, backbone.rung_of(row), score.right / score.pictures, score.pictures)
+    return Rating(row.version, row.rung, score.right / score.pictures, score.pictures)
 
 
 def _compared(one: Model, other: Model) -> Drop | None:
@@ -80,16 +80,16 @@ def _ranked(row: Model, top: Model) -> Rating | None:
     return replace(drop.after, accuracy=min(1.0, max(0.0, accuracy)))
 
 
-def objections_for(found: Mapping[str, RungStatus], runs: str) -> dict[str, str]:
-    """Say for each rung why a device that `runs` one may not move there. Empty if it may.
+def objections_for(found: Mapping[str, RungStatus], runs: str) -> dict[str, Objection]:
+    """Return the rungs that a device may not move to from the one that it `runs`, each with the reason.
 
     Rungs learn a label one after another, and a move in between must not undo it. The same goes for a reset.
     """
     top = found[str(TOP)]
     own = found.get(runs)
-    objections = {name: each.blocked_reason for name, each in found.items()}
+    objections = {name: each.blocked_reason for name, each in found.items() if each.blocked_reason}
     if own is not None and own.blocked_reason and _may_stay(runs, own, top):
-        objections[runs] = ""
+        del objections[runs]
     elif own is None or own.blocked_reason:
         own = top
     for name, each in found.items():
@@ -123,13 +123,11 @@ def credited(found: Mapping[str, RungStatus]) -> dict[str, float]:
     return accuracies
 
 
-def _objection(rung: Precision, drop: Drop | None, *, is_trained: bool) -> str:
+def _objection(rung: Precision, drop: Drop | None, *, is_trained: bool) -> Objection | None:
     if drop is None:
         return UNMEASURED
     if drop.exceeds(FALL_POINTS):
         best = drop.before
-        return (
-            f"its precision is too low for these pictures: {drop.after.accuracy:.0%} accuracy"
-            f" {'after' if is_trained else 'before'} training, against {best.accuracy:.0%} at {best.precision}"
-        )
-    return UNTRAINED if needs_training(rung) and not is_trained else ""
+        own = f"{drop.after.accuracy:.0%} accuracy {'after' if is_trained else 'before'} training"
+        return Objection(Blocked.INACCURATE, f"{own}, against {best.accuracy:.0%} at {best.precision}")
+    return UNTRAINED if needs_training(rung) and not is_trained else None

@@ -5,8 +5,10 @@ from sqlalchemy.orm import Session
 
 from aggregator import devices, ladder
 from aggregator.context import JobContext
+from aggregator.ladder import stages
+from aggregator.ladder.stages import Stage
 from aggregator.ladder.sums import budgeted, collected_sums, wanted_sums
-from aggregator.models import backbone, scores, versions
+from aggregator.models import scores, versions
 from aggregator.policy.coverage import MissingData
 from aggregator.policy.snapshot import Comparison, Rung, Version
 from aggregator.storage import columns
@@ -16,14 +18,14 @@ from protocol.model.rungs import CAPABILITY, needs_training, parse_rung
 
 def with_candidate(session: Session, context: JobContext, candidate: Model) -> tuple[Rung, Version]:
     """Return a candidate, and its rung."""
-    name = backbone.rung_of(candidate)
+    name = candidate.rung
     baseline = versions.released(session).get(candidate.rung)
     version = read(session, context, candidate, baseline)
     rung = Rung(
         name,
         released=Version(baseline.version, is_trained=bool(baseline.trained)) if baseline else None,
         candidate=version,
-        is_top=not candidate.rung,
+        is_top=candidate.is_top,
         needs_training=needs_training(parse_rung(name)),
     )
     return rung, version
@@ -31,18 +33,19 @@ def with_candidate(session: Session, context: JobContext, candidate: Model) -> t
 
 def read(session: Session, context: JobContext, row: Model, baseline: Model | None = None) -> Version:
     """Read what does not depend on the devices that can be asked now. `baseline` is the version that it may replace."""
-    is_compared = baseline is not None and bool(row.held_out) and not row.is_approved
-    has_gap = bool(row.backbone) and (row.on_trial or not row.scores)  # devices run a measured rung in any case
+    stage = stages.of(row)
+    is_in_training = stage is Stage.TRAINING
+    has_gap = not is_in_training and (row.on_trial or not row.scores)  # devices run a measured rung in any case
     return Version(
         number=row.version,
         is_trained=bool(row.trained),
-        is_in_training=not row.backbone,
+        is_in_training=is_in_training,
         is_approved=row.is_approved,
         is_withdrawn=ladder.is_withdrawn(session, row),
         has_classifier=bool(row.held_out),
         gap=wanted_sums.gap(session, context, row) if has_gap else MissingData(),
         score=scores.total(row),
-        comparison=_comparison(session, context, row, baseline) if baseline and is_compared else Comparison(),
+        comparison=_comparison(session, context, row, baseline) if baseline and stage is Stage.SOLVED else Comparison(),
     )
 
 

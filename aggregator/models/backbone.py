@@ -18,7 +18,7 @@ from sqlalchemy.orm import Session
 from aggregator.merge.global_model import GlobalModel, profile_specs, shared_specs
 from aggregator.pretrained.layout import has_layout
 from aggregator.settings.job import TOP
-from aggregator.storage.tables import Export, Model, QuantizedBackbone
+from aggregator.storage.tables import TOP_RUNG, Export, Model, QuantizedBackbone
 from protocol import networks
 from protocol.model.architecture import MOMENTS, Role
 from protocol.model.initial import derive_profile
@@ -29,7 +29,7 @@ UNUSED_BIAS: Final = -100.0
 """The bias of outputs that have no class. It is far below any score but still fits in 32 bits."""
 LEAST_OUTPUTS: Final = 2
 
-_UNTRAINED: Final = select(Model).where(Model.released, Model.rung == "", Model.held_out == "")
+_UNTRAINED: Final = select(Model).where(Model.released, Model.rung == TOP_RUNG, Model.held_out == "")
 _ORIGIN: Final = _UNTRAINED.order_by(Model.version.desc()).limit(1)
 _QUANTIZED: Final = select(QuantizedBackbone.precision, QuantizedBackbone.digest).where(
     QuantizedBackbone.backbone == bindparam("backbone")
@@ -55,14 +55,9 @@ def key_of(model: GlobalModel, rung: str = "") -> str:
     return whole.hexdigest()
 
 
-def rung_of(row: Model) -> str:
-    """Return the name of a version's rung."""
-    return row.rung or str(TOP)
-
-
 def precision_at(row: Model) -> Precision:
     """Return the precision at which a version computes its features."""
-    return precision_of(parse_rung(rung_of(row)))
+    return precision_of(parse_rung(row.rung))
 
 
 def origin(session: Session) -> Model:
@@ -72,7 +67,7 @@ def origin(session: Session) -> Model:
 
 def is_trained(session: Session, row: Model) -> bool:
     """Whether devices have trained a version's backbone. Earlier releases did not count the rounds."""
-    return bool(row.trained) or not (row.rung or origin(session).backbone == row.backbone)
+    return bool(row.trained) or (row.is_top and origin(session).backbone != row.backbone)
 
 
 def quantized(session: Session, backbone: str) -> dict[str, str]:
@@ -82,7 +77,7 @@ def quantized(session: Session, backbone: str) -> dict[str, str]:
 
 def integers_of(session: Session, row: Model) -> str:
     """Return the digest of the quantized model that computes a version's features."""
-    return quantized(session, row.backbone)[rung_of(row)]
+    return quantized(session, row.backbone)[row.rung]
 
 
 def weights_of(session: Session, row: Model, damaged: Collection[str]) -> str:

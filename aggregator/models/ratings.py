@@ -22,7 +22,7 @@ from aggregator.security.roles import Actor, Role
 from aggregator.settings import shared_job
 from aggregator.storage import audit
 from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Export, KeyValue, Model
+from aggregator.storage.tables import TOP_RUNG, Export, KeyValue, Model
 
 BY_DEVICES: Final = ""
 """The value of `Rating.precision` for an evaluation by devices."""
@@ -82,7 +82,7 @@ def _history(session: JobSession, precision: str) -> Subquery:
         columns = select(
             Model.version, literal(BY_DEVICES), Model.rated_accuracy.label("accuracy"), Model.rated_pictures
         )
-        return columns.where(counts, Model.rung == "", Model.rated_accuracy.is_not(None)).subquery()
+        return columns.where(counts, Model.rung == TOP_RUNG, Model.rated_accuracy.is_not(None)).subquery()
     files = select(Export.version, Export.precision, Export.accuracy, Export.pictures).join(Model)
     return files.where(counts, Export.precision == precision, Export.accuracy.is_not(None)).subquery()
 
@@ -143,7 +143,7 @@ def _reported(session: JobSession, context: JobContext) -> Evaluation | None:
         return None
     found = evaluation.by_version(session, context)
     models = {version: session.get_one(Model, version) for version in found}
-    found = {version: each for version, each in found.items() if not (models[version].rung or each.is_partial)}
+    found = {version: each for version, each in found.items() if models[version].is_top and not each.is_partial}
     pictures = sum({models[version].held_out: each.reported for version, each in found.items()}.values())
     for version, each in found.items():
         is_recent = context.fleet.clock() - models[version].made_at < REPORTING_S

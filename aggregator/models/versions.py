@@ -18,7 +18,7 @@ from aggregator.settings.initial_model import is_pretrained, origin_of, starting
 from aggregator.settings.job import Job
 from aggregator.storage.blobs import BlobError
 from aggregator.storage.store import per_job
-from aggregator.storage.tables import MASKED, DeviceSums, Export, KeyValue, Model
+from aggregator.storage.tables import MASKED, TOP_RUNG, DeviceSums, Export, KeyValue, Model
 from protocol.model.precision import MAX_PROFILES, Precision
 
 
@@ -83,9 +83,11 @@ def _forget_other_sums(context: JobContext) -> None:
         session.execute(delete(DeviceSums).where(~is_masked if context.job.helpers else is_masked))
 
 
-_LATEST: Final = select(Model).where(Model.rung == "").order_by(Model.version.desc()).limit(1)
+_LATEST: Final = select(Model).where(Model.rung == TOP_RUNG).order_by(Model.version.desc()).limit(1)
 _RELEASED: Final = per_job(lambda session: _LATEST.where(Model.of_job(session), Model.released))
-_WITH_FILES: Final = select(Export.version).join(Model).where(Model.rung == "").order_by(Export.version.desc()).limit(1)
+_WITH_FILES: Final = (
+    select(Export.version).join(Model).where(Model.rung == TOP_RUNG).order_by(Export.version.desc()).limit(1)
+)
 _EXPORTED: Final = per_job(lambda session: _WITH_FILES.where(Export.of_job(session), Model.released))
 _ON_TRIAL: Final = select(Model).where(Model.on_trial).order_by(Model.version)
 

@@ -1,8 +1,4 @@
-"""What a pretrained fleet does next.
-
-    made ──> solved ──> measured ──> approved ──> released ──> trained ─┐
-               ↑            └─> dropped, if worse                       │
-               └────────────────────────────────────────────────────────┘
+"""What a pretrained fleet does next. `aggregator.ladder.stages` has the stages that this leads versions through.
 
 Only rungs that devices run or wait for are worked on. A job has one round at a time, so labels and other work take
 turns: each model in use gets the new labels, then one round does something else. Neither can starve the other.

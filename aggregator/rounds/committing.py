@@ -7,8 +7,8 @@ from sqlalchemy.orm import Session
 
 from aggregator import ladder
 from aggregator.context import JobContext
-from aggregator.ladder import assignment
-from aggregator.ladder.candidates import add, drop, end, forget_others
+from aggregator.ladder import assignment, candidates, stages
+from aggregator.ladder.stages import Stage
 from aggregator.ladder.sums import collected_sums, wanted_sums
 from aggregator.leaves.messages import ModelFile
 from aggregator.models import exports, ratings, versions
@@ -21,10 +21,11 @@ from aggregator.tasks.view import Rejection
 
 
 def keep(context: JobContext, made: Model, file: ModelFile | None = None) -> None:
-    """VALIDATING → COMMITTED: trained layers or a solved classifier go on trial, and no device runs them."""
+    """VALIDATING → COMMITTED: trained layers or a solved classifier become a candidate, which no device runs."""
     with move(context, RoundState.COMMITTED) as (session, moved):
         moved.closed_at = made.made_at = context.fleet.clock()
-        add(session, context, made, [file] if file else ())
+        base = session.get_one(Model, moved.base_version)
+        candidates.add(session, context, made, [file] if file else (), base)
         if file is not None:
             session.merge(QuantizedBackbone(backbone=made.backbone, precision=file.precision, digest=made.digest))
 
@@ -36,7 +37,9 @@ def release(
 
     `must_pass` says whether it is released even if it is worse. So is a backbone that the fleet goes back to.
     """
-    made.precisions = [made.rung] if made.rung else context.job.top_precisions
+    if context.fleet.root is None:  # a leaf releases what its root has
+        stages.require_move(base, Stage.RELEASED)
+    made.precisions = context.job.top_precisions if made.is_top else [made.rung]
     made.is_approved = False
     kept = exports.for_release(context, made, made.precisions)
     with context.store.reading() as session:
@@ -47,15 +50,15 @@ def release(
     if fall is not None and not (goes_back or must_pass()):
         why = gate.note(context, fall)
         if base.on_trial:  # it is expected to fail sometimes, so that is not an incident
-            return drop(context, current, why, Ending.HELD_BACK)
+            return candidates.drop(context, current, why, Ending.HELD_BACK)
         return Rejection(why, fall, ending=Ending.HELD_BACK)
     with releasing(context, made, kept) as session:
-        end(session, base.version)
-        if not made.rung and context.fleet.root is None:
+        stages.retire(session, Model.version == base.version)
+        if made.is_top and context.fleet.root is None:
             _outdate_unused(session, context, made)
             if goes_back:
                 ratings.set_baseline(session, made.version)
-        forget_others(session)
+        candidates.forget_others(session)
         serve(session, context, current, made)
     return None
 
@@ -80,7 +83,7 @@ def serve(session: JobSession, context: JobContext, current: Round, made: Model 
 
 def _outdate_unused(session: JobSession, context: JobContext, top: Model) -> None:
     """Forget the accuracy of rungs that no device needs, since they do not learn the top rung's new pictures."""
-    measured = [row for row in versions.released(session).values() if row.rung and row.scores]
+    measured = [row for row in versions.released(session).values() if not row.is_top and row.scores]
     wanted = set(map(str, ladder.in_demand(session, context))) if measured else set()
     for row in measured:
         if row.rung not in wanted:

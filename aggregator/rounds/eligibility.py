@@ -21,7 +21,7 @@ from aggregator.allocation.explain import figure
 from aggregator.budgets import training_budget
 from aggregator.budgets.training_budget import Account
 from aggregator.context import FleetContext, JobContext
-from aggregator.ladder.assignment import TOO_OLD, UNTRAINED
+from aggregator.ladder.assignment import NoPrecision, why_none
 from aggregator.rounds import kinds
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import FINISHED, Device, Update
@@ -164,9 +164,6 @@ def _connection(row: Device) -> Exclusion | None:
 
 
 def _training(row: Device) -> Exclusion | None:
-    if not row.precision:
-        remedy = {UNTRAINED: _FULL_TRAINER, TOO_OLD: _NEWER}.get(row.reason, "")
-        return Exclusion("no-precision", row.reason or "no precision has been chosen for it yet", remedy)
     if not row.info.samples and row.info.camera:
         return Exclusion("no-pictures", "it has no labelled pictures", "label pictures on its camera's page")
     if not row.info.samples:
@@ -177,6 +174,16 @@ def _training(row: Device) -> Exclusion | None:
 
 
 # --- rules that need more ---
+
+
+def _precision(session: Session, context: JobContext, _: int, rows: Sequence[Device]) -> Exclusions:
+    assert isinstance(session, JobSession)
+    remedies = {NoPrecision.UNTRAINED: _FULL_TRAINER, NoPrecision.TOO_OLD: _NEWER}
+    found = Exclusions()
+    for row in (row for row in rows if not row.precision):
+        remedy = remedies.get(why_none(session, context.job, row), "")
+        found[row.id] = Exclusion("no-precision", row.reason or "no precision has been chosen for it yet", remedy)
+    return found
 
 
 def _codecs(_: Session, context: JobContext, __: int, rows: Sequence[Device]) -> Exclusions:
@@ -304,6 +311,7 @@ RULES: Final[tuple[Rule, ...]] = (
     _each(_membership),
     _each(_connection),
     _declined,
+    _precision,
     _each(_training),
     _codecs,
     _classes,

@@ -93,7 +93,7 @@ def releasing(context: JobContext, made: Model, files: Collection[ModelFile]) ->
     """VALIDATING → COMMITTED with a version for devices. The block offers it to them."""
     with move(context, RoundState.COMMITTED) as (session, moved):
         moved.closed_at = made.made_at = context.fleet.clock()
-        if not made.rung:
+        if made.is_top:
             ratings.save_reports(session, context)
         session.add(made)
         session.flush()

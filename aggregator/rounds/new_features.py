@@ -6,11 +6,9 @@ one, and devices run their old model until its classifier is solved.
 
 import logging
 
-from sqlalchemy import update
-
 from aggregator import devices
 from aggregator.context import JobContext
-from aggregator.ladder import assignment
+from aggregator.ladder import assignment, stages
 from aggregator.models import backbone, ratings, versions
 from aggregator.policy.reasons import Ending
 from aggregator.pretrained import layout
@@ -54,7 +52,7 @@ def move_if_asked(context: JobContext) -> None:
         row.kind = RoundCode.MAKE
         row.candidate, row.note = digest, NOTE
         session.add(row)
-        session.execute(update(Model).where(Model.on_trial).values(on_trial=False))
+        stages.retire(session)
         key = backbone.key_of(model)
         session.add(Model(version=number, digest=digest, made_at=now, precisions=job.top_precisions, backbone=key))
         mark_missed(session, Task.round < number)

@@ -91,7 +91,7 @@ def _given(view: FleetView, given: RootRound) -> Step | None:
     if given.trial is not None:
         base = view.session.get(Model, given.trial.number)
     else:
-        base = versions.released(view.session).get("" if rung == TOP else str(rung))
+        base = versions.released(view.session).get(str(rung))
     if base is None:
         return None
     root = view.context.fleet.root

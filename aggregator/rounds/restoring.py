@@ -7,12 +7,12 @@ devices get it as soon as it is solved again.
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from sqlalchemy import update
+from sqlalchemy import true
 
 from aggregator import devices, ladder
 from aggregator.context import JobContext
 from aggregator.errors import CommandRefused, Fault
-from aggregator.ladder import assignment, candidates, forgetting
+from aggregator.ladder import assignment, candidates, forgetting, stages
 from aggregator.models import backbone, exports, ratings, release, scores, versions
 from aggregator.policy.reasons import Ending
 from aggregator.pretrained.layout import has_layout
@@ -20,7 +20,7 @@ from aggregator.rounds.failing import abort
 from aggregator.rounds.moves import newest
 from aggregator.storage.blobs import BlobError
 from aggregator.storage.store import JobSession
-from aggregator.storage.tables import FINISHED, Model, QuantizedBackbone, Round, RoundCode, RoundState
+from aggregator.storage.tables import FINISHED, TOP_RUNG, Model, QuantizedBackbone, Round, RoundCode, RoundState
 from aggregator.tasks import announce_state, committed
 
 
@@ -93,18 +93,18 @@ def _release_again(context: JobContext, asked: Model, old: Model, why: str, endi
         session.flush()
         exports.register(session, context, made.version, kept)
         if old.backbone:
-            rung_is_meant = Model.rung == old.rung if old.held_out else Model.on_trial
-            session.execute(update(Model).where(Model.on_trial, rung_is_meant).values(on_trial=False))
+            rung_is_meant = Model.rung == old.rung if old.held_out else true()
+            stages.retire(session, rung_is_meant)
             assignment.apply(assignment.choose_all(session, context.job, (), over=False))
         exports.offer_to_members(session, context, release.of(context.job).to_run(session, row.number, old.precisions))
-        if not old.rung:
+        if old.is_top:
             ratings.set_baseline(session, row.number)
         announce_state(session, context, row, row.number)
     return row.number
 
 
 def _put_on_trial(context: JobContext, old: Model, why: str, ending: Ending) -> int:
-    rung = backbone.rung_of(old)
+    rung = old.rung
     file = candidates.features_of(context, old, _next_number(context))
     with _recorded(context, old, why, ending) as (session, row):
         made = _copy(old, row)
@@ -112,7 +112,7 @@ def _put_on_trial(context: JobContext, old: Model, why: str, ending: Ending) -> 
         if rung not in backbone.quantized(session, old.backbone):
             session.add(QuantizedBackbone(backbone=old.backbone, precision=rung, digest=old.digest))
         candidates.add(session, context, made, [file])
-        announce_state(session, context, row, versions.released(session)[""].version)
+        announce_state(session, context, row, versions.released(session)[TOP_RUNG].version)
     return row.number
 
 

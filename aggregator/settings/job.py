@@ -17,6 +17,7 @@ from aggregator.rates import BY_STEPS, FIXED, policy
 from aggregator.settings.checked import Numbers, Precisions, Texts, checked
 from aggregator.settings.downlink import Downlink
 from aggregator.settings.private import CLASSIFIER, PrivateTable
+from aggregator.storage.tables import TOP_RUNG
 from export.arithmetic import require_supported
 from export.errors import ExportError
 from protocol import networks
@@ -35,7 +36,7 @@ from protocol.wire.messages import MAX_HELPERS
 _TIME: Final = r"([01]?[0-9]|2[0-3]|24(?=:00)):([0-5][0-9])"
 DAY_MIN: Final = 24 * 60
 DEFAULT_PRECISIONS: Final = (Precision(8, 8), Precision(4, 8), Precision(2, 8), Precision(1, 8))
-TOP: Final = Precision(8, 8)
+TOP: Final = Precision.parse(TOP_RUNG)
 """The top rung of a job with a solved classifier. It always exists, and devices run it until another is measured."""
 NORM_LIMIT: Final = 1e4
 """Far above the norm of any honest update, and far below what would overflow the sums of a merge."""

@@ -25,7 +25,7 @@ from sqlalchemy import select, update
 from aggregator import rounds
 from aggregator.context import FleetContext, JobContext
 from aggregator.errors import AggregatorError
-from aggregator.ladder import forgetting
+from aggregator.ladder import forgetting, stages
 from aggregator.models import backbone, exports, quantizing, versions
 from aggregator.policy.reasons import Ending
 from aggregator.storage.blobs import BlobError
@@ -174,15 +174,13 @@ def _drop(context: JobContext, row: Model) -> None:
     if last is not None and last.base_version == row.version:
         _tried(lambda: rounds.abort(context, LOST, Ending.SUPERSEDED))
     with context.store.transaction() as session:
-        session.execute(update(Model).where(Model.version == row.version).values(on_trial=False))
+        stages.retire(session, Model.version == row.version)
 
 
 def _rebuild_version(context: JobContext, row: Model, of_origin: Collection[str]) -> Iterator[tuple[str, str]]:
     damaged = context.fleet.blobs.damaged
     with context.store.reading() as session:
-        weights = (
-            backbone.quantized(session, row.backbone).get(backbone.rung_of(row), "") if row.backbone else row.digest
-        )
+        weights = backbone.quantized(session, row.backbone).get(row.rung, "") if row.backbone else row.digest
         files = exports.of_version(session, row.version)
     if weights in damaged:
         if weights in of_origin:

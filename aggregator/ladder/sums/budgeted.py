@@ -14,7 +14,7 @@ from sqlalchemy.orm import Session
 from aggregator import devices, ladder
 from aggregator.context import JobContext
 from aggregator.ladder.sums import collected_sums
-from aggregator.models import backbone, scores, versions
+from aggregator.models import scores, versions
 from aggregator.policy import coverage, urgency
 from aggregator.policy.coverage import Pictures
 from aggregator.policy.training import LEAST_HELD_BACK
@@ -62,11 +62,11 @@ def _keeping(session: Session, names: Collection[str]) -> list[BudgetedDevice]:
 
 
 def _target(session: Session, model: Model) -> Target:
-    rung = backbone.rung_of(model)
+    rung = model.rung
     baseline = None if model.released else versions.released(session).get(model.rung)
     return Target(
         rung,
-        is_top=not model.rung,
+        is_top=model.is_top,
         carries_labels=ladder.carries_labels(model),
         is_first=baseline is None or (needs_training(parse_rung(rung)) and not baseline.trained),
         is_measured=bool(scores.total(model).pictures),
@@ -124,7 +124,7 @@ def spared_sums(session: Session, model: Model, due: set[str]) -> set[str]:
     The top rung needs all pictures, since other models are compared with it. Stored sums are always renewed, or deleted
     pictures would stay. Each aggregator uses only the tolerance of its own devices, and offline devices use it first.
     """
-    candidates = due & bystanders(session, model.rung) if model.rung else set()
+    candidates = set() if model.is_top else due & bystanders(session, model.rung)
     summed = _summed(session, model) if candidates else set()
     candidates -= summed
     if not candidates:
@@ -172,8 +172,8 @@ def spared_scores(session: Session, context: JobContext, model: Model, able: set
     Each rung is compared with the top rung on the same devices. So only devices without a budget, which measure all
     rungs, can stand in there.
     """
-    candidates = able & bystanders(session, backbone.rung_of(model))
-    others = able - (candidates if model.rung else members(session).keys())
+    candidates = able & bystanders(session, model.rung)
+    others = able - (members(session).keys() if model.is_top else candidates)
     if not (candidates and others):
         return set()
     if scores.total(model, others & model.scores.keys()).held_back >= LEAST_HELD_BACK:

@@ -17,7 +17,7 @@ from aggregator.models import versions
 from aggregator.settings.job import Job
 from aggregator.storage.blobs import BlobError
 from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device, DeviceSums, KeyValue, LeafSum, Model, Task, Update
+from aggregator.storage.tables import TOP_RUNG, Device, DeviceSums, KeyValue, LeafSum, Model, Task, Update
 from aggregator.tasks import offer_of
 from aggregator.tasks.view import Part
 from protocol.classifier import feature_sums
@@ -228,10 +228,10 @@ def _delete_overtaken(session: Session, new: DeviceSums) -> None:
         return
     released = versions.released(session)
     if new.leaf:  # a total for another backbone may be smaller because devices are away
-        is_newest = new.backbone == released[""].backbone
+        is_newest = new.backbone == released[TOP_RUNG].backbone
     else:
         is_newest = new.source == session.get_one(Device, new.device).info_or_blank.source
-    in_use = {row.backbone for row in released.values() if row.scores or not row.rung}
+    in_use = {row.backbone for row in released.values() if row.scores or row.is_top}
     for row in shrunk:
         if is_newest and row.backbone not in in_use:
             session.delete(row)

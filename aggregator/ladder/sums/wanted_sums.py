@@ -145,7 +145,7 @@ def has_changed(session: Session, context: JobContext, model: Model) -> bool:
     rejected = session.scalar(tried.where(Round.number > model.version, is_rejected))
     is_new = now != (rejected or model.sums or NO_SUMS)
     if now == NO_SUMS:  # only the top rung is withdrawn for that
-        return is_new and bool(model.held_out) and not (model.rung or model.on_trial or context.job.helpers)
+        return is_new and bool(model.held_out) and is_main(model) and not context.job.helpers
     return is_new or (bool(model.held_out) and not context.fleet.blobs.damaged.isdisjoint(model.files))
 
 
@@ -219,7 +219,8 @@ def still_missing(session: Session, before: Model, backbone: str) -> dict[str, i
 
 
 def is_main(row: Model) -> bool:
-    return not (row.rung or row.on_trial)
+    """Whether this is the top rung's released version."""
+    return row.is_top and not row.on_trial
 
 
 def senders(view: FleetView, model: Model) -> list[Device]:
@@ -254,7 +255,7 @@ def news_for(view: FleetView, model: Model) -> int:
 def has_files(session: Session, context: JobContext, model: Model) -> bool:
     """Whether the backbone's weights, and the file that computes its features, are there and intact."""
     file = backbone.features_file(session, model.backbone)
-    weights = backbone.quantized(session, model.backbone).get(backbone.rung_of(model))
+    weights = backbone.quantized(session, model.backbone).get(model.rung)
     return file is not None and weights not in context.fleet.blobs.damaged
 
 

@@ -15,7 +15,7 @@ from aggregator.policy.candidates import Outcome
 from aggregator.policy.reasons import Ending
 from aggregator.settings.job import Job
 from aggregator.storage import columns
-from aggregator.storage.tables import Model, Round, RoundState
+from aggregator.storage.tables import TOP_RUNG, Model, Round, RoundState
 from aggregator.tasks.planning import terms_of
 from protocol.model.precision import Precision
 from protocol.model.rungs import parse_rung
@@ -70,7 +70,7 @@ def of_round(row: Round, base: Model) -> Schedule:
     terms = terms_of(row)
     if terms.rounds:
         return Schedule(terms.rounds, terms.rounds_done, terms.rate_share, terms.round_passes)
-    rounds = rounds_of(parse_rung(backbone.rung_of(base)))
+    rounds = rounds_of(parse_rung(base.rung))
     return Schedule(rounds, base.trained % rounds)
 
 
@@ -78,7 +78,7 @@ def of_stored(session: Session, row: Round) -> Schedule:
     """Like `of_round`, for a round that has made a version. Its base may have been deleted since."""
     made = session.get(Model, row.number)
     trained = made.trained - 1 if made else 0
-    return of_round(row, Model(rung=terms_of(row).rung, trained=trained))
+    return of_round(row, Model(rung=terms_of(row).rung or TOP_RUNG, trained=trained))
 
 
 def following(session: Session, base: Model) -> Schedule:
@@ -141,7 +141,7 @@ def is_unfinished(session: Session, last: Round) -> bool:
 def note_outcome(session: Session, candidate: Model, outcome: Outcome) -> None:
     """Store how a trained version compares with the one in use, in the last round of its own training."""
     last = session.get(Round, candidate.trained_in[-1]) if candidate.trained_in else None
-    if last is not None and terms_of(last).rung == backbone.rung_of(candidate):
+    if last is not None and terms_of(last).rung == candidate.rung:
         last.terms = last.terms | {"outcome": outcome.value}
 
 

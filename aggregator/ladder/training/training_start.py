@@ -52,7 +52,7 @@ def sharing(context: JobContext, top: Model) -> dict[Precision, Model]:
 
 def of(context: JobContext, row: Model, rungs: Mapping[Precision, Model]) -> GlobalModel:
     """Return the model with which the training of a released version begins. `rungs` is empty, or from `sharing`."""
-    rung = parse_rung(backbone.rung_of(row))
+    rung = parse_rung(row.rung)
     rungs = rungs or {rung: row}
     with context.store.reading() as session:
         integers = backbone.integers_of(session, row)

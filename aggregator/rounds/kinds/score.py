@@ -14,7 +14,7 @@ from sqlalchemy import ColumnElement, select
 
 from aggregator import ladder
 from aggregator.context import JobContext
-from aggregator.ladder import candidates, version_state, wanted_scores
+from aggregator.ladder import candidates, stages, version_state, wanted_scores
 from aggregator.ladder.sums import budgeted, wanted_sums
 from aggregator.ladder.training import schedule
 from aggregator.leaves.messages import RoundTerms
@@ -174,7 +174,8 @@ class Score(RoundKind):
                 return committing.release(context, current, made, base)
         with move(context, RoundState.COMMITTED) as (session, moved):
             moved.closed_at = context.fleet.clock()
-            session.get_one(Model, base.version).is_approved = is_approved
+            if is_approved:
+                stages.approve(session.get_one(Model, base.version))
             if base.released:
                 committing.serve(session, context, current)
         return None

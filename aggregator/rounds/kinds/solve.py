@@ -240,7 +240,7 @@ class Solve(RoundKind):
         sums, network, blobs = total.sums, context.job.network, context.fleet.blobs
         log.info(
             "the classifier%s was solved from %s in %d classes, on %s",
-            base.rung and f" of {base.rung}",
+            "" if base.is_top else f" of {base.rung}",
             plural(sums.count, "picture"),
             len(solved.labels_K),
             plural(len(total.parts), "device"),
@@ -271,7 +271,7 @@ class Solve(RoundKind):
         step = backbone.features_step(context.models.read(integers), backbone.precision_at(base))
         roots = roots_of(context.job.network)
         solved = ridge.solve(total.sums, step, roots)
-        if not base.rung:
+        if base.is_top:
             return _Solution(total, solved, total.at_new_site(base.new_site))
         guessed = teaching.total(context, total.parts, total.sums)
         if guessed is None:
@@ -294,7 +294,7 @@ class Solve(RoundKind):
         if stays_on_trial:
             committing.keep(context, made)
             return None
-        if not base.rung:
+        if base.is_top:
             _drop_unused_classes(context, top, made)
         return committing.release(context, current, made, base, lambda: _must_pass(context, current, base))
 

@@ -32,7 +32,7 @@ from aggregator.rounds.steps import announced
 from aggregator.settings.downlink import Downlink
 from aggregator.settings.job import SETTLE, Job
 from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device, LeafSum, Model, Round, RoundCode, RoundState, Task, Update
+from aggregator.storage.tables import TOP_RUNG, Device, LeafSum, Model, Round, RoundCode, RoundState, Task, Update
 from aggregator.tasks import at_work, classifier_only, mark_missed, mean_loss, offer_of, trains_everything
 from aggregator.tasks.planning import Coding, Work, seed_of, terms_of
 from aggregator.tasks.view import Due, FleetView, Rejection, Step
@@ -168,7 +168,7 @@ class Train(WeightKind):
     def commit(self, context: JobContext, current: Round, base: Model) -> Rejection | None:  # noqa: ARG002
         """Export the candidate if it is its turn, and offer it to devices unless the gate holds it back."""
         job, number, root, policy = context.job, current.number, context.fleet.root, release.of(context.job)
-        made = Model(version=number, digest=current.candidate, rung="", backbone="")
+        made = Model(version=number, digest=current.candidate, rung=TOP_RUNG, backbone="")
         made.precisions = policy.precisions(context.models.read(made.digest))
         with context.store.reading() as session:
             choices = assignment.choose_all(session, job, made.precisions, over=number == job.last_round)

@@ -62,7 +62,7 @@ class Tune(WeightKind):
         return frozenset({"training_share"}).union(of_training if job.training_share else ())
 
     def devices_for(self, view: FleetView, base: Model) -> Sequence[Device]:
-        return training_team.trainers(view, parse_rung(backbone.rung_of(base)))
+        return training_team.trainers(view, parse_rung(base.rung))
 
     def terms(self, context: JobContext, number: int, step: Step) -> RoundTerms:
         """Also store the model that devices start from."""
@@ -71,7 +71,7 @@ class Tune(WeightKind):
         job = context.job
         row = step.model
         rung = step.rung
-        sharing = training_start.sharing(context, row) if row.released and not row.rung else {}
+        sharing = training_start.sharing(context, row) if row.released and row.is_top else {}
         with context.store.reading() as session:
             pictures = versions.current(session).pictures
             known = classes.known(session)

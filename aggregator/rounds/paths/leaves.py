@@ -168,7 +168,7 @@ def state(context: JobContext) -> JobState:
         rows = session.scalars(select(Model).where(Model.version.in_(numbers)).order_by(Model.version)).all()
         made = [_version(session, row, kept_of(session, row.version)) for row in rows]
         given = _round(session, context, current) if current is not None else None
-        lower = [row for row in versions.released(session).values() if row.rung] if latest.backbone else []
+        lower = [row for row in versions.released(session).values() if not row.is_top] if latest.backbone else []
         rungs = [_version(session, row, kept_of(session, row.version)) for row in lower]
         trials = [_trial(session, row) for row in versions.on_trial(session)]
         training = paused_training.under_way(session)
@@ -198,7 +198,7 @@ def _version(session: Session, row: Model, files: list[ModelFile]) -> Version:
         held_out=row.held_out,
         trained=row.trained,
         pictures=row.pictures,
-        rung=row.rung,
+        rung=row.lower_rung,
         scores=row.scores,
         coverage=row.coverage,
         is_withdrawn=ladder.is_withdrawn(session, row),

@@ -7,7 +7,7 @@ from pathlib import Path
 from aggregator import classes, health
 from aggregator.ladder import status
 from aggregator.models import evaluation, versions
-from aggregator.storage.tables import Device, Export, Model
+from aggregator.storage.tables import TOP_RUNG, Device, Export, Model
 from bitfleet.errors import Error
 from bitfleet.local.in_process import Aggregator, answer, compute
 from bitfleet.local.stand_in import key_of
@@ -66,7 +66,7 @@ class LoneDevice:
         context = self._fleet.context
         with context.store.reading() as session:
             device, released = session.get_one(Device, self.name), versions.released(session)
-            version = released.get(device.precision, released[""])
+            version = released.get(device.precision, released[TOP_RUNG])
             file = session.get(Export, (version.version, device.precision))
             if file is None or not version.held_out:
                 raise Error(f"{self._site.data}: no model could be made. {self._obstacle()}".strip())
@@ -84,7 +84,7 @@ class LoneDevice:
         """Return a rung's version and file, even if it is too inaccurate for the fleet. None if it was not made."""
         with self._fleet.context.store.reading() as session:
             released = versions.released(session)
-            version = released.get(rung, released[""])
+            version = released.get(rung, released[TOP_RUNG])
             file = session.get(Export, (version.version, rung))
         return (version, file) if file and version.held_out else None
 
@@ -92,7 +92,7 @@ class LoneDevice:
         """Say why a fleet would not give this rung to a device. Empty if it would."""
         context = self._fleet.context
         with context.store.reading() as session:
-            return status.of_rungs(session, context.job)[rung].blocked_reason
+            return str(status.of_rungs(session, context.job)[rung].blocked_reason or "")
 
     def _obstacle(self) -> str:
         context = self._fleet.context

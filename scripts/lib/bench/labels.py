@@ -24,7 +24,6 @@ from bitfleet.machine.evidence import Figure, at_least, at_most, measured
 from sqlalchemy import Select, select
 
 from aggregator.policy.reasons import Ending
-from aggregator.settings.job import TOP
 from aggregator.storage.state_dir import DATABASE
 from aggregator.storage.store import StoreReader
 from aggregator.storage.tables import MAIN, Model, Round, RoundCode, Task, TaskState, Update
@@ -156,7 +155,7 @@ class _Trial:
     def _trained_precisions(self) -> set[str]:
         with self._store.of(MAIN).reading() as session:
             rungs = session.scalars(select(Model.rung).where(Model.released, Model.trained > 0))
-            return {rung or str(TOP) for rung in rungs}
+            return set(rungs)
 
 
 def _counts() -> dict[str, tuple[Select[int] | Select[str], str]]:

@@ -16,7 +16,7 @@ from sqlalchemy import select
 
 from aggregator.ladder.training.rungs import ROUNDS
 from aggregator.policy.reasons import Ending
-from aggregator.storage.tables import Device, Export, Model, Round, RoundCode, Update
+from aggregator.storage.tables import TOP_RUNG, Device, Export, Model, Round, RoundCode, Update
 from fleets.mortal import MortalFleet, Schedules
 from protocol import networks
 from protocol.codec.payload import Content, Header, encode
@@ -94,4 +94,4 @@ class DigitFleet(MortalFleet):
             yield f"the version was trained in the rounds {trained_in}, and updates were merged as {dict(merged)}"
 
     def _released(self) -> list[Model]:
-        return self.rows(select(Model).where(Model.released, Model.rung == "").order_by(Model.version))
+        return self.rows(select(Model).where(Model.released, Model.rung == TOP_RUNG).order_by(Model.version))

@@ -8,7 +8,7 @@ from rich.console import Console
 from support.fleets.fleet import TOPICS, Opener
 from support.fleets.ladder_fleet import Ladder
 
-from aggregator.allocation.rungs import UNMEASURED
+from aggregator.allocation.objections import UNMEASURED, Blocked, Objection
 from aggregator.api import queries
 from aggregator.api.ladder import ladder_view
 from aggregator.commands.devices import explanation
@@ -43,7 +43,7 @@ def explained(ladder: Ladder, name: str) -> str:
 
 
 def test_no_rung_is_made_until_a_device_needs_it(ladder: Ladder) -> None:
-    assert {row.rung for row in ladder.fleet.rows(Model)} == {""}
+    assert {row.rung for row in ladder.fleet.rows(Model)} == {"W8A8"}
     assert (ladder.runs("a"), ladder.runs("b")) == ("W8A8", "W8A8")
 
 
@@ -260,11 +260,13 @@ def test_a_rung_can_be_rolled_back_on_its_own(open_fleet: Opener) -> None:
     [
         (UNMEASURED, RungStatus(None, coverage={"ant": 20}), {"W8A8", "W4A4"}),
         (UNMEASURED, RungStatus(None, coverage={"ant": 20}, is_withdrawn=True), {"W4A4"}),
-        ("too low", RungStatus(None, coverage={"ant": 20}), {"W8A8"}),
-        ("too low", RungStatus(None, coverage={"ant": 10}), {"W4A4"}),
+        (Objection(Blocked.INACCURATE), RungStatus(None, coverage={"ant": 20}), {"W8A8"}),
+        (Objection(Blocked.INACCURATE), RungStatus(None, coverage={"ant": 10}), {"W4A4"}),
     ],
 )
-def test_a_device_leaves_a_barred_rung_only_for_a_sound_one(objection: str, top: RungStatus, allowed: set[str]) -> None:
+def test_a_device_leaves_a_barred_rung_only_for_a_sound_one(
+    objection: Objection, top: RungStatus, allowed: set[str]
+) -> None:
     found = {"W8A8": top, "W4A4": RungStatus(None, objection, coverage={"ant": 20})}
-    assert {name for name, why in objections_for(found, "W4A4").items() if not why} == allowed
+    assert found.keys() - objections_for(found, "W4A4").keys() == allowed
     assert objections_for(found, "W8A8")["W4A4"] == objection

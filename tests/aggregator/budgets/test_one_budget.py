@@ -111,7 +111,7 @@ def test_a_rung_that_saves_nothing_is_not_made(open_fleet: Opener) -> None:
     ladder.join("a", energy_mj={"W8A8": 100.0, "W4A4": 40.0})
     ladder.budget("a", 1)
     ladder.rest()
-    assert {row.rung for row in ladder.fleet.rows(Model)} == {"", "W4A4"}
+    assert {row.rung for row in ladder.fleet.rows(Model)} == {"W8A8", "W4A4"}
     assert "as long as a rung with more bits" in ladder.fleet.device("a").choice.alternative("W1A4").objection
 
 

@@ -125,5 +125,5 @@ def test_rungs_are_compared_on_the_devices_that_measured_both(ladder: Ladder) ->
         row = session.get_one(Model, version)
         row.scores = row.scores | {"a": row.scores["a"] | {"right": 30}}
         found = of_rungs(session, ladder.fleet.job)
-    assert (found["W4A4"].rating.accuracy, found["W4A4"].blocked_reason) == (0.59, "")
+    assert (found["W4A4"].rating.accuracy, found["W4A4"].blocked_reason) == (0.59, None)
     assert credited(found) == {"W8A8": 0.9, "W4A4": 0.88}

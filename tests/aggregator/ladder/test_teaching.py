@@ -19,6 +19,7 @@ from aggregator.api import fleet_commands
 from aggregator.api.ladder import ladder_view
 from aggregator.ladder.sums import teaching
 from aggregator.models import backbone, versions
+from aggregator.storage.tables import TOP_RUNG
 from edge.camera.model import fleet_classifiers
 from edge.classifier.feature_model import FeatureModel
 from edge.connection.downloads import DownloadError
@@ -133,7 +134,7 @@ def test_labels_do_not_wait_for_a_teacher_that_cannot_be_downloaded(school: Scho
     def without_classifiers(digest: str) -> Path:
         with school.fleet.context.store.reading() as session:
             released = versions.released(session)
-        if digest == released[""].held_out and released[""].scores:
+        if digest == released[TOP_RUNG].held_out and released[TOP_RUNG].scores:
             raise DownloadError("the network is down")
         return download(digest)
 

@@ -14,7 +14,7 @@ from aggregator.models import quantizing
 from aggregator.models.versions import released
 from aggregator.policy.reasons import Wait, Why
 from aggregator.rounds.activity import activity
-from aggregator.storage.tables import Model, Round
+from aggregator.storage.tables import TOP_RUNG, Model, Round
 from protocol.classifier.held_out import Score, encode_score
 from protocol.costs.budget import MAINS_J_PER_DAY
 from protocol.model import rungs
@@ -86,7 +86,7 @@ class Ladder:
         self.fleet.devices[name].connect()
         self.silent.discard(name)
 
-    def released(self, rung: str = "") -> Model:
+    def released(self, rung: str = TOP_RUNG) -> Model:
         with self.fleet.context.store.reading() as session:
             return released(session)[rung]
 
@@ -149,7 +149,7 @@ class Ladder:
         assert receipt.outcome == "accepted" or (offer.background and receipt.refusal == "late"), receipt
 
     def _percent(self, row: Model) -> int:
-        percents = self.right[row.rung or "W8A8"]
+        percents = self.right[row.rung]
         begun = [each for each in self.fleet.rows(Round) if each.number in row.trained_in]
         trainings = sum(not each.terms.get("rounds_done") for each in begun)
         return percents[min(max(trainings, bool(row.trained)), len(percents) - 1)]
