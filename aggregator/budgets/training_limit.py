@@ -7,14 +7,9 @@ from sqlalchemy.orm import Session
 
 from aggregator import devices
 from aggregator.allocation.rules import FLEET_ENERGY
-from aggregator.budgets.energy_ledger import today_since
+from aggregator.budgets.energy_ledger import spent_by_job
 from aggregator.context import JobContext
 from aggregator.storage import columns
-from aggregator.storage.history import DAY_S, FIGURES, FLEET, HOURS
-from protocol.costs.energy import MJ_PER_J
-
-_ABOVE_IDLE = [HOURS.c[name] for name in FIGURES if name.endswith("_mj") and not name.startswith("idle")]
-_ANSWERS = HOURS.c.inference_measured_mj + HOURS.c.inference_modelled_mj
 
 
 def left_j(session: Session, context: JobContext) -> float:
@@ -28,11 +23,7 @@ def left_j(session: Session, context: JobContext) -> float:
 
 def committed_j(session: Session, context: JobContext) -> float:
     """Return what this aggregator's devices have spent in the last 24 hours, with at least their planned answers."""
-    since = today_since(context.fleet.clock())
-    is_today = (HOURS.c.start >= since) & (HOURS.c.start < since + DAY_S)
-    totals = select(*map(func.sum, (_ANSWERS, *_ABOVE_IDLE)))
-    totals = totals.where(HOURS.c.device == FLEET, HOURS.c.job == context.name, is_today)
-    answers_j, *spent_j = (float(each or 0.0) / MJ_PER_J for each in session.execute(totals).one())
+    spent = spent_by_job(session, context.name, context.fleet.clock())
     planned = select(func.sum(columns.planned_use(FLEET_ENERGY))).where(devices.belongs(session))
     planned_j = float(session.scalar(planned) or 0.0)
-    return sum(spent_j) + max(0.0, planned_j - answers_j)
+    return spent.above_idle_j + max(0.0, planned_j - spent.answers_j)
