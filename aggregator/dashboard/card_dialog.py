@@ -4,8 +4,9 @@ from dataclasses import dataclass
 from enum import StrEnum
 from functools import partial
 from http import HTTPStatus
+from pathlib import Path
 from typing import Annotated, Final
-from urllib.parse import urlsplit
+from urllib.parse import quote, urlsplit
 
 from fastapi import APIRouter, Form, Request, Response
 from sqlalchemy import select
@@ -23,7 +24,8 @@ from aggregator.dashboard.virtual_dom import Node
 from aggregator.devices import labels
 from aggregator.errors import CommandRefused, Fault
 from aggregator.members import joining
-from aggregator.members.cards import Build, Cards, Order, Pictures
+from aggregator.members.cards import RELEASE_KEY_FILE, Build, Cards, Order, Pictures
+from aggregator.security.secret_files import write_whole
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Applicant, Device, Token
 from protocol.cli.urls import is_loopback
@@ -48,6 +50,14 @@ PICTURES: Final = {
 ISOLATED: Final = (
     "This address seems to be inside WSL or a container, where boards cannot reach it. Forward the aggregator's ports"
     " and enter the computer's own address, or set networkingMode=mirrored for WSL."
+)
+BOOTED_BEFORE: Final = (
+    "A card that has booted without these files ignores them. Write it again with Imager, or open its cmdline.txt"
+    " and delete the word that begins with “ds=nocloud”."
+)
+WHILE_WAITING: Final = (
+    "The first boot takes a few minutes. If the board does not come, read bitfleet-error.txt on its card."
+    f" If there is none, check the Wi-Fi, and that the files are not in a subfolder. {BOOTED_BEFORE}"
 )
 DOWNLOAD: Final = """async (event) => {
   event.preventDefault();
@@ -83,12 +93,8 @@ class Arrival(StrEnum):
 
 
 ARRIVALS: Final = {
-    Arrival.NO_CARD: ("", "no card yet", ""),
-    Arrival.AWAITED: (
-        "offered",
-        "waiting",
-        "The first boot takes a few minutes. If the board does not come, read bitfleet-error.txt on its card.",
-    ),
+    Arrival.NO_CARD: ("", "no card yet", BOOTED_BEFORE),
+    Arrival.AWAITED: ("offered", "waiting", WHILE_WAITING),
     Arrival.TOKEN_ENDED: ("refused", "no token", "The card's token has expired or was revoked. Download again."),
     Arrival.TOKEN_USED: ("doubted", "token used", "The board has joined a leaf, has another name, or was rejected."),
     Arrival.APPLIED: ("doubted", "needs approval", "Approve it under Devices."),
@@ -104,6 +110,7 @@ class Draft:
 
     order: Order
     camera_link: str
+    private_key: str
     warnings: list[str]
     made_at: float
     error: str = ""
@@ -126,8 +133,8 @@ class View:
 def question(context: PageContext, cards: Cards, groups: list[str]) -> Question:
     return Question(
         TITLE,
-        "Write Raspberry Pi OS Lite (64-bit) onto a card with Raspberry Pi Imager, and set the Wi-Fi and login there."
-        " The files from this dialog then make the board join.",
+        "Write Raspberry Pi OS Lite (64-bit) onto a card with Raspberry Pi Imager 2.0 or later, and set the Wi-Fi and"
+        " login there. Add the files from this dialog before the card's first boot, and the board will join.",
         "Continue",
         lambda api, values: _draft(api, cards, values, str(context.zone)),
         fields=[
@@ -174,6 +181,10 @@ def _draft(api: ApiContext, cards: Cards, values: Values, time_zone: str) -> Dra
         raise CommandRefused(Fault.INVALID, f"pictures: expected one of {', '.join(SOURCES)}")
     pictures = Pictures(values["pictures"])
     camera_link, camera_key = cards.maker.camera_link(device) if pictures is Pictures.CAMERA else ("", "")
+    try:
+        release_key = cards.maker.release_key(_key_file(api))
+    except ExpectedError as error:
+        raise CommandRefused(Fault.INVALID, str(error)) from error
     order = Order(
         device=device,
         aggregator=values["aggregator"].rstrip("/"),
@@ -181,10 +192,15 @@ def _draft(api: ApiContext, cards: Cards, values: Values, time_zone: str) -> Dra
         time_zone=time_zone,
         camera_key=camera_key,
         group=labels.checked(values["group"], "group"),
+        release_key=release_key.public,
     )
     warnings = _checked(api, cards, order)
     cards.prepare()
-    return Draft(order, camera_link, warnings, api.fleet.clock())
+    return Draft(order, camera_link, release_key.private, warnings, api.fleet.clock())
+
+
+def _key_file(api: ApiContext) -> Path:
+    return api.fleet.blobs.folder.parent / RELEASE_KEY_FILE
 
 
 def _checked(api: ApiContext, cards: Cards, order: Order) -> list[str]:
@@ -234,8 +250,8 @@ def _show(cards: Cards, view: View) -> None:
             say("Download the files. They hold a token that admits one device within a week.")
             _show_download(cards, view)
         say(
-            "Insert the card again, and unpack them onto its drive “bootfs”, next to the file user-data. If that file"
-            " is missing, the system is too old.",
+            "Insert the card again, and unpack them onto its drive “bootfs”, next to the file user-data and not"
+            " in a subfolder. If that file is missing, the system is too old.",
             tag="li",
         )
         say("Eject the card, put it in the board, and switch it on.", tag="li")
@@ -246,6 +262,8 @@ def _show(cards: Cards, view: View) -> None:
             "Time zone": f"{draft.order.time_zone}, unless you set one in Imager",
         }
     )
+    if view.build.package and not view.build.has_release_key:
+        _show_release_key(draft)
     if draft.camera_link:
         say("Copy this link to the camera's page now, and keep it private. It is shown only once.", "small", "p")
         command(draft.camera_link)
@@ -273,6 +291,18 @@ def _show_download(cards: Cards, view: View) -> None:
             say(draft.error, "trouble", "p").props["role"] = "alert"
 
 
+def _show_release_key(draft: Draft) -> None:
+    with box("small", "p", "release-key"):
+        if not draft.private_key:
+            say("The board accepts agent updates that are signed with the release.key of your first card.")
+            return
+        say("To update boards over the network later, ")
+        save = say("save release.key", tag="a")
+        save.props["href"] = f"data:application/octet-stream,{quote(draft.private_key)}"
+        save.props["download"] = "release.key"
+        say(" now. Keep it private, and off the card. It is for all your cards, and is offered only once.")
+
+
 def _show_arrival(device: str, arrival: Arrival) -> None:
     tone, label, advice = ARRIVALS[arrival]
     with box("arrival") as status:
@@ -294,6 +324,10 @@ def routes(api: ApiContext, sessions: Sessions, cards: Cards) -> APIRouter:
         cards.prepare()
         if (package := cards.build.package) is None:
             return problems.problem(HTTPStatus.CONFLICT, "the agent's package is not ready")
+        if cards.build.has_release_key:
+            order = order.model_copy(update={"release_key": ""})
+        if order.release_key and not _key_file(api).exists():
+            write_whole(_key_file(api), f"{order.release_key}\n".encode())
         token = acting.command(joining.create_token, 1, TOKEN_LIVES_S, _note(order.device), order.group)
         archive = cards.maker.archive(order, token, package)
         return Response(archive, media_type="application/zip", headers={"Cache-Control": "no-store"})

@@ -6,13 +6,16 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
-from typing import Protocol
+from typing import Final, Protocol
 
-from pydantic import BaseModel
+from pydantic import BaseModel, Field
 
 from protocol.errors import ExpectedError
 
 log = logging.getLogger("bitfleet.aggregator")
+
+RELEASE_KEY_FILE: Final = "release.pub"
+"""In the state folder: the public key for cards whose package has none."""
 
 
 class Pictures(StrEnum):
@@ -32,6 +35,15 @@ class Order(BaseModel, frozen=True):
     time_zone: str
     camera_key: str = ""
     group: str = ""
+    release_key: str = Field(default="", pattern="^([0-9a-f]{64})?$")
+
+
+@dataclass(frozen=True, slots=True)
+class ReleaseKey:
+    """The key that signs agent updates. Only a new one has its `private` half, which the aggregator never stores."""
+
+    public: str
+    private: str = ""
 
 
 class CardMaker(Protocol):
@@ -39,6 +51,12 @@ class CardMaker(Protocol):
 
     def package(self, on_step: Callable[[str], object]) -> Path:
         """Find or build the agent's package, which may take minutes."""
+        ...
+
+    def has_release_key(self, package: Path) -> bool: ...
+
+    def release_key(self, stored: Path) -> ReleaseKey:
+        """Return the public key in that file, or a new key if there is no such file."""
         ...
 
     def is_isolated(self, url: str) -> bool:
@@ -63,6 +81,7 @@ class Build:
     step: str = ""
     package: Path | None = None
     error: str = ""
+    has_release_key: bool = False
 
 
 class Cards:
@@ -87,7 +106,8 @@ class Cards:
 
     def _obtain(self) -> None:
         try:
-            self.build = Build(package=self.maker.package(self._on_step))
+            package = self.maker.package(self._on_step)
+            self.build = Build(package=package, has_release_key=self.maker.has_release_key(package))
         except ExpectedError as error:
             log.error("no package of the agent for cards: %s", error)  # noqa: TRY400 (the message is enough)
             self.build = Build(error=str(error))

@@ -24,6 +24,8 @@ PACKAGES: Final = (
     "systemd-sysv,udev,dbus,kmod,iproute2,linux-image-cloud-arm64,python3,libstdc++6,ca-certificates,tzdata,"
     "cloud-init,netplan.io,network-manager,rfkill,avahi-daemon,openssh-server,sudo"
 )
+FAT_OPTIONS: Final = "defaults,codepage=437,iocharset=ascii,utf8=0"
+"""What `defaults` means to Raspberry Pi's kernel. Debian's would use UTF-8."""
 ROOT_FILES: Final = {
     "etc/cloud/cloud.cfg.d/99_card.cfg": (
         "datasource_list: [ NoCloud, None ]\n"
@@ -34,7 +36,7 @@ ROOT_FILES: Final = {
         "resize_rootfs: false\n"
     ),
     "etc/systemd/system/cloud-init-main.service.d/card.conf": "[Unit]\nRequiresMountsFor=/boot/firmware\n",
-    "etc/fstab": "/dev/nvme0n1p1 /boot/firmware vfat defaults 0 0\n/dev/nvme0n1p2 / ext4 defaults,noatime 0 0\n",
+    "etc/fstab": f"/dev/nvme0n1p1 /boot/firmware vfat {FAT_OPTIONS} 0 0\n/dev/nvme0n1p2 / ext4 defaults,noatime 0 0\n",
     "usr/lib/netplan/00-manager.yaml": "network: {version: 2, renderer: NetworkManager}\n",
     "etc/hostname": "raspberrypi\n",
     "etc/locale.conf": "LANG=C.UTF-8\n",
@@ -43,13 +45,15 @@ ROOT_FILES: Final = {
     "etc/resolv.conf": "",
     "etc/apt/sources.list": "",
 }
-COMMAND_LINE: Final = "console=tty1 root=/dev/nvme0n1p2 rootfstype=ext4 rootwait ds=nocloud;i=rpi-imager-1"
+IMAGER_INSTANCE: Final = "ds=nocloud;i=rpi-imager-1"
+COMMAND_LINE: Final = f"console=tty1 root=/dev/nvme0n1p2 rootfstype=ext4 rootwait {IMAGER_INSTANCE}"
 FOR_EMULATION: Final = (
     *("nokaslr", "mitigations=off", "init_on_alloc=0", "systemd.show_status=error", "systemd.getty_auto=no"),
     *("systemd.default_timeout_start_sec=900", "systemd.default_device_timeout_sec=900"),
     *(f"systemd.mask={unit}" for unit in ("apt-daily.timer", "apt-daily-upgrade.timer", "ldconfig.service")),
 )
 """Saves work that is slow to emulate, and lets systemd wait for a busy host."""
+BOOT_S: Final = 2400
 USER: Final = "ada"
 WIFI: Final = "Attic"
 USER_DATA: Final = """#cloud-config
@@ -145,7 +149,15 @@ class StockBoard(Board):
 
     def copy(self, folder: Path) -> None:
         """Copy a folder's contents onto the boot partition."""
-        subprocess.run(["mcopy", "-so", "-i", f"{self.card}@@{self.boot.start}", *folder.iterdir(), "::/"], check=True)
+        command = ["mcopy", "-so", "-i", f"{self.card}@@{self.boot.start}", *folder.iterdir(), "::/"]
+        subprocess.run(command, env=os.environ | {"LC_ALL": "C.UTF-8"}, check=True)
+
+    def boot_until(self, words: str) -> None:
+        """Switch it off and on, and wait for these words on the console."""
+        self.cut()
+        self.console.write_text("")
+        self.power()
+        self.until(lambda: words in self.console.read_text(errors="replace"), words, BOOT_S)
 
     def run(self, command: str, timeout_s: float = 300.0) -> str:
         """Run a command as Imager's user."""

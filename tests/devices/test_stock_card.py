@@ -25,6 +25,10 @@ from support.servers.programs import needs
 pytestmark = [pytest.mark.devices, pytest.mark.timeout(5400)]
 DEVICE = "pi-kitchen"
 ZONE = "Asia/Kolkata"
+CLASSES = ("Äpfel", "Öl", "Größe", "кошка", "птица", "ёж", "猫", "犬", "小鸟", "pear")
+BOOTED = "finished at"
+RESTARTS = "reboot: Restarting system"
+PROFILE = f"netplan-wlan0-{stock_card.WIFI}"
 
 
 @pytest.fixture(scope="module")
@@ -56,7 +60,7 @@ def aggregator(package: Path, tmp_path: Path) -> Iterator[RemoteAggregator]:
 def copy_pictures(folder: Path) -> None:
     digits = handwritten()
     for index in range(PICTURES):
-        path = folder / str(digits.labels_N[index]) / f"{index}.png"
+        path = folder / CLASSES[index % len(CLASSES)] / f"{index}.png"
         path.parent.mkdir(exist_ok=True)
         Image.fromarray(digits.pictures_NCHW[index, 0]).save(path)
 
@@ -67,40 +71,65 @@ def check_system(board: StockBoard, host_name: str) -> None:
     host, zone, controllers, *connections = board.run(asked).splitlines()
     assert (host, zone.partition("zoneinfo/")[2]) == (host_name, ZONE)
     assert "memory" in controllers.split()
-    assert f"netplan-wlan0-{stock_card.WIFI}" in connections
+    assert f"{PROFILE}-spare" in connections
     assert board.run("ls /boot/firmware | grep -c 'bitfleet.toml\\|bitfleet-error' || true") == "0"
 
 
-def test_the_files_of_the_page_make_a_board_join_and_train(
+def cut_while_unpacking(board: StockBoard) -> None:
+    """Also empty netplan's files, as a power cut does on Raspberry Pi OS."""
+    unpacking = "until [ -d /usr/lib/bitfleet-edge/slot/site ]; do sleep 1; done"
+    said = board.run(f"sudo truncate -s 0 /etc/netplan/*; {unpacking}; sync; dpkg --status bitfleet-edge")
+    board.cut()
+    assert "half-" in said
+
+
+def test_the_files_of_the_page_work_after_a_wrong_boot_and_a_power_cut(
     board: StockBoard, aggregator: RemoteAggregator, tmp_path: Path
 ) -> None:
     with card_page(aggregator.url, aggregator.admin_token, ZONE) as window:
         window.press("Add a Raspberry Pi")
         window.order(DEVICE, f"https://{HOST}:{aggregator.port}")
-        window.download(files := tmp_path / "download")
+        window.download(files := tmp_path / "download" / "subfolder")
         copy_pictures(files / "pictures")
-        board.copy(files)
-        board.power()
-        assert board.process
-        while board.process.poll() is None:  # it installs the agent, and restarts for its memory limits
-            window.page.wait_for_timeout(1000)
-        assert "reboot: Restarting system" in board.last_words()
+        board.copy(files.parent)
+        board.boot_until(BOOTED)
+        seen = board.run("ls /boot/firmware/subfolder/pictures; nmcli -g name connection; sync").splitlines()
+        assert {"?pfel", "?????", PROFILE} <= set(seen)
         board.cut()
-        board.power()
+
+        window.sees("delete the word that begins with “ds=nocloud”")
+        board.boot.write("cmdline.txt", stock_card.COMMAND_LINE.replace(stock_card.IMAGER_INSTANCE, "").encode())
+        board.copy(files)
+        board.boot_until(RESTARTS)
+        board.boot_until("bitfleet: installing the agent")
+        cut_while_unpacking(board)
+
+        board.boot_until("bitfleet: the agent is installed")
+        assert board.process
         while not aggregator.get("/updates"):
             assert board.process.poll() is None, board.last_words()
             window.page.wait_for_timeout(3000)
         window.sees("online")
     assert [(each["device"], each["samples"]) for each in aggregator.get("/updates")] == [(DEVICE, PICTURES)]
     assert aggregator.get("/tokens") == []
+    assert sorted(aggregator.get("/classes")["names"]) == sorted(CLASSES)
+    assert board.run("cat /etc/bitfleet/release.pub") == (aggregator.state / "release.pub").read_text().strip()
     check_system(board, "kitchen")
 
 
-def test_the_commands_make_a_board_join(board: StockBoard, aggregator: RemoteAggregator, package: Path) -> None:
+def test_the_commands_make_a_board_join_that_has_booted_before(
+    board: StockBoard, aggregator: RemoteAggregator, package: Path
+) -> None:
+    board.boot_until(BOOTED)
+    board.run("sync")
+    board.cut()
     token = aggregator.post("/tokens", {"uses": 1})["token"]
     who = ("--aggregator", f"https://{HOST}:{aggregator.port}", "--token", token, "--device", DEVICE)
     flash("pi-os", "--image", board.card, "--package", package, "--time-zone", ZONE)
     flash("identity", "--image", board.card, *who)
+    board.boot_until(RESTARTS)
+    board.cut()
     board.power()
     board.until(lambda: [each["status"] for each in aggregator.get("/devices")] == ["online"], "online", 2400)
+    assert PROFILE in board.run("nmcli -g name connection").splitlines()
     check_system(board, DEVICE)

@@ -106,6 +106,8 @@ class Inside:
     def write(self, name: str, content: bytes | Path) -> None:
         source, sent = ("-", content) if isinstance(content, bytes) else (str(content), b"")
         self._run("mcopy", "-o", source, f"::/{name}", sent=sent)
+        if sent and self.read(name) != sent:  # mcopy cuts its input short without an error
+            raise FlashError(f"the boot partition is full: {name} does not fit")
 
     def _run(self, program: str, *arguments: str, sent: bytes = b"") -> bytes:
         if shutil.which(program) is None:

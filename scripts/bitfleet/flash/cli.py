@@ -11,9 +11,7 @@ A Jetson:
 On the aggregator's machine, this finds its address and creates the token. Elsewhere, give --aggregator and --token.
 """
 
-import base64
 import os
-import re
 import shutil
 import subprocess
 from collections.abc import Callable, Iterator
@@ -35,7 +33,8 @@ from bitfleet.flash.batch import WRITTEN, identities, read_cards
 from bitfleet.flash.boot_partition import BootPartition, boot_partition, find, read_table
 from bitfleet.flash.contents import contents
 from bitfleet.flash.disks import Disk
-from bitfleet.flash.fleet import Fleet
+from bitfleet.flash.fleet import Fleet, stored_release_key
+from bitfleet.flash.jetson import check_source, data_folder, installer
 from bitfleet.flash.options import (
     Aggregator,
     AllowLoopback,
@@ -56,9 +55,9 @@ from bitfleet.flash.write import claimed, copy_start, head_of, imager_manifest, 
 from bitfleet.flash.write import write as write_image
 from bitfleet.image.build import build, check_programs
 from bitfleet.machine.debian_archive import mirror as own_mirror
-from bitfleet.package import slot
+from bitfleet.package import debian, slot
 from bitfleet.package.release_key import read_public
-from bitfleet.package.source import archive, made_at
+from bitfleet.package.source import made_at
 from edge.config import read_toml
 from edge.first_boot.boot_file import BootFile
 from protocol.cli.terminal import say
@@ -83,9 +82,6 @@ Cache = Annotated[
     Path, typer.Option(help="Cache folder for Debian's packages and the base system.", show_default="~/.cache/bitfleet")
 ]
 Mirror = Annotated[str, typer.Option(help="Debian mirror; default: this machine's.")]
-
-CONTAINER: Final = "python:3.12"
-"""JetPack 6 has only Python 3.10. This image also has a compiler, for a source that is not a wheel."""
 
 
 @app.command(rich_help_panel=STEPS)
@@ -138,6 +134,18 @@ def _packages(given: list[Path] | None) -> list[Path]:
     return found
 
 
+def _release_key(given: Path | None, packages: list[Path]) -> str:
+    """Return the public key that the card needs besides its packages, if any."""
+    if given is None and any(map(debian.has_release_key, packages)):
+        return ""
+    path = given or stored_release_key(os.environ)
+    if path is None:
+        say("without --release-key, the board accepts no updates over the network", label="note", stderr=True)
+        return ""
+    say(f"the board verifies updates with {path}", stderr=True)
+    return read_public(path).raw.hex()
+
+
 @app.command()
 @with_groups
 def card(
@@ -145,6 +153,7 @@ def card(
     disk: Annotated[Path | None, typer.Argument(help="The card to write the image on, like /dev/sdb.")] = None,
     *,
     package: Packages = None,
+    release_key: ReleaseKey = None,
     who: Identity,
     network: Network,
     login: Login,
@@ -171,9 +180,10 @@ def card(
     power.warn(draft.settings)
     with pictures.packed(data, draft) as archive:
         packages = _packages(package)
+        key = _release_key(release_key, packages)
 
         def fill(boot: BootPartition, file: BootFile = draft) -> None:
-            pi.prepare(boot, packages, wifi=wifi, person=person, time_zone=time_zone)
+            pi.prepare(boot, packages, wifi=wifi, person=person, time_zone=time_zone, release_key=key)
             give(boot, pictures.put(boot, archive, file))
 
         if target is None:
@@ -207,6 +217,7 @@ def pi_os(
     *,
     image: Target,
     package: Packages = None,
+    release_key: ReleaseKey = None,
     network: Network,
     login: Login,
     time_zone: TimeZone = "",
@@ -221,7 +232,9 @@ def pi_os(
         raise FlashError(f"--manifest: Raspberry Pi Imager writes image files, and {image} is not one")
     wifi, person, boot = network.chosen(), login.chosen(), find(image)
     pi.check_system(boot)
-    pi.prepare(boot, packages := _packages(package), wifi=wifi, person=person, time_zone=time_zone)
+    packages = _packages(package)
+    key = _release_key(release_key, packages)
+    pi.prepare(boot, packages, wifi=wifi, person=person, time_zone=time_zone, release_key=key)
     say(f"{image}: installs {', '.join(one.name for one in packages)} at its first boot", stderr=True)
     if manifest is not None:
         manifest.write_bytes(imager_manifest(image))
@@ -256,7 +269,7 @@ def jetson(
     *,
     who: Identity,
     source: Annotated[str, typer.Option(help="A wheel for aarch64, as a file or URL; default: these files.")] = "",
-    container: Annotated[str, typer.Option(help="Container image with Python, for JetPack 6.")] = CONTAINER,
+    container: Annotated[str, typer.Option(help="Deprecated: the agent no longer runs in a container.")] = "",
 ) -> None:
     """Install the agent on a Jetson with JetPack 6 or 7, over SSH. Run it again to repair or upgrade.
 
@@ -265,19 +278,21 @@ def jetson(
     Example:
         bitfleet flash jetson ada@orin.local --device orin-1
     """
-    _check_words(source, container)
+    if container:
+        say("--container has no effect: the agent no longer runs in a container", label="warning", stderr=True)
+    check_source(source)
     if who.draft().settings.get("sleep_s"):
         raise FlashError(
             "--sleep, sleep_s: only a card switches itself off; on a Jetson, start 'run --once' by a timer"
         )
-    _data_folder(who.draft())
+    data_folder(who.draft())
     power.warn(who.draft().settings, power.JETSON)
     if not destination:
-        print(installer(who.boot_file(), source, container), end="")
+        print(installer(who.boot_file(), source), end="")
         return
     with ssh.logged_in(destination) as remote:  # before a token is created
         file = who.boot_file()
-        remote.install(installer(file, source, container))
+        remote.install(installer(file, source))
     say(f"{destination}: ready; it asks to join as {who}", stderr=True)
     who.print_camera_link(file)
 
@@ -369,40 +384,6 @@ def _written(image: Path, card: Disk, *, yes: bool) -> Iterator[None]:
             verify(target, size, digest, lambda done: progress.update(reading, completed=done))
         say(f"{disk}: holds {image.name}, SHA-256 {digest}", stderr=True)
         yield
-
-
-def _check_words(source: str, container: str) -> None:
-    is_file = Path(source).is_file()
-    for word in filter(None, (Path(source).name if is_file else source, container)):
-        if not re.fullmatch(r"[\w./:@+=%\[\],-]+", word):
-            raise FlashError(f"{word!r}: expected a name or an address without spaces and quotes")
-    if source and not (is_file or re.search(r"://|^/", source)):
-        raise FlashError(f"--source {source}: expected a file or a URL, since bitfleet is in no package index")
-
-
-def _data_folder(file: BootFile) -> str:
-    """Return the setting `data`, which goes into a shell script, a systemd unit and an option of Docker."""
-    data = str(file.settings.get("data", ""))
-    if data and not re.fullmatch(r"/[\w ./+=@-]+", data):
-        raise FlashError(f"data = {data!r}: expected a full path on the Jetson, of letters, digits, spaces and ./+=@-_")
-    return data
-
-
-def installer(file: BootFile, source: str = "", container: str = CONTAINER) -> str:
-    """Return the script for one Jetson. It carries bitfleet, unless `source` is a URL or a path on the Jetson."""
-    carried, name = b"", ""
-    if not source or Path(source).is_file():
-        carried, name = (Path(source).read_bytes(), Path(source).name) if source else (archive(), "bitfleet.tar.gz")
-        source = f"./{name}"
-    has_camera = "camera" in file.settings
-    if "[" not in source:
-        extra = "camera" if has_camera else "edge"
-        source = f"bitfleet[{extra}]@{source}" if "://" in source else f"{source}[{extra}]"
-    script = Path(__file__).with_name("jetson.sh").read_text()
-    values = {"BOOT_FILE": file.dump().decode().rstrip(), "SOURCE": source, "CONTAINER": container}
-    values["DATA"] = _data_folder(file)
-    values |= {"CARRIED": name, "ARCHIVE": base64.encodebytes(carried).decode(), "CAMERA": "yes" * has_camera}
-    return re.sub("@([A-Z_]+)@", lambda found: values[found[1]], script)
 
 
 def main() -> None:

@@ -1,39 +1,13 @@
 """Reads the cloud-init files of a card, which Raspberry Pi Imager or its owner may have written."""
 
-import os
 from collections.abc import Mapping
-from contextlib import suppress
-from pathlib import Path
-from typing import Any, Final
-from zoneinfo import available_timezones
+from typing import Any
 
 import yaml
 
 from bitfleet.flash import FlashError
 from bitfleet.flash.boot_partition import BootPartition
 from protocol.cli.text_files import NotText, text_of
-
-RENAMED_ZONES: Final = {
-    "Africa/Asmera": "Africa/Asmara",
-    "America/Buenos_Aires": "America/Argentina/Buenos_Aires",
-    "America/Catamarca": "America/Argentina/Catamarca",
-    "America/Cordoba": "America/Argentina/Cordoba",
-    "America/Godthab": "America/Nuuk",
-    "America/Indianapolis": "America/Indiana/Indianapolis",
-    "America/Jujuy": "America/Argentina/Jujuy",
-    "America/Louisville": "America/Kentucky/Louisville",
-    "America/Mendoza": "America/Argentina/Mendoza",
-    "Asia/Calcutta": "Asia/Kolkata",
-    "Asia/Katmandu": "Asia/Kathmandu",
-    "Asia/Rangoon": "Asia/Yangon",
-    "Asia/Saigon": "Asia/Ho_Chi_Minh",
-    "Atlantic/Faeroe": "Atlantic/Faroe",
-    "Europe/Kiev": "Europe/Kyiv",
-    "Pacific/Enderbury": "Pacific/Kanton",
-    "Pacific/Ponape": "Pacific/Pohnpei",
-    "Pacific/Truk": "Pacific/Chuuk",
-}
-"""Browsers report these older names, which Debian 13 does not install."""
 
 
 def read(boot: BootPartition, name: str) -> dict[str, Any]:
@@ -55,22 +29,3 @@ def has_wifi(boot: BootPartition) -> bool:
 
 def has_login(user_data: Mapping[str, Any]) -> bool:
     return any(user_data.get(key) for key in ("users", "user", "ssh_authorized_keys", "password"))
-
-
-def checked_zone(name: str) -> str:
-    """Return a time zone's name as a board knows it. Raises FlashError if there is no such zone."""
-    name = RENAMED_ZONES.get(name, name)
-    if name not in available_timezones():
-        raise FlashError(f"--time-zone {name}: expected a name like Europe/Berlin or America/Los_Angeles")
-    return name
-
-
-def own_zone() -> str:
-    """Return this machine's time zone, or an empty string if it has no name."""
-    names = [os.environ.get("TZ", "").lstrip(":")]
-    with suppress(OSError):
-        names.append(str(Path("/etc/localtime").readlink()))
-    with suppress(OSError):
-        names.append(Path("/etc/timezone").read_text(encoding="utf-8").strip())
-    known = available_timezones()
-    return next((zone for name in names if (zone := name.rpartition("zoneinfo/")[2]) in known), "")

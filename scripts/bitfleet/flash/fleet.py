@@ -4,6 +4,7 @@ Like the other commands, this finds an aggregator on this machine. For another, 
 (an operator's or administrator's token) and BITFLEET_CA (the aggregator's `tls/ca.crt`).
 """
 
+import os
 import platform
 from collections.abc import Mapping
 from contextlib import suppress
@@ -16,6 +17,7 @@ from urllib.parse import urlsplit
 from aggregator.addresses.beacon import interfaces
 from aggregator.api.client import ClientError, find
 from aggregator.commands.invitation import url_for_devices
+from aggregator.members.cards import RELEASE_KEY_FILE
 from aggregator.storage.state_dir import likely_state_dir, read_endpoint
 from bitfleet.flash import FlashError
 from protocol.cli.urls import is_loopback
@@ -68,6 +70,12 @@ class Fleet:
                 f"no join token: {error}. On another machine than the aggregator's, give --token, or set BITFLEET_TOKEN"
                 " to an operator's token and BITFLEET_CA to the aggregator's tls/ca.crt"
             ) from error
+
+
+def stored_release_key(environment: Mapping[str, str]) -> Path | None:
+    """Return the public key that the web page of this machine's aggregator puts on cards."""
+    path = _state(environment) / RELEASE_KEY_FILE
+    return path if os.access(path, os.R_OK) else None
 
 
 def is_isolated(url: str) -> bool:

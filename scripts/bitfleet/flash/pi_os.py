@@ -12,12 +12,12 @@ import shutil
 import subprocess
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from hashlib import sha256
 from itertools import pairwise
 from pathlib import Path
+from secrets import token_hex
 from typing import Any, Final
 
-from bitfleet.flash import FlashError, cloud_init
+from bitfleet.flash import FlashError, cloud_init, installer, time_zones
 from bitfleet.flash.boot_partition import BootPartition
 from bitfleet.flash.wifi import FILE, WiFi
 from edge.first_boot.boot_file import NAME, BootFile
@@ -29,14 +29,11 @@ MEMORY_LIMITS: Final = "cgroup_enable=memory"
 PACKAGE_HEAD: Final = b"!<arch>\ndebian-binary"
 """The first bytes of every Debian package (deb(5))."""
 FITTING: Final = frozenset({"arm64", "all"})
-BOARD_FOLDER: Final = "/boot/firmware"
-RADIO_ON: Final = (["rfkill", "unblock", "wifi"], ["nmcli", "radio", "wifi", "on"])
-"""Images come with the radio off, and netplan does not turn it on."""
-LOCK_S: Final = 600
-"""How long to wait for the dpkg lock, which the system holds while it checks for updates on first boot."""
-INSTALL: Final = ["apt-get", "install", "--yes", "-o", f"DPkg::Lock::Timeout={LOCK_S}"]
-NO_WIZARD: Final = ["systemctl", "mask", "--now", "userconfig.service"]
-"""Otherwise the setup wizard waits for a user name at the console and blocks the later steps."""
+START_SSH: Final = ["systemctl", "enable", "--now", "ssh"]
+OLD_INSTALL: Final = ["apt-get", "install", "--yes", "-o", "DPkg::Lock::Timeout=600"]
+"""How the command began with which earlier versions installed their package."""
+INSTANCE_ON_COMMAND_LINE: Final = re.compile(r"(ds=nocloud\S*;(?:i|instance-id)=)[^;\s]*")
+"""Raspberry Pi Imager writes this since 2.0.7. It overrides the instance in `meta-data`."""
 SYSTEM_USERS: Final = (
     "backup,bin,bitfleet,bitfleet-sensors,daemon,games,irc,list,lp,mail,man,messagebus,news,nobody,proxy,sshd,sync,sys,"
     "uucp,www-data"
@@ -68,8 +65,9 @@ def prepare(
     wifi: WiFi | None = None,
     person: Person | None = None,
     time_zone: str = "",
+    release_key: str = "",
 ) -> None:
-    """Put everything onto the boot partition of a Raspberry Pi OS that has not started yet.
+    """Put everything onto the boot partition of a Raspberry Pi OS, whether it has booted before or not.
 
     Its own settings, such as those from Raspberry Pi Imager, stay unless others are given.
     """
@@ -77,16 +75,16 @@ def prepare(
     for package in packages:
         check_package(package)
     own = cloud_init.read(boot, "user-data")
-    if zone := cloud_init.checked_zone(time_zone) if time_zone else own.get("timezone") or cloud_init.own_zone():
-        own["timezone"] = zone
+    zone = time_zones.checked_zone(time_zone) if time_zone else own.get("timezone") or time_zones.own_zone()
+    if zone:
+        own["timezone"] = time_zones.on_board(str(zone)) or zone
     keeps_network = wifi is None and cloud_init.read(boot, "network-config")
     network = text_of(boot.read("network-config")).encode() if keeps_network else network_config(wifi)
-    user = user_data(packages, person, own)
-    for package in packages:
-        boot.write(package.name, package)
-    boot.write("user-data", user)
+    for name, content in installer.files({package.name: package for package in packages}, release_key).items():
+        boot.write(name, content)
+    boot.write("user-data", user_data(person, own))
     boot.write("network-config", network)
-    boot.write("meta-data", meta_data("", sha256(user + network).hexdigest()))
+    renew_instance(boot)
     add_to_command_line(boot, MEMORY_LIMITS)
     if wifi is not None:
         add_to_command_line(boot, radio_rules(wifi))
@@ -112,22 +110,26 @@ def radio_rules(wifi: WiFi) -> str:
     return f"cfg80211.ieee80211_regdom={wifi.country}"
 
 
-def user_data(packages: Sequence[Path], person: Person | None, own: Mapping[str, Any] | None = None) -> bytes:
+def user_data(person: Person | None, own: Mapping[str, Any] | None = None) -> bytes:
     """Return cloud-init's instructions for the first boot, added to the card's `own`."""
     wanted: dict[str, Any] = {"manage_etc_hosts": True, "ssh_pwauth": False, **(own or {})}
     if own and own.get("enable_ssh") and "ssh_pwauth" not in own:
         del wanted["ssh_pwauth"]
-    commands = [*RADIO_ON, [*INSTALL, *(f"{BOARD_FOLDER}/{package.name}" for package in packages)]]
+    commands = [each for each in wanted.pop("runcmd", None) or () if each[: len(OLD_INSTALL)] != OLD_INSTALL]
     if person is not None:  # otherwise a stock card has only the default user, with neither password nor key
         others = [
             each for each in wanted.get("users") or () if isinstance(each, str) or each.get("name") != person.name
         ]
         wanted["users"] = [*others, _user(person)]
-        commands.append(["systemctl", "enable", "--now", "ssh"])
-    earlier = [each for each in wanted.get("runcmd") or () if each[: len(INSTALL)] != INSTALL]
-    wanted["runcmd"] = [*(each for each in earlier if each not in commands), *commands]
-    wanted["bootcmd"] = [*(each for each in wanted.get("bootcmd") or () if each != NO_WIZARD), NO_WIZARD]
+        commands = _ending_with(commands, START_SSH)
+    if commands:
+        wanted["runcmd"] = commands
+    wanted["bootcmd"] = _ending_with(wanted.get("bootcmd") or (), installer.AT_EVERY_BOOT)
     return cloud_config(wanted)
+
+
+def _ending_with(commands: Sequence[object], last: object) -> list[object]:
+    return [*(each for each in commands if each != last), last]
 
 
 def cloud_config(values: dict[str, Any]) -> bytes:
@@ -144,10 +146,15 @@ def network_config(wifi: WiFi | None) -> bytes:
     return _json({"network": network})
 
 
-def meta_data(host: str, instance: str) -> bytes:
-    """Return metadata with the host name, if any. A new `instance` makes cloud-init run again."""
+def renew_instance(boot: BootPartition, host: str = "") -> None:
+    """Give the card a new instance id. Otherwise, cloud-init ignores all changes to a card that has booted."""
+    instance = f"bitfleet-{token_hex(8)}"
+    host = host or cloud_init.read(boot, "meta-data").get("local-hostname", "")
     named = {"local-hostname": host} if host else {}
-    return _json({"dsmode": "local", "instance-id": f"bitfleet-{instance[:16]}", **named})
+    boot.write("meta-data", _json({"dsmode": "local", "instance-id": instance, **named}))
+    if "cmdline.txt" in boot.names():
+        line = INSTANCE_ON_COMMAND_LINE.sub(rf"\g<1>{instance}", boot.read("cmdline.txt").decode())
+        boot.write("cmdline.txt", line.encode())
 
 
 def _user(person: Person) -> dict[str, Any]:
@@ -228,8 +235,9 @@ def give(boot: BootPartition, file: BootFile, wifi: WiFi | None = None) -> None:
         add_to_command_line(boot, radio_rules(wifi))
     elif wifi is not None:
         boot.write(FILE, wifi.supplicant)
-    if file.device and "meta-data" in names:
-        boot.write("meta-data", meta_data(file.device, sha256(content).hexdigest()))
-    if file.device and "hostname" in (own := cloud_init.read(boot, "user-data")):  # it would override the one above
+    if (file.device or wifi) and "meta-data" in names:
+        renew_instance(boot, file.device)
+    own = cloud_init.read(boot, "user-data") if file.device else {}
+    if "hostname" in own or (own and "vendor-data" in names):  # a host name in either overrides the one above
         boot.write("user-data", cloud_config(own | {"hostname": file.device}))
     boot.write(NAME, content)

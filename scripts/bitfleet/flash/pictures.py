@@ -10,7 +10,7 @@ from zipfile import ZipFile
 
 from bitfleet.flash import FlashError
 from bitfleet.flash.boot_partition import BootPartition
-from bitfleet.flash.pi_os import BOARD_FOLDER
+from bitfleet.flash.installer import BOARD_FOLDER
 from edge.data.archive import is_archive
 from edge.data.class_folders import files_below
 from edge.data.load import open_source

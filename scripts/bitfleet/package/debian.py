@@ -7,6 +7,7 @@ Nothing here needs root or dpkg, and the same commit gives the same bytes.
 import io
 import shutil
 import tarfile
+from contextlib import suppress
 from hashlib import md5
 from pathlib import Path
 from string import Template
@@ -31,6 +32,8 @@ DOCUMENTS: Final = "usr/share/doc/bitfleet-edge"
 RELEASE_KEY: Final = "etc/bitfleet/release.pub"
 COMMANDS: Final = ("bitfleet", "bitfleet-edge")
 """Links to the launcher, which tells them apart by their names."""
+CONTROL_START: Final = 132
+"""In a package, the control archive follows the signature, two headers and the format's version (deb(5))."""
 XZ_PRESET: Final = 1
 """Higher presets take several times as long, and the user of `flash` waits for them."""
 
@@ -52,6 +55,15 @@ def build(slot: Path, target: Target, output: Path, release_key: VerifyKey | Non
         members = {"debian-binary": b"2.0\n", "control.tar.xz": _packed(control), "data.tar.xz": _packed(data)}
     path.write_bytes(_ar(members))
     return path
+
+
+def has_release_key(package: Path) -> bool:
+    """Whether `build` has put a key into the package. That is its only configuration file."""
+    with package.open("rb") as file, suppress(tarfile.TarError):
+        file.seek(CONTROL_START)
+        with tarfile.open(fileobj=file, mode="r|*") as control:
+            return "./conffiles" in control.getnames()
+    return False
 
 
 def _lay_out(tree: Path, slot: Path, release_key: VerifyKey | None) -> Path:

@@ -33,9 +33,13 @@ def make_key(path: Path) -> Path:
             raise PackageError(f"{file} already exists: choose another name, or remove it if no device has that key")
     key = SigningKey.generate()
     with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as opened:
-        opened.write(f"{PRIVATE} {key.raw.hex()}\n")
+        opened.write(private_text(key))
     public.write_text(f"{key.public.raw.hex()}\n")
     return public
+
+
+def private_text(key: SigningKey) -> str:
+    return f"{PRIVATE} {key.raw.hex()}\n"
 
 
 def read_private(path: Path) -> SigningKey:

@@ -10,6 +10,7 @@ import httpx
 import pytest
 import yaml
 from axe_playwright_python.sync_playwright import Axe
+from bitfleet.package.release_key import read_private
 from card_page import card_page
 from remote_aggregator import RemoteAggregator
 from support.inputs.cards import PI_OS, package
@@ -17,6 +18,7 @@ from support.servers.programs import needs
 
 from edge.camera.page.keys import digest_of
 from edge.first_boot.boot_file import BootFile
+from edge.updating.updater import read_key
 
 pytestmark = pytest.mark.processes
 ADDRESS = "https://10.0.2.2:8700"
@@ -56,8 +58,12 @@ def test_an_operator_gets_a_card_and_sees_the_board_arrive(aggregator: RemoteAgg
         window.press("Try again")
         window.sees("Unless its ports are forwarded")
 
+        with window.page.expect_download() as saved:
+            window.dialog.get_by_role("link", name="save release.key").click()
+        release_key = read_private(saved.value.path())
         window.download(tmp_path)
         window.sees("waiting")
+        window.sees("A card that has booted without these files")
         (token,) = aggregator.get("/tokens")
         aggregator.delete(f"/tokens/{token['name']}")
         window.sees("has expired or was revoked")
@@ -77,6 +83,15 @@ def test_an_operator_gets_a_card_and_sees_the_board_arrive(aggregator: RemoteAgg
         window.sees("Nothing was downloaded: pi-door is in the fleet")
         assert file.token not in window.page.content() + aggregator.log.read_text() + str(aggregator.get("/audit"))
 
+        window.page.reload()
+        window.press("Add a Raspberry Pi")
+        window.order("pi-attic", ADDRESS)
+        window.sees("the release.key of your first card")
+        window.download(tmp_path / "second")
+
+    assert [read_key(path).raw for path in tmp_path.rglob("release.pub")] == [release_key.public.raw] * 2
+    stored = filter(Path.is_file, [*tmp_path.iterdir(), *aggregator.state.iterdir(), aggregator.log])
+    assert not [path for path in stored if release_key.raw.hex().encode() in path.read_bytes()]
     assert (file.aggregator, file.device) == (ADDRESS, "pi-door")
     assert not PI_OS.keys() & {path.name for path in tmp_path.iterdir()}
     assert (tmp_path / "bitfleet-edge.deb").read_bytes() == aggregator.package.read_bytes()

@@ -1,8 +1,7 @@
-"""The web page's files for a card: the checks that run on the board, and the build that they wait for."""
+"""The web page's files for a card, and the build that they wait for."""
 
 import json
 import platform
-import subprocess
 from collections.abc import Callable
 from io import BytesIO
 from ipaddress import IPv4Interface
@@ -11,13 +10,16 @@ from threading import Event
 from zipfile import ZipFile
 
 import pytest
-from bitfleet.flash import fleet
+from bitfleet.flash import fleet, installer
+from bitfleet.flash.agent_package import TARGET
 from bitfleet.flash.download import Downloads
+from bitfleet.package import debian
 from support.inputs.cards import package
 from support.servers.mqtt_client import eventually
 
 from aggregator.members.cards import Build, Cards, Order, Pictures
 from edge.first_boot.boot_file import BootFile
+from protocol.wire.signing import VerifyKey
 
 pytestmark = pytest.mark.processes
 ORDER = Order(device="pi-shed", aggregator="https://10.0.0.2:8700", pictures=Pictures.FOLDER, time_zone="Europe/Berlin")
@@ -30,29 +32,22 @@ def boot(tmp_path: Path) -> Path:
     return tmp_path / "boot"
 
 
-def complaint(boot: Path) -> str:
-    """Run the card's script on a 32-bit system, so that it installs nothing, and return what it leaves on the card."""
-    _, script = json.loads((boot / "vendor-data").read_text().partition("\n")[2])
-    first, again = boot.with_name("first"), boot.with_name("again")
-    first.write_text(f"dpkg() {{ echo armhf; }}\n{script['content']}")
-    command = ["sh", again if again.exists() else first, boot, again]
-    assert subprocess.run(command, capture_output=True, check=False).returncode == 1
-    assert again.read_text() == first.read_text()
-    return (boot / "bitfleet-error.txt").read_text()
-
-
 def test_the_board_reads_the_folder_that_the_owner_fills(boot: Path) -> None:
     assert BootFile.parse((boot / "bitfleet.toml").read_bytes()).settings == {"data": "/boot/firmware/pictures"}
     assert (boot / "pictures").is_dir()
 
 
-def test_the_board_says_what_is_wrong_with_its_card(boot: Path) -> None:
-    assert "this system is for armhf: write the card again" in complaint(boot)
-    agent = boot / "bitfleet-edge.deb"
-    agent.write_bytes(agent.read_bytes()[:-100])  # the partition was full
-    assert "package is missing or incomplete" in complaint(boot)
-    (boot / "bitfleet.toml").rename(boot / "bitfleet.toml.txt")  # Notepad has saved it
-    assert "bitfleet.toml is missing" in complaint(boot)
+def test_the_board_runs_the_installer_of_the_commands(boot: Path) -> None:
+    _, hook = json.loads((boot / "vendor-data").read_text().partition("\n")[2])
+    assert hook["content"].splitlines() == ["#!/bin/sh", installer.AT_EVERY_BOOT]
+    expected = installer.files({"bitfleet-edge.deb": boot.with_name("agent.deb")})
+    assert {name: (boot / name).read_bytes() for name in expected} == expected
+
+
+def test_a_package_shows_whether_it_has_a_release_key(tmp_path: Path) -> None:
+    (slot := tmp_path / "slot").mkdir()
+    assert not Downloads().has_release_key(debian.build(slot, TARGET, tmp_path))
+    assert Downloads().has_release_key(debian.build(slot, TARGET, tmp_path, VerifyKey(bytes(32))))
 
 
 def test_the_package_is_built_once_in_the_background_and_again_if_it_is_gone(tmp_path: Path) -> None:

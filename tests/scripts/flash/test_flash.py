@@ -9,6 +9,7 @@ import pytest
 from bitfleet.flash import FlashError
 from bitfleet.flash.batch import Card, read_cards
 from bitfleet.flash.boot_partition import find
+from bitfleet.flash.installer import AT_EVERY_BOOT
 from bitfleet.flash.pi_os import Person
 from support.commands.flash_command import AGGREGATOR, flash
 from support.fleets.api_contexts import TOKEN, api_context_of, served
@@ -43,9 +44,8 @@ def test_from_an_image_to_a_card_that_a_board_takes_its_identity_from(tmp_path: 
     assert files["cmdline.txt"] == PI_OS["cmdline.txt"].strip() + " cgroup_enable=memory cfg80211.ieee80211_regdom=DE\n"
     head, _, body = files["user-data"].partition("\n")
     assert head == "#cloud-config"
-    *radio_on, install = json.loads(body)["runcmd"]
-    assert ["nmcli", "radio", "wifi", "on"] in radio_on
-    assert (install[:3], install[-1]) == (["apt-get", "install", "--yes"], "/boot/firmware/edge_arm64.deb")
+    assert json.loads(body)["bootcmd"] == [AT_EVERY_BOOT]
+    assert files["bitfleet.sha256"].endswith("  edge_arm64.deb\n")
     points = json.loads(files["network-config"])["network"]["wifis"]["wlan0"]["access-points"]
     assert points == {"IEEE": {"password": IEEE_TEST_KEY}}
     assert json.loads(files["meta-data"])["local-hostname"] == "pi-attic"
@@ -234,18 +234,6 @@ def test_the_jetson_installer_carries_the_agent_and_names_no_index(tmp_path: Pat
     with_source = ("jetson", *AGGREGATOR, "--token", "bf1.secret.print", "--source")
     assert "SOURCE='bitfleet[edge]@https://a.lan/b.whl'" in flash(*with_source, "https://a.lan/b.whl")
     assert "in no package index" in flash(*with_source, "bitfleet[edge]", expect=1)
-
-
-def test_the_jetson_installer_sets_up_a_camera(tmp_path: Path) -> None:
-    """Runs the script's own step, with stand-ins for what needs a Jetson."""
-    script = flash("jetson", *AGGREGATOR, "--token", "bf1.secret.print", "--device", "orin", "--camera")
-    steps = f'docker() {{ :; }}; id() {{ echo 7; }}; UNITS={tmp_path} work=.; by_container; echo "$SOURCE"'
-    ran = subprocess.run(
-        ["bash"], input=script.removesuffix("main\n") + steps, capture_output=True, text=True, check=True
-    )
-    assert ran.stdout == "./bitfleet.tar.gz[camera]\n"
-    for name, command in (("edge", "run"), ("camera", "camera")):
-        assert f" bitfleet-edge {command} --config " in (tmp_path / f"bitfleet-{name}.service").read_text()
 
 
 def test_the_camera_waits_for_the_first_boot_and_for_what_it_needs() -> None:

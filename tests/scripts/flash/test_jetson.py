@@ -1,8 +1,10 @@
 """`flash jetson USER@HOST` against a real SSH server on loopback, and the installer's steps with stand-ins."""
 
 import os
+import re
 import socket
 import subprocess
+import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -10,6 +12,8 @@ from pathlib import Path
 import pytest
 from support.commands.flash_command import AGGREGATOR, flash
 from support.servers.programs import needs
+
+from edge.config import read_config
 
 pytestmark = pytest.mark.processes
 WHO = (*AGGREGATOR, "--token", "bf1.secret.print", "--device", "orin", "--source", "https://a.lan/b.whl")
@@ -29,10 +33,23 @@ StrictHostKeyChecking accept-new
 BatchMode yes
 """
 PIP = """case "$*" in
-freeze) echo onnxruntime==1.32.0 ;;
-install*gpu*) echo "$*" >>"$LOG"; exit $GPU_STATUS ;;
-install*) echo "$*" >>"$LOG" ;;
+freeze) echo onnxruntime==1.32.0; echo nvidia-cublas==13.5 ;;
+install*gpu*) exit ${GPU_STATUS:-0} ;;
 esac"""
+CUDA = "libcudart.so.13 libcublas.so.13 libcublasLt.so.13 libnvrtc.so.13 libcurand.so.10 libcufft.so.12"
+MAKES_FOLDER = 'for last; do :; done; mkdir -p "$last"'
+MAKES_ENVIRONMENT = f'{MAKES_FOLDER}; cp -r "$ROOT/bin" "$last"'
+STAND_INS = {
+    **dict.fromkeys(("apt-get", "usermod", "docker", "python", "bitfleet"), ""),
+    "id": "echo 0",
+    "install": MAKES_FOLDER,
+    "python3": MAKES_ENVIRONMENT,
+    "uv": f'[ -z "$OFFLINE" ] || exit 2; {MAKES_ENVIRONMENT}',
+    "pip": PIP,
+    "ldconfig": 'printf "%s (libc6,AArch64)\\n" $LIBRARIES',
+    "systemctl": '[ "$2" != is-enabled ] || [ -e "$ROOT/etc/systemd/system/$3" ]',
+    "bitfleet-edge": f'exec {sys.executable} -m edge.cli "$@"',
+}
 
 
 def program(path: Path, text: str) -> None:
@@ -97,31 +114,60 @@ def test_no_token_is_requested_if_the_login_fails(orin: Path) -> None:
     assert "cannot log in" in flash("jetson", "orin", *AGGREGATOR, expect=1)
 
 
-def run_step(step: str, *options: str | Path, **environment: str) -> subprocess.CompletedProcess[str]:
-    script = flash("jetson", *WHO, *options).removesuffix("main\n") + step
-    return subprocess.run(
-        ["bash"], input=script, env=os.environ | environment, capture_output=True, text=True, check=True
-    )
+@pytest.fixture
+def root(tmp_path: Path) -> Path:
+    """A Jetson's root folder. Its programs write their arguments to the file `log`."""
+    for folder in ("etc/systemd/system", "etc/bitfleet", "usr/local/bin", "var/lib/bitfleet-edge"):
+        (tmp_path / folder).mkdir(parents=True)
+    for name, text in STAND_INS.items():
+        program(tmp_path / "bin" / name, f'echo {name} "$*" >>"$ROOT/log"\n{text}')
+    return tmp_path
 
 
-@pytest.mark.parametrize(
-    ("status", "last"), [("0", "onnxruntime-gpu[cuda,cudnn]>=1.29,<1.33"), ("1", "onnxruntime==1.32.0")]
-)
-def test_the_cpu_runtime_returns_if_that_of_the_gpu_cannot_be_installed(tmp_path: Path, status: str, last: str) -> None:
-    program(tmp_path / "bin/pip", PIP)
-    program(tmp_path / "bin/python", "")
-    ran = run_step(f"PREFIX={tmp_path}; add_gpu_runtime", LOG=str(tmp_path / "log"), GPU_STATUS=status)
-    assert (tmp_path / "log").read_text().split()[-1] == last
-    assert ("models run on the CPU" in ran.stderr) == (status == "1")
+def install(root: Path, release: int, *options: str, expect: int = 0, **variables: str) -> str:
+    """Run the whole installer below `root`, and return its commands and errors."""
+    (root / "etc/nv_tegra_release").write_text(f"# R{release} (release), REVISION: 4.7\n")
+    (root / "log").write_text("")
+    script = re.sub(r"(?<=[ =>])/(etc|var|opt|run|usr/local)/", rf"{root}/\1/", flash("jetson", *WHO, *options))
+    environment = os.environ | variables | {"ROOT": str(root), "PATH": f"{root}/bin:{os.environ['PATH']}"}
+    ran = subprocess.run(["bash"], input=script, env=environment, capture_output=True, text=True, check=False)
+    assert ran.returncode == expect, ran.stderr
+    return (root / "log").read_text() + ran.stderr
 
 
-def test_the_container_sees_the_pictures_and_the_cameras(tmp_path: Path) -> None:
-    (data := tmp_path / "my pictures").mkdir()
-    (settings := tmp_path / "more.toml").write_text(f'data = "{data}"')
-    step = f"docker() {{ :; }}; id() {{ echo 7; }}; UNITS={tmp_path} work=.; by_container"
-    run_step(step, "--settings", settings, "--camera")
-    agent, camera = ((tmp_path / f"bitfleet-{name}.service").read_text() for name in ("edge", "camera"))
-    assert all(f'--volume "{data}:{data}"' in unit for unit in (agent, camera))
-    assert ["c 81:* rw" in unit for unit in (agent, camera)] == [False, True]
-    settings.write_text('data = "/a\'; rm b"')
+def test_jetpack_7_prefers_its_own_cuda_then_a_download_then_the_cpu(root: Path) -> None:
+    log = install(root, 38, "--camera", LIBRARIES=f"{CUDA} libcudnn.so.9")
+    assert "pip install --quiet onnxruntime-gpu>=" in log
+    assert "pip uninstall --quiet --yes nvidia-cublas" in log
+    assert "onnxruntime==" not in log
+    assert "systemctl restart bitfleet-edge.service bitfleet-camera.service" in log
+    log = install(root, 38, LIBRARIES=CUDA, GPU_STATUS="1")
+    assert log.index("onnxruntime-gpu[cuda,cudnn]>=") < log.index("pip install --quiet onnxruntime==1.32.0")
+    assert "models run on the CPU" in log
+
+
+def test_jetpack_6_moves_out_of_its_container_with_its_state_and_camera(root: Path) -> None:
+    units = {"run": root / "etc/systemd/system/bitfleet-edge.service"}
+    units["camera"] = units["run"].with_stem("bitfleet-camera")
+    for unit in units.values():
+        unit.write_text("ExecStart=/usr/bin/docker run bitfleet-edge")
+    (key := root / "var/lib/bitfleet-edge/device.key").write_text("its own")
+    (settings := root / "etc/bitfleet/edge.toml").write_text(f'state_dir = "{key.parent}"\nthreads = 3\n[camera]')
+
+    log = install(root, 36, expect=1, OFFLINE="yes")
+    assert "Python 3.12 could not be fetched" in log
+    assert "systemctl stop" not in log
+
+    log = install(root, 36)
+    assert log.index("bitfleet[camera]@") < log.index("systemctl stop") < log.index("docker image rm")
+    assert "onnxruntime-gpu" not in log
+    for command, unit in units.items():
+        assert f"ExecStart={root}/opt/bitfleet/bin/bitfleet-edge {command} --config {settings}" in unit.read_text()
+    assert (key.read_text(), read_config(settings).threads) == ("its own", 3)
+    assert (root / "usr/local/bin/bitfleet").exists()
+
+
+def test_options_that_the_installer_cannot_use_are_named(tmp_path: Path) -> None:
+    assert "--container has no effect" in flash("jetson", *WHO, "--container", "python:3.13")
+    (settings := tmp_path / "more.toml").write_text('data = "/a\'; rm b"')
     assert "expected a full path" in flash("jetson", *WHO, "--settings", settings, expect=1)

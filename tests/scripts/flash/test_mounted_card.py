@@ -8,7 +8,9 @@ from pathlib import Path
 import pytest
 from bitfleet.flash import FlashError
 from bitfleet.flash.fleet import Fleet
+from bitfleet.flash.installer import AT_EVERY_BOOT
 from bitfleet.local.photo_fleet import link
+from bitfleet.package.release_key import make_key
 from support.commands.flash_command import AGGREGATOR, flash
 from support.inputs.cards import PI_OS, package
 from support.inputs.photographs import photographs
@@ -74,6 +76,46 @@ def test_a_stock_card_gets_its_owners_time_zone_and_what_it_lacks_is_named(boot:
     assert "expected a name like" in prepare(boot, "--time-zone", "Pacific", expect=1)
 
 
+@pytest.mark.parametrize(
+    ("old", "new"), [("US/Pacific", "America/Los_Angeles"), ("PRC", "Asia/Shanghai"), ("posix/GB", "Europe/London")]
+)
+def test_an_old_zone_name_is_replaced_wherever_it_comes_from(boot: Path, old: str, new: str) -> None:
+    prepare(boot, zone=old)
+    assert user_data(boot)["timezone"] == new
+    prepare(boot, "--time-zone", old)
+    assert user_data(boot)["timezone"] == new
+    (boot / "user-data").write_text(f"timezone: {old}")
+    prepare(boot, zone="UTC")
+    assert user_data(boot)["timezone"] == new
+
+
+@pytest.mark.parametrize("word", ["ds=nocloud;i={}", "ds=nocloud;instance-id={};h=a"])
+def test_every_change_makes_cloud_init_read_a_booted_card_again(boot: Path, word: str) -> None:
+    def instance() -> str:
+        found = json.loads((boot / "meta-data").read_text())
+        assert found["local-hostname"] == "door"
+        assert (boot / "cmdline.txt").read_text().split()[:3] == ["ro", word.format(found["instance-id"]), "quiet"]
+        return found["instance-id"]
+
+    (boot / "cmdline.txt").write_text(f"ro {word.format('rpi-imager-1')} quiet")
+    prepare(boot)
+    first = instance()
+    wifi = ("--wifi", "Attic", "--wifi-password", "corrected", "--country", "DE")
+    flash("identity", "--image", boot, *AGGREGATOR, "--token", "bf1.secret.print", *wifi)
+    assert len({"rpi-imager-1", first, instance()}) == 3
+
+
+def test_a_card_gets_the_public_release_key_that_is_given_or_that_the_page_uses(boot: Path, tmp_path: Path) -> None:
+    assert "accepts no updates" in prepare(boot)
+    given = make_key(tmp_path / "own.key")
+    assert "the private half" in prepare(boot, "--release-key", tmp_path / "own.key", expect=1)
+    prepare(boot, "--release-key", given)
+    assert (boot / "release.pub").read_text() == given.read_text()
+    stored = make_key(tmp_path / "release.key")
+    flash("pi-os", "--image", boot, "--package", tmp_path / "edge_arm64.deb", more={"BITFLEET_STATE": str(tmp_path)})
+    assert (boot / "release.pub").read_text() == stored.read_text()
+
+
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 def test_the_settings_of_imager_stay_even_if_windows_has_saved_them(boot: Path, encoding: str) -> None:
     for name, text in (("user-data", USER_DATA), ("network-config", NETWORK)):
@@ -83,7 +125,8 @@ def test_the_settings_of_imager_stay_even_if_windows_has_saved_them(boot: Path, 
     found = user_data(boot)
     assert (found["timezone"], found["hostname"], found["ssh_pwauth"]) == ("Europe/Berlin", "door", True)
     assert found["users"] == [{"name": "ada", "passwd": "$y$j9T$salt$hash"}]
-    assert [each[0] for each in found["runcmd"]] == ["e", "rfkill", "nmcli", "apt-get"]
+    assert found["runcmd"] == [["rfkill", "unblock", "wifi"], "echo hello"]
+    assert found["bootcmd"] == [AT_EVERY_BOOT]
     assert (boot / "network-config").read_text() == NETWORK
     assert "Wi-Fi: set" in said
     assert "login: set" in said

@@ -38,6 +38,7 @@ PROGRAMS = {
     "aarch64-linux-gnu-gcc": "gcc-aarch64-linux-gnu",
     "qemu-aarch64": "qemu-user",
     "mcopy": "mtools",
+    "netplan": "netplan.io",
     "xz": "xz-utils",
     "zstd": "zstd",
     "dpkg-deb": "dpkg",
