@@ -16,7 +16,7 @@ from aggregator.commands.energy import budget, energy, training_budget
 from aggregator.commands.export import export
 from aggregator.commands.fleet import leaves, open_page, status
 from aggregator.commands.jobs import job
-from aggregator.commands.models import accept, classes, models, reset, restore, undo
+from aggregator.commands.models import accept, classes, models, request, reset, restore, undo
 from aggregator.commands.option_groups import with_groups
 from aggregator.commands.plan import mixed, plan
 from aggregator.commands.rounds import abort, pause, privacy, resume, rounds
@@ -50,7 +50,7 @@ def _program(version: VersionOption = False) -> None:
 PANELS: Final[Mapping[str | None, Sequence[Callable[..., None]]]] = {
     None: (serve, token, open_page, status, budget, export),
     "Devices": (devices, explain, logs, rename, group, energy, training_budget, quarantine, release, revoke, forget),
-    "Models": (models, classes, restore, reset, undo, accept, mixed),
+    "Models": (models, request, classes, restore, reset, undo, accept, mixed),
     "Rounds": (rounds, pause, resume, abort, privacy),
     "Access": (tokens, applicants, approve, reject, audit),
     "Service": (backup, restore_backup, storage, notify_test, broker_config, leaves, plan),

@@ -245,6 +245,8 @@ class JobContext:
         tidied_after: the round after which this process last removed old files.
         training_checked_s: when `aggregator.rounds.stopping` has last looked at the training.
         waits: why work on the ladder could not go on when the policy was last asked.
+        reasons: the main reason of each rung, from when the policy was last asked between rounds.
+        trains_for_devices: false if only requested rungs are trained, because the devices just lend their pictures.
         differences: what is not as it should be (`aggregator.health.differences`).
     """
 
@@ -272,6 +274,8 @@ class JobContext:
         self.tidied_after = -1
         self.training_checked_s = -math.inf
         self.waits: tuple[Wait, ...] = ()
+        self.reasons = dict[str, Wait]()
+        self.trains_for_devices = True
         self.differences = Watch()
         if is_listed:
             self.fleet.jobs[self.name] = self

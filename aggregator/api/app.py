@@ -65,6 +65,7 @@ ROUTERS: Final = (
     rounds.reading,
     rounds.writing,
     ladder.reading,
+    ladder.writing,
     models.reading,
     models.writing,
     history.over_time,

@@ -41,6 +41,8 @@ class Standing(BaseModel):
     )
     last_update_at: float = Field(default=0.0, description="when its last update was accepted; 0 if none was")
     versions_behind: int = Field(default=0, description="how many versions it lags behind its job's newest model")
+    model_precision: str = Field(default="", description="the rung or precision that it runs; empty if unknown")
+    moving_to: str = Field(default="", description="its `precision`, as long as it still runs another")
     error: str = Field(default="", description="the last error that it reported; empty if none")
     error_at: float = Field(default=0.0, description="when that error occurred; 0 if none")
     budget_used: float | None = Field(default=None, description="as in its account; 1 is a day's budget")
@@ -58,7 +60,7 @@ class DeviceView(Standing):
     quarantined: str = Field(description="why it is in quarantine; empty if it is not")
     seen_at: float
     joined_at: float
-    precision: str
+    precision: str = Field(description="the rung or precision that was chosen for it")
     reason: str = Field(description="why it got this precision")
     budget_j_per_day: float | None = Field(
         description="set by an operator; null uses the device's own, 0 allows no energy, 1e12 is mains"

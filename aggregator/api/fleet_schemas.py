@@ -7,6 +7,7 @@ from aggregator.api.members import Label
 from aggregator.api.models import EvaluationView
 from aggregator.api.rounds import EnergyTotal
 from aggregator.health import Headline, Problem
+from aggregator.ladder.activity import RungActivity
 from aggregator.models.deployed import Deployed
 
 
@@ -87,6 +88,7 @@ class StatusView(BaseModel):
     headline: Headline = Field(description="whether all is well, in one sentence")
     running: list[Deployed] = Field(default=[], description="the model files that devices run, the most common first")
     activity: str = Field(default="", description="what the job is doing or waiting for; may be empty")
+    rungs: list[RungActivity] = Field(default=[], description="the same for each rung; empty without a ladder")
     accuracy: str = Field(
         default="", description="accuracy of the devices' models, or why it is unknown; empty without a model"
     )

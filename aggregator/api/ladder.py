@@ -2,21 +2,24 @@
 
 from collections import Counter, defaultdict
 from contextlib import suppress
+from http import HTTPStatus
 from statistics import median
-from typing import Final
+from typing import Annotated, Final
 
-from pydantic import BaseModel, Field
+from fastapi import Path
+from pydantic import BaseModel, ConfigDict, Field, StrictBool
 from sqlalchemy import select
 
 from aggregator import devices
 from aggregator.allocation import allowance
 from aggregator.allocation.objections import Blocked
 from aggregator.api.auth import JobApiDep
-from aggregator.api.routing import MISSING, reading_router
+from aggregator.api.routing import MISSING, reading_router, writing_router
 from aggregator.context import JobContext
-from aggregator.ladder import status
+from aggregator.ladder import activity, requests, status
+from aggregator.ladder.activity import RungActivity
 from aggregator.models import evaluation, exports, versions
-from aggregator.settings.job import TOP, Job
+from aggregator.settings.job import Job
 from aggregator.storage.blobs import BlobError
 from aggregator.storage.records import Alternative
 from aggregator.storage.store import JobSession
@@ -28,7 +31,9 @@ from protocol.model.rungs import network_of
 
 SAMPLE: Final = 50
 """Devices that are listed, and whose energy is used. More would not fit into a chart."""
+RungName = Annotated[str, Path(max_length=32, examples=["W4A4@96"])]
 reading = reading_router()
+writing = writing_router()
 
 
 class RungView(BaseModel):
@@ -52,6 +57,15 @@ class RungView(BaseModel):
     latency_ms: float | None = Field(default=None, description="of one inference, from the same devices")
     source: str = Field(description="of the energy: measured, modelled or predicted")
     devices: int = Field(description="number of devices that are assigned to it")
+    activity: RungActivity | None = None
+
+
+class RungRequest(BaseModel):
+    """What to do for a rung besides making it and keeping it up to date."""
+
+    model_config = ConfigDict(extra="forbid")
+
+    train: StrictBool = False
 
 
 class PlaceView(BaseModel):
@@ -87,13 +101,12 @@ def ladder_view(
             costs[need.precision].append(need)
             if need.precision == row.precision:
                 places.append(_place(row, need))
-    counts, statuses = (
-        Counter(session.scalars(select(Device.precision).where(members))),
-        status.of_rungs(session, job),
-    )
+    counts = Counter(session.scalars(select(Device.precision).where(members)))
+    statuses = status.of_rungs(session, job)
     evaluated = evaluation.by_version(session, context) if context else {}
+    activities = {each.rung: each for each in activity.of_rungs(session, context)} if context else {}
     rungs = []
-    for rung in (TOP, *job.lower_rungs):
+    for rung in job.rungs:
         name = str(rung)
         rating = statuses[name].rating
         blocked = statuses[name].blocked_reason
@@ -119,6 +132,7 @@ def ladder_view(
                 latency_ms=median(latencies_ms) if latencies_ms else None,
                 source=" or ".join(sorted({need.source for need in needs})),
                 devices=counts[name],
+                activity=activities.get(name),
             )
         )
     return LadderView(rungs=rungs, devices=places)
@@ -140,6 +154,20 @@ def _place(row: Device, need: Alternative) -> PlaceView:
 
 @reading.get("/ladder", name="ladder", responses=MISSING)
 def get_ladder(api: JobApiDep) -> LadderView:
-    """The models that devices can choose from, with their accuracy and energy."""
+    """The models that devices can choose from, with their accuracy, energy and activity."""
     with api.context.store.reading() as session:
         return ladder_view(session, api.context.job, context=api.context)
+
+
+@writing.put("/ladder/{name}/request", responses=MISSING)
+def request_rung(api: JobApiDep, name: RungName, body: RungRequest) -> RungActivity:
+    """Make a rung, keep it up to date, and train it if asked, even if no device needs it."""
+    rung = api.job_command(requests.request_rung, name, train=body.train)
+    with api.context.store.reading() as session:
+        return next(each for each in activity.of_rungs(session, api.context) if each.rung == rung)
+
+
+@writing.delete("/ladder/{name}/request", status_code=HTTPStatus.NO_CONTENT, responses=MISSING)
+def cancel_rung_request(api: JobApiDep, name: RungName) -> None:
+    """Cancel the request for a rung. It is then kept up to date only while devices need it."""
+    api.job_command(requests.cancel_rung_request, name)

@@ -24,10 +24,9 @@ from aggregator.health.reading import last_updates
 from aggregator.ladder.sums import collected_sums
 from aggregator.ladder.training import training_team
 from aggregator.members import rollout
-from aggregator.models import versions
+from aggregator.models import deployed, versions
 from aggregator.rounds import eligibility, kinds
 from aggregator.rounds.kinds import masked_solve, tune
-from aggregator.settings.job import TOP
 from aggregator.storage import columns
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import (
@@ -265,6 +264,7 @@ def _standing(session: JobSession, rows: Sequence[Device], now: float) -> dict[s
     updates = last_updates(session, [row.id for row in rows])
     files = select(Export.job, Model.rung, func.max(Export.version)).join(Model).where(Model.released)
     newest = {(job, rung): version for job, rung, version in session.execute(files.group_by(Export.job, Model.rung))}
+    runs = deployed.precisions(session, rows)
     used = balance.used_shares(session, rows, now)
     session.enter(before)
     found = {}
@@ -277,6 +277,8 @@ def _standing(session: JobSession, rows: Sequence[Device], now: float) -> dict[s
             "back_at": liveness.back_at(row.status, row.seen_at, row.info_or_blank.sync_s, now),
             "last_update_at": updates.get(row.id, 0.0),
             "versions_behind": max(0, version - row.report.model_version),
+            "model_precision": runs[row.id],
+            "moving_to": "" if runs[row.id] in {"", row.precision} else row.precision,
             "error": error,
             "error_at": error_at,
             "budget_used": used.get(row.id),
@@ -310,7 +312,7 @@ def _trained_by(row: Device, context: JobContext) -> str:
         return devices.part(context.job, row)
     if not (tune.TUNE in own and context.job.training_share and row.has_info):
         return SUMS
-    reasons = [training_team.why_unable(context.job, row, rung) for rung in (TOP, *context.job.lower_rungs)]
+    reasons = [training_team.why_unable(context.job, row, rung) for rung in context.job.rungs]
     return f"{SUMS} ({reasons[-1]})" if all(reasons) else LAYERS
 
 

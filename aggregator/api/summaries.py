@@ -17,6 +17,7 @@ from aggregator.api.models import LearningPoint, evaluation_view
 from aggregator.api.rounds import EnergyTotal, energy_totals, pruned_update_bytes, update_bytes
 from aggregator.context import FleetContext, JobContext
 from aggregator.health import headline
+from aggregator.ladder.activity import of_rungs
 from aggregator.leaves.registry import Leaf
 from aggregator.models import deployed, evaluation, release, versions
 from aggregator.models.deployed import Deployed
@@ -63,6 +64,7 @@ def status(session: JobSession, context: JobContext, broker: str) -> StatusView:
         live=live,
         leaves=queries.leaf_views(context.fleet),
         activity=activity(session, context),
+        rungs=of_rungs(session, context),
         accuracy=accuracy(session, context, judged, running),
         evaluation=evaluation_view(judged),
     )

@@ -112,3 +112,10 @@ def battery_life(days_left: float | None, battery_days: float | None) -> str:
 
 def _days(days: float) -> str:
     return f"{days:.1f} days" if days < 10 else f"{days:,.0f} days"
+
+
+def running(device: Json) -> str:
+    """Return `W8A8`, or `W8A8, moving to W4A4`."""
+    if device.get("moving_to"):
+        return f"{device['model_precision']}, moving to {device['moving_to']}"
+    return device["precision"]

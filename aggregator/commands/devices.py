@@ -15,7 +15,7 @@ from aggregator.allocation.backends import described
 from aggregator.allocation.limits import ENERGY
 from aggregator.allocation.savings import credited
 from aggregator.api.columns import Columns
-from aggregator.api.words import Json, ago, expected_accuracies, not_asked, presence, size, used
+from aggregator.api.words import Json, ago, expected_accuracies, not_asked, presence, running, size, used
 from aggregator.commands.console import (
     Bulk,
     DeviceArgument,
@@ -82,7 +82,7 @@ def device_table(answer: list[Json], url: str = "") -> RenderableType:
         "device": "id",
         "name": "display_name",
         "status": _standing,
-        "precision": "precision",
+        "precision": running,
         "model": _version,
         "pictures": "samples",
         "budget J/day": _budget,
@@ -157,7 +157,7 @@ def explanation(device: Json) -> RenderableType:
     else:
         basis = "Accuracy has not been measured for each precision, so more bits are assumed to be better."
     return Group(
-        name + shown(f" runs {device['precision']}: {device['reason']}"),
+        name + shown(f" runs {running(device)}: {device['reason']}"),
         *_part(device, choice),
         shown(f"{'When asked, it' if excluded else 'It'} trains {device['trains']}."),
         *lines,

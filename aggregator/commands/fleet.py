@@ -14,9 +14,10 @@ from rich.text import Text
 from aggregator.addresses.ports import LOOPBACK
 from aggregator.api.client import ClientError
 from aggregator.api.columns import Columns
-from aggregator.api.words import Json, ago, at, not_asked, presence, round_state, used
+from aggregator.api.words import Json, ago, at, not_asked, presence, round_state, running, used
 from aggregator.commands.console import JobOption, JsonOption, Server, query, show, table_of
 from aggregator.commands.invitation import url_for_devices
+from aggregator.policy.reasons import Why
 from protocol.classifier.class_names import quoted
 from protocol.cli.spelling import PROGRAM, spell
 from protocol.cli.terminal import Table, say, shown
@@ -39,7 +40,7 @@ DEVICES: Final[Columns] = {
     "status": presence,
     "doing": lambda row: row["lifecycle"] if row["status"] != Status.OFFLINE else "",
     "progress": lambda row: f"{row['progress']:.0%}" if row["task"] and row["status"] != Status.OFFLINE else "",
-    "precision": "precision",
+    "precision": running,
     "budget used": lambda row: used(row.get("budget_used")),
     "last update": lambda row: ago(row.get("last_update_at", 0.0)),
 }
@@ -89,9 +90,18 @@ def status_table(answer: Json, url: str = "", *, every: bool = False) -> Rendera
     parts += [shown(line) for line in (answer.get("activity"), "" if in_headline else answer.get("accuracy")) if line]
     if answer.get("evaluation"):
         parts += findings(answer["evaluation"])
+    parts += map(shown, _rungs(answer))
     if others:
         parts.append(_leaf_table(others))
     return Group(*parts, *_devices(answer["live"], found, every=every))
+
+
+def _rungs(answer: Json) -> list[str]:
+    """Return a line for each rung in use, unless the job's activity says the same, and one line for all others."""
+    rungs = answer.get("rungs", [])
+    unused = [each["rung"] for each in rungs if each["code"] == Why.UNUSED]
+    lines = [each["text"] for each in rungs if each["rung"] not in unused and each["text"] != answer["activity"]]
+    return [*lines, f"No device needs {' or '.join(unused)}."] if unused else lines
 
 
 def _all_is_well(headline: Json | None) -> list[Text]:

@@ -3,6 +3,7 @@
 from dataclasses import fields
 from pathlib import Path
 from typing import Annotated, Any
+from urllib.parse import quote
 
 import typer
 from rich.console import Group, RenderableType
@@ -55,7 +56,8 @@ def _ladder_table(ladder: Json) -> RenderableType:
         "devices": "devices",
     }
     barred = (shown(f"{rung['precision']} is not offered: {rung['objection']}.") for rung in rungs if rung["objection"])
-    return Group(table_of(rungs, columns), *barred)
+    activities = (shown(rung["activity"]["text"]) for rung in rungs if rung.get("activity"))
+    return Group(table_of(rungs, columns), *activities, *barred)
 
 
 def _model_table(answer: list[Json]) -> RenderableType:
@@ -137,6 +139,31 @@ def reset(server: Server, job: JobOption = "main") -> None:
         say(f"{', '.join(rungs)}: devices get the pretrained network as soon as they have sent sums for it")
     else:
         say("no trained layers are in use")
+
+
+def request(
+    rung: Annotated[str, typer.Argument(help=f"The rung, such as W4A4@96; '{spell('model list')}' lists them.")],
+    server: Server,
+    *,
+    train: Annotated[bool, typer.Option("--train", help="Also fine-tune it on the devices' pictures.")] = False,
+    cancel: Annotated[bool, typer.Option("--cancel", help="Cancel an earlier request.")] = False,
+    job: JobOption = "main",
+) -> None:
+    """Make a rung and keep it up to date, even if no device needs it.
+
+    [bold]bitfleet model request W4A4@96 --train[/bold]
+    """
+    if train and cancel:
+        raise typer.BadParameter("give either --train or --cancel")
+    path = query(f"/ladder/{quote(rung, safe='')}/request", job=job)
+    if cancel:
+        server.delete(path)
+        say(f"{rung} is no longer requested")
+        return
+    answer = server.put(path, {"train": train})
+    say(f"{answer['rung']} is requested{' with training' if train else ''}; '{spell('status')}' shows its progress")
+    if not answer["is_busy"]:
+        say(answer["text"])
 
 
 def undo(server: Server, job: JobOption = "main") -> None:

@@ -120,7 +120,7 @@ def read(session: JobSession, context: PageContext) -> View:
         raise Missing(f"No device of this fleet is named {name}.")
     newest = queries.newest_version(session)
     accuracies = select(Export.precision, Export.accuracy).where(Export.version == newest, Export.accuracy.is_not(None))
-    file = session.get(Export, (device.model_version, device.precision))
+    file = session.get(Export, (device.model_version, device.model_precision or device.precision))
     is_kept = file is not None and file.digest in context.api.fleet.blobs
     found: dict[str, float] = dict(session.execute(accuracies).all())  # type: ignore[arg-type]  # rows are pairs
     pace = context.cached(device.last_update_at, partial(pace_of, session, name))
@@ -250,6 +250,8 @@ def _model(view: View) -> None:
         say("none yet")
         return
     link(f"version {version}", f"/models?version={version}&job={view.device.job}")
+    if view.device.moving_to:
+        say(f" at {view.device.model_precision}, moving to {view.device.moving_to}")
     if view.file:
         say(" · ")
         download(version, view.file.precision, view.file.digest)

@@ -154,7 +154,7 @@ def _list(context: PageContext, view: View) -> None:
     columns: list[Column[DeviceView]] = [
         Column("Device", partial(_name, context)),
         Column("State", lambda row: show_presence(presence_of(row)), sort="state"),
-        Column("Runs", lambda row: runs(row.precision), sort="weights"),
+        Column("Runs", _runs, sort="weights"),
         Column("Model", lambda row: _model(row.model_version, row.model_version + row.versions_behind), number=True),
         Column("Pictures", lambda row: f"{row.samples:,}", number=True),
         Column("Energy budget", budget, number=True),
@@ -177,6 +177,12 @@ def _name(context: PageContext, row: DeviceView) -> None:
 def _why_not(row: DeviceView) -> str:
     """Return why rounds exclude a device, unless the reason is routine."""
     return row.not_asked.reason if row.not_asked and row.not_asked.code not in EXPECTED else ""
+
+
+def _runs(row: DeviceView) -> None:
+    runs(row.model_precision or row.precision)
+    if row.moving_to:
+        say(f"moving to {row.moving_to}", "soft small", "div")
 
 
 def runs(precision: str) -> None:

@@ -93,7 +93,7 @@ def show(rows: Sequence[Row], query: Mapping[str, str], version: int) -> None:
         Column("Per picture", _cost, number=True),
         Column("Devices", _devices, number=True),
         Column("File", _file, number=True),
-        Column("State", lambda row: small(_state(row)), wide=True),
+        Column("State", _state, wide=True),
     ]
     chosen = next((at for at, row in enumerate(rows) if row.file and row.file.version == version), None)
     with card("Ladder", "each device runs the most accurate rung that fits its budget", "flush rungs"):
@@ -152,10 +152,17 @@ def _file(row: Row) -> object:
     return None
 
 
-def _state(row: Row) -> str:
+def _state(row: Row) -> None:
+    if description := _description(row):
+        small(description)
+    if activity := row.rung.activity:
+        _below(f"Requested. {activity.text}" if activity.requested else activity.text)
+
+
+def _description(row: Row) -> str:
     rung = row.rung
     if row.file is None and rung.objection_code in {None, Blocked.UNMEASURED}:
-        return "Made when a device needs it."
+        return ""
     if rung.objection:
         return f"Not offered: {rung.objection}."
     state = "Fine-tuned on the fleet's pictures." if rung.trained else "Pretrained layers, with the fleet's classes."

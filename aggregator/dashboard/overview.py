@@ -79,7 +79,7 @@ def show(context: PageContext, view: View) -> None:
         attention.show_well(view.headline)
         attention.show(context, view.attention)
         if view.progress:
-            progress.show(view.progress, view.activity)
+            progress.show(view.progress, view.activity, view.ladder.rungs)
         _figures(view)
         if any(rung.devices and rung.accuracy is not None for rung in view.ladder.rungs[1:]):
             with card("Ladder", "accuracy against energy per picture", "w12 flush") as element:

@@ -1,16 +1,19 @@
 """The overview's "Now" card: what a pretrained fleet is working on, and how long that will take."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from statistics import median
 from typing import Final
 
 from sqlalchemy import select
 
+from aggregator.api.ladder import RungView
 from aggregator.context import JobContext
 from aggregator.dashboard import words
 from aggregator.dashboard.parts import bar, card, say
 from aggregator.ladder.training import paused_training, schedule
 from aggregator.models import quantizing, versions
+from aggregator.policy.reasons import Why
 from aggregator.storage import columns
 from aggregator.storage.records import DeviceReport
 from aggregator.storage.store import JobSession
@@ -131,7 +134,7 @@ def _usual_s(session: JobSession, current: Round, rung: str) -> float | None:
     return median(durations_s) if durations_s else None
 
 
-def show(found: Progress, activity: str) -> None:
+def show(found: Progress, activity: str, rungs: Sequence[RungView]) -> None:
     with card(classes="w12") as element:
         element.key = "now"
         say("Now", "stat-label", "div")
@@ -142,6 +145,9 @@ def show(found: Progress, activity: str) -> None:
             bar([(found.done, "good")], label=found.step)
         if activity:
             say(activity, "soft small", "p")
+        for each in (rung.activity for rung in rungs):
+            if each and each.code is not Why.UNUSED and each.text != activity:
+                say(each.text, "small", "p")
 
 
 def _time_left(left_s: float | None) -> str:

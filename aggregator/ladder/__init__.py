@@ -1,7 +1,7 @@
-"""The ladder of a job with a solved classifier: its rungs, their accuracy, and whether devices may run them.
+"""The ladder of a job with a solved classifier: the stages of its rungs, its queries, and the policy's work.
 
 Each version is a model of one rung, with its own backbone and classifier. The top rung is the job's main model
-(`versions.current`). A lower one is made when a device needs it, and is released only after devices have measured it.
+(`versions.current`). A lower one is made when a device needs it or it is requested, and is released once measured.
 """
 
 from typing import Final
@@ -11,7 +11,7 @@ from sqlalchemy.orm import Session
 
 from aggregator import devices
 from aggregator.context import FleetContext, JobContext
-from aggregator.ladder import stages
+from aggregator.ladder import requests, stages
 from aggregator.ladder.stages import Stage
 from aggregator.models import versions
 from aggregator.settings.job import TOP
@@ -45,11 +45,24 @@ def is_withdrawn(session: Session, row: Model) -> bool:
 
 
 def in_demand(session: JobSession, context: JobContext) -> list[Precision]:
-    """List the rungs that devices run or wait for, here or at leaves, from the lowest."""
-    names = session.once(run_or_wanted) | wanted_at_leaves(context.fleet, context.name)
+    """List the rungs that devices need, or that were requested, from the lowest."""
+    return _in_order(context, _needed(session, context) | session.once(requests.stored).keys())
+
+
+def to_train(session: JobSession, context: JobContext) -> list[Precision]:
+    """Like `in_demand`, but leave out the requests without training."""
+    needed = _needed(session, context) if context.trains_for_devices else set()
+    return _in_order(context, needed | {name for name, train in session.once(requests.stored).items() if train})
+
+
+def _needed(session: JobSession, context: JobContext) -> set[str]:
+    return session.once(run_or_wanted) | wanted_at_leaves(context.fleet, context.name)
+
+
+def _in_order(context: JobContext, names: set[str]) -> list[Precision]:
     if not names.isdisjoint(map(str, context.job.sharing_rungs)):
         names.add(str(TOP))  # it carries their training
-    return [rung for rung in (*reversed(context.job.lower_rungs), TOP) if str(rung) in names]
+    return [rung for rung in reversed(context.job.rungs) if str(rung) in names]
 
 
 def run_or_wanted(session: Session) -> set[str]:

@@ -2,15 +2,16 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from statistics import fmean
 from typing import Final
 
-from sqlalchemy import select
+from sqlalchemy import func, select
 
 from aggregator import classes, devices, ladder
 from aggregator.budgets import training_limit
 from aggregator.budgets.training_budget import DAY_S
+from aggregator.devices.failures import decline_detail, decline_reason
 from aggregator.ladder import carries_labels, shared_layers, version_state, wanted_scores
 from aggregator.ladder.sums import wanted_sums
 from aggregator.ladder.training import paused_training, rungs, schedule, training_team
@@ -20,13 +21,13 @@ from aggregator.policy.reasons import LEAF, Ending
 from aggregator.policy.snapshot import EnergyWaits, PausedRound, Rung, Snapshot, Trainers, Training, Version
 from aggregator.settings.job import TOP
 from aggregator.storage import columns
-from aggregator.storage.tables import FINISHED, TOP_RUNG, Device, Model, Round, Task
-from aggregator.tasks import PUT_OFF
+from aggregator.storage.tables import FINISHED, TOP_RUNG, Device, DeviceSums, Model, Round, Task
 from aggregator.tasks.planning import terms_of
 from aggregator.tasks.view import FleetView
 from protocol.cli.spelling import spell
 from protocol.model.precision import Precision
 from protocol.model.rungs import needs_training, parse_rung
+from protocol.wire.messages import Status
 
 RECENT_ROUNDS: Final = 20
 """More than one turn of all rungs and their candidates."""
@@ -46,7 +47,7 @@ def read(view: FleetView, *, trains: bool = True) -> Snapshot:
     known = classes.known(session)
     found = Snapshot(
         rungs=[_rung(view, rung, released, on_trial, is_wanted=rung in wanted) for rung in (*lower, TOP)],
-        find_trainers=partial(_trainers, view),
+        find_trainers=cache(partial(_trainers, view)),
         pictures=top.pictures,
         classes=len(known.classes) if known else 0,
         training_share=context.job.training_share,
@@ -80,6 +81,7 @@ def _rung(
         candidate=_version(view, candidate, row) if candidate else None,
         is_top=rung == TOP,
         is_wanted=is_wanted,
+        may_train=rung in ladder.to_train(view.session, view.context),
         needs_training=needs_training(rung),
         is_quantized=integers is not None and integers not in view.context.fleet.blobs.damaged,
         failure=quantizing.failure(view.context, name),
@@ -188,15 +190,26 @@ def _trainers(view: FleetView, name: str) -> Trainers:
     for device in ready:
         if why := training_team.why_unable(view.context.job, device, rung):
             return Trainers(count, f"{device.id} cannot, because {why}")
-    return Trainers(count, f"'{spell('device list')}' shows why the others cannot")
+    return Trainers(count, _why_left_out(view, ready) or f"'{spell('device list')}' shows why the others cannot")
+
+
+def _why_left_out(view: FleetView, ready: Sequence[Device]) -> str:
+    """Describe a device with pictures that rounds do not ask, or whose labels are distrusted. Empty without one."""
+    others = select(Device).where(devices.belongs(view.session), columns.HAS_SAMPLES)
+    others = others.where(Device.id.not_in([row.id for row in ready]))
+    row = view.session.scalar(others.order_by(Device.status == Status.OFFLINE.value, Device.id).limit(1))
+    if row is not None and (why := view.why_excluded(row)):
+        return f"{row.id} cannot, because {why}"
+    name = view.session.scalar(select(func.min(DeviceSums.device)).where(DeviceSums.doubt != "", DeviceSums.leaf == ""))
+    return f"{name} cannot, because its labels contradict those of the others" if name else ""
 
 
 def _why_put_off(view: FleetView, ready: Sequence[Device]) -> str:
-    """Describe a device that has put off its last training. Empty if there is none."""
+    """Describe a device that has declined its last training. Empty if there is none."""
     at = view.context.fleet.clock()
     resting = next((row for row in ready if devices.rests(row.train_retry_at, at)), None)
     if resting is None:
         return ""
     notes = select(Task.note).where(Task.device == resting.id, Task.round.in_(select(Round.number).where(IS_TUNING)))
     note = view.session.scalar(notes.order_by(Task.round.desc()).limit(1)) or ""
-    return f"{resting.id} has put it off ({note.removeprefix(PUT_OFF)})" if note.startswith(PUT_OFF) else ""
+    return f"{resting.id} has put it off ({decline_detail(note)})" if decline_reason(note) else ""

@@ -35,11 +35,11 @@ class RungStatus:
 def of_rungs(session: JobSession, job: Job) -> dict[str, RungStatus]:
     """Return the status of the top rung and of each lower one, by name."""
     rows = released(session)
-    listed = rows.keys() & map(str, (TOP, *job.lower_rungs))
+    listed = rows.keys() & map(str, job.rungs)
     ranked = {name: each for name in listed if (each := _ranked(rows[name], rows[str(TOP)]))}
     best = max(ranked.values(), key=lambda each: (each.accuracy, each.version), default=None)
     found = {}
-    for rung in (TOP, *job.lower_rungs):
+    for rung in job.rungs:
         name = str(rung)
         row = rows.get(name)
         is_trained = row is not None and bool(row.trained)

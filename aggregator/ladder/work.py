@@ -11,7 +11,7 @@ from aggregator.ladder.training import paused_training, training_team
 from aggregator.models import backbone, quantizing
 from aggregator.policy import actions
 from aggregator.policy.actions import Action
-from aggregator.policy.pretrained import Plan, next_action
+from aggregator.policy.pretrained import Plan, next_action, reasons
 from aggregator.storage.tables import Model, Round, RoundCode
 from aggregator.tasks.view import Due, FleetView, Step
 from protocol.model.rungs import parse_rung
@@ -52,8 +52,11 @@ def must_yield(view: FleetView, current: Round) -> bool:
 
 
 def _plan(view: FleetView, *, trains: bool) -> Plan:
-    plan = next_action(state.read(view, trains=trains), trains=trains)
+    fleet = state.read(view, trains=trains)
+    plan = next_action(fleet, trains=trains)
     view.context.waits = plan.waits
+    if trains:
+        view.context.reasons = reasons(fleet)
     for rung in plan.to_quantize:
         origin = backbone.origin(view.session)
         damaged = backbone.quantized(view.session, origin.backbone).get(rung, "")
@@ -71,23 +74,15 @@ def _carry_out(view: FleetView, action: Action) -> Due:
     base = view.session.get_one(Model, action.version)
     match action:
         case actions.Solve():
-            return Step(
-                RoundCode.SOLVE, base, wanted_sums.senders(view, base), wanted_sums.leaves_for(view, base), rung
-            )
+            leaves = wanted_sums.leaves_for(view, base)
+            return Step(RoundCode.SOLVE, base, wanted_sums.senders(view, base), leaves, rung)
         case actions.Measure():
-            return Step(
-                RoundCode.SCORE, base, wanted_scores.scorers(view, base), wanted_scores.leaves_for(view, base), rung
-            )
+            leaves = wanted_scores.leaves_for(view, base)
+            return Step(RoundCode.SCORE, base, wanted_scores.scorers(view, base), leaves, rung)
         case actions.Train():
             paused = paused_training.under_way(view.session)
-            return Step(
-                RoundCode.TUNE,
-                base,
-                training_team.trainers(view, rung),
-                training_team.leaves_for(view, rung),
-                rung,
-                paused,
-            )
+            leaves = training_team.leaves_for(view, rung)
+            return Step(RoundCode.TUNE, base, training_team.trainers(view, rung), leaves, rung, paused)
         case actions.Merge():
             paused = paused_training.under_way(view.session)
             assert paused is not None, "the snapshot has it"

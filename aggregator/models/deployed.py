@@ -1,11 +1,12 @@
 """The models that devices actually run, and their accuracy. These are often older than the newest version."""
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
 from sqlalchemy import func, select
+from sqlalchemy.orm import Session
 
 from aggregator import devices
 from aggregator.context import JobContext
@@ -43,6 +44,32 @@ def here(session: JobSession) -> list[Deployed]:
     )
     files = {row.digest: row for row in rows}
     return [Deployed(row.version, row.precision, counts[digest], row.accuracy) for digest, row in files.items()]
+
+
+def precisions(session: Session, rows: Sequence[Device]) -> dict[str, str]:
+    """Return the precision of the version that each device reports. Empty if it has no model that is known here.
+
+    A device reports its file and its version in different messages, so one of them may be newer.
+    """
+    has_digest = Export.digest.in_({row.model_digest for row in rows})
+    is_reported = has_digest | Export.version.in_({row.report.model_version for row in rows})
+    files = session.execute(
+        select(Export.job, Export.version, Export.digest, Export.precision).where(is_reported)
+    ).all()
+    by_digest = {file.digest: file.precision for file in files}
+    pairs = {(file.version, file.digest) for file in files}
+    by_version = defaultdict[tuple[str, int], list[str]](list)
+    for file in files:
+        by_version[file.job, file.version].append(file.precision)
+    found = {}
+    for row in rows:
+        version = row.report.model_version
+        of_version = by_version[row.job, version]
+        if version and len(of_version) == 1 and (version, row.model_digest) not in pairs:
+            found[row.id] = of_version[0]
+        else:
+            found[row.id] = by_digest.get(row.model_digest, "")
+    return found
 
 
 def in_fleet(session: JobSession, context: JobContext) -> list[Deployed]:

@@ -31,7 +31,7 @@ from aggregator.api.words import USES
 from aggregator.budgets.balance import balances
 from aggregator.context import FleetContext
 from aggregator.health import Problem, Severity
-from aggregator.models import evaluation
+from aggregator.models import deployed, evaluation
 from aggregator.security.secret_files import write_whole
 from aggregator.storage.feed import Change
 from aggregator.storage.tables import Device, Energy, Export
@@ -318,13 +318,14 @@ def _discovery(
 def state_of(session: Session, device: Device, now: float) -> dict[str, Any]:
     """Return the sensor values. Unknown ones are None."""
     version = device.report.model_version
-    export = session.get(Export, (version, device.precision))
+    precision = deployed.precisions(session, [device])[device.id] or device.precision
+    export = session.get(Export, (version, precision))
     accuracy = evaluation.on_device(device) if export is None or export.accuracy is None else export.accuracy
     spent_mj = session.scalar(select(func.sum(Energy.energy_mj)).where(Energy.device == device.id)) or 0.0
     return {
         "state": device.status,
         "doing": device.report.lifecycle.lower() or None,
-        "precision": device.precision or None,
+        "precision": precision or None,
         "model_version": version or None,
         "accuracy": None if accuracy is None else round(100 * accuracy, 2),
         "energy": round(MJ * spent_mj, 3),

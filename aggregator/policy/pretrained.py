@@ -1,11 +1,11 @@
 """What a pretrained fleet does next. `aggregator.ladder.stages` has the stages that this leads versions through.
 
-Only rungs that devices run or wait for are worked on. A job has one round at a time, so labels and other work take
+Only rungs that are needed or requested are worked on. A job has one round at a time, so labels and other work take
 turns: each model in use gets the new labels, then one round does something else. Neither can starve the other.
 """
 
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from aggregator.policy import training
 from aggregator.policy.actions import Action, MakeRung, Measure, ShareLayers, Solve
@@ -34,6 +34,29 @@ def next_action(fleet: Snapshot, *, trains: bool = True) -> Plan:
     waits = tuple(each for at, each in enumerate(other) if isinstance(each, Wait) and each not in other[:at])
     to_quantize = tuple(each.rung for each in waits if each.why in {Why.QUANTIZING, Why.NOT_QUANTIZED})
     return Plan(actions[0] if actions else None, waits, to_quantize)
+
+
+def reasons(fleet: Snapshot) -> dict[str, Wait]:
+    """Say for each rung why it waits. One that has work to do waits for its turn."""
+    top = fleet.top.released
+    if top is None or not top.has_classifier:
+        return {}
+    due = {rung.name for rung, _ in _new_labels(fleet)}
+    return {
+        rung.name: Wait(Why.QUEUED, rung.name) if rung.name in due else _reason(fleet, rung) for rung in fleet.rungs
+    }
+
+
+def _reason(fleet: Snapshot, rung: Rung) -> Wait:
+    queued = Wait(Why.QUEUED, rung.name)
+    for each in _other_work(fleet, is_idle=False, trains=False):
+        if each.rung in {rung.name, ""}:
+            return each if isinstance(each, Wait) else queued
+    if rung.candidate is not None and not rung.candidate.is_in_training and rung.is_wanted:
+        return Wait(Why.BEING_TRIED, rung.name)
+    paused = fleet.paused if fleet.paused and fleet.paused.rung == rung.name else None
+    found = training.next_round(replace(fleet, paused=paused, is_quantizing=False), rung)  # other rungs only delay it
+    return found if isinstance(found, Wait) else queued
 
 
 def _new_labels(fleet: Snapshot) -> Iterator[tuple[Rung, Version]]:

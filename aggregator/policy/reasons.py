@@ -36,7 +36,7 @@ class Ending(StrEnum):
 
 
 class Why(StrEnum):
-    """Why work on a rung waits, or is not needed."""
+    """What is being done for a rung, or why nothing is. The API has the values: only add."""
 
     QUANTIZING = "quantizing"
     NOT_QUANTIZED = "not-quantized"
@@ -61,6 +61,21 @@ class Why(StrEnum):
     ABORTED = "aborted"
     DEVICES_TRAIN = "devices-train"
     SHARES_TRAINING = "shares-training"
+    SOLVING = "solving"
+    MEASURING = "measuring"
+    TRAINING = "training"
+    QUEUED = "queued"
+    UNUSED = "unused"
+    TRAINING_NOT_REQUESTED = "training-not-requested"
+    NO_MODEL = "no-model"
+    MASKED = "masked"
+    FOLLOWS_ROOT = "follows-root"
+    PAUSED = "paused"
+    ENDED = "ended"
+    AFTER_FAILURE = "after-failure"
+    DISK_FULL = "disk-full"
+    RECONNECTING = "reconnecting"
+    OFF_HOURS = "off-hours"
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,7 +98,7 @@ class Wait:
 
     @property
     def is_routine(self) -> bool:
-        """Whether the status leaves it out, because nobody is waiting or it passes in a moment."""
+        """Whether only the rung's own line shows it, because nobody is waiting or it passes in a moment."""
         return self.why in _ROUTINE
 
     def __str__(self) -> str:
@@ -107,6 +122,7 @@ _ROUTINE: Final = frozenset(
     {
         Why.TRAINING_OFF,
         Why.NOT_NEEDED,
+        Why.TRAINING_NOT_REQUESTED,
         Why.NOT_MEASURED,
         Why.BEING_TRIED,
         Why.NO_ERRORS,
@@ -128,10 +144,10 @@ SENTENCES: Final[Mapping[Why, str]] = {
     Why.ABSENT_SCORES: "Trained {rung} waits for {devices} to connect and measure its accuracy.",
     Why.LACKS_ENERGY: "The next model at {rung} waits for {names} to save up energy within the budget.",
     Why.TRAINING_OFF: "Training is turned off (training_share = 0).",
-    Why.NOT_NEEDED: "No device runs {rung} or waits for it.",
+    Why.NOT_NEEDED: "{rung} learns new labels, but is not trained, because no device runs it or waits for it.",
     Why.NOT_MEASURED: "{rung} is trained after devices have measured it.",
     Why.BEING_TRIED: "New layers for {rung} are being checked.",
-    Why.NO_ERRORS: "{rung} classifies all pictures correctly.",
+    Why.NO_ERRORS: "{rung} classifies all pictures correctly, so it needs no training.",
     Why.TOO_FEW_PICTURES: (
         "Training of {rung} needs about {count} pictures, or more days or objects, to hold back a quarter for checking."
     ),
@@ -148,6 +164,23 @@ SENTENCES: Final[Mapping[Why, str]] = {
     Why.ABORTED: f"Training was aborted. It goes on in {{span}}, or immediately with '{spell('resume')}'.",
     Why.DEVICES_TRAIN: "{rung} is being trained on {devices}, while the fleet goes on learning new labels.",
     Why.SHARES_TRAINING: "{rung} is trained together with the top rung.",
+    Why.SOLVING: "{rung} is learning from the devices' pictures.",
+    Why.MEASURING: "Devices are measuring the accuracy of {rung}.",
+    Why.TRAINING: "{rung} is being trained.",
+    Why.QUEUED: "{rung} waits for its turn.",
+    Why.UNUSED: "No device needs {rung}. To get it anyway: '" + spell("model request {rung}") + "'.",
+    Why.TRAINING_NOT_REQUESTED: "{rung} is kept up to date. To train it: '"
+    + spell("model request {rung} --train")
+    + "'.",
+    Why.NO_MODEL: "{rung} waits for the first model, which needs {devices} and pictures of two classes.",
+    Why.MASKED: "{rung} learns new labels with at least {devices} online. Secure aggregation allows no training.",
+    Why.FOLLOWS_ROOT: "The root aggregator decides about {rung}.",
+    Why.PAUSED: f"Rounds are paused until '{spell('resume')}'.",
+    Why.ENDED: "The job has finished its last round.",
+    Why.AFTER_FAILURE: "The next round begins in {span}, because the last one did not finish: {detail}.",
+    Why.DISK_FULL: "No round can begin, because the aggregator's disk is nearly full (keep_free_mb).",
+    Why.RECONNECTING: "The aggregator has just connected to its broker and is waiting to hear from its devices.",
+    Why.OFF_HOURS: "Rounds run during the hours {detail} and resume in {span}.",
 }
 
 

@@ -84,10 +84,11 @@ class Training:
 
 @dataclass(frozen=True, slots=True)
 class Rung:
-    """The top rung, or a lower one that devices run or wait for.
+    """The top rung, or a lower one that is in demand.
 
     Attributes:
-        is_wanted: whether devices run it or wait for it.
+        is_wanted: whether devices run it or wait for it, or it was requested.
+        may_train: false if it is wanted only for a request without training.
         needs_training: whether it has so few bits that no device may run it untrained.
         is_quantized: whether the pretrained network exists at its precision; if that has failed, `failure` says why.
         shares_training: whether it is trained together with the top rung, if any device can train that.
@@ -99,6 +100,7 @@ class Rung:
     candidate: Version | None = None
     is_top: bool = False
     is_wanted: bool = True
+    may_train: bool = True
     needs_training: bool = False
     is_quantized: bool = True
     failure: str = ""

@@ -32,6 +32,8 @@ def next_round(fleet: Snapshot, rung: Rung) -> Train | Merge | Wait:  # noqa: C9
         return Wait(Why.NOT_MEASURED, rung.name)
     if rung.released.is_withdrawn or (rung.candidate is not None and not rung.candidate.is_in_training):
         return Wait(Why.BEING_TRIED, rung.name)
+    if not rung.may_train:
+        return Wait(Why.TRAINING_NOT_REQUESTED, rung.name)
     is_under_way = rung.candidate is not None or fleet.paused is not None
     if not is_under_way and (wait := _why_not_begin(fleet, rung, rung.released)) is not None:
         return wait

@@ -9,6 +9,7 @@ from sqlalchemy import func, select
 from aggregator import classes, devices
 from aggregator.context import JobContext
 from aggregator.models import backbone, quantizing, versions
+from aggregator.policy.reasons import Wait, Why
 from aggregator.rounds import absence, kinds
 from aggregator.rounds.moves import ACCEPTING
 from aggregator.rounds.paths import leaves, masked
@@ -31,14 +32,14 @@ def activity(session: JobSession, context: JobContext) -> str:
     if has_ended(context.job, current) or session.get(Pause, ()):
         return ""
     if context.fleet.presence.is_settling:
-        return "The aggregator has just connected to its broker and is waiting to hear from its devices."
+        return str(Wait(Why.RECONNECTING))
     return _outside_hours(context) or _between_rounds(session, context)
 
 
 def _outside_hours(context: JobContext) -> str:
     if not (at := resumes_at(context)):
         return ""
-    return f"Rounds run during the hours {context.job.hours} and resume in {span(at - context.fleet.clock())}."
+    return str(Wait(Why.OFF_HOURS, seconds=at - context.fleet.clock(), detail=context.job.hours))
 
 
 def _between_rounds(session: JobSession, context: JobContext) -> str:

@@ -95,7 +95,11 @@ def eligible(session: Session, context: JobContext, number: int, among: Sequence
 
 
 def fleet_view(session: JobSession, context: JobContext, number: int) -> FleetView:
-    return FleetView(session, context, number, lambda among: eligible(session, context, number, among))
+    def why_excluded(row: Device) -> str:
+        found = excluded(session, context, [row], number).get(row.id)
+        return found.reason if found else ""
+
+    return FleetView(session, context, number, lambda among: eligible(session, context, number, among), why_excluded)
 
 
 def _log_changes(context: JobContext, members: Iterable[Device], found: Mapping[str, Exclusion]) -> None:

@@ -13,24 +13,23 @@ from aggregator.leaves.messages import RootRound
 from aggregator.models import versions
 from aggregator.rates.base import BudgetError
 from aggregator.rounds import eligibility, kinds
-from aggregator.rounds.moves import ACCEPTING, FAILED, move
+from aggregator.rounds.moves import ACCEPTING, move
 from aggregator.rounds.paths import leaves, masked
 from aggregator.rounds.paths.masked import Masking
 from aggregator.settings.job import TOP
 from aggregator.storage import history
 from aggregator.storage.store import JobSession
-from aggregator.storage.tables import FINISHED, Model, Pause, Round, RoundCode, RoundState
+from aggregator.storage.tables import FINISHED, Model, Pause, Round, RoundState
 from aggregator.tasks import (
     announce_state,
     committed,
-    has_ended,
+    holds,
     planning,
     quarantine,
     selection,
     tasks_of,
     trains_everything,
 )
-from aggregator.tasks.planning import remaining_s
 from aggregator.tasks.view import Due, FleetView, Step
 from protocol.model.rungs import parse_rung
 
@@ -45,12 +44,10 @@ def plan(context: JobContext, last: Round | None, given: RootRound | None = None
     number = given.number if given else 1 if last is None else last.number + 1
     quarantine.release_expired(context)
     with context.store.reading() as session:
-        if session.get(Pause, ()) or has_ended(context.job, last):
+        if holds.why_held(session, context, last):
             return False
         if not given and (_resting(context, last) or not _enough_are_there(session, context, number, last)):
             context.waits = ()
-            return False
-        if context.fleet.space.is_short() or context.fleet.presence.is_settling or planning.resumes_at(context):
             return False
     classes.settle(context)
     if work.has_ladder(context):
@@ -141,8 +138,7 @@ def have_gathered(session: Session, context: JobContext) -> bool:
 
 
 def _resting(context: JobContext, last: Round | None) -> bool:
-    """Whether the last round failed and the pause after it is not over. That of a training holds only training."""
-    return last is not None and last.state in FAILED and last.kind != RoundCode.TUNE and remaining_s(context, last) > 0
+    return last is not None and holds.rests_after(last) and planning.remaining_s(context, last) > 0
 
 
 def outdated(context: JobContext, current: Round) -> str:

@@ -70,6 +70,8 @@ LEAST: Final[Mapping[str, Role]] = {
     "release": Role.OPERATOR,
     "restore": Role.OPERATOR,
     "reset_model": Role.ADMIN,
+    "request_rung": Role.OPERATOR,
+    "cancel_rung_request": Role.OPERATOR,
     "undo_fall": Role.OPERATOR,
     "accept_fall": Role.OPERATOR,
     "abort": Role.OPERATOR,

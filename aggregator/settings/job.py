@@ -331,6 +331,11 @@ class Job:
         return tuple(each for each in self.precisions if has_ladder and each != TOP and each.activation_bits <= 8)
 
     @property
+    def rungs(self) -> tuple[Precision, ...]:
+        """The ladder of a job with a solved classifier, from the top."""
+        return (TOP, *self.lower_rungs)
+
+    @property
     def sharing_rungs(self) -> tuple[Precision, ...]:
         """The rungs that one training serves, beginning with the top. Empty if each rung trains alone.
 

@@ -28,6 +28,8 @@ class FleetView:
     number: int
     find_ready: Callable[[Sequence[Device] | None], list[Device]]
     """Returns those of some devices, or of all, that are eligible."""
+    why_excluded: Callable[[Device], str]
+    """Says why a device is not eligible. Empty if it is."""
 
     @cached_property
     def ready(self) -> list[Device]:

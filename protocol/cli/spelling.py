@@ -11,7 +11,8 @@ _VERBS: Final = {
     " budget export",
     "device": "list explain logs rename group quarantine release revoke forget energy training-budget applicants"
     " approve reject tokens agents",
-    "model": "list classes restore reset undo accept inspect diff card check build slice nested adopt calibrate mixed",
+    "model": "list request classes restore reset undo accept inspect diff card check build slice nested adopt"
+    " calibrate mixed",
     "job": "list add remove rounds pause resume abort privacy",
     "service": "install uninstall backup restore-backup storage user audit notify-test broker-config leaves plan",
     "agent": "join leave doctor meters rollback codecs key first-boot open",

@@ -28,7 +28,10 @@ class Status:
 
 @dataclass(frozen=True)
 class Device:
-    """A member of the fleet. `rung` is empty until it is decided, and `budget` is None on mains power."""
+    """A member of the fleet. `rung` is empty until it is decided, and `budget` is None on mains power.
+
+    `runs` is the rung of its `version`, which differs from `rung` until the device has moved there.
+    """
 
     id: str
     job: str
@@ -38,6 +41,7 @@ class Device:
     rung: str
     version: int
     budget: float | None
+    runs: str = ""
 
 
 class Fleet:
@@ -83,7 +87,8 @@ class Fleet:
             files = self._server.get(query(f"/models/{row['model_version']}", job=row["job"]))["exports"]
             if not files:
                 raise Error(f"device {device} runs version {row['model_version']}, whose files are no longer kept")
-            file = next((each for each in files if each["precision"] == row["precision"]), files[0])
+            runs = row.get("model_precision") or row["precision"]
+            file = next((each for each in files if each["precision"] == runs), files[0])
             return Model(self._server.blob(file["digest"]))
 
 
@@ -111,4 +116,5 @@ def _device(row: dict[str, Any]) -> Device:
         rung=row["precision"],
         version=row["model_version"],
         budget=row["limit_j_per_day"],
+        runs=row.get("model_precision", ""),
     )

@@ -60,7 +60,7 @@ def must_stop(session: JobSession, context: JobContext, row: Round) -> bool:
 
 
 def _is_wanted(session: JobSession, context: JobContext, row: Round) -> bool:
-    return terms_of(row).rung in map(str, ladder.in_demand(session, context))
+    return terms_of(row).rung in map(str, ladder.to_train(session, context))
 
 
 def is_of_use(session: Session, row: Round) -> bool:

@@ -45,7 +45,7 @@ _DEVICE: Final = (
     | _of(f"{_A}.agents", "agents")
 )
 _MODEL: Final = (
-    _of(f"{_A}.models", "classes restore reset undo accept", list="models")
+    _of(f"{_A}.models", "request classes restore reset undo accept", list="models")
     | _of("export.commands.inspect", "", inspect="inspect_model", diff="compare_models")
     | _of("export.cli", "check", card="write_card")
     | _of("export.commands.model", "nested", build="export_models", slice="cut")

@@ -1,11 +1,9 @@
 """The demo's pretrained fleet: three rungs with small inputs, and budgets that lead one device to each."""
 
 import json
-import time
 from collections.abc import Callable, Mapping, Sequence
 from itertools import cycle, pairwise
 from math import sqrt
-from operator import itemgetter
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -21,8 +19,6 @@ from protocol.model.rungs import parse_rung
 
 PASSES: Final = 960
 """A third of the default. Each of three devices then trains on the fewest pictures that a round can have."""
-REST_S: Final = 12.0
-"""A fleet that opens no round for this long has decided not to train."""
 CHEAPER: Final = 0.85
 """A rung counts as cheaper at this share of the energy above it. Timings vary too much for a smaller gap."""
 
@@ -54,7 +50,8 @@ class LadderFleet(PhotoFleet):
         self._targets = dict[str, str]()
         self._printed = set[int]()
         self._round_count = 0
-        self._changed_s = 0.0
+        self._goals = dict[str, str]()
+        self._requested = ""
 
     def first_model(self) -> Path:
         """Wait until the devices run the first classifier, and return its file. Rounds are then paused."""
@@ -74,10 +71,11 @@ class LadderFleet(PhotoFleet):
         A fleet would go on to train the higher rungs, which gain little and would double the demo's time.
         """
         self._targets = dict(zip(self.agents, cycle(self._rungs), strict=False))
+        self._goals = dict(self._targets)
         for device in self._devices().values():
             self._steer(device)
+        self._request_lowest()
         self.api.post("/api/v1/rounds/resume")
-        self._changed_s = time.monotonic()
         self.until(self._is_done, "the lowest rung is trained", TRAINING_S, POLL_S)
         self.api.post("/api/v1/rounds/pause")
         return self.on_their_rungs()
@@ -94,8 +92,7 @@ class LadderFleet(PhotoFleet):
         return devices
 
     def is_on_its_rung(self, device: Json) -> bool:
-        """A device that is changing rungs still reports a version of the previous one, which may be newer."""
-        return not device["versions_behind"] and device["precision"] in self.digests(device["model_version"])
+        return not device["versions_behind"] and device["model_precision"] == device["precision"]
 
     def _devices(self) -> dict[str, Json]:
         return {name: self.api.get(f"/api/v1/devices/{name}") for name in self.agents}
@@ -104,35 +101,43 @@ class LadderFleet(PhotoFleet):
         """Look closer only if a round has changed or none is open, since requests take the aggregator's time."""
         rounds = self.api.every("/api/v1/rounds")
         is_open = any(row["closed_at"] is None for row in rounds)
-        if is_open or len(rounds) != self._round_count:
-            self._changed_s = time.monotonic()
         if is_open and len(rounds) == self._round_count:
             return False
         self._round_count = len(rounds)
-        devices = self._devices().values()
-        self._keep_untrained()
-        for device in devices:
+        for device in self._devices().values():
             self._steer(device)
         for row in rounds:
             self._print_round(row)
-        wanted = {name for device in devices for name in DeviceChoice.view(device["decision"]).wants.split()}
-        if not wanted or wanted - self.untrained.keys():
+        lowest = self._request_lowest()
+        rungs = {each["precision"]: each for each in self.api.get("/api/v1/ladder")["rungs"]}
+        self._keep_untrained(rungs)
+        self._show_progress(lowest, rounds)
+        is_made = all(rungs[name]["version"] or not rungs[name]["activity"]["is_busy"] for name in self._goals.values())
+        return is_made and not rungs[lowest]["activity"]["is_busy"]
+
+    def _request_lowest(self) -> str:
+        """Request the lowest rung that a budget is for, with training, and return its name."""
+        lowest = max(self._goals.values(), key=self._rungs.index)
+        if lowest != self._requested:
+            if self._requested:
+                self.api.post(f"/api/v1/ladder/{self._requested}/request", method="DELETE")
+            self.api.put(f"/api/v1/ladder/{lowest}/request", {"train": True})
+            self._requested = lowest
+        return lowest
+
+    def _show_progress(self, rung: str, rounds: Sequence[Json]) -> None:
+        done = sum(row["rung"] == rung and row["number"] in self._printed for row in rounds) / rounds_of(
+            parse_rung(rung)
+        )
+        if rung not in self.untrained:
             self._progress("quantizing and testing the rungs that the budgets call for", None)
-            return time.monotonic() - self._changed_s > PATIENCE_S
-        return self._is_trained(max(wanted, key=self._rungs.index), rounds)
+        elif done < 1:
+            self._progress(f"training {rung}", done)
+        else:
+            self._progress(f"testing the trained {rung}", None)
 
-    def _is_trained(self, rung: str, rounds: Sequence[Json]) -> bool:
-        """Whether the fleet has gone on to train another rung, or has nothing left to do."""
-        own = [row for row in rounds if row["kind"] == RoundCode.TUNE and row["rung"] == rung]
-        done = sum(row["number"] in self._printed for row in own) / rounds_of(parse_rung(rung))
-        self._progress(f"training {rung}" if done < 1 else f"testing the trained {rung}", done if done < 1 else None)
-        last = max(rounds, key=itemgetter("number"))
-        has_gone_on = done >= 1 and last["kind"] == RoundCode.TUNE and last not in own
-        return has_gone_on or time.monotonic() - self._changed_s > REST_S
-
-    def _keep_untrained(self) -> None:
-        for rung in self.api.get("/api/v1/ladder")["rungs"]:
-            name = rung["precision"]
+    def _keep_untrained(self, rungs: Mapping[str, Json]) -> None:
+        for name, rung in rungs.items():
             if rung["version"] and not rung["trained"] and name not in self.untrained:
                 self.untrained[name] = self.file(rung["version"], name)
 
@@ -143,9 +148,10 @@ class LadderFleet(PhotoFleet):
             return
         wanted = self._rungs[: self._rungs.index(self._targets[device["id"]]) + 1]
         budget = budget_for([needs[name] for name in wanted], device["limit_j_per_day"])
+        fitting = (name for name in wanted if budget is None or needs[name] <= budget)
+        self._goals[device["id"]] = next(fitting, self._goals[device["id"]])
         if budget != device["limit_j_per_day"] and budget is not None:
             self.set_budget(device["id"], budget)
-            self._changed_s = time.monotonic()
             say(f"{device['id']} gets a budget of {budget:,.0f} J a day; W8A8 takes {needs['W8A8']:,.0f}")
 
     def _print_round(self, row: Json) -> None:

@@ -5,7 +5,8 @@ from itertools import starmap
 from pathlib import Path
 
 from aggregator import classes, health
-from aggregator.ladder import status
+from aggregator.ladder import requests, status
+from aggregator.ladder.activity import RungActivity, of_rungs
 from aggregator.models import evaluation, versions
 from aggregator.storage.tables import TOP_RUNG, Device, Export, Model
 from bitfleet.errors import Error
@@ -19,7 +20,7 @@ from edge.training.process import FeaturesRequest
 from edge.training.task import Send
 from protocol.classifier.class_names import sendable
 from protocol.model.architecture import Tensors
-from protocol.wire.messages import Answers, Birth, Cost, Offer
+from protocol.wire.messages import Answers, Birth, Offer
 from protocol.wire.schema import MAX_MAP_BYTES
 from protocol.wire.tasks import TaskKind, kind_of
 
@@ -73,12 +74,17 @@ class LoneDevice:
         return device, version, file
 
     def want(self, rung: str) -> None:
-        """Announce costs and a limit that only this rung meets, so that the fleet makes it."""
-        costs = (
-            Cost(each.precision, 1 if each.precision == rung else 100, 1, each.source) for each in self._birth.costs
-        )
-        self._birth = replace(self._birth, costs=tuple(costs), max_latency_ms=10.0, budget_j_per_day=0.0)
+        """Request a rung, with training if the job has that. From now on, this device only lends its pictures."""
+        context = self._fleet.context
+        context.trains_for_devices = False
+        requests.request_rung(context, rung, train=bool(context.job.training_share))
+        self._birth = replace(self._birth, max_latency_ms=0.0, budget_j_per_day=0.0)
         self._fleet.announce(self.name, self._birth)
+
+    def activity(self, rung: str) -> RungActivity:
+        context = self._fleet.context
+        with context.store.reading() as session:
+            return next(each for each in of_rungs(session, context) if each.rung == rung)
 
     def made(self, rung: str) -> tuple[Model, Export] | None:
         """Return a rung's version and file, even if it is too inaccurate for the fleet. None if it was not made."""

@@ -124,7 +124,7 @@ class PhotoFleet(ProcessFleet):
 
     def file_of(self, device: Json) -> Path:
         """Download the ONNX file that a device runs."""
-        return self.file(device["model_version"], device["precision"])
+        return self.file(device["model_version"], device["model_precision"])
 
     def newest(self) -> Json:
         return max(self.api.every("/api/v1/models"), key=lambda model: int(model["version"]))

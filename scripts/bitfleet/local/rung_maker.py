@@ -6,6 +6,7 @@ from dataclasses import asdict, dataclass, replace
 from typing import Final
 
 from aggregator.models import evaluation as held_back
+from aggregator.policy.reasons import Why
 from bitfleet.errors import Error
 from bitfleet.evaluation import Evaluation
 from bitfleet.local.in_process import Aggregator
@@ -44,7 +45,7 @@ class RungMaker:
 
     def insist_on(self, rung: str) -> str:
         if not self.make(rung):
-            raise Error(f"{rung} could not be made")
+            raise Error(f"{rung} could not be made. {self.device.activity(rung).text}")
         return rung
 
     def make(self, rung: str) -> bool:
@@ -62,7 +63,9 @@ class RungMaker:
         assert made is not None
         version, file = made
         if self._trains and not version.trained:
-            self.steps.warn(f"the layers are unchanged at {rung}: training was not needed, not possible, or harmful")
+            activity = self.device.activity(rung)
+            why = "training made it worse" if activity.code is Why.UP_TO_DATE else activity.text
+            self.steps.warn(f"the layers are unchanged at {rung}: {why}")
         self.steps.begin(f"testing {rung}")
         accuracy = _accuracy(self.device.evaluate(version, file))
         return _finished(self.fleet.blobs.get(file.digest), accuracy, self.splits, self.steps)

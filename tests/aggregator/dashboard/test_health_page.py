@@ -65,6 +65,7 @@ def test_the_models_page_has_a_row_for_each_rung_and_resets_their_training(open_
         expect(rungs).to_contain_text(
             [re.compile(each) for each in ("W8A8.*90.0%.*100 mJ.*2 devices", "W4A4.*86.0%.*1 device", "W1A4.*none")]
         )
+        expect(rungs.last).to_contain_text("No device needs W1A4")
         expect(rungs.get_by_role("link", name="Download")).to_have_count(2)
         expect(page.get_by_role("heading", name=f"W8A8, version {top}")).to_be_visible()
         expect(page.get_by_text("current")).to_have_count(0)

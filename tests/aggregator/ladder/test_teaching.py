@@ -2,7 +2,6 @@
 
 from collections.abc import Iterator
 from contextlib import closing
-from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -27,7 +26,7 @@ from edge.storage.files import NEW_PICTURES
 from protocol.classifier import feature_sums, model_labelled
 from protocol.classifier.feature_sums import FeatureSums
 from protocol.errors import RemoteProtocolError
-from protocol.wire.messages import Cost, EnergySource, Teacher
+from protocol.wire.messages import Teacher
 
 RUNG = "W4A8"
 KINDS = ("flower", "pagoda", "person")
@@ -51,8 +50,7 @@ class School:
         data, work = self.folder / name / "pictures", self.folder / name / "work"
         link(data, {kind: photographs(kind)[first : first + LABELLED] for kind in kinds} | unlabelled)
         work.mkdir()
-        costs = tuple(Cost(rung, 1, 1, EnergySource.MODELLED) for rung in ("W8A8", RUNG))
-        device = LoneDevice(self.fleet, data, work, replace(birth_of(data), costs=costs), self.notes.append, name)
+        device = LoneDevice(self.fleet, data, work, birth_of(data), self.notes.append, name)
         device.want(RUNG)
         self.devices[name] = device
         return device

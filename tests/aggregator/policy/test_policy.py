@@ -8,7 +8,7 @@ from aggregator.policy import training
 from aggregator.policy.actions import Merge, Solve, Train
 from aggregator.policy.candidates import ENOUGH_DEVICES, PATIENCE_S, Judgement, judge
 from aggregator.policy.coverage import MissingData, covers, gap_of
-from aggregator.policy.pretrained import next_action
+from aggregator.policy.pretrained import next_action, reasons
 from aggregator.policy.reasons import LEAF, Wait, Why
 from aggregator.policy.snapshot import Comparison, PausedRound, Rung, Snapshot, Trainers, Training, Version
 from protocol.classifier.held_out import Score
@@ -48,6 +48,7 @@ def with_released(**changes):
         (Why.OLD_LEAF, replace(FLEET, old_leaves=["north"])),
         (Why.DEVICES_TRAIN, replace(FLEET, paused=PausedRound("int8", 4, updates=1, working=1))),
         (Why.NOT_NEEDED, with_top(is_wanted=False)),
+        (Why.TRAINING_NOT_REQUESTED, with_top(may_train=False)),
         (Why.NOT_MEASURED, with_released(score=Score())),
         (Why.BEING_TRIED, with_top(candidate=Version(6))),
         (Why.BEING_TRIED, with_released(is_withdrawn=True)),
@@ -64,6 +65,14 @@ def with_released(**changes):
 )
 def test_each_obstacle_to_training_has_its_reason(why, fleet):
     assert training.next_round(fleet, fleet.top).why is why
+    if why not in {Why.NOT_MEASURED, Why.BEING_TRIED}:  # the work that comes first has a more precise reason
+        assert reasons(fleet)["int8"].why is why
+
+
+def test_each_rung_keeps_its_own_reason_while_another_is_trained():
+    perfect = Rung("int4", Version(4, score=Score(pictures=100, right=100, held_back=25)))
+    fleet = replace(FLEET, rungs=[Rung("int2", RELEASED), perfect, TOP], paused=PausedRound("int2", 5, working=1))
+    assert [wait.why for wait in reasons(fleet).values()] == [Why.DEVICES_TRAIN, Why.NO_ERRORS, Why.QUEUED]
 
 
 @pytest.mark.parametrize(

@@ -9,6 +9,7 @@ from support.fleets.solved_fleet import SOLVED, has, joined, ready
 
 from aggregator.api import fleet_commands
 from aggregator.api.ladder import ladder_view
+from aggregator.ladder.activity import RungActivity, of_rungs
 from aggregator.ladder.sums import wanted_sums
 from aggregator.models import quantizing
 from aggregator.models.versions import released
@@ -179,6 +180,10 @@ class Ladder:
     def rung(self, name: str):
         with self.fleet.context.store.reading() as session:
             return next(each for each in ladder_view(session, self.fleet.job).rungs if each.precision == name)
+
+    def activity(self, name: str = TOP_RUNG) -> RungActivity:
+        with self.fleet.context.store.reading() as session:
+            return next(each for each in of_rungs(session, self.fleet.context) if each.rung == name)
 
     def says(self) -> str:
         with self.fleet.context.store.reading() as session:

@@ -1,0 +1,144 @@
+"""What each rung is doing, or why it waits. The status, the page and the API all show this."""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Annotated, Final
+
+from pydantic import Field
+from sqlalchemy import Select, select
+
+from aggregator import devices, ladder
+from aggregator.context import JobContext
+from aggregator.devices.failures import decline_detail
+from aggregator.ladder import requests, stages
+from aggregator.ladder.stages import Stage
+from aggregator.ladder.training import paused_training
+from aggregator.models import quantizing, versions
+from aggregator.policy.reasons import NAMED, Wait, Why
+from aggregator.storage import columns
+from aggregator.storage.store import JobSession
+from aggregator.storage.tables import FINISHED, TOP_RUNG, Device, Round, RoundCode, Task, TaskState
+from aggregator.tasks import OPEN_TASKS, holds, newest_round
+from aggregator.tasks.planning import terms_of
+from protocol.wire.messages import Status
+
+_WORK: Final[dict[str, Why]] = {
+    RoundCode.SOLVE: Why.SOLVING,
+    RoundCode.SCORE: Why.MEASURING,
+    RoundCode.TUNE: Why.TRAINING,
+}
+_BUSY: Final = frozenset(
+    {*_WORK.values(), Why.DEVICES_TRAIN, Why.QUEUED, Why.QUANTIZING, Why.BEING_TRIED, Why.NOT_MEASURED}
+    | {Why.JUST_FAILED, Why.AFTER_FAILURE, Why.RECONNECTING}
+)
+
+
+@dataclass(frozen=True, slots=True)
+class RungActivity:
+    """What a rung is doing, or why it waits."""
+
+    rung: str
+    code: Why
+    text: Annotated[str, Field(description="the same for people, with the reasons that devices have given")]
+    is_busy: Annotated[bool, Field(description="whether work on it is under way, or about to go on")]
+    stage: Annotated[Stage | None, Field(description="of its newest version; null until it is made")]
+    requested: bool
+    training_requested: bool
+
+
+def of_rungs(session: JobSession, context: JobContext) -> list[RungActivity]:
+    """Describe the job's rungs, from the top. Empty if it trains from scratch."""
+    if not context.job.solves:
+        return []
+    newest = versions.released(session) | {row.rung: row for row in versions.on_trial(session)}
+    requested = session.once(requests.stored)
+    in_use = {TOP_RUNG, *map(str, ladder.in_demand(session, context))}
+    found = list[RungActivity]()
+    for name in map(str, context.job.rungs):
+        rounds = _last_rounds(session, name) if name in in_use else []
+        wait = _work(session, context, name, rounds) or _wait(session, context, name, is_in_use=name in in_use)
+        sentence = str(wait) if wait.rung else f"{name}: {wait}"
+        activity = RungActivity(
+            rung=name,
+            code=wait.why,
+            text=" ".join([sentence, *_from_devices(session, context, wait.why, rounds)]),
+            is_busy=found[0].is_busy if wait.why is Why.SHARES_TRAINING else wait.why in _BUSY,
+            stage=stages.of(newest[name]) if name in newest else None,
+            requested=name in requested,
+            training_requested=requested.get(name, False),
+        )
+        found.append(activity)
+    return found
+
+
+def _last_rounds(session: JobSession, rung: str) -> list[Round]:
+    """List a rung's last round of sums or scores, and the job's last round of training if that was for this rung."""
+    own = select(Round).where(columns.ROUND_RUNG == rung, Round.kind.in_([RoundCode.SOLVE, RoundCode.SCORE]))
+    rows = session.scalar(own.order_by(Round.number.desc()).limit(1)), session.once(paused_training.newest)
+    return [row for row in rows if row is not None and terms_of(row).rung == rung]
+
+
+def _tasks(row: Round) -> Select[str]:
+    """Select the devices of a round's tasks."""
+    numbers = paused_training.numbers(row) if row.kind == RoundCode.TUNE else [row.number]
+    rows = select(Task.device).join(Device, Device.id == Task.device).where(Task.round.in_(numbers))
+    return rows.order_by(Task.device).limit(NAMED)
+
+
+def _open_tasks(context: JobContext, row: Round) -> Select[str]:
+    is_recent = Task.offered_at > context.fleet.clock() - context.job.deadline_s
+    return _tasks(row).where(Task.state.in_(OPEN_TASKS), is_recent)
+
+
+def _work(session: JobSession, context: JobContext, rung: str, rounds: Sequence[Round]) -> Wait | None:
+    """Devices go on working after their round has made way for another."""
+    is_online = Device.status == Status.ONLINE.value
+    for row in rounds:
+        if row.state not in FINISHED or session.scalar(_open_tasks(context, row).where(is_online)):
+            return Wait(_WORK[row.kind], rung)
+    return None
+
+
+def _wait(session: JobSession, context: JobContext, rung: str, *, is_in_use: bool) -> Wait:
+    if context.fleet.root is not None:
+        return Wait(Why.FOLLOWS_ROOT, rung)
+    if not is_in_use:
+        return Wait(Why.UNUSED, rung)
+    last = session.once(newest_round)
+    if hold := holds.why_held(session, context, last) or _after_failure(context, last):
+        return hold
+    if not session.once(versions.current).held_out:
+        return _before_first_model(context, rung)
+    if context.job.helpers:
+        return Wait(Why.MASKED, rung, count=context.job.least)
+    return context.reasons.get(rung) or Wait(Why.QUEUED, rung)
+
+
+def _after_failure(context: JobContext, last: Round | None) -> Wait | None:
+    if last is None or not holds.rests_after(last):
+        return None
+    left_s = last.deadline_at - context.fleet.clock()
+    return Wait(Why.AFTER_FAILURE, seconds=left_s, detail=last.note) if left_s > 0 else None
+
+
+def _before_first_model(context: JobContext, rung: str) -> Wait:
+    if quantizing.is_running(context):
+        return Wait(Why.QUANTIZING, rung) if rung == TOP_RUNG else Wait(Why.QUEUED, rung)
+    if failure := quantizing.failure(context, rung):
+        return Wait(Why.NOT_QUANTIZED, rung, detail=failure)
+    return Wait(Why.NO_MODEL, rung, count=context.job.least)
+
+
+def _from_devices(session: JobSession, context: JobContext, why: Why, rounds: Sequence[Round]) -> Iterator[str]:
+    """Quote the devices that have paused their work for a rung, or declined it."""
+    for row in rounds:
+        paused = _open_tasks(context, row).where(columns.TASK == Task.id, columns.NOTE != "")
+        for name, note in session.execute(paused.add_columns(columns.NOTE)):
+            yield f"{name} reports: {note}."
+        declined = _tasks(row).where(Task.state == TaskState.DECLINED)
+        if row.kind != RoundCode.TUNE:
+            declined = declined.where(devices.rests(Device.retry_at, context.fleet.clock()))
+        elif why not in {Why.TRAINING, Why.JUST_FAILED, Why.TOO_MANY_FAILURES}:
+            continue
+        for name, note in session.execute(declined.add_columns(Task.note)):
+            yield f"{name} has declined: {decline_detail(note)}."

@@ -1,0 +1,57 @@
+"""Rungs that were asked for. Each is made and kept up to date like one that a device needs, and trained if asked."""
+
+import json
+from typing import Final
+
+from sqlalchemy.orm import Session
+
+from aggregator.context import JobContext
+from aggregator.errors import CommandRefused, Fault
+from aggregator.storage.store import JobSession
+from aggregator.storage.tables import KeyValue
+
+_KEY: Final = "requested-rungs:"
+
+
+def stored(session: Session) -> dict[str, bool]:
+    """Return the job's requested rungs, each with whether it is to be trained."""
+    assert isinstance(session, JobSession)
+    found = session.get(KeyValue, f"{_KEY}{session.job}")
+    return json.loads(found.value) if found else {}
+
+
+def request_rung(context: JobContext, rung: str, *, train: bool = False) -> str:
+    """Store a request in place of the rung's earlier one, and return the rung's name. Raises CommandRefused."""
+    name = _name(context, rung)
+    if train and not context.job.training_share:
+        raise CommandRefused(Fault.CONFLICT, f"{name} cannot be trained: training is turned off (training_share = 0)")
+    with context.store.transaction() as session:
+        _store(session, stored(session) | {name: train})
+    context.reasons.pop(name, None)
+    return name
+
+
+def cancel_rung_request(context: JobContext, rung: str) -> None:
+    """Leave a rung to the devices' needs again. Its files stay. Raises CommandRefused."""
+    name = _name(context, rung)
+    with context.store.transaction() as session:
+        _store(session, {each: train for each, train in stored(session).items() if each != name})
+    context.reasons.pop(name, None)
+
+
+def _store(session: JobSession, requested: dict[str, bool]) -> None:
+    session.merge(KeyValue(name=f"{_KEY}{session.job}", value=json.dumps(requested).encode()))
+
+
+def _name(context: JobContext, rung: str) -> str:
+    if not context.job.solves:
+        raise CommandRefused(Fault.CONFLICT, f"job {context.name} trains from scratch, so it has no rungs")
+    if context.job.helpers:
+        raise CommandRefused(Fault.CONFLICT, f"job {context.name} uses secure aggregation, so it has only one rung")
+    if context.fleet.root is not None:
+        raise CommandRefused(Fault.CONFLICT, "this is a leaf aggregator: ask its root for the rung")
+    names = list(map(str, context.job.rungs))
+    if rung.upper() not in names:
+        expected = f"expected one of {', '.join(names)}; the job's setting 'precisions' can add others"
+        raise CommandRefused(Fault.NOT_FOUND, f"rung {rung!r} is not known: {expected}")
+    return rung.upper()

@@ -1,0 +1,68 @@
+"""A rung can be asked for, although no device needs it."""
+
+from support.fleets.api_contexts import ADMIN, api_context_of, client_of, is_problem, run_command
+from support.fleets.fleet import Opener
+from support.fleets.ladder_fleet import Ladder
+
+from aggregator.ladder import requests
+from aggregator.ladder.stages import Stage
+from aggregator.policy.reasons import Why
+from aggregator.storage.tables import Audit
+
+RIGHT = {"W8A8": (100,), "W4A4": (92, 96)}
+
+
+def test_a_requested_rung_is_made_kept_up_to_date_and_trained_only_if_asked(open_fleet: Opener) -> None:
+    ladder = Ladder.of(open_fleet, RIGHT)
+    requests.request_rung(ladder.fleet.context, "W4A4")
+    ladder.rest()
+    found = ladder.activity("W4A4")
+    assert (found.code, found.stage, found.is_busy) == (Why.TRAINING_NOT_REQUESTED, Stage.RELEASED, False)
+
+    ladder.fleet.restart()
+    ladder.label("a", cat=range(20))
+    ladder.rest()
+    assert "cat" in ladder.released("W4A4").coverage
+    assert not ladder.trainings()
+
+    requests.request_rung(ladder.fleet.context, "W4A4", train=True)
+    while ladder.activity("W4A4").is_busy:
+        ladder.fleet.clock.pass_(1)
+        ladder.step()
+    assert (ladder.rung("W4A4").trained, ladder.runs("a")) == (True, "W8A8")
+
+    requests.cancel_rung_request(ladder.fleet.context, "W4A4")
+    ladder.label("a", cat=range(20), dog=range(20))
+    ladder.rest()
+    assert "dog" not in ladder.released("W4A4").coverage
+    assert ladder.activity("W4A4").code is Why.UNUSED
+
+
+def test_a_request_without_training_stops_the_training(open_fleet: Opener) -> None:
+    ladder = Ladder.of(open_fleet, RIGHT)
+    requests.request_rung(ladder.fleet.context, "W4A4", train=True)
+    ladder.until_training()
+    requests.request_rung(ladder.fleet.context, "W4A4")
+    ladder.rest()
+    assert (len(ladder.trainings()), ladder.activity("W4A4").code) == (1, Why.TRAINING_NOT_REQUESTED)
+
+
+def test_the_command_requests_and_cancels_and_impossible_requests_are_rejected(open_fleet: Opener) -> None:
+    ladder = Ladder.of(open_fleet, RIGHT, training_share=0.0)
+    with client_of(api_context_of(ladder.fleet)) as http:
+        assert "W4A4 is requested" in run_command(http, "request", "w4a4")
+        assert ladder.activity("W4A4").requested
+        run_command(http, "request", "W4A4", "--cancel")
+        assert [(row.action, row.object) for row in ladder.fleet.rows(Audit)][-1] == ("cancel_rung_request", "W4A4")
+        path = "/api/v1/ladder/{}/request".format
+        is_problem(http.put(path("W2A4"), json={}, headers=ADMIN), 404, "expected one of W8A8, W4A4, W1A4")
+        is_problem(http.put(path("W4A4"), json={"train": True}, headers=ADMIN), 409, "training_share = 0")
+        is_problem(http.put(path("W4A4"), json={"trained": True}, headers=ADMIN), 422, "trained")
+        assert http.put(path("W4A4"), json={}).status_code == 401
+        assert not ladder.activity("W4A4").requested
+
+
+def test_a_job_that_trains_from_scratch_has_no_rungs(open_fleet: Opener) -> None:
+    with client_of(api_context_of(open_fleet())) as http:
+        is_problem(http.put("/api/v1/ladder/W8A8/request", json={}, headers=ADMIN), 409, "trains from scratch")
+        assert http.get("/api/v1/status").json()["rungs"] == []

@@ -1,0 +1,86 @@
+"""Each rung says what it is doing or why it waits, and each device which rung it runs."""
+
+from dataclasses import replace
+
+from support.commands.documents import ROOT
+from support.fleets.api_contexts import api_context_of, client_of, run_command
+from support.fleets.fleet import TOPICS, Opener, ScriptedDevice
+from support.fleets.ladder_fleet import Ladder
+
+from aggregator.api import fleet_commands
+from aggregator.ladder.sums.wanted_sums import PACE_S
+from aggregator.policy.reasons import Why
+from aggregator.storage.disk_space import Space
+from protocol.wire.messages import Decline, DeclineReason, Status, Telemetry
+
+IDLE = Telemetry("idle", "", 0.0, 0, 0, 0, 0.0)
+
+
+def report(device: ScriptedDevice, **fields) -> None:
+    device.send(TOPICS.device(device.name, "tele"), replace(IDLE, **fields))
+
+
+def test_the_manual_explains_every_code() -> None:
+    page = (ROOT / "docs" / "reference" / "rungs.md").read_text()
+    assert [why for why in Why if f"`{why}`" not in page] == []
+
+
+def test_routine_reasons_and_those_of_the_job_reach_the_api_and_the_status(open_fleet: Opener) -> None:
+    ladder = Ladder.of(open_fleet, {"W8A8": (100,)}, "")
+    context = ladder.fleet.context
+    with client_of(api_context_of(ladder.fleet)) as http:
+
+        def code() -> str:
+            ladder.rest()
+            rungs = http.get("/api/v1/status").json()["rungs"]
+            assert rungs == [each["activity"] for each in http.get("/api/v1/ladder").json()["rungs"]]
+            return rungs[0]["code"]
+
+        assert code() == "no-model"
+        ladder.join("a")
+        assert code() == "no-errors"
+        assert "so it needs no training.\nNo device needs W4A4 or W1A4." in run_command(http, "status")
+        context.job = replace(context.job, training_share=0.0)
+        assert code() == "training-off"
+        context.fleet.space = Space(ladder.fleet.folder, keep_free_mb=10**12)
+        assert code() == "disk-full"
+        fleet_commands.pause(context)
+        assert code() == "paused"
+
+
+def test_what_a_device_decides_is_shown_with_its_rung(open_fleet: Opener) -> None:
+    ladder = Ladder.of(open_fleet, {"W8A8": (80, 90)})
+    device = ladder.fleet.devices["a"]
+    ladder.until_training()
+    ladder.fleet.run()
+    offer = device.offer()
+    report(device, task=offer.task, note="training is paused")
+    assert ladder.activity().text == "W8A8 is being trained. a reports: training is paused."
+
+    device.send(TOPICS.response("a", offer.task), Decline(offer.task, DeclineReason.SLEEPING, "battery at 70 %", 600.0))
+    for _ in range(2):
+        ladder.fleet.run()
+        assert "battery at 70 %" in ladder.activity().text
+        ladder.fleet.clock.pass_(PACE_S + 1)
+
+    device.say_state(Status.THROTTLED)
+    report(device, lifecycle="throttled", note="82 °C")
+    ladder.fleet.run()
+    assert ladder.activity().code is Why.NO_TRAINER
+    assert ladder.activity().text.endswith("a cannot, because it is throttled (82 °C).")
+
+
+def test_a_device_shows_the_rung_that_it_runs_beside_the_one_that_it_moves_to(open_fleet: Opener) -> None:
+    ladder = Ladder.of(open_fleet, {"W8A8": (90,), "W4A4": (88,)}, training_share=0.0)
+    device = ladder.fleet.devices["a"]
+    ladder.rest()
+    report(device, model_version=ladder.released().version)
+    ladder.budget("a", 60)
+    ladder.rest()
+    with client_of(api_context_of(ladder.fleet)) as http:
+        found = http.get("/api/v1/devices/a").json()
+        assert (found["model_precision"], found["moving_to"], found["precision"]) == ("W8A8", "W4A4", "W4A4")
+        assert "W8A8, moving to W4A4" in run_command(http, "status")
+        report(device, model_version=ladder.released("W4A4").version)
+        found = http.get("/api/v1/devices/a").json()
+        assert (found["model_precision"], found["moving_to"]) == ("W4A4", "")
