@@ -13,7 +13,7 @@ import numpy as np
 import numpy.typing as npt
 
 from edge.data.class_folders import pictures_of
-from edge.data.dataset import DataError, Labels
+from edge.data.dataset import DataError, Labels, OtherContent
 from edge.data.fit import fit_array
 from edge.data.idx import has_idx
 from edge.data.load import open_source
@@ -141,7 +141,7 @@ def load_pictures(
 def _open(source: Path) -> LabelledPictures:
     try:
         return open_source(source, held_out=True)
-    except NoLabels:
+    except (NoLabels, OtherContent):
         if not (paths := list(pictures_of(source))):
             raise
         return LabelledPictures(source, StoredFiles(paths), None)

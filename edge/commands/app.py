@@ -35,6 +35,7 @@ from edge.commands.wake import check_sleep, wake, warn_of_budget
 from edge.config import Config, read_config
 from edge.daemon import service
 from edge.data import DataError
+from edge.data.class_folders import split_column
 from edge.first_boot.boot_file import NAME as BOOT_FILE
 from edge.first_boot.takeover import BOOT_FOLDERS, SETTINGS, find, take_over
 from edge.inference.runtime import Runtime
@@ -195,7 +196,7 @@ def run(
     check_sleep(sleep, once=once)
     settings = settings_of(config, state, device, aggregator, data=data, meter=meter, sleep_s=sleep, **limits)
     # On the first start this is probably a typo. Later it may be a share that is not mounted yet.
-    if data is not None and not (settings.state_dir / MEMBERSHIP_FILE).exists() and not data.exists():
+    if data is not None and not (settings.state_dir / MEMBERSHIP_FILE).exists() and not split_column(data)[0].exists():
         raise DataError(f"--data {data}: no such file or folder")
     warn_of_budget(settings, once=once)
     if once:

@@ -21,6 +21,8 @@ MAX_BYTES: Final = 20_000_000_000
 """An archive may unpack to this much, and to half of the free disk space."""
 MAX_FILES: Final = 500_000
 """Their list takes 250 MB of memory."""
+MAX_DEPTH: Final = 100
+"""Python creates, lists and deletes nested folders by recursion."""
 KEPT_S: Final = 7 * 86_400
 """An unpacked archive is deleted after it has not been used for this long."""
 _FOLDER: Final = "unpacked-pictures"
@@ -114,6 +116,8 @@ def _checked_name(archive: Path, member: ZipInfo) -> str:
             name = name.encode("cp437").decode()  # macOS and Linux write UTF-8 without saying so
     if re.match(r"/|[A-Za-z]:/", name) or ".." in name.split("/"):
         raise DataError(f"{archive}: the path {name[:200]!r} leaves the archive; nothing was unpacked")
+    if (depth := name.count("/")) > MAX_DEPTH:
+        raise DataError(f"{archive}: {name[:40]!r}… is {depth:,} folders deep, expected at most {MAX_DEPTH}")
     if stat.S_ISLNK(member.external_attr >> 16):
         raise DataError(f"{archive}: {name[:200]!r} is a link, expected only files; nothing was unpacked")
     if member.flag_bits & _ENCRYPTED:

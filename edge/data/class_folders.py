@@ -47,15 +47,20 @@ PICTURES: Final = (
 EDGE_IMPULSE: Final = "info.labels"
 """The table of labels in an export from Edge Impulse, which is JSON."""
 TABLES: Final = (".csv", ".tsv", EDGE_IMPULSE)
-EXPORTS: Final = (".json", ".xml")
+EXPORTS: Final = (".json", ".jsonl", ".ndjson", ".xml")
 """Files that may be the export of a labelling tool."""
+BINARY_TABLES: Final = (".ods", ".parquet", ".xls", ".xlsx")
+LISTS: Final = (".ddb", ".txt", ".yaml", ".yml")
+"""These two kinds are not read, but reported if they name pictures. The first suffix is Timelapse's database."""
+LABEL_FILES: Final = (*TABLES, *EXPORTS, *BINARY_TABLES, *LISTS)
 ANNOTATIONS: Final = (*EXPORTS, ".labels")
-DESCRIPTIONS: Final = (*TABLES, *ANNOTATIONS, ".md", ".html", ".txt", ".aae", ".xmp", ".pp3", ".dop", ".thm", ".srt")
-"""Suffixes of sidecar files, which are ignored. Other files that are not pictures are reported as unreadable."""
-RECORDINGS: Final = (
+DESCRIPTIONS: Final = (*LABEL_FILES, ".labels", ".md", ".html", ".aae", ".xmp", ".pp3", ".dop", ".tdb", ".thm", ".srt")
+"""Suffixes of files about pictures. Other files that are not pictures are reported as unreadable."""
+VIDEOS: Final = (
     *(".3gp", ".avi", ".h264", ".lrv", ".m2ts", ".m4v", ".mkv", ".mov", ".mp", ".mp4", ".mpeg", ".mpg", ".mts"),
-    *(".webm", ".wmv", ".m4a", ".mp3", ".wav"),
+    *(".webm", ".wmv"),
 )
+RECORDINGS: Final = (*VIDEOS, ".m4a", ".mp3", ".wav")
 """Video and audio files that phones and cameras store next to photographs."""
 _OTHERS: Final = DESCRIPTIONS + RECORDINGS
 TRAINING: Final = ("train", "training")
@@ -77,6 +82,15 @@ _DATE: Final = re.compile(r"(19|20)\d\d\b|20\d{6}|day[-_ ]?\d", re.IGNORECASE)
 def pictures_of(folder: Path, on_error: Callable[[OSError], object] | None = None) -> Iterator[Path]:
     """Yield all pictures under a folder. `on_error` is called for each unreadable folder."""
     return (folder / name for name in files_below(folder, on_error) if is_picture(name))
+
+
+def split_column(source: Path) -> tuple[Path, str]:
+    """Split `labels.csv#species` into a label file and its column. Other sources have no column."""
+    for mark in re.finditer("#", str(source)):
+        file = Path(mark.string[: mark.start()])
+        if file.name.lower().endswith(LABEL_FILES) and file.is_file():
+            return file, mark.string[mark.end() :]
+    return source, ""
 
 
 def is_picture(name: str) -> bool:
@@ -127,6 +141,11 @@ class Layout:
     unlabelled: tuple[str, ...] = ()
     rival: str = ""
     is_ambiguous: bool = False
+
+    @property
+    def has_classes(self) -> bool:
+        """False if there are no folders, or only splits."""
+        return not (all(map(part_of, self.classes)) or are_splits(list(self.classes)))
 
 
 class _Folder:
@@ -309,6 +328,11 @@ def part_order(name: str, *, held_out: bool) -> int:
     """Return a sort key: the wanted splits first, then names without a split, then the other splits."""
     wanted, other = (HELD_OUT, TRAINING) if held_out else (TRAINING, HELD_OUT)
     return (*wanted, None, *other).index(part_of(name))
+
+
+def outside(parts: Sequence[str], names: Sequence[str]) -> Sequence[str]:
+    """Return the pictures outside the folders of these splits, or all pictures if that leaves none."""
+    return [name for name in names if part_of(name.rpartition("/")[0]) not in parts] or names
 
 
 def is_visible(name: str) -> bool:

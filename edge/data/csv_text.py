@@ -27,4 +27,4 @@ def _delimiter(text: str) -> str:
         widths = Counter(len(row) for row in csv.reader(lines, delimiter=delimiter))
         return max((count for width, count in widths.items() if width > 1), default=0)
 
-    return max(DELIMITERS, key=regular_lines)
+    return max(DELIMITERS, key=lambda each: (regular_lines(each), each == "\t"))  # cells rarely contain tabs

@@ -25,6 +25,14 @@ class NoLabels(DataError):
     """A folder has neither class folders nor a table of labels."""
 
 
+class UnusableLabels(DataError):
+    """A file names pictures that are here, but does not give each one class."""
+
+
+class OtherContent(DataError):
+    """A file has something else than labels, such as a model's guesses or the pictures' sizes."""
+
+
 @dataclass(frozen=True)
 class Dataset:
     """Pictures with their classes.

@@ -3,9 +3,9 @@
 import errno
 import os
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import cache, partial
+from functools import partial
 from itertools import accumulate, islice
 from pathlib import Path
 from typing import Final
@@ -13,11 +13,10 @@ from unicodedata import normalize
 
 from edge.data.class_folders import (
     ANNOTATIONS,
-    EXPORTS,
     HELD_OUT,
     PICTURES,
-    TABLES,
     TRAINING,
+    VIDEOS,
     Layout,
     are_splits,
     by_file_name,
@@ -25,28 +24,21 @@ from edge.data.class_folders import (
     is_picture,
     is_visible,
     layout_of,
+    outside,
     part_of,
     part_order,
     pictures_of,
+    split_column,
 )
 from edge.data.dataset import DataError
-from edge.data.label_table import (
-    LabelTable,
-    PictureIndex,
-    counted,
-    has_label_word,
-    is_one_to_one,
-    read_label_table,
-)
-from edge.data.tool_exports import is_export
+from edge.data.label_columns import is_one_to_one
+from edge.data.label_table import LabelTable, counted, read_label_table
+from edge.data.picture_names import PictureIndex
+from edge.data.table_choice import EXAMPLE, MAX_TABLES, choose_table, unlabelled_note  # noqa: F401 (released names)
 from protocol.classifier.class_names import listed, quoted, simplified
 
 MAX_FILES: Final = 2_000_000
 """Twice as many as ImageNet has; their names take half a gigabyte."""
-MAX_TABLES: Final = 16
-"""With more tables than this, most are probably sidecar files of single pictures."""
-EXAMPLE: Final = "submission"
-"""Marks a competition's sample submission, which gives every picture the same class."""
 _UNREACHABLE: Final = frozenset({errno.EHOSTDOWN, errno.EIO, errno.ENOTCONN, errno.ESTALE, errno.ETIMEDOUT})
 """How network file systems report that their server is away."""
 
@@ -75,13 +67,14 @@ def labelled_files(source: Path, *, held_out: bool = False) -> LabelledFiles:
 
     Args:
         source: a folder with class folders or a label table, or the path of a table whose pictures are in the same or a
-            sibling folder.
+            sibling folder. `labels.csv#species` also names the column with the classes.
         held_out: use the held-out split if the pictures are split into train/ and val/ or test/.
 
     Raises:
         DataError: tables or folders contradict each other; the message says how to choose.
     """
     notes: list[str] = []
+    source, column = split_column(source)
     folder = source if source.is_dir() else _folder_of_pictures(source)
     below = files_below(folder, partial(_note_unreadable, notes))
     files = list(islice(below, MAX_FILES + 1))
@@ -89,35 +82,55 @@ def labelled_files(source: Path, *, held_out: bool = False) -> LabelledFiles:
         raise DataError(f"{folder}: more than {MAX_FILES:,} files, expected a folder with only pictures")
     pictures = list(filter(is_picture, files))
     if source != folder:
-        given = read_label_table(source, PictureIndex(pictures), held_out=held_out)
-        return _from_table(folder, given, notes, held_out=held_out)
+        given = read_label_table(source, PictureIndex(pictures), held_out=held_out, column=column)
+        notes += unlabelled_note(source, pictures, [given])
+        return _from_table(folder, given, notes, [], held_out=held_out)
     layout = layout_of(pictures, held_out=held_out)
-    if table := _choose_table(folder, files, pictures, layout, held_out=held_out):
-        return _from_table(folder, table, notes, held_out=held_out)
+    choice = choose_table(folder, files, pictures, layout, held_out=held_out)
+    notes += choice.notes
+    remarks = choice.remarks
+    _report_videos(folder, files, pictures, notes, remarks)
+    if choice.table:
+        return _from_table(folder, choice.table, notes, remarks, held_out=held_out)
     if classes := _named_after_classes(layout, pictures, held_out=held_out):
-        remarks = [f"{folder}: the classes are taken from the names of the files"]
+        remarks.append(f"{folder}: the classes are taken from the names of the files")
     else:
         _reject_ambiguous(folder, layout)
         _reject_splits(folder, layout.classes, files)
         classes = layout.classes
-        remarks = list(_remarks(folder, layout))
+        remarks += _remarks(folder, layout)
     labels = {name: label for label, names in classes.items() for name in names}
     notes += _outside_classes(folder, layout, [name for name in pictures if name not in labels])
     return _merged(folder, labels, list(classes), notes, remarks)
 
 
-def _from_table(folder: Path, table: LabelTable, notes: list[str], *, held_out: bool) -> LabelledFiles:
+def _report_videos(
+    folder: Path, files: Sequence[str], pictures: Sequence[str], notes: list[str], remarks: list[str]
+) -> None:
+    """Phones store videos beside photographs. In a folder without pictures, they were probably meant to be learned."""
+    videos = [name for name in files if name.lower().endswith(VIDEOS)]
+    if not videos:
+        return
+    places = {name.rpartition("/")[0] for name in pictures}
+    messages = remarks if all(name.rpartition("/")[0] in places for name in videos) else notes
+    advice = "To learn from a video, save its frames: ffmpeg -i clip.mp4 -vf fps=1 clip-%04d.jpg"
+    messages.append(f"{folder}: {counted(videos, 'video', 'left out')}. {advice}")
+
+
+def _from_table(
+    folder: Path, table: LabelTable, notes: list[str], remarks: list[str], *, held_out: bool
+) -> LabelledFiles:
     """Skip the pictures in the folders of other splits. A class folder, like `valid`, is not one."""
     places = {(name.rpartition("/")[0], simplified(label)) for name, label in table.labels.items()}
     names = sorted(table.labels)
     if not is_one_to_one(places):
-        wanted = set(_outside(TRAINING if held_out else HELD_OUT, names))
+        wanted = set(outside(TRAINING if held_out else HELD_OUT, names))
         names = [name for name in names if name in wanted or _is_filed_under(name, table.labels[name])]
     labels = {name: table.labels[name] for name in names}
-    remarks = [*table.remarks]
+    remarks = [*remarks, *table.remarks]
     if others := sorted(table.labels.keys() - labels.keys()):
         remarks.append(f"{folder}: {counted(others, 'picture', 'of another split')}")
-    return _merged(folder, labels, table.class_names, [*notes, *table.notes], remarks)
+    return _merged(folder, labels, table.class_names, [*table.notes, *notes], remarks)
 
 
 def _is_filed_under(name: str, label: str) -> bool:
@@ -145,14 +158,10 @@ def _named_after_classes(layout: Layout, pictures: Sequence[str], *, held_out: b
     """Take the classes from the file names, if there are no folders, or only splits."""
     if not layout.classes:
         return by_file_name(pictures)
-    if not _are_only_splits(layout):
+    if layout.has_classes:
         return {}
     splits = sorted(layout.classes, key=partial(part_order, held_out=held_out))
     return next(filter(None, (by_file_name(layout.classes[name]) for name in splits)), {})
-
-
-def _are_only_splits(layout: Layout) -> bool:
-    return all(map(part_of, layout.classes)) or are_splits(list(layout.classes))
 
 
 def _outside_classes(folder: Path, layout: Layout, names: Sequence[str]) -> Iterator[str]:
@@ -215,89 +224,3 @@ def _reject_splits(folder: Path, classes: dict[str, list[str]], files: Sequence[
 def _folder_of_pictures(table: Path) -> Path:
     """Return the table's folder, or its parent if it has no pictures, as with `annotations` next to `images`."""
     return table.parent if any(pictures_of(table.parent)) else table.parent.parent
-
-
-def _choose_table(
-    folder: Path, files: Sequence[str], pictures: Sequence[str], layout: Layout, *, held_out: bool
-) -> LabelTable | None:
-    """Return the table that defines the classes, or None if the folders do.
-
-    Raises:
-        DataError: a table contradicts the folders or another table, or the only source of labels is unusable.
-    """
-    classes = layout.classes
-    has_classes = not _are_only_splits(layout)
-    has_several = has_classes and len(classes) > 1
-    names = [name for name in files if name.lower().endswith(TABLES) and EXAMPLE not in name.lower()]
-    near = [name for name in files if f"{layout.place}/".startswith(name[: name.rfind("/") + 1])]
-    if has_several:
-        names = sorted(set(names).intersection(near))
-    exports = [name for name in near if name.lower().endswith(EXPORTS)][:MAX_TABLES]
-    names += [name for name in exports if is_export(folder / name)]
-    if len(names) > MAX_TABLES:
-        names = [name for name in names if has_label_word(Path(name).stem)][:MAX_TABLES]
-    tables, errors = _read_tables(folder, names, pictures, held_out=held_out)
-    confirmed = {name: table for name, table in tables.items() if table.says_label}
-    if has_several:
-        _reject_contradictions(folder, classes, confirmed)
-        return None
-    tables = confirmed or tables
-    if has_classes and tables and all(_agrees(table, classes) for table in tables.values()):
-        return None
-    if errors and not tables and (not has_classes or any(map(has_label_word, errors))):
-        raise next(iter(errors.values()))
-    return _first_part(folder, tables)
-
-
-def _reject_contradictions(folder: Path, classes: dict[str, list[str]], tables: dict[str, LabelTable]) -> None:
-    for name, table in tables.items():
-        if not _agrees(table, classes):
-            raise DataError(
-                f"{folder}: its folders do not match the classes in {name}: give {folder / name} as the source, or"
-                " move it elsewhere"
-            )
-
-
-def _first_part(folder: Path, tables: dict[str, LabelTable]) -> LabelTable | None:
-    """Return the table of the first split. Raises DataError if several tables of that split disagree."""
-    first = next(iter(tables), "")
-    alike = [name for name in tables if part_of(name) == part_of(first)]
-    if any(tables[name].labels != tables[first].labels for name in alike):
-        raise DataError(
-            f"{folder}: {' and '.join(alike)} may both have the classes: give one as the source, such as"
-            f" {folder / first}"
-        )
-    return tables.get(first)
-
-
-def _read_tables(
-    folder: Path, names: Sequence[str], pictures: Sequence[str], *, held_out: bool
-) -> tuple[dict[str, LabelTable], dict[str, DataError]]:
-    """Return the usable tables, with the wanted split first, and the error for each of the others."""
-
-    @cache
-    def pictures_for(part: str | None) -> PictureIndex:
-        return PictureIndex(
-            pictures if part is None else _outside(HELD_OUT if part in TRAINING else TRAINING, pictures)
-        )
-
-    tables: dict[str, LabelTable] = {}
-    errors: dict[str, DataError] = {}
-    for name in sorted(names, key=lambda name: part_order(name, held_out=held_out)):
-        try:
-            tables[name] = read_label_table(folder / name, pictures_for(part_of(name)), held_out=held_out)
-        except DataError as error:
-            errors[name] = error
-    return tables, errors
-
-
-def _agrees(table: LabelTable, classes: dict[str, list[str]]) -> bool:
-    """Return whether the folders and the table group the pictures identically, ignoring class names."""
-    class_of = {name: label for label, names in classes.items() for name in names}
-    return is_one_to_one({(class_of[name], label) for name, label in table.labels.items() if name in class_of})
-
-
-def _outside(parts: Sequence[str], names: Iterable[str]) -> list[str]:
-    """Return the pictures outside the folders of these splits, or all pictures if that leaves none."""
-    names = list(names)
-    return [name for name in names if part_of(name.rpartition("/")[0]) not in parts] or names

@@ -44,16 +44,18 @@ def open_source(source: Path, *, held_out: bool = False) -> "LabelledPictures":
     """
     # Imported lazily, because Pillow would cost an idle agent 3 MB.
     from edge.data.archive import is_archive, unpacked  # noqa: PLC0415
-    from edge.data.class_folders import EXPORTS, TABLES  # noqa: PLC0415
+    from edge.data.class_folders import BINARY_TABLES, EXPORTS, TABLES, split_column  # noqa: PLC0415
     from edge.data.idx import has_idx, open_idx  # noqa: PLC0415
     from edge.data.npz import is_npz, open_npz  # noqa: PLC0415
     from edge.data.source import open_folder  # noqa: PLC0415
 
-    if is_archive(source):
+    file, _ = split_column(source)
+    is_label_file = file.is_file() and file.name.lower().endswith((*TABLES, *EXPORTS, *BINARY_TABLES))
+    if not is_label_file and is_archive(source):
         source = unpacked(source)
     if source.is_dir():
         reader: Reader = open_idx if has_idx(source) else open_folder
-    elif source.is_file() and source.name.lower().endswith((*TABLES, *EXPORTS)):
+    elif is_label_file:
         reader = open_folder
     elif source.is_file() and is_npz(source):
         reader = open_npz
@@ -64,5 +66,7 @@ def open_source(source: Path, *, held_out: bool = False) -> "LabelledPictures":
         )
     try:
         return reader(source, held_out=held_out)
+    except RecursionError:
+        raise DataError(f"{source}: its folders are nested too deeply") from None
     except PermissionError as error:
         raise DataError(f"{source}: cannot be read: {error.strerror}") from error

@@ -1,0 +1,178 @@
+"""Recognizes the format of a label file, and reads it as a sheet."""
+
+import csv
+import json
+import re
+import unicodedata
+from collections.abc import Sequence
+from dataclasses import replace
+from itertools import compress, count, islice
+from pathlib import Path
+from typing import Any, Final
+
+from edge.data import camera_traps
+from edge.data.class_folders import BINARY_TABLES, EDGE_IMPULSE, EXPORTS, LISTS
+from edge.data.csv_text import numbered_rows
+from edge.data.dataset import DataError, OtherContent, UnusableLabels
+from edge.data.label_columns import IN_NAMES, LABEL_WORDS, PICTURE_WORDS, words_of
+from edge.data.memory_limit import usable_memory_bytes
+from edge.data.picture_names import PictureIndex
+from edge.data.sheet import GUESSES, Sheet, check_padding, sheet_of
+from edge.data.tool_exports import annotated_rows, is_export, is_of_label_studio, rows_of_export
+from protocol.cli.text_files import NotText, text_of
+
+MAX_BYTES: Final = 1 << 28
+"""Enough for a few million rows."""
+_MEMORY_SHARE: Final = 16
+"""A file takes many times its size once it is parsed."""
+_CODE_PAGES: Final = ("cp1252", "cp1250", "cp1251", "cp1253", "cp1254", "cp1257", "cp932", "cp936", "cp949", "cp950")
+"""The Windows code pages of Europe and East Asia."""
+_SAMPLE_NAMES: Final = 20
+_NUMBERED_COLUMNS: Final = 16
+"""Empty columns among the first ones stay, so that messages give the others their true numbers."""
+_VALUE: Final = re.compile(r"\S")
+EXPECTED_ROWS: Final = "expected a row with file name and class for each picture"
+_AS_CSV: Final = "save it as CSV, with a file name and a label in each row"
+
+
+def read_sheet(path: Path, pictures: PictureIndex) -> Sheet:
+    """Raise DataError if the file is unreadable, or of an unknown kind."""
+    name = path.name.lower()
+    if name.endswith((*BINARY_TABLES, *LISTS)):
+        raise DataError(f"{path}: {path.suffix} files are not read: if it has labels, {_AS_CSV}")
+    if name.endswith((EDGE_IMPULSE, ".xml")) or (name.endswith(".json") and is_export(path)):
+        header, *rows = rows_of_export(path, _read_text(path, pictures))
+        sheet = Sheet(header, rows)
+    elif name.endswith(EXPORTS):
+        sheet = _of_json(path, _parsed(path, _read_text(path, pictures)), pictures)
+    else:
+        sheet = _of_csv(path, pictures)
+    if camera_traps.is_of_camtrap_dp(sheet):
+        return _of_package(path, pictures)
+    if camera_traps.is_of_timelapse(sheet):
+        return camera_traps.of_timelapse(sheet)
+    if is_of_label_studio(sheet.header):
+        return replace(sheet, rows=annotated_rows(sheet.header, sheet.rows))
+    return sheet
+
+
+def _of_package(path: Path, pictures: PictureIndex) -> Sheet:
+    observations = path.with_name(camera_traps.OBSERVATIONS)
+    media = path.with_name(camera_traps.MEDIA)
+    if not (observations.is_file() and media.is_file()):
+        raise UnusableLabels(f"{path}: Camtrap DP needs both {observations.name} and {media.name} in this folder")
+    return camera_traps.of_camtrap_dp(observations, _of_csv(observations, pictures), _of_csv(media, pictures))
+
+
+def _parsed(path: Path, text: str) -> Any:
+    """Parse one value, or a value on each line."""
+    decoder = json.JSONDecoder()
+    values = []
+    end = 0
+    try:
+        while start := _VALUE.search(text, end):
+            value, end = decoder.raw_decode(text, start.start())
+            values.append(value)
+    except (ValueError, RecursionError) as error:
+        raise DataError(f"{path}: damaged JSON ({error})") from error
+    return values[0] if len(values) == 1 and path.suffix.lower() == ".json" else values
+
+
+def _of_json(path: Path, document: Any, pictures: PictureIndex) -> Sheet:
+    match document:
+        case {"detection_categories": _} | {"images": [{"detections": _}, *_]} | {"predictions": list()}:
+            raise OtherContent(f"{path}: {GUESSES}")  # MegaDetector's or SpeciesNet's
+        case {"images": _, "annotations": _}:
+            return camera_traps.of_coco(path, document)
+        case {"resources": _, "profile": str(profile)} if "camtrap" in profile:
+            return _of_package(path, pictures)
+        case list() if all(isinstance(each, dict) for each in document):
+            return sheet_of(path, document)
+        case list() if all(isinstance(each, str) for each in document):
+            raise OtherContent(f"{path}: it is a list of names, without labels")
+        case dict() if any(pictures.find(list(document))):
+            return sheet_of(path, [_record(name, value) for name, value in document.items()])
+        case dict() if len(document) > 1 and all(map(_are_names, document.values())):
+            return Sheet(["file", "key"], [[name, key] for key, names in document.items() for name in names])
+    raise DataError(f"{path}: JSON of an unknown kind: if it has labels, {_AS_CSV}")
+
+
+def _record(name: str, value: object) -> dict[str, object]:
+    return {"file": name} | (value if isinstance(value, dict) else {"value": value})
+
+
+def _are_names(value: object) -> bool:
+    return isinstance(value, list) and all(isinstance(each, str) and IN_NAMES.search(each) for each in value)
+
+
+def _of_csv(path: Path, pictures: PictureIndex) -> Sheet:
+    """Read the rows that have at least two cells, without empty columns. The others are titles or blank lines."""
+    text = _read_text(path, pictures)
+    rows = []
+    used = set[int]()
+    try:
+        for _, row in numbered_rows(text):
+            filled = list(compress(count(), row))
+            if len(filled) > 1:
+                used.update(filled)
+                rows.append(row[: filled[-1] + 1])
+    except csv.Error as error:
+        raise DataError(f"{path}: {error}") from error
+    if not rows:
+        is_list = any(pictures.find(text.split("\n", _SAMPLE_NAMES)[:_SAMPLE_NAMES]))
+        kind = OtherContent if is_list else DataError
+        raise kind(f"{path} is empty, or has only one column: {EXPECTED_ROWS}")
+    check_padding(path, len(used), list(map(len, rows)))
+    kept = [number in used or number < _NUMBERED_COLUMNS for number in range(max(used) + 1)]
+    if not all(kept):
+        rows = [list(compress(row, kept)) for row in rows]
+    header = _pop_header(rows, pictures)
+    return Sheet(header, rows)
+
+
+def _pop_header(rows: list[list[str]], pictures: PictureIndex) -> list[str]:
+    """Remove the header and return it. Of two, the upper one only groups the columns."""
+    second = [cell for row in rows[1:2] for cell in row]
+    has_picture_word = any(words_of(cell) & PICTURE_WORDS for cell in second)
+    if has_picture_word and not any(map(IN_NAMES.search, second)) and not any(pictures.find([*rows[0], *second])):
+        del rows[0]
+    return rows.pop(0) if rows and _is_header(rows[0], pictures) else []
+
+
+def _is_header(row: Sequence[str], pictures: PictureIndex) -> bool:
+    """Return whether the row contains headings rather than file names."""
+    words = [cell for cell in row if not IN_NAMES.search(cell)]
+    if any(words_of(cell) & (PICTURE_WORDS | LABEL_WORDS) for cell in words):
+        return True
+    return len(words) == len(row) and not any(pictures.find(row))
+
+
+def _read_text(path: Path, pictures: PictureIndex) -> str:
+    limit_bytes = min(MAX_BYTES, usable_memory_bytes() // _MEMORY_SHARE)
+    try:
+        if (size_bytes := path.stat().st_size) > limit_bytes:
+            raise DataError(f"{path}: {size_bytes:,} bytes, expected at most {limit_bytes:,} on this machine")
+        return _text(path.read_bytes(), pictures)
+    except NotText as error:
+        raise DataError(f"{path}: {error}") from error
+    except OSError as error:
+        raise UnusableLabels(f"{path}: {error.strerror}") from error
+
+
+def _text(data: bytes, pictures: PictureIndex) -> str:
+    """Decode like `text_of`, falling back to a legacy code page if the picture names identify it.
+
+    Raises:
+        NotText: the encoding is ambiguous.
+    """
+    try:
+        return text_of(data)
+    except NotText:
+        stems = (unicodedata.normalize("NFC", Path(name).stem) for name in pictures.names if not name.isascii())
+        names = list(islice(stems, _SAMPLE_NAMES))
+        found = {page: sum(name.encode(page, "backslashreplace") in data for name in names) for page in _CODE_PAGES}
+        most = max(found.values())
+        texts = {data.decode(page, "replace") for page, count in found.items() if count and count == most}
+        if len(texts) != 1:
+            raise
+        return texts.pop()
