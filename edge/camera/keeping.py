@@ -8,7 +8,7 @@ from typing import Final
 from PIL import Image
 
 from edge.camera.learning import Learner
-from edge.camera.library import Picture
+from edge.camera.library import MAX_WAITING, Picture
 from edge.camera.model import Model
 from edge.camera.similarity import appearance, distances
 from edge.data.fit import fit_picture
@@ -48,12 +48,23 @@ class Keeper:
         known, x_NI = features.appearances(self._learner.library.all(self._question)[-COMPARED:])
         return not known or bool(distances(appearance(features_I[None], features.roots), x_NI).min() > features.alike)
 
+    def wants_unseen(self, now_s: float, *, is_continuous: bool) -> bool:
+        """Decide on a changed picture without a network, which could tell the least useful ones to make room."""
+        is_due = not is_continuous or now_s - self._kept_at_s >= UNSURE_EVERY_S
+        return is_due and len(self._learner.library.waiting()) < MAX_WAITING
+
     def keep(self, picture: Image.Image, features_I: Float32, model: Model, now_s: float) -> Picture:
-        """Store a picture. Raises NoSpace."""
+        """Store a picture with its features. Raises NoSpace."""
+        kept = self.store(picture, now_s)
+        self._learner.features.put(kept, fit_picture(picture, model.input_shape), model, features_I)
+        return kept
+
+    def store(self, picture: Image.Image, now_s: float) -> Picture:
+        """Store a picture. The learner computes any features that are missing. Raises NoSpace."""
         jpeg = BytesIO()
         picture.save(jpeg, "JPEG", quality=QUALITY)
         self._due_s = now_s + RETRY_S
         kept = self._learner.library.add(jpeg.getvalue(), self._learner.least_useful, self._question)
-        self._learner.features.put(kept, fit_picture(picture, model.input_shape), model, features_I)
-        self._kept_at_s, self._due_s = now_s, now_s + HOUR_S
+        self._kept_at_s = now_s
+        self._due_s = now_s + HOUR_S
         return kept

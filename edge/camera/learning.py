@@ -115,6 +115,11 @@ class Learner:
     def has_model_file(self) -> bool:
         return bool(self._installed.paths())
 
+    @property
+    def awaits_model(self) -> bool:
+        """Whether it has looked for a model in vain."""
+        return self.model is None and self._checked_s > float("-inf")
+
     def of(self, question: str = "") -> Knowledge:
         return self._knowledge.get(simplified(question), _NOTHING)
 

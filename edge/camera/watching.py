@@ -56,7 +56,7 @@ class Watched:
     def see(self, frame: Image.Image, now_s: float, stands_for: float = 1.0, *, is_alone: bool = False) -> bool:
         """Handle a frame, and return whether it was kept. Raises NoSpace, but only after updating the answer."""
         self._picture, model = cut(frame, self.region.box), self._learner.model
-        if model is None:
+        if model is None and not self._learner.awaits_model:
             return False
         has_changed = self._changes.has_changed(self._picture, now_s)
         if self.region.zoom:
@@ -65,6 +65,8 @@ class Watched:
         self._is_new |= has_changed
         if has_changed:
             self.changed_at_s = now_s
+        if model is None:
+            return self._keep_unseen(self._picture, now_s)
         if has_changed or _name_of(model) != self._model_name or now_s >= self._refresh_at_s:
             self._demand.count(self._wanted(now_s, stands_for, has_changed=has_changed))
             self._outputs = None
@@ -78,6 +80,15 @@ class Watched:
         self._is_new, self._was_unsure = False, self._is_unsure
         wanted = self.keeper.wants(outputs.features_I, now_s, has_changed=is_new, is_unsure=is_unsure)
         return wanted and self.keep(now_s) is not None
+
+    def _keep_unseen(self, picture: Image.Image, now_s: float) -> bool:
+        """Keep what has changed, although there is no network yet."""
+        is_settled = not self._is_continuous or now_s >= self._changes.settled_at_s
+        if not (self._is_new and is_settled and self.keeper.wants_unseen(now_s, is_continuous=self._is_continuous)):
+            return False
+        self.keeper.store(picture, now_s)
+        self._is_new = False
+        return True
 
     def _wanted(self, now_s: float, frames: float, *, has_changed: bool) -> float:
         """Estimate how many of these frames needed the network. Two changes in a row count as constant movement."""

@@ -6,13 +6,15 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from camera_support import caught_up, fill, learner_in, picture
+from camera_support import caught_up, fill, install, learner_in, picture
 from cameras.scenes import Scenes
 from PIL import Image, ImageDraw
 from support.inputs.photographs import park, photographs
 
 from edge.camera.changes import Changes, is_blank
 from edge.camera.keeping import RETRY_S
+from edge.camera.learning import Learner
+from edge.camera.library import Library
 from edge.camera.smoothing import Smoother
 from edge.camera.watching import Watcher
 from edge.camera.zoom import Zoom
@@ -39,6 +41,19 @@ def test_changed_and_hourly_pictures_are_kept_but_no_repeats(tmp_path: Path) -> 
         kept.append(len(learner.library.waiting()))
     assert kept == [1, 1, 2, 2, 2, 2, 3]
     assert (Use.ANSWERS, 5) in [(use, pictures) for use, _, pictures in learner.timesheet.take()]
+
+
+@pytest.mark.parametrize(("is_continuous", "kept"), [(False, 3), (True, 2)])
+def test_pictures_are_kept_before_the_network_is_there(is_continuous: bool, kept: int, tmp_path: Path) -> None:
+    (tmp_path / "camera").mkdir()
+    learner = caught_up(Learner(Library(tmp_path / "pictures", 10**9), tmp_path))
+    watcher = Watcher(learner, WHOLE, is_continuous=is_continuous)
+    for now_s, colour in ((0, "red"), (20, "red"), (40, "blue"), (41, "green")):
+        watcher.see(picture(colour), now_s)
+    assert len(learner.library.waiting()) == kept
+    install(tmp_path)
+    known, _ = caught_up(learner).features.of(learner.library.waiting())
+    assert len(known) == kept
 
 
 def test_the_warning_about_a_full_disk_ends_although_the_scene_does_not_change(
