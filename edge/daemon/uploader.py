@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Iterable
 from concurrent.futures import Future
 from dataclasses import replace
+from math import ceil
 from typing import Final
 
 from edge.backoff import delays_s
@@ -22,13 +23,17 @@ from edge.joining.locator import Locator
 from edge.storage.lifecycle import Lifecycle
 from edge.storage.outbox import Entry
 from protocol.errors import NeedsPerson, Refusal, RemoteProtocolError
-from protocol.wire.chunks import UNASKED_BYTES, chunk_at, chunk_count, from_bitmap
-from protocol.wire.messages import Need, Outcome, Receipt
+from protocol.wire.chunks import DEFAULT_CHUNK_BYTES, MIN_CHUNK_BYTES, UNASKED_BYTES, chunk_at, chunk_count, from_bitmap
+from protocol.wire.messages import MAX_CHUNKS, Need, Outcome, Receipt
 
 log = logging.getLogger(__name__)
 
 REPEAT_AFTER_S: Final = 2.0
 """The delay before a manifest is first resent. The aggregator decodes a full-width update in less time."""
+LOST_IN_A_ROW: Final = 3
+"""If no full chunk has arrived after this many requests, the broker may have a limit that it does not announce."""
+SMALLER_CHUNK_BYTES: Final = (8000, MIN_CHUNK_BYTES)
+"""What is tried then. Each step takes several reconnections, so there are few."""
 
 
 class Revoked(NeedsPerson):
@@ -46,6 +51,8 @@ class Uploader:
         self._need: Need | None = None
         self._announced = False
         self._chunk_bytes = 0
+        self._max_chunk_bytes = DEFAULT_CHUNK_BYTES
+        self._losses = 0
         self.server_online = True
         self.retry_now()
 
@@ -65,6 +72,7 @@ class Uploader:
         task = self._context.journal.record.task
         self._entry, self._need = entry, None
         self._announced, self._chunk_bytes = False, entry.manifest.chunk_bytes
+        self._losses = 0
         self.retry_now()
         if task is not None and task.offer.task == entry.task:
             self._context.journal.note(task=None)
@@ -151,7 +159,8 @@ class Uploader:
         """Send the manifest with a chunk size that the broker accepts. Returns how many chunks were sent with it."""
         link, size = self._context.link, len(entry.payload)
         last = chunk_count(size, self._chunk_bytes) - 1
-        self._chunk_bytes = link.chunk_bytes(self._chunk_topic(entry, last))
+        wanted_bytes = max(self._max_chunk_bytes, ceil(size / MAX_CHUNKS))
+        self._chunk_bytes = min(wanted_bytes, link.chunk_bytes(self._chunk_topic(entry, last)))
         unasked = not self._announced and size <= UNASKED_BYTES
         manifest = replace(entry.manifest, chunk_bytes=self._chunk_bytes, unasked=unasked)
         ticket = link.send(self._device.topics.manifest(entry.shard, self._device.name, entry.task), manifest)
@@ -162,7 +171,27 @@ class Uploader:
 
     def _send_missing(self, entry: Entry, need: Need) -> int:
         """Send the chunks that the aggregator lacks, and return their number."""
-        return self._send_chunks(entry, from_bitmap(need.missing, chunk_count(len(entry.payload), self._chunk_bytes)))
+        count = chunk_count(len(entry.payload), self._chunk_bytes)
+        missing = list(from_bitmap(need.missing, count))
+        has_none = set(missing).issuperset(range(max(1, count - 1)))  # the last one is shorter
+        self._losses = self._losses + 1 if has_none else 0
+        if self._losses > LOST_IN_A_ROW and self._shrink(min(self._chunk_bytes, len(entry.payload))):
+            return self._send_manifest(entry)
+        return self._send_chunks(entry, missing)
+
+    def _shrink(self, lost_bytes: int) -> bool:
+        """Use smaller chunks from now on. Returns False if there are none."""
+        self._losses = 0
+        smaller = next((size for size in SMALLER_CHUNK_BYTES if size < lost_bytes), 0)
+        log.warning(
+            "device %s: messages of %d bytes do not arrive, and may be too large for the broker: allow 256 kB, for"
+            " example in Mosquitto's message_size_limit%s",
+            self._device.name,
+            lost_bytes,
+            f"; trying {smaller} bytes" if smaller else "",
+        )
+        self._max_chunk_bytes = smaller or self._max_chunk_bytes
+        return bool(smaller)
 
     def _send_chunks(self, entry: Entry, numbers: Iterable[int]) -> int:
         """Send chunks, and wait until the broker has acknowledged them."""

@@ -35,7 +35,7 @@ from aggregator.mqtt.broker import BrokerUrl
 from edge.camera.model import Installed
 from edge.config import Config, QuietHours
 from edge.cores import usable_cores
-from edge.daemon.uploader import Revoked
+from edge.daemon.uploader import LOST_IN_A_ROW, Revoked
 from edge.inference.backend import IN_USE_FILE, InUse
 from edge.inference.runtime import Runtime
 from edge.machine.account import Account
@@ -161,6 +161,30 @@ def test_a_round_from_offer_to_receipt_and_the_model_after_it(device: Device, ag
     assert Account(device.folder).totals().training_mj == pytest.approx(told.account.training_mj)
     assert read_record(device.folder / "journal").sent_bytes > told.sent_bytes
     aggregator.wait_for(State, lambda state: state.status is Status.OFFLINE)
+
+
+def test_chunks_that_never_arrive_become_smaller(
+    device: Device, aggregator: ScriptedAggregator, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Over MQTT 3.1.1, Mosquitto acknowledges and drops what exceeds its `message_size_limit`."""
+
+    def has_all() -> bool:
+        aggregator.listen()
+        return aggregator.assembly.complete
+
+    with device.running():
+        aggregator.wait_for(Birth)
+        aggregator.offer()
+        manifest = aggregator.take_payload()
+        for _ in range(LOST_IN_A_ROW):
+            aggregator.need(manifest, aggregator.begin(manifest).missing)
+            eventually(has_all, "the same chunks")
+        aggregator.need(manifest, aggregator.begin(manifest).missing)
+        smaller = aggregator.wait_for(Manifest, lambda each: each.chunk_bytes < manifest.chunk_bytes)
+        aggregator.need(smaller, aggregator.begin(smaller).missing)
+        eventually(has_all, "smaller chunks")
+        assert aggregator.assembly.payload() == aggregator.payload
+    assert "too large for the broker" in caplog.text
 
 
 CALLS = (
