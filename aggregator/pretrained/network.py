@@ -86,7 +86,7 @@ class Repository:
                 if path is None:
                     raise
             else:
-                path = self._download(file, metadata.commit_hash, token=token)
+                path = self._download(file, token=token)
                 sha256 = sha256 or metadata.etag or ""
         if _SHA256.fullmatch(sha256) and _digest(path) != sha256:
             raise StartError(f"{path.resolve()} is damaged, or not {file} of {self.name}: delete it and start again")
@@ -118,11 +118,12 @@ class Repository:
             return f"is blocked (status {status}), perhaps by a web filter or proxy"
         return f"does not exist or is not public, and there is no folder {self.name}"
 
-    def _download(self, file: str, commit: str, *, token: Literal[False] | None) -> Path:
+    def _download(self, file: str, *, token: Literal[False] | None) -> Path:
+        """Ask for the branch, not its commit: only then does the client record the commit, and find it offline."""
         client = _client()
         try:
             with warnings.catch_warnings(action="ignore"):  # low disk space is reported as an error below
-                return Path(client.hf_hub_download(self.name, file, revision=commit, token=token))
+                return Path(client.hf_hub_download(self.name, file, revision=self.revision, token=token))
         except Exception as error:
             if isinstance(error, OSError) and error.errno:
                 raise _unusable_cache(error) from error

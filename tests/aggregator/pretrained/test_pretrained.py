@@ -280,3 +280,10 @@ def test_behind_a_web_filter_one_file_can_be_copied_to_the_reported_place(hub: H
 def test_an_unwritable_download_folder_is_reported(hub: Hub, tmp_path: Path) -> None:
     (tmp_path / "hf").write_text("")
     assert "/hf/hub: Not a directory; set HF_HOME to use another folder" in refusal(tmp_path, hub, f'start = "{NAME}"')
+
+
+def test_a_downloaded_network_is_found_offline(hub: Hub) -> None:
+    program = f"from aggregator.pretrained.network import Path, load; print(load(Path('{NAME}')).licence)"
+    for offline in "01":
+        variables = {**os.environ, **hub.variables, "HF_HUB_OFFLINE": offline}
+        assert subprocess.check_output([sys.executable, "-c", program], env=variables, text=True) == "mit\n"
