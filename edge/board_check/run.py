@@ -10,7 +10,6 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from queue import Empty
-from tempfile import TemporaryDirectory
 from typing import Any, Final, TypeVar, get_type_hints
 
 import psutil
@@ -33,6 +32,7 @@ from edge.measure.quick import PictureCost
 from edge.meters.choose import NONE
 from edge.settings.camera import CameraConfig
 from edge.storage.files import MODELS_FOLDER
+from edge.storage.temporary import temporary_folder
 from edge.training.process import TrainerChild, has_engine
 from edge.training.task import TrainerError
 from protocol import networks
@@ -87,12 +87,12 @@ def check_board(config: Config, begin: Callable[[str], object]) -> Results:
     exactness: dict[str, Exactness | Failure] = {}
     timings: dict[str, Timing | Failure] = {}
     accelerators: dict[str, PictureCost | Failure] = {}
-    with TemporaryDirectory(prefix="bitfleet-doctor-") as folder:
+    with temporary_folder() as folder:
         paths = {rung: Path(folder, f"{rung}.onnx") for rung in RUNGS}
         for rung, path in paths.items():
             begin(f"checking {rung}")
             exactness[rung] = isolated(parts.exactness, rung=rung, path=path, threads=threads)
-        for name, path in (paths | _installed(config.state_dir, Path(folder))).items():
+        for name, path in (paths | _installed(config.state_dir, folder)).items():
             begin(f"timing {name}")
             timings[name] = isolated(parts.timing, path=path, meter=meter, threads=threads)
         for name in software.providers:

@@ -7,6 +7,8 @@ from contextlib import contextmanager
 from importlib import import_module
 from typing import Final
 
+from protocol.cli.encoding import replace_unprintable
+
 PACKAGES: Final = frozenset({"aggregator", "edge", "export", "protocol"})
 EXTRAS: Final = {"torch": "edge-train", "psycopg": "postgres"}
 """Libraries that are not in a command's usual extra."""
@@ -20,7 +22,8 @@ def run(program: str) -> None:
 
 @contextmanager
 def starting(command: str, extra: str) -> Iterator[None]:
-    """Exit without a traceback if an extra is missing, or on Ctrl-C."""
+    """Prepare the terminal, and exit without a traceback if an extra is missing, or on Ctrl-C."""
+    replace_unprintable()
     try:
         yield
     except KeyboardInterrupt:

@@ -2,7 +2,8 @@
 
 import signal
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from importlib import import_module
 from typing import Any, Final, NoReturn
@@ -14,6 +15,7 @@ from bitfleet._own_packages import is_agent_only
 from bitfleet.commands.table import COMMANDS, OF_THE_AGENT, Entry, expanded, spelling
 from bitfleet.errors import Error, as_error
 from edge import cli as edge_cli
+from protocol.cli.encoding import replace_unprintable
 from protocol.cli.entry import starting
 from protocol.cli.spelling import PROGRAM, places, spell
 
@@ -86,7 +88,7 @@ def reporting(run: Callable[[], object]) -> None:
     """Run a command, and print an expected error as one line. SIGTERM cleans up, as Ctrl-C does."""
     before = signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
     try:
-        with as_error():
+        with _hangup_terminates(), as_error():
             run()
     except Error as error:
         _fail(str(error))
@@ -96,8 +98,27 @@ def reporting(run: Callable[[], object]) -> None:
         signal.signal(signal.SIGTERM, before)
 
 
+@contextmanager
+def _hangup_terminates() -> Iterator[None]:
+    """Treat a dropped SSH connection like SIGTERM, except under `nohup`."""
+    if not hasattr(signal, "SIGHUP") or signal.getsignal(signal.SIGHUP) != signal.SIG_DFL:
+        yield
+        return
+
+    def terminate(*_: object) -> None:
+        signal.signal(signal.SIGHUP, signal.SIG_IGN)  # the shell and the kernel each send one
+        signal.raise_signal(signal.SIGTERM)
+
+    signal.signal(signal.SIGHUP, terminate)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGHUP, signal.SIG_DFL)
+
+
 def as_script(name: str) -> None:
     """Run a command under the name of its script in a clone."""
+    replace_unprintable()
     reporting(partial(command_of(COMMANDS[name]).main, prog_name=f"scripts/{name}"))
 
 

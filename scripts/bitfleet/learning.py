@@ -8,7 +8,6 @@ from dataclasses import replace
 from math import inf
 from numbers import Real
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Final
 
 from aggregator import config
@@ -28,6 +27,7 @@ from edge.daemon.birth import abilities
 from edge.daemon.pictures import TRY_S
 from edge.data.dataset import DataError
 from edge.data.load import open_source
+from edge.storage.temporary import temporary_folder
 from edge.training.process import NO_TRAINER, can_train
 from export.blas import one_thread
 from protocol.classifier.class_names import listed, sendable
@@ -129,12 +129,12 @@ def new_network() -> bytes:
 @contextmanager
 def _temporary_folder() -> Iterator[Path]:
     """Yield a temporary folder. If its disk fills up, say so: the aggregator's advice is about a running fleet."""
-    with TemporaryDirectory(prefix="bitfleet-", ignore_cleanup_errors=True) as name:
+    with temporary_folder() as folder:
         try:
-            yield Path(name)
+            yield folder
         except Exception as error:
-            if shutil.disk_usage(name).free < FULL_BYTES or storage_failure(error) == DISK_FULL:
-                place = Path(name).parent
+            if shutil.disk_usage(folder).free < FULL_BYTES or storage_failure(error) == DISK_FULL:
+                place = folder.parent
                 raise Error(f"the disk of {place} is full: free 300 MB, or set TMPDIR to another folder") from error
             raise
 

@@ -10,7 +10,7 @@ import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from tempfile import TemporaryDirectory, mkdtemp
+from tempfile import mkdtemp
 from typing import Annotated, Any, Final
 
 import typer
@@ -29,6 +29,7 @@ from bitfleet.local.status_line import status_line
 from bitfleet.samples import HELD_OUT, PACKAGED, SHAPE, gather, write_folders, write_samples
 from edge.data import DataError
 from edge.data.idx import has_idx
+from edge.storage.temporary import temporary_folder
 from protocol.errors import ProtocolError
 from protocol.model.architecture import Architecture
 from protocol.model.precision import Precision
@@ -131,7 +132,7 @@ def demo(
         result = evaluate(running, began_s)
     _show(result)
     report = (keep or Path.cwd()) / "demo-report.html"
-    report.write_text(render(result))
+    report.write_text(render(result), encoding="utf-8")
     _write(json_file, result)
     say(f"report: {report}" + (f"; models, logs and state: {keep}" if keep else ""))
     if result["failures"]:
@@ -196,7 +197,7 @@ def _precisions(text: str) -> list[str]:
 
 def _working_folder(keep: Path | None, stack: ExitStack) -> Path:
     if keep is None:
-        return Path(stack.enter_context(TemporaryDirectory(prefix="bitfleet-demo-", ignore_cleanup_errors=True)))
+        return stack.enter_context(temporary_folder())
     _require_empty("--keep", keep)
     keep.mkdir(parents=True, exist_ok=True)
     return keep.absolute()

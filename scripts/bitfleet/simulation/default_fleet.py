@@ -10,7 +10,6 @@ from collections.abc import Callable, Mapping
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any, Final
 
 import numpy as np
@@ -28,6 +27,7 @@ from bitfleet.simulation.partition import gather
 from bitfleet.simulation.pool import Workers
 from bitfleet.simulation.setup import Setup, SimulationError
 from edge.daemon.tasks import Encoded, Site
+from edge.storage.temporary import temporary_folder
 from edge.training.process import TRAINABLE
 from edge.training.task import Report, TrainerError
 from export import ort
@@ -65,8 +65,8 @@ def completed(given: Mapping[str, Any], preset: str | None) -> dict[str, Any]:
     if others := sorted(given.keys() - OPTIONS):
         raise SimulationError(f"--{others[0].replace('_', '-')}: expected none for a pretrained fleet")
     of_job = {name: given.get(name) for name in OF_JOB} | {"preset": preset, "min_devices": given["devices"]}
-    with TemporaryDirectory() as folder:
-        job = settings_of(given["start"], of_job, Path(folder)).job
+    with temporary_folder() as folder:
+        job = settings_of(given["start"], of_job, folder).job
     ladder, wanted = ["W8A8", *map(str, job.lower_rungs)], given.get("evaluate", ("W8A8",))
     if not set(wanted) <= set(ladder) or len(wanted) > given["devices"]:
         raise SimulationError(
@@ -108,7 +108,7 @@ def run(setup: Setup, pool: Workers, on_round: Callable[[str], None]) -> checkpo
         list[int](),
         defaultdict[str, dict[int, float]](dict),
     )
-    with TemporaryDirectory() as folder, closing(_aggregator(setup, Path(folder))) as fleet:
+    with temporary_folder() as folder, closing(_aggregator(setup, folder)) as fleet:
         context, blobs = fleet.context, fleet.blobs
         for index, (samples, names) in enumerate(pool.submit(_shares, setup).result()):
             fleet.join(str(index), _birth(context.job, setup.evaluate[index % len(setup.evaluate)], samples, names))
@@ -160,8 +160,8 @@ def _answer(
     """Do a task as the agent does, but in this process."""
     deal = gather(setup)
     own = deal.train.take(deal.parts[int(name)])
-    with TemporaryDirectory() as place:
-        folder, data = Path(place), Path(place, "data.npz")
+    with temporary_folder() as folder:
+        data = folder / "data.npz"
         np.savez(data, pictures=own.pictures_NCHW, labels=np.array(own.class_names)[own.labels_N])
 
         def download(digest: bytes, _: int) -> Path:

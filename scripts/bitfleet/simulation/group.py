@@ -4,13 +4,11 @@ Sums are exact, so the model depends on neither the size of the groups nor the o
 write residuals as files. The memory of the main process therefore does not grow with the number of devices.
 """
 
-import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field, replace
 from functools import partial
 from hashlib import sha256
-from pathlib import Path
 from queue import SimpleQueue
 from typing import TypeVar
 
@@ -27,6 +25,7 @@ from bitfleet.simulation import device
 from bitfleet.simulation.checkpoint import ResidualFolder
 from bitfleet.simulation.device import Order, Update
 from bitfleet.simulation.setup import Setup, SimulationError
+from edge.storage.temporary import temporary_folder
 from edge.training.task import TrainerError
 from protocol.codec.layout import layout_of_shared
 from protocol.codec.payload import VOTED, read, read_header
@@ -204,8 +203,8 @@ def _merge_robustly(base: GlobalModel, merging: Merging, payloads: list[tuple[by
     entries = [
         Entry(str(index), sha256(payload).hexdigest(), samples) for index, (payload, samples) in enumerate(payloads)
     ]
-    with tempfile.TemporaryDirectory() as folder:
-        return merge_robustly(base, merging, entries, by_digest.__getitem__, Path(folder)).model
+    with temporary_folder() as folder:
+        return merge_robustly(base, merging, entries, by_digest.__getitem__, folder).model
 
 
 def _completed(futures: list["Future[T]"]) -> Iterator[T]:
