@@ -82,6 +82,8 @@ def of_camtrap_dp(path: Path, observations: Sheet, media: Sheet) -> Sheet:
         rows = list(_observed_media(human, list(_records(media))))
     except (ValueError, TypeError) as error:
         raise UnusableLabels(f"{path}: expected times like 2026-05-30T04:57:37Z here and in {MEDIA}: {error}") from None
+    if not any(name for name, _ in rows):
+        raise UnusableLabels(f"{path.with_name(MEDIA)}: expected a row with a filePath for each picture")
     remarks = [f"{path}: left out {plural(guesses, 'observation')} by a machine"] if guesses else []
     return Sheet(["file", "label"], rows, is_of_sites=True, remarks=remarks)
 
@@ -117,7 +119,9 @@ def _observed(observation: dict[str, str]) -> str:
     kind = observation["observationtype"].lower()
     if kind in _NO_CLASS:
         return ""
-    return (observation["scientificname"] or kind) if kind == "animal" else kind
+    if kind in {"blank", "human", "vehicle"}:
+        return kind
+    return observation["scientificname"] or kind
 
 
 def _keys(header: Sequence[str]) -> list[str]:

@@ -29,6 +29,10 @@ class UnusableLabels(DataError):
     """A file names pictures that are here, but does not give each one class."""
 
 
+class EmptyTable(DataError):
+    """A label file has no rows."""
+
+
 class OtherContent(DataError):
     """A file has something else than labels, such as a model's guesses or the pictures' sizes."""
 

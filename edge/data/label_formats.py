@@ -61,7 +61,11 @@ def _of_package(path: Path, pictures: PictureIndex) -> Sheet:
     media = path.with_name(camera_traps.MEDIA)
     if not (observations.is_file() and media.is_file()):
         raise UnusableLabels(f"{path}: Camtrap DP needs both {observations.name} and {media.name} in this folder")
-    return camera_traps.of_camtrap_dp(observations, _of_csv(observations, pictures), _of_csv(media, pictures))
+    try:
+        sheets = [_of_csv(each, pictures) for each in (observations, media)]
+    except DataError as error:
+        raise UnusableLabels(str(error)) from error
+    return camera_traps.of_camtrap_dp(observations, *sheets)
 
 
 def _parsed(path: Path, text: str) -> Any:
@@ -75,7 +79,8 @@ def _parsed(path: Path, text: str) -> Any:
             values.append(value)
     except (ValueError, RecursionError) as error:
         raise DataError(f"{path}: damaged JSON ({error})") from error
-    return values[0] if len(values) == 1 and path.suffix.lower() == ".json" else values
+    is_document = len(values) == 1 and (path.suffix.lower() == ".json" or isinstance(values[0], list))
+    return values[0] if is_document else values
 
 
 def _of_json(path: Path, document: Any, pictures: PictureIndex) -> Sheet:
@@ -118,10 +123,12 @@ def _of_csv(path: Path, pictures: PictureIndex) -> Sheet:
                 rows.append(row[: filled[-1] + 1])
     except csv.Error as error:
         raise DataError(f"{path}: {error}") from error
+    if not text.strip():
+        return Sheet([], [])
     if not rows:
         is_list = any(pictures.find(text.split("\n", _SAMPLE_NAMES)[:_SAMPLE_NAMES]))
         kind = OtherContent if is_list else DataError
-        raise kind(f"{path} is empty, or has only one column: {EXPECTED_ROWS}")
+        raise kind(f"{path} has only one column: {EXPECTED_ROWS}")
     check_padding(path, len(used), list(map(len, rows)))
     kept = [number in used or number < _NUMBERED_COLUMNS for number in range(max(used) + 1)]
     if not all(kept):

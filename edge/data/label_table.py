@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from edge.data.class_folders import PICTURES, is_unlabelled, part_of, part_order
-from edge.data.dataset import DataError, OtherContent, UnusableLabels
+from edge.data.dataset import DataError, EmptyTable, OtherContent, UnusableLabels
 from edge.data.label_columns import (
     IN_NAMES,
     LABEL_WORDS,
@@ -71,7 +71,8 @@ def read_label_table(path: Path, pictures: PictureIndex, *, held_out: bool = Fal
     """
     sheet = read_sheet(path, pictures)
     if not sheet.rows:
-        raise DataError(f"{path} has only a header, or an empty column: {EXPECTED_ROWS}")
+        what = "has only a header, or an empty column" if sheet.header else "is empty"
+        raise EmptyTable(f"{path} {what}: {EXPECTED_ROWS}")
     columns = list(zip_longest(*sheet.rows, fillvalue=""))
     headers = [*sheet.header, *[""] * (len(columns) - len(sheet.header))]
     named, found = _picture_column(path, headers, columns, pictures)

@@ -25,7 +25,7 @@ from edge.data.class_folders import (
     part_of,
     part_order,
 )
-from edge.data.dataset import DataError, OtherContent, UnusableLabels
+from edge.data.dataset import DataError, EmptyTable, OtherContent, UnusableLabels
 from edge.data.label_columns import has_label_word, is_one_to_one
 from edge.data.label_table import LabelTable, counted, read_label_table
 from edge.data.picture_names import Mention, PictureIndex
@@ -138,9 +138,9 @@ def _read(folder: Path, names: Sequence[str], pictures: PictureIndex, layout: La
         except DataError as error:
             if _may_have_labels(path, mention, error):
                 read.unusable[name] = error
-            elif mention is not Mention.NONE or name.lower().endswith((*BINARY_TABLES, *_TRAINING_TABLES)):
+            elif mention is not Mention.NONE or _is_suspect(name, error):
                 read.others[name] = error
-            elif is_table or (name.lower().endswith(EXPORTS) and (has_label_word(path.stem) or path.stem == _METADATA)):
+            elif is_table or _is_called_labels(path):
                 read.unrelated[name] = error
             continue
         # A few numbers, as in a list of classes, may match the names of pictures by chance.
@@ -171,6 +171,15 @@ def _may_have_labels(path: Path, mention: Mention, error: DataError) -> bool:
     if path.suffix.lower() == ".parquet":  # its compression hides the names
         return True
     return mention is Mention.PRESENT or isinstance(error, UnusableLabels)
+
+
+def _is_suspect(name: str, error: DataError) -> bool:
+    """Whether a file deserves a warning, although no picture's name was found in it."""
+    return isinstance(error, EmptyTable) or name.lower().endswith((*BINARY_TABLES, *_TRAINING_TABLES))
+
+
+def _is_called_labels(path: Path) -> bool:
+    return path.suffix.lower() in EXPORTS and (has_label_word(path.stem) or path.stem == _METADATA)
 
 
 def _is_converted(name: str, usable: Sequence[str]) -> bool:

@@ -102,7 +102,7 @@ def _annotations(task: dict[str, Any]) -> Iterator[dict[str, Any]]:
         answers: dict[str, list[object]] = {}
         for result in annotation["result"] or ():
             if "value" in result:
-                answers.setdefault(result.get("from_name", USUAL_QUESTION), []).append(result["value"])
+                answers.setdefault(str(result.get("from_name") or USUAL_QUESTION), []).append(result["value"])
         yield imported | answers
 
 

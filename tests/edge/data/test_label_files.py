@@ -146,6 +146,7 @@ def test_an_emptied_label_file_is_not_a_folder_without_labels(name: str, tmp_pat
     with pytest.raises(DataError, match=name) as caught:
         open_source(written(tmp_path, FLAT, {name: ""}))
     assert not isinstance(caught.value, NoLabels)
+    assert f"{name} is empty" in open_source(written(tmp_path, SURVEY, {})).left_out[0]
 
 
 def test_videos_are_named_as_the_cause(tmp_path: Path) -> None:
