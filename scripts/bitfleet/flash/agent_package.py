@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterator, Sequence
 from hashlib import file_digest
 from importlib.metadata import distribution
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Final
 from urllib.parse import unquote, urlsplit
 
@@ -14,6 +13,7 @@ from bitfleet.flash import FlashError
 from bitfleet.flash.pi_os import check_package
 from bitfleet.package import debian, slot, source
 from bitfleet.package.wheels import TARGETS
+from edge.storage.temporary import temporary_folder
 from protocol.wire.signing import VerifyKey
 
 TARGET: Final = TARGETS["arm64"]
@@ -59,9 +59,9 @@ def build(folder: Path, release_key: VerifyKey | None, on_step: Callable[[str], 
     """Build the package into `folder`, where it appears only when it is complete."""
     on_step(f"building the agent for {TARGET.architecture}, which takes a few minutes")
     folder.mkdir(parents=True, exist_ok=True)
-    with TemporaryDirectory(dir=folder) as name:
-        slot.build(contents := Path(name, "slot"), TARGET)
-        made = debian.build(contents, TARGET, Path(name), release_key)
+    with temporary_folder(folder) as scratch:
+        slot.build(contents := scratch / "slot", TARGET)
+        made = debian.build(contents, TARGET, scratch, release_key)
         return made.replace(folder / made.name)
 
 

@@ -18,7 +18,6 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from hashlib import file_digest
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Annotated, Final
 
 import typer
@@ -60,6 +59,7 @@ from bitfleet.package.release_key import read_public
 from bitfleet.package.source import made_at
 from edge.config import read_toml
 from edge.first_boot.boot_file import BootFile
+from edge.storage.temporary import temporary_folder
 from protocol.cli.terminal import say
 from protocol.cli.text import printable
 
@@ -110,8 +110,8 @@ def image(
     check_programs()
     for folder in (cache, output.parent):
         folder.mkdir(parents=True, exist_ok=True)
-    with console.status("…") as status, TemporaryDirectory(dir=output.parent) as name:
-        agent, plain = package or agent_package.build(Path(name), key, status.update), Path(name) / "card.img"
+    with console.status("…") as status, temporary_folder(output.parent) as scratch:
+        agent, plain = package or agent_package.build(scratch, key, status.update), scratch / "card.img"
         build(plain, agent, cache, mirror or own_mirror(), made_at(), trains=trains, on_step=status.update)
         if output.suffix == PACKED:
             status.update("compressing")
@@ -347,7 +347,7 @@ def _checked(image: Path, disk: Path) -> Disk:
 
 def _rehearse(image: Path, fill: Callable[[BootPartition], None]) -> None:
     """Fill a copy of the image's boot partition, so that whatever fails does so before a card is erased."""
-    with console.status(f"checking {image.name}"), TemporaryDirectory() as folder:
+    with console.status(f"checking {image.name}"), temporary_folder() as folder:
         copy_start(image, copy := Path(folder, "boot.img"), boot_partition(head_of(image), str(image)).end)
         fill(find(copy))
 
@@ -355,12 +355,12 @@ def _rehearse(image: Path, fill: Callable[[BootPartition], None]) -> None:
 def _rehearse_mounted(folder: Path, fill: Callable[[BootPartition], None]) -> None:
     """Like `_rehearse`, on a copy of a mounted partition's files."""
     pi.check_system(find(folder))
-    with TemporaryDirectory() as name:
+    with temporary_folder() as scratch:
         for file in filter(Path.is_file, folder.iterdir()):
-            shutil.copyfile(file, Path(name, file.name))
-        before_bytes = _size_bytes(Path(name))
-        fill(find(Path(name)))
-        lacking_bytes = _size_bytes(Path(name)) - before_bytes - shutil.disk_usage(folder).free
+            shutil.copyfile(file, scratch / file.name)
+        before_bytes = _size_bytes(scratch)
+        fill(find(scratch))
+        lacking_bytes = _size_bytes(scratch) - before_bytes - shutil.disk_usage(folder).free
     if lacking_bytes > 0:
         raise FlashError(f"{folder}: the boot partition is {lacking_bytes / 1e6:.0f} MB too small: copy fewer pictures")
 
