@@ -136,7 +136,7 @@ def _other_work_in(view: FleetView, in_use: set[str]) -> int:
 
 def _last_training(view: FleetView, rung: Precision) -> Training | None:
     """A training that was withdrawn does not count, so that the rung is trained again."""
-    rounds = schedule.last_rounds(view.session, rung, rungs.rounds_of(rung))
+    rounds = schedule.last_rounds(view.session, rung, rungs.ROUNDS)
     if not rounds:
         return None
     last = rounds[0]

@@ -13,7 +13,7 @@ from aggregator.policy.coverage import MissingData
 from aggregator.policy.snapshot import Comparison, Rung, Version
 from aggregator.storage import columns
 from aggregator.storage.tables import Device, DeviceSums, Model
-from protocol.model.rungs import CAPABILITY, needs_training, parse_rung
+from protocol.model.rungs import CAPABILITY
 
 
 def with_candidate(session: Session, context: JobContext, candidate: Model) -> tuple[Rung, Version]:
@@ -26,7 +26,6 @@ def with_candidate(session: Session, context: JobContext, candidate: Model) -> t
         released=Version(baseline.version, is_trained=bool(baseline.trained)) if baseline else None,
         candidate=version,
         is_top=candidate.is_top,
-        needs_training=needs_training(parse_rung(name)),
     )
     return rung, version
 

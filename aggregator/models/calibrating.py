@@ -1,24 +1,33 @@
 """Quantize a network for one rung, on synthetic pictures. A child process imports this module, so it imports little."""
 
+from collections.abc import Callable
+from math import ceil
 from pathlib import Path
 from typing import Final
 
 from aggregator.merge.global_model import GlobalModel, profile_specs, shared_specs
 from aggregator.pretrained import cache
 from aggregator.storage.blobs import BlobReader
-from export.calibration import synthetic
+from export.arithmetic import UInt8
+from export.calibration import refit, synthetic
 from export.calibration.calibrate import calibrated, stepped
 from export.weights import Weights
 from protocol.cli.heap import keep_small
 from protocol.cli.progress import Progress, ignore
+from protocol.model.architecture import Architecture, Tensors
 from protocol.model.precision import FP32, Precision
-from protocol.model.rungs import network_of, parse_rung, precision_of
+from protocol.model.rungs import needs_training, network_of, parse_rung, precision_of
 
 STEP_PICTURES: Final = 8
 """The number of pictures used to choose quantization steps, which is enough at eight bits."""
+REFIT_FACTOR: Final = 4
+"""A refit takes this many times the usual number of pictures. Twice as many again gain less than a point."""
+
+Task = tuple[Path, str, str]
+Make = Callable[[Task, Progress], bytes]
 
 
-def quantize(task: tuple[Path, str, str], progress: Progress = ignore) -> bytes:
+def quantize(task: Task, progress: Progress = ignore) -> bytes:
     """Quantize a stored model, given the folder of blobs, its digest and a rung. The result has only that profile.
 
     Raises:
@@ -31,18 +40,58 @@ def quantize(task: tuple[Path, str, str], progress: Progress = ignore) -> bytes:
     return cache.cached(key, lambda: _quantized(GlobalModel.from_bytes(blobs.get(digest)), parse_rung(name), progress))
 
 
+def derive(task: Task, progress: Progress = ignore) -> bytes:
+    """Like `quantize`, but fit a rung to a trained model with more bits and the same activations.
+
+    The result is not cached, because a fleet must be able to remove what it has learned.
+    """
+    folder, digest, name = task
+    teacher = _teacher(GlobalModel.from_bytes(BlobReader(folder).get(digest)))
+    network = teacher.architecture
+    precision = precision_of(parse_rung(name))
+    student = refit.Network(network, precision, teacher.tensors)
+    refit.refit(student, teacher, synthetic.varied(_refit_pictures(network)), progress)
+    return _encoded(network, precision, student.tensors)
+
+
+def in_child(make: Make, task: Task, progress: Progress = ignore) -> bytes:
+    keep_small()
+    return make(task, progress)
+
+
+def _teacher(model: GlobalModel) -> refit.Network:
+    (precision,) = map(Precision.parse, model.profiles)
+    return refit.Network(model.network, precision, model.tensors(precision))
+
+
 def _quantized(model: GlobalModel, rung: Precision, progress: Progress) -> bytes:
-    network, precision = network_of(rung, model.network), precision_of(rung)
+    network = network_of(rung, model.network)
+    precision = precision_of(rung)
     weights = Weights(network, (FP32,), model.tensors(FP32))
     if min(precision.weight_bits, precision.activation_bits) == 8:
         found = stepped(weights, precision, synthetic.pictures(STEP_PICTURES, network.input_shape), progress)
+    elif needs_training(rung) and refit.can_refit(network):
+        found = _refitted(weights, precision, progress)
     else:
         found = calibrated(weights, precision, synthetic.pictures(synthetic.ENOUGH, network.input_shape), progress)
-    shared = {spec.name: found[spec.name] for spec in shared_specs(network)}
-    own = {spec.name: found[spec.name] for spec in profile_specs(network, precision)}
+    return _encoded(network, precision, found)
+
+
+def _refitted(weights: Weights, precision: Precision, progress: Progress) -> Tensors:
+    network = weights.architecture
+    pictures = _refit_pictures(network)
+    for_steps = pictures[: ceil(len(pictures) / REFIT_FACTOR)]
+    student = refit.Network(network, precision, stepped(weights, precision, for_steps))
+    refit.refit(student, refit.Network(network, FP32, weights.at(FP32)), synthetic.varied(pictures), progress)
+    return student.tensors
+
+
+def _refit_pictures(network: Architecture) -> UInt8:
+    count = min(REFIT_FACTOR * synthetic.ENOUGH, refit.most_pictures(network))
+    return synthetic.pictures(count, network.input_shape)
+
+
+def _encoded(network: Architecture, precision: Precision, tensors: Tensors) -> bytes:
+    shared = {spec.name: tensors[spec.name] for spec in shared_specs(network)}
+    own = {spec.name: tensors[spec.name] for spec in profile_specs(network, precision)}
     return GlobalModel(network.spec, shared, {str(precision): own}).to_bytes()
-
-
-def quantize_in_child(task: tuple[Path, str, str], progress: Progress = ignore) -> bytes:
-    keep_small()
-    return quantize(task, progress)

@@ -8,6 +8,7 @@ import logging
 import time
 from concurrent.futures import Future
 from dataclasses import dataclass, field
+from functools import partial
 from hashlib import sha256
 from threading import Thread
 from typing import Final
@@ -72,7 +73,7 @@ def _work(context: JobContext, digest: str, rung: str, expected: str, result: Fu
             with one_thread():
                 made: bytes | None = calibrating.quantize(task, report)
         else:
-            made = run_one(calibrating.quantize_in_child, task, report)
+            made = run_one(partial(calibrating.in_child, calibrating.quantize), task, report)
         if not made:
             result.set_exception(AggregatorError("its process was killed, probably for lack of memory"))
         elif expected not in {"", sha256(made).hexdigest()}:

@@ -40,7 +40,7 @@ class Judgement(Enum):
 
 
 def judge(comparison: Comparison, *, is_measured: bool, has_baseline: bool) -> Judgement:
-    """A candidate must not be worse than its baseline: the rung's released version, if devices may run that.
+    """A candidate must not be worse than its baseline: the rung's released version, if it has one.
 
     Training nearly always helps, and a few held-back pictures cannot show that. So they only have to rule out harm.
     """

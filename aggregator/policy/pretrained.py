@@ -93,8 +93,7 @@ def can_release(rung: Rung, candidate: Version) -> bool:
 def judgement(rung: Rung, candidate: Version) -> Judgement:
     if candidate.is_approved:
         return Judgement.APPROVED
-    baseline = rung.released
-    has_baseline = baseline is not None and (baseline.is_trained or not rung.needs_training)
+    has_baseline = rung.released is not None
     return judge(candidate.comparison, is_measured=bool(candidate.score.pictures), has_baseline=has_baseline)
 
 

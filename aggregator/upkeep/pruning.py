@@ -123,7 +123,7 @@ def _needed_training(session: JobSession, context: JobContext) -> set[int]:
     for number, state, rung in rows:
         if state is RoundState.ANNOUNCED:
             merged[rung].append(number)
-    found = {number for numbers in merged.values() for number in numbers[-rungs.ROUNDS * rungs.LONGER :]}
+    found = {number for numbers in merged.values() for number in numbers[-rungs.ROUNDS :]}
     found.update(number for number, _, _ in rows[-1:])
     return _with_pauses(session, found)
 

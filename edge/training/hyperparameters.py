@@ -11,6 +11,10 @@ SQUARES_MOMENTUM: Final = 0.99
 WARM_UP_STEPS: Final = 5
 SIDE_RATE: Final = 0.5
 """Adam's learning rate for gains, offsets and steps, relative to that for weights."""
+FEW_BITS_RATES: Final = {1: 7.0, 2: 3.5, 3: 1.75}
+"""Adam's relative rate for weights of so few bits, which have further to go until their code changes."""
+MOST_RAISED_RATE: Final = 0.015
+"""Signs diverge at 0.04. Aggregators of earlier releases offer a rate that they have raised already."""
 WEIGHT_DECAY: Final = 5e-4
 STEP_RATE: Final = 0.1
 """The relative learning rate of log steps. A large change in a step would change every code of its channel or group."""
@@ -25,6 +29,14 @@ ROOT_EPSILON: Final = 1e-3
 """Added under a square root for its gradient, which would be infinite at 0."""
 GROUPS: Final = ((1.0, WEIGHT_DECAY), (1.0, 0.0), (STEP_RATE, 0.0))
 """The relative learning rate and the weight decay of weights, of other parameters, and of quantization steps."""
+
+
+def relative_rate(bits: int, learning_rate: float) -> float:
+    """Return the factor on Adam's rate for weights of this many bits."""
+    wanted = FEW_BITS_RATES.get(bits, 1.0)
+    if wanted * learning_rate <= MOST_RAISED_RATE:
+        return wanted
+    return max(1.0, MOST_RAISED_RATE / learning_rate)
 
 
 def group_of(spec: TensorSpec, architecture: Architecture, precisions: Iterable[Precision]) -> int:

@@ -6,7 +6,7 @@
 4. moments of the normalisations, adjusted to preserve the statistics of their outputs
 
 `walk` runs a network over all pictures, one layer at a time. `calibrate` does this once at full precision
-and once quantized.
+and once quantized. Below four bits, a fleet uses `refit` instead of steps 3 and 4.
 """
 
 from export.calibration.calibrate import calibrated, calibrated_weights, chosen

@@ -60,17 +60,21 @@ def rounded(weight_OX: Float32, step_O: Float32, products_XX: Values, bits: int)
     damped_XX = products_XX[np.ix_(order, order)]
     damped_XX[np.diag_indices(size)] += DAMPING * np.trace(products_XX) / size or 1.0
     factor_XX = np.linalg.cholesky(damped_XX).astype(np.float32)
-    sorted_OX = weight_OX[:, order]
-    changes_OX, rounded_OX = np.zeros_like(sorted_OX), np.empty_like(sorted_OX)
-    for end in range(size, 0, -TOGETHER):
+    return rounded_by_factor(weight_OX[:, order], step_O, factor_XX, bits)[:, np.argsort(order)]
+
+
+def rounded_by_factor(weight_OX: Float32, step_O: Float32, factor_XX: Float32, bits: int) -> Float32:
+    """Round weights from the last to the first, given L."""
+    changes_OX = np.zeros_like(weight_OX)
+    rounded_OX = np.empty_like(weight_OX)
+    for end in range(len(factor_XX), 0, -TOGETHER):
         start = max(0, end - TOGETHER)
-        taken_up_OX = changes_OX[:, end:] @ factor_XX[end:, start:end]
+        taken_up_XO = np.ascontiguousarray((changes_OX[:, end:] @ factor_XX[end:, start:end]).T)
         for at in reversed(range(start, end)):
-            wanted_O1 = sorted_OX[:, [at]] + taken_up_OX[:, [at - start]] / factor_XX[at, at]
-            chosen_O = quantize_weight(wanted_O1, step_O, bits)[:, 0] * step_O
-            rounded_OX[:, order[at]] = chosen_O
-            changes_OX[:, at] = sorted_OX[:, at] - chosen_O
-            taken_up_OX[:, : at - start] += np.outer(changes_OX[:, at], factor_XX[at, start:at])
+            wanted_O = weight_OX[:, at] + taken_up_XO[at - start] / factor_XX[at, at]
+            rounded_OX[:, at] = quantize_weight(wanted_O, step_O, bits) * step_O
+            changes_OX[:, at] = weight_OX[:, at] - rounded_OX[:, at]
+            taken_up_XO[: at - start] += np.outer(factor_XX[at, start:at], changes_OX[:, at])
     return rounded_OX
 
 

@@ -8,10 +8,12 @@ International Journal of Computer Vision 41, 2001. Networks can even learn from 
 Shapes: N pictures, C channels, H rows, W columns.
 """
 
+from math import ceil
 from typing import Final
 
 import numpy as np
 import numpy.typing as npt
+from PIL import Image
 
 from export.arithmetic import UInt8
 from protocol.model.architecture import Shape
@@ -27,6 +29,11 @@ SMALLEST: Final = 3 / 224
 LARGEST: Final = 0.45
 ROUGHNESS: Final = (0.7, 1.0, 1.3, 1.6)
 """Spectral exponents of the textures: frequency f has amplitude 1/f to this power."""
+LEAST_CROP: Final = 0.3
+LEAST_DETAIL: Final = 0.2
+"""The lowest resolution of a varied picture, as a fraction of its size."""
+SATURATION: Final = (0.1, 1.0)
+CONTRAST: Final = (0.7, 2.0)
 
 
 def pictures(count: int, shape: Shape, seed: int = 0) -> UInt8:
@@ -40,6 +47,31 @@ def pictures(count: int, shape: Shape, seed: int = 0) -> UInt8:
         canvas = _leaves(rng, textures, channels)[:, :height, :width]
         picture_CHW[:] = np.clip(canvas + rng.normal(0, 2, canvas.shape), 0, 255)
     return made
+
+
+def varied(pictures_NCHW: UInt8) -> UInt8:
+    """Make pictures sharp or blurred, busy or plain, and vivid or pale, as a camera's are."""
+    rng = np.random.default_rng(0)
+    return np.stack([_relit(rng, _zoomed(rng, picture_CHW)) for picture_CHW in pictures_NCHW])
+
+
+def _zoomed(rng: np.random.Generator, picture_CHW: UInt8) -> Values:
+    """Enlarge a part of a picture, by way of a lower resolution."""
+    _, height, width = picture_CHW.shape
+    share = rng.uniform(LEAST_CROP, 1)
+    left, top = rng.uniform(0, 1 - share, 2)
+    box = (left * width, top * height, (left + share) * width, (top + share) * height)
+    detail = min(share, LEAST_DETAIL ** rng.random())
+    coarse = (ceil(detail * width), ceil(detail * height))
+    planes = [Image.fromarray(plane).resize(coarse, box=box).resize((width, height)) for plane in picture_CHW]
+    return np.array(planes, np.float32)
+
+
+def _relit(rng: np.random.Generator, picture_CHW: Values) -> UInt8:
+    grey_HW = picture_CHW.mean(axis=0)
+    paler_CHW = grey_HW + rng.uniform(*SATURATION) * (picture_CHW - grey_HW)
+    light = grey_HW.mean()
+    return np.asarray(np.clip(light + rng.uniform(*CONTRAST) * (paler_CHW - light), 0, 255), np.uint8)
 
 
 def _texture(rng: np.random.Generator, side: int, power: float) -> Values:

@@ -7,9 +7,8 @@ from protocol.model.rungs import needs_training
 
 ROUNDS: Final = 4
 """The rounds of one training."""
-LONGER: Final = 2
-"""Weights of fewer than four bits start far from a useful network, so they train for this many times as many rounds."""
 
 
-def rounds_of(rung: Precision) -> int:
-    return ROUNDS * (LONGER if needs_training(rung) else 1)
+def rounds_in_earlier_releases(rung: Precision) -> int:
+    """Return the length of a training whose rounds do not state it."""
+    return 2 * ROUNDS if needs_training(rung) else ROUNDS

@@ -8,7 +8,7 @@ from sqlalchemy import select
 from sqlalchemy.orm import Session
 
 from aggregator.ladder.training.paused_training import IS_TUNING
-from aggregator.ladder.training.rungs import ROUNDS, rounds_of
+from aggregator.ladder.training.rungs import ROUNDS, rounds_in_earlier_releases
 from aggregator.leaves.messages import RoundTerms
 from aggregator.models import backbone, versions
 from aggregator.policy.candidates import Outcome
@@ -70,7 +70,7 @@ def of_round(row: Round, base: Model) -> Schedule:
     terms = terms_of(row)
     if terms.rounds:
         return Schedule(terms.rounds, terms.rounds_done, terms.rate_share, terms.round_passes)
-    rounds = rounds_of(parse_rung(base.rung))
+    rounds = rounds_in_earlier_releases(parse_rung(base.rung))
     return Schedule(rounds, base.trained % rounds)
 
 
@@ -97,7 +97,7 @@ def first(session: Session, job: Job, rung: Precision, pictures: int, devices: i
         long_rounds = ceil(wanted / (devices * usual_passes(job, 1)))
         rounds = max(ROUNDS, min(short_rounds, ENOUGH_ROUNDS), long_rounds)
         round_passes = ceil(wanted / rounds)
-    longer = rounds_of(rung) / ROUNDS * max(1, rungs / 2)
+    longer = max(1, rungs / 2)
     return Schedule(int(rounds * longer), rate_share=_rate_share(session, rung), round_passes=round_passes)
 
 

@@ -39,13 +39,11 @@ from aggregator.tasks.planning import Coding, Work, seed_of, terms_of
 from aggregator.tasks.view import FleetView, Rejection, Step
 from protocol.codec.recipe import Recipe
 from protocol.model.precision import join
-from protocol.model.rungs import needs_training, parse_rung
+from protocol.model.rungs import parse_rung
 from protocol.wire.tasks import BACKGROUND
 
 RATE: Final = 0.15
 """Adam's rate for a `learning_rate` of 1, as a fraction of the weights' range."""
-FEW_BITS_RATE: Final = 1.0
-"""The same below four bits, where a weight has further to go until its code changes."""
 LEAST_GUESSING_LOSS: Final = 1.0
 """Guessing between two classes has a loss of 0.69, which a few wrong labels can reach too."""
 
@@ -83,7 +81,7 @@ class Tune(WeightKind):
                 names = terms_of(session.get_one(Round, row.version)).rungs
         start = training_start.of(context, row, sharing) if row.released else context.models.read(row.digest)
         terms = RoundTerms(
-            learning_rate=job.learning_rate * (FEW_BITS_RATE if needs_training(rung) else RATE) * place.rate,
+            learning_rate=job.learning_rate * RATE * place.rate,
             steps=list(_codec_steps(context, row, start)),
             leaves=dict(step.leaves),
             method=training_team.method_of(job, is_shared=bool(names)),
@@ -246,7 +244,7 @@ def _round_passes(context: JobContext, step: Step, place: Schedule) -> int:
 def _divergence(context: JobContext, current: Round) -> str:
     """Say by how much a round's devices did worse than guessing. Empty if they did not, or no lower rate is left.
 
-    An untrained rung with few bits begins that badly. The median keeps one device from stopping a training.
+    The median keeps one device from stopping a training.
     """
     terms = terms_of(current)
     with context.store.reading() as session:
@@ -257,9 +255,8 @@ def _divergence(context: JobContext, current: Round) -> str:
             for loss in session.scalars(select(table.loss).filter_by(merged=current.number))
         ]
     place = schedule.of_round(current, base)
-    is_beginning = needs_training(parse_rung(terms.rung)) and 2 * place.done < place.rounds
     guessing = max(LEAST_GUESSING_LOSS, log(max(1, terms.trained_classes)))
-    if is_beginning or not place.can_slow_down or not losses or median_low(losses) <= guessing:
+    if not place.can_slow_down or not losses or median_low(losses) <= guessing:
         return ""
     return f"loss {median_low(losses):.2f}, expected below {guessing:.2f}"
 

@@ -8,14 +8,13 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from aggregator.api.words import size
-from aggregator.ladder.training.rungs import rounds_of
+from aggregator.ladder.training.rungs import ROUNDS
 from aggregator.pretrained import network as pretrained
 from aggregator.storage.records import DeviceChoice
 from aggregator.storage.tables import RoundCode
 from bitfleet.demo.launch import say
 from bitfleet.local.photo_fleet import PATIENCE_S, POLL_S, TRAINING_S, Json, PhotoFleet
 from protocol.cli.text import plural
-from protocol.model.rungs import parse_rung
 
 PASSES: Final = 960
 """A third of the default. Each of three devices then trains on the fewest pictures that a round can have."""
@@ -126,9 +125,7 @@ class LadderFleet(PhotoFleet):
         return lowest
 
     def _show_progress(self, rung: str, rounds: Sequence[Json]) -> None:
-        done = sum(row["rung"] == rung and row["number"] in self._printed for row in rounds) / rounds_of(
-            parse_rung(rung)
-        )
+        done = sum(row["rung"] == rung and row["number"] in self._printed for row in rounds) / ROUNDS
         if rung not in self.untrained:
             self._progress("quantizing and testing the rungs that the budgets call for", None)
         elif done < 1:

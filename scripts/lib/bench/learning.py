@@ -25,10 +25,11 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any, Final
 
-from bitfleet.machine.evidence import Figure, at_most, measured
+from bitfleet.machine.evidence import Bound, Figure, at_least, at_most, measured
 from bitfleet.report import plots
 
 from aggregator.pretrained.network import DEFAULT_CONFIG
+from bench import learning_making
 from bench.harness import console, finish, limited, options
 from bench.learning_central import Central, fine_tune
 from bench.learning_fleet import CASES, Outcome, Run, play
@@ -40,6 +41,14 @@ RATES: Final = (1e-4, 3e-4, 1e-3)
 MOST_BITS: Final = at_most(1.1)
 MOST_LOSS: Final = at_most(8)
 """The points that training may cost a set. It costs `parking` almost seven."""
+MOST_HELD_BACK_LOSS: Final = at_most(1)
+SEVEN: Final = frozenset({"goods", "fruit", "trail", "waste", "bees", "meters", "parking"})
+GOALS: Final = {
+    ("W1A4@96.before", SEVEN): at_least(61),
+    ("W1A4@96.after", SEVEN): at_least(69),
+    ("W1A4@96.after", frozenset({"cifar-large"})): at_least(64),
+}
+"""The accuracy that default fleets must reach, by figure and sets."""
 
 Values = Mapping[Run, float]
 Curves = dict[str, dict[int, float]]
@@ -75,6 +84,8 @@ def main() -> None:
         some = {run: outcome for run, outcome in outcomes.items() if run.per_class == per_class}
         figures += _fleet_figures(prefix, some, arguments.rung)
         figures += _central_figures(prefix, {run: central[run] for run in some if run in central}, arguments.split)
+    if arguments.making:
+        figures += learning_making.figures(arguments.rung[0], arguments.start)
     if arguments.plot:
         _plot(arguments.plot, _curves(outcomes, central, arguments.rung, arguments.split))
     finish(arguments, limited(figures, arguments), ("numpy", "onnxruntime", "torch"))
@@ -94,6 +105,7 @@ def _parser() -> ArgumentParser:
     parser.add_argument("--job", type=_setting, nargs="+", default=[], metavar="KEY=VALUE", help="settings of the job")
     parser.add_argument("--central", action="store_true", help="also fine-tune centrally, with the fleet's passes")
     parser.add_argument("--rates", type=float, nargs="+", default=RATES, help="for that; the best on val is used")
+    parser.add_argument("--making", action="store_true", help="also measure what making the first rung costs")
     parser.add_argument("--plot", type=Path, metavar="FILE", help="draw accuracy against --per-class, as SVG")
     parser.add_argument("--workers", type=int, default=usable_cores(), metavar="N", help="processes (one a core)")
     return parser
@@ -138,6 +150,10 @@ def _fleet_figures(prefix: str, outcomes: Mapping[Run, Outcome], rungs: Sequence
         yield _mean(f"{prefix}{rung}.after", after, "%", "right after training")
         losses = _by_set({run: before[run] - after[run] for run in outcomes})
         yield measured(f"{prefix}{rung}.loss", max(losses.values()), "points", MOST_LOSS, "of the worst set", digits=2)
+        if fallen := [loss for each in outcomes.values() for loss in each.held_back_losses[rung]]:
+            note = f"of the worst of {len(fallen)} released trainings"
+            name = f"{prefix}{rung}.held_back_loss"
+            yield measured(name, max(fallen), "standard errors", MOST_HELD_BACK_LOSS, note, digits=2)
     yield _mean(f"{prefix}passes", values(lambda each: each.passes), "pictures", "that a fleet was asked to train on")
     yield _mean(f"{prefix}time", values(lambda each: each.cpu_s), "s", "of processor time for that, on all devices")
     yield _mean(f"{prefix}sent", values(lambda each: each.payload_bytes / 1e6), "MB", "in all updates of a fleet")
@@ -158,7 +174,11 @@ def _mean(name: str, values: Values, unit: str, note: str) -> Figure:
     """The mean over sets and seeds. The spread is that of the seeds."""
     seeds = [fmean(value for run, value in values.items() if run.seed == seed) for seed in {run.seed for run in values}]
     note += "; " + ", ".join(f"{folder} {value:.4g}" for folder, value in _by_set(values).items())
-    return measured(name, fmean(seeds), unit, None, note, values=seeds, digits=2)
+    return measured(name, fmean(seeds), unit, _goal(name, values), note, values=seeds, digits=2)
+
+
+def _goal(name: str, values: Values) -> Bound | None:
+    return GOALS.get((name, frozenset(_by_set(values)))) if all(run.is_default for run in values) else None
 
 
 def _by_set(values: Values) -> dict[str, float]:

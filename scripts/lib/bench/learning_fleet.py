@@ -5,6 +5,8 @@ import time
 from collections.abc import Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field, replace
+from itertools import pairwise
+from math import sqrt
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Final
@@ -16,9 +18,13 @@ from bitfleet.local.lone_device import LoneDevice
 from bitfleet.local.photo_fleet import Photographs, found_in, link
 from bitfleet.model import Model
 from sqlalchemy import select
+from sqlalchemy.orm import Session
 
 from aggregator import config
+from aggregator.models import scores
+from aggregator.policy.candidates import MERIT_SPREAD
 from aggregator.settings.job import TOP
+from aggregator.storage import tables
 from aggregator.storage.tables import Round
 from aggregator.tasks.planning import terms_of
 from export.blas import one_thread
@@ -47,6 +53,10 @@ class Run:
     pixels: int = 0
     job: Mapping[str, Any] = field(default_factory=dict)
 
+    @property
+    def is_default(self) -> bool:
+        return vars(self) == vars(Run(self.data, self.rungs, seed=self.seed))
+
 
 @dataclass
 class Outcome:
@@ -54,6 +64,7 @@ class Outcome:
 
     before: dict[str, float] = field(default_factory=dict)
     after: dict[str, float] = field(default_factory=dict)
+    held_back_losses: dict[str, list[float]] = field(default_factory=dict)
     passes: int = 0
     cpu_s: float = 0.0
     payload_bytes: int = 0
@@ -106,9 +117,20 @@ def play(run: Run) -> Outcome:
             outcome.after = _tested(run, fleet, first, {})
             outcome.before = outcome.after | outcome.before
             with fleet.context.store.reading() as session:
+                outcome.held_back_losses = {rung: _held_back_losses(session, rung) for rung in run.rungs}
                 notes = session.execute(select(Round.ending, Round.note).order_by(Round.number)).all()
             outcome.notes = [note for ending, note in notes if ending or "model-labelled" in note]
     return outcome
+
+
+def _held_back_losses(session: Session, rung: str) -> list[float]:
+    """Return what each released training of a rung has lost on the held-back pictures, in standard errors."""
+    rows = session.scalars(select(tables.Model).filter_by(released=True).order_by(tables.Model.version))
+    by_backbone = {row.backbone: scores.total(row) for row in rows if rung in row.precisions}
+    return [
+        (before.merit / before.held_back - after.merit / after.held_back) * sqrt(after.held_back) / MERIT_SPREAD
+        for before, after in pairwise(each for each in by_backbone.values() if each.held_back)
+    ]
 
 
 def _settings(run: Run, folder: Path) -> config.Config:

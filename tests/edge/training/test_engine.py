@@ -13,6 +13,7 @@ from edge.data import Dataset
 from edge.training.engine import frozen
 from edge.training.engine.network import Pass
 from edge.training.engine.trainer import train
+from edge.training.hyperparameters import FEW_BITS_RATES
 from edge.training.process import ENGINE_METHODS
 from edge.training.reference import trainer as in_torch
 from edge.training.task import Progress, TrainerError, TrainingTask
@@ -108,6 +109,21 @@ def test_a_few_epochs_learn_the_digits(digits: Dataset, precision: str) -> None:
 
 LAYOUT = "resnet18-layout:width=0.125,stem=3x3,input=1x16x16,classes=20"
 TOGETHER = {"method": "mqat+stored+tune", "calibrate_steps": False, "batch": 4, "learning_rate": 0.001}
+
+
+@pytest.mark.parametrize(("rate", "factor"), [(0.001, FEW_BITS_RATES[1]), (0.01, 1.5), (0.05, 1)])
+def test_only_one_bit_weights_get_a_higher_rate_and_only_up_to_a_limit(
+    digits: Dataset, monkeypatch: pytest.MonkeyPatch, rate: float, factor: float
+) -> None:
+    """BF-157."""
+    task, base = task_for(LAYOUT, "W1A4", method="oqfl+stored+tune", most_steps=1, learning_rate=rate)
+    task = replace(task, calibrate_steps=False)
+    raised = train(task, base, digits, ignore).tensors
+    monkeypatch.delitem(FEW_BITS_RATES, 1)
+    usual = train(task, base, digits, ignore).tensors
+    for name, expected in {"conv1.weight": factor, "shortcut.weight": 1, "conv1.gamma": 1}.items():
+        moved, usually = (np.abs(each[f"layer2.0.{name}"]).sum() for each in (raised, usual))
+        assert moved / usually == pytest.approx(expected, rel=0.01)
 
 
 def test_rungs_that_train_together_each_use_their_own_size_steps_and_outputs(digits: Dataset, monkeypatch) -> None:

@@ -71,7 +71,7 @@ def test_one_bit_weights_are_offered_once_mains_devices_have_trained_them(open_f
     ladder.rest()
     assert ladder.runs("a") == "W1A4"
     assert not ladder.trainings("a")
-    assert [each.precision for each in ladder.trainings("b")].count("W1A4") == 2 * ROUNDS
+    assert [each.precision for each in ladder.trainings("b")].count("W1A4") == ROUNDS
     trained = {row.version for row in ladder.fleet.rows(Model) if row.trained}
     assert {offer.version for offer in ladder.models["a"] if offer.precision == "W1A4"} <= trained
 
@@ -308,11 +308,29 @@ def test_a_killed_trainer_does_not_hold_up_labels(open_fleet: Opener) -> None:
     assert len(ladder.trainings()) == 1
 
 
-def test_a_rung_that_nobody_may_run_untrained_needs_to_beat_nothing(open_fleet: Opener) -> None:
-    ladder = Ladder.of(open_fleet, {"W8A8": (100, 100), "W4A4": (100, 100), "W1A4": (99, 97)})
+def test_one_bit_training_must_not_lose_to_the_untrained_rung(open_fleet: Opener) -> None:
+    ladder = Ladder.of(open_fleet, {"W8A8": (100, 100), "W4A4": (100, 100), "W1A4": (99, 91)})
     ladder.budget("a", 25)
     ladder.rest()
-    assert ladder.runs("a") == "W1A4"
+    assert "trained W1A4 is worse" in notes(ladder)
+    assert not ladder.rung("W1A4").trained
+
+
+def test_one_bit_offers_have_the_usual_rate_since_earlier_agents_apply_it_to_all_tensors(open_fleet: Opener) -> None:
+    ladder = Ladder.of(open_fleet, BETTER, "ab")
+    ladder.budget("a", 25)
+    ladder.rest()
+    first = {each.precision: each.learning_rate for each in reversed(ladder.trainings())}
+    assert first["W1A4"] == first["W8A8"]
+
+
+def test_one_bit_training_that_diverges_stops_in_its_first_round(open_fleet: Opener) -> None:
+    ladder = Ladder.of(open_fleet, BETTER | {"W8A8": (100, 100), "W4A4": (100, 100)})
+    ladder.loss_of = lambda _device, _offer: 7.5
+    ladder.budget("a", 25)
+    ladder.until_training()
+    ladder.fleet.run()
+    assert "training of W1A4 has diverged" in notes(ladder)
 
 
 def test_a_device_is_listed_between_joining_and_connecting(open_fleet: Opener) -> None:
