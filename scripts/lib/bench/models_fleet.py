@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 from contextlib import closing
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -12,8 +12,6 @@ from bitfleet.local.in_process import Aggregator
 from bitfleet.local.lone_device import LoneDevice
 
 from aggregator import config
-from aggregator.settings.job import TOP
-from protocol.wire.messages import Cost, EnergySource
 
 
 @dataclass(frozen=True)
@@ -29,20 +27,19 @@ def learned(pictures: Path, rungs: Sequence[str], pixels: int = 0) -> dict[str, 
     with TemporaryDirectory(prefix="bitfleet-bench-") as name:
         folder = Path(name)
         with closing(Aggregator(_settings(folder, rungs, pixels))) as fleet:
-            costs = tuple(Cost(str(each), 1, 1, EnergySource.MODELLED) for each in fleet.context.job.precisions)
-            device = LoneDevice(fleet, pictures, folder, replace(birth_of(pictures), costs=costs), lambda _: None, "a")
+            device = LoneDevice(fleet, pictures, folder, birth_of(pictures), lambda _: None, "a")
             return {rung: _made(fleet, device, rung) for rung in rungs}
 
 
 def _settings(folder: Path, rungs: Sequence[str], pixels: int) -> config.Config:
-    precisions = list(dict.fromkeys([str(TOP), *rungs]))
-    job = {"gather_s": 0.0, "training_share": 0.0, "classifier": "solved", "precisions": precisions}
+    job = {"gather_s": 0.0, "training_share": 0.0, "classifier": "solved", "precisions": list(rungs)}
     start = resized_network(folder / "start", pixels) if pixels else None
     return config.load(environment={}, overrides={"state_dir": folder / "state", "start": start, "job": job})
 
 
 def _made(fleet: Aggregator, device: LoneDevice, rung: str) -> Files:
-    device.want(rung)
+    if rung in map(str, fleet.context.job.lower_rungs):
+        device.want(rung)
     while offers := fleet.next_offers():
         device.work(offers[device.name], threads=1)
     made = device.made(rung)
