@@ -92,7 +92,6 @@ _FORMERLY: Final = {
     "aggregator.dashboard.models": "page.learning",
     "aggregator.dashboard.questions": "page.actions",
     "aggregator.devices": "members.telemetry_interval",
-    "aggregator.devices.labels": "members.labels",
     "aggregator.devices.liveness": "members.liveness",
     "aggregator.errors": "faults",
     "aggregator.ladder": "models.ladder",

@@ -10,9 +10,8 @@ from sqlalchemy import delete, select
 
 from aggregator import config
 from aggregator.context import FleetContext, JobContext
-from aggregator.devices import labels
 from aggregator.errors import AggregatorError, CommandRefused, Fault
-from aggregator.members import placing
+from aggregator.members import labels, placing
 from aggregator.merge.global_model import GlobalModel
 from aggregator.models import backbone, ratings, versions
 from aggregator.pretrained.layout import has_layout

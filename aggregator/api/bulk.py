@@ -26,9 +26,9 @@ from aggregator.api.device_changes import not_members
 from aggregator.api.leaf_routes import LeafSilent, requests_of
 from aggregator.api.routing import MISSING, writing_router
 from aggregator.api.words import some_of
-from aggregator.devices import labels
 from aggregator.errors import CommandRefused, Fault
 from aggregator.leaves.registry import Leaf
+from aggregator.members import labels
 from aggregator.storage.audit import AuditedCommand
 from aggregator.storage.tables import Device
 

@@ -26,10 +26,9 @@ from aggregator.api.bulk_schemas import (
 from aggregator.api.words import some_of
 from aggregator.budgets import training_budget, usage
 from aggregator.context import FleetContext, JobContext
-from aggregator.devices import labels
 from aggregator.errors import CommandRefused, Fault
 from aggregator.ladder import assignment, forgetting
-from aggregator.members import certificates, placing
+from aggregator.members import certificates, labels, placing
 from aggregator.models import exports
 from aggregator.storage.records import Alternative, DeviceChoice
 from aggregator.storage.store import JobSession

@@ -9,10 +9,9 @@ from aggregator import rounds
 from aggregator.api import device_changes
 from aggregator.api.bulk_schemas import Release, Revoke, SetBudget, SetGroup, SetQuarantine
 from aggregator.context import LOG_WAIT_S, FleetContext, JobContext
-from aggregator.devices import labels
 from aggregator.errors import CommandRefused, Fault
 from aggregator.ladder import forgetting
-from aggregator.members import placing
+from aggregator.members import labels, placing
 from aggregator.policy.reasons import Ending
 from aggregator.rounds import stopping
 from aggregator.storage import outbox

@@ -9,9 +9,9 @@ from sqlalchemy.orm import Session
 from aggregator.api import device_schemas
 from aggregator.api.device_schemas import DEVICE
 from aggregator.api.paging import Page, Window, page_of, view
-from aggregator.devices.labels import PATTERN
 from aggregator.members import rollout
 from aggregator.members.joining import token_name
+from aggregator.members.labels import PATTERN
 from aggregator.members.stages import SHARES, SOAK_S, TOLERANCE
 from aggregator.storage import columns
 from aggregator.storage.tables import Applicant, Bundle, Device, Token, Trial, User

@@ -21,9 +21,8 @@ from aggregator.dashboard.live import PageContext
 from aggregator.dashboard.parts import badge, box, button, command, facts, link, say
 from aggregator.dashboard.sessions import Sessions
 from aggregator.dashboard.virtual_dom import Node
-from aggregator.devices import labels
 from aggregator.errors import CommandRefused, Fault
-from aggregator.members import joining
+from aggregator.members import joining, labels
 from aggregator.members.cards import RELEASE_KEY_FILE, Build, Cards, Order, Pictures
 from aggregator.security.secret_files import write_whole
 from aggregator.storage.store import JobSession

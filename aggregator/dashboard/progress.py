@@ -147,7 +147,7 @@ def show(found: Progress, activity: str, rungs: Sequence[RungView]) -> None:
             say(activity, "soft small", "p")
         for each in (rung.activity for rung in rungs):
             if each and each.code is not Why.UNUSED and each.text != activity:
-                say(each.text, "small", "p")
+                say(each.text, "soft small", "p")
 
 
 def _time_left(left_s: float | None) -> str:

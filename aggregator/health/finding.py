@@ -133,8 +133,18 @@ def _starved(known: FleetFacts, job: JobFacts) -> Iterator[Problem]:
         )
 
 
-_NO_PICTURES: Final = "without pictures"
-_NO_ENERGY: Final = "out of energy budget"
+_NO_PICTURES: Final = "no-pictures"
+_NO_ENERGY: Final = "no-energy"
+_QUARANTINED: Final = "quarantined"
+_DECLINED: Final = "declined"
+_ABSENT: Final = {
+    _NO_PICTURES: "without pictures",
+    _NO_ENERGY: "out of energy budget",
+    _QUARANTINED: "in quarantine",
+    _DECLINED: "paused after declining",
+    Status.SAFE_MODE.value: "in safe mode",
+}
+"""Completes "it is …" for the codes of `_absence`. The other statuses are words already."""
 
 
 def _too_few(known: FleetFacts, job: JobFacts) -> Iterator[Problem]:
@@ -181,7 +191,7 @@ def _absent(known: FleetFacts, job: JobFacts) -> Counter[str]:
 
 def _because(absent: Counter[str]) -> str:
     """Return `: 3 are offline, 1 is in quarantine`, or an empty string if no device is absent."""
-    parts = [f"{count} {_is(count)} {why}" for why, count in absent.most_common()]
+    parts = [f"{count} {_is(count)} {_ABSENT.get(why, why)}" for why, count in absent.most_common()]
     return f": {', '.join(parts)}" if parts else ""
 
 
@@ -190,18 +200,18 @@ def _is(count: int) -> str:
 
 
 def _absence(device: DeviceFacts, job: JobFacts, now: float) -> str:
-    """Say why a device cannot be selected, completing "it is …". Empty if it can be."""
+    """Return the code for why a device cannot be selected. Empty if it can be."""
     if device.quarantined:
-        return "in quarantine"
+        return _QUARANTINED
     if device.status != Status.ONLINE:
-        return device.status.replace("-", " ").replace("safe", "in safe")
+        return device.status
     if device.samples == 0:
         return _NO_PICTURES
     if device.rests_until and not job.sums_are_free:
         return _NO_ENERGY
     if device.retry_at <= now or device.only_skips_tuning:
         return ""
-    return _NO_ENERGY if decline_reason(device.declined) is DeclineReason.THROTTLED else "paused after declining"
+    return _NO_ENERGY if decline_reason(device.declined) is DeclineReason.THROTTLED else _DECLINED
 
 
 # --- the fleet ---

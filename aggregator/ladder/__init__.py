@@ -26,7 +26,7 @@ _WITHDRAWN_ROUNDS: Final = select(Round.number).where(Round.is_withdrawn, Round.
 
 
 def backbones(session: Session) -> set[str]:
-    """Return the keys of the backbones that are released or on trial."""
+    """Return the keys of the backbones of released versions and candidates."""
     return {row.backbone for row in (*versions.released(session).values(), *versions.on_trial(session))}
 
 

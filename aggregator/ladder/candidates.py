@@ -118,7 +118,7 @@ def drop(context: JobContext, current: Round, why: str, ending: Ending) -> Rejec
 
 
 def forget_others(session: Session) -> None:
-    """Delete the sums and quantized weights of all backbones that are neither in use, on trial nor the origin."""
+    """Delete the sums and quantized weights of all backbones but those in use, of candidates and of the origin."""
     used = {backbone.origin(session).backbone, *ladder.backbones(session)}
     for table in (DeviceSums, QuantizedBackbone):
         session.execute(delete(table).where(table.backbone.not_in(used)))

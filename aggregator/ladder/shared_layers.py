@@ -1,4 +1,4 @@
-"""Give a lower rung the layers that it has trained together with the top rung. They go on trial like any others."""
+"""Give a lower rung the layers that it has trained together with the top rung. They are checked like any others."""
 
 from sqlalchemy import select
 from sqlalchemy.orm import Session
@@ -16,7 +16,7 @@ from protocol.model.rungs import network_of, precision_of
 
 
 def are_untried(session: Session, top: Model, own: Model | None) -> bool:
-    """Whether the top rung has trained layers that were never on trial for the rung whose released version is `own`."""
+    """Whether the top rung has trained layers that were never tried for the rung whose released version is `own`."""
     if own is None or not top.trained_in or top.trained_in[-1] in own.trained_in or ladder.is_withdrawn(session, top):
         return False
     since = select(Round.number).where(Round.kind == RoundCode.MAKE, Round.number > top.trained_in[-1])

@@ -13,10 +13,9 @@ from typing import Final
 from sqlalchemy import delete, select
 
 from aggregator.context import MANUAL, FleetContext
-from aggregator.devices import labels
 from aggregator.errors import CommandRefused, Fault
 from aggregator.leaves.exchange import Invitation
-from aggregator.members import certificates, placing
+from aggregator.members import certificates, labels, placing
 from aggregator.storage import audit
 from aggregator.storage.records import DeviceChoice, DeviceInfo, DeviceReport
 from aggregator.storage.store import JobSession

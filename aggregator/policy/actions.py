@@ -5,14 +5,14 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class MakeRung:
-    """Put the pretrained network on trial for a rung."""
+    """Make the pretrained network the candidate of a rung."""
 
     rung: str
 
 
 @dataclass(frozen=True, slots=True)
 class ShareLayers:
-    """Put the top rung's trained layers on trial for a lower rung."""
+    """Make the top rung's trained layers the candidate of a lower rung."""
 
     rung: str
 
@@ -27,7 +27,7 @@ class Solve:
 
 @dataclass(frozen=True, slots=True)
 class Measure:
-    """Ask devices for a version's accuracy and, if it is on trial, judge it."""
+    """Ask devices for a version's accuracy and, if it is a candidate, judge it."""
 
     rung: str
     version: int

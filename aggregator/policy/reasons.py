@@ -144,7 +144,7 @@ SENTENCES: Final[Mapping[Why, str]] = {
     Why.ABSENT_SCORES: "Trained {rung} waits for {devices} to connect and measure its accuracy.",
     Why.LACKS_ENERGY: "The next model at {rung} waits for {names} to save up energy within the budget.",
     Why.TRAINING_OFF: "Training is turned off (training_share = 0).",
-    Why.NOT_NEEDED: "{rung} learns new labels, but is not trained, because no device runs it or waits for it.",
+    Why.NOT_NEEDED: "{rung} learns new labels, but is not trained, because no device needs it.",
     Why.NOT_MEASURED: "{rung} is trained after devices have measured it.",
     Why.BEING_TRIED: "New layers for {rung} are being checked.",
     Why.NO_ERRORS: "{rung} classifies all pictures correctly, so it needs no training.",

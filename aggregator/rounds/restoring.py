@@ -1,6 +1,6 @@
 """Go back to an older version. This is recorded as a new round, and aborts the one that is running.
 
-A solved classifier always follows today's pictures and names, so only its backbone is restored. That goes on trial, and
+A solved classifier always follows today's pictures and names, so only its backbone is restored. It becomes a candidate;
 devices get it as soon as it is solved again.
 """
 

@@ -169,7 +169,7 @@ def _has_damaged(context: JobContext, row: Model) -> bool:
 
 
 def _drop(context: JobContext, row: Model) -> None:
-    """Drop a version on trial. Its work is done again."""
+    """Drop a candidate. Its work is done again."""
     last = rounds.newest(context)
     if last is not None and last.base_version == row.version:
         _tried(lambda: rounds.abort(context, LOST, Ending.SUPERSEDED))

@@ -3,7 +3,7 @@
     in use     the two newest models, and the two newest exported ones with their exports, since the older may still be
                on its way to a device; files that devices run, and agents that can be rolled out; the base models of
                open tasks, and the steps to them; updates that may still be merged; the newest version of each rung,
-               and those on trial; the round's candidate, and the
+               and their candidates; the round's candidate, and the
                optimizer's memory; the last good version after a fall in accuracy
     the past   `keep_rounds` released models with their exports, and as many rejected candidates, newest first, within
                `keep_mb` together with the files in use
@@ -157,7 +157,7 @@ def in_use(session: JobSession, context: JobContext | None) -> Files:
     found |= dict.fromkeys(session.scalars(select(DeviceSums.digest)), Kind.UPDATE)
     found |= dict.fromkeys(session.scalars(select(QuantizedBackbone.digest)), Kind.MODEL)
     exported = select(Export.version).distinct().order_by(Export.version.desc()).limit(2)
-    released = _newest(session, 2, Model.released.is_(True))  # newer versions may all be on trial or rejected
+    released = _newest(session, 2, Model.released.is_(True))  # newer versions may all be candidates or rejected
     models = [*released, *_newest(session, 2), *_newest(session, 2, Model.version.in_(exported))]
     if any(model.backbone for model in released):
         found[backbone.origin(session).digest] = Kind.MODEL  # rungs are made from it

@@ -2,6 +2,7 @@
 
 import ast
 import re
+from importlib import import_module
 from pathlib import Path
 
 import pytest
@@ -9,6 +10,8 @@ import pytest
 from aggregator.policy import reasons
 from aggregator.rounds import absence, gate
 from aggregator.rounds.paths import leaves
+from protocol.classifier.accuracy import NOT_KNOWN
+from protocol.wire.messages import NEEDS_OPERATOR
 
 pytestmark = pytest.mark.quick
 
@@ -62,6 +65,19 @@ def test_the_aggregator_compares_nothing_with_the_words_of_a_message():
     paths = [path.relative_to(ROOT).as_posix() for path in (ROOT / "aggregator").rglob("*.py")]
     own = [path for path in paths if not path.startswith(READ_OTHERS_WORDS)]
     assert [(path, text) for path in own for text in compared_sentences((ROOT / path).read_text())] == []
+
+
+def test_nor_with_a_constant_that_holds_a_message():
+    found = []
+    for folder in ("allocation", "health", "ladder", "policy", "rounds"):
+        for path in (ROOT / "aggregator" / folder).rglob("*.py"):
+            module = import_module(".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__"))
+            compared = (operand for node in ast.walk(ast.parse(path.read_text())) for operand in operands(node))
+            names = {node.id for operand in compared for node in ast.walk(operand) if isinstance(node, ast.Name)}
+            values = (getattr(module, name, None) for name in names)
+            found += [(path.name, each) for each in values if isinstance(each, str) and SENTENCE.search(each)]
+    allowed = {*STORED, NEEDS_OPERATOR, NOT_KNOWN}  # a prefix on the wire, and a phrase that takes a comma
+    assert [(name, text) for name, text in found if text not in allowed] == []
 
 
 def test_stored_phrases_keep_their_words():

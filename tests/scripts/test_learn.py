@@ -249,6 +249,13 @@ def test_training_runs_and_is_reported(home: Path, model, tmp_path: Path, caplog
     assert is_same == ("the layers are unchanged" in caplog.text)
 
 
+def test_only_the_rung_that_is_asked_for_is_trained(home: Path) -> None:
+    steps = []
+    options = {"rung": "W4A4@16", "train": True, "progress": lambda step, _: steps.append(step)}
+    assert bitfleet.learn(home / "pictures", start=home / "small", **options).precision == "W4A4"
+    assert {step.partition(",")[0] for step in steps if step.startswith("training")} == {"training at W4A4"}
+
+
 @pytest.mark.parametrize(
     ("files", "message"),
     [

@@ -281,7 +281,7 @@ class Solve(RoundKind):
         return _Solution(total, replace(solved, layer_KJ=layer_KJ), facts=facts)
 
     def commit(self, context: JobContext, current: Round, base: Model) -> Rejection | None:
-        """Release a new classifier for a backbone in use. One on trial stays there until the policy lets it go."""
+        """Release a new classifier for a backbone in use. A candidate stays one until the policy lets it go."""
         terms = terms_of(current)
         made = candidates.successor(current, base, backbone=terms.backbone, held_out=terms.held_out, **terms.solved)
         if context.fleet.root is not None:

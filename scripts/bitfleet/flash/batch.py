@@ -14,8 +14,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from aggregator.devices.labels import checked
 from aggregator.errors import CommandRefused
+from aggregator.members.labels import checked
 from bitfleet.flash import FlashError
 from bitfleet.flash.fleet import Fleet
 from edge.data.csv_text import DELIMITERS, numbered_rows
