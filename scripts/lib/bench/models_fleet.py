@@ -12,6 +12,7 @@ from bitfleet.local.in_process import Aggregator
 from bitfleet.local.lone_device import LoneDevice
 
 from aggregator import config
+from aggregator.settings.job import TOP
 
 
 @dataclass(frozen=True)
@@ -32,7 +33,8 @@ def learned(pictures: Path, rungs: Sequence[str], pixels: int = 0) -> dict[str, 
 
 
 def _settings(folder: Path, rungs: Sequence[str], pixels: int) -> config.Config:
-    job = {"gather_s": 0.0, "training_share": 0.0, "classifier": "solved", "precisions": list(rungs)}
+    precisions = [each for each in rungs if each != str(TOP)]  # a job lists at most eight, and always has the top
+    job = {"gather_s": 0.0, "training_share": 0.0, "classifier": "solved", "precisions": precisions}
     start = resized_network(folder / "start", pixels) if pixels else None
     return config.load(environment={}, overrides={"state_dir": folder / "state", "start": start, "job": job})
 
