@@ -22,7 +22,7 @@ from sqlalchemy.orm import Session
 
 from aggregator import config
 from aggregator.models import scores
-from aggregator.policy.candidates import MERIT_SPREAD
+from aggregator.policy.candidates import SCORE_SPREAD
 from aggregator.settings.job import TOP
 from aggregator.storage import tables
 from aggregator.storage.tables import Round
@@ -128,7 +128,7 @@ def _held_back_losses(session: Session, rung: str) -> list[float]:
     rows = session.scalars(select(tables.Model).filter_by(released=True).order_by(tables.Model.version))
     by_backbone = {row.backbone: scores.total(row) for row in rows if rung in row.precisions}
     return [
-        (before.merit / before.held_back - after.merit / after.held_back) * sqrt(after.held_back) / MERIT_SPREAD
+        (before.merit / before.held_back - after.merit / after.held_back) * sqrt(after.held_back) / SCORE_SPREAD
         for before, after in pairwise(each for each in by_backbone.values() if each.held_back)
     ]
 
