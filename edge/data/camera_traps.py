@@ -6,6 +6,7 @@
 """
 
 import re
+from bisect import bisect_left, bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from datetime import datetime
@@ -99,13 +100,25 @@ def _observed_media(observations: Sequence[dict[str, str]], media: Sequence[dict
             end = datetime.fromisoformat(each["eventend"])
             events[each["deploymentid"]].append(_Event(start, end, _observed(each)))
     uses = Counter(each["filename"] for each in media)
+    by_event = _labels_by_event(events, [each for each in media if not own[each["mediaid"]]])
     for each in media:
-        labels = own[each["mediaid"]]
-        if not labels and events[each["deploymentid"]]:
-            taken = datetime.fromisoformat(each["timestamp"])
-            labels = [event.label for event in events[each["deploymentid"]] if event.start <= taken <= event.end]
-        for label in dict.fromkeys(labels or [""]):
+        for label in dict.fromkeys(own[each["mediaid"]] or by_event[each["mediaid"]] or [""]):
             yield [_local_name(each, uses), label]
+
+
+def _labels_by_event(events: dict[str, list[_Event]], media: Sequence[dict[str, str]]) -> dict[str, list[str]]:
+    taken = defaultdict[str, list[tuple[datetime, str]]](list)
+    for each in media:
+        if each["deploymentid"] in events:
+            taken[each["deploymentid"]].append((datetime.fromisoformat(each["timestamp"]), each["mediaid"]))
+    labels = defaultdict[str, list[str]](list)
+    for deployment, pictures in taken.items():
+        pictures.sort()
+        times = [time for time, _ in pictures]
+        for event in events[deployment]:
+            for _, medium in pictures[bisect_left(times, event.start) : bisect_right(times, event.end)]:
+                labels[medium].append(event.label)
+    return labels
 
 
 def _local_name(medium: dict[str, str], uses: Counter[str]) -> str:
