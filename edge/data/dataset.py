@@ -33,6 +33,10 @@ class EmptyTable(DataError):
     """A label file has no rows."""
 
 
+class AbsentPictures(DataError):
+    """A label file names only pictures that are not here."""
+
+
 class OtherContent(DataError):
     """A file has something else than labels, such as a model's guesses or the pictures' sizes."""
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from edge.data.class_folders import PICTURES, is_unlabelled, part_of, part_order
-from edge.data.dataset import DataError, EmptyTable, OtherContent, UnusableLabels
+from edge.data.dataset import AbsentPictures, EmptyTable, OtherContent, UnusableLabels
 from edge.data.label_columns import (
     IN_NAMES,
     LABEL_WORDS,
@@ -174,7 +174,7 @@ def _picture_column(
     if any(SEVERAL in pictures.find(columns[number]) for number in files):
         raise UnusableLabels(f"{path}: several folders have pictures with its names: add a column with the folder")
     first = ", ".join(column[0] for column in columns)[:200]
-    raise DataError(f"{path}: expected names of pictures that are in its folder; its first row: {first}")
+    raise AbsentPictures(f"{path}: expected names of pictures that are in its folder; its first row: {first}")
 
 
 def _find(names: Sequence[str], columns: Sequence[Sequence[str]], pictures: PictureIndex) -> list[str | None]:

@@ -111,13 +111,22 @@ def test_a_folder_without_a_usable_label_counts_as_emptied(data, look, left):
     assert not look()[0]
 
 
-def test_a_label_file_that_is_rejected_deletes_nothing(data, faults, look):
+@pytest.mark.parametrize(
+    ("text", "source"),
+    [
+        ("file,anna,ben\n1.png,cat,fox\n2.png,dog,elk\n", b""),
+        ("file,label\n", NO_PICTURES),
+        ("file,label\n3.png,cat\n", NO_PICTURES),
+    ],
+    ids=["ambiguous", "emptied", "of deleted pictures"],
+)
+def test_a_rejected_label_file_is_a_deletion_only_if_it_labels_nothing(data, faults, look, text, source):
     add_picture(data / "1.png")
     add_picture(data / "2.png")
     (data / "labels.csv").write_text("file,label\n1.png,cat\n2.png,dog\n")
     assert look()[1].samples == 2
-    (data / "labels.csv").write_text("file,anna,ben\n1.png,cat,fox\n2.png,dog,elk\n")
-    assert look()[1].source == ""
+    (data / "labels.csv").write_text(text)
+    assert look()[1].source == source.hex()
     assert "labels.csv" in faults["pictures"]
 
 
