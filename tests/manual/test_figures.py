@@ -10,7 +10,9 @@ import pytest
 from bitfleet.machine import evidence
 from support.commands.documents import ROOT
 
+from aggregator.allocation.limits import EQUAL
 from docs import benchmarks
+from edge.board_check.synthetic import RUNGS
 
 RESULTS = ROOT / "docs" / "results"
 AGGREGATOR = ROOT / "docs" / "reference" / "benchmarks-aggregator.md"
@@ -37,6 +39,16 @@ def test_a_new_record_brings_its_figures_date_and_command(records: Path) -> None
     assert any(line.startswith("| the aggregator | 1,234 |") for line in lines)
     (source,) = (line for line in lines if line.startswith("- 2030-01-02"))
     assert source.endswith("`scripts/bench/chaos --seed 7`.")
+
+
+@pytest.mark.parametrize("rung", RUNGS)
+def test_no_default_rung_is_dominated(rung: str) -> None:
+    values = {each.name: each.value for each in evidence.read(RESULTS / "bench" / "models.json")}
+    costs = ("file", "time", "pi-zero-2.time", "pi4.time", "pi5.time")
+    for other in {name.partition(".")[0] for name in values} - {rung}:
+        is_as_accurate = values[f"{other}.accuracy"] >= values[f"{rung}.accuracy"]
+        is_as_cheap = all(values[f"{other}.{cost}"] <= (1 + EQUAL) * values[f"{rung}.{cost}"] for cost in costs)
+        assert not (is_as_accurate and is_as_cheap), other
 
 
 def test_every_record_is_of_committed_code() -> None:

@@ -1,6 +1,6 @@
 """Measure what fewer bits and fewer pixels save and cost, and predict the times of boards.
 
-    scripts/bench/models --data SETS/goods SETS/fruit     about three minutes, and one more for each further set
+    scripts/bench/models --data SETS/goods SETS/fruit     about four minutes, and one more for each further set
 
 A fleet makes the default rungs, and others that differ from them in one respect, from each folder's `train`. Their
 accuracy is that on `test`, without fine-tuning. The first folder's files take turns at batch 1 on one thread. Energy is
