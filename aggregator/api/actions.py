@@ -31,6 +31,7 @@ ACTIONS: Final = {
     "forget": "removed and forgot",
     "forget_leaf": "forgot the leaf aggregator",
     "go_back": "rolled back the model",
+    "reset_rung": "reset the rung",
     "reset_model": "reset the model to the pretrained network",
     "join": "joined",
     "name_classes": "named the classes",

@@ -21,6 +21,7 @@ from aggregator.settings.job import Job
 from aggregator.settings.stored_jobs import groups_fact
 from aggregator.storage.tables import MAIN, KeyValue, Model, QuantizedBackbone
 from protocol.errors import ProtocolError
+from protocol.model.rungs import needs_training, parse_rung
 from protocol.wire.topics import check_name
 
 MOST: Final = 100
@@ -94,6 +95,8 @@ def add_job(fleet: FleetContext, name: str, new: NewJob) -> None:
         session.merge(KeyValue(name=groups_fact(name), value=json.dumps(new.job.groups).encode()))
         key = select(Model.backbone).where(Model.job == name, Model.version == 0).scalar_subquery()
         for made in session.scalars(select(QuantizedBackbone).where(QuantizedBackbone.backbone == key)).all():
+            if needs_training(parse_rung(made.precision)):
+                continue  # it may have the rounding of an earlier release
             same = {"backbone": made.backbone, "precision": made.precision, "digest": made.digest}
             session.merge(QuantizedBackbone(job=name, **same))
     context.models.release()

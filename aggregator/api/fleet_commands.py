@@ -145,9 +145,9 @@ def go_back(context: JobContext, version: int) -> int:
         ) from error
 
 
-def reset_model(context: JobContext) -> list[str]:
-    """Return all rungs to the pretrained network, and name those that were trained."""
-    return rounds.reset(context)
+def reset_model(context: JobContext, rung: str | None = None) -> list[str]:
+    """Return one rung or all to the pretrained network, and name those that change."""
+    return rounds.reset(context, rung)
 
 
 def prune(fleet: FleetContext) -> tuple[int, int]:

@@ -12,6 +12,7 @@ from aggregator import rounds
 from aggregator.api import fleet_commands
 from aggregator.api.auth import ApiDep, JobApiDep
 from aggregator.api.client import API
+from aggregator.api.ladder import RungName
 from aggregator.api.paging import ALL, PAGED, Page, PagerDep, Window, page_of, view
 from aggregator.api.rounds import RoundAnswer
 from aggregator.api.routing import MISSING, Number, found, open_to_all, reading_router, writing_router
@@ -125,7 +126,7 @@ class RestoreAnswer(RoundAnswer):
 class ResetAnswer(BaseModel):
     """The result of a reset."""
 
-    rungs: list[str] = Field(description="those that were trained, and go back to the pretrained network")
+    rungs: list[str] = Field(description="those that go back to the pretrained network")
 
 
 class LearningPoint(BaseModel):
@@ -324,6 +325,12 @@ def restore(api: JobApiDep, version: Number) -> RestoreAnswer:
 def reset(api: JobApiDep) -> ResetAnswer:
     """Return all rungs to the pretrained network. Their training cannot be restored afterwards."""
     return ResetAnswer(rungs=api.job_command(fleet_commands.reset_model))
+
+
+@writing.post("/ladder/{name}/reset", responses=MISSING)
+def reset_rung(api: JobApiDep, name: RungName) -> ResetAnswer:
+    """Return one rung to the pretrained network, together with the rungs that were made from it."""
+    return ResetAnswer(rungs=api.job_command(fleet_commands.reset_model, name))
 
 
 @writing.post("/accuracy/undo", name="undo_fall", responses=MISSING)

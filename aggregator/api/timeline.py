@@ -31,7 +31,7 @@ ACTIONS: Final = {
     DEVICES: ("revoke", "forget", "shut_out", "release", "set_group"),
     AGENTS: ("add_agent", "stop_agent", "resume_agent"),
     SETTINGS: ("change_settings", "name_classes", "change_class", "pause", "resume", "accept_fall"),
-    ROLLBACKS: ("go_back", "reset_model", "undo_fall", "restore_backup"),
+    ROLLBACKS: ("go_back", "reset_model", "reset_rung", "undo_fall", "restore_backup"),
 }
 """Actions of the audit log, by kind of change."""
 KINDS: Final = {action: kind for kind, some in ACTIONS.items() for action in some}

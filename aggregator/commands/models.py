@@ -127,18 +127,23 @@ def restore(
         say(f"version {version} is the current model again, as version {answer['round']}; devices fetch it now")
 
 
-def reset(server: Server, job: JobOption = "main") -> None:
-    """Return all rungs to the pretrained network.
+def reset(
+    server: Server,
+    job: JobOption = "main",
+    rung: Annotated[str | None, typer.Option(metavar="NAME", help="Only this rung, and those made from it.")] = None,
+) -> None:
+    """Return all rungs, or one, to the pretrained network.
 
     Classes and labels stay. The training cannot be restored afterwards; the fleet trains again on today's pictures,
-    unless training_share is 0.
+    unless training_share is 0. A rung below four bits from an earlier release is made again, more accurately.
 
     [bold]bitfleet model reset[/bold]
     """
-    if rungs := server.post(query("/models/reset", job=job))["rungs"]:
+    path = "/models/reset" if rung is None else f"/ladder/{quote(rung, safe='')}/reset"
+    if rungs := server.post(query(path, job=job))["rungs"]:
         say(f"{', '.join(rungs)}: devices get the pretrained network as soon as they have sent sums for it")
     else:
-        say("no trained layers are in use")
+        say(f"{rung} has no training of its own" if rung else "no trained layers are in use")
 
 
 def request(

@@ -55,7 +55,7 @@ def make_rung(context: JobContext, number: int, rung: Precision) -> None:
         row.backbone = origin.backbone
         file = features_of(context, origin, number)
     note = f"{name} returns to the pretrained network" if row.is_approved else f"{name} is made"
-    record(context, Round(note=note, base_version=origin.version), row, file)
+    record(context, Round(note=note, base_version=origin.version, terms={"rung": name}), row, file)
 
 
 def record(context: JobContext, made: Round, row: Model, file: ModelFile) -> None:

@@ -11,10 +11,11 @@ from sqlalchemy import delete, func, select, update
 
 from aggregator import ladder
 from aggregator.context import FleetContext, JobContext
-from aggregator.ladder import candidates, stages
+from aggregator.ladder import candidates, few_bits, stages
 from aggregator.ladder.sums import collected_sums
 from aggregator.ladder.training.paused_training import IS_TUNING
 from aggregator.models import versions
+from aggregator.storage import columns
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import (
     MAIN,
@@ -110,9 +111,16 @@ def _withdraw_updates(session: JobSession, fleet: FleetContext, device: str) -> 
     return withdraw(session, fleet, session.scalars(trained).all())
 
 
-def reset(session: JobSession, fleet: FleetContext) -> list[str]:
-    """Withdraw all of a job's training, and return the rungs that go back to the pretrained network."""
-    return withdraw(session, fleet, session.scalars(select(Round.number).where(IS_TUNING)).all())
+def reset(session: JobSession, fleet: FleetContext, rung: str | None = None) -> list[str]:
+    """Withdraw the training of one rung or of all, and return the rungs that go back to the pretrained network."""
+    rounds = select(Round.number).where(IS_TUNING)
+    if rung is not None:
+        rounds = rounds.where(columns.ROUND_RUNG == rung)
+    found = withdraw(session, fleet, session.scalars(rounds).all())
+    for name in versions.released(session):
+        if rung in {None, name} and name not in found and few_bits.discard_old_rounding(session, name):
+            found.append(name)
+    return found
 
 
 def withdraw(session: JobSession, fleet: FleetContext, numbers: Collection[int]) -> list[str]:
@@ -126,6 +134,7 @@ def withdraw(session: JobSession, fleet: FleetContext, numbers: Collection[int])
     affected = [row for row in versions.released(session).values() if not set(numbers).isdisjoint(row.trained_in)]
     in_use = ladder.run_or_wanted(session) | ladder.wanted_at_leaves(fleet, session.job or MAIN)
     for row in affected:
+        few_bits.discard_old_rounding(session, row.rung)
         if not row.is_top and row.rung not in in_use:
             row.scores = {}  # so that no device moves there before it is replaced
     candidates.forget_others(session)

@@ -22,7 +22,7 @@ def stored(session: Session) -> dict[str, bool]:
 
 def request_rung(context: JobContext, rung: str, *, train: bool = False) -> str:
     """Store a request in place of the rung's earlier one, and return the rung's name. Raises CommandRefused."""
-    name = _name(context, rung)
+    name = checked_name(context, rung)
     if train and not context.job.training_share:
         raise CommandRefused(Fault.CONFLICT, f"{name} cannot be trained: training is turned off (training_share = 0)")
     with context.store.transaction() as session:
@@ -33,7 +33,7 @@ def request_rung(context: JobContext, rung: str, *, train: bool = False) -> str:
 
 def cancel_rung_request(context: JobContext, rung: str) -> None:
     """Leave a rung to the devices' needs again. Its files stay. Raises CommandRefused."""
-    name = _name(context, rung)
+    name = checked_name(context, rung)
     with context.store.transaction() as session:
         _store(session, {each: train for each, train in stored(session).items() if each != name})
     context.reasons.pop(name, None)
@@ -43,7 +43,7 @@ def _store(session: JobSession, requested: dict[str, bool]) -> None:
     session.merge(KeyValue(name=f"{_KEY}{session.job}", value=json.dumps(requested).encode()))
 
 
-def _name(context: JobContext, rung: str) -> str:
+def checked_name(context: JobContext, rung: str) -> str:
     if not context.job.solves:
         raise CommandRefused(Fault.CONFLICT, f"job {context.name} trains from scratch, so it has no rungs")
     if context.job.helpers:

@@ -12,7 +12,7 @@ from aggregator import classes, devices, ladder
 from aggregator.budgets import training_limit
 from aggregator.budgets.training_budget import DAY_S
 from aggregator.devices.failures import decline_detail, decline_reason
-from aggregator.ladder import carries_labels, shared_layers, version_state, wanted_scores
+from aggregator.ladder import carries_labels, few_bits, shared_layers, version_state, wanted_scores
 from aggregator.ladder.sums import wanted_sums
 from aggregator.ladder.training import paused_training, rungs, schedule, training_team
 from aggregator.ladder.training.paused_training import IS_TUNING
@@ -73,7 +73,9 @@ def _rung(
     name = str(rung)
     row = released.get(name)
     candidate = on_trial.get(name)
-    integers = backbone.quantized(view.session, backbone.origin(view.session).backbone).get(name)
+    teacher = few_bits.untried_teacher(view.session, view.context.job, rung)
+    source = teacher or backbone.origin(view.session)
+    integers = backbone.quantized(view.session, source.backbone).get(name)
     shares_training = rung != TOP and rung in view.context.job.sharing_rungs
     return Rung(
         name,
@@ -82,13 +84,21 @@ def _rung(
         is_top=rung == TOP,
         is_wanted=is_wanted,
         may_train=rung in ladder.to_train(view.session, view.context),
-        needs_training=needs_training(rung),
+        needs_training=_needs_training(view, rung),
         is_quantized=integers is not None and integers not in view.context.fleet.blobs.damaged,
         failure=quantizing.failure(view.context, name),
-        last_training=_last_training(view, rung),
+        last_training=_last_training(view, rung, row),
         shares_training=shares_training,
         lacks_shared_layers=shares_training and shared_layers.are_untried(view.session, released[TOP_RUNG], row),
+        has_teacher=teacher is not None,
+        is_discarded=row is not None and few_bits.is_discarded(view.session, row),
     )
+
+
+def _needs_training(view: FleetView, rung: Precision) -> bool:
+    """Leaves do not learn that a training has lost, so their devices wait for one that is released."""
+    is_awaited_at_leaves = str(rung) in ladder.wanted_at_leaves(view.context.fleet, view.context.name)
+    return needs_training(rung) if is_awaited_at_leaves else few_bits.awaits_training(view.session, rung)
 
 
 def _version(view: FleetView, row: Model, baseline: Model | None = None) -> Version:
@@ -134,10 +144,10 @@ def _other_work_in(view: FleetView, in_use: set[str]) -> int:
     return next((number for number, summed in view.session.execute(recent) if summed not in in_use), 0)
 
 
-def _last_training(view: FleetView, rung: Precision) -> Training | None:
-    """A training that was withdrawn does not count, so that the rung is trained again."""
+def _last_training(view: FleetView, rung: Precision, released: Model | None) -> Training | None:
+    """A training that was withdrawn or replaced does not count, so that the rung is trained again."""
     rounds = schedule.last_rounds(view.session, rung, rungs.ROUNDS)
-    if not rounds:
+    if not rounds or few_bits.is_derived_since(released, rounds[0]):
         return None
     last = rounds[0]
     place = schedule.of_stored(view.session, last)

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 
 from aggregator.allocation.objections import BEHIND, UNMEASURED, UNTRAINED, WITHDRAWN, Blocked, Objection
-from aggregator.ladder import is_withdrawn
+from aggregator.ladder import few_bits, is_withdrawn
 from aggregator.models import scores
 from aggregator.models.falls import FALL_POINTS, Drop, Rating
 from aggregator.models.versions import released
@@ -44,7 +44,7 @@ def of_rungs(session: JobSession, job: Job) -> dict[str, RungStatus]:
         row = rows.get(name)
         is_trained = row is not None and bool(row.trained)
         drop = _compared(rows[best.precision], row) if best and row else None
-        objection = None if rung == TOP else _objection(rung, drop, is_trained=is_trained)
+        objection = None if rung == TOP else _objection(session, rung, drop, is_trained=is_trained)
         if row is None:
             found[name] = RungStatus(None, objection)
         else:
@@ -123,11 +123,11 @@ def credited(found: Mapping[str, RungStatus]) -> dict[str, float]:
     return accuracies
 
 
-def _objection(rung: Precision, drop: Drop | None, *, is_trained: bool) -> Objection | None:
+def _objection(session: JobSession, rung: Precision, drop: Drop | None, *, is_trained: bool) -> Objection | None:
     if drop is None:
         return UNMEASURED
     if drop.exceeds(FALL_POINTS):
         best = drop.before
         own = f"{drop.after.accuracy:.0%} accuracy {'after' if is_trained else 'before'} training"
         return Objection(Blocked.INACCURATE, f"{own}, against {best.accuracy:.0%} at {best.precision}")
-    return UNTRAINED if needs_training(rung) and not is_trained else None
+    return UNTRAINED if not is_trained and few_bits.awaits_training(session, rung) else None

@@ -5,7 +5,7 @@ from typing import Final, assert_never
 
 from aggregator import ladder
 from aggregator.context import JobContext
-from aggregator.ladder import candidates, forgetting, shared_layers, state, wanted_scores
+from aggregator.ladder import candidates, few_bits, forgetting, shared_layers, state, wanted_scores
 from aggregator.ladder.sums import wanted_sums
 from aggregator.ladder.training import paused_training, training_team
 from aggregator.models import backbone, quantizing
@@ -18,6 +18,11 @@ from protocol.model.rungs import parse_rung
 
 TURN_S: Final = 10.0
 """How long a round of sums or scores may keep other work waiting. Answers that come later count too."""
+_MAKERS: Final = {
+    actions.MakeRung: candidates.make_rung,
+    actions.ShareLayers: shared_layers.put_on_trial,
+    actions.Derive: few_bits.derive,
+}
 
 
 def has_ladder(context: JobContext) -> bool:
@@ -58,19 +63,25 @@ def _plan(view: FleetView, *, trains: bool) -> Plan:
     if trains:
         view.context.reasons = reasons(fleet)
     for rung in plan.to_quantize:
-        origin = backbone.origin(view.session)
-        damaged = backbone.quantized(view.session, origin.backbone).get(rung, "")
-        source = origin.digest if damaged else backbone.integers_of(view.session, origin)
-        quantizing.request(view.context, origin.backbone, source, rung, expected=damaged)
+        _quantize(view, rung)
     return plan
+
+
+def _quantize(view: FleetView, rung: str) -> None:
+    if teacher := few_bits.untried_teacher(view.session, view.context.job, parse_rung(rung)):
+        source = backbone.integers_of(view.session, teacher)
+        quantizing.request(view.context, teacher.backbone, source, rung, is_teacher=True)
+        return
+    origin = backbone.origin(view.session)
+    damaged = backbone.quantized(view.session, origin.backbone).get(rung, "")
+    source = origin.digest if damaged else backbone.integers_of(view.session, origin)
+    quantizing.request(view.context, origin.backbone, source, rung, expected=damaged)
 
 
 def _carry_out(view: FleetView, action: Action) -> Due:
     rung = parse_rung(action.rung)
-    if isinstance(action, actions.MakeRung):
-        return partial(candidates.make_rung, view.context, view.number, rung)
-    if isinstance(action, actions.ShareLayers):
-        return partial(shared_layers.put_on_trial, view.context, view.number, rung)
+    if isinstance(action, actions.MakeRung | actions.ShareLayers | actions.Derive):
+        return partial(_MAKERS[type(action)], view.context, view.number, rung)
     base = view.session.get_one(Model, action.version)
     match action:
         case actions.Solve():

@@ -16,7 +16,7 @@ from protocol.cli.heap import keep_small
 from protocol.cli.progress import Progress, ignore
 from protocol.model.architecture import Architecture, Tensors
 from protocol.model.precision import FP32, Precision
-from protocol.model.rungs import needs_training, network_of, parse_rung, precision_of
+from protocol.model.rungs import at_four_bits, needs_training, network_of, parse_rung, precision_of
 
 STEP_PICTURES: Final = 8
 """The number of pictures used to choose quantization steps, which is enough at eight bits."""
@@ -41,14 +41,15 @@ def quantize(task: Task, progress: Progress = ignore) -> bytes:
 
 
 def derive(task: Task, progress: Progress = ignore) -> bytes:
-    """Like `quantize`, but fit a rung to a trained model with more bits and the same activations.
+    """Like `quantize`, but fit a rung to a trained model of the same rung at four bits.
 
     The result is not cached, because a fleet must be able to remove what it has learned.
     """
     folder, digest, name = task
-    teacher = _teacher(GlobalModel.from_bytes(BlobReader(folder).get(digest)))
-    network = teacher.architecture
+    model = GlobalModel.from_bytes(BlobReader(folder).get(digest))
+    network = model.network
     precision = precision_of(parse_rung(name))
+    teacher = refit.Network(network, at_four_bits(precision), model.tensors(at_four_bits(precision)))
     student = refit.Network(network, precision, teacher.tensors)
     refit.refit(student, teacher, synthetic.varied(_refit_pictures(network)), progress)
     return _encoded(network, precision, student.tensors)
@@ -57,11 +58,6 @@ def derive(task: Task, progress: Progress = ignore) -> bytes:
 def in_child(make: Make, task: Task, progress: Progress = ignore) -> bytes:
     keep_small()
     return make(task, progress)
-
-
-def _teacher(model: GlobalModel) -> refit.Network:
-    (precision,) = map(Precision.parse, model.profiles)
-    return refit.Network(model.network, precision, model.tensors(precision))
 
 
 def _quantized(model: GlobalModel, rung: Precision, progress: Progress) -> bytes:

@@ -42,10 +42,13 @@ class _State:
 _STATES: Final = WeakKeyDictionary[JobContext, _State]()
 
 
-def request(context: JobContext, backbone: str, digest: str, rung: str, expected: str = "") -> None:
+def request(
+    context: JobContext, backbone: str, digest: str, rung: str, expected: str = "", *, is_teacher: bool = False
+) -> None:
     """Start to quantize the model `digest` for a rung, unless another is being quantized or this one just failed.
 
     A result that replaces a damaged file must have its `expected` digest, or the stored sums would not fit it.
+    A model that `is_teacher` is a trained one at four bits.
     """
     state = _STATES.setdefault(context, _State())
     if state.running is not None or context.fleet.monotonic() < state.failures.get(rung, ("", -float("inf")))[1]:
@@ -55,11 +58,14 @@ def request(context: JobContext, backbone: str, digest: str, rung: str, expected
     result.add_done_callback(lambda _: context.fleet.wake())
     state.running = backbone, rung, result
     state.fraction = 0.0
+    make = calibrating.derive if is_teacher else calibrating.quantize
     # A daemon thread, so that shutdown does not wait for it.
-    Thread(target=_work, args=(context, digest, rung, expected, result), name="quantize", daemon=True).start()
+    Thread(target=_work, args=(context, make, digest, rung, expected, result), name="quantize", daemon=True).start()
 
 
-def _work(context: JobContext, digest: str, rung: str, expected: str, result: Future[bytes]) -> None:
+def _work(
+    context: JobContext, make: calibrating.Make, digest: str, rung: str, expected: str, result: Future[bytes]
+) -> None:
     task = context.fleet.blobs.folder, digest, rung
     state = _STATES[context]
     lines = ProgressLog(log.info, time.monotonic)
@@ -71,15 +77,17 @@ def _work(context: JobContext, digest: str, rung: str, expected: str, result: Fu
     try:
         if context.job.network.parameters < LARGE or not context.fleet.has_background:
             with one_thread():
-                made: bytes | None = calibrating.quantize(task, report)
+                made: bytes | None = make(task, report)
         else:
-            made = run_one(partial(calibrating.in_child, calibrating.quantize), task, report)
+            made = run_one(partial(calibrating.in_child, make), task, report)
         if not made:
             result.set_exception(AggregatorError("its process was killed, probably for lack of memory"))
         elif expected not in {"", sha256(made).hexdigest()}:
             result.set_exception(AggregatorError("the result differs from the damaged file"))
         else:
             result.set_result(made)
+    except MemoryError:
+        result.set_exception(AggregatorError("there is not enough memory"))
     except Exception as error:  # noqa: BLE001 (`collect` reports it)
         result.set_exception(error)
 

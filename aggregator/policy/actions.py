@@ -18,6 +18,13 @@ class ShareLayers:
 
 
 @dataclass(frozen=True, slots=True)
+class Derive:
+    """Make a candidate for a rung below four bits from the trained four-bit rung."""
+
+    rung: str
+
+
+@dataclass(frozen=True, slots=True)
 class Solve:
     """Ask devices for the sums that a version lacks, and solve its classifier."""
 
@@ -49,4 +56,4 @@ class Merge:
     version: int
 
 
-Action = MakeRung | ShareLayers | Solve | Measure | Train | Merge
+Action = MakeRung | ShareLayers | Derive | Solve | Measure | Train | Merge

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 
 from aggregator.policy import training
-from aggregator.policy.actions import Action, MakeRung, Measure, ShareLayers, Solve
+from aggregator.policy.actions import Action, Derive, MakeRung, Measure, ShareLayers, Solve
 from aggregator.policy.candidates import Judgement, judge
 from aggregator.policy.reasons import Wait, Why
 from aggregator.policy.snapshot import Rung, Snapshot, Version
@@ -147,17 +147,19 @@ def _first_scores(fleet: Snapshot, rung: Rung) -> Iterator[Action | Wait]:
 def _next_backbone(rung: Rung) -> Iterator[Action | Wait]:
     candidate = rung.candidate
     if candidate is None:
-        if rung.released is None or rung.released.is_withdrawn:
-            yield from _from_pretrained(rung)
+        if rung.released is None or rung.released.is_withdrawn or rung.is_discarded:
+            yield from _once_quantized(rung, MakeRung(rung.name))
+        elif rung.has_teacher and rung.released.score.pictures:
+            yield from _once_quantized(rung, Derive(rung.name))
         elif rung.lacks_shared_layers and rung.is_wanted and rung.released.score.pictures:
             yield ShareLayers(rung.name)
     elif not candidate.is_in_training and (rung.is_wanted or candidate.is_approved):
         yield from _try(rung, candidate)
 
 
-def _from_pretrained(rung: Rung) -> Iterator[Action | Wait]:
+def _once_quantized(rung: Rung, action: Action) -> Iterator[Action | Wait]:
     if rung.is_quantized:
-        yield MakeRung(rung.name)
+        yield action
     elif rung.failure:
         yield Wait(Why.NOT_QUANTIZED, rung.name, detail=rung.failure)
     else:

@@ -93,6 +93,8 @@ class Rung:
         is_quantized: whether the pretrained network exists at its precision; if that has failed, `failure` says why.
         shares_training: whether it is trained together with the top rung, if any device can train that.
         lacks_shared_layers: whether it has yet to try the top rung's trained layers.
+        has_teacher: whether it has yet to be made from the trained four-bit rung. `is_quantized` then refers to that.
+        is_discarded: whether its untrained weights are from an earlier release, and are to be made again.
     """
 
     name: str
@@ -107,6 +109,8 @@ class Rung:
     last_training: Training | None = None
     shares_training: bool = False
     lacks_shared_layers: bool = False
+    has_teacher: bool = False
+    is_discarded: bool = False
 
 
 @dataclass(frozen=True, slots=True)

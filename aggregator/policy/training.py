@@ -64,6 +64,8 @@ def _after_pause(paused: PausedRound, rung: Rung) -> Merge | Wait | None:
 
 
 def _why_not_begin(fleet: Snapshot, rung: Rung, released: Version) -> Wait | None:
+    if rung.is_discarded or (rung.has_teacher and not rung.failure):
+        return Wait(Why.BEING_TRIED, rung.name)
     if rung.shares_training and fleet.find_trainers(fleet.top.name).count >= fleet.least_trainers:
         return Wait(Why.SHARES_TRAINING, rung.name)
     is_useless = rung.needs_training and not released.is_trained

@@ -12,7 +12,7 @@ from sqlalchemy import true
 from aggregator import devices, ladder
 from aggregator.context import JobContext
 from aggregator.errors import CommandRefused, Fault
-from aggregator.ladder import assignment, candidates, forgetting, stages
+from aggregator.ladder import assignment, candidates, forgetting, requests, stages
 from aggregator.models import backbone, exports, ratings, release, scores, versions
 from aggregator.policy.reasons import Ending
 from aggregator.pretrained.layout import has_layout
@@ -58,14 +58,15 @@ def roll_back(context: JobContext, version: int, why: str, ending: Ending = Endi
     return _put_on_trial(context, old, why, ending)
 
 
-def reset(context: JobContext) -> list[str]:
-    """Return all rungs to the pretrained network, and name those that were trained. Raises CommandRefused."""
+def reset(context: JobContext, rung: str | None = None) -> list[str]:
+    """Return one rung or all to the pretrained network, and name those that change. Raises CommandRefused."""
     if not context.job.solves:
         raise CommandRefused(Fault.CONFLICT, f"job {context.name} trains from scratch: restore a version instead")
     if context.fleet.root is not None:
         raise CommandRefused(Fault.CONFLICT, "this is a leaf aggregator: reset the model at its root")
+    name = None if rung is None else requests.checked_name(context, rung)
     with context.store.transaction() as session:
-        return forgetting.reset(session, context.fleet)
+        return forgetting.reset(session, context.fleet, name)
 
 
 def withdraw_model(context: JobContext, origin: int, why: str) -> None:

@@ -70,6 +70,7 @@ LEAST: Final[Mapping[str, Role]] = {
     "release": Role.OPERATOR,
     "restore": Role.OPERATOR,
     "reset_model": Role.ADMIN,
+    "reset_rung": Role.ADMIN,
     "request_rung": Role.OPERATOR,
     "cancel_rung_request": Role.OPERATOR,
     "undo_fall": Role.OPERATOR,

@@ -107,6 +107,7 @@ def _needed_rounds(session: JobSession, context: JobContext) -> set[int]:
         newest.where(columns.ROUND_HELD_OUT != "").group_by(Round.job),  # shows that a classifier was ever solved
         *(sums.where(columns.ROUND_BACKBONE == key) for key in ladder.backbones(session)),
         newest.where(Round.kind == RoundCode.MAKE, columns.ROUND_SCORED != "").group_by(columns.ROUND_RUNG),
+        newest.where(Round.kind == RoundCode.MAKE).group_by(columns.ROUND_RUNG),
         select(Update.round).where(has_struck, Update.device.in_(quarantined)),
     )
     found = {number for query in queries for number in session.scalars(query)}

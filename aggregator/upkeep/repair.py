@@ -25,7 +25,7 @@ from sqlalchemy import select, update
 from aggregator import rounds
 from aggregator.context import FleetContext, JobContext
 from aggregator.errors import AggregatorError
-from aggregator.ladder import forgetting, stages
+from aggregator.ladder import few_bits, forgetting, stages
 from aggregator.models import backbone, exports, quantizing, versions
 from aggregator.policy.reasons import Ending
 from aggregator.storage.blobs import BlobError
@@ -158,6 +158,9 @@ def _quantize_again(context: JobContext, origin: Model, rung: str, digest: str) 
     """Start to quantize the network again. Return False if that is impossible, or has given other integers."""
     if origin.digest in context.fleet.blobs.damaged:
         return False
+    with context.store.transaction() as session:
+        if few_bits.discard_old_rounding(session, rung):
+            return True
     quantizing.request(context, origin.backbone, origin.digest, rung, expected=digest)
     return not quantizing.has_failed(context, rung)
 

@@ -67,7 +67,7 @@ def descend(codes_XO: Float32, products_XX: Float32, goal_XO: Float32, bits: int
             codes_XO[block] += changes
             reached_XO += products_XX[block].T @ changes
     missing_XO = _in_steps(goal_XO, codes_XO, reached_XO) - reached_XO
-    return codes_XO + missing_XO / np.diagonal(products_XX)[:, None]
+    return np.asarray(codes_XO + missing_XO / np.diagonal(products_XX)[:, None], np.float32)
 
 
 def _in_steps(goal_XO: Float32, codes_XO: Float32, reached_XO: Float32) -> Float32:

@@ -1,6 +1,6 @@
 """A rung is a precision and an input size, such as `W4A4@128`. A plain precision has the network's own size."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from protocol import networks
@@ -50,6 +50,11 @@ def network_of(rung: Precision, network: Architecture) -> Architecture:
     channels, height, width = network.input_shape
     shape = channels, max(MIN_EDGE, round(height * rung.pixels / width)), rung.pixels
     return networks.variant(network, input_shape=shape)
+
+
+def at_four_bits(rung: Precision) -> Precision:
+    """Return the rung with four-bit weights that has the same activations and size."""
+    return replace(rung, weight_bits=4)
 
 
 def needs_training(rung: Precision) -> bool:

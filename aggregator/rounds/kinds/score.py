@@ -36,6 +36,7 @@ from aggregator.tasks.planning import Work, terms_of
 from aggregator.tasks.view import FleetView, Part, Rejection, Step
 from protocol.classifier import held_out
 from protocol.errors import Malformed
+from protocol.model.rungs import needs_training, parse_rung
 from protocol.wire.messages import Manifest, Offer
 
 _OF_LEAF: Final = TypeAdapter(dict[str, str])
@@ -161,6 +162,8 @@ class Score(RoundKind):
             if found is not Judgement.UNDECIDED and (outcome := outcome_of(candidate.comparison)):
                 with context.store.transaction() as session:
                     schedule.note_outcome(session, base, outcome)
+                    if found is Judgement.NO_BETTER and needs_training(parse_rung(base.rung)):
+                        committing.serve(session, context, current)  # devices may now run it untrained
             if found in {Judgement.NO_BETTER, Judgement.NOT_COMPARED}:
                 return candidates.drop(
                     context, current, _objection(rung.name, found, candidate.comparison), Ending.NO_BETTER

@@ -70,6 +70,7 @@ def main() -> None:
             arguments.start,
             arguments.pixels,
             job,
+            arguments.first,
         )
         for per_class in arguments.per_class
         for seed in range(arguments.seeds)
@@ -95,6 +96,7 @@ def _parser() -> ArgumentParser:
     parser = options(__doc__, quick="the shortest training, no limits")
     parser.add_argument("--data", type=Path, nargs="+", required=True, metavar="FOLDER", help="sets of pictures")
     parser.add_argument("--rung", nargs="+", default=["W4A4@96"], help="what the devices want, in turn (W4A4@96)")
+    parser.add_argument("--first", default="", metavar="RUNG", help="a rung that the fleet has trained before those")
     parser.add_argument("--case", choices=CASES, default=CASES[0], help="how the pictures are divided (even)")
     parser.add_argument("--seeds", type=int, default=1, metavar="N", help="fleets for each set (1)")
     parser.add_argument("--devices", type=int, default=3, metavar="N", help="devices in a fleet (3)")

@@ -52,10 +52,11 @@ class Run:
     start: Path | None = None
     pixels: int = 0
     job: Mapping[str, Any] = field(default_factory=dict)
+    first: str = ""
 
     @property
     def is_default(self) -> bool:
-        return vars(self) == vars(Run(self.data, self.rungs, seed=self.seed))
+        return vars(self) == vars(Run(self.data, self.rungs, seed=self.seed, first=self.first))
 
 
 @dataclass
@@ -107,6 +108,8 @@ def play(run: Run) -> Outcome:
         with closing(Aggregator(_settings(run, folder))) as fleet:
             devices = _joined(run, fleet, folder)
             first = next(iter(devices.values()))
+            if run.first:
+                _finish_first(run, fleet, devices)
             while offers := fleet.next_offers():
                 if any(map(is_tuning, offers.values())):
                     if not _is_for(run, fleet):
@@ -123,6 +126,15 @@ def play(run: Run) -> Outcome:
     return outcome
 
 
+def _finish_first(run: Run, fleet: Aggregator, devices: Mapping[str, LoneDevice]) -> None:
+    """Train the rung that comes first, which is not counted, and then ask for the others."""
+    while offers := fleet.next_offers():
+        for name, offer in offers.items():
+            devices[name].work(offer, threads=1)
+    for device, rung in zip(devices.values(), run.rungs, strict=False):
+        device.want(rung)
+
+
 def _held_back_losses(session: Session, rung: str) -> list[float]:
     """Return what each released training of a rung has lost on the held-back pictures, in standard errors."""
     rows = session.scalars(select(tables.Model).filter_by(released=True).order_by(tables.Model.version))
@@ -135,7 +147,7 @@ def _held_back_losses(session: Session, rung: str) -> list[float]:
 
 def _settings(run: Run, folder: Path) -> config.Config:
     job = {"gather_s": 0.0, "training_share": 1.0, "classifier": "solved", "seed": run.seed}
-    rungs = {"precisions": list(dict.fromkeys([str(TOP), *run.rungs]))}
+    rungs = {"precisions": list(dict.fromkeys([str(TOP), run.first or str(TOP), *run.rungs]))}
     start = resized_network(folder / "start", run.pixels) if run.pixels else run.start
     given = {"state_dir": folder / "state", "start": start, "job": job | rungs | dict(run.job)}
     return config.load(environment={}, overrides=given)
@@ -155,7 +167,7 @@ def _joined(run: Run, fleet: Aggregator, folder: Path) -> dict[str, LoneDevice]:
         link(data, {"unlabelled": unlabelled[index :: run.devices]} if unlabelled else {})
         (work := folder / name / "work").mkdir()
         devices[name] = LoneDevice(fleet, data, work, replace(birth_of(data), costs=costs), lambda _: None, name)
-        devices[name].want(run.rungs[index % len(run.rungs)])
+        devices[name].want(run.first or run.rungs[index % len(run.rungs)])
     return devices
 
 

@@ -5,7 +5,7 @@ import re
 import time
 from collections.abc import Iterator
 from contextlib import closing
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -19,7 +19,7 @@ from aggregator.models import backbone, calibrating
 from aggregator.pretrained import cache
 from export.workers import run_one
 from protocol.cli.progress import Progress, ignore
-from protocol.model.rungs import LEAST_UNTRAINED_BITS, needs_training, parse_rung
+from protocol.model.rungs import at_four_bits, needs_training, parse_rung
 
 MOST_S: Final = at_most(60)
 MOST_MB: Final = at_most(600)
@@ -42,7 +42,7 @@ def figures(name: str, start: Path | None) -> Iterator[Figure]:
         blobs = fleet.blobs
         yield from _measured(f"{name}.making", calibrating.quantize, (blobs.folder, origin, name))
         if needs_training(rung):
-            teacher = str(replace(rung, weight_bits=LEAST_UNTRAINED_BITS))
+            teacher = str(at_four_bits(rung))
             digest = blobs.put(calibrating.quantize((blobs.folder, origin, teacher)))
             yield from _measured(f"{name}.deriving", calibrating.derive, (blobs.folder, digest, name))
 

@@ -314,6 +314,7 @@ def test_one_bit_training_must_not_lose_to_the_untrained_rung(open_fleet: Opener
     ladder.rest()
     assert "trained W1A4 is worse" in notes(ladder)
     assert not ladder.rung("W1A4").trained
+    assert ladder.runs("a") == "W1A4"
 
 
 def test_one_bit_offers_have_the_usual_rate_since_earlier_agents_apply_it_to_all_tensors(open_fleet: Opener) -> None:

@@ -1,0 +1,128 @@
+"""A one-bit rung is made from the trained four-bit one, is withdrawn with it, and can be made again."""
+
+import pytest
+from sqlalchemy import update
+from support.fleets.api_contexts import ADMIN, api_context_of, client_of, is_problem, run_command
+from support.fleets.fleet import Opener
+from support.fleets.ladder_fleet import Ladder
+
+from aggregator.api import fleet_commands
+from aggregator.errors import CommandRefused
+from aggregator.ladder.requests import request_rung
+from aggregator.ladder.training.rungs import ROUNDS
+from aggregator.models import calibrating
+from aggregator.policy.reasons import Ending, Why
+from aggregator.storage.tables import QuantizedBackbone, Round, RoundCode
+from export.calibration import refit
+
+RESNET = "resnet18-8:width=0.0625,stem=3x3,input=1x8x8,classes=12"
+RIGHT = {"W8A8": (100, 100), "W4A4": (86, 96), "W1A4": (50, 92, 95)}
+
+
+def requested(ladder: Ladder, rung: str, *, train: bool = False) -> Ladder:
+    request_rung(ladder.fleet.context, rung, train=train)
+    ladder.rest()
+    return ladder
+
+
+def with_teacher(open_fleet: Opener, names: str = "a", right=RIGHT) -> Ladder:
+    """Return a fleet that has trained W4A4, and will not do so again."""
+    ladder = Ladder.of(open_fleet, right, names, architecture=RESNET)
+    return requested(requested(ladder, "W4A4", train=True), "W4A4")
+
+
+def test_the_rung_starts_its_training_from_the_trained_four_bit_one(open_fleet: Opener) -> None:
+    ladder = requested(with_teacher(open_fleet), "W1A4", train=True)
+    taught = ladder.released("W4A4").trained_in
+    assert ladder.released("W1A4").trained_in[:-ROUNDS] == taught
+    assert len(ladder.trainings()) == 2 * ROUNDS
+
+    requested(ladder, "W1A4")
+    assert fleet_commands.reset_model(ladder.fleet.context, "W1A4") == ["W1A4"]
+    ladder.rest()
+    assert ladder.released("W1A4").trained_in == ladder.released("W4A4").trained_in == taught
+
+
+def test_a_rung_that_was_trained_before_its_teacher_is_trained_again_from_it(open_fleet: Opener) -> None:
+    ladder = requested(Ladder.of(open_fleet, RIGHT, architecture=RESNET), "W1A4", train=True)
+    requested(ladder, "W4A4", train=True)
+    assert ladder.released("W1A4").trained_in[:-ROUNDS] == ladder.released("W4A4").trained_in
+
+
+def test_a_worse_result_is_tried_only_once(open_fleet: Opener) -> None:
+    ladder = requested(with_teacher(open_fleet, right=RIGHT | {"W1A4": (80, 60)}), "W1A4")
+    ladder.fleet.restart()
+    ladder.rest()
+    assert not ladder.released("W1A4").trained
+    assert [row.ending for row in ladder.fleet.rows(Round)].count(Ending.NO_BETTER) == 1
+
+
+@pytest.mark.parametrize("removal", ["reset", "forget"])
+def test_what_is_removed_from_the_teacher_is_removed_from_the_rung(open_fleet: Opener, removal: str) -> None:
+    ladder = requested(with_teacher(open_fleet, "ab"), "W1A4")
+    derived = ladder.released("W1A4")
+    teacher = ladder.released("W4A4")
+    assert derived.trained
+    if removal == "reset":
+        assert set(fleet_commands.reset_model(ladder.fleet.context, "W4A4")) == {"W4A4", "W1A4"}
+    else:
+        fleet_commands.forget(ladder.fleet.shared, "b")
+        del ladder.fleet.devices["b"]
+    ladder.rest()
+    assert not ladder.released("W1A4").trained_in
+    assert {derived.backbone, teacher.backbone}.isdisjoint(row.backbone for row in ladder.fleet.rows(QuantizedBackbone))
+    with pytest.raises(CommandRefused, match="before a reset"):
+        fleet_commands.go_back(ladder.fleet.context, derived.version)
+
+
+def test_a_refit_whose_teacher_is_reset_meanwhile_is_not_used(open_fleet: Opener, monkeypatch) -> None:
+    ladder = with_teacher(open_fleet)
+    derive = calibrating.derive
+
+    def overtaken(task, progress):
+        made = derive(task, progress)
+        fleet_commands.reset_model(ladder.fleet.context)
+        return made
+
+    monkeypatch.setattr(calibrating, "derive", overtaken)
+    requested(ladder, "W1A4")
+    assert not any(ladder.released(name).trained for name in ("W4A4", "W1A4"))
+    assert not any("from the trained" in row.note for row in ladder.fleet.rows(Round))
+
+
+def test_a_refit_without_memory_is_reported_and_done_after_a_restart(open_fleet: Opener, monkeypatch) -> None:
+    def exhausted(*_):
+        raise MemoryError
+
+    ladder = with_teacher(open_fleet)
+    with monkeypatch.context() as patch:
+        patch.setattr(calibrating, "derive", exhausted)
+        requested(ladder, "W1A4", train=True)
+    assert ladder.waits(Why.NOT_QUANTIZED).detail == "there is not enough memory"
+    assert len(ladder.released("W1A4").trained_in) == ROUNDS, "its own training does not wait"
+    ladder.fleet.restart()
+    ladder.rest()
+    assert ladder.released("W1A4").trained_in[:ROUNDS] == ladder.released("W4A4").trained_in
+
+
+@pytest.mark.parametrize("is_trained", [False, True])
+def test_a_rung_of_an_earlier_release_stays_until_it_is_reset(
+    open_fleet: Opener, monkeypatch, is_trained: bool
+) -> None:
+    monkeypatch.setenv("BITFLEET_CACHE", "off")
+    with monkeypatch.context() as patch:
+        patch.setattr(refit, "can_refit", lambda _: False)
+        ladder = requested(Ladder.of(open_fleet, RIGHT, architecture=RESNET), "W1A4")
+    rounded = ladder.released("W1A4").backbone
+    with ladder.fleet.context.store.transaction() as session:
+        session.execute(update(Round).where(Round.kind == RoundCode.MAKE).values(terms={}))
+    old = requested(ladder, "W1A4", train=is_trained).released("W1A4").backbone
+    assert requested(ladder, "W1A4").released("W1A4").backbone == old
+    assert (old != rounded) == is_trained
+
+    with client_of(api_context_of(ladder.fleet)) as http:
+        assert "W1A4: devices get" in run_command(http, "reset", "--rung", "w1a4")
+        ladder.rest()
+        assert ladder.released("W1A4").backbone not in {rounded, old}
+        assert "no training of its own" in run_command(http, "reset", "--rung", "W1A4")
+        is_problem(http.post("/api/v1/ladder/W2A4/reset", headers=ADMIN), 404, "expected one of W8A8, W4A4, W1A4")
