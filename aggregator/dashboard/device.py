@@ -366,7 +366,7 @@ def _options(needs: Sequence[Alternative], accuracies: Mapping[str, float], chos
         Column("Memory", lambda need: words.size(need.memory_bytes) if need.memory_bytes else NOTHING, number=True),
         Column("Exceeds", lambda need: ", ".join(need.exceeds) or NOTHING, wide=True),
     ]
-    if any(need.download_bytes for need in needs):
+    if any(need.download_bytes is not None for need in needs):
         columns.insert(
             -1, Column("Downloads per month", lambda need: words.size(need.download_bytes or 0), number=True)
         )

@@ -13,6 +13,7 @@ from aggregator.api import queries
 from aggregator.api.ladder import ladder_view
 from aggregator.commands.devices import explanation
 from aggregator.dashboard import charts, progress
+from aggregator.dashboard import device as device_page
 from aggregator.dashboard.ladder import chart
 from aggregator.dashboard.virtual_dom import drawn
 from aggregator.ladder.status import RungStatus, objections_for
@@ -183,6 +184,16 @@ def test_the_chart_has_each_device_on_its_rung_and_its_budget_as_a_line(ladder: 
     assert [(each["name"], each["value"]) for each in rungs["data"]] == [("W4A4", (40, 0.86)), ("W8A8", (100, 0.9))]
     assert [(each["name"], each["value"]) for each in devices["data"]] == [("a", (40, 0.86)), ("b", (100, 0.9))]
     assert budgets["markLine"]["data"] == [{"name": "budget of a", "xAxis": 60}]
+
+
+def test_explain_and_the_page_show_savings_and_metered_downloads(ladder: Ladder) -> None:
+    ladder.fleet.devices["a"].say_birth(metered_mb_per_month=100.0)
+    with ladder.fleet.context.store.reading() as session:
+        device = queries.device_detail(session, ladder.fleet.shared, "a")
+        view = device_page.View(device, None, {}, [], None, ladder_view(session, ladder.fleet.job), 0.0)
+    for text in (explained(ladder, "a"), str(drawn(lambda: device_page._precision(view)))):
+        assert "all from fewer bits" in text
+        assert "downloads" in text.lower()
 
 
 def test_an_accuracy_axis_ends_at_100_percent() -> None:

@@ -73,7 +73,7 @@ def test_without_fine_tuning_a_device_keeps_the_file_that_it_has(open_fleet: Ope
     ladder = Ladder.of(open_fleet, RIGHT, training_share=0.0)
     ladder.rest()
     leave_for_models(ladder, FILE_BYTES["W4A4"])
-    assert {row.rung for row in ladder.fleet.rows(Model)} == {""}
+    assert {row.rung for row in ladder.fleet.rows(Model)} == {"W8A8"}
 
 
 def test_status_names_a_limit_that_no_rung_fits(ladder: Ladder) -> None:
