@@ -23,8 +23,9 @@ from aggregator.dashboard.sessions import Sessions
 from aggregator.dashboard.virtual_dom import Node
 from aggregator.errors import CommandRefused, Fault
 from aggregator.members import joining, labels
-from aggregator.members.cards import RELEASE_KEY_FILE, Build, Cards, Order, Pictures
+from aggregator.members.cards import Build, Cards, Order, Pictures
 from aggregator.security.secret_files import write_whole
+from aggregator.storage.state_dir import RELEASE_KEY_FILE
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Applicant, Device, Token
 from protocol.cli.urls import is_loopback

@@ -6,16 +6,13 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
-from typing import Final, Protocol
+from typing import Protocol
 
 from pydantic import BaseModel, Field
 
 from protocol.errors import ExpectedError
 
 log = logging.getLogger("bitfleet.aggregator")
-
-RELEASE_KEY_FILE: Final = "release.pub"
-"""In the state folder: the public key for cards whose package has none."""
 
 
 class Pictures(StrEnum):

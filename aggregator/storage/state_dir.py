@@ -32,6 +32,8 @@ ENDPOINT: Final = "endpoint.json"
 VERSION: Final = "version"
 LOCK: Final = "lock"
 """Locked by the running process, whose id it contains."""
+RELEASE_KEY_FILE: Final = "release.pub"
+"""The public key for cards whose package has none."""
 LOCAL_AGENT: Final = "agent"
 """The state of the agent that `bitfleet serve --data` runs."""
 

@@ -17,8 +17,7 @@ from urllib.parse import urlsplit
 from aggregator.addresses.beacon import interfaces
 from aggregator.api.client import ClientError, find
 from aggregator.commands.invitation import url_for_devices
-from aggregator.members.cards import RELEASE_KEY_FILE
-from aggregator.storage.state_dir import likely_state_dir, read_endpoint
+from aggregator.storage.state_dir import RELEASE_KEY_FILE, likely_state_dir, read_endpoint
 from bitfleet.flash import FlashError
 from protocol.cli.urls import is_loopback
 
