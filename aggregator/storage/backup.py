@@ -51,6 +51,8 @@ UNCOUNTED: Final = (
 LEFT_OUT: Final = frozenset({state_dir.LOCK, state_dir.DATABASE_URL, "broker", "page"})
 """Not backed up: files that are recreated at startup, and the database URL."""
 
+_SCRATCH: Final = ".bitfleet-backup-"
+_ABANDONED_S: Final = 86_400.0
 BEFORE_DAMAGE: Final = ".before-damage"
 _NEWEST: Final = "SELECT {0} FROM {1} WHERE (job, version) IN (SELECT job, max(version) FROM {1} GROUP BY job)"
 _IN_USE: Final = (
@@ -87,12 +89,13 @@ def back_up(state: Path, target: Path, progress: Progress, on_damage: OnDamage =
         raise BackupError(
             f"state directory {state} holds no {state_dir.DATABASE}: expected an aggregator's state folder"
         )
+    _remove_abandoned(target.parent)
     part = target.with_name(f".{target.name}.part")
     try:
         with naming(target):
             part.touch(OWNER_ONLY)
         blobs = BlobReader(state / state_dir.BLOBS)
-        with blobs.held(), tempfile.TemporaryDirectory(dir=target.parent, prefix=".backup-") as folder:
+        with blobs.held(), tempfile.TemporaryDirectory(dir=target.parent, prefix=_SCRATCH) as folder:
             snapshot = Path(folder) / state_dir.DATABASE
             _copy(database, snapshot)
             damaged = _damaged(snapshot, blobs, on_damage)
@@ -173,6 +176,14 @@ def _files(path: Path, skipped: set[Path]) -> Iterator[Path]:
         yield path
     elif not is_hidden:
         _reject_broken_link(path)
+
+
+def _remove_abandoned(parent: Path) -> None:
+    """Remove the copies of the database that killed backups have left."""
+    for folder in parent.glob(f"{_SCRATCH}*"):
+        with suppress(OSError):
+            if time.time() - folder.stat().st_mtime > _ABANDONED_S:
+                shutil.rmtree(folder)
 
 
 def _reject_broken_link(path: Path) -> None:

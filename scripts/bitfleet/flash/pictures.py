@@ -4,7 +4,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Final
 from zipfile import ZipFile
 
@@ -15,6 +14,7 @@ from edge.data.archive import is_archive
 from edge.data.class_folders import files_below
 from edge.data.load import open_source
 from edge.first_boot.boot_file import BootFile
+from edge.storage.temporary import temporary_folder
 
 FILE: Final = "pictures.zip"
 MOST_BYTES: Final = 500_000_000
@@ -40,8 +40,8 @@ def packed(data: Path | None, file: BootFile) -> Iterator[Path | None]:
         raise FlashError(
             f"--data {data}: {size_bytes / 1e6:,.0f} MB do not fit on a boot partition: reduce the pictures"
         )
-    with TemporaryDirectory() as folder:
-        with ZipFile(archive := Path(folder, FILE), "w", strict_timestamps=False) as opened:
+    with temporary_folder() as folder:
+        with ZipFile(archive := folder / FILE, "w", strict_timestamps=False) as opened:
             for name in names:
                 opened.write(data / name, name)
         yield archive

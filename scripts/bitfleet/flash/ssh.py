@@ -5,10 +5,11 @@ import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from tempfile import TemporaryDirectory
+from pathlib import Path
 from typing import Final
 
 from bitfleet.flash import FlashError
+from edge.storage.temporary import temporary_folder
 
 FILE: Final = ".bitfleet-installer"
 """In the user's home folder, for as long as it runs. It holds a join token."""
@@ -45,7 +46,7 @@ def logged_in(destination: str) -> Iterator[Remote]:
     """Log in to `USER@HOST`, or whatever else ssh accepts. Raises FlashError."""
     if shutil.which("ssh") is None:
         raise FlashError("the program ssh is not installed: on Debian, apt-get install openssh-client")
-    with TemporaryDirectory(dir="/tmp") as folder:  # the path of a socket is limited to about 100 bytes
+    with temporary_folder(Path("/tmp")) as folder:  # noqa: S108 (the path of a socket is limited to about 100 bytes)
         ssh = ("ssh", "-o", f"ControlPath={folder}/socket", "-o", f"ServerAliveInterval={ALIVE_S}")
         sharing = ("-o", "ControlMaster=yes", "-o", "ControlPersist=60")
         if subprocess.run([*ssh, *sharing, "-n", "--", destination, "true"], check=False).returncode:

@@ -12,7 +12,6 @@ import subprocess
 from collections.abc import Callable
 from hashlib import sha256
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Final
 from uuid import NAMESPACE_URL, uuid5
 
@@ -20,6 +19,7 @@ from bitfleet.flash import FlashError
 from bitfleet.flash.boot_partition import SECTOR_BYTES
 from bitfleet.machine import installed
 from bitfleet.machine.debian_archive import RELEASE, Archive
+from edge.storage.temporary import temporary_folder
 
 HERE: Final = Path(__file__).parent
 ARCHITECTURE: Final = "arm64"
@@ -75,8 +75,7 @@ def build(image: Path, agent: Path, cache: Path, mirror: str, made_at: int, *, t
     recipe = "\n".join([mirror, *wanted, *(_text(name) for name in ("debian.sh", "init", "modules"))])
     base = cache / f"debian-{sha256(recipe.encode()).hexdigest()[:16]}.tar"
     archive = Archive(cache / "apt", ARCHITECTURE, _sources(mirror))
-    with TemporaryDirectory(dir=cache) as name:
-        out = Path(name)
+    with temporary_folder(cache) as out:
         if not base.exists():
             on_step("updating the package index")
             archive.update()

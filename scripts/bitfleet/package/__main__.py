@@ -16,13 +16,13 @@ import argparse
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
 from rich.console import Console
 
 from bitfleet.package import bundle, debian, slot
 from bitfleet.package.release_key import make_key, read_private, read_public
 from bitfleet.package.wheels import TARGETS, PackageError, Target
+from edge.storage.temporary import temporary_folder
 
 
 def main() -> None:
@@ -63,11 +63,11 @@ def _make(arguments: argparse.Namespace, write: Callable[[Path, Target], Path]) 
     arguments.output.mkdir(parents=True, exist_ok=True)
     for target in arguments.architecture:
         with (
-            TemporaryDirectory() as folder,
+            temporary_folder() as folder,
             Console(stderr=True).status(f"building the agent for {target.architecture}"),
         ):
-            slot.build(Path(folder), target)
-            path = write(Path(folder), target)
+            slot.build(folder, target)
+            path = write(folder, target)
         print(f"{path} ({path.stat().st_size / 1e6:.0f} MB)")
 
 

@@ -11,11 +11,11 @@ from contextlib import suppress
 from hashlib import md5
 from pathlib import Path
 from string import Template
-from tempfile import TemporaryDirectory
 from typing import Final
 
 from bitfleet.package.source import ROOT, licence, made_at, version
 from bitfleet.package.wheels import PYTHON, Target
+from edge.storage.temporary import temporary_folder
 from protocol.wire.signing import VerifyKey
 
 SYSTEM: Final = ROOT / "edge" / "system"
@@ -48,8 +48,7 @@ def build(slot: Path, target: Target, output: Path, release_key: VerifyKey | Non
     Devices accept updates that are signed with `release_key`. Without a key, they accept no updates.
     """
     path = output / name_of(target)
-    with TemporaryDirectory(dir=output) as name:
-        tree = Path(name)
+    with temporary_folder(output) as tree:
         data = _lay_out(tree / "data", slot, release_key)
         control = _describe(tree / "control", data, target)
         members = {"debian-binary": b"2.0\n", "control.tar.xz": _packed(control), "data.tar.xz": _packed(data)}

@@ -1,5 +1,6 @@
 """Backing up a fleet to one file and restoring it. A damaged backup is rejected and leaves nothing behind."""
 
+import os
 import subprocess
 import tarfile
 import time
@@ -96,6 +97,16 @@ def test_an_incomplete_backup_is_rejected_and_leaves_nothing(archive: Path, tmp_
         restore(plain, tmp_path / "restored", nobody)
     assert not (tmp_path / "restored").exists()
     assert not (tmp_path / ".restored.restoring").exists()
+
+
+def test_a_backup_removes_the_folder_of_a_killed_one_but_not_of_a_running_one(archive, trained):
+    killed = archive.with_name(".bitfleet-backup-killed")
+    running = archive.with_name(".bitfleet-backup-running")
+    killed.mkdir()
+    running.mkdir()
+    os.utime(killed, (0, 0))
+    back_up(trained.folder, archive, nobody)
+    assert list(archive.parent.glob(".bitfleet-backup-*")) == [running]
 
 
 def test_nothing_is_restored_over_a_fleet(archive: Path, trained: Fleet) -> None:
