@@ -8,9 +8,9 @@ import tomllib
 from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any, Final
 
-from edge.storage.temporary import temporary_folder
 from protocol.errors import ExpectedError
 
 PYTHON: Final = "3.13"
@@ -79,7 +79,7 @@ def _uv(target: Target, *arguments: str, stdin: str = "") -> str:
     command += [f"--python-platform={target.machine}-manylinux_2_{NEWEST_GLIBC}"]
     like_pip = {PIP_SETTINGS[key]: value for key, value in pip_settings().items()}
     environment = {"UV_SYSTEM_CERTS": "true", **like_pip, **os.environ}
-    with temporary_folder() as empty:  # uv would apply the settings of a project in the current folder
+    with TemporaryDirectory() as empty:  # uv would apply the settings of a project in the current folder
         ran = subprocess.run(
             command, input=stdin, cwd=empty, env=environment, capture_output=True, text=True, check=False
         )
