@@ -53,6 +53,12 @@ def waiting_file() -> Path:
     return Path(os.environ.get("RUNTIME_DIRECTORY", RUN_FOLDER)) / FILE
 
 
+def request_pyav() -> None:
+    """Write the file that bitfleet-pyav.path watches. On a card, that installs PyAV."""
+    with suppress(OSError):
+        waiting_file().with_name("needs-pyav").write_bytes(b"")
+
+
 @dataclass
 class Waiting:
     """Reports what the agent is waiting for whenever that changes. Leaving the context clears it.

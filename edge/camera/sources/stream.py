@@ -11,6 +11,7 @@ from edge.camera.http_client import Response, host_of
 from edge.camera.reasons import CameraError, error_for, reason_for
 from edge.camera.sources import rtsp
 from edge.camera.sources.frames import FIRST_FRAME_S, STALL_S, Frames
+from edge.machine.waiting import request_pyav
 from protocol.cli.urls import without_pin
 
 OPTIONS: Final = {"analyzeduration": "1000000"}
@@ -29,6 +30,7 @@ class _NotSetUp(CameraError):
 def require_pyav(name: str) -> None:
     """Raise CameraError if PyAV, which the camera `name` needs, is not installed."""
     if find_spec("av") is None:
+        request_pyav()
         raise CameraError(
             f"{name} needs PyAV: run pip install '.[camera]' in a clone of bitfleet, or apt install python3-av;"
             " a card installs it as soon as it has internet"

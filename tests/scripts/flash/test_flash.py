@@ -3,6 +3,7 @@
 import json
 import re
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -19,9 +20,12 @@ from support.inputs.cards import PI_OS, card, listing, package
 import edge
 from aggregator.members import joining
 from aggregator.storage.tables import Token
+from edge.camera.reasons import CameraError
+from edge.camera.sources import stream
 from edge.config import read_config
 from edge.first_boot.boot_file import BootFile
 from edge.first_boot.takeover import take_over
+from edge.machine.waiting import RUN_FOLDER
 
 pytestmark = pytest.mark.processes
 IEEE_TEST_KEY = "f42c6fc52df0ebef9ebb4b90b38a5f902e83fe1b135a70e23aed762e9710a12e"
@@ -240,8 +244,18 @@ def test_the_camera_waits_for_the_first_boot_and_for_what_it_needs() -> None:
     """tests/devices/test_installation.py shows that these work."""
     unit = (Path(edge.__file__).parent / "system" / "bitfleet-camera.service").read_text()
     wants, after = (set(re.findall(f"(?m)^{key}=(.*)", unit)[0].split()) for key in ("Wants", "After"))
-    assert {"bitfleet-first-boot.service", "modprobe@videodev.service"} == wants & after
-    assert "bitfleet-pyav.service" in wants
+    assert {"bitfleet-first-boot.service", "modprobe@videodev.service", "bitfleet-pyav.path"} == wants & after
+    assert "bitfleet-pyav.service" not in wants
+
+
+def test_a_source_that_lacks_pyav_starts_its_installation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("RUNTIME_DIRECTORY", str(tmp_path))
+    monkeypatch.setitem(sys.modules, "av", None)
+    with pytest.raises(CameraError, match="needs PyAV"):
+        next(stream.frames("rtsp://127.0.0.1:1"))
+    (request,) = tmp_path.iterdir()
+    unit = (Path(edge.__file__).parent / "system" / "bitfleet-pyav.path").read_text()
+    assert f"PathChanged={RUN_FOLDER}/{request.name}\n" in unit
 
 
 def test_one_option_makes_a_card_sleep(tmp_path: Path) -> None:
