@@ -102,8 +102,8 @@ def histograms(grid: Mapping[str, Mapping[str, Mapping[float, int]]], x: str) ->
         row[0].set_ylabel(layer, color=MUTED, fontsize=7)
         for axes, width in zip(row, columns, strict=True):
             _levels(axes, widths.get(width, {}))
-            if row is cells[0]:
-                axes.set_title(width, fontsize=8, color=INK)
+    for axes, width in zip(cells[0], columns, strict=True):
+        axes.set_title(width, fontsize=8, color=INK)
     figure.supxlabel(x, color=MUTED, fontsize=8)
     return svg(figure)
 
