@@ -22,7 +22,7 @@ from docs.markdown import MANUAL, filled
 TEMPLATES: Final = Path(__file__).with_name("benchmark_pages")
 RECORDS: Final = MANUAL / "results" / "bench"
 PARTS: Final = {
-    ROOT / "README.md": ("fleet-gain", "default-models", "traffic"),
+    ROOT / "README.md": ("fleet-gain", "default-models", "traffic", "five-systems"),
     MANUAL / "development" / "kernels.md": ("inference-speed", "mobilenet-speed", "around-the-network"),
 }
 """The templates that fill a part of another page."""
@@ -108,7 +108,6 @@ def _environment(records: Path) -> Environment:
     )
     jinja.filters["number"] = number
     jinja.globals["record"] = lambda name: _record(records / f"{name}.json")
-    jinja.globals["has_record"] = lambda name: (records / f"{name}.json").exists()
     jinja.globals["comparison"] = lambda name: _comparison(records / f"{name}.json")
     return jinja
 

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 from bitfleet.simulation.kept import Busy, kept
 from docs.markdown import MANUAL
+from reproduce import plots
 from reproduce.published import cli, intervals
 from reproduce.published.encodings import Addresses
 
@@ -45,6 +46,12 @@ def test_a_result_is_computed_by_one_process_and_again_only_if_damaged(tmp_path:
     assert kept(tmp_path, "a", int, lambda: 3) == 3
 
 
+def test_histograms_name_each_width_once() -> None:
+    widths = {"W2A8": {-1.0: 3, 1.0: 2}, "W1A8": {1.0: 5}}
+    drawn = plots.histograms({"first": widths, "last": widths}, "level")
+    assert re.findall(r"W\dA8", drawn) == list(widths)
+
+
 def test_missing_sets_are_reported(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert cli.main(["--sets", str(tmp_path)]) == 2
     assert "scripts/bench/sets" in capsys.readouterr().err
@@ -53,11 +60,6 @@ def test_missing_sets_are_reported(tmp_path: Path, capsys: pytest.CaptureFixture
 @pytest.mark.slow
 def test_a_quick_study_fills_the_page(tmp_path: Path) -> None:
     results = shutil.copytree(RESULTS, tmp_path / "results", ignore=shutil.ignore_patterns("published"))
-
-    def page() -> str:
-        return dict(benchmarks.generated(results / "bench"))[RESULTS / "published.md"]
-
-    assert "**In a default fleet**" not in page()
     assert cli.main(["--quick", "--keep", str(tmp_path / "kept"), "--records", str(results / "published")]) == 0
     fleets = []
     for file in results.glob("published/*.json"):
@@ -68,6 +70,6 @@ def test_a_quick_study_fills_the_page(tmp_path: Path) -> None:
         figures += [each | {"name": each["name"].replace("digits", name)} for each in figures for name in cli.SEEDS]
         file.write_text(json.dumps(record))
     assert len(list(tmp_path.glob("kept/*.json"))) == len(set(fleets)) < len(fleets)
-    text = page()
+    text = dict(benchmarks.generated(results / "bench"))[RESULTS / "published.md"]
     assert text.count("**In a default fleet**") == 5
     assert {results / name for name in re.findall(r"published/\S+\.svg", text)} == set(results.glob("published/*.svg"))
