@@ -98,10 +98,12 @@ def test_updates_that_crash_or_do_not_start_are_undone_and_a_good_one_stays(tmp_
             assert (birth.agent, birth.failed_attempt, birth.failure) == (b"", 1, SILENT)
 
             write_agent(tmp_path / "works", "1.2")
-            # An agent on trial has no time to count pictures. It removes them itself, unnoticed by the old one.
-            with (tmp_path / "works" / "site" / "edge" / "__init__.py").open("a") as package:
-                package.write(f"import pathlib; pathlib.Path({str(data)!r}).unlink(missing_ok=True)\n")
+            # An agent on trial has no time to count pictures. It removes them in a module that its self-test does
+            # not import, because the old agent is still running then, and would notice.
+            with (tmp_path / "works" / "site" / "edge" / "daemon" / "service.py").open("a") as module:
+                module.write(f"import pathlib; pathlib.Path({str(data)!r}).unlink(missing_ok=True)\n")
             works = offer(aggregator, tmp_path / "works", "1.2", birth.build)
             birth = aggregator.wait_for(Birth, lambda birth: birth.agent == works.digest)
+            assert not data.exists()
             assert birth.samples == 6
             eventually(lambda: (board.slots / "current").resolve().name == "a", "the proof")
