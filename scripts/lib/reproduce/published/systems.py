@@ -92,7 +92,8 @@ def oqfl(runs: Runs) -> Report:
     }
     figures = [*_rows(played, "W8A8"), _difference("learned.over_fixed", played["learned"], played["fixed"])]
     for name, variant in REMEDIES.items():
-        percents = {split: runs.once(variant).percents(split)[variant.rung] for split in (VALIDATION, TEST)}
+        outcome = runs.once(variant)
+        percents = {split: outcome.percents(split)[variant.rung] for split in (VALIDATION, TEST)}
         figures += [measured(f"once.{name}.{split}", percent, "%") for split, percent in percents.items()]
     lines = [_line(each.name, played, each.name) for each in runs.sets]
     return Report(figures, {"accuracy": plots.curves(lines, list(played), "W8A8, and W4A4 by its steps", ACCURACY)})
