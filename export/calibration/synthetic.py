@@ -8,7 +8,7 @@ International Journal of Computer Vision 41, 2001. Networks can even learn from 
 Shapes: N pictures, C channels, H rows, W columns.
 """
 
-from math import ceil
+from math import ceil, cos, sin
 from typing import Final
 
 import numpy as np
@@ -86,14 +86,15 @@ def _leaves(rng: np.random.Generator, textures: list[Values], channels: int) -> 
     side = len(textures[0]) // 2
     light = rng.uniform(60, 200)
     canvas = np.full((channels, side, side), light, np.float32)
+    pixels = np.arange(side, dtype=np.float32)
     least = max(SMALLEST * side, 0.5)
     most = LARGEST * side
     radii = 1 / np.sqrt(1 / least**2 - rng.random(LEAVES) * (1 / least**2 - 1 / most**2))
-    for radius in radii:
-        x, y = rng.uniform(-0.1, 1.1, 2) * side
-        reach = radius * 1.5
-        left, right = (int(min(max(edge, 0), side)) for edge in (x - reach, x + reach + 1))
-        top, bottom = (int(min(max(edge, 0), side)) for edge in (y - reach, y + reach + 1))
+    for radius in radii.tolist():  # most leaves are tiny, and NumPy's scalars would take longer than their pixels
+        x = rng.uniform(-0.1, 1.1) * side
+        y = rng.uniform(-0.1, 1.1) * side
+        left, right = _span(x, radius, side)
+        top, bottom = _span(y, radius, side)
         angle = rng.uniform(0, np.pi)
         flatness = rng.uniform(0.4, 1)
         is_square = rng.random() < 0.4
@@ -101,18 +102,25 @@ def _leaves(rng: np.random.Generator, textures: list[Values], channels: int) -> 
         texture = rng.integers(len(textures))
         contrast = rng.uniform(2, 25)
         slope = rng.normal(0, 10)
-        shift_x, shift_y = rng.integers(0, side, 2)
+        shift_x = int(rng.integers(side))
+        shift_y = int(rng.integers(side))
         if left == right or top == bottom:
             continue
-        across = np.arange(left, right, dtype=np.float32) - np.float32(x)
-        down = np.arange(top, bottom, dtype=np.float32)[:, None] - np.float32(y)
-        cosine = np.float32(np.cos(angle) / radius)
-        sine = np.float32(np.sin(angle) / radius)
+        across = pixels[left:right] - x
+        down = pixels[top:bottom, None] - y
+        cosine = cos(angle) / radius
+        sine = sin(angle) / radius
         along = across * cosine + down * sine
-        aside = (down * cosine - across * sine) / np.float32(flatness)
+        aside = (down * cosine - across * sine) / flatness
         inside = np.maximum(np.abs(along), np.abs(aside)) < 1 if is_square else np.square(along) + np.square(aside) < 1
         rows = slice(top + shift_y, bottom + shift_y)
         columns = slice(left + shift_x, right + shift_x)
-        shade = np.float32(contrast) * textures[texture][rows, columns] + np.float32(slope) * along
+        shade = contrast * textures[texture][rows, columns] + slope * along
         np.copyto(canvas[:, top:bottom, left:right], colour[:, None, None] + shade, where=inside, casting="same_kind")
     return canvas
+
+
+def _span(centre: float, radius: float, side: int) -> tuple[int, int]:
+    """Return the start and end of the pixels that a leaf can cover on one axis."""
+    reach = radius * 1.5
+    return min(max(int(centre - reach), 0), side), min(max(int(centre + reach + 1), 0), side)
