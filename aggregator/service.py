@@ -57,6 +57,7 @@ from aggregator.storage.store import Store
 from aggregator.storage.tables import BOOT, MAIN, Device, KeyValue, Model, RoundState
 from export.errors import ExportError
 from export.pictures import load_pictures
+from protocol.cli.entry import importing
 from protocol.cli.urls import BROKER_PORTS
 from protocol.model.architecture import Architecture
 from protocol.wire.envelope import AGGREGATOR
@@ -326,7 +327,8 @@ def _require_own(store: Store, blobs: Blobs, jobs: int) -> None:
 
 def add_page(app: FastAPI, api: ApiContext, folder: Path) -> None:
     os.environ.setdefault("NICEGUI_STORAGE_PATH", str(folder / "page"))  # read when it is imported
-    from aggregator import dashboard  # noqa: PLC0415 (takes 0.4 s and 16 MB, and only the page needs it)
+    with importing():
+        from aggregator import dashboard  # noqa: PLC0415 (takes 0.4 s and 16 MB, and only the page needs it)
 
     dashboard.install(app, api)
 

@@ -2,14 +2,13 @@
 
 # ruff: noqa: PLC0415 (each command imports only what it needs)
 
-import gc
 import os
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from pathlib import Path
 from typing import Final, NoReturn
 
+from protocol.cli.entry import importing
 from protocol.cli.os_errors import describe
 from protocol.errors import ExpectedError, NeedsPerson
 
@@ -28,17 +27,6 @@ def main(run: Callable[[], object] = lambda: _run_command(sys.argv[1:])) -> None
         _fail(str(error))
     except OSError as error:
         _fail(describe(error))
-
-
-@contextmanager
-def importing() -> Iterator[None]:
-    """Keep the garbage collector from searching the modules that a block imports, now and at exit."""
-    gc.disable()
-    try:
-        yield
-    finally:
-        gc.freeze()
-        gc.enable()
 
 
 def _run_command(arguments: list[str]) -> None:

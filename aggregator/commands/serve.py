@@ -15,6 +15,7 @@ import typer
 
 from aggregator.settings.presets import PRESETS
 from export.version import installed_version
+from protocol.cli.entry import importing
 from protocol.cli.spelling import NETWORKS, spell
 from protocol.cli.terminal import say
 
@@ -253,17 +254,19 @@ def run(
     Raises:
         AggregatorError: a setting is invalid, or something that the service needs is unavailable.
     """
-    from aggregator.config import load
-    from aggregator.monitoring import logs
-    from aggregator.mqtt.broker import check_folder
-    from aggregator.storage.state_dir import note_version, noted
+    with importing():
+        from aggregator.config import load
+        from aggregator.monitoring import logs
+        from aggregator.mqtt.broker import check_folder
+        from aggregator.storage.state_dir import note_version, noted
 
     settings = load(file, environment=os.environ, overrides=overrides)
     check_folder(settings.broker, settings.state_dir)
-    from aggregator.models import release
-    from aggregator.service import open_service
-    from export import blas
-    from protocol.cli import heap
+    with importing():
+        from aggregator.models import release
+        from aggregator.service import open_service
+        from export import blas
+        from protocol.cli import heap
 
     if release.of(settings.job).is_rare and not settings.jobs:
         heap.keep_small()

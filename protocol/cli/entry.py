@@ -1,5 +1,6 @@
 """Start one of the programs. Imports no library, so that it can report a missing one."""
 
+import gc
 import signal
 import sys
 from collections.abc import Iterator
@@ -17,7 +18,20 @@ EXTRAS: Final = {"torch": "edge-train", "psycopg": "postgres"}
 def run(program: str) -> None:
     """Run `bitfleet-<program>`."""
     with starting(f"bitfleet-{program}", program):
-        import_module(f"{program}.cli").main()
+        with importing():
+            cli = import_module(f"{program}.cli")
+        cli.main()
+
+
+@contextmanager
+def importing() -> Iterator[None]:
+    """Keep the garbage collector from searching the modules that a block imports, now and at exit."""
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 @contextmanager

@@ -16,7 +16,7 @@ from bitfleet.commands.table import COMMANDS, OF_THE_AGENT, Entry, expanded, spe
 from bitfleet.errors import Error, as_error
 from edge import cli as edge_cli
 from protocol.cli.encoding import replace_unprintable
-from protocol.cli.entry import starting
+from protocol.cli.entry import importing, starting
 from protocol.cli.spelling import PROGRAM, places, spell
 
 HELP: Final = "Federated learning for Raspberry Pis and Jetsons: one image classifier, as ONNX, within energy budgets."
@@ -40,7 +40,7 @@ def main(arguments: list[str]) -> None:
     name = spell(word)
     entry = COMMANDS[word].narrowed(rest[0] if rest else "")
     with starting(name, entry.extra):
-        with edge_cli.importing():
+        with importing():
             run = partial(command_of(entry).main, rest, prog_name=name)
         if word in OF_THE_AGENT:
             edge_cli.main(run)  # it has exit codes for systemd
