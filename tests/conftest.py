@@ -13,6 +13,7 @@ from pathlib import Path
 import paho.mqtt.client
 import pytest
 from hypothesis import HealthCheck, settings
+from support.fleets import statements
 from support.servers import programs
 from support.servers.programs import CI
 
@@ -33,6 +34,8 @@ if "PYTEST_XDIST_WORKER" not in os.environ:  # workers inherit it, so each netwo
     os.environ["BITFLEET_CACHE"] = str(Path.home() / "shared-cache")
 os.environ["ORT_DISABLE_TELEMETRY"] = "1"  # for tests that import onnxruntime before our packages do
 signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background job ignores it, and its children would
+gc.set_threshold(10_000)  # as in a running aggregator
+statements.share()
 
 settings.register_profile(
     "bitfleet",

@@ -155,8 +155,8 @@ def process(config: Config) -> Iterator[tuple[subprocess.Popen[bytes], httpx.Cli
 def ready_endpoint(folder: Path, child: subprocess.Popen[bytes]) -> state_dir.Endpoint | None:
     assert child.poll() is None, (folder.parent / "log").read_text()
     endpoint = state_dir.read_endpoint(folder)
-    try:
-        ready = endpoint and httpx.get(f"{endpoint.http}/readyz", trust_env=False).status_code == 200
+    try:  # plain HTTP, for which httpx would still load all certificates in each poll
+        ready = endpoint and httpx.get(f"{endpoint.http}/readyz", trust_env=False, verify=False).status_code == 200
     except httpx.HTTPError:
         return None
     return endpoint if ready else None

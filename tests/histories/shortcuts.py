@@ -8,7 +8,7 @@ import secrets
 from collections import OrderedDict
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager
-from functools import cache, partial
+from functools import cache
 from typing import Any
 
 import pytest
@@ -62,6 +62,5 @@ def installed() -> Iterator[None]:
         patch.setattr(synthetic, "ENOUGH", 8)
         patch.setattr(quantizing, "Thread", _InlineThread)
         patch.setattr(calibrating, "quantize", _remembering_quantize())
-        patch.setattr(sqlite, "_writer", cache(sqlite._writer))  # an engine keeps its compiled statements
-        patch.setattr(sqlite, "create_engine", partial(sqlite.create_engine, query_cache_size=5000))
+        patch.setattr(sqlite, "_writer", cache(sqlite._writer))  # the ORM compiles its writes for each engine
         yield

@@ -311,7 +311,8 @@ def stored_camera(folder: Path, frame: Path, seen: list[str]) -> Iterator[Callab
         url = re.search(r"page is at (http://[\d.:]+)", camera.log.read_text())[1]
 
         def page(route: str, **values: str) -> dict[str, Any]:
-            return httpx.get(f"{url}/{route}", params=values, headers=headers, trust_env=False).json()
+            # Plain HTTP, for which httpx would still load all certificates in each poll.
+            return httpx.get(f"{url}/{route}", params=values, headers=headers, trust_env=False, verify=False).json()
 
         camera.until(lambda: [each.get("seen") for each in page("now")["regions"]] == seen, f"it sees {seen}", 120)
         yield page

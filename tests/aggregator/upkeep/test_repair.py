@@ -1,6 +1,5 @@
 """Stored files that are cut short, emptied or deleted are replaced. What cannot be is a critical problem."""
 
-import time
 from dataclasses import replace
 
 import pytest
@@ -15,7 +14,6 @@ from aggregator.config import load
 from aggregator.errors import AggregatorError
 from aggregator.health import Kind, Severity
 from aggregator.ladder.sums import wanted_sums
-from aggregator.models import quantizing
 from aggregator.security import secret_files
 from aggregator.service import open_service
 from aggregator.storage import state_dir
@@ -58,9 +56,7 @@ def recover(fleet: Fleet) -> None:
     for _ in range(3):
         repair.Scrubber(fleet.shared).run()
         round_of(fleet)
-        while quantizing.is_running(fleet.context):
-            time.sleep(0.01)
-            fleet.run()
+        fleet.run_and_quantize()
 
 
 @pytest.mark.parametrize("how", DAMAGES)

@@ -4,6 +4,7 @@ Only the clocks and the broker are simulated: `Fleet.deliver` passes the outbox'
 """
 
 import shutil
+import time
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
@@ -20,7 +21,7 @@ from aggregator import classes, rounds
 from aggregator.context import FleetContext, JobContext
 from aggregator.members import joining, placing
 from aggregator.merge.global_model import GlobalModel
-from aggregator.models import versions
+from aggregator.models import quantizing, versions
 from aggregator.settings.job import Job
 from aggregator.stepping import step
 from aggregator.storage import outbox
@@ -312,6 +313,15 @@ class Fleet:
         """Advance and deliver until nothing changes."""
         while any([self.advance(), self.deliver()]):
             pass
+
+    def run_and_quantize(self) -> None:
+        """Like `run`, but also wait for quantizing. Advancing meanwhile would starve its thread."""
+        self.run()
+        while quantizing.is_running(self.context):
+            time.sleep(0.01)
+            quantizing.collect(self.context)
+            if not quantizing.is_running(self.context):
+                self.run()
 
     def advance(self) -> bool:
         """Advance every job by one step, and return whether any did something."""

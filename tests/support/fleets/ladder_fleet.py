@@ -1,6 +1,5 @@
 """Scripted fleets with a ladder. A test says how accurate each rung is, and the devices report that."""
 
-import time
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
@@ -11,7 +10,6 @@ from aggregator.api import fleet_commands
 from aggregator.api.ladder import ladder_view
 from aggregator.ladder.activity import RungActivity, of_rungs
 from aggregator.ladder.sums import wanted_sums
-from aggregator.models import quantizing
 from aggregator.models.versions import released
 from aggregator.policy.reasons import Wait, Why
 from aggregator.rounds.activity import activity
@@ -103,10 +101,7 @@ class Ladder:
 
     def step(self) -> bool:
         """Let the devices answer what they have been offered. Return whether there was anything."""
-        self.fleet.run()
-        while quantizing.is_running(self.fleet.context):
-            time.sleep(0.01)
-            self.fleet.run()
+        self.fleet.run_and_quantize()
         answered = False
         for name, device in self.fleet.devices.items():
             for model in device.take(ModelOffer):

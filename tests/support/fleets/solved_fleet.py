@@ -40,7 +40,7 @@ def ready(fleet: Fleet) -> Fleet:
             return backbone.features_file(session, versions.current(session).backbone) is not None
 
     while not has_file():
-        fleet.run()
+        fleet.run_and_quantize()
         time.sleep(0.01)
     return fleet
 

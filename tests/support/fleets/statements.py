@@ -1,0 +1,19 @@
+"""Let the databases of a process share compiled statements, which each test's fleet would otherwise compile again."""
+
+from functools import partial
+
+from aggregator.storage.databases import sqlite
+
+
+class _CompiledStatements(dict):
+    """A cache for all SQLite engines. SQLAlchemy's keys begin with the engine's own dialect object."""
+
+    def get(self, key):
+        return super().get(key[1:])
+
+    def __setitem__(self, key, statement):
+        super().__setitem__(key[1:], statement)
+
+
+def share() -> None:
+    sqlite.create_engine = partial(sqlite.create_engine, execution_options={"compiled_cache": _CompiledStatements()})
