@@ -159,7 +159,8 @@ def chart(rows: Sequence[Row], title: str, form: str) -> bytes:
     colours = ["#14968f" if row.system in PRESETS else "#8c959f" for row in rows]
     for axes, (label, values) in zip(figure.subplots(1, len(panels), sharey=True), panels.items(), strict=True):
         axes.bar_label(axes.barh(names, values, color=colours), fmt="{:,.1f}", padding=2, fontsize=8)
-        axes.set(title=label, xticks=[], xlim=(0, 1.25 * max(values) or 1), ylim=(len(rows) - 0.4, -0.6))
+        axes.set_title(label, fontsize=9)
+        axes.set(xticks=[], xlim=(0, 1.25 * max(values) or 1), ylim=(len(rows) - 0.4, -0.6))
         axes.spines[["top", "right", "bottom"]].set_visible(False)
     figure.suptitle(title, parse_math=False, fontsize=10)
     with mpl.rc_context({"svg.hashsalt": title}):
