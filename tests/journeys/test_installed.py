@@ -44,13 +44,11 @@ class User:
         assert ran.returncode == code, f"{command}\n{ran.stdout}\n{ran.stderr}"
         return ran.stdout + ran.stderr
 
-    def learns(self) -> None:
+    def does_the_whole_job(self) -> None:
         assert self.types("python -c 'import torch'", code=1)
         assert f"{self.folder}/venv" in self.types("python -c 'import bitfleet; print(bitfleet.__file__)'")
         assert "chosen" in self.types("bitfleet learn pictures")
         assert "\tflower " in self.types("bitfleet classify photo.jpg")
-
-    def runs_a_fleet(self) -> None:
         assert "W8A8, batch 1" in self.types("bitfleet measure --quick --windows 2 --seconds 0.1")
         demo = "bitfleet demo --data digits --width 0.0625 --devices 1 --rounds 1 --precisions W8A8 --keep kept"
         assert "Results by device" in self.types(demo)
@@ -71,18 +69,15 @@ class User:
                     "\n".join(each.text for each in blocks("docs/reference/python.md", "python") if each.file)
                 )
                 assert "flower" in self.types("python examples.py")
-                self.flashes()
+                image = card(self.folder / "pi.img", PI_OS, megabytes=128)
+                (self.folder / "card").write_bytes(image.read_bytes()[::-1])
+                for program in Path(needs("mcopy")).parent.glob("m*"):
+                    if program.resolve().name == "mtools":
+                        (self.folder / "venv/bin" / program.name).symlink_to(program)
+                no_compiler = f"PATH={self.folder}/venv/bin"
+                self.types(f"{no_compiler} bitfleet flash card pi.img card --device pi --allow-loopback --yes")
             finally:
                 fleet.terminate()
-
-    def flashes(self, options: str = "") -> None:
-        image = card(self.folder / "pi.img", PI_OS, megabytes=128)
-        (self.folder / "card").write_bytes(image.read_bytes()[::-1])
-        for program in Path(needs("mcopy")).parent.glob("m*"):
-            if program.resolve().name == "mtools":
-                (self.folder / "venv/bin" / program.name).symlink_to(program)
-        no_compiler = f"PATH={self.folder}/venv/bin"
-        self.types(f"{no_compiler} bitfleet flash card pi.img card --device pi --allow-loopback --yes {options}")
         assert "token = " in listing(self.folder / "card")["bitfleet.toml"]
 
 
@@ -104,12 +99,10 @@ def built(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def test_a_git_url_is_enough(clone: Path, built: Path, tmp_path: Path) -> None:
-    """The fleet is left to the wheel's test, which has the same files and fewer libraries."""
     user = User(tmp_path)
     user.types(f"pip install 'bitfleet[all] @ git+file://localhost{clone}'")
     user.environment |= {"XDG_CACHE_HOME": str(built), "HF_HOME": os.environ.get("HF_HOME", "~/.cache/huggingface")}
-    user.learns()
-    user.flashes("--aggregator https://127.0.0.1:8700 --token bf1.secret.print")
+    user.does_the_whole_job()
     agent = built / "bitfleet" / f"bitfleet-edge_{VERSION}_arm64.deb"
     assert find(tmp_path / "card").read(agent.name) == agent.read_bytes()
     contents = user.types(f"dpkg-deb --contents {agent}")
@@ -133,6 +126,5 @@ def test_a_wheel_is_enough(built: Path, tmp_path: Path) -> None:
     (sentence,) = user.types("bitfleet learn pictures", code=1).splitlines()
     user.types(sentence.partition("run: ")[2])
     package(tmp_path / "release" / f"bitfleet-edge_{VERSION}_arm64.deb")  # found next to the wheel
-    user.learns()
-    user.runs_a_fleet()
+    user.does_the_whole_job()
     assert len(find(tmp_path / "card").read(f"bitfleet-edge_{VERSION}_arm64.deb")) < 10_000
