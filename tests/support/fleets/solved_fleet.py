@@ -1,6 +1,5 @@
 """Fleets with a solved classifier, whose devices sum the features of synthetic pictures."""
 
-import time
 from collections.abc import Mapping
 from dataclasses import replace
 from hashlib import sha256
@@ -41,7 +40,6 @@ def ready(fleet: Fleet) -> Fleet:
 
     while not has_file():
         fleet.run_and_quantize()
-        time.sleep(0.01)
     return fleet
 
 
