@@ -1,6 +1,5 @@
 """`bitfleet camera` and `bitfleet agent open`."""
 
-import gc
 import os
 import sys
 from contextlib import suppress
@@ -23,6 +22,7 @@ from edge.power.battery import Battery
 from edge.power.policy import LONGEST_SLEEP_S
 from edge.settings.camera import CameraConfig
 from edge.storage.files import CAMERA_FOLDER, CAMERA_PICTURES, AlreadyRunning
+from protocol.cli.entry import importing
 from protocol.cli.spelling import NETWORKS, spell
 from protocol.cli.terminal import say
 from protocol.cli.urls import is_loopback
@@ -125,14 +125,12 @@ def camera(
 
 def _wake(settings: Config, arguments: dict[str, Any], *, has_fleet: bool) -> None:
     """Answer, then synchronize. A camera that may not change the agent's state leaves that to the agent's service."""
-    gc.disable()  # it would search the libraries again and again while they load, and at exit
-    from edge.camera.__main__ import start  # noqa: PLC0415 (it loads the camera's libraries)
+    with importing():
+        from edge.camera.__main__ import start  # noqa: PLC0415 (it loads the camera's libraries)
 
-    battery = Battery(settings)
-    battery.look()
-    has_seen = start(arguments | {"sleep_s": battery.next_sleep_s or max(settings.sync_s, LONGEST_SLEEP_S)})
-    gc.freeze()
-    gc.enable()
+        battery = Battery(settings)
+        battery.look()
+        has_seen = start(arguments | {"sleep_s": battery.next_sleep_s or max(settings.sync_s, LONGEST_SLEEP_S)})
     if has_fleet and os.access(settings.state_dir, os.W_OK):
         with suppress(AlreadyRunning):  # that agent synchronizes
             synchronize(replace(settings, data=arguments["data"]), battery)
