@@ -7,10 +7,10 @@ import json
 import re
 import shutil
 import subprocess
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import asdict
-from functools import partial
+from functools import cache, partial
 from hashlib import sha256
 from pathlib import Path
 from typing import Any
@@ -35,6 +35,7 @@ from aggregator.api.accounts import account_views
 from aggregator.cli import app as aggregator_commands
 from aggregator.config import load
 from aggregator.context import JobContext
+from aggregator.ladder import requests
 from aggregator.settings.stored_jobs import stored_jobs
 from aggregator.storage.backup import tarfile
 from aggregator.storage.tables import CALIBRATION, MAIN, Device, Round, Task
@@ -43,20 +44,33 @@ from edge.budget import read_offered
 from edge.config import read_config
 from edge.inference import kernel_choice
 from edge.inference.session import identify, metadata, session_of, verified_session
-from edge.machine.account import Account
+from edge.machine.account import Account, _newest
 from edge.power import traffic, wakes
 from edge.power.battery import Battery
 from export.cli import app as export_commands
+from protocol.classifier import turns
 from protocol.codec.payload import read
+from protocol.costs.budget import MAINS_J_PER_DAY
 from protocol.costs.energy import MJ_PER_J
+from protocol.model import weight_patch
 from protocol.wire.messages import Offer
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]
 
 COMPATIBILITY = Path(__file__).parents[1] / "golden" / "compatibility"
 SNAPSHOTS = sorted(COMPATIBILITY.glob("*/stored.tar.xz"))
-LADDERS = ("b8b41eab/ladder.tar.xz", "b9be3ea8/ladder.tar.xz")
-WITH_ACCOUNTS = LADDERS[1]
+LADDERS = ("b8b41eab/ladder.tar.xz", "b9be3ea8/ladder.tar.xz", "9ae72210/ladder.tar.xz")
+WITH_ACCOUNTS = LADDERS[1:]
+WITH_FLIPS = LADDERS[2]
+LIFETIME_ACCOUNTS = {
+    WITH_FLIPS: {
+        "barn": {"pictures": 6, "answers_j": 3.038, "learning_j": 34.434, "training_j": 148.722},
+        "door": {"pictures": 54, "answers_j": 7.211, "learning_j": 117.176, "training_j": 242.608},
+        "kitchen": {"pictures": 12, "answers_j": 13.225, "learning_j": 160.960, "training_j": 292.124},
+        "trap": {"pictures": 12, "answers_j": 12.164, "learning_j": 1.667, "training_j": 0.0},
+    }
+}
+"""For archives whose devices have spent more than the aggregator's ledger shows for the day of writing."""
 SETTINGS = (
     *("architecture", "precision", "recipe", "method", "epochs", "batch", "learning_rate", "deadline_s"),
     *("calibrate_steps", "codec_steps", "broadcast"),
@@ -157,7 +171,9 @@ def test_a_fleet_with_two_trained_rungs_learns_a_new_class_on_both(tmp_path: Pat
 
         def trained() -> dict[str, bool]:
             ladder = http.get("/api/v1/ladder").json()["rungs"]
-            return {rung["precision"]: rung["trained"] for rung in ladder if rung["devices"]}
+            requested = expected.get("requested rungs", {}).get(MAIN, {})
+            in_use = [rung for rung in ladder if rung["devices"] or rung["precision"] in requested]
+            return {rung["precision"]: rung["trained"] for rung in in_use}
 
         def devices() -> dict[str, list[object]]:
             rows = http.get("/api/v1/devices").json()
@@ -184,11 +200,14 @@ def test_a_fleet_with_two_trained_rungs_learns_a_new_class_on_both(tmp_path: Pat
         slot = current_slot(tmp_path / name)
         assert slot["precision"] == rung
         assert slot["version"] > max(expected["versions"])
-        assert answers(probe, "--state", tmp_path / name) == [*expected["answers"], "owl"]
+        # With owls, that release also ranks a class of the camera's questions just above the cats.
+        ignored = ["gate = shut"] if archive == WITH_FLIPS else []
+        assert answers(probe, "--state", tmp_path / name, ignored=ignored) == [*expected["answers"], "owl"]
 
 
-def test_a_fleet_keeps_its_budgets_its_ledger_and_the_origin_of_its_versions(tmp_path: Path) -> None:
-    expected = unpack(WITH_ACCOUNTS, tmp_path)
+@pytest.mark.parametrize("archive", WITH_ACCOUNTS)
+def test_a_fleet_keeps_its_budgets_its_ledger_and_the_origin_of_its_versions(tmp_path: Path, archive: str) -> None:
+    expected = unpack(archive, tmp_path)
     overrides = {"state_dir": tmp_path / "fleet", "http_port": 0, "broker_port": 0}
     with running(load(environment={}, overrides=overrides)) as (service, http):
         assert {row["id"]: row["budget"] for row in http.get("/api/v1/devices").json()} == expected["budgets"]
@@ -208,19 +227,21 @@ def test_a_fleet_keeps_its_budgets_its_ledger_and_the_origin_of_its_versions(tmp
                 assert shown.model_dump(include=set(account)) == pytest.approx(account, abs=0.001)
 
 
-def test_devices_keep_their_budgets_and_accounts(tmp_path: Path) -> None:
-    expected = unpack(WITH_ACCOUNTS, tmp_path)
+@pytest.mark.parametrize("archive", WITH_ACCOUNTS)
+def test_devices_keep_their_budgets_and_accounts(tmp_path: Path, archive: str) -> None:
+    expected = unpack(archive, tmp_path)
     for name in ("door", "kitchen"):
         assert read_offered(tmp_path / name) == expected["budgets"][name]
-    for name, account in expected["accounts on the day of writing"].items():
+    for name, account in LIFETIME_ACCOUNTS.get(archive, expected["accounts on the day of writing"]).items():
         totals = Account(tmp_path / name).totals()
         assert totals.pictures == account["pictures"]
         for use in ("answers", "learning", "training"):
             assert getattr(totals, f"{use}_mj") / MJ_PER_J == pytest.approx(account[f"{use}_j"], abs=0.001)
 
 
-def test_a_sleeping_device_keeps_its_charge_schedule_and_traffic(tmp_path: Path) -> None:
-    expected = unpack(WITH_ACCOUNTS, tmp_path)
+@pytest.mark.parametrize("archive", WITH_ACCOUNTS)
+def test_a_sleeping_device_keeps_its_charge_schedule_and_traffic(tmp_path: Path, archive: str) -> None:
+    expected = unpack(archive, tmp_path)
     state = tmp_path / "trap"
     battery = Battery(read_config(tmp_path / "trap.toml", {"state_dir": str(state)}))
     assert str(battery.supply.budget) == expected["budgets"]["trap"]
@@ -229,10 +250,11 @@ def test_a_sleeping_device_keeps_its_charge_schedule_and_traffic(tmp_path: Path)
         assert asdict(module.load(state)).items() >= json.loads((state / module.FILE).read_text()).items()
 
 
+@pytest.mark.parametrize("archive", WITH_ACCOUNTS)
 def test_a_choice_of_kernels_applies_only_on_the_machine_that_made_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, archive: str
 ) -> None:
-    expected = unpack(WITH_ACCOUNTS, tmp_path)
+    expected = unpack(archive, tmp_path)
     assert answers(tmp_path / "probe", "--state", tmp_path / "porch") == expected["answers of porch"]
     file = tmp_path / "porch" / kernel_choice.CHOICES_FILE
     monkeypatch.setattr(kernel_choice, "_machine", lambda: json.loads(file.read_text())["machine"])
@@ -241,8 +263,9 @@ def test_a_choice_of_kernels_applies_only_on_the_machine_that_made_it(
     assert kernel_choice._read(file) == {}
 
 
-def test_a_learned_model_keeps_its_accuracy(tmp_path: Path) -> None:
-    expected = unpack(WITH_ACCOUNTS, tmp_path)["evaluation of model.onnx"]
+@pytest.mark.parametrize("archive", WITH_ACCOUNTS)
+def test_a_learned_model_keeps_its_accuracy(tmp_path: Path, archive: str) -> None:
+    expected = unpack(archive, tmp_path)["evaluation of model.onnx"]
     model = bitfleet.load(tmp_path / "model.onnx")
     assert model.accuracy.value == expected["right"] / expected["pictures"]
     evaluation = model.evaluate(tmp_path / "learned-pictures" / "test").as_dict()
@@ -263,6 +286,74 @@ def test_a_camera_keeps_its_questions_labels_and_history(tmp_path: Path, archive
             assert [[visit["seen"], visit["label"]] for visit in stored_visits] == history
 
 
+def test_a_fleet_keeps_its_flips_requests_gains_and_trainings(tmp_path: Path) -> None:
+    expected = unpack(WITH_FLIPS, tmp_path)
+    overrides = {"state_dir": tmp_path / "fleet", "http_port": 0, "broker_port": 0}
+    with running(load(environment={}, overrides=overrides)) as (service, http):
+        for job in expected["jobs"]:
+            assert http.get("/api/v1/ladder", params={"job": job}).json()["turns"] == expected["turns"][job]
+            with service.api.fleet.jobs[job].store.reading() as session:
+                assert requests.stored(session) == expected["requested rungs"][job]
+            trainings = http.get("/api/v1/trainings", params={"job": job}).json()
+            assert_contains([row for row in trainings if row["state"] == "in-use"], expected["trainings"][job])
+        for name, gain in expected["gains"].items():
+            shown = http.get(f"/api/v1/devices/{name}").json()["gain"]
+            assert (shown is None) == (gain is None)
+            for stage, counts in (gain or {}).items():
+                assert_contains(shown[stage], counts and {"right": counts[0], "pictures": counts[1]})
+
+
+def test_a_job_that_has_moved_to_another_network_goes_on_learning(tmp_path: Path) -> None:
+    expected = unpack(WITH_FLIPS, tmp_path)["shed"]
+    overrides = {"state_dir": tmp_path / "fleet", "http_port": 0, "broker_port": 0}
+    with running(load(environment={}, overrides=overrides)) as (service, http):
+        http.put("/api/v1/devices/barn/budget", json={"joules_per_day": MAINS_J_PER_DAY}).raise_for_status()
+        http.params = {"job": "shed"}
+        assert current_slot(tmp_path / "barn")["architecture"] == expected["architecture"]
+        assert pictures_by_class(http) == expected["classes"]
+        assert sorted(row["version"] for row in http.get("/api/v1/models").json()) == expected["versions"]
+        rungs = http.get("/api/v1/ladder").json()["rungs"]
+        assert_contains({rung["precision"]: rung["trained"] for rung in rungs}, expected["trained"])
+        assert http.post(f"/api/v1/models/{expected['version before the move']}/restore").status_code == 409
+
+        label_owls(tmp_path, "barn")
+        with stored_agent(tmp_path, "barn", service.endpoint.http):
+            eventually(partial(knows, tmp_path / "barn", "owl"), "barn has the new class", within_s=300)
+        assert pictures_by_class(http) == expected["classes"] | {"owl": 6}
+    assert current_slot(tmp_path / "barn")["architecture"] == expected["architecture"].replace("classes=3", "classes=4")
+
+
+def test_devices_keep_their_credits_and_the_flips_in_their_models(tmp_path: Path) -> None:
+    expected = unpack(WITH_FLIPS, tmp_path)
+    for name, stored_credit in expected["credits"].items():
+        credit = _newest(
+            (tmp_path / name / "camera/account").read_bytes()
+        ).credit  # as stored, since it grows with time
+        assert credit.limit.j_per_day == pytest.approx(stored_credit["j_per_day"])
+        assert credit.left_j == pytest.approx(stored_credit["left_j"], abs=0.001)
+    for name, flips in expected["turns by label in model files"].items():
+        assert turns.in_facts(current_metadata(tmp_path / name)) == tuple(map(int, flips))
+
+
+def test_weight_patches_give_the_same_files(tmp_path: Path) -> None:
+    for name, expected in unpack(WITH_FLIPS, tmp_path)["weight patches"].items():
+        source = (tmp_path / expected["source"]).read_bytes()
+        patch = (tmp_path / name).read_bytes()
+        assert sha256(weight_patch.apply(source, patch, most_bytes=1 << 24)).hexdigest() == expected["sha256"]
+
+
+def assert_contains(actual: Any, expected: Any) -> None:
+    """Compare JSON values. Later versions may add keys."""
+    if isinstance(expected, dict):
+        for key, value in expected.items():
+            assert_contains(actual[key], value)
+    elif isinstance(expected, list):
+        for actual_item, expected_item in zip(actual, expected, strict=True):
+            assert_contains(actual_item, expected_item)
+    else:
+        assert actual == pytest.approx(expected)
+
+
 def unpack(name: str, folder: Path) -> dict[str, Any]:
     """Unpack a stored pretrained fleet, and return what must be found in it."""
     with tarfile.open(COMPATIBILITY / name) as archive:
@@ -276,9 +367,9 @@ def stored_agent(folder: Path, name: str, aggregator: str) -> AbstractContextMan
     return agent(folder / name, "--aggregator", aggregator, *own)
 
 
-def label_owls(folder: Path) -> Path:
-    """Give the device `kitchen` six pictures of a new class, and return one of them."""
-    owls = folder / "kitchen-pictures" / "owl"
+def label_owls(folder: Path, device: str = "kitchen") -> Path:
+    """Give a device six pictures of a new class, and return one of them."""
+    owls = folder / f"{device}-pictures" / "owl"
     owls.mkdir()
     for number in range(6):
         Image.new("RGB", (64, 64), (250, 10 * number, 250)).save(owls / f"{number}.png")
@@ -293,10 +384,18 @@ def current_slot(state: Path) -> dict[str, Any]:
     return json.loads((state / "models" / "slots.json").read_text())[0]
 
 
+def current_metadata(state: Path) -> dict[str, str]:
+    return metadata_in(state / "models" / f"{current_slot(state)['digest']}.onnx")
+
+
+@cache
+def metadata_in(file: Path) -> dict[str, str]:
+    return metadata(session_of(file.read_bytes()))
+
+
 def knows(state: Path, name: str) -> bool:
     """Whether the model that a device runs has this class."""
-    file = state / "models" / f"{current_slot(state)['digest']}.onnx"
-    return any(f'"{name}"' in value for value in metadata(session_of(file.read_bytes())).values())
+    return any(f'"{name}"' in value for value in current_metadata(state).values())
 
 
 @contextmanager
@@ -318,10 +417,12 @@ def stored_camera(folder: Path, frame: Path, seen: list[str]) -> Iterator[Callab
         yield page
 
 
-def answers(pictures: Path, *model: str | Path) -> list[str]:
-    command = [*COMMAND, "infer", pictures, *model, "--json"]
+def answers(pictures: Path, *model: str | Path, ignored: Collection[str] = ()) -> list[str]:
+    """Return each picture's class, or the second best if that is ignored."""
+    command = [*COMMAND, "infer", pictures, *model, "--json", "--top", "2"]
     ran = subprocess.run(command, env=ENVIRONMENT, capture_output=True, text=True, check=True)
-    return [row["class"] for row in map(json.loads, ran.stdout.splitlines()) if "class" in row]
+    rows = [row for row in map(json.loads, ran.stdout.splitlines()) if "class" in row]
+    return [row["top"][1]["class"] if row["class"] in ignored else row["class"] for row in rows]
 
 
 def use_free_ports(folder: Path, state: str = "aggregator") -> None:

@@ -11,7 +11,7 @@ import pytest
 from protocol.old_names import RENAMED
 
 ROOT = Path(__file__).parents[2]
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(600)]  # it imports every module
+pytestmark = pytest.mark.timeout(600)  # it imports every module
 
 SNAPSHOTS = sorted((ROOT / "tests" / "golden" / "compatibility").glob("*/surface.json"))
 EARLIER = {
@@ -40,13 +40,14 @@ MISSING = [
 ]
 
 
+@pytest.mark.processes
 def test_nothing_is_missing_that_an_earlier_version_offered(tmp_path: Path) -> None:
     """Runs in a separate process, since it imports every module. An invented version shows that gaps are found."""
     (invented := tmp_path / "surface.json").write_text(json.dumps(EARLIER))
     command = [sys.executable, ROOT / "scripts" / "lib" / "compatibility" / "surface.py", *SNAPSHOTS, invented]
     told = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert told.returncode == 0, told.stderr
-    assert len(SNAPSHOTS) >= 5
+    assert len(SNAPSHOTS) >= 6
     lines = told.stdout.splitlines()
     assert len(lines) == len(MISSING), told.stdout
     for line, expected in zip(lines, MISSING, strict=True):
