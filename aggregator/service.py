@@ -1,4 +1,4 @@
-"""Assemble the aggregator: from settings to a running service."""
+"""Run the aggregator as a service: its fleet, with a broker, the HTTP API and the web page."""
 
 import gc
 import logging
@@ -7,7 +7,7 @@ import re
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -18,43 +18,33 @@ from zipfile import BadZipFile
 import numpy as np
 from fastapi import FastAPI
 from numpy.lib.npyio import NpzFile
-from sqlalchemy import select
 
 from aggregator import classes
 from aggregator.addresses import ports
 from aggregator.addresses.beacon import announcing
 from aggregator.api.app import build_app, serve_http
 from aggregator.api.context import ApiContext
-from aggregator.config import FLEET, SYSTEM, Config, ConfigError, SecondaryJob
-from aggregator.context import FleetContext, HoldOut, JobContext, ignore
+from aggregator.assembly import assemble_fleet, configured_jobs, connect_to_leaves, connect_to_root
+from aggregator.config import FLEET, SYSTEM, Config, ConfigError
+from aggregator.context import FleetContext, HoldOut, ignore
 from aggregator.coordinator import Coordinator
 from aggregator.devices import liveness
 from aggregator.health import watching
-from aggregator.ladder.sums import collected_sums
-from aggregator.leaves.client import RootClient
 from aggregator.leaves.exchange import Exchange
-from aggregator.leaves.registry import Leaves
-from aggregator.members import joining, placing
 from aggregator.members.cards import CardMaker, Cards
 from aggregator.members.certificates import drop_queued, guarding, open_keyring
-from aggregator.models import ratings, versions
-from aggregator.monitoring import leaf_report, logs
+from aggregator.monitoring import logs
 from aggregator.monitoring.home_assistant import HomeAssistant, earlier_prefixes
 from aggregator.monitoring.metrics import Metrics
 from aggregator.monitoring.notifications import notifying
 from aggregator.mqtt.broker import BrokerUrl, Guard, open_broker
 from aggregator.mqtt.connection import Link
-from aggregator.rounds import kinds, leaf, new_features
-from aggregator.rounds.paths import leaves
 from aggregator.security import secret_files
-from aggregator.settings import defaults
 from aggregator.storage import state_dir
-from aggregator.storage.blobs import BlobError, Blobs
-from aggregator.storage.disk_space import Keep
 from aggregator.storage.feed import Feed, watch_changes
-from aggregator.storage.state_dir import Endpoint, StateDirError
+from aggregator.storage.state_dir import Endpoint
 from aggregator.storage.store import Store
-from aggregator.storage.tables import BOOT, MAIN, Device, KeyValue, Model, RoundState
+from aggregator.storage.tables import BOOT, MAIN, KeyValue, RoundState
 from export.errors import ExportError
 from export.pictures import load_pictures
 from protocol.cli.entry import importing
@@ -63,7 +53,6 @@ from protocol.model.architecture import Architecture
 from protocol.wire.envelope import AGGREGATOR
 from protocol.wire.locating import prove_identity
 from protocol.wire.signing import SigningKey
-from protocol.wire.topics import Topics
 
 SWITCH_S: Final = 0.0005
 """The interpreter's thread switch interval.
@@ -125,36 +114,18 @@ def open_service(  # noqa: PLR0915
         StartError: the file to start from is not usable.
         PortError, BrokerError, ChildError: no broker, or no port for HTTP.
     """
-    jobs = {MAIN: SecondaryJob(config.job, config.holdout, config.start), **config.jobs}
     hold_outs = {
         name: load_hold_out(each.holdout, each.job.network, by_name=classes.can_grow(each.job))
-        for name, each in jobs.items()
+        for name, each in configured_jobs(config).items()
         if each.holdout
     }
     with ExitStack() as stack:
         stack.enter_context(state_dir.locked(config.state_dir))
         last = state_dir.read_endpoint(config.state_dir)
-        where = state_dir.database_of(config.state_dir, config.database)
-        store = Store(where)
+        fleet = assemble_fleet(config, hold_outs=hold_outs, on_transition=on_transition)
+        store = fleet.store
         stack.callback(store.close)
-        state_dir.note_database(config.state_dir, where)
-        _require_key(store, config.state_dir)
         key = secret_files.server_key(config.state_dir)
-        fleet = FleetContext(
-            store=store,
-            blobs=Blobs(config.state_dir / state_dir.BLOBS),
-            topics=Topics(config.fleet),
-            server_key=key.public,
-            on_transition=on_transition,
-            certificate_days=config.certificate_days,
-            approve=config.approve,
-            keep_free_mb=config.keep_free_mb,
-            keep=Keep(config.keep_rounds, config.keep_mb),
-        )
-        _require_own(store, fleet.blobs, len(jobs))
-        for name, each in jobs.items():
-            _prepare(JobContext(fleet, each.job, name, hold_outs.get(name), each.start))
-        placing.place_all(fleet)
 
         http_port, broker_port = _free_ports(config, last)
         listener = stack.enter_context(
@@ -251,22 +222,17 @@ def _other_aggregators(
 ) -> Iterator[None]:
     """Run the connection to the root aggregator (on a leaf) or to the leaves (on a root)."""
     if config.root:
-        for context in fleet.jobs.values():
-            leaf.note_settings(context)
-        fleet.root = RootClient(
+        connect_to_root(
+            fleet,
             Exchange(config.root),
-            fleet.blobs,
+            coordinator.submit,
             name=config.leaf,
             key=key.public.raw,
-            folder=config.state_dir,
-            report=partial(leaf_report.report, fleet, config.advertise_http, http_port),
-            expect=lambda invitation: coordinator.submit(partial(joining.expect, fleet, invitation)),
-            on_change=coordinator.wake,
+            url=config.advertise_http,
+            http_port=http_port,
         )
     if config.leaves:
-        jobs = {name: partial(leaves.state, context) for name, context in fleet.jobs.items()}
-        take = partial(leaves.take, fleet, coordinator.submit)
-        fleet.leaves = Leaves(Exchange(config.leaves), fleet.blobs, jobs, take, key)
+        connect_to_leaves(fleet, Exchange(config.leaves), coordinator.submit, key)
     threads = [each for each in (fleet.root, fleet.leaves) if each is not None]
     for each in threads:
         each.start()
@@ -275,21 +241,6 @@ def _other_aggregators(
     finally:
         for each in threads:
             each.stop()
-
-
-def _prepare(context: JobContext) -> None:
-    with suppress(BlobError):  # `repair` replaces the file
-        new_features.move_if_asked(context)
-    versions.prepare(context, context.start)
-    classes.adopt_setting(context)
-    collected_sums.count_labels(context)
-    ratings.record_settings(context)
-    with context.store.reading() as session:
-        for key in kinds.unread(context.job, defaults.noted(session, context.name)):
-            log.warning(
-                "job %s: %s has no effect on this kind of fleet (docs/reference/settings.md)", context.name, key
-            )
-    context.models.release()
 
 
 def _free_ports(config: Config, last: Endpoint | None) -> tuple[int, int]:
@@ -303,26 +254,6 @@ def _free_ports(config: Config, last: Endpoint | None) -> tuple[int, int]:
         wanted[ports.BROKER] = config.broker_host, broker_port
     ports.claim_all(wanted)
     return http_port, broker_port
-
-
-def _require_key(store: Store, folder: Path) -> None:
-    """Do not replace a lost key, because the fleet's devices would ignore everything signed with a new one."""
-    path = folder / secret_files.SERVER_KEY
-    with store.of(None).reading() as session:
-        is_known = session.scalar(select(Device.id).limit(1)) is not None
-    if is_known and (folder / state_dir.VERSION).exists() and not path.exists():
-        raise StateDirError(f"server key {path} is missing, and devices trust no other: restore it from a backup")
-
-
-def _require_own(store: Store, blobs: Blobs, jobs: int) -> None:
-    """Reject an empty database next to an existing fleet's files, which would all be deleted as unused."""
-    with store.reading() as session:
-        is_new = session.scalar(select(Model.version).limit(1)) is None
-    if is_new and len(blobs.sizes()) > jobs:  # an interrupted first start may leave one model per job
-        raise StateDirError(
-            f"{blobs.folder} has files of a fleet, but database {store.database} has none of its rows:"
-            " name that fleet's database, or start a new one in another state directory"
-        )
 
 
 def add_page(app: FastAPI, api: ApiContext, folder: Path) -> None:

@@ -1,4 +1,4 @@
-"""One step of a job. The coordinator, `learn` and the tests' fleets all advance their jobs with it."""
+"""One step of a job. The coordinator advances its jobs with it, and so do fleets that run without a broker."""
 
 import time
 from dataclasses import dataclass

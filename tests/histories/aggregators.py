@@ -1,34 +1,30 @@
 """The real aggregator on a simulated clock: alone, or as a root with leaves. Nothing runs in another thread."""
 
-from collections.abc import Iterator
 from functools import partial
-from pathlib import Path
+from operator import call
+from typing import TYPE_CHECKING
 
+from bitfleet.local.stepper import Stepper
 from histories.pictures import PIXELS
 from histories.violation import Code, Violation
-from sqlalchemy import event, text
-from sqlalchemy.orm import Session
-from support.fleets.fleet import SERVER_KEY, TOPICS, Clock
+from sqlalchemy import text
+from support.fleets.fleet import SERVER_KEY, assemble
+from support.fleets.leaf_tree import LEAF_URL
 
-from aggregator import classes, health
-from aggregator.context import FleetContext, JobContext
+from aggregator import health
+from aggregator.assembly import connect_to_leaves, connect_to_root
+from aggregator.context import JobContext
 from aggregator.devices import liveness
 from aggregator.health import Problem
-from aggregator.leaves.client import RootClient
 from aggregator.leaves.exchange import Exchange
 from aggregator.leaves.registry import Leaves
-from aggregator.members import joining, placing
-from aggregator.models import versions
-from aggregator.monitoring import leaf_report
-from aggregator.rounds.paths import leaves
 from aggregator.settings import defaults
 from aggregator.settings.job import Job
-from aggregator.stepping import step
-from aggregator.storage import outbox
-from aggregator.storage.blobs import BlobError, Blobs
-from aggregator.storage.store import Store
+from aggregator.storage.blobs import BlobError
 from aggregator.upkeep import repair
-from protocol.wire.messages import Message
+
+if TYPE_CHECKING:
+    from histories.world import World
 
 ENERGY_MJ = {"W8A8": 100.0, "W4A4": 40.0, "W1A4@8": 20.0}
 """The ladder. With 1,000 inferences a day, these are also the joules per day."""
@@ -45,57 +41,45 @@ ROOT = "root"
 LEAVES = ("north", "south")
 
 
-class Aggregator:
+class Aggregator(Stepper):
     """One aggregator's process, from its start to its end."""
 
-    def __init__(self, folder: Path, jobs: dict[str, Job], clock: Clock) -> None:
-        folder.mkdir(parents=True, exist_ok=True)
-        self.folder = folder
-        store = Store(folder / "database")
-        self.fleet = FleetContext(store, Blobs(folder / "blobs"), TOPICS, SERVER_KEY.public, clock.wall, clock.steady)
-        for name, job in jobs.items():
-            context = JobContext(self.fleet, job, name)
-            versions.prepare(context)
-            classes.adopt_setting(context)
-        placing.place_all(self.fleet)
+    def __init__(self, world: "World", name: str) -> None:
+        self._world = world
+        self.folder = world.folder / name
+        super().__init__(assemble(self.folder, world.jobs, world.clock), partial(world.receive, name))
         liveness.start(self.fleet, own_broker=True)
         self.fleet.presence.on_connected()
         self.scrubber = repair.Scrubber(self.fleet)
-        self.has_messages = True
-        event.listen(store.writer, "after_commit", self._on_commit)
 
-    def _on_commit(self, session: Session) -> None:
-        self.has_messages |= outbox.POSTED in session.info or outbox.POSTED_MANY in session.info
+    def connect(self, exchange: Exchange) -> None:
+        name = self.folder.name
+        if name == ROOT:
+            connect_to_leaves(self.fleet, exchange, call, SERVER_KEY)
+        else:
+            connect_to_root(self.fleet, exchange, call, name=name, key=name.encode(), url=LEAF_URL)
 
     def close(self) -> None:
         self.fleet.store.close()
 
-    def advance(self, *, expects_errors: bool) -> bool:
-        """Take one step in each job, as the coordinator does. Return whether any did something."""
-        moved = [self._advance(context, expects_errors) for context in self.fleet.jobs.values()]
-        return any(moved)
+    def advance(self) -> bool:
+        has_moved = super().advance()
+        if has_moved:
+            self._world.count_move()
+        return has_moved
 
-    def _advance(self, context: JobContext, expects_errors: bool) -> bool:
+    def step_job(self, context: JobContext) -> bool:
+        """Survive a damaged file, as the coordinator does."""
         try:
-            moved = step(context).has_moved
+            moved = super().step_job(context)
         except Exception as error:
-            if not (expects_errors and (self.fleet.blobs.damaged or isinstance(error, BlobError))):
+            if not (self._world.is_damaged and (self.fleet.blobs.damaged or isinstance(error, BlobError))):
                 raise
             since = context.failure[1] if context.failure else self.fleet.clock()
             context.failure = str(error), since
             return False
         context.failure = None
         return moved
-
-    def take_messages(self) -> Iterator[tuple[str, Message]]:
-        """Empty the outbox. Each message comes with its device, or with "" if it is for all."""
-        self.has_messages = False
-        with self.fleet.store.transaction() as session:
-            rows = outbox.pending(session)
-            outbox.done(session, *(row.id for row in rows))
-        for row in rows:
-            _, _, _, place, *rest = row.topic.split("/")
-            yield rest[0] if place == "d" else "", outbox.message_of(row)
 
     def problems(self) -> list[Problem]:
         with self.fleet.store.reading() as session:
@@ -130,28 +114,6 @@ class _Turns:
     def wait(self, _: float) -> bool:
         self._waits -= 1
         return self.is_set()
-
-
-def connect_root(root: Aggregator, exchange: Exchange) -> None:
-    fleet = root.fleet
-    states = {name: partial(leaves.state, context) for name, context in fleet.jobs.items()}
-    take = partial(leaves.take, fleet, lambda write: write())
-    fleet.leaves = Leaves(exchange, fleet.blobs, states, take, SERVER_KEY)
-
-
-def connect_leaf(leaf: Aggregator, exchange: Exchange) -> None:
-    fleet = leaf.fleet
-    name = leaf.folder.name
-    fleet.root = RootClient(
-        exchange,
-        fleet.blobs,
-        name=name,
-        key=name.encode(),
-        folder=leaf.folder,
-        report=partial(leaf_report.report, fleet, "http://127.0.0.1:1", 0),
-        expect=partial(joining.expect, fleet),
-        on_change=lambda: None,
-    )
 
 
 def exchange_once(aggregator: Aggregator, *, expects_errors: bool) -> None:

@@ -7,6 +7,7 @@ from copy import deepcopy
 from hashlib import sha256
 from pathlib import Path
 
+from bitfleet.local.stepper import Clock
 from histories import aggregators
 from histories.agent_code import AgentCode
 from histories.aggregators import JOB, LEAVES, ROOT, Aggregator, SharedExchange
@@ -15,7 +16,6 @@ from histories.guarantees import Judge
 from histories.model_files import ModelFile, Provenance, facts_of
 from histories.pictures import Picture
 from histories.violation import Code, Violation
-from support.fleets.fleet import Clock
 
 from aggregator.api import fleet_commands
 from aggregator.devices import liveness
@@ -71,6 +71,7 @@ class World:
         self.provenance = Provenance()
         self.judge = Judge(self)
         self.moves = 0
+        self._give_up_at = MOST_MOVES
 
     # --- starting and stopping ---
 
@@ -88,10 +89,9 @@ class World:
         """Start an aggregator, or kill and restart it. Its devices connect again."""
         if name in self.aggregators:
             self.aggregators[name].close()
-        aggregator = self.aggregators[name] = Aggregator(self.folder / name, self.jobs, self.clock)
+        aggregator = self.aggregators[name] = Aggregator(self, name)
         if self.has_leaves:
-            connect = aggregators.connect_root if name == ROOT else aggregators.connect_leaf
-            connect(aggregator, self.workshop.exchange())
+            aggregator.connect(self.workshop.exchange())
             self._exchange(name)
         self.awake.add(name)
         for device in self.online:
@@ -178,16 +178,11 @@ class World:
 
     # --- moves ---
 
-    def deliver(self, name: str) -> bool:
-        """Pass an aggregator's messages to its devices. The broker keeps nothing for those that are offline."""
-        aggregator = self.aggregators[name]
-        has_delivered = aggregator.has_messages
-        while aggregator.has_messages:
-            for to, message in aggregator.take_messages():
-                self._deliver(name, to, message)
-        return has_delivered
+    def deliver(self, name: str) -> None:
+        self.aggregators[name].deliver()
 
-    def _deliver(self, home: str, to: str, message: Message) -> None:
+    def receive(self, home: str, to: str, message: Message) -> None:
+        """Pass an aggregator's message to its devices. The broker keeps nothing for those that are offline."""
         if isinstance(message, RoundState):
             self.retained[home][message.job] = message
         for device in self.online:
@@ -197,36 +192,34 @@ class World:
     def _exchange(self, name: str) -> None:
         aggregators.exchange_once(self.aggregators[name], expects_errors=self.is_damaged)
 
-    def advance(self, name: str) -> bool:
-        """Let an aggregator make one transition in each job. Return whether it did anything."""
-        has_moved = self.aggregators[name].advance(expects_errors=self.is_damaged)
-        has_delivered = self.deliver(name)
-        self.moves += has_moved
-        return has_moved or has_delivered
+    def count_move(self) -> None:
+        self.moves += 1
+        if self.moves > self._give_up_at:
+            raise Violation(Code.NEVER_RESTS, f"{MOST_MOVES} transitions while the clock stands still")
 
     def advance_each(self) -> None:
-        for name in self.aggregators:
+        """Let each aggregator make one transition in each job."""
+        for name, aggregator in self.aggregators.items():
             self._exchange(name)
-            self.advance(name)
+            aggregator.advance()
+            aggregator.deliver()
 
     def run(self) -> None:
         """Let aggregators and devices do all that takes no time."""
-        give_up_at = self.moves + MOST_MOVES
+        self._give_up_at = self.moves + MOST_MOVES
         self.awake.update(self.aggregators)
         while self.awake:
             for name in self.aggregators:
                 if name in self.awake:
-                    self._run_aggregator(name, give_up_at)
+                    self._run_aggregator(name)
             for device in self.online:
                 while device.has_work:
                     device.work(self)
 
-    def _run_aggregator(self, name: str, give_up_at: int) -> None:
+    def _run_aggregator(self, name: str) -> None:
         before = self.moves
         self._exchange(name)
-        while self.advance(name):
-            if self.moves > give_up_at:
-                raise Violation(Code.NEVER_RESTS, f"{MOST_MOVES} transitions while the clock stands still")
+        self.aggregators[name].run_until_idle()
         self.awake.discard(name)
         if self.has_leaves and self.moves > before:
             self._exchange(name)

@@ -16,12 +16,10 @@ from support.inputs.photographs import photographs
 
 from aggregator import config, health
 from aggregator.api import added_jobs
-from aggregator.context import JobContext
 from aggregator.errors import CommandRefused
 from aggregator.models import card_facts, versions
-from aggregator.rounds import new_features, roll_back
+from aggregator.rounds import roll_back
 from aggregator.storage import outbox
-from aggregator.storage.state_dir import DATABASE
 from aggregator.storage.tables import Device
 from protocol.cli.spelling import NETWORKS
 from protocol.model.rungs import LISTED_FAMILIES
@@ -68,18 +66,15 @@ class Pair:
         self.fleet.announce(name, self.births[name])
 
     def rest(self) -> None:
-        while offers := self.fleet.next_offers():
-            for name, offer in offers.items():
-                self.devices[name].work(offer, threads=1)
+        self.fleet.settle(self.devices)
         for name, offer in self.models:
             self.announce(name, model_digest=offer.digest)
 
     def move(self, network: str) -> None:
         new = settings(self.folder, network=network)
         self.models.clear()
-        self.fleet.context = JobContext(self.fleet.context.fleet, new.job, start=new.start)
-        new_features.move_if_asked(self.fleet.context)
-        versions.prepare(self.fleet.context, new.start)
+        self.fleet.close()
+        self.fleet.open(new)
 
     def read(self, query):
         with self.fleet.context.store.reading() as session:
@@ -89,7 +84,6 @@ class Pair:
 @pytest.fixture
 def pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Pair]:
     with closing(Aggregator(settings(tmp_path))) as fleet:
-        (tmp_path / DATABASE).symlink_to("database")
         pair = Pair(fleet, tmp_path)
         decode = outbox.message_of
 

@@ -1,24 +1,22 @@
 """The real aggregator and the agent's tasks in one process: no broker, no sockets, and a simulated clock."""
 
 import json
-import time
-from collections.abc import Callable
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from importlib import import_module
 from itertools import count
-from typing import Final
+from typing import Protocol
 
+from aggregator.assembly import assemble_fleet
 from aggregator.config import Config
-from aggregator.context import FleetContext, JobContext
+from aggregator.context import ignore
 from aggregator.ladder.sums.wanted_sums import PACE_S
 from aggregator.members import joining
-from aggregator.models import quantizing, versions
-from aggregator.stepping import step
-from aggregator.storage import outbox
-from aggregator.storage.blobs import Blobs
-from aggregator.storage.store import Store
+from aggregator.models import quantizing
+from aggregator.storage.tables import MAIN
 from aggregator.uplink import handlers
 from bitfleet.local.stand_in import key_of, manifest_of
+from bitfleet.local.stepper import Clock, QuantizingProgress, Stepper
 from edge.daemon.tasks import STEPS, Encoded, Site
 from edge.training.process import FeaturesRequest, TrainingRequest, threads_for
 from edge.training.task import Report, Send, TrainingResult, read_result
@@ -26,31 +24,38 @@ from protocol.wire.chunks import chunk_at, chunk_count
 from protocol.wire.envelope import Stamp, seal
 from protocol.wire.messages import Birth, Message, Offer, State, Status
 from protocol.wire.tasks import kind_of
-from protocol.wire.topics import Topics
 
-_START_S: Final = 1.8e9
+
+class Worker(Protocol):
+    """A device that does the tasks that it is offered."""
+
+    def work(self, offer: Offer, threads: int) -> object: ...
 
 
 class Aggregator:
     """An aggregator in the state folder of its settings, and what devices need to talk to it."""
 
     def __init__(self, settings: Config) -> None:
-        self._now_s = _START_S
+        self._clock = Clock()
         self._sequence = count(1)
-        self._topics = Topics(settings.fleet)
-        self.blobs = Blobs(settings.state_dir / "blobs")
-        self._store = Store(settings.state_dir / "database")
-        clocks = (lambda: self._now_s,) * 2
-        shared = FleetContext(self._store, self.blobs, self._topics, key_of("aggregator").public, *clocks)
-        self.context = JobContext(shared, settings.job)
-        try:
-            versions.prepare(self.context, settings.start)
-        except BaseException:
-            self.close()
-            raise
+        self._offers = dict[str, Offer]()
+        self.open(settings)
+
+    def open(self, settings: Config) -> None:
+        """Start, or start again after `close`."""
+        fleet = assemble_fleet(
+            replace(settings, keep_free_mb=0),  # nobody would free up space while it waits
+            server_key=key_of("aggregator").public,
+            clock=self._clock.wall,
+            monotonic=self._clock.steady,
+        )
+        self.context = fleet.jobs[MAIN]
+        self.blobs = fleet.blobs
+        self._topics = fleet.topics
+        self._stepper = Stepper(fleet, self._receive)
 
     def close(self) -> None:
-        self._store.close()
+        self.context.store.close()
 
     def join(self, name: str, birth: Birth) -> None:
         token = joining.create_token(self.context.fleet, uses=1, ttl_s=60.0)
@@ -73,28 +78,33 @@ class Aggregator:
         data = seal(message, topic=topic, sender=name, stamp=stamp, time_ms=0, key=key_of(name))
         handlers.on_message(self.context.fleet, topic, data)
 
-    def next_offers(self, on_quantizing: Callable[[str, float], object] = lambda *_: None) -> dict[str, Offer]:
+    def _receive(self, name: str, message: Message) -> None:
+        if isinstance(message, Offer):
+            self._offers[name] = message
+
+    def next_offers(self, on_quantizing: QuantizingProgress = ignore) -> dict[str, Offer]:
         """Advance until a round is collecting, and return its offers by device. Empty if the fleet is at rest."""
-        offers = dict[str, Offer]()
-        idle = 0
-        while idle < 2:
-            has_moved = step(self.context).has_moved
-            with self.context.store.transaction() as session:
-                rows = outbox.pending(session)
-                sent = ((row.topic.split("/")[4], outbox.message_of(row)) for row in rows)
-                offers |= {name: message for name, message in sent if isinstance(message, Offer)}
-                outbox.done(session, *(row.id for row in rows))
-            if has_moved or rows:
-                idle = 0
-            elif offers:
+        self._offers = {}
+        self._stepper.run_until_idle()
+        while not self._offers:
+            has_quantized = self._stepper.finish_quantizing(on_quantizing)
+            if not has_quantized:
+                self._clock.pass_(PACE_S + 1)
+            has_moved = self._stepper.run_until_idle()
+            if not (has_moved or has_quantized or quantizing.is_running(self.context)):
                 break
-            elif under_way := quantizing.under_way(self.context):
-                on_quantizing(*under_way)
-                time.sleep(0.2)
-            else:
-                self._now_s = self._now_s + PACE_S + 1
-                idle = idle + 1
-        return offers
+        return self._offers
+
+    def rounds(self, devices: Mapping[str, Worker]) -> Iterator[dict[str, Offer]]:
+        """Yield each round's offers, and then let the devices work on them, until the fleet is at rest."""
+        while offers := self.next_offers():
+            yield offers
+            for name, offer in offers.items():
+                devices[name].work(offer, threads=1)
+
+    def settle(self, devices: Mapping[str, Worker]) -> list[dict[str, Offer]]:
+        """Let the devices work until the fleet is at rest. Return the offers of each round."""
+        return list(self.rounds(devices))
 
 
 def answer(site: Site, offer: Offer, send: Send = lambda _: None, threads: int = 1) -> tuple[Encoded, Report]:

@@ -108,13 +108,11 @@ def play(run: Run, shares: Sequence[Share], folder: Path) -> Checks:
     with closing(Aggregator(settings)) as fleet:
         joined = (_joined(run, fleet, folder / f"device-{at}", share) for at, share in enumerate(shares))
         devices = {device.name: device for device in joined}
-        while offers := fleet.next_offers():
+        for offers in fleet.rounds(devices):
             if tuning := next(filter(is_tuning, offers.values()), None):
                 if tuning.precision == str(TOP):
                     break
                 checks = checks or _check(run, fleet, devices)
-            for name, offer in offers.items():
-                devices[name].work(offer, threads=1)
         return checks | _check(run, fleet, devices)
 
 

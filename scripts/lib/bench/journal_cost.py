@@ -6,30 +6,29 @@ It runs one round on a real disk. Virtual devices pass their messages to `handle
 from collections.abc import Iterable, Sequence
 from contextlib import closing
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Final
 
+from bitfleet.local.stepper import Stepper
 from virtual.agent import Outgoing, VirtualAgent, name_of
 from virtual.ledger import Ledger
 
 from aggregator import rounds
-from aggregator.context import FleetContext, JobContext
+from aggregator.assembly import assemble_fleet
+from aggregator.config import Config
+from aggregator.context import JobContext
 from aggregator.coordinator import BATCH
 from aggregator.members.joining import create_token, join
 from aggregator.models import versions
 from aggregator.settings.job import Job
-from aggregator.storage import outbox
-from aggregator.storage.blobs import Blobs
-from aggregator.storage.state_dir import BLOBS, DATABASE
-from aggregator.storage.store import Store
-from aggregator.storage.tables import Model
+from aggregator.storage.tables import MAIN
 from aggregator.uplink import handlers
 from bench.harness import scratch, timed
 from bench.merge_round import PRECISION, base_of
 from protocol.codec.recipe import DEFAULT_RECIPE
 from protocol.model.precision import Precision
-from protocol.wire.messages import Need, Offer, Receipt
-from protocol.wire.signing import SigningKey
+from protocol.wire.messages import Message, Need, Offer, Receipt
 from protocol.wire.topics import Topics
 
 FLEET: Final = Topics("cost")
@@ -54,12 +53,13 @@ def journal_cost(architecture: str, updates: int) -> Cost:
     context = _context(scratch() / "cost", architecture)
     with closing(context.store):
         agents = _members(context, updates)
-        while rounds.advance(context):
-            _deliver(context, agents)
+        answers = list[Outgoing]()
+        stepper = Stepper(context.fleet, partial(_answer, agents, answers))
+        stepper.run_until_idle()
         for agent in agents.values():
             agent.train(*agent.working.values())
         payload_bytes = max(len(entry.payload) for agent in agents.values() for entry in agent.outbox.values())
-        ingest_ms = 1e3 * sum(_upload(context, agents, agent) for agent in agents.values())
+        ingest_ms = 1e3 * sum(_upload(context, stepper, answers, agent) for agent in agents.values())
         rounds.advance(context)  # start merging, which fixes the round's set of updates
         merge_ms = 1e3 * timed(rounds.advance, context)[1]
         reports = [agent.report() for _ in range(REPORTS) for agent in agents.values()]
@@ -69,15 +69,11 @@ def journal_cost(architecture: str, updates: int) -> Cost:
 
 def _context(folder: Path, architecture: str) -> JobContext:
     job = Job(architecture, rounds=1, recipe=DEFAULT_RECIPE, precisions=(Precision.parse(PRECISION),), quorum=1.0)
-    key = SigningKey(bytes(32))
-    folder.mkdir()
-    store = Store(folder / DATABASE)
-    blobs = Blobs(folder / BLOBS)
-    context = JobContext(FleetContext(store, blobs, FLEET, key.public), job)
-    digest = blobs.put(base_of(architecture).to_bytes())
-    with context.store.transaction() as session:  # store the model with a profile, as in any round but the first
-        session.add(Model(version=0, digest=digest, made_at=0.0, precisions=[PRECISION]))
-    versions.prepare(context)
+    context = assemble_fleet(Config(job, state_dir=folder, fleet=FLEET.fleet)).jobs[MAIN]
+    with context.store.transaction() as session:  # give the model a profile, as in any round but the first
+        first = versions.current(session)
+        first.digest = context.models.write(base_of(architecture))
+        first.precisions = [PRECISION]
     return context
 
 
@@ -93,18 +89,9 @@ def _members(context: JobContext, count: int) -> dict[str, VirtualAgent]:
     return agents
 
 
-def _deliver(context: JobContext, agents: dict[str, VirtualAgent]) -> list[Outgoing]:
-    """Deliver the outbox to the devices, and return their answers."""
-    answers: list[Outgoing] = []
-    with context.store.transaction() as session:
-        rows = outbox.pending(session)
-        outbox.done(session, *(row.id for row in rows))
-    for row in rows:
-        name = row.topic.split("/")[4]
-        match outbox.message_of(row):
-            case Offer() | Need() | Receipt() as message if name in agents:
-                answers.extend(agents[name].on_opened(message, 0.0))
-    return answers
+def _answer(agents: dict[str, VirtualAgent], answers: list[Outgoing], name: str, message: Message) -> None:
+    if isinstance(message, Offer | Need | Receipt):
+        answers.extend(agents[name].on_opened(message, 0.0))
 
 
 def _receive(context: JobContext, messages: Iterable[Outgoing]) -> None:
@@ -120,12 +107,13 @@ def _receive_in_batches(context: JobContext, messages: Sequence[Outgoing]) -> No
             _receive(context, batch)
 
 
-def _upload(context: JobContext, agents: dict[str, VirtualAgent], agent: VirtualAgent) -> float:
+def _upload(context: JobContext, stepper: Stepper, answers: list[Outgoing], agent: VirtualAgent) -> float:
     """Upload a device's update until it has a receipt; returns the aggregator's CPU seconds."""
-    messages = list(agent.due(0.0))
+    answers[:] = agent.due(0.0)
     spent_s = 0.0
-    while messages:
-        spent_s += timed(_receive, context, messages)[1]
-        messages = _deliver(context, agents)
+    while answers:
+        spent_s += timed(_receive, context, answers)[1]
+        answers.clear()
+        stepper.deliver()
     assert not agent.outbox, "no receipt came"
     return spent_s

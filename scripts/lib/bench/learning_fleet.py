@@ -113,9 +113,7 @@ def _share_features(folder: Path, features: Path) -> None:
 
 def _finish_first(run: Run, fleet: Aggregator, devices: Mapping[str, LoneDevice]) -> None:
     """Train the rung that comes first, which is not counted, and then ask for the others."""
-    while offers := fleet.next_offers():
-        for name, offer in offers.items():
-            devices[name].work(offer, threads=1)
+    fleet.settle(devices)
     for device, rung in zip(devices.values(), run.rungs, strict=False):
         device.want(rung)
 

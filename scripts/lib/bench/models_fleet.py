@@ -42,8 +42,7 @@ def _settings(folder: Path, rungs: Sequence[str], pixels: int) -> config.Config:
 def _made(fleet: Aggregator, device: LoneDevice, rung: str) -> Files:
     if rung in map(str, fleet.context.job.lower_rungs):
         device.want(rung)
-    while offers := fleet.next_offers():
-        device.work(offers[device.name], threads=1)
+    fleet.settle({device.name: device})
     made = device.made(rung)
     if made is None:
         raise SystemExit(f"{rung} could not be made")

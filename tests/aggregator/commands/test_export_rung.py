@@ -17,7 +17,6 @@ from aggregator import cli
 from aggregator.commands import export_rung
 from aggregator.ladder import requests
 from aggregator.merge.global_model import base_payload
-from aggregator.models import ratings
 from aggregator.models.export_order import Order
 from aggregator.policy.reasons import Why
 from aggregator.pretrained import credit, network
@@ -34,7 +33,6 @@ RUNGS = ["W8A8", "W8A8@160", "W4A4@128", "W4A4@96", "W1A4@96"]
 def ladder(open_fleet: Opener, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Ladder:
     """A fleet that works whenever the command waits."""
     made = Ladder.of(open_fleet, {"W8A8": (90,), "W4A4": (88,), "W1A4": (40,)}, "ab", training_share=0.0)
-    ratings.record_settings(made.fleet.context)
     made.rest()
 
     def work(seconds: float) -> None:

@@ -267,10 +267,15 @@ def main() -> None:
     os.environ["NICEGUI_STORAGE_PATH"] = str(folder / "page")
     from aggregator import dashboard  # noqa: PLC0415 (after its settings)
 
+    night = {"night": replace(JOB, groups=("cellar",))}
     if kind == "ladder":
         fleet = Fleet(folder, LADDER)
+    elif kind == "rated":
+        from support.fleets.rated_fleet import HELD_OUT, RATED  # noqa: PLC0415 (slow to load)
+
+        fleet = Fleet(folder, RATED, night, hold_out=HELD_OUT)
     else:
-        fleet = Fleet(folder, replace(JOB, rounds=20), {"night": replace(JOB, groups=("cellar",))})
+        fleet = Fleet(folder, replace(JOB, rounds=20), night)
     if kind == "populated":
         populate(fleet)
     feed = Feed(1)

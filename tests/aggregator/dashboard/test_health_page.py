@@ -25,7 +25,7 @@ def test_the_faulty_device_is_named_first_and_one_button_undoes_its_harm(open_fl
     token = joining.create_token(fleet.shared, uses=1, ttl_s=60.0)
     joining.join(fleet.shared, device="new", public_key=bytes(32), token=token)
     fleet.context.store.close()
-    with served(fleet.folder, "stored") as server, chromium() as browser:
+    with served(fleet.folder, "rated") as server, chromium() as browser:
         page = browser.new_page()
 
         def confirm(name: str) -> None:

@@ -138,7 +138,6 @@ def test_changing_the_held_out_pictures_is_not_a_fall(started: Started) -> None:
     fleet = started(1, gate_points=10.0)
     fleet.surroundings["hold_out"] = HoldOut(PICTURES[:60], LABELS[:60] * 0)
     fleet.restart()
-    ratings.record_settings(fleet.context)
     assert play(fleet)[0] < 0.5
     assert not status(fleet).problems
 

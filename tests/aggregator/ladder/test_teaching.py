@@ -58,9 +58,7 @@ class School:
 
     def rest(self):
         """Let the devices work, and return the lower rung's version."""
-        while offers := self.fleet.next_offers():
-            for name, offer in offers.items():
-                self.devices[name].work(offer, threads=1)
+        self.fleet.settle(self.devices)
         with self.fleet.context.store.reading() as session:
             return versions.released(session)[RUNG]
 

@@ -64,7 +64,7 @@ class Fleet:
         return offers
 
     def rest(self) -> list[dict]:
-        return list(iter(self.round, {}))
+        return self.aggregator.settle(self.devices)
 
     def read(self, question):
         with self.context.store.reading() as session:

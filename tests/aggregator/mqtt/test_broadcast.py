@@ -20,7 +20,9 @@ def published() -> Published:
 
 @pytest.fixture
 def fleet(open_fleet: Opener, published: Published) -> Fleet:
-    return open_fleet(DELTA, broadcast=lambda topic, data: published.append((topic, data)))
+    fleet = open_fleet(DELTA)
+    fleet.shared.broadcast = lambda topic, data: published.append((topic, data))
+    return fleet
 
 
 def answer(*devices: ScriptedDevice) -> list[Offer]:

@@ -1,7 +1,7 @@
 """Deadlines follow elapsed time, and ignore jumps of the clock."""
 
 import pytest
-from support.fleets.fleet import Clock
+from bitfleet.local.stepper import Clock
 
 from aggregator.context import Deadlines
 

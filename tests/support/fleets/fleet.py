@@ -4,30 +4,27 @@ Only the clocks and the broker are simulated: `Fleet.deliver` passes the outbox'
 """
 
 import shutil
-import time
 from collections.abc import Callable, Mapping
-from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 from bitfleet.local.stand_in import BIRTH, PRECISIONS, key_of, manifest_of
+from bitfleet.local.stepper import Clock, Stepper
 from sqlalchemy import select
 from support.inputs.strategies import SHALLOW, SMALL
 from virtual.agent import invented_tensors
 
-from aggregator import classes, rounds
-from aggregator.context import FleetContext, JobContext
-from aggregator.members import joining, placing
+from aggregator import rounds
+from aggregator.assembly import assemble_fleet
+from aggregator.config import KEEP, Config, SecondaryJob
+from aggregator.context import FleetContext, HoldOut, JobContext
+from aggregator.members import joining
 from aggregator.merge.global_model import GlobalModel
-from aggregator.models import quantizing, versions
+from aggregator.models import versions
 from aggregator.settings.job import Job
-from aggregator.stepping import step
-from aggregator.storage import outbox
-from aggregator.storage.blobs import Blobs
-from aggregator.storage.state_dir import BLOBS, database_of, note_database
-from aggregator.storage.store import Store
+from aggregator.storage.disk_space import Keep
 from aggregator.storage.tables import MAIN, Device, RefusalCount, Round, Task, Update
 from aggregator.uplink import handlers
 from edge.daemon.voting import masked_sums_of
@@ -62,26 +59,10 @@ COSTS = tuple(
     for name, latency_ms in (("W8A8", 8.0), ("W4A8", 4.0), ("W2A8", 2.0), ("W1A8", 1.0))
 )
 """The costs of devices on which fewer bits are faster."""
+ONE_CHUNK = 65_536
+"""Each chunk is a transaction, and other tests cover how they are joined."""
 STRAIGHT = ["planned", "offered", "collecting", "merging", "validating", "committed", "announced"]
 """The states of a round in which everyone delivers."""
-
-
-@dataclass
-class Clock:
-    """A wall clock that tests may set, and a monotonic one that only moves forward."""
-
-    wall_s: float = 1.8e9
-    steady_s: float = 50.0
-
-    def wall(self) -> float:
-        return self.wall_s
-
-    def steady(self) -> float:
-        return self.steady_s
-
-    def pass_(self, seconds: float) -> None:
-        self.wall_s += seconds
-        self.steady_s += seconds
 
 
 @dataclass
@@ -203,9 +184,9 @@ class ScriptedDevice:
             if offer.helpers:
                 payload, seeds = masked_sums_of(offer, payload, "test", self.name, self.key)
                 changes = {"samples": 1, "seeds": seeds}
-            self.upload(offer, payload, loss=0.0, accuracy=0.0, **changes)
+            self.upload(offer, payload, loss=0.0, accuracy=0.0, chunk_bytes=ONE_CHUNK, **changes)
         else:
-            self.upload(offer, self.train(offer))
+            self.upload(offer, self.train(offer), chunk_bytes=ONE_CHUNK)
         return self.receipt()
 
     def decline(self, offer: Offer, retry_after_s: float = 0.0, reason: DeclineReason = DeclineReason.BUSY) -> None:
@@ -220,6 +201,27 @@ class ScriptedDevice:
 
 def delta_tensors(*precisions: Precision, seed: int, network: Architecture = SMALL) -> Tensors:
     return invented_tensors(network, precisions, np.random.default_rng(seed))
+
+
+def assemble(
+    folder: Path,
+    jobs: Mapping[str, Job],
+    clock: Clock,
+    start: Path | None = None,
+    hold_out: HoldOut | None = None,
+    keep: Keep = KEEP,
+    **settings: Any,
+) -> FleetContext:
+    """Assemble a fleet with the tests' name and key. All its jobs get `start` and `hold_out`."""
+    others = {name: SecondaryJob(job, start=start) for name, job in jobs.items() if name != MAIN}
+    usual = {"fleet": TOPICS.fleet, "keep_free_mb": 0, "keep_rounds": keep.rounds, "keep_mb": keep.mb}
+    return assemble_fleet(
+        Config(jobs[MAIN], others, state_dir=folder, start=start, **usual | settings),
+        hold_outs=dict.fromkeys(jobs, hold_out) if hold_out else {},
+        server_key=SERVER_KEY.public,
+        clock=clock.wall,
+        monotonic=clock.steady,
+    )
 
 
 class Fleet:
@@ -242,27 +244,9 @@ class Fleet:
         self.context = self._open()
 
     def _open(self) -> JobContext:
-        where = database_of(self.folder, self.database)
-        note_database(self.folder, where)
-        start, hold_out = self.surroundings.get("start"), self.surroundings.get("hold_out")
-        fleet = FleetContext(
-            store=Store(where),
-            blobs=Blobs(self.folder / BLOBS),
-            topics=TOPICS,
-            server_key=SERVER_KEY.public,
-            clock=self.clock.wall,
-            monotonic=self.clock.steady,
-            on_transition=lambda _, number, state: self.transitions.append((number, state.value)),
-            **{name: value for name, value in self.surroundings.items() if name not in {"start", "hold_out"}},
-        )
-        with ExitStack() as unless_it_opens:
-            unless_it_opens.callback(fleet.store.close)
-            for name, job in self.jobs.items():
-                context = JobContext(fleet, job, name, hold_out)
-                versions.prepare(context, start)
-                classes.adopt_setting(context)
-            placing.place_all(fleet)
-            unless_it_opens.pop_all()
+        fleet = assemble(self.folder, self.jobs, self.clock, database=self.database, **self.surroundings)
+        fleet.on_transition = lambda _, number, state: self.transitions.append((number, state.value))
+        self._stepper = Stepper(fleet, self._receive)
         return fleet.jobs[MAIN]
 
     @property
@@ -299,34 +283,23 @@ class Fleet:
             device.connect()
         return devices
 
+    def _receive(self, name: str, message: Message) -> None:
+        if name in self.devices:
+            self.devices[name].inbox.append(message)
+
     def deliver(self) -> bool:
-        """Pass every row of the outbox to its device. Returns whether there were any."""
-        with self.context.store.of(None).transaction() as session:
-            for row in (rows := outbox.pending(session)):
-                _, _, _, place, name, *_ = row.topic.split("/")
-                if place == "d" and name in self.devices:
-                    self.devices[name].inbox.append(outbox.message_of(row))
-            outbox.done(session, *(row.id for row in rows))
-        return bool(rows)
-
-    def run(self) -> None:
-        """Advance and deliver until nothing changes."""
-        while any([self.advance(), self.deliver()]):
-            pass
-
-    def run_and_quantize(self) -> None:
-        """Like `run`, but also wait for quantizing. Advancing meanwhile would starve its thread."""
-        self.run()
-        while quantizing.is_running(self.context):
-            time.sleep(0.01)
-            quantizing.collect(self.context)
-            if not quantizing.is_running(self.context):
-                self.run()
+        return self._stepper.deliver()
 
     def advance(self) -> bool:
-        """Advance every job by one step, and return whether any did something."""
-        moved = [step(context).has_moved for context in self.shared.jobs.values()]
-        return any(moved)
+        return self._stepper.advance()
+
+    def run(self) -> None:
+        self._stepper.run_until_idle()
+
+    def run_and_quantize(self) -> None:
+        self.run()
+        while self._stepper.finish_quantizing():
+            self.run()
 
     def until(self, state: str) -> None:
         """Advance and deliver until the current round is in a state."""

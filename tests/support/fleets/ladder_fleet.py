@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
-from support.fleets.fleet import Fleet, Opener, ScriptedDevice
+from support.fleets.fleet import ONE_CHUNK, Fleet, Opener, ScriptedDevice
 from support.fleets.solved_fleet import SOLVED, has, joined, ready
 
 from aggregator.api import fleet_commands
@@ -26,8 +26,6 @@ ENERGY_MJ = {"W8A8": 100.0, "W4A4": 40.0, "W1A4": 20.0}
 """With 1,000 inferences a day, these are also the joules per day."""
 LADDER = replace(SOLVED, precisions=tuple(map(parse_rung, ENERGY_MJ)), recipe="eden:1")
 PICTURES = {"ant": range(50), "bee": range(50)}
-ONE_CHUNK = 65_536
-"""Each chunk is a transaction, and other tests cover how they are joined."""
 
 
 @dataclass

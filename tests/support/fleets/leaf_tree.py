@@ -4,17 +4,14 @@ import time
 from concurrent.futures import Future
 from dataclasses import replace
 from functools import partial
+from operator import call
 from pathlib import Path
 from queue import Empty, SimpleQueue
 
 from support.fleets.fleet import JOB, SERVER_KEY, Fleet, ScriptedDevice
 
-from aggregator.leaves.client import RootClient
+from aggregator.assembly import connect_to_leaves, connect_to_root
 from aggregator.leaves.exchange import Exchange
-from aggregator.leaves.registry import Leaves
-from aggregator.members import joining
-from aggregator.monitoring import leaf_report
-from aggregator.rounds.paths import leaves
 from aggregator.settings import shared_job
 from aggregator.settings.job import Job
 
@@ -22,6 +19,7 @@ PATIENCE_S = 120.0
 REST_S = 0.1
 SHARED = replace(JOB, rounds=2, recipe="eden:1", calibrate_first=False)
 ROOT = ""
+LEAF_URL = "http://127.0.0.1:1"
 
 
 def opened(folder: Path, job: Job) -> Fleet:
@@ -47,22 +45,10 @@ class Tree:
         """Connect to the other aggregators."""
         shared, exchange = self.fleets[name].shared, Exchange(self.url)
         if name == ROOT:
-            jobs = {name: partial(leaves.state, context) for name, context in shared.jobs.items()}
-            take = partial(leaves.take, shared, self.submit)
-            shared.leaves = self.sides[name] = Leaves(exchange, shared.blobs, jobs, take, SERVER_KEY)
+            self.sides[name] = connect_to_leaves(shared, exchange, self.submit, SERVER_KEY)
         else:
-            report = partial(leaf_report.report, shared, "http://127.0.0.1:1", 0)
-            side = RootClient(
-                exchange,
-                shared.blobs,
-                name=name,
-                key=name.encode(),
-                folder=shared.blobs.folder.parent,
-                report=report,
-                expect=partial(joining.expect, shared),
-                on_change=partial(self.woken.put, name),
-            )
-            shared.root = self.sides[name] = side
+            shared.wake = partial(self.woken.put, name)
+            self.sides[name] = connect_to_root(shared, exchange, call, name=name, key=name.encode(), url=LEAF_URL)
         self.sides[name].start()
 
     def submit(self, run) -> None:

@@ -13,7 +13,6 @@ from support.inputs.strategies import SHALLOW
 from aggregator.context import HoldOut
 from aggregator.merge import PartialSum
 from aggregator.merge.global_model import GlobalModel, base_payload
-from aggregator.models import ratings
 from aggregator.storage.disk_space import Keep
 from aggregator.storage.tables import Export
 from edge.data import Dataset
@@ -28,6 +27,7 @@ from protocol.wire.messages import ModelOffer, Offer
 W8A8 = Precision(8, 8)
 DIGITS = load_digits(n_class=3)
 PICTURES, LABELS = (DIGITS.images[:, None] * 15.9).astype(np.uint8), DIGITS.target.astype(np.int64)
+RATED = replace(JOB, rounds=0, recipe="fp32", precisions=(W8A8,))
 HELD_OUT = HoldOut(PICTURES[::9], LABELS[::9])
 TRAINING = Dataset(PICTURES[1::3], LABELS[1::3], ("0", "1", "2"))
 
@@ -53,9 +53,7 @@ def after_one_round(
     """A fleet of devices d0, d1, … that has finished one honest round."""
     start = folder / "start.bf"
     start.write_bytes(_weights())
-    settings = replace(JOB, rounds=0, recipe="fp32", precisions=(W8A8,), **job)
-    fleet = open_fleet(settings, start=start, hold_out=hold_out, keep=Keep(1, 0))
-    ratings.record_settings(fleet.context)
+    fleet = open_fleet(replace(RATED, **job), start=start, hold_out=hold_out, keep=Keep(1, 0))
     fleet.connected(*(f"d{index}" for index in range(devices)))
     play(fleet)
     return fleet

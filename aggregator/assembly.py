@@ -1,0 +1,149 @@
+"""Assemble a fleet from its settings. The server, `learn`, simulations, benchmarks and tests all start here."""
+
+import logging
+import time
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack, suppress
+from functools import partial
+from pathlib import Path
+from types import MappingProxyType
+from typing import Any
+
+from sqlalchemy import select
+
+from aggregator import classes
+from aggregator.config import Config, SecondaryJob
+from aggregator.context import Clock, FleetContext, HoldOut, JobContext, ignore
+from aggregator.ladder.sums import collected_sums
+from aggregator.leaves.client import RootClient
+from aggregator.leaves.exchange import Exchange
+from aggregator.leaves.registry import Leaves
+from aggregator.members import joining, placing
+from aggregator.models import ratings, versions
+from aggregator.monitoring import leaf_report
+from aggregator.rounds import kinds, leaf, new_features
+from aggregator.rounds.paths import leaves
+from aggregator.security import secret_files
+from aggregator.settings import defaults
+from aggregator.storage import state_dir
+from aggregator.storage.blobs import BlobError, Blobs
+from aggregator.storage.disk_space import Keep
+from aggregator.storage.state_dir import StateDirError
+from aggregator.storage.store import Store
+from aggregator.storage.tables import MAIN, Device, Model, RoundState
+from protocol.wire.signing import SigningKey, VerifyKey
+from protocol.wire.topics import Topics
+
+Submit = Callable[[Callable[[], Any]], Any]
+"""Runs a function on the thread that writes."""
+
+log = logging.getLogger("bitfleet.aggregator")
+
+
+def assemble_fleet(
+    config: Config,
+    *,
+    hold_outs: Mapping[str, HoldOut] = MappingProxyType({}),
+    server_key: VerifyKey | None = None,
+    clock: Clock = time.time,
+    monotonic: Clock = time.monotonic,
+    on_transition: Callable[[str, int, RoundState], object] = ignore,
+) -> FleetContext:
+    """Open or create a fleet's state, and bring its jobs in line with the settings. The caller closes its store.
+
+    `hold_outs` has the loaded test pictures by job. `server_key` replaces the key in the state folder.
+    `open_service` lists the errors.
+    """
+    jobs = configured_jobs(config)
+    config.state_dir.mkdir(parents=True, exist_ok=True)
+    database = state_dir.database_of(config.state_dir, config.database)
+    store = Store(database)
+    with ExitStack() as on_failure:
+        on_failure.callback(store.close)
+        state_dir.note_database(config.state_dir, database)
+        fleet = FleetContext(
+            store=store,
+            blobs=Blobs(config.state_dir / state_dir.BLOBS),
+            topics=Topics(config.fleet),
+            server_key=server_key or _stored_key(store, config.state_dir),
+            clock=clock,
+            monotonic=monotonic,
+            on_transition=on_transition,
+            certificate_days=config.certificate_days,
+            approve=config.approve,
+            keep_free_mb=config.keep_free_mb,
+            keep=Keep(config.keep_rounds, config.keep_mb),
+        )
+        _require_own(store, fleet.blobs, len(jobs))
+        for name, settings in jobs.items():
+            _prepare(JobContext(fleet, settings.job, name, hold_outs.get(name), settings.start))
+        placing.place_all(fleet)
+        on_failure.pop_all()
+    return fleet
+
+
+def configured_jobs(config: Config) -> dict[str, SecondaryJob]:
+    """Return the settings of all jobs by name, with the main job first."""
+    return {MAIN: SecondaryJob(config.job, config.holdout, config.start), **config.jobs}
+
+
+def connect_to_root(
+    fleet: FleetContext, exchange: Exchange, submit: Submit, *, name: str, key: bytes, url: str, http_port: int = 0
+) -> RootClient:
+    """Make the fleet a leaf with this name and public key. The caller starts the returned client."""
+    for context in fleet.jobs.values():
+        leaf.note_settings(context)
+    fleet.root = RootClient(
+        exchange,
+        fleet.blobs,
+        name=name,
+        key=key,
+        folder=fleet.blobs.folder.parent,
+        report=partial(leaf_report.report, fleet, url, http_port),
+        expect=lambda invitation: submit(partial(joining.expect, fleet, invitation)),
+        on_change=fleet.wake,
+    )
+    return fleet.root
+
+
+def connect_to_leaves(fleet: FleetContext, exchange: Exchange, submit: Submit, key: SigningKey) -> Leaves:
+    """Make the fleet a root. The caller starts the returned registry."""
+    states = {name: partial(leaves.state, context) for name, context in fleet.jobs.items()}
+    fleet.leaves = Leaves(exchange, fleet.blobs, states, partial(leaves.take, fleet, submit), key)
+    return fleet.leaves
+
+
+def _prepare(context: JobContext) -> None:
+    with suppress(BlobError):  # `repair` replaces the file
+        new_features.move_if_asked(context)
+    versions.prepare(context, context.start)
+    classes.adopt_setting(context)
+    collected_sums.count_labels(context)
+    ratings.record_settings(context)
+    with context.store.reading() as session:
+        for key in kinds.unread(context.job, defaults.noted(session, context.name)):
+            log.warning(
+                "job %s: %s has no effect on this kind of fleet (docs/reference/settings.md)", context.name, key
+            )
+    context.models.release()
+
+
+def _stored_key(store: Store, folder: Path) -> VerifyKey:
+    """Read or create the server's key. A lost one is not replaced, because the devices would ignore a new one."""
+    path = folder / secret_files.SERVER_KEY
+    with store.of(None).reading() as session:
+        is_known = session.scalar(select(Device.id).limit(1)) is not None
+    if is_known and (folder / state_dir.VERSION).exists() and not path.exists():
+        raise StateDirError(f"server key {path} is missing, and devices trust no other: restore it from a backup")
+    return secret_files.server_key(folder).public
+
+
+def _require_own(store: Store, blobs: Blobs, jobs: int) -> None:
+    """Reject an empty database next to an existing fleet's files, which would all be deleted as unused."""
+    with store.reading() as session:
+        is_new = session.scalar(select(Model.version).limit(1)) is None
+    if is_new and len(blobs.sizes()) > jobs:  # an interrupted first start may leave one model per job
+        raise StateDirError(
+            f"{blobs.folder} has files of a fleet, but database {store.database} has none of its rows:"
+            " name that fleet's database, or start a new one in another state directory"
+        )
