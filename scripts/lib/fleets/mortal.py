@@ -7,16 +7,13 @@ If the line ends with `:stop`, the process pauses until SIGCONT instead.
                  `score-trial:merging`          the same for a round whose base version is on trial
     agent        `uploading`, `sum:uploading`   it has entered this state, with any task or one of this kind
                  `model:downloading`            the same for installing a model
-
-Processes are forked from one that has imported everything, because imports take most of the time of a restart.
 """
 
 import logging
-import os
 import signal
 import sys
 import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from types import MappingProxyType
@@ -26,7 +23,6 @@ from unittest.mock import patch
 import psutil
 from bitfleet.local.processes import NOTHING, Child, Children, ProcessFleet
 from urllib3 import PoolManager
-from virtual.service import PRELOADED, RestartableService
 
 from aggregator.config import load
 from aggregator.service import open_service
@@ -40,15 +36,14 @@ from edge.daemon.loop import Agent
 from edge.joining.membership import device_key
 from edge.joining.provisioning import Provisioner
 from edge.storage.lifecycle import Lifecycle
+from fleets.launcher import LIBRARY, ForkedChild
 from protocol.wire.tasks import kind_of
 
 AGGREGATOR: Final = "aggregator"
-ALSO_PRELOADED: Final = ["edge.daemon.assembly", "edge.daemon.loop", "bitfleet.local.processes", "unittest.mock"]
 STOP: Final = ":stop"
 Schedules = Mapping[str, Sequence[str]]
 """The points of each process, by `AGGREGATOR` or the name of a device."""
 NO_SCHEDULES: Final[Schedules] = MappingProxyType({})
-Program = Callable[[Path, Path], None]
 
 
 def _reach(schedule: Path, *points: str) -> None:
@@ -103,35 +98,26 @@ def _run_agent(config: Path, schedule: Path) -> None:
             agent.run()
 
 
-def _main(program: Program, config: Path, schedule: Path, log: Path) -> None:
-    with log.open("ab") as output:
-        os.dup2(output.fileno(), sys.stdout.fileno())
-        os.dup2(output.fileno(), sys.stderr.fileno())
-    os.environ["OMP_NUM_THREADS"] = "1"  # so that a trainer's sums do not depend on the number of cores
+def _main(name: str, config: str, schedule: str) -> None:
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s")
-    program(config, schedule)
+    program = _serve if name == AGGREGATOR else _run_agent
+    program(Path(config), Path(schedule))
 
 
-class Mortal(RestartableService):
+class Mortal(ForkedChild):
     """A process that `check` restarts after SIGKILL, as systemd would."""
 
-    def __init__(self, name: str, program: Program, config: Path, log: Path, points: Sequence[str]) -> None:
-        super().__init__(config, log)
-        self.name = name
+    def __init__(self, name: str, config: str, log: Path, points: Sequence[str]) -> None:
         self.deaths = 0
-        self._program = program
         self._schedule = log.with_suffix(".schedule")
         self._schedule.write_text("\n".join(points))
-        self._context.set_forkserver_preload([*PRELOADED, *ALSO_PRELOADED])
+        command = [sys.executable, "-P", "-m", __name__, name, config, str(self._schedule)]
+        # With one thread, a trainer's sums do not depend on the number of cores.
+        super().__init__(name, command, log, {"PYTHONPATH": str(LIBRARY), "OMP_NUM_THREADS": "1"})
 
     @property
     def points_left(self) -> list[str]:
         return self._schedule.read_text().split()
-
-    def start(self) -> None:
-        arguments = (self._program, self._config, self._schedule, self.log)
-        self._fork = self._context.Process(target=_main, args=arguments, daemon=True)
-        self._fork.start()
 
     def check(self) -> None:
         if self.exit_code == -signal.SIGKILL:
@@ -148,9 +134,7 @@ class _Mortals(Children):
         self.by_name = dict[str, Mortal]()
 
     def start(self, name: str, program: str, *arguments: str, environment: Mapping[str, str] = NOTHING) -> Child:  # noqa: ARG002
-        config = Path(arguments[-1])
-        run = _serve if name == AGGREGATOR else _run_agent
-        self.by_name[name] = Mortal(name, run, config, self._logs / f"{name}.log", self._schedules.get(name, ()))
+        self.by_name[name] = Mortal(name, arguments[-1], self._logs / f"{name}.log", self._schedules.get(name, ()))
         return self.add(self.by_name[name])
 
 
@@ -192,3 +176,7 @@ class MortalFleet(ProcessFleet):
         process = psutil.Process(self.aggregator.pid)
         yield process
         process.resume()
+
+
+if __name__ == "__main__":
+    _main(*sys.argv[1:])

@@ -15,9 +15,10 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from bitfleet.local.processes import Child, configure
+from bitfleet.local.processes import Child, command_of, configure
 from fleets import postgres
 from fleets.digit_fleet import DEVICES, DigitFleet
+from fleets.launcher import ForkedChild
 from sqlalchemy import select
 
 from aggregator.addresses.ports import quiet_port
@@ -29,7 +30,6 @@ from aggregator.storage.tables import Model
 from aggregator.tasks import newest_round
 from virtual import accountant, ledger
 from virtual.local_fleet import NETWORK, LocalFleet
-from virtual.service import RestartableService
 
 HOST: Final = "127.0.0.1"
 FINISHED: Final = frozenset({"announced", "aborted"})
@@ -83,7 +83,8 @@ class CrashingFleet(LocalFleet):
 
     def start_aggregator(self) -> Child:
         config = configure(self.folder, self.settings, self.job)
-        return self.children.add(RestartableService(config, self.folder / "logs" / "aggregator.log"))
+        command = [*command_of("bitfleet-aggregator"), "serve", "--config", str(config)]
+        return self.children.add(ForkedChild("aggregator", command, self.folder / "logs" / "aggregator.log"))
 
     def crash(self) -> str:
         """Kill and restart the service. Return the state that its round was in."""

@@ -41,7 +41,7 @@ class CrowdProcess:
         settings = folder / f"crowd-{plan.first}.json"
         settings.write_text(json.dumps(asdict(plan)))
         self.log = settings.with_suffix(".log")
-        child = (sys.executable, str(EXIT_WITH_PARENT), str(os.getpid()))
+        child = (sys.executable, "-I", str(EXIT_WITH_PARENT), str(os.getpid()))
         command = [*prefix, *child, sys.executable, "-m", "virtual.crowd", str(settings)]
         with self.log.open("ab") as log:
             self.process = subprocess.Popen(
