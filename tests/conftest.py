@@ -14,8 +14,11 @@ import paho.mqtt.client
 import pytest
 from hypothesis import HealthCheck, settings
 from support.fleets import statements
+from support.inputs import shared_results
 from support.servers import programs
 from support.servers.programs import CI
+
+pytest_plugins = ["support.plugins.costs", "support.plugins.launching", "support.plugins.tiers"]
 
 
 def _new_home() -> str:
@@ -33,9 +36,11 @@ os.environ["HOME"] = _new_home()  # before any module copies the environment
 if "PYTEST_XDIST_WORKER" not in os.environ:  # workers inherit it, so each network is quantized once in a run
     os.environ["BITFLEET_CACHE"] = str(Path.home() / "shared-cache")
 os.environ["ORT_DISABLE_TELEMETRY"] = "1"  # for tests that import onnxruntime before our packages do
+os.environ["_BITFLEET_NORMAL_PRIORITY"] = "1"  # of trainers
 signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background job ignores it, and its children would
 gc.set_threshold(10_000)  # as in a running aggregator
 statements.share()
+shared_results.share()
 
 settings.register_profile(
     "bitfleet",
@@ -67,25 +72,11 @@ def _wake_up_sockets() -> list[socket.socket]:
 paho.mqtt.client._socketpair_compat = _wake_up_sockets
 
 
-def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--devices", action="store_true", help="only boot the reference image in emulated boards")
-    parser.addoption("--converters", action="store_true", help="only build files with the converters of accelerators")
-
-
 def pytest_configure(config: pytest.Config) -> None:
     """In CI nothing may be skipped because a program is missing."""
     config.pluginmanager.register(programs)
     if CI and (missing := programs.missing()):
         raise pytest.UsageError(f"CI lacks {', '.join(missing)}: .ci/run installs what the suite needs")
-
-
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    for stage in ("devices", "converters"):
-        items[:] = [item for item in items if (item.get_closest_marker(stage) is not None) == config.getoption(stage)]
-    slow_files = {item.path for item in items if item.get_closest_marker("slow")}
-    process_files = {item.path for item in items if item.get_closest_marker("processes")}
-    # Long files go first, so that no worker begins one when the others are done.
-    items.sort(key=lambda item: (item.path not in slow_files, item.path not in process_files))
 
 
 def pytest_collection_finish() -> None:

@@ -60,6 +60,8 @@ NO_TRAINER: Final = (
     "training needs the compiled engine or torch, which is not installed: add the extra 'edge-train', or reinstall"
     " bitfleet with a C compiler"
 )
+_NORMAL_PRIORITY: Final = "_BITFLEET_NORMAL_PRIORITY"
+"""The test suite sets this variable. It keeps all cores busy, so a trainer of low priority would starve."""
 _STOP_S: Final = 5.0
 """The child exits when its input closes. If it has not done so after this long, it is killed."""
 _QUIET_S: Final = 10.0
@@ -304,7 +306,8 @@ class Trainer:
             self.stop()
         if self._child is None:
             limits = self._limits
-            options = {"memory-bytes": limits.memory_bytes, "nice": limits.nice}
+            nice = 0 if os.environ.get(_NORMAL_PRIORITY) else limits.nice
+            options = {"memory-bytes": limits.memory_bytes, "nice": nice}
             self._child = TrainerChild(module, options)
             self._module = module
         return self._child

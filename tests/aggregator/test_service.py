@@ -38,7 +38,6 @@ from protocol.wire.messages import RoundState, ServerState
 from protocol.wire.signing import VerifyKey
 from protocol.wire.topics import Topics
 
-pytestmark = pytest.mark.processes
 ROOT = Path(__file__).parents[2]
 TOPICS = Topics("test")
 BROKERS = [
@@ -102,6 +101,7 @@ def round_state(http: httpx.Client) -> str:
     return state
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("kind", BROKERS)
 def test_two_devices_on_the_wire_train_a_round_and_get_their_models(tmp_path: Path, kind: str) -> None:
     with running(config_of(tmp_path, kind)) as (_, http):
@@ -162,7 +162,9 @@ def ready_endpoint(folder: Path, child: subprocess.Popen[bytes]) -> state_dir.En
     return endpoint if ready else None
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("kind", BROKERS)
+@pytest.mark.fresh_interpreter
 def test_an_aggregator_killed_in_mid_upload_comes_back_where_it_was(tmp_path: Path, kind: str) -> None:
     config = config_of(tmp_path, kind)
     with process(config) as (_, http):
@@ -186,6 +188,8 @@ def test_an_aggregator_killed_in_mid_upload_comes_back_where_it_was(tmp_path: Pa
         second.close()
 
 
+@pytest.mark.processes
+@pytest.mark.fresh_interpreter
 def test_a_stopped_service_publishes_offline_and_leaves_nothing_behind(tmp_path: Path) -> None:
     config = config_of(tmp_path)
     with process(config) as (child, _):
@@ -206,6 +210,7 @@ def test_a_stopped_service_publishes_offline_and_leaves_nothing_behind(tmp_path:
         pass
 
 
+@pytest.mark.processes
 def test_rubbish_on_every_topic_stops_nothing(tmp_path: Path) -> None:
     with running(config_of(tmp_path)) as (service, http):
         url = BrokerUrl.parse(service.endpoint.broker)
@@ -236,6 +241,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
     subprocess.run(["umount", str(folder)], check=True)
 
 
+@pytest.mark.processes
 def test_a_full_disk_delays_the_round_and_loses_nothing(small_disk: Path, caplog: pytest.LogCaptureFixture) -> None:
     filler = small_disk / "filler"
     with running(config_of(small_disk)) as (_, http):
@@ -264,6 +270,7 @@ def test_a_full_disk_delays_the_round_and_loses_nothing(small_disk: Path, caplog
         two.close()
 
 
+@pytest.mark.processes
 def test_no_secret_can_be_read_by_others_and_nothing_listens_outside(tmp_path: Path) -> None:
     previous = os.umask(0)  # the worst
     try:
@@ -292,6 +299,7 @@ def test_a_second_aggregator_on_the_same_folder_is_rejected(tmp_path: Path) -> N
         pass
 
 
+@pytest.mark.processes
 def test_services_that_follow_each_other_in_a_process_show_their_own_pages(tmp_path: Path) -> None:
     for fleet in ("first", "second"):
         config = config_of(tmp_path / fleet, fleet=fleet, page=True)
@@ -320,6 +328,7 @@ def test_a_damaged_database_is_reported(tmp_path: Path) -> None:
         pass
 
 
+@pytest.mark.processes
 def test_a_new_database_does_not_remove_another_ones_files_as_old(tmp_path: Path) -> None:
     with open_service(config_of(tmp_path)) as service:
         service.api.fleet.blobs.put(b"an update")
@@ -329,6 +338,7 @@ def test_a_new_database_does_not_remove_another_ones_files_as_old(tmp_path: Path
             pass
 
 
+@pytest.mark.processes
 def test_a_folder_of_another_job_is_reported(tmp_path: Path) -> None:
     with open_service(config_of(tmp_path)):
         pass
@@ -343,6 +353,7 @@ def test_the_boot_counter_rises_with_every_start(tmp_path: Path) -> None:
     store.close()
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("kind", BROKERS)
 def test_the_state_of_the_round_is_retained_again_after_the_broker_was_killed(tmp_path: Path, kind: str) -> None:
     with running(config_of(tmp_path, kind)) as (service, http):
@@ -362,6 +373,7 @@ def test_the_state_of_the_round_is_retained_again_after_the_broker_was_killed(tm
     )
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(
     ("large", "told"), [(0, STRAIGHT), (1 << 30, ["offered", "collecting", "committed", "announced"])]
 )

@@ -35,7 +35,7 @@ from protocol.wire.messages import ServerState
 from protocol.wire.signing import SigningKey
 from protocol.wire.topics import Topics
 
-pytestmark = [pytest.mark.processes, needs_mosquitto]
+pytestmark = needs_mosquitto
 
 HOST, TOPICS = "127.0.0.1", Topics("test")
 
@@ -80,6 +80,7 @@ def is_announced(service: Service, url: BrokerUrl) -> bool:
     return isinstance(state, ServerState) and state.online
 
 
+@pytest.mark.processes
 def test_a_second_aggregator_exits_and_a_stale_message_stops_none(tmp_path: Path, url: BrokerUrl) -> None:
     topic, key = TOPICS.server_state, SigningKey(bytes(32))
     stale = seal(ServerState(True, "test"), topic=topic, sender=AGGREGATOR, stamp=Stamp(1, 1), time_ms=0, key=key)
@@ -92,6 +93,7 @@ def test_a_second_aggregator_exits_and_a_stale_message_stops_none(tmp_path: Path
         eventually(lambda: is_announced(first, url) and not first.api.fleet.rival.warning, "the first one")
 
 
+@pytest.mark.processes
 def test_a_fleet_gets_its_name_back_from_an_aggregator_without_devices(tmp_path: Path, url: BrokerUrl) -> None:
     with running(guest(tmp_path / "one", url)) as (_, http):
         add_device(http)
@@ -101,6 +103,7 @@ def test_a_fleet_gets_its_name_back_from_an_aggregator_without_devices(tmp_path:
         eventually(lambda: is_announced(first, url), "the first one")
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("copied", [False, True])
 def test_two_aggregators_with_devices_both_warn(tmp_path: Path, url: BrokerUrl, *, copied: bool) -> None:
     for name in ("one",) if copied else ("one", "two"):
@@ -114,6 +117,7 @@ def test_two_aggregators_with_devices_both_warn(tmp_path: Path, url: BrokerUrl, 
         )
 
 
+@pytest.mark.processes
 def test_the_broker_drops_queued_messages_for_a_revoked_device(tmp_path: Path) -> None:
     with running(config_of(tmp_path, tls="off")) as (service, http):
         add_device(http)
@@ -126,6 +130,7 @@ def test_the_broker_drops_queued_messages_for_a_revoked_device(tmp_path: Path) -
             assert not device.session_present
 
 
+@pytest.mark.processes
 def test_the_broker_accepts_clients_after_a_clock_was_ahead(tmp_path: Path) -> None:
     Keyring(tmp_path, "test", (), lambda: time.time() + 30 * 3600).revoke(["ab"])
     ahead_s = 0.0
@@ -158,6 +163,7 @@ def test_two_taken_ports_are_reported_together(tmp_path: Path, monkeypatch: pyte
             pass
 
 
+@pytest.mark.processes
 def test_a_child_that_cannot_be_started_is_reported_and_tried_again(tmp_path: Path) -> None:
     log, reports = tmp_path / "logs" / "child.log", list[str]()
     with pytest.raises(ChildError, match="cannot be started"), Child(["sleep", "99"], log=log, ready=int, report=print):
@@ -171,6 +177,7 @@ def test_a_child_that_cannot_be_started_is_reported_and_tried_again(tmp_path: Pa
         eventually(lambda: "runs again" in reports[-1], "the next try")
 
 
+@pytest.mark.processes
 def test_serve_ends_quietly_while_it_waits_for_its_broker(tmp_path: Path) -> None:
     hanging, started = tmp_path / "mosquitto", tmp_path / "started"
     hanging.write_text(f"#!/bin/sh\ntouch '{started}'\nexec sleep 99\n")

@@ -27,7 +27,6 @@ from export.workers import run_all, run_one
 from protocol.model.precision import Precision
 from protocol.networks import resnet18
 
-pytestmark = pytest.mark.processes
 ROOT = Path(__file__).parents[2]
 FIVE = ("fp32", "W8A8", "W4A8", "W2A8", "W1A8")
 PICTURES = np.random.default_rng(0).integers(0, 256, (4, 1, 8, 8), dtype=np.uint8)
@@ -113,6 +112,7 @@ def test_two_hundred_jobs_of_five_precisions_are_five_exports(monkeypatch: pytes
     ]
 
 
+@pytest.mark.processes
 def test_worker_processes_make_the_same_files_as_this_one(tmp_path: Path) -> None:
     jobs = [job(name) for name in FIVE[1:]]
     alone, together = export_all(jobs, workers=1), export_all(jobs, workers=2, cache=Cache(tmp_path / "cache"))
@@ -120,6 +120,7 @@ def test_worker_processes_make_the_same_files_as_this_one(tmp_path: Path) -> Non
     assert sorted(path.name for path in (tmp_path / "cache").iterdir()) == sorted(each.key() for each in jobs)
 
 
+@pytest.mark.processes
 def test_a_failing_job_reports_its_precision_and_affects_no_other() -> None:
     broken = job("W4A8")
     broken.tensors["classifier.bias"][:] = np.nan
@@ -130,6 +131,7 @@ def test_a_failing_job_reports_its_precision_and_affects_no_other() -> None:
     assert str(failure) == "W4A8: tensor classifier.bias: 3 of 3 values are NaN or infinite"
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("kind", [KillingJob, KilledWhileSendingJob])
 def test_a_killed_process_loses_only_the_job_that_killed_it(kind: type[ExportJob]) -> None:
     parsed = Precision.parse("W4A8")
@@ -139,6 +141,7 @@ def test_a_killed_process_loses_only_the_job_that_killed_it(kind: type[ExportJob
     assert [exported(outcomes[each]).metadata["precision"] for each in (0, 2, 3)] == ["W8A8", "W2A8", "W1A8"]
 
 
+@pytest.mark.processes
 def test_a_large_task_for_a_dead_worker_is_lost_and_the_next_one_runs() -> None:
     results = run_all(len, dict.fromkeys("abc", bytes(1 << 20)), workers=1)
     assert next(results) == ("a", 1 << 20)
@@ -147,6 +150,7 @@ def test_a_large_task_for_a_dead_worker_is_lost_and_the_next_one_runs() -> None:
     assert list(results) == [("b", None), ("c", 1 << 20)]
 
 
+@pytest.mark.processes
 def test_an_unexpected_error_in_a_worker_is_raised_with_its_traceback() -> None:
     with pytest.raises(ValueError, match=r"(?s)invalid literal.*In the worker:\nTraceback"):
         list(run_all(int, {"a": "no number"}, workers=1))
@@ -159,6 +163,7 @@ def _counts_or_dies(total: int, progress) -> int:
     return total or os._exit(1)
 
 
+@pytest.mark.processes
 def test_one_task_passes_on_its_progress_and_survives_its_worker() -> None:
     reports = []
     assert run_one(_counts_or_dies, 2, lambda *report: reports.append(report)) == 2
@@ -166,6 +171,7 @@ def test_one_task_passes_on_its_progress_and_survives_its_worker() -> None:
     assert run_one(_counts_or_dies, 0, print) is None
 
 
+@pytest.mark.processes
 def test_an_interruption_does_not_wait_for_running_jobs() -> None:
     def interrupt(done: int, total: int) -> None:
         if done:
@@ -246,6 +252,7 @@ def test_any_bytes_under_a_key_are_an_export_or_ignored(tmp_path: Path, body: by
         assert Cache(tmp_path).get(key) is None
 
 
+@pytest.mark.processes
 @pytest.mark.timeout(60)
 def test_an_interruption_does_not_wait_for_the_rest_of_a_result() -> None:
     parsed = Precision.parse("W4A8")
@@ -284,6 +291,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
 def test_an_interrupted_batch_ends_immediately_and_leaves_complete_entries(
     tmp_path: Path, number: signal.Signals

@@ -32,8 +32,6 @@ from protocol.model.precision import Precision
 from protocol.networks import resnet18
 from protocol.wire.signing import SigningKey
 
-pytestmark = pytest.mark.processes
-
 MakeTensors = Callable[[Architecture, Precision], Tensors]
 Digits = tuple[npt.NDArray[np.uint8], npt.NDArray[np.int64]]
 Make = Callable[..., Export]
@@ -211,6 +209,7 @@ def test_a_newer_format_is_rejected_by_number(folder: Path) -> None:
         read_bundle(folder, KEY.public.verify)
 
 
+@pytest.mark.processes
 def test_a_full_disk_changes_nothing(tmp_path: Path) -> None:
     """A file size limit makes writes fail after the first file, as on a full disk."""
     (tmp_path / "a").write_bytes(b"old")

@@ -36,6 +36,7 @@ NAMED = {name: re.findall(r"ONNX Runtime ([\d.]+) or later", runtimes(Precision.
 """The version that files declare, by precision."""
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("version", sorted(set(NAMED.values())))
 def test_files_run_in_the_oldest_runtime_that_they_name(
     version: str,

@@ -14,11 +14,10 @@ from export.passes import to_onnx
 from protocol.model.architecture import Architecture, Tensors
 from protocol.model.precision import FP32, Precision
 
-pytestmark = pytest.mark.processes
-
 MakeTensors = Callable[[Architecture, Precision], Tensors]
 
 
+@pytest.mark.processes
 def test_telemetry_is_off_before_the_library_loads() -> None:
     spy = """
 import os, sys

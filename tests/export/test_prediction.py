@@ -24,8 +24,6 @@ from protocol.model.precision import FP32, Precision
 from protocol.networks import cnn4, resnet18
 from protocol.wire.messages import EnergySource
 
-pytestmark = pytest.mark.processes
-
 Run = Callable[..., tuple[int, str, str]]
 W8A8, W4A8, W1A8 = Precision(8, 8), Precision(4, 8), Precision(1, 8)
 LARGER = resnet18(width=0.125, input_shape=(1, 8, 8), classes=3)
@@ -105,6 +103,7 @@ def test_latency_and_energy_may_rest_on_different_measurements() -> None:
     assert found.energy_mj.source is Source.PREDICTED
 
 
+@pytest.mark.processes
 def test_inspect_tells_what_a_device_measured(run: Run, tmp_path: Path) -> None:
     """A real run of the agent's command, on a model of ours."""
     file, other, out = tmp_path / "w8.onnx", tmp_path / "w1.onnx", tmp_path / "run.json"

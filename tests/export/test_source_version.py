@@ -16,7 +16,6 @@ from aggregator import health
 from aggregator.health.facts import FleetFacts, GroupFacts
 from protocol.wire.release import release_of, release_order
 
-pytestmark = pytest.mark.processes
 ROOT = Path(__file__).parents[2]
 SHOW = "import runpy; print(runpy.run_path('export/source_version.py')['version']())"
 
@@ -61,6 +60,7 @@ def release(clone: Path) -> str:
     return version_of(clone)
 
 
+@pytest.mark.processes
 def test_pip_dpkg_and_devices_agree_that_later_commits_are_newer(clone: Path):
     versions = ["0.1.0", version_of(clone), commit(clone, "2027-01-05T12:00:00+02:00"), release(clone)]
     versions.append(commit(clone, "2027-01-08T00:00:05Z"))
@@ -72,6 +72,7 @@ def test_pip_dpkg_and_devices_agree_that_later_commits_are_newer(clone: Path):
         subprocess.run([needs("dpkg"), "--compare-versions", older, "lt", newer], check=True)
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("is_release", [True, False])
 def test_a_shallow_clone_and_an_archive_have_the_version_of_their_commit(clone: Path, tmp_path: Path, is_release: bool):
     release(clone)
@@ -85,6 +86,7 @@ def test_a_shallow_clone_and_an_archive_have_the_version_of_their_commit(clone: 
     assert version_of(tmp_path / "shallow") == version_of(clone / "inside-another-repository") == expected
 
 
+@pytest.mark.processes
 def test_changed_code_is_marked(clone: Path):
     (clone / "CHANGELOG.md").write_text("")
     assert version_of(clone) == "0.1.0.20270105.93012"
@@ -92,6 +94,7 @@ def test_changed_code_is_marked(clone: Path):
     assert version_of(clone) == "0.1.0.20270105.93012+dirty"
 
 
+@pytest.mark.processes
 def test_without_history_the_version_comes_from_the_files(clone: Path):
     release(clone)
     assert version_of(clone, PATH="") == "0.2.0+unknown"

@@ -39,7 +39,7 @@ if "run" in sys.orig_argv:
 """
 """A sitecustomize.py with which agents report the same costs however busy the machine is."""
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.timeout(1200)
 
 
 def demo(folder: Path, *arguments: str) -> list[str]:
@@ -59,6 +59,7 @@ def children_of(folder: Path) -> list[str]:
     return found
 
 
+@pytest.mark.processes
 @pytest.mark.slow
 def test_the_demo_runs_to_its_end_and_leaves_no_process(tmp_path: Path) -> None:
     """Uses the embedded broker; tests/chaos and the service's tests also cover Mosquitto."""
@@ -80,6 +81,7 @@ def test_the_demo_runs_to_its_end_and_leaves_no_process(tmp_path: Path) -> None:
     assert children_of(tmp_path) == []
 
 
+@pytest.mark.processes
 @pytest.mark.slow
 def test_three_devices_gain_from_the_fleet_within_their_budgets(tmp_path: Path) -> None:
     (tmp_path / "sitecustomize.py").write_text(FIXED_COSTS)
@@ -107,6 +109,7 @@ def test_three_devices_gain_from_the_fleet_within_their_budgets(tmp_path: Path) 
     assert children_of(tmp_path) == []
 
 
+@pytest.mark.processes
 @pytest.mark.slow
 def test_a_fleet_of_one_learns_photographs_as_it_would_alone(tmp_path: Path) -> None:
     for kind in SUBJECTS:
@@ -134,6 +137,7 @@ def test_a_fleet_of_one_learns_photographs_as_it_would_alone(tmp_path: Path) -> 
     assert children_of(tmp_path) == []
 
 
+@pytest.mark.processes
 @pytest.mark.slow
 def test_the_demo_waits_for_a_device_that_returns_to_an_older_rung(tmp_path: Path) -> None:
     with LadderFleet(tmp_path, lambda *_: None, Ladder(96, {"W4A4@32": 0.5}), 1, "embedded") as fleet:
@@ -158,6 +162,7 @@ def test_the_demo_waits_for_a_device_that_returns_to_an_older_rung(tmp_path: Pat
         assert load(fleet.file_of(fleet.on_their_rungs()["pi"])).pixels == 96
 
 
+@pytest.mark.processes
 def test_without_the_hub_the_demo_says_so_and_trains_from_scratch(tmp_path: Path) -> None:
     with socket.socket() as closed:  # bound, but not listening
         closed.bind(("127.0.0.1", 0))
@@ -179,6 +184,8 @@ def test_the_sample_answer_says_whether_it_is_right(label: str, verdict: str) ->
     assert described(answer) == f"1.jpg: the model says cat (90% sure), which is {verdict}"
 
 
+@pytest.mark.processes
+@pytest.mark.fresh_interpreter
 def test_control_c_leaves_no_process(tmp_path: Path) -> None:
     running = subprocess.Popen(
         demo(tmp_path, "--devices", "2", "--rounds", "50"),
@@ -198,6 +205,7 @@ def test_control_c_leaves_no_process(tmp_path: Path) -> None:
     assert children_of(tmp_path) == []
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(
     ("arguments", "complaint"),
     [

@@ -23,9 +23,10 @@ from protocol.wire.messages import Telemetry
 from protocol.wire.signing import SigningKey
 from protocol.wire.topics import Topics
 
-pytestmark = [pytest.mark.processes, needs_mosquitto]
+pytestmark = needs_mosquitto
 
 
+@pytest.mark.processes
 def test_an_agent_joins_by_fingerprint_trains_is_revoked_and_is_cut_off(tmp_path: Path) -> None:
     """BF-096, BF-097, BF-098."""
     device = tmp_path / "device"
@@ -50,6 +51,7 @@ def test_an_agent_joins_by_fingerprint_trains_is_revoked_and_is_cut_off(tmp_path
         assert {finding["check"]: finding["verdict"] for finding in findings}["broker"] == "fail"
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("kind", ["other fleet", "plain", "no token"])
 def test_a_misdirected_device_sends_nothing_and_says_why(tmp_path: Path, kind: str) -> None:
     """BF-096: the token is sent only to a server that the token's authority has certified."""
@@ -74,6 +76,7 @@ def test_a_misdirected_device_sends_nothing_and_says_why(tmp_path: Path, kind: s
         assert http.get("/api/v1/tokens").json()[0]["uses_left"] == 1
 
 
+@pytest.mark.processes
 def test_forged_replayed_and_foreign_messages_are_rejected_and_counted(tmp_path: Path) -> None:
     """BF-003, BF-011, BF-016, BF-019, over a real broker: a valid certificate does not make messages trusted."""
     key, other = SigningKey(bytes(32)), SigningKey(bytes(range(32)))
@@ -113,6 +116,7 @@ def test_the_embedded_broker_is_only_for_loopback(tmp_path: Path) -> None:
         pass
 
 
+@pytest.mark.processes
 def test_a_device_waits_if_approval_is_required(tmp_path: Path) -> None:
     """BF-097. This runs without TLS, as on loopback."""
     asked = {"device": "pi-1", "public_key": SigningKey(bytes(32)).public.raw.hex()}

@@ -5,6 +5,7 @@ import signal
 import subprocess
 import sys
 from contextlib import ExitStack
+from functools import cache
 from pathlib import Path
 
 import bitfleet
@@ -63,7 +64,12 @@ def runs(name: str) -> tuple[str, int] | None:
     slots, _ = read_slots(folder / SLOTS_FILE)
     if not slots:
         return None
-    model = bitfleet.load(model_path(folder, slots[0].digest))
+    return described(model_path(folder, slots[0].digest).absolute())
+
+
+@cache
+def described(file: Path) -> tuple[str, int]:
+    model = bitfleet.load(file)
     return model.network, len(model.classes)
 
 

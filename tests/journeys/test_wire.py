@@ -16,7 +16,6 @@ from protocol.wire.envelope import Stamp, seal
 from protocol.wire.messages import State, Status
 from protocol.wire.topics import Topics
 
-pytestmark = pytest.mark.processes
 ROOT = "bitfleet/v1/chaos"
 
 
@@ -39,6 +38,7 @@ def heard(tmp_path_factory: pytest.TempPathFactory) -> tuple[list[MQTTMessage], 
     return said, retained
 
 
+@pytest.mark.processes
 def test_quality_of_service_is_one_for_what_matters_and_zero_for_telemetry(
     heard: tuple[list[MQTTMessage], list[MQTTMessage]],
 ) -> None:
@@ -52,6 +52,7 @@ def test_quality_of_service_is_one_for_what_matters_and_zero_for_telemetry(
     assert any(message.topic.startswith(f"{ROOT}/model/") for message in said), "BF-034"
 
 
+@pytest.mark.processes
 def test_only_small_state_is_retained(heard: tuple[list[MQTTMessage], list[MQTTMessage]]) -> None:
     """BF-004."""
     _, retained = heard
@@ -61,6 +62,7 @@ def test_only_small_state_is_retained(heard: tuple[list[MQTTMessage], list[MQTTM
     assert max(len(message.payload) for message in retained) < 1024
 
 
+@pytest.mark.processes
 def test_chunks_are_never_larger_than_agreed(heard: tuple[list[MQTTMessage], list[MQTTMessage]]) -> None:
     """BF-031, and BF-002: nothing is published on an unlisted topic."""
     said, _ = heard

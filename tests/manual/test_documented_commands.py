@@ -29,7 +29,7 @@ from protocol import networks
 from protocol.model.initial import initial_tensors
 from protocol.model.precision import Precision
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.timeout(600)
 
 FIRST_FLEET = "docs/tutorials/first-fleet.md"
 
@@ -167,7 +167,9 @@ def follow(reader: Reader, page: str) -> None:
                 reader.type(command)
 
 
+@pytest.mark.processes
 @pytest.mark.slow
+@pytest.mark.fresh_interpreter
 def test_the_first_fleet_starts_in_an_empty_home(tmp_path: Path) -> None:
     write_network(tmp_path / "small")
     with Reader(tmp_path, INSTEAD | {"bitfleet serve": lambda _: "bitfleet serve --start small"}) as reader:
@@ -176,6 +178,7 @@ def test_the_first_fleet_starts_in_an_empty_home(tmp_path: Path) -> None:
     assert [each["device"] for each in exported["devices"]] == ["attic", "cellar"]
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("page", [page for page in PAGES if commands(page) and page != FIRST_FLEET])
 @pytest.mark.slow
 def test_the_commands_of_a_page_run(page: str, fleet: Path, tmp_path: Path) -> None:

@@ -11,9 +11,8 @@ from support.commands.documents import ROOT, section
 
 from docs import commands, settings
 
-pytestmark = pytest.mark.processes
 
-
+@pytest.mark.processes
 def test_regenerating_the_reference_and_the_tables_changes_nothing() -> None:
     environment = os.environ | {"PYTHONPATH": str(ROOT / "scripts" / "lib")}
     command = [sys.executable, "-P", "-m", "docs", "--check"]

@@ -26,10 +26,7 @@ from aggregator.settings import initial_model
 from edge.config import read_config
 from edge.first_boot.boot_file import BootFile
 
-pytestmark = [
-    pytest.mark.processes,
-    pytest.mark.filterwarnings("ignore:'imghdr' is deprecated"),  # Apprise imports it
-]
+pytestmark = pytest.mark.filterwarnings("ignore:'imghdr' is deprecated")
 
 TEACHING = [page for page in PAGES if page.startswith(("docs/tutorials/", "docs/guides/"))]
 FILES = [block for page in TEACHING for block in blocks(page, "toml")]
@@ -91,11 +88,13 @@ def fleet(stored: Path, tmp_path: Path) -> Path:
     return shutil.copytree(stored, tmp_path / "fleet")
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("block", list(filter(is_for_the_aggregator, FILES)), ids=lambda block: block.page)
 def test_the_default_fleet_starts_with_a_settings_file(block: Block, fleet: Path) -> None:
     start(fleet, block.text)
 
 
+@pytest.mark.processes
 def test_the_default_fleet_starts_with_the_options_of_each_command(stored: Path, tmp_path: Path) -> None:
     different = {repr(options): options for options in map(options_of, SERVING)}
     assert different
@@ -112,6 +111,7 @@ def test_an_agent_accepts_its_settings(block: Block) -> None:
         read_config(None, values)
 
 
+@pytest.mark.processes
 def test_an_example_that_leaves_the_default_fleet_is_noticed(fleet: Path) -> None:
     with pytest.raises(AggregatorError, match="architecture"):
         start(fleet, '[job]\narchitecture = "resnet18-small"\nhours = "22:00-06:00"\n')

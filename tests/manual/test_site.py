@@ -8,7 +8,6 @@ from docs.markdown import MANUAL
 
 from docs import site
 
-pytestmark = pytest.mark.processes
 UNRENDERED = re.compile(r"<(?:p|li)>(?:(?!</?(?:p|li|pre)\b).)*?(?:```|\n *[-|] |\n *\d+\. ).{0,60}", re.DOTALL)
 """A code block, list or table inside a paragraph. Unlike GitHub, the site needs a blank line first."""
 LOADED_ELSEWHERE = re.compile(r'<(?:script|link|img|iframe)\b[^>]*\b(?:src|href)="(?:https?:)?//[^"]*|class="mermaid"')
@@ -23,6 +22,7 @@ def built(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return output
 
 
+@pytest.mark.processes
 def test_every_page_is_in_the_navigation_and_the_search_index(built: Path) -> None:
     navigation = str(site.navigation((MANUAL / site.INDEX).read_text()))
     pages = [page.relative_to(MANUAL).as_posix() for page in MANUAL.rglob("*/*.md")]
@@ -37,6 +37,7 @@ def test_no_page_has_the_fault(fault: re.Pattern[str], built: Path) -> None:
     assert {page: faults for page, faults in found.items() if faults} == {}
 
 
+@pytest.mark.processes
 def test_a_broken_link_fails_the_build(tmp_path: Path) -> None:
     manual = tmp_path / "manual"
     manual.mkdir()

@@ -13,7 +13,7 @@ from edge.training.process import TrainerChild
 from export.batch import ExportJob, export_all
 from protocol.model.precision import Precision
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.fresh_interpreter]
 
 
 @pytest.fixture(autouse=True)

@@ -20,6 +20,7 @@ pytestmark = pytest.mark.processes
         ("bitfleet-export", "ad", "adopt"),
     ],
 )
+@pytest.mark.fresh_interpreter
 def test_a_program_has_a_version_short_help_and_completion(program: str, typed: str, completed: str) -> None:
     def said(*words: str, **environment: str) -> str:
         command = [Path(sys.executable).with_name(program), *words]

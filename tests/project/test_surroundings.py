@@ -38,7 +38,6 @@ from export.files import write_together
 from export.foreign.torch_file import read_torch
 from export.pictures import load_pictures
 
-pytestmark = pytest.mark.processes
 BERLIN = Path("/usr/share/zoneinfo/Europe/Berlin")
 
 
@@ -137,6 +136,7 @@ def test_checkpoints_without_checksums_are_read_and_float8_is_reported(tmp_path:
         read_torch(file)
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("program", ["aggregator", "edge", "export"])
 def test_a_missing_extra_is_one_line(program: str) -> None:
     without_libraries = [sys.executable, "-S", "-m", program, "--version"]
@@ -146,6 +146,7 @@ def test_a_missing_extra_is_one_line(program: str) -> None:
     assert line.endswith(f"pip install '.[{program}]'")
 
 
+@pytest.mark.processes
 def test_ctrl_c_while_a_program_loads_is_quiet(tmp_path: Path) -> None:
     write(tmp_path, {"typer.py": "raise KeyboardInterrupt"})
     done = subprocess.run([sys.executable, "-m", "export"], cwd=tmp_path, capture_output=True, check=False)
@@ -169,6 +170,7 @@ def test_the_api_reports_an_unreachable_database(tmp_path: Path) -> None:
     assert (answer.status_code, answer.json()["detail"]) == (503, NO_DATABASE)
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("command", ["aggregator backup full/b.tar --state .", "edge key --state full"])
 def test_commands_name_the_file_on_a_full_disk(command: str, tmp_path: Path) -> None:
     Store(tmp_path / "bitfleet.db").close()

@@ -15,7 +15,6 @@ from aggregator.health.facts import DeviceFacts, FleetFacts
 from edge.machine.kernels import COST, cost_of_missing_kernels
 from protocol.wire.messages import Fault
 
-pytestmark = pytest.mark.processes
 ROOT = Path(__file__).parents[2]
 MACH_O = bytes.fromhex("cffaedfe")
 DOCTOR = """
@@ -26,6 +25,7 @@ print(*(getattr(check_runtime(), name) for name in ("verdict", "detail", "advice
 """
 
 
+@pytest.mark.processes
 def test_doctor_says_what_missing_kernels_cost(tmp_path: Path):
     assert cost_of_missing_kernels() == ""
     for package in ("edge", "protocol"):
@@ -41,6 +41,7 @@ def test_a_single_extension_that_was_not_built_is_reported(monkeypatch: pytest.M
     assert cost_of_missing_kernels() == "8-bit models take up to twice as long, and fewer bits save no time"
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("module", extension.modules())
 @pytest.mark.slow
 def test_the_kernels_compile_for_apple_silicon(module: str, tmp_path: Path):

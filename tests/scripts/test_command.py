@@ -28,7 +28,6 @@ from protocol.cli.entry import how_to_install
 from protocol.cli.spelling import places, spell
 from protocol.errors import Malformed
 
-pytestmark = pytest.mark.processes
 BITFLEET = Path(sys.executable).with_name("bitfleet")
 PROGRAMS = {"aggregator": "aggregator.cli", "edge": "edge.commands.app", "export": "export.cli"}
 
@@ -55,12 +54,14 @@ def test_help_shows_examples_as_they_are_typed(monkeypatch, capsys) -> None:
     assert "bitfleet device rename" in helped(monkeypatch, capsys, "bitfleet", "device", "rename")
 
 
+@pytest.mark.processes
 def test_importing_and_the_overview_load_no_library_of_an_extra() -> None:
     loaded = python("-c", "import sys, bitfleet.cli; print(*sys.modules)").stdout.split()
     assert "bitfleet.cli" in loaded
     assert {"PIL", "fastapi", "onnx", "onnxruntime", "sqlalchemy", "urllib3"}.isdisjoint(loaded)
 
 
+@pytest.mark.processes
 def test_a_missing_extra_gets_one_sentence() -> None:
     without = "import sys; sys.modules['sqlalchemy'] = None; import bitfleet.__main__; "
     (line,) = python("-c", f"{without}bitfleet.__main__.main()", "learn", ".").stderr.splitlines()
@@ -85,6 +86,7 @@ def test_an_extra_is_installed_from_where_bitfleet_came(origin, requirement, tmp
     assert how_to_install("all").endswith(f"pip install {requirement}")
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("name", ["export.py", "protocol.py", "edge/__init__.py"])
 def test_a_users_module_does_not_disturb_the_command_and_is_named_on_import(name: str, tmp_path: Path) -> None:
     (tmp_path / name).parent.mkdir(exist_ok=True)
@@ -104,6 +106,7 @@ def test_the_page_lists_exactly_the_public_names() -> None:
         assert [each for each in wanted if f"`{each}" not in page] == []
 
 
+@pytest.mark.processes
 def test_a_device_needs_only_the_extra_edge() -> None:
     others = ("fastapi", "onnx", "pydantic", "scipy", "sqlalchemy", "threadpoolctl", "httpx", "matplotlib", "torch")
     code = f"""
@@ -152,12 +155,14 @@ def test_a_command_under_the_wrong_noun_gets_the_right_one(typed: str, meant: st
     assert capsys.readouterr().err.endswith(f"did you mean {meant}?\n")
 
 
+@pytest.mark.processes
 def test_the_exporters_commands_need_only_its_extra() -> None:
     without = "import sys; sys.modules.update(httpx=None, sqlalchemy=None); import bitfleet.__main__; "
     ran = python("-c", f"{without}bitfleet.__main__.main()", "model", "build", "--help")
     assert "--weights" in ran.stdout, ran.stderr
 
 
+@pytest.mark.processes
 def test_the_agents_package_has_its_commands_and_says_where_the_others_are(tmp_path: Path) -> None:
     for package in ("edge", "protocol"):
         (tmp_path / package).symlink_to(ROOT / package)

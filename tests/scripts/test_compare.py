@@ -20,8 +20,6 @@ from reproduce.published import quick
 
 from protocol.model.precision import Precision
 
-pytestmark = pytest.mark.processes
-
 
 @pytest.fixture(scope="module")
 def digits(tmp_path_factory: pytest.TempPathFactory) -> Path:
@@ -94,6 +92,7 @@ def test_pretrained_fleets_are_compared_in_both_directions_and_kept(tmp_path: Pa
     assert {file: file.stat().st_mtime_ns for file in outputs["folder"].glob("*.json")} == kept
 
 
+@pytest.mark.processes
 @pytest.mark.slow
 def test_all_presets_are_compared_without_pytorch(digits: Path, tmp_path: Path) -> None:
     (tmp_path / "hidden").mkdir()

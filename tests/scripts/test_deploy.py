@@ -13,10 +13,10 @@ from aggregator.config import ENVIRONMENT, Config, load
 from edge.cli import VARIABLES
 from protocol.cli.urls import BROKER_PORTS
 
-pytestmark = pytest.mark.processes
 DEPLOY = Path(__file__).parents[2] / "scripts" / "deploy"
 
 
+@pytest.mark.processes
 def test_systemd_knows_every_line_of_the_unit(tmp_path):
     unit = tmp_path / "bitfleet-aggregator@north.service"
     text = (DEPLOY / "bitfleet-aggregator@.service").read_text()

@@ -53,6 +53,7 @@ def test_without_a_model_it_says_why(tmp_path: Path) -> None:
     assert not any(tmp_path.iterdir())
 
 
+@pytest.mark.processes
 def test_the_manuals_example_runs_and_is_counted_at_exit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
     state = default_state_dir()

@@ -14,7 +14,6 @@ from fuzzing.targets import TARGETS
 
 from protocol.wire.reader import Reader
 
-pytestmark = pytest.mark.processes
 ROOT = Path(__file__).parent.parent.parent
 CI = os.environ.get("CI") == "true"
 HAS_WHEELS = (sys.platform, platform.machine()) == ("linux", "x86_64")
@@ -41,6 +40,7 @@ def test_every_target_accepts_its_own_seeds(name: str) -> None:
         TARGETS[name].run(seed)
 
 
+@pytest.mark.processes
 @needs_atheris
 @pytest.mark.timeout(600)
 def test_a_short_run_finds_nothing(tmp_path: Path) -> None:
@@ -52,6 +52,7 @@ def test_a_short_run_finds_nothing(tmp_path: Path) -> None:
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.processes
 @needs_atheris
 def test_a_planted_bug_is_found_and_reported(tmp_path: Path) -> None:
     """In a copy of the repository, the decoder accepts overlong numbers, which BF-073 forbids."""
@@ -69,6 +70,7 @@ def test_a_planted_bug_is_found_and_reported(tmp_path: Path) -> None:
     assert "Disagreement: varint" in run.stdout
 
 
+@pytest.mark.processes
 def test_an_input_is_run_again_by_name(tmp_path: Path) -> None:
     file = tmp_path / "input"
     file.write_bytes(b"\x81\x00")

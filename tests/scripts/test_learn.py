@@ -31,7 +31,7 @@ from support.inputs.photographs import photographs
 from support.servers.chromium import chromium
 from support.servers.programs import needs, needs_mosquitto
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.timeout(400)
 BITFLEET = Path(sys.executable).with_name("bitfleet")
 KINDS = ("flower", "pagoda", "person")
 
@@ -101,6 +101,8 @@ def serving(folder: Path, *options: object, in_terminal: bool = False) -> Iterat
     assert psutil.wait_procs(children, 20)[1] == []
 
 
+@pytest.mark.processes
+@pytest.mark.fresh_interpreter
 def test_two_commands_give_the_answer_beside_a_users_own_modules(home: Path, model, tmp_path: Path) -> None:
     for name in ("export.py", "protocol.py"):
         (tmp_path / name).write_text("raise SystemExit('it was run')")
@@ -124,6 +126,7 @@ def test_two_commands_give_the_answer_beside_a_users_own_modules(home: Path, mod
     assert typed(tmp_path, "measure", "--quick", "--windows", "2", "--seconds", "0.05").count("W8A8, batch 1 ") == 1
 
 
+@pytest.mark.processes
 def test_a_fleet_of_one_has_the_same_bits_and_gets_a_second_job(home: Path, model, tmp_path: Path, monkeypatch) -> None:
     (tmp_path / "fleet.toml").write_text("[job]\ngather_s = 0\ntraining_share = 0\n")
     options = ("--data", home / "pictures", "--start", home / "small", "--config", "fleet.toml")
@@ -155,6 +158,7 @@ def test_a_fleet_of_one_has_the_same_bits_and_gets_a_second_job(home: Path, mode
         assert not re.search("code=|--token", log.read_text())
 
 
+@pytest.mark.processes
 @needs_mosquitto
 def test_a_link_signs_in_once_the_page_adds_a_job_and_the_line_joins(home: Path, tmp_path: Path) -> None:
     with serving(tmp_path, "--start", home / "small", "--tls", "on", in_terminal=True) as log:
@@ -297,6 +301,7 @@ def test_pictures_that_arrive_meanwhile_are_learned_too(home: Path, tmp_path: Pa
     assert bitfleet.learn(tmp_path, start=home / "small", progress=add_a_class).classes == KINDS
 
 
+@pytest.mark.processes
 def test_problems_that_would_come_last_are_reported_first(home: Path, tmp_path: Path) -> None:
     (tmp_path / "model.onnx").write_text("somebody's model")
     assert "choose the file with --out" in typed(tmp_path, "learn", home / "pictures", code=1)
@@ -305,6 +310,7 @@ def test_problems_that_would_come_last_are_reported_first(home: Path, tmp_path: 
     assert f"copy it to {tmp_path}/hub" in typed(tmp_path, "learn", home / "pictures", "--out", "a", code=1, **offline)
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("kilobytes", [16, 600, 1500])
 def test_a_full_disk_is_one_line(home: Path, kilobytes: int, tmp_path: Path) -> None:
     script = f'mount -t tmpfs -o size={kilobytes}k tmpfs "$TMPDIR" && echo mounted && exec "$@"'
@@ -324,6 +330,7 @@ def test_a_full_disk_is_one_line(home: Path, kilobytes: int, tmp_path: Path) -> 
     assert not (tmp_path / "model.onnx").exists()
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_an_interruption_leaves_nothing_behind(home: Path, number: int, tmp_path: Path) -> None:
     command = [BITFLEET, "learn", home / "pictures", "--start", home / "small", "--train"]

@@ -195,6 +195,7 @@ def test_a_pickled_model_gives_the_same_answers(model) -> None:
     assert (classify.__self__.rungs, classify.__self__.evaluation) == (model.rungs, model.evaluation)
 
 
+@pytest.mark.processes
 def test_a_forked_child_answers_and_exits(model, tmp_path: Path) -> None:
     script = """if True:
         import os, signal, sys, bitfleet

@@ -12,7 +12,6 @@ from support.servers.programs import needs
 
 from protocol.wire.signing import SigningKey
 
-pytestmark = pytest.mark.processes
 CHANGELOG = (
     "# Changelog\n\n## 0.3.0, not released yet\n\nNext.\n\n## 0.2.0, 7 January 2027\n\n### Models\n\n- Faster.\n"
 )
@@ -26,6 +25,7 @@ def test_notes_come_from_the_section_of_the_release():
             documents.notes(CHANGELOG, version)
 
 
+@pytest.mark.processes
 def test_standard_programs_verify_a_release(tmp_path: Path):
     def passes(command: str) -> bool:
         program, *arguments = command.split()
@@ -44,6 +44,7 @@ def test_standard_programs_verify_a_release(tmp_path: Path):
     assert not passes(signature)
 
 
+@pytest.mark.processes
 def test_the_list_of_contents_has_python_and_debian_packages(tmp_path: Path):
     needs("dpkg-query")
     files = {
@@ -61,6 +62,7 @@ def test_the_list_of_contents_has_python_and_debian_packages(tmp_path: Path):
     assert (python["purl"], python["licenses"]) == ("pkg:pypi/ml-dtypes@0.6.0", [{"expression": "Apache-2.0"}])
 
 
+@pytest.mark.processes
 def test_the_app_has_its_version_and_everything_that_its_dockerfile_copies(tmp_path: Path):
     (tmp_path / "bitfleet.whl").touch()
     folder = app.assemble(tmp_path / "repository", "0.2.0", [tmp_path / "bitfleet.whl"])

@@ -10,10 +10,10 @@ from bitfleet import Error
 from bitfleet.commands import service
 from support.servers.programs import needs
 
-pytestmark = pytest.mark.processes
 ODD = '--data=/srv/50% of "my" $HOME\\pictures'
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("for_system", [False, True])
 def test_systemd_reads_the_unit_and_its_command_as_they_are_meant(for_system: bool, tmp_path: Path) -> None:
     (file := tmp_path / service.NAME).write_text(service.unit([sys.executable, ODD], for_system=for_system))
@@ -44,6 +44,7 @@ def test_a_sandbox_cannot_read_a_private_folder(tmp_path: Path) -> None:
         service._require_public(tmp_path / "python")
 
 
+@pytest.mark.processes
 def test_installing_enables_the_unit_and_uninstalling_removes_it(tmp_path: Path, monkeypatch) -> None:
     """systemctl works on a folder. What needs a running systemd is only recorded."""
     units, calls = tmp_path / "etc/systemd/system", tmp_path / "calls"

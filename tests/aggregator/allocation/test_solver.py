@@ -8,7 +8,6 @@ import pytest
 
 from aggregator.allocation.solver import milp
 
-pytestmark = pytest.mark.processes
 PRINTS = """
 import ctypes
 from aggregator.allocation import solver
@@ -23,6 +22,7 @@ def test_it_solves():
     assert found.x.tolist() == [3.0, 3.0]
 
 
+@pytest.mark.processes
 def test_output_from_c_goes_to_standard_error_even_through_a_pipe():
     ran = subprocess.run([sys.executable, "-c", PRINTS], capture_output=True, text=True, check=True)
     assert ran.stdout == "[1, 2]\n"

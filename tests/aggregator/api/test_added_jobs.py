@@ -14,8 +14,6 @@ from aggregator.settings.inheritance import OF_THE_SITE, OWN, inherit
 from aggregator.settings.job import Job
 from aggregator.storage.tables import Device
 
-pytestmark = pytest.mark.processes
-
 
 @pytest.fixture
 def settings(tmp_path):
@@ -38,6 +36,7 @@ def job_of(fleet, device):
         return session.get_one(Device, device).job
 
 
+@pytest.mark.processes
 def test_a_job_takes_its_devices_survives_a_restart_and_can_be_removed(settings):
     with open_service(settings()) as service:
         fleet = service.api.fleet
@@ -75,6 +74,7 @@ def test_a_fleet_that_trains_from_scratch_gets_a_pretrained_job(fleet):
     assert (fleet.context.job.solves, fleet.shared.jobs["door"].job.solves) == (False, True)
 
 
+@pytest.mark.processes
 def test_an_added_job_follows_the_main_jobs_settings_also_after_a_restart(settings):
     text = '[job]\ntraining_share = 0.5\nhours = "22:00-06:00"\nprecisions = ["W8A8"]\nmin_devices = 3\nrounds = 9\n'
     with open_service(settings(text)) as service:

@@ -20,7 +20,6 @@ from aggregator.api.bulk_schemas import SetBudget
 from aggregator.errors import CommandRefused
 from aggregator.storage.tables import Applicant, Audit, Device, Export, Outgoing
 
-pytestmark = pytest.mark.processes
 ACCURACIES = {"W8A8": 0.986, "W4A8": 0.95, "W2A8": 0.8, "W1A8": 0.117}
 
 
@@ -140,6 +139,7 @@ def test_commands_select_and_filter_by_group(http: httpx.Client) -> None:
     is_problem(http.get("/api/v1/devices?precision=foo"), 422, "precision")
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(("answer", "precision"), [(b"n\n", "W8A8"), (b"y\n", "W1A8")])
 def test_a_terminal_shows_the_effect_and_asks(http: httpx.Client, fleet: Fleet, answer: bytes, precision: str) -> None:
     keyboard, terminal = pty.openpty()

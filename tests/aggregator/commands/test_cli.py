@@ -37,7 +37,6 @@ from export.pictures import synthetic
 from export.weights import load_weights
 from protocol.errors import ProtocolError
 
-pytestmark = pytest.mark.processes
 ROOT = Path(__file__).parents[3]
 COMMANDS = [
     "serve",
@@ -234,6 +233,7 @@ def test_a_training_budget_leaves_the_budget_for_inference_as_it_is(state: Path)
     assert told(state, "explain", "pi-1")["not_asked"] is None
 
 
+@pytest.mark.processes
 def test_bits_are_planned_layer_by_layer(tmp_path: Path) -> None:
     file = tmp_path / "sensitivities.json"
     layers = [layer.name for layer in SHALLOW.layers if layer.weight_shape is not None and not layer.pinned]
@@ -365,6 +365,7 @@ def test_a_newer_agent_is_handed_out(state: Path, fleet: Fleet, tmp_path: Path) 
     assert told(state, "agents", "list")[0]["stopped"] == ""
 
 
+@pytest.mark.processes
 def test_a_rejection_is_one_line(state: Path) -> None:
     assert failed("abort", "--state", str(state)).startswith("error: no round is running")
     assert failed("release", "pi-1", "--state", str(state)) == "error: device 'pi-1' is not in quarantine"
@@ -374,6 +375,7 @@ def test_a_rejection_is_one_line(state: Path) -> None:
     assert "BITFLEET_TOKEN: expected" in failed("devices", BITFLEET_STATE=str(state), BITFLEET_TOKEN="☃\n")
 
 
+@pytest.mark.processes
 def test_a_missing_aggregator_is_reported_with_how_to_start_one(tmp_path: Path) -> None:
     line = failed("devices", "--url", "http://127.0.0.1:9", "--state", str(tmp_path))
     assert line == (
@@ -381,6 +383,7 @@ def test_a_missing_aggregator_is_reported_with_how_to_start_one(tmp_path: Path) 
     )
 
 
+@pytest.mark.processes
 def test_wrong_settings_and_a_port_in_use_are_one_line(tmp_path: Path) -> None:
     base = ("serve", "--state", str(tmp_path / "s"))
     network = ("--architecture", "resnet18:width=0.25,stem=3x3,input=1x32x32,classes=10")

@@ -28,7 +28,6 @@ from aggregator.mqtt.broker import BrokerUrl
 from aggregator.security.roles import GIVEN, Role
 from aggregator.service import broker_address
 
-pytestmark = pytest.mark.processes
 FOLDER = Path(__file__).parents[3] / "scripts/deploy/home-assistant"
 CONFIG = yaml.safe_load((FOLDER / "config.yaml").read_text())
 
@@ -122,6 +121,7 @@ def test_devices_find_a_broker_whose_port_was_changed(seen: str, expected: str, 
     assert broker_address(load(environment={}, overrides=settings), BrokerUrl("127.0.0.1", 8701))(seen) == expected
 
 
+@pytest.mark.processes
 @needs_mosquitto
 def test_entities_appear_when_a_broker_does_and_follow_it(
     fleet: Fleet, tmp_path: Path, caplog: pytest.LogCaptureFixture
@@ -143,6 +143,7 @@ def test_entities_appear_when_a_broker_does_and_follow_it(
     assert caplog.text.count("has no MQTT broker") == 1
 
 
+@pytest.mark.processes
 @needs_mosquitto
 def test_entities_go_when_the_option_is_turned_off(fleet: Fleet, tmp_path: Path):
     topics = "homeassistant/device/bitfleet_test_kitchen/config", "bitfleet/v1/test/ha/kitchen"

@@ -28,7 +28,6 @@ from aggregator.service import Service
 from aggregator.storage.tables import Device
 from protocol.wire.signing import SigningKey
 
-pytestmark = pytest.mark.processes
 WITHIN_S = 60.0
 DEVICES = {"north": ["attic", "balcony", "cellar"], "east": ["dormer", "entrance"]}
 KEY, NOW = SigningKey(bytes(range(32))), 1e9
@@ -95,6 +94,7 @@ def add(service: Service, names: list[str]) -> None:
             session.add(Device(id=name, public_key=key, joined_at=1.0, status="online", session=0))
 
 
+@pytest.mark.processes
 def test_the_root_lists_its_leaves(fleet: WholeFleet) -> None:
     eventually(lambda: sum(leaf["devices"] for leaf in fleet.root.get("/api/v1/leaves").json()) == 5, "all devices")
     east, north = fleet.root.get("/api/v1/leaves").json()
@@ -103,6 +103,7 @@ def test_the_root_lists_its_leaves(fleet: WholeFleet) -> None:
     is_problem(fleet.root.delete("/api/v1/leaves/west"), 404, "'west' is not known")
 
 
+@pytest.mark.processes
 def test_lists_and_sums_hold_the_whole_fleet(fleet: WholeFleet) -> None:
     eventually(lambda: fleet.root.get("/api/v1/status").json()["online"] == 5, "all devices are counted")
     found, path = [], "/api/v1/devices?limit=2"
@@ -119,6 +120,7 @@ def test_lists_and_sums_hold_the_whole_fleet(fleet: WholeFleet) -> None:
     eventually(lambda: line in fleet.root.get("/metrics").text, "the leaf has reported its devices")
 
 
+@pytest.mark.processes
 def test_problems_at_a_leaf_are_shown_at_the_root(fleet: WholeFleet) -> None:
     body = {"reason": "its lens is broken"}
     assert fleet.root.post("/api/v1/devices/entrance/quarantine", json=body).status_code == 204
@@ -132,6 +134,7 @@ def test_problems_at_a_leaf_are_shown_at_the_root(fleet: WholeFleet) -> None:
     assert fleet.root.post("/api/v1/devices/entrance/release").status_code == 204
 
 
+@pytest.mark.processes
 def test_offline_or_silent_leaves_block_nothing(fleet: WholeFleet, exchange: Exchange) -> None:
     nobody = f"http://127.0.0.1:{ports.free_port('127.0.0.1')}"
     for name in ("away", "silent"):
@@ -160,6 +163,7 @@ def test_offline_or_silent_leaves_block_nothing(fleet: WholeFleet, exchange: Exc
     assert fleet.root.delete("/api/v1/leaves/away").status_code == 204
 
 
+@pytest.mark.processes
 def test_a_leaf_grants_each_person_their_role_at_the_root(fleet: WholeFleet) -> None:
     viewer, operator = fleet.user("viewer"), fleet.user("operator")
     path, body = "/leaves/north/api/v1/devices/attic/quarantine", {"reason": "its lens is broken"}
@@ -174,6 +178,7 @@ def test_a_leaf_grants_each_person_their_role_at_the_root(fleet: WholeFleet) -> 
     is_problem(fleet.root.get("/leaves/north/api/v1/users", headers=operator), 403, "requires the admin role")
 
 
+@pytest.mark.processes
 def test_one_change_reaches_devices_of_several_leaves(fleet: WholeFleet) -> None:
     def moved() -> list[str]:
         return sorted(row["id"] for row in fleet.root.get("/api/v1/devices?group=roof").json())
@@ -191,6 +196,7 @@ def test_one_change_reaches_devices_of_several_leaves(fleet: WholeFleet) -> None
     assert removal["summary"][0].startswith("The fleet loses 2 devices")
 
 
+@pytest.mark.processes
 def test_commands_for_a_device_reach_its_leaf(fleet: WholeFleet) -> None:
     assert fleet.root.get("/api/v1/devices/dormer").json()["id"] == "dormer"
     assert fleet.root.put("/api/v1/devices/dormer/name", json={"name": "Gaube"}).status_code == 204
@@ -199,6 +205,7 @@ def test_commands_for_a_device_reach_its_leaf(fleet: WholeFleet) -> None:
     is_problem(fleet.root.put("/api/v1/devices/dormer/budget", json={"joules_per_day": -1}), 422, "joules_per_day")
 
 
+@pytest.mark.processes
 def test_a_pass_allows_one_request_to_one_leaf_for_a_short_time(fleet: WholeFleet) -> None:
     leaves, path = fleet.services["root"].api.fleet.leaves, "/api/v1/audit"
     assert leaves is not None
@@ -215,6 +222,7 @@ def test_a_pass_allows_one_request_to_one_leaf_for_a_short_time(fleet: WholeFlee
     assert status("north", path, Request("north", "POST", path)) == 403
 
 
+@pytest.mark.processes
 def test_an_opened_page_loses_the_rights_that_its_user_loses_at_the_root(fleet: WholeFleet) -> None:
     leaves, root = fleet.services["root"].api.fleet.leaves, fleet.services["north"].api.fleet.root
     assert leaves is not None

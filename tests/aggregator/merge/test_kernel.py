@@ -15,7 +15,6 @@ from hypothesis import strategies as st
 from aggregator.merge.kernel import GROUP, Kernel, available
 from protocol.codec.rotation import signs, stream, unrotated
 
-pytestmark = pytest.mark.processes
 SIZES = st.one_of(st.integers(1, 70), st.integers(2000, 9000))
 """Sizes that fit into one block of each loop, and sizes that span several."""
 SEEDS = st.integers(0, 1 << 32)
@@ -232,6 +231,7 @@ class TestNative(KernelContract):
             getattr(self.kernel, function)(*arguments)
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(("name", "status"), [("plain", 0), ("abacus", 1)])
 def test_the_kernel_can_be_selected_by_name(name: str, status: int) -> None:
     code = f"from aggregator.merge.kernel import chosen; assert chosen() == {name!r}"

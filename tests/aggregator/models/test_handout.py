@@ -26,7 +26,6 @@ from export.batch import ExportJob
 from export.cache import Cache
 from protocol.model.precision import Precision
 
-pytestmark = pytest.mark.processes
 ROOT = Path(__file__).parents[3]
 FIVE = ("fp32", "W8A8", "W4A8", "W2A8", "W1A8")
 
@@ -213,6 +212,7 @@ def test_a_plain_word_is_a_group_and_a_pattern_matches_names(fleet: Fleet) -> No
         handed(fleet, groups=("attic",), fleet="test")
 
 
+@pytest.mark.processes
 def test_the_command_writes_files_and_an_index_while_the_aggregator_runs(fleet: Fleet, tmp_path: Path) -> None:
     populate(fleet, 7, *FIVE)
     out = tmp_path / "out"
@@ -232,6 +232,7 @@ def test_the_command_writes_files_and_an_index_while_the_aggregator_runs(fleet: 
     assert "devices: 1; files: 1" in text
 
 
+@pytest.mark.processes
 def test_the_command_fails_in_one_line_and_writes_the_rest(fleet: Fleet, tmp_path: Path) -> None:
     populate(fleet, 2, "W8A8", "W4A8")
     with fleet.context.store.transaction() as session:
@@ -300,6 +301,7 @@ def test_it_reads_while_the_aggregator_writes(fleet: Fleet) -> None:
         writer.join()
 
 
+@pytest.mark.processes
 def test_a_target_gets_the_rungs_that_it_can_express(fleet: Fleet, tmp_path: Path) -> None:
     populate(fleet, 2, "W8A8", "W4A4")
     ran = command(fleet, "--fleet", "test", "--target", "hailo", "--out", out := tmp_path / "out", code=1)
@@ -310,6 +312,7 @@ def test_a_target_gets_the_rungs_that_it_can_express(fleet: Fleet, tmp_path: Pat
     assert {file.name for file in out.glob("*.onnx")} == {"W8A8.onnx", "W4A4.onnx", "W8A8-hailo.onnx"}
 
 
+@pytest.mark.processes
 def test_a_trained_precision_is_exported_although_no_device_runs_it(fleet: Fleet, tmp_path: Path) -> None:
     populate(fleet, 1, "W8A8", "W4A8")
     command(fleet, "--precision", "W4A8", "--fleet", "test", "--out", tmp_path / "out")

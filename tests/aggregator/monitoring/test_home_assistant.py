@@ -22,7 +22,6 @@ from aggregator.security.secret_files import admin_token
 from aggregator.service import open_service
 from protocol.wire.topics import Topics
 
-pytestmark = pytest.mark.processes
 CONFIG = "homeassistant/device/bitfleet_test_pi-1/config"
 STATE = "bitfleet/v1/test/ha/pi-1"
 
@@ -50,6 +49,7 @@ def http(tmp_path: Path) -> Iterator[httpx.Client]:
                 thread.join()
 
 
+@pytest.mark.processes
 @needs_mosquitto
 def test_a_device_is_discovered_updated_and_removed(http: httpx.Client) -> None:
     device = WireDevice("pi-1", http, Topics("test"))
@@ -95,6 +95,7 @@ def test_a_prefix_is_a_topic(tmp_path: Path, prefix: str) -> None:
         settings(tmp_path, home_assistant=prefix)
 
 
+@pytest.mark.processes
 @needs_mosquitto
 def test_states_expire_unless_repeated_and_leftovers_are_removed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -117,6 +118,7 @@ def test_states_expire_unless_repeated_and_leftovers_are_removed(
             assert {part["expire_after"] for part in json.loads(home.on(topic)[-1])["components"].values()} == {120}
 
 
+@pytest.mark.processes
 @needs_mosquitto
 def test_sensors_need_a_live_aggregator_and_go_when_they_are_switched_off(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -28,7 +28,7 @@ from aggregator.monitoring.recipients import Notification, NotificationError, re
 from aggregator.storage.tables import Pause
 from protocol.wire.messages import Fault, Status
 
-pytestmark = [pytest.mark.processes, pytest.mark.filterwarnings("ignore:.imghdr. is deprecated")]  # Apprise imports it
+pytestmark = pytest.mark.filterwarnings("ignore:.imghdr. is deprecated")  # Apprise imports it
 
 SECRET = "s3cr3t"
 
@@ -169,6 +169,7 @@ def test_apprise_delivers_without_mentions(fleet: Fleet, hook: Hook, tmp_path: P
     assert "@\u200beveryone <\u200b!channel>" in sent["message"]
 
 
+@pytest.mark.processes
 @needs_mosquitto
 def test_a_running_aggregator_notifies(hook: Hook, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(notifications, "CHECK_EVERY_S", 0.1)

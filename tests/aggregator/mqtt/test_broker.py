@@ -29,7 +29,6 @@ from aggregator.mqtt.broker import (
 )
 from aggregator.mqtt.supervisor import Child, ChildError
 
-pytestmark = pytest.mark.processes
 HOST = "127.0.0.1"
 CHUNK = os.urandom(64 * 1024)
 
@@ -200,6 +199,7 @@ class BrokerContract:
         ports.claim(HOST, port, what="the test", change="")
 
 
+@pytest.mark.processes
 @needs_mosquitto
 class TestMosquitto(BrokerContract):
     kind, level = "mosquitto", 5
@@ -215,6 +215,7 @@ class TestMosquitto(BrokerContract):
                 eventually(lambda: a.on("d/b/birth") == [b"hello"], "the birth")
 
 
+@pytest.mark.processes
 class TestEmbedded(BrokerContract):
     kind, level = "embedded", 4
 
@@ -294,6 +295,7 @@ def test_a_quiet_port_is_free_and_outside_the_ephemeral_range() -> None:
         assert not ports.is_free(HOST, port)
 
 
+@pytest.mark.processes
 def test_a_child_that_does_not_start_is_reported_with_its_last_output(tmp_path: Path) -> None:
     child = Child(
         [sys.executable, "-c", "print('first'); print('out of luck'); exit(3)"],
@@ -305,6 +307,7 @@ def test_a_child_that_does_not_start_is_reported_with_its_last_output(tmp_path: 
         pass
 
 
+@pytest.mark.processes
 def test_a_log_that_grew_too_long_is_restarted(tmp_path: Path) -> None:
     log = tmp_path / "log"
     log.write_bytes(b"x" * (1 << 20) + b"y")
@@ -319,6 +322,7 @@ def test_the_mosquitto_configuration_sets_the_address_and_limits_packets() -> No
     assert "persistence_location /folder/" in lines
 
 
+@pytest.mark.processes
 def test_the_brokers_folder_is_private(tmp_path: Path) -> None:
     folder = tmp_path / "broker"
     with open_broker("embedded", host=HOST, port=ports.free_port(HOST), folder=folder, report=print):

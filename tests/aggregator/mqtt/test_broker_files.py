@@ -27,7 +27,6 @@ from aggregator.service import open_service
 from protocol.wire.rights import DEVICE_RIGHTS, Act
 from protocol.wire.topics import Topics
 
-pytestmark = pytest.mark.processes
 TOPICS = Topics("test")
 ROOT = TOPICS.root
 Rights = set[tuple[str, str]]
@@ -120,6 +119,7 @@ def outside(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[tuple[Br
                 process.terminate()
 
 
+@pytest.mark.processes
 @needs_mosquitto
 def test_the_aggregator_and_its_devices_use_an_external_broker(
     outside: tuple[BrokerUrl, Keyring], tmp_path: Path

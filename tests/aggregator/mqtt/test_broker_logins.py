@@ -16,7 +16,6 @@ from aggregator.security.secret_files import admin_token
 from aggregator.service import open_service
 from edge.connection.mqtt import V5, Address, Connection, Unreachable
 
-pytestmark = pytest.mark.processes
 HOST = "127.0.0.1"
 NETWORK = "cnn4:width=0.5,input=1x8x8,classes=2"
 AGGREGATOR_PASSWORD, DEVICE_PASSWORD = "for-the-aggregator", "for-devices"
@@ -48,6 +47,7 @@ def _answers(port: int) -> bool:
         return False
 
 
+@pytest.mark.processes
 @needs_mosquitto
 def test_a_login_reaches_devices_and_is_shown_nowhere(
     port: int, tmp_path: Path, caplog: pytest.LogCaptureFixture

@@ -27,7 +27,6 @@ from protocol.wire.schema import to_map
 from protocol.wire.signing import SigningKey
 from protocol.wire.topics import Topics
 
-pytestmark = pytest.mark.processes
 HOST = "127.0.0.1"
 KEY = SigningKey(bytes(range(32)))
 TOPICS = Topics("test")
@@ -230,6 +229,7 @@ class LinkContract:
             assert time.monotonic() - started_at < 10
 
 
+@pytest.mark.processes
 @needs_mosquitto
 class TestOverMosquitto(LinkContract):
     kind = "mosquitto"
@@ -284,6 +284,7 @@ class TestOverMosquitto(LinkContract):
             assert [opened(RX, data).message for data in pi.on(RX)] == [Need("t", b"long")]
 
 
+@pytest.mark.processes
 class TestOverTheEmbeddedBroker(LinkContract):
     kind = "embedded"
 
@@ -292,6 +293,7 @@ class TestOverTheEmbeddedBroker(LinkContract):
         assert "MQTT 3.1.1" in next_of(inbox, Connection).detail
 
 
+@pytest.mark.processes
 def test_an_absent_broker_is_reported_once_and_waited_for(tmp_path: Path) -> None:
     port = ports.free_port(HOST)
     inbox: Queue[Any] = Queue()

@@ -39,7 +39,6 @@ from protocol.model.precision import FP32, Precision
 from protocol.networks import resnet18
 from protocol.networks.builder import CLASSIFIER
 
-pytestmark = pytest.mark.processes
 NETWORK = resnet18(width=0.0625, stem="3x3", input_shape=(3, 8, 8), classes=5)
 ADOPTED = "resnet18:width=0.0625,stem=3x3,input=3x8x8,classes=1000,zero=114,crop=88"
 NAME = "someone/small"
@@ -233,6 +232,7 @@ def refusal(tmp_path: Path, hub: Hub, start: str = "") -> str:
     return line
 
 
+@pytest.mark.processes
 def test_a_network_is_downloaded_once_and_a_started_fleet_contacts_no_hub(hub: Hub, tmp_path: Path) -> None:
     expired = {"HF_TOKEN": "hf_expired"}  # the hub rejects it, but the network is public
     for start, downloads in ((f'start = "{NAME}"', 1), (f'start = "{NAME}"', 0), ("", 0)):
@@ -247,6 +247,7 @@ def test_a_network_is_downloaded_once_and_a_started_fleet_contacts_no_hub(hub: H
     assert (tmp_path / "log").read_text().count(f"/{NAME}, licence: mit") == 1
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(
     ("start", "answer", "message"),
     [
@@ -264,6 +265,7 @@ def test_a_failed_download_is_explained_in_one_sentence(
     assert re.search(message, refusal(tmp_path, hub, f'start = "{start}"'))
 
 
+@pytest.mark.processes
 def test_behind_a_web_filter_one_file_can_be_copied_to_the_reported_place(hub: Hub, tmp_path: Path) -> None:
     (tmp_path / "timm").mkdir()
     (tmp_path / NAME).rename(tmp_path / USUAL)
@@ -277,11 +279,13 @@ def test_behind_a_web_filter_one_file_can_be_copied_to_the_reported_place(hub: H
     assert not hub.heard
 
 
+@pytest.mark.processes
 def test_an_unwritable_download_folder_is_reported(hub: Hub, tmp_path: Path) -> None:
     (tmp_path / "hf").write_text("")
     assert "/hf/hub: Not a directory; set HF_HOME to use another folder" in refusal(tmp_path, hub, f'start = "{NAME}"')
 
 
+@pytest.mark.processes
 def test_a_downloaded_network_is_found_offline(hub: Hub) -> None:
     program = f"from aggregator.pretrained.network import Path, load; print(load(Path('{NAME}')).licence)"
     for offline in "01":

@@ -14,8 +14,6 @@ from aggregator.security import secret_files
 from aggregator.storage.backup import BackupError, back_up, restore
 from aggregator.storage.tables import BOOT, KeyValue
 
-pytestmark = pytest.mark.processes
-
 
 def nobody(*_: int) -> None:
     """A progress callback that does nothing."""
@@ -75,6 +73,7 @@ def test_a_backup_is_private_and_replaces_the_previous_one(archive: Path, traine
     assert [path.name for path in archive.parent.iterdir() if path.name.startswith(".")] == []
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("spoil", ["cut", "changed", "foreign", "less"])
 def test_an_incomplete_backup_is_rejected_and_leaves_nothing(archive: Path, tmp_path: Path, spoil: str) -> None:
     plain = tmp_path / "plain.tar"

@@ -10,8 +10,6 @@ import pytest
 
 from aggregator.storage.blobs import BlobError, Blobs
 
-pytestmark = pytest.mark.processes
-
 
 def files(folder: Path) -> list[Path]:
     return [path for path in folder.rglob("*") if path.is_file()]
@@ -71,6 +69,7 @@ except OSError as error:
 """
 
 
+@pytest.mark.processes
 def test_a_full_disk_leaves_nothing_behind(tmp_path: Path) -> None:
     """In a child process, because a limit on file sizes cannot be lifted again."""
     child = subprocess.run([sys.executable, "-c", FILL, tmp_path], capture_output=True, text=True, check=True)

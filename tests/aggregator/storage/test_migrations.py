@@ -23,8 +23,6 @@ from aggregator.storage.state_dir import DATABASE
 from aggregator.storage.store import Store
 from aggregator.storage.tables import MAIN, SCHEMA, Base, Device, History, HistoryDay, Model, Round, RoundState, Update
 
-pytestmark = pytest.mark.processes
-
 
 @pytest.fixture
 def old(tmp_path: Path) -> Path:
@@ -67,6 +65,7 @@ def test_the_old_database_is_kept_unchanged_beside_the_new_one(old: Path) -> Non
     Store(old).close()
 
 
+@pytest.mark.processes
 def test_a_migration_that_is_killed_loses_nothing(old: Path) -> None:
     script = (
         "import os, signal, sys\nfrom pathlib import Path\nfrom aggregator.storage import migrations\n"

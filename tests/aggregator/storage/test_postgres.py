@@ -29,14 +29,13 @@ from aggregator.storage.databases.postgres import Postgres
 from aggregator.storage.store import Store
 from aggregator.storage.tables import MAIN, Base
 
-pytestmark = pytest.mark.processes
-
 
 @pytest.fixture
 def where(server: postgres.Server) -> str:
     return server.new_database()
 
 
+@pytest.mark.processes
 class TestPostgres(StoreContract):
     """A database on a server."""
 
@@ -108,6 +107,7 @@ def test_migrations_make_the_tables_that_the_store_describes(where: str) -> None
     engine.dispose()
 
 
+@pytest.mark.processes
 def test_a_service_finds_its_database_again(where: str, tmp_path: Path) -> None:
     job = {"architecture": SHALLOW.spec}
     common = {"state_dir": tmp_path, "http_port": 0, "broker_port": 0, "broker": "embedded", "page": False, "job": job}

@@ -30,7 +30,6 @@ from protocol import networks
 from protocol.model.initial import initial_tensors
 from protocol.model.rungs import network_of, parse_rung, precision_of
 
-pytestmark = pytest.mark.processes
 NARROW = NETWORK.replace("width=1", "width=0.0625")
 AS_ON_A_DEVICE = "import sys; sys.modules.update(dict.fromkeys(['onnx', 'torch', 'export', 'aggregator']))\n"
 CRASHING_KERNELS = """
@@ -93,6 +92,7 @@ def test_one_wrong_activation_is_found(tmp_path: Path, monkeypatch: pytest.Monke
     assert (finding.verdict, finding.detail) == ("fail", "W4A4@96: 1 wrong activation in ONNX Runtime")
 
 
+@pytest.mark.processes
 def test_a_device_is_checked_beside_its_agent(doctor: Doctor, tmp_path: Path) -> None:
     state = tmp_path / "state"
     Runtime(state / MODELS_FOLDER).install(export(), slot_of(export()))
@@ -110,6 +110,7 @@ def test_a_device_is_checked_beside_its_agent(doctor: Doctor, tmp_path: Path) ->
         assert "mJ (modelled)" in row
 
 
+@pytest.mark.processes
 def test_failures_are_reported_without_secrets_and_end_no_other_part(
     doctor: Doctor, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -128,6 +129,7 @@ def test_failures_are_reported_without_secrets_and_end_no_other_part(
     assert not (tmp_path / "state").exists()
 
 
+@pytest.mark.processes
 def test_an_error_is_reported_by_its_place_and_a_hang_by_its_limit(tmp_path: Path) -> None:
     missing = run.isolated(parts.timing, path=tmp_path / "missing.onnx", meter="none", threads=1)
     assert missing.reason.startswith("ModelRefused at edge/inference/models.py:")

@@ -32,7 +32,6 @@ from edge.settings.camera import WHOLE, CameraConfig
 from edge.storage.files import MEMBERSHIP_FILE
 from protocol.costs.budget import MAINS, Budget
 
-pytestmark = pytest.mark.processes
 COSTLY_SENSOR = """
 import os, sys, time
 with open(sys.argv[1], "a") as log:
@@ -77,6 +76,7 @@ def test_one_frame_of_a_stream_decides_until_it_is_too_old(tmp_path: Path) -> No
         assert view._feed.arrivals == 2
 
 
+@pytest.mark.processes
 def test_a_failure_uses_up_the_turn(tmp_path: Path) -> None:
     with paced(tmp_path, command=["false"], frames="32x32:rgb24") as view:
         assert look(view) is None
@@ -97,6 +97,7 @@ def test_only_the_newest_picture_of_a_folder_waits_for_its_turn(tmp_path: Path) 
         assert look(view) == "blue"
 
 
+@pytest.mark.processes
 def test_a_running_camera_pays_for_its_child_and_follows_the_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -172,6 +173,7 @@ def test_in_a_fleet_its_own_budget_applies_only_where_there_is_no_other(tmp_path
     assert started_with(tmp_path, MAINS) is None
 
 
+@pytest.mark.processes
 def test_without_a_fleet_a_low_battery_lowers_the_limit(tmp_path: Path) -> None:
     assert started_with(tmp_path, 1000, battery_command=["echo", "90"]) == 1000
     assert started_with(tmp_path, 1000, battery_command=["echo", "22"]) < 500

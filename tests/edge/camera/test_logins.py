@@ -32,7 +32,6 @@ from edge.camera.sources import feed
 from edge.config import ConfigError
 from edge.settings.camera import CameraConfig
 
-pytestmark = pytest.mark.processes
 PASSWORD, TYPED = 'p#ß:[5%] "@+', 'p%23ß:[5%25] "@+'
 MD5 = 'Digest realm="a, \\"cam\\"", nonce="n"'
 SHA256 = f'{MD5}, qop="auth,auth-int", algorithm=SHA-256, opaque="o"'
@@ -145,6 +144,7 @@ def test_a_rejected_login_is_tried_once_and_again_after_a_long_pause(monkeypatch
         assert len(logins) == 3
 
 
+@pytest.mark.processes
 def test_brokers_and_programs_are_not_asked_again_either(tmp_path: Path) -> None:
     needs("mosquitto")
     with socket.create_server(("127.0.0.1", 0)) as free:
@@ -161,6 +161,7 @@ def test_brokers_and_programs_are_not_asked_again_either(tmp_path: Path) -> None
         says(running, "after 5 minutes")
 
 
+@pytest.mark.processes
 def test_an_rtsp_camera_with_md5_sha256_and_tls(pem: Path) -> None:
     needs_rtsp()
     with rtsp_camera(PASSWORD) as (_, url):
@@ -208,6 +209,7 @@ def test_a_cameras_own_certificate_is_trusted_by_its_fingerprint(pem: Path) -> N
             sees(running, "red")
 
 
+@pytest.mark.processes
 def test_a_brokers_own_certificate_too(pem: Path, tmp_path: Path) -> None:
     needs("mosquitto")
     with broker("mosquitto", tmp_path) as url, MqttClient(url, "frigate") as frigate:

@@ -32,7 +32,6 @@ from edge.camera.smoothing import Answer
 from edge.connection.mqtt import Address
 from edge.settings.camera import CameraConfig, Rule
 
-pytestmark = pytest.mark.processes
 CONFIG, ONLINE = "homeassistant/device/bitfleet-camera-door/config", "bitfleet-camera/door/online"
 DOOR, RENAMED = Topics("homeassistant", "door"), FleetClasses(("cat", "Katze"), ("Katze",), {1: 0})
 MARKUP = "{{ 1 }}' <b>#+"
@@ -77,6 +76,7 @@ def shows(camera: HomeAssistant, client: MqttClient, expected: dict[str, str], p
     eventually(lambda: camera.publish(published, 1.0) or entities(client) == expected, str(expected), 60)
 
 
+@pytest.mark.processes
 @needs_mosquitto
 def test_the_state_is_right_after_a_restart_of_any_side(tmp_path: Path) -> None:
     port = ports.quiet_port(HOST)
@@ -155,6 +155,7 @@ def test_a_web_hook_that_rejects_the_login_is_left_alone(monkeypatch: pytest.Mon
     assert len(requests) == 1
 
 
+@pytest.mark.processes
 def test_a_command_runs_once_the_answer_has_lasted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("BITFLEET_TOKEN", "secret")
     title, log = "$(touch x); cat", tmp_path / "log"
@@ -166,6 +167,7 @@ def test_a_command_runs_once_the_answer_has_lasted(tmp_path: Path, monkeypatch: 
     assert eventually(lambda: log.exists() and log.read_text(), "the command") == f"{title}|gate|\n"
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(
     ("command", "problem"),
     [(("sleep", "99"), "stopped after 1 s"), (("false",), "exited with status 1"), (("/none",), "cannot run /none")],
@@ -185,6 +187,7 @@ def test_a_rule_with_a_typo_is_reported() -> None:
     assert (fine, "class 'cta'" in wrong[0], "region 'door'" in wrong[1]) == ("", True, True)
 
 
+@pytest.mark.processes
 def test_each_visit_is_one_event_with_its_picture_if_that_is_turned_on(url: str, assistant: MqttClient) -> None:
     def visit(since_s: float, **more) -> None:
         published = states("None", since_s, "", "None", picture=b"%d" % since_s, is_old=more.pop("is_old", False))
@@ -204,6 +207,7 @@ def test_each_visit_is_one_event_with_its_picture_if_that_is_turned_on(url: str,
     assert assistant.on(component(assistant, "image")["image_topic"]) == [b"300"]
 
 
+@pytest.mark.processes
 def test_of_two_cameras_with_one_name_the_later_is_silent(url: str, assistant: MqttClient) -> None:
     with closing(HomeAssistant(url, DOOR)) as first:
         shows(first, assistant, {"seen": "cat", "cat": "ON"}, states("cat", 0, "", "cat"))
@@ -218,6 +222,7 @@ def test_of_two_cameras_with_one_name_the_later_is_silent(url: str, assistant: M
     assert b"dog" not in b"".join(assistant.on(DOOR.own("seen")) + assistant.on(CONFIG))
 
 
+@pytest.mark.processes
 @needs_mosquitto
 def test_a_broker_that_drops_the_messages_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(home_assistant, "ECHO_S", 0.5)
@@ -239,6 +244,7 @@ def test_a_broker_that_drops_the_messages_is_reported(tmp_path: Path, monkeypatc
         eventually(lambda: camera.publish(cat, time.monotonic()) or not camera.problem, "the recovery")
 
 
+@pytest.mark.processes
 def test_the_entities_move_to_another_prefix(url: str, assistant: MqttClient, tmp_path: Path) -> None:
     for prefix in ("homeassistant", "ha"):
         config = CameraConfig(mqtt=url, discovery_prefix=prefix)
@@ -250,6 +256,7 @@ def test_the_entities_move_to_another_prefix(url: str, assistant: MqttClient, tm
     eventually(lambda: assistant.on(CONFIG)[-1] == b"", "the old entities are gone")
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("restarts", [False, True])
 def test_the_entities_go_with_the_setting(url: str, assistant: MqttClient, tmp_path: Path, restarts: bool) -> None:
     def publish(mqtt: str) -> None:
@@ -267,6 +274,7 @@ def test_the_entities_go_with_the_setting(url: str, assistant: MqttClient, tmp_p
     eventually(lambda: assistant.on(CONFIG)[-1:] == assistant.on(ONLINE)[-1:] == [b""], "nothing is retained")
 
 
+@pytest.mark.processes
 def test_rules_get_the_picture_and_skip_old_ones(tmp_path: Path) -> None:
     received = []
 

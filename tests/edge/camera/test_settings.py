@@ -17,7 +17,6 @@ from edge.config import ConfigError, read_config
 from edge.first_boot.takeover import take_over
 from edge.settings.camera import CameraConfig
 
-pytestmark = pytest.mark.processes
 SETTINGS = """
 [camera]
 source = "rtsp://admin:secret@10.0.0.5/stream"
@@ -131,6 +130,7 @@ def test_the_page_responds_to_addresses_and_its_own_names() -> None:
     assert address_of(CameraConfig(page_host="::1"), "door") == "http://[::1]:8710/"
 
 
+@pytest.mark.processes
 def test_commands_say_what_is_missing(tmp_path: Path) -> None:
     state = "--state", tmp_path
     assert "no camera is running" in edge("open", *state, expect=1).stderr

@@ -35,7 +35,6 @@ from edge.camera.sources.frames import DamagedFrame, Frames, decode
 from edge.camera.sources.jpeg import Splitter
 from edge.settings.camera import CameraConfig
 
-pytestmark = pytest.mark.processes
 RPICAM = f"""#!{sys.executable}
 import os, sys, time
 if "--list-cameras" in sys.argv:
@@ -199,6 +198,7 @@ def test_a_web_page_is_reported_as_one() -> None:
         says(running, "sends a web page")
 
 
+@pytest.mark.processes
 def test_the_pi_camera_is_found_and_replaced_when_it_fails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setattr(choose, "USB", tmp_path)
@@ -221,12 +221,14 @@ def test_the_pi_camera_is_found_and_replaced_when_it_fails(tmp_path: Path, monke
         sees(running, "red")
 
 
+@pytest.mark.processes
 def test_a_program_may_write_frames_to_another_descriptor() -> None:
     script = "echo noise; while printf '\\1\\377\\1%.0s' $(seq 64) >/dev/fd/{fd}; do sleep 0.05; done"
     with reading(command=["bash", "-c", script], frames="8x8:rgb24") as running:
         sees(running, "green")
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("url", ["http://me:secret@cam/video?key=secret", "rtsp://cam/user=me&password=secret"])
 def test_a_programs_errors_become_fixed_reasons(url: str, caplog: pytest.LogCaptureFixture) -> None:
     with reading(command=["sh", "-c", f"echo '{url}: Connection refused' >&2"]) as running:
@@ -241,6 +243,7 @@ def test_a_password_in_the_path_of_a_url_is_not_reported(caplog: pytest.LogCaptu
             assert "secret" not in says(running, "connection refused") + caplog.text
 
 
+@pytest.mark.processes
 def test_a_usb_camera_is_found_under_another_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A video stands in for the camera. /dev/null is opened as the device, and rejected."""
     monkeypatch.setattr(choose, "USB", tmp_path)
@@ -371,6 +374,7 @@ def test_a_share_that_is_mounted_late_and_has_a_slow_clock(tmp_path: Path) -> No
     assert scanned(source) == [("green", False)]
 
 
+@pytest.mark.processes
 def test_a_retained_picture_is_old_and_comes_once(tmp_path: Path) -> None:
     needs("mosquitto")
     with broker("mosquitto", tmp_path) as url, MqttClient(url, "frigate") as frigate:
@@ -385,6 +389,7 @@ def test_a_retained_picture_is_old_and_comes_once(tmp_path: Path) -> None:
         assert (colour_of(found), found.info) == ("blue", {})
 
 
+@pytest.mark.processes
 def test_pictures_arrive_over_mqtt(tmp_path: Path) -> None:
     needs("mosquitto")
     with reading("mqtt://user:secret@127.0.0.1:1/cat") as running:
@@ -398,6 +403,7 @@ def test_pictures_arrive_over_mqtt(tmp_path: Path) -> None:
             sees(running, "blue")
 
 
+@pytest.mark.processes
 def test_a_frozen_rtsp_camera_is_reported_and_comes_back() -> None:
     needs_rtsp()
     with rtsp_camera() as (server, url), reading(url) as running:
@@ -408,6 +414,7 @@ def test_a_frozen_rtsp_camera_is_reported_and_comes_back() -> None:
         sees(running, "blue")
 
 
+@pytest.mark.processes
 def test_an_rtsp_camera_with_only_udp_is_read_unless_that_would_bypass_the_relay() -> None:
     needs_rtsp()
     with rtsp_camera(transport="udp") as (_, url), reading(url) as running:

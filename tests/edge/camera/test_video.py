@@ -16,7 +16,6 @@ from support.inputs.photographs import park
 
 from edge.camera.sources.video import Video
 
-pytestmark = pytest.mark.processes
 RATE = 5
 CODECS = pytest.mark.parametrize("codec", ["h264", "hevc"])
 

@@ -23,7 +23,6 @@ from protocol.model.initial import initial_tensors
 from protocol.model.precision import Precision
 from protocol.networks import binary18, cnn4, fedzip_cnn, resnet18, vgg_small
 
-pytestmark = pytest.mark.processes
 RNG = np.random.default_rng(0)
 SHAPE = (1, 12, 12)
 NETWORKS = (
@@ -115,6 +114,7 @@ class Files:
         return TrainingRequest(task, base, data, result, 3, self.folder / model)
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("network", [NETWORKS[0], NETWORKS[-1]], ids=["narrow", "wide"])
 def test_a_device_without_torch_trains_its_classifier(
     network: Architecture, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -134,6 +134,7 @@ def test_a_device_without_torch_trains_its_classifier(
     assert first.report.accuracy > 0.8
 
 
+@pytest.mark.processes
 def test_it_never_imports_torch() -> None:
     code = "import edge.classifier.trainer, sys; sys.exit('torch' in sys.modules)"
     subprocess.run([sys.executable, "-c", code], check=True)

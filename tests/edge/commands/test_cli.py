@@ -29,8 +29,6 @@ from protocol.model.precision import Precision
 from protocol.wire.identity import Identity
 from protocol.wire.messages import Birth, State, Status, Telemetry
 
-pytestmark = pytest.mark.processes
-
 
 @pytest.fixture
 def aggregator(tmp_path: Path) -> Iterator[ScriptedAggregator]:
@@ -49,6 +47,7 @@ def test_help_teaches_with_an_example(
     assert command in helped(monkeypatch, capsys, "bitfleet-edge")
 
 
+@pytest.mark.processes
 def test_meters_lists_what_is_available_and_its_accuracy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     install(tmp_path, monkeypatch)
     monkeypatch.setitem(ENVIRONMENT, "PATH", os.environ["PATH"])
@@ -63,6 +62,7 @@ def test_meters_lists_what_is_available_and_its_accuracy(tmp_path: Path, monkeyp
     assert "did you mean raspberry?" in edge("meters", "--meter", "rasperry", expect=1).stderr
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(("role", "code"), [(None, 78), ("proven", 78), ("trial", 1)])
 def test_the_services_exit_code_depends_on_its_role(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, role: str | None, code: int
@@ -79,6 +79,7 @@ def test_the_services_exit_code_depends_on_its_role(
     assert "holds no token" in done.stderr
 
 
+@pytest.mark.processes
 def test_rollback_restores_the_previous_model(tmp_path: Path) -> None:
     runtime = Runtime(tmp_path / "models")
     assert "no previous model" in edge("rollback", "--state", tmp_path, expect=1).stderr
@@ -90,6 +91,7 @@ def test_rollback_restores_the_previous_model(tmp_path: Path) -> None:
     assert current.require_current().version == 1
 
 
+@pytest.mark.processes
 def test_expected_errors_are_one_line_and_an_exit_code_that_says_who_can_help(tmp_path: Path) -> None:
     (tmp_path / "edge.toml").write_text("device = 5.5")
     cases = {
@@ -105,6 +107,7 @@ def test_expected_errors_are_one_line_and_an_exit_code_that_says_who_can_help(tm
         assert done.stderr.strip().count("\n") == 0, done.stderr
 
 
+@pytest.mark.processes
 def test_codecs_are_measured_on_the_last_update(tmp_path: Path) -> None:
     """A real update: one epoch on real pictures."""
     assert "no update in" in edge("codecs", "--state", tmp_path, expect=1).stderr
@@ -124,6 +127,7 @@ def test_codecs_are_measured_on_the_last_update(tmp_path: Path) -> None:
     assert "recipe 'zip'" in edge("codecs", "zip", "--state", tmp_path, expect=1).stderr
 
 
+@pytest.mark.processes
 def test_run_rejects_a_data_folder_that_is_not_there(tmp_path: Path) -> None:
     """Only on the command line: a folder from a settings file may be mounted later."""
     done = edge("run", "--data", tmp_path / "nosuch", "--state", tmp_path / "state", expect=1)
@@ -131,6 +135,7 @@ def test_run_rejects_a_data_folder_that_is_not_there(tmp_path: Path) -> None:
     assert not (tmp_path / "state").exists()
 
 
+@pytest.mark.processes
 def test_doctor_fails_with_advice_and_prints_json(tmp_path: Path) -> None:
     assert "bitfleet agent join" in edge("doctor", "--state", tmp_path, expect=1).stdout
     findings = json.loads(edge("doctor", "--state", tmp_path, "--json", expect=1).stdout)
@@ -138,6 +143,7 @@ def test_doctor_fails_with_advice_and_prints_json(tmp_path: Path) -> None:
     assert any(finding["advice"].endswith("--token TOKEN") for finding in findings)
 
 
+@pytest.mark.processes
 def test_join_erases_the_token_and_says_where_the_device_is_now(tmp_path: Path, aggregator: ScriptedAggregator) -> None:
     state = tmp_path / "state"
     done = edge("join", "--aggregator", aggregator.url, "--token", "secret", "--device", DEVICE, "--state", state)
@@ -148,6 +154,7 @@ def test_join_erases_the_token_and_says_where_the_device_is_now(tmp_path: Path, 
         assert path.stat().st_mode & 0o077 == 0 or path.name == "lock"
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_a_signal_ends_it_cleanly_while_it_trains(
     tmp_path: Path, aggregator: ScriptedAggregator, number: signal.Signals
@@ -170,6 +177,8 @@ def test_a_signal_ends_it_cleanly_while_it_trains(
     assert record.starts == ()
 
 
+@pytest.mark.processes
+@pytest.mark.fresh_interpreter
 def test_a_killed_agent_leaves_no_trainer_behind_and_delivers_after_its_restart(
     tmp_path: Path, aggregator: ScriptedAggregator
 ) -> None:
@@ -196,6 +205,7 @@ def test_a_killed_agent_leaves_no_trainer_behind_and_delivers_after_its_restart(
     assert agent.wait(60) == 0
 
 
+@pytest.mark.processes
 def test_a_second_agent_in_the_same_folder_is_rejected(tmp_path: Path, aggregator: ScriptedAggregator) -> None:
     agent = start(tmp_path / "state", aggregator, None)
     aggregator.wait_for(Birth)
@@ -205,6 +215,7 @@ def test_a_second_agent_in_the_same_folder_is_rejected(tmp_path: Path, aggregato
     assert agent.wait(60) == 0
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("command", ["run", "leave", "rollback", "camera", "measure"])
 def test_the_state_of_a_newer_version_is_rejected_untouched(tmp_path: Path, command: str) -> None:
     (tmp_path / "format").write_text("2\n")
@@ -228,6 +239,7 @@ def trainers_of(pid: int) -> list[int]:
     return [int(child) for child in children if b"edge.training" in Path(f"/proc/{child}/cmdline").read_bytes()]
 
 
+@pytest.mark.processes
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can become somebody else")
 def test_root_leaves_nothing_in_a_services_folder_that_the_service_cannot_read(tmp_path: Path) -> None:
     nobody = 65534
@@ -241,6 +253,7 @@ def test_root_leaves_nothing_in_a_services_folder_that_the_service_cannot_read(t
     assert {path.stat().st_uid for path in (tmp_path / "state").iterdir()} == {nobody}
 
 
+@pytest.mark.processes
 def test_key_prints_the_line_that_rosters_have(tmp_path: Path) -> None:
     """The line is the same before and after joining, and for every user."""
     lines = {edge("key", "--state", tmp_path, "--device", "pi-1").stdout for _ in range(2)}

@@ -26,7 +26,6 @@ from protocol.wire.identity import Identity
 from protocol.wire.messages import Backend
 from protocol.wire.signing import SigningKey
 
-pytestmark = pytest.mark.processes
 SERVER = SigningKey.generate().public.raw.hex()
 
 
@@ -49,6 +48,7 @@ def member(tmp_path: Path) -> Config:
     return Config(state_dir=tmp_path, device="pi-1", aggregator=f"http://{nowhere}", data=data, meter="none")
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(("kind", "version"), [("auto", ""), ("embedded", "MQTT 3.1.1")])
 def test_a_healthy_device_passes_every_check(member: Config, tmp_path: Path, kind: str, version: str) -> None:
     with broker(kind, tmp_path / "broker") as url, serving(healthy) as aggregator:
@@ -197,6 +197,7 @@ def test_the_doctor_says_how_binary_convolutions_are_computed(monkeypatch: pytes
     assert "binary convolutions in standard operators, as BITFLEET_KERNEL=plain asks" in detail
 
 
+@pytest.mark.processes
 def test_a_meter_is_read_and_described(member: Config, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     install(tmp_path, monkeypatch)
     finding = doctor.check_meter(replace(member, meter="raspberry"))
@@ -205,6 +206,7 @@ def test_a_meter_is_read_and_described(member: Config, tmp_path: Path, monkeypat
     assert re.match(pattern, finding.detail)
 
 
+@pytest.mark.processes
 def test_a_meter_that_is_set_and_fails_is_a_warning_with_advice(
     member: Config, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -217,6 +219,7 @@ def test_a_meter_that_is_set_and_fails_is_a_warning_with_advice(
     assert "bitfleet agent meters" in finding.advice
 
 
+@pytest.mark.processes
 def test_a_meter_that_vanishes_during_the_check_is_a_warning(
     member: Config, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -13,7 +13,6 @@ from support.commands.edge_support import LowJitter, reply, serving
 
 from edge.connection.downloads import ATTEMPTS, DownloadError, Downloads
 
-pytestmark = pytest.mark.processes
 BLOB = random.Random(0).randbytes(300_000)
 DIGEST = sha256(BLOB).digest()
 
@@ -132,6 +131,7 @@ def test_an_unreachable_server_is_an_error_with_the_address(tmp_path: Path) -> N
         Downloads(tmp_path, "http://127.0.0.1:9", http, LowJitter()).fetch(DIGEST, 10)
 
 
+@pytest.mark.processes
 def test_a_full_disk_is_reported(small_disk: Path) -> None:
     with pytest.raises(DownloadError, match=r"disk is full|File too large"):
         fetch(small_disk, Server())

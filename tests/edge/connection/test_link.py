@@ -12,7 +12,7 @@ from queue import Empty, SimpleQueue
 
 import pytest
 from support.commands.edge_support import DEVICE, HOST, TOPICS, LowJitter, broker
-from support.servers.mqtt_client import MqttClient, eventually
+from support.servers.mqtt_client import WAIT_S, MqttClient, eventually
 from support.servers.programs import needs, needs_mosquitto
 
 from aggregator.addresses import ports
@@ -33,7 +33,6 @@ from protocol.wire.envelope import AGGREGATOR, Stamp, open_envelope, seal
 from protocol.wire.messages import Birth, Message, Need, RoundState, ServerState, State, Status, Telemetry
 from protocol.wire.signing import SigningKey
 
-pytestmark = pytest.mark.processes
 DEVICE_KEY, SERVER_KEY = SigningKey.generate(), SigningKey.generate()
 STATE = TOPICS.device(DEVICE, "state")
 
@@ -242,7 +241,7 @@ class LinkContract:
 
     def test_small_messages_do_not_wait_for_each_other(self, line: Line) -> None:
         with line.open() as link:
-            line.ups.get(timeout=10)
+            line.ups.get(timeout=WAIT_S)
             assert link._connection is not None
             stream = link._connection._client.socket()
             assert isinstance(stream, socket.socket)
@@ -262,6 +261,7 @@ class LinkContract:
                 eventually(lambda: not link.connected, "the loss to be noticed")
 
 
+@pytest.mark.processes
 @needs_mosquitto
 class TestWithMosquitto(LinkContract):
     kind, version = "mosquitto", "5"
@@ -300,6 +300,7 @@ class TestWithMosquitto(LinkContract):
                 assert states(peer)[-1][1] > session
 
 
+@pytest.mark.processes
 @needs_mosquitto
 class TestWithAStrictBroker:
     """Mosquitto with small packets and few messages in flight."""
@@ -372,6 +373,7 @@ def test_a_subscription_that_the_broker_rejects_is_an_error(rejecting_broker: Ad
     connection.close()
 
 
+@pytest.mark.processes
 class TestWithTheEmbeddedBroker(LinkContract):
     kind, version = "embedded", "3.1.1"
 

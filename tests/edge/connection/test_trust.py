@@ -32,7 +32,6 @@ from edge.joining.renewal import Renewal
 from protocol.wire.enrolment import join_token, split_token
 from protocol.wire.signing import SigningKey
 
-pytestmark = pytest.mark.processes
 DAY_S = 86_400.0
 KEY = SigningKey(bytes(32))
 SERVER = SigningKey.generate().public.raw.hex()
@@ -81,6 +80,7 @@ def test_tokens_are_parsed_with_and_without_a_fingerprint() -> None:
         assert split_token(text) == (text, "")
 
 
+@pytest.mark.processes
 @needs_mosquitto
 def test_the_doctor_distinguishes_valid_expired_revoked_and_foreign_certificates(
     member: Member, url: BrokerUrl, tmp_path: Path
@@ -107,6 +107,7 @@ def test_the_doctor_distinguishes_valid_expired_revoked_and_foreign_certificates
     assert "another authority" in looked_at(member, url).detail
 
 
+@pytest.mark.processes
 @needs_mosquitto
 def test_a_broker_that_rejects_the_certificate_is_distinguished_from_an_unreachable_one(
     member: Member, url: BrokerUrl
@@ -117,6 +118,7 @@ def test_a_broker_that_rejects_the_certificate_is_distinguished_from_an_unreacha
         Connection(address, "pi-1", V311, context=member.trust.broker("fleet")).open()
 
 
+@pytest.mark.processes
 @needs_mosquitto
 def test_before_joining_a_device_does_not_mistake_its_fleet_for_another(
     member: Member, url: BrokerUrl, tmp_path: Path

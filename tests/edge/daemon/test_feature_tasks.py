@@ -60,7 +60,6 @@ from protocol.wire.messages import (
 from protocol.wire.schema import MAX_MAP_BYTES, to_map
 from protocol.wire.signing import SigningKey, VerifyKey
 
-pytestmark = pytest.mark.processes
 BACKBONE = sha256(b"layers").digest()
 FLEET = ("flowers", "fruit", "birds")
 KINDS = {"birds": "pagoda", "flowers": "flower", "fruit": "parcel"}
@@ -132,6 +131,7 @@ def assert_equal(found: FeatureSums, other: FeatureSums) -> None:
     assert all(np.array_equal(found.labelled[kind], x_I) for kind, x_I in other.labelled.items())
 
 
+@pytest.mark.processes
 def test_a_device_sends_sums_over_its_pictures(folder: Path, aggregator: ScriptedAggregator) -> None:
     """BF-127, BF-131."""
     model = model_of(0)
@@ -186,6 +186,7 @@ def test_sums_cover_all_existing_pictures(tmp_path: Path, folder: Path, *, comes
     assert header.source == open_source(folder / "pictures").state(None)
 
 
+@pytest.mark.processes
 def test_bad_pictures_are_left_out_and_named(folder: Path, aggregator: ScriptedAggregator) -> None:
     pictures = folder / "pictures"
     one, other, *_ = sorted((pictures / "birds").iterdir())
@@ -207,6 +208,7 @@ def test_bad_pictures_are_left_out_and_named(folder: Path, aggregator: ScriptedA
     assert "cut off.png: damaged picture" in log
 
 
+@pytest.mark.processes
 def test_the_installed_model_computes_them_if_it_has_the_same_layers(
     folder: Path, aggregator: ScriptedAggregator
 ) -> None:
@@ -221,6 +223,7 @@ def test_the_installed_model_computes_them_if_it_has_the_same_layers(
             assert_equal(sums, expected(folder, model_of(3)))
 
 
+@pytest.mark.processes
 def test_a_device_masks_its_sums_for_the_helpers_that_it_trusts(folder: Path, aggregator: ScriptedAggregator) -> None:
     """BF-136, BF-137. It also reveals nothing about the pictures of any class."""
     hall, seeds_key = SigningKey.generate(), HelperKey.generate()
@@ -250,6 +253,7 @@ def test_a_device_masks_its_sums_for_the_helpers_that_it_trusts(folder: Path, ag
     assert "the model is correct for" in (folder / "agent.log").read_text()
 
 
+@pytest.mark.processes
 def test_no_torch_is_loaded_for_it() -> None:
     code = "import edge.classifier.feature_tasks, sys; sys.exit('torch' in sys.modules)"
     subprocess.run([sys.executable, "-c", code], check=True)
@@ -274,6 +278,7 @@ def expected_answers(folder: Path, judges: HeldOut, precision: str) -> set[Answe
     return {Answers(*kind, count) for kind, count in counts.items()}
 
 
+@pytest.mark.processes
 def test_a_device_reports_how_good_each_model_is(folder: Path, aggregator: ScriptedAggregator) -> None:
     with agent(folder, *options(folder, aggregator)):
         aggregator.wait_for(Birth)
@@ -305,6 +310,7 @@ def test_a_class_of_one_visit_is_not_evaluated(tmp_path: Path, folder: Path) -> 
     assert (result.report.held_back, result.report.groups) == ("days", 5)
 
 
+@pytest.mark.processes
 def test_a_device_fetches_a_patch_and_otherwise_the_whole_file(folder: Path, aggregator: ScriptedAggregator) -> None:
     """BF-159. The scripted aggregator serves a patch under the digest of its base."""
 
@@ -332,6 +338,7 @@ def test_a_device_fetches_a_patch_and_otherwise_the_whole_file(folder: Path, agg
         install(5, patched)
 
 
+@pytest.mark.processes
 def test_a_class_too_many_keeps_the_aggregators_explanation(folder: Path, aggregator: ScriptedAggregator) -> None:
     """The device itself would ask whether the name is a typo."""
     why = "'birds' is not learned: the network has 2 outputs, and all are in use"
@@ -343,6 +350,7 @@ def test_a_class_too_many_keeps_the_aggregators_explanation(folder: Path, aggreg
     assert open_question(Journal.open(folder / "journal")[0].record) == why
 
 
+@pytest.mark.processes
 def test_a_device_without_pictures_reports_nothing(folder: Path, aggregator: ScriptedAggregator) -> None:
     judges = HeldOut(np.arange(2), np.zeros((8, 2, 33), np.float32))
     with agent(folder, *options(folder, aggregator)[:4], "--token", "secret"):
@@ -353,6 +361,7 @@ def test_a_device_without_pictures_reports_nothing(folder: Path, aggregator: Scr
     assert "cannot evaluate" not in (folder / "agent.log").read_text()
 
 
+@pytest.mark.processes
 def test_no_round_waits_for_a_models_evaluation(folder: Path, aggregator: ScriptedAggregator) -> None:
     rng, source = np.random.default_rng(0), folder / "pictures.npz"
     np.savez(source, pictures=rng.integers(0, 256, (MANY, 32, 32), np.uint8), labels=np.arange(MANY) % 3)
@@ -370,6 +379,7 @@ def test_no_round_waits_for_a_models_evaluation(folder: Path, aggregator: Script
         assert sum(each.pictures for each in birth.answers) == MANY
 
 
+@pytest.mark.processes
 def test_a_device_may_adapt_the_classifier_to_its_pictures(folder: Path, aggregator: ScriptedAggregator) -> None:
     """Here the fleet's classifier always predicts the first class, and the device's pictures differ in brightness."""
     labels_N = np.arange(60) % 3
@@ -451,6 +461,7 @@ def test_a_device_without_validation_pictures_keeps_its_earlier_figures(folder: 
     assert stages_of(folder, is_trained=True) == before | {"fine-tuned": StageResult("fine-tuned", 0, 0, 0, 3)}
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(("orders", "folds"), [((1, 2), {3, 4}), ((0, 1), {2, 0})], ids=["new", "upgraded"])
 def test_a_device_keeps_its_first_fold_order_and_reports_its_gain(
     folder: Path, aggregator: ScriptedAggregator, orders: tuple[int, int], folds: set[int]

@@ -12,8 +12,6 @@ from support.commands.edge_support import DEVICE, ScriptedAggregator, broker
 
 from edge.machine.waiting import Watchdog, notify
 
-pytestmark = pytest.mark.processes
-
 
 @pytest.fixture
 def systemd(tmp_path: Path) -> Iterator[socket.socket]:
@@ -35,6 +33,8 @@ def agent(aggregator: str, state: Path, systemd: socket.socket) -> Iterator[None
             process.terminate()
 
 
+@pytest.mark.processes
+@pytest.mark.fresh_interpreter
 def test_it_reports_ready_and_its_status_and_feeds_the_watchdog(systemd: socket.socket, tmp_path: Path):
     with (
         broker("auto", tmp_path / "broker") as url,
@@ -45,6 +45,7 @@ def test_it_reports_ready_and_its_status_and_feeds_the_watchdog(systemd: socket.
     assert heard == [b"READY=1", b"STATUS=joining", b"STATUS=idle", *[b"WATCHDOG=1"] * 3]
 
 
+@pytest.mark.processes
 def test_an_agent_that_waits_for_its_aggregator_is_alive(systemd: socket.socket, tmp_path: Path):
     with agent("http://127.0.0.1:9", tmp_path / "state", systemd):
         heard = [systemd.recv(100) for _ in range(4)]

@@ -45,7 +45,6 @@ from protocol.model.initial import initial_tensors
 from protocol.model.precision import Precision
 from protocol.wire.messages import Backend, Birth
 
-pytestmark = pytest.mark.processes
 WHEEL = Path(sys.prefix) / "onnxruntime" / "openvino"
 FAULTS = """
 import os, pathlib, onnxruntime
@@ -115,6 +114,7 @@ def agent(folder: Path, aggregator: ScriptedAggregator) -> Iterator[None]:
             process.terminate()
 
 
+@pytest.mark.processes
 @pytest.mark.usefixtures("openvino")
 def test_an_agent_tries_an_engine_once_drops_it_when_it_is_wrong_and_recovers(tmp_path: Path, model: Path) -> None:
     engines = tmp_path / "state" / ENGINES_FOLDER
@@ -158,6 +158,7 @@ def ladder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Ladder]:
         yield made
 
 
+@pytest.mark.processes
 @pytest.mark.usefixtures("openvino")
 def test_a_device_that_starts_on_a_lower_rung_climbs_once_its_accelerator_has_tried_the_top(
     tmp_path: Path, ladder: Ladder
@@ -198,6 +199,7 @@ def test_a_repaired_provider_forgets_its_failures_at_other_rungs() -> None:
     assert merged([top, working], [working]) == [top, working]  # or the device would go up and down for ever
 
 
+@pytest.mark.processes
 @pytest.mark.usefixtures("openvino")
 @pytest.mark.parametrize(
     ("fault", "reason"),
@@ -214,6 +216,7 @@ def test_a_trial_gives_the_reason(tmp_path: Path, model: Path, fault: str, reaso
         trial.begin(model, tmp_path / "digits.npz")
 
 
+@pytest.mark.processes
 @pytest.mark.usefixtures("openvino")
 def test_measure_compares_the_providers_that_work(tmp_path: Path, model: Path) -> None:
     done = edge("measure", model, "--quick", "--seconds", "0.02", "--state", tmp_path, "--meter", "none")
@@ -221,6 +224,7 @@ def test_measure_compares_the_providers_that_work(tmp_path: Path, model: Path) -
     assert "on openvino-npu: found no device, or lacks its driver or libraries (Device NPU is not" in done.stderr
 
 
+@pytest.mark.processes
 @pytest.mark.usefixtures("openvino")
 @pytest.mark.parametrize(
     ("provider", "precision", "reason"),

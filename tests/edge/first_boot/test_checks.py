@@ -10,8 +10,6 @@ from edge.commands.doctor import Verdict, check_boot_file, check_disk, check_wai
 from edge.config import Config
 from edge.machine.waiting import Waiting
 
-pytestmark = pytest.mark.processes
-
 
 def test_a_boot_file_that_was_not_applied_is_noticed(tmp_path: Path) -> None:
     assert check_boot_file((tmp_path,)).verdict is Verdict.PASS
@@ -31,6 +29,7 @@ def test_the_doctor_says_what_the_board_shows(tmp_path: Path, monkeypatch: pytes
     assert check_waiting().detail == "pi-1 waits for approval"
 
 
+@pytest.mark.processes
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root may mount")
 def test_a_read_only_card_is_a_failure(tmp_path: Path) -> None:
     subprocess.run(["mount", "-t", "tmpfs", "-o", "ro", "tmpfs", tmp_path], check=True)

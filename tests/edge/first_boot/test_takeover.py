@@ -17,7 +17,6 @@ from edge.first_boot.boot_file import BootFile
 from edge.first_boot.takeover import ERROR_FILE, TakeoverError, find, take_over
 from edge.joining.membership import MEMBERSHIP_FILE
 
-pytestmark = pytest.mark.processes
 TEXT = 'aggregator = "https://10.0.0.2:8700"\ntoken = "bf1.secret.print"\n'
 
 
@@ -147,6 +146,7 @@ def mounted(folder: Path, *options: str) -> None:
     subprocess.run(["mount", "-t", "tmpfs", "-o", ",".join(options), "tmpfs", folder], check=True)
 
 
+@pytest.mark.processes
 @needs_mounts
 def test_a_boot_partition_that_cannot_be_written_does_not_make_a_device_join_at_every_boot(board: Board) -> None:
     mounted(board.boot, "size=64k")
@@ -163,6 +163,7 @@ def test_a_boot_partition_that_cannot_be_written_does_not_make_a_device_join_at_
         subprocess.run(["umount", board.boot], check=True)
 
 
+@pytest.mark.processes
 @needs_mounts
 @pytest.mark.parametrize(("ill", "said"), [("full", "No space left"), ("read-only", "Read-only file system")])
 def test_a_card_that_is_full_or_read_only_is_reported_and_nothing_is_lost(board: Board, ill: str, said: str) -> None:

@@ -16,8 +16,6 @@ from PIL import Image
 from edge.data import DataError
 from edge.inference.sources import FrameFormat, TruncatedFrame, read_frames
 
-pytestmark = pytest.mark.processes
-
 
 class SlowPipe(RawIOBase):
     """Returns at most the given numbers of bytes per read, in turn, like a pipe with a slow writer."""
@@ -53,6 +51,7 @@ def test_a_frame_is_ready_with_its_last_byte() -> None:
         assert next(frames) == b"abcd"
 
 
+@pytest.mark.processes
 def test_frames_larger_than_a_pipe_arrive_from_another_process() -> None:
     code = "import sys; [sys.stdout.buffer.write(bytes([at]) * 300_000) for at in range(3)]"
     with subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE, bufsize=0) as process:

@@ -22,7 +22,6 @@ from edge.inference.runtime import NoModel, Runtime
 from edge.inference.session import ModelRefused
 from edge.storage.files import write_over
 
-pytestmark = pytest.mark.processes
 ROOT = Path(__file__).parents[3]
 
 
@@ -69,6 +68,7 @@ Runtime.restore(folder)[0].install(*pickle.loads((folder.parent / "next.pickle")
 """Installs a model, and dies after writing some of its pages."""
 
 
+@pytest.mark.processes
 @pytest.mark.skipif(sys.platform != "linux", reason="LD_PRELOAD is Linux's")
 def test_the_library_sends_no_telemetry(tmp_path: Path, models: list[bytes]) -> None:
     """It does not create a telemetry id either. The last line checks that the guard works."""
@@ -296,6 +296,7 @@ def test_reading_a_folder_changes_nothing_in_it(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.processes
 @pytest.mark.skipif(sys.platform != "linux", reason="needs a limit on memory that holds")
 @pytest.mark.parametrize("spare_megabytes", [40, 110, 170])
 def test_a_model_too_large_for_memory_is_rejected_and_the_running_one_stays(
@@ -330,6 +331,7 @@ def test_a_file_that_another_process_has_mapped_is_not_written_over(tmp_path: Pa
         assert file.read() == models[0]
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("pages", [0, 1, 5])
 def test_a_power_cut_while_patching_leaves_the_current_model(tmp_path: Path, models: list[bytes], pages: int) -> None:
     runtime = Runtime(tmp_path)

@@ -8,7 +8,6 @@ import pytest
 
 from edge.machine.memory import MEGABYTE, memory
 
-pytestmark = pytest.mark.processes
 PEAK = "from edge.machine.memory import memory; print(memory().peak_bytes)"
 
 
@@ -23,6 +22,7 @@ def test_the_peak_stays_when_memory_is_released() -> None:
     assert after.now_bytes <= held.now_bytes - 60 * MEGABYTE
 
 
+@pytest.mark.processes
 def test_the_peak_excludes_the_parent_process() -> None:
     """getrusage would include it, since its figure survives exec."""
     ballast = b"x" * (200 * MEGABYTE)

@@ -31,7 +31,6 @@ from edge.storage.journal import Journal
 from edge.storage.lifecycle import Lifecycle
 from protocol.wire.signing import SigningKey
 
-pytestmark = pytest.mark.processes
 SERVER = SigningKey(bytes(32)).public.raw.hex()
 JOINED = 201, {"fleet": "test", "server_key": SERVER, "broker": "mqtt://10.0.0.2:1883"}
 PROBLEM = {"detail": "the reason"}
@@ -150,6 +149,7 @@ def apart() -> list[str]:
     return prefix
 
 
+@pytest.mark.processes
 def test_a_board_without_a_network_says_so_until_it_is_stopped(tmp_path: Path, run: Path, apart: list[str]) -> None:
     arguments = ["run", "--state", str(tmp_path / "state"), "--aggregator", "http://10.0.0.2:8700", "--token", "secret"]
     environment = ENVIRONMENT | {"RUNTIME_DIRECTORY": str(run)}
@@ -196,6 +196,7 @@ def test_the_console_shows_each_line_and_the_led_blinks_until_the_wait_is_over(t
     assert console.getvalue() == "bitfleet: pi-1 waits for  [2Japproval\nbitfleet: pi-1 waits for the broker\n"
 
 
+@pytest.mark.processes
 def test_a_board_without_an_led_and_a_file_that_is_a_link_cause_no_error(tmp_path: Path) -> None:
     """It runs as under systemd: standalone, with only the standard library."""
     (tmp_path / FILE).symlink_to("/etc/passwd")

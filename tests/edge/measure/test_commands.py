@@ -23,7 +23,6 @@ from edge.storage.files import JOURNAL_FILE
 from edge.storage.journal import Journal
 from protocol.wire.messages import EnergySource
 
-pytestmark = pytest.mark.processes
 SHORT = ("--quick", "--windows", "4", "--seconds", "0.05")
 """Options for a short run. The warm-up takes at most three seconds, even on a busy machine."""
 
@@ -36,6 +35,7 @@ def models(tmp_path: Path) -> list[Path]:
     return paths
 
 
+@pytest.mark.processes
 def test_a_table_a_summary_a_document_and_a_plot(tmp_path: Path, models: list[Path]) -> None:
     out, plot = tmp_path / "run.json", tmp_path / "run.svg"
     outputs = ("--markdown", "--json", out, "--plot", plot)
@@ -51,6 +51,7 @@ def test_a_table_a_summary_a_document_and_a_plot(tmp_path: Path, models: list[Pa
     assert not (tmp_path / "s").exists(), "without a device's state there is no birth to carry anything"
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("first", [True, False])
 def test_json_without_a_file_is_printed_alone(tmp_path: Path, models: list[Path], *, first: bool) -> None:
     """A model path after the option is treated as a model, and is never overwritten."""
@@ -61,6 +62,7 @@ def test_json_without_a_file_is_printed_alone(tmp_path: Path, models: list[Path]
     assert models[1].read_bytes() == before
 
 
+@pytest.mark.processes
 def test_the_installed_models_are_measured_and_the_next_birth_carries_them(tmp_path: Path) -> None:
     runtime = Runtime(tmp_path / "models")
     for version, precision in ((1, "fp32"), (2, "W8A8")):
@@ -80,6 +82,7 @@ def test_the_installed_models_are_measured_and_the_next_birth_carries_them(tmp_p
     assert "to the aggregator: W8A8" not in chosen.stdout
 
 
+@pytest.mark.processes
 def test_a_figure_that_contradicts_its_history_is_ignored_until_it_repeats(tmp_path: Path, models: list[Path]) -> None:
     Journal.open(tmp_path / "journal")
     measure = ("measure", models[1], *SHORT, "--state", tmp_path)
@@ -95,6 +98,7 @@ def test_a_figure_that_contradicts_its_history_is_ignored_until_it_repeats(tmp_p
     assert any("to the aggregator: W8A8" in told for told in again)
 
 
+@pytest.mark.processes
 def test_training_steps_at_two_precisions(tmp_path: Path) -> None:
     out = tmp_path / "run.json"
     train = ("--train", SPEC, "--precision", "fp32,W8A8", "--train-batch", "8")
@@ -102,6 +106,7 @@ def test_training_steps_at_two_precisions(tmp_path: Path) -> None:
     assert [one.label for one in read_document(out).subjects] == ["training fp32, batch 8", "training W8A8, batch 8"]
 
 
+@pytest.mark.processes
 def test_two_runs_of_the_same_model_show_no_difference(tmp_path: Path, models: list[Path]) -> None:
     """Noise on a busy machine occasionally looks like a difference, so the test tries twice."""
     runs, out = [tmp_path / "a.json", tmp_path / "b.json"], tmp_path / "compared.json"
@@ -117,6 +122,7 @@ def test_two_runs_of_the_same_model_show_no_difference(tmp_path: Path, models: l
     assert compared["worked"]["low"] <= compared["worked"]["ratio"] <= compared["worked"]["high"]
 
 
+@pytest.mark.processes
 def test_a_comparison_lists_the_other_differences_between_the_runs(tmp_path: Path) -> None:
     paths = [tmp_path / "a.json", tmp_path / "b.json"]
     write_document(paths[0], document(measured([5.0, 5.1, 5.0, 5.1])))
@@ -134,6 +140,7 @@ def _until(screen: int, shown: Callable[[str], bool]) -> str:
     return seen
 
 
+@pytest.mark.processes
 def test_ctrl_c_keeps_finished_results_and_marks_them_as_incomplete(tmp_path: Path, models: list[Path]) -> None:
     out = tmp_path / "run.json"
     Journal.open(tmp_path / "journal")
@@ -200,6 +207,7 @@ def test_every_error_is_one_line(
         assert told.strip().count("\n") == 0, told
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(("calm_windows", "counted", "is_throttled"), [(0, 4, True), (1, 3, True), (2, 2, False)])
 def test_a_throttled_board_has_figures_that_are_marked(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, calm_windows: int, counted: int, *, is_throttled: bool

@@ -20,10 +20,10 @@ from protocol.costs.energy import inference_energy, training_energy_mj
 from protocol.model.precision import Precision
 from protocol.wire.messages import EnergySource
 
-pytestmark = pytest.mark.processes
 PLAN = Plan(windows=4, window_s=0.1, warm_up_s=0.5)
 
 
+@pytest.mark.processes
 def test_models_and_a_training_step_against_one_another(tmp_path: Path) -> None:
     data = export()
     subjects = [
@@ -141,6 +141,7 @@ def test_what_cannot_be_measured_says_why() -> None:
         Plan(windows=0)
 
 
+@pytest.mark.processes
 def test_a_step_that_fails_in_the_child_is_reported_by_the_parent() -> None:
     """With this stem the last layers are 1×1, where a batch of one has no variance, so torch raises an error."""
     step = TrainingStep("resnet18:width=0.0625,stem=7x7,input=1x32x32,classes=10", "fp32", 1)

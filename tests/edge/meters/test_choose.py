@@ -11,7 +11,6 @@ from edge.meters.base import Accuracy, MeterError
 from edge.meters.choose import Host, open_meter, parse_meter, probe_meters, without_login
 from protocol.wire.messages import EnergySource
 
-pytestmark = pytest.mark.processes
 TRACE = Path(__file__).parent / "traces" / "jetson.jsonl"
 
 
@@ -26,6 +25,7 @@ def name(spec: str, host: Host) -> str:
         return opened.meter.description.name
 
 
+@pytest.mark.processes
 def test_auto_prefers_the_boards_meter_to_the_processors(host: Host, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     assert name("auto", host) == "none"
     trees.rapl(host.sysfs)
@@ -60,6 +60,7 @@ def test_auto_skips_a_meter_that_fails_with_a_note(host: Host):
         assert [note for note in opened.notes if "meter jetson: 0 mW" in note]
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(
     ("spec", "note"),
     [

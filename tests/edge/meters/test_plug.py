@@ -19,7 +19,6 @@ from edge.meters import plug as module
 from edge.meters.base import Accuracy, MeterError
 from edge.meters.plug import plug
 
-pytestmark = pytest.mark.processes
 ID = "shelly-a1b2c3"
 
 
@@ -103,12 +102,14 @@ def make(url: BrokerUrl, kind: str) -> Callable[[], Any]:
     return lambda: plug(KINDS[kind][0], f"mqtt://{url.host}:{url.port}/{ID}")
 
 
+@pytest.mark.processes
 class TestContract(MeterContract):
     @pytest.fixture
     def rig(self, device: Plug, make: Callable[[], Any]) -> Rig:
         return Rig(make, lambda: setattr(device, "on", False), lambda: setattr(device, "on", True))
 
 
+@pytest.mark.processes
 def test_watts_are_what_the_plug_says(device: Plug, make: Callable[[], Any]):
     sensor = make().sensor
     assert sensor.description.accuracy is Accuracy.WALL
@@ -120,6 +121,7 @@ def test_watts_are_what_the_plug_says(device: Plug, make: Callable[[], Any]):
         sensor.close()
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(
     "payload", [b"", b"{", b"nan", b"-3", b"0", b"[1]", b"1e9", b'{"ENERGY": {"Power": [1, 2]}}', b"\xff\xfe"]
 )
@@ -151,12 +153,14 @@ def test_any_bytes_are_a_number_or_unreadable(payload: bytes):
                 assert isinstance(answer(payload), float)
 
 
+@pytest.mark.processes
 def test_a_silent_plug_is_reported_with_its_broker(device: Plug, make: Callable[[], Any], url: BrokerUrl):
     device.on = False
     with pytest.raises(MeterError, match=rf"plug {ID} at {url.host}:{url.port}: no response within 0.8 s"):
         make().read()
 
 
+@pytest.mark.processes
 def test_retained_readings_are_ignored_as_stale(url: BrokerUrl, quick: None):
     with MqttClient(url, "past") as mqtt:
         topic = f"shellies/{ID}/relay/0/power"
@@ -173,6 +177,7 @@ def test_a_broker_that_is_not_there_is_an_error():
         plug("tasmota", "mqtt://127.0.0.1:1/plug").read()
 
 
+@pytest.mark.processes
 def test_it_reconnects_to_a_restarted_broker(tmp_path: Path, quick: None):
     port = ports.free_port(HOST)
 

@@ -14,8 +14,6 @@ from edge.meters.base import Absent, MeterError
 from edge.meters.raspberry import RaspberrySensor, rails_mw
 from edge.meters.sampled import PowerMeter
 
-pytestmark = pytest.mark.processes
-
 # 74 + 330 + 360 + 11 + 0 + 220 + 240 + 1800 + 0 + 0 + 8 + 100, in rising order of the lines
 BOARD_MW = 3143.0
 
@@ -26,12 +24,14 @@ def said(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return install(tmp_path, monkeypatch)
 
 
+@pytest.mark.processes
 class TestContract(MeterContract):
     @pytest.fixture
     def rig(self, said: Path) -> Rig:
         return Rig(lambda: PowerMeter(RaspberrySensor()), said.unlink, lambda: said.write_text(PMIC, encoding="utf-8"))
 
 
+@pytest.mark.processes
 def test_the_board_is_the_sum_of_its_rails(said: Path):
     sensor = RaspberrySensor()
     sensor.open()
@@ -58,6 +58,7 @@ def test_any_text_is_rails_or_rejected(text: str):
         assert all(mw >= 0.0 for mw in rails_mw(text).values())
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(
     ("before", "after", "error"),
     [
@@ -78,12 +79,14 @@ def test_a_missing_or_impossible_rail_is_an_error_and_a_gap(said: Path, before: 
     assert meter.read().holes == 1
 
 
+@pytest.mark.processes
 def test_a_command_that_fails_says_why(said: Path):
     (said.parent / "vcgencmd").write_text("#!/bin/sh\necho 'Can not open device file: /dev/vcio' >&2\nexit 255\n")
     with pytest.raises(MeterError, match=r"vcgencmd pmic_read_adc ended with status 255: Can not open device file"):
         RaspberrySensor().open()
 
 
+@pytest.mark.processes
 def test_a_command_that_hangs_times_out(said: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(raspberry, "TIMEOUT_S", 0.2)
     (said.parent / "vcgencmd").write_text("#!/bin/sh\nexec sleep 60\n")
@@ -91,6 +94,7 @@ def test_a_command_that_hangs_times_out(said: Path, monkeypatch: pytest.MonkeyPa
         RaspberrySensor().open()
 
 
+@pytest.mark.processes
 def test_without_the_command_there_is_no_meter(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(Absent, match="vcgencmd is not installed"):

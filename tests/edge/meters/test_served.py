@@ -21,8 +21,6 @@ from edge.meters.choose import Host, open_meter, parse_meter
 from edge.meters.sampler import Sampler
 from edge.meters.served import ServedMeter
 
-pytestmark = pytest.mark.processes
-
 
 @pytest.fixture
 def board(tmp_path: Path) -> Host:
@@ -101,6 +99,7 @@ def test_a_sampler_that_does_not_answer_is_reported(tmp_path: Path):
         ServedMeter("rapl", tmp_path / "gone")
 
 
+@pytest.mark.processes
 def test_it_serves_the_socket_that_systemd_opened(tmp_path: Path):
     """As in bitfleet-sensors.service, the socket is file descriptor 3."""
     path = str(tmp_path / "sensors")

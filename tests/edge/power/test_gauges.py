@@ -21,7 +21,6 @@ from edge.power.battery import FILE, Battery
 from edge.power.gauges import GaugeError, Reading
 from edge.power.policy import CAUTIOUS_PERCENT, SURPLUS_PERCENT
 
-pytestmark = pytest.mark.processes
 LOW = {"type": "Battery", "capacity": "5", "status": "Discharging"}
 MOUSE = {"type": "Battery", "scope": "Device", "capacity": "80", "status": "Discharging"}
 
@@ -50,6 +49,7 @@ def test_only_the_boards_own_battery_counts(tmp_path: Path, supplies: dict, expe
     assert gauges.read("auto", supplies=write_supplies(tmp_path, **supplies)) == expected
 
 
+@pytest.mark.processes
 def test_a_gauge_of_any_name_is_found_in_sysfs(tmp_path: Path) -> None:
     write_supplies(tmp_path / "sys/class/power_supply", **{"bq27441-0": LOW, "hidpp_battery_0": MOUSE})
     code = "from edge.power.gauges import read; print(read('auto').percent)"
@@ -77,6 +77,7 @@ def nut(folder: Path, port: int) -> Iterator[None]:
         yield
 
 
+@pytest.mark.processes
 def test_the_charge_comes_from_nut_for_as_long_as_it_runs() -> None:
     needs("upsd")
     url = f"nut://127.0.0.1:{(port := ports.free_port('127.0.0.1'))}"
@@ -94,11 +95,13 @@ def test_the_charge_comes_from_nut_for_as_long_as_it_runs() -> None:
         gauges.read(f"{url}/hat")
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("said", ["63.5", "battery: 63.5", "63.5 %"])
 def test_a_command_prints_the_charge(said: str) -> None:
     assert gauges.read("auto", ["echo", said]) == Reading(63.5, is_discharging=True)
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("script", ["echo I2C error 5", "echo 255", "echo -30", "true", "echo 50; exit 1"])
 def test_other_output_is_no_charge(script: str) -> None:
     with pytest.raises(GaugeError, match="battery_command"):
@@ -127,6 +130,7 @@ class Board:
         return battery
 
 
+@pytest.mark.processes
 def test_a_gauge_that_vanishes_is_reported_and_makes_the_device_cautious(tmp_path: Path) -> None:
     board = Board(tmp_path)
     assert board.wake(95).next_sleep_s == 600
@@ -138,6 +142,7 @@ def test_a_gauge_that_vanishes_is_reported_and_makes_the_device_cautious(tmp_pat
     assert not board.wake(12).problem
 
 
+@pytest.mark.processes
 def test_a_jump_of_the_gauge_or_the_clock_makes_no_surplus(tmp_path: Path) -> None:
     board = Board(tmp_path)
     board.wake(30)
@@ -146,6 +151,7 @@ def test_a_jump_of_the_gauge_or_the_clock_makes_no_surplus(tmp_path: Path) -> No
     assert [board.wake(100).percent >= SURPLUS_PERCENT for _ in range(6)] == [False] * 5 + [True]
 
 
+@pytest.mark.processes
 def test_a_gauge_that_sticks_is_not_believed_until_it_moves(tmp_path: Path) -> None:
     board = Board(tmp_path)
     assert [board.wake(95, after_s=86_400).percent for _ in range(4)] == [95, 95, 95, CAUTIOUS_PERCENT]
@@ -153,12 +159,14 @@ def test_a_gauge_that_sticks_is_not_believed_until_it_moves(tmp_path: Path) -> N
     assert board.wake(94).percent == 94
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("damage", ["", "[]", '{"percent": "x"}', '{"percent": NaN, "gauge_percent": 1, "at": 1}'])
 def test_a_damaged_record_is_replaced(tmp_path: Path, damage: str) -> None:
     (tmp_path / FILE).write_text(damage)
     assert Board(tmp_path).wake(70).percent == 70
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(("said", "percent"), [("104", 100), ("-3", 0)])
 def test_a_gauge_may_overshoot(tmp_path: Path, said: str, percent: float) -> None:
     assert gauges.read("auto", ["echo", f"Battery: {said}.4%"]).percent == percent

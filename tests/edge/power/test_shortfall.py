@@ -15,7 +15,6 @@ from edge.power.battery import Battery
 from edge.power.halt import Halt
 from edge.power.shortfall import own_shortfall
 
-pytestmark = pytest.mark.processes
 BATTERY = "88Wh for 30 days"
 WASTEFUL = Halt(1.4, problem="set the bootloader")
 STAYS_ON = Halt(stays_on=True, problem="set sleep_command")
@@ -82,6 +81,7 @@ def test_the_agent_announces_a_failed_sleep_until_it_is_solved(tmp_path: Path) -
         assert faults["sleep"] == found.problem
 
 
+@pytest.mark.processes
 def test_power_takes_at_most_three_of_a_births_eight_faults(tmp_path: Path) -> None:
     faults: dict[str, str] = {}
     battery = {"battery_command": ["false"], "min_battery_percent": 50}
@@ -89,6 +89,7 @@ def test_power_takes_at_most_three_of_a_births_eight_faults(tmp_path: Path) -> N
     assert {part for part, reason in faults.items() if reason} == {"battery", "link", "sleep"}
 
 
+@pytest.mark.processes
 def test_run_warns_and_goes_on_to_join(tmp_path: Path) -> None:
     (file := tmp_path / "edge.toml").write_text(f'budget = "{BATTERY}"')
     for given in (("--config", file), ("--budget", BATTERY)):

@@ -127,6 +127,7 @@ def test_the_owner_can_interrupt_a_wake_and_keep_the_board_on(board: ScriptedBoa
     assert board.now_s > 2000
 
 
+@pytest.mark.processes
 def test_the_board_stays_on_while_packages_are_installed(board: ScriptedBoard) -> None:
     code = "import fcntl, sys; file = open(sys.argv[1], 'w'); fcntl.lockf(file, fcntl.LOCK_EX); print(); input()"
     command = sys.executable, "-Suc", code, board.touch("var/lib/dpkg/lock-frontend")

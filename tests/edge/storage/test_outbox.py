@@ -13,7 +13,6 @@ import pytest
 from edge.storage.outbox import Entry, Outbox, OutboxFull
 from protocol.wire.messages import EnergySource, Manifest
 
-pytestmark = pytest.mark.processes
 PAYLOAD = random.Random(0).randbytes(50_000)
 
 
@@ -87,6 +86,7 @@ for number in range(10**9):
 """
 
 
+@pytest.mark.processes
 def test_a_kill_at_any_instant_leaves_only_whole_updates(tmp_path: Path) -> None:
     rng, folder, program = random.Random(1), tmp_path / "outbox", tmp_path / "writer.py"
     here = Path(__file__).parent
@@ -107,6 +107,7 @@ def test_a_kill_at_any_instant_leaves_only_whole_updates(tmp_path: Path) -> None
         assert notes == []
 
 
+@pytest.mark.processes
 def test_a_full_disk_is_reported_and_leaves_nothing_half_written(small_disk: Path) -> None:
     outbox = Outbox(small_disk, 1 << 30)
     outbox.put(entry("a", PAYLOAD[:20_000]))

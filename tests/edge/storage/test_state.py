@@ -14,7 +14,6 @@ from edge.storage.lifecycle import MEMBER, IllegalMove, Lifecycle
 from protocol.wire.envelope import Stamp
 from protocol.wire.messages import Cost, EnergySource, Offer, Step
 
-pytestmark = pytest.mark.processes
 STEPS = (Step(b"", b"\3" * 32, 5), Step(b"\4" * 32, b"\5" * 32, 6))
 OFFER = Offer("t", 1, "a", "W8A8", "ef+sign", b"\1" * 32, 10, "s0", b"\2" * 16, 60.0, 1, 8, 0.1, 7, steps=STEPS)
 RECORD = Record(
@@ -125,6 +124,7 @@ def test_changes_that_a_restart_does_not_need_are_written_with_the_next_one_that
     assert load(path.read_bytes()).lifecycle is Lifecycle.REVOKED
 
 
+@pytest.mark.processes
 def test_a_full_disk_leaves_the_journal_as_it_was(small_disk: Path) -> None:
     journal, _ = Journal.open(small_disk / "journal")
     before = (small_disk / "journal").read_bytes()

@@ -12,8 +12,6 @@ from support.servers.programs import needs
 from edge.training.engine import _kernels
 from edge.training.engine.workspace import Values, Workspace, room_for
 
-pytestmark = pytest.mark.processes
-
 SANITIZED = ["-O0", "-g", "-fsanitize=address,undefined", "-fno-sanitize-recover=all"]
 """With optimization, the sanitizers take gcc six times as long."""
 
@@ -34,12 +32,14 @@ def output_of(*command: str | Path) -> str:
     return result.stdout
 
 
+@pytest.mark.processes
 @pytest.mark.slow
 def test_no_kernel_reads_or_writes_beyond_its_memory(tmp_path: Path) -> None:
     program = built(tmp_path, "gcc", "avx2" if _kernels.use() == "avx2" else "baseline", *SANITIZED)
     assert output_of(program, "21", "1") == f"{_kernels.use()}: 21 cases as defined\n"
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(
     ("kernels", "name", "processors"), [("baseline", "neon", ("a53", "a72")), ("dot", "neon-dot", ("a76",))]
 )

@@ -34,7 +34,6 @@ from protocol.model.initial import initial_tensors
 from protocol.model.precision import Precision
 from protocol.networks import resnet18
 
-pytestmark = pytest.mark.processes
 TIMEOUT_S = 120.0
 LONG = 1000
 """Epochs that take longer than any test waits."""
@@ -85,6 +84,7 @@ def wait_until_gone(process: psutil.Process) -> None:
         time.sleep(0.02)
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(
     ("kernel", "method", "train"),
     [("plain", "oqfl", in_torch.train), ("", "fbq", in_torch.train), ("", "oqfl", in_engine.train)],
@@ -103,6 +103,7 @@ def test_the_child_trains_exactly_as_the_function_does(
     assert seen[-1].fraction == 1.0
 
 
+@pytest.mark.processes
 def test_the_child_stays_for_the_next_task_even_after_a_rejection(trainer: Trainer, request_for: Requests) -> None:
     trainer.run(request_for(), ignore, timeout_s=TIMEOUT_S)
     child = child_of(trainer)
@@ -112,6 +113,7 @@ def test_the_child_stays_for_the_next_task_even_after_a_rejection(trainer: Train
     assert child_of(trainer) == child
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(
     ("spec", "message"),
     [("vgg:depth=1", "architecture 'vgg:depth=1'"), (resnet18(width=0.1).spec, "pictures of shape|missing|has shape")],
@@ -123,6 +125,7 @@ def test_a_task_that_cannot_be_done_is_rejected_with_its_reason(
         trainer.run(request_for(spec=spec), ignore, timeout_s=TIMEOUT_S)
 
 
+@pytest.mark.processes
 def test_a_damaged_base_file_is_reported(trainer: Trainer, request_for: Requests) -> None:
     base = request_for.folder / "base.msgpack"
     base.write_bytes(base.read_bytes()[:1000])
@@ -130,6 +133,7 @@ def test_a_damaged_base_file_is_reported(trainer: Trainer, request_for: Requests
         trainer.run(request_for(), ignore, timeout_s=TIMEOUT_S)
 
 
+@pytest.mark.processes
 def test_a_killed_child_is_reported_by_signal_and_replaced(request_for: Requests) -> None:
     with Trainer(TrainerLimits()) as trainer:
         with pytest.raises(TrainerError, match="the trainer ended with SIGKILL"):
@@ -137,6 +141,7 @@ def test_a_killed_child_is_reported_by_signal_and_replaced(request_for: Requests
         assert trainer.run(request_for(), ignore, timeout_s=TIMEOUT_S).exists()
 
 
+@pytest.mark.processes
 def test_a_child_that_was_killed_between_tasks_is_replaced_silently(trainer: Trainer, request_for: Requests) -> None:
     trainer.run(request_for(), ignore, timeout_s=TIMEOUT_S)
     child_of(trainer).kill()
@@ -145,6 +150,7 @@ def test_a_child_that_was_killed_between_tasks_is_replaced_silently(trainer: Tra
     assert trainer.run(request_for(), ignore, timeout_s=TIMEOUT_S).exists()
 
 
+@pytest.mark.processes
 def test_an_idle_child_releases_its_memory(request_for: Requests) -> None:
     with Trainer(TrainerLimits(linger_s=0.5)) as trainer:
         trainer.stop_if_idle()  # nothing there yet
@@ -158,6 +164,7 @@ def test_an_idle_child_releases_its_memory(request_for: Requests) -> None:
         assert read_result(trainer.run(request_for(), ignore, timeout_s=TIMEOUT_S)).report.samples
 
 
+@pytest.mark.processes
 def test_training_that_takes_too_long_is_stopped(trainer: Trainer, request_for: Requests) -> None:
     trainer.run(request_for(), ignore, timeout_s=TIMEOUT_S)
     child = child_of(trainer)
@@ -166,6 +173,7 @@ def test_training_that_takes_too_long_is_stopped(trainer: Trainer, request_for: 
     wait_until_gone(child)
 
 
+@pytest.mark.processes
 def test_a_paused_trainer_waits_and_does_not_count_as_hanging(
     trainer: Trainer, request_for: Requests, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -178,12 +186,14 @@ def test_a_paused_trainer_waits_and_does_not_count_as_hanging(
     assert paused_s[-1] >= 1.0
 
 
+@pytest.mark.processes
 def test_stop_from_another_thread_ends_the_run(trainer: Trainer, request_for: Requests) -> None:
     threading.Timer(0.5, trainer.stop).start()
     with pytest.raises(TrainerError, match="the trainer ended"):
         trainer.run(request_for(epochs=LONG), ignore, timeout_s=TIMEOUT_S)
 
 
+@pytest.mark.processes
 def test_an_error_in_the_progress_listener_does_not_leave_a_busy_child(trainer: Trainer, request_for: Requests) -> None:
     children: list[psutil.Process] = []
 
@@ -197,6 +207,7 @@ def test_an_error_in_the_progress_listener_does_not_leave_a_busy_child(trainer: 
     assert trainer.run(request_for(), ignore, timeout_s=TIMEOUT_S).exists()
 
 
+@pytest.mark.processes
 def test_too_little_memory_is_reported_as_such(request_for: Requests, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("BITFLEET_KERNEL", "plain")
     with (
@@ -206,6 +217,8 @@ def test_too_little_memory_is_reported_as_such(request_for: Requests, monkeypatc
         trainer.run(request_for(), ignore, timeout_s=TIMEOUT_S)
 
 
+@pytest.mark.processes
+@pytest.mark.fresh_interpreter
 def test_the_engine_needs_no_torch_and_rejects_only_what_does_not_fit(
     request_for: Requests, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -217,13 +230,18 @@ def test_the_engine_needs_no_torch_and_rejects_only_what_does_not_fit(
         assert not [each.path for each in child_of(trainer).memory_maps() if "/torch/" in each.path]
 
 
-def test_the_child_runs_at_the_priority_asked_for(trainer: Trainer, request_for: Requests) -> None:
-    trainer.run(request_for(), ignore, timeout_s=TIMEOUT_S)
-    child = child_of(trainer)
-    assert child.nice() == min(19, os.nice(0) + TrainerLimits().nice)
-    group = Path(f"/proc/{child.pid}/autogroup")  # its session has its own share of the processor
-    if group.exists():
-        assert group.read_text().endswith(f" nice {child.nice()}\n")
+@pytest.mark.parametrize("as_on_a_device", [True, False])
+@pytest.mark.fresh_interpreter
+def test_the_child_runs_at_the_priority_asked_for(request_for: Requests, as_on_a_device: bool, monkeypatch) -> None:
+    if as_on_a_device:
+        monkeypatch.delenv("_BITFLEET_NORMAL_PRIORITY")
+    with Trainer(TrainerLimits()) as trainer:
+        trainer.run(request_for(), ignore, timeout_s=TIMEOUT_S)
+        child = child_of(trainer)
+        assert child.nice() == min(19, os.nice(0) + (TrainerLimits().nice if as_on_a_device else 0))
+        group = Path(f"/proc/{child.pid}/autogroup")  # its session has its own share of the processor
+        if group.exists():
+            assert group.read_text().endswith(f" nice {child.nice()}\n")
 
 
 def test_a_missing_torch_is_reported_with_what_to_install(
@@ -237,6 +255,7 @@ def test_a_missing_torch_is_reported_with_what_to_install(
         trainer.run(request_for(), ignore, timeout_s=TIMEOUT_S)
 
 
+@pytest.mark.processes
 def test_the_parents_side_does_not_import_torch() -> None:
     code = "import edge.training.process, edge.training.task, sys; sys.exit('torch' in sys.modules)"
     subprocess.run([sys.executable, "-c", code], check=True)
@@ -267,6 +286,7 @@ trainer.run(request, lambda _: print(trainer._child._process.pid, flush=True), t
 """
 
 
+@pytest.mark.processes
 def test_the_child_ends_when_its_parent_is_killed_in_mid_task(request_for: Requests) -> None:
     command = [sys.executable, "-c", PARENT, str(request_for.folder), request_for.network.spec]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as parent:

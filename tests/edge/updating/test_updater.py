@@ -21,7 +21,6 @@ from protocol.wire.messages import AgentOffer
 from protocol.wire.release import sign_release
 from protocol.wire.signing import SigningKey
 
-pytestmark = pytest.mark.processes
 BUILD = f"arm64-{PYTHON}"
 NOTHING = sha256(b"").digest()
 UNSEEN = AgentOffer("1.1", BUILD, NOTHING, 1, sign_release(RELEASE_KEY, NOTHING), 1)
@@ -73,6 +72,7 @@ def test_the_signed_version_counts_not_the_offered_one(board: Board, tmp_path: P
         board.updater().install(offer)
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(
     ("code", "why"),
     [
@@ -115,6 +115,7 @@ def test_a_failed_download_does_not_count_against_the_bundle(board: Board) -> No
     assert updater.wants(UNSEEN)
 
 
+@pytest.mark.processes
 def test_a_device_reports_its_state_from_offer_to_proof(board: Board, tmp_path: Path) -> None:
     offer = offered(board, newer(tmp_path))
     updater = board.updater()
@@ -161,6 +162,7 @@ def test_an_agent_that_no_launcher_started_is_never_replaced() -> None:
     assert Launch.read({}) is None
 
 
+@pytest.mark.processes
 def test_the_systems_own_agent_as_a_fallback_infers_and_reports_the_failed_one(board: Board, tmp_path: Path) -> None:
     offer = offered(board, newer(tmp_path))
     board.updater().install(offer)

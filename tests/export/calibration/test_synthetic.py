@@ -1,5 +1,7 @@
 """Synthetic photographs for calibration."""
 
+from inspect import unwrap
+
 import numpy as np
 import pytest
 
@@ -11,7 +13,7 @@ def test_the_same_seed_gives_the_same_pictures(shape):
     made = pictures(3, shape)
     assert made.shape == (3, *shape)
     assert made.dtype == np.uint8
-    assert np.array_equal(made, pictures(3, shape))
+    assert np.array_equal(made, unwrap(pictures)(3, shape))  # without the tests' cache
     assert not np.array_equal(made, pictures(3, shape, seed=1))
 
 

@@ -21,7 +21,6 @@ from aggregator.members.cards import Build, Cards, Order, Pictures
 from edge.first_boot.boot_file import BootFile
 from protocol.wire.signing import VerifyKey
 
-pytestmark = pytest.mark.processes
 ORDER = Order(device="pi-shed", aggregator="https://10.0.0.2:8700", pictures=Pictures.FOLDER, time_zone="Europe/Berlin")
 
 
@@ -32,11 +31,13 @@ def boot(tmp_path: Path) -> Path:
     return tmp_path / "boot"
 
 
+@pytest.mark.processes
 def test_the_board_reads_the_folder_that_the_owner_fills(boot: Path) -> None:
     assert BootFile.parse((boot / "bitfleet.toml").read_bytes()).settings == {"data": "/boot/firmware/pictures"}
     assert (boot / "pictures").is_dir()
 
 
+@pytest.mark.processes
 def test_the_board_runs_the_installer_of_the_commands(boot: Path) -> None:
     _, hook = json.loads((boot / "vendor-data").read_text().partition("\n")[2])
     assert hook["content"].splitlines() == ["#!/bin/sh", installer.AT_EVERY_BOOT]
@@ -50,6 +51,7 @@ def test_a_package_shows_whether_it_has_a_release_key(tmp_path: Path) -> None:
     assert Downloads().has_release_key(debian.build(slot, TARGET, tmp_path, VerifyKey(bytes(32))))
 
 
+@pytest.mark.processes
 def test_the_package_is_built_once_in_the_background_and_again_if_it_is_gone(tmp_path: Path) -> None:
     may_finish, builds = Event(), list[Path]()
 

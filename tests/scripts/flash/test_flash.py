@@ -27,11 +27,11 @@ from edge.first_boot.boot_file import BootFile
 from edge.first_boot.takeover import take_over
 from edge.machine.waiting import RUN_FOLDER
 
-pytestmark = pytest.mark.processes
 IEEE_TEST_KEY = "f42c6fc52df0ebef9ebb4b90b38a5f902e83fe1b135a70e23aed762e9710a12e"
 """IEEE 802.11-2020, annex J.4.2, the first vector: the password `password` in the network `IEEE`."""
 
 
+@pytest.mark.processes
 def test_from_an_image_to_a_card_that_a_board_takes_its_identity_from(tmp_path: Path) -> None:
     stock, reader = card(tmp_path / "pi-os.img", PI_OS), tmp_path / "card"
     reader.write_bytes(bytes(9 << 20))
@@ -63,6 +63,7 @@ def test_from_an_image_to_a_card_that_a_board_takes_its_identity_from(tmp_path: 
     assert (tmp_path / "token").read_text() == "bf1.secret.print"
 
 
+@pytest.mark.processes
 def test_a_question_shows_names_as_text(tmp_path: Path) -> None:
     stock, reader = card(tmp_path / "pi\x1b[2J.img", PI_OS), tmp_path / "card"
     reader.write_bytes(bytes(9 << 20))
@@ -78,6 +79,7 @@ def test_a_mounted_card_is_written_as_a_folder(tmp_path: Path) -> None:
     assert BootFile.parse((tmp_path / "bitfleet.toml").read_bytes()) == BootFile(AGGREGATOR[1], "x", "", {"threads": 2})
 
 
+@pytest.mark.processes
 def test_wifi_settings_go_where_the_cards_system_looks_for_them(tmp_path: Path) -> None:
     wifi = ("--wifi", "IEEE", "--wifi-password", "password", "--country", "DE")
     (tmp_path / "config.txt").touch()
@@ -116,6 +118,7 @@ def test_an_invalid_user_name_is_rejected() -> None:
         Person("ada; rm -rf", "ssh-ed25519 AAAA ada")
 
 
+@pytest.mark.processes
 def test_the_wrong_image_is_rejected_with_the_reason(tmp_path: Path) -> None:
     package(tmp_path / "a.deb")
     for name, said in {"kernel8.img": "not a 64-bit Raspberry Pi OS", "user-data": "has no cloud-init"}.items():
@@ -133,6 +136,7 @@ def test_the_wrong_image_is_rejected_with_the_reason(tmp_path: Path) -> None:
     assert not any(reader.read_bytes())
 
 
+@pytest.mark.processes
 def test_the_list_for_imager_has_the_checksum_that_it_insists_on(tmp_path: Path) -> None:
     image = card(tmp_path / "pi-os.img", PI_OS)
     package(tmp_path / "a.deb")
@@ -145,6 +149,7 @@ def test_the_list_for_imager_has_the_checksum_that_it_insists_on(tmp_path: Path)
     assert entry["url"] == image.as_uri()
 
 
+@pytest.mark.processes
 def test_a_batch_has_a_token_for_each_card_and_resumes(tmp_path: Path) -> None:
     """The tokens come from a real aggregator, which admits each device to its group."""
     table, out, reader = tmp_path / "cards.csv", tmp_path / "cards", tmp_path / "card"
@@ -216,6 +221,7 @@ def test_no_card_is_told_to_join_itself() -> None:
     assert "the board itself" in flash("jetson", "--aggregator", "http://127.0.0.1:8700", "--token", "t", expect=1)
 
 
+@pytest.mark.processes
 def test_the_jetson_installer_stops_on_other_machines(tmp_path: Path) -> None:
     script = flash("jetson", *AGGREGATOR, "--token", "bf1.secret.print", "--device", "orin")
     assert 'token = "bf1.secret.print"' in script
@@ -225,6 +231,7 @@ def test_the_jetson_installer_stops_on_other_machines(tmp_path: Path) -> None:
     assert "expected a name" in flash("jetson", *AGGREGATOR, "--token", "x", "--source", "a'; rm b", expect=1)
 
 
+@pytest.mark.processes
 def test_the_jetson_installer_carries_the_agent_and_names_no_index(tmp_path: Path) -> None:
     """Runs the script's own step. tests/journeys/test_installed.py installs the archive."""
     script = flash("jetson", *AGGREGATOR, "--token", "bf1.secret.print").removesuffix("main\n")
@@ -266,6 +273,7 @@ def test_one_option_makes_a_card_sleep(tmp_path: Path) -> None:
     assert BootFile.parse((tmp_path / "bitfleet.toml").read_bytes()).settings == {"sleep_s": 600}
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("token", ["TOKEN", "<token>", "$TOKEN", "bf1.…"])
 def test_a_placeholder_is_not_a_token(token: str, tmp_path: Path) -> None:
     image = card(tmp_path / "pi-os.img", PI_OS)
@@ -273,6 +281,7 @@ def test_a_placeholder_is_not_a_token(token: str, tmp_path: Path) -> None:
     assert "bitfleet.toml" not in listing(image)
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(
     ("files", "megabytes", "checksum", "message"),
     [

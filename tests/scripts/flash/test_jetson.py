@@ -15,7 +15,6 @@ from support.servers.programs import needs
 
 from edge.config import read_config
 
-pytestmark = pytest.mark.processes
 WHO = (*AGGREGATOR, "--token", "bf1.secret.print", "--device", "orin", "--source", "https://a.lan/b.whl")
 SERVER = """ListenAddress 127.0.0.1:{port}
 HostKey {folder}/key
@@ -90,6 +89,7 @@ def left_in_home(orin: Path) -> list[Path]:
     return left
 
 
+@pytest.mark.processes
 def test_the_installer_runs_under_sudo_with_a_terminal_and_is_deleted(orin: Path) -> None:
     program(orin / "remote/sudo", f'[ -t 0 ] && ls -l "$2" >{orin}/listed && cp "$2" {orin}/ran')
     assert "orin: ready" in flash("jetson", "orin", *WHO)
@@ -98,6 +98,7 @@ def test_the_installer_runs_under_sudo_with_a_terminal_and_is_deleted(orin: Path
     assert not left_in_home(orin)
 
 
+@pytest.mark.processes
 def test_a_broken_connection_leaves_no_token_and_a_second_run_reaches_the_installer(orin: Path, capfd) -> None:
     server_process = "p=$$; until ps -o comm= -p $p | grep -q sshd; do p=$(ps -o ppid= -p $p); done; kill $p; sleep 30"
     program(orin / "remote/sudo", server_process)
@@ -109,6 +110,7 @@ def test_a_broken_connection_leaves_no_token_and_a_second_run_reaches_the_instal
     assert "this is not a Jetson" in said or "run it as root" in said
 
 
+@pytest.mark.processes
 def test_no_token_is_requested_if_the_login_fails(orin: Path) -> None:
     (orin / "key.pub").write_text("")
     assert "cannot log in" in flash("jetson", "orin", *AGGREGATOR, expect=1)
@@ -135,6 +137,7 @@ def install(root: Path, release: int, *options: str, expect: int = 0, **variable
     return (root / "log").read_text() + ran.stderr
 
 
+@pytest.mark.processes
 def test_jetpack_7_prefers_its_own_cuda_then_a_download_then_the_cpu(root: Path) -> None:
     log = install(root, 38, "--camera", LIBRARIES=f"{CUDA} libcudnn.so.9")
     assert "pip install --quiet onnxruntime-gpu>=" in log
@@ -146,6 +149,7 @@ def test_jetpack_7_prefers_its_own_cuda_then_a_download_then_the_cpu(root: Path)
     assert "models run on the CPU" in log
 
 
+@pytest.mark.processes
 def test_jetpack_6_moves_out_of_its_container_with_its_state_and_camera(root: Path) -> None:
     units = {"run": root / "etc/systemd/system/bitfleet-edge.service"}
     units["camera"] = units["run"].with_stem("bitfleet-camera")

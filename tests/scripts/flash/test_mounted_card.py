@@ -18,7 +18,6 @@ from support.inputs.photographs import photographs
 from edge.data.load import open_source
 from edge.first_boot.boot_file import BootFile
 
-pytestmark = pytest.mark.processes
 USER_DATA = """#cloud-config
 hostname: raspberrypi
 timezone: Europe/Berlin
@@ -69,6 +68,7 @@ def files(boot: Path) -> dict[str, bytes]:
     return {file.name: file.read_bytes() for file in boot.iterdir()}
 
 
+@pytest.mark.processes
 def test_a_stock_card_gets_its_owners_time_zone_and_what_it_lacks_is_named(boot: Path) -> None:
     said = prepare(boot)
     assert user_data(boot)["timezone"] == "America/Los_Angeles"
@@ -76,6 +76,7 @@ def test_a_stock_card_gets_its_owners_time_zone_and_what_it_lacks_is_named(boot:
     assert "expected a name like" in prepare(boot, "--time-zone", "Pacific", expect=1)
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(
     ("old", "new"), [("US/Pacific", "America/Los_Angeles"), ("PRC", "Asia/Shanghai"), ("posix/GB", "Europe/London")]
 )
@@ -89,6 +90,7 @@ def test_an_old_zone_name_is_replaced_wherever_it_comes_from(boot: Path, old: st
     assert user_data(boot)["timezone"] == new
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("word", ["ds=nocloud;i={}", "ds=nocloud;instance-id={};h=a"])
 def test_every_change_makes_cloud_init_read_a_booted_card_again(boot: Path, word: str) -> None:
     def instance() -> str:
@@ -105,6 +107,7 @@ def test_every_change_makes_cloud_init_read_a_booted_card_again(boot: Path, word
     assert len({"rpi-imager-1", first, instance()}) == 3
 
 
+@pytest.mark.processes
 def test_a_card_gets_the_public_release_key_that_is_given_or_that_the_page_uses(boot: Path, tmp_path: Path) -> None:
     assert "accepts no updates" in prepare(boot)
     given = make_key(tmp_path / "own.key")
@@ -116,6 +119,7 @@ def test_a_card_gets_the_public_release_key_that_is_given_or_that_the_page_uses(
     assert (boot / "release.pub").read_text() == stored.read_text()
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 def test_the_settings_of_imager_stay_even_if_windows_has_saved_them(boot: Path, encoding: str) -> None:
     for name, text in (("user-data", USER_DATA), ("network-config", NETWORK)):
@@ -132,6 +136,7 @@ def test_the_settings_of_imager_stay_even_if_windows_has_saved_them(boot: Path, 
     assert "login: set" in said
 
 
+@pytest.mark.processes
 def test_damaged_settings_stop_the_command_and_their_passwords_are_not_shown(boot: Path) -> None:
     (boot / "network-config").write_text('password: "hunter2\n')
     before = files(boot)
@@ -139,6 +144,7 @@ def test_damaged_settings_stop_the_command_and_their_passwords_are_not_shown(boo
     assert ("network-config is not valid YAML" in said, "hunter2" in said, files(boot)) == (True, False, before)
 
 
+@pytest.mark.processes
 def test_pictures_are_copied_in_a_form_that_the_agent_reads(boot: Path, tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     link(tmp_path / "data", {"what: a flower?": photographs("flower")[:3], "pagoda": photographs("pagoda")[:2]})
@@ -149,6 +155,7 @@ def test_pictures_are_copied_in_a_form_that_the_agent_reads(boot: Path, tmp_path
     assert "expected one folder of pictures" in prepare(boot, "--data", tmp_path / "data/pagoda", expect=1)
 
 
+@pytest.mark.processes
 def test_a_partition_that_is_too_small_is_left_as_it_was(boot: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     usage = shutil.disk_usage(boot)._replace(free=100)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
@@ -166,6 +173,7 @@ def test_an_address_inside_wsl_is_rejected_unless_it_was_given(monkeypatch: pyte
         Fleet(inside, here, {}).check_reachable()
 
 
+@pytest.mark.processes
 def test_a_budget_that_idle_power_exceeds_is_named_with_its_board(boot: Path) -> None:
     said = prepare(boot, "--budget", "88Wh for 30 days")
     assert all(part in said for part in ("Zero 2 W", "14.4 Wh a day", "6.1 days", "--sleep 600"))
@@ -174,6 +182,7 @@ def test_a_budget_that_idle_power_exceeds_is_named_with_its_board(boot: Path) ->
     assert "cannot be kept" not in prepare(boot, "--budget", "88Wh for 30 days", "--sleep", "600")
 
 
+@pytest.mark.processes
 def test_the_other_commands_check_the_budget_too(boot: Path, tmp_path: Path) -> None:
     prepare(boot)
     (settings := tmp_path / "more.toml").write_text('budget = "5Wh"')

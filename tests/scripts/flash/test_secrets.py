@@ -16,8 +16,6 @@ from support.servers.programs import needs
 from aggregator.storage.tables import Token
 from edge.first_boot.boot_file import BootFile
 
-pytestmark = pytest.mark.processes
-
 
 @pytest.fixture
 def boot(tmp_path: Path) -> Path:
@@ -43,6 +41,7 @@ def prepared(boot: Path, *more: str | Path, expect: int = 0) -> str:
     return flash("pi-os", "--image", boot, "--package", agent, *more, expect=expect)
 
 
+@pytest.mark.processes
 def test_a_private_ssh_key_is_rejected_with_the_name_of_the_public_one(boot: Path, key: Path) -> None:
     before = sorted(boot.iterdir())
     assert f"use the public key, {key}.pub" in prepared(boot, "--user", "ada", "--ssh-key", key, expect=1)
@@ -55,12 +54,14 @@ def test_a_private_ssh_key_is_rejected_with_the_name_of_the_public_one(boot: Pat
     assert user["ssh_authorized_keys"] == [public, f'no-pty,command="a b" {public}']
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("content", [b"", b"ssh-ed25519 AAAA ada", b"ssh-rsa", b"# README", b"\xff\xfe\xff"])
 def test_a_file_without_a_key_is_not_an_ssh_key(boot: Path, tmp_path: Path, content: bytes) -> None:
     (tmp_path / "k").write_bytes(content)
     assert f"--ssh-key {tmp_path}/k" in prepared(boot, "--user", "ada", "--ssh-key", tmp_path / "k", expect=1)
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("name", ["Ada L", "video", "bitfleet", "www-data"])
 def test_a_user_who_could_not_log_in_is_rejected(boot: Path, key: Path, name: str) -> None:
     said = prepared(boot, "--user", name, "--ssh-key", key.with_suffix(".pub"), expect=1)
@@ -68,6 +69,7 @@ def test_a_user_who_could_not_log_in_is_rejected(boot: Path, key: Path, name: st
     assert not list(boot.glob("*.deb"))
 
 
+@pytest.mark.processes
 def test_a_package_on_the_boot_partition_stays_intact(boot: Path) -> None:
     agent = package(boot / "edge_1_arm64.deb")
     content = agent.read_bytes()
@@ -75,6 +77,7 @@ def test_a_package_on_the_boot_partition_stays_intact(boot: Path) -> None:
     assert agent.read_bytes() == content
 
 
+@pytest.mark.processes
 def test_packages_that_a_board_cannot_install_are_rejected(boot: Path, tmp_path: Path) -> None:
     (tmp_path / "README.md").write_text("words")
     other = package(tmp_path / "edge_1_amd64.deb", "amd64")
@@ -90,6 +93,7 @@ def test_packages_that_a_board_cannot_install_are_rejected(boot: Path, tmp_path:
     assert {path.name for path in boot.iterdir()} == set(PI_OS)
 
 
+@pytest.mark.processes
 def test_imagers_list_needs_an_image_and_says_so_first(boot: Path, tmp_path: Path) -> None:
     assert "writes image files" in prepared(boot, "--manifest", tmp_path / "list.json", expect=1)
     assert (boot / "user-data").read_text() == PI_OS["user-data"]
@@ -100,6 +104,7 @@ def test_a_token_is_written_only_where_a_board_boots_from(tmp_path: Path) -> Non
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.processes
 def test_cards_in_a_repository_are_ignored_by_git(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     subprocess.run([needs("git"), "init", "-q", tmp_path], check=True)
     fleet = Fleet(tmp_path)

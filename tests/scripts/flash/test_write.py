@@ -12,7 +12,6 @@ from bitfleet.flash.write import claimed, opened, verify, write
 from support.inputs.cards import MEGABYTE, table
 from support.servers.programs import needs
 
-pytestmark = pytest.mark.processes
 CONTENT = table((0x0C, 2048, 4096), (0x83, 6144, 4096)) + (os.urandom(65_536) * 80)[: 5 * MEGABYTE - 512]
 """More than one block, and quick to compress."""
 
@@ -23,6 +22,7 @@ def disk(folder: Path, size: int = 6 * MEGABYTE) -> Path:
     return path
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("packer", ["", "xz", "zstd", "gzip"])
 def test_an_image_arrives_intact_however_it_is_compressed(tmp_path: Path, packer: str) -> None:
     image, target = tmp_path / "system.img", disk(tmp_path)
@@ -50,6 +50,7 @@ def test_a_card_that_does_not_keep_its_data_is_detected(tmp_path: Path) -> None:
             verify(claim, size, digest, lambda _: None)
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("packer", ["xz", "zstd", "gzip"])
 def test_a_damaged_image_is_reported_and_leaves_no_card_that_looks_whole(tmp_path: Path, packer: str) -> None:
     image, target = tmp_path / "system.img", disk(tmp_path)

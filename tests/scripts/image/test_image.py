@@ -13,7 +13,6 @@ from support.servers.programs import needs
 
 from edge.first_boot.boot_file import BootFile
 
-pytestmark = pytest.mark.processes
 FILES = HERE / "files"
 EPOCH = 1_760_000_000
 
@@ -37,6 +36,7 @@ def card(path: Path, boot: Path) -> Path:
     return path
 
 
+@pytest.mark.processes
 def test_a_card_has_a_partition_to_boot_from_and_the_root_behind_it(boot: Path, tmp_path: Path):
     image = card(tmp_path / "card.img", boot)
     with image.open("rb") as file:
@@ -50,6 +50,7 @@ def test_a_card_has_a_partition_to_boot_from_and_the_root_behind_it(boot: Path, 
     assert inside.read("vmlinuz-6") == (boot / "vmlinuz-6").read_bytes()
 
 
+@pytest.mark.processes
 def test_it_accepts_an_identity_afterwards(boot: Path, tmp_path: Path):
     inside = find(card(tmp_path / "card.img", boot))
     assert isinstance(inside, Inside)
@@ -58,12 +59,14 @@ def test_it_accepts_an_identity_afterwards(boot: Path, tmp_path: Path):
     assert BootFile.parse(inside.read("bitfleet.toml")) == file
 
 
+@pytest.mark.processes
 def test_the_same_files_give_the_same_card(boot: Path, tmp_path: Path):
     first = card(tmp_path / "first.img", boot)
     (boot / "vmlinuz-6").touch()
     assert filecmp.cmp(card(tmp_path / "second.img", boot), first, shallow=False)
 
 
+@pytest.mark.processes
 def test_systemd_understands_its_units():
     units = sorted(unit for unit in (FILES / "etc/systemd/system").iterdir() if unit.is_file())
     command = [needs("systemd-analyze"), "verify", "--man=no", *units]
@@ -72,6 +75,7 @@ def test_systemd_understands_its_units():
     assert [line for line in said.splitlines() if "is not executable: No such file" not in line] == []
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("script", ["root.sh", "init", "files/usr/lib/bitfleet-card/first-start"])
 def test_scripts_are_scripts(script: str):
     subprocess.run(["sh", "-n", HERE / script], check=True)

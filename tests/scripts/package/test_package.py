@@ -27,7 +27,6 @@ from edge.updating.slots import FailedBundle, Launch, Role, Slots
 from protocol.wire.release import check_release
 from protocol.wire.signing import SigningKey, VerifyKey
 
-pytestmark = pytest.mark.processes
 ARM = TARGETS["arm64"]
 NATIVE = next(
     (each for each in TARGETS.values() if (sys.platform, os.uname().machine) == ("linux", each.machine)), None
@@ -61,6 +60,7 @@ def installed(own: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder / "root"
 
 
+@pytest.mark.processes
 def test_a_slot_is_a_python_path_for_the_device(own: Path):
     said = json.loads((own / "slot.json").read_text())
     assert (said["version"], said["architecture"], said["python"]) == (source.version(), "arm64", "3.13")
@@ -92,6 +92,7 @@ const long facts[] = {
 """
 
 
+@pytest.mark.processes
 def test_our_header_agrees_with_pythons():
     def facts(folder: Path | str) -> list[str]:
         command = [needs("gcc"), f"-I{folder}", "-S", "-xc", "-", "-o-"]
@@ -102,6 +103,7 @@ def test_our_header_agrees_with_pythons():
     assert facts(SUPPORT) == facts(real)
 
 
+@pytest.mark.processes
 def test_every_feature_that_the_kernels_ask_for_is_detected():
     files = [file for _, file in source.files(*source.PACKAGES) if file.suffix in {".c", ".h"}]
     asked = re.findall(r'(?:cpu_supports|target_clones)\("(\w+)"', "".join(file.read_text() for file in files))
@@ -109,6 +111,7 @@ def test_every_feature_that_the_kernels_ask_for_is_detected():
     assert set(asked) == {name.lower() for name in detected}
 
 
+@pytest.mark.processes
 @pytest.mark.skipif(NATIVE is None, reason="packages are for Linux")
 @pytest.mark.slow
 def test_the_packages_commands_run_with_its_kernels(tmp_path: Path):
@@ -136,6 +139,7 @@ def test_the_packages_commands_run_with_its_kernels(tmp_path: Path):
         assert "path portable" not in report
 
 
+@pytest.mark.processes
 def test_a_package_puts_everything_in_its_place(installed: Path):
     home = installed / "usr/lib/bitfleet-edge"
     assert (home / "slot/slot.json").exists()
@@ -176,12 +180,14 @@ def test_a_bundle_is_a_slot_that_the_release_key_signed(own: Path, tmp_path: Pat
     assert (device.unpack(path, FailedBundle()) / "slot.json").read_bytes() == (own / "slot.json").read_bytes()
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("unit", ["bitfleet-edge.service", "bitfleet-sensors.service"])
 def test_a_service_is_exposed_no_more_than_it_must(unit: str):
     command = [needs("systemd-analyze"), "security", "--offline=true", "--no-pager", debian.SYSTEM / unit]
     subprocess.run([*command, f"--threshold={MAX_EXPOSURE * 10:.0f}"], check=True, capture_output=True)
 
 
+@pytest.mark.processes
 def test_systemd_understands_every_unit(installed: Path):
     units = sorted((installed / "usr/lib/systemd/system").iterdir())
     command = [needs("systemd-analyze"), "verify", "--man=no", *units]
@@ -225,6 +231,7 @@ def wheel(folder: Path, name: str, version: str, *needs: str) -> None:
         archive.writestr(f"{about}/RECORD", "")
 
 
+@pytest.mark.processes
 def test_libraries_are_chosen_for_the_device_not_for_this_machine(checkpoints: Path, tmp_path: Path):
     chosen = pinned(["lamp"], ARM)
     assert [line.split()[0] for line in chosen] == ["bulb==3.0", "lamp==1.0"]
@@ -240,6 +247,7 @@ def test_libraries_are_chosen_for_the_device_not_for_this_machine(checkpoints: P
     assert (tmp_path / "site/bulb.py").read_text() == "VERSION = '3.0'\n"
 
 
+@pytest.mark.processes
 def test_a_library_with_other_bytes_is_rejected(checkpoints: Path, tmp_path: Path):
     lock = tmp_path / "lock.txt"
     lock.write_text(f"bulb==3.0 --hash=sha256:{'0' * 64}")
@@ -247,6 +255,7 @@ def test_a_library_with_other_bytes_is_rejected(checkpoints: Path, tmp_path: Pat
         unpack(lock, ARM, tmp_path / "site")
 
 
+@pytest.mark.processes
 def test_libraries_come_from_pips_index_and_an_unreachable_one_is_reported(monkeypatch: pytest.MonkeyPatch):
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))

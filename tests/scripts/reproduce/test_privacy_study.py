@@ -4,13 +4,10 @@ import json
 import sys
 
 import numpy as np
-import pytest
 from bitfleet.machine.evidence import measured, write
 from reproduce import privacy, private_classifier
 
 from edge.classifier.trainer import descend
-
-pytestmark = pytest.mark.processes
 
 
 def test_devices_learn_together_what_each_learns_alone():

@@ -28,7 +28,6 @@ from aggregator.merge.global_model import GlobalModel
 from protocol.model.architecture import Role
 from protocol.model.precision import FP32, Precision
 
-pytestmark = pytest.mark.processes
 ROOT = Path(__file__).parents[3]
 every_study = pytest.mark.parametrize("study", STUDIES.values(), ids=STUDIES)
 
@@ -299,6 +298,7 @@ def run_in_process(folder: Path, *arguments: str) -> str:
     return done.stdout
 
 
+@pytest.mark.processes
 def test_a_short_study_runs_to_its_report_and_is_not_run_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -361,6 +361,7 @@ def test_ratios_are_those_of_real_bytes_and_saved_ones_of_both_ways() -> None:
     assert (target.value, target.spread) == (10.0, [0.0, 20.0])
 
 
+@pytest.mark.processes
 def test_the_study_of_fedzip_counts_twice_and_draws(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sys.argv", ["fedzip", *short(tmp_path, "z", f"{FLOAT},{FAITHFUL},best")])
     assert cli.main(STUDIES["fedzip"]) == 0

@@ -24,13 +24,10 @@ from protocol import networks
 from protocol.model.initial import initial_tensors
 from protocol.model.precision import FP32
 
-pytestmark = [
-    pytest.mark.processes,
-    pytest.mark.skipif(
-        find_spec("distributed") is None and os.environ.get("CI") != "true",
-        reason="the package distributed is not installed",
-    ),
-]
+pytestmark = pytest.mark.skipif(
+    find_spec("distributed") is None and os.environ.get("CI") != "true",
+    reason="the package distributed is not installed",
+)
 
 SETUP = Setup(
     "cnn4:width=0.25,input=1x8x8,classes=10",
@@ -72,6 +69,7 @@ def cluster(expected):
         yield cluster
 
 
+@pytest.mark.processes
 def test_three_workers_that_are_all_killed_in_a_round(cluster, expected, tmp_path):
     """The base model is lost with them."""
     cluster.scale(3)
@@ -95,6 +93,7 @@ def test_three_workers_that_are_all_killed_in_a_round(cluster, expected, tmp_pat
     assert not folder.exists()
 
 
+@pytest.mark.processes
 def test_the_default_fleet_learns_the_same_on_a_cluster(cluster, tmp_path):
     network = networks.parse("resnet18-layout:width=0.125,stem=3x3,input=1x16x16,classes=10")
     (tmp_path / "start.bf").write_bytes(weights_file(Weights(network, (FP32,), initial_tensors(network, FP32, seed=0))))
@@ -108,6 +107,7 @@ def test_the_default_fleet_learns_the_same_on_a_cluster(cluster, tmp_path):
     assert sum(map(bool, local.down_bytes)) == ROUNDS
 
 
+@pytest.mark.processes
 def test_a_worker_of_another_version_is_reported(cluster, tmp_path, monkeypatch):
     monkeypatch.setattr(import_module("bitfleet.simulation.cluster"), "here", lambda: "bitfleet 9.9")
     with pytest.raises(
@@ -116,6 +116,7 @@ def test_a_worker_of_another_version_is_reported(cluster, tmp_path, monkeypatch)
         run([SETUP], tmp_path, 1, "auto", show=False, cluster=cluster.scheduler_address)
 
 
+@pytest.mark.processes
 def test_shutdown_does_not_wait_for_running_tasks(cluster):
     with import_module("bitfleet.simulation.cluster").ClusterPool(cluster.scheduler_address, "cpu") as workers:
         answer = workers.submit(time.sleep, 1)

@@ -39,7 +39,6 @@ from protocol.codec.payload import Content, Header, encode
 from protocol.model.precision import Precision, parse_several
 from protocol.wire.messages import Step
 
-pytestmark = pytest.mark.processes
 SPEC = "cnn4:width=0.25,input=1x28x28,classes=10"
 ROUNDS = 6
 TINY = Setup(
@@ -194,6 +193,7 @@ def pool() -> Iterator[WorkerPool]:
         yield pool
 
 
+@pytest.mark.processes
 def test_a_diverging_run_names_round_and_device(pool: WorkerPool, tmp_path: Path) -> None:
     """Without normalisation, weights of 10¹² overflow float32 in the fourth layer."""
     wild = replace(TINY, network="fedzip-cnn:width=0.25,input=1x28x28,classes=10", precision="fp32")
@@ -203,6 +203,7 @@ def test_a_diverging_run_names_round_and_device(pool: WorkerPool, tmp_path: Path
         rounds.learn(wild, State(model, loss=(2.0, 9.0)), pool, lambda _: None, ResidualFolder(tmp_path))
 
 
+@pytest.mark.processes
 def test_a_round_moves_the_model_and_keeps_what_the_codec_dropped(pool: WorkerPool, tmp_path: Path) -> None:
     ticks: list[int] = []
     before, folder = rounds.start(TINY), ResidualFolder(tmp_path)
@@ -218,6 +219,7 @@ def test_a_round_moves_the_model_and_keeps_what_the_codec_dropped(pool: WorkerPo
     assert again.to_bytes() == after.to_bytes()
 
 
+@pytest.mark.processes
 def test_precisions_that_were_trained_and_others_are_both_calibrated(pool: WorkerPool) -> None:
     model = rounds.start(TINY).model.with_profile(Precision(4, 8))
     measured, _ = rounds.calibrated(TINY, model, 1, pool)
@@ -235,6 +237,7 @@ def example_state() -> State:
     return State(model, {7: 2}, {"W4A8": (0.1, 1 / 3)}, (2.3, 1.1), (10, 11), (20, 21), 5, 1.25)
 
 
+@pytest.mark.processes
 def test_a_private_run_sends_votes_and_calibrates_nothing(pool: WorkerPool, tmp_path: Path) -> None:
     given = {"network": SPEC, "data": "digits", "pictures": 60, "devices": 3, "rounds": 1, "private": 8.0, "clip": 2.0}
     (setup,) = simulate.setups_of(TIERS[Tier.F1], "0", given)
@@ -337,6 +340,7 @@ def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
+@pytest.mark.processes
 def test_results_do_not_depend_on_the_workers(
     undisturbed: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -404,6 +408,7 @@ def test_a_finished_run_is_not_run_again_until_forgotten(undisturbed: Path, tmp_
     assert checkpoints.finished() is None
 
 
+@pytest.mark.processes
 def test_two_processes_do_not_execute_the_same_run(tmp_path: Path) -> None:
     with (
         exclusive_lock(CheckpointFolder(tmp_path, TINY).lock),
@@ -451,6 +456,7 @@ def started(setup: Setup, folder: Path) -> subprocess.Popen[str]:
     return running
 
 
+@pytest.mark.processes
 def test_interrupted_and_killed_it_gives_the_bits_of_an_undisturbed_run(undisturbed: Path, tmp_path: Path) -> None:
     running = started(TINY, tmp_path)
     children = psutil.Process(running.pid).children(recursive=True)

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Final, Self
 
 import numpy as np
+from bitfleet.local.processes import command_of
 from PIL import Image
 from support.servers.programs import needs
 
@@ -78,7 +79,7 @@ class Reader:
             self._start(kind, command)
             return
         done = subprocess.run(
-            ["bash", "-c", command], cwd=self.home, env=self._environment, capture_output=True, text=True, check=False
+            self._arguments(command), cwd=self.home, env=self._environment, capture_output=True, text=True, check=False
         )
         assert done.returncode == 0, f"{command}\nended with {done.returncode}:\n{done.stdout}\n{done.stderr}"
         assert "Traceback" not in done.stderr, f"{command}\n{done.stderr}"
@@ -134,6 +135,14 @@ class Reader:
                 text = text.replace(part, instead(self))
         return text
 
+    def _arguments(self, command: str, prefix: str = "") -> list[str]:
+        """The shell only expands the words of a plain `bitfleet` command, so that the launcher can fork it."""
+        if not re.fullmatch(r"bitfleet [^|&;<>\n]*", command):
+            return ["bash", "-c", prefix + command]
+        expanding = ["bash", "-c", rf"printf '%s\0' {command}"]
+        words = subprocess.check_output(expanding, cwd=self.home, env=self._environment, text=True).split("\0")
+        return [*command_of("bitfleet"), *words[1:-1]]
+
     def _start(self, kind: str, command: str) -> None:
         if kind == "mosquitto" or "--tls on" in command:  # the embedded broker has no TLS
             needs("mosquitto")
@@ -144,7 +153,7 @@ class Reader:
         log = self.home / f"log-{self._started}"
         with log.open("wb") as output:
             process = subprocess.Popen(
-                ["bash", "-c", f"exec {command}"], cwd=self.home, env=self._environment, stdout=output, stderr=output
+                self._arguments(command, "exec "), cwd=self.home, env=self._environment, stdout=output, stderr=output
             )
         self._running[command] = process, log
         self.until(LONG_RUNNING[kind], of=command)

@@ -1,0 +1,101 @@
+"""Serve, flash, export and measure, with the installed commands. This needs only the packages that the README names."""
+
+import json
+import os
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import bitfleet
+import pytest
+from bitfleet.local.photo_fleet import PhotoFleet
+from bitfleet.local.processes import command_of
+from support.inputs.cards import PI_OS, card, listing, package
+from support.inputs.foreign_networks import write_network
+from support.inputs.photographs import photographs
+
+from edge.first_boot.boot_file import BootFile
+from edge.measure.document import read_document
+
+pytestmark = [pytest.mark.processes, pytest.mark.journey, pytest.mark.fresh_interpreter, pytest.mark.timeout(600)]
+SUBJECTS = {"door": ("person", "flower"), "yard": ("flower", "pagoda")}
+LABELLED = 24
+JOB = {
+    "precisions": ["W8A8"],
+    "min_devices": len(SUBJECTS),
+    "gather_s": 0,
+    "turns": "none",
+    "training_passes": 1,
+    "learning_rate": 1e-4,  # the random network diverges at the usual one
+    "training_share": 0.001,  # the rest after the first fine-tuning outlasts the tests
+    "required_gain": -1,
+}
+
+
+@pytest.fixture(scope="module")
+def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PhotoFleet]:
+    """A fleet on Mosquitto, or else on the embedded broker, whose devices run a fine-tuned model."""
+    folder = tmp_path_factory.mktemp("fleet")
+    with PhotoFleet(folder, lambda _: None, JOB, {"start": str(write_network(folder / "small"))}) as fleet:
+        fleet.add("door", {"flower": photographs("person")[-2:-1]})  # a model without errors is not fine-tuned
+        for name, subjects in SUBJECTS.items():
+            fleet.join(name, {subject: photographs(subject)[:LABELLED] for subject in subjects}, meter="none")
+
+        def all_run_a_fine_tuned_model() -> bool:
+            assert [row["note"] for row in fleet.api.every("/api/v1/rounds") if row["state"] == "aborted"] == []
+            (rung,) = fleet.api.get("/api/v1/ladder")["rungs"]
+            return rung["trained"] and fleet.running(rung["version"]) == set(SUBJECTS)
+
+        fleet.until(all_run_a_fine_tuned_model, "both devices run a fine-tuned model", within_s=500, every_s=1)
+        yield fleet
+
+
+def run(fleet: PhotoFleet, *arguments: str | Path) -> str:
+    environment = os.environ | {"BITFLEET_STATE": str(fleet.state)}
+    command = [*command_of("bitfleet"), *arguments]
+    done = subprocess.run(command, cwd=fleet.folder, env=environment, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+def test_a_served_fleet_fine_tunes_and_its_devices_learn_from_each_other(fleet: PhotoFleet) -> None:
+    rounds = fleet.newest()["trained_in"]
+    updates = [row for row in fleet.api.every("/api/v1/updates") if row["round"] in rounds]
+    assert {(row["device"], row["accepted"]) for row in updates} == {(name, True) for name in SUBJECTS}
+    shown = run(fleet, "classify", photographs("pagoda")[-1], "--state", "door", "--json")
+    assert json.loads(shown.splitlines()[0])["class"] == "pagoda"
+
+
+def test_an_exported_model_classifies_new_photographs(fleet: PhotoFleet, tmp_path: Path) -> None:
+    run(fleet, "export", "--device", "yard", "--out", tmp_path)
+    (file,) = tmp_path.rglob("*.onnx")
+    model = bitfleet.load(file)
+    subjects = ["flower", "pagoda", "person"]
+    assert [model.classify(photographs(subject)[-1]).label for subject in subjects] == subjects
+
+
+def test_a_device_measures_the_model_that_it_runs(fleet: PhotoFleet, tmp_path: Path) -> None:
+    short = ("--quick", "--windows", "4", "--seconds", "0.05")
+    shown = run(fleet, "measure", "--state", "door", *short, "--json", tmp_path / "run.json")
+    assert read_document(tmp_path / "run.json").subjects[0].label.startswith("W8A8")
+    assert "mJ" in shown
+
+
+def test_a_flashed_card_has_what_a_device_needs_to_join(fleet: PhotoFleet, tmp_path: Path) -> None:
+    """The card gets an empty package, since building the agent's takes minutes (test_installed.py)."""
+    image = card(tmp_path / "pi-os.img", PI_OS)
+    disk = tmp_path / "card"
+    disk.write_bytes(bytes(image.stat().st_size))
+    agent = package(tmp_path / "bitfleet-edge_1_arm64.deb")
+    run(fleet, "flash", "card", image, disk, "--device", "shed", "--package", agent, "--allow-loopback", "--yes")
+    boot = BootFile.parse(listing(disk)["bitfleet.toml"].encode())
+    run(
+        fleet,
+        "agent",
+        "join",
+        f"--aggregator={boot.aggregator}",
+        f"--token={boot.token}",
+        f"--device={boot.device}",
+        "--state=shed",
+    )
+    assert "shed" in {row["id"] for row in fleet.api.get("/api/v1/devices")}
