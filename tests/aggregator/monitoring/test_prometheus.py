@@ -5,6 +5,7 @@ import subprocess
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
@@ -51,7 +52,7 @@ def running(folder: Path) -> Iterator[httpx.Client]:
 @pytest.fixture
 def prometheus(open_fleet: Opener, tmp_path: Path) -> Iterator[httpx.Client]:
     """A Prometheus that scrapes a fleet with two jobs, set up as in docs/grafana."""
-    fleet = open_fleet(jobs={"night": JOB})
+    fleet = open_fleet(jobs={"night": replace(JOB, groups=("cellar",))})
     trained(fleet)
     metrics = Metrics(fleet.shared, connected=lambda: True, waiting=lambda: 0, lag_s=lambda: 0.0)
     app = build_app(api_context_of(fleet, registry=metrics.registry, open_reads=False))
