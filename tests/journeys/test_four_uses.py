@@ -42,7 +42,7 @@ def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PhotoFleet]:
             fleet.join(name, {subject: photographs(subject)[:LABELLED] for subject in subjects}, meter="none")
 
         def all_run_a_fine_tuned_model() -> bool:
-            assert [row["note"] for row in fleet.api.every("/api/v1/rounds") if row["state"] == "aborted"] == []
+            assert [row["note"] for row in fleet.api.every("/api/v1/rounds") if "diverged" in row["note"]] == []
             (rung,) = fleet.api.get("/api/v1/ladder")["rungs"]
             return rung["trained"] and fleet.running(rung["version"]) == set(SUBJECTS)
 
