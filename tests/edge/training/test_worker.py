@@ -230,6 +230,7 @@ def test_the_engine_needs_no_torch_and_rejects_only_what_does_not_fit(
         assert not [each.path for each in child_of(trainer).memory_maps() if "/torch/" in each.path]
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("as_on_a_device", [True, False])
 @pytest.mark.fresh_interpreter
 def test_the_child_runs_at_the_priority_asked_for(request_for: Requests, as_on_a_device: bool, monkeypatch) -> None:
