@@ -31,6 +31,7 @@ def test_every_page_is_in_the_navigation_and_the_search_index(built: Path) -> No
     assert [page for page in pages if f'"{page.removesuffix(".md")}/' not in searched] == []
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("fault", [UNRENDERED, LOADED_ELSEWHERE], ids=["unrendered", "loaded-elsewhere"])
 def test_no_page_has_the_fault(fault: re.Pattern[str], built: Path) -> None:
     found = {str(page.relative_to(built)): fault.findall(page.read_text()) for page in built.rglob("*.html")}

@@ -40,6 +40,7 @@ class TestPostgres(StoreContract):
     """A database on a server."""
 
 
+@pytest.mark.processes
 def test_a_fleet_learns_and_is_shown_and_moves_by_a_backup(
     open_fleet: Opener, server: postgres.Server, tmp_path: Path
 ) -> None:
@@ -96,6 +97,7 @@ def shown(fleet: Fleet) -> None:
     assert metrics.registry.get_sample_value("bitfleet_database_bytes") > 1e6
 
 
+@pytest.mark.processes
 def test_migrations_make_the_tables_that_the_store_describes(where: str) -> None:
     Store(where).close()
     engine = create_engine(where)
@@ -120,6 +122,7 @@ def test_a_service_finds_its_database_again(where: str, tmp_path: Path) -> None:
         state_dir.database_of(tmp_path, where)
 
 
+@pytest.mark.processes
 def test_one_aggregator_at_a_time_writes(where: str) -> None:
     store = Store(where)
     with pytest.raises(StoreError, match="in use by another aggregator"):

@@ -159,6 +159,7 @@ def test_a_package_puts_everything_in_its_place(installed: Path):
         subprocess.run(["sh", "-n", installed / "DEBIAN" / script], check=True)
 
 
+@pytest.mark.processes
 def test_the_same_commit_gives_the_same_package(own: Path, tmp_path: Path):
     key = VerifyKey(bytes(32))
     first = debian.build(own, ARM, tmp_path, key).read_bytes()
@@ -169,6 +170,7 @@ def test_the_same_commit_gives_the_same_package(own: Path, tmp_path: Path):
         os.umask(usual)
 
 
+@pytest.mark.processes
 def test_a_bundle_is_a_slot_that_the_release_key_signed(own: Path, tmp_path: Path):
     key = SigningKey.generate()
     path = bundle.build(own, ARM, tmp_path, key)

@@ -356,6 +356,7 @@ def test_results_do_not_depend_on_the_workers(
     assert CheckpointFolder(tmp_path, MANY).checkpoint.with_suffix(".checkpoint.damaged").read_bytes() == b"damaged"
 
 
+@pytest.mark.processes
 def test_an_outcome_says_what_was_judged(undisturbed: Path) -> None:
     tiny, many = run([TINY, MANY], undisturbed, 1, "cpu", show=False)
     assert tiny.arithmetic == {"W4A8": "integer", "W2A8": "integer", "W4A32": "float", "fp32": "float"}
@@ -368,6 +369,7 @@ def test_an_outcome_says_what_was_judged(undisturbed: Path) -> None:
     assert set(final_model(MANY, undisturbed).profiles) == {"W8A8", "W1A8"}
 
 
+@pytest.mark.processes
 def test_bytes_are_those_of_the_payloads(undisturbed: Path) -> None:
     """At fp32, a payload's length does not depend on its values."""
     (many,) = run([MANY], undisturbed, 1, "cpu", show=False)
@@ -397,6 +399,7 @@ def test_each_device_fetches_the_steps_it_missed() -> None:
     assert sizes[0] > sizes[1]
 
 
+@pytest.mark.processes
 def test_a_finished_run_is_not_run_again_until_forgotten(undisturbed: Path, tmp_path: Path) -> None:
     checkpoints, kept = CheckpointFolder(tmp_path, TINY), CheckpointFolder(undisturbed, TINY)
     checkpoints.outcome.write_bytes(kept.outcome.read_bytes())
@@ -563,6 +566,7 @@ def test_a_curve_is_drawn_where_there_is_one() -> None:
         plot([replace(made_up(0, 0.5), setup=replace(TINY, last=1))], "x", "svg")
 
 
+@pytest.mark.processes
 def test_outcomes_survive_json(undisturbed: Path) -> None:
     document = json.loads(CheckpointFolder(undisturbed, TINY).outcome.read_bytes())
     assert Outcome.from_json(document).to_json() == document | {
