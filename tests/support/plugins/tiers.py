@@ -8,7 +8,7 @@ from protocol.cli.text import plural
 
 STAGES = ("devices", "converters")
 """Markers whose tests run only with the option of that name, and then alone."""
-DURATION = "about 7 minutes on two fast cores, and twice as long on slow ones"
+DURATION = "about 8 minutes on two fast cores, and twice as long on slow ones"
 LEFT_OUT = {
     "processes": "with other processes. Run `scripts/test tests`, or name a folder or file",
     "slow": "marked as slow. Run `scripts/test --slow`",
