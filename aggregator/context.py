@@ -243,7 +243,8 @@ class JobContext:
         failure: why its rounds have not moved, and since when; None if the last step worked.
         has_exports: whether no device is waiting for an export.
         failed_exports: versions and precisions that failed their check. They are not retried until a restart.
-        tidied_after: the round after which this process last removed old files.
+        tidied_after: the round after which this process last removed old files; `pruned_s`, when old rows.
+        paced_until: the wall-clock time at which the next pause between two versions ends.
         training_checked_s: when `aggregator.rounds.stopping` has last looked at the training.
         waits: why work on the ladder could not go on when the policy was last asked.
         reasons: the main reason of each rung, from when the policy was last asked between rounds.
@@ -275,6 +276,8 @@ class JobContext:
         self._working = Lock()
         self.has_exports = False
         self.tidied_after = -1
+        self.pruned_s = -math.inf
+        self.paced_until = 0.0
         self.training_checked_s = -math.inf
         self.waits: tuple[Wait, ...] = ()
         self.reasons = dict[str, Wait]()

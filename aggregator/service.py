@@ -40,11 +40,11 @@ from aggregator.monitoring.notifications import notifying
 from aggregator.mqtt.broker import BrokerUrl, Guard, open_broker
 from aggregator.mqtt.connection import Link
 from aggregator.security import secret_files
-from aggregator.storage import state_dir
+from aggregator.storage import entries, state_dir
 from aggregator.storage.feed import Feed, watch_changes
 from aggregator.storage.state_dir import Endpoint
 from aggregator.storage.store import Store
-from aggregator.storage.tables import BOOT, MAIN, KeyValue, RoundState
+from aggregator.storage.tables import MAIN, RoundState
 from export.errors import ExportError
 from export.pictures import load_pictures
 from protocol.cli.entry import importing
@@ -266,11 +266,9 @@ def add_page(app: FastAPI, api: ApiContext, folder: Path) -> None:
 
 def next_boot(store: Store) -> int:
     with store.transaction() as session:
-        fact = session.get(KeyValue, BOOT) or KeyValue(name=BOOT, value=b"0")
-        boot = int(fact.value) + 1
-        fact.value = str(boot).encode()
-        session.add(fact)
-    store.database.keep_for(fact.value)
+        boot = (entries.BOOT_COUNT.get(session, entries.FLEET) or 0) + 1
+        entries.BOOT_COUNT.put(session, boot, entries.FLEET)
+    store.database.keep_for(entries.BOOT_COUNT.encode(boot).encode())
     return boot
 
 

@@ -5,13 +5,13 @@ from typing import Annotated
 
 from fastapi import Query
 from pydantic import BaseModel, Field
-from sqlalchemy.orm import Session
 
 from aggregator.api.auth import ApiDep
 from aggregator.api.paging import PAGED, PagerDep, page_of, view
 from aggregator.api.routing import MISSING, OfDevice, reading_router, require_device
 from aggregator.budgets.balance import Balance, balances
 from aggregator.storage import columns
+from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device
 
 reading = reading_router()
@@ -45,7 +45,7 @@ class AccountView(BaseModel):
     days_left: float | None = Field(description="the same from the present charge")
 
 
-def account_views(session: Session, devices: Sequence[Device], now: float) -> list[AccountView]:
+def account_views(session: JobSession, devices: Sequence[Device], now: float) -> list[AccountView]:
     found = balances(session, devices, now)
     return [_view(device, found[device.id]) for device in devices]
 

@@ -1,12 +1,11 @@
 """Jobs that operators add while the aggregator runs. They are stored in the database, not in the settings file."""
 
-import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
-from sqlalchemy import delete, select
+from sqlalchemy import select
 
 from aggregator import config
 from aggregator.context import FleetContext, JobContext
@@ -19,8 +18,8 @@ from aggregator.pretrained.layout import has_layout
 from aggregator.settings import defaults, initial_model
 from aggregator.settings.inheritance import inherit
 from aggregator.settings.job import Job
-from aggregator.settings.stored_jobs import groups_fact
-from aggregator.storage.tables import MAIN, KeyValue, Model, QuantizedBackbone
+from aggregator.storage import entries
+from aggregator.storage.tables import MAIN, Model, QuantizedBackbone
 from protocol.errors import ProtocolError
 from protocol.model.rungs import needs_training, parse_rung
 from protocol.networks import DEFAULT_NETWORK, pretrained_named
@@ -108,7 +107,7 @@ def add_job(fleet: FleetContext, name: str, new: NewJob) -> None:
     versions.prepare(context, new.start, new.first)
     ratings.record_settings(context)
     with fleet.store.of(None).transaction() as session:
-        session.merge(KeyValue(name=groups_fact(name), value=json.dumps(new.job.groups).encode()))
+        entries.ADDED_GROUPS.put(session, new.job.groups, name)
         if new.facts:
             credit.store(session, name, new.facts)
         key = select(Model.backbone).where(Model.job == name, Model.version == 0).scalar_subquery()
@@ -127,9 +126,9 @@ def remove_job(fleet: FleetContext, name: str) -> None:
     if name not in fleet.jobs:
         raise CommandRefused(Fault.NOT_FOUND, f"job {name!r} is not known")
     with fleet.store.transaction() as session:
-        if session.get(KeyValue, groups_fact(name)) is None:
+        if entries.ADDED_GROUPS.get(session, name) is None:
             raise CommandRefused(Fault.CONFLICT, f"job {name} comes from the settings, so it cannot be removed here")
-        session.execute(delete(KeyValue).where(KeyValue.name == groups_fact(name)))
+        entries.ADDED_GROUPS.delete(session, name)
     context = fleet.jobs[name]
     context.job = replace(context.job, groups=())
     placing.place_all(fleet)

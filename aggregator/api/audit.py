@@ -7,7 +7,6 @@ from typing import Annotated, Final
 
 from fastapi import APIRouter, Depends, Query, Response
 from sqlalchemy import ColumnElement
-from sqlalchemy.orm import Session
 
 from aggregator.api.actions import Only, as_csv
 from aggregator.api.auth import ApiDep, signed_in
@@ -18,6 +17,7 @@ from aggregator.api.problems import documented
 from aggregator.api.routing import REFUSED, reading_router
 from aggregator.security.roles import Role
 from aggregator.storage.audit import DONE
+from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Audit
 
 ROLLOUT: Final = "rollout"
@@ -57,11 +57,11 @@ class AuditFilter:
                 yield (Audit.outcome != DONE) & ~((Audit.who == ROLLOUT) & (Audit.action == "stop_agent"))
 
 
-def audit_views(session: Session, window: Window, wanted: AuditFilter, *, newest_first: bool) -> Page[AuditView]:
+def audit_views(session: JobSession, window: Window, wanted: AuditFilter, *, newest_first: bool) -> Page[AuditView]:
     return page_of(session, Audit, list(wanted.conditions()), [Audit.id], window, newest_first=newest_first).map(_view)
 
 
-def every(session: Session, wanted: AuditFilter) -> Iterator[AuditView]:
+def every(session: JobSession, wanted: AuditFilter) -> Iterator[AuditView]:
     """All matching entries, newest first, read one page at a time."""
     cursor = ""
     while True:

@@ -6,7 +6,6 @@ from math import isfinite
 from typing import Final
 
 from sqlalchemy import func, select
-from sqlalchemy.orm import Session
 
 from aggregator import devices
 from aggregator.allocation import advice, allowance
@@ -314,7 +313,7 @@ def _choice(session: JobSession, device: Device, need: Alternative) -> Choice:
     )
 
 
-def _accuracies(session: Session) -> dict[str, float | None]:
+def _accuracies(session: JobSession) -> dict[str, float | None]:
     rated = select(Export.precision, Export.accuracy).join(Model).where(Model.released, Export.accuracy.is_not(None))
     return dict(reversed(session.execute(rated.order_by(Export.version.desc()).limit(NEWEST_FILES)).all()))
 

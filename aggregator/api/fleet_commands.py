@@ -3,7 +3,6 @@
 from typing import Final
 
 from sqlalchemy import select
-from sqlalchemy.orm import Session
 
 from aggregator import rounds
 from aggregator.api import device_changes
@@ -17,6 +16,7 @@ from aggregator.policy.reasons import Ending
 from aggregator.rounds import stopping
 from aggregator.storage import outbox
 from aggregator.storage.blobs import BlobError
+from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Pause, RoundState
 from aggregator.upkeep import retention
 from protocol.wire.messages import LogRequest, Status
@@ -111,7 +111,7 @@ def request_log(fleet: FleetContext, device: str, request: str) -> None:
         outbox.post(session, fleet.topics.device(device, "offer"), LogRequest(request), expires_at=expires_at)
 
 
-def _member(session: Session, device: str) -> Device:
+def _member(session: JobSession, device: str) -> Device:
     member = session.get(Device, device)
     if member is None:
         raise device_changes.not_members([device], suggestion(session, device))

@@ -4,11 +4,11 @@ from collections.abc import Iterator
 from typing import Final
 
 from pydantic import BaseModel, Field
-from sqlalchemy.orm import Session
 
 from aggregator import classes
 from aggregator.context import JobContext
 from aggregator.models import gains
+from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device
 from protocol.classifier.accuracy import APPLIES_TO, Claim
 from protocol.classifier.gain import Gain, Verdict
@@ -50,7 +50,7 @@ class GainView(BaseModel):
     notes: list[str] = Field(default=[], description="how the figures were measured, and why any are missing")
 
 
-def of_fleet(session: Session, context: JobContext) -> GainView | None:
+def of_fleet(session: JobSession, context: JobContext) -> GainView | None:
     """None if no device has any figure, or the job trains from scratch."""
     if not context.job.solves:
         return None
@@ -59,7 +59,7 @@ def of_fleet(session: Session, context: JobContext) -> GainView | None:
     return _masked() if context.job.helpers else None
 
 
-def of_device(session: Session, context: JobContext, device: Device) -> GainView | None:
+def of_device(session: JobSession, context: JobContext, device: Device) -> GainView | None:
     """None if the device has no labelled pictures, or the job trains from scratch."""
     info = device.info_or_blank
     if not (context.job.solves and info.samples):

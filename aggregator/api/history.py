@@ -13,13 +13,13 @@ from typing import Annotated, Any, Final
 from fastapi import HTTPException, Query
 from pydantic import BaseModel, Field
 from sqlalchemy import ColumnElement, Label, Select, Table, func, select
-from sqlalchemy.orm import Session
 
 from aggregator.api.auth import ApiDep
 from aggregator.api.rounds import EnergyTotal
 from aggregator.api.routing import MISSING, OfDevice, reading_router, require_device
 from aggregator.api.time_zones import zone_of
 from aggregator.storage.history import DAY_S, DAYS, FIGURES, FLEET, HOURS, hours_since
+from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device
 
 KINDS: Final = [tuple(name.split("_")[:2]) for name in FIGURES if name.endswith("_mj")]
@@ -79,7 +79,7 @@ class HistoryView(BaseModel):
 
 
 def history_view(
-    session: Session,
+    session: JobSession,
     now: float,
     *,
     since: float,
@@ -149,7 +149,7 @@ def history_view(
     )
 
 
-def whole_history(session: Session, device: str = FLEET) -> HistoryFigures:
+def whole_history(session: JobSession, device: str = FLEET) -> HistoryFigures:
     """Return the totals of the fleet, or of one device, as far back as days are kept."""
     rows = select(*_sums(DAYS)).where(DAYS.c.device == device).group_by(DAYS.c.device)
     return HistoryFigures(**_figures(session.execute(rows).all()))

@@ -4,7 +4,6 @@ from typing import Annotated, Any, Final
 
 from pydantic import BaseModel, Field
 from sqlalchemy import func, select
-from sqlalchemy.orm import Session
 
 from aggregator.api import device_schemas
 from aggregator.api.device_schemas import DEVICE
@@ -14,6 +13,7 @@ from aggregator.members.joining import token_name
 from aggregator.members.labels import PATTERN
 from aggregator.members.stages import SHARES, SOAK_S, TOLERANCE
 from aggregator.storage import columns
+from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Applicant, Bundle, Device, Token, Trial, User
 
 DIGEST: Final = r"^[0-9a-f]{64}$"
@@ -182,31 +182,31 @@ class RolloutRequest(BaseModel):
     soak_s: float = Field(default=SOAK_S, ge=0, le=3.2e7, description="minimum duration of a stage")
 
 
-def token_views(session: Session, now: float) -> list[TokenView]:
+def token_views(session: JobSession, now: float) -> list[TokenView]:
     """Join tokens that are still valid, the next to expire first."""
     good = select(Token).where(Token.uses_left > 0, Token.expires_at >= now).order_by(Token.expires_at, Token.digest)
     return [view(TokenView, row, name=token_name(row)) for row in session.scalars(good)]
 
 
-def applicant_views(session: Session) -> list[ApplicantView]:
+def applicant_views(session: JobSession) -> list[ApplicantView]:
     """Devices that wait for approval or were rejected, oldest first."""
     rows = session.scalars(select(Applicant).order_by(Applicant.asked_at, Applicant.device))
     return [view(ApplicantView, row, public_key=row.public_key.hex()) for row in rows]
 
 
-def user_views(session: Session) -> list[UserView]:
+def user_views(session: JobSession) -> list[UserView]:
     rows = session.scalars(select(User).order_by(User.name))
     return [view(UserView, row) for row in rows]
 
 
-def agent_views(session: Session) -> list[AgentView]:
+def agent_views(session: JobSession) -> list[AgentView]:
     """Bundles of the agent, newest first."""
     newest = {bundle.digest for bundle in rollout.newest(session).values()}
     rows = session.scalars(select(Bundle).order_by(Bundle.added_at.desc(), Bundle.digest))
     return [_agent_view(session, row, newest=row.digest in newest) for row in rows]
 
 
-def _agent_view(session: Session, row: Bundle, *, newest: bool) -> AgentView:
+def _agent_view(session: JobSession, row: Bundle, *, newest: bool) -> AgentView:
     found = view(AgentView, row, newest=newest, share=rollout.share(row))
     if newest:
         running = func.count().filter(columns.VERSION == row.version)
@@ -220,7 +220,7 @@ def _agent_view(session: Session, row: Bundle, *, newest: bool) -> AgentView:
     return found
 
 
-def device_agent_views(session: Session, window: Window, now: float) -> Page[device_schemas.DeviceAgentView]:
+def device_agent_views(session: JobSession, window: Window, now: float) -> Page[device_schemas.DeviceAgentView]:
     page = page_of(session, Device, [~Device.revoked], [Device.id], window)
     return Page([device_agent_view(status) for status in rollout.statuses(session, page.rows, now)], page.next)
 

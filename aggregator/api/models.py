@@ -6,7 +6,6 @@ from typing import Annotated, Self
 from fastapi import HTTPException
 from pydantic import BaseModel, ConfigDict, Field, model_validator
 from sqlalchemy import ColumnElement, select
-from sqlalchemy.orm import Session
 
 from aggregator import rounds
 from aggregator.api import fleet_commands
@@ -234,7 +233,7 @@ def evaluation_view(found: Evaluation | None) -> EvaluationView | None:
     )
 
 
-def _model(session: Session, row: Model, evaluated: Evaluation | None) -> ModelView:
+def _model(session: JobSession, row: Model, evaluated: Evaluation | None) -> ModelView:
     exports = select(Export).where(Export.of_job(session), Export.version == row.version).order_by(Export.precision)
     files = [view(ExportView, export) for export in session.scalars(exports)]
     return view(

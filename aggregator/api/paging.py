@@ -15,8 +15,9 @@ from urllib.parse import urlencode
 from fastapi import Depends, Query, Request, Response
 from pydantic import BaseModel
 from sqlalchemy import ColumnElement, select, tuple_
-from sqlalchemy.orm import InstrumentedAttribute, Session
+from sqlalchemy.orm import InstrumentedAttribute
 
+from aggregator.storage.store import JobSession
 from aggregator.storage.tables import NamedInJob
 
 T = TypeVar("T")
@@ -61,7 +62,7 @@ class Page(Generic[T]):
 
 
 def page_of(
-    session: Session,
+    session: JobSession,
     table: type[T],
     conditions: Sequence[ColumnElement[bool]],
     key: Sequence[InstrumentedAttribute[Any]],

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from sqlalchemy import ColumnElement, exists, func, or_, select
-from sqlalchemy.orm import InstrumentedAttribute, Session, defer
+from sqlalchemy.orm import InstrumentedAttribute, defer
 
 from aggregator import classes, devices, health
 from aggregator.allocation import advice, allowance
@@ -22,7 +22,6 @@ from aggregator.context import FleetContext, JobContext
 from aggregator.devices import liveness
 from aggregator.health.reading import last_updates
 from aggregator.ladder import other_network
-from aggregator.ladder.sums import collected_sums
 from aggregator.ladder.training import training_team
 from aggregator.ladder.turns import words as turn_words
 from aggregator.members import rollout
@@ -31,6 +30,7 @@ from aggregator.models.gains import MOST_DEVICES
 from aggregator.rounds import eligibility, kinds
 from aggregator.rounds.kinds import masked_solve, tune
 from aggregator.storage import columns
+from aggregator.storage.job_state import stored_sums
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import (
     TOP_RUNG,
@@ -91,7 +91,7 @@ def _conditions(only: DeviceFilter) -> list[ColumnElement[bool]]:
     return conditions
 
 
-def device_count(session: Session, only: DeviceFilter) -> int:
+def device_count(session: JobSession, only: DeviceFilter) -> int:
     return session.scalar(select(func.count()).select_from(Device).where(*_conditions(only))) or 0
 
 
@@ -150,7 +150,9 @@ def device_detail(session: JobSession, fleet: FleetContext, name: str) -> device
     )
 
 
-def spent_in_a_day_mj(session: Session, device: str, now: float, purposes: Collection[str] = tuple(Purpose)) -> float:
+def spent_in_a_day_mj(
+    session: JobSession, device: str, now: float, purposes: Collection[str] = tuple(Purpose)
+) -> float:
     """A device's energy in rounds that were opened within a day before `now`."""
     of_round = (Round.job == Energy.job) & (Round.number == Energy.round)
     spent = select(func.sum(Energy.energy_mj)).join(Round, of_round).where(Round.opened_at > now - DAY_S)
@@ -197,7 +199,7 @@ def leaf_views(fleet: FleetContext) -> list[fleet_schemas.LeafView]:
     ]
 
 
-def classes_view(session: Session, context: JobContext) -> ClassesView:
+def classes_view(session: JobSession, context: JobContext) -> ClassesView:
     found = classes.standing(session, context)
     named = classes.known(session)
     listed = found if isinstance(found, ClassList) else named
@@ -222,15 +224,15 @@ def classes_view(session: Session, context: JobContext) -> ClassesView:
     )
 
 
-def _pictures(session: Session, context: JobContext) -> Counter[int]:
+def _pictures(session: JobSession, context: JobContext) -> Counter[int]:
     """Count the pictures per class in the feature sums that the classifier is solved from."""
     if context.job.helpers:
         return masked_solve.pictures(session)
     joined = classes.joined(session)
     counts = Counter[int]()
     if (newest := versions.newest(session)) is not None:
-        stored = select(DeviceSums.labels).where(collected_sums.is_usable(newest), DeviceSums.doubt == "")
-        for labels in session.scalars(stored):
+        stored = [row.labels for row in stored_sums.learned_labels(session, newest.backbone)]
+        for labels in stored:
             for label, pictures in labels.items():
                 counts[joined.get(int(label), int(label))] += pictures
     return counts
@@ -256,17 +258,17 @@ def live(session: JobSession, context: JobContext) -> list[device_schemas.Live]:
     ]
 
 
-def air_bytes(session: Session) -> tuple[int, int]:
+def air_bytes(session: JobSession) -> tuple[int, int]:
     """Total bytes that devices report as sent and received since they started."""
     sent, received = session.execute(select(func.sum(columns.SENT_BYTES), func.sum(columns.RECEIVED_BYTES))).one()
     return sent or 0, received or 0
 
 
-def is_paused(session: Session) -> bool:
+def is_paused(session: JobSession) -> bool:
     return bool(session.scalar(select(exists().select_from(Pause))))
 
 
-def newest_version(session: Session) -> int:
+def newest_version(session: JobSession) -> int:
     return session.scalar(select(func.max(Model.version)).where(Model.of_job(session), Model.released)) or 0
 
 
@@ -325,11 +327,11 @@ def _trained_by(row: Device, context: JobContext) -> str:
         return devices.part(context.job, row)
     if not (tune.TUNE in own and context.job.training_share and row.has_info):
         return SUMS
-    reasons = [training_team.why_unable(context.job, row, rung) for rung in context.job.rungs]
+    reasons = [training_team.why_unable(context.job, row, str(rung)) for rung in context.job.rungs]
     return f"{SUMS} ({reasons[-1]})" if all(reasons) else LAYERS
 
 
-def _quarantine(session: Session, row: Device) -> device_schemas.Quarantine:
+def _quarantine(session: JobSession, row: Device) -> device_schemas.Quarantine:
     return device_schemas.Quarantine(
         reason=row.quarantined,
         since=row.quarantined_at,

@@ -9,7 +9,6 @@ from typing import Annotated, Any
 from fastapi import Query
 from pydantic import BaseModel, Field
 from sqlalchemy import func, select
-from sqlalchemy.orm import Session
 
 from aggregator import rounds as rounds_of_jobs
 from aggregator.api import fleet_commands
@@ -28,6 +27,7 @@ from aggregator.api.routing import (
 from aggregator.ladder.training.history import TrainingView, recent
 from aggregator.rounds import ACCEPTING
 from aggregator.rounds.summary import summary
+from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Energy, LeafSum, PrunedUpdates, Round, Task, Update
 from aggregator.tasks.planning import terms_of
 
@@ -150,7 +150,7 @@ class UpdateView(BaseModel):
     merged: int | None = Field(description="the round that merged it; null if none has")
 
 
-def round_views(session: Session, window: Window, *, newest_first: bool) -> Page[RoundView]:
+def round_views(session: JobSession, window: Window, *, newest_first: bool) -> Page[RoundView]:
     rows = page_of(session, Round, [], [Round.number], window, newest_first=newest_first)
     totals = _totals(session, {row.number: _leaf_parts(session, row) for row in rows.rows})
     return rows.map(
@@ -158,7 +158,7 @@ def round_views(session: Session, window: Window, *, newest_first: bool) -> Page
     )
 
 
-def round_detail(session: Session, number: int) -> RoundDetail | None:
+def round_detail(session: JobSession, number: int) -> RoundDetail | None:
     row = session.get(Round, number)
     if row is None:
         return None
@@ -183,7 +183,7 @@ def round_detail(session: Session, number: int) -> RoundDetail | None:
     )
 
 
-def _leaf_parts(session: Session, row: Round) -> list[LeafPart]:
+def _leaf_parts(session: JobSession, row: Round) -> list[LeafPart]:
     """Return each leaf aggregator's contribution to a round."""
     asked = terms_of(row).leaves
     if not asked:
@@ -214,7 +214,7 @@ def _leaf_part(row: Round, leaf: str, devices: int, received: LeafSum | None) ->
     )
 
 
-def _totals(session: Session, parts: Mapping[int, Sequence[LeafPart]]) -> dict[int, dict[str, Any]]:
+def _totals(session: JobSession, parts: Mapping[int, Sequence[LeafPart]]) -> dict[int, dict[str, Any]]:
     """For each round in `parts`, count its offers by state and add up the bytes of its updates."""
     tasks = {number: Counter[str]() for number in parts}
     counts = select(Task.round, Task.state, func.count()).where(Task.round.in_(parts))
@@ -240,7 +240,7 @@ def _only(table: type[Energy | Update], number: int | None, device: str | None) 
 
 
 def energy_view(
-    session: Session, number: int | None, device: str | None, window: Window = ALL, *, sums: bool = True
+    session: JobSession, number: int | None, device: str | None, window: Window = ALL, *, sums: bool = True
 ) -> tuple[EnergyView, Page[EnergyEntry]]:
     """Return a page of the energy ledger, optionally for one round or device, with totals over all pages."""
     conditions = _only(Energy, number, device)
@@ -252,14 +252,14 @@ def energy_view(
     return EnergyView(entries=entries.rows, totals=totals, total_mj=whole_mj), entries
 
 
-def energy_totals(session: Session, *conditions: Any) -> list[EnergyTotal]:
+def energy_totals(session: JobSession, *conditions: Any) -> list[EnergyTotal]:
     kinds = (Energy.purpose, Energy.source)
     sums = select(*kinds, func.sum(Energy.energy_mj).label("energy_mj"))
     rows = session.execute(sums.where(*conditions).group_by(*kinds).order_by(*kinds))
     return [view(EnergyTotal, row) for row in rows]
 
 
-def update_bytes(session: Session, device: str | None = None) -> tuple[int, int]:
+def update_bytes(session: JobSession, device: str | None = None) -> tuple[int, int]:
     """Return the size of all accepted updates, or of one device's, as sent and as 32-bit floats."""
     sums = select(func.sum(Update.payload_bytes), func.sum(Update.fp32_bytes)).where(Update.accepted)
     payload_bytes, fp32_bytes = session.execute(sums.where(*_only(Update, None, device))).one()
@@ -267,7 +267,7 @@ def update_bytes(session: Session, device: str | None = None) -> tuple[int, int]
     return earlier_bytes + (payload_bytes or 0), earlier_fp32_bytes + (fp32_bytes or 0)
 
 
-def pruned_update_bytes(session: Session, device: str | None = None) -> tuple[int, int]:
+def pruned_update_bytes(session: JobSession, device: str | None = None) -> tuple[int, int]:
     """Return the part of `update_bytes` whose rounds were deleted."""
     sums = select(func.sum(PrunedUpdates.payload_bytes), func.sum(PrunedUpdates.fp32_bytes))
     sums = sums.where(PrunedUpdates.refusal == "")
@@ -275,7 +275,7 @@ def pruned_update_bytes(session: Session, device: str | None = None) -> tuple[in
     return payload_bytes or 0, fp32_bytes or 0
 
 
-def update_counts(session: Session) -> Counter[str]:
+def update_counts(session: JobSession) -> Counter[str]:
     """Count all updates by their rejection code, or as `accepted`."""
     kept = select(Update.refusal, func.count()).group_by(Update.refusal)
     pruned = select(PrunedUpdates.refusal, func.sum(PrunedUpdates.count)).group_by(PrunedUpdates.refusal)
@@ -286,7 +286,7 @@ def update_counts(session: Session) -> Counter[str]:
 
 
 def update_views(
-    session: Session,
+    session: JobSession,
     number: int | None = None,
     device: str | None = None,
     window: Window = ALL,

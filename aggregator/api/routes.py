@@ -17,8 +17,8 @@ from aggregator.api.models import ClassesRequest, ClassesView, LearningPoint
 from aggregator.api.problems import documented
 from aggregator.api.routing import MISSING, REFUSED, DeviceName, open_to_all, reading_router, writing_router
 from aggregator.errors import CommandRefused
+from aggregator.storage import entries
 from aggregator.storage.audit import AuditedCommand
-from aggregator.storage.tables import KeyValue
 
 figures = APIRouter(dependencies=[Depends(authorized)], responses=documented(*REFUSED))
 reading = reading_router()
@@ -45,7 +45,7 @@ def readyz(api: ApiDep, response: Response) -> fleet_schemas.Ready:
 def _writable(api: ApiContext) -> bool:
     def write() -> None:
         with api.fleet.store.transaction() as session:
-            session.merge(KeyValue(name="checked_at", value=str(api.fleet.clock()).encode()))
+            entries.WRITE_CHECKED_AT.put(session, api.fleet.clock(), entries.FLEET)
 
     try:
         api.submit(write, READY_WITHIN_S)

@@ -10,13 +10,13 @@ from http import HTTPStatus
 from typing import Annotated, TypeVar
 
 from fastapi import APIRouter, Depends, HTTPException, Path, Query, params
-from sqlalchemy.orm import Session
 
 from aggregator.api import device_schemas
 from aggregator.api.auth import authorized
 from aggregator.api.client import API
 from aggregator.api.problems import documented
 from aggregator.devices import suggestion
+from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device
 
 T = TypeVar("T")
@@ -39,7 +39,7 @@ def found(value: T | None, what: str) -> T:
     return value
 
 
-def require_device(session: Session, name: str | None) -> None:
+def require_device(session: JobSession, name: str | None) -> None:
     """Respond with 404 if the named device does not exist."""
     if name is not None and session.get(Device, name) is None:
         raise HTTPException(HTTPStatus.NOT_FOUND, f"device {name!r} is not known{suggestion(session, name)}")

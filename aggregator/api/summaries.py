@@ -8,7 +8,6 @@ from operator import itemgetter
 from typing import Any
 
 from sqlalchemy import func, select
-from sqlalchemy.orm import Session
 
 from aggregator import health, rounds
 from aggregator.api import gains, queries
@@ -75,7 +74,7 @@ def status(session: JobSession, context: JobContext, broker: str) -> StatusView:
     )
 
 
-def accuracy(session: Session, context: JobContext, judged: Evaluation | None, running: Sequence[Deployed]) -> str:
+def accuracy(session: JobSession, context: JobContext, judged: Evaluation | None, running: Sequence[Deployed]) -> str:
     """Describe the accuracy of the devices' models, or why it is unknown; empty until there is a model."""
     if judged is not None:
         return f"Version {judged.version}: {judged}."
@@ -102,7 +101,7 @@ def how_to_rate(context: JobContext) -> str:
     return f"To measure the accuracy: {setting}."
 
 
-def privacy(session: Session, job: Job) -> PrivacyView:
+def privacy(session: JobSession, job: Job) -> PrivacyView:
     found = accountant.account(session, job)
     if found is None:
         return PrivacyView(private=False, summary="This job is not private: nothing limits what its models reveal.")
@@ -176,7 +175,7 @@ def _at_leaves(fleet: FleetContext, job: str) -> Iterator[tuple[Leaf, SummaryVie
             yield leaf, SummaryView.model_validate(found.summary)
 
 
-def device_counts(session: Session) -> dict[str, int]:
+def device_counts(session: JobSession) -> dict[str, int]:
     """Count the job's devices by state. The key "" counts all devices that are not revoked."""
     columns = (Device.revoked, Device.status, Device.precision, Device.quarantined)  # in index order, to avoid a sort
     kinds = session.execute(select(*columns, func.count()).where(Device.job == session.info["job"]).group_by(*columns))
@@ -203,11 +202,11 @@ def storage(fleet: FleetContext) -> StorageView:
     )
 
 
-def groups(session: Session) -> list[str]:
+def groups(session: JobSession) -> list[str]:
     return sorted(session.scalars(select(Device.group).where(Device.group != "").distinct()))
 
 
-def learning(session: Session) -> list[LearningPoint]:
+def learning(session: JobSession) -> list[LearningPoint]:
     """List evaluated exports by version, with the fleet's total traffic and energy up to each."""
     sent = _until(session, Update.round, func.sum(Update.payload_bytes), Update.accepted)
     fp32 = _until(session, Update.round, func.sum(Update.fp32_bytes), Update.accepted)
@@ -235,7 +234,7 @@ def weight_bits(precision: str) -> int:
     return parse_rung(precision).weight_bits
 
 
-def _until(session: Session, by: Any, sum_: Any, *conditions: Any) -> list[tuple[int, Any]]:
+def _until(session: JobSession, by: Any, sum_: Any, *conditions: Any) -> list[tuple[int, Any]]:
     """Running totals by round."""
     rows = session.execute(select(by, sum_).where(*conditions).group_by(by).order_by(by)).all()
     return list(zip([number for number, _ in rows], accumulate(part or 0 for _, part in rows), strict=True))

@@ -15,11 +15,11 @@ from math import ceil
 from typing import Final
 
 from sqlalchemy import select
-from sqlalchemy.orm import Session
 
 from aggregator.context import FleetContext
 from aggregator.errors import CommandRefused, Fault
 from aggregator.security.roles import ANONYMOUS, GIVEN, LOCAL, Actor, Role
+from aggregator.storage.store import JobSession
 from aggregator.storage.tables import User
 from protocol.errors import ProtocolError
 from protocol.wire.topics import check_name
@@ -37,7 +37,7 @@ def digest_of(token: str) -> bytes:
     return sha256(token.encode()).digest()
 
 
-def holder(session: Session, digest: bytes, admin_token: str) -> Actor:
+def holder(session: JobSession, digest: bytes, admin_token: str) -> Actor:
     """The user whose token has this digest. Comparing digests takes the same time for any guess."""
     if hmac.compare_digest(digest, digest_of(admin_token)):
         return LOCAL

@@ -4,12 +4,11 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass, replace
 from typing import Final, NamedTuple, Self
 
-from sqlalchemy.orm import Session
-
 from aggregator.allocation import allowance
 from aggregator.budgets import energy_ledger, training_budget
 from aggregator.budgets.energy_ledger import Spent
 from aggregator.storage.history import DAY_S, HOUR_S
+from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device
 from protocol.costs.budget import Budget
 
@@ -49,7 +48,7 @@ class Reading(NamedTuple):
         return self.kept == str(self.budget) and now - self.received_at <= FRESH_S + 2 * self.sync_s
 
 
-def used_joules(session: Session, readings: Iterable[Reading], now: float) -> dict[str, float]:
+def used_joules(session: JobSession, readings: Iterable[Reading], now: float) -> dict[str, float]:
     """Return what counts against each budget, where that is known: the device's figure, or an older agent's ledger."""
     limited = [each for each in readings if not each.budget.is_mains]
     older = [each for each in limited if not each.keeps_budget]
@@ -58,7 +57,7 @@ def used_joules(session: Session, readings: Iterable[Reading], now: float) -> di
     return own_j | {name: each.total_j for name, each in spent.items()}
 
 
-def counted(session: Session, readings: Collection[Reading], since: float) -> dict[str, Spent]:
+def counted(session: JobSession, readings: Collection[Reading], since: float) -> dict[str, Spent]:
     """Return the uses in a day of the ledger that count against each budget."""
     if not readings:
         return {}
@@ -72,7 +71,7 @@ def counted(session: Session, readings: Collection[Reading], since: float) -> di
     return spent
 
 
-def used_shares(session: Session, devices: Iterable[Device], now: float) -> dict[str, float]:
+def used_shares(session: JobSession, devices: Iterable[Device], now: float) -> dict[str, float]:
     """Return the share of a day's budget that each device has used, unless that is unknown or the budget is 0."""
     readings = {each.id: Reading.of(each) for each in devices if allowance.budget_of(each).j_per_day}
     used_j = used_joules(session, readings.values(), now)
@@ -103,7 +102,7 @@ class Balance:
         return self.battery_days * self.charge_percent / 100
 
 
-def balances(session: Session, devices: Collection[Device], now: float) -> dict[str, Balance]:
+def balances(session: JobSession, devices: Collection[Device], now: float) -> dict[str, Balance]:
     """Return a balance for each of the devices, by id."""
     since = energy_ledger.today_since(now)
     spent = energy_ledger.spent_between(session, [device.id for device in devices], since, since + DAY_S)

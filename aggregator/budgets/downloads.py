@@ -11,7 +11,6 @@ from math import inf
 from typing import Final
 
 from sqlalchemy import func, select
-from sqlalchemy.orm import Session
 
 from aggregator import devices
 from aggregator.allocation.options import Member
@@ -69,7 +68,7 @@ def monthly_bytes(month: Month, file_bytes: int, for_sums_bytes: int, trained_sh
     return month.trainings * trained_bytes + min(month.labels, MONTH_DAYS) * patch_bytes
 
 
-def _last_month(session: Session) -> Month:
+def _last_month(session: JobSession) -> Month:
     """Count the changes of the busiest rung in the month before the newest version."""
     solved = Model.of_job(session), Model.released, Model.held_out != ""
     newest = session.scalar(select(Model).where(*solved).order_by(Model.version.desc()).limit(1))
@@ -85,7 +84,7 @@ def _last_month(session: Session) -> Month:
     )
 
 
-def _largest_limits(session: Session) -> dict[str, float]:
+def _largest_limits(session: JobSession) -> dict[str, float]:
     """Return the largest monthly limit among the devices of each rung, in MB."""
     limit_mb = columns.METERED_MB_PER_MONTH
     rows = select(Device.precision, func.min(limit_mb), func.max(limit_mb)).where(devices.belongs(session))

@@ -13,11 +13,11 @@ from dataclasses import dataclass, fields
 from typing import Final, Self
 
 from sqlalchemy import func, select
-from sqlalchemy.orm import Session
 
 from aggregator.settings.job import Job
 from aggregator.storage import history, training_log
 from aggregator.storage.history import DAY_S, FLEET, HOUR_S, HOURS
+from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Energy, Task, TaskState
 from aggregator.tasks import offer_of
 from protocol.costs.energy import MJ_PER_J
@@ -89,7 +89,7 @@ _COLUMNS: Final = {
 }
 
 
-def recent_spending(session: Session, devices: Collection[Device], now: float) -> dict[str, RecentSpending]:
+def recent_spending(session: JobSession, devices: Collection[Device], now: float) -> dict[str, RecentSpending]:
     """Return a record for each of the devices, by id. It takes two queries, which read up to 168 rows a device."""
     names = [device.id for device in devices]
     until = today_since(now) + DAY_S
@@ -112,7 +112,7 @@ def known_s(device: Device, since: float, now: float) -> float:
     return max(0.0, min(report.account_at, now) - max(report.account_since, since))
 
 
-def spent_between(session: Session, names: Collection[str], since: float, until: float) -> dict[str, Spent]:
+def spent_between(session: JobSession, names: Collection[str], since: float, until: float) -> dict[str, Spent]:
     """Return what each device spent in the hours that start from `since` and before `until`."""
     sums = [func.sum(column).label(name) for name, column in _COLUMNS.items()]
     rows = select(HOURS.c.device, *sums).where(HOURS.c.device.in_(names), HOURS.c.start >= since, HOURS.c.start < until)
@@ -120,14 +120,14 @@ def spent_between(session: Session, names: Collection[str], since: float, until:
     return {name: found.get(name, Spent()) for name in names}
 
 
-def spent_by_job(session: Session, job: str, now: float) -> Spent:
+def spent_by_job(session: JobSession, job: str, now: float) -> Spent:
     """Return what all devices of a job spent in this hour and the 23 before it."""
     sums = select(*(func.coalesce(func.sum(column), 0.0) for column in _COLUMNS.values()))
     is_today = HOURS.c.start.between(today_since(now), now)
     return Spent(*session.execute(sums.where(HOURS.c.device == FLEET, HOURS.c.job == job, is_today)).one())
 
 
-def book_telemetry(session: Session, job: Job, device: Device, telemetry: Telemetry, now: float) -> None:
+def book_telemetry(session: JobSession, job: Job, device: Device, telemetry: Telemetry, now: float) -> None:
     """Add what a device has spent and sent since its last report. Call this before the new one is stored."""
     before = device.report
     sent, received = history.add_traffic(session, now, device.job, device.id, before, telemetry)
@@ -153,7 +153,7 @@ def book_telemetry(session: Session, job: Job, device: Device, telemetry: Teleme
     history.spread(session, since, now, device.job, device.id, **figures)
 
 
-def book_update(session: Session, job: Job, task: Task, manifest: Manifest, now: float) -> None:
+def book_update(session: JobSession, job: Job, task: Task, manifest: Manifest, now: float) -> None:
     """Add the energy of an accepted or rejected update to the ledger."""
     link = job.link
     modelled = EnergySource.MODELLED
@@ -168,7 +168,7 @@ def book_update(session: Session, job: Job, task: Task, manifest: Manifest, now:
             entry.add(manifest, is_accepted=task.state is TaskState.ACCEPTED)
 
 
-def book_broadcast(session: Session, job: Job, number: int, tasks: Iterable[Task], now: float) -> None:
+def book_broadcast(session: JobSession, job: Job, number: int, tasks: Iterable[Task], now: float) -> None:
     """Add a broadcast to the ledger, for all open tasks of a round."""
     sharing: dict[bytes, list[tuple[Task, int]]] = {}
     for task in tasks:
@@ -188,13 +188,13 @@ def book_broadcast(session: Session, job: Job, number: int, tasks: Iterable[Task
 class _Ledger:
     """One round's energy entries, for one device or all, loaded with a single query."""
 
-    session: Session
+    session: JobSession
     now: float
     entries: dict[tuple[str, str, str], Energy]
 
     @classmethod
-    def of(cls, session: Session, now: float, number: int, device: str | None = None) -> "_Ledger":
-        rows = select(Energy).where(Energy.round == number)
+    def of(cls, session: JobSession, now: float, number: int, device: str | None = None) -> "_Ledger":
+        rows = select(Energy).where(Energy.of_job(session), Energy.round == number)
         if device is not None:
             rows = rows.where(Energy.device == device)
         with session.no_autoflush:  # so that the entries of a hundred updates are written together

@@ -14,12 +14,13 @@ from math import fsum
 from typing import Final, Self
 
 from sqlalchemy import func, select
-from sqlalchemy.orm import Session
 
 from aggregator.allocation import allowance
-from aggregator.devices import TRAINING_BUDGET_KEY, training_budgets
+from aggregator.devices import training_budgets
 from aggregator.settings.mains import MAINS_J_PER_DAY
-from aggregator.storage.tables import Device, Energy, KeyValue, Round
+from aggregator.storage import entries
+from aggregator.storage.store import JobSession
+from aggregator.storage.tables import Device, Energy, Round
 from protocol.costs.energy import MJ_PER_J
 from protocol.wire.messages import Purpose
 
@@ -84,31 +85,30 @@ class Account:
         return cls(limit_j, spent_j, round_j, until)
 
 
-def set_by_operator(session: Session, device: str) -> float | None:
-    fact = session.get(KeyValue, TRAINING_BUDGET_KEY + device)
-    return None if fact is None else float(fact.value)
+def set_by_operator(session: JobSession, device: str) -> float | None:
+    return entries.TRAINING_BUDGET_J.get(session, device)
 
 
-def set_limit(session: Session, device: str, joules: float | None) -> None:
+def set_limit(session: JobSession, device: str, joules: float | None) -> None:
     """Set the operator's limit. None restores the device's own."""
-    if joules is not None:
-        session.merge(KeyValue(name=TRAINING_BUDGET_KEY + device, value=repr(joules).encode()))
-    elif (fact := session.get(KeyValue, TRAINING_BUDGET_KEY + device)) is not None:
-        session.delete(fact)
+    if joules is None:
+        entries.TRAINING_BUDGET_J.delete(session, device)
+    else:
+        entries.TRAINING_BUDGET_J.put(session, joules, device)
 
 
 def stated(device: Device) -> float:
     return device.info_or_blank.training_budget_j_per_day
 
 
-def accounts(session: Session, devices: Iterable[Device], now: float) -> dict[str, Account]:
+def accounts(session: JobSession, devices: Iterable[Device], now: float) -> dict[str, Account]:
     """Return an account for each device that has a training budget."""
     operators = set_by_operators(session)
     limits = {device.id: operators.get(device.id, stated(device) or MAINS_J_PER_DAY) for device in devices}
     return _accounts(session, {name: limit_j for name, limit_j in limits.items() if limit_j < MAINS_J_PER_DAY}, now)
 
 
-def with_leftovers(session: Session, devices: Collection[Device], now: float) -> dict[str, Account]:
+def with_leftovers(session: JobSession, devices: Collection[Device], now: float) -> dict[str, Account]:
     """Like `accounts`, but also for the devices that have only a budget for everything."""
     operators = set_by_operators(session)
     left = {each.id: allowance.left_j(each) for each in devices if each.id not in operators and not stated(each)}
@@ -116,7 +116,7 @@ def with_leftovers(session: Session, devices: Collection[Device], now: float) ->
     return {name: replace(each, is_leftover=True) for name, each in found.items()} | accounts(session, devices, now)
 
 
-def _accounts(session: Session, limits: Mapping[str, float], now: float) -> dict[str, Account]:
+def _accounts(session: JobSession, limits: Mapping[str, float], now: float) -> dict[str, Account]:
     if not limits:
         return {}
     spent = (

@@ -6,7 +6,6 @@ from math import inf
 from typing import Final
 
 from sqlalchemy import func, select
-from sqlalchemy.orm import Session
 
 from aggregator.allocation.backends import reported
 from aggregator.allocation.explain import at_least, figure
@@ -16,6 +15,7 @@ from aggregator.budgets.training_budget import COST_KNOWN_S, Account
 from aggregator.context import JobContext
 from aggregator.pretrained.credit import last_move
 from aggregator.settings.job import TOP, Job
+from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Round, RoundCode, Task, Update
 from aggregator.tasks import offer_of
 from protocol import networks
@@ -24,8 +24,7 @@ from protocol.costs.backends import CPU
 from protocol.costs.budget import BURST_S, DAY_S
 from protocol.costs.energy import MJ_PER_J
 from protocol.costs.training_time import inferences_per_sample, training_work
-from protocol.model.precision import Precision
-from protocol.model.rungs import network_of
+from protocol.model.rungs import network_of, parse_rung
 from protocol.wire.tasks import KEEPS_BUDGET
 
 PASS_COST: Final = networks.DEFAULT_NETWORK.training_cost.inferences
@@ -34,14 +33,14 @@ GOOD_PART: Final = 0.5
 """A device that cannot pay this share of a round before the deadline would mostly keep the others waiting."""
 
 
-def accounts(session: Session, context: JobContext, rows: Collection[Device]) -> dict[str, Account]:
+def accounts(session: JobSession, context: JobContext, rows: Collection[Device]) -> dict[str, Account]:
     """Return the accounts of the devices whose training is limited, with what it has cost them lately."""
     found = training_budget.with_leftovers(session, rows, context.fleet.clock())
     passes_j = _last_passes_j(session, context, list(found))
     return {name: replace(each, pass_j=passes_j.get(name, 0.0)) for name, each in found.items()}
 
 
-def _last_passes_j(session: Session, context: JobContext, names: Collection[str]) -> dict[str, float]:
+def _last_passes_j(session: JobSession, context: JobContext, names: Collection[str]) -> dict[str, float]:
     """Return `Account.pass_j` for those of the devices that have trained."""
     if not names:
         return {}
@@ -60,7 +59,7 @@ def _last_passes_j(session: Session, context: JobContext, names: Collection[str]
     return found
 
 
-def total_j(session: Session, context: JobContext, rows: Sequence[Device], rung: Precision, passes: int) -> float:
+def total_j(session: JobSession, context: JobContext, rows: Sequence[Device], rung: str, passes: int) -> float:
     """Estimate what a round takes on all of these devices, with or without a budget."""
     passes_j = _last_passes_j(session, context, [row.id for row in rows])
     bits = round_bits.choices(context.job)[0]
@@ -68,7 +67,7 @@ def total_j(session: Session, context: JobContext, rows: Sequence[Device], rung:
     return sum(_cost(context.job, row, rung, account, passes).needed_j(bits) for row, account in unlimited.items())
 
 
-def is_slow(job: Job, device: Device, rung: Precision, account: Account, passes: int) -> bool:
+def is_slow(job: Job, device: Device, rung: str, account: Account, passes: int) -> bool:
     """Whether a device would pause for most of a round, since it earns its budget evenly through the day."""
     if not account.is_leftover or KEEPS_BUDGET not in device.info.codecs:
         return False
@@ -77,7 +76,7 @@ def is_slow(job: Job, device: Device, rung: Precision, account: Account, passes:
 
 
 def unable_to_finish(
-    job: Job, training: Sequence[Device], rung: Precision, accounts: Mapping[str, Account], passes: int
+    job: Job, training: Sequence[Device], rung: str, accounts: Mapping[str, Account], passes: int
 ) -> list[str]:
     """Name the devices whose round no longer fits. Its reserve is left out, so that a small change stops none."""
     limited = {row: accounts[row.id] for row in training if row.id in accounts}
@@ -89,7 +88,7 @@ def unable_to_finish(
 
 
 def affording(
-    job: Job, able: Sequence[Device], rung: Precision, accounts: Mapping[str, Account], passes: Callable[[int], int]
+    job: Job, able: Sequence[Device], rung: str, accounts: Mapping[str, Account], passes: Callable[[int], int]
 ) -> list[Device]:
     """Select the devices that have the energy for a round. `passes` is each one's share, given their number."""
     left = [row for row in able if row.id not in accounts or accounts[row.id].limit_j]
@@ -102,7 +101,7 @@ def affording(
     return left
 
 
-def shortfall(job: Job, able: Sequence[Device], rung: Precision, accounts: Mapping[str, Account], passes: int) -> str:
+def shortfall(job: Job, able: Sequence[Device], rung: str, accounts: Mapping[str, Account], passes: int) -> str:
     """Describe the device that lacks the least energy for a round. Empty if none lacks any."""
     lacking = {row: _lacking_j(job, row, rung, accounts[row.id], passes) for row in able if row.id in accounts}
     short = [row for row, lacking_j in lacking.items() if lacking_j > 0]
@@ -120,7 +119,7 @@ def shortfall(job: Job, able: Sequence[Device], rung: Precision, accounts: Mappi
 
 
 def bits_of(
-    job: Job, invited: Sequence[Device], rung: Precision, accounts: Mapping[str, Account], passes: int, rounds_left: int
+    job: Job, invited: Sequence[Device], rung: str, accounts: Mapping[str, Account], passes: int, rounds_left: int
 ) -> dict[str, Bits]:
     """Choose each device's bits for a round."""
     chosen = {row.id: round_bits.choices(job)[0] for row in invited}
@@ -131,17 +130,17 @@ def bits_of(
     return chosen
 
 
-def _lacking_j(job: Job, device: Device, rung: Precision, account: Account, passes: int) -> float:
+def _lacking_j(job: Job, device: Device, rung: str, account: Account, passes: int) -> float:
     fewest = round_bits.choices(job)[-1]
     return account.spent_j + _cost(job, device, rung, account, passes).needed_j(fewest) - account.limit_j
 
 
-def _cost(job: Job, device: Device, rung: Precision, account: Account, passes: int) -> RoundCost:
+def _cost(job: Job, device: Device, rung: str, account: Account, passes: int) -> RoundCost:
     """Estimate a round's energy from that of the device's inferences, or from its last training if that took more.
 
     A budget for everything must also cover what follows the last round: new layers, and all features again.
     """
-    network = network_of(rung, job.network)
+    network = network_of(parse_rung(rung), job.network)
     top_j = _top_mj(device) / MJ_PER_J
     inference_j = top_j * network.multiply_adds / job.network.multiply_adds
     top_pass_j = max(inferences_per_sample(job.network) * top_j, account.pass_j)

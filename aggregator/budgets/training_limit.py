@@ -3,16 +3,16 @@
 from math import inf
 
 from sqlalchemy import func, select
-from sqlalchemy.orm import Session
 
 from aggregator import devices
 from aggregator.allocation.rules import FLEET_ENERGY
 from aggregator.budgets.energy_ledger import spent_by_job
 from aggregator.context import JobContext
 from aggregator.storage import columns
+from aggregator.storage.store import JobSession
 
 
-def left_j(session: Session, context: JobContext) -> float:
+def left_j(session: JobSession, context: JobContext) -> float:
     """Return what is left today, after this aggregator's devices and those of its leaves. Infinity without a limit."""
     if not context.job.fleet_j_per_day:
         return inf
@@ -21,7 +21,7 @@ def left_j(session: Session, context: JobContext) -> float:
     return max(0.0, context.job.fleet_j_per_day - committed_j(session, context) - at_leaves_j)
 
 
-def committed_j(session: Session, context: JobContext) -> float:
+def committed_j(session: JobSession, context: JobContext) -> float:
     """Return what this aggregator's devices have spent in the last 24 hours, with at least their planned answers."""
     spent = spent_by_job(session, context.name, context.fleet.clock())
     planned = select(func.sum(columns.planned_use(FLEET_ENERGY))).where(devices.belongs(session))

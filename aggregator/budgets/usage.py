@@ -3,8 +3,6 @@
 from collections.abc import Sequence
 from typing import Final
 
-from sqlalchemy.orm import Session
-
 from aggregator.allocation import allowance
 from aggregator.allocation.limits import ENERGY
 from aggregator.budgets import energy_ledger
@@ -12,6 +10,7 @@ from aggregator.budgets.energy_ledger import RecentSpending
 from aggregator.storage import history
 from aggregator.storage.history import DAY_S, HOUR_S
 from aggregator.storage.records import DeviceReport
+from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device
 from protocol.costs.budget import USUAL_INFERENCES
 
@@ -21,7 +20,7 @@ FALL: Final = 0.15
 """Waiting may take most of a budget, so its noise would change the rung back and forth. Plans keep to its peaks."""
 
 
-def on_telemetry(session: Session, device: Device, before: DeviceReport, now: float) -> bool:
+def on_telemetry(session: JobSession, device: Device, before: DeviceReport, now: float) -> bool:
     """Keep the figures of the report `before`, and renew them once an hour. Return whether to choose again."""
     device.report |= DeviceReport(
         pictures_per_day=before.pictures_per_day,
@@ -43,7 +42,7 @@ def on_telemetry(session: Session, device: Device, before: DeviceReport, now: fl
     return has_changed or _differs(allowance.pictures_per_day(device), choice.inferences_per_day)
 
 
-def renew(session: Session, devices: Sequence[Device], now: float) -> None:
+def renew(session: JobSession, devices: Sequence[Device], now: float) -> None:
     """Read the figures from the ledger, for those of the devices that have a budget and an account."""
     limited = [each for each in devices if each.report.has_account and not allowance.budget_of(each).is_mains]
     if not limited:

@@ -1,25 +1,24 @@
 """Give the devices with pictures their fold orders in turn (BF-240). They receive them with the class names."""
 
-import json
 from collections.abc import Sequence
 from typing import Final
 from zlib import crc32
 
 from sqlalchemy import select
-from sqlalchemy.orm import Session
 
 from aggregator import devices
-from aggregator.storage.tables import Device, KeyValue
+from aggregator.storage import entries
+from aggregator.storage.store import JobSession
+from aggregator.storage.tables import Device
 from protocol.wire.messages import FOLD_ORDERS
 
 MOST_LISTED: Final = 4 * FOLD_ORDERS
 """Further devices get their order by chance, which spreads that many well enough."""
 
 
-def listed(session: Session) -> list[str]:
+def listed(session: JobSession) -> list[str]:
     """Name the job's first devices with pictures."""
-    row = session.get(KeyValue, _fact_name(session))
-    return json.loads(row.value) if row else []
+    return entries.FOLD_ORDERS.get(session) or []
 
 
 def order_of(device: str, first: Sequence[str]) -> int:
@@ -27,16 +26,12 @@ def order_of(device: str, first: Sequence[str]) -> int:
     return (first.index(device) if device in first else crc32(device.encode())) % FOLD_ORDERS
 
 
-def assign(session: Session, device: str) -> int:
+def assign(session: JobSession, device: str) -> int:
     """Return a device's order. In a small fleet, a new device takes over the order of one that has left."""
     first = listed(session)
     if device not in first and len(first) < MOST_LISTED:
         members = set(session.scalars(select(Device.id).where(Device.id.in_(first), devices.belongs(session))))
         free = next((at for at, name in enumerate(first) if name not in members), len(first))
         first[free : free + 1] = [device]
-        session.merge(KeyValue(name=_fact_name(session), value=json.dumps(first).encode()))
+        entries.FOLD_ORDERS.put(session, first)
     return order_of(device, first)
-
-
-def _fact_name(session: Session) -> str:
-    return f"fold-orders:{session.info['job']}"

@@ -18,7 +18,6 @@ from weakref import WeakKeyDictionary, WeakSet
 
 from pydantic import TypeAdapter
 from sqlalchemy import Executable, Select, delete, exists, func, select, update
-from sqlalchemy.orm import Session
 
 from aggregator import devices
 from aggregator.classes import fold_orders
@@ -27,9 +26,10 @@ from aggregator.classes.lists import ClassList, Proposal, agreed, own_names
 from aggregator.context import JobContext
 from aggregator.errors import AggregatorError, CommandRefused, Fault
 from aggregator.settings.job import Job
-from aggregator.storage import columns, outbox
-from aggregator.storage.store import per_job
-from aggregator.storage.tables import Device, DeviceSums, KeyValue, Round
+from aggregator.storage import columns, entries, outbox
+from aggregator.storage.queries import once_per_reading
+from aggregator.storage.store import JobSession, per_job
+from aggregator.storage.tables import Device, DeviceSums, Round
 from protocol.classifier import questions
 from protocol.classifier.class_names import (
     class_list_error,
@@ -54,12 +54,11 @@ _REPORTED: Final = WeakKeyDictionary[JobContext, list[dict[str, Any]]]()
 """The classes that the leaves had reported when a growing list was last checked against all devices."""
 
 
-def known(session: Session) -> ClassList | None:
+@once_per_reading
+def known(session: JobSession) -> ClassList | None:
     """Return the class list of the session's job, if it has one."""
-    fact = session.get(KeyValue, _fact_name(session))
-    if fact is None:
-        return None
-    return _list_of(json.loads(fact.value))
+    stored = entries.CLASS_LIST.get(session)
+    return None if stored is None else _list_of(stored)
 
 
 def _list_of(values: Mapping[str, Any]) -> ClassList:
@@ -76,7 +75,7 @@ def names_of(context: JobContext) -> tuple[str, ...]:
     return found.summed() if isinstance(found, GrowingList) else found.names if found else ()
 
 
-def for_models(session: Session) -> tuple[str, ...] | None:
+def for_models(session: JobSession) -> tuple[str, ...] | None:
     """Return the class names for model files. None if there is no list, or if the names are just the positions.
 
     In a growing list, unused outputs have empty names, and trailing ones are omitted. The result is None until a
@@ -94,12 +93,12 @@ def can_grow(job: Job) -> bool:
     return job.solves
 
 
-def grows(session: Session) -> bool:
+def grows(session: JobSession) -> bool:
     """Whether classes can be added to the list of the session's job."""
     return isinstance(known(session), GrowingList)
 
 
-def doubts(session: Session, context: JobContext) -> list[tuple[Proposal, Doubt]]:
+def doubts(session: JobSession, context: JobContext) -> list[tuple[Proposal, Doubt]]:
     """List the class names that were not added automatically, each with the devices that use it."""
     found = known(session)
     proposed = _all_proposals(session, context)
@@ -118,24 +117,24 @@ def _with_all(proposed: Sequence[Proposal], context: JobContext) -> GrowingList:
     return found
 
 
-def combining(session: Session) -> Callable[[FeatureSums], FeatureSums]:
+def combining(session: JobSession) -> Callable[[FeatureSums], FeatureSums]:
     """Return a function that relabels feature sums so that all aliases of a class share one label."""
     found = known(session)
     return found.combined if isinstance(found, GrowingList) else lambda sums: sums
 
 
-def joined(session: Session) -> dict[int, int]:
+def joined(session: JobSession) -> dict[int, int]:
     """Map the position of each alias to the position of its class."""
     found = known(session)
     return {at: to for at, to in enumerate(found.same) if at != to} if isinstance(found, GrowingList) else {}
 
 
-def same_facts(session: Session) -> dict[str, str]:
+def same_facts(session: JobSession) -> dict[str, str]:
     """Return the metadata from which a camera learns of merged and removed classes."""
     return questions.encode_same(joined(session) | dict.fromkeys(ignored(session), questions.REMOVED))
 
 
-def ignored(session: Session) -> tuple[int, ...]:
+def ignored(session: JobSession) -> tuple[int, ...]:
     """List the positions of removed classes that stored sums may still have."""
     found = known(session)
     return found.ignored if isinstance(found, GrowingList) else ()
@@ -152,19 +151,19 @@ def drop_unused(context: JobContext, gone: Collection[int]) -> None:
         _store(context, found)
 
 
-def standing(session: Session, context: JobContext) -> ClassList | str:
+def standing(session: JobSession, context: JobContext) -> ClassList | str:
     """Return the existing or upcoming list, or a question for the operator. Empty if no device has class names."""
     found = known(session) or _first(session, context)
     return (isinstance(found, GrowingList) and found.lacks) or found
 
 
-def _first(session: Session, context: JobContext) -> ClassList | str:
+def _first(session: JobSession, context: JobContext) -> ClassList | str:
     """Derive the first list from all devices' names. Otherwise return a question, or an empty string."""
     make = begun if can_grow(context.job) else agreed
     return make(_all_proposals(session, context), context.job.network.classes)
 
 
-def open_question(session: Session, context: JobContext) -> str:
+def open_question(session: JobSession, context: JobContext) -> str:
     """Say what the operator must decide or add before training can start. Empty if nothing."""
     found = known(session)
     if found is None:
@@ -172,7 +171,7 @@ def open_question(session: Session, context: JobContext) -> str:
     return found.lacks if isinstance(found, GrowingList) else ""
 
 
-def needs_answer(session: Session, context: JobContext) -> bool:
+def needs_answer(session: JobSession, context: JobContext) -> bool:
     """Whether the first list waits for the operator, because names are doubtful or only numbers."""
     if known(session) is not None:
         return False
@@ -327,7 +326,7 @@ def adopt_setting(context: JobContext) -> None:
             raise AggregatorError(f"job {error}") from error
 
 
-def send_class_names(session: Session, context: JobContext, device: Device) -> None:
+def send_class_names(session: JobSession, context: JobContext, device: Device) -> None:
     """Send a device the class list, after adding its new classes. Without a list, send the open question."""
     if not device.info_or_blank.class_source:
         return
@@ -363,7 +362,7 @@ def _store(context: JobContext, found: ClassList) -> None:
     log.info("the classes of job %s are %s", context.name, listed(tuple(found.classes.values())))
 
 
-def _outdate_sums(session: Session, before: GrowingList, after: GrowingList) -> None:
+def _outdate_sums(session: JobSession, before: GrowingList, after: GrowingList) -> None:
     """After a merge, all labels are checked again. After a removal or its undoing, its devices send new sums."""
     if before.same != after.same[: len(before.same)]:
         session.execute(update(DeviceSums).values(checked_at=0.0))
@@ -378,8 +377,8 @@ def _outdate_sums(session: Session, before: GrowingList, after: GrowingList) -> 
                 session.execute(delete(DeviceSums).where(DeviceSums.device == name))
 
 
-def _write(session: Session, found: ClassList) -> None:
-    session.merge(KeyValue(name=_fact_name(session), value=json.dumps(asdict(found)).encode()))
+def _write(session: JobSession, found: ClassList) -> None:
+    entries.CLASS_LIST.put(session, asdict(found))
 
 
 def _message(found: ClassList, own: tuple[str, ...], fold_order: int) -> Classes:
@@ -389,21 +388,17 @@ def _message(found: ClassList, own: tuple[str, ...], fold_order: int) -> Classes
     return Classes(found.names)
 
 
-def _tell(session: Session, context: JobContext, device: str, message: Classes) -> None:
+def _tell(session: JobSession, context: JobContext, device: str, message: Classes) -> None:
     outbox.post(session, context.fleet.topics.device(device, "offer"), message)
 
 
-def _listeners(session: Session) -> Select[str]:
+def _listeners(session: JobSession) -> Select[str]:
     """Select the devices that understand the `Classes` message."""
     listens = columns.CLASS_SOURCE != ""
     return select(Device.id).where(devices.belongs(session), listens).order_by(Device.id)
 
 
-def _fact_name(session: Session) -> str:
-    return f"classes:{session.info['job']}"
-
-
-def _all_proposals(session: Session, context: JobContext) -> tuple[Proposal, ...]:
+def _all_proposals(session: JobSession, context: JobContext) -> tuple[Proposal, ...]:
     """Combine the proposals of local devices with those from leaf aggregators."""
     leaves = context.fleet.leaves
     others = leaves.classes(context.name) if leaves is not None else []
@@ -412,7 +407,7 @@ def _all_proposals(session: Session, context: JobContext) -> tuple[Proposal, ...
     )
 
 
-def proposals(session: Session) -> tuple[Proposal, ...]:
+def proposals(session: JobSession) -> tuple[Proposal, ...]:
     """List the class names of the job's devices. The database groups them, since thousands are mostly equal."""
     found = [
         Proposal(device, source, tuple(json.loads(names)), count)
@@ -422,7 +417,7 @@ def proposals(session: Session) -> tuple[Proposal, ...]:
 
 
 @per_job
-def _grouped_names(session: Session) -> Executable:
+def _grouped_names(session: JobSession) -> Executable:
     proposed = select(Device.id, columns.CLASS_SOURCE.label("source"), columns.CLASSES.label("names"))
     each = proposed.where(devices.belongs(session)).subquery()
     return select(func.min(each.c.id), each.c.source, each.c.names, func.count()).group_by(each.c.source, each.c.names)

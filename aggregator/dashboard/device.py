@@ -8,7 +8,6 @@ from statistics import median
 from typing import Final
 
 from sqlalchemy import select
-from sqlalchemy.orm import Session
 
 from aggregator.allocation.backends import described
 from aggregator.allocation.savings import credited
@@ -82,7 +81,7 @@ class Pace:
         return "training" if by_training else "transfers or waiting"
 
 
-def pace_of(session: Session, device: str) -> Pace | None:
+def pace_of(session: JobSession, device: str) -> Pace | None:
     """Measure the pace over the device's last rounds; return None if no other device answered in them."""
     times = select(Update.round, Update.received_at - Round.opened_at, Update.train_s)
     times = times.join(Round, (Round.job == Update.job) & (Round.number == Update.round)).where(Update.accepted)

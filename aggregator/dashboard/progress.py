@@ -15,6 +15,7 @@ from aggregator.ladder.training import paused_training, schedule
 from aggregator.models import quantizing, versions
 from aggregator.policy.reasons import Why
 from aggregator.storage import columns
+from aggregator.storage.job_state import stored_rounds
 from aggregator.storage.records import DeviceReport
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import FINISHED, Device, Model, Pause, Round, RoundCode, RoundState, Task
@@ -114,7 +115,7 @@ def _working(session: JobSession, current: Round) -> list[tuple[float, float]]:
     """Return the time and progress of each working device's last report. The slowest sets the round's pace."""
     rows = select(Task.id, Device.seen_at, Device.telemetry).join(Device, Task.device == Device.id)
     is_working = Task.state.in_(OPEN_TASKS) & (Device.status == Status.ONLINE.value)
-    rounds = paused_training.numbers(current) if current.kind == RoundCode.TUNE else [current.number]
+    rounds = stored_rounds.select_with_pauses(current) if current.kind == RoundCode.TUNE else [current.number]
     found = []
     for task, seen_at, telemetry in session.execute(rows.where(Task.round.in_(rounds), is_working).limit(_SAMPLE)):
         report = DeviceReport.view(telemetry)

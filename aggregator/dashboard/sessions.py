@@ -4,7 +4,6 @@ A session stores the user's identity but not their role, which is read from the 
 database stores digests of the cookies, so restarting the aggregator signs nobody out.
 """
 
-import json
 import secrets
 from collections.abc import Iterable
 from contextlib import suppress
@@ -12,7 +11,6 @@ from dataclasses import asdict, dataclass
 from hashlib import sha256
 from typing import Final
 
-from sqlalchemy import delete, select
 from sqlalchemy.exc import SQLAlchemyError
 from starlette.requests import HTTPConnection
 
@@ -23,7 +21,7 @@ from aggregator.coordinator import Busy
 from aggregator.dashboard.ingress import visit_of
 from aggregator.errors import CommandRefused, Fault
 from aggregator.security.roles import ANONYMOUS, Actor, Role, least
-from aggregator.storage.tables import KeyValue
+from aggregator.storage import entries
 
 LIVES_S: Final = 12 * 3600
 """A working day."""
@@ -31,8 +29,6 @@ LINK_LIVES_S: Final = 900
 """A link may stay in a terminal or a browser's history, so it is soon worthless."""
 MOST: Final = 1000
 """The session limit. Beyond it, the oldest session ends."""
-_FACT: Final = "session "
-"""Sessions are stored under this prefix followed by the cookie's digest."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,8 +49,7 @@ class Sessions:
     def __init__(self, api: ApiContext) -> None:
         self._api = api
         with api.fleet.store.reading() as session:
-            facts = session.scalars(select(KeyValue).where(KeyValue.name.startswith(_FACT)))
-            self._known = {fact.name.removeprefix(_FACT): Session(**json.loads(fact.value)) for fact in facts}
+            self._known = {key: Session(**fields) for key, fields in entries.SIGN_IN.by_owner(session).items()}
         self._links = dict[str, Session]()
         self.cookie = f"bitfleet-{sha256(api.fleet.server_key.raw).hexdigest()[:12]}"
 
@@ -106,12 +101,14 @@ class Sessions:
         """Store a change. If the write fails, the change lasts until the aggregator restarts."""
         for key in (gone := list(without)):
             self._known.pop(key, None)
-        facts = [KeyValue(name=_FACT + key, value=json.dumps(asdict(self._known[key])).encode()) for key in new]
+        added = {key: asdict(self._known[key]) for key in new}
 
         def write() -> None:
             with self._api.fleet.store.transaction() as session:
-                session.execute(delete(KeyValue).where(KeyValue.name.in_([_FACT + key for key in gone])))
-                session.add_all(facts)
+                for key in gone:
+                    entries.SIGN_IN.delete(session, key)
+                for key, fields in added.items():
+                    entries.SIGN_IN.put(session, fields, key)
 
         with suppress(Busy, SQLAlchemyError):
             self._api.submit(write)

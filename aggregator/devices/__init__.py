@@ -7,15 +7,16 @@ from math import prod
 from typing import Any, Final
 
 from sqlalchemy import ColumnElement, func, select, true
-from sqlalchemy.orm import Session
 
 from aggregator.allocation import allowance
 from aggregator.allocation.limits import Limits
 from aggregator.pretrained.layout import has_layout
 from aggregator.settings.job import Job
+from aggregator.storage import entries
+from aggregator.storage.job_state import stored_devices
 from aggregator.storage.records import DeviceInfo, DeviceReport
-from aggregator.storage.store import per_job
-from aggregator.storage.tables import Device, KeyValue
+from aggregator.storage.store import JobSession, per_job
+from aggregator.storage.tables import Device
 from protocol import networks
 from protocol.costs.training_memory import ENGINE, peak_bytes
 from protocol.model import rungs
@@ -40,8 +41,6 @@ SAME_ERROR_S: Final = 30.0
 """The tolerance for recognizing a repeated error. Telemetry is buffered, so the computed start time varies."""
 MAX_RETRY_S: Final = 24 * 3600.0
 """The longest pause that a device can request. It also limits the effect of a clock that jumps back."""
-TRAINING_BUDGET_KEY: Final = "training-budget/"
-"""The key prefix for the training budgets that operators have set."""
 MAX_TELEMETRY_PER_S: Final = 100
 """The maximum telemetry rate of the whole fleet. Handling it takes about 5 % of a core."""
 
@@ -105,27 +104,27 @@ def last_error(device: Device) -> tuple[str, float]:
     return device.report.error, device.report.error_at
 
 
-def in_portions(session: Session, size: int = PORTION) -> Iterator[list[Device]]:
+def in_portions(session: JobSession, size: int = PORTION) -> Iterator[list[Device]]:
     """Yield `members` a few at a time. Python keeps much of the memory that loading all of a large fleet takes."""
     names = session.scalars(select(Device.id).where(belongs(session)).order_by(Device.id)).all()
     for start in range(0, len(names), size):
         yield members(session, Device.id.between(names[start], names[start : start + size][-1]))
 
 
-def members(session: Session, *conditions: ColumnElement[bool]) -> list[Device]:
+def members(session: JobSession, *conditions: ColumnElement[bool]) -> list[Device]:
     """List the devices that match `belongs` and `conditions`, and have sent a birth message, sorted by name."""
     rows = session.scalars(select(Device).where(belongs(session), *conditions).order_by(Device.id))
     return [device for device in rows if device.has_info]
 
 
 @per_job
-def belongs(session: Session) -> ColumnElement[bool]:
+def belongs(session: JobSession) -> ColumnElement[bool]:
     """SQL condition: the device is not revoked, and is in the session's job if the session has one."""
     job = session.info.get("job")
     return ~Device.revoked & ((Device.job == job) if job else true())
 
 
-def precisions_in_use(session: Session) -> set[str]:
+def precisions_in_use(session: JobSession) -> set[str]:
     """Return the assigned precisions without loading device rows, since the coordinator calls this on every turn."""
     rows = select(Device.precision).where(belongs(session), Device.precision != "").distinct()
     return set(session.scalars(rows))
@@ -136,19 +135,25 @@ def rests(retry_at: Any, now: float) -> Any:
     return (retry_at > now) & (retry_at <= now + MAX_RETRY_S)
 
 
-def are_there(session: Session, now: float) -> ColumnElement[bool]:
+def are_there(session: JobSession, now: float) -> ColumnElement[bool]:
     """SQL condition: the device is online and has not requested a pause."""
     is_online = Device.status == Status.ONLINE.value
     return belongs(session) & is_online & ~rests(Device.retry_at, now)
 
 
-def may_be_available(session: Session, now: float, most: int | None = None) -> int:
+def names_there(session: JobSession, now: float, *, with_pictures: bool = False) -> set[str]:
+    """Name the devices that meet `are_there`."""
+    online = stored_devices.online_members(session, with_pictures=with_pictures)
+    return {name for name, retry_at in online.items() if not (retry_at and rests(retry_at, now))}
+
+
+def may_be_available(session: JobSession, now: float, most: int | None = None) -> int:
     """Count up to `most` devices that are online and not pausing. This is an upper bound on the eligible ones."""
     some = select(Device.id).where(are_there(session, now)).limit(most)
     return session.scalar(select(func.count()).select_from(some.subquery())) or 0
 
 
-def newest_joined_at(session: Session) -> float:
+def newest_joined_at(session: JobSession) -> float:
     """Return the Unix time at which the last device joined, or 0 if there is none."""
     return session.scalar(select(func.max(Device.joined_at)).where(belongs(session))) or 0.0
 
@@ -227,17 +232,16 @@ def limits(device: Device) -> Limits:
     )
 
 
-def training_budgets(session: Session) -> dict[str, float]:
+def training_budgets(session: JobSession) -> dict[str, float]:
     """Return the daily joules for training that operators have set, by device."""
-    rows = session.scalars(select(KeyValue).where(KeyValue.name.startswith(TRAINING_BUDGET_KEY)))
-    return {row.name.removeprefix(TRAINING_BUDGET_KEY): float(row.value) for row in rows}
+    return entries.TRAINING_BUDGET_J.by_owner(session)
 
 
 def costs(device: Device) -> list[Cost]:
     return list(device.info.costs)
 
 
-def telemetry_interval_s(session: Session) -> float:
+def telemetry_interval_s(session: JobSession) -> float:
     """Return the default telemetry interval, doubled until the fleet stays within `MAX_TELEMETRY_PER_S`."""
     members = session.scalar(select(func.count()).select_from(Device).where(~Device.revoked)) or 0
     interval_s = TELEMETRY_S
@@ -246,7 +250,7 @@ def telemetry_interval_s(session: Session) -> float:
     return interval_s
 
 
-def suggestion(session: Session, mistyped: str) -> str:
+def suggestion(session: JobSession, mistyped: str) -> str:
     """Return the end of an error that names the most similar member. Empty if there is none."""
     close = get_close_matches(
         mistyped, session.scalars(select(Device.id).where(~Device.revoked).limit(SUGGESTED_FROM)).all(), 1

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from enum import Enum, auto
 from typing import Final
 
-from sqlalchemy import func, select, tuple_
+from sqlalchemy import select, tuple_
 
 from aggregator import classes, devices, ladder
 from aggregator.context import JobContext
@@ -23,8 +23,9 @@ from aggregator.models import versions
 from aggregator.policy.reasons import Why
 from aggregator.rounds import eligibility
 from aggregator.storage import columns
+from aggregator.storage.job_state import stored_devices, stored_sums
 from aggregator.storage.store import JobSession
-from aggregator.storage.tables import MAIN, TOP_RUNG, Device, DeviceSums, Export, Model, Pause, Task
+from aggregator.storage.tables import MAIN, TOP_RUNG, Device, DeviceSums, Export, Model, Pause
 from aggregator.tasks import has_ended, newest_round, planning
 from protocol.cli.spelling import spell
 from protocol.wire.messages import Status
@@ -121,7 +122,7 @@ def _overdue(session: JobSession, context: JobContext) -> dict[Difference, float
 
 
 def _grace_s(session: JobSession, context: JobContext) -> float:
-    members = session.scalar(select(func.count()).where(devices.belongs(session))) or 0
+    members = stored_devices.count_members(session)
     leaves = context.fleet.leaves.all() if context.fleet.leaves else ()
     return GRACE_S + TURNS * DEVICE_PACE_S * max([members, *(leaf.report.members for leaf in leaves)])
 
@@ -130,7 +131,7 @@ def _differences(session: JobSession, context: JobContext) -> Iterator[Differenc
     released = versions.released(session)
     if not released[TOP_RUNG].held_out:
         return  # other problems say why there is no model yet
-    wanted = set(map(str, ladder.in_demand(session, context)))
+    wanted = ladder.in_demand(session, context)
     in_use = [row for row in released.values() if row.is_top or row.rung in wanted]
     yield from _of_files(session, in_use)
     if context.job.helpers or not _has_rounds(session, context):  # masked sums wait for enough devices
@@ -175,7 +176,7 @@ def _of_versions(session: JobSession, context: JobContext, in_use: Collection[Mo
         rung = row.rung
         if ladder.is_withdrawn(session, row):
             yield Difference(DriftKind.LAYERS, rung, row.backbone)
-        stored = collected_sums.fingerprint(session, collected_sums.usable(session, row))
+        stored = collected_sums.fingerprint(session, stored_sums.usable_sums(session, row.backbone))
         has_other_sums = bool(stored and row.sums) and stored != row.sums
         if has_other_sums or not names.issuperset(row.coverage):  # the fingerprint has names too, but could be wrong
             yield Difference(DriftKind.CLASSIFIER, rung, row.version)
@@ -188,7 +189,7 @@ def _of_versions(session: JobSession, context: JobContext, in_use: Collection[Mo
 def _moved_at(session: JobSession, context: JobContext, row: Model) -> dict[str, float]:
     """Return when each device has last sent sums for a version's backbone, or reported progress on them."""
     sent = select(DeviceSums.device, DeviceSums.received_at).where(DeviceSums.backbone == row.backbone)
-    tasks = select(Task.id).where(wanted_sums.is_open(context, [row.backbone]))
+    tasks = [task.id for task in wanted_sums.open_tasks(session, context, [row.backbone])]
     working = select(Device.id, columns.MOVED_AT).where(columns.TASK.in_(tasks))
     return {name: at or 0.0 for rows in (sent, working) for name, at in session.execute(rows)}
 

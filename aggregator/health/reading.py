@@ -10,7 +10,7 @@ from dataclasses import replace
 from typing import Any, Final
 
 from sqlalchemy import case, exists, func, or_, select
-from sqlalchemy.orm import Session, aliased, load_only
+from sqlalchemy.orm import aliased, load_only
 
 from aggregator import classes, devices
 from aggregator.budgets import training_budget
@@ -95,20 +95,20 @@ def _leaves(fleet: FleetContext, now: float) -> tuple[LeafFacts, ...]:
     return tuple(LeafFacts(leaf.name, leaf.report.members, leaf.is_there, now - leaf.seen_s) for leaf in known)
 
 
-def _members(session: Session) -> Counter[str]:
+def _members(session: JobSession) -> Counter[str]:
     """Count the devices of each job."""
     counted = select(Device.job, func.count()).where(~Device.revoked).group_by(Device.job)
     return Counter(dict(session.execute(counted).all()))
 
 
-def _without_clock(session: Session, found: Iterable[DeviceFacts]) -> int:
+def _without_clock(session: JobSession, found: Iterable[DeviceFacts]) -> int:
     if not any(abs(device.clock_ahead_s or 0.0) > CLOCK_OFF_S for device in found):
         return 0
     connected = select(func.count()).select_from(Device).where(~Device.revoked, Device.status != Status.OFFLINE.value)
     return session.scalar(connected.where(columns.CLOCK_AHEAD_S.is_(None))) or 0
 
 
-def _offline(session: Session, now: float) -> Iterator[GroupFacts]:
+def _offline(session: JobSession, now: float) -> Iterator[GroupFacts]:
     """Group offline devices by job, by whether they ever connected, by quarantine, and by having a camera."""
     connected = Device.session >= 0
     since = case((connected, Device.seen_at), else_=Device.joined_at)
@@ -131,7 +131,7 @@ def _by_version(found: Iterable[DeviceFacts]) -> Iterator[GroupFacts]:
         yield GroupFacts(tuple(of_version), job, is_offline=False, version=version)
 
 
-def _devices(session: Session, fleet: FleetContext, now: float) -> list[DeviceFacts]:
+def _devices(session: JobSession, fleet: FleetContext, now: float) -> list[DeviceFacts]:
     """Read the devices that may have a problem."""
     certificates = _ending_certificates(session, now) if fleet.keyring else {}
     refused = {name: why for context in fleet.jobs.values() for name, why in _refused(session, context).items()}
@@ -199,7 +199,7 @@ def _devices(session: Session, fleet: FleetContext, now: float) -> list[DeviceFa
     return [replace(row, **more[row.name]) if row.name in more else row for row in rows]
 
 
-def _lacking_network(session: Session, context: JobContext) -> Sequence[str]:
+def _lacking_network(session: JobSession, context: JobContext) -> Sequence[str]:
     family = context.job.architecture.partition(":")[0]
     if family not in LISTED_FAMILIES:
         return ()
@@ -213,7 +213,7 @@ def _facts(row: Any) -> DeviceFacts:
     return replace(DeviceFacts(*leading), faults=faults, only_skips_tuning=only_skips_tuning)
 
 
-def last_updates(session: Session, names: Collection[str]) -> dict[str, float]:
+def last_updates(session: JobSession, names: Collection[str]) -> dict[str, float]:
     """Return the time of each device's last accepted update, omitting devices that have none."""
     if not names:
         return {}
@@ -228,7 +228,7 @@ def last_updates(session: Session, names: Collection[str]) -> dict[str, float]:
     return {name: received_at for name, received_at in found if received_at is not None}
 
 
-def _exceeded(session: Session, names: Collection[str]) -> tuple[dict[str, Sequence[str]], dict[str, str]]:
+def _exceeded(session: JobSession, names: Collection[str]) -> tuple[dict[str, Sequence[str]], dict[str, str]]:
     """Return the limits that each device exceeds, and the rung that it waits for."""
     rows = select(Device.id, Device.precision, columns.NEEDS, columns.BARRED).where(Device.id.in_(names))
     exceeds = {}
@@ -242,7 +242,7 @@ def _exceeded(session: Session, names: Collection[str]) -> tuple[dict[str, Seque
     return exceeds, awaits
 
 
-def _refused(session: Session, context: JobContext) -> dict[str, str]:
+def _refused(session: JobSession, context: JobContext) -> dict[str, str]:
     """Find the devices whose recent updates were all rejected, with a reason for each."""
     of_job = select(func.max(Round.number)).where(Round.job == context.name)
     newest = session.scalar(of_job) or 0
@@ -252,7 +252,7 @@ def _refused(session: Session, context: JobContext) -> dict[str, str]:
     return dict(session.execute(judged.group_by(Update.device).having(accepted == 0, func.count() >= REFUSED)).all())
 
 
-def _ending_certificates(session: Session, now: float) -> dict[str, float]:
+def _ending_certificates(session: JobSession, now: float) -> dict[str, float]:
     """Return the expiry time for each device that should have renewed its certificate by now."""
     newer = aliased(Certificate)
     renewed = exists().where(newer.device == Certificate.device, newer.expires_at > Certificate.expires_at)
@@ -261,13 +261,13 @@ def _ending_certificates(session: Session, now: float) -> dict[str, float]:
     return dict(session.execute(held).all())
 
 
-def _contradicting(session: Session) -> Sequence[str]:
+def _contradicting(session: JobSession) -> Sequence[str]:
     """List the devices whose feature sums are left out when the classifier is solved."""
     of_job = exists().where(Device.id == DeviceSums.device, Device.job == DeviceSums.job)
     return session.scalars(select(DeviceSums.device).where(DeviceSums.doubt != "", of_job)).all()
 
 
-def _spent(session: Session, now: float, names: Collection[str]) -> dict[str, float]:
+def _spent(session: JobSession, now: float, names: Collection[str]) -> dict[str, float]:
     """Find the devices that have used up their training budget, and when each can train again."""
     if not names:
         return {}
@@ -304,7 +304,7 @@ def _job(session: JobSession, context: JobContext, members: int) -> JobFacts:
     )
 
 
-def _paused_by(session: Session, pause: Pause) -> str:
+def _paused_by(session: JobSession, pause: Pause) -> str:
     by = select(Audit.who).where(Audit.action == "pause", Audit.outcome == audit.DONE, Audit.at >= pause.since)
     return session.scalar(by.order_by(Audit.id).limit(1)) or ""
 
@@ -341,13 +341,13 @@ def _unable(session: JobSession, context: JobContext, newest: Round | None, memb
     return {name: exclusion for name, exclusion in found.items() if exclusion.code in eligibility.UNABLE}
 
 
-def _refused_sums(session: Session, newest: int) -> dict[str, str]:
+def _refused_sums(session: JobSession, newest: int) -> dict[str, str]:
     wrong = LeafSum.refusal.not_in(["", leaves.TOO_LATE])
     last = select(LeafSum).where(LeafSum.round > newest - ROUNDS, wrong).order_by(LeafSum.round)
     return {row.leaf: f"round {row.round}, {row.refusal}" for row in session.scalars(last)}
 
 
-def _round(session: Session, context: JobContext, row: Round) -> RoundFacts:
+def _round(session: JobSession, context: JobContext, row: Round) -> RoundFacts:
     states = select(Task.state, func.count()).where(Task.round == row.number).group_by(Task.state)
     counts: dict[TaskState, int] = dict(session.execute(states).all())
     at_leaves = leaves.tally(session, context, row)

@@ -2,30 +2,25 @@
 
 Each version is a model of one rung, with its own backbone and classifier. The top rung is the job's main model
 (`versions.current`). A lower one is made when a device needs it or it is requested, and is released once measured.
+
+A rung is always passed as its name, such as `W4A4@96`. It is parsed only where its bits or pixels are needed.
 """
 
 from typing import Final
 
-from sqlalchemy import select
-from sqlalchemy.orm import Session
-
-from aggregator import devices
 from aggregator.context import FleetContext, JobContext
 from aggregator.ladder import requests, stages
 from aggregator.ladder.stages import Stage
 from aggregator.models import versions
-from aggregator.settings.job import TOP
-from aggregator.storage import columns
+from aggregator.storage.job_state import stored_devices, stored_rounds
 from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device, Model, Round, RoundCode
-from protocol.model.precision import Precision
+from aggregator.storage.tables import TOP_RUNG, Model
 
 WITHDRAWN_AT_ROOT: Final = 0
 """A leaf does not know all rounds. This number in `Model.trained_in` stands for one that its root has withdrawn."""
-_WITHDRAWN_ROUNDS: Final = select(Round.number).where(Round.is_withdrawn, Round.kind == RoundCode.TUNE)
 
 
-def backbones(session: Session) -> set[str]:
+def backbones(session: JobSession) -> set[str]:
     """Return the keys of the backbones of released versions and candidates."""
     return {row.backbone for row in (*versions.released(session).values(), *versions.candidates(session))}
 
@@ -35,39 +30,31 @@ def carries_labels(row: Model) -> bool:
     return stages.of(row) in {Stage.RELEASED, Stage.APPROVED}
 
 
-def withdrawn_rounds(session: Session) -> set[int]:
-    """Return the training rounds whose results must not be used (`aggregator.ladder.forgetting`)."""
-    return set(session.scalars(_WITHDRAWN_ROUNDS))
+def is_withdrawn(session: JobSession, row: Model) -> bool:
+    if not row.trained_in:
+        return False
+    return not {WITHDRAWN_AT_ROOT, *stored_rounds.withdrawn_tuning(session)}.isdisjoint(row.trained_in)
 
 
-def is_withdrawn(session: Session, row: Model) -> bool:
-    return bool(row.trained_in) and not {WITHDRAWN_AT_ROOT, *withdrawn_rounds(session)}.isdisjoint(row.trained_in)
-
-
-def in_demand(session: JobSession, context: JobContext) -> list[Precision]:
+def in_demand(session: JobSession, context: JobContext) -> list[str]:
     """List the rungs that devices need, or that were requested, from the lowest."""
     return _in_order(context, _needed(session, context) | session.once(requests.stored).keys())
 
 
-def to_train(session: JobSession, context: JobContext) -> list[Precision]:
+def to_train(session: JobSession, context: JobContext) -> list[str]:
     """Like `in_demand`, but leave out the requests without training."""
     needed = _needed(session, context) if context.trains_for_devices else set()
     return _in_order(context, needed | {name for name, train in session.once(requests.stored).items() if train})
 
 
 def _needed(session: JobSession, context: JobContext) -> set[str]:
-    return session.once(run_or_wanted) | wanted_at_leaves(context.fleet, context.name)
+    return session.once(stored_devices.run_or_wanted) | wanted_at_leaves(context.fleet, context.name)
 
 
-def _in_order(context: JobContext, names: set[str]) -> list[Precision]:
+def _in_order(context: JobContext, names: set[str]) -> list[str]:
     if not names.isdisjoint(map(str, context.job.sharing_rungs)):
-        names.add(str(TOP))  # it carries their training
-    return [rung for rung in reversed(context.job.rungs) if str(rung) in names]
-
-
-def run_or_wanted(session: Session) -> set[str]:
-    rows = select(Device.precision, columns.WANTS).where(devices.belongs(session)).distinct()
-    return {name for runs, wants in session.execute(rows) for name in (runs, *wants.split())}
+        names.add(TOP_RUNG)  # it carries their training
+    return [rung for rung in map(str, reversed(context.job.rungs)) if rung in names]
 
 
 def wanted_at_leaves(fleet: FleetContext, job: str) -> set[str]:

@@ -5,7 +5,6 @@ from dataclasses import dataclass
 from typing import Annotated, Final
 
 from pydantic import Field
-from sqlalchemy import Select, select
 
 from aggregator import devices, ladder
 from aggregator.context import JobContext
@@ -15,12 +14,12 @@ from aggregator.ladder.stages import Stage
 from aggregator.ladder.training import paused_training
 from aggregator.models import quantizing, versions
 from aggregator.policy.reasons import NAMED, Wait, Why
-from aggregator.storage import columns
+from aggregator.storage.job_state import stored_devices, stored_rounds, stored_tasks
+from aggregator.storage.job_state.stored_tasks import OpenTask
 from aggregator.storage.store import JobSession
-from aggregator.storage.tables import FINISHED, TOP_RUNG, Device, Round, RoundCode, Task, TaskState
-from aggregator.tasks import OPEN_TASKS, holds, newest_round
+from aggregator.storage.tables import FINISHED, TOP_RUNG, Round, RoundCode
+from aggregator.tasks import holds, newest_round
 from aggregator.tasks.planning import terms_of
-from protocol.wire.messages import Status
 
 _WORK: Final[dict[str, Why]] = {
     RoundCode.SOLVE: Why.SOLVING,
@@ -52,7 +51,7 @@ def of_rungs(session: JobSession, context: JobContext) -> list[RungActivity]:
         return []
     newest = versions.released(session) | {row.rung: row for row in versions.candidates(session)}
     requested = session.once(requests.stored)
-    in_use = {TOP_RUNG, *map(str, ladder.in_demand(session, context))}
+    in_use = {TOP_RUNG, *ladder.in_demand(session, context)}
     found = list[RungActivity]()
     for name in map(str, context.job.rungs):
         rounds = _last_rounds(session, name) if name in in_use else []
@@ -73,28 +72,25 @@ def of_rungs(session: JobSession, context: JobContext) -> list[RungActivity]:
 
 def _last_rounds(session: JobSession, rung: str) -> list[Round]:
     """List a rung's last round of sums or scores, and the job's last round of training if that was for this rung."""
-    own = select(Round).where(columns.ROUND_RUNG == rung, Round.kind.in_([RoundCode.SOLVE, RoundCode.SCORE]))
-    rows = session.scalar(own.order_by(Round.number.desc()).limit(1)), session.once(paused_training.newest)
+    rows = stored_rounds.last_for_features(session, rung), paused_training.newest(session)
     return [row for row in rows if row is not None and terms_of(row).rung == rung]
 
 
-def _tasks(row: Round) -> Select[str]:
-    """Select the devices of a round's tasks."""
-    numbers = paused_training.numbers(row) if row.kind == RoundCode.TUNE else [row.number]
-    rows = select(Task.device).join(Device, Device.id == Task.device).where(Task.round.in_(numbers))
-    return rows.order_by(Task.device).limit(NAMED)
+def _numbers(session: JobSession, row: Round) -> tuple[int, ...]:
+    return stored_rounds.with_pauses(session, row) if row.kind == RoundCode.TUNE else (row.number,)
 
 
-def _open_tasks(context: JobContext, row: Round) -> Select[str]:
-    is_recent = Task.offered_at > context.fleet.clock() - context.job.deadline_s
-    return _tasks(row).where(Task.state.in_(OPEN_TASKS), is_recent)
+def _open_tasks(session: JobSession, context: JobContext, row: Round) -> list[OpenTask]:
+    numbers = _numbers(session, row)
+    since = context.fleet.clock() - context.job.deadline_s
+    return [task for task in stored_tasks.open_tasks(session) if task.round in numbers and task.offered_at > since]
 
 
 def _work(session: JobSession, context: JobContext, rung: str, rounds: Sequence[Round]) -> Wait | None:
     """Devices go on working after their round has made way for another."""
-    is_online = Device.status == Status.ONLINE.value
     for row in rounds:
-        if row.state not in FINISHED or session.scalar(_open_tasks(context, row).where(is_online)):
+        owing = {task.device for task in _open_tasks(session, context, row)}
+        if row.state not in FINISHED or (owing and not owing.isdisjoint(stored_devices.online_members(session))):
             return Wait(_WORK[row.kind], rung)
     return None
 
@@ -138,13 +134,13 @@ def _before_first_model(context: JobContext, rung: str) -> Wait:
 def _from_devices(session: JobSession, context: JobContext, why: Why, rounds: Sequence[Round]) -> Iterator[str]:
     """Quote the devices that have paused their work for a rung, or declined it."""
     for row in rounds:
-        paused = _open_tasks(context, row).where(columns.TASK == Task.id, columns.NOTE != "")
-        for name, note in session.execute(paused.add_columns(columns.NOTE)):
-            yield f"{name} reports: {note}."
-        declined = _tasks(row).where(Task.state == TaskState.DECLINED)
+        notes = stored_tasks.progress_notes(session, _open_tasks(session, context, row))
+        for name in list(notes)[:NAMED]:
+            yield f"{name} reports: {notes[name]}."
+        declined = stored_tasks.declined_tasks(session, _numbers(session, row))
         if row.kind != RoundCode.TUNE:
-            declined = declined.where(devices.rests(Device.retry_at, context.fleet.clock()))
+            declined = [task for task in declined if devices.rests(task.retry_at, context.fleet.clock())]
         elif why not in {Why.TRAINING, Why.JUST_FAILED, Why.TOO_MANY_FAILURES}:
             continue
-        for name, note in session.execute(declined.add_columns(Task.note)):
-            yield f"{name} has declined: {decline_detail(note)}."
+        for task in declined[:NAMED]:
+            yield f"{task.device} has declined: {decline_detail(task.note)}."

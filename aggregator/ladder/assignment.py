@@ -6,9 +6,6 @@ from dataclasses import replace
 from enum import Enum, auto
 from typing import Final
 
-from sqlalchemy import func, select
-from sqlalchemy.orm import Session
-
 from aggregator import devices
 from aggregator.allocation import advice, allowance, backends, rungs
 from aggregator.allocation.accuracy import Expected, expected
@@ -23,9 +20,10 @@ from aggregator.ladder import status
 from aggregator.models import versions
 from aggregator.settings.job import TOP, Job
 from aggregator.settings.mains import MAINS_J_PER_DAY
+from aggregator.storage.job_state import stored_devices, stored_models, stored_tasks
 from aggregator.storage.records import DeviceChoice
 from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device, Export, Task, Update
+from aggregator.storage.tables import Device
 from aggregator.tasks import has_ended, newest_round, offer_of, trains_everything
 from export.prediction import Source
 from protocol.codec.recipe import Recipe
@@ -79,7 +77,7 @@ def choose_rungs(session: JobSession, context: JobContext) -> set[str]:
     """
     job = context.job
     found = set[str]()
-    count = session.scalar(select(func.count()).where(devices.belongs(session))) or 1
+    count = stored_devices.count_members(session) or 1
     statuses = status.of_rungs(session, job)
     shape: list[object] = [each.rating and round(each.rating.accuracy / NOTICEABLE) for each in statuses.values()]
     shape += [(name, status.objections_for(statuses, name)) for name in statuses]
@@ -244,11 +242,10 @@ def _common(
     )
 
 
-def _rated(session: Session) -> dict[str, list[float]]:
-    rows = select(Export.precision, Export.accuracy).where(Export.accuracy.is_not(None)).order_by(Export.version.desc())
+def _rated(session: JobSession) -> dict[str, list[float]]:
     rated = defaultdict[str, list[float]](list)
-    for precision, accuracy in session.execute(rows):
-        if accuracy is not None and len(rated[precision]) < RATED_VERSIONS:
+    for precision, accuracy in stored_models.file_accuracies(session):
+        if len(rated[precision]) < RATED_VERSIONS:
             rated[precision].append(accuracy)
     return rated
 
@@ -298,12 +295,9 @@ def _member(session: JobSession, job: Job, row: Device, precisions: Sequence[Pre
     )
 
 
-def _training(session: Session, row: Device) -> tuple[float, Source] | None:
+def _training(session: JobSession, row: Device) -> tuple[float, Source] | None:
     """Estimate the mJ for one training pass over one picture from the newest update, preferring a measured one."""
-    trained = select(Update, Task).join(Task, Task.id == Update.task).where(Update.device == row.id)
-    trained = trained.where(Update.accepted, Update.samples > 0)
-    by_meter = Update.energy_source == EnergySource.MEASURED.value
-    newest = session.execute(trained.order_by(by_meter.desc(), Update.received_at.desc()).limit(1)).first()
+    newest = stored_tasks.best_energy_sample(session, row.id)
     if newest is None:
         return None
     update, task = newest

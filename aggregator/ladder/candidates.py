@@ -6,9 +6,6 @@ A candidate is never changed. Each round stores its result as a new version, and
 from collections.abc import Collection
 from typing import Any, Final
 
-from sqlalchemy import bindparam, delete, select
-from sqlalchemy.orm import Session
-
 from aggregator import ladder
 from aggregator.context import JobContext
 from aggregator.ladder import stages
@@ -16,25 +13,25 @@ from aggregator.ladder.stages import Stage
 from aggregator.leaves.messages import ModelFile
 from aggregator.models import backbone, exports, versions
 from aggregator.policy.reasons import Ending
-from aggregator.storage.tables import TOP_RUNG, DeviceSums, Model, QuantizedBackbone, Round, RoundCode, RoundState
+from aggregator.storage.job_state import stored_models
+from aggregator.storage.store import JobSession
+from aggregator.storage.tables import TOP_RUNG, Model, QuantizedBackbone, Round, RoundCode, RoundState
 from aggregator.tasks import announce_state, committed
 from aggregator.tasks.view import Rejection
-from protocol.model.precision import Precision
 
 OF_EARLIER_RELEASE: Final = "this release trains layers in another way"
 SUPERSEDED: Final = "what it worked on was forgotten, reset or replaced meanwhile"
-_IS_WITHDRAWN: Final = select(Round.is_withdrawn).where(Round.number == bindparam("number"))
 
 
 def why_outdated(context: JobContext, current: Round) -> str:
     """Say why a round of sums or scores cannot go on. Empty if it can."""
     with context.store.reading() as session:
         base = session.get_one(Model, current.base_version)
-        is_withdrawn = session.scalar(_IS_WITHDRAWN, {"number": current.number})
+        is_withdrawn = session.get_one(Round, current.number).is_withdrawn
     return SUPERSEDED if is_withdrawn or stages.of(base) is Stage.RETIRED else ""
 
 
-def make_rung(context: JobContext, number: int, rung: Precision) -> None:
+def make_rung(context: JobContext, number: int, rung: str) -> None:
     """Make the pretrained network a rung's candidate, and record that as a round without devices.
 
     If the rung has a released version, its training was withdrawn, and there is nothing to compare.
@@ -42,12 +39,11 @@ def make_rung(context: JobContext, number: int, rung: Precision) -> None:
     Raises:
         BlobError, ModelError, ExportError: it is damaged, or differs from its reference.
     """
-    name = str(rung)
-    row = Model(version=number, rung=name, trained=0, held_out="")
+    row = Model(version=number, rung=rung, trained=0, held_out="")
     with context.store.reading() as session:
         origin = backbone.origin(session)
         released = versions.released(session)
-        row.digest = origin.digest if row.is_top else backbone.quantized(session, origin.backbone)[name]
+        row.digest = origin.digest if row.is_top else backbone.quantized(session, origin.backbone)[rung]
     row.is_approved = row.rung in released
     if not row.is_top:
         file = features(context, row)
@@ -55,11 +51,11 @@ def make_rung(context: JobContext, number: int, rung: Precision) -> None:
         row.backbone = origin.backbone
         file = features_of(context, origin, number)
     note = (
-        f"{name} returned to the pretrained network"
+        f"{rung} returned to the pretrained network"
         if row.is_approved
-        else f"{name} was made from the pretrained network"
+        else f"{rung} was made from the pretrained network"
     )
-    record(context, Round(note=note, base_version=origin.version, terms={"rung": name}), row, file)
+    record(context, Round(note=note, base_version=origin.version, terms={"rung": rung}), row, file)
 
 
 def record(context: JobContext, made: Round, row: Model, file: ModelFile) -> None:
@@ -94,7 +90,7 @@ def features_of(context: JobContext, row: Model, version: int) -> ModelFile:
 
 
 def add(
-    session: Session, context: JobContext, row: Model, files: Collection[ModelFile], base: Model | None = None
+    session: JobSession, context: JobContext, row: Model, files: Collection[ModelFile], base: Model | None = None
 ) -> None:
     """Store a candidate with its files. `base` is the version that devices have worked on, if they have."""
     stages.add_candidate(session, row, base)
@@ -116,13 +112,11 @@ def successor(current: Round, base: Model, *, backbone: str, held_out: str, **so
 def drop(context: JobContext, current: Round, why: str, ending: Ending) -> Rejection:
     """Retire a round's base before the round fails, so that a restart does not try it again."""
     with context.store.transaction() as session:
-        stages.retire(session, Model.version == current.base_version)
+        stages.retire(session, version=current.base_version)
         forget_others(session)
     return Rejection(why, ending=ending)
 
 
-def forget_others(session: Session) -> None:
+def forget_others(session: JobSession) -> None:
     """Delete the sums and quantized weights of all backbones but those in use, of candidates and of the origin."""
-    used = {backbone.origin(session).backbone, *ladder.backbones(session)}
-    for table in (DeviceSums, QuantizedBackbone):
-        session.execute(delete(table).where(table.backbone.not_in(used)))
+    stored_models.delete_other_backbones(session, {backbone.origin(session).backbone, *ladder.backbones(session)})

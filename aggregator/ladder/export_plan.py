@@ -6,25 +6,23 @@ from enum import StrEnum
 from typing import Annotated, Final
 
 from pydantic import Field
-from sqlalchemy import select
 
 from aggregator import ladder
 from aggregator.context import JobContext
 from aggregator.errors import CommandRefused, Fault
 from aggregator.ladder import activity, status
-from aggregator.ladder.sums import collected_sums
 from aggregator.models import card_facts, handout, quantizing, versions
 from aggregator.models.export_order import BoardCost, Order
 from aggregator.policy.coverage import covers
 from aggregator.policy.reasons import LEAF, Why, some_of
 from aggregator.settings.job import Job
+from aggregator.storage.job_state import stored_devices, stored_sums
 from aggregator.storage.store import JobSession
-from aggregator.storage.tables import TOP_RUNG, Device, DeviceSums, Model
+from aggregator.storage.tables import TOP_RUNG, Model
 from export.writer import PREFIX, attach_metadata
 from protocol.cli.spelling import spell
 from protocol.model.precision import Precision
 from protocol.operators import onnx_file
-from protocol.wire.messages import Status
 
 MOST_NAMED: Final = 100
 """Keeps the answer small in a large fleet."""
@@ -139,7 +137,7 @@ def _under_way(
     rung = doing.rung
     if doing.code is Why.UNUSED:
         return ExportPlan(rung, ExportState.NEEDS_REQUEST, doing.text)
-    offline = set(session.scalars(select(Device.id).where(Device.status == Status.OFFLINE.value)))
+    offline = stored_devices.offline_names(session)
     away = [name for name in _due(session, rung) if name in offline]
     sentences = [doing.text]
     if away:
@@ -155,8 +153,8 @@ def _under_way(
 
 def _due(session: JobSession, rung: str) -> list[str]:
     """Name the devices and leaves whose sums a rung lacks. If it has all sums, name those that could measure it."""
-    sums = select(DeviceSums.device, DeviceSums.leaf, DeviceSums.source)
-    learned = set(session.execute(sums.where(collected_sums.is_learned(versions.current(session)))))
+    top = versions.current(session)
+    learned = {row[:3] for row in stored_sums.usable_sums(session, top.backbone) if not row.doubt}
     newest = versions.released(session) | {row.rung: row for row in versions.candidates(session) if row.backbone}
-    own = set(session.execute(sums.where(DeviceSums.backbone == newest[rung].backbone))) if rung in newest else set()
+    own = {row[:3] for row in stored_sums.usable_sums(session, newest[rung].backbone)} if rung in newest else set()
     return sorted(device or f"{LEAF}{leaf}" for device, leaf, _ in (learned - own or learned))

@@ -4,9 +4,6 @@ The first teacher is the pretrained network. Whenever the four-bit rung of the s
 candidate. That inherits its rounds of training, so it is withdrawn together with them.
 """
 
-from sqlalchemy import delete, select
-from sqlalchemy.orm import Session
-
 from aggregator import ladder
 from aggregator.context import JobContext
 from aggregator.ladder import candidates
@@ -14,21 +11,21 @@ from aggregator.ladder.training import paused_training, schedule
 from aggregator.models import backbone, versions
 from aggregator.policy.candidates import Outcome
 from aggregator.settings.job import Job
-from aggregator.storage import columns
-from aggregator.storage.tables import Model, QuantizedBackbone, Round, RoundCode
+from aggregator.storage.job_state import stored_models, stored_rounds
+from aggregator.storage.store import JobSession
+from aggregator.storage.tables import Model, Round
 from aggregator.tasks.planning import terms_of
 from export.calibration.refit import can_refit
-from protocol.model.precision import Precision
 from protocol.model.rungs import at_four_bits, needs_training, parse_rung
 
 
-def untried_teacher(session: Session, job: Job, rung: Precision) -> Model | None:
+def untried_teacher(session: JobSession, job: Job, rung: str) -> Model | None:
     """Return the trained four-bit version that a rung is due to be fitted to, if there is one."""
-    if not (needs_training(rung) and can_refit(job.network)):
+    if not (needs_training(parse_rung(rung)) and can_refit(job.network)):
         return None
     released = versions.released(session)
-    own = released.get(str(rung))
-    teacher = released.get(str(at_four_bits(rung)))
+    own = released.get(rung)
+    teacher = released.get(str(at_four_bits(parse_rung(rung))))
     if own is None or teacher is None or not teacher.trained_in or teacher.trained_in[-1] in own.trained_in:
         return None
     if ladder.is_withdrawn(session, teacher) or ladder.is_withdrawn(session, own):
@@ -36,27 +33,26 @@ def untried_teacher(session: Session, job: Job, rung: Precision) -> Model | None
     training = paused_training.under_way(session)
     if training is not None and terms_of(training).rung == own.rung:
         return None
-    made = _last_making(session, own.rung)
+    made = stored_rounds.last_making(session, own.rung)
     return teacher if made is not None and terms_of(made).scored != teacher.backbone else None
 
 
-def derive(context: JobContext, number: int, rung: Precision) -> None:
+def derive(context: JobContext, number: int, rung: str) -> None:
     """Make a rung's candidate from the weights that were fitted to its teacher.
 
     Raises:
         BlobError, ModelError, ExportError: they are damaged, or differ from their reference.
     """
-    name = str(rung)
     with context.store.reading() as session:
         teacher = untried_teacher(session, context.job, rung)
         if teacher is None:  # it has just been withdrawn
             return
-        digest = backbone.quantized(session, teacher.backbone)[name]
-    row = Model(version=number, rung=name, digest=digest, held_out="", is_approved=False)
+        digest = backbone.quantized(session, teacher.backbone)[rung]
+    row = Model(version=number, rung=rung, digest=digest, held_out="", is_approved=False)
     row.trained = teacher.trained
     row.trained_in = teacher.trained_in
-    made = Round(note=f"{name} was made from the fine-tuned {teacher.rung}", base_version=teacher.version)
-    made.terms = {"rung": name, "scored": teacher.backbone}
+    made = Round(note=f"{rung} was made from the fine-tuned {teacher.rung}", base_version=teacher.version)
+    made.terms = {"rung": rung, "scored": teacher.backbone}
     candidates.record(context, made, row, candidates.features(context, row))
 
 
@@ -65,23 +61,23 @@ def is_derived_since(row: Model | None, training: Round) -> bool:
     return row is not None and needs_training(parse_rung(row.rung)) and max(row.trained_in, default=0) > training.number
 
 
-def awaits_training(session: Session, rung: Precision) -> bool:
+def awaits_training(session: JobSession, rung: str) -> bool:
     """Whether devices may not run a rung untrained. They may once training has turned out to make it worse."""
-    if not needs_training(rung):
+    if not needs_training(parse_rung(rung)):
         return False
     outcomes = {terms_of(last).outcome for last in schedule.last_rounds(session, rung, 1) if not last.is_withdrawn}
     return outcomes.isdisjoint({Outcome.WORSE, Outcome.RUINED})
 
 
-def discard_old_rounding(session: Session, rung: str) -> bool:
+def discard_old_rounding(session: JobSession, rung: str) -> bool:
     """If an earlier release has made a rung, delete its untrained weights, and return True. It is then fitted again."""
     if not _is_of_earlier_release(session, rung):
         return False
-    session.execute(delete(QuantizedBackbone).filter_by(backbone=backbone.origin(session).backbone, precision=rung))
+    stored_models.delete_quantized(session, backbone.origin(session).backbone, rung)
     return True
 
 
-def is_discarded(session: Session, row: Model) -> bool:
+def is_discarded(session: JobSession, row: Model) -> bool:
     """Whether a version has untrained weights that `discard_old_rounding` has deleted."""
     if row.trained or not _is_of_earlier_release(session, row.rung):
         return False
@@ -89,11 +85,5 @@ def is_discarded(session: Session, row: Model) -> bool:
     return pretrained.get(row.rung) != backbone.integers_of(session, row)
 
 
-def _is_of_earlier_release(session: Session, rung: str) -> bool:
-    return needs_training(parse_rung(rung)) and _last_making(session, rung) is None
-
-
-def _last_making(session: Session, rung: str) -> Round | None:
-    """Return the newest round that has made a rung. Releases without the refit did not name the rung in it."""
-    rows = select(Round).where(Round.kind == RoundCode.MAKE, columns.ROUND_RUNG == rung)
-    return session.scalar(rows.order_by(Round.number.desc()).limit(1))
+def _is_of_earlier_release(session: JobSession, rung: str) -> bool:
+    return needs_training(parse_rung(rung)) and stored_rounds.last_making(session, rung) is None

@@ -2,23 +2,22 @@
 
 from typing import Final
 
-from sqlalchemy.orm import Session
-
 from aggregator import ladder
 from aggregator.budgets import training_limit
 from aggregator.context import JobContext
 from aggregator.ladder import assignment, candidates, stages, version_state, wanted_scores
 from aggregator.ladder.stages import Stage
-from aggregator.ladder.sums import collected_sums, wanted_sums
+from aggregator.ladder.sums import wanted_sums
 from aggregator.ladder.sums.wanted_sums import changed_devices
 from aggregator.ladder.training import paused_training, training_team
 from aggregator.leaves.messages import JobState, LeafBackbone, LeafLadder, TrainingProgress, Version
 from aggregator.models import exports, versions
 from aggregator.policy.reasons import Ending
+from aggregator.storage.job_state import stored_devices, stored_rounds, stored_sums
+from aggregator.storage.store import JobSession
 from aggregator.storage.tables import TOP_RUNG, Model
 from aggregator.tasks.planning import terms_of
 from aggregator.tasks.view import FleetView
-from protocol.model.rungs import parse_rung
 
 MOST_NAMED: Final = 20
 """A report is sent every few seconds, so it names only this many devices that wait."""
@@ -53,7 +52,7 @@ def adopt(context: JobContext, state: JobState) -> None:
     paused_training.settle(context)
 
 
-def _is_level(session: Session, state: JobState) -> bool:
+def _is_level(session: JobSession, state: JobState) -> bool:
     if {row.version for row in versions.candidates(session)} != {each.number for each in state.trials}:
         return False
     for version in (state.versions[-1], *state.rungs, *state.trials):
@@ -69,7 +68,7 @@ def _trained_in(version: Version) -> list[int]:
     return [ladder.WITHDRAWN_AT_ROOT] if version.is_withdrawn else []
 
 
-def _has_new_files(session: Session, version: Version) -> bool:
+def _has_new_files(session: JobSession, version: Version) -> bool:
     """The root exports a lower rung again if its file is damaged."""
     return bool(version.rung) and exports.kept_of(session, version.number) != version.files
 
@@ -103,11 +102,11 @@ def report(view: FleetView, changed_at_top: int) -> LeafLadder:
     """`changed_at_top` is `Solve.ready_devices`, which the report has anyway."""
     session = view.session
     released = versions.released(session)
-    wanted = ladder.run_or_wanted(session)
+    wanted = stored_devices.run_or_wanted(session)
     rows = (*released.values(), *(row for row in versions.candidates(session) if stages.of(row) is not Stage.TRAINING))
     ready = training_team.eligible(view) if view.context.job.training_share else []
     training = paused_training.under_way(session)
-    teams = {name: training_team.team(view, ready, parse_rung(name)) for name in released}
+    teams = {name: training_team.team(view, ready, name) for name in released}
     has_limit = bool(view.context.job.fleet_j_per_day)
     return LeafLadder(
         backbones={
@@ -121,7 +120,7 @@ def report(view: FleetView, changed_at_top: int) -> LeafLadder:
         },
         committed_j=training_limit.committed_j(session, view.context) if has_limit else 0.0,
         training=paused_training.progress(session, view.context, training) if training else TrainingProgress(),
-        withdrawn=sorted(ladder.withdrawn_rounds(session)),
+        withdrawn=sorted(stored_rounds.withdrawn_tuning(session)),
     )
 
 
@@ -130,7 +129,7 @@ def _backbone(view: FleetView, row: Model, changed: int | None) -> LeafBackbone:
     return LeafBackbone(
         version=row.version,
         news=changed_devices(view, row) if changed is None else changed,
-        has_sums=collected_sums.has_any(view.session, row),
+        has_sums=stored_sums.has_learned(view.session, row.backbone),
         scorers=wanted_scores.scorers_at_leaf(view, row, able),
         able=len(version_state.expected_to_score(view.session, view.context, row)),
         excused_pictures=sum(wanted_sums.excused(view.session, row).values()) if row.on_trial else 0,

@@ -83,7 +83,7 @@ def _trains(session: JobSession, job: Job, other: PretrainedNetwork, rows: Seque
 
 def _has_trainers(session: JobSession, job: Job, rung: str) -> bool:
     members = (row for rows in devices.in_portions(session) for row in rows)
-    able = (row for row in members if not training_team.why_unable(job, row, parse_rung(rung)))
+    able = (row for row in members if not training_team.why_unable(job, row, rung))
     return len(list(islice(able, job.least))) == job.least
 
 

@@ -1,24 +1,18 @@
 """Rungs that were asked for. Each is made and kept up to date like one that a device needs, and trained if asked."""
 
-import json
 from collections.abc import Collection
-from typing import Final
-
-from sqlalchemy.orm import Session
 
 from aggregator.context import JobContext
 from aggregator.errors import CommandRefused, Fault
+from aggregator.storage import entries
 from aggregator.storage.store import JobSession
-from aggregator.storage.tables import KeyValue
 
-_KEY: Final = "requested-rungs:"
-_ONCE: Final = "requested-once:"
+_Requests = entries.Entry[dict[str, bool]]
 
 
-def stored(session: Session) -> dict[str, bool]:
+def stored(session: JobSession) -> dict[str, bool]:
     """Return the job's requested rungs, each with whether it is to be trained."""
-    assert isinstance(session, JobSession)
-    return _read(session, _ONCE) | _read(session, _KEY)
+    return _read(session, entries.REQUESTED_ONCE) | _read(session, entries.REQUESTED_RUNGS)
 
 
 def request_rung(context: JobContext, rung: str, *, train: bool = False, once: bool = False) -> str:
@@ -34,8 +28,8 @@ def request_rung(context: JobContext, rung: str, *, train: bool = False, once: b
             Fault.CONFLICT, f"{name} cannot be fine-tuned: fine-tuning is turned off (training_share = 0)"
         )
     with context.store.transaction() as session:
-        key = _ONCE if once else _KEY
-        _store(session, key, _read(session, key) | {name: train})
+        entry = entries.REQUESTED_ONCE if once else entries.REQUESTED_RUNGS
+        entry.put(session, _read(session, entry) | {name: train})
     context.reasons.pop(name, None)
     return name
 
@@ -44,28 +38,24 @@ def cancel_rung_request(context: JobContext, rung: str) -> None:
     """Leave a rung to the devices' needs again. Its files stay. Raises CommandRefused."""
     name = checked_name(context, rung)
     with context.store.transaction() as session:
-        _remove(session, _KEY, [name])
-        _remove(session, _ONCE, [name])
+        _remove(session, entries.REQUESTED_RUNGS, [name])
+        _remove(session, entries.REQUESTED_ONCE, [name])
     context.reasons.pop(name, None)
 
 
 def fulfil(session: JobSession, rungs: Collection[str]) -> None:
     """End the requests to make these rungs once."""
-    _remove(session, _ONCE, rungs)
+    _remove(session, entries.REQUESTED_ONCE, rungs)
 
 
-def _remove(session: JobSession, key: str, rungs: Collection[str]) -> None:
-    if requested := _read(session, key):
-        _store(session, key, {name: train for name, train in requested.items() if name not in rungs})
+def _remove(session: JobSession, entry: _Requests, rungs: Collection[str]) -> None:
+    requested = _read(session, entry)
+    if not requested.keys().isdisjoint(rungs):
+        entry.put(session, {name: train for name, train in requested.items() if name not in rungs})
 
 
-def _read(session: JobSession, key: str) -> dict[str, bool]:
-    found = session.get(KeyValue, f"{key}{session.job}")
-    return json.loads(found.value) if found else {}
-
-
-def _store(session: JobSession, key: str, requested: dict[str, bool]) -> None:
-    session.merge(KeyValue(name=f"{key}{session.job}", value=json.dumps(requested).encode()))
+def _read(session: JobSession, entry: _Requests) -> dict[str, bool]:
+    return entry.get(session) or {}
 
 
 def checked_name(context: JobContext, rung: str) -> str:

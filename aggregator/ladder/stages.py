@@ -15,9 +15,8 @@ from enum import StrEnum
 from types import MappingProxyType
 from typing import Final
 
-from sqlalchemy import ColumnElement, update
-from sqlalchemy.orm import Session
-
+from aggregator.models import versions
+from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Model
 
 
@@ -78,12 +77,12 @@ def require_move(base: Model | None, to: Stage) -> None:
         raise IllegalStage(f"{subject} cannot become {to}")
 
 
-def add_candidate(session: Session, row: Model, base: Model | None) -> None:
+def add_candidate(session: JobSession, row: Model, base: Model | None) -> None:
     """Store a new version as its rung's candidate, in place of the one that the rung had."""
     row.released = False
     row.on_trial = True
     require_move(base, of(row))
-    retire(session, Model.rung == row.rung)
+    retire(session, rung=row.rung)
     session.add(row)
 
 
@@ -92,9 +91,11 @@ def approve(row: Model) -> None:
     row.is_approved = True
 
 
-def retire(session: Session, *conditions: ColumnElement[bool]) -> None:
-    """Retire the job's candidates, or those that meet the conditions."""
-    session.execute(update(Model).where(Model.on_trial, *conditions).values(on_trial=False))
+def retire(session: JobSession, *, rung: str | None = None, version: int | None = None) -> None:
+    """Retire the job's candidates, or only that of a rung, or only one version."""
+    for row in versions.candidates(session):
+        if rung in {None, row.rung} and version in {None, row.version}:
+            row.on_trial = False
 
 
 def follow_root(row: Model, *, is_candidate: bool, is_approved: bool) -> None:

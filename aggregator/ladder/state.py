@@ -6,7 +6,7 @@ from functools import cache, partial
 from statistics import fmean
 from typing import Final
 
-from sqlalchemy import func, select
+from sqlalchemy import select
 
 from aggregator import classes, devices, ladder
 from aggregator.budgets import training_limit
@@ -15,19 +15,16 @@ from aggregator.devices.failures import decline_detail, decline_reason
 from aggregator.ladder import carries_labels, few_bits, shared_layers, version_state, wanted_scores
 from aggregator.ladder.sums import wanted_sums
 from aggregator.ladder.training import paused_training, rungs, schedule, training_team
-from aggregator.ladder.training.paused_training import IS_TUNING
 from aggregator.models import backbone, quantizing, versions
 from aggregator.policy.reasons import LEAF, Ending
-from aggregator.policy.snapshot import EnergyWaits, PausedRound, Rung, Snapshot, Trainers, Training, Version
-from aggregator.settings.job import TOP
+from aggregator.policy.snapshot import EnergyWaits, PausedRound, RungState, Snapshot, Trainers, Training, Version
 from aggregator.storage import columns
-from aggregator.storage.tables import FINISHED, TOP_RUNG, Device, DeviceSums, Model, Round, Task
+from aggregator.storage.job_state import stored_devices, stored_rounds, stored_sums, stored_tasks
+from aggregator.storage.tables import FINISHED, TOP_RUNG, Device, Model, Round
 from aggregator.tasks.planning import terms_of
 from aggregator.tasks.view import FleetView
 from protocol.cli.spelling import spell
-from protocol.model.precision import Precision
 from protocol.model.rungs import needs_training, parse_rung
-from protocol.wire.messages import Status
 
 RECENT_ROUNDS: Final = 20
 """More than one turn of all rungs and their candidates."""
@@ -42,11 +39,11 @@ def read(view: FleetView, *, trains: bool = True) -> Snapshot:
     candidates = {row.rung: row for row in versions.candidates(session)}
     old_leaves = context.fleet.leaves.without_ladder(context.name) if context.fleet.leaves else []
     wanted = ladder.in_demand(session, context) if top.held_out else []
-    lower = [rung for rung in wanted if rung != TOP]
+    lower = [rung for rung in wanted if rung != TOP_RUNG]
     carriers = filter(carries_labels, [*released.values(), *candidates.values()])
     known = classes.known(session)
     found = Snapshot(
-        rungs=[_rung(view, rung, released, candidates, is_wanted=rung in wanted) for rung in (*lower, TOP)],
+        rungs=[_rung(view, rung, released, candidates, is_wanted=rung in wanted) for rung in (*lower, TOP_RUNG)],
         find_trainers=cache(partial(_trainers, view)),
         pictures=top.pictures,
         classes=len(known.classes) if known else 0,
@@ -68,25 +65,24 @@ def read(view: FleetView, *, trains: bool = True) -> Snapshot:
 
 
 def _rung(
-    view: FleetView, rung: Precision, released: Mapping[str, Model], candidates: Mapping[str, Model], *, is_wanted: bool
-) -> Rung:
-    name = str(rung)
-    row = released.get(name)
-    candidate = candidates.get(name)
+    view: FleetView, rung: str, released: Mapping[str, Model], candidates: Mapping[str, Model], *, is_wanted: bool
+) -> RungState:
+    row = released.get(rung)
+    candidate = candidates.get(rung)
     teacher = few_bits.untried_teacher(view.session, view.context.job, rung)
     source = teacher or backbone.origin(view.session)
-    integers = backbone.quantized(view.session, source.backbone).get(name)
-    shares_training = rung != TOP and rung in view.context.job.sharing_rungs
-    return Rung(
-        name,
+    integers = backbone.quantized(view.session, source.backbone).get(rung)
+    shares_training = rung != TOP_RUNG and rung in map(str, view.context.job.sharing_rungs)
+    return RungState(
+        rung,
         released=_version(view, row) if row else None,
         candidate=_version(view, candidate, row) if candidate else None,
-        is_top=rung == TOP,
+        is_top=rung == TOP_RUNG,
         is_wanted=is_wanted,
         may_train=rung in ladder.to_train(view.session, view.context),
         needs_training=_needs_training(view, rung),
         is_quantized=integers is not None and integers not in view.context.fleet.blobs.damaged,
-        failure=quantizing.failure(view.context, name),
+        failure=quantizing.failure(view.context, rung),
         last_training=_last_training(view, rung, row),
         shares_training=shares_training,
         lacks_shared_layers=shares_training and shared_layers.are_untried(view.session, released[TOP_RUNG], row),
@@ -95,10 +91,10 @@ def _rung(
     )
 
 
-def _needs_training(view: FleetView, rung: Precision) -> bool:
+def _needs_training(view: FleetView, rung: str) -> bool:
     """Leaves do not learn that a training has lost, so their devices wait for one that is released."""
-    is_awaited_at_leaves = str(rung) in ladder.wanted_at_leaves(view.context.fleet, view.context.name)
-    return needs_training(rung) if is_awaited_at_leaves else few_bits.awaits_training(view.session, rung)
+    is_awaited_at_leaves = rung in ladder.wanted_at_leaves(view.context.fleet, view.context.name)
+    return needs_training(parse_rung(rung)) if is_awaited_at_leaves else few_bits.awaits_training(view.session, rung)
 
 
 def _version(view: FleetView, row: Model, baseline: Model | None = None) -> Version:
@@ -135,19 +131,17 @@ def _energy_waits(view: FleetView, row: Model) -> EnergyWaits:
 
 
 def _just_failed(view: FleetView, row: Model) -> bool:
-    at = view.context.fleet.clock()
-    failed = select(Round.number).where(Round.number > row.version, Round.base_version == row.version)
-    failed = failed.where(Round.ending == Ending.FAILED, Round.closed_at.between(at - wanted_sums.PACE_S, at))
-    return view.session.scalar(failed.limit(1)) is not None
+    now = view.context.fleet.clock()
+    failures = stored_rounds.failures_from(view.session, row.version)
+    return any(0 <= now - (failed.closed_at or 0.0) <= wanted_sums.PACE_S for failed in failures)
 
 
 def _other_work_in(view: FleetView, in_use: set[str]) -> int:
-    rounds = select(Round.number, columns.ROUND_BACKBONE, columns.ROUND_IS_TURNING)
-    recent = view.session.execute(rounds.order_by(Round.number.desc()).limit(RECENT_ROUNDS)).all()
-    return next((number for number, summed, is_turning in recent if is_turning or summed not in in_use), 0)
+    recent = stored_rounds.labelled_backbones(view.session, RECENT_ROUNDS)
+    return next((number for number, labelled in recent.items() if labelled not in in_use), 0)
 
 
-def _last_training(view: FleetView, rung: Precision, released: Model | None) -> Training | None:
+def _last_training(view: FleetView, rung: str, released: Model | None) -> Training | None:
     """A training that was withdrawn or replaced does not count, so that the rung is trained again."""
     rounds = schedule.last_rounds(view.session, rung, rungs.ROUNDS)
     if not rounds or few_bits.is_derived_since(released, rounds[0]):
@@ -183,13 +177,11 @@ def _paused(view: FleetView) -> PausedRound | None:
 
 
 def _failures(view: FleetView) -> list[str]:
-    failed = select(Round.note).where(IS_TUNING, Round.ending == Ending.FAILED)
-    today = failed.where(Round.closed_at > view.context.fleet.clock() - DAY_S)
-    return list(view.session.scalars(today.order_by(Round.number)))
+    since = view.context.fleet.clock() - DAY_S
+    return [row.note for row in stored_rounds.failed_tuning(view.session) if (row.closed_at or 0.0) > since]
 
 
-def _trainers(view: FleetView, name: str) -> Trainers:
-    rung = parse_rung(name)
+def _trainers(view: FleetView, rung: str) -> Trainers:
     ready = training_team.eligible(view)
     team = training_team.team(view, ready, rung)
     count = team.count
@@ -208,12 +200,10 @@ def _trainers(view: FleetView, name: str) -> Trainers:
 
 def _why_left_out(view: FleetView, ready: Sequence[Device]) -> str:
     """Describe a device with pictures that rounds do not ask, or whose labels are distrusted. Empty without one."""
-    others = select(Device).where(devices.belongs(view.session), columns.HAS_SAMPLES)
-    others = others.where(Device.id.not_in([row.id for row in ready]))
-    row = view.session.scalar(others.order_by(Device.status == Status.OFFLINE.value, Device.id).limit(1))
+    row = stored_devices.another_with_pictures(view.session, frozenset(row.id for row in ready))
     if row is not None and (why := view.why_excluded(row)):
         return f"{row.id} cannot, because {why}"
-    name = view.session.scalar(select(func.min(DeviceSums.device)).where(DeviceSums.doubt != "", DeviceSums.leaf == ""))
+    name = min(stored_sums.distrusted_devices(view.session), default="")
     return f"{name} cannot, because its labels contradict those of the others" if name else ""
 
 
@@ -223,6 +213,5 @@ def _why_put_off(view: FleetView, ready: Sequence[Device]) -> str:
     resting = next((row for row in ready if devices.rests(row.train_retry_at, at)), None)
     if resting is None:
         return ""
-    notes = select(Task.note).where(Task.device == resting.id, Task.round.in_(select(Round.number).where(IS_TUNING)))
-    note = view.session.scalar(notes.order_by(Task.round.desc()).limit(1)) or ""
+    note = stored_tasks.last_tuning_note(view.session, resting.id)
     return f"{resting.id} has put it off ({decline_detail(note)})" if decline_reason(note) else ""

@@ -10,10 +10,9 @@ from aggregator.models import scores
 from aggregator.models.falls import FALL_POINTS, Drop, Rating
 from aggregator.models.versions import released
 from aggregator.policy.coverage import Pictures, covers
-from aggregator.settings.job import TOP, Job
+from aggregator.settings.job import Job
 from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Model
-from protocol.model.precision import Precision
+from aggregator.storage.tables import TOP_RUNG, Model
 from protocol.model.rungs import needs_training, parse_rung
 
 LEAD_POINTS: Final = 2.0
@@ -41,15 +40,14 @@ def of_rungs(session: JobSession, job: Job) -> dict[str, RungStatus]:
     """Return the status of the top rung and of each lower one, by name."""
     rows = released(session)
     listed = rows.keys() & map(str, job.rungs)
-    ranked = {name: each for name in listed if (each := _ranked(rows[name], rows[str(TOP)]))}
+    ranked = {name: each for name in listed if (each := _ranked(rows[name], rows[TOP_RUNG]))}
     best = max(ranked.values(), key=lambda each: (each.accuracy, each.version), default=None)
     found = {}
-    for rung in job.rungs:
-        name = str(rung)
+    for name in map(str, job.rungs):
         row = rows.get(name)
         is_trained = row is not None and bool(row.trained)
         drop = _compared(rows[best.precision], row) if best and row else None
-        objection = None if rung == TOP else _objection(session, rung, drop, is_trained=is_trained)
+        objection = None if name == TOP_RUNG else _objection(session, name, drop, is_trained=is_trained)
         if row is None:
             found[name] = RungStatus(None, objection)
         else:
@@ -60,7 +58,7 @@ def of_rungs(session: JobSession, job: Job) -> dict[str, RungStatus]:
                 row.coverage,
                 is_withdrawn(session, row),
                 ranked.get(name),
-                _validation_lead(row, rows[str(TOP)]),
+                _validation_lead(row, rows[TOP_RUNG]),
             )
     return found
 
@@ -114,7 +112,7 @@ def objections_for(found: Mapping[str, RungStatus], runs: str) -> dict[str, Obje
 
     Rungs learn a label one after another, and a move in between must not undo it. The same goes for a reset.
     """
-    top = found[str(TOP)]
+    top = found[TOP_RUNG]
     own = found.get(runs)
     objections = {name: each.blocked_reason for name, each in found.items() if each.blocked_reason}
     if own is not None and own.blocked_reason and _may_stay(runs, own, top):
@@ -162,7 +160,7 @@ def _is_real(lead: Drop, validation_lead: float) -> bool:
     return lead.exceeds(0) or (lead.points >= LEAD_POINTS and validation_lead > 0)
 
 
-def _objection(session: JobSession, rung: Precision, drop: Drop | None, *, is_trained: bool) -> Objection | None:
+def _objection(session: JobSession, rung: str, drop: Drop | None, *, is_trained: bool) -> Objection | None:
     if drop is None:
         return UNMEASURED
     if drop.exceeds(FALL_POINTS):

@@ -1,27 +1,25 @@
 """Read what the policy needs to judge a candidate. It is checked again before a candidate is released."""
 
-from sqlalchemy import select
-from sqlalchemy.orm import Session
-
-from aggregator import devices, ladder
+from aggregator import ladder
 from aggregator.context import JobContext
 from aggregator.ladder import stages
 from aggregator.ladder.stages import Stage
-from aggregator.ladder.sums import budgeted, collected_sums, wanted_sums
+from aggregator.ladder.sums import budgeted, wanted_sums
 from aggregator.models import scores, versions
 from aggregator.policy.coverage import MissingData
-from aggregator.policy.snapshot import Comparison, Rung, Version
-from aggregator.storage import columns
-from aggregator.storage.tables import Device, DeviceSums, Model
+from aggregator.policy.snapshot import Comparison, RungState, Version
+from aggregator.storage.job_state import stored_sums
+from aggregator.storage.store import JobSession
+from aggregator.storage.tables import Model
 from protocol.model.rungs import CAPABILITY, parse_rung
 
 
-def with_candidate(session: Session, context: JobContext, candidate: Model) -> tuple[Rung, Version]:
+def with_candidate(session: JobSession, context: JobContext, candidate: Model) -> tuple[RungState, Version]:
     """Return a candidate, and its rung."""
     name = candidate.rung
     baseline = versions.released(session).get(candidate.rung)
     version = read(session, context, candidate, baseline)
-    rung = Rung(
+    rung = RungState(
         name,
         released=Version(baseline.version, is_trained=bool(baseline.trained)) if baseline else None,
         candidate=version,
@@ -30,7 +28,7 @@ def with_candidate(session: Session, context: JobContext, candidate: Model) -> t
     return rung, version
 
 
-def read(session: Session, context: JobContext, row: Model, baseline: Model | None = None) -> Version:
+def read(session: JobSession, context: JobContext, row: Model, baseline: Model | None = None) -> Version:
     """Read what does not depend on the devices that can be asked now. `baseline` is the version that it may replace."""
     stage = stages.of(row)
     is_in_training = stage is Stage.TRAINING
@@ -48,7 +46,7 @@ def read(session: Session, context: JobContext, row: Model, baseline: Model | No
     )
 
 
-def _comparison(session: Session, context: JobContext, candidate: Model, baseline: Model) -> Comparison:
+def _comparison(session: JobSession, context: JobContext, candidate: Model, baseline: Model) -> Comparison:
     both = candidate.scores.keys() & baseline.scores.keys()
     able = len(expected_to_score(session, context, candidate) & expected_to_score(session, context, baseline))
     for each in context.fleet.leaves.ladders(context.name, online=False).values() if context.fleet.leaves else ():
@@ -65,14 +63,12 @@ def _comparison(session: Session, context: JobContext, candidate: Model, baselin
     )
 
 
-def expected_to_score(session: Session, context: JobContext, row: Model) -> set[str]:
+def expected_to_score(session: JobSession, context: JobContext, row: Model) -> set[str]:
     """Name those of `able_to_score` that have measured a version's backbone, or will be asked to."""
     able = able_to_score(session, row)
     return able - (budgeted.spared_scores(session, context, row, able) - row.scores.keys())
 
 
-def able_to_score(session: Session, row: Model) -> set[str]:
+def able_to_score(session: JobSession, row: Model) -> set[str]:
     """Name the members, online or not, whose sums a version was solved from, and whose agent can measure it."""
-    summed = select(DeviceSums.device).where(collected_sums.is_learned(row))
-    is_able = devices.belongs(session) & columns.CODECS.contains(f'"{CAPABILITY}"')
-    return set(session.scalars(select(Device.id).where(is_able, Device.id.in_(summed))))
+    return stored_sums.learned_members(session, row.backbone, CAPABILITY)

@@ -1,16 +1,11 @@
 """Which scores a version lacks, and who can measure them."""
 
-from collections.abc import Collection
-
-from sqlalchemy import ColumnElement, Select, select
-
 from aggregator.ladder import version_state
 from aggregator.ladder.sums import budgeted, wanted_sums
 from aggregator.leaves.registry import AWAY_S
 from aggregator.models import scores
-from aggregator.storage import columns
-from aggregator.storage.tables import Device, LeafSum, Model, Round, RoundCode, Task, Update
-from aggregator.tasks import OPEN_TASKS
+from aggregator.storage.job_state import stored_tasks
+from aggregator.storage.tables import Device, Model
 from aggregator.tasks.view import FleetView
 
 
@@ -49,9 +44,8 @@ def leaves_for(view: FleetView, model: Model) -> dict[str, int]:
     able = {name: part.scorers for name, part in parts.items() if part and part.version == model.version}
     if not any(able.values()) or wanted_sums.awaits_reports(view.context, model):
         return {}
-    rounds = rounds_of(model.backbone).where(Round.base_version == model.version)
-    is_recent = LeafSum.received_at > view.context.fleet.clock() - AWAY_S
-    answered = set(view.session.scalars(select(LeafSum.leaf).where(LeafSum.round.in_(rounds), is_recent)))
+    since = view.context.fleet.clock() - AWAY_S
+    answered = {row.leaf for row in stored_tasks.leaf_scores(view.session, model.version) if row.received_at > since}
     return {name: count for name, count in able.items() if count and name not in answered}
 
 
@@ -72,23 +66,10 @@ def _to_ask(view: FleetView, model: Model, able: set[str]) -> set[str]:
         return due
     due -= budgeted.spared_scores(view.session, view.context, model, able)
     due -= budgeted.waiting_to_score(view.session, model, due)
-    is_recent = Task.offered_at > view.context.fleet.clock() - wanted_sums.WAIT_S
-    working = select(Task.device).where(
-        Task.round.in_(rounds_of(model.backbone)), Task.state.in_(OPEN_TASKS), is_recent
-    )
-    return (due & view.names_there) - set(view.session.scalars(working))
-
-
-def rounds_of(backbone: str) -> Select[int]:
-    return select(Round.number).where(Round.kind == RoundCode.SCORE, columns.ROUND_SCORED == backbone)
-
-
-def unmerged(backbones: Collection[str]) -> ColumnElement[bool]:
-    """SQL condition for the scores of these backbones that came after their round."""
-    rounds = select(Round.number).where(Round.kind == RoundCode.SCORE, columns.ROUND_SCORED.in_(backbones))
-    trusted = select(Device.id).where(Device.quarantined == "")
-    return Update.accepted & Update.merged.is_(None) & Update.round.in_(rounds) & Update.device.in_(trusted)
+    since = view.context.fleet.clock() - wanted_sums.WAIT_S
+    asked = (task for task in stored_tasks.open_tasks(view.session) if task.scored_backbone == model.backbone)
+    return (due & view.names_there) - {task.device for task in asked if task.offered_at > since}
 
 
 def _has_late_scores(view: FleetView, model: Model) -> bool:
-    return view.session.scalar(select(Update.task).where(unmerged([model.backbone])).limit(1)) is not None
+    return any(backbone == model.backbone for backbone, _ in stored_tasks.late_scores(view.session))

@@ -15,7 +15,6 @@ from aggregator.policy.pretrained import Plan, next_action, reasons
 from aggregator.storage.tables import Model, Round, RoundCode
 from aggregator.tasks.planning import terms_of
 from aggregator.tasks.view import Due, FleetView, Step
-from protocol.model.rungs import parse_rung
 
 TURN_S: Final = 10.0
 """How long a round of sums or scores may keep other work waiting. Answers that come later count too."""
@@ -72,7 +71,7 @@ def _plan(view: FleetView, *, trains: bool) -> Plan:
 
 
 def _quantize(view: FleetView, rung: str) -> None:
-    if teacher := few_bits.untried_teacher(view.session, view.context.job, parse_rung(rung)):
+    if teacher := few_bits.untried_teacher(view.session, view.context.job, rung):
         source = backbone.integers_of(view.session, teacher)
         quantizing.request(view.context, teacher.backbone, source, rung, is_teacher=True)
         return
@@ -83,7 +82,7 @@ def _quantize(view: FleetView, rung: str) -> None:
 
 
 def _carry_out(view: FleetView, action: Action) -> Due:
-    rung = parse_rung(action.rung)
+    rung = action.rung
     if isinstance(action, actions.MakeRung | actions.ShareLayers | actions.Derive):
         return partial(_MAKERS[type(action)], view.context, view.number, rung)
     base = view.session.get_one(Model, action.version)

@@ -16,7 +16,6 @@ from typing import Final
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 from sqlalchemy import select
-from sqlalchemy.orm import Session
 
 from aggregator.addresses.ports import EVERY_ADDRESS
 from aggregator.config import Config
@@ -27,6 +26,7 @@ from aggregator.security.authority import Authority, RequestRefused, backdated, 
 from aggregator.security.keyring import CERTIFICATES, Keyring
 from aggregator.security.secret_files import write_whole
 from aggregator.storage import audit
+from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Certificate, Device
 from protocol.wire.messages import Status
 
@@ -42,7 +42,7 @@ TRIES: Final = 3
 log = logging.getLogger("bitfleet.aggregator")
 
 
-def issue(session: Session, fleet: FleetContext, device: str, request: bytes) -> str:
+def issue(session: JobSession, fleet: FleetContext, device: str, request: bytes) -> str:
     """Return a PEM certificate for the key in a device's request. Empty if the fleet has no authority.
 
     Raises:
@@ -72,25 +72,25 @@ def issue(session: Session, fleet: FleetContext, device: str, request: bytes) ->
     return issued.pem
 
 
-def revoke(session: Session, device: str, now: float) -> None:
+def revoke(session: JobSession, device: str, now: float) -> None:
     """Revoke every certificate of a device; `listed` then returns them for the broker."""
     for row in _held(session, device, now):
         row.revoked_at = now
 
 
-def listed(session: Session, now: float) -> list[str]:
+def listed(session: JobSession, now: float) -> list[str]:
     """List the serial numbers of revoked certificates that have not expired."""
     query = select(Certificate.serial).where(Certificate.revoked_at.is_not(None), Certificate.expires_at > now)
     return list(session.scalars(query.order_by(Certificate.serial)))
 
 
-def forget_expired(session: Session, now: float) -> None:
+def forget_expired(session: JobSession, now: float) -> None:
     """Delete certificates that expired more than a day ago."""
     for row in session.scalars(select(Certificate).where(Certificate.expires_at < now - DAY_S)):
         session.delete(row)
 
 
-def _held(session: Session, device: str, now: float) -> Sequence[Certificate]:
+def _held(session: JobSession, device: str, now: float) -> Sequence[Certificate]:
     good = select(Certificate).where(
         Certificate.device == device, Certificate.expires_at > now, Certificate.revoked_at.is_(None)
     )

@@ -19,7 +19,6 @@ from math import ceil
 from typing import Final
 
 from sqlalchemy import select
-from sqlalchemy.orm import Session
 
 from aggregator import devices
 from aggregator.context import FleetContext
@@ -29,6 +28,7 @@ from aggregator.members.stages import Plan
 from aggregator.security.roles import Actor, Role
 from aggregator.storage import audit, outbox
 from aggregator.storage.audit import AuditedCommand
+from aggregator.storage.store import JobSession
 from aggregator.storage.tables import MAIN, Bundle, Device, Trial
 from protocol.cli.spelling import spell
 from protocol.errors import Malformed
@@ -67,13 +67,13 @@ class RolloutStatus:
     reason: str
 
 
-def newest(session: Session) -> dict[str, Bundle]:
+def newest(session: JobSession) -> dict[str, Bundle]:
     """Return the current bundle for each build: the highest version and, within that, the last one added."""
     bundles = sorted(session.scalars(select(Bundle)), key=lambda each: (release_order(each.version), each.added_at))
     return {bundle.build: bundle for bundle in bundles}
 
 
-def statuses(session: Session, members: Sequence[Device], now: float) -> list[RolloutStatus]:
+def statuses(session: JobSession, members: Sequence[Device], now: float) -> list[RolloutStatus]:
     asked = session.scalars(select(Trial).where(Trial.device.in_([device.id for device in members])))
     bundles = newest(session)
     trials = {trial.device: trial for trial in asked}
@@ -84,7 +84,7 @@ def statuses(session: Session, members: Sequence[Device], now: float) -> list[Ro
     ]
 
 
-def _silent_since(session: Session, now: float) -> float:
+def _silent_since(session: JobSession, now: float) -> float:
     """Return the time before which an offline device must have been last seen to count as lost."""
     return now - max(SILENT_S, 2 * telemetry_interval_s(session))
 
@@ -142,7 +142,7 @@ def advance(fleet: FleetContext) -> None:
             )
 
 
-def _advance(session: Session, fleet: FleetContext, bundle: Bundle, known: list[RolloutStatus]) -> None:
+def _advance(session: JobSession, fleet: FleetContext, bundle: Bundle, known: list[RolloutStatus]) -> None:
     now = fleet.clock()
     tried = set(session.scalars(select(Trial.device).where(Trial.bundle == bundle.digest)))
     asked = [status for status in known if status.device.id in tried]
@@ -174,7 +174,7 @@ def _advance(session: Session, fleet: FleetContext, bundle: Bundle, known: list[
         log.info("agent %s for %s: %.0f %% of the devices are asked", bundle.version, bundle.build, 100 * share(bundle))
 
 
-def remind(session: Session, fleet: FleetContext, device: Device) -> None:
+def remind(session: JobSession, fleet: FleetContext, device: Device) -> None:
     """Repeat the offer to a device that has reconnected and may have lost it."""
     trial = session.get(Trial, device.id)
     bundle = None if trial is None else newest(session).get(device.info_or_blank.build)
@@ -184,7 +184,7 @@ def remind(session: Session, fleet: FleetContext, device: Device) -> None:
         _offer(session, fleet, device, bundle)
 
 
-def _offer(session: Session, fleet: FleetContext, device: Device, bundle: Bundle) -> None:
+def _offer(session: JobSession, fleet: FleetContext, device: Device, bundle: Bundle) -> None:
     message = AgentOffer(
         version=bundle.version,
         build=bundle.build,
@@ -262,7 +262,7 @@ def resume_agent(fleet: FleetContext, version: str) -> None:
                     session.delete(trial)
 
 
-def _of_version(session: Session, version: str) -> list[Bundle]:
+def _of_version(session: JobSession, version: str) -> list[Bundle]:
     bundles = list(session.scalars(select(Bundle).where(Bundle.version == version)))
     if not bundles:
         raise CommandRefused(Fault.NOT_FOUND, f"agent {version!r} is not known: '{spell('agents')}' lists them")

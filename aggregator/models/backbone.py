@@ -13,11 +13,12 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 from sqlalchemy import bindparam, select
-from sqlalchemy.orm import Session
 
 from aggregator.merge.global_model import GlobalModel, profile_specs, shared_specs
 from aggregator.pretrained.layout import has_layout
 from aggregator.settings.job import TOP
+from aggregator.storage.queries import once_per_reading
+from aggregator.storage.store import JobSession
 from aggregator.storage.tables import TOP_RUNG, Export, Model, QuantizedBackbone
 from protocol import networks
 from protocol.model.architecture import MOMENTS, Role
@@ -38,7 +39,7 @@ _FEATURES_FILE: Final = (
     select(Export)
     .join(Model, (Model.job == Export.job) & (Model.version == Export.version))
     .where(Model.backbone == bindparam("backbone"), (Export.precision == Model.rung) | (Export.precision == str(TOP)))
-    .order_by(Export.version.desc())
+    .order_by(Model.version.desc())
     .limit(1)
 )
 
@@ -61,34 +62,37 @@ def precision_at(row: Model) -> Precision:
     return precision_of(parse_rung(row.rung))
 
 
-def origin(session: Session) -> Model:
+@once_per_reading
+def origin(session: JobSession) -> Model:
     """Return the untrained network that all rungs come from: version 0, unless the fleet has moved to new features."""
     return session.scalars(_ORIGIN).one()
 
 
-def is_trained(session: Session, row: Model) -> bool:
+def is_trained(session: JobSession, row: Model) -> bool:
     """Whether devices have trained a version's backbone. Earlier releases did not count the rounds."""
     return bool(row.trained) or (row.is_top and origin(session).backbone != row.backbone)
 
 
-def quantized(session: Session, backbone: str) -> dict[str, str]:
+@once_per_reading
+def quantized(session: JobSession, backbone: str) -> dict[str, str]:
     """Return the digests of a backbone's quantized models that exist so far, by precision or rung."""
     return dict(session.execute(_QUANTIZED, {"backbone": backbone}).all())
 
 
-def integers_of(session: Session, row: Model) -> str:
+def integers_of(session: JobSession, row: Model) -> str:
     """Return the digest of the quantized model that computes a version's features."""
     return quantized(session, row.backbone)[row.rung]
 
 
-def weights_of(session: Session, row: Model, damaged: Collection[str]) -> str:
+def weights_of(session: JobSession, row: Model, damaged: Collection[str]) -> str:
     """Return the digest of a version's model or, if that is damaged, of another with the same backbone."""
     if row.digest not in damaged:
         return row.digest
     return first.digest if (first := origin(session)).backbone == row.backbone else integers_of(session, row)
 
 
-def features_file(session: Session, backbone: str) -> Export | None:
+@once_per_reading
+def features_file(session: JobSession, backbone: str) -> Export | None:
     """Return the newest ONNX file that computes a backbone's features, if there is one."""
     return session.scalar(_FEATURES_FILE, {"backbone": backbone})
 

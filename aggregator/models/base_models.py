@@ -8,12 +8,12 @@ import logging
 from dataclasses import dataclass
 
 from sqlalchemy import select
-from sqlalchemy.orm import Session
 
 from aggregator.context import JobContext
 from aggregator.merge.global_model import GlobalModel, base_payload
 from aggregator.settings.downlink import Downlink, next_step
 from aggregator.storage.blobs import BlobError
+from aggregator.storage.store import JobSession
 from aggregator.storage.tables import BaseStep, Model, Round
 from protocol.codec.recipe import Recipe
 from protocol.model.precision import parse_several
@@ -82,12 +82,12 @@ def make(
         return stored(session, newest, is_new=not is_held)
 
 
-def stored(session: Session, last: BaseStep, *, is_new: bool) -> BaseModel:
+def stored(session: JobSession, last: BaseStep, *, is_new: bool) -> BaseModel:
     """Return the base model that a step leads to."""
     return BaseModel(last.state, last.state_bytes, _steps(session, last), is_new)
 
 
-def awaited(session: Session) -> set[str]:
+def awaited(session: JobSession) -> set[str]:
     """List the blobs that the next round may need: the newest states and the steps that lead to them."""
     found = set[str]()
     for names in session.scalars(select(BaseStep.precision).distinct()).all():
@@ -97,7 +97,7 @@ def awaited(session: Session) -> set[str]:
     return found
 
 
-def _was_measured(session: Session, newest: BaseStep, number: int) -> bool:
+def _was_measured(session: JobSession, newest: BaseStep, number: int) -> bool:
     """Whether the previous round calibrated this state. That changes only moments, which training measures again."""
     before = session.get(Round, newest.round)
     if before is None or newest.round != number - 1 or not before.calibrates:
@@ -106,7 +106,7 @@ def _was_measured(session: Session, newest: BaseStep, number: int) -> bool:
     return {str(precision) for precision in parse_several(newest.precision)} <= set(trained)
 
 
-def _newest(session: Session, names: str) -> BaseStep | None:
+def _newest(session: JobSession, names: str) -> BaseStep | None:
     rows = select(BaseStep).where(BaseStep.precision == names)
     return session.scalar(rows.order_by(BaseStep.id.desc()).limit(1))
 
@@ -122,7 +122,7 @@ def _device_state(context: JobContext, newest: BaseStep | None) -> tuple[str, by
         return "", None
 
 
-def _steps(session: Session, newest: BaseStep) -> tuple[Step, ...]:
+def _steps(session: JobSession, newest: BaseStep) -> tuple[Step, ...]:
     """Return the latest steps to a state, oldest first, as long as their total is smaller than the state itself."""
     rows = select(BaseStep).where(BaseStep.precision == newest.precision, BaseStep.id <= newest.id)
     chain: list[Step] = []

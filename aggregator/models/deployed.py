@@ -6,7 +6,6 @@ from dataclasses import dataclass
 from typing import Final
 
 from sqlalchemy import func, select
-from sqlalchemy.orm import Session
 
 from aggregator import devices
 from aggregator.context import JobContext
@@ -47,13 +46,13 @@ def here(session: JobSession) -> list[Deployed]:
     return [Deployed(row.version, row.precision, counts[digest], row.accuracy) for digest, row in files.items()]
 
 
-def has_present_network(session: Session, digest: str) -> bool:
+def has_present_network(session: JobSession, digest: str) -> bool:
     """Whether a file is the job's own, and from after its last move."""
     files = select(Export.version).where(Export.digest == digest, Export.version >= credit.last_move(session))
     return session.scalar(files.limit(1)) is not None
 
 
-def precisions(session: Session, rows: Sequence[Device]) -> dict[str, str]:
+def precisions(session: JobSession, rows: Sequence[Device]) -> dict[str, str]:
     """Return the precision of the version that each device reports. Empty if it has no model that is known here.
 
     A device reports its file and its version in different messages, so one of them may be newer.

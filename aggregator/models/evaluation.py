@@ -16,7 +16,6 @@ from statistics import fmean
 from typing import Any, Final, Self
 
 from sqlalchemy import ColumnElement, exists, select
-from sqlalchemy.orm import Session
 
 from aggregator import classes, devices
 from aggregator.context import JobContext
@@ -231,18 +230,18 @@ def _evaluation(row: Model, own: _Total, fleet: _Total, names: "_Names") -> Eval
     return replace(found, new_site=min(row.new_site, found.figure))  # it is no easier than the sites that are known
 
 
-def _evaluated(session: Session, held_out: Collection[str]) -> Sequence[Model]:
+def _evaluated(session: JobSession, held_out: Collection[str]) -> Sequence[Model]:
     rows = select(Model).where(Model.held_out.in_(list(held_out)), Model.released)
     return session.scalars(rows.order_by(Model.version.desc())).all()
 
 
-def is_trusted(session: Session) -> ColumnElement[bool]:
+def is_trusted(session: JobSession) -> ColumnElement[bool]:
     """SQL condition for the devices whose results count."""
     doubted = select(DeviceSums.device).where(DeviceSums.doubt != "")
     return devices.belongs(session) & (Device.quarantined == "") & Device.id.not_in(doubted)
 
 
-def reports(session: Session) -> list[dict[str, Any]]:
+def reports(session: JobSession) -> list[dict[str, Any]]:
     """Sum up the results of trusted local devices by held-out classifiers. Answers are [label, answer, pictures]."""
     if not session.scalar(select(exists().where(Model.held_out != ""))):
         return []  # avoids scanning thousands of devices
@@ -288,7 +287,7 @@ def on_device(device: Device) -> float | None:
 class _Names:
     """Replaces labels with class names, combining names that mean the same class."""
 
-    def __init__(self, session: Session) -> None:
+    def __init__(self, session: JobSession) -> None:
         known = classes.known(session)
         self._names = known.classes if known else {}
         self._same = classes.joined(session)

@@ -5,12 +5,12 @@ from dataclasses import replace
 from typing import Final
 
 from sqlalchemy import select
-from sqlalchemy.orm import Session
 
 from aggregator.context import JobContext
 from aggregator.models.evaluation import is_trusted
 from aggregator.storage import columns
 from aggregator.storage.records import read_stage
+from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device
 from protocol.classifier.gain import Gain, Verdict
 
@@ -20,7 +20,7 @@ LEAST_SHARE: Final = 0.25
 """Devices with more figures stand for the fleet, if they are at least this share of the most common kind."""
 
 
-def here(session: Session) -> list[Gain]:
+def here(session: JobSession) -> list[Gain]:
     """Return the totals of this aggregator's own devices."""
     rows = select(columns.STAGES, columns.HELD_BACK).where(is_trusted(session), columns.HAS_SAMPLES)
     reported = session.execute(rows.order_by(Device.id).limit(MOST_DEVICES))
@@ -28,7 +28,7 @@ def here(session: Session) -> list[Gain]:
     return _totals(replace(each, unhelped=int(each.verdict is Verdict.NO_HELP)) for each in found)
 
 
-def in_fleet(session: Session, context: JobContext) -> Gain | None:
+def in_fleet(session: JobSession, context: JobContext) -> Gain | None:
     """Return the total that says the most, including the devices of leaves."""
     leaves = context.fleet.leaves
     totals = _totals([*here(session), *(leaves.gains(context.name) if leaves else ())])

@@ -10,7 +10,6 @@ from fnmatch import fnmatchcase
 from hashlib import sha256
 
 from sqlalchemy import select
-from sqlalchemy.orm import Session
 
 from aggregator import classes, devices
 from aggregator.context import HoldOut, noise
@@ -19,7 +18,7 @@ from aggregator.merge.global_model import GlobalModel
 from aggregator.models import backbone, card_facts, exports, versions
 from aggregator.pretrained import credit
 from aggregator.storage.blobs import BlobError, BlobReader
-from aggregator.storage.store import StoreReader
+from aggregator.storage.store import JobSession, StoreReader
 from aggregator.storage.tables import Device, Export, Model, Round
 from export.batch import export_all
 from export.cache import Cache
@@ -73,7 +72,7 @@ class Handout:
     metadata: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
 
 
-def choose(session: Session, selection: Selection) -> dict[str, str]:
+def choose(session: JobSession, selection: Selection) -> dict[str, str]:
     """Return the precision of each selected device.
 
     Raises:
@@ -108,7 +107,7 @@ def _matching(rows: Sequence[Device], wanted: str) -> set[str]:
     return matching
 
 
-def _require(session: Session, name: str, members: Mapping[str, str]) -> None:
+def _require(session: JobSession, name: str, members: Mapping[str, str]) -> None:
     row = session.get(Device, name)
     if row is None:
         known = list(session.scalars(select(Device.id)))
@@ -122,7 +121,7 @@ def _require(session: Session, name: str, members: Mapping[str, str]) -> None:
         )
 
 
-def model_of(session: Session, number: int | None) -> Model:
+def model_of(session: JobSession, number: int | None) -> Model:
     """Return the model that round `number` produced or, by default, the one last offered to devices.
 
     Raises:
@@ -251,7 +250,7 @@ def _of_version(
     return kept | files, failed
 
 
-def _kept(session: Session, blobs: BlobReader, version: int, wanted: Collection[str]) -> dict[str, File]:
+def _kept(session: JobSession, blobs: BlobReader, version: int, wanted: Collection[str]) -> dict[str, File]:
     """Read a version's stored files. A damaged file counts as missing."""
     files = {}
     for row in session.scalars(select(Export).where(Export.version == version, Export.precision.in_(wanted))):
@@ -262,7 +261,7 @@ def _kept(session: Session, blobs: BlobReader, version: int, wanted: Collection[
     return files
 
 
-def _name(session: Session, blobs: BlobReader) -> str | None:
+def _name(session: JobSession, blobs: BlobReader) -> str | None:
     """Read the fleet's name from its newest export."""
     for digest in session.scalars(select(Export.digest).order_by(Export.version.desc())):
         try:

@@ -5,7 +5,6 @@ Versions older than the job's baseline are ignored. The baseline moves when the 
 rollback, when an operator accepts a drop, and when devices begin to hold back whole days or objects.
 """
 
-import json
 import logging
 from collections.abc import Iterable
 from hashlib import sha256
@@ -20,9 +19,9 @@ from aggregator.models.evaluation import Evaluation
 from aggregator.models.falls import FALL_POINTS, Drop, Rating
 from aggregator.security.roles import Actor, Role
 from aggregator.settings import shared_job
-from aggregator.storage import audit
+from aggregator.storage import audit, entries
 from aggregator.storage.store import JobSession
-from aggregator.storage.tables import TOP_RUNG, Export, KeyValue, Model
+from aggregator.storage.tables import TOP_RUNG, Export, Model
 
 BY_DEVICES: Final = ""
 """The value of `Rating.precision` for an evaluation by devices."""
@@ -40,11 +39,11 @@ def worst(falls: Iterable[Drop]) -> Drop | None:
 
 def baseline(session: JobSession) -> int:
     """Return the oldest version that counts in comparisons."""
-    return int(session.scalar(select(KeyValue.value).where(KeyValue.name == f"baseline:{session.job}")) or 0)
+    return entries.BASELINE_VERSION.get(session) or 0
 
 
 def set_baseline(session: JobSession, version: int) -> None:
-    session.merge(KeyValue(name=f"baseline:{session.job}", value=str(version).encode()))
+    entries.BASELINE_VERSION.put(session, version)
 
 
 def of_files(version: int, files: Iterable[ModelFile]) -> list[Rating]:
@@ -55,7 +54,8 @@ def of_files(version: int, files: Iterable[ModelFile]) -> list[Rating]:
 
 def best(session: JobSession, precision: str) -> Rating | None:
     rated = _history(session, precision)
-    row = session.execute(select(rated).order_by(rated.c.accuracy.desc(), rated.c.version.desc()).limit(1)).first()
+    rows = select(rated).where(rated.c.accuracy.between(0, 1))  # the bounds make SQLite take the index on the accuracy
+    row = session.execute(rows.order_by(rated.c.accuracy.desc(), rated.c.version.desc()).limit(1)).first()
     return Rating(*row) if row else None
 
 
@@ -103,7 +103,7 @@ def released_fall(session: JobSession, context: JobContext) -> Drop | None:
 
 
 def _may_have_fallen(session: JobSession, rating: Rating) -> bool:
-    """A cheap check for every page refresh: one index lookup, whereas `best` reads all versions."""
+    """A cheap check for every page refresh: one index lookup."""
     if rating.precision == BY_DEVICES:
         return True
     threshold = rating.accuracy + FALL_POINTS / 100
@@ -120,7 +120,8 @@ def _by_devices(session: JobSession, context: JobContext) -> Rating | None:
     """Return the accuracy that devices report, unless earlier versions were measured on other kinds of group."""
     found = _reported(session, context)
     if found is None:
-        return latest(session, BY_DEVICES) if release.of(context.job).devices_evaluate else None
+        has_any = release.of(context.job).devices_evaluate and best(session, BY_DEVICES)  # `latest` would read all
+        return latest(session, BY_DEVICES) if has_any else None
     return _rating(found) if _held_back(found) == _compared_on(session) else None
 
 
@@ -129,12 +130,12 @@ def _rating(found: Evaluation) -> Rating:
     return Rating(found.version, BY_DEVICES, found.figure, pictures)
 
 
-def _held_back(found: Evaluation) -> bytes:
-    return found.claim.held_back.encode() if found.claim else b""
+def _held_back(found: Evaluation) -> str:
+    return found.claim.held_back if found.claim else ""
 
 
-def _compared_on(session: JobSession) -> bytes:
-    return session.scalar(select(KeyValue.value).where(KeyValue.name == f"held-back:{session.job}")) or b""
+def _compared_on(session: JobSession) -> str:
+    return entries.BASELINE_HELD_BACK.get(session) or ""
 
 
 def _reported(session: JobSession, context: JobContext) -> Evaluation | None:
@@ -156,7 +157,7 @@ def save_reports(session: JobSession, context: JobContext) -> None:
     """Save the devices' evaluation of their version, before reports on a new version replace it."""
     if found := _reported(session, context):
         if _held_back(found) != _compared_on(session):  # a second day usually lowers the figure, and that is no fall
-            session.merge(KeyValue(name=f"held-back:{session.job}", value=_held_back(found)))
+            entries.BASELINE_HELD_BACK.put(session, _held_back(found))
             if context.hold_out is None:
                 set_baseline(session, max(baseline(session), found.version))
         rating = _rating(found)
@@ -169,10 +170,9 @@ def record_settings(context: JobContext) -> None:
     """At startup, record changed settings, which may explain a later drop. New held-out pictures reset the baseline."""
     settings = shared_job.to_plain(context.job) | {"holdout": _describe(context.hold_out)}
     now = {key: str(value) for key, value in settings.items()}
-    name = f"settings:{context.name}"
     with context.store.transaction() as session:
-        stored = session.get(KeyValue, name)
-        before = json.loads(stored.value) if stored else {}
+        stored = entries.LAST_SETTINGS.get(session)
+        before = stored or {}
         changed = {
             key: f"{before[key] or 'none'} → {new or 'none'}" for key, new in now.items() if before.get(key, new) != new
         }
@@ -184,7 +184,7 @@ def record_settings(context: JobContext) -> None:
             set_baseline(session, versions.exported(session) or 0)
         elif "holdout" in changed:
             set_baseline(session, versions.current(session).version + 1)
-        session.merge(KeyValue(name=name, value=json.dumps(now).encode()))
+        entries.LAST_SETTINGS.put(session, now)
 
 
 def _describe(hold_out: HoldOut | None) -> str:

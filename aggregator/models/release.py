@@ -4,8 +4,6 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from typing import ClassVar
 
-from sqlalchemy.orm import Session
-
 from aggregator import devices
 from aggregator.merge.global_model import GlobalModel
 from aggregator.models import backbone, versions
@@ -40,7 +38,7 @@ class Release:
         """List the precisions at which a model is or will be exported."""
         return sorted(model.profiles)
 
-    def needed(self, session: Session, row: Model) -> tuple[set[str], set[str]]:
+    def needed(self, session: JobSession, row: Model) -> tuple[set[str], set[str]]:
         """Return the precisions at which a version needs a file, and those of them that can be exported now."""
         wanted = devices.precisions_in_use(session) & set(row.precisions)
         return wanted, wanted
@@ -61,13 +59,13 @@ class Release:
             return newest
         return last if set(trained) <= set(session.get_one(Model, last).precisions) else newest
 
-    def _is_measured(self, session: Session, version: int) -> bool:
+    def _is_measured(self, session: JobSession, version: int) -> bool:
         if not self.job.calibrate_every:
             return True
         made_by = session.get(Round, version)
         return made_by.calibrates if made_by is not None and made_by.deadline_s else self.job.calibrates(version)
 
-    def can_classify(self, session: Session, version: int) -> bool:  # noqa: ARG002
+    def can_classify(self, session: JobSession, version: int) -> bool:  # noqa: ARG002
         """Cameras without a model get a version even if it cannot, to group pictures by its features (BF-153)."""
         return True
 
@@ -87,14 +85,14 @@ class SolvedRelease(Release):
     def precisions(self, model: GlobalModel) -> list[str]:  # noqa: ARG002
         return self.job.top_precisions
 
-    def needed(self, session: Session, row: Model) -> tuple[set[str], set[str]]:
+    def needed(self, session: JobSession, row: Model) -> tuple[set[str], set[str]]:
         wanted = set(self.job.top_precisions)
         return wanted, wanted & set(backbone.quantized(session, row.backbone))
 
     def to_run(self, session: JobSession, newest: int, trained: Collection[str]) -> int:  # noqa: ARG002
         return newest
 
-    def can_classify(self, session: Session, version: int) -> bool:
+    def can_classify(self, session: JobSession, version: int) -> bool:
         row = session.get(Model, version)
         return row is not None and bool(row.held_out)
 

@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import Final
 
 from sqlalchemy import Select, bindparam, delete, func, select
-from sqlalchemy.orm import Session
 
 from aggregator.context import JobContext
 from aggregator.errors import AggregatorError, StartError
@@ -17,9 +16,11 @@ from aggregator.pretrained import credit
 from aggregator.settings import defaults
 from aggregator.settings.initial_model import is_pretrained, origin_of, starting_model
 from aggregator.settings.job import Job
+from aggregator.storage import entries
 from aggregator.storage.blobs import BlobError
-from aggregator.storage.store import per_job
-from aggregator.storage.tables import MASKED, TOP_RUNG, DeviceSums, Export, KeyValue, Model
+from aggregator.storage.queries import once_per_reading
+from aggregator.storage.store import JobSession, per_job
+from aggregator.storage.tables import MASKED, TOP_RUNG, DeviceSums, Export, Model
 from protocol.model.precision import MAX_PROFILES, Precision
 
 
@@ -71,8 +72,8 @@ def read_start_again(context: JobContext, origin: Model) -> None:
         AggregatorError: it cannot be read, or is no longer the same.
     """
     with context.store.reading() as session:
-        noted = session.scalar(select(KeyValue.value).where(KeyValue.name == credit.origin_key(context.name))) or b""
-    start = context.start or (Path(noted.decode()) if noted else None)  # for a network from the hub, that is its name
+        noted = entries.ORIGIN.get(session)
+    start = context.start or (Path(noted) if noted else None)  # for a network from the hub, that is its name
     data = _first(context.job, start, ()).to_bytes()
     if sha256(data).hexdigest() != origin.digest:
         raise StartError(f"{start} is not the network that this fleet began with")
@@ -89,19 +90,20 @@ def _forget_other_sums(context: JobContext) -> None:
 _LATEST: Final = select(Model).where(Model.rung == TOP_RUNG).order_by(Model.version.desc()).limit(1)
 _RELEASED: Final = per_job(lambda session: _LATEST.where(Model.of_job(session), Model.released))
 _WITH_FILES: Final = (
-    select(Export.version).join(Model).where(Model.rung == TOP_RUNG).order_by(Export.version.desc()).limit(1)
+    select(Export.version).join(Model).where(Model.rung == TOP_RUNG).order_by(Model.version.desc()).limit(1)
 )
-_EXPORTED: Final = per_job(lambda session: _WITH_FILES.where(Export.of_job(session), Model.released))
+_EXPORTED: Final = per_job(lambda session: _WITH_FILES.where(Model.of_job(session), Model.released))
 _CANDIDATES: Final = select(Model).where(Model.on_trial).order_by(Model.version)
 
 
-def newest(session: Session) -> Model | None:
+@once_per_reading
+def newest(session: JobSession) -> Model | None:
     """Return the newest released version of the main model. None only before `prepare`."""
     with session.no_autoflush:  # the code that adds a version flushes it
         return session.scalar(_RELEASED(session))
 
 
-def current(session: Session) -> Model:
+def current(session: JobSession) -> Model:
     """Return the newest released version.
 
     Raises:
@@ -113,22 +115,24 @@ def current(session: Session) -> Model:
     return model
 
 
-def is_move(session: Session, row: Model) -> bool:
+def is_move(session: JobSession, row: Model) -> bool:
     """Whether this is the version, still without classes, with which the job last moved to new features."""
     return bool(row.version) and not row.held_out and row.released and row.version == credit.last_move(session)
 
 
-def before_move(session: Session, row: Model) -> Model | None:
+def before_move(session: JobSession, row: Model) -> Model | None:
     """Return the last top version with classes, which devices keep running, if `is_move` holds for `row`."""
     return session.scalar(_RELEASED(session).where(Model.held_out != "")) if is_move(session, row) else None
 
 
-def exported(session: Session) -> int | None:
+@once_per_reading
+def exported(session: JobSession) -> int | None:
     """Return the newest released version that has ONNX files, if any."""
     return session.scalar(_EXPORTED(session))
 
 
-def candidates(session: Session) -> Sequence[Model]:
+@once_per_reading
+def candidates(session: JobSession) -> Sequence[Model]:
     """List the versions that are neither released nor dropped yet, oldest first."""
     return session.scalars(_CANDIDATES).all()
 
@@ -160,10 +164,10 @@ def _began_with(context: JobContext, start: Path) -> bool:
     if not origin:
         return True
     with context.store.reading() as session:
-        noted = session.scalar(select(KeyValue.value).where(KeyValue.name == credit.origin_key(context.name)))
+        noted = entries.ORIGIN.get(session)
         first = session.scalar(select(Model.digest).where(Model.version == 0))
     if noted is not None:
-        return noted.decode() == origin
+        return noted == origin
     try:
         return not is_pretrained(start) and first == sha256(starting_model(start).to_bytes()).hexdigest()
     except StartError:
@@ -178,14 +182,21 @@ def _check_architecture(context: JobContext, model: GlobalModel) -> None:
         )
 
 
-def released(session: Session) -> dict[str, Model]:
+@once_per_reading
+def released(session: JobSession) -> dict[str, Model]:
     """Return the newest released version of each rung, by `Model.rung`."""
     rows = session.scalars(_released(session), {"origin": backbone.origin(session).version})
     return {row.rung: row for row in rows}
 
 
 @per_job
-def _released(session: Session) -> Select[Model]:
-    since = Model.version >= bindparam("origin")
-    newest = select(func.max(Model.version)).where(Model.of_job(session), Model.released, since).group_by(Model.rung)
-    return select(Model).where(Model.version.in_(newest))
+def _released(session: JobSession) -> Select[Model]:
+    """Jump through the index from one rung to the next. Grouping would read an entry for every version."""
+    is_released = Model.of_job(session) & Model.released
+    lowest_name = select(func.min(Model.rung).label("name")).where(is_released)
+    rungs = lowest_name.cte("rungs", recursive=True)
+    next_name = lowest_name.where(Model.rung > rungs.c.name).correlate(rungs).scalar_subquery()
+    rungs = rungs.union_all(select(next_name).where(rungs.c.name.is_not(None)))
+    newest = select(func.max(Model.version)).where(is_released, Model.rung == rungs.c.name).correlate(rungs)
+    numbers = select(newest.scalar_subquery()).select_from(rungs)
+    return select(Model).where(Model.version.in_(numbers), Model.version >= bindparam("origin"))

@@ -9,11 +9,10 @@ from threading import Lock
 from typing import Final
 
 from sqlalchemy import select
-from sqlalchemy.orm import Session
 
 from aggregator.models.weight_prediction import Source
 from aggregator.storage.blobs import BlobError, BlobReader
-from aggregator.storage.store import Store
+from aggregator.storage.store import JobSession, Store
 from aggregator.storage.tables import BaseStep, Export, Model
 from protocol.model.rungs import parse_rung, precision_of
 
@@ -48,7 +47,7 @@ def find(store: Store, blobs: BlobReader, digest: str, sources: Iterable[str]) -
         return _made(blobs, digest, "" if best in blobs.damaged else best)
 
 
-def _file_of(session: Session, blobs: BlobReader, source: str) -> str:
+def _file_of(session: JobSession, blobs: BlobReader, source: str) -> str:
     """Find any file with a source's weights, because the device's own version may have been deleted."""
     backbone, _, precision = source.partition("-")
     rows = select(Export.precision, Export.digest).where(Model.backbone == backbone, Model.backbone != "")

@@ -22,7 +22,6 @@ from pathlib import Path
 from typing import Any, Final, Self
 
 from sqlalchemy import func, select
-from sqlalchemy.orm import Session
 
 from aggregator import health
 from aggregator.api import queries
@@ -34,6 +33,7 @@ from aggregator.health import Problem, Severity
 from aggregator.models import deployed, evaluation
 from aggregator.security.secret_files import write_whole
 from aggregator.storage.feed import Change
+from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Energy, Export
 from protocol.costs.budget import J_PER_WH
 from protocol.wire.envelope import AGGREGATOR
@@ -257,7 +257,7 @@ class HomeAssistant:
         )
         self._announce(state, _json({"problems": len(problems), "first_problem": first}))
 
-    def _publish(self, session: Session, device: Device, problem: str) -> None:
+    def _publish(self, session: JobSession, device: Device, problem: str) -> None:
         config, state = self.topics(device.id)
         if device.revoked:
             self._remove(device.id)
@@ -325,7 +325,7 @@ def _discovery(
     }
 
 
-def state_of(session: Session, device: Device, now: float) -> dict[str, Any]:
+def state_of(session: JobSession, device: Device, now: float) -> dict[str, Any]:
     """Return the sensor values. Unknown ones are None."""
     version = device.report.model_version
     precision = deployed.precisions(session, [device])[device.id] or device.precision
@@ -344,7 +344,7 @@ def state_of(session: Session, device: Device, now: float) -> dict[str, Any]:
     }
 
 
-def _account_state(session: Session, device: Device, now: float) -> dict[str, Any]:
+def _account_state(session: JobSession, device: Device, now: float) -> dict[str, Any]:
     balance = balances(session, [device], now)[device.id]
     spent_mj = fsum(total.energy_mj for total in whole_history(session, device.id).energy)
     return {

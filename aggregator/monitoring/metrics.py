@@ -17,7 +17,6 @@ from prometheus_client.core import GaugeMetricFamily as Gauge
 from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 from sqlalchemy import case, func, select
-from sqlalchemy.orm import Session
 
 from aggregator import health
 from aggregator.api import queries
@@ -102,7 +101,7 @@ class Metrics(Collector):
         )
 
 
-def _from_store(session: Session, now: float) -> Iterator[Metric]:
+def _from_store(session: JobSession, now: float) -> Iterator[Metric]:
     rounds = select(Round.job, Round.state, func.count()).group_by(Round.job, Round.state)
     yield _series(Gauge, "bitfleet_rounds", "Rounds by job and state", ["job", "state"], session.execute(rounds))
 
@@ -130,7 +129,7 @@ def _from_store(session: Session, now: float) -> Iterator[Metric]:
     yield Gauge("bitfleet_outbox_messages", "Messages that the broker has not acknowledged yet", waiting)
 
 
-def _accounts(session: Session, now: float) -> Iterator[Metric]:
+def _accounts(session: JobSession, now: float) -> Iterator[Metric]:
     """What all devices have spent, and the worst of their budgets and batteries."""
     whole = whole_history(session)
     joules = defaultdict[tuple[str, str], float](float)

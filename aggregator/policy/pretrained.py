@@ -11,7 +11,7 @@ from aggregator.policy import training
 from aggregator.policy.actions import Action, Derive, MakeRung, Measure, ShareLayers, Solve, TurnPictures
 from aggregator.policy.candidates import Judgement, judge
 from aggregator.policy.reasons import Wait, Why
-from aggregator.policy.snapshot import Rung, Snapshot, Version
+from aggregator.policy.snapshot import RungState, Snapshot, Version
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +47,7 @@ def reasons(fleet: Snapshot) -> dict[str, Wait]:
     }
 
 
-def _reason(fleet: Snapshot, rung: Rung) -> Wait:
+def _reason(fleet: Snapshot, rung: RungState) -> Wait:
     queued = Wait(Why.QUEUED, rung.name)
     for each in _other_work(fleet, is_idle=False, trains=False):
         if each.rung in {rung.name, ""}:
@@ -61,7 +61,7 @@ def _reason(fleet: Snapshot, rung: Rung) -> Wait:
     return found if isinstance(found, Wait) else queued
 
 
-def _new_labels(fleet: Snapshot) -> Iterator[tuple[Rung, Version]]:
+def _new_labels(fleet: Snapshot) -> Iterator[tuple[RungState, Version]]:
     """Yield the versions that devices run, or are about to, and that can be brought up to date now."""
     for rung in reversed(fleet.rungs):
         if rung.candidate is not None and carries_labels(rung.candidate) and _needs_solving(rung, rung.candidate):
@@ -75,7 +75,7 @@ def carries_labels(candidate: Version) -> bool:
     return candidate.is_approved and candidate.has_classifier
 
 
-def _needs_solving(rung: Rung, version: Version) -> bool:
+def _needs_solving(rung: RungState, version: Version) -> bool:
     if version.is_paced or not version.has_files:
         return False
     if version is rung.released and (version.has_classifier or not version.gap.exceeds_tolerance):
@@ -87,12 +87,12 @@ def _needs_solving(rung: Rung, version: Version) -> bool:
     return version.has_changed or (version.can_ask and not version.has_classifier)
 
 
-def can_release(rung: Rung, candidate: Version) -> bool:
+def can_release(rung: RungState, candidate: Version) -> bool:
     """Whether a candidate goes to devices once it is solved. They run a lower rung only if it is measured."""
     return candidate.is_approved and candidate.gap.allows_release and (rung.is_top or bool(candidate.score.pictures))
 
 
-def judgement(rung: Rung, candidate: Version) -> Judgement:
+def judgement(rung: RungState, candidate: Version) -> Judgement:
     if candidate.is_approved:
         return Judgement.APPROVED
     has_baseline = rung.released is not None
@@ -147,7 +147,7 @@ def _training(fleet: Snapshot) -> Iterator[Action | Wait]:
             return
 
 
-def _first_scores(fleet: Snapshot, rung: Rung) -> Iterator[Action | Wait]:
+def _first_scores(fleet: Snapshot, rung: RungState) -> Iterator[Action | Wait]:
     """A rung that has rested has no scores, and gets them only when it has caught up with the fleet's pictures."""
     version = rung.released
     if version is None or version.score.pictures or version.is_withdrawn:
@@ -162,7 +162,7 @@ def _first_scores(fleet: Snapshot, rung: Rung) -> Iterator[Action | Wait]:
             yield _for_scores(version, Wait(Why.NO_SCORER, rung.name))
 
 
-def _next_backbone(rung: Rung) -> Iterator[Action | Wait]:
+def _next_backbone(rung: RungState) -> Iterator[Action | Wait]:
     candidate = rung.candidate
     if candidate is None:
         if rung.released is None or rung.released.is_withdrawn or rung.is_discarded:
@@ -175,7 +175,7 @@ def _next_backbone(rung: Rung) -> Iterator[Action | Wait]:
         yield from _try(rung, candidate)
 
 
-def _once_quantized(rung: Rung, action: Action) -> Iterator[Action | Wait]:
+def _once_quantized(rung: RungState, action: Action) -> Iterator[Action | Wait]:
     if rung.is_quantized:
         yield action
     elif rung.failure:
@@ -184,7 +184,7 @@ def _once_quantized(rung: Rung, action: Action) -> Iterator[Action | Wait]:
         yield Wait(Why.QUANTIZING, rung.name)
 
 
-def _try(rung: Rung, candidate: Version) -> Iterator[Action | Wait]:
+def _try(rung: RungState, candidate: Version) -> Iterator[Action | Wait]:
     """Sums and scores are collected whenever devices are online, in as many rounds as that takes."""
     if not carries_labels(candidate) and _needs_solving(rung, candidate):
         yield Solve(rung.name, candidate.number)
@@ -206,7 +206,7 @@ def _try(rung: Rung, candidate: Version) -> Iterator[Action | Wait]:
         yield Measure(rung.name, candidate.number)
 
 
-def _absent(rung: Rung, version: Version) -> Iterator[Wait]:
+def _absent(rung: RungState, version: Version) -> Iterator[Wait]:
     gap = version.gap
     if gap.is_arriving:
         return
@@ -215,13 +215,13 @@ def _absent(rung: Rung, version: Version) -> Iterator[Wait]:
     yield from _for_sums(rung, version, gap.holders)
 
 
-def _late_sums(rung: Rung) -> Iterator[Wait]:
+def _late_sums(rung: RungState) -> Iterator[Wait]:
     """A model in use does not stop for a device without energy, but lacks its pictures meanwhile."""
     if rung.released is not None and not rung.released.gap.exceeds_tolerance:
         yield from _for_sums(rung, rung.released, rung.released.energy.sums)
 
 
-def _for_sums(rung: Rung, version: Version, senders: Iterable[str]) -> Iterator[Wait]:
+def _for_sums(rung: RungState, version: Version, senders: Iterable[str]) -> Iterator[Wait]:
     if names := tuple(name for sender in senders for name in version.energy.sums.get(sender, ())):
         yield Wait(Why.LACKS_ENERGY, rung.name, names)
 
@@ -231,6 +231,6 @@ def _for_scores(version: Version, otherwise: Wait) -> Wait:
     return Wait(Why.LACKS_ENERGY, otherwise.rung, names) if names else otherwise
 
 
-def _measure(rung: Rung, version: Version) -> Iterator[Measure]:
+def _measure(rung: RungState, version: Version) -> Iterator[Measure]:
     if version.can_measure and version.has_files and not version.just_failed:
         yield Measure(rung.name, version.number)

@@ -89,7 +89,7 @@ class Training:
 
 
 @dataclass(frozen=True, slots=True)
-class Rung:
+class RungState:
     """The top rung, or a lower one that is in demand.
 
     Attributes:
@@ -156,7 +156,7 @@ class Snapshot:
         held_s: how much longer training waits after an operator has aborted it.
     """
 
-    rungs: Sequence[Rung]
+    rungs: Sequence[RungState]
     find_trainers: Callable[[str], Trainers]
     pictures: int = 0
     classes: int = 0
@@ -171,5 +171,5 @@ class Snapshot:
     held_s: float = 0.0
 
     @property
-    def top(self) -> Rung:
+    def top(self) -> RungState:
         return self.rungs[-1]

@@ -4,7 +4,7 @@ from typing import Final
 
 from aggregator.policy.actions import Merge, Train
 from aggregator.policy.reasons import Wait, Why
-from aggregator.policy.snapshot import PausedRound, Rung, Snapshot, Version
+from aggregator.policy.snapshot import PausedRound, RungState, Snapshot, Version
 
 LEAST_HELD_BACK: Final = 8
 """With fewer held-back pictures, nobody could tell whether training has helped."""
@@ -16,7 +16,7 @@ RETRY_S: Final = 86_400.0
 """A rung that is useless untrained is trained again this long after a training that was not released."""
 
 
-def next_round(fleet: Snapshot, rung: Rung) -> Train | Merge | Wait:  # noqa: C901, PLR0911, PLR0912 (one reason after another)
+def next_round(fleet: Snapshot, rung: RungState) -> Train | Merge | Wait:  # noqa: C901, PLR0911, PLR0912 (one reason after another)
     """Return a rung's next round of training, or the reason why there is none."""
     if not fleet.training_share:
         return Wait(Why.TRAINING_OFF)
@@ -54,7 +54,7 @@ def next_round(fleet: Snapshot, rung: Rung) -> Train | Merge | Wait:  # noqa: C9
     return Train(rung.name, fleet.paused.version if fleet.paused else base.number)
 
 
-def _after_pause(paused: PausedRound, rung: Rung) -> Merge | Wait | None:
+def _after_pause(paused: PausedRound, rung: RungState) -> Merge | Wait | None:
     """Devices train for one round at a time. None if the paused round's devices are all away, so that others may."""
     if paused.working:
         return Wait(Why.DEVICES_TRAIN, paused.rung, count=paused.working)
@@ -63,7 +63,7 @@ def _after_pause(paused: PausedRound, rung: Rung) -> Merge | Wait | None:
     return None if paused.rung == rung.name else Wait(Why.BEING_TRIED, paused.rung)
 
 
-def _why_not_begin(fleet: Snapshot, rung: Rung, released: Version) -> Wait | None:
+def _why_not_begin(fleet: Snapshot, rung: RungState, released: Version) -> Wait | None:
     if rung.is_discarded or (rung.has_teacher and not rung.failure):
         return Wait(Why.BEING_TRIED, rung.name)
     if rung.shares_training and fleet.find_trainers(fleet.top.name).count >= fleet.least_trainers:
@@ -77,7 +77,7 @@ def _why_not_begin(fleet: Snapshot, rung: Rung, released: Version) -> Wait | Non
     return _why_not_again(fleet, rung, is_useless=is_useless)
 
 
-def _why_not_again(fleet: Snapshot, rung: Rung, *, is_useless: bool) -> Wait | None:
+def _why_not_again(fleet: Snapshot, rung: RungState, *, is_useless: bool) -> Wait | None:
     last = rung.last_training
     if last is None:
         return None

@@ -12,7 +12,6 @@ from math import ceil, exp, inf, sqrt
 from typing import Any, Final, Self
 
 from sqlalchemy import select
-from sqlalchemy.orm import Session
 
 from aggregator.allocation.explain import figure
 from aggregator.merge import MAX_UPDATES
@@ -21,6 +20,7 @@ from aggregator.privacy.loss import NOTHING, epsilon, loss, step_for
 from aggregator.rates.base import BudgetError
 from aggregator.settings.job import Job
 from aggregator.settings.private import Private
+from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Round, Task
 from protocol.cli.text import plural
 from protocol.codec.layout import layout_of_head, layout_of_shared
@@ -115,7 +115,7 @@ class Account:
         return ceil(self.noise.least * max(1.0, self.noise_ratio / USEFUL))
 
 
-def account(session: Session, job: Job) -> Account | None:
+def account(session: JobSession, job: Job) -> Account | None:
     """The account of the session's job; None if it is not private."""
     private = job.private
     if private is None:
@@ -129,7 +129,7 @@ def account(session: Session, job: Job) -> Account | None:
     return Account(private, noise, values_of(job), sum(drawn.values()), len(unprotected), total, job.helpers)
 
 
-def require_budget(session: Session, job: Job, number: int) -> Noise | None:
+def require_budget(session: JobSession, job: Job, number: int) -> Noise | None:
     """Return the noise for the next round, `number`, or None if the job is not private.
 
     The clip and step shrink with the learning rate, so the smaller updates of late rounds get less noise.

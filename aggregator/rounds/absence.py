@@ -3,12 +3,12 @@
 from typing import Final
 
 from sqlalchemy import ColumnElement, select
-from sqlalchemy.orm import Session
 
 from aggregator import devices
 from aggregator.context import JobContext
 from aggregator.rounds import eligibility, kinds
 from aggregator.storage import columns
+from aggregator.storage.store import JobSession
 from aggregator.storage.tables import FINISHED, Device, Round, RoundState, Task, TaskState
 from aggregator.tasks import OPEN_TASKS, newest_round
 from protocol.wire.messages import TELEMETRY_S, Status
@@ -20,26 +20,26 @@ REPORTS: Final = 3
 _IS_LOST: Final = (Task.state == TaskState.MISSED) | (Task.state.in_(OPEN_TASKS) & (Task.note == WENT_OFFLINE))
 
 
-def offline(session: Session, tasks: ColumnElement[bool]) -> set[str]:
+def offline(session: JobSession, tasks: ColumnElement[bool]) -> set[str]:
     """Find the offline devices that owe an update for one of these tasks."""
     owing = select(Task.device).where(tasks, Task.state.in_(OPEN_TASKS))
     away = select(Device.id).where(devices.belongs(session), Device.status == Status.OFFLINE.value)
     return set(session.scalars(away.where(Device.id.in_(owing))))
 
 
-def gone(session: Session, context: JobContext, tasks: ColumnElement[bool]) -> set[str]:
+def gone(session: JobSession, context: JobContext, tasks: ColumnElement[bool]) -> set[str]:
     """Like `offline`, but only devices past their grace period. Their updates still count if they arrive in time."""
     return {name for name in offline(session, tasks) if not context.fleet.presence.grace_left_s(name)}
 
 
-def all_offline(session: Session, tasks: ColumnElement[bool]) -> bool:
+def all_offline(session: JobSession, tasks: ColumnElement[bool]) -> bool:
     """Whether every device that owes an update is offline. Quick, since it stops at the first that is not."""
     status = select(Device.status).where(Device.id == Task.device).scalar_subquery()
     working = select(Task.id).where(tasks, Task.state.in_(OPEN_TASKS), status != Status.OFFLINE.value)
     return session.scalar(working.limit(1)) is None
 
 
-def progressing(session: Session, context: JobContext, current: Round) -> bool:
+def progressing(session: JobSession, context: JobContext, current: Round) -> bool:
     """Whether a round past its deadline goes on, because a device has just reported progress on its task.
 
     It does so for the job's `deadline_s` at most. A leaf has to keep the deadline of its root.
@@ -57,19 +57,19 @@ def progressing(session: Session, context: JobContext, current: Round) -> bool:
     return session.scalar(working.limit(1)) is not None
 
 
-def note_offline(session: Session, current: Round) -> None:
+def note_offline(session: JobSession, current: Round) -> None:
     own = Task.round == current.number
     for task in session.scalars(select(Task).where(own, Task.device.in_(offline(session, own)))):
         if task.state in OPEN_TASKS:
             task.note = WENT_OFFLINE
 
 
-def has_lost_devices(session: Session, current: Round) -> bool:
+def has_lost_devices(session: JobSession, current: Round) -> bool:
     """Whether any device in a starved round went offline, was removed or was quarantined."""
     return session.scalar(select(Task.id).where(Task.round == current.number, _IS_LOST).limit(1)) is not None
 
 
-def is_stalled(session: Session, context: JobContext, ready: int) -> bool:
+def is_stalled(session: JobSession, context: JobContext, ready: int) -> bool:
     """Whether a leaf with this many `ready` devices cannot contribute, so that its root should not wait for it."""
     current = newest_round(session)
     if current is None or current.state in FINISHED:
@@ -78,7 +78,7 @@ def is_stalled(session: Session, context: JobContext, ready: int) -> bool:
     return current.state is RoundState.STARVED and has_lost_devices(session, current)
 
 
-def substitutes(session: Session, context: JobContext, current: Round) -> list[Device]:
+def substitutes(session: JobSession, context: JobContext, current: Round) -> list[Device]:
     """List the eligible devices that a starved round has not selected yet, or that have come back."""
     if context.job.per_round and not has_lost_devices(session, current):
         return []  # a task that fails everywhere would run through the whole fleet without a pause

@@ -10,7 +10,6 @@ from dataclasses import asdict
 from typing import Any
 
 from sqlalchemy import select
-from sqlalchemy.orm import Session
 
 from aggregator import devices
 from aggregator.context import JobContext
@@ -32,6 +31,7 @@ from aggregator.rates.base import (
     to_plain,
 )
 from aggregator.settings.job import Job
+from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Round, Update
 from aggregator.tasks import mean_loss, offer_of, tasks_of
 from aggregator.tasks.planning import terms_of
@@ -77,7 +77,7 @@ def decide(
     return {**asdict(rates), "up": ups, "weights": to_plain(weights)}
 
 
-def _of_training(session: Session, model: GlobalModel, names: str) -> tuple[Sequence[Round], int]:
+def _of_training(session: JobSession, model: GlobalModel, names: str) -> tuple[Sequence[Round], int]:
     """Return the merged rounds of the training that has made a model, and how many are left. A new one has `ROUNDS`."""
     for row in versions.candidates(session):
         if stages.of(row) is not Stage.TRAINING or backbone.precision_at(row) != parse_several(names)[0]:
@@ -94,7 +94,7 @@ def is_decided(current: Round) -> bool:
     return "weights" in current.coding
 
 
-def with_updates(session: Session, job: Job, merged: Round, spreads: Spreads) -> dict[str, Any]:
+def with_updates(session: JobSession, job: Job, merged: Round, spreads: Spreads) -> dict[str, Any]:
     """Add the spreads of a closed round's updates, and its final energy, to its stored coding."""
     if not spreads:
         return merged.coding
@@ -102,7 +102,7 @@ def with_updates(session: Session, job: Job, merged: Round, spreads: Spreads) ->
     return {**merged.coding, "updates": to_plain(spreads), "air_mj": air_mj(session, job, offered_in)}
 
 
-def air_mj(session: Session, job: Job, number: int) -> tuple[float, float]:
+def air_mj(session: JobSession, job: Job, number: int) -> tuple[float, float]:
     """Return the modelled uplink and downlink energy of a round's updates and base models in a radio cell."""
     distance_km = job.distance_km
     sent = session.scalars(select(Update.payload_bytes).where(Update.round == number)).all()
@@ -114,7 +114,7 @@ def air_mj(session: Session, job: Job, number: int) -> tuple[float, float]:
 
 
 def _seen(
-    session: Session,
+    session: JobSession,
     job: Job,
     rounds_left: int,
     earlier: Sequence[Round],

@@ -5,7 +5,6 @@ from dataclasses import asdict, replace
 from typing import Final
 
 from sqlalchemy import bindparam, distinct, func, select, update
-from sqlalchemy.orm import Session
 
 from aggregator.budgets import energy_ledger
 from aggregator.context import FleetContext, JobContext
@@ -18,6 +17,7 @@ from aggregator.rounds.paths import direct, leaves, masked
 from aggregator.rounds.paths.masked import Masking
 from aggregator.storage import history, outbox
 from aggregator.storage.blobs import BlobError
+from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Model, Round, RoundState, Task, TaskState, Update
 from aggregator.tasks import OPEN_TASKS, at_work, mark_missed, offer_of, planning, selection, tasks_of
 from aggregator.tasks.planning import remaining_s
@@ -63,7 +63,7 @@ def _broadcast(fleet: FleetContext, tasks: Iterable[Task]) -> None:
             fleet.broadcast(topic, chunk_at(payload, DEFAULT_CHUNK_BYTES, piece))
 
 
-def _tally(session: Session, context: JobContext, current: Round) -> Tally:
+def _tally(session: JobSession, context: JobContext, current: Round) -> Tally:
     """Count in the database, because this runs after every update and there may be a thousand tasks."""
     job = context.job
     own = Task.round == current.number
@@ -160,7 +160,7 @@ def offer_rest(context: JobContext, current: Round) -> bool:
     return bool(at_leaves)
 
 
-def _to_ask(session: Session, context: JobContext, current: Round, *, has_rested: bool) -> list[Device]:
+def _to_ask(session: JobSession, context: JobContext, current: Round, *, has_rested: bool) -> list[Device]:
     number = current.number
     ready = (
         eligibility.eligible(session, context, number) if has_rested else absence.substitutes(session, context, current)

@@ -2,9 +2,6 @@
 
 from collections.abc import Callable
 
-from sqlalchemy import select
-from sqlalchemy.orm import Session
-
 from aggregator import ladder
 from aggregator.context import JobContext
 from aggregator.ladder import assignment, candidates, requests, stages
@@ -15,6 +12,7 @@ from aggregator.models import exports, ratings, scores, versions
 from aggregator.policy.reasons import Ending
 from aggregator.rounds import gate
 from aggregator.rounds.moves import move, releasing
+from aggregator.storage.job_state import stored_models
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Model, QuantizedBackbone, Round, RoundState
 from aggregator.tasks.view import Rejection
@@ -43,8 +41,7 @@ def release(
     made.is_approved = False
     kept = exports.for_release(context, made, made.precisions)
     with context.store.reading() as session:
-        earlier = select(Model.version).where(Model.released, Model.backbone == made.backbone).limit(1)
-        goes_back = base.on_trial and session.scalar(earlier) is not None
+        goes_back = base.on_trial and stored_models.was_released(session, made.backbone)
         made.missing = _missing(session, context, base)
     fall = gate.lost_on_hold_out(context, current, kept)
     if fall is not None and not (goes_back or must_pass()):
@@ -53,7 +50,7 @@ def release(
             return candidates.drop(context, current, why, Ending.HELD_BACK)
         return Rejection(why, fall, ending=Ending.HELD_BACK)
     with releasing(context, made, kept) as session:
-        stages.retire(session, Model.version == base.version)
+        stages.retire(session, version=base.version)
         if made.is_top and context.fleet.root is None:
             _outdate_unused(session, context, made)
             if goes_back:
@@ -63,7 +60,7 @@ def release(
     return None
 
 
-def _missing(session: Session, context: JobContext, base: Model) -> dict[str, int]:
+def _missing(session: JobSession, context: JobContext, base: Model) -> dict[str, int]:
     """Return the pictures that a version's successor lacks, although the fleet has learned them."""
     before = versions.released(session).get(base.rung)
     if context.fleet.root is not None:
@@ -84,7 +81,7 @@ def serve(session: JobSession, context: JobContext, current: Round, made: Model 
 def _outdate_unused(session: JobSession, context: JobContext, top: Model) -> None:
     """Forget the accuracy of rungs that no device needs, since they do not learn the top rung's new pictures."""
     measured = [row for row in versions.released(session).values() if not row.is_top and row.scores]
-    wanted = set(map(str, ladder.in_demand(session, context))) if measured else set()
+    wanted = ladder.in_demand(session, context) if measured else []
     for row in measured:
         if row.rung not in wanted:
             row.rated_accuracy = scores.accuracy(row)

@@ -13,7 +13,6 @@ from typing import Annotated, Final
 
 from pydantic import Field
 from sqlalchemy import func, select
-from sqlalchemy.orm import Session
 
 from aggregator import classes, devices
 from aggregator.allocation import allowance
@@ -55,11 +54,11 @@ class Exclusion:
 
 
 Exclusions = dict[str, Exclusion]
-Rule = Callable[[Session, JobContext, int, Sequence[Device]], Exclusions]
+Rule = Callable[[JobSession, JobContext, int, Sequence[Device]], Exclusions]
 """Takes a round number and some of a job's devices, and returns those excluded from that round."""
 
 
-def excluded(session: Session, context: JobContext, rows: Iterable[Device], number: int) -> Exclusions:
+def excluded(session: JobSession, context: JobContext, rows: Iterable[Device], number: int) -> Exclusions:
     """Find the devices that are excluded from round `number`. The first matching rule gives the reason.
 
     This ignores whether rounds are paused or have ended.
@@ -86,7 +85,9 @@ def excluded_of_all_jobs(session: JobSession, fleet: FleetContext, rows: Iterabl
     return found
 
 
-def eligible(session: Session, context: JobContext, number: int, among: Sequence[Device] | None = None) -> list[Device]:
+def eligible(
+    session: JobSession, context: JobContext, number: int, among: Sequence[Device] | None = None
+) -> list[Device]:
     """List the devices that can take part in round `number`, including those still training for an earlier one."""
     members = devices.members(session) if among is None else among
     found = excluded(session, context, members, number)
@@ -129,7 +130,7 @@ def _sentence(exclusion: Exclusion) -> str:
 
 
 def _each(judge: Callable[[Device], Exclusion | None]) -> Rule:
-    def rule(_: Session, __: JobContext, ___: int, rows: Sequence[Device]) -> Exclusions:
+    def rule(_: JobSession, __: JobContext, ___: int, rows: Sequence[Device]) -> Exclusions:
         return {row.id: found for row in rows if (found := judge(row)) is not None}
 
     return rule
@@ -184,8 +185,7 @@ def _training(row: Device) -> Exclusion | None:
 # --- rules that need more ---
 
 
-def _precision(session: Session, context: JobContext, _: int, rows: Sequence[Device]) -> Exclusions:
-    assert isinstance(session, JobSession)
+def _precision(session: JobSession, context: JobContext, _: int, rows: Sequence[Device]) -> Exclusions:
     remedies = {NoPrecision.UNTRAINED: _FULL_TRAINER, NoPrecision.TOO_OLD: _NEWER}
     found = Exclusions()
     for row in (row for row in rows if not row.precision):
@@ -194,13 +194,13 @@ def _precision(session: Session, context: JobContext, _: int, rows: Sequence[Dev
     return found
 
 
-def _codecs(_: Session, context: JobContext, __: int, rows: Sequence[Device]) -> Exclusions:
+def _codecs(_: JobSession, context: JobContext, __: int, rows: Sequence[Device]) -> Exclusions:
     """Exclude agents that lack something that the job's main kind of round needs."""
     kind = kinds.of_job(context.job)[0]
     return {row.id: Exclusion("codecs", why, _NEWER) for row in rows if (why := kind.why_unable(context.job, row))}
 
 
-def _classes(session: Session, context: JobContext, _: int, rows: Sequence[Device]) -> Exclusions:
+def _classes(session: JobSession, context: JobContext, _: int, rows: Sequence[Device]) -> Exclusions:
     """Exclude devices with no recognized class. Agents that do not report their classes are trusted."""
     asked = [row for row in rows if row.info_or_blank.class_source]
     found = classes.standing(session, context) if asked else ""
@@ -212,7 +212,7 @@ def _classes(session: Session, context: JobContext, _: int, rows: Sequence[Devic
     return {name: Exclusion("classes", why, "" if named else confirm) for name, (why, named) in settled.items()}
 
 
-def _declined(session: Session, context: JobContext, _: int, rows: Sequence[Device]) -> Exclusions:
+def _declined(session: JobSession, context: JobContext, _: int, rows: Sequence[Device]) -> Exclusions:
     now = context.fleet.clock()
     waiting = {row.id: row.retry_at for row in rows if devices.rests(row.retry_at, now)}
     detail = {name: f"it declined the last offer ({why})" for name, why in declined(session, list(waiting)).items()}
@@ -222,7 +222,7 @@ def _declined(session: Session, context: JobContext, _: int, rows: Sequence[Devi
     }
 
 
-def _classifier_alone(session: Session, context: JobContext, number: int, rows: Sequence[Device]) -> Exclusions:
+def _classifier_alone(session: JobSession, context: JobContext, number: int, rows: Sequence[Device]) -> Exclusions:
     """Exclude classifier-only devices from rounds that need all layers, or until there is a model file for them."""
     job = context.job
     light = [row for row in rows if job.trains_classifier_alone or devices.why_classifier(job, row)]
@@ -245,7 +245,7 @@ def _classifier_alone(session: Session, context: JobContext, number: int, rows: 
     }
 
 
-def _energy(session: Session, context: JobContext, _: int, rows: Sequence[Device]) -> Exclusions:
+def _energy(session: JobSession, context: JobContext, _: int, rows: Sequence[Device]) -> Exclusions:
     accounts = _accounts(session, context, rows)
     spent = {name: account for name, account in accounts.items() if not account.allows_a_round}
     spent = {name: spent[name] for name in spent.keys() - _taking_part(session)} if spent else {}
@@ -256,7 +256,7 @@ def _energy(session: Session, context: JobContext, _: int, rows: Sequence[Device
     return {name: _over_budget(name, account, last.get(name, 0.0)) for name, account in spent.items()}
 
 
-def _accounts(session: Session, context: JobContext, rows: Sequence[Device]) -> dict[str, Account]:
+def _accounts(session: JobSession, context: JobContext, rows: Sequence[Device]) -> dict[str, Account]:
     """From scratch, every round trains, and only a budget in watt-hours limits that without a training budget."""
     now = context.fleet.clock()
     found = training_budget.accounts(session, rows, now)
@@ -273,7 +273,7 @@ def _without_round(account: Account, now: float) -> Account:
     return replace(account, round_j=0.0, until=min(account.until, now + training_budget.DAY_S))
 
 
-def _taking_part(session: Session) -> set[str]:
+def _taking_part(session: JobSession) -> set[str]:
     """Find the devices that the current round is waiting for. Its cost can only exclude them from the next round."""
     current = newest_round(session)
     if current is None or current.state in FINISHED:
@@ -309,7 +309,7 @@ def _enough(joules: float) -> str:
     return f"{1.1 * joules:.2g}" if joules < 10 else f"{1.1 * joules + 1:.0f}"
 
 
-def _at_work(session: Session, context: JobContext, number: int, rows: Sequence[Device]) -> Exclusions:
+def _at_work(session: JobSession, context: JobContext, number: int, rows: Sequence[Device]) -> Exclusions:
     busy = at_work(session, context.job, number)
     why = "it is still working on an earlier round, and its update will count"
     return {row.id: Exclusion(AT_WORK, why) for row in rows if row.id in busy}

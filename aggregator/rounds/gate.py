@@ -15,7 +15,6 @@ from statistics import median
 from typing import Final, NamedTuple
 
 from sqlalchemy import select
-from sqlalchemy.orm import Session
 
 from aggregator import classes, devices
 from aggregator.context import JobContext
@@ -148,7 +147,7 @@ def voted_down(context: JobContext, current: Round) -> Regression | None:
     return Regression(made_by.base_version, f"{why}, by their median, limit {limit:g}")
 
 
-def _reported_accuracy(session: Session, version: int) -> dict[str, float]:
+def _reported_accuracy(session: JobSession, version: int) -> dict[str, float]:
     """Return the last accuracy that each device reported after training from a version."""
     of_round = (Round.job == Update.job) & (Round.number == Update.round)
     trusted = select(Device.id).where(Device.quarantined == "")

@@ -5,8 +5,6 @@ from contextlib import contextmanager
 from types import MappingProxyType
 from typing import Final
 
-from sqlalchemy.orm import Session
-
 from aggregator.context import JobContext
 from aggregator.leaves.messages import ModelFile
 from aggregator.models import exports, ratings
@@ -58,7 +56,7 @@ def newest(context: JobContext) -> Round | None:
 
 
 @contextmanager
-def changed(context: JobContext, before: Round) -> Iterator[tuple[Session, Round]]:
+def changed(context: JobContext, before: Round) -> Iterator[tuple[JobSession, Round]]:
     """Modify the current round in one transaction, without changing its state."""
     with context.store.transaction() as session:
         current = session.merge(before, load=False)

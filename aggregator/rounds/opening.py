@@ -4,8 +4,6 @@ import logging
 from dataclasses import asdict, replace
 from typing import Final
 
-from sqlalchemy.orm import Session
-
 from aggregator import classes, devices
 from aggregator.context import JobContext
 from aggregator.ladder import work
@@ -16,10 +14,9 @@ from aggregator.rounds import eligibility, kinds
 from aggregator.rounds.moves import ACCEPTING, move
 from aggregator.rounds.paths import leaves, masked
 from aggregator.rounds.paths.masked import Masking
-from aggregator.settings.job import TOP
 from aggregator.storage import history, training_log
 from aggregator.storage.store import JobSession
-from aggregator.storage.tables import FINISHED, Model, Pause, Round, RoundCode, RoundState
+from aggregator.storage.tables import FINISHED, TOP_RUNG, Model, Pause, Round, RoundCode, RoundState
 from aggregator.tasks import (
     announce_state,
     committed,
@@ -31,7 +28,6 @@ from aggregator.tasks import (
     trains_everything,
 )
 from aggregator.tasks.view import Due, FleetView, Step
-from protocol.model.rungs import parse_rung
 
 OF_ROOT: Final = 0.9
 """The fraction of the root's remaining time that a leaf spends collecting. The rest is for submitting its sum."""
@@ -86,11 +82,11 @@ def _due(view: FleetView) -> Due | None:
 def _given(view: FleetView, given: RootRound) -> Step | None:
     """Return a leaf's part in a round that its root has opened on the ladder."""
     kind = kinds.of_ladder(given.terms)
-    rung = parse_rung(given.terms.rung or str(TOP))
+    rung = given.terms.rung or TOP_RUNG
     if given.trial is not None:
         base = view.session.get(Model, given.trial.number)
     else:
-        base = versions.released(view.session).get(str(rung))
+        base = versions.released(view.session).get(rung)
     if base is None:
         return None
     root = view.context.fleet.root
@@ -136,7 +132,7 @@ def _enough_are_there(session: JobSession, context: JobContext, number: int, las
     return there >= context.job.least and (last is not None or have_gathered(session, context))
 
 
-def have_gathered(session: Session, context: JobContext) -> bool:
+def have_gathered(session: JobSession, context: JobContext) -> bool:
     """Whether no device has joined for a while; the clock may have been set back since."""
     return abs(context.fleet.clock() - devices.newest_joined_at(session)) >= context.job.gather_s
 

@@ -7,8 +7,6 @@ devices get it as soon as it is solved again.
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from sqlalchemy import true
-
 from aggregator import devices, ladder
 from aggregator.context import JobContext
 from aggregator.errors import CommandRefused, Fault
@@ -98,8 +96,7 @@ def _release_again(context: JobContext, asked: Model, old: Model, why: str, endi
         session.flush()
         exports.register(session, context, made.version, kept)
         if old.backbone:
-            rung_is_meant = Model.rung == old.rung if old.held_out else true()
-            stages.retire(session, rung_is_meant)
+            stages.retire(session, rung=old.rung if old.held_out else None)
             assignment.apply(assignment.choose_all(session, context.job, (), over=False))
         exports.offer_to_members(session, context, release.of(context.job).to_run(session, row.number, old.precisions))
         if old.is_top:

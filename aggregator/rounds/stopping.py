@@ -6,20 +6,18 @@ merged round.
 
 from typing import Final
 
-from sqlalchemy import select
-from sqlalchemy.orm import Session
-
 from aggregator.budgets import training_cost
 from aggregator.context import JobContext
 from aggregator.ladder.training import paused_training
 from aggregator.policy.reasons import Ending
 from aggregator.rounds.failing import abort
 from aggregator.rounds.moves import MOVES
-from aggregator.storage import columns
-from aggregator.storage.tables import FINISHED, Device, Round, RoundState, Task, TaskState
+from aggregator.storage.job_state import stored_devices, stored_rounds, stored_tasks
+from aggregator.storage.job_state.stored_tasks import OpenTask
+from aggregator.storage.store import JobSession
+from aggregator.storage.tables import FINISHED, Round, RoundState, Task, TaskState
 from aggregator.tasks import PUT_OFF, cancel
 from aggregator.tasks.planning import terms_of
-from protocol.model.rungs import parse_rung
 
 CHECK_EVERY_S: Final = 4.0
 """A check reads a column of every device. This is a little less than the coordinator's longest rest."""
@@ -44,31 +42,32 @@ def check(context: JobContext) -> None:
             _cancel(session, context, row, names)
 
 
-def _is_unfinished(row: Round) -> columns.Condition:
-    return Task.round.in_(paused_training.numbers(row)) & (Task.state == TaskState.OFFERED)
+def _unfinished_tasks(session: JobSession, row: Round) -> list[OpenTask]:
+    rounds = stored_rounds.with_pauses(session, row)
+    offered = (task for task in stored_tasks.open_tasks(session) if task.state is TaskState.OFFERED)
+    return [task for task in offered if task.round in rounds]
 
 
-def _still_training(session: Session, row: Round) -> list[str]:
-    return list(session.scalars(select(Task.device).where(_is_unfinished(row))))
+def _still_training(session: JobSession, row: Round) -> list[str]:
+    return [task.device for task in _unfinished_tasks(session, row)]
 
 
-def _over_budget(session: Session, context: JobContext, row: Round, names: list[str]) -> list[str]:
+def _over_budget(session: JobSession, context: JobContext, row: Round, names: list[str]) -> list[str]:
     """An agent that keeps its budget ends early by itself, and sends what it has."""
-    is_older = ~columns.KEEPS_ITS_BUDGET
-    older = session.scalars(select(Device).where(Device.id.in_(names), is_older)).all()
+    older = stored_devices.not_keeping_budget(session, names)
     if not older:
         return []
     job = context.job
     terms = terms_of(row)
     accounts = training_cost.accounts(session, context, older)
-    return training_cost.unable_to_finish(job, older, parse_rung(terms.rung), accounts, terms.most_steps * job.batch)
+    return training_cost.unable_to_finish(job, older, terms.rung, accounts, terms.most_steps * job.batch)
 
 
-def _cancel(session: Session, context: JobContext, row: Round, names: list[str]) -> None:
-    meant = _is_unfinished(row) & Task.device.in_(names)
-    for task in session.scalars(select(Task).where(meant)).all():
-        task.note = f"{PUT_OFF}the aggregator has stopped this training task"
-    cancel(session, context.fleet, meant)
+def _cancel(session: JobSession, context: JobContext, row: Round, names: list[str]) -> None:
+    tasks = [task.id for task in _unfinished_tasks(session, row) if task.device in names]
+    for task in tasks:
+        session.get_one(Task, task).note = f"{PUT_OFF}the aggregator has stopped this training task"
+    cancel(session, context.fleet, Task.id.in_(tasks))
 
 
 def abort_training(context: JobContext) -> int | None:

@@ -4,17 +4,15 @@
 Older fleets that have no stored defaults use those of `Job`.
 """
 
-import json
 from collections.abc import Callable, Iterator, Mapping
 from itertools import combinations
 from math import ceil
 from types import MappingProxyType
 from typing import Any, Final, TypeVar
 
-from sqlalchemy.orm import Session
-
 from aggregator.pretrained.layout import has_layout
-from aggregator.storage.tables import KeyValue
+from aggregator.storage import entries
+from aggregator.storage.store import JobSession
 from protocol.model.architecture import Architecture
 from protocol.networks import pretrained_of
 
@@ -83,20 +81,14 @@ def of_stored(noted: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, A
     return {key: value for key, value in noted.items() if not (excludes and key == "calibrate_every")}
 
 
-def note(session: Session, job: str, values: Mapping[str, Any]) -> None:
+def note(session: JobSession, job: str, values: Mapping[str, Any]) -> None:
     """Store a new job's defaults (on a leaf, all its settings), in the transaction that creates its first model."""
-    session.merge(KeyValue(name=fact_name(job), value=json.dumps(dict(values)).encode()))
+    entries.DEFAULTS.put(session, dict(values), job)
 
 
-def noted(session: Session, job: str) -> dict[str, Any]:
+def noted(session: JobSession, job: str) -> dict[str, Any]:
     """Return what `note` has stored."""
-    found = session.get(KeyValue, fact_name(job))
-    return json.loads(found.value) if found else {}
-
-
-def fact_name(job: str) -> str:
-    """The key under which a job's initial defaults are stored as JSON."""
-    return f"defaults:{job}"
+    return entries.DEFAULTS.get(session, job) or {}
 
 
 def fill(

@@ -3,7 +3,6 @@
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from json import loads
 from pathlib import Path
 from typing import Any, Final
 
@@ -11,8 +10,7 @@ from sqlalchemy import Connection, inspect, text
 from sqlalchemy.exc import DatabaseError
 
 from aggregator.merge.global_model import GlobalModel
-from aggregator.settings.defaults import fact_name
-from aggregator.storage import state_dir
+from aggregator.storage import entries, state_dir
 from aggregator.storage.blobs import BlobError, BlobReader
 from aggregator.storage.databases import StoreError, open_database
 
@@ -95,19 +93,15 @@ def _read(connection: Connection, blobs: BlobReader) -> dict[str, StoredJob]:
             version,
             digest,
             blobs,
-            _fact(connection, fact_name(job)),
-            _fact(connection, f"settings:{job}").get("architecture", ""),
-            tuple(_fact(connection, groups_fact(job))),
-            tuple(re.findall(r"[\w@]+", _fact(connection, f"settings:{job}").get("precisions", ""))),
+            _fact(connection, entries.DEFAULTS, job),
+            _fact(connection, entries.LAST_SETTINGS, job).get("architecture", ""),
+            tuple(_fact(connection, entries.ADDED_GROUPS, job)),
+            tuple(re.findall(r"[\w@]+", _fact(connection, entries.LAST_SETTINGS, job).get("precisions", ""))),
         )
         for job, version, digest in connection.execute(text(_NEWEST.format(main=_IS_MAIN if has_rungs else "")))
     }
 
 
-def groups_fact(job: str) -> str:
-    return f"groups:{job}"
-
-
-def _fact(connection: Connection, name: str) -> Any:
-    noted = connection.execute(_FACT, {"name": name}).scalar()
-    return {} if noted is None else loads(noted)
+def _fact(connection: Connection, entry: entries.Entry[Any], job: str) -> Any:
+    noted = connection.execute(_FACT, {"name": entry.prefix + job}).scalar()
+    return {} if noted is None else entry.decode(noted.decode())

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from functools import cache
 from pathlib import Path
-from typing import Any, Self, TypeVar
+from typing import Any, Final, Self, TypeVar
 
 from sqlalchemy import Engine, Select, bindparam, event, inspect, select, text
 from sqlalchemy.exc import DatabaseError
@@ -22,6 +22,8 @@ from aggregator.storage.databases import StoreError, open_database
 from aggregator.storage.tables import SCHEMA, UPGRADED, Base, Device, InJob, Model, NamedInJob
 
 T = TypeVar("T")
+ONLY_READS: Final = "only reads"
+"""The key of a flag in `session.info`."""
 
 log = logging.getLogger("bitfleet.aggregator")
 
@@ -57,7 +59,7 @@ class JobSession(Session):
             self.remember(row)
         return row
 
-    def once(self, question: Callable[[Session], T]) -> T:
+    def once(self, question: Callable[["JobSession"], T]) -> T:
         """Run a query once per session and job, and cache the result.
 
         A hundred device messages can share a session. Use this for data that they do not change: rounds and versions.
@@ -87,11 +89,11 @@ def _by_key(entity: Any) -> Select[Any]:
     return select(entity).where(*(column == bindparam(f"key{place}") for place, column in columns))
 
 
-def per_job(build: Callable[[Session], T]) -> Callable[[Session], T]:
+def per_job(build: Callable[[JobSession], T]) -> Callable[[JobSession], T]:
     """Cache a statement that depends only on the session's job. Building a statement takes as long as running it."""
     built = dict[str | None, T]()
 
-    def statement(session: Session) -> T:
+    def statement(session: JobSession) -> T:
         job = session.info.get("job")
         if job not in built:
             built[job] = build(session)
@@ -169,7 +171,7 @@ class StoreReader:
 
     @contextmanager
     def reading(self) -> Iterator[JobSession]:
-        with JobSession(self.engine, info=self._scope()) as session:
+        with JobSession(self.engine, info=self._scope() | {ONLY_READS: True}) as session:
             yield session
 
     def _scope(self) -> dict[str, Any]:
@@ -196,7 +198,7 @@ class Store(StoreReader):
     def __init__(self, where: Path | str) -> None:
         self._shared = list[JobSession]()
         """The active session of `together`, if any. All views share this list and the next two collections."""
-        self._extra_writes = list[Callable[[Session], None]]()
+        self._extra_writes = list[Callable[[JobSession], None]]()
         """Extra writes for the next transaction."""
         self._jobs = set[str]()
         """The names of all jobs in the database."""
@@ -279,7 +281,7 @@ class Store(StoreReader):
             history.write(session)
 
     @contextmanager
-    def accompanied(self, write: Callable[[Session], None]) -> Iterator[None]:
+    def accompanied(self, write: Callable[[JobSession], None]) -> Iterator[None]:
         """Run `write` in the block's next transaction, or in a separate one if the block has none."""
         self._extra_writes.append(write)
         try:

@@ -5,18 +5,18 @@ from itertools import takewhile
 from typing import Final
 
 from sqlalchemy import ColumnElement, Select, bindparam, func, select
-from sqlalchemy.orm import Session
 
 from aggregator import devices
 from aggregator.context import FleetContext, JobContext
 from aggregator.policy.reasons import Ending
 from aggregator.settings.job import Job
-from aggregator.storage import outbox
-from aggregator.storage.store import per_job
+from aggregator.storage import entries, outbox
+from aggregator.storage.job_state.stored_tasks import OPEN_TASKS as OPEN_TASKS
+from aggregator.storage.queries import once_per_reading
+from aggregator.storage.store import JobSession, per_job
 from aggregator.storage.tables import (
     FINISHED,
     Device,
-    KeyValue,
     LeafSum,
     Round,
     RoundCode,
@@ -29,10 +29,8 @@ from protocol.wire import messages
 from protocol.wire.messages import DeclineReason, Offer, Outcome, Receipt
 from protocol.wire.schema import from_map, unpack_map
 
-OPEN_TASKS: Final = frozenset({TaskState.OFFERED, TaskState.UPLOADING})
 PUT_OFF: Final = f"{DeclineReason.THROTTLED}: "
 """Begins the note on a task that was declined or stopped to save energy, or because of heat."""
-_PUT_OFF_AT_LEAF: Final = "put-off-at-leaf:"
 _OPEN_TASK: Final = select(Task.id).where(Task.device == bindparam("device"), Task.state.in_(OPEN_TASKS)).limit(1)
 _NEWEST: Final = per_job(
     lambda session: select(Round).where(Round.of_job(session)).order_by(Round.number.desc()).limit(1)
@@ -41,11 +39,11 @@ COUNTED_FAILURES: Final = 10
 _FAILURES: Final = frozenset({Ending.FAILED, Ending.TOO_FEW_CLASSES})
 
 
-def newest_round(session: Session) -> Round | None:
+def newest_round(session: JobSession) -> Round | None:
     return session.scalar(_NEWEST(session))
 
 
-def tasks_of(session: Session, number: int, device: str | None = None) -> list[Task]:
+def tasks_of(session: JobSession, number: int, device: str | None = None) -> list[Task]:
     rows = select(Task).where(Task.round == number)
     if device is not None:
         rows = rows.where(Task.device == device)
@@ -63,7 +61,7 @@ def trains_everything(job: Job, device: Device) -> bool:
     return devices.trains_everything(job, device) and not job.trains_classifier_alone
 
 
-def mean_loss(session: Session, number: int) -> float:
+def mean_loss(session: JobSession, number: int) -> float:
     """Return a round's mean training loss over all pictures, in nats."""
     own = select(Update.samples, Update.loss).where(Update.round == number, Update.accepted)
     of_leaves = select(LeafSum.samples, LeafSum.loss).where(LeafSum.round == number)
@@ -75,14 +73,14 @@ def offer_of(task: Task) -> Offer:
     return from_map(Offer, unpack_map(task.offer))
 
 
-def at_work(session: Session, job: Job, number: int) -> set[str]:
+def at_work(session: JobSession, job: Job, number: int) -> set[str]:
     """Find the devices that are still training for an earlier round. Empty unless the job has a `buffer`."""
     if not job.buffer:
         return set()
     return set(session.scalars(select(Task.device).where(Task.round < number, Task.state.in_(OPEN_TASKS))))
 
 
-def declined(session: Session, names: Collection[str]) -> dict[str, str]:
+def declined(session: JobSession, names: Collection[str]) -> dict[str, str]:
     """Return the reason for each of these devices that declined its last offer."""
     if not names:
         return {}
@@ -92,29 +90,28 @@ def declined(session: Session, names: Collection[str]) -> dict[str, str]:
     return dict(session.execute(tasks.where(Task.state == TaskState.DECLINED)).all())
 
 
-def was_put_off(session: Session, numbers: Collection[int]) -> bool:
+def was_put_off(session: JobSession, numbers: Collection[int]) -> bool:
     """Whether a device of these rounds, here or at a leaf, lacked the energy. That is no failure."""
     own = select(Task.round).where(Task.round.in_(numbers), Task.note.startswith(PUT_OFF))
     if session.scalar(own.limit(1)) is not None:
         return True
-    at_leaf = session.get(KeyValue, f"{_PUT_OFF_AT_LEAF}{session.info['job']}")
-    return at_leaf is not None and int(at_leaf.value) in numbers
+    return entries.PUT_OFF_AT_LEAF.get(session) in numbers
 
 
-def note_put_off_at_leaf(session: Session, job: str, number: int) -> None:
-    session.merge(KeyValue(name=f"{_PUT_OFF_AT_LEAF}{job}", value=str(number).encode()))
+def note_put_off_at_leaf(session: JobSession, job: str, number: int) -> None:
+    entries.PUT_OFF_AT_LEAF.put(session, number, job)
 
 
-def has_open_task(session: Session, device: str) -> bool:
+def has_open_task(session: JobSession, device: str) -> bool:
     return session.scalar(_OPEN_TASK, {"device": device}) is not None
 
 
-def mark_missed(session: Session, meant: ColumnElement[bool]) -> None:
+def mark_missed(session: JobSession, meant: ColumnElement[bool]) -> None:
     for task in session.scalars(select(Task).where(meant, Task.state.in_(OPEN_TASKS))):
         task.state = TaskState.MISSED
 
 
-def cancel(session: Session, fleet: FleetContext, meant: ColumnElement[bool]) -> None:
+def cancel(session: JobSession, fleet: FleetContext, meant: ColumnElement[bool]) -> None:
     """Like `mark_missed`, and tell the devices that train in the background, which the end of a round does not stop."""
     is_tuning = Task.round.in_(select(Round.number).where(Round.kind == RoundCode.TUNE))
     for task in session.scalars(select(Task).where(meant, is_tuning, Task.state.in_(OPEN_TASKS))).all():
@@ -133,18 +130,19 @@ def committed(context: JobContext, current: Round) -> None:
     context.fleet.on_transition(context.name, current.number, current.state)
 
 
-def announce_state(session: Session, context: JobContext, current: Round, version: int) -> None:
+def announce_state(session: JobSession, context: JobContext, current: Round, version: int) -> None:
     """Publish the state of a round and the newest version."""
     state = messages.RoundState(current.number, current.state.value, version, context.on_wire)
     outbox.post(session, context.fleet.topics.round_state(context.on_wire), state, retain=True)
 
 
-def failed_in_a_row(session: Session) -> list[Round]:
+@once_per_reading
+def failed_in_a_row(session: JobSession) -> list[Round]:
     """List the newest rounds that have failed, up to a limit, newest first. Paused rounds are skipped."""
     return list(takewhile(lambda row: row.ending in _FAILURES, session.scalars(_newest_decided(session)).all()))
 
 
 @per_job
-def _newest_decided(session: Session) -> Select[Round]:
+def _newest_decided(session: JobSession) -> Select[Round]:
     is_decided = Round.state.in_(FINISHED) & Round.ending.not_in([Ending.PAUSED, Ending.SUPERSEDED])
     return select(Round).where(Round.of_job(session), is_decided).order_by(Round.number.desc()).limit(COUNTED_FAILURES)

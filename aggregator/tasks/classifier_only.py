@@ -10,12 +10,12 @@ from typing import Final
 
 import numpy as np
 from sqlalchemy import select
-from sqlalchemy.orm import Session
 
 from aggregator.context import JobContext
 from aggregator.merge.global_model import GlobalModel
 from aggregator.models import versions
 from aggregator.models.base_models import BaseModel
+from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Export
 from protocol.codec.payload import Content, Header, encode
 from protocol.model.architecture import Role, Tensors
@@ -25,7 +25,7 @@ RECIPE: Final = "half"
 """These updates are so small that two bytes per value cost little."""
 
 
-def features(session: Session) -> dict[str, bytes]:
+def features(session: JobSession) -> dict[str, bytes]:
     """Return the digests of the newest model files, by precision."""
     rows = select(Export.precision, Export.digest).where(Export.version == versions.exported(session))
     return {precision: bytes.fromhex(digest) for precision, digest in session.execute(rows)}

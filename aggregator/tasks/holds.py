@@ -1,14 +1,13 @@
 """Why a job opens no round, whatever work is due."""
 
-from sqlalchemy.orm import Session
-
 from aggregator.context import JobContext
 from aggregator.policy.reasons import Wait, Why
+from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Pause, Round, RoundCode, RoundState
 from aggregator.tasks import has_ended, planning
 
 
-def why_held(session: Session, context: JobContext, last: Round | None) -> Wait | None:
+def why_held(session: JobSession, context: JobContext, last: Round | None) -> Wait | None:
     """`last` is the job's newest round."""
     if session.get(Pause, ()):
         return Wait(Why.PAUSED)

@@ -7,7 +7,6 @@ from hashlib import sha256
 from typing import Any, Self
 
 import msgpack
-from sqlalchemy.orm import Session
 
 from aggregator import classes
 from aggregator.context import JobContext
@@ -120,7 +119,7 @@ def _task(device: Device, offer: Offer) -> Task:
     )
 
 
-def offer(session: Session, context: JobContext, task: Task, deadline_s: float, *, awaited: bool) -> None:
+def offer(session: JobSession, context: JobContext, task: Task, deadline_s: float, *, awaited: bool) -> None:
     """Post a task's offer with the remaining time; `awaited` makes the round wait until it is sent."""
     kept = offer_of(task)
     task.offered_at = context.fleet.clock()

@@ -9,11 +9,11 @@ from dataclasses import dataclass
 from typing import Final
 
 from sqlalchemy import or_, select
-from sqlalchemy.orm import Session
 
 from aggregator.context import JobContext
 from aggregator.merge.outliers import Strikes
 from aggregator.storage import audit
+from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Task, Update
 from aggregator.tasks import cancel
 from protocol.errors import Refusal
@@ -33,14 +33,14 @@ class Cause:
     reason: str
 
 
-def causes(session: Session, device: str) -> list[Cause]:
+def causes(session: JobSession, device: str) -> list[Cause]:
     """List a device's strikes, oldest first."""
     doubtful = or_(Update.doubt != "", Update.refusal.in_([code.value for code in CAUSES]))
     rows = session.scalars(select(Update).where(Update.device == device, doubtful).order_by(*_IN_ORDER))
     return [Cause(row.round, row.task, row.doubt or row.reason) for row in rows]
 
 
-def judge(session: Session, context: JobContext, device: Device) -> bool:
+def judge(session: JobSession, context: JobContext, device: Device) -> bool:
     """Quarantine a device if it has enough strikes. Return whether this call did so."""
     session.flush()
     since = Update.received_at > device.released_at
@@ -58,7 +58,7 @@ def judge(session: Session, context: JobContext, device: Device) -> bool:
     return True
 
 
-def shut_out(session: Session, context: JobContext, device: Device, reason: str, *, rest_s: float = 0.0) -> None:
+def shut_out(session: JobSession, context: JobContext, device: Device, reason: str, *, rest_s: float = 0.0) -> None:
     """Quarantine a device for `rest_s`, or until an operator releases it. Its open tasks are cancelled."""
     now = context.fleet.clock()
     device.quarantined = reason[:400]

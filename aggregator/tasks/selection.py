@@ -16,12 +16,12 @@ from statistics import median_high
 from typing import Final
 
 from sqlalchemy import func, select
-from sqlalchemy.orm import Session
 
 from aggregator.allocation.rules import FLEET_UPLINK
 from aggregator.context import JobContext
 from aggregator.merge import MAX_UPDATES
 from aggregator.settings.job import Job
+from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Round, Task, TaskState, Update
 from aggregator.tasks import classifier_only, planning, trains_everything
 
@@ -56,9 +56,9 @@ class History:
 NEW: Final = History()
 
 
-def histories(session: Session, before: int) -> dict[str, History]:
+def histories(session: JobSession, before: int) -> dict[str, History]:
     """Return each device's history in the rounds before `before`."""
-    since = Task.round >= before - REMEMBERED
+    since = Task.round.between(before - REMEMBERED, before)  # with one bound, SQLite would rather scan by device
     asked = defaultdict[str, int](int)
     answered = defaultdict[str, int](int)
     decided = Task.state.in_({TaskState.ACCEPTED, TaskState.REFUSED, TaskState.MISSED})
@@ -78,7 +78,7 @@ def histories(session: Session, before: int) -> dict[str, History]:
 
 
 def among(
-    session: Session,
+    session: JobSession,
     context: JobContext,
     number: int,
     ready: Sequence[Device],
@@ -96,7 +96,7 @@ def among(
     return choose(ready, wanted, known, draw, most)
 
 
-def _within_uplink(session: Session, job: Job, number: int, turns: Sequence[Device]) -> int:
+def _within_uplink(session: JobSession, job: Job, number: int, turns: Sequence[Device]) -> int:
     """Count how many of these devices, in order, fit within what is left of `fleet_uplink_bytes`."""
     recent = select(Task.recipe, func.max(Update.payload_bytes)).join(Update, Update.task == Task.id)
     recent = recent.where(Update.accepted, Update.round >= number - REMEMBERED)

@@ -5,18 +5,14 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import islice
 
-from sqlalchemy import ColumnElement, select
-
 from aggregator import classes, devices
 from aggregator.context import JobContext
 from aggregator.models.falls import Drop
 from aggregator.policy.reasons import Ending
-from aggregator.settings.job import TOP
-from aggregator.storage import columns
+from aggregator.storage.job_state import stored_devices
 from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device, Model, Round, RoundCode
+from aggregator.storage.tables import TOP_RUNG, Device, Model, Round, RoundCode
 from aggregator.tasks import selection
-from protocol.model.precision import Precision
 
 
 @dataclass
@@ -45,18 +41,13 @@ class FleetView:
         return found[:most]
 
     @cached_property
-    def _is_there(self) -> ColumnElement[bool]:
-        return devices.are_there(self.session, self.context.fleet.clock()) & columns.HAS_SAMPLES
-
-    @cached_property
     def names_there(self) -> set[str]:
         """The online devices that have pictures. This is cheaper to find than `ready`."""
-        return set(self.session.scalars(select(Device.id).where(self._is_there)))
+        return devices.names_there(self.session, self.context.fleet.clock(), with_pictures=True)
 
-    def names_that_can(self, capability: str, most: int | None = None) -> set[str]:
+    def names_that_can(self, capability: str) -> set[str]:
         """Return those of `names_there` that list something among their codecs."""
-        can = columns.CODECS.contains(f'"{capability}"')
-        return set(self.session.scalars(select(Device.id).where(self._is_there, can).limit(most)))
+        return self.names_there & stored_devices.capable_members(self.session, capability)
 
     @cached_property
     def histories(self) -> dict[str, selection.History]:
@@ -87,7 +78,7 @@ class Step:
     model: Model
     devices: Sequence[Device]
     leaves: Mapping[str, int] = field(default_factory=dict)
-    rung: Precision = TOP
+    rung: str = TOP_RUNG
     paused: Round | None = None
     only_merges: bool = False
     is_turning: bool = False

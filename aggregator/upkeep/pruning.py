@@ -11,18 +11,18 @@ from collections import defaultdict
 from collections.abc import Collection
 from typing import Final
 
-from sqlalchemy import delete, func, select, update
+from sqlalchemy import delete, func, select
 
 from aggregator import ladder
 from aggregator.budgets.training_budget import COST_KNOWN_S, DAY_S
 from aggregator.context import JobContext
 from aggregator.ladder.training import rungs
-from aggregator.ladder.training.paused_training import IS_TUNING
 from aggregator.models import backbone, ratings, versions
 from aggregator.storage import columns, training_log
+from aggregator.storage.job_state import stored_tasks
+from aggregator.storage.job_state.stored_rounds import IS_TUNING
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import (
-    FINISHED,
     BaseStep,
     Device,
     Energy,
@@ -35,10 +35,9 @@ from aggregator.storage.tables import (
     RoundCode,
     RoundState,
     Task,
-    TaskState,
     Update,
 )
-from aggregator.tasks import OPEN_TASKS
+from aggregator.tasks import mark_missed
 
 KEPT_S: Final = COST_KNOWN_S + DAY_S
 """Training budgets read the energy of rounds for `COST_KNOWN_S`."""
@@ -46,6 +45,8 @@ KEPT_ROUNDS: Final = 100
 """More than the selection of devices, the policy and the health checks look back."""
 AT_ONCE: Final = 100
 """The most rounds and versions to delete after one round, so that an upgraded database does not block the fleet."""
+EVERY_S: Final = 3600.0
+"""Finding the rows reads all rounds, so it is repeated sooner only if it has found `AT_ONCE`."""
 EARLIER: Final = 0
 """The round under which the ledger has the energy of all deleted rounds."""
 
@@ -54,20 +55,23 @@ _FROM_SCRATCH: Final = (RoundCode.TRAIN, RoundCode.CALIBRATE, RoundCode.VOTE)
 
 def end_overdue_tasks(context: JobContext) -> None:
     """Mark the tasks of sums and scores as missed once nothing waits for them. An answer would still be accepted."""
-    is_over = Round.kind.in_([RoundCode.SOLVE, RoundCode.SCORE]) & Round.state.in_(FINISHED)
-    overdue = select(Round.number).where(is_over, Round.opened_at < context.fleet.clock() - context.job.deadline_s)
-    is_left = Task.round.in_(overdue) & Task.state.in_(OPEN_TASKS)
+    before = context.fleet.clock() - context.job.deadline_s
     with context.store.reading() as session:
-        if session.scalar(select(Task.id).where(is_left).limit(1)) is None:
-            return
-    with context.store.transaction() as session:
-        session.execute(update(Task).where(is_left).values(state=TaskState.MISSED))
+        tasks = [task for task in stored_tasks.open_tasks(session) if task.kind in {RoundCode.SOLVE, RoundCode.SCORE}]
+    overdue = {task.round for task in tasks if task.closed_at is not None and task.opened_at < before}
+    if overdue:
+        with context.store.transaction() as session:
+            mark_missed(session, Task.round.in_(overdue))
 
 
 def prune(context: JobContext, newest: int) -> None:
     """Delete old rounds and versions. Call this between rounds, after old files have been removed."""
+    if context.fleet.monotonic() < context.pruned_s + EVERY_S:
+        return
     with context.store.reading() as session:
         numbers, models = _unneeded(session, context, newest - KEPT_ROUNDS)
+    if max(len(numbers), len(models)) < AT_ONCE:
+        context.pruned_s = context.fleet.monotonic()
     if numbers or models:
         with context.store.transaction() as session:
             _delete_rounds(session, numbers)

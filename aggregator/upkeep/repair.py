@@ -182,7 +182,7 @@ def _drop(context: JobContext, row: Model) -> None:
     if last is not None and last.base_version == row.version:
         _tried(lambda: rounds.abort(context, LOST, Ending.SUPERSEDED))
     with context.store.transaction() as session:
-        stages.retire(session, Model.version == row.version)
+        stages.retire(session, version=row.version)
 
 
 def _rebuild_version(context: JobContext, row: Model, of_origin: Collection[str]) -> Iterator[tuple[str, str]]:

@@ -13,41 +13,27 @@ without a row are removed too. Old rows are deleted afterwards (`pruning`).
 """
 
 import logging
-from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 
-from sqlalchemy import ColumnExpressionArgument, or_, select
-from sqlalchemy.orm import Session
-
 from aggregator import rounds
 from aggregator.context import FleetContext, JobContext
-from aggregator.ladder import wanted_scores
 from aggregator.ladder.training import paused_training
 from aggregator.leaves.messages import RoundTerms
 from aggregator.models import backbone, base_models, ratings, versions
 from aggregator.rounds.paths import leaves, masked
 from aggregator.rounds.paths.direct import may_wait
-from aggregator.storage import columns
 from aggregator.storage.blobs import BlobReader
 from aggregator.storage.disk_space import MB
+from aggregator.storage.job_state import stored_digests, stored_models, stored_rounds, stored_tasks
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import (
     FINISHED,
-    MASKED,
-    Bundle,
-    Device,
-    DeviceSums,
-    Export,
     Model,
-    QuantizedBackbone,
     Round,
-    RoundState,
-    Task,
-    Update,
 )
-from aggregator.tasks import OPEN_TASKS, newest_round
+from aggregator.tasks import newest_round
 from aggregator.tasks.planning import terms_of
 from aggregator.upkeep import pruning
 
@@ -113,7 +99,9 @@ def stored_files(fleet: FleetContext) -> StoredFiles:
         with fleet.store.of(job).reading() as session:
             past += _past(session, fleet.keep.rounds or None)
     with fleet.store.of(None).reading() as session:
-        staying = _with_bases(fleet.blobs, dict.fromkeys(_run_by_devices(session), Kind.EXPORT) | staying)
+        staying = _with_bases(
+            fleet.blobs, dict.fromkeys(stored_digests.of_running_models(session), Kind.EXPORT) | staying
+        )
     total = sum(sizes.get(digest, 0) for digest in staying)
     for _, files in sorted(past, key=lambda item: item[0], reverse=True):
         more = {digest: kind for digest, kind in _with_bases(fleet.blobs, files).items() if digest not in staying}
@@ -129,18 +117,18 @@ def all_in_use(fleet: FleetContext) -> Files:
     lasting = {Kind.MODEL, Kind.EXPORT, Kind.AGENT}
     files = {digest: kind for digest, kind in _needed(fleet).items() if digest and kind in lasting}
     with fleet.store.of(None).reading() as session:
-        intact = select(DeviceSums.digest).where(~DeviceSums.is_damaged, ~DeviceSums.digest.startswith(MASKED))
-        return _with_bases(fleet.blobs, files) | dict.fromkeys(session.scalars(intact), Kind.UPDATE)
+        intact = stored_digests.of_sums(session, only_intact=True)
+        return _with_bases(fleet.blobs, files) | dict.fromkeys(intact, Kind.UPDATE)
 
 
 def _jobs(fleet: FleetContext) -> Sequence[str]:
     with fleet.store.of(None).reading() as session:
-        return session.scalars(select(Model.job).distinct()).all()
+        return stored_models.job_names(session)
 
 
 def _needed(fleet: FleetContext) -> Files:
     with fleet.store.of(None).reading() as session:
-        found = dict.fromkeys(session.scalars(select(Bundle.digest)), Kind.AGENT)
+        found = dict.fromkeys(stored_digests.of_agents(session), Kind.AGENT)
     for job in _jobs(fleet):
         with fleet.store.of(job).reading() as session:
             found |= in_use(session, fleet.jobs.get(job))
@@ -156,20 +144,18 @@ def _with_bases(blobs: BlobReader, files: Files) -> Files:
 def in_use(session: JobSession, context: JobContext | None) -> Files:
     """List the files that the session's job needs now."""
     found = dict.fromkeys(base_models.awaited(session), Kind.BASE)
-    found |= dict.fromkeys(session.scalars(select(DeviceSums.digest)), Kind.UPDATE)
-    found |= dict.fromkeys(session.scalars(select(QuantizedBackbone.digest)), Kind.MODEL)
-    exported = select(Export.version).distinct().order_by(Export.version.desc()).limit(2)
-    released = _newest(session, 2, Model.released.is_(True))  # newer versions may all be candidates or rejected
-    models = [*released, *_newest(session, 2), *_newest(session, 2, Model.version.in_(exported))]
+    found |= dict.fromkeys(stored_digests.of_sums(session), Kind.UPDATE)
+    found |= dict.fromkeys(stored_digests.of_quantized(session), Kind.MODEL)
+    released = stored_models.newest_versions(session, 2, only_released=True)  # newer ones may all be candidates
+    models = [*released, *stored_models.newest_versions(session, 2), *stored_models.newest_with_files(session, 2)]
     if any(model.backbone for model in released):
         found[backbone.origin(session).digest] = Kind.MODEL  # rungs are made from it
         models += [*versions.released(session).values(), *versions.candidates(session)]
         tried = (backbone.features_file(session, model.backbone) for model in models if model.on_trial)
         found |= {file.digest: Kind.EXPORT for file in tried if file is not None}
-        trained = select(Round).where(Round.number.in_([model.version for model in models if not model.backbone]))
-        found |= {terms_of(row).start: Kind.MODEL for row in session.scalars(trained)}  # for the next round's steps
-    memories = select(Round.memory).where(Round.number.in_({model.version for model in models}))
-    found |= dict.fromkeys(session.scalars(memories), Kind.MEMORY)
+        trained = (session.get(Round, model.version) for model in models if not model.backbone)
+        found |= {terms_of(row).start: Kind.MODEL for row in trained if row}  # for the next round's steps
+    found |= dict.fromkeys(stored_digests.of_memories(session, {model.version for model in models}), Kind.MEMORY)
     if context is not None and (fall := ratings.released_fall(session, context)):
         models.append(session.get_one(Model, fall.before.version))
     for _, files in _with_exports(session, models):
@@ -178,46 +164,31 @@ def in_use(session: JobSession, context: JobContext | None) -> Files:
         found = dict.fromkeys(state.digests, Kind.MODEL) | found  # fetched from the root, but not yet adopted
     if (training := paused_training.under_way(session)) is not None:
         found[terms_of(training).start] = Kind.MODEL
-        of_training = select(Update.digest).where(Update.round.in_(paused_training.numbers(training)))
-        found |= dict.fromkeys(session.scalars(of_training), Kind.UPDATE)
-    late_scores = select(Update.digest).where(wanted_scores.unmerged({model.backbone for model in models}))
-    found |= dict.fromkeys(session.scalars(late_scores), Kind.UPDATE)
+        of_training = stored_digests.of_updates(session, stored_rounds.with_pauses(session, training))
+        found |= dict.fromkeys(of_training, Kind.UPDATE)
+    backbones = {model.backbone for model in models}
+    found |= {digest: Kind.UPDATE for scored, digest in stored_tasks.late_scores(session) if scored in backbones}
     current = newest_round(session)
     if current is not None:
         found |= {current.candidate: Kind.MODEL, current.memory: Kind.MEMORY, current.device_set: Kind.UPDATE}
         found[RoundTerms(**current.terms).start] = Kind.MODEL
         found |= dict.fromkeys((asked.digest for asked in masked.sums(session, current)), Kind.UPDATE)
-        open_ = select(Task.base).where(or_(Task.round == current.number, Task.state.in_(OPEN_TASKS)))
-        found |= dict.fromkeys(session.scalars(open_.distinct()), Kind.BASE)
-        waiting = may_wait(context.job, current) if context else Update.round == current.number
-        unmerged = select(Update.digest).where(or_(Update.merged == current.number, waiting))
-        found |= dict.fromkeys(session.scalars(unmerged), Kind.UPDATE)
+        found |= dict.fromkeys(stored_digests.of_bases(session, current.number), Kind.BASE)
+        waiting = may_wait(context.job, current) if context else None
+        found |= dict.fromkeys(stored_digests.of_merge(session, current.number, waiting), Kind.UPDATE)
         found |= dict.fromkeys(leaves.awaiting_merge(session, current.number), Kind.UPDATE)
     return found
 
 
-def _newest(session: Session, count: int | None, *meant: ColumnExpressionArgument[bool]) -> Sequence[Model]:
-    return session.scalars(select(Model).where(*meant).order_by(Model.version.desc()).limit(count)).all()
-
-
-def _run_by_devices(session: Session) -> Iterable[str]:
-    running = columns.MODEL_DIGEST
-    return session.scalars(select(running).where(~Device.revoked, running != "").distinct())
-
-
-def _with_exports(session: Session, models: Sequence[Model]) -> Iterator[tuple[float, Files]]:
+def _with_exports(session: JobSession, models: Sequence[Model]) -> Iterator[tuple[float, Files]]:
     """Yield the time and files of each model. A model and its exports are only useful together."""
-    oldest = min((model.version for model in models), default=0)
-    exports = defaultdict[int, Files](dict)
-    for version, digest in session.execute(select(Export.version, Export.digest).where(Export.version >= oldest)):
-        exports[version][digest] = Kind.EXPORT
+    exports = stored_digests.of_exports(session, {model.version for model in models})
     for model in models:
-        yield model.made_at, dict.fromkeys(model.files, Kind.MODEL) | exports[model.version]
+        yield model.made_at, dict.fromkeys(model.files, Kind.MODEL) | dict.fromkeys(exports[model.version], Kind.EXPORT)
 
 
-def _past(session: Session, count: int | None) -> Iterator[tuple[float, Files]]:
+def _past(session: JobSession, count: int | None) -> Iterator[tuple[float, Files]]:
     """Yield the time and files of each recent version and rejected candidate."""
-    yield from _with_exports(session, _newest(session, count, Model.released.is_(True)))
-    held_back = select(Round).where(Round.state == RoundState.ROLLED_BACK).order_by(Round.number.desc())
-    for row in session.scalars(held_back.limit(count)):
+    yield from _with_exports(session, stored_models.newest_versions(session, count, only_released=True))
+    for row in stored_rounds.rolled_back(session, count):
         yield row.opened_at, {row.candidate: Kind.MODEL}

@@ -7,7 +7,6 @@ from dataclasses import replace
 from typing import Final
 
 from sqlalchemy import select, tuple_
-from sqlalchemy.orm import Session
 
 from aggregator import classes, devices, rounds
 from aggregator.budgets import energy_ledger, usage
@@ -309,7 +308,7 @@ def mask_request(session: JobSession, task: str, device: Device) -> MaskSum | No
     return asked
 
 
-def on_mask_manifest(session: Session, fleet: FleetContext, asked: MaskSum, manifest: Manifest, at_s: float) -> None:
+def on_mask_manifest(session: JobSession, fleet: FleetContext, asked: MaskSum, manifest: Manifest, at_s: float) -> None:
     """Request the missing chunks, or repeat the receipt if the sum is already stored.
 
     Raises:
@@ -328,7 +327,7 @@ def on_mask_manifest(session: Session, fleet: FleetContext, asked: MaskSum, mani
     ingest.expect(session, context, asked.device, manifest, at_s)
 
 
-def finish_mask_sum(session: Session, context: JobContext, asked: MaskSum, upload: Upload) -> None:
+def finish_mask_sum(session: JobSession, context: JobContext, asked: MaskSum, upload: Upload) -> None:
     """Check and store a completely uploaded sum."""
     try:
         data = ingest.payload_of(session, context, asked.device, upload)
@@ -352,7 +351,7 @@ def on_mask_decline(asked: MaskSum, decline: Decline) -> None:
         asked.strangers = list(decline.devices)
 
 
-def _require_awaited(session: Session, fleet: FleetContext, asked: MaskSum) -> JobContext:
+def _require_awaited(session: JobSession, fleet: FleetContext, asked: MaskSum) -> JobContext:
     if asked.job not in fleet.jobs or not masked.is_awaited(session, asked):
         raise RemoteProtocolError(f"round {asked.round} no longer waits for a sum of masks", Refusal.LATE)
     return fleet.jobs[asked.job]

@@ -13,8 +13,6 @@ Mask sums from helpers arrive like updates, and share `expect`, `payload_of` and
 import math
 from typing import Final
 
-from sqlalchemy.orm import Session
-
 from aggregator.budgets import energy_ledger
 from aggregator.context import FleetContext, JobContext
 from aggregator.rounds import ACCEPTING, kinds
@@ -57,7 +55,7 @@ def on_manifest(session: JobSession, context: JobContext, device: str, manifest:
         _reject(session, context, task, manifest, error)
 
 
-def _task_of(session: Session, device: str, manifest: Manifest) -> Task:
+def _task_of(session: JobSession, device: str, manifest: Manifest) -> Task:
     """Return the manifest's task, after checking its nonce, round and base."""
     task = session.get(Task, manifest.task)
     if task is None or task.device != device or task.nonce != manifest.nonce:
@@ -75,7 +73,7 @@ def _task_of(session: Session, device: str, manifest: Manifest) -> Task:
     return task
 
 
-def _answer_again(session: Session, context: JobContext, task: Task, manifest: Manifest) -> bool:
+def _answer_again(session: JobSession, context: JobContext, task: Task, manifest: Manifest) -> bool:
     if task.state not in JUDGED:
         return False
     session.flush()  # the verdict may have been added in this transaction
@@ -104,7 +102,7 @@ def _require_open(session: JobSession, context: JobContext, task: Task) -> Round
     return kind
 
 
-def _require_trusted(session: Session, name: str) -> None:
+def _require_trusted(session: JobSession, name: str) -> None:
     device = session.get_one(Device, name)
     if device.quarantined:
         raise RemoteProtocolError(f"device {name} is in quarantine: {device.quarantined}", Refusal.QUARANTINED)
@@ -128,7 +126,7 @@ def _check_size(context: JobContext, kind: RoundKind, task: Task, manifest: Mani
 
 
 def expect(
-    session: Session, context: JobContext, device: str, manifest: Manifest, at_s: float, *, queue: str = ""
+    session: JobSession, context: JobContext, device: str, manifest: Manifest, at_s: float, *, queue: str = ""
 ) -> bool:
     """Start or continue an upload, and request its missing chunks. Return False if memory is short right now.
 
@@ -149,7 +147,7 @@ def expect(
     return upload is not None
 
 
-def payload_of(session: Session, context: JobContext, device: str, upload: Upload) -> bytes | None:
+def payload_of(session: JobSession, context: JobContext, device: str, upload: Upload) -> bytes | None:
     """Return the payload of a complete upload, or None if it is corrupt and has been requested again.
 
     Raises:
@@ -169,7 +167,7 @@ def payload_of(session: Session, context: JobContext, device: str, upload: Uploa
     return data
 
 
-def _ask(session: Session, context: JobContext, device: str, upload: Upload) -> None:
+def _ask(session: JobSession, context: JobContext, device: str, upload: Upload) -> None:
     """Ask a device for the chunks that have not arrived."""
     upload.asked_s = context.fleet.monotonic()
     upload.waits = False
@@ -201,7 +199,7 @@ def finish(session: JobSession, context: JobContext, task: Task, upload: Upload)
 
 
 def _accept(
-    session: Session, context: JobContext, task: Task, manifest: Manifest, whole_bytes: int, norm: float
+    session: JobSession, context: JobContext, task: Task, manifest: Manifest, whole_bytes: int, norm: float
 ) -> Update:
     verdict = _verdict(context, task, manifest)
     verdict.accepted = True
@@ -216,7 +214,9 @@ def _accept(
     return verdict
 
 
-def _reject(session: Session, context: JobContext, task: Task, manifest: Manifest, error: RemoteProtocolError) -> None:
+def _reject(
+    session: JobSession, context: JobContext, task: Task, manifest: Manifest, error: RemoteProtocolError
+) -> None:
     verdict = _verdict(context, task, manifest)
     verdict.accepted = False
     verdict.refusal = error.refusal.value
@@ -252,7 +252,7 @@ def _verdict(context: JobContext, task: Task, manifest: Manifest) -> Update:
 
 
 def answer(
-    session: Session, fleet: FleetContext, device: str, manifest: Manifest, refusal: str = "", reason: str = ""
+    session: JobSession, fleet: FleetContext, device: str, manifest: Manifest, refusal: str = "", reason: str = ""
 ) -> None:
     """Send the final receipt for an upload, after which the device can delete it. A `refusal` code rejects it."""
     outcome = Outcome.REFUSED if refusal else Outcome.ACCEPTED
@@ -264,7 +264,7 @@ UNKNOWN = ""
 """The name under which all non-members are counted, so that made-up names cannot fill the table."""
 
 
-def count_refusal(session: Session, device: str, refusal: Refusal) -> None:
+def count_refusal(session: JobSession, device: str, refusal: Refusal) -> None:
     name = device if session.get(Device, device) is not None else UNKNOWN
     row = session.get(RefusalCount, (name, refusal.value))
     if row is None:

@@ -8,9 +8,6 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 from math import inf
 
-from sqlalchemy import func, select
-from sqlalchemy.orm import Session
-
 from aggregator import devices, ladder
 from aggregator.context import JobContext
 from aggregator.ladder.sums import collected_sums
@@ -19,49 +16,32 @@ from aggregator.policy import coverage, urgency
 from aggregator.policy.coverage import Pictures
 from aggregator.policy.training import LEAST_HELD_BACK
 from aggregator.policy.urgency import BudgetedDevice, Target, Urgency
-from aggregator.storage import columns
+from aggregator.storage.job_state import stored_devices, stored_models, stored_sums
 from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device, DeviceSums, Model
+from aggregator.storage.tables import Device, Model
 from aggregator.tasks.planning import Work
 from protocol.model.rungs import needs_training, parse_rung
-from protocol.wire.messages import Status
-
-_IS_ONLINE = Device.status == Status.ONLINE.value
 
 
-def members(session: Session) -> dict[str, BudgetedDevice]:
+def members(session: JobSession) -> dict[str, BudgetedDevice]:
     """Return the job's devices that have a budget and pictures, by name."""
-    assert isinstance(session, JobSession)
-    return session.once(_members)
+    return session.once(stored_devices.on_budget)
 
 
-def _members(session: Session) -> dict[str, BudgetedDevice]:
-    keeps_budget = columns.KEEPS_ITS_BUDGET
-    lacks_energy = _IS_ONLINE & (columns.LACKS_ENERGY | columns.HAS_PUT_OFF)
-    rows = select(
-        Device.id, Device.precision, columns.WANTS, columns.SAMPLES, Device.joined_at, keeps_budget, lacks_energy
-    )
-    rows = rows.where(devices.belongs(session), columns.HAS_BUDGET, columns.HAS_SAMPLES)
-    return {
-        name: BudgetedDevice(name, {runs, *wants.split()}, pictures or 0, joined_at, bool(keeps), bool(lacks))
-        for name, runs, wants, pictures, joined_at, keeps, lacks in session.execute(rows)
-    }
-
-
-def without_energy(session: Session) -> set[str]:
+def without_energy(session: JobSession) -> set[str]:
     return {name for name, each in members(session).items() if each.lacks_energy}
 
 
-def bystanders(session: Session, rung: str) -> set[str]:
+def bystanders(session: JobSession, rung: str) -> set[str]:
     return {name for name, each in members(session).items() if rung not in each.rungs}
 
 
-def _keeping(session: Session, names: Collection[str]) -> list[BudgetedDevice]:
+def _keeping(session: JobSession, names: Collection[str]) -> list[BudgetedDevice]:
     found = members(session)
     return [found[name] for name in names if name in found and found[name].keeps_budget]
 
 
-def _target(session: Session, model: Model) -> Target:
+def _target(session: JobSession, model: Model) -> Target:
     rung = model.rung
     baseline = None if model.released else versions.released(session).get(model.rung)
     return Target(
@@ -71,7 +51,7 @@ def _target(session: Session, model: Model) -> Target:
         is_first=baseline is None or (needs_training(parse_rung(rung)) and not baseline.trained),
         is_measured=bool(scores.total(model).pictures),
         is_trained=bool(model.trained),
-        made_at=session.scalar(select(func.min(Model.made_at)).where(Model.backbone == model.backbone)) or 0.0,
+        made_at=stored_models.backbone_made_at(session, model.backbone),
     )
 
 
@@ -91,16 +71,14 @@ def _may_wait(urgencies: Mapping[str, Urgency]) -> set[str]:
 # --- sums ---
 
 
-def urgency_of_sums(session: Session, model: Model, names: Collection[str]) -> dict[str, Urgency]:
+def urgency_of_sums(session: JobSession, model: Model, names: Collection[str]) -> dict[str, Urgency]:
     """Judge a version's sums for those of the devices that keep a budget."""
     keeping = _keeping(session, names)
     if not keeping:
         return {}
     target = _target(session, model)
-    summed = _summed(session, model)
-    is_current = (Device.id == DeviceSums.device) & (DeviceSums.source == columns.SOURCE)
-    arrivals = select(DeviceSums.device, func.min(DeviceSums.received_at)).join(Device, is_current)
-    arrived_at: dict[str, float] = dict(session.execute(arrivals.group_by(DeviceSums.device)).all())
+    summed = stored_sums.summed_devices(session, model.backbone)
+    arrived_at = stored_sums.present_labels_arrived_at(session)
     return {
         each.name: urgency.of_sums(
             each, target, has_sums=each.name in summed, labelled_at=arrived_at.get(each.name, inf)
@@ -109,40 +87,35 @@ def urgency_of_sums(session: Session, model: Model, names: Collection[str]) -> d
     }
 
 
-def _summed(session: Session, model: Model) -> set[str]:
-    return set(session.scalars(select(DeviceSums.device).where(DeviceSums.backbone == model.backbone)))
-
-
-def waiting_to_sum(session: Session, model: Model, due: set[str]) -> set[str]:
+def waiting_to_sum(session: JobSession, model: Model, due: set[str]) -> set[str]:
     """Name those of the `due` devices whose sums wait for their energy."""
     return _may_wait(urgency_of_sums(session, model, due & without_energy(session)))
 
 
-def spared_sums(session: Session, model: Model, due: set[str]) -> set[str]:
+def spared_sums(session: JobSession, model: Model, due: set[str]) -> set[str]:
     """Name the bystanders among the `due` devices whose pictures a lower rung can do without.
 
     The top rung needs all pictures, since other models are compared with it. Stored sums are always renewed, or deleted
     pictures would stay. Each aggregator uses only the tolerance of its own devices, and offline devices use it first.
     """
     candidates = set() if model.is_top else due & bystanders(session, model.rung)
-    summed = _summed(session, model) if candidates else set()
+    summed = stored_sums.summed_devices(session, model.backbone) if candidates else set()
     candidates -= summed
     if not candidates:
         return candidates
-    assert isinstance(session, JobSession)
     pictures, learned = session.once(_learned)
-    present = set(session.scalars(select(Device.id).where(devices.belongs(session), _IS_ONLINE)))
+    present = stored_devices.online_members(session).keys()
     absent = pictures.keys() - present - candidates - summed
     in_order = {name: pictures.get(name, {}) for name in (*sorted(absent), *sorted(candidates))}
     return candidates & coverage.dispensable(in_order, learned)
 
 
-def _learned(session: Session) -> tuple[dict[str, Pictures], Pictures]:
+def _learned(session: JobSession) -> tuple[dict[str, Pictures], Pictures]:
     """Return what the top rung has learned from each of this aggregator's devices, and from all of them."""
     top = versions.current(session)
     by_name = collected_sums.naming(session)
-    rows = select(DeviceSums.device, DeviceSums.labels).where(collected_sums.is_learned(top), DeviceSums.leaf == "")
-    pictures: dict[str, Pictures] = {name: by_name(labels) for name, labels in session.execute(rows)}
+    rows = stored_sums.learned_labels(session, top.backbone)
+    pictures: dict[str, Pictures] = {name: by_name(labels) for name, labels in rows if name}
     total = Counter[str]()
     for own in pictures.values():
         total.update(own)
@@ -152,7 +125,7 @@ def _learned(session: Session) -> tuple[dict[str, Pictures], Pictures]:
 # --- scores ---
 
 
-def urgency_of_scores(session: Session, model: Model, names: Collection[str]) -> dict[str, Urgency]:
+def urgency_of_scores(session: JobSession, model: Model, names: Collection[str]) -> dict[str, Urgency]:
     """Judge a version's scores for those of the devices that keep a budget."""
     keeping = _keeping(session, names)
     if not keeping:
@@ -161,12 +134,12 @@ def urgency_of_scores(session: Session, model: Model, names: Collection[str]) ->
     return {each.name: urgency.of_score(each, target, has_scored=each.name in model.scores) for each in keeping}
 
 
-def waiting_to_score(session: Session, model: Model, due: set[str]) -> set[str]:
+def waiting_to_score(session: JobSession, model: Model, due: set[str]) -> set[str]:
     """Name those of the `due` devices whose scores wait for their energy."""
     return _may_wait(urgency_of_scores(session, model, due & without_energy(session)))
 
 
-def spared_scores(session: Session, context: JobContext, model: Model, able: set[str]) -> set[str]:
+def spared_scores(session: JobSession, context: JobContext, model: Model, able: set[str]) -> set[str]:
     """Name the bystanders among the `able` devices, if others have measured enough pictures or are about to.
 
     Each rung is compared with the top rung on the same devices. So only devices without a budget, which measure all
@@ -178,5 +151,5 @@ def spared_scores(session: Session, context: JobContext, model: Model, able: set
         return set()
     if scores.total(model, others & model.scores.keys()).held_back >= LEAST_HELD_BACK:
         return candidates
-    there = session.scalars(select(Device.id).where(devices.are_there(session, context.fleet.clock()))).all()
+    there = devices.names_there(session, context.fleet.clock())
     return set() if (others - model.scores.keys()).isdisjoint(there) else candidates

@@ -3,21 +3,20 @@
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from functools import lru_cache
 from hashlib import sha256
-from typing import Final
-
-from sqlalchemy import ColumnElement, Row, func, or_, select, update
-from sqlalchemy.orm import Session, aliased
 
 from aggregator import classes
 from aggregator.classes.growing import GrowingList
 from aggregator.context import JobContext
 from aggregator.models import versions
 from aggregator.settings.job import Job
+from aggregator.storage import entries
 from aggregator.storage.blobs import BlobError
+from aggregator.storage.job_state import stored_sums
+from aggregator.storage.job_state.stored_sums import Stored
+from aggregator.storage.queries import once_per_reading
 from aggregator.storage.store import JobSession
-from aggregator.storage.tables import TOP_RUNG, Device, DeviceSums, KeyValue, LeafSum, Model, Task, Update
+from aggregator.storage.tables import TOP_RUNG, Device, DeviceSums, LeafSum, Model, Task, Update
 from aggregator.tasks import offer_of
 from aggregator.tasks.view import Part
 from protocol.classifier import feature_sums
@@ -25,62 +24,8 @@ from protocol.classifier.feature_sums import FeatureSums, SumsHeader
 from protocol.errors import Malformed, RemoteProtocolError
 from protocol.wire.messages import NO_PICTURES
 
-Stored = Row[str, str, str, str, int, int, float, str, float]
-"""The columns of `DeviceSums` that `usable` reads. Loading 10,000 as objects would take ten times as long."""
-_DELETED: Final = "sums-deleted:"
 
-
-def usable(session: Session, model: Model) -> Sequence[Stored]:
-    """List the feature sums for a version's backbone.
-
-    Sums from removed devices count until they are forgotten. Sums from quarantined devices, or from devices that moved
-    to another job, do not count, and neither do damaged ones.
-    """
-    sums = DeviceSums
-    rows = select(
-        sums.device,
-        sums.leaf,
-        sums.source,
-        sums.digest,
-        sums.pictures,
-        sums.classes,
-        sums.received_at,
-        sums.doubt,
-        sums.checked_at,
-    )
-    return session.execute(rows.where(is_usable(model)).order_by(sums.leaf, sums.device)).all()
-
-
-def is_usable(model: Model) -> ColumnElement[bool]:
-    """SQL condition for the sums that `usable` lists."""
-    return _is_usable(model.job, model.backbone)
-
-
-@lru_cache(maxsize=64)
-def _is_usable(job: str, backbone: str) -> ColumnElement[bool]:
-    trusted = select(Device.id).where(Device.job == job, Device.quarantined == "")
-    is_trusted = or_(DeviceSums.leaf != "", DeviceSums.device.in_(trusted))
-    return (DeviceSums.backbone == backbone) & ~DeviceSums.is_damaged & is_trusted
-
-
-def is_learned(model: Model) -> ColumnElement[bool]:
-    """SQL condition for the usable sums whose labels are trusted."""
-    return is_usable(model) & (DeviceSums.doubt == "")
-
-
-def count(session: Session, model: Model) -> int:
-    """Count the sums for a version's backbone, damaged or distrusted ones too, but not those of other jobs' devices."""
-    moved = select(Device.id).where(Device.job != model.job)
-    stored = select(func.count()).where(DeviceSums.backbone == model.backbone, DeviceSums.device.not_in(moved))
-    return session.scalar(stored) or 0
-
-
-def has_any(session: Session, model: Model) -> bool:
-    trusted = select(DeviceSums.device).where(is_learned(model))
-    return session.scalar(trusted.limit(1)) is not None
-
-
-def fingerprint(session: Session, rows: Sequence[Stored | Part]) -> str:
+def fingerprint(session: JobSession, rows: Sequence[Stored | Part]) -> str:
     """Hash the inputs of a solved classifier: the feature sums, and the merged, removed and renamed classes."""
     if not rows:
         return ""
@@ -89,29 +34,23 @@ def fingerprint(session: Session, rows: Sequence[Stored | Part]) -> str:
     parts += [f"-{at}" for at in classes.ignored(session)]
     if known := classes.known(session):
         parts += [f"{at}:{title!r}" for at, title in known.classes.items() if title != known.names[at]]
-    if at := deleted_at(session):  # a lower rung may have learned from the deleted sums through its teacher
+    if at := entries.SUMS_DELETED_AT.get(session):  # a lower rung may have learned from them through its teacher
         parts.append(f"deleted {at!r}")
     return sha256(" ".join(parts).encode()).hexdigest()
 
 
-def note_deletion(session: Session, job: str, now: float) -> None:
-    """Note that all sums of a device were deleted."""
-    session.merge(KeyValue(name=f"{_DELETED}{job}", value=repr(now).encode()))
+@once_per_reading
+def present_fingerprint(session: JobSession, backbone: str) -> str:
+    """Return the `fingerprint` of a classifier that would be solved now."""
+    return fingerprint(session, stored_sums.usable_sums(session, backbone))
 
 
-def deleted_at(session: Session) -> float:
-    """Return the time of the last `note_deletion` for the session's job, or 0."""
-    assert isinstance(session, JobSession)
-    found = session.get(KeyValue, f"{_DELETED}{session.job}")
-    return float(found.value) if found else 0.0
-
-
-def coverage_of(session: Session, sums: FeatureSums) -> dict[str, int]:
+def coverage_of(session: JobSession, sums: FeatureSums) -> dict[str, int]:
     """Count the pictures of a total by class name."""
     return naming(session)({str(each): sums.of_label(each) for each in sums.labels})
 
 
-def naming(session: Session) -> Callable[[Mapping[str, int]], dict[str, int]]:
+def naming(session: JobSession) -> Callable[[Mapping[str, int]], dict[str, int]]:
     """Return a function that turns `DeviceSums.labels` into pictures by class name, without removed classes."""
     known = classes.known(session)
     titles = known.classes if known else {}
@@ -138,7 +77,7 @@ def count_labels(context: JobContext) -> None:
         if top.coverage or not top.held_out or context.job.helpers:
             return
         total = Counter[str]()
-        for row in session.scalars(select(DeviceSums)):
+        for row in stored_sums.all_sums(session):
             with suppress(BlobError, RemoteProtocolError):  # `aggregator.upkeep.repair` asks for them again
                 row.labels = row.labels or _labels(feature_sums.read_header(context.fleet.blobs.get(row.digest))[0])
             if row.backbone == top.backbone and not row.doubt:
@@ -173,7 +112,7 @@ def inputs_of(job: Job) -> int:
     return weight_shape[1]
 
 
-def has_no_labels(session: Session, device: Device) -> bool:
+def has_no_labels(session: JobSession, device: Device) -> bool:
     """Whether a device can read its pictures, and none has a class that the fleet learns or is about to add."""
     own = classes.own_names(device)
     if not own:
@@ -182,7 +121,7 @@ def has_no_labels(session: Session, device: Device) -> bool:
     return isinstance(known, GrowingList) and not known.with_names(own).has_place(device)
 
 
-def keep(session: Session, context: JobContext, received: Update | LeafSum, data: bytes) -> None:
+def keep(session: JobSession, context: JobContext, received: Update | LeafSum, data: bytes) -> None:
     """Store accepted sums, replacing earlier ones from the same device or leaf aggregator."""
     header, _ = feature_sums.read_header(data)
     offer = offer_of(session.get_one(Task, received.task)) if isinstance(received, Update) else None
@@ -211,19 +150,20 @@ def keep(session: Session, context: JobContext, received: Update | LeafSum, data
         unturned=header.unturned,
         has_probe=offer is not None and offer.probes and not header.unturned,
     )
-    own = update(DeviceSums).where(DeviceSums.device == device, DeviceSums.leaf == leaf, DeviceSums.doubt != "")
-    session.execute(own.where(DeviceSums.source != row.source).values(doubt="", checked_at=0.0))  # of other backbones
+    others = [other for other in stored_sums.of_sender(session, device, leaf) if other.backbone != row.backbone]
+    for other in others:
+        if other.doubt and other.source != row.source:
+            other.doubt = ""
+            other.checked_at = 0.0
     session.merge(row)
-    _delete_overtaken(session, row)
+    _delete_overtaken(session, row, others)
 
 
-def _delete_overtaken(session: Session, new: DeviceSums) -> None:
+def _delete_overtaken(session: JobSession, new: DeviceSums, others: Sequence[DeviceSums]) -> None:
     """Delete the sender's sums for other backbones if they have pictures that it has deleted or relabelled since.
 
     Those of a model in use stay until they are replaced, or the model would lose the sender's other pictures too.
     """
-    own = (DeviceSums.device == new.device) & (DeviceSums.leaf == new.leaf) & (DeviceSums.backbone != new.backbone)
-    others = session.scalars(select(DeviceSums).where(own)).all()
     shrunk = [row for row in others if _has_more(row, new)]
     if not shrunk:
         return
@@ -238,14 +178,9 @@ def _delete_overtaken(session: Session, new: DeviceSums) -> None:
             session.delete(row)
 
 
-def delete_overtaken(session: Session, resting: Model, top: Model) -> None:
+def delete_overtaken(session: JobSession, resting: Model, top: Model) -> None:
     """Like `_delete_overtaken`, for all sums of a rung that has just gone out of use."""
-    newer = aliased(DeviceSums)
-    is_same_sender = (newer.job == DeviceSums.job) & (newer.device == DeviceSums.device)
-    is_same_sender &= newer.leaf == DeviceSums.leaf
-    pairs = select(DeviceSums, newer).join(newer, is_same_sender & (newer.backbone == top.backbone))
-    may_differ = (DeviceSums.source != newer.source) | (DeviceSums.leaf != "")
-    for old, new in session.execute(pairs.where(DeviceSums.backbone == resting.backbone, may_differ)).all():
+    for old, new in stored_sums.differing_pairs(session, resting.backbone, top.backbone):
         if _has_more(old, new):
             session.delete(old)
 

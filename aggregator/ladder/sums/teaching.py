@@ -8,15 +8,15 @@ from functools import reduce
 from operator import add
 from typing import Final
 
-from sqlalchemy import select
-from sqlalchemy.orm import Session
-
 from aggregator import ladder
 from aggregator.budgets import training_budget
 from aggregator.context import JobContext
 from aggregator.ladder.sums import budgeted, collected_sums
 from aggregator.models import backbone, versions
+from aggregator.storage import entries
+from aggregator.storage.job_state import stored_models
 from aggregator.storage.records import DeviceReport
+from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Model
 from aggregator.tasks.view import Part
 from protocol.classifier import feature_sums, model_labelled
@@ -88,13 +88,12 @@ def total(context: JobContext, parts: Sequence[Part], labelled: FeatureSums) -> 
     return reduce(add, usable) if usable else None
 
 
-def _is_current(session: Session, held_out: str, labelled: FeatureSums) -> bool:
+def _is_current(session: JobSession, held_out: str, labelled: FeatureSums) -> bool:
     """Whether a teacher knew all of today's classes and much of its pictures, and none that are gone since."""
-    rows = select(Model).where(Model.held_out == held_out, Model.released)
-    teacher = session.scalar(rows.order_by(Model.version.desc()).limit(1))
+    teacher = stored_models.released_with(session, held_out)
     if teacher is None or ladder.is_withdrawn(session, teacher):
         return False
-    if teacher.made_at <= collected_sums.deleted_at(session):
+    if teacher.made_at <= (entries.SUMS_DELETED_AT.get(session) or 0.0):
         return False
     today = collected_sums.coverage_of(session, labelled)
     if teacher.coverage.keys() != today.keys() or labelled.count > MOST_GROWTH * teacher.pictures:

@@ -12,12 +12,10 @@ from functools import partial, reduce
 from operator import add, sub
 from typing import Final
 
-from sqlalchemy import bindparam, update
-from sqlalchemy.orm import Session
-
 from aggregator.context import JobContext
 from aggregator.storage.blobs import BlobError
-from aggregator.storage.tables import DeviceSums
+from aggregator.storage.job_state import stored_sums
+from aggregator.storage.store import JobSession
 from aggregator.tasks.view import Part
 from protocol.classifier import feature_sums
 from protocol.classifier.feature_sums import FeatureSums
@@ -71,18 +69,11 @@ def _to_check(parts: Sequence[Part]) -> dict[Part, None]:
     return dict.fromkeys(part for part in parts if not part.checked_at or is_stale(part) or is_disputed)
 
 
-def note_verdicts(session: Session, context: JobContext, backbone: str, found: Trusted) -> None:
+def note_verdicts(session: JobSession, context: JobContext, backbone: str, found: Trusted) -> None:
     """Store the verdicts, except for sums that have been replaced meanwhile."""
-    sums = DeviceSums.__table__.c
-    at = context.fleet.clock()
-    is_same = (sums.device == bindparam("of")) & (sums.leaf == bindparam("at")) & (sums.digest == bindparam("file"))
-    change = update(DeviceSums.__table__).where(sums.job == context.name, sums.backbone == backbone, is_same)  # type: ignore[arg-type]
-    rows = [
-        {"of": part.device, "at": part.leaf, "file": part.digest, "doubt": CONTRADICTS * is_wrong, "checked_at": at}
-        for part, is_wrong in found.verdicts.items()
-    ]
-    if rows:
-        session.connection().execute(change, rows)
+    verdicts = found.verdicts.items()
+    doubts = {(part.device, part.leaf, part.digest): CONTRADICTS if is_wrong else "" for part, is_wrong in verdicts}
+    stored_sums.note_doubts(session, backbone, doubts, context.fleet.clock())
 
 
 def read(context: JobContext, digest: str) -> FeatureSums:

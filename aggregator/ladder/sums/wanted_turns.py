@@ -9,18 +9,15 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
-from sqlalchemy import ColumnElement, select
-from sqlalchemy.orm import Session
-
-from aggregator import classes, devices, ladder
+from aggregator import classes, ladder
 from aggregator.context import JobContext
-from aggregator.ladder.sums import budgeted, collected_sums
+from aggregator.ladder.sums import budgeted
 from aggregator.ladder.turns import decisions, words
 from aggregator.ladder.turns.decisions import Plan, plan_of
 from aggregator.models import versions
 from aggregator.policy.turns import MOST_PICTURES
-from aggregator.storage import columns
 from aggregator.storage.blobs import BlobError
+from aggregator.storage.job_state import stored_sums
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, DeviceSums, Model
 from aggregator.tasks.planning import Work
@@ -32,9 +29,9 @@ LAGGING_SHARE: Final = 0.1
 """A device is asked for its sums again once more than this share of its pictures lacks copies."""
 
 
-def with_forbidden(session: Session, context: JobContext, model: Model) -> set[str]:
+def with_forbidden(session: JobSession, context: JobContext, model: Model) -> set[str]:
     """Name the devices whose sums have turns that are no longer allowed. Their labels may be wrong."""
-    rows = _sums(session, model, DeviceSums.turned > 0)
+    rows = stored_sums.flipped_sums(session, model.backbone)
     if not rows:
         return set()
     allowed = plan_of(session, context).allowed
@@ -42,7 +39,7 @@ def with_forbidden(session: Session, context: JobContext, model: Model) -> set[s
     return due - budgeted.waiting_to_sum(session, model, due)
 
 
-def lagging(session: Session, context: JobContext, model: Model) -> set[str]:
+def lagging(session: JobSession, context: JobContext, model: Model) -> set[str]:
     """Name the devices that should add a probe or copies to their sums for a released version, and have the energy."""
     plan = plan_of(session, context)
     if not (plan.in_sums or plan.open_questions):
@@ -53,13 +50,8 @@ def lagging(session: Session, context: JobContext, model: Model) -> set[str]:
     return due - budgeted.without_energy(session)
 
 
-def _sums(session: Session, model: Model, *conditions: ColumnElement[bool]) -> Sequence[DeviceSums]:
-    rows = select(DeviceSums).join(Device, Device.id == DeviceSums.device)
-    return session.scalars(rows.where(*conditions, collected_sums.is_usable(model), devices.belongs(session))).all()
-
-
-def _of_able(session: Session, model: Model) -> Sequence[DeviceSums]:
-    return _sums(session, model, DeviceSums.doubt == "", columns.CODECS.contains(f'"{turns.CAPABILITY}"'))
+def _of_able(session: JobSession, model: Model) -> Sequence[DeviceSums]:
+    return stored_sums.learned_sums(session, model.backbone, turns.CAPABILITY)
 
 
 def _exceeds(row: DeviceSums, one: bytes, other: bytes) -> bool:
@@ -74,7 +66,7 @@ def _lacks_copies(row: DeviceSums, plan: Plan) -> bool:
     return _exceeds(row, plan.in_sums, b"") and row.unturned > LAGGING_SHARE * row.pictures
 
 
-def _probers(session: Session, model: Model, plan: Plan, rows: Sequence[DeviceSums]) -> list[DeviceSums]:
+def _probers(session: JobSession, model: Model, plan: Plan, rows: Sequence[DeviceSums]) -> list[DeviceSums]:
     """Select the sums that get a probe. Devices on a budget are spared if the others have enough pictures."""
     found = dict[DeviceSums, None]()
     for question in plan.open_questions if model.is_top else ():
@@ -85,8 +77,7 @@ def _probers(session: Session, model: Model, plan: Plan, rows: Sequence[DeviceSu
     return list(found)
 
 
-def _pictures(session: Session, rows: Iterable[DeviceSums]) -> Counter[int]:
-    assert isinstance(session, JobSession)
+def _pictures(session: JobSession, rows: Iterable[DeviceSums]) -> Counter[int]:
     same = session.once(classes.joined)
     found = Counter[int]()
     for row in rows:
@@ -112,7 +103,7 @@ def settle(context: JobContext) -> None:
 
 
 def with_turns(
-    session: Session, context: JobContext, base: Model, work: Mapping[Device, Work], *, is_turning: bool
+    session: JobSession, context: JobContext, base: Model, work: Mapping[Device, Work], *, is_turning: bool
 ) -> dict[Device, Work]:
     """Add turns to offers for sums. A round that `is_turning` has no other purpose."""
     plan = plan_of(session, context)
@@ -135,9 +126,9 @@ def with_turns(
     return found
 
 
-def facts(session: Session, context: JobContext, base: Model) -> dict[str, str]:
+def facts(session: JobSession, context: JobContext, base: Model) -> dict[str, str]:
     """Return the metadata on turns for a classifier that is solved from the stored sums."""
     plan = plan_of(session, context)
-    turned = select(DeviceSums.device).where(DeviceSums.turned > 0, collected_sums.is_learned(base)).limit(1)
-    has_turns = session.scalar(turned) is not None if plan.in_sums else plan.allowed and base.trained
+    has_copies = any(not row.doubt for row in stored_sums.flipped_sums(session, base.backbone))
+    has_turns = has_copies if plan.in_sums else plan.allowed and base.trained
     return turns.facts(plan.in_sums, words.describe(plan)) if has_turns else {}

@@ -6,15 +6,14 @@ from enum import StrEnum
 from typing import Final
 
 from pydantic import BaseModel, Field
-from sqlalchemy import select
 
 from aggregator.context import JobContext
 from aggregator.ladder.training import paused_training
-from aggregator.ladder.training.paused_training import IS_TUNING
 from aggregator.models import evaluation, versions
 from aggregator.policy.candidates import Outcome
 from aggregator.policy.reasons import Ending
 from aggregator.storage import training_log
+from aggregator.storage.job_state import stored_rounds, stored_tasks
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import TOP_RUNG, LeafSum, Model, Round, RoundCode, RoundState
 from aggregator.storage.training_log import Entry, Validation
@@ -90,15 +89,15 @@ def recent(session: JobSession, context: JobContext) -> list[TrainingView]:
     """List the newest trainings first. Those that ended before any update was merged are left out."""
     if not context.job.solves or context.fleet.root is not None:  # a leaf sees only some rounds, and no comparison
         return []
-    rows = session.scalars(select(Round).where(IS_TUNING).order_by(Round.number.desc()).limit(MOST_ROUNDS)).all()
-    current = paused_training.under_way(session) if rows else None
+    rows = stored_rounds.newest_tuning(session, MOST_ROUNDS)
+    current = rows[0] if rows and paused_training.under_way(session) else None
     found = [each for each in _grouped(rows[::-1]) if each.merged or current in each.tuning][-MOST:]
     if not found:
         return []
     _add_validation(session, found)
     numbers = [row.number for each in found for row in (*each.tuning, *each.validating)]
     log = training_log.read(session, context.name, numbers)
-    of_leaves = session.scalars(select(LeafSum).where(LeafSum.merged.in_(numbers), LeafSum.updates > 0)).all()
+    of_leaves = stored_tasks.merged_leaf_sums(session, numbers)
     models = [*versions.released(session).values(), *versions.candidates(session)]
     views = [_view(each, _state(each, current, models), log, of_leaves) for each in reversed(found)]
     evaluated = evaluation.newest(session, context)
@@ -130,11 +129,8 @@ def _grouped(rows: Sequence[Round]) -> list[_Rounds]:
 def _add_validation(session: JobSession, found: Sequence[_Rounds]) -> None:
     """Add the rounds that solved and scored each result, but not those that restored it later."""
     by_last = {each.tuning[-1].number: each for each in found}
-    is_base = (Model.job == Round.job) & (Model.version == Round.base_version)
-    rows = select(Round, Model.rung, Model.trained_in).join(Model, is_base).where(~Model.released)
-    rows = rows.where(Round.number > min(by_last), Round.kind.in_([RoundCode.SOLVE, RoundCode.SCORE]))
     restoring = set[int]()
-    for row, rung, trained_in in session.execute(rows.order_by(Round.number)):
+    for row, rung, trained_in in stored_rounds.on_candidates(session, min(by_last)):
         training = by_last.get(trained_in[-1]) if trained_in else None
         making = session.get(Round, row.base_version) if training else None
         if making and (making.kind == RoundCode.RESTORE or making.number in restoring):

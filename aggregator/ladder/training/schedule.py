@@ -4,21 +4,16 @@ from dataclasses import dataclass, replace
 from math import ceil, cos, pi
 from typing import Final
 
-from sqlalchemy import select
-from sqlalchemy.orm import Session
-
-from aggregator.ladder.training.paused_training import IS_TUNING
 from aggregator.ladder.training.rungs import ROUNDS, rounds_in_earlier_releases
 from aggregator.leaves.messages import RoundTerms
 from aggregator.models import backbone, versions
 from aggregator.policy.candidates import Outcome
 from aggregator.policy.reasons import Ending
 from aggregator.settings.job import Job
-from aggregator.storage import columns
-from aggregator.storage.tables import TOP_RUNG, Model, Round, RoundState
+from aggregator.storage.job_state import stored_rounds
+from aggregator.storage.store import JobSession
+from aggregator.storage.tables import TOP_RUNG, Model, Round
 from aggregator.tasks.planning import terms_of
-from protocol.model.precision import Precision
-from protocol.model.rungs import parse_rung
 
 LEAST_PASSES: Final = 80
 """Pictures per device and round. With fewer, an update would hardly be worth its bytes."""
@@ -70,24 +65,24 @@ def of_round(row: Round, base: Model) -> Schedule:
     terms = terms_of(row)
     if terms.rounds:
         return Schedule(terms.rounds, terms.rounds_done, terms.rate_share, terms.round_passes)
-    rounds = rounds_in_earlier_releases(parse_rung(base.rung))
+    rounds = rounds_in_earlier_releases(base.rung)
     return Schedule(rounds, base.trained % rounds)
 
 
-def of_stored(session: Session, row: Round) -> Schedule:
+def of_stored(session: JobSession, row: Round) -> Schedule:
     """Like `of_round`, for a round that has made a version. Its base may have been deleted since."""
     made = session.get(Model, row.number)
     trained = made.trained - 1 if made else 0
     return of_round(row, Model(rung=terms_of(row).rung or TOP_RUNG, trained=trained))
 
 
-def following(session: Session, base: Model) -> Schedule:
+def following(session: JobSession, base: Model) -> Schedule:
     """Return the schedule of the next round for a version that is in training."""
     before = of_stored(session, session.get_one(Round, base.version))
     return replace(before, done=before.done + 1)
 
 
-def first(session: Session, job: Job, rung: Precision, pictures: int, devices: int, rungs: int = 1) -> Schedule:
+def first(session: JobSession, job: Job, rung: str, pictures: int, devices: int, rungs: int = 1) -> Schedule:
     """Return the schedule of a new training. If several `rungs` share it, it takes half as long as they would alone."""
     wanted = job.passes_per_picture * pictures
     rounds = ROUNDS
@@ -112,12 +107,9 @@ def wanted_passes(job: Job, schedule: Schedule, devices: int) -> int:
     return max(usual_passes(job, devices), share)
 
 
-def last_rounds(session: Session, rung: Precision, count: int) -> list[Round]:
+def last_rounds(session: JobSession, rung: str, count: int) -> list[Round]:
     """List a rung's newest rounds of training that were merged or have diverged, newest first."""
-    is_decided = (Round.state == RoundState.ANNOUNCED) | (Round.ending == Ending.DIVERGED)
-    rows = select(Round).where(IS_TUNING, is_decided, columns.ROUND_RUNG == str(rung))
-    rows = rows.where(Round.number > backbone.origin(session).version)
-    return list(session.scalars(rows.order_by(Round.number.desc()).limit(count)))
+    return stored_rounds.decided_tuning(session, rung, backbone.origin(session).version, count)
 
 
 def has_diverged(last: Round) -> bool:
@@ -125,7 +117,7 @@ def has_diverged(last: Round) -> bool:
     return last.ending == Ending.DIVERGED or terms_of(last).outcome == Outcome.RUINED
 
 
-def is_unfinished(session: Session, job: Job, last: Round) -> bool:
+def is_unfinished(session: JobSession, job: Job, last: Round) -> bool:
     """Whether the training that ended with this round is followed by another, on the same pictures.
 
     Unless its length is fixed, it goes on while it gains clearly and is in use.
@@ -138,14 +130,14 @@ def is_unfinished(session: Session, job: Job, last: Round) -> bool:
     return any(last.number in row.trained_in for row in versions.released(session).values())
 
 
-def note_outcome(session: Session, candidate: Model, outcome: Outcome) -> None:
+def note_outcome(session: JobSession, candidate: Model, outcome: Outcome) -> None:
     """Store how a trained version compares with the one in use, in the last round of its own training."""
     last = session.get(Round, candidate.trained_in[-1]) if candidate.trained_in else None
     if last is not None and terms_of(last).rung == candidate.rung:
         last.terms = last.terms | {"outcome": outcome.value}
 
 
-def _rate_share(session: Session, job: Job, rung: Precision) -> float:
+def _rate_share(session: JobSession, job: Job, rung: str) -> float:
     for last in last_rounds(session, rung, 1):
         if is_unfinished(session, job, last):
             share = of_stored(session, last).rate_share

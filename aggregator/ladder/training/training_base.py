@@ -2,13 +2,12 @@
 
 from typing import Final
 
-from sqlalchemy import select
-
 from aggregator.context import JobContext
 from aggregator.models import base_models
 from aggregator.models.base_models import BaseModel
 from aggregator.settings.downlink import Downlink
-from aggregator.storage.tables import BaseStep, Model, Round
+from aggregator.storage.job_state import stored_rounds
+from aggregator.storage.tables import Model, Round
 from aggregator.tasks.planning import seed_of, terms_of
 from protocol.codec.recipe import Recipe
 
@@ -20,7 +19,7 @@ def make(context: JobContext, current: Round, base: Model, names: str, downlink:
     """Devices keep only the base of their last round, so only the job's newest chain can go on."""
     start = terms_of(current).start
     with context.store.reading() as session:
-        newest = session.scalar(select(BaseStep).order_by(BaseStep.id.desc()).limit(1))
+        newest = stored_rounds.newest_base_step(session)
         sent_in = session.get(Round, newest.round) if newest and newest.precision == names else None
         trained_in = None if base.released else session.get(Round, base.version)
         is_repeated = sent_in is not None and sent_in.number != current.number and terms_of(sent_in).start == start

@@ -31,7 +31,7 @@ LOGIT_SCALE: Final = 3.0
 """Times √classes, this scale of the classifier's scores gives probabilities that match its accuracy."""
 
 
-def sharing(context: JobContext, top: Model) -> dict[Precision, Model]:
+def sharing(context: JobContext, top: Model) -> dict[str, Model]:
     """Return the rungs that train together with the top rung, each with the version whose classifier it uses.
 
     A rung that differs from the top only in its weights' bits needs no version of its own.
@@ -40,20 +40,20 @@ def sharing(context: JobContext, top: Model) -> dict[Precision, Model]:
         released = versions.released(session)
         wanted = ladder.in_demand(session, context)
     labels = _labels(context, top)
-    found = dict[Precision, Model]()
-    for rung in context.job.sharing_rungs[: MAX_CLASSES // _outputs(context, top)]:
-        own = released.get(str(rung))
+    found = dict[str, Model]()
+    for precision in context.job.sharing_rungs[: MAX_CLASSES // _outputs(context, top)]:
+        rung = str(precision)
+        own = released.get(rung)
         if rung in wanted and own is not None and own.held_out and _labels(context, own) == labels:
             found[rung] = own
-        elif not isinstance(rung, Resized) and rung.activation_bits == TOP.activation_bits:
+        elif not isinstance(precision, Resized) and precision.activation_bits == TOP.activation_bits:
             found[rung] = top
     return found
 
 
-def of(context: JobContext, row: Model, rungs: Mapping[Precision, Model]) -> GlobalModel:
+def of(context: JobContext, row: Model, rungs: Mapping[str, Model]) -> GlobalModel:
     """Return the model with which the training of a released version begins. `rungs` is empty, or from `sharing`."""
-    rung = parse_rung(row.rung)
-    rungs = rungs or {rung: row}
+    rungs = rungs or {row.rung: row}
     with context.store.reading() as session:
         integers = backbone.integers_of(session, row)
     outputs = _outputs(context, row)
@@ -62,11 +62,11 @@ def of(context: JobContext, row: Model, rungs: Mapping[Precision, Model]) -> Glo
     layer_KJ = np.concatenate([layer_KJ for _, layer_KJ in heads])
     model = backbone.with_classifier(context.models.read(integers), labels_K, layer_KJ, len(heads) * outputs)
     if not row.trained:
-        model = _trainable(model, precision_of(rung))
-    trained = {str(precision_of(each)) for each in rungs}  # other profiles would not follow the weights
+        model = _trainable(model, backbone.precision_at(row))
+    trained = {str(precision_of(parse_rung(each))) for each in rungs}  # other profiles would not follow the weights
     model = replace(model, profiles={name: each for name, each in model.profiles.items() if name in trained})
     for each, own in rungs.items():
-        model = with_precision(context, model, precision_of(each), own)
+        model = with_precision(context, model, precision_of(parse_rung(each)), own)
     return model
 
 

@@ -5,9 +5,6 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 
-from sqlalchemy import select
-from sqlalchemy.orm import Session
-
 from aggregator import devices
 from aggregator.budgets import training_cost
 from aggregator.context import JobContext
@@ -15,13 +12,15 @@ from aggregator.ladder.sums import budgeted
 from aggregator.ladder.training import schedule
 from aggregator.leaves.messages import LeafLadder
 from aggregator.merge import MAX_UPDATES
-from aggregator.settings.job import TOP, Job
-from aggregator.storage.tables import Device, DeviceSums
+from aggregator.settings.job import Job
+from aggregator.storage.job_state import stored_sums
+from aggregator.storage.store import JobSession
+from aggregator.storage.tables import TOP_RUNG, Device
 from aggregator.tasks.view import FleetView
 from protocol.model.method import TUNE as CAPABILITY
 from protocol.model.method import Method
 from protocol.model.precision import Precision
-from protocol.model.rungs import network_of, precision_of
+from protocol.model.rungs import network_of, parse_rung, precision_of
 from protocol.wire.tasks import SHARED
 
 
@@ -29,7 +28,7 @@ from protocol.wire.tasks import SHARED
 class Team:
     """Who would train a rung now. It `is_last_resort` if it has devices that only train because no others can."""
 
-    rung: Precision
+    rung: str
     devices: Sequence[Device]
     leaves: Mapping[str, int]
     is_last_resort: bool = False
@@ -39,7 +38,7 @@ class Team:
         return len(self.devices) + sum(self.leaves.values())
 
 
-def choose(view: FleetView, able: Sequence[Device], rung: Precision) -> Team:
+def choose(view: FleetView, able: Sequence[Device], rung: str) -> Team:
     """Select those whose budget covers a round.
 
     While there are enough others, leave out the devices that would pay from their budget for a rung that is not theirs,
@@ -56,8 +55,8 @@ def choose(view: FleetView, able: Sequence[Device], rung: Precision) -> Team:
         row.id for row in limited if training_cost.is_slow(job, row, rung, accounts[row.id], passes(len(concerned)))
     }
     ladders = _ladders(view.context)
-    leaves = {name: count for name, each in ladders.items() if (count := each.trainers.get(str(rung)))}
-    willing = {name: count for name, count in leaves.items() if str(rung) not in ladders[name].last_resort}
+    leaves = {name: count for name, each in ladders.items() if (count := each.trainers.get(rung))}
+    willing = {name: count for name, count in leaves.items() if rung not in ladders[name].last_resort}
     best = Team(rung, affording([row for row in concerned if row.id not in slow]), willing)
     for team in (best, Team(rung, concerned, willing, is_last_resort=True)):
         if team.count >= job.least:
@@ -66,30 +65,30 @@ def choose(view: FleetView, able: Sequence[Device], rung: Precision) -> Team:
     return Team(rung, anyone, leaves, is_last_resort=len(anyone) > len(best.devices))
 
 
-def _bystanders(view: FleetView, rung: Precision) -> set[str]:
+def _bystanders(view: FleetView, rung: str) -> set[str]:
     """The top rung's training also serves the rungs that share it."""
-    served = {rung, *view.context.job.sharing_rungs} if rung == TOP else {rung}
-    return set.intersection(*(budgeted.bystanders(view.session, str(each)) for each in served))
+    served = {rung, *map(str, view.context.job.sharing_rungs)} if rung == TOP_RUNG else {rung}
+    return set.intersection(*(budgeted.bystanders(view.session, each) for each in served))
 
 
 def _ladders(context: JobContext) -> dict[str, LeafLadder]:
     return context.fleet.leaves.ladders(context.name) if context.fleet.leaves else {}
 
 
-def round_j(session: Session, context: JobContext, team: Team) -> float:
+def round_j(session: JobSession, context: JobContext, team: Team) -> float:
     """Estimate a usual round's energy. A leaf has done so as if its devices trained alone."""
     job = context.job
     invited = team.devices[: job.per_round or None]
     passes = schedule.usual_passes(job, max(1, len(invited) + sum(team.leaves.values())))
     at_leaves_j = sum(
-        each.round_j.get(str(team.rung), 0.0) * passes / schedule.usual_passes(job, team.leaves[name])
+        each.round_j.get(team.rung, 0.0) * passes / schedule.usual_passes(job, team.leaves[name])
         for name, each in _ladders(context).items()
         if name in team.leaves
     )
     return training_cost.total_j(session, context, invited, team.rung, passes) + at_leaves_j
 
 
-def leaves_for(view: FleetView, rung: Precision) -> dict[str, int]:
+def leaves_for(view: FleetView, rung: str) -> dict[str, int]:
     """Return the online leaves that should train a rung, with their number of devices."""
     return dict(team(view, eligible(view), rung).leaves) if view.context.fleet.leaves else {}
 
@@ -101,18 +100,18 @@ def method_of(job: Job, *, is_shared: bool = False) -> str:
     return str(Method("mqat" if is_shared else alone, kure=given.kure, stored=True, tune=True))
 
 
-def why_unable(job: Job, device: Device, rung: Precision) -> str:
+def why_unable(job: Job, device: Device, rung: str) -> str:
     """Say why a device cannot train a rung. Empty if it can."""
     if not (device.info_or_blank.trains and devices.knows_rungs(device)):
         return "its agent is too old" if device.info_or_blank.trains else "it has no trainer"
     if CAPABILITY not in device.info.codecs:
         return "its agent has no compiled kernels"
-    is_shared = rung == TOP and len(job.sharing_rungs) > 1
+    is_shared = rung == TOP_RUNG and len(job.sharing_rungs) > 1
     if is_shared and SHARED not in device.info.codecs:
         return "its agent is too old to fine-tune several rungs together"
-    precisions = distinct_precisions(job.sharing_rungs if is_shared else [rung])
+    precisions = distinct_precisions(map(str, job.sharing_rungs) if is_shared else [rung])
     method = method_of(job, is_shared=is_shared)
-    return devices.lacks_memory(device, network_of(rung, job.network), precisions, method, job.batch)
+    return devices.lacks_memory(device, network_of(parse_rung(rung), job.network), precisions, method, job.batch)
 
 
 def eligible(view: FleetView) -> list[Device]:
@@ -121,16 +120,16 @@ def eligible(view: FleetView) -> list[Device]:
     return view.first(MAX_UPDATES, random.Random(view.number).sample(names, min(len(names), MAX_UPDATES)))
 
 
-def team(view: FleetView, ready: Sequence[Device], rung: Precision) -> Team:
+def team(view: FleetView, ready: Sequence[Device], rung: str) -> Team:
     """Select among the devices that can train a rung and whose labels are trusted, and among the leaves."""
     return choose(view, _able(view, ready, rung), rung)
 
 
-def trainers(view: FleetView, rung: Precision) -> list[Device]:
+def trainers(view: FleetView, rung: str) -> list[Device]:
     return view.select(team(view, eligible(view), rung).devices)
 
 
-def why_unaffordable(view: FleetView, ready: Sequence[Device], rung: Precision) -> str:
+def why_unaffordable(view: FleetView, ready: Sequence[Device], rung: str) -> str:
     """Say what training would take on the device that lacks the least energy for it. Empty if none lacks any."""
     job = view.context.job
     able = _able(view, ready, rung)
@@ -138,12 +137,12 @@ def why_unaffordable(view: FleetView, ready: Sequence[Device], rung: Precision) 
     return training_cost.shortfall(job, able, rung, accounts, schedule.usual_passes(job, job.least))
 
 
-def _able(view: FleetView, ready: Sequence[Device], rung: Precision) -> list[Device]:
+def _able(view: FleetView, ready: Sequence[Device], rung: str) -> list[Device]:
     at = view.context.fleet.clock()
-    doubted = set(view.session.scalars(select(DeviceSums.device).where(DeviceSums.doubt != "")))
+    doubted = stored_sums.distrusted_devices(view.session)
     willing = (row for row in ready if row.id not in doubted and not devices.rests(row.train_retry_at, at))
     return [row for row in willing if not why_unable(view.context.job, row, rung)]
 
 
-def distinct_precisions(rungs: Iterable[Precision]) -> tuple[Precision, ...]:
-    return tuple(dict.fromkeys(map(precision_of, rungs)))
+def distinct_precisions(rungs: Iterable[str]) -> tuple[Precision, ...]:
+    return tuple(dict.fromkeys(precision_of(parse_rung(rung)) for rung in rungs))

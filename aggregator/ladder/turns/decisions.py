@@ -3,11 +3,6 @@
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum, auto
-from typing import Final
-
-from pydantic import TypeAdapter
-from sqlalchemy import select
-from sqlalchemy.orm import Session
 
 from aggregator import classes
 from aggregator.context import JobContext
@@ -15,16 +10,14 @@ from aggregator.models import versions
 from aggregator.policy import turns as rule
 from aggregator.policy.turns import Decision
 from aggregator.settings.job import AUTO
+from aggregator.storage import entries
+from aggregator.storage.job_state import stored_sums
 from aggregator.storage.store import JobSession
-from aggregator.storage.tables import DeviceSums, KeyValue
 from protocol.classifier import turn_probe, turns
 from protocol.classifier.questions import question_of, split
 from protocol.classifier.turn_probe import Cell
 from protocol.classifier.turns import Turn
 from protocol.model.pooling import roots_of
-
-_KEY: Final = "turns:"
-_STORED: Final = TypeAdapter(list[Decision])
 
 
 class Basis(Enum):
@@ -72,12 +65,11 @@ class Plan:
         return [each for each in self.questions if each.needs_probe]
 
 
-def plan_of(session: Session, context: JobContext) -> Plan:
-    assert isinstance(session, JobSession)
+def plan_of(session: JobSession, context: JobContext) -> Plan:
     known = classes.known(session)
     if known is None or not context.job.solves:
         return Plan()
-    if context.job.helpers or context.fleet.root is not None or session.once(_has_leaves):
+    if context.job.helpers or context.fleet.root is not None or session.once(stored_sums.of_leaves):
         return Plan([Question("", {}, Basis.UNSUPPORTED)])
     top = session.once(versions.current)
     pays = top.pictures <= rule.MOST_PICTURES
@@ -92,10 +84,6 @@ def plan_of(session: Session, context: JobContext) -> Plan:
     same = classes.joined(session)
     allowed = bytes(of_class.get(same.get(label, label), 0) for label in range(len(known.names))).rstrip(b"\0")
     return Plan(questions, allowed, allowed if pays else b"")
-
-
-def _has_leaves(session: Session) -> bool:
-    return session.scalar(select(DeviceSums.leaf).where(DeviceSums.device == "").limit(1)) is not None
 
 
 def _question(
@@ -113,10 +101,8 @@ def _question(
     return Question(name, pictures, basis, decision.turns or Turn.NONE, can_probe and decision.is_outdated(pictures))
 
 
-def _stored(session: Session) -> list[Decision]:
-    assert isinstance(session, JobSession)
-    found = session.get(KeyValue, f"{_KEY}{session.job}")
-    return _STORED.validate_json(found.value) if found else []
+def _stored(session: JobSession) -> list[Decision]:
+    return entries.FLIP_DECISIONS.get(session) or []
 
 
 def decide(context: JobContext, questions: Sequence[Question], digests: Sequence[str]) -> None:
@@ -129,7 +115,7 @@ def decide(context: JobContext, questions: Sequence[Question], digests: Sequence
     labels = {label for each in made for label in each.pictures}
     with context.store.transaction() as session:
         others = [each for each in _stored(session) if labels.isdisjoint(each.pictures)]
-        session.merge(KeyValue(name=f"{_KEY}{context.name}", value=_STORED.dump_json([*others, *made])))
+        entries.FLIP_DECISIONS.put(session, [*others, *made])
 
 
 def _decision(context: JobContext, question: Question, cells: Sequence[Cell]) -> Decision:

@@ -2,11 +2,10 @@
 
 from typing import Final
 
-from sqlalchemy.orm import Session
-
 from aggregator.context import JobContext
 from aggregator.ladder.turns.decisions import Basis, Plan, Question, plan_of
 from aggregator.policy.turns import LEAST_PICTURES, MOST_PICTURES
+from aggregator.storage.store import JobSession
 from protocol.classifier.turns import Turn
 
 _WAYS: Final = {
@@ -31,7 +30,7 @@ def describe(plan: Plan) -> str:
     return " ".join(_sentence(each, in_sums=bool(plan.in_sums)) for each in plan.questions)
 
 
-def of_job(session: Session, context: JobContext) -> str:
+def of_job(session: JobSession, context: JobContext) -> str:
     return describe(plan_of(session, context))
 
 

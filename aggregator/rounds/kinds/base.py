@@ -6,7 +6,6 @@ from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
 
 from sqlalchemy import ColumnElement, false
-from sqlalchemy.orm import Session
 
 from aggregator import devices
 from aggregator.context import JobContext
@@ -84,7 +83,7 @@ class Sum(ABC):
         """Add the total of `count` masked updates."""
         raise MergeError(f"total of {count} masked updates, {total.lanes.values} values: expected single updates")
 
-    def record(self, session: Session, current: Round) -> None:  # noqa: B027 (most sums find nothing)
+    def record(self, session: JobSession, current: Round) -> None:  # noqa: B027 (most sums find nothing)
         """Store what adding up has found, such as outliers."""
 
 
@@ -152,7 +151,7 @@ class RoundKind(ABC):
         """Return the `factor` and `longest_s` of `selection.deadline_s`."""
         return job.deadline_factor, job.deadline_s
 
-    def lanes(self, session: Session, job: Job, count: int) -> Lanes | None:  # noqa: ARG002
+    def lanes(self, session: JobSession, job: Job, count: int) -> Lanes | None:  # noqa: ARG002
         """Return the layout of the masked updates of `count` devices, or None if they are not masked."""
         return None
 
@@ -174,7 +173,7 @@ class RoundKind(ABC):
     def check(self, context: JobContext, offer: Offer, manifest: Manifest, data: bytes) -> Checked:
         """Check an update against its offer. Raises RemoteProtocolError."""
 
-    def keep(self, session: Session, context: JobContext, received: Update | LeafSum, data: bytes) -> None:  # noqa: B027
+    def keep(self, session: JobSession, context: JobContext, received: Update | LeafSum, data: bytes) -> None:  # noqa: B027
         """Store an accepted update or sum for later rounds, if the kind `keeps_sums`."""
 
     def offer_again(self, session: JobSession, context: JobContext, device: Device) -> None:  # noqa: B027

@@ -10,9 +10,6 @@ from functools import cached_property
 from hashlib import sha256
 from typing import Final
 
-from sqlalchemy import delete, select, update
-from sqlalchemy.orm import Session
-
 from aggregator import classes, devices
 from aggregator.context import JobContext
 from aggregator.ladder.sums import collected_sums, wanted_sums
@@ -21,7 +18,7 @@ from aggregator.models import versions
 from aggregator.rounds.kinds.base import Checked, Tally
 from aggregator.rounds.kinds.solve import FeatureTotal, Solve
 from aggregator.settings.job import Job
-from aggregator.storage import columns
+from aggregator.storage.job_state import stored_rounds, stored_sums, stored_tasks
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import MASKED, Device, DeviceSums, LeafSum, Model, Round, RoundState, Update
 from aggregator.tasks.planning import terms_of
@@ -60,12 +57,11 @@ class MaskedTotal(FeatureTotal):
     def at_new_site(self, before: float | None) -> None:
         """No device can be left out."""
 
-    def record(self, session: Session, current: Round) -> None:
+    def record(self, session: JobSession, current: Round) -> None:
         """Record which devices went into the new version, omitting any that have since been removed."""
         counts = {str(label): self.sums.of_label(label) for label in self.sums.labels}
         current.terms = current.terms | {"sums": collected_sums.fingerprint(session, self.parts), "pictures": counts}
-        session.execute(delete(DeviceSums).where(~DeviceSums.digest.startswith(MASKED)))
-        session.execute(update(DeviceSums).values(is_damaged=True))
+        stored_sums.invalidate_for_masks(session)
         for row in devices.members(session):
             if header := self._headers.get(row.id):
                 session.merge(
@@ -103,12 +99,12 @@ class MaskedSolve(Solve):
             working = wanted_sums.computing(session, view.context, model)
             invited = [row for row in view.ready if row.id not in working][:MAX_UPDATES]
             in_use = versions.before_move(session, model) or model
-            senders = {row.device for row in collected_sums.usable(session, in_use)}
-            members = set(session.scalars(select(Device.id).where(devices.belongs(session))))
+            senders = {row.device for row in stored_sums.usable_sums(session, in_use.backbone)}
+            members = {row.id for row in devices.members(session)}
             if len(invited) >= max(job.least, job.quorum_of(len(members & senders))):
                 yield Step(self.name, model, invited)
 
-    def lanes(self, session: Session, job: Job, count: int) -> Lanes:  # noqa: ARG002
+    def lanes(self, session: JobSession, job: Job, count: int) -> Lanes:  # noqa: ARG002
         known = classes.known(session)
         assert known is not None, "devices are asked for sums over classes that are known"
         return masked_sums.lanes_of(collected_sums.inputs_of(job), len(known.names))
@@ -129,7 +125,7 @@ class MaskedSolve(Solve):
             raise Malformed(f"masked sums over {found}: the offer asked for others")
         return Checked(len(data))
 
-    def keep(self, session: Session, context: JobContext, received: Update | LeafSum, data: bytes) -> None:
+    def keep(self, session: JobSession, context: JobContext, received: Update | LeafSum, data: bytes) -> None:
         """Masked sums are of no use in another round."""
 
     def offer_again(self, session: JobSession, context: JobContext, device: Device) -> None:
@@ -171,11 +167,11 @@ def _lanes(job: Job, offer: Offer) -> Lanes:
 
 def _brings_changes(view: FleetView, current: Round, model: Model) -> bool:
     """Whether any of the received sums cover different pictures from those in the newest version."""
-    known = {row.digest for row in collected_sums.usable(view.session, model)}
-    arrived = select(Update.device, Update.digest).where(Update.round == current.number, Update.accepted)
+    known = {row.digest for row in stored_sums.usable_sums(view.session, model.backbone)}
+    arrived = stored_tasks.accepted_digests(view.session, current.number)
     return any(
         _state(device, masked_sums.read(view.context.fleet.blobs.get(digest))[0]) not in known
-        for device, digest in view.session.execute(arrived)
+        for device, digest in arrived.items()
     )
 
 
@@ -184,9 +180,8 @@ def _state(device: str, header: MaskedSumsHeader) -> str:
     return MASKED + sha256(f"{device} {header.source.hex()} {header.classes}".encode()).hexdigest()
 
 
-def pictures(session: Session) -> Counter[int]:
+def pictures(session: JobSession) -> Counter[int]:
     """Count the pictures of each class behind the newest version."""
-    solved = select(Round).where(columns.ROUND_SUMS != "").order_by(Round.number.desc())
-    newest = session.scalar(solved.limit(1))
+    newest = stored_rounds.last_solved(session)
     counts = terms_of(newest).pictures if newest else {}
     return Counter({int(label): count for label, count in counts.items()})

@@ -10,7 +10,7 @@ from math import ceil
 from typing import Final
 
 from pydantic import TypeAdapter
-from sqlalchemy import ColumnElement, select
+from sqlalchemy import select
 
 from aggregator import ladder
 from aggregator.context import JobContext
@@ -31,8 +31,9 @@ from aggregator.rounds.kinds.solve import SOLVE
 from aggregator.rounds.moves import move
 from aggregator.settings.job import Job
 from aggregator.storage import columns, training_log
+from aggregator.storage.job_state import stored_tasks
 from aggregator.storage.store import JobSession
-from aggregator.storage.tables import FINISHED, Device, Model, Round, RoundCode, RoundState, Task, Update
+from aggregator.storage.tables import Device, Model, Round, RoundCode, RoundState, Task, Update
 from aggregator.storage.training_log import Validation
 from aggregator.tasks import mark_missed, tasks_of, was_put_off
 from aggregator.tasks.planning import Work, terms_of
@@ -90,7 +91,7 @@ class Score(RoundKind):
         room = wanted_scores.room_for(step.model)
         able = max(1, room, sum(step.leaves.values()))
         shares = {name: ceil(count * room / able) for name, count in step.leaves.items()}
-        return RoundTerms(leaves=shares, scored=step.model.backbone, ladder=True, rung=str(step.rung))
+        return RoundTerms(leaves=shares, scored=step.model.backbone, ladder=True, rung=step.rung)
 
     def prepare(self, context: JobContext, current: Round, step: Step) -> None:  # noqa: ARG002
         current.note = f"{step.rung} is being measured"
@@ -117,14 +118,14 @@ class Score(RoundKind):
 
     def offer_again(self, session: JobSession, context: JobContext, device: Device) -> None:  # noqa: ARG002
         """The device may have lost its offer, and the version may be gone. The next round asks it again."""
-        over = select(Round.number).where(Round.kind == RoundCode.SCORE, Round.state.in_(FINISHED))
-        mark_missed(session, (Task.device == device.id) & Task.round.in_(over))
+        tasks = (task for task in stored_tasks.open_tasks(session, device.id) if task.kind == RoundCode.SCORE)
+        mark_missed(session, Task.id.in_([task.id for task in tasks if task.closed_at is not None]))
 
     def still_counts(self, session: JobSession, job: Job, over: Round) -> bool:  # noqa: ARG002
         return terms_of(over).scored in session.once(ladder.backbones)
 
-    def late(self, job: Job, current: Round) -> ColumnElement[bool]:  # noqa: ARG002
-        return Update.round.in_(wanted_scores.rounds_of(terms_of(current).scored))
+    def late(self, job: Job, current: Round) -> columns.Condition:  # noqa: ARG002
+        return stored_tasks.is_score_for(terms_of(current).scored)
 
     def check(self, context: JobContext, offer: Offer, manifest: Manifest, data: bytes) -> Checked:  # noqa: ARG002
         if (pictures := held_out.decode_score(data).pictures) > manifest.samples:

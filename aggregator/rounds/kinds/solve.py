@@ -13,9 +13,6 @@ from dataclasses import replace
 from functools import cached_property
 from typing import Final, NamedTuple
 
-from sqlalchemy import delete, select
-from sqlalchemy.orm import Session
-
 from aggregator import classes, ladder
 from aggregator.context import JobContext
 from aggregator.ladder import candidates, version_state
@@ -31,10 +28,10 @@ from aggregator.rounds import committing, gate
 from aggregator.rounds.kinds.base import Checked, Collect, RoundKind, Sum, Tally
 from aggregator.rounds.moves import changed, move
 from aggregator.settings.job import Job
-from aggregator.storage import columns
 from aggregator.storage.blobs import BlobError
+from aggregator.storage.job_state import stored_sums, stored_tasks
 from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device, DeviceSums, LeafSum, Model, Round, RoundCode, RoundState, Task, Update
+from aggregator.storage.tables import Device, LeafSum, Model, Round, RoundCode, RoundState, Task, Update
 from aggregator.tasks import planning, was_put_off
 from aggregator.tasks.planning import Work, terms_of
 from aggregator.tasks.view import Due, FleetView, Part, Rejection, Step
@@ -106,7 +103,7 @@ class FeatureTotal(Sum):
         key = bytes.fromhex(terms_of(self.current).backbone)
         return feature_sums.encode(self.sums, key, bytes(32)) if self.sums.count else b""
 
-    def record(self, session: Session, current: Round) -> None:
+    def record(self, session: JobSession, current: Round) -> None:
         current.terms = current.terms | {"sums": self._fingerprint or NO_SUMS}
         total_sums.note_verdicts(session, self.context, terms_of(current).backbone, self._trusted)
 
@@ -155,7 +152,7 @@ class Solve(RoundKind):
             leaves=dict(step.leaves),
             backbone=step.model.backbone,
             ladder=is_asked,
-            rung=str(step.rung),
+            rung=step.rung,
             is_turning=step.is_turning,
         )
 
@@ -197,25 +194,20 @@ class Solve(RoundKind):
                 top = versions.current(session).backbone
             collected_sums.require_fitting(context, data, terms.backbone if is_in_use else top)
 
-    def keep(self, session: Session, context: JobContext, received: Update | LeafSum, data: bytes) -> None:
+    def keep(self, session: JobSession, context: JobContext, received: Update | LeafSum, data: bytes) -> None:
         """A leaf's total is dropped if that of a later round has already arrived."""
         if isinstance(received, LeafSum):
-            own = select(columns.ROUND_BACKBONE).where(Round.number == received.round)
-            later = select(Round.number).where(
-                Round.number > received.round, columns.ROUND_BACKBONE == session.scalar(own)
-            )
-            if session.scalar(select(LeafSum.round).where(LeafSum.leaf == received.leaf, LeafSum.round.in_(later))):
+            if stored_tasks.has_later_total(session, received):
                 return
             if not data:
-                session.execute(delete(DeviceSums).where(DeviceSums.leaf == received.leaf))
+                stored_sums.delete_of_sender(session, "", received.leaf)
                 return
         collected_sums.keep(session, context, received, data)
 
     def offer_again(self, session: JobSession, context: JobContext, device: Device) -> None:
-        over = select(Round.number).where(Round.closed_at.is_not(None))
-        rows = select(Task).where(Task.device == device.id, Task.round.in_(over))
-        for task in session.scalars(rows.where(wanted_sums.is_open(context, session.once(ladder.backbones)))).all():
-            planning.offer(session, context, task, context.job.deadline_s, awaited=False)
+        for task in wanted_sums.open_tasks(session, context, session.once(ladder.backbones), device.id):
+            if task.closed_at is not None:
+                planning.offer(session, context, session.get_one(Task, task.id), context.job.deadline_s, awaited=False)
 
     def still_counts(self, session: JobSession, job: Job, over: Round) -> bool:
         return terms_of(over).backbone in session.once(ladder.backbones) and not job.helpers
@@ -362,7 +354,7 @@ def _without_classes(context: JobContext, current: Round, base: Model, total: Fe
         is_deleted = (
             bool(base.held_out)
             and wanted_sums.is_main(base)
-            and collected_sums.count(session, base) == len(total.parts)
+            and stored_sums.count_sums(session, base.backbone) == len(total.parts)
         )
         origin = backbone.origin(session).version
     if not is_deleted:
@@ -391,7 +383,7 @@ def _must_pass(context: JobContext, current: Round, base: Model) -> bool:
     if not base.released:
         return False
     with context.store.reading() as session:
-        unchanged = [row for row in collected_sums.usable(session, base) if row.received_at <= base.made_at]
+        unchanged = [row for row in stored_sums.usable_sums(session, base.backbone) if row.received_at <= base.made_at]
         if not base.sums or collected_sums.fingerprint(session, unchanged) != base.sums:
             return True
     return bool(gate.new_labels(context, base, current))

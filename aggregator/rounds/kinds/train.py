@@ -11,7 +11,6 @@ from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
 from sqlalchemy import ColumnElement, false, select
-from sqlalchemy.orm import Session
 
 from aggregator import devices
 from aggregator.context import JobContext
@@ -227,7 +226,7 @@ def _learning_rate(context: JobContext, number: int) -> float:
         return job.learning_rate_for(number, last, [mean_loss(session, earlier) for earlier in reversed(rounds)])
 
 
-def _rate_of(session: Session, earlier: Round) -> float:
+def _rate_of(session: JobSession, earlier: Round) -> float:
     """Look up an earlier round's learning rate. Older releases stored it only in the offers."""
     if earlier.terms:
         return terms_of(earlier).learning_rate

@@ -13,8 +13,6 @@ from math import log
 from statistics import median_low
 from typing import Any, Final
 
-from sqlalchemy import ColumnElement, select
-
 from aggregator import classes
 from aggregator.budgets import round_bits, training_cost, training_limit
 from aggregator.context import JobContext
@@ -33,13 +31,14 @@ from aggregator.rounds.kinds.base import Collect, Tally
 from aggregator.rounds.kinds.weights import WeightKind, WeightSum
 from aggregator.rounds.steps import announced
 from aggregator.settings.job import Job
+from aggregator.storage import columns
+from aggregator.storage.job_state import stored_rounds, stored_tasks
 from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device, LeafSum, Model, Round, RoundCode, RoundState, Update
+from aggregator.storage.tables import Device, Model, Round, RoundCode, RoundState, Update
 from aggregator.tasks.planning import Coding, Work, terms_of
 from aggregator.tasks.view import FleetView, Rejection, Step
 from protocol.codec.recipe import Recipe
 from protocol.model.precision import join
-from protocol.model.rungs import parse_rung
 from protocol.wire.tasks import BACKGROUND
 
 RATE: Final = 0.15
@@ -60,7 +59,7 @@ class Tune(WeightKind):
         return frozenset({"training_share"}).union(of_training if job.training_share else ())
 
     def devices_for(self, view: FleetView, base: Model) -> Sequence[Device]:
-        return training_team.trainers(view, parse_rung(base.rung))
+        return training_team.trainers(view, base.rung)
 
     def terms(self, context: JobContext, number: int, step: Step) -> RoundTerms:
         """Also store the model that devices start from."""
@@ -75,7 +74,7 @@ class Tune(WeightKind):
             known = classes.known(session)
             if row.released:
                 place = schedule.first(session, job, rung, pictures, _device_count(step), len(sharing))
-                names = list(map(str, sharing)) if len(sharing) > 1 else []
+                names = list(sharing) if len(sharing) > 1 else []
             else:
                 place = schedule.following(session, row)
                 names = terms_of(session.get_one(Round, row.version)).rungs
@@ -86,7 +85,7 @@ class Tune(WeightKind):
             leaves=dict(step.leaves),
             method=training_team.method_of(job, is_shared=bool(names)),
             ladder=True,
-            rung=str(rung),
+            rung=rung,
             rungs=names,
             start=context.models.write(start) if row.released else row.digest,
             architecture=start.architecture,
@@ -150,8 +149,8 @@ class Tune(WeightKind):
     def still_counts(self, session: JobSession, job: Job, over: Round) -> bool:  # noqa: ARG002
         return over.number in session.once(paused_training.accepting)
 
-    def late(self, job: Job, current: Round) -> ColumnElement[bool]:  # noqa: ARG002
-        return Update.round.in_(paused_training.numbers(current))
+    def late(self, job: Job, current: Round) -> columns.Condition:  # noqa: ARG002
+        return Update.round.in_(stored_rounds.select_with_pauses(current))
 
     def verdict(self, view: FleetView, current: Round, tally: Tally) -> RoundState | Rejection | None:
         if tally.is_waiting:
@@ -254,11 +253,7 @@ def _divergence(context: JobContext, current: Round) -> str:
     terms = terms_of(current)
     with context.store.reading() as session:
         base = session.get_one(Model, current.base_version)
-        losses = [
-            loss
-            for table in (Update, LeafSum)
-            for loss in session.scalars(select(table.loss).filter_by(merged=current.number))
-        ]
+        losses = stored_tasks.merged_losses(session, current.number)
     place = schedule.of_round(current, base)
     guessing = max(LEAST_GUESSING_LOSS, log(max(1, terms.trained_classes)))
     if not place.can_slow_down or not losses or median_low(losses) <= guessing:
@@ -267,7 +262,7 @@ def _divergence(context: JobContext, current: Round) -> str:
 
 
 def _precisions(terms: RoundTerms) -> str:
-    return join(training_team.distinct_precisions(map(parse_rung, terms.rungs or [terms.rung])))
+    return join(training_team.distinct_precisions(terms.rungs or [terms.rung]))
 
 
 def _codec_steps(context: JobContext, row: Model, start: GlobalModel) -> tuple[float, ...]:

@@ -3,8 +3,6 @@
 from dataclasses import asdict
 from typing import Any, Final
 
-from sqlalchemy.orm import Session
-
 from aggregator.context import JobContext
 from aggregator.merge import MergeError
 from aggregator.merge.global_model import GlobalModel
@@ -15,6 +13,7 @@ from aggregator.rounds.kinds import weights
 from aggregator.rounds.kinds.base import Checked, Collect, Sum
 from aggregator.rounds.kinds.train import Train
 from aggregator.settings.job import Job
+from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Round, RoundCode
 from aggregator.tasks import classifier_only
 from aggregator.tasks.view import Part, Step
@@ -76,7 +75,7 @@ class Vote(Train):
     def _fields(self, current: Round) -> dict[str, Any]:
         return {"clip": _noise(current).clip, "vote_step": _noise(current).step}
 
-    def lanes(self, session: Session, job: Job, count: int) -> Lanes | None:  # noqa: ARG002
+    def lanes(self, session: JobSession, job: Job, count: int) -> Lanes | None:  # noqa: ARG002
         return Lanes(accountant.values_of(job), lane_bits(count)) if job.helpers else None
 
     def why_unable(self, job: Job, device: Device) -> str:

@@ -5,7 +5,6 @@ from dataclasses import asdict
 from typing import Final
 
 import numpy as np
-from sqlalchemy.orm import Session
 
 from aggregator.context import JobContext
 from aggregator.leaves.messages import RoundTerms
@@ -20,6 +19,7 @@ from aggregator.rounds import adaptive_rates, gate
 from aggregator.rounds.kinds.base import Checked, RoundKind, Sum
 from aggregator.rounds.moves import move
 from aggregator.storage.blobs import BlobError
+from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Model, Round, RoundState, Update
 from aggregator.tasks import classifier_only, quarantine
 from aggregator.tasks.view import Part
@@ -102,7 +102,7 @@ class WeightSum(Sum):
         }
         return gate.outliers(sizes, self._distances)
 
-    def record(self, session: Session, current: Round) -> None:
+    def record(self, session: JobSession, current: Round) -> None:
         """Record the outliers, and quarantine devices that sent too many."""
         current.coding = adaptive_rates.with_updates(session, self.context.job, current, self.reach.mean)
         for task, doubt in self.doubts.items():

@@ -3,16 +3,16 @@
 from math import sqrt
 
 from sqlalchemy import ColumnElement, select
-from sqlalchemy.orm import Session
 
-from aggregator.ladder.sums import collected_sums
 from aggregator.rounds import kinds
 from aggregator.settings.job import Job
+from aggregator.storage.job_state import stored_sums
+from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Model, Round, Task, Update
 from aggregator.tasks.view import Part
 
 
-def parts(session: Session, current: Round) -> list[Part]:
+def parts(session: JobSession, current: Round) -> list[Part]:
     """List what a closed round adds up, except for devices that were quarantined since."""
     if kinds.of_round(current).keeps_sums:
         return [
@@ -25,7 +25,7 @@ def parts(session: Session, current: Round) -> list[Part]:
                 received_at=row.received_at,
                 checked_at=row.checked_at,
             )
-            for row in collected_sums.usable(session, session.get_one(Model, current.base_version))
+            for row in stored_sums.usable_sums(session, session.get_one(Model, current.base_version).backbone)
         ]
     columns = select(
         Update.digest, Update.samples, Update.device, Update.task, Task.precision, Update.norm, Round.base_version

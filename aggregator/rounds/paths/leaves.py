@@ -9,12 +9,10 @@ from dataclasses import asdict, dataclass, replace
 from typing import Final
 
 from sqlalchemy import ColumnElement, select, update
-from sqlalchemy.orm import Session
 
 from aggregator import classes, ladder
 from aggregator.context import FleetContext, JobContext
 from aggregator.ladder.training import paused_training
-from aggregator.ladder.training.paused_training import IS_TUNING
 from aggregator.leaves.exchange import ExchangeError
 from aggregator.leaves.messages import JobState, ModelFile, RootRound, RoundTerms, SumNote, Version
 from aggregator.leaves.registry import SumRejected
@@ -25,6 +23,9 @@ from aggregator.rounds.kinds.base import RoundKind
 from aggregator.rounds.moves import ACCEPTING, FAILED, MADE
 from aggregator.settings import shared_job
 from aggregator.settings.job import Job
+from aggregator.storage.job_state import stored_rounds
+from aggregator.storage.job_state.stored_rounds import IS_TUNING
+from aggregator.storage.store import JobSession
 from aggregator.storage.tables import LeafSum, Model, Round, RoundCode, RoundState
 from aggregator.tasks import newest_round, note_put_off_at_leaf
 from aggregator.tasks.planning import terms_of
@@ -59,7 +60,7 @@ def available(view: FleetView) -> int:
     return sum(max(online, view.leaves.get(name, 0)) for name, online in leaves.online_devices(context.name).items())
 
 
-def tally(session: Session, context: JobContext, current: Round) -> Tally:
+def tally(session: JobSession, context: JobContext, current: Round) -> Tally:
     leaves = context.fleet.leaves
     if leaves is None or not current.terms:
         return Tally()
@@ -71,12 +72,12 @@ def tally(session: Session, context: JobContext, current: Round) -> Tally:
     return Tally(sum(devices.get(leaf, 0) for leaf in answered | awaited), sum(updates), len(awaited))
 
 
-def _waits(session: Session, job: Job, current: Round) -> ColumnElement[bool]:
+def _waits(session: JobSession, job: Job, current: Round) -> ColumnElement[bool]:
     """SQL condition for the sums that a round can merge, including late ones."""
     unmerged = LeafSum.merged.is_(None) & (LeafSum.digest != "")
     own = LeafSum.round == current.number
     if current.kind == RoundCode.TUNE:
-        return unmerged & LeafSum.round.in_(paused_training.numbers(current))
+        return unmerged & LeafSum.round.in_(stored_rounds.select_with_pauses(current))
     if not (kinds.of_round(current).carries_over and staleness(job)):
         return unmerged & own
     oldest = current.base_version - staleness(job)
@@ -92,7 +93,7 @@ def staleness(job: Job) -> int:
     return max(STALENESS, job.max_staleness)
 
 
-def fix(session: Session, job: Job, current: Round) -> None:
+def fix(session: JobSession, job: Job, current: Round) -> None:
     """Freeze the set of sums that the round merges. The others wait for the next round, unless they are too old."""
     taken = update(LeafSum).where(_waits(session, job, current)).values(merged=current.number)
     old = select(Round.number).where(Round.base_version < current.base_version - staleness(job), ~IS_TUNING)
@@ -101,13 +102,13 @@ def fix(session: Session, job: Job, current: Round) -> None:
         session.execute(change, execution_options={"synchronize_session": False})
 
 
-def parts(session: Session, current: Round) -> list[Part]:
+def parts(session: JobSession, current: Round) -> list[Part]:
     """List the leaves' sums that a closed round merges. Those that are kept are stored like a device's instead."""
     rows = session.scalars(select(LeafSum).where(LeafSum.merged == current.number))
     return [Part(row.digest, row.samples, leaf=row.leaf, classifier_alone=row.classifier_alone) for row in rows]
 
 
-def awaiting_merge(session: Session, number: int) -> list[str]:
+def awaiting_merge(session: JobSession, number: int) -> list[str]:
     """List the digests of the sums that round `number` or a later round merges."""
     return list(session.scalars(select(LeafSum.digest).where(LeafSum.merged.is_(None) | (LeafSum.merged == number))))
 
@@ -191,7 +192,7 @@ def state(context: JobContext) -> JobState:
     )
 
 
-def _version(session: Session, row: Model, files: list[ModelFile]) -> Version:
+def _version(session: JobSession, row: Model, files: list[ModelFile]) -> Version:
     return Version(
         number=row.version,
         digest=row.digest,
@@ -210,12 +211,12 @@ def _version(session: Session, row: Model, files: list[ModelFile]) -> Version:
     )
 
 
-def _candidate(session: Session, row: Model) -> Version:
+def _candidate(session: JobSession, row: Model) -> Version:
     file = backbone.features_file(session, row.backbone) if row.backbone else None
     return _version(session, row, kept_of(session, file.version) if file else [])
 
 
-def _round(session: Session, context: JobContext, current: Round) -> RootRound:
+def _round(session: JobSession, context: JobContext, current: Round) -> RootRound:
     """Describe the round using the wall clock, because only the coordinator thread may use `context.deadlines`."""
     begins = current.state is RoundState.OFFERED
     left_s = current.deadline_s if begins else max(0.0, current.deadline_at - context.fleet.clock())

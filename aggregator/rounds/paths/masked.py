@@ -16,7 +16,6 @@ from typing import Any, Final, Self
 
 import msgpack
 from sqlalchemy import select, update
-from sqlalchemy.orm import Session
 
 from aggregator.context import FleetContext, JobContext
 from aggregator.privacy.accountant import values_of
@@ -54,7 +53,7 @@ class Masking:
     values: int = 0
 
     @classmethod
-    def begin(cls, session: Session, job: Job, lanes: Lanes | None) -> Self:
+    def begin(cls, session: JobSession, job: Job, lanes: Lanes | None) -> Self:
         """Create the parameters for a new round, which are empty without `lanes`. No helper may be `absent`."""
         if lanes is None:
             return cls()
@@ -98,7 +97,7 @@ class Masking:
         return Lanes(1, self.lane_bits).most
 
 
-def absent(session: Session, job: Job) -> dict[str, str]:
+def absent(session: JobSession, job: Job) -> dict[str, str]:
     """Find the helpers that prevent a round from opening. Each reason completes "the helper …"."""
     found = {name: _objection(job, session.get(Device, name)) for name in job.helpers}
     return {name: why for name, why in found.items() if why}
@@ -126,7 +125,7 @@ def _helper(row: Device) -> Helper:
 # --- unmasking ---
 
 
-def ask(session: Session, context: JobContext, current: Round) -> None:
+def ask(session: JobSession, context: JobContext, current: Round) -> None:
     """Ask each helper for the mask sum over the round's updates."""
     masks = Masking.of(current.masks)
     columns = select(Update.device, Device.public_key, Update.task, Update.digest, Update.seeds)
@@ -164,7 +163,7 @@ def ask(session: Session, context: JobContext, current: Round) -> None:
         _post(session, context.fleet, asked)
 
 
-def _terms(session: Session, context: JobContext, current: Round) -> bytes:
+def _terms(session: JobSession, context: JobContext, current: Round) -> bytes:
     """Compute the terms from any one task. All are equal, and helpers reject a device that used different ones."""
     task = session.scalars(select(Task).where(Task.round == current.number, Task.state == TaskState.ACCEPTED)).first()
     assert task is not None
@@ -186,33 +185,33 @@ def remind(session: JobSession, fleet: FleetContext, device: Device) -> None:
     session.enter(before)
 
 
-def is_awaited(session: Session, asked: MaskSum) -> bool:
+def is_awaited(session: JobSession, asked: MaskSum) -> bool:
     """Whether the round is still waiting for this sum. The session must be in the sum's job."""
     current = session.get(Round, asked.round)
     return current is not None and current.state is RoundState.UNMASKING and current.device_set == asked.device_set
 
 
-def _post(session: Session, fleet: FleetContext, asked: MaskSum) -> None:
+def _post(session: JobSession, fleet: FleetContext, asked: MaskSum) -> None:
     request = MaskRequest(
         asked.id, asked.round, bytes.fromhex(asked.device_set), asked.set_bytes, fleet.shard, asked.nonce
     )
     outbox.post(session, fleet.topics.device(asked.device, "offer"), request)
 
 
-def sums(session: Session, current: Round) -> list[MaskSum]:
+def sums(session: JobSession, current: Round) -> list[MaskSum]:
     """List the round's latest requests to its helpers."""
     meant = MaskSum.job == current.job, MaskSum.round == current.number, MaskSum.device_set == current.device_set
     return list(session.scalars(select(MaskSum).where(*meant).order_by(MaskSum.device)))
 
 
-def awaited(session: Session, current: Round) -> list[MaskSum]:
+def awaited(session: JobSession, current: Round) -> list[MaskSum]:
     """List the requests that the round's helpers have not answered yet."""
     if current.state is not RoundState.UNMASKING:
         return []
     return [asked for asked in sums(session, current) if not asked.digest]
 
 
-def late(session: Session, job: Job, current: Round | None, now: float) -> dict[str, str]:
+def late(session: JobSession, job: Job, current: Round | None, now: float) -> dict[str, str]:
     """Find the helpers that hold up the current or the next round. Each reason completes "the helper …"."""
     if current is None or current.state in FINISHED:
         return absent(session, job)

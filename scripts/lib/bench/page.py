@@ -12,7 +12,6 @@ renamed, and the page is redrawn each time. The cost of the same changes without
 `bitfleet-aggregator energy --json` prints all entries, of this fleet and of a smaller one.
 """
 
-import json
 import shutil
 import subprocess
 import sys
@@ -36,7 +35,7 @@ from virtual.agent import name_of
 from virtual.local_fleet import NETWORK, LocalFleet
 
 from aggregator.classes import ClassList
-from aggregator.storage import history
+from aggregator.storage import entries, history
 from aggregator.storage.state_dir import DATABASE
 from aggregator.storage.store import Store
 from aggregator.storage.tables import (
@@ -44,7 +43,6 @@ from aggregator.storage.tables import (
     Device,
     Energy,
     Export,
-    KeyValue,
     Model,
     Pause,
     Round,
@@ -237,9 +235,7 @@ def store_fleet(store: Store, devices: int, rounds: int) -> None:
             session.execute(insert(table), rows)
     with store.transaction() as session:
         session.add(Pause(job=MAIN, because=""))
-        session.merge(
-            KeyValue(name=f"classes:{MAIN}", value=json.dumps(asdict(ClassList(tuple(CLASSES), False))).encode())
-        )
+        entries.CLASS_LIST.put(session, asdict(ClassList(tuple(CLASSES), False)), MAIN)
         for day in range(DAYS):
             for name in ids:
                 history.add(

@@ -10,14 +10,14 @@ from aggregator.policy.candidates import ENOUGH_DEVICES, PATIENCE_S, Judgement, 
 from aggregator.policy.coverage import MissingData, covers, gap_of
 from aggregator.policy.pretrained import next_action, reasons
 from aggregator.policy.reasons import LEAF, Wait, Why
-from aggregator.policy.snapshot import Comparison, PausedRound, Rung, Snapshot, Trainers, Training, Version
+from aggregator.policy.snapshot import Comparison, PausedRound, RungState, Snapshot, Trainers, Training, Version
 from protocol.classifier.held_out import Score
 
 pytestmark = pytest.mark.quick
 
 SCORE = Score(pictures=100, right=80, held_back=25, merit=10)
 RELEASED = Version(5, score=SCORE)
-TOP = Rung("int8", RELEASED, is_top=True)
+TOP = RungState("int8", RELEASED, is_top=True)
 FLEET = Snapshot([TOP], lambda _: Trainers(1), pictures=100, classes=2, training_share=0.1)
 """Nothing keeps this fleet from training."""
 
@@ -70,8 +70,8 @@ def test_each_obstacle_to_training_has_its_reason(why, fleet):
 
 
 def test_each_rung_keeps_its_own_reason_while_another_is_trained():
-    perfect = Rung("int4", Version(4, score=Score(pictures=100, right=100, held_back=25)))
-    fleet = replace(FLEET, rungs=[Rung("int2", RELEASED), perfect, TOP], paused=PausedRound("int2", 5, working=1))
+    perfect = RungState("int4", Version(4, score=Score(pictures=100, right=100, held_back=25)))
+    fleet = replace(FLEET, rungs=[RungState("int2", RELEASED), perfect, TOP], paused=PausedRound("int2", 5, working=1))
     assert [wait.why for wait in reasons(fleet).values()] == [Why.DEVICES_TRAIN, Why.NO_ERRORS, Why.QUEUED]
 
 

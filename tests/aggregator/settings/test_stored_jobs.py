@@ -16,8 +16,9 @@ from aggregator.pretrained.network import DEFAULT_ARCHITECTURE
 from aggregator.settings import defaults
 from aggregator.settings.job import Job
 from aggregator.settings.stored_jobs import stored_jobs
+from aggregator.storage import entries
 from aggregator.storage.state_dir import DATABASE
-from aggregator.storage.tables import MAIN, KeyValue
+from aggregator.storage.tables import MAIN
 
 NEW = {"learning_rate_decay": 0.9, "recipe": "eden:1", "max_staleness": 2}
 Start = Callable[..., Config]
@@ -88,7 +89,7 @@ def test_a_fleet_from_before_the_new_defaults_continues_without_them(
 ) -> None:
     fleet = Fleet(tmp_path)
     with fleet.context.store.transaction() as session:
-        session.delete(session.get_one(KeyValue, defaults.fact_name(MAIN)))
+        entries.DEFAULTS.delete(session, MAIN)
     fleet.context.store.close()
     new_defaults(monkeypatch, NEW)
     assert start().job == start(architecture=SHALLOW.spec).job == Job(SHALLOW.spec)

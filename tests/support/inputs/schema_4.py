@@ -60,6 +60,19 @@ LATER_INDEXES = (
     "devices_models",
     "exports_accuracy",
     "exports_digest",
+    "rounds_number",
+    "rounds_kind",
+    "rounds_state",
+    "rounds_opened_at",
+    "tasks_state",
+    "tasks_device_state",
+    "models_version",
+    "models_backbone",
+    "models_held_out",
+    "models_on_trial",
+    "models_rated",
+    "models_rung",
+    "exports_version",
 )
 
 

@@ -1,0 +1,100 @@
+"""Typed access to the key-value table. Every kind of entry but the training log is listed here.
+
+The prefixes and encodings are stored, so they must not change.
+"""
+
+import json
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any, Final, Generic, TypeVar
+
+from pydantic import TypeAdapter
+from sqlalchemy import Select, delete, select
+
+from aggregator.policy.turns import Decision
+from aggregator.storage.queries import as_dict, once_per_reading
+from aggregator.storage.store import JobSession
+from aggregator.storage.tables import BOOT, KeyValue
+
+T = TypeVar("T")
+JsonObject = dict[str, Any]
+
+
+@dataclass(frozen=True)
+class Entry(Generic[T]):
+    """A kind of entry. Its key is the prefix followed by an `owner`, which is the session's job unless it is given."""
+
+    prefix: str
+    decode: Callable[[str], T] = json.loads
+    encode: Callable[[T], str] = json.dumps
+
+    def get(self, session: JobSession, owner: str | None = None) -> T | None:
+        text = _read_text(session, self._key(session, owner))
+        return None if text is None else self.decode(text)
+
+    def put(self, session: JobSession, value: T, owner: str | None = None) -> None:
+        session.merge(KeyValue(name=self._key(session, owner), value=self.encode(value).encode()))
+
+    def delete(self, session: JobSession, owner: str | None = None) -> None:
+        session.execute(delete(KeyValue).where(KeyValue.name == self._key(session, owner)))
+
+    def by_owner(self, session: JobSession) -> dict[str, T]:
+        values = _values_with(session, self.prefix)
+        return {key.removeprefix(self.prefix): self.decode(value.decode()) for key, value in values.items()}
+
+    def _key(self, session: JobSession, owner: str | None) -> str:
+        owner = session.job if owner is None else owner
+        return f"{self.prefix}{owner}"
+
+
+@once_per_reading
+def _read_text(session: JobSession, key: str) -> str | None:
+    row = session.get(KeyValue, key)
+    return None if row is None else row.value.decode()
+
+
+@as_dict
+def _values_with(prefix: str) -> Select[str, bytes]:
+    return select(KeyValue.name, KeyValue.value).where(KeyValue.name.startswith(prefix))
+
+
+def _validated(prefix: str, adapter: TypeAdapter[T]) -> Entry[T]:
+    return Entry(prefix, adapter.validate_json, lambda value: adapter.dump_json(value).decode())
+
+
+# --- of the fleet ---
+
+FLEET: Final = ""
+"""The owner of the entries that exist only once."""
+BOOT_COUNT: Final = Entry[int](BOOT)
+WRITE_CHECKED_AT: Final = Entry[float]("checked_at")
+SIGN_IN: Final = Entry[JsonObject]("session ")
+"""By the digest of its cookie."""
+TRAINING_BUDGET_J: Final = Entry[float]("training-budget/", float, repr)
+"""By device: the daily limit that an operator has set."""
+
+# --- of a job ---
+
+DEFAULTS: Final = Entry[JsonObject]("defaults:")
+"""Those that it began with. A leaf stores all settings here."""
+LAST_SETTINGS: Final = Entry[dict[str, str]]("settings:")
+ADDED_GROUPS: Final = Entry[Sequence[str]]("groups:")
+"""Only a job that an operator has added has this entry."""
+CLASS_LIST: Final = Entry[JsonObject]("classes:")
+FOLD_ORDERS: Final = Entry[list[str]]("fold-orders:")
+ORIGIN: Final = Entry[str]("start:", str, str)
+"""Identifies its pretrained weights: a name on the hub, or their SHA-256."""
+CREDIT: Final = Entry[dict[str, str]]("pretrained:")
+PAST_MOVES: Final = Entry[list[tuple[int, dict[str, str]]]]("moves:")
+"""The first version after each change of network, oldest first, with the `CREDIT` that applied until then."""
+REQUESTED_RUNGS: Final = Entry[dict[str, bool]]("requested-rungs:")
+REQUESTED_ONCE: Final = Entry[dict[str, bool]]("requested-once:")
+"""By rung: whether it is to be fine-tuned."""
+FLIP_DECISIONS: Final = _validated("turns:", TypeAdapter(list[Decision]))
+SUMS_DELETED_AT: Final = Entry[float]("sums-deleted:")
+"""When all sums of one of its devices were last deleted."""
+BASELINE_VERSION: Final = Entry[int]("baseline:")
+BASELINE_HELD_BACK: Final = Entry[str]("held-back:", str, str)
+"""What devices have held back for the accuracies since that version: days, objects, or nothing."""
+PUT_OFF_AT_LEAF: Final = Entry[int]("put-off-at-leaf:")
+"""The last round in which a leaf's device lacked the energy."""

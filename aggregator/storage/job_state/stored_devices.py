@@ -1,0 +1,99 @@
+"""A job's devices. Queries read few columns, since there may be ten thousand."""
+
+from collections.abc import Collection, Sequence
+from typing import Final
+
+from sqlalchemy import ColumnElement, Select, func, select
+
+from aggregator.policy.urgency import BudgetedDevice
+from aggregator.storage import columns
+from aggregator.storage.queries import OWN_JOB, as_dict, as_first, as_rows, as_set
+from aggregator.storage.store import JobSession
+from aggregator.storage.tables import Device
+from protocol.wire.messages import Status
+
+_IS_ONLINE: Final = Device.status == Status.ONLINE.value
+_IS_OFFLINE: Final = Device.status == Status.OFFLINE.value
+IS_MEMBER: Final = ~Device.revoked & (Device.job == OWN_JOB)
+
+
+def has_capability(capability: str) -> ColumnElement[bool]:
+    return columns.CODECS.contains(f'"{capability}"')
+
+
+def count_members(session: JobSession) -> int:
+    return _count_members(session) or 0
+
+
+@as_first
+def _count_members() -> Select[int]:
+    return select(func.count()).where(IS_MEMBER)
+
+
+@as_dict
+def online_members(*, with_pictures: bool = False) -> Select[str, float]:
+    """Return the `retry_at` of each member that is online."""
+    rows = select(Device.id, Device.retry_at).where(IS_MEMBER, _IS_ONLINE)
+    if with_pictures:
+        rows = rows.where(columns.HAS_SAMPLES)
+    return rows
+
+
+@as_set
+def capable_members(capability: str) -> Select[str]:
+    return select(Device.id).where(IS_MEMBER, has_capability(capability))
+
+
+@as_set
+def without_precision() -> Select[str]:
+    return select(Device.id).where(IS_MEMBER, Device.precision == "")
+
+
+@as_set
+def offline_names() -> Select[str]:
+    return select(Device.id).where(_IS_OFFLINE)
+
+
+@as_set
+def in_other_jobs() -> Select[str]:
+    return select(Device.id).where(Device.job != OWN_JOB)
+
+
+def run_or_wanted(session: JobSession) -> set[str]:
+    """Name the rungs that members run or wait for."""
+    return {name for runs, wants in _run_or_wanted(session) for name in (runs, *wants.split())}
+
+
+@as_rows
+def _run_or_wanted() -> Select[str, str]:
+    return select(Device.precision, columns.WANTS).where(IS_MEMBER).distinct()
+
+
+def on_budget(session: JobSession) -> dict[str, BudgetedDevice]:
+    """Return the members that have a budget and pictures, by name."""
+    return {
+        name: BudgetedDevice(name, {runs, *wants.split()}, pictures or 0, joined_at, bool(keeps), bool(lacks))
+        for name, runs, wants, pictures, joined_at, keeps, lacks in _on_budget(session)
+    }
+
+
+@as_rows
+def _on_budget() -> Select[str, str, str, int | None, float, bool, bool]:
+    keeps_budget = columns.KEEPS_ITS_BUDGET
+    lacks_energy = _IS_ONLINE & (columns.LACKS_ENERGY | columns.HAS_PUT_OFF)
+    rows = select(
+        Device.id, Device.precision, columns.WANTS, columns.SAMPLES, Device.joined_at, keeps_budget, lacks_energy
+    )
+    return rows.where(IS_MEMBER, columns.HAS_BUDGET, columns.HAS_SAMPLES)
+
+
+def not_keeping_budget(session: JobSession, names: Collection[str]) -> Sequence[Device]:
+    """Load those of the devices whose agent is too old to keep a budget by itself."""
+    return session.scalars(select(Device).where(Device.id.in_(names), ~columns.KEEPS_ITS_BUDGET)).all()
+
+
+@as_first
+def another_with_pictures(names: frozenset[str]) -> Select[Device]:
+    """Load a member with pictures that is not one of these, if possible one that is connected."""
+    others = select(Device).where(IS_MEMBER, columns.HAS_SAMPLES, Device.id.not_in(names))
+    return others.order_by(_IS_OFFLINE, Device.id).limit(1)

@@ -1,0 +1,71 @@
+"""Turn a function that builds a statement into a typed query, which takes a session before the other arguments.
+
+Building a statement takes longer than running it, so each is built once for the same arguments. Results are not kept
+between sessions: nearly every step changes the tables that the next one reads, and keeping them saved only 8 %.
+"""
+
+from collections.abc import Callable, Sequence
+from copy import copy
+from functools import lru_cache, wraps
+from typing import Any, Concatenate, Final, ParamSpec, TypeVar, TypeVarTuple
+
+from sqlalchemy import Row, Select, String, bindparam
+
+from aggregator.storage.store import ONLY_READS, JobSession
+
+T = TypeVar("T")
+K = TypeVar("K")
+Ts = TypeVarTuple("Ts")
+P = ParamSpec("P")
+Query = Callable[Concatenate[JobSession, P], T]
+
+OWN_JOB: Final = bindparam("own_job", type_=String)
+"""Stands for the session's job in such a statement."""
+_KEPT_STATEMENTS: Final = 16
+"""Enough for each backbone of a few jobs."""
+
+
+def once_per_reading(query: Query[P, T]) -> Query[P, T]:
+    """Run a query only once in a session that cannot write. Its arguments must be hashable."""
+
+    @wraps(query)
+    def remembered(session: JobSession, /, *arguments: P.args, **named: P.kwargs) -> T:
+        if ONLY_READS not in session.info:
+            return query(session, *arguments, **named)
+        answers: dict[object, T] = session.info.setdefault("answers", {})
+        key = session.job, query, arguments, *named.items()
+        if key not in answers:
+            answers[key] = query(session, *arguments, **named)
+        is_container = isinstance(answers[key], list | set | dict)
+        return copy(answers[key]) if is_container else answers[key]
+
+    return remembered
+
+
+def as_first(build: Callable[P, Select[T]]) -> Query[P, T | None]:
+    return _query(build, lambda result: result.scalar())
+
+
+def as_list(build: Callable[P, Select[T]]) -> Query[P, list[T]]:
+    return _query(build, lambda result: list(result.scalars().all()))
+
+
+def as_set(build: Callable[P, Select[T]]) -> Query[P, set[T]]:
+    return _query(build, lambda result: set(result.scalars().all()))
+
+
+def as_dict(build: Callable[P, Select[K, T]]) -> Query[P, dict[K, T]]:
+    return _query(build, lambda result: dict(result.all()))
+
+
+def as_rows(build: Callable[P, Select[*Ts]]) -> Query[P, Sequence[Row[*Ts]]]:
+    return _query(build, lambda result: result.all())
+
+
+def _query(build: Callable[P, Any], read: Callable[[Any], T]) -> Query[P, T]:
+    statement: Callable[..., Any] = lru_cache(_KEPT_STATEMENTS)(build)
+
+    def run(session: JobSession, /, *arguments: P.args, **named: P.kwargs) -> T:
+        return read(session.execute(statement(*arguments, **named), {OWN_JOB.key: session.job}))
+
+    return once_per_reading(run)
