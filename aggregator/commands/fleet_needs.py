@@ -13,8 +13,8 @@ from aggregator.allocation.options import Common
 from aggregator.allocation.ways import trial
 from aggregator.api.words import size
 from aggregator.devices import MAX_TELEMETRY_PER_S
-from aggregator.ladder.sums.collected_sums import inputs_of
 from aggregator.merge import MAX_UPDATES
+from aggregator.models.features import feature_shape
 from aggregator.settings.defaults import NEW_FLEET
 from aggregator.settings.downlink import Downlink
 from aggregator.settings.job import Job
@@ -137,7 +137,7 @@ class PlannedFleet:
         version_bytes = model_bytes(job.network, job.precisions[0])
         if job.solves:  # feature sums are counted as if they were masked, which is their largest form
             classes = len(job.classes) or min(job.network.classes, MEASURED_CLASSES)
-            usual_bytes = lanes_of(inputs_of(job), classes).size_bytes
+            usual_bytes = lanes_of(feature_shape(job.network).inputs, classes).size_bytes
             base_bytes = 0
             epochs = 0
             cycle = 1

@@ -85,7 +85,7 @@ def features(context: JobContext, row: Model) -> ModelFile:
 def features_of(context: JobContext, row: Model, version: int) -> ModelFile:
     """Export a version's backbone under a version number. The file has no classes, since they may be outdated."""
     model = backbone.without_classes(context.models.read(row.digest))
-    bare = Model(backbone=row.backbone, rung=row.rung, trained=row.trained)
+    bare = Model(digest=row.digest, backbone=row.backbone, rung=row.rung, trained=row.trained)
     return exports.keep(context, model, version, row.rung, bare)
 
 

@@ -6,6 +6,7 @@ own classifier.
 """
 
 from collections.abc import Collection
+from copy import deepcopy
 from dataclasses import replace
 from hashlib import sha256
 from typing import Final
@@ -136,6 +137,18 @@ def with_classifier(
 def without_classes(model: GlobalModel) -> GlobalModel:
     """Return a model whose last layer is empty, for a file that only computes features."""
     return with_classifier(model, np.arange(0), classifier_of(model)[:0], model.network.classes)
+
+
+def without_weights(model: GlobalModel) -> GlobalModel:
+    """Return a small copy that `with_classifier` accepts. The weights of all layers are empty."""
+    empty = {spec.name: np.empty(0, np.float32) for spec in shared_specs(model.network) if spec.role is Role.WEIGHT}
+    return GlobalModel(model.architecture, deepcopy(model.shared | empty), deepcopy(model.profiles))
+
+
+def only_classifier(model: GlobalModel) -> GlobalModel:
+    owner = model.network.layers[-1].name
+    names = f"{owner}.{Role.WEIGHT}", f"{owner}.{Role.BIAS}"
+    return GlobalModel(model.architecture, {name: model.shared[name].copy() for name in names}, {})
 
 
 def for_export(

@@ -11,24 +11,10 @@ from protocol.model.precision import Precision, UInt8
 
 PICTURES: Final = 2
 """All such pictures have nearly the same features."""
-MOST_KEPT: Final = 256
-"""Backbones whose result is kept, so that a new label does not wait for it. Each takes a few kilobytes."""
-
-_KEPT: Final = dict[tuple[str, Precision], UInt8]()
 
 
-def codes_of(integers: GlobalModel, digest: str, precision: Precision) -> UInt8:
-    """Return the feature codes [N, I] of a quantized model, which is stored under `digest`."""
-    codes_NI = _KEPT.get((digest, precision))
-    if codes_NI is None:
-        if len(_KEPT) >= MOST_KEPT:
-            _KEPT.clear()
-        codes_NI = _computed(integers, precision)
-        _KEPT[digest, precision] = codes_NI
-    return codes_NI
-
-
-def _computed(integers: GlobalModel, precision: Precision) -> UInt8:
+def codes_of(integers: GlobalModel, precision: Precision) -> UInt8:
+    """Return the feature codes [N, I] of a quantized model."""
     network = IntegerNetwork.of(integers.network, precision, integers.tensors(precision))
     features = network.architecture.layers[-1].inputs[0]
     rng = np.random.default_rng(list(b"noise"))

@@ -144,15 +144,28 @@ class Blobs(BlobReader):
         path = self.path(digest)
         before = self.file(digest)
         if digest not in self or not self.is_intact(digest):
-            if not path.parent.exists():
-                path.parent.mkdir(exist_ok=True)
-                sync_folder(self.folder)
+            self._make_folder_for(path)
             patched = None if path.exists() else self._patch_for(digest, data, like)
             write_together({path.with_suffix(PATCH_SUFFIX): patched} if patched else {path: data})
             if before.suffix and not patched:
                 before.unlink()
         self.damaged.discard(digest)
         return digest
+
+    def put_patch(self, patched: bytes, digest: str) -> None:
+        """Like `put`, for a blob that is given as a patch of a whole one. Raises BlobError or OSError."""
+        if self.file(digest).exists():  # it may be damaged, and the base of others
+            base = patch.base_of(patched).hex()
+            self.put(patch.apply(self.get(base), patched, MAX_PAYLOAD_BYTES), digest, like=[base])
+            return
+        self._make_folder_for(self.path(digest))
+        write_together({self.path(digest).with_suffix(PATCH_SUFFIX): patched})
+        self.damaged.discard(digest)
+
+    def _make_folder_for(self, path: Path) -> None:
+        if not path.parent.exists():
+            path.parent.mkdir(exist_ok=True)
+            sync_folder(self.folder)
 
     def _patch_for(self, digest: str, data: bytes, like: Iterable[str]) -> bytes | None:
         """Return a small patch against the stored file that is closest in size, if there is one."""

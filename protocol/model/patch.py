@@ -8,7 +8,7 @@ base that follows them.
 """
 
 import zlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 import numpy as np
@@ -30,16 +30,33 @@ DEPTH: Final = 5
 _BLOCK: Final = 1 << 16
 
 _Span = tuple[int, int]
+_Step = tuple[bytes, int, int]
 
 
 def make(base: bytes, base_digest: bytes, result: bytes) -> bytes:
     """Encode `result` as a patch of `base`. The patch is only small if the two are similar."""
-    body = list[bytes]()
+    return _encode(base_digest, _steps_between(base, result))
+
+
+def _steps_between(base: bytes, result: bytes) -> list[_Step]:
+    found = list[_Step]()
     done = 0
     for at, start, length in (*_common(base, result, (0, len(base)), (0, len(result)), DEPTH), (len(result), 0, 0)):
-        body += varint(at - done), result[done:at], varint(start), varint(length)
+        found.append((result[done:at], start, length))
         done = at + length
-    return MAGIC + bytes([VERSION]) + base_digest + varint(len(result)) + zlib.compress(b"".join(body), 1)
+    return found
+
+
+def _encode(base_digest: bytes, parts: Sequence[_Step]) -> bytes:
+    size = sum(len(new) + length for new, _, length in parts)
+    body = b"".join(varint(len(new)) + new + varint(start) + varint(length) for new, start, length in parts)
+    return MAGIC + bytes([VERSION]) + base_digest + varint(size) + zlib.compress(body, 1)
+
+
+def with_new_ends(base_digest: bytes, head: bytes, body: range, base_tail: bytes, tail: bytes) -> bytes:
+    """Like `make` for `head`, then the bytes of the base in `body`, then `tail`. `base_tail` follows that body."""
+    of_tail = [(new, body.stop + start, length) for new, start, length in _steps_between(base_tail, tail)]
+    return _encode(base_digest, [(head, body.start, len(body)), *of_tail])
 
 
 def base_of(patch: bytes) -> bytes:

@@ -9,7 +9,7 @@ from aggregator import classes
 from aggregator.classes.growing import GrowingList
 from aggregator.context import JobContext
 from aggregator.models import versions
-from aggregator.settings.job import Job
+from aggregator.models.features import feature_shape
 from aggregator.storage import entries
 from aggregator.storage.blobs import BlobError
 from aggregator.storage.job_state import stored_sums
@@ -98,18 +98,11 @@ def require_fitting(context: JobContext, data: bytes, wanted: str) -> FeatureSum
     names = classes.names_of(context)
     if header.backbone.hex() != wanted:
         raise Malformed(f"sums over the features of {header.backbone.hex()[:12]}: expected those of {wanted[:12]}")
-    if header.inputs != inputs_of(context.job):
+    if header.inputs != feature_shape(context.job.network).inputs:
         raise Malformed(f"sums over {header.inputs} features: expected those of {context.job.architecture}")
     if header.rows[-1].label >= len(names):
         raise Malformed(f"sums for class {header.rows[-1].label}: the fleet has {len(names)}")
     return feature_sums.decode(data)[1]
-
-
-def inputs_of(job: Job) -> int:
-    """Return the number of features that the job's classifier reads."""
-    weight_shape = job.network.layers[-1].weight_shape
-    assert weight_shape is not None, "the last layer is a classifier"
-    return weight_shape[1]
 
 
 def has_no_labels(session: JobSession, device: Device) -> bool:

@@ -15,6 +15,7 @@ from aggregator.context import JobContext
 from aggregator.ladder.sums import collected_sums, wanted_sums
 from aggregator.merge import MAX_UPDATES
 from aggregator.models import versions
+from aggregator.models.features import feature_shape
 from aggregator.rounds.kinds.base import Checked, Tally
 from aggregator.rounds.kinds.solve import FeatureTotal, Solve
 from aggregator.settings.job import Job
@@ -107,7 +108,7 @@ class MaskedSolve(Solve):
     def lanes(self, session: JobSession, job: Job, count: int) -> Lanes:  # noqa: ARG002
         known = classes.known(session)
         assert known is not None, "devices are asked for sums over classes that are known"
-        return masked_sums.lanes_of(collected_sums.inputs_of(job), len(known.names))
+        return masked_sums.lanes_of(feature_shape(job.network).inputs, len(known.names))
 
     def why_unable(self, job: Job, device: Device) -> str:
         if masked_sums.CAPABILITY in device.info.codecs:
@@ -162,7 +163,7 @@ MASKED_SOLVE: Final = MaskedSolve()
 
 
 def _lanes(job: Job, offer: Offer) -> Lanes:
-    return masked_sums.lanes_of(collected_sums.inputs_of(job), len(offer.classes))
+    return masked_sums.lanes_of(feature_shape(job.network).inputs, len(offer.classes))
 
 
 def _brings_changes(view: FleetView, current: Round, model: Model) -> bool:

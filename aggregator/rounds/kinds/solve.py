@@ -20,8 +20,9 @@ from aggregator.ladder.sums import budgeted, collected_sums, teaching, total_sum
 from aggregator.ladder.sums.total_sums import Combine, Trusted
 from aggregator.ladder.sums.wanted_sums import NO_SUMS, WAIT_S
 from aggregator.leaves.messages import RoundTerms
-from aggregator.models import backbone, noise, scores, versions
+from aggregator.models import backbone, scores, version_files, versions
 from aggregator.models.base_models import BaseModel
+from aggregator.models.features import feature_scale, feature_shape
 from aggregator.policy.pretrained import can_release
 from aggregator.policy.reasons import Ending
 from aggregator.rounds import committing, gate
@@ -41,11 +42,12 @@ from protocol.classifier.feature_sums import FeatureSums
 from protocol.cli.heap import release_memory
 from protocol.cli.text import plural
 from protocol.errors import Malformed
-from protocol.model.pooling import roots_of
-from protocol.model.precision import FP32, Precision, UInt8
+from protocol.model.precision import FP32, UInt8
 from protocol.wire.messages import Manifest, Offer
 
 MANY_SITES: Final = 100
+NEW_SITE_GROWTH: Final = 1.1
+"""The accuracy at a new site takes up to six solves. While pictures are added, it is renewed at each power of this."""
 TOO_FEW: Final = "the fleet no longer has pictures of two classes"
 
 log = logging.getLogger("bitfleet.aggregator")
@@ -58,6 +60,7 @@ class FeatureTotal(Sum):
         super().__init__(context, current)
         self._all = list[Part]()
         self._fingerprint = ""
+        self.shape = feature_shape(context.job.network)
 
     def add(self, update: Part) -> None:
         self._all.append(update)
@@ -96,7 +99,7 @@ class FeatureTotal(Sum):
 
     def _without_each(self, some: Sequence[Part]) -> float | None:
         sites = (self.combined(total_sums.read(self.context, part.digest)) for part in some)
-        return at_new_site(self.sums, sites, roots_of(self.context.job.network))
+        return at_new_site(self.sums, sites, self.shape.roots)
 
     def to_bytes(self) -> bytes:
         """Empty if the leaf has no sums."""
@@ -243,7 +246,6 @@ class Solve(RoundKind):
             return _without_classes(context, current, base, total)
         release_memory()
         sums = total.sums
-        network = context.job.network
         blobs = context.fleet.blobs
         log.info(
             "the classifier%s was solved from %s in %d classes, on %s",
@@ -252,12 +254,9 @@ class Solve(RoundKind):
             len(solved.labels_K),
             plural(len(total.parts), "device"),
         )
-        model = backbone.with_classifier(
-            context.models.read(weights), solved.labels_K, solved.layer_KJ, network.classes
-        )
-        digest = context.models.write(model, like=weights)
+        digest = version_files.write_weights(context, weights, solved, total.shape.outputs)
         classifiers = blobs.put(held_out.encode(solved.held_out))
-        facts = blobs.put(confidence.encode(sums, roots_of(network), {**taught, **of_turns}, noise_NI))
+        facts = blobs.put(confidence.encode(sums, total.shape.roots, {**taught, **of_turns}, noise_NI))
         found = Model(pictures=sums.count, confidence=facts, new_site=new_site)
         with move(context, RoundState.VALIDATING) as (session, moved):
             total.record(session, moved)
@@ -275,12 +274,12 @@ class Solve(RoundKind):
             return _Solution(total, None)
         with context.store.reading() as session:
             base = session.get_one(Model, current.base_version)
-            integers = backbone.integers_of(session, base)
-        step, noise_NI = _step_and_noise(context, integers, backbone.precision_at(base))
-        roots = roots_of(context.job.network)
+        step, noise_NI = feature_scale(context, base)
+        roots = total.shape.roots
         solved = ridge.solve(total.sums, step, roots)
         if base.is_top:
-            return _Solution(total, solved, noise_NI, total.at_new_site(base.new_site))
+            new_site = base.new_site if _has_hardly_grown(base, total.sums) else total.at_new_site(base.new_site)
+            return _Solution(total, solved, noise_NI, new_site)
         guessed = teaching.total(context, total.parts, total.sums)
         if guessed is None:
             return _Solution(total, solved, noise_NI)
@@ -342,9 +341,10 @@ def _has_enough(view: FleetView, current: Round, base: Model) -> bool:
     return wanted_sums.has_changed(view.session, view.context, base)
 
 
-def _step_and_noise(context: JobContext, digest: str, precision: Precision) -> tuple[float, UInt8]:
-    integers = context.models.read(digest)
-    return backbone.features_step(integers, precision), noise.codes_of(integers, digest, precision)
+def _has_hardly_grown(base: Model, sums: FeatureSums) -> bool:
+    if base.new_site is None or len(base.coverage) != len(sums.labels) or not 0 < base.pictures < sums.count:
+        return False
+    return int(math.log(base.pictures, NEW_SITE_GROWTH)) == int(math.log(sums.count, NEW_SITE_GROWTH))
 
 
 def _without_classes(context: JobContext, current: Round, base: Model, total: FeatureTotal) -> Rejection:

@@ -1,0 +1,55 @@
+"""All that solving a classifier needs to know about a backbone, besides its key and the file that devices run.
+
+Only this module and `version_files` look at the backbone's table of layers for that.
+"""
+
+from typing import Final, NamedTuple
+
+from aggregator.context import JobContext
+from aggregator.models import backbone, noise
+from aggregator.storage.tables import Model
+from protocol.model.architecture import Architecture
+from protocol.model.pooling import roots_of
+from protocol.model.precision import UInt8
+
+MOST_KEPT: Final = 256
+"""Backbones whose scale is kept, so that a new label does not wait for it. Each takes a few kilobytes."""
+
+
+class FeatureShape(NamedTuple):
+    """The number of features, how many of them come before the layout's, and the most classes."""
+
+    inputs: int
+    roots: int
+    outputs: int
+
+
+class FeatureScale(NamedTuple):
+    """The real value of one feature code, and the codes of pictures of random pixels."""
+
+    step: float
+    noise_NI: UInt8
+
+
+_SCALES: Final = dict[tuple[str, str], FeatureScale]()
+
+
+def feature_shape(network: Architecture) -> FeatureShape:
+    weight_shape = network.layers[-1].weight_shape
+    assert weight_shape is not None, "the last layer is a classifier"
+    return FeatureShape(weight_shape[1], roots_of(network), network.classes)
+
+
+def feature_scale(context: JobContext, row: Model) -> FeatureScale:
+    """Raises BlobError or ModelError if the backbone has to be read, and is damaged."""
+    with context.store.reading() as session:
+        digest = backbone.integers_of(session, row)
+    scale = _SCALES.get((digest, row.rung))
+    if scale is None:
+        integers = context.models.read(digest)
+        precision = backbone.precision_at(row)
+        scale = FeatureScale(backbone.features_step(integers, precision), noise.codes_of(integers, precision))
+        if len(_SCALES) >= MOST_KEPT:
+            _SCALES.clear()
+        _SCALES[digest, row.rung] = scale
+    return scale

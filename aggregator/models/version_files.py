@@ -1,0 +1,149 @@
+"""Write the files of a version that is a backbone and a classifier, without reading the backbone's weights again.
+
+Both files are stored as patches. The weights still have the digest of a whole model, because leaves and users download
+them by it. What is known of each backbone stays in memory, so the first version after a start takes longer.
+"""
+
+import zlib
+from collections.abc import Callable, Hashable
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from hashlib import sha256
+from typing import Any, Final, TypeVar
+from weakref import WeakKeyDictionary
+
+import numpy as np
+
+from aggregator.context import JobContext
+from aggregator.merge.global_model import GlobalModel, profile_specs, shared_specs
+from aggregator.models import backbone
+from aggregator.storage.blobs import BlobError
+from export._backbone import CheckedBackbone, can_replace_classifier, export_backbone, replace_classifier
+from export.batch import ExportJob
+from export.check import Export
+from protocol import networks
+from protocol.classifier import ridge
+from protocol.cli.heap import release_memory
+from protocol.model import patch
+from protocol.model.precision import Precision
+
+T = TypeVar("T")
+MOST_KEPT: Final = 12
+"""The backbones of a long ladder and its candidates. Each takes about 200 kB, and 1 kB for each test picture."""
+
+
+@dataclass(frozen=True)
+class _WeightsFrame:
+    """A stored model around its classifier: a header, the backbone's `body`, and a tail with classifier and profiles.
+
+    Attributes:
+        head: the header of each version, and `hashed` the state of SHA-256 after it and the body.
+        packed_tail: that of the stored model, compressed.
+    """
+
+    skeleton: GlobalModel
+    head: bytes
+    body: range
+    hashed: Any
+    packed_tail: bytes
+
+
+@dataclass
+class _Known:
+    """A job's backbones, by the digests of their weights. `newest` has the classifier that was written last."""
+
+    frames: dict[Hashable, _WeightsFrame] = field(default_factory=dict)
+    exported: dict[Hashable, tuple[GlobalModel, CheckedBackbone]] = field(default_factory=dict)
+    newest: dict[str, GlobalModel] = field(default_factory=dict)
+
+
+_KNOWN: Final = WeakKeyDictionary[JobContext, _Known]()
+
+
+def _known(context: JobContext) -> _Known:
+    return _KNOWN.setdefault(context, _Known())
+
+
+def _remember(kept: dict[Hashable, T], key: Hashable, value: T) -> None:
+    kept.pop(key, None)
+    kept[key] = value
+    if len(kept) > MOST_KEPT:
+        del kept[next(iter(kept))]
+
+
+# --- weights ---
+
+
+def write_weights(context: JobContext, like: str, solved: ridge.Solved, outputs: int) -> str:
+    """Store the model `like` with another classifier, and return its digest. Raises BlobError or ModelError."""
+    blobs = context.fleet.blobs
+    known = _known(context)
+    base = blobs.base_of(like) or like
+    frame = known.frames.get((base, outputs))
+    if frame is None or base not in blobs or base in blobs.damaged:
+        frame = _read_frame(blobs.get(base), outputs)
+    _remember(known.frames, (base, outputs), frame)
+    model = backbone.with_classifier(frame.skeleton, solved.labels_K, solved.layer_KJ, outputs).frozen()
+    tail = _tail_of(model)
+    hashed = frame.hashed.copy()
+    hashed.update(tail)
+    digest: str = hashed.hexdigest()
+    base_tail = zlib.decompress(frame.packed_tail)
+    blobs.put_patch(patch.with_new_ends(bytes.fromhex(base), frame.head, frame.body, base_tail, tail), digest)
+    known.newest = {digest: model}
+    return digest
+
+
+def read_classifier(context: JobContext, digest: str) -> GlobalModel:
+    """Load a version for its export. If its classifier was solved, the other weights may be empty."""
+    return _known(context).newest.get(digest) or context.models.read(digest)
+
+
+def _read_frame(data: bytes, outputs: int) -> _WeightsFrame:
+    model = GlobalModel.from_bytes(data)
+    tail = _tail_of(model)
+    assert data.endswith(tail), "the classifier is the last layer"
+    body = range(len(model.header_bytes()), len(data) - len(tail))
+    head = replace(model, architecture=networks.variant(model.network, classes=outputs).spec).header_bytes()
+    hashed = sha256(head)
+    hashed.update(memoryview(data)[body.start : body.stop])
+    return _WeightsFrame(backbone.without_weights(model), head, body, hashed, zlib.compress(tail, 1))
+
+
+def _tail_of(model: GlobalModel) -> bytes:
+    network = model.network
+    tensors = [model.shared[spec.name] for spec in shared_specs(network) if spec.owner == network.layers[-1].name]
+    for name in sorted(model.profiles):
+        tensors += (model.profiles[name][spec.name] for spec in profile_specs(network, Precision.parse(name)))
+    return b"".join(np.ascontiguousarray(values, "<f4").data for values in tensors)
+
+
+# --- ONNX files ---
+
+
+def export_on_backbone(
+    context: JobContext, integers: str, rung: str, describe: Callable[[GlobalModel], ExportJob]
+) -> Export:
+    """Export a classifier on the quantized backbone with the digest `integers`, from which `describe` makes the job.
+
+    Raises:
+        BlobError, ModelError, ExportError: the backbone is damaged, or the file differs from its reference.
+    """
+    exported = _known(context).exported
+    key = integers, rung
+    if key in exported:
+        skeleton, checked = exported[key]
+        job = describe(skeleton)
+        if checked.knows_pictures(job) and checked.digest in context.fleet.blobs:
+            with suppress(BlobError):  # a damaged file is built again
+                export, checked = replace_classifier(checked, context.fleet.blobs.get(checked.digest), job)
+                _remember(exported, key, (skeleton, checked))
+                return export
+    model = context.models.read(integers)
+    job = describe(model)
+    release_memory()
+    if not can_replace_classifier(job):
+        return job.make()
+    export, checked = export_backbone(job)
+    _remember(exported, key, (backbone.without_weights(model), checked))
+    return export

@@ -1,0 +1,141 @@
+"""Export many classifiers on one backbone, which is built and compared with the reference only once.
+
+A later file is an earlier one with three other constants, and has the same bytes as a full export. ONNX Runtime still
+runs each file, and must match the reference's classifier on the features that the reference has computed before.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from hashlib import sha256
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+from onnx import numpy_helper
+
+from export import ort
+from export.arithmetic import UInt8
+from export.batch import ExportJob
+from export.check import (
+    BATCH,
+    Export,
+    Report,
+    _Checked,
+    _features,
+    _first_difference,
+    _with_metadata,
+    compare,
+    spare_outputs,
+)
+from export.errors import CheckFailed
+from export.graph import After, Bias, FoldedInteger, Graph, fold_integer, integer_numbers, quantize_weights
+from export.passes import integer_model
+from export.reference import IntegerNetwork
+from export.writer import LOGITS, parse, serialize
+from protocol.model.architecture import Role
+from protocol.model.precision import Float32
+
+
+@dataclass(frozen=True)
+class CheckedBackbone:
+    """What a full export has found. It holds no weights.
+
+    Attributes:
+        digest: that of the newest file, whose first `graph_bytes` are the model without its metadata.
+        graph: the codings of its layers.
+        features: the reference's features of each picture that was checked, by the picture's digest.
+    """
+
+    digest: str
+    graph_bytes: int
+    graph: Graph[FoldedInteger]
+    features: Mapping[bytes, UInt8]
+
+    def knows_pictures(self, job: ExportJob) -> bool:
+        return all(key in self.features for key in _picture_keys(job.pictures_NCHW))
+
+
+class _FeatureReference(IntegerNetwork):
+    """The reference, divided at the classifier's input."""
+
+    def __init__(self, graph: Graph[FoldedInteger]) -> None:
+        super().__init__(graph)
+        self.features = dict[bytes, UInt8]()
+
+    def activations(self, pictures_NCHW: UInt8) -> dict[str, npt.NDArray[Any]]:
+        values = super().activations(pictures_NCHW)
+        (name,) = self.architecture.layers[-1].inputs
+        self.features.update(zip(_picture_keys(pictures_NCHW), values[name], strict=True))
+        return values
+
+    def classify(self, features_NI: UInt8) -> Float32:
+        return self._linear(self.architecture.layers[-1], features_NI).astype(np.float32)
+
+
+def _picture_keys(pictures_NCHW: UInt8) -> list[bytes]:
+    return [sha256(picture_CHW.tobytes()).digest() for picture_CHW in pictures_NCHW]
+
+
+def can_replace_classifier(job: ExportJob) -> bool:
+    """Whether the classifier is stored as plain bytes. Floats and packed weights have other constants."""
+    return not job.precision.is_float and job.precision.bits_of(pinned=job.architecture.layers[-1].pinned) == 8
+
+
+def export_backbone(job: ExportJob) -> tuple[Export, CheckedBackbone]:
+    """Like `ExportJob.make`, for a job that meets `can_replace_classifier`."""
+    graph = integer_numbers(job.architecture, job.precision, job.tensors)
+    bare = integer_model(graph)
+    reference = _FeatureReference(graph)
+    export = _finish(job, bare, reference, compare(bare, reference, job.pictures_NCHW))
+    return export, CheckedBackbone(export.digest, len(bare), replace(graph, nodes={}), reference.features)
+
+
+def replace_classifier(backbone: CheckedBackbone, file: bytes, job: ExportJob) -> tuple[Export, CheckedBackbone]:
+    """Export a job from its backbone's `file`. Only the classifier's tensors are read. Raises ExportError."""
+    graph = _classifier_graph(backbone, job)
+    constants = _classifier_constants(graph)
+    model = parse(file[: backbone.graph_bytes])
+    for constant in model.graph.initializer:
+        if constant.name in constants:
+            constant.CopyFrom(numpy_helper.from_array(constants[constant.name], constant.name))
+    model.graph.output[0].type.tensor_type.shape.dim[1].dim_value = job.architecture.classes
+    bare = serialize(model)
+    reference = _FeatureReference(graph)
+    features_NI = np.stack([backbone.features[key] for key in _picture_keys(job.pictures_NCHW)])
+    export = _finish(job, bare, reference, _run_and_compare(job, bare, reference.classify(features_NI)))
+    return export, replace(backbone, digest=export.digest, graph_bytes=len(bare))
+
+
+def _classifier_graph(backbone: CheckedBackbone, job: ExportJob) -> Graph[FoldedInteger]:
+    rows = job.architecture.at(job.precision)
+    name = rows.layers[-1].name
+    nodes: dict[str, After] = {name: Bias(job.tensors[f"{name}.{Role.BIAS}"])}
+    graph = Graph(rows, job.precision, nodes, backbone.graph.codings, {}, {})
+    return fold_integer(quantize_weights(graph, job.tensors))
+
+
+def _classifier_constants(graph: Graph[FoldedInteger]) -> dict[str, npt.NDArray[Any]]:
+    """Return the constants as `export.passes.integer_arithmetic` writes them."""
+    layer = graph.architecture.layers[-1]
+    node = graph.nodes[layer.name]
+    return {
+        f"{layer.name}.weight": np.ascontiguousarray(node.codes_OX.T),
+        f"{layer.name}.bias": node.bias_O,
+        f"{layer.name}.logit_scale": (graph.coding_in(layer).step * node.scale_O).astype(np.float32),
+    }
+
+
+def _run_and_compare(job: ExportJob, model: bytes, expected_NL: Float32) -> Report:
+    session = ort.session(model)
+    batches = (job.pictures_NCHW[start : start + BATCH] for start in range(0, len(expected_NL), BATCH))
+    logits_NL = np.concatenate([ort.run(session, batch, [LOGITS])[0] for batch in batches])
+    picture = _first_difference(logits_NL, expected_NL, exact=True)
+    if picture is not None:
+        raise CheckFailed(f"{job.precision} model with a new classifier, picture {picture}: logits differ")
+    return Report(len(logits_NL), bit_equal=True, largest_difference=0.0, predictions_N=logits_NL.argmax(axis=1))
+
+
+def _finish(job: ExportJob, bare: bytes, reference: IntegerNetwork, report: Report) -> Export:
+    spare = spare_outputs(job.architecture, job.tensors)
+    checked = _Checked(bare, job.architecture, job.precision, _features(reference), spare, report)
+    return _with_metadata(checked, job.labels_N, job.metadata, job.class_names)

@@ -1,0 +1,43 @@
+"""A classifier that replaces another in an exported file gives the bytes of a full export."""
+
+import numpy as np
+import pytest
+
+from aggregator.merge.global_model import GlobalModel
+from aggregator.models import backbone
+from export._backbone import export_backbone, replace_classifier
+from export.batch import ExportJob
+from export.errors import CheckFailed
+from protocol.model.precision import Precision
+
+NETWORK = "resnet18-layout:width=0.0625,stem=3x3,input=1x16x16,classes=4"
+
+
+def job_with(classes: int, precision: Precision, seed: int = 0) -> ExportJob:
+    rng = np.random.default_rng(classes)
+    model = GlobalModel.fresh(NETWORK, seed).with_profile(precision)
+    layer_KJ = rng.normal(size=(classes, backbone.classifier_of(model).shape[1]))
+    model = backbone.with_classifier(model, np.arange(classes), layer_KJ, classes)
+    pictures_NCHW = np.random.default_rng(0).integers(0, 256, (5, 1, 16, 16), np.uint8)
+    names = tuple(f"class {at}" for at in range(classes))
+    labels_N = np.arange(5) % classes
+    return ExportJob(model.network, precision, model.tensors(precision), pictures_NCHW, labels_N, {"round": "1"}, names)
+
+
+@pytest.mark.parametrize("name", ["W8A8", "W4A8", "W4A4", "W2A4", "W1A4"])
+def test_the_file_equals_a_full_export_as_classes_come_and_go(name: str) -> None:
+    precision = Precision.parse(name)
+    export, checked = export_backbone(job_with(3, precision))
+    assert export == job_with(3, precision).make()
+    for classes in (200, 2):
+        job = job_with(classes, precision)
+        export, checked = replace_classifier(checked, export.model, job)
+        assert export == job.make()
+
+
+def test_a_file_with_other_layers_fails_its_run() -> None:
+    precision = Precision.parse("W8A8")
+    _, checked = export_backbone(job_with(3, precision))
+    other = job_with(3, precision, seed=1).make()
+    with pytest.raises(CheckFailed, match="logits differ"):
+        replace_classifier(checked, other.model, job_with(2, precision))
