@@ -2,20 +2,22 @@
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 
-from edge.classifier.feature_cache import Features, few_rows_of, sums_of
+from edge.classifier._fold_sums import fold_sums, total_sums
+from edge.classifier.feature_cache import Features, few_rows_of
 from edge.classifier.feature_model import FeatureModel, Scale
 from edge.classifier.personal import adapt
 from edge.classifier.stages import Comparison, questions_of
 from edge.data.dataset import Labels, Numbers
 from edge.storage.arrays import Arrays
 from protocol.classifier.estimates import without_own
-from protocol.classifier.feature_sums import FOLDS, HELD_OUT_FOLDS, FeatureSums
+from protocol.classifier.feature_sums import FOLDS, HELD_OUT_FOLDS
 from protocol.classifier.held_out import HeldOut, Score, encode_score
 from protocol.model.pooling import roots_of
 from protocol.model.precision import Float32, UInt8
@@ -64,14 +66,11 @@ def _unseen(features: Features, model: FeatureModel, held_out: HeldOut, fleet_pi
     """Make the classifiers forget the pictures that they are evaluated on."""
     if not (fleet_pictures and features.groups):
         return held_out
-
-    def of_fold(fold: int) -> FeatureSums:
-        return sums_of(features.take(np.flatnonzero(features.folds_N == fold)))
-
+    of_fold = partial(fold_sums, features)
     share = min(1.0, len(features) / fleet_pictures)
     step = float(model.scale.step)
     roots = roots_of(model.network)
-    return without_own(held_out, sums_of(features), of_fold, share, step, roots, rows=few_rows_of(features))
+    return without_own(held_out, total_sums(features), of_fold, share, step, roots, rows=few_rows_of(features))
 
 
 def _stages(request: dict[str, Any], model: FeatureModel, features: Features, held_out: HeldOut) -> Arrays:
@@ -89,14 +88,16 @@ def evaluate(
 ) -> dict[str, npt.NDArray[Any]]:
     """Return the results of a `FeaturesRequest` that has classifiers to evaluate."""
     unseen = _unseen(features, model, held_out, request.get("fleet_pictures", 0))
+    score = score_of(features, model.scale, unseen, model.folds, request["fleet"])
+    encoded = np.frombuffer(encode_score(score), np.uint8)
+    validation = score_of(features, model.scale, unseen, HELD_OUT_FOLDS, request["fleet"])
+    accuracy = np.array(validation.right / max(1, validation.pictures))
     if request["backbone"]:
         if not model.is_trained:  # the rung may be fine-tuned before the device runs it
             _stages(request, model, features, unseen)
-        score = score_of(features, model.scale, unseen, model.folds, request["fleet"])
-        validation = score_of(features, model.scale, unseen, HELD_OUT_FOLDS, request["fleet"])
-        accuracy = np.array(validation.right / max(1, validation.pictures))
-        return {"payload": np.frombuffer(encode_score(score), np.uint8), "accuracy": accuracy}
-    tensors = {"answers": answers_of(features, model.scale, unseen, model.folds, request["fleet"])}
+        return {"payload": encoded, "accuracy": accuracy}
+    answers = answers_of(features, model.scale, unseen, model.folds, request["fleet"])
+    tensors: Arrays = {"answers": answers, "score": encoded, "accuracy": accuracy}
     tensors |= _stages(request, model, features, unseen)
     if request.get("personal") and (adapted := adapt(features, model, held_out)):
         tensors["right"] = np.array([adapted.right, adapted.right_before, adapted.pictures])

@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from edge.classifier._fold_sums import total_sums
 from edge.classifier.copies import checked_for_copies
 from edge.classifier.evaluation import answers_of, evaluate, judged, score_of
 from edge.classifier.feature_cache import Features, cache_in, features_of, sums_of
@@ -27,7 +28,7 @@ from edge.classifier.turned_copies import probe_of, with_copies
 from edge.data.dataset import Classes, DataError
 from edge.data.load import open_source
 from edge.data.parallel import on_threads
-from edge.data.source import in_fleet
+from edge.data.source import StoredFiles, _StampedFiles, in_fleet
 from edge.inference.kernel_choice import chosen_session
 from edge.inference.session import ModelRefused
 from edge.storage.arrays import write_arrays
@@ -61,14 +62,21 @@ def _results(
     request: dict[str, Any], model: FeatureModel, found: "_Found", held_out: HeldOut | None, guessed: bytes
 ) -> dict[str, npt.NDArray[Any]]:
     features = found.features
-    if held_out is None:
-        sums = sums_of(features)
-        sums = sums.with_scale(scale_of(features, model, len(request["fleet"] or sums.labels)))
-        probe = probe_of(features, model) if _turning(request, model).probes and not found.unturned else b""
-        backbone = bytes.fromhex(request["backbone"])
-        payload = encode(sums, backbone, found.state, guessed, probe=probe, unturned=found.unturned)
-        return {"payload": np.frombuffer(payload, np.uint8)}
-    return evaluate(request, model, features, held_out)
+    if held_out is not None:
+        return evaluate(request, model, features, held_out)
+    turning = _turning(request, model)
+    backbone = bytes.fromhex(request["backbone"])
+    sums = total_sums(features)
+    scale = scale_of(features, model, len(request["fleet"] or sums.labels))
+    plain = b""
+    if sums.turned and turning.plain_source not in {"", found.state.hex()}:
+        without_copies = replace(features, copies_NT=None, turns_N=None)
+        plain = encode(total_sums(without_copies).with_scale(scale), backbone, found.state)
+    probe = probe_of(features, model) if turning.probes and not found.unturned else b""
+    payload = encode(
+        sums.with_scale(scale), backbone, found.state, guessed, probe=probe, unturned=found.unturned, plain=plain
+    )
+    return {"payload": np.frombuffer(payload, np.uint8)}
 
 
 def answer(request: dict[str, Any], threads: int, send: Send) -> None:
@@ -157,8 +165,11 @@ def _features(request: dict[str, Any], model: FeatureModel, folder: Path, send: 
     turning = _turning(request, model)
     for _ in range(ATTEMPTS):
         source = open_source(Path(request["data"]))
-        state = source.state(names)
-        labelled = in_fleet(source, names, tuple(request["fleet"])).grouped(folder)
+        stamped = source
+        if isinstance(source.pictures, StoredFiles):
+            stamped = replace(source, pictures=_StampedFiles(source.pictures.paths))
+        state = stamped.state(names)
+        labelled = in_fleet(stamped, names, tuple(request["fleet"])).grouped(folder)
         try:
             file = cache_in(folder, model)
             features = features_of(labelled, model, folder, lambda done: progress(Progress(done, 0, 0.0)), file)

@@ -13,7 +13,8 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from edge.classifier.feature_cache import Features, few_rows_of, sums_of
+from edge.classifier._fold_sums import fold_sums, total_sums
+from edge.classifier.feature_cache import Features, few_rows_of
 from edge.classifier.feature_model import FeatureModel
 from edge.storage.arrays import Arrays, DamagedArrays, read_arrays, write_arrays
 from protocol.classifier import ridge
@@ -112,13 +113,8 @@ class Comparison:
         roots = roots_of(self.model.network)
         if rows := few_rows_of(self.features):
             return lambda fold: rows.take(rows.folds_R != fold).classifier(step, roots)
-        total = sums_of(self.features)
-
-        def from_sums(fold: int) -> ridge.Float64:
-            left_out = self.features.take(np.flatnonzero(self.features.folds_N == fold))
-            return ridge.solve(total - sums_of(left_out), step, roots).layer_KJ
-
-        return from_sums
+        total = total_sums(self.features)
+        return lambda fold: ridge.solve(total - fold_sums(self.features, fold), step, roots).layer_KJ
 
     def _before_training(self) -> _Results | None:
         """Return the kept results in the order of the present pictures, unless they have expired."""

@@ -172,6 +172,8 @@ class Link:
         """Whether the broker rejected the device's certificate at the last attempt."""
         self.foreign = False
         """Whether the aggregator at this broker differs from the one that the device joined."""
+        self.has_dropped = False
+        """Whether a message was lost because of the disk. Whoever makes up for that resets it."""
         self.heard_aggregator = False
         """Whether the aggregator's state has arrived on this connection."""
 
@@ -397,7 +399,8 @@ class Link:
             level = logging.DEBUG if error.refusal is Refusal.REPLAYED else logging.WARNING  # QoS 1 may deliver twice
             log.log(level, "device %s: message on %s rejected (%s): %s", self._device, topic, error.refusal, error)
             return
-        except OSError as error:  # the replay guard could not be written; the aggregator will repeat its message
+        except OSError as error:  # the replay guard could not be written
+            self.has_dropped = True
             log.error("device %s: message on %s dropped: %s", self._device, topic, error)  # noqa: TRY400 (expected)
             return
         if topic == self._topics.server_state:

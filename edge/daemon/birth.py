@@ -100,6 +100,9 @@ def describe(parts: AgentParts, session: int, packet_bytes: int) -> Birth:
     birth = whole if _room_bytes(whole, packet_bytes) >= 0 else birth
     if not judgement.answers:
         return birth
+    if record.scored_source == record.source:
+        whole = replace(birth, score=bytes.fromhex(record.score), validation_accuracy=record.validation_accuracy)
+        birth = whole if _room_bytes(whole, packet_bytes) >= 0 else birth
     answers = fitting(tuple(starmap(Answers, judgement.answers)), _room_bytes(birth, packet_bytes))
     return replace(
         birth,

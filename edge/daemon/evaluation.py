@@ -178,6 +178,11 @@ class Evaluator:
             report = future.result().report
             stages = stages_in(future.result().tensors)
             self._context.journal.note(held_back=report.held_back, groups=report.groups, stages=stages)
+            self._context.journal.note(
+                score=future.result().tensors["score"].tobytes().hex(),
+                validation_accuracy=report.held_out_accuracy,
+                scored_source=report.source,
+            )
             right = sum(count for label, answer, count in answers if label == answer)
             total = plural(sum(count for _, _, count in answers), "validation picture")
             log.info("device %s: the model is correct for %d of its %s", self._device.name, right, total)

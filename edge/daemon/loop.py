@@ -188,6 +188,7 @@ class Agent:
         self._logged = ""
         self._join_due_s = monotonic() + JOIN_EVERY_S
         self._resume_due_s = self._gates_due_s = self._last_contact_s = self._asked_at_s = monotonic()
+        self._ask_due_s = monotonic()
         self._question = ""
 
     def run(self) -> bool:
@@ -203,6 +204,7 @@ class Agent:
             stack.enter_context(self._fleet.renewal.watching(lambda: self._link.certificate_rejected, self._on_revoked))
             stack.enter_context(self._fleet.locator.watching(self._is_lost, self._inbox.put, self._on_revoked))
             stack.enter_context(self._health.waiting)
+            stack.enter_context(self._folder_watch.listening())
             stack.callback(self._close)
             while not isinstance(event := self._next_event(), _Stop):
                 if isinstance(event, Moved) and not self._agent_update.armed:
@@ -389,6 +391,7 @@ class Agent:
     def _advance(self) -> None:
         worker = self._context.worker
         self._follow_energy()
+        self._ask_for_dropped()
         if not worker.busy and not self._agent_update.armed:
             self._resume()
             if self._resumed:
@@ -409,6 +412,15 @@ class Agent:
         self._folder_watch.look()
         self._report_waiting()
         self._reporter.report()
+
+    def _ask_for_dropped(self) -> None:
+        """A birth message brings a dropped model offer back. Telemetry does the same for a task."""
+        if self._link.has_dropped and self._monotonic() >= self._ask_due_s:
+            self._ask_due_s = self._monotonic() + RETRY_S
+            with suppress(OSError):
+                self._journal.change()  # fails while the disk is full
+                self._link.has_dropped = False
+                self._context.announce()
 
     def _follow_energy(self) -> None:
         has_changed = self._power.advance(sum(self._reporter.byte_counts()))

@@ -45,5 +45,5 @@ def read_arrays(path: Path) -> tuple[Arrays, dict[str, Any]]:
             for name, (dtype, shape, data) in found["arrays"].items()
         }
         return arrays, dict(found["values"])
-    except (ValueError, TypeError, KeyError, AttributeError) as error:
+    except (ValueError, TypeError, KeyError, AttributeError, SyntaxError) as error:
         raise DamagedArrays(f"{path}: cannot be read as arrays: {error!r}") from error

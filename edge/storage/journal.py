@@ -75,6 +75,7 @@ class Record:
         backends: as in `Birth`. `backend` is that of the last `ModelOffer`.
         judgement: the evaluation of the latest model; None if the aggregator did not request one.
         fleet_pictures, held_back, groups, stages: belong to `judgement`, as in `ModelOffer` and `Birth`.
+        score, validation_accuracy: likewise, in hex; `scored_source` identifies the pictures of that time.
         architecture: the network of the last offer, if any. It determines the input shape of pictures.
         precision: the precision of the last offer, whose broadcasts the device subscribes to.
         done: the last task with a receipt. A late offer for it is ignored.
@@ -131,6 +132,9 @@ class Record:
     received_j_per_mb: float = 0.0
     labelled_in: int = 0
     stages: tuple[StageResult, ...] = ()
+    score: str = ""
+    validation_accuracy: float = 0.0
+    scored_source: str = ""
 
     def home(self, aggregator: str) -> str:
         """Return the URL that the device actually uses if its settings name this aggregator."""

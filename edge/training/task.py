@@ -126,11 +126,12 @@ class Teaching:
 
 @dataclass(frozen=True, slots=True)
 class Turning:
-    """An offer's `turns`, `most_turned` and `probes`."""
+    """An offer's `turns`, `most_turned`, `probes` and `plain_source`, the last in hex."""
 
     by_label: Sequence[int] = ()
     most_pictures: int = 0
     probes: bool = False
+    plain_source: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,7 +12,8 @@ picture can be evaluated by a classifier that has not seen its label (`held_out`
 
 Layout: `BFFS`, version byte 1, little-endian uint32 header length, msgpack header with integer keys, and finally a
 zlib stream of int64 in byte planes, lowest first: the upper triangle of P, row by row, then Σ x of every row of
-`SumsHeader.rows`. A probe may follow (`turn_probe`), and then the sums of model-labelled pictures (`model_labelled`).
+`SumsHeader.rows`. These may follow, in order: the same sums without flipped copies, a probe (`turn_probe`), and the
+sums of model-labelled pictures (`model_labelled`).
 """
 
 import struct
@@ -90,6 +91,7 @@ class SumsHeader:
     turned: int = key(7, Int(0, MAX_PICTURES), default=0)
     unturned: int = key(8, Int(0, MAX_PICTURES), default=0)
     probe_bytes: int = key(10, Int(0, MAX_PAYLOAD_BYTES), default=0)  # a conformance vector has 9 as unknown
+    plain_bytes: int = key(11, Int(0, MAX_PAYLOAD_BYTES), default=0)
 
 
 def by_label(rows: Iterable[Row]) -> Counter[int]:
@@ -209,6 +211,7 @@ def encode(
     *,
     probe: bytes = b"",
     unturned: int = 0,
+    plain: bytes = b"",
 ) -> bytes:
     """Encode the sums, followed by other encoded ones. The result is deterministic on a given machine.
 
@@ -228,11 +231,12 @@ def encode(
         sums.turned,
         unturned,
         len(probe),
+        len(plain),
     )
     values_N = np.concatenate(
         [sums.products_II[_upper(sums.inputs)], *(sums.labelled[row.label, row.fold] for row in rows)]
     )
-    return start(MAGIC, to_map(header)) + packed(values_N) + probe + model_labelled
+    return start(MAGIC, to_map(header)) + packed(values_N) + plain + probe + model_labelled
 
 
 def decode(data: bytes | memoryview) -> tuple[SumsHeader, FeatureSums]:
@@ -257,7 +261,7 @@ def read(data: bytes | memoryview) -> tuple[SumsHeader, FeatureSums]:
     rows = header.rows
     triangle = inputs * (inputs + 1) // 2
     rest = reader.rest()
-    own = rest[: max(0, len(rest) - header.probe_bytes - header.model_labelled_bytes)]
+    own = rest[: max(0, len(rest) - header.plain_bytes - header.probe_bytes - header.model_labelled_bytes)]
     values_N = unpacked(Reader(own), triangle + len(rows) * inputs)
     labelled = values_N[triangle:].reshape(-1, inputs)
     kinds = [(row.label, row.fold) for row in rows]
@@ -274,6 +278,13 @@ def model_labelled_in(data: bytes) -> bytes:
     """Return the encoded sums of model-labelled pictures that follow these sums. Empty if there are none."""
     size_bytes = read_header(data)[0].model_labelled_bytes
     return data[-size_bytes:] if size_bytes else b""
+
+
+def plain_in(data: bytes) -> bytes:
+    """Return the encoded sums without flipped copies that follow these sums. Empty if there are none."""
+    header, _ = read_header(data)
+    end = len(data) - header.probe_bytes - header.model_labelled_bytes
+    return data[end - header.plain_bytes : end]
 
 
 def read_header(data: bytes | memoryview) -> tuple[SumsHeader, Reader]:

@@ -238,6 +238,7 @@ class Birth:
         frame_mj: what its camera takes to fetch, decode and compare a frame; 0 if unknown.
         metered_mb_per_month: the limit of its link; 0 for none.
         stages: its results alone, with the fleet and fine-tuned.
+        score, validation_accuracy: its answer to a task of scoring the `rated` classifiers on its present pictures.
     """
 
     session: int = key(1, COUNT)
@@ -289,6 +290,8 @@ class Birth:
     frame_mj: float = key(47, ENERGY, default=0.0)
     metered_mb_per_month: float = key(48, Real(0, 1e9), default=0.0)
     stages: tuple[StageResult, ...] = key(49, Sequence(Record(StageResult), 8), default=())
+    score: bytes = key(50, Blob(64), default=b"")
+    validation_accuracy: float = key(51, Real(0, 1), default=0.0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -419,6 +422,7 @@ class Offer:
         turns: a byte for each class, with the turns that sums, scores and training use (`classifier.turns`).
         most_turned: for how many pictures the device may compute turned copies that it does not have yet.
         probes: whether feature sums are followed by a probe (`classifier.turn_probe`).
+        plain_source: if given, sums with flipped copies are followed by those without, unless they have this `source`.
     """
 
     task: str = key(1, TASK)
@@ -463,6 +467,7 @@ class Offer:
     turns: bytes = key(40, Blob(MAX_CLASSES), default=b"")
     most_turned: int = key(41, COUNT, default=0)
     probes: bool = key(42, Flag(), default=False)
+    plain_source: bytes = key(43, DIGEST, default=b"")
 
     @property
     def newest(self) -> Step:

@@ -60,6 +60,17 @@ def test_a_probe_lies_between_the_sums_and_the_model_labelled_ones() -> None:
     assert turn_probe.found_in(with_probe([])) == []
 
 
+def test_sums_without_copies_lie_before_the_probe() -> None:
+    """BF-252."""
+    plain = with_probe([])
+    flipped = turns.sums_of(CODES_VNI, LABELS_N, FOLDS_N)
+    data = encoded(flipped, b"others", plain=plain, probe=turn_probe.encode(CELLS))
+    assert feature_sums.plain_in(data) == plain
+    assert encoded(feature_sums.decode(data)[1]) == encoded(flipped)
+    assert len(turn_probe.found_in(data)) == len(CELLS)
+    assert feature_sums.plain_in(plain) == b""
+
+
 @pytest.mark.parametrize("change", [{"label": 3}, {"fold": 4}, {"fold": 0}, {"pictures": 99}, {"pictures": 1}])
 def test_an_impossible_probe_is_rejected(change) -> None:
     with pytest.raises(RemoteProtocolError, match="probe"):
