@@ -224,6 +224,14 @@ class FleetContext:
         return next((name for name, context in self.jobs.items() if group in context.job.groups), MAIN)
 
 
+@dataclass(frozen=True, slots=True)
+class Move:
+    """The settings that a job gets when its next network is released, and that network's backbone."""
+
+    job: Job
+    backbone: str
+
+
 @dataclass(eq=False)
 class JobContext:
     """One job of a fleet.
@@ -232,6 +240,8 @@ class JobContext:
         store: sees only this job's rows and fleet-wide ones.
         hold_out: pictures for checking and evaluating exports; without them, exports are only checked on noise.
         start: what its first version came from, if the settings name it.
+        move: set while it moves to another network. Its `job` has the old network and rungs until then.
+        has_new_scores: whether scores have arrived outside a round since rungs were last chosen.
         models: tensors of its versions.
         uploads: updates that are arriving.
         deadlines: time left for the current round.
@@ -262,6 +272,8 @@ class JobContext:
     def __post_init__(self, is_listed: bool) -> None:
         self.store = self.fleet.store.of(self.name)
         self.models = ModelFiles(self.fleet.blobs)
+        self.move: Move | None = None
+        self.has_new_scores = False
         self.uploads = Uploads()
         self.deadlines = Deadlines(self.fleet.clock, self.fleet.monotonic)
         self.newest_round: Round | None = None
@@ -285,6 +297,14 @@ class JobContext:
         self.differences = Watch()
         if is_listed:
             self.fleet.jobs[self.name] = self
+
+    @property
+    def configured_job(self) -> Job:
+        return self.move.job if self.move else self.job
+
+    def network_of(self, backbone: str) -> Architecture:
+        move = self.move
+        return move.job.network if move and move.backbone == backbone else self.job.network
 
     @property
     def waits_for(self) -> str:

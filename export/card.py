@@ -13,7 +13,7 @@ from math import nan
 
 from onnx import ModelProto
 
-from export.card_facts import FLEET_ACCURACY, FLEET_VALIDATION, PRETRAINED, PRETRAINED_LICENCE, SYNTHETIC
+from export.card_facts import FLEET_ACCURACY, FLEET_AGE, FLEET_VALIDATION, PRETRAINED, PRETRAINED_LICENCE, SYNTHETIC
 from export.describe import Description, describe, identify
 from export.errors import ExportError
 from export.usage import instructions, listed, read_class_names
@@ -125,6 +125,8 @@ def _data(architecture: Architecture, facts: Mapping[str, str]) -> list[str]:
         text += f" {markdown(facts[turns.IN_WORDS][:2000])}"
     elif confidence.SCALE in facts:
         text += " Its classifier was fitted without mirrored or turned copies of pictures."
+    if FLEET_AGE in facts:
+        text += f" {markdown(facts[FLEET_AGE][:2000])}"
     return ["## Data", "", f"{compared} {text}"]
 
 

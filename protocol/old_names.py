@@ -60,6 +60,7 @@ _FORMERLY: Final = {
     "aggregator.api.blob_routes": "sending",
     "aggregator.api.context": "desk",
     "aggregator.api.device_routes": "api.device_log",
+    "aggregator.api.export_plan": "ladder.export_plan",
     "aggregator.api.fleet_schemas": "views",
     "aggregator.api.history": "api.history_routes",
     "aggregator.api.leaf_routes": "api.leaf_requests",

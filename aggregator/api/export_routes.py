@@ -1,21 +1,24 @@
 """The routes that choose a rung for export, and serve its file and its model card."""
 
+from dataclasses import replace
 from http import HTTPStatus
 from typing import Annotated
 
-from fastapi import APIRouter, Depends, Response
+from fastapi import APIRouter, Depends, Query, Response
 from fastapi.responses import PlainTextResponse
 
+from aggregator import ladder
+from aggregator.api import export_plan
 from aggregator.api.auth import JobApiDep, signed_in
 from aggregator.api.blob_routes import BINARY
 from aggregator.api.client import API
+from aggregator.api.export_plan import ExportPlan
 from aggregator.api.ladder import RungName
 from aggregator.api.problems import documented
 from aggregator.api.routing import REFUSED
 from aggregator.context import JobContext
 from aggregator.errors import CommandRefused, Fault
-from aggregator.ladder import export_plan
-from aggregator.ladder.export_plan import ExportPlan
+from aggregator.models import versions
 from aggregator.models.export_order import Order
 from aggregator.security.roles import ANONYMOUS
 from aggregator.storage.blobs import BlobError
@@ -28,35 +31,40 @@ downloads = APIRouter(
     dependencies=[Depends(signed_in)],
     responses=documented(*REFUSED, HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT, HTTPStatus.UNPROCESSABLE_ENTITY),
 )
+_After = Annotated[int | None, Query(description="a round: a later version is ready even if labels keep arriving")]
+_Planned = Annotated[int | None, Query(description="that of the plan; it is served even if its request has just ended")]
 
 
 @downloads.get("/export")
-def plan_export(api: JobApiDep, order: Annotated[Order, Depends()]) -> ExportPlan:
+def plan_export(api: JobApiDep, order: Annotated[Order, Depends()], after: _After = None) -> ExportPlan:
     """The most accurate rung of a precision or within a board's limits, and what it needs before it can be exported."""
     with api.context.store.reading() as session:
-        return export_plan.plan(session, api.context.job, order, api.context)
+        return export_plan.plan(session, api.context.job, order, api.context, after)
 
 
 @downloads.get("/export/{name}/model", response_class=Response, responses={200: {"content": {BINARY: {}}}})
-def export_model(api: JobApiDep, name: RungName) -> Response:
+def export_model(api: JobApiDep, name: RungName, version: _Planned = None) -> Response:
     """Download a rung's newest ONNX file, with its accuracy in the metadata."""
-    file, model = _newest(api.context, name)
+    file, model = _newest(api.context, name, version)
     if api.actor is not ANONYMOUS:
         api.record("download", job=file.job, version=file.version, precision=file.precision)
     return Response(model, media_type=BINARY)
 
 
 @downloads.get("/export/{name}/card", response_class=PlainTextResponse)
-def export_card(api: JobApiDep, name: RungName) -> str:
+def export_card(api: JobApiDep, name: RungName, version: _Planned = None) -> str:
     """The model card of that file, in Markdown."""
-    _, model = _newest(api.context, name)
+    _, model = _newest(api.context, name, version)
     return card(model)
 
 
-def _newest(context: JobContext, rung: str) -> tuple[Export, bytes]:
+def _newest(context: JobContext, rung: str, planned: int | None) -> tuple[Export, bytes]:
     with context.store.reading() as session:
         # Without the context, a label that has just arrived does not hold up a download.
         found = export_plan.plan(session, context.job, Order(rung))
+        row = versions.released(session).get(found.rung) if found.version is None else None
+        if row is not None and row.version == planned and row.held_out and not ladder.is_withdrawn(session, row):
+            found = replace(found, version=planned)
         if found.version is None:
             raise CommandRefused(Fault.CONFLICT, f"{found.rung} is not ready: export it again")
         advice = f"{found.rung} has no intact file: run '{spell('export')}' on the aggregator's machine"

@@ -83,13 +83,13 @@ def stored_ratings(session: JobSession, context: JobContext) -> list[Rated]:
     """List the latest versions of all rungs with a solved classifier, oldest first."""
     if not release.of(context.job).devices_evaluate:
         return []
-    most = min(MOST, MOST_SCORES // max(1, len(session.once(versions.current).scores)))
+    most = min(MOST, MOST_SCORES // max(1, len(scores.stored_for(session, versions.current(session).backbone))))
     rows = select(Model).where(Model.released, Model.held_out != "").order_by(Model.version.desc()).limit(most)
     found = []
     for row in reversed(session.scalars(rows).all()):
-        accuracy = scores.accuracy(row) if row.rated_accuracy is None else row.rated_accuracy
-        is_validated = scores.fresh(row) and scores.has_validation(row, row.scores)
-        on_validation = scores.on_validation(row, row.scores)[0] if is_validated else None
+        own = scores.of_version(row)
+        accuracy = scores.accuracy(own) if row.rated_accuracy is None else row.rated_accuracy
+        on_validation = scores.on_validation(own)[0] if scores.has_validation(own) else None
         found.append(Rated(row.version, row.rung, row.made_at, accuracy, on_validation, bool(row.trained)))
     return found
 

@@ -12,10 +12,10 @@ from urllib.parse import quote
 
 from pydantic import TypeAdapter
 
+from aggregator.api import export_plan
 from aggregator.api.client import Client
+from aggregator.api.export_plan import ExportPlan, ExportState
 from aggregator.commands.console import query
-from aggregator.ladder import export_plan
-from aggregator.ladder.export_plan import ExportPlan, ExportState
 from aggregator.models import handout
 from aggregator.models.export_order import Order
 from aggregator.settings.job import SOLVED, Job
@@ -26,7 +26,7 @@ from aggregator.storage.store import StoreReader
 from aggregator.storage.tables import Model
 from export.cache import Cache
 from export.card import card
-from export.card_facts import FLEET_ACCURACY, FLEET_VALIDATION
+from export.card_facts import FLEET_ACCURACY, FLEET_VALIDATION, INDEX
 from export.commands.console import show
 from export.commands.target import write_for
 from export.errors import ExportError
@@ -57,13 +57,15 @@ def from_server(server: Client, job: str, order: Order, target: str | None, *, w
     progress = ProgressLog(partial(say, stderr=True), time.monotonic)
     blocked = 0
     said = ""
+    after = None
     while True:
-        plan = plans.validate_python(server.get(query("/export", job=job, **asdict(order))))
+        plan = plans.validate_python(server.get(query("/export", job=job, after=after, **asdict(order))))
+        after = plan.round if after is None else after
         rung = quote(plan.rung, safe="")
         if target:
             form_for(target, parse_rung(plan.rung))  # before devices spend energy on it
         if plan.state is ExportState.READY:
-            return Fetched(plan, server.download(query(f"/export/{rung}/model", job=job)))
+            return Fetched(plan, server.download(query(f"/export/{rung}/model", job=job, version=plan.version)))
         blocked = blocked + 1 if plan.state is ExportState.BLOCKED else 0
         if blocked >= PATIENCE and not waits:
             raise ExportError(f"{plan.text} The fleet goes on when it can: export again then, or add --wait")
@@ -113,7 +115,7 @@ def write(found: Fetched, out: Path, target: str | None, pictures: Path | None, 
     card_file = file.with_suffix(".card.md")
     for_target = write_for(target, found.model, file.with_stem(f"{file.stem}-{target}"), pictures) if target else None
     file.parent.mkdir(parents=True, exist_ok=True)
-    write_together({file: found.model, card_file: card(found.model).encode()})
+    write_together({file: found.model, card_file: card(found.model).encode()} | _updated_index(file, found.model))
     metadata = read_metadata(parse(found.model))
     accuracy = metadata.get(FLEET_ACCURACY) or metadata.get("accuracy")
     facts: dict[str, Any] = {
@@ -136,3 +138,16 @@ def write(found: Fetched, out: Path, target: str | None, pictures: Path | None, 
             show(for_target, as_json=False)
     for warning in plan.warnings:
         say(warning, label="warning", style="yellow", stderr=True)
+
+
+def _updated_index(file: Path, model: bytes) -> dict[Path, bytes]:
+    """If the file replaces one that the folder's list of devices names, return that list with its new checksum."""
+    path = file.with_name(INDEX)
+    try:
+        index = json.loads(path.read_bytes())
+        listed = [device for device in index["devices"] if device["file"] == file.name]
+        for device in listed:
+            device.update(bytes=len(model), sha256=sha256(model).hexdigest(), made="now")
+    except (OSError, ValueError, LookupError, TypeError, RecursionError):
+        return {}
+    return {path: json.dumps(index, indent=1).encode() + b"\n"} if listed else {}

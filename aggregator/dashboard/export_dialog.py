@@ -6,9 +6,11 @@ from functools import partial
 from typing import Final, TypeVar
 from urllib.parse import quote
 
+from aggregator.api import export_plan
 from aggregator.api.bulk_schemas import ChangeAnswer
 from aggregator.api.client import API
 from aggregator.api.context import ApiContext
+from aggregator.api.export_plan import ExportPlan, ExportState
 from aggregator.context import JobContext
 from aggregator.dashboard import words
 from aggregator.dashboard.dialogs import Field, Question, Values, offer
@@ -16,8 +18,7 @@ from aggregator.dashboard.live import PageContext
 from aggregator.dashboard.parts import box, command, facts, link, say
 from aggregator.dashboard.virtual_dom import Node
 from aggregator.errors import CommandRefused, Fault
-from aggregator.ladder import export_plan, requests
-from aggregator.ladder.export_plan import ExportPlan, ExportState
+from aggregator.ladder import requests
 from aggregator.models import card_facts
 from aggregator.models.export_order import Order
 from aggregator.storage.store import JobSession
@@ -97,17 +98,18 @@ def _preview(api: ApiContext, values: Values) -> ChangeAnswer:
     return ChangeAnswer(summary=[f"{plan.rung} {state}.{cost}"], warnings=list(plan.warnings))
 
 
-def _begin(context: PageContext, api: ApiContext, values: Values) -> Order:
+def _begin(context: PageContext, api: ApiContext, values: Values) -> tuple[Order, int]:
     """Viewers may download a rung, but not make devices work for one."""
     order = _order(values)
     plan = _plan(api, order)
     if plan.state is ExportState.NEEDS_REQUEST:
         context.acting("request_rung").job_command(requests.request_rung, plan.rung, once=True)
-    return order
+    return order, plan.round
 
 
-def _watch(job: JobContext, session: JobSession, order: Order) -> View:
-    plan = export_plan.plan(session, job.job, order, job)
+def _watch(job: JobContext, session: JobSession, begun: tuple[Order, int]) -> View:
+    order, after = begun
+    plan = export_plan.plan(session, job.job, order, job, after)
     if plan.version is None:
         return View(plan, {})
     return View(plan, card_facts.of_version(session, session.get_one(Model, plan.version), plan.rung))

@@ -222,6 +222,12 @@ def knows_family(device: Device, spec: str) -> bool:
     return family not in rungs.LISTED_FAMILIES or family in device.info.codecs
 
 
+def capability_for(job: Job) -> str:
+    """Return what an agent lists among its codecs if it knows a job's pretrained network with its layout."""
+    family = job.architecture.partition(":")[0]
+    return family if family in rungs.LISTED_FAMILIES else rungs.CAPABILITY
+
+
 def limits(device: Device) -> Limits:
     """Return a device's limits. A 0 from the device means no limit, whereas a 0 from the operator means zero."""
     info = device.info

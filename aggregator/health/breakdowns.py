@@ -5,7 +5,7 @@ from typing import Final
 
 from sqlalchemy import select
 
-from aggregator import classes, devices, tasks
+from aggregator import classes, devices, ladder, tasks
 from aggregator.context import JobContext
 from aggregator.health.problem import Kind, Problem, Severity
 from aggregator.health.wordings import subject
@@ -57,7 +57,7 @@ def _lost_sums(session: JobSession, context: JobContext) -> Iterator[Problem]:
     lost = lost.where(~DeviceSums.digest.startswith(MASKED)).distinct()
     if session.execute(lost).first() is None:
         return
-    in_use = [row.backbone for row in versions.released(session).values() if row.scores or row.is_top]
+    in_use = [row.backbone for row in versions.released(session).values() if ladder.is_in_use(session, row)]
     rows = session.execute(lost.where(DeviceSums.backbone.in_(in_use))).all()
     if rows and not context.fleet.presence.is_settling:
         names = tuple(sorted(device or f"leaf aggregator {leaf}" for device, leaf in rows))

@@ -12,18 +12,20 @@ from typing import Final
 
 from sqlalchemy import select, tuple_
 
-from aggregator import classes, devices, ladder
+from aggregator import devices, ladder
 from aggregator.context import JobContext
 from aggregator.health.problem import Kind, Problem, Severity
 from aggregator.health.wordings import subject
-from aggregator.ladder.sums import collected_sums, wanted_sums
+from aggregator.ladder import freshness
+from aggregator.ladder.sums import wanted_sums
 from aggregator.ladder.sums.wanted_sums import DEVICE_PACE_S
 from aggregator.ladder.work import has_ladder
 from aggregator.models import versions
+from aggregator.policy.freshness import Change
 from aggregator.policy.reasons import Why
 from aggregator.rounds import eligibility
 from aggregator.storage import columns
-from aggregator.storage.job_state import stored_devices, stored_sums
+from aggregator.storage.job_state import stored_devices
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import MAIN, TOP_RUNG, Device, DeviceSums, Export, Model, Pause
 from aggregator.tasks import has_ended, newest_round, planning
@@ -47,6 +49,8 @@ class DriftKind(Enum):
     """A restored or approved version has not been released."""
     CLASSIFIER = auto()
     """A rung in use was solved from other sums or names than the stored ones."""
+    FLIPS = auto()
+    """A rung in use has flipped copies that are no longer allowed."""
     SUMS = auto()
     """An online device has other pictures than its stored sums."""
     MODEL = auto()
@@ -68,6 +72,7 @@ _SUMMARIES: Final[Mapping[DriftKind, str]] = {
     DriftKind.LAYERS: "The model at {rungs} still has layers from before a reset, or from a forgotten device",
     DriftKind.RELEASE: "New or restored layers for {rungs} have not been released",
     DriftKind.CLASSIFIER: "The model at {rungs} lacks the newest pictures or class names",
+    DriftKind.FLIPS: "The model at {rungs} has mirrored copies that are no longer allowed, until all devices connect",
     DriftKind.SUMS: "The model at {rungs} lacks the newest pictures of {devices}",
     DriftKind.MODEL: "The newest model at {rungs} has not reached {devices}",
 }
@@ -170,16 +175,14 @@ def _of_sums(session: JobSession, context: JobContext, row: Model) -> Iterator[D
 
 
 def _of_versions(session: JobSession, context: JobContext, in_use: Collection[Model]) -> Iterator[Difference]:
-    known = classes.known(session)
-    names = set(known.classes.values()) if known else set()
     for row in in_use:
-        rung = row.rung
-        if ladder.is_withdrawn(session, row):
-            yield Difference(DriftKind.LAYERS, rung, row.backbone)
-        stored = collected_sums.fingerprint(session, stored_sums.usable_sums(session, row.backbone))
-        has_other_sums = bool(stored and row.sums) and stored != row.sums
-        if has_other_sums or not names.issuperset(row.coverage):  # the fingerprint has names too, but could be wrong
-            yield Difference(DriftKind.CLASSIFIER, rung, row.version)
+        assessed = freshness.assess_version(session, row, context)
+        if Change.BACKBONE in assessed.changes:
+            yield Difference(DriftKind.LAYERS, row.rung, row.backbone)
+        if assessed.needs_solving:
+            yield Difference(DriftKind.CLASSIFIER, row.rung, row.version)
+        elif Change.FLIPS in assessed.changes:
+            yield Difference(DriftKind.FLIPS, row.rung, row.backbone)
     for row in versions.candidates(session):
         if row.is_approved:
             progress = max(_moved_at(session, context, row).values(), default=0.0)

@@ -5,7 +5,9 @@ from typing import Final
 
 from aggregator.health.facts import FleetFacts, JobFacts
 from aggregator.health.problem import Kind, Problem, Severity
+from aggregator.health.unmet_limits import is_obstacle
 from aggregator.policy.reasons import Why
+from aggregator.storage.tables import TOP_RUNG
 
 _WAITS: Final[Mapping[Why, tuple[Severity, str]]] = {
     Why.ABSENT_SUMS: (Severity.WARNING, "Connect them, or forget a device that is gone for good."),
@@ -29,4 +31,6 @@ def waiting_work(known: FleetFacts, job: JobFacts) -> Iterator[Problem]:
         waits_for_sleepers = wait.names and all(name in known.asleep for name in wait.names)
         if wait.why in _WAITS and not waits_for_sleepers:
             severity, remedy = _WAITS[wait.why]
+            if job.at_leaves and wait.rung not in {"", TOP_RUNG} and is_obstacle(wait.why, wait.rung):
+                severity = Severity.WARNING  # a leaf does not know of this wait, so it reports no unmet limit
             yield Problem(Kind.WORK_WAITS, severity, str(wait).removesuffix("."), remedy, devices=wait.devices)

@@ -25,6 +25,7 @@ from aggregator.rounds import eligibility
 from aggregator.rounds.eligibility import Exclusion
 from aggregator.rounds.paths import leaves, masked
 from aggregator.storage import audit, columns
+from aggregator.storage.job_state import stored_devices
 from aggregator.storage.records import DeviceChoice, read_fault
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import (
@@ -200,11 +201,11 @@ def _devices(session: JobSession, fleet: FleetContext, now: float) -> list[Devic
 
 
 def _lacking_network(session: JobSession, context: JobContext) -> Sequence[str]:
-    family = context.job.architecture.partition(":")[0]
+    family = context.configured_job.architecture.partition(":")[0]
     if family not in LISTED_FAMILIES:
         return ()
-    unplaced = select(Device.id).where(Device.job == context.name, Device.precision == "")
-    return session.scalars(unplaced.where(~columns.CODECS.contains(f'"{family}"'))).all()
+    lacking = select(Device.id).where(Device.job == context.name, ~stored_devices.has_capability(family))
+    return session.scalars(lacking if context.move else lacking.where(Device.precision == "")).all()
 
 
 def _facts(row: Any) -> DeviceFacts:

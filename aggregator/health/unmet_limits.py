@@ -24,5 +24,9 @@ def has_unmet_limit(device: DeviceFacts, known: FleetFacts) -> bool:
 def _prepares(job: JobFacts, rung: str) -> bool:
     if not rung or job.paused or job.has_ended:
         return False
-    obstacles = _NOT_MADE | _NOT_TRAINED if needs_training(parse_rung(rung)) else _NOT_MADE
-    return not any(wait.why in obstacles and wait.rung in {rung, ""} for wait in job.waits)
+    return not any(is_obstacle(wait.why, rung) and wait.rung in {rung, ""} for wait in job.waits)
+
+
+def is_obstacle(why: Why, rung: str) -> bool:
+    """Whether a wait keeps a new rung from the devices that need it."""
+    return why in _NOT_MADE or (why in _NOT_TRAINED and needs_training(parse_rung(rung)))

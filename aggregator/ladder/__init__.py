@@ -11,7 +11,7 @@ from typing import Final
 from aggregator.context import FleetContext, JobContext
 from aggregator.ladder import requests, stages
 from aggregator.ladder.stages import Stage
-from aggregator.models import versions
+from aggregator.models import scores, versions
 from aggregator.storage.job_state import stored_devices, stored_rounds
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import TOP_RUNG, Model
@@ -28,6 +28,11 @@ def backbones(session: JobSession) -> set[str]:
 def carries_labels(row: Model) -> bool:
     """Whether solving a version brings labels to devices: it is released, or only lacks the newest ones."""
     return stages.of(row) in {Stage.RELEASED, Stage.APPROVED}
+
+
+def is_in_use(session: JobSession, row: Model) -> bool:
+    """Whether devices may be running a released version. A lower rung loses its scores when it stops learning."""
+    return row.is_top or bool(scores.stored_for(session, row.backbone))
 
 
 def is_withdrawn(session: JobSession, row: Model) -> bool:

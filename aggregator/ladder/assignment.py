@@ -17,13 +17,13 @@ from aggregator.budgets import training_budget
 from aggregator.budgets.downloads import with_downloads
 from aggregator.context import JobContext
 from aggregator.ladder import status
-from aggregator.models import versions
+from aggregator.models import exports, versions
 from aggregator.settings.job import TOP, Job
 from aggregator.settings.mains import MAINS_J_PER_DAY
 from aggregator.storage.job_state import stored_devices, stored_models, stored_tasks
 from aggregator.storage.records import DeviceChoice
 from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device
+from aggregator.storage.tables import Device, Model
 from aggregator.tasks import has_ended, newest_round, offer_of, trains_everything
 from export.prediction import Source
 from protocol.codec.recipe import Recipe
@@ -94,6 +94,15 @@ def choose_rungs(session: JobSession, context: JobContext) -> set[str]:
         session.flush()
     context.chosen_for = shape
     return found
+
+
+def offer_rungs(session: JobSession, context: JobContext, number: int | None = None, made: Model | None = None) -> None:
+    """Choose rungs again, and offer what has changed, or was just `made`. Round `number` waits for the offers."""
+    session.flush()
+    moved = choose_rungs(session, context)
+    for row in versions.released(session).values():
+        if row is made or not moved.isdisjoint(row.precisions):
+            exports.offer_to_members(session, context, row.version, round=number)
 
 
 def _offered_with(row: Device) -> tuple[str, int, str]:

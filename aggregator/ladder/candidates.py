@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from aggregator import ladder
 from aggregator.context import JobContext
-from aggregator.ladder import stages
+from aggregator.ladder import next_network, stages
 from aggregator.ladder.stages import Stage
 from aggregator.leaves.messages import ModelFile
 from aggregator.models import backbone, exports, versions
@@ -34,14 +34,15 @@ def why_outdated(context: JobContext, current: Round) -> str:
 def make_rung(context: JobContext, number: int, rung: str) -> None:
     """Make the pretrained network a rung's candidate, and record that as a round without devices.
 
-    If the rung has a released version, its training was withdrawn, and there is nothing to compare.
+    If the rung has a released version, its training was withdrawn or the job is moving, so nothing is compared.
 
     Raises:
         BlobError, ModelError, ExportError: it is damaged, or differs from its reference.
     """
     row = Model(version=number, rung=rung, trained=0, held_out="")
     with context.store.reading() as session:
-        origin = backbone.origin(session)
+        origin = next_network.origin_for(session, rung)
+        first = backbone.origin(session)
         released = versions.released(session)
         row.digest = origin.digest if row.is_top else backbone.quantized(session, origin.backbone)[rung]
     row.is_approved = row.rung in released
@@ -50,12 +51,13 @@ def make_rung(context: JobContext, number: int, rung: str) -> None:
     else:
         row.backbone = origin.backbone
         file = features_of(context, origin, number)
-    note = (
-        f"{rung} returned to the pretrained network"
-        if row.is_approved
-        else f"{rung} was made from the pretrained network"
-    )
-    record(context, Round(note=note, base_version=origin.version, terms={"rung": rung}), row, file)
+    if origin.backbone != first.backbone:
+        note = "the fleet moves to another network, or to new features"
+    elif row.is_approved:
+        note = f"{rung} returned to the pretrained network"
+    else:
+        note = f"{rung} was made from the pretrained network"
+    record(context, Round(note=note, base_version=first.version, terms={"rung": rung}), row, file)
 
 
 def record(context: JobContext, made: Round, row: Model, file: ModelFile) -> None:
@@ -118,5 +120,7 @@ def drop(context: JobContext, current: Round, why: str, ending: Ending) -> Rejec
 
 
 def forget_others(session: JobSession) -> None:
-    """Delete the sums and quantized weights of all backbones but those in use, of candidates and of the origin."""
-    stored_models.delete_other_backbones(session, {backbone.origin(session).backbone, *ladder.backbones(session)})
+    """Delete what is stored for backbones that no rung has. Pretrained networks keep their sums and weights."""
+    used = ladder.backbones(session)
+    stored_models.delete_other_scores(session, used)
+    stored_models.delete_other_backbones(session, used | {row.backbone for row in backbone.all_origins(session)})

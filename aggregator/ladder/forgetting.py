@@ -9,8 +9,8 @@ from dataclasses import dataclass
 
 from aggregator import ladder
 from aggregator.context import FleetContext, JobContext
-from aggregator.ladder import candidates, few_bits, stages
-from aggregator.models import versions
+from aggregator.ladder import candidates, few_bits, next_network, stages
+from aggregator.models import scores, versions
 from aggregator.storage import entries
 from aggregator.storage.job_state import (
     stored_devices,
@@ -70,8 +70,8 @@ def delete_sums(session: JobSession, context: JobContext, member: Device) -> int
 def _leave_out(session: JobSession, device: str) -> None:
     """Delete a device's scores, and stop counting its pictures as missing."""
     for row in (*versions.released(session).values(), *versions.candidates(session)):
-        if device in row.scores or device in row.missing:
-            row.scores = {name: each for name, each in row.scores.items() if name != device}
+        scores.remove_devices(session, row, [device])
+        if device in row.missing:
             row.missing = {name: each for name, each in row.missing.items() if name != device}
 
 
@@ -118,8 +118,10 @@ def withdraw(session: JobSession, fleet: FleetContext, numbers: Collection[int])
     in_use = stored_devices.run_or_wanted(session) | ladder.wanted_at_leaves(fleet, session.job or MAIN)
     for row in affected:
         few_bits.discard_old_rounding(session, row.rung)
+        if row.is_top and (of_move := next_network.candidate(session)):  # forgetting comes first
+            stages.retire(session, version=of_move.version)
         if not row.is_top and row.rung not in in_use:
-            row.scores = {}  # so that no device moves there before it is replaced
+            scores.store_for(session, row.backbone, {})  # so that no device moves there before it is replaced
     candidates.forget_others(session)
     return [row.rung for row in affected]
 

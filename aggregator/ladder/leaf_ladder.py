@@ -5,13 +5,13 @@ from typing import Final
 from aggregator import ladder
 from aggregator.budgets import training_limit
 from aggregator.context import JobContext
-from aggregator.ladder import assignment, candidates, stages, version_state, wanted_scores
+from aggregator.ladder import assignment, candidates, freshness, stages, version_state, wanted_scores
 from aggregator.ladder.stages import Stage
 from aggregator.ladder.sums import wanted_sums
 from aggregator.ladder.sums.wanted_sums import changed_devices
 from aggregator.ladder.training import paused_training, training_team
 from aggregator.leaves.messages import JobState, LeafBackbone, LeafLadder, TrainingProgress, Version
-from aggregator.models import exports, versions
+from aggregator.models import exports, scores, versions
 from aggregator.policy.reasons import Ending
 from aggregator.storage.job_state import stored_devices, stored_rounds, stored_sums
 from aggregator.storage.store import JobSession
@@ -57,7 +57,9 @@ def _is_level(session: JobSession, state: JobState) -> bool:
         return False
     for version in (state.versions[-1], *state.rungs, *state.trials):
         row = session.get(Model, version.number)
-        if row is None or row.scores != version.scores or _has_new_files(session, version):
+        if row is None or _has_new_files(session, version):
+            return False
+        if not row.scores == version.scores == scores.stored_for(session, row.backbone):
             return False
         if row.trained_in != _trained_in(version) or row.is_approved != version.is_approved:
             return False
@@ -83,6 +85,7 @@ def _copy(context: JobContext, state: JobState) -> None:
                 session.add(model_of(context, version))
             stored = session.get_one(Model, version.number)
             stored.scores = version.scores
+            scores.store_for(session, stored.backbone, version.scores)
             stored.trained_in = _trained_in(version)
             stages.follow_root(stored, is_candidate=version.number in unreleased, is_approved=version.is_approved)
             if is_new or _has_new_files(session, version):
@@ -130,6 +133,7 @@ def _backbone(view: FleetView, row: Model, changed: int | None) -> LeafBackbone:
         version=row.version,
         news=changed_devices(view, row) if changed is None else changed,
         has_sums=stored_sums.has_learned(view.session, row.backbone),
+        outdated=len(freshness.outdated_devices(view.session, row)),
         scorers=wanted_scores.scorers_at_leaf(view, row, able),
         able=len(version_state.expected_to_score(view.session, view.context, row)),
         excused_pictures=sum(wanted_sums.excused(view.session, row).values()) if row.on_trial else 0,

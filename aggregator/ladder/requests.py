@@ -1,18 +1,25 @@
 """Rungs that were asked for. Each is made and kept up to date like one that a device needs, and trained if asked."""
 
+import logging
 from collections.abc import Collection
 
 from aggregator.context import JobContext
 from aggregator.errors import CommandRefused, Fault
+from aggregator.models import quantizing
 from aggregator.storage import entries
 from aggregator.storage.store import JobSession
 
 _Requests = entries.Entry[dict[str, bool]]
+log = logging.getLogger("bitfleet.aggregator")
 
 
 def stored(session: JobSession) -> dict[str, bool]:
     """Return the job's requested rungs, each with whether it is to be trained."""
     return _read(session, entries.REQUESTED_ONCE) | _read(session, entries.REQUESTED_RUNGS)
+
+
+def requested_once(session: JobSession) -> Collection[str]:
+    return _read(session, entries.REQUESTED_ONCE)
 
 
 def request_rung(context: JobContext, rung: str, *, train: bool = False, once: bool = False) -> str:
@@ -36,8 +43,8 @@ def request_rung(context: JobContext, rung: str, *, train: bool = False, once: b
 
 def cancel_rung_request(context: JobContext, rung: str) -> None:
     """Leave a rung to the devices' needs again. Its files stay. Raises CommandRefused."""
-    name = checked_name(context, rung)
     with context.store.transaction() as session:
+        name = rung.upper() if rung.upper() in stored(session) else checked_name(context, rung)  # the ladder may change
         _remove(session, entries.REQUESTED_RUNGS, [name])
         _remove(session, entries.REQUESTED_ONCE, [name])
     context.reasons.pop(name, None)
@@ -46,6 +53,20 @@ def cancel_rung_request(context: JobContext, rung: str) -> None:
 def fulfil(session: JobSession, rungs: Collection[str]) -> None:
     """End the requests to make these rungs once."""
     _remove(session, entries.REQUESTED_ONCE, rungs)
+
+
+def end_failed(context: JobContext) -> None:
+    """End the requests to make a rung once whose quantizing has failed, rather than try it again for nobody."""
+    failed = quantizing.due_for_retry(context)
+    if not failed:
+        return
+    with context.store.reading() as session:
+        ended = failed.intersection(requested_once(session))
+    for rung in ended:
+        with context.store.transaction() as session:
+            fulfil(session, [rung])
+        log.warning("%s could not be made for its export, and is not tried again until the next one", rung)
+        quantizing.forget_failure(context, rung)
 
 
 def _remove(session: JobSession, entry: _Requests, rungs: Collection[str]) -> None:

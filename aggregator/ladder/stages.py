@@ -28,7 +28,7 @@ class Stage(StrEnum):
     SOLVED = "solved"
     """It has a classifier, and is being measured."""
     RESTORED = "restored"
-    """It has earlier layers, which need a classifier but no comparison."""
+    """It has earlier layers, or another network. These need a classifier but no comparison."""
     APPROVED = "approved"
     """It is released as soon as it has the fleet's newest pictures."""
     RELEASED = "released"
@@ -89,6 +89,12 @@ def add_candidate(session: JobSession, row: Model, base: Model | None) -> None:
 def approve(row: Model) -> None:
     require_move(row, Stage.APPROVED)
     row.is_approved = True
+
+
+def release_as_origin(row: Model) -> None:
+    """Make the first version of another network the one that all rungs come from. It has no classes."""
+    row.released = True
+    row.is_approved = False
 
 
 def retire(session: JobSession, *, rung: str | None = None, version: int | None = None) -> None:

@@ -6,19 +6,16 @@ from functools import cache, partial
 from statistics import fmean
 from typing import Final
 
-from sqlalchemy import select
-
 from aggregator import classes, devices, ladder
 from aggregator.budgets import training_limit
 from aggregator.budgets.training_budget import DAY_S
 from aggregator.devices.failures import decline_detail, decline_reason
-from aggregator.ladder import carries_labels, few_bits, shared_layers, version_state, wanted_scores
+from aggregator.ladder import carries_labels, few_bits, next_network, shared_layers, version_state, wanted_scores
 from aggregator.ladder.sums import wanted_sums
 from aggregator.ladder.training import paused_training, rungs, schedule, training_team
 from aggregator.models import backbone, quantizing, versions
 from aggregator.policy.reasons import LEAF, Ending
 from aggregator.policy.snapshot import EnergyWaits, PausedRound, RungState, Snapshot, Trainers, Training, Version
-from aggregator.storage import columns
 from aggregator.storage.job_state import stored_devices, stored_rounds, stored_sums, stored_tasks
 from aggregator.storage.tables import FINISHED, TOP_RUNG, Device, Model, Round
 from aggregator.tasks.planning import terms_of
@@ -70,9 +67,10 @@ def _rung(
     row = released.get(rung)
     candidate = candidates.get(rung)
     teacher = few_bits.untried_teacher(view.session, view.context.job, rung)
-    source = teacher or backbone.origin(view.session)
+    source = teacher or next_network.origin_for(view.session, rung)
     integers = backbone.quantized(view.session, source.backbone).get(rung)
     shares_training = rung != TOP_RUNG and rung in map(str, view.context.job.sharing_rungs)
+    is_moving = rung == TOP_RUNG and view.context.move is not None
     return RungState(
         rung,
         released=_version(view, row) if row else None,
@@ -87,7 +85,7 @@ def _rung(
         shares_training=shares_training,
         lacks_shared_layers=shares_training and shared_layers.are_untried(view.session, released[TOP_RUNG], row),
         has_teacher=teacher is not None,
-        is_discarded=row is not None and few_bits.is_discarded(view.session, row),
+        is_superseded=is_moving or (row is not None and few_bits.is_discarded(view.session, row)),
     )
 
 
@@ -113,7 +111,6 @@ def _version(view: FleetView, row: Model, baseline: Model | None = None) -> Vers
         can_measure=wanted_scores.can_measure(view, row),
         solved_in=solved_in,
         lacks_turns=row.released and bool(wanted_sums.turners(view, row, 1)),
-        was_turned=bool(view.session.scalar(select(columns.ROUND_IS_TURNING).where(Round.number == row.version))),
         energy=_energy_waits(view, row),
     )
 

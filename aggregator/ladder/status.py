@@ -1,13 +1,14 @@
 """Each rung's accuracy, and whether devices may run it."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
-from typing import Final
+from typing import Final, NamedTuple
 
 from aggregator.allocation.objections import BEHIND, UNMEASURED, UNTRAINED, WITHDRAWN, Blocked, Objection
 from aggregator.ladder import few_bits, is_withdrawn
 from aggregator.models import scores
 from aggregator.models.falls import FALL_POINTS, Drop, Rating
+from aggregator.models.scores import Scores
 from aggregator.models.versions import released
 from aggregator.policy.coverage import Pictures, covers
 from aggregator.settings.job import Job
@@ -36,72 +37,81 @@ class RungStatus:
     validation_lead: float = 0.0
 
 
+class _Measured(NamedTuple):
+    """A rung's released version, and each device's last score on its backbone."""
+
+    row: Model
+    scores: Scores
+
+
 def of_rungs(session: JobSession, job: Job) -> dict[str, RungStatus]:
     """Return the status of the top rung and of each lower one, by name."""
-    rows = released(session)
-    listed = rows.keys() & map(str, job.rungs)
-    ranked = {name: each for name in listed if (each := _ranked(rows[name], rows[TOP_RUNG]))}
-    best = max(ranked.values(), key=lambda each: (each.accuracy, each.version), default=None)
-    found = {}
+    rungs = {name: _Measured(row, scores.of_backbone(session, row.backbone)) for name, row in released(session).items()}
+    listed = rungs.keys() & map(str, job.rungs)
+    ranked = {name: rating for name in listed if (rating := _ranked(rungs[name], rungs[TOP_RUNG]))}
+    best = max(ranked.values(), key=lambda rating: (rating.accuracy, rating.version), default=None)
+    statuses = {}
     for name in map(str, job.rungs):
-        row = rows.get(name)
-        is_trained = row is not None and bool(row.trained)
-        drop = _compared(rows[best.precision], row) if best and row else None
+        rung = rungs.get(name)
+        is_trained = rung is not None and bool(rung.row.trained)
+        drop = _compared(rungs[best.precision], rung) if best and rung else None
         objection = None if name == TOP_RUNG else _objection(session, name, drop, is_trained=is_trained)
-        if row is None:
-            found[name] = RungStatus(None, objection)
+        if rung is None:
+            statuses[name] = RungStatus(None, objection)
         else:
-            found[name] = RungStatus(
-                _rating(row),
+            statuses[name] = RungStatus(
+                _rating(rung),
                 objection,
                 is_trained,
-                row.coverage,
-                is_withdrawn(session, row),
+                rung.row.coverage,
+                is_withdrawn(session, rung.row),
                 ranked.get(name),
-                _validation_lead(row, rows[TOP_RUNG]),
+                _validation_lead(rung, rungs[TOP_RUNG]),
             )
-    return found
+    return statuses
 
 
-def _rating(row: Model, names: Iterable[str] | None = None) -> Rating | None:
-    score = scores.total(row, names)
+def _rating(rung: _Measured) -> Rating | None:
+    score = scores.total(rung.scores)
     if not score.pictures:
         return None
-    return Rating(row.version, row.rung, score.right / score.pictures, score.pictures)
+    return Rating(rung.row.version, rung.row.rung, score.right / score.pictures, score.pictures)
 
 
-def _compared(one: Model, other: Model) -> Drop | None:
-    """Rate two versions on the devices that have measured both, or else on all. None unless both are measured."""
-    for names in (one.scores.keys() & other.scores.keys(), None):
-        before = _rating(one, names)
-        after = _rating(other, names)
+def _on_same_devices(one: _Measured, other: _Measured) -> list[_Measured]:
+    both = one.scores.keys() & other.scores.keys()
+    return [_Measured(rung.row, scores.only(rung.scores, both)) for rung in (one, other)]
+
+
+def _compared(one: _Measured, other: _Measured) -> Drop | None:
+    """Rate two rungs on the devices that have measured both, or else on all. None unless both are measured."""
+    for pair in (_on_same_devices(one, other), (one, other)):
+        before, after = map(_rating, pair)
         if before and after:
             return Drop(before, after)
     return None
 
 
-def _on_validation(one: Model, other: Model) -> Drop | None:
+def _on_validation(one: _Measured, other: _Measured) -> Drop | None:
     """Rate a fine-tuned and a pretrained version on the same pictures. None for other pairs, or if that is unknown."""
-    both = one.scores.keys() & other.scores.keys()
-    if bool(one.trained) == bool(other.trained) or not all(scores.has_validation(row, both) for row in (one, other)):
+    pair = _on_same_devices(one, other)
+    if bool(one.row.trained) == bool(other.row.trained) or not all(scores.has_validation(rung.scores) for rung in pair):
         return None
-    before = Rating(one.version, one.rung, *scores.on_validation(one, both))
-    return Drop(before, Rating(other.version, other.rung, *scores.on_validation(other, both)))
+    before, after = (Rating(row.version, row.rung, *scores.on_validation(measured)) for row, measured in pair)
+    return Drop(before, after)
 
 
-def _ranked(row: Model, top: Model) -> Rating | None:
-    drop = _on_validation(top, row) or _compared(top, row)
+def _ranked(rung: _Measured, top: _Measured) -> Rating | None:
+    drop = _on_validation(top, rung) or _compared(top, rung)
     overall = _rating(top)
     if drop is None or overall is None:
-        return _rating(row)
+        return _rating(rung)
     accuracy = drop.after.accuracy + (overall.accuracy - drop.before.accuracy)
     return replace(drop.after, accuracy=min(1.0, max(0.0, accuracy)))
 
 
-def _validation_lead(row: Model, top: Model) -> float:
-    both = row.scores.keys() & top.scores.keys()
-    own = scores.total(row, both)
-    other = scores.total(top, both)
+def _validation_lead(rung: _Measured, top: _Measured) -> float:
+    own, other = (scores.total(measured) for _, measured in _on_same_devices(rung, top))
     if not (own.held_back and other.held_back):
         return 0.0
     return own.validation_score - other.validation_score

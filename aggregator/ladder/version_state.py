@@ -6,9 +6,10 @@ from aggregator.ladder import stages
 from aggregator.ladder.stages import Stage
 from aggregator.ladder.sums import budgeted, wanted_sums
 from aggregator.models import scores, versions
+from aggregator.models.scores import Scores
 from aggregator.policy.coverage import MissingData
 from aggregator.policy.snapshot import Comparison, RungState, Version
-from aggregator.storage.job_state import stored_sums
+from aggregator.storage.job_state import stored_models, stored_sums
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Model
 from protocol.model.rungs import CAPABILITY, parse_rung
@@ -32,7 +33,8 @@ def read(session: JobSession, context: JobContext, row: Model, baseline: Model |
     """Read what does not depend on the devices that can be asked now. `baseline` is the version that it may replace."""
     stage = stages.of(row)
     is_in_training = stage is Stage.TRAINING
-    has_gap = not is_in_training and (row.on_trial or not row.scores)  # devices run a measured rung in any case
+    measured = scores.of_backbone(session, row.backbone)
+    has_gap = not is_in_training and (row.on_trial or not measured)  # devices run a measured rung in any case
     return Version(
         number=row.version,
         is_trained=bool(row.trained),
@@ -41,32 +43,48 @@ def read(session: JobSession, context: JobContext, row: Model, baseline: Model |
         is_withdrawn=ladder.is_withdrawn(session, row),
         has_classifier=bool(row.held_out),
         gap=wanted_sums.gap(session, context, row) if has_gap else MissingData(),
-        score=scores.total(row),
+        score=scores.total(measured),
         comparison=_comparison(session, context, row, baseline) if baseline and stage is Stage.SOLVED else Comparison(),
     )
 
 
+def paired_scores(session: JobSession, candidate: Model, baseline: Model) -> tuple[Scores, Scores]:
+    """Return the scores of a baseline and its candidate, from the devices that have measured both on the same pictures.
+
+    The baseline is the version that was in use when the candidate was solved. If labels replace it during the
+    comparison, its successors count too, or devices that wake in turns could never finish. No older version does.
+    """
+    oldest = stored_models.released_before(session, candidate.rung, candidate.version) or 0
+    after = scores.of_version(candidate)
+    before = {
+        device: measured
+        for device, measured in scores.only(scores.of_backbone(session, baseline.backbone), after).items()
+        if measured.version >= oldest and measured.may_be_of(after[device].source)
+    }
+    return before, scores.only(after, before)
+
+
 def _comparison(session: JobSession, context: JobContext, candidate: Model, baseline: Model) -> Comparison:
-    both = candidate.scores.keys() & baseline.scores.keys()
+    before, after = paired_scores(session, candidate, baseline)
     able = len(expected_to_score(session, context, candidate) & expected_to_score(session, context, baseline))
     for each in context.fleet.leaves.ladders(context.name, online=False).values() if context.fleet.leaves else ():
         parts = (each.backbones.get(row.backbone) for row in (candidate, baseline))
         able += min((part.able for part in parts if part is not None), default=0)
     repairs_rounding = parse_rung(candidate.rung).weight_bits < 8
     return Comparison(
-        before=scores.total(baseline, both),
-        after=scores.total(candidate, both),
-        devices=len(both),
-        outstanding=max(0, able - len(both)),
+        before=scores.total(before),
+        after=scores.total(after),
+        devices=len(after),
+        outstanding=max(0, able - len(after)),
         waited_s=context.fleet.clock() - candidate.made_at,
         required_sigmas=None if repairs_rounding else context.job.required_gain,
     )
 
 
 def expected_to_score(session: JobSession, context: JobContext, row: Model) -> set[str]:
-    """Name those of `able_to_score` that have measured a version's backbone, or will be asked to."""
+    """Name those of `able_to_score` that have measured a version, or will be asked to."""
     able = able_to_score(session, row)
-    return able - (budgeted.spared_scores(session, context, row, able) - row.scores.keys())
+    return able - (budgeted.spared_scores(session, context, row, able) - scores.of_version(row).keys())
 
 
 def able_to_score(session: JobSession, row: Model) -> set[str]:

@@ -1,17 +1,28 @@
 """Which scores a version lacks, and who can measure them."""
 
+from contextlib import suppress
+from typing import Final
+
+from aggregator.context import JobContext
 from aggregator.ladder import version_state
 from aggregator.ladder.sums import budgeted, wanted_sums
 from aggregator.leaves.registry import AWAY_S
-from aggregator.models import scores
-from aggregator.storage.job_state import stored_tasks
-from aggregator.storage.tables import Device, Model
+from aggregator.models import scores, versions
+from aggregator.models.scores import DeviceScore
+from aggregator.storage.job_state import stored_devices, stored_tasks
+from aggregator.storage.store import JobSession
+from aggregator.storage.tables import Device, DeviceSums, Model
 from aggregator.tasks.view import FleetView
+from protocol.classifier import held_out
+from protocol.errors import RemoteProtocolError
+
+EVALUATION_S: Final = 60.0
+"""How long after a release the devices that run the version are not asked, because they evaluate it anyway."""
 
 
 def waiting_for_energy(view: FleetView, model: Model) -> set[str]:
-    """Name the devices that have yet to measure a version's backbone, and do so when they have the energy."""
-    unscored = budgeted.without_energy(view.session) - model.scores.keys()
+    """Name the devices that have yet to measure a version, and do so when they have the energy."""
+    unscored = budgeted.without_energy(view.session) - _have_measured(view.session, model)
     if not (unscored and model.held_out):
         return set()
     expected = version_state.expected_to_score(view.session, view.context, model)
@@ -24,7 +35,7 @@ def can_measure(view: FleetView, model: Model) -> bool:
         return False
     if _has_late_scores(view, model):
         return True
-    if not room_for(model):
+    if not room_for(view.session, view.context, model):
         return False
     able = version_state.able_to_score(view.session, model)
     return bool(leaves_for(view, model) or view.first(1, _to_ask(view, model, able)))
@@ -50,18 +61,60 @@ def leaves_for(view: FleetView, model: Model) -> dict[str, int]:
 
 
 def scorers(view: FleetView, model: Model) -> list[Device]:
-    """Select devices whose sums the classifier was solved from. Their fixed order lets versions be compared."""
-    room = room_for(model)
-    return view.first(room, _to_ask(view, model, version_state.able_to_score(view.session, model))) if room else []
+    """Select devices whose sums the classifier was solved from, first those that have measured its rung before."""
+    session = view.session
+    room = room_for(session, view.context, model)
+    due = _to_ask(view, model, version_state.able_to_score(session, model))
+    in_use = versions.released(session).get(model.rung, model)
+    usual = due & scores.of_backbone(session, in_use.backbone).keys()
+    selected = view.first(room, usual)
+    return selected + view.first(room - len(selected), due - usual)
 
 
-def room_for(model: Model) -> int:
-    return max(0, scores.MOST_DEVICES - len(scores.fresh(model)))
+def room_for(session: JobSession, context: JobContext, model: Model) -> int:
+    return max(0, scores.MOST_DEVICES - len(_have_measured(session, model) | evaluating(session, context, model)))
+
+
+def _have_measured(session: JobSession, model: Model) -> set[str]:
+    """Name the devices that have measured this very version, on the pictures that they have now."""
+    last = scores.of_backbone(session, model.backbone)
+    names = {device for device, measured in last.items() if measured.version == model.version}
+    states = stored_devices.evaluation_states(session, frozenset(last)) if names else ()
+    return names - {state.id for state in states if not last[state.id].may_be_of(state.source)}
+
+
+def evaluating(session: JobSession, context: JobContext, model: Model) -> set[str]:
+    """Name the devices that are about to send a new version's score unasked, as they did for the last one."""
+    if not (model.released and 0 <= context.fleet.clock() - model.made_at < EVALUATION_S):
+        return set()
+    last = scores.of_backbone(session, model.backbone)
+    names = {device for device, measured in last.items() if measured.is_unasked and measured.version < model.version}
+    states = stored_devices.evaluation_states(session, frozenset(last)) if names else ()
+    names &= {state.id for state in states if state.precision == model.rung and state.rated != model.held_out}
+    return names and names & stored_devices.online_members(session).keys()
+
+
+def take_from_birth(session: JobSession, context: JobContext, device: Device) -> None:
+    """Renew a device's score from its evaluation of the installed model. A leaf only copies its root's scores."""
+    info = device.info
+    if not info.score or device.quarantined or context.fleet.root is not None:
+        return
+    model = session.once(versions.released).get(device.precision)
+    if model is None or model.held_out != info.rated or device.id not in scores.stored_for(session, model.backbone):
+        return
+    with suppress(RemoteProtocolError):  # a round asks for it instead
+        score = held_out.decode_score(bytes.fromhex(info.score))
+        sums = session.get(DeviceSums, (device.id, "", model.backbone))
+        if score.pictures <= info.samples and sums is not None and not sums.doubt:
+            measured = DeviceScore(score, model.version, info.source, info.validation_accuracy, is_unasked=True)
+            before = model.scores.get(device.id)
+            scores.record(session, model.backbone, {device.id: measured})
+            context.has_new_scores |= model.scores[device.id] != before
 
 
 def _to_ask(view: FleetView, model: Model, able: set[str]) -> set[str]:
     """Name those that are `able` and online, and have neither measured this version nor just been asked."""
-    due = able - scores.fresh(model)
+    due = able - _have_measured(view.session, model) - evaluating(view.session, view.context, model)
     if not due:
         return due
     due -= budgeted.spared_scores(view.session, view.context, model, able)

@@ -5,14 +5,24 @@ from typing import Final, assert_never
 
 from aggregator import ladder
 from aggregator.context import JobContext
-from aggregator.ladder import candidates, few_bits, forgetting, shared_layers, state, wanted_scores
+from aggregator.ladder import (
+    assignment,
+    candidates,
+    few_bits,
+    forgetting,
+    next_network,
+    requests,
+    shared_layers,
+    state,
+    wanted_scores,
+)
 from aggregator.ladder.sums import wanted_sums, wanted_turns
 from aggregator.ladder.training import paused_training, training_team
-from aggregator.models import backbone, quantizing
+from aggregator.models import backbone, quantizing, versions
 from aggregator.policy import actions
 from aggregator.policy.actions import Action
 from aggregator.policy.pretrained import Plan, next_action, reasons
-from aggregator.storage.tables import Model, Round, RoundCode
+from aggregator.storage.tables import TOP_RUNG, Model, Round, RoundCode
 from aggregator.tasks.planning import terms_of
 from aggregator.tasks.view import Due, FleetView, Step
 
@@ -35,6 +45,29 @@ def settle(context: JobContext) -> None:
     forgetting.follow_leaves(context)
     paused_training.settle(context)
     wanted_turns.settle(context)
+    requests.end_failed(context)
+    if context.has_new_scores:
+        _follow_new_scores(context)
+
+
+def _follow_new_scores(context: JobContext) -> None:
+    with context.store.reading() as session:
+        if any(wanted_scores.evaluating(session, context, row) for row in versions.released(session).values()):
+            return
+    with context.store.transaction() as session:
+        assignment.offer_rungs(session, context)
+    context.has_new_scores = False
+
+
+def prepare_masked_move(view: FleetView) -> Due | None:
+    """Make the candidate of the next network for a job with masked sums, which has no policy."""
+    move = view.context.move
+    if move is None or next_network.candidate(view.session):
+        return None
+    if TOP_RUNG in backbone.quantized(view.session, move.backbone):
+        return _carry_out(view, actions.MakeRung(TOP_RUNG))
+    _quantize(view, TOP_RUNG)
+    return None
 
 
 def due(view: FleetView) -> Due | None:
@@ -75,9 +108,9 @@ def _quantize(view: FleetView, rung: str) -> None:
         source = backbone.integers_of(view.session, teacher)
         quantizing.request(view.context, teacher.backbone, source, rung, is_teacher=True)
         return
-    origin = backbone.origin(view.session)
+    origin = next_network.origin_for(view.session, rung)
     damaged = backbone.quantized(view.session, origin.backbone).get(rung, "")
-    source = origin.digest if damaged else backbone.integers_of(view.session, origin)
+    source = origin.digest if damaged or rung == TOP_RUNG else backbone.integers_of(view.session, origin)
     quantizing.request(view.context, origin.backbone, source, rung, expected=damaged)
 
 

@@ -183,6 +183,7 @@ class LeafBackbone:
         able: how many devices, online or not, can measure it; `scorers`, how many could add a score now.
         excused_pictures: for a candidate, those that its total lacks because of its devices' budgets.
         waiting_to_sum, waiting_to_score: some of the devices whose work for it waits for their energy.
+        outdated: how many devices, online or not, have other pictures than its total.
     """
 
     version: int
@@ -193,6 +194,7 @@ class LeafBackbone:
     excused_pictures: int = 0
     waiting_to_sum: list[str] = field(default_factory=list)
     waiting_to_score: list[str] = field(default_factory=list)
+    outdated: int = 0
 
 
 @dataclass(frozen=True, slots=True)

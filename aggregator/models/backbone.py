@@ -16,8 +16,10 @@ import numpy.typing as npt
 from sqlalchemy import bindparam, select
 
 from aggregator.merge.global_model import GlobalModel, profile_specs, shared_specs
+from aggregator.pretrained import credit
 from aggregator.pretrained.layout import has_layout
 from aggregator.settings.job import TOP
+from aggregator.storage import entries
 from aggregator.storage.queries import once_per_reading
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import TOP_RUNG, Export, Model, QuantizedBackbone
@@ -69,9 +71,24 @@ def origin(session: JobSession) -> Model:
     return session.scalars(_ORIGIN).one()
 
 
+def next_origin(session: JobSession) -> Model | None:
+    """Describe the network that the job is moving to, if any. It is not a stored version."""
+    move = entries.NEXT_NETWORK.get(session)
+    return None if move is None else Model(digest=move.digest, backbone=move.backbone, rung=TOP_RUNG, trained=0)
+
+
+def all_origins(session: JobSession) -> list[Model]:
+    return list(filter(None, [origin(session), next_origin(session)]))
+
+
+def first_version(session: JobSession) -> int:
+    """Return the oldest version that may be in use: none from before a move or a withdrawal of the model."""
+    return max(origin(session).version, credit.last_move(session))
+
+
 def is_trained(session: JobSession, row: Model) -> bool:
     """Whether devices have trained a version's backbone. Earlier releases did not count the rounds."""
-    return bool(row.trained) or (row.is_top and origin(session).backbone != row.backbone)
+    return bool(row.trained) or (row.is_top and all(first.backbone != row.backbone for first in all_origins(session)))
 
 
 @once_per_reading

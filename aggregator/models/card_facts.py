@@ -31,13 +31,12 @@ def _accuracy(row: Model, reports: Reports) -> dict[str, str]:
     right = sum(count for label, answer, count in answers if label == answer)
     devices = sum(report["devices"] for report in own)
     notes = [_held_back(reports)]
-    score = scores.total(row)
+    measured = scores.of_version(row)
+    score = scores.total(measured)
     if score.pictures > pictures:
         pictures = score.pictures
         right = score.right
-        devices = len(row.scores)
-        if scores.fresh(row) != row.scores.keys():
-            notes.append("Some devices measured it before the newest labels.")
+        devices = len(measured)
     if not pictures:
         return {}
     if pictures < row.pictures:

@@ -11,6 +11,7 @@ from aggregator import devices
 from aggregator.context import JobContext
 from aggregator.models import evaluation, release
 from aggregator.pretrained import credit
+from aggregator.storage.job_state import stored_models
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Export
 from protocol.classifier.accuracy import NOT_KNOWN
@@ -48,8 +49,8 @@ def here(session: JobSession) -> list[Deployed]:
 
 def has_present_network(session: JobSession, digest: str) -> bool:
     """Whether a file is the job's own, and from after its last move."""
-    files = select(Export.version).where(Export.digest == digest, Export.version >= credit.last_move(session))
-    return session.scalar(files.limit(1)) is not None
+    version = stored_models.newest_with_file(session, digest)
+    return version is not None and version >= credit.last_move(session)
 
 
 def precisions(session: JobSession, rows: Sequence[Device]) -> dict[str, str]:

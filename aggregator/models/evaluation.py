@@ -199,18 +199,18 @@ def _held_out(found: Iterable[Mapping[str, Any]]) -> set[str]:
 def _evaluation(row: Model, own: _Total, fleet: _Total, names: "_Names") -> Evaluation:
     """Combine the reports of the devices that run a version with the scores of all that have measured it.
 
-    The ladder is ranked by those scores, so they are the version's accuracy once they are up to date, or if its `own`
-    devices have too few classes. They do not say which classes were measured and how, but the `fleet`'s reports do.
+    Those scores are the version's accuracy if they cover more pictures than its `own` reports. They do not say which
+    classes were measured and how, but the `fleet`'s reports do.
     """
     accuracy = names.accuracy(own.answers)
     devices = own.devices
     claim = own.claim
     source = own
-    score = scores.total(row)
-    is_current = scores.fresh(row) == row.scores.keys()
-    if score.pictures > accuracy.pictures and (is_current or not are_most(len(accuracy.classes), len(names.all))):
+    measured = scores.of_version(row)
+    score = scores.total(measured)
+    if score.pictures > accuracy.pictures:
         accuracy = replace(accuracy, pictures=score.pictures, right=score.right)
-        devices = len(row.scores)
+        devices = len(measured)
         source = fleet
         if (whole := fleet.claim) and whole.pictures == fleet.answers.total():
             groups = round(whole.groups * min(1, score.pictures / whole.pictures))

@@ -220,6 +220,7 @@ def _of_version(
         kept = _kept(session, blobs, version, wanted)
         quantized = backbone.quantized(session, model.backbone) if model.backbone else {}
         is_trained = bool(model.backbone) and backbone.is_trained(session, model)
+        in_use = {row.backbone for row in versions.released(session).values()} if model.backbone else set()
         class_names = classes.for_models(session)
         of_job = classes.same_facts(session) | credit.stored(session)
     if not version and not trained and not kept:
@@ -228,7 +229,10 @@ def _of_version(
     failed = {name: f"{name}: no profile of it, {held}" for name in wanted if name not in kept and name not in trained}
     if model.backbone:
         late = {name for name in wanted if name not in kept and name not in failed and name not in quantized}
-        failed |= {name: f"{name}: the network is still being quantized; try again in a few minutes" for name in late}
+        why = "the network is still being quantized; try again in a few minutes"
+        if model.backbone not in in_use:
+            why = f"the layers of version {version} have been replaced or withdrawn, and its file is no longer kept"
+        failed |= {name: f"{name}: {why}" for name in late}
     missing = [name for name in wanted if name not in kept and name not in failed]
     if not missing:
         return kept, failed

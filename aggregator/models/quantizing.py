@@ -114,6 +114,15 @@ def has_failed(context: JobContext, rung: str) -> bool:
     return rung in _STATES.get(context, _State()).failures
 
 
+def due_for_retry(context: JobContext) -> set[str]:
+    failures = _STATES.get(context, _State()).failures
+    return {rung for rung, (_, retry_s) in failures.items() if retry_s <= context.fleet.monotonic()}
+
+
+def forget_failure(context: JobContext, rung: str) -> None:
+    del _STATES[context].failures[rung]
+
+
 def failure(context: JobContext, rung: str) -> str:
     """Say why the last attempt for a rung failed. Empty if it did not."""
     return _STATES.get(context, _State()).failures.get(rung, ("", 0.0))[0]

@@ -1,76 +1,151 @@
-"""The scores in `Model.scores`.
+"""Scores, each with the version and the pictures that it was measured on.
 
-A version inherits the scores of the one before it on the same backbone, until devices renew them. So a label needs no
-measurement before it is released, and devices that are never online together can still measure one backbone.
+A version has only its own scores. Rungs are ranked by each device's last score on their backbone instead. So a label
+needs no measurement before it is released, and devices that are never online together can still measure one rung.
 """
 
-from collections.abc import Collection, Iterable, Mapping
-from dataclasses import asdict, fields
+from collections.abc import Collection, Mapping
+from dataclasses import asdict, dataclass, fields, replace
 from typing import Any, Final
 
-from aggregator.storage.tables import Model
+from aggregator.storage.queries import once_per_reading
+from aggregator.storage.store import JobSession
+from aggregator.storage.tables import BackboneScores, Model
 from protocol.classifier.held_out import Score
 
 MOST_DEVICES: Final = 100
 """More devices would not make the accuracy more certain."""
-_VERSION: Final = "version"
-"""The key of the version that a device has measured. Earlier releases stored a score only with that version."""
-_VALIDATION: Final = "validation_accuracy"
-"""The key of the accuracy on the `held_back` pictures alone. Leaves and earlier agents do not report it."""
 
 Stored = dict[str, dict[str, Any]]
 
 
-def total(row: Model, devices: Iterable[str] | None = None) -> Score:
-    """Add up the scores of all devices, or of some."""
-    entries = row.scores.values() if devices is None else [row.scores[name] for name in devices]
-    return Score(*(sum(entry[each.name] for entry in entries) for each in fields(Score)))
+@dataclass(frozen=True, slots=True)
+class DeviceScore:
+    """One device's measurement of one version. Leaves and earlier releases supply only the first two fields.
+
+    Attributes:
+        source: identifies the device's pictures at that time.
+        validation_accuracy: on the `held_back` pictures alone.
+        is_unasked: whether it came with the device's evaluation of its installed model, rather than in a round.
+    """
+
+    score: Score
+    version: int
+    source: str = ""
+    validation_accuracy: float | None = None
+    is_unasked: bool = False
+
+    def may_be_of(self, source: str) -> bool:
+        """Whether it was measured on these pictures, as far as that is known."""
+        return self.source == source or not (self.source and source)
 
 
-def has_validation(row: Model, devices: Collection[str]) -> bool:
-    """Whether these devices have validation pictures, and all have reported the accuracy on them."""
-    entries = [row.scores[name] for name in devices]
-    return all(_VALIDATION in entry for entry in entries) and any(entry["held_back"] for entry in entries)
+Scores = Mapping[str, DeviceScore]
+"""By device."""
 
 
-def on_validation(row: Model, devices: Collection[str]) -> tuple[float, int]:
-    """Return the accuracy on some devices' validation pictures, and their number. Failing that, use all pictures."""
-    score = total(row, devices)
-    if not has_validation(row, devices):
+def _decode(stored: Stored, version: int) -> dict[str, DeviceScore]:
+    return {
+        device: DeviceScore(
+            Score(entry["pictures"], entry["right"], entry["held_back"], entry["merit"]),
+            entry.get("version", version),
+            entry.get("source", ""),
+            entry.get("validation_accuracy"),
+            entry.get("is_unasked", False),
+        )
+        for device, entry in stored.items()
+    }
+
+
+def _encode(measured: DeviceScore) -> dict[str, Any]:
+    """Leaves of earlier releases read this form too."""
+    entry = asdict(measured)
+    entry |= entry.pop("score")
+    return {key: value for key, value in entry.items() if value is not None}
+
+
+def of_version(row: Model) -> Scores:
+    """Return a version's own scores. Earlier releases stored those of its predecessors with them."""
+    stored = _decode(row.scores, row.version)
+    return {device: measured for device, measured in stored.items() if measured.version == row.version}
+
+
+@once_per_reading
+def of_backbone(session: JobSession, backbone: str) -> Scores:
+    """Return each device's last score. A rung that nobody needs any more has none."""
+    return _decode(stored_for(session, backbone), 0)
+
+
+def stored_for(session: JobSession, backbone: str) -> Stored:
+    row = session.get(BackboneScores, backbone)
+    return row.scores if row else {}
+
+
+def only(scores: Scores, devices: Collection[str]) -> Scores:
+    return {device: measured for device, measured in scores.items() if device in devices}
+
+
+def total(scores: Scores) -> Score:
+    parts = [measured.score for measured in scores.values()]
+    return Score(*(sum(getattr(part, column.name) for part in parts) for column in fields(Score)))
+
+
+def accuracy(scores: Scores) -> float | None:
+    score = total(scores)
+    return score.right / score.pictures if score.pictures else None
+
+
+def has_validation(scores: Scores) -> bool:
+    """Whether the devices have validation pictures, and all have reported the accuracy on them."""
+    is_reported = all(measured.validation_accuracy is not None for measured in scores.values())
+    return is_reported and bool(total(scores).held_back)
+
+
+def on_validation(scores: Scores) -> tuple[float, int]:
+    """Return the accuracy on the validation pictures, and their number. Failing that, use all pictures."""
+    score = total(scores)
+    if not has_validation(scores):
         return score.right / score.pictures, score.pictures
-    right = sum(round(row.scores[name][_VALIDATION] * row.scores[name]["held_back"]) for name in devices)
+    right = sum(round((part.validation_accuracy or 0) * part.score.held_back) for part in scores.values())
     return right / score.held_back, score.held_back
 
 
-def accuracy(row: Model) -> float | None:
-    """Return a version's accuracy, unless no device has measured this very version."""
-    score = total(row)
-    return score.right / score.pictures if score.pictures and fresh(row) else None
+# --- changes ---
 
 
-def fresh(row: Model) -> set[str]:
-    """Name the devices that have measured this very version."""
-    return {name for name, entry in row.scores.items() if entry.get(_VERSION, row.version) == row.version}
+def store_for(session: JobSession, backbone: str, stored: Stored) -> None:
+    row = session.get(BackboneScores, backbone)
+    if row is not None:
+        row.scores = stored
+    elif stored:
+        session.add(BackboneScores(backbone=backbone, scores=stored))
 
 
-def inherited(base: Model) -> Stored:
-    """Return the scores for a version's successor with a new classifier."""
-    return {name: {_VERSION: base.version, **entry} for name, entry in base.scores.items()}
+def record(session: JobSession, backbone: str, new: Scores) -> None:
+    """Store scores with their versions and with the backbone, where the oldest make room for them."""
+    last = dict(stored_for(session, backbone))
+    for device, measured in new.items():
+        entry = _encode(measured)
+        before = last.get(device, entry)
+        if before["version"] == measured.version and before.get("is_unasked"):
+            entry["is_unasked"] = True  # a round has asked for it too
+        if before["version"] <= measured.version:
+            last[device] = entry
+        if row := session.get(Model, measured.version):
+            row.scores = row.scores | {device: entry}
+    oldest = sorted(last, key=lambda device: -last[device]["version"])[MOST_DEVICES:]
+    dropped = set(oldest) - new.keys()
+    store_for(session, backbone, {device: entry for device, entry in last.items() if device not in dropped})
 
 
-def as_own(base: Model) -> Stored:
-    """Return the scores for a copy of a version, on which the fresh ones stay fresh."""
-    own = fresh(base)
-    found = inherited(base)
-    for name in own:
-        del found[name][_VERSION]
-    return found
+def renumber(session: JobSession, old: Model, version: int) -> None:
+    """Record the scores of a classifier for the version under which it has been released again."""
+    own = only(of_version(old), of_backbone(session, old.backbone))
+    record(session, old.backbone, {device: replace(measured, version=version) for device, measured in own.items()})
 
 
-def with_new(row: Model, measured: Mapping[str, Score], validation: Mapping[str, float] = {}) -> Stored:
-    """Add new scores, with their `validation` accuracies. Inherited ones make room for them, the oldest first."""
-    found = inherited(row) | {name: {_VERSION: row.version, **asdict(score)} for name, score in measured.items()}
-    for name in measured.keys() & validation.keys():
-        found[name][_VALIDATION] = validation[name]
-    newest = sorted(found, key=lambda name: -found[name][_VERSION])
-    return {name: found[name] for at, name in enumerate(newest) if at < MOST_DEVICES or name in measured}
+def remove_devices(session: JobSession, row: Model, devices: Collection[str]) -> None:
+    """Remove devices' scores from a version and from its backbone."""
+    last = stored_for(session, row.backbone)
+    store_for(session, row.backbone, {device: entry for device, entry in last.items() if device not in devices})
+    row.scores = {device: entry for device, entry in row.scores.items() if device not in devices}

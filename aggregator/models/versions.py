@@ -72,9 +72,13 @@ def read_start_again(context: JobContext, origin: Model) -> None:
         AggregatorError: it cannot be read, or is no longer the same.
     """
     with context.store.reading() as session:
-        noted = entries.ORIGIN.get(session)
-    start = context.start or (Path(noted) if noted else None)  # for a network from the hub, that is its name
-    data = _first(context.job, start, ()).to_bytes()
+        move = entries.NEXT_NETWORK.get(session)
+        is_next = move is not None and move.backbone == origin.backbone
+        noted = move.origin if move and is_next else entries.ORIGIN.get(session)
+    start = context.start if is_next or move is None else None
+    if start is None and noted:
+        start = Path(noted)  # for a network from the hub, that is its name
+    data = _first(context.configured_job if is_next else context.job, start, ()).to_bytes()
     if sha256(data).hexdigest() != origin.digest:
         raise StartError(f"{start} is not the network that this fleet began with")
     context.fleet.blobs.put(data, origin.digest)
@@ -113,16 +117,6 @@ def current(session: JobSession) -> Model:
     if model is None:
         raise JobMismatch("the store holds no model: call prepare first")
     return model
-
-
-def is_move(session: JobSession, row: Model) -> bool:
-    """Whether this is the version, still without classes, with which the job last moved to new features."""
-    return bool(row.version) and not row.held_out and row.released and row.version == credit.last_move(session)
-
-
-def before_move(session: JobSession, row: Model) -> Model | None:
-    """Return the last top version with classes, which devices keep running, if `is_move` holds for `row`."""
-    return session.scalar(_RELEASED(session).where(Model.held_out != "")) if is_move(session, row) else None
 
 
 @once_per_reading
@@ -164,7 +158,8 @@ def _began_with(context: JobContext, start: Path) -> bool:
     if not origin:
         return True
     with context.store.reading() as session:
-        noted = entries.ORIGIN.get(session)
+        move = entries.NEXT_NETWORK.get(session)
+        noted = move.origin if move else entries.ORIGIN.get(session)
         first = session.scalar(select(Model.digest).where(Model.version == 0))
     if noted is not None:
         return noted == origin
@@ -185,7 +180,7 @@ def _check_architecture(context: JobContext, model: GlobalModel) -> None:
 @once_per_reading
 def released(session: JobSession) -> dict[str, Model]:
     """Return the newest released version of each rung, by `Model.rung`."""
-    rows = session.scalars(_released(session), {"origin": backbone.origin(session).version})
+    rows = session.scalars(_released(session), {"origin": backbone.first_version(session)})
     return {row.rung: row for row in rows}
 
 

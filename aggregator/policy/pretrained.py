@@ -78,7 +78,7 @@ def carries_labels(candidate: Version) -> bool:
 def _needs_solving(rung: RungState, version: Version) -> bool:
     if version.is_paced or not version.has_files:
         return False
-    if version is rung.released and (version.has_classifier or not version.gap.exceeds_tolerance):
+    if version is rung.released:
         return version.can_ask or version.has_changed
     if version.gap.exceeds_tolerance:
         return version.can_ask
@@ -100,12 +100,9 @@ def judgement(rung: RungState, candidate: Version) -> Judgement:
 
 
 def _other_work(fleet: Snapshot, *, is_idle: bool, trains: bool) -> Iterator[Action | Wait]:
-    """Yield the other work, the most urgent first. Old scores are renewed last, since every label makes them old."""
+    """Yield the other work, the most urgent first. Scores are renewed only when no label is waiting."""
     top = fleet.top.released
-    if top is None:
-        return
-    if not top.has_classifier:
-        yield from _absent(fleet.top, top)  # after a move to new features
+    if top is None or not top.has_classifier:
         return
     if fleet.old_leaves:
         if fleet.training_share or len(fleet.rungs) > 1:
@@ -120,23 +117,19 @@ def _other_work(fleet: Snapshot, *, is_idle: bool, trains: bool) -> Iterator[Act
         return  # no round makes way for turns or old scores
     if fleet.paused is None and not fleet.is_quantizing:
         yield from _turns(fleet)
-    yield from _training(fleet)
-    if fleet.paused is not None and fleet.paused.working:
-        return  # measuring would interrupt the devices after every label
-    for rung in fleet.rungs:
-        if is_idle and rung.released is not None and rung.released.score.pictures:
+    is_training = fleet.paused is not None and bool(fleet.paused.working or fleet.paused.updates)
+    for rung in fleet.rungs if is_idle and not is_training else ():  # measuring would hold it up after every label
+        if rung.released is not None and rung.released.score.pictures:
             yield from _measure(rung, rung.released)
+    yield from _training(fleet)
 
 
 def _turns(fleet: Snapshot) -> Iterator[Action]:
     """Turns come before training, which starts from their classifier and has to beat its scores."""
-    released = [(rung, rung.released) for rung in fleet.rungs if rung.released is not None]
-    for rung, version in released:
-        if version.lacks_turns and version.has_files and not version.just_failed:
+    for rung in fleet.rungs:
+        version = rung.released
+        if version is not None and version.lacks_turns and version.has_files and not version.just_failed:
             yield TurnPictures(rung.name, version.number)
-    for rung, version in released:
-        if version.was_turned and version.score.pictures:
-            yield from _measure(rung, version)
 
 
 def _training(fleet: Snapshot) -> Iterator[Action | Wait]:
@@ -165,7 +158,7 @@ def _first_scores(fleet: Snapshot, rung: RungState) -> Iterator[Action | Wait]:
 def _next_backbone(rung: RungState) -> Iterator[Action | Wait]:
     candidate = rung.candidate
     if candidate is None:
-        if rung.released is None or rung.released.is_withdrawn or rung.is_discarded:
+        if rung.released is None or rung.released.is_withdrawn or rung.is_superseded:
             yield from _once_quantized(rung, MakeRung(rung.name))
         elif rung.has_teacher and rung.released.score.pictures:
             yield from _once_quantized(rung, Derive(rung.name))

@@ -10,7 +10,7 @@ from protocol.classifier.held_out import Score
 
 @dataclass(frozen=True, slots=True)
 class Comparison:
-    """A trained version against the one in use, on the devices that have measured both.
+    """A trained version against the one in use, on the devices that have measured both on the same pictures.
 
     Attributes:
         outstanding: the devices, online or not, that have yet to measure one of them.
@@ -46,11 +46,11 @@ class Version:
         has_changed: whether the stored sums or the class names differ from those that it was solved from.
         can_ask: whether a device or leaf that is online has newer sums for it.
         is_paced: whether it is too soon after the last round that solved it.
+        score: the total of each device's last score on its backbone. A `comparison` is stricter.
         can_measure: whether a round would bring more scores.
         just_failed: whether a round that started from it has failed in the last minute.
         solved_in: the last round that asked for its sums; 0 if that was long ago.
         lacks_turns: whether a device that is online should add a probe or turned copies to its sums.
-        was_turned: whether a round for that has made it.
     """
 
     number: int
@@ -70,7 +70,6 @@ class Version:
     just_failed: bool = False
     solved_in: int = 0
     lacks_turns: bool = False
-    was_turned: bool = False
     energy: EnergyWaits = field(default_factory=EnergyWaits)
 
 
@@ -100,7 +99,7 @@ class RungState:
         shares_training: whether it is trained together with the top rung, if any device can train that.
         lacks_shared_layers: whether it has yet to try the top rung's trained layers.
         has_teacher: whether it has yet to be made from the trained four-bit rung. `is_quantized` then refers to that.
-        is_discarded: whether its untrained weights are from an earlier release, and are to be made again.
+        is_superseded: whether it is to be made again, from another network or in place of an earlier release's weights.
     """
 
     name: str
@@ -116,7 +115,7 @@ class RungState:
     shares_training: bool = False
     lacks_shared_layers: bool = False
     has_teacher: bool = False
-    is_discarded: bool = False
+    is_superseded: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -64,7 +64,7 @@ def _after_pause(paused: PausedRound, rung: RungState) -> Merge | Wait | None:
 
 
 def _why_not_begin(fleet: Snapshot, rung: RungState, released: Version) -> Wait | None:
-    if rung.is_discarded or (rung.has_teacher and not rung.failure):
+    if rung.is_superseded or (rung.has_teacher and not rung.failure):
         return Wait(Why.BEING_TRIED, rung.name)
     if rung.shares_training and fleet.find_trainers(fleet.top.name).count >= fleet.least_trainers:
         return Wait(Why.SHARES_TRAINING, rung.name)

@@ -44,6 +44,12 @@ def stored(session: JobSession) -> dict[str, str]:
     return dict(_KNOWN.get(origin, {PRETRAINED: _name(origin)})) if origin else {}
 
 
+def of_backbone(session: JobSession, backbone: str) -> dict[str, str]:
+    """Like `stored`, for a backbone that may be the next network's."""
+    move = entries.NEXT_NETWORK.get(session)
+    return move.credit if move and move.backbone == backbone else stored(session)
+
+
 def of_version(session: JobSession, version: int) -> dict[str, str]:
     """Like `stored`, for a version that may be from before a move."""
     earlier = (facts for moved_in, facts in _moves(session) if version < moved_in)

@@ -1,10 +1,11 @@
 """End a round on the ladder: keep its version as a candidate, or release it."""
 
 from collections.abc import Callable
+from contextlib import nullcontext
 
 from aggregator import ladder
 from aggregator.context import JobContext
-from aggregator.ladder import assignment, candidates, requests, stages
+from aggregator.ladder import assignment, candidates, freshness, next_network, requests, stages
 from aggregator.ladder.stages import Stage
 from aggregator.ladder.sums import collected_sums, wanted_sums
 from aggregator.leaves.messages import ModelFile
@@ -33,31 +34,45 @@ def release(
 ) -> Rejection | None:
     """VALIDATING → COMMITTED: export a version and offer it to devices, unless the gate holds it back.
 
-    `must_pass` says whether it is released even if it is worse. So is a backbone that the fleet goes back to.
+    `must_pass` says whether it is released even if it is worse. So is a backbone that the fleet goes back to, and
+    the network that it moves to.
     """
     if context.fleet.root is None:  # a leaf releases what its root has
         stages.require_move(base, Stage.RELEASED)
-    made.precisions = context.job.top_precisions if made.is_top else [made.rung]
+    is_move = context.move is not None and context.move.backbone == made.backbone
+    job = context.configured_job if is_move else context.job
+    made.precisions = job.top_precisions if made.is_top else [made.rung]
     made.is_approved = False
     kept = exports.for_release(context, made, made.precisions)
     with context.store.reading() as session:
         goes_back = base.on_trial and stored_models.was_released(session, made.backbone)
         made.missing = _missing(session, context, base)
     fall = gate.lost_on_hold_out(context, current, kept)
-    if fall is not None and not (goes_back or must_pass()):
+    if fall is not None and not (goes_back or is_move or must_pass()):
         why = gate.note(context, fall)
         if base.on_trial:  # it is expected to fail sometimes, so that is not an incident
             return candidates.drop(context, current, why, Ending.HELD_BACK)
         return Rejection(why, fall, ending=Ending.HELD_BACK)
-    with releasing(context, made, kept) as session:
+    settings = next_network.with_new_settings(context) if is_move else nullcontext()
+    with settings, releasing(context, made, kept) as session:
         stages.retire(session, version=base.version)
+        if is_move:
+            next_network.complete(session, context, made.version)
+        _take_scores(session, context, made, base)
         if made.is_top and context.fleet.root is None:
             _outdate_unused(session, context, made)
             if goes_back:
                 ratings.set_baseline(session, made.version)
         candidates.forget_others(session)
-        serve(session, context, current, made)
+        assignment.offer_rungs(session, context, current.number, made)
     return None
+
+
+def _take_scores(session: JobSession, context: JobContext, made: Model, base: Model) -> None:
+    if context.fleet.root is not None:
+        scores.store_for(session, made.backbone, made.scores)
+    elif made.held_out == base.held_out:
+        scores.renumber(session, base, made.version)
 
 
 def _missing(session: JobSession, context: JobContext, base: Model) -> dict[str, int]:
@@ -69,23 +84,19 @@ def _missing(session: JobSession, context: JobContext, base: Model) -> dict[str,
     return carried | wanted_sums.of_absent(session, context, base) if base.on_trial else carried
 
 
-def serve(session: JobSession, context: JobContext, current: Round, made: Model | None = None) -> None:
-    """Offer a version that was just `made`. If the ladder has changed, choose every device's rung again."""
-    session.flush()
-    moved = assignment.choose_rungs(session, context)
-    for row in versions.released(session).values():
-        if row is made or not moved.isdisjoint(row.precisions):
-            exports.offer_to_members(session, context, row.version, round=current.number)
-
-
 def _outdate_unused(session: JobSession, context: JobContext, top: Model) -> None:
-    """Forget the accuracy of rungs that no device needs, since they do not learn the top rung's new pictures."""
-    measured = [row for row in versions.released(session).values() if not row.is_top and row.scores]
-    wanted = ladder.in_demand(session, context) if measured else []
-    for row in measured:
+    """Take rungs out of use that nobody needs, since they do not learn the top rung's new pictures.
+
+    A request to make a rung once ends when it has been made, and the pictures have changed since.
+    """
+    lower = (row for row in versions.released(session).values() if not row.is_top)
+    in_use = [row for row in lower if ladder.is_in_use(session, row)]
+    if not in_use:
+        return
+    exported = (row for row in in_use if row.rung in requests.requested_once(session))
+    requests.fulfil(session, [row.rung for row in exported if freshness.assess_version(session, row).is_stale])
+    wanted = ladder.in_demand(session, context)
+    for row in in_use:
         if row.rung not in wanted:
-            row.rated_accuracy = scores.accuracy(row)
-            row.scores = {}
+            scores.store_for(session, row.backbone, {})
             collected_sums.delete_overtaken(session, row, top)
-    if measured:  # only now, so that an export has until the next version to fetch its file
-        requests.fulfil(session, [row.rung for row in measured])

@@ -1,31 +1,40 @@
 """Move a job with a solved classifier to new features: those of another pretrained network, or of a layout.
 
-Classes, names and labels do not depend on the features, so they stay. The new network starts untrained, and devices run
-their old model until its classifier is solved from the same pictures (`versions.before_move`). The move is one
-transaction, after the network is loaded and stored, so a kill or a failed download leaves the job as it was.
+Classes, names and labels do not depend on the features, so they stay. The new network becomes a candidate
+(`aggregator.ladder.next_network`). Until it has the same pictures, the job goes on with its old network and rungs. The
+move begins with one transaction, after the network is stored, so a kill or a failed download leaves the job as it was.
 """
 
 import logging
+from dataclasses import replace
 
 from aggregator import devices
-from aggregator.context import JobContext
+from aggregator.context import JobContext, Move
 from aggregator.errors import StartError
-from aggregator.ladder import assignment, stages
+from aggregator.ladder import assignment, candidates, next_network, stages
 from aggregator.ladder.sums import collected_sums
 from aggregator.merge.global_model import GlobalModel
-from aggregator.models import backbone, ratings, versions
+from aggregator.models import backbone, versions
 from aggregator.policy.reasons import Ending
 from aggregator.pretrained import credit, layout
+from aggregator.rounds import moves
 from aggregator.rounds.failing import abort
-from aggregator.rounds.moves import MOVES, move, newest
+from aggregator.rounds.moves import MOVES, newest
 from aggregator.settings import defaults
 from aggregator.settings.initial_model import is_other_network, model_of, origin_of, starting_model
 from aggregator.settings.job import TOP
+from aggregator.settings.stored_jobs import precisions_in
+from aggregator.storage import entries
 from aggregator.storage.blobs import BlobError
-from aggregator.storage.tables import Model, Round, RoundCode, RoundState, Task
+from aggregator.storage.entries import NextNetwork
+from aggregator.storage.job_state import stored_models
+from aggregator.storage.store import JobSession
+from aggregator.storage.tables import TOP_RUNG, Model, Round, RoundCode, RoundState, Task
 from aggregator.tasks import committed, mark_missed
+from export.card_facts import PRETRAINED
 from export.weights import Weights
 from protocol.model.precision import FP32
+from protocol.model.rungs import parse_rung
 from protocol.networks import pretrained_of
 
 NOTE = "the fleet moves to new features"
@@ -34,7 +43,7 @@ log = logging.getLogger("bitfleet.aggregator")
 
 
 def move_if_asked(context: JobContext) -> None:
-    """At startup, move the job if its settings have a network or a layout that the stored model does not.
+    """At startup, begin, resume or give up a move, depending on the network and the layout in the settings.
 
     Raises:
         BlobError, ModelError: the stored model is missing or damaged.
@@ -44,11 +53,19 @@ def move_if_asked(context: JobContext) -> None:
         current = versions.newest(session)
     if current is None or not current.backbone:
         return
-    stored = _stored_architecture(context, current)
-    if context.start and is_other_network(stored, context.job.architecture):
-        _to_network(context, current)
-    elif layout.converts(stored, context.job.architecture):
-        _to_layout(context, current)
+    _convert_earlier_move(context)
+    with context.store.reading() as session:
+        move = entries.NEXT_NETWORK.get(session)
+    wanted = context.job.architecture
+    stored = move.architecture if move else _stored_architecture(context, current)
+    if move and wanted == move.old_architecture:
+        _give_up(context)
+    elif context.start and is_other_network(stored, wanted):
+        _to_network(context)
+    elif layout.converts(stored, wanted):
+        _to_layout(context)
+    elif move and wanted == stored:
+        _keep_old_settings(context, move)
 
 
 def _stored_architecture(context: JobContext, current: Model) -> str:
@@ -59,15 +76,15 @@ def _stored_architecture(context: JobContext, current: Model) -> str:
             return context.models.read(backbone.origin(session).digest).architecture
 
 
-def _to_layout(context: JobContext, current: Model) -> None:
+def _to_layout(context: JobContext) -> None:
     with context.store.reading() as session:
         origin = backbone.origin(session)
         digest = backbone.quantized(session, origin.backbone).get(str(TOP), origin.digest)  # it has the float weights
     old = context.models.read(digest)
-    _record(context, current, model_of(layout.with_layout(Weights(old.network, (FP32,), old.tensors(FP32)))), NOTE)
+    begin_move(context, model_of(layout.with_layout(Weights(old.network, (FP32,), old.tensors(FP32)))), NOTE)
 
 
-def _to_network(context: JobContext, current: Model) -> None:
+def _to_network(context: JobContext) -> None:
     network = pretrained_of(context.job.architecture)
     assert network is not None
     assert context.start is not None
@@ -75,42 +92,94 @@ def _to_network(context: JobContext, current: Model) -> None:
         model = starting_model(context.start, context.job.architecture)
     except StartError as error:
         raise StartError(f"job {context.name} has not moved to {network.title}, and is unchanged: {error}") from error
-    _record(context, current, model, f"the fleet moves to {network.title}", origin_of(context.start))
+    begin_move(context, model, f"the fleet moves to {network.title}", origin_of(context.start))
 
 
-def _record(context: JobContext, current: Model, model: GlobalModel, note: str, origin: str = "") -> None:
-    """Store the version that the job moves to. `origin` identifies its pretrained weights, if they are new."""
-    job = context.job
-    facts = credit.read(context.start, origin) if context.start and origin else {}
-    digest = context.models.write(model)
+def begin_move(context: JobContext, model: GlobalModel, note: str, origin: str = "") -> None:
+    """Store the network that `context.job` names. `origin` identifies its pretrained weights, if they are new."""
     collected_sums.count_labels(context)
-    number = _end_round(context, note) + 1
-    now = context.fleet.clock()
-    row = Round(
-        number=number,
-        kind=RoundCode.MAKE,
-        state=RoundState.ANNOUNCED,
-        base_version=current.version,
-        candidate=digest,
-        note=note,
-        opened_at=now,
-        closed_at=now,
-    )
+    with context.store.reading() as session:
+        current = versions.current(session)
+        move = NextNetwork(
+            architecture=model.architecture,
+            digest=context.models.write(model),
+            backbone=backbone.key_of(model),
+            origin=origin or entries.ORIGIN.get(session),
+            credit=credit.read(context.start, origin) if context.start and origin else credit.stored(session),
+            old_architecture=_stored_architecture(context, current),
+            old_precisions=precisions_in(entries.LAST_SETTINGS.get(session) or {}) or tuple(current.precisions),
+        )
+    if not current.held_out:
+        _move_at_once(context, move, note)
+        return
     with context.store.transaction() as session:
-        session.add(row)
-        stages.retire(session)
-        key = backbone.key_of(model)
-        session.add(Model(version=number, digest=digest, made_at=now, precisions=job.top_precisions, backbone=key))
+        _note_network(session, context)
+        entries.NEXT_NETWORK.put(session, move)
+    _keep_old_settings(context, move)
+    log.info("job %s: %s; its present model goes on learning until then", context.name, note)
+
+
+def _note_network(session: JobSession, context: JobContext) -> None:
+    stages.retire(session, rung=TOP_RUNG)
+    defaults.note(session, context.name, defaults.of_new(solves=True, starts=True, network=context.job.network))
+
+
+def _keep_old_settings(context: JobContext, move: NextNetwork) -> None:
+    context.move = Move(context.job, move.backbone)
+    precisions = tuple(map(parse_rung, move.old_precisions))
+    context.job = replace(context.job, architecture=move.old_architecture, precisions=precisions)
+
+
+def _give_up(context: JobContext) -> None:
+    with context.store.transaction() as session:
+        _note_network(session, context)
+        entries.NEXT_NETWORK.delete(session)
+        candidates.forget_others(session)
+    log.info("job %s: its move to another network is given up, and it keeps its model", context.name)
+
+
+def _move_at_once(context: JobContext, move: NextNetwork, note: str) -> None:
+    """A job without a classifier has nothing to keep."""
+    number = _end_round(context, note) + 1
+    row = Round(number=number, kind=RoundCode.MAKE, state=RoundState.ANNOUNCED, candidate=move.digest, note=note)
+    origin = Model(version=number, digest=move.digest, precisions=context.job.top_precisions, backbone=move.backbone)
+    row.opened_at = row.closed_at = origin.made_at = context.fleet.clock()
+    with context.store.transaction() as session:
+        row.base_version = versions.current(session).version
+        session.add_all([row, origin])
         mark_missed(session, Task.round < number)
-        defaults.note(session, context.name, defaults.of_new(solves=True, starts=True, network=job.network))
-        credit.note_move(session, number)
-        if origin:
-            credit.store(session, context.name, facts, origin)
-        ratings.set_baseline(session, number)
-        session.flush()
-        assignment.assign(session, job, *devices.members(session))
+        _note_network(session, context)
+        entries.NEXT_NETWORK.put(session, move)
+        next_network.complete(session, context, number)
+        assignment.assign(session, context.job, *devices.members(session))
     committed(context, row)
-    log.info("job %s: %s; devices keep their model until the next version", context.name, note)
+    log.info("job %s: %s", context.name, note)
+
+
+def _convert_earlier_move(context: JobContext) -> None:
+    """Earlier releases began a move by releasing the new network without classes. Return to the model in use."""
+    with context.store.transaction() as session:
+        empty = versions.current(session)
+        past = entries.PAST_MOVES.get(session)
+        if empty.held_out or not past or past[-1][0] != empty.version:
+            return
+        in_use = session.get(Model, stored_models.released_before(session, TOP_RUNG, empty.version))
+        if in_use is None or not in_use.held_out:
+            return
+        empty.released = False
+        _, old_credit = past.pop()
+        entries.PAST_MOVES.put(session, past)
+        move = NextNetwork(
+            architecture=context.models.read(empty.digest).architecture,
+            digest=empty.digest,
+            backbone=empty.backbone,
+            origin=entries.ORIGIN.get(session),
+            credit=credit.stored(session),
+            old_architecture=context.models.read(in_use.digest).architecture,
+            old_precisions=tuple(dict.fromkeys([*in_use.precisions, *versions.released(session)])),
+        )
+        entries.NEXT_NETWORK.put(session, move)
+        credit.store(session, context.name, old_credit, old_credit.get(PRETRAINED, ""))
 
 
 def _end_round(context: JobContext, note: str) -> int:
@@ -119,6 +188,6 @@ def _end_round(context: JobContext, note: str) -> int:
     if last is not None and RoundState.ABORTED in MOVES[last.state]:
         abort(context, note, Ending.SUPERSEDED)
     elif last is not None and last.state is RoundState.COMMITTED:
-        with move(context, RoundState.ANNOUNCED):
+        with moves.move(context, RoundState.ANNOUNCED):
             pass
     return last.number if last else 0

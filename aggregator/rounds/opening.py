@@ -76,6 +76,8 @@ def _due(view: FleetView) -> Due | None:
     """Return the most urgent work, if there is any."""
     if work.has_ladder(view.context):
         return work.due(view)
+    if making := work.prepare_masked_move(view):
+        return making
     return next((each for kind in kinds.of_job(view.context.job) for each in kind.due(view)), None)
 
 

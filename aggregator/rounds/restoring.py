@@ -18,6 +18,7 @@ from aggregator.pretrained.layout import has_layout
 from aggregator.rounds.failing import abort
 from aggregator.rounds.moves import newest
 from aggregator.storage.blobs import BlobError
+from aggregator.storage.job_state import stored_models
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import FINISHED, TOP_RUNG, Model, QuantizedBackbone, Round, RoundCode, RoundState
 from aggregator.tasks import announce_state, committed
@@ -45,7 +46,7 @@ def roll_back(context: JobContext, version: int, why: str, ending: Ending = Endi
         if ladder.is_withdrawn(session, old):
             cause = "with a device that was forgotten, or before a reset"
             raise CommandRefused(Fault.CONFLICT, f"model version {version} was fine-tuned {cause}")
-        if version < credit.last_move(session) or versions.is_move(session, versions.current(session)):
+        if version < credit.last_move(session) and version != backbone.origin(session).version:
             cause = "the fleet has moved to another network or other features"
             raise CommandRefused(Fault.CONFLICT, f"model version {version} cannot be restored: {cause}")
         in_use = versions.released(session).get(old.rung) if old.backbone else None
@@ -88,7 +89,6 @@ def _release_again(context: JobContext, asked: Model, old: Model, why: str, endi
     with _recorded(context, asked, why, ending) as (session, row):
         made = _copy(old, row)
         made.held_out = old.held_out
-        made.scores = scores.as_own(old)
         made.missing = old.missing
         for name, value in old.solved.items():
             setattr(made, name, value)
@@ -97,6 +97,10 @@ def _release_again(context: JobContext, asked: Model, old: Model, why: str, endi
         exports.register(session, context, made.version, kept)
         if old.backbone:
             stages.retire(session, rung=old.rung if old.held_out else None)
+            if old.held_out:
+                scores.renumber(session, old, made.version)
+            else:
+                stored_models.delete_other_scores(session, ())
             assignment.apply(assignment.choose_all(session, context.job, (), over=False))
         exports.offer_to_members(session, context, release.of(context.job).to_run(session, row.number, old.precisions))
         if old.is_top:

@@ -33,6 +33,7 @@ class StoredJob:
         last_architecture: that of the last start, for when the model cannot be read.
         groups: those of a job that an operator has added (`aggregator.api.added_jobs`); otherwise empty.
         last_precisions: those of the last start.
+        move: the network that it is moving to, if any.
     """
 
     version: int
@@ -42,14 +43,17 @@ class StoredJob:
     last_architecture: str = ""
     groups: tuple[str, ...] = ()
     last_precisions: tuple[str, ...] = ()
+    move: entries.NextNetwork | None = None
 
     @property
     def architecture(self) -> str:
-        """The network that the job trains.
+        """The network that the job trains, or is moving to.
 
         Raises:
             BlobError, ModelError: the model is missing or damaged, and no start has noted it.
         """
+        if self.move is not None:
+            return self.move.architecture
         try:
             return GlobalModel.from_bytes(self.blobs.get(self.digest)).architecture
         except BlobError:
@@ -96,10 +100,15 @@ def _read(connection: Connection, blobs: BlobReader) -> dict[str, StoredJob]:
             _fact(connection, entries.DEFAULTS, job),
             _fact(connection, entries.LAST_SETTINGS, job).get("architecture", ""),
             tuple(_fact(connection, entries.ADDED_GROUPS, job)),
-            tuple(re.findall(r"[\w@]+", _fact(connection, entries.LAST_SETTINGS, job).get("precisions", ""))),
+            precisions_in(_fact(connection, entries.LAST_SETTINGS, job)),
+            _fact(connection, entries.NEXT_NETWORK, job) or None,
         )
         for job, version, digest in connection.execute(text(_NEWEST.format(main=_IS_MAIN if has_rungs else "")))
     }
+
+
+def precisions_in(last_settings: Mapping[str, str]) -> tuple[str, ...]:
+    return tuple(re.findall(r"[\w@]+", last_settings.get("precisions", "")))
 
 
 def _fact(connection: Connection, entry: entries.Entry[Any], job: str) -> Any:

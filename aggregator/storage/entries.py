@@ -62,6 +62,25 @@ def _validated(prefix: str, adapter: TypeAdapter[T]) -> Entry[T]:
     return Entry(prefix, adapter.validate_json, lambda value: adapter.dump_json(value).decode())
 
 
+@dataclass(frozen=True, slots=True)
+class NextNetwork:
+    """The pretrained network that a job is moving to.
+
+    Attributes:
+        digest, backbone: its stored weights, and their key.
+        origin, credit: they become the job's `ORIGIN` and `CREDIT`.
+        old_architecture, old_precisions: what the job runs with until then.
+    """
+
+    architecture: str
+    digest: str
+    backbone: str
+    origin: str | None
+    credit: dict[str, str]
+    old_architecture: str
+    old_precisions: tuple[str, ...]
+
+
 # --- of the fleet ---
 
 FLEET: Final = ""
@@ -85,6 +104,7 @@ FOLD_ORDERS: Final = Entry[list[str]]("fold-orders:")
 ORIGIN: Final = Entry[str]("start:", str, str)
 """Identifies its pretrained weights: a name on the hub, or their SHA-256."""
 CREDIT: Final = Entry[dict[str, str]]("pretrained:")
+NEXT_NETWORK: Final = _validated("next-network:", TypeAdapter(NextNetwork))
 PAST_MOVES: Final = Entry[list[tuple[int, dict[str, str]]]]("moves:")
 """The first version after each change of network, oldest first, with the `CREDIT` that applied until then."""
 REQUESTED_RUNGS: Final = Entry[dict[str, bool]]("requested-rungs:")

@@ -116,6 +116,8 @@ _IRRELEVANT_TO_CHOICE: Final = frozenset(
         "held_back",
         "groups",
         "stages",
+        "score",
+        "validation_accuracy",
         "sync_s",
     }
 )
@@ -173,6 +175,8 @@ class DeviceInfo(Record):
     frame_mj: float = 0.0
     metered_mb_per_month: float = 0.0
     stages: Sequence[StageResult] = _list_of(read_stage)
+    score: str = ""
+    validation_accuracy: float = 0.0
 
     @classmethod
     def of(cls, birth: Birth) -> Self:

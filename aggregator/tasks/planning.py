@@ -115,6 +115,7 @@ def _task(device: Device, offer: Offer) -> Task:
         recipe=offer.recipe,
         base=offer.base.hex(),
         nonce=offer.nonce,
+        source=device.info_or_blank.source,
         offer=msgpack.packb(to_map(offer)),
     )
 

@@ -113,3 +113,4 @@ class Part:
     received_at: float = 0.0
     classifier_alone: bool = False
     checked_at: float = 0.0
+    flips: bytes = b""

@@ -29,6 +29,7 @@ from aggregator.ladder import few_bits, forgetting, stages
 from aggregator.models import backbone, exports, quantizing, versions
 from aggregator.policy.reasons import Ending
 from aggregator.storage.blobs import BlobError
+from aggregator.storage.job_state import stored_sums
 from aggregator.storage.tables import MASKED, DeviceSums, Export, Model
 from aggregator.upkeep import retention
 from aggregator.upkeep.retention import Kind
@@ -102,6 +103,10 @@ def _request_sums(context: JobContext) -> None:
             select(DeviceSums.device, DeviceSums.leaf, DeviceSums.digest).where(~DeviceSums.is_damaged)
         )
         found = [row for row in rows if row.digest in damaged and not row.digest.startswith(MASKED)]
+        lost_plain = damaged.intersection(row.plain_digest for row in stored_sums.with_plain_sums(session))
+    if lost_plain:  # they come again with the device's next sums
+        with context.store.transaction() as session:
+            session.execute(update(DeviceSums).where(DeviceSums.plain_digest.in_(lost_plain)).values(plain_digest=""))
     for device, leaf, digest in found:
         log.warning("the feature sums of %s are missing or damaged, and are requested again", device or leaf)
         with context.store.transaction() as session:
@@ -129,25 +134,27 @@ def _rebuild(context: JobContext) -> Iterator[tuple[str, str]]:
     damaged = context.fleet.blobs.damaged
     with context.store.reading() as session:
         current = versions.current(session)
-        origin = backbone.origin(session) if current.backbone else None
-        rows = [*versions.released(session).values()] if origin else [current]
-        integers = backbone.quantized(session, origin.backbone) if origin else {}
+        origins = backbone.all_origins(session) if current.backbone else []
+        rows = [*versions.released(session).values()] if origins else [current]
+        integers = {origin: backbone.quantized(session, origin.backbone) for origin in origins}
         candidates = versions.candidates(session)
         needed = retention.in_use(session, context)
     if not any(needed.get(digest) not in {None, Kind.UPDATE} for digest in list(damaged)):
         return
     _verify(context, [digest for digest, kind in needed.items() if digest and kind in {Kind.MODEL, Kind.EXPORT}])
-    if origin is not None:
-        if origin.digest in damaged and not _tried(lambda: versions.read_start_again(context, origin)):
+    pretrained = set[str]()
+    for origin in origins:
+        pretrained |= {origin.digest, *integers[origin].values()}
+        if origin.digest in damaged and not _tried(partial(versions.read_start_again, context, origin)):
             yield origin.digest, "the pretrained network"
-        for rung, digest in integers.items():
+        for rung, digest in integers[origin].items():
             if digest in damaged and not _quantize_again(context, origin, rung, digest):
                 yield digest, f"the network at {rung}"
     for row in candidates:
         if _has_damaged(context, row):
             _drop(context, row)
     for row in rows:
-        yield from _rebuild_version(context, row, {*integers.values(), origin.digest} if origin else set())
+        yield from _rebuild_version(context, row, pretrained)
 
 
 def _tried(rebuild: Callable[[], object]) -> bool:
@@ -209,7 +216,7 @@ def _restore_older(context: JobContext, row: Model) -> None:
     """Roll back to the newest version of a rung whose files are intact. Raises BlobError if there is none."""
     blobs = context.fleet.blobs
     with context.store.reading() as session:
-        first = backbone.origin(session).version if row.backbone else 0
+        first = backbone.first_version(session) if row.backbone else 0
         older = select(Model).where(
             Model.released, Model.rung == row.rung, Model.version.between(first, row.version - 1)
         )

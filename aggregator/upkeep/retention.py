@@ -149,7 +149,7 @@ def in_use(session: JobSession, context: JobContext | None) -> Files:
     released = stored_models.newest_versions(session, 2, only_released=True)  # newer ones may all be candidates
     models = [*released, *stored_models.newest_versions(session, 2), *stored_models.newest_with_files(session, 2)]
     if any(model.backbone for model in released):
-        found[backbone.origin(session).digest] = Kind.MODEL  # rungs are made from it
+        found |= {row.digest: Kind.MODEL for row in backbone.all_origins(session)}  # rungs are made from them
         models += [*versions.released(session).values(), *versions.candidates(session)]
         tried = (backbone.features_file(session, model.backbone) for model in models if model.on_trial)
         found |= {file.digest: Kind.EXPORT for file in tried if file is not None}

@@ -1,7 +1,8 @@
 """Validate MQTT messages from devices, and dispatch them by type."""
 
 import logging
-from collections.abc import Iterable, Iterator
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Final
@@ -12,7 +13,7 @@ from aggregator import classes, devices, rounds
 from aggregator.budgets import energy_ledger, usage
 from aggregator.context import FleetContext, JobContext
 from aggregator.devices import liveness
-from aggregator.ladder import assignment, forgetting
+from aggregator.ladder import assignment, forgetting, wanted_scores
 from aggregator.ladder.sums.collected_sums import has_no_labels
 from aggregator.members import placing, rollout
 from aggregator.models import deployed, exports
@@ -21,6 +22,8 @@ from aggregator.rounds.paths import masked
 from aggregator.rounds.paths.masked import Masking
 from aggregator.security import duplicates
 from aggregator.storage import outbox
+from aggregator.storage.job_state import stored_tasks
+from aggregator.storage.job_state.stored_tasks import OpenTask
 from aggregator.storage.records import DeviceChoice, DeviceInfo, DeviceReport
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, MaskSum, Round, RoundCode, Task, TaskState
@@ -49,6 +52,9 @@ from protocol.wire.topics import TopicKind, UplinkTopic
 log = logging.getLogger("bitfleet.aggregator")
 
 NO_TASK: Final = "0" * 32
+IDLE: Final = "idle"
+ACCEPTED_WITHIN_S: Final = 15.0
+"""A device that reports no task this long after an offer has lost it. Telemetry may be buffered for 5 s."""
 _CARRIED: Final[dict[TopicKind, tuple[type, ...]]] = {
     TopicKind.STATE: (State,),
     TopicKind.BIRTH: (Birth,),
@@ -192,13 +198,7 @@ def _dispatch(
         case TopicKind.BIRTH, Birth() as birth:
             _on_birth(session, context, device, birth)
         case TopicKind.TELEMETRY, Telemetry() as telemetry:
-            now = context.fleet.clock()
-            before = device.report
-            energy_ledger.book_telemetry(session, context.job, device, telemetry, now)
-            devices.on_telemetry(device, telemetry, now, envelope.time_ms / 1000)
-            if usage.on_telemetry(session, device, before, now):
-                assignment.assign(session, context.job, device)
-                exports.offer_model(session, context, device)
+            _on_telemetry(session, context, device, telemetry, envelope.time_ms / 1000)
         case TopicKind.RESPONSE, Decline() as decline:
             _require_task(where, decline.task)
             _on_decline(session, context, device, decline)
@@ -234,18 +234,56 @@ def _on_birth(session: JobSession, context: JobContext, device: Device, birth: B
     if has_changed and has_no_labels(session, device) and forgetting.delete_sums(session, context, device):
         log.info("device %s has no usable label left, so its sums are deleted", device.id)
     _forget_other_energy(session, device, before)
+    wanted_scores.take_from_birth(session, context, device)
     if not device.choice.is_made or device.info.inputs_to_choice != before.inputs_to_choice:
         assignment.assign(session, context.job, device)
     exports.offer_model(session, context, device)
     if returned or classes.own_names(device) != named:
         classes.send_class_names(session, context, device)
-    if returned and not device.quarantined:
-        planning.offer_again(session, context, device)
-        for kind in kinds.of_job(context.job) if has_open_task(session, device.id) else ():
-            kind.offer_again(session, context, device)
     if returned:
+        _repeat_offers(session, context, device)
         rollout.remind(session, context.fleet, device)
         masked.remind(session, context.fleet, device)
+
+
+def _on_telemetry(
+    session: JobSession, context: JobContext, device: Device, telemetry: Telemetry, clock_s: float
+) -> None:
+    now = context.fleet.clock()
+    before = device.report
+    energy_ledger.book_telemetry(session, context.job, device, telemetry, now)
+    devices.on_telemetry(device, telemetry, now, clock_s)
+    if usage.on_telemetry(session, device, before, now):
+        assignment.assign(session, context.job, device)
+        exports.offer_model(session, context, device)
+    offered = session.once(_offered_tasks).get(device.id, [])
+    if _has_lost_offer(telemetry, [task for task in offered if task.offered_at <= now - ACCEPTED_WITHIN_S]):
+        _repeat_offers(session, context, device, with_tuning=not telemetry.task)
+
+
+def _offered_tasks(session: JobSession) -> dict[str, list[OpenTask]]:
+    by_device = defaultdict[str, list[OpenTask]](list)
+    for task in stored_tasks.open_tasks(session):
+        if task.state is TaskState.OFFERED:
+            by_device[task.device].append(task)
+    return by_device
+
+
+def _has_lost_offer(telemetry: Telemetry, offered: Sequence[OpenTask]) -> bool:
+    """Telemetry names fine-tuning only while the device has no other task."""
+    if not telemetry.task:
+        return bool(offered) and telemetry.lifecycle == IDLE
+    is_tuning = any(task.id == telemetry.task and task.kind == RoundCode.TUNE for task in offered)
+    return is_tuning and any(task.kind != RoundCode.TUNE for task in offered)
+
+
+def _repeat_offers(session: JobSession, context: JobContext, device: Device, *, with_tuning: bool = True) -> None:
+    if device.quarantined:
+        return
+    planning.offer_again(session, context, device)
+    for kind in kinds.of_job(context.job) if has_open_task(session, device.id) else ():
+        if with_tuning or kind.name != RoundCode.TUNE:  # a repeated offer would extend its deadline
+            kind.offer_again(session, context, device)
 
 
 def _forget_other_energy(session: JobSession, device: Device, before: DeviceInfo) -> None:

@@ -29,7 +29,7 @@ from aggregator.mqtt.broker import BrokerUrl
 from aggregator.mqtt.connection import Connection, Link, Received, Sent
 from aggregator.storage import outbox
 from aggregator.storage.blobs import Blobs
-from aggregator.storage.tables import Device, Trial
+from aggregator.storage.tables import MAIN, Device, RefusalCount, Trial
 from aggregator.uplink import handlers
 from protocol.wire.messages import Need
 from protocol.wire.signing import SigningKey
@@ -297,3 +297,15 @@ def test_an_idle_coordinator_does_not_query_the_database(fleet: Fleet) -> None:
         event.listen(fleet.context.store.engine, "before_cursor_execute", lambda *_: asked.append(1))
         time.sleep(0.5)  # two and a half turns
         assert not asked
+
+
+def test_an_idle_job_is_stepped_again_only_for_a_table_that_it_has_read(fleet: Fleet, monkeypatch) -> None:
+    monkeypatch.setattr("aggregator.coordinator.POLL_INTERVAL_S", 3600.0)
+    coordinator = Coordinator(fleet.shared, None, Queue())
+    while coordinator._step(fleet.context):
+        pass
+    with fleet.shared.store.transaction() as session:
+        session.add(RefusalCount(device="", refusal="forged", count=1))
+    assert not coordinator._is_due(MAIN)
+    fleet.connected("pi-1")
+    assert coordinator._is_due(MAIN)

@@ -94,7 +94,9 @@ class AgentCode:
             task = offer.backbone, offer.held_out, offer.pictures
         offer = replace(offer, most_turned=len(pictures))  # or the result would depend on what earlier histories cached
         compute = lambda: self._compute(offer, pictures, base, classifiers)  # noqa: E731
-        return self._results.get((task, offer.turns, offer.probes, offer.classes, pictures), compute)
+        return self._results.get(
+            (task, offer.turns, offer.probes, offer.plain_source, offer.classes, pictures), compute
+        )
 
     def _compute(self, offer: Offer, pictures: frozenset[Picture], base: bytes, classifiers: bytes) -> Result:
         site = Site(

@@ -31,6 +31,7 @@ from edge.training.task import TrainerError
 from protocol.wire.chunks import chunk_at, chunk_count
 from protocol.wire.envelope import Stamp, seal
 from protocol.wire.messages import (
+    TELEMETRY_S,
     Birth,
     Cost,
     Decline,
@@ -44,6 +45,7 @@ from protocol.wire.messages import (
     RoundState,
     State,
     Status,
+    Telemetry,
 )
 from protocol.wire.spending import Use
 from protocol.wire.tasks import KEEPS_BUDGET, VALIDATION_ACCURACY, TaskKind, is_background, kind_of
@@ -86,6 +88,7 @@ class Device:
         cached: the pictures whose features it has, by backbone.
         tried: the rungs that it has run.
         owed_models: how many more models its own labels may bring: one from before them, and one with them.
+        loses_offer: whether its next task is lost. After `lost_at`, it sends the telemetry that shows this.
     """
 
     name: str
@@ -124,6 +127,8 @@ class Device:
     owed_models: int = 0
     power: Power = field(default_factory=Power)
     said_lacking: bool = False
+    loses_offer: bool = False
+    lost_at: float = 0.0
 
     def __post_init__(self) -> None:
         self.expenses = Expenses(self.name)
@@ -203,6 +208,10 @@ class Device:
                     self.announce(world)
                     self._steer(world)
                 self.install(world)
+            case Offer() if self.loses_offer:
+                self.loses_offer = False
+                self.lost_at = world.clock.wall()
+                world.counts["offers lost"] += 1
             case Offer():
                 self._on_offer(world, message)
             case RoundState():
@@ -332,6 +341,15 @@ class Device:
         if self.is_online:
             self.install(world)
             self._report_energy(world)
+            self._report_tasks(world)
+
+    def _report_tasks(self, world: "World") -> None:
+        """Other telemetry is left out, since it would take most of a history's time."""
+        if not self.lost_at or self.tasks or world.clock.wall() < self.lost_at + TELEMETRY_S:
+            return
+        self.lost_at = 0.0
+        lifecycle, task = ("training", self.training.task) if self.training else ("idle", "")
+        self._send(world, TOPICS.device(self.name, "tele"), Telemetry(lifecycle, task, 0.0, 0, 0, 0, 0.0))
 
     def _answer(self, world: "World", seconds: float, ago_s: float) -> None:
         """While the device is online, the user's program classifies pictures."""

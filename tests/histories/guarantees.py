@@ -57,6 +57,7 @@ class Judge:
         titles: by job and kind, the class name that the owner has chosen.
         unsure: jobs and kinds whose class has been without pictures. The fleet may then forget its name.
         reset_backbones: by job, the trained backbones that a reset has removed.
+        checked_versions: those that `currency` has checked, with their jobs.
     """
 
     def __init__(self, world: "World") -> None:
@@ -64,6 +65,7 @@ class Judge:
         self.titles = defaultdict[str, dict[str, str]](lambda: {kind: kind for kind in KINDS})
         self.unsure = set[tuple[str, str]]()
         self.reset_backbones = defaultdict[str, set[str]](set)
+        self.checked_versions = set[tuple[str, int]]()
         self._trainings = set[tuple[str, str]]()
         self._excused_tasks = set[str]()
         self.changed_at = world.clock.wall()
@@ -276,7 +278,8 @@ class Judge:
     def unfinished(self) -> list[tuple[str, str]]:
         """List the trainings that devices have worked on, and whose rung is the best that some device can afford."""
         needed = {(device.job, _best_rung(device).partition("@")[0]) for device in self._world.members}
-        return sorted(self._trainings & needed)
+        has_moved = self._world.counts["changes of network"]  # its completion ends the trainings of lower rungs
+        return [] if has_moved else sorted(self._trainings & needed)
 
     # --- health ---
 

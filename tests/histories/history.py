@@ -15,7 +15,7 @@ from functools import cache
 from pathlib import Path
 
 from fleets import postgres
-from histories import shortcuts, steps
+from histories import currency, shortcuts, steps
 from histories.aggregators import SharedExchange
 from histories.model_files import watching_the_solver
 from histories.violation import Code, Violation
@@ -23,13 +23,14 @@ from histories.world import Workshop, World
 
 _ONE_TRAINING = "; ".join(["wait 700"] * 4)
 STARTS = {
-    "empty": "",
-    "solved": "join oak ant bee; join fir bee cat; wait 70",
-    "trained": _ONE_TRAINING,
-    "two-rungs": f"budget fir 60; {_ONE_TRAINING}",
+    "empty": ("", ""),
+    "solved": ("empty", "join oak ant bee; join fir bee cat; wait 70"),
+    "trained": ("solved", _ONE_TRAINING),
+    "two-rungs": ("trained", f"budget fir 60; {_ONE_TRAINING}"),
+    "mirrored": ("empty", f"join oak gnu left; join fir gnu left; wait 70; {_ONE_TRAINING}"),
 }
-"""The fleets that histories begin with, each with the steps that make it of the one before. Each is made once."""
-START_WEIGHTS = (1, 2, 4, 3)
+"""The fleets that histories begin with, each with the fleet and the steps that it is made of. Each is made once."""
+START_WEIGHTS = (1, 2, 4, 3, 2)
 WITH_LEAVES = "-with-leaves"
 ENDS = ("settle together", "settle together", "settle in-turns")
 MEMORY = Path("/dev/shm")
@@ -81,12 +82,14 @@ class History:
 
 def _take(world: World, line: str) -> bool:
     try:
-        return steps.take(world, line)
+        is_taken = steps.take(world, line)
+        currency.check_current(world)
     except Violation:
         raise
     except Exception as error:
         where = traceback.extract_tb(error.__traceback__)[-1]
         raise Violation(Code.CRASH, f"{error!r} in {where.filename}:{where.lineno}") from error
+    return is_taken
 
 
 def _split(text: str) -> list[str]:
@@ -104,16 +107,16 @@ def _started(shop: Workshop, start: str) -> World:
 
 def _made(shop: Workshop, start: str) -> World:
     name = start.removesuffix(WITH_LEAVES)
-    place = list(STARTS).index(name)
-    if place:
-        world = _started(shop, start.replace(name, list(STARTS)[place - 1]))
+    before, lines = STARTS[name]
+    if before:
+        world = _started(shop, start.replace(name, before))
     else:
         world = World(shop, has_leaves=name != start)
         shutil.rmtree(world.folder, ignore_errors=True)
         world.open()
     with closing(world):
         world.run()
-        for line in _split(STARTS[name]):
+        for line in _split(lines):
             steps.take(world, line)
     world.folder.rename(shop.folder / start)
     return world
@@ -153,7 +156,8 @@ def _outcome(shop: Workshop, start: str, lines: Callable[[World], Iterator[str]]
         except Violation as violation:
             code = violation.code.value
             detail = violation.detail
-    return Outcome(str(history), code, detail, history.world.counts, time.process_time() - began_s)
+    counts = history.world.counts + Counter({"current versions checked": len(history.world.judge.checked_versions)})
+    return Outcome(str(history), code, detail, counts, time.process_time() - began_s)
 
 
 def replay(shop: Workshop, text: str) -> Outcome:

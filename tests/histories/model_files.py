@@ -26,7 +26,8 @@ from protocol.classifier.feature_sums import FeatureSums
 from protocol.operators import onnx_file
 from protocol.wire.messages import ModelOffer, Offer
 
-Labelled = dict[Picture, int]
+Labelled = dict[Picture, tuple[int, int]]
+"""Each picture's label and flips."""
 _Uploads = dict[str, dict[int, Labelled]]
 """By device and checksum."""
 
@@ -69,6 +70,8 @@ class ModelFile:
     offer: ModelOffer
     data: bytes = field(repr=False)
     pictures: frozenset[Picture] = field(repr=False)
+    flips: frozenset[tuple[int, int]] = frozenset()
+    """The pairs of a label and its flips."""
 
     def __deepcopy__(self, _: object) -> "ModelFile":
         return self
@@ -137,10 +140,14 @@ class Provenance:
 
     def note_sums(self, device: str, offer: Offer, payload: bytes, pictures: frozenset[Picture]) -> None:
         sums = feature_sums.read(payload)[1]
-        summed = {picture: offer.classes.index(picture.kind) for picture in pictures if picture.kind in offer.classes}
+        flips = dict(enumerate(offer.turns)) if sums.turned else {}
+        labels = {picture: offer.classes.index(picture.kind) for picture in pictures if picture.kind in offer.classes}
+        summed = {picture: (label, flips.get(label, 0)) for picture, label in labels.items()}
         assert len(summed) == sums.count
         uploads = self._sums[offer.backbone.hex()].setdefault(offer.job, {})
         uploads.setdefault(device, {0: {}})[_checksum(sums)] = summed
+        if plain := feature_sums.plain_in(payload):
+            self.note_sums(device, offer, plain, pictures)
 
     def note_training_offer(self, offer: Offer) -> None:
         rounds = self._rounds[_line_of(offer.job, offer.precision, offer.architecture)]
@@ -171,7 +178,7 @@ class Provenance:
         for uploads in self._sums[facts_of(data)["backbone"]].values():
             for summed in _adding_up_to(total, list(uploads.values())):
                 if (pictures := _learned(summed, total)) is not None:
-                    return ModelFile(offer, data, pictures)
+                    return ModelFile(offer, data, pictures, frozenset(summed[picture] for picture in pictures))
         raise AssertionError(f"version {offer.version} was not solved from one upload of each device for its backbone")
 
 
@@ -187,10 +194,10 @@ def _adding_up_to(total: _Total, uploads: Sequence[dict[int, Labelled]]) -> Iter
 
 def _learned(summed: Labelled, total: _Total) -> frozenset[Picture] | None:
     """Leave out the pictures of removed classes. Other labels that the total lacks were merged into its own."""
-    absent = sorted(set(summed.values()) - total.labels)
+    absent = sorted({label for label, _ in summed.values()} - total.labels)
     for count in range(len(absent) + 1):
         for removed in combinations(absent, count):
-            pictures = frozenset(picture for picture, label in summed.items() if label not in removed)
+            pictures = frozenset(picture for picture, (label, _) in summed.items() if label not in removed)
             if len(pictures) == total.pictures:
                 return pictures
     return None

@@ -11,7 +11,7 @@ from typing import NamedTuple
 import numpy as np
 from PIL import Image
 
-KINDS = ("ant", "bee", "cat", "dog", "elk")
+KINDS = ("ant", "bee", "cat", "dog", "elk", "gnu", "left", "right")
 """What pictures can show. These are also the names of the devices' class folders."""
 PIXELS = 16
 DAYS = 8
@@ -25,10 +25,12 @@ class Picture(NamedTuple):
     device: str
     kind: str
     number: int
+    shows: str = ""
+    """The kind that it really shows, if it has a wrong label."""
 
     @property
     def is_clear(self) -> bool:
-        return self.number % BLURRED_EVERY != BLURRED_EVERY - 1
+        return not self.shows and self.number % BLURRED_EVERY != BLURRED_EVERY - 1
 
     @property
     def path(self) -> Path:
@@ -38,10 +40,20 @@ class Picture(NamedTuple):
 @cache
 def pixels_of(picture: Picture) -> np.ndarray:
     """Return uint8[H, W]: the coarse pattern of the picture's kind, with noise of its own."""
-    pattern = np.random.default_rng(KINDS.index(picture.kind)).choice([-70, 70], (4, 4))
-    pattern_HW = np.kron(pattern, np.ones((PIXELS // 4, PIXELS // 4)))
-    noise_HW = np.random.default_rng(list(repr(tuple(picture)).encode())).normal(0, 25, pattern_HW.shape)
-    return np.clip(128 + picture.is_clear * pattern_HW + noise_HW, 0, 255).astype(np.uint8)
+    pattern_HW = np.kron(_pattern_of(picture.shows or picture.kind), np.ones((PIXELS // 4, PIXELS // 4)))
+    noise_HW = np.random.default_rng(list(repr(picture[:3]).encode())).normal(0, 25, pattern_HW.shape)
+    is_visible = picture.is_clear or bool(picture.shows)
+    return np.clip(128 + is_visible * pattern_HW + noise_HW, 0, 255).astype(np.uint8)
+
+
+def _pattern_of(kind: str) -> np.ndarray:
+    """The mirror keeps `gnu` and `left` apart, but turns `left` into `right`."""
+    if kind == "gnu":
+        return np.outer([70, -70, 70, -70], np.ones(4))
+    if kind in {"left", "right"}:
+        left = np.array([[-70, -70, -70, -70], [-70, -70, -70, -70], [70, 70, 70, 0], [70, 70, 70, 0]])
+        return left if kind == "left" else left[:, ::-1]
+    return np.random.default_rng(KINDS.index(kind)).choice([-70, 70], (4, 4))
 
 
 def batch_of(pictures: Iterable[Picture], pixels: int) -> np.ndarray:

@@ -7,6 +7,7 @@ from histories.violation import Code, Violation
 from histories.world import World
 
 from aggregator.health import Kind
+from aggregator.storage.tables import MAIN
 
 MINUTE_S = 60.0
 HOUR_S = 3600.0
@@ -20,7 +21,7 @@ MOST_PERIODS = 120
 LABEL_EVERY_S = 0.6 * TRAINING_S
 MOST_TRAINING_S = 20 * TRAINING_S
 """The longest training has eight rounds."""
-MAY_WAIT = {Code.OVER_LIMIT, Code.STILL_TRAINED, Code.UNFINISHED}
+MAY_WAIT = {Code.OVER_LIMIT, Code.STILL_TRAINED, Code.UNFINISHED, Code.NO_NETWORK}
 """What needs another backbone, and may therefore wait for an absent device that health names."""
 
 
@@ -106,6 +107,9 @@ def _gaps(world: World) -> list[Violation]:
     gaps = list(world.judge.gaps(world.members))
     for job, precision in world.judge.unfinished():
         gaps.append(Violation(Code.UNFINISHED, f"devices of job {job} have trained {precision} in vain"))
+    context = world.root.fleet.jobs[MAIN]
+    if context.move and world.judge.has_two_classes(world.judge.wanted(MAIN), MAIN):
+        gaps.append(Violation(Code.NO_NETWORK, "the fleet has not moved to its new network"))
     return gaps
 
 

@@ -1,33 +1,43 @@
 """The steps of a history. Each is written as words, such as `label oak cat 8`, and lists its possible arguments."""
 
 import re
+from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from itertools import permutations, product
+from itertools import combinations, permutations, product
 
 from bitfleet.local.stand_in import key_of
-from histories import settling
+from histories import currency, settling
 from histories.agent_code import WITH_SETTING
-from histories.aggregators import JOB, LEAVES, ROOT
+from histories.aggregators import ENERGY_MJ, JOB, LEAVES, NETWORK, OTHER_NETWORK, ROOT
 from histories.device import Device
-from histories.pictures import KINDS, LEFTOVER_FILES
+from histories.pictures import KINDS, LEFTOVER_FILES, Picture
 from histories.settling import DAY_S, MINUTE_S
 from histories.violation import Code, Violation
 from histories.world import World
 from sqlalchemy import select
 
 from aggregator import classes, rounds
-from aggregator.api import added_jobs, fleet_commands
+from aggregator.api import added_jobs, export_plan, fleet_commands
+from aggregator.api.export_plan import ExportState
 from aggregator.context import FleetContext, JobContext
 from aggregator.errors import CommandRefused
+from aggregator.ladder import requests
 from aggregator.members import joining
+from aggregator.merge.global_model import GlobalModel
+from aggregator.models.export_order import Order
+from aggregator.rounds import new_features
 from aggregator.storage.tables import MAIN, Model
 
 NAMES = ("oak", "fir", "yew", "teak", "lime", "plum")
 MOST_MEMBERS = 4
-OTHER_NAMES = dict(zip(KINDS, ("emmet", "drone", "tiger", "hound", "moose"), strict=True))
+OTHER_NAMES = dict(
+    zip(KINDS, ("emmet", "drone", "tiger", "hound", "moose", "wildebeest", "port", "starboard"), strict=True)
+)
 SIDE_JOB = "side"
+SWAPPED = 2
+EXPORT_POLLS = 12
 ADVICE = re.compile(r"(forget (?P<device>\w+)|restore (?P<version>\d+))( --job (?P<job>\w+))?")
 FEW_MINUTES_S = 5 * MINUTE_S
 
@@ -179,6 +189,37 @@ def delete(world: World, name: str, kind: str, amount: str) -> None:
     device.announce(world)
     if amount != "one":
         world.judge.excuse_trainings()
+
+
+def _swaps(world: World) -> Iterable[tuple[str, ...]]:
+    for device in world.members:
+        counts = Counter(picture.kind for picture in device.readable)
+        kinds = sorted(kind for kind, count in counts.items() if count >= 4 * SWAPPED)
+        yield from ((device.name, *two) for two in combinations(kinds, 2))
+
+
+@step(2, _swaps)
+def swap(world: World, name: str, *kinds: str) -> None:
+    """Exchange the labels of a few pictures, so that no class changes its size."""
+    device = world.devices[name]
+    before = sorted(device.pictures)
+    for old_kind, new_kind in permutations(kinds):
+        for old in [picture for picture in before if picture.kind == old_kind][:SWAPPED]:
+            device.pictures ^= {old, Picture(name, new_kind, device.labelled, old_kind)}
+            device.labelled += 1
+    device.announce(world)
+    world.counts["labels swapped"] += 1
+
+
+def _has_mirror_image(world: World) -> Iterable[tuple[object, ...]]:
+    has_left = any(picture.kind == "left" for device in world.members for picture in device.pictures)
+    return _members(lambda device: has_left and device.is_mounted)(world)
+
+
+@step(4, _has_mirror_image)
+def add_mirror_image(world: World, name: str) -> None:
+    world.label(world.devices[name], "right", 12)
+    world.counts["mirror images added"] += 1
 
 
 @step(1.5, _members(lambda device: device.is_mounted))
@@ -344,8 +385,41 @@ def obey(world: World) -> None:
         raise Violation(Code.BAD_COMMAND, f"the advised '{found[0]}' answers: {error}") from error
 
 
+@step(2.5, _always(list(ENERGY_MJ)[:2]), is_change=False)
+def export(world: World, rung: str) -> None:
+    """Follow the plan as the command does. A file without a warning must be current."""
+    for poll in range(EXPORT_POLLS):
+        world.let_leaves_report()
+        context = _job(world, MAIN)
+        with context.store.reading() as session:
+            plan = export_plan.plan(session, context.job, Order(rung), context)
+        if plan.state is ExportState.READY and not plan.warnings:
+            currency.check_version(world, context, plan.version, rung)
+        if plan.state in {ExportState.READY, ExportState.BLOCKED}:
+            world.counts[f"exports {plan.state}"] += 1
+            return
+        if plan.state is ExportState.NEEDS_REQUEST:
+            requests.request_rung(context, rung, once=True)
+        world.wait(4.0 * 2**poll)
+    raise Violation(Code.NO_EXPORT, f"the export still waits: {plan.text}")
+
+
+@step(1, lambda world: [] if world.has_leaves or world.is_damaged else [()])
+def change_network(world: World) -> None:
+    """Restart with the other of two networks. During a move, that gives it up."""
+    context = _job(world, MAIN)
+    other = OTHER_NETWORK if context.configured_job.architecture == NETWORK else NETWORK
+    world.jobs[MAIN] = replace(JOB, architecture=other)
+    if context.move is None:  # these networks have no file for the settings to name
+        context.job = world.jobs[MAIN]
+        new_features.begin_move(context, GlobalModel.fresh(other, JOB.seed), "the fleet moves")
+    world.start(ROOT)
+    world.judge.excuse_trainings()
+    world.counts["changes of network"] += 1
+
+
 def _place_devices(world: World) -> None:
-    world.jobs = {name: context.job for name, context in world.root.fleet.jobs.items()}
+    world.jobs = {name: context.configured_job for name, context in world.root.fleet.jobs.items()}
     world.judge.excuse_trainings()
     for device in world.devices.values():
         device.job = device.group if device.group in world.jobs else MAIN
@@ -360,7 +434,9 @@ def _place_devices(world: World) -> None:
 def add_job(world: World) -> None:
     fleet = world.root.fleet
     new = added_jobs.prepare(fleet, SIDE_JOB, [])
-    added_jobs.add_job(fleet, SIDE_JOB, replace(new, job=replace(JOB, groups=new.job.groups)))
+    added_jobs.add_job(
+        fleet, SIDE_JOB, replace(new, job=replace(JOB, architecture=new.job.architecture, groups=new.job.groups))
+    )
     _place_devices(world)
 
 
@@ -385,6 +461,11 @@ def regroup(world: World, name: str) -> None:
 @step(1.5, lambda world: product(world.aggregators))
 def restart(world: World, aggregator: str) -> None:
     world.start(aggregator)
+
+
+@step(2, _members(lambda device: device.is_online and not device.loses_offer))
+def lose_offer(world: World, name: str) -> None:
+    world.devices[name].loses_offer = True
 
 
 @step(0.7, _members(lambda device: device.model, ("sums", "model", "classifiers", "weights")))

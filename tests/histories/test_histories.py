@@ -21,6 +21,11 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_sta
 from support.commands.documents import ROOT
 from support.servers.programs import needs
 
+from aggregator.ladder import freshness
+from aggregator.ladder.sums import inputs
+from aggregator.models import versions
+from aggregator.policy.coverage import covers
+from aggregator.policy.freshness import Change, Freshness
 from edge.policy.work import Course
 
 REGRESSIONS = {
@@ -44,6 +49,10 @@ REGRESSIONS = {
     ),
     "advice works": "start two-rungs; label oak ant 1; wait 70; label oak ant 1; wait 70; forget fir; obey",
     "restore does not undo a deletion": "start two-rungs; delete oak bee all; wait 10; restore main -3; wait 70",
+    "a lost offer is repeated": "start trained; lose-offer oak; label oak dog 8; wait 400",
+    "a move goes on learning and forgetting": (
+        "start trained; sleep fir; change-network; delete oak ant all; wait 400; export W8A8; settle together"
+    ),
     "a class is renamed back": "start solved; rename main cat; wait 70; rename main cat; settle together",
     "health notices an old name": "start solved; rename main cat; wait 70; rename main cat; wait 400",
     "devices of a removed job return": "start trained; add-job; regroup fir; wait 70; remove-job; settle together",
@@ -76,6 +85,7 @@ BROKEN_RULES = {
     "offers.in_the_way": ("a task", "start solved; steady-labels 4", Code.LABEL_WAITS),
 }
 """Functions of the agent's policy, each with a wrong answer and a history that notices it."""
+SWAP_BETWEEN_EXPORTS = "start trained; export W4A4; swap oak ant bee; export W4A4"
 SEEDED = settings(
     max_examples=3,
     stateful_step_count=20,
@@ -174,3 +184,15 @@ def test_a_root_waits_for_a_leaf_that_has_lost_its_last_device(shop: Workshop) -
         moves = played.world.moves
         played.take("wait 700")
         assert played.world.moves == moves
+
+
+@pytest.mark.slow
+def test_judging_versions_by_their_class_sizes_breaks_a_guarantee(shop: Workshop, monkeypatch) -> None:
+    def by_class_sizes(session, row, _context=None) -> Freshness:
+        top = versions.current(session).coverage
+        is_level = covers(row.coverage, top) and covers(top, row.coverage)
+        return Freshness(frozenset(() if is_level else [Change.PICTURES]), inputs.stored_present(session, row))
+
+    assert history.replay(shop, SWAP_BETWEEN_EXPORTS).detail == ""
+    monkeypatch.setattr(freshness, "assess_version", by_class_sizes)
+    assert history.replay(shop, SWAP_BETWEEN_EXPORTS).code == Code.STALE

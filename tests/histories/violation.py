@@ -26,6 +26,10 @@ class Code(StrEnum):
     NOT_WELL = "all-is-well.untrue"
     SLEEPER = "all-is-well.sleeper"
     BAD_COMMAND = "all-is-well.command-fails"
+    STALE = "current.stale"
+    STALE_FLIPS = "current.flips"
+    NO_EXPORT = "arrives.export"
+    NO_NETWORK = "arrives.network"
     CRASH = "crash.exception"
 
 

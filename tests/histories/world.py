@@ -22,7 +22,7 @@ from aggregator.devices import liveness
 from aggregator.health import CHECK_EVERY_S, Problem
 from aggregator.storage.blobs import BlobError
 from aggregator.storage.tables import MAIN
-from protocol.wire.messages import Message, ModelOffer, Offer, RoundState
+from protocol.wire.messages import TELEMETRY_S, Message, ModelOffer, Offer, RoundState
 
 FIRST_TICK_S = 4.0
 TICK_GROWTH = 16
@@ -130,11 +130,13 @@ class World:
         return agents[device]
 
     def problems(self) -> list[Problem]:
-        """Return what the root's health check says, once the leaves have reported."""
-        if self.has_leaves:
-            for name in (*LEAVES, ROOT):
-                self._exchange(name)
+        """Return what the root's health check says."""
+        self.let_leaves_report()
         return self.root.problems()
+
+    def let_leaves_report(self) -> None:
+        for name in (*LEAVES, ROOT) if self.has_leaves else ():
+            self._exchange(name)
 
     # --- changes that both the owner's steps and settling make ---
 
@@ -160,6 +162,7 @@ class World:
             return None
         file = self.provenance.file_of(offer, data)
         self.counts[f"installs of {'trained ' * file.is_trained}{file.rung}"] += 1
+        self.counts["installs with flips"] += any(flips for _, flips in file.flips)
         self.judge.on_install(device, file)
         return file
 
@@ -231,6 +234,7 @@ class World:
         self.run()
         while seconds > 0 and not until():
             busy_s = [device.busy_s for device in self.online if device.training]
+            busy_s += [TELEMETRY_S for device in self.online if device.lost_at]
             step_s = min(tick_s, seconds, *busy_s)
             before = self.moves
             self.tick(step_s)
@@ -249,6 +253,9 @@ class World:
         if seconds >= CHECK_EVERY_S and self.judge.known_gap():
             self.problems()  # health measures how long a difference lasts
         self.clock.pass_(seconds)
+        for device in self.online:  # in place of their regular telemetry
+            presence = self.aggregators[device.home].fleet.presence
+            presence.on_heard(device.name, self.clock.steady(), sends_telemetry=False)
         for aggregator in self.aggregators.values():
             liveness.expire(aggregator.fleet, self.clock.steady())
             if self.is_damaged:

@@ -92,7 +92,7 @@ def test_agents_keep_answering_through_a_failed_a_killed_and_two_whole_moves(tmp
 
         moving = "serve", "--state", tmp_path / "fleet", "--network", "mobilenetv2"
         assert "has not moved to MobileNetV2, and is unchanged" in typed(*moving, code=1, folder="offline")
-        for moment, network in [("mark_missed", "resnet18"), ("committed", "mobilenetv2")]:
+        for moment, network in [("_note_network", "resnet18"), ("_keep_old_settings", "mobilenetv2")]:
             assert subprocess.run([sys.executable, "-c", KILLED, moment], check=False).returncode == -signal.SIGKILL
             assert settings().job.architecture.startswith(network)
 

@@ -49,7 +49,7 @@ def _target(session: JobSession, model: Model) -> Target:
         is_top=model.is_top,
         carries_labels=ladder.carries_labels(model),
         is_first=baseline is None or (needs_training(parse_rung(rung)) and not baseline.trained),
-        is_measured=bool(scores.total(model).pictures),
+        is_measured=bool(scores.total(scores.of_backbone(session, model.backbone)).pictures),
         is_trained=bool(model.trained),
         made_at=stored_models.backbone_made_at(session, model.backbone),
     )
@@ -131,7 +131,8 @@ def urgency_of_scores(session: JobSession, model: Model, names: Collection[str])
     if not keeping:
         return {}
     target = _target(session, model)
-    return {each.name: urgency.of_score(each, target, has_scored=each.name in model.scores) for each in keeping}
+    measured = scores.of_backbone(session, model.backbone)
+    return {each.name: urgency.of_score(each, target, has_scored=each.name in measured) for each in keeping}
 
 
 def waiting_to_score(session: JobSession, model: Model, due: set[str]) -> set[str]:
@@ -149,7 +150,8 @@ def spared_scores(session: JobSession, context: JobContext, model: Model, able: 
     others = able - (members(session).keys() if model.is_top else candidates)
     if not (candidates and others):
         return set()
-    if scores.total(model, others & model.scores.keys()).held_back >= LEAST_HELD_BACK:
+    measured = scores.of_backbone(session, model.backbone)
+    if scores.total(scores.only(measured, others)).held_back >= LEAST_HELD_BACK:
         return candidates
     there = devices.names_there(session, context.fleet.clock())
-    return set() if (others - model.scores.keys()).isdisjoint(there) else candidates
+    return set() if (others - measured.keys()).isdisjoint(there) else candidates

@@ -1,11 +1,11 @@
 """Feature sums from devices and leaf aggregators: validate them, store them, and select those that count."""
 
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from hashlib import sha256
 
-from aggregator import classes
+from aggregator import classes, ladder
 from aggregator.classes.growing import GrowingList
 from aggregator.context import JobContext
 from aggregator.models import versions
@@ -13,23 +13,21 @@ from aggregator.models.features import feature_shape
 from aggregator.storage import entries
 from aggregator.storage.blobs import BlobError
 from aggregator.storage.job_state import stored_sums
-from aggregator.storage.job_state.stored_sums import Stored
 from aggregator.storage.queries import once_per_reading
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import TOP_RUNG, Device, DeviceSums, LeafSum, Model, Task, Update
 from aggregator.tasks import offer_of
-from aggregator.tasks.view import Part
 from protocol.classifier import feature_sums
 from protocol.classifier.feature_sums import FeatureSums, SumsHeader
 from protocol.errors import Malformed, RemoteProtocolError
 from protocol.wire.messages import NO_PICTURES
 
 
-def fingerprint(session: JobSession, rows: Sequence[Stored | Part]) -> str:
+def fingerprint(session: JobSession, digests: Iterable[str]) -> str:
     """Hash the inputs of a solved classifier: the feature sums, and the merged, removed and renamed classes."""
-    if not rows:
+    parts = sorted(digests)
+    if not parts:
         return ""
-    parts = sorted(row.digest for row in rows)
     parts += [f"{at}={to}" for at, to in sorted(classes.joined(session).items())]
     parts += [f"-{at}" for at in classes.ignored(session)]
     if known := classes.known(session):
@@ -42,7 +40,7 @@ def fingerprint(session: JobSession, rows: Sequence[Stored | Part]) -> str:
 @once_per_reading
 def present_fingerprint(session: JobSession, backbone: str) -> str:
     """Return the `fingerprint` of a classifier that would be solved now."""
-    return fingerprint(session, stored_sums.usable_sums(session, backbone))
+    return fingerprint(session, stored_sums.usable_digests(session, backbone))
 
 
 def coverage_of(session: JobSession, sums: FeatureSums) -> dict[str, int]:
@@ -98,11 +96,21 @@ def require_fitting(context: JobContext, data: bytes, wanted: str) -> FeatureSum
     names = classes.names_of(context)
     if header.backbone.hex() != wanted:
         raise Malformed(f"sums over the features of {header.backbone.hex()[:12]}: expected those of {wanted[:12]}")
-    if header.inputs != feature_shape(context.job.network).inputs:
-        raise Malformed(f"sums over {header.inputs} features: expected those of {context.job.architecture}")
+    if header.inputs != feature_shape(context.network_of(wanted)).inputs:
+        raise Malformed(f"sums over {header.inputs} features: expected those of {context.network_of(wanted).spec}")
     if header.rows[-1].label >= len(names):
         raise Malformed(f"sums for class {header.rows[-1].label}: the fleet has {len(names)}")
     return feature_sums.decode(data)[1]
+
+
+def check_plain(context: JobContext, data: bytes) -> None:
+    """Raise RemoteProtocolError if sums without copies follow these sums, and are not of the same pictures."""
+    if plain := feature_sums.plain_in(data):
+        header, _ = feature_sums.read_header(data)
+        own, _ = feature_sums.read_header(plain)
+        if own != SumsHeader(header.backbone, header.source, header.inputs, header.rows, own.scale_tenths):
+            raise Malformed("sums without flipped copies: expected the same pictures, and nothing else")
+        require_fitting(context, plain, header.backbone.hex())
 
 
 def has_no_labels(session: JobSession, device: Device) -> bool:
@@ -143,6 +151,7 @@ def keep(session: JobSession, context: JobContext, received: Update | LeafSum, d
         unturned=header.unturned,
         has_probe=offer is not None and offer.probes and not header.unturned,
     )
+    row.plain_digest = _keep_plain(session, context, row, data) if row.turned else ""
     others = [other for other in stored_sums.of_sender(session, device, leaf) if other.backbone != row.backbone]
     for other in others:
         if other.doubt and other.source != row.source:
@@ -150,6 +159,39 @@ def keep(session: JobSession, context: JobContext, received: Update | LeafSum, d
             other.checked_at = 0.0
     session.merge(row)
     _delete_overtaken(session, row, others)
+
+
+def _keep_plain(session: JobSession, context: JobContext, new: DeviceSums, data: bytes) -> str:
+    """Return the digest of the same sums without copies: those that came with them, or else the earlier ones."""
+    if plain := feature_sums.plain_in(data):
+        return context.fleet.blobs.put(plain)
+    old = session.get(DeviceSums, (new.device, new.leaf, new.backbone))
+    if old is None or not new.source or (old.source, old.labels) != (new.source, new.labels):
+        return ""
+    return _plain_digest(old)
+
+
+def _plain_digest(row: DeviceSums) -> str:
+    if row.turned:
+        return row.plain_digest
+    return "" if row.is_damaged else row.digest
+
+
+def plain_source(session: JobSession, device: str, backbone: str) -> bytes:
+    """Return `Offer.plain_source`: the pictures of which a device need not send plain sums again, or zeros."""
+    row = session.get(DeviceSums, (device, "", backbone))
+    if row is None or not (row.source and _plain_digest(row)):
+        return bytes(32)
+    has_all_classes = row.pictures == session.get_one(Device, device).info.samples
+    return bytes.fromhex(row.source) if has_all_classes else bytes(32)
+
+
+def drop_copies(row: DeviceSums) -> None:
+    """Replace sums with their plain ones."""
+    row.digest = row.plain_digest
+    row.plain_digest = row.turns = ""
+    row.turned = row.unturned = 0
+    row.has_probe = row.is_damaged = False
 
 
 def _delete_overtaken(session: JobSession, new: DeviceSums, others: Sequence[DeviceSums]) -> None:
@@ -165,7 +207,7 @@ def _delete_overtaken(session: JobSession, new: DeviceSums, others: Sequence[Dev
         is_newest = new.backbone == released[TOP_RUNG].backbone
     else:
         is_newest = new.source == session.get_one(Device, new.device).info_or_blank.source
-    in_use = {row.backbone for row in released.values() if row.scores or row.is_top}
+    in_use = {row.backbone for row in released.values() if ladder.is_in_use(session, row)}
     for row in shrunk:
         if is_newest and row.backbone not in in_use:
             session.delete(row)

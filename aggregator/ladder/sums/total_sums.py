@@ -13,6 +13,7 @@ from operator import add, sub
 from typing import Final
 
 from aggregator.context import JobContext
+from aggregator.models.features import feature_shape
 from aggregator.storage.blobs import BlobError
 from aggregator.storage.job_state import stored_sums
 from aggregator.storage.store import JobSession
@@ -20,7 +21,6 @@ from aggregator.tasks.view import Part
 from protocol.classifier import feature_sums
 from protocol.classifier.feature_sums import FeatureSums
 from protocol.classifier.ridge import contradicting
-from protocol.model.pooling import roots_of
 
 CONTRADICTS: Final = "its labels contradict those of the other devices"
 STALE_SHARE: Final = 0.25
@@ -50,7 +50,7 @@ def trusted(context: JobContext, backbone: str, parts: Sequence[Part], combined:
     included = [part for part in parts if part in suspects or not part.doubt]
     devices = 2 * len(included) - len(parts)  # those that are left out already must stay a minority too
     total = combined(_total(context, backbone, included))
-    roots = roots_of(context.job.network)
+    roots = feature_shape(context.network_of(backbone)).roots
     wrong = set(contradicting(total, devices, list(suspects), lambda part: combined(read(context, part.digest)), roots))
     if wrong:
         included = [part for part in included if part not in wrong]

@@ -9,7 +9,8 @@ from typing import Final
 
 from aggregator import classes, devices, tasks
 from aggregator.context import JobContext
-from aggregator.ladder.sums import budgeted, collected_sums, wanted_turns
+from aggregator.ladder.sums import budgeted, collected_sums, inputs, wanted_turns
+from aggregator.ladder.sums.inputs import NO_SUMS
 from aggregator.leaves.registry import AWAY_S
 from aggregator.merge import MAX_UPDATES
 from aggregator.models import backbone, versions
@@ -27,8 +28,6 @@ WAIT_S: Final = 120.0
 """How long a round waits for devices that report no progress. Late sums still count."""
 GONE_S: Final = 7 * 86_400.0
 """A device that has been away for this long may never send sums for a new backbone."""
-NO_SUMS: Final = "none"
-"""The fingerprint of no sums."""
 PACE_S: Final = 60.0
 """The longest pause after rounds that have failed."""
 FIRST_BACKOFF_S: Final = 6.0
@@ -54,17 +53,17 @@ def waiting_for_energy(session: JobSession, model: Model) -> set[str]:
 def excused(session: JobSession, model: Model) -> dict[str, int]:
     """Count the pictures of the devices that are not asked for a version's sums because of their budgets."""
     members = budgeted.members(session)
-    due = _without_current_sums(session, model) if members else set()
+    due = without_current_sums(session, model) if members else set()
     names = budgeted.spared_sums(session, model, due) | budgeted.waiting_to_sum(session, model, due)
     return {name: members[name].pictures for name in names}
 
 
 def _needed(session: JobSession, model: Model) -> set[str]:
-    due = _without_current_sums(session, model)
+    due = without_current_sums(session, model)
     return due and due - budgeted.spared_sums(session, model, due)
 
 
-def _without_current_sums(session: JobSession, model: Model) -> set[str]:
+def without_current_sums(session: JobSession, model: Model) -> set[str]:
     """Name the devices with pictures whose sums for a version's backbone are missing or out of date."""
     known = classes.known(session)
     if known is None:
@@ -85,7 +84,14 @@ def _positions(own: str, names: tuple[str, ...]) -> frozenset[int]:
 def to_ask(session: JobSession, context: JobContext, model: Model) -> set[str]:
     """Name the devices whose sums are outdated or have forbidden turns, and that are not computing new ones."""
     due = outdated_devices(session, model) | wanted_turns.with_forbidden(session, context, model)
-    return due and due - computing(session, context, model)
+    return due and _knowing_network(session, context, model, due) - computing(session, context, model)
+
+
+def _knowing_network(session: JobSession, context: JobContext, model: Model, names: set[str]) -> set[str]:
+    """Leave out the agents that run the job's network, but are too old for the one that it is moving to."""
+    if context.move is None or context.move.backbone != model.backbone:
+        return names
+    return names & stored_devices.capable_members(session, devices.capability_for(context.move.job))
 
 
 def computing(session: JobSession, context: JobContext, model: Model) -> set[str]:
@@ -132,11 +138,13 @@ def has_changed(session: JobSession, context: JobContext, model: Model) -> bool:
 
     Sums whose classifier was rejected are not tried again. A leaf compares with what it has last sent to its root.
     """
-    now = collected_sums.present_fingerprint(session, model.backbone) or NO_SUMS
+    freshness = inputs.assess_stored(session, model)
+    now = freshness.present.sums
     if context.fleet.root is not None:
         return now != (stored_rounds.last_added_sums(session, model.backbone) or NO_SUMS)
     rejected = stored_rounds.last_rejected_sums(session, model.backbone, model.version)
-    is_new = now != (rejected or model.sums or NO_SUMS)
+    is_unrecorded = not model.sums and now != NO_SUMS
+    is_new = now != rejected if rejected else freshness.needs_solving or is_unrecorded
     if now == NO_SUMS:  # only the top rung is withdrawn for that
         return is_new and bool(model.held_out) and is_main(model) and not context.job.helpers
     return is_new or (bool(model.held_out) and not context.fleet.blobs.damaged.isdisjoint(model.files))
@@ -144,13 +152,13 @@ def has_changed(session: JobSession, context: JobContext, model: Model) -> bool:
 
 def gap(session: JobSession, context: JobContext, model: Model) -> MissingData:
     """Compare the sums for a version's backbone with those of the top rung, which has all that the fleet knows."""
-    top = versions.before_move(session, model) or versions.current(session)
+    top = versions.current(session)
     if model.backbone == top.backbone:
         return MissingData()
     by_name = collected_sums.naming(session)
     missing = {
         device or f"{LEAF}{leaf}": by_name(Counter(learned) - Counter(summed or {}))
-        for device, leaf, learned, summed in stored_sums.possibly_behind(session, model.backbone, top.backbone)
+        for device, leaf, learned, summed, _ in stored_sums.possibly_behind(session, model.backbone, top.backbone)
     }
     if not missing:
         return MissingData()
@@ -182,7 +190,7 @@ def gone(session: JobSession, context: JobContext) -> MissingData:
 def _about_to_send(session: JobSession, context: JobContext, model: Model) -> set[str]:
     """Name the devices and leaves that are online, except those that were asked long ago and have not answered."""
     now = context.fleet.clock()
-    there = devices.names_there(session, now, with_pictures=True)
+    there = _knowing_network(session, context, model, devices.names_there(session, now, with_pictures=True))
     there -= {task.device for task in open_tasks(session, context, [model.backbone]) if task.offered_at <= now - WAIT_S}
     there -= stored_devices.without_precision(session)  # an agent that is too old is never asked
     return there | {f"{LEAF}{name}" for name in leaves_to_ask(session, context, model)}
@@ -213,7 +221,7 @@ def turners(view: FleetView, model: Model, most: int = MAX_UPDATES) -> list[Devi
     due = wanted_turns.lagging(view.session, view.context, model)
     if not due:
         return []
-    due -= _without_current_sums(view.session, model) | computing(view.session, view.context, model)
+    due -= without_current_sums(view.session, model) | computing(view.session, view.context, model)
     return view.first(most, due & view.names_there)
 
 
@@ -245,7 +253,7 @@ def has_files(session: JobSession, context: JobContext, model: Model) -> bool:
     """Whether the backbone's weights, and the file that computes its features, are there and intact."""
     file = backbone.features_file(session, model.backbone)
     weights = backbone.quantized(session, model.backbone).get(model.rung)
-    if file is not None and file.version < model.version and versions.is_move(session, model):
+    if file is not None and file.version < backbone.origin(session).version:
         return False  # it is from an earlier time with this network, and may be gone
     return file is not None and weights not in context.fleet.blobs.damaged
 

@@ -1,6 +1,7 @@
 """Which devices are asked for a probe or for turned copies, and what their offers say.
 
 Both come with a device's feature sums. A round that is opened only for them makes way for labels at once.
+Sums without copies are stored too, so that a flip can be forbidden while their device is away.
 """
 
 from collections import Counter
@@ -11,10 +12,11 @@ from typing import Final
 
 from aggregator import classes, ladder
 from aggregator.context import JobContext
-from aggregator.ladder.sums import budgeted
+from aggregator.ladder.sums import budgeted, collected_sums
 from aggregator.ladder.turns import decisions, words
-from aggregator.ladder.turns.decisions import Plan, plan_of
+from aggregator.ladder.turns.decisions import Plan, Question, plan_of
 from aggregator.models import versions
+from aggregator.policy.freshness import has_other_flips
 from aggregator.policy.turns import MOST_PICTURES
 from aggregator.storage.blobs import BlobError
 from aggregator.storage.job_state import stored_sums
@@ -30,12 +32,12 @@ LAGGING_SHARE: Final = 0.1
 
 
 def with_forbidden(session: JobSession, context: JobContext, model: Model) -> set[str]:
-    """Name the devices whose sums have turns that are no longer allowed. Their labels may be wrong."""
-    rows = stored_sums.flipped_sums(session, model.backbone)
+    """Name the devices whose sums have flips that are no longer allowed, and that have sent no plain sums."""
+    rows = [row for row in stored_sums.flipped_sums(session, model.backbone) if not row.plain_digest]
     if not rows:
         return set()
     allowed = plan_of(session, context).allowed
-    due = {row.device for row in rows if _exceeds(row, bytes.fromhex(row.turns), allowed)}
+    due = {row.device for row in rows if has_other_flips(flips_in(row), allowed)}
     return due - budgeted.waiting_to_sum(session, model, due)
 
 
@@ -54,16 +56,20 @@ def _of_able(session: JobSession, model: Model) -> Sequence[DeviceSums]:
     return stored_sums.learned_sums(session, model.backbone, turns.CAPABILITY)
 
 
-def _exceeds(row: DeviceSums, one: bytes, other: bytes) -> bool:
-    """Whether one list of turns by label has a turn that the other lacks, for a class of these sums."""
-    pairs = enumerate(zip(one, other.ljust(len(one), b"\0"), strict=False))
-    return any(ours & ~theirs for label, (ours, theirs) in pairs if str(label) in row.labels)
+def flips_in(row: DeviceSums | stored_sums.Stored) -> bytes:
+    """Return the flips in these sums, by label."""
+    return _for_classes(row, bytes.fromhex(row.turns)) if row.turned else b""
+
+
+def _for_classes(row: DeviceSums | stored_sums.Stored, by_label: bytes) -> bytes:
+    return bytes(flips if str(label) in row.labels else 0 for label, flips in enumerate(by_label))
 
 
 def _lacks_copies(row: DeviceSums, plan: Plan) -> bool:
-    if _exceeds(row, plan.in_sums, bytes.fromhex(row.turns)):
+    wanted = _for_classes(row, plan.in_sums)
+    if has_other_flips(wanted, bytes.fromhex(row.turns)):
         return True
-    return _exceeds(row, plan.in_sums, b"") and row.unturned > LAGGING_SHARE * row.pictures
+    return any(wanted) and row.unturned > LAGGING_SHARE * row.pictures
 
 
 def _probers(session: JobSession, model: Model, plan: Plan, rows: Sequence[DeviceSums]) -> list[DeviceSums]:
@@ -86,20 +92,39 @@ def _pictures(session: JobSession, rows: Iterable[DeviceSums]) -> Counter[int]:
     return found
 
 
+def _asked_for_probes(session: JobSession, plan: Plan) -> list[DeviceSums]:
+    top = versions.current(session)
+    return _probers(session, top, plan, _of_able(session, top)) if plan.open_questions else []
+
+
+def decidable_questions(session: JobSession, context: JobContext) -> list[Question]:
+    """List the questions whose flips the stored probes can decide."""
+    plan = plan_of(session, context)
+    rows = _asked_for_probes(session, plan)
+    expected = _pictures(session, rows)
+    probed = _pictures(session, (row for row in rows if row.has_probe))
+    return [question for question in plan.open_questions if question.can_be_decided(probed, expected)]
+
+
 def settle(context: JobContext) -> None:
-    """Make the decisions that the stored probes allow."""
+    """Make the decisions that the stored probes allow, and remove the copies that are not allowed."""
     with context.store.reading() as session:
-        plan = plan_of(session, context)
-        if not plan.open_questions:
-            return
-        top = versions.current(session)
-        rows = _probers(session, top, plan, _of_able(session, top))
-        expected = _pictures(session, rows)
-        probed = _pictures(session, (row for row in rows if row.has_probe))
-    ready = [each for each in plan.open_questions if each.can_be_decided(probed, expected)]
-    if ready:
+        questions = decidable_questions(session, context)
+        rows = _asked_for_probes(session, plan_of(session, context)) if questions else []
+        has_forbidden = bool(_replaceable(session, context))
+    if questions:
         with suppress(BlobError):  # `aggregator.upkeep.repair` asks for the sums again
-            decisions.decide(context, ready, [row.digest for row in rows if row.has_probe])
+            decisions.decide(context, questions, [row.digest for row in rows if row.has_probe])
+    if questions or has_forbidden:
+        with context.store.transaction() as session:
+            for row in _replaceable(session, context):
+                collected_sums.drop_copies(row)
+
+
+def _replaceable(session: JobSession, context: JobContext) -> list[DeviceSums]:
+    rows = stored_sums.with_plain_sums(session)
+    allowed = plan_of(session, context).allowed if rows else b""
+    return [row for row in rows if has_other_flips(flips_in(row), allowed)]
 
 
 def with_turns(
@@ -118,6 +143,8 @@ def with_turns(
         if turns.CAPABILITY not in row.info.codecs:
             continue
         fields = {**own.fields, "turns": plan.in_sums, "probes": row.id in probers}
+        if plan.in_sums:
+            fields["plain_source"] = collected_sums.plain_source(session, row.id, base.backbone)
         if row.id not in on_budget:
             fields["most_turned"] = MOST_PICTURES if has_time else WITH_LABELS
         elif is_turning or (fields.get("may_wait") and row.id not in bystanders):
@@ -126,9 +153,10 @@ def with_turns(
     return found
 
 
-def facts(session: JobSession, context: JobContext, base: Model) -> dict[str, str]:
-    """Return the metadata on turns for a classifier that is solved from the stored sums."""
+def facts(session: JobSession, context: JobContext, base: Model, flips: bytes) -> dict[str, str]:
+    """Return the metadata for a classifier whose sums have these flips."""
     plan = plan_of(session, context)
-    has_copies = any(not row.doubt for row in stored_sums.flipped_sums(session, base.backbone))
-    has_turns = has_copies if plan.in_sums else plan.allowed and base.trained
-    return turns.facts(plan.in_sums, words.describe(plan)) if has_turns else {}
+    if has_other_flips(flips, plan.in_sums):
+        return turns.facts(plan.in_sums, words.LEFT_OVER)
+    has_flips = any(flips) if plan.in_sums else plan.allowed and base.trained
+    return turns.facts(plan.in_sums, words.describe(plan)) if has_flips else {}

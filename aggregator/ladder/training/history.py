@@ -7,6 +7,7 @@ from typing import Final
 
 from pydantic import BaseModel, Field
 
+from aggregator import ladder
 from aggregator.context import JobContext
 from aggregator.ladder.training import paused_training
 from aggregator.models import evaluation, versions
@@ -34,6 +35,7 @@ class TrainingState(StrEnum):
     NOT_IN_USE = "not-in-use"
     REJECTED = "rejected"
     DIVERGED = "diverged"
+    STOPPED = "stopped"
 
 
 class TrainingStep(BaseModel):
@@ -98,12 +100,20 @@ def recent(session: JobSession, context: JobContext) -> list[TrainingView]:
     numbers = [row.number for each in found for row in (*each.tuning, *each.validating)]
     log = training_log.read(session, context.name, numbers)
     of_leaves = stored_tasks.merged_leaf_sums(session, numbers)
-    models = [*versions.released(session).values(), *versions.candidates(session)]
+    models = [*versions.released(session).values(), *_active_candidates(session, context)]
     views = [_view(each, _state(each, current, models), log, of_leaves) for each in reversed(found)]
     evaluated = evaluation.newest(session, context)
     for each in views:
         each.is_unproven = bool(each.results) and evaluated is not None and evaluated.claim is None
     return views
+
+
+def _active_candidates(session: JobSession, context: JobContext) -> list[Model]:
+    """Leave out those whose rung nobody wants any more. Their work goes on only if that changes."""
+    trained = ladder.to_train(session, context)
+    validated = ladder.in_demand(session, context)
+    rows = versions.candidates(session)
+    return [row for row in rows if row.rung in (validated if row.backbone else trained)]
 
 
 def _step_of(row: Round) -> int:
@@ -150,6 +160,8 @@ def _state(training: _Rounds, current: Round | None, models: Sequence[Model]) ->
             if model.released:
                 return TrainingState.IN_USE
             return TrainingState.VALIDATING if model.backbone else TrainingState.RUNNING
+    if terms_of(last).rounds and not terms_of(last).outcome:
+        return TrainingState.STOPPED
     is_rejected = terms_of(last).outcome in {Outcome.UNPROVEN, Outcome.WORSE, Outcome.RUINED}
     return TrainingState.REJECTED if is_rejected else TrainingState.NOT_IN_USE
 

@@ -109,7 +109,7 @@ def wanted_passes(job: Job, schedule: Schedule, devices: int) -> int:
 
 def last_rounds(session: JobSession, rung: str, count: int) -> list[Round]:
     """List a rung's newest rounds of training that were merged or have diverged, newest first."""
-    return stored_rounds.decided_tuning(session, rung, backbone.origin(session).version, count)
+    return stored_rounds.decided_tuning(session, rung, backbone.first_version(session), count)
 
 
 def has_diverged(last: Round) -> bool:

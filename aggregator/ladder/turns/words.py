@@ -23,6 +23,9 @@ _WHY_NOT: Final = {
     Basis.TOO_MANY: f"mirrored copies add little to more than {MOST_PICTURES:,} pictures",
     Basis.UNSUPPORTED: "mirrored copies do not work with secure aggregation or leaf aggregators",
 }
+LEFT_OVER: Final = (
+    "Its classifier still has mirrored or flipped copies of some pictures, which the fleet no longer uses."
+)
 
 
 def describe(plan: Plan) -> str:

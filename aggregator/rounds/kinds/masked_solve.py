@@ -12,6 +12,7 @@ from typing import Final
 
 from aggregator import classes, devices
 from aggregator.context import JobContext
+from aggregator.ladder import next_network
 from aggregator.ladder.sums import collected_sums, wanted_sums
 from aggregator.merge import MAX_UPDATES
 from aggregator.models import versions
@@ -19,11 +20,13 @@ from aggregator.models.features import feature_shape
 from aggregator.rounds.kinds.base import Checked, Tally
 from aggregator.rounds.kinds.solve import FeatureTotal, Solve
 from aggregator.settings.job import Job
+from aggregator.storage import entries
 from aggregator.storage.job_state import stored_rounds, stored_sums, stored_tasks
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import MASKED, Device, DeviceSums, LeafSum, Model, Round, RoundState, Update
 from aggregator.tasks.planning import terms_of
 from aggregator.tasks.view import Due, FleetView, Part, Rejection, Step
+from protocol import networks
 from protocol.classifier.feature_sums import FeatureSums
 from protocol.cli.text import plural
 from protocol.errors import Malformed
@@ -61,7 +64,8 @@ class MaskedTotal(FeatureTotal):
     def record(self, session: JobSession, current: Round) -> None:
         """Record which devices went into the new version, omitting any that have since been removed."""
         counts = {str(label): self.sums.of_label(label) for label in self.sums.labels}
-        current.terms = current.terms | {"sums": collected_sums.fingerprint(session, self.parts), "pictures": counts}
+        fingerprint = collected_sums.fingerprint(session, (part.digest for part in self.parts))
+        current.terms = current.terms | {"sums": fingerprint, "pictures": counts}
         stored_sums.invalidate_for_masks(session)
         for row in devices.members(session):
             if header := self._headers.get(row.id):
@@ -95,11 +99,11 @@ class MaskedSolve(Solve):
         """`quorum` applies to the devices behind the newest version: without them, the next would know less."""
         session = view.session
         job = view.context.job
-        model = versions.current(view.session)
-        if next(super().due(view), None) is not None:
+        if isinstance(step := next(super().due(view), None), Step):
+            model = step.model
             working = wanted_sums.computing(session, view.context, model)
             invited = [row for row in view.ready if row.id not in working][:MAX_UPDATES]
-            in_use = versions.before_move(session, model) or model
+            in_use = versions.current(session)
             senders = {row.device for row in stored_sums.usable_sums(session, in_use.backbone)}
             members = {row.id for row in devices.members(session)}
             if len(invited) >= max(job.least, job.quorum_of(len(members & senders))):
@@ -108,7 +112,9 @@ class MaskedSolve(Solve):
     def lanes(self, session: JobSession, job: Job, count: int) -> Lanes:  # noqa: ARG002
         known = classes.known(session)
         assert known is not None, "devices are asked for sums over classes that are known"
-        return masked_sums.lanes_of(feature_shape(job.network).inputs, len(known.names))
+        move = entries.NEXT_NETWORK.get(session)
+        network = networks.parse(move.architecture) if move and next_network.candidate(session) else job.network
+        return masked_sums.lanes_of(feature_shape(network).inputs, len(known.names))
 
     def why_unable(self, job: Job, device: Device) -> str:
         if masked_sums.CAPABILITY in device.info.codecs:
@@ -116,12 +122,12 @@ class MaskedSolve(Solve):
         why = "its agent cannot add up features under masks, which this fleet's classifier needs"
         return super().why_unable(job, device) or why
 
-    def most_bytes(self, job: Job, offer: Offer) -> int:
-        return _lanes(job, offer).size_bytes
+    def most_bytes(self, job: Job, offer: Offer) -> int:  # noqa: ARG002
+        return _lanes(offer).size_bytes
 
     def check(self, context: JobContext, offer: Offer, manifest: Manifest, data: bytes) -> Checked:  # noqa: ARG002
         header, _ = masked_sums.read(data)
-        if header.backbone != offer.backbone or header.lanes != _lanes(context.job, offer):
+        if header.backbone != offer.backbone or header.lanes != _lanes(offer):
             found = f"{header.inputs} features of {header.backbone.hex()[:12]} in {header.classes} classes"
             raise Malformed(f"masked sums over {found}: the offer asked for others")
         return Checked(len(data))
@@ -162,8 +168,8 @@ class MaskedSolve(Solve):
 MASKED_SOLVE: Final = MaskedSolve()
 
 
-def _lanes(job: Job, offer: Offer) -> Lanes:
-    return masked_sums.lanes_of(feature_shape(job.network).inputs, len(offer.classes))
+def _lanes(offer: Offer) -> Lanes:
+    return masked_sums.lanes_of(feature_shape(networks.parse(offer.architecture)).inputs, len(offer.classes))
 
 
 def _brings_changes(view: FleetView, current: Round, model: Model) -> bool:

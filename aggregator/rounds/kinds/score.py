@@ -10,16 +10,16 @@ from math import ceil
 from typing import Final
 
 from pydantic import TypeAdapter
-from sqlalchemy import select
 
 from aggregator import ladder
 from aggregator.context import JobContext
-from aggregator.ladder import candidates, stages, version_state, wanted_scores
+from aggregator.ladder import assignment, candidates, stages, version_state, wanted_scores
 from aggregator.ladder.sums import budgeted, wanted_sums
 from aggregator.ladder.training import schedule
 from aggregator.ladder.turns.decisions import plan_of
 from aggregator.leaves.messages import RoundTerms
 from aggregator.models import scores, versions
+from aggregator.models.scores import DeviceScore
 from aggregator.policy.candidates import Judgement, Outcome, outcome_of
 from aggregator.policy.pretrained import can_release, judgement
 from aggregator.policy.reasons import Ending
@@ -33,7 +33,7 @@ from aggregator.settings.job import Job
 from aggregator.storage import columns, training_log
 from aggregator.storage.job_state import stored_tasks
 from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device, Model, Round, RoundCode, RoundState, Task, Update
+from aggregator.storage.tables import Device, Model, Round, RoundCode, RoundState, Task
 from aggregator.storage.training_log import Validation
 from aggregator.tasks import mark_missed, tasks_of, was_put_off
 from aggregator.tasks.planning import Work, terms_of
@@ -42,27 +42,33 @@ from protocol.classifier import held_out
 from protocol.errors import Malformed
 from protocol.model.rungs import needs_training, parse_rung
 from protocol.wire.messages import Manifest, Offer
-from protocol.wire.tasks import VALIDATION_ACCURACY
 
 _OF_LEAF: Final = TypeAdapter(dict[str, str])
 
 
 class Scores(Sum):
-    """Each device's encoded score. Versions are compared on the devices that have measured both."""
+    """Each device's newest score. One that is late may be of an earlier version than the round's."""
 
     def __init__(self, context: JobContext, current: Round) -> None:
         super().__init__(context, current)
-        self.by_device = dict[str, bytes]()
+        self.by_device = dict[str, DeviceScore]()
+        with context.store.reading() as session:
+            self._tasks = stored_tasks.merged_scores(session, current.number)
 
     def add(self, update: Part) -> None:
         self.parts.append(update)
-        self.by_device[update.device] = self.read(update.digest)
+        measured = DeviceScore(held_out.decode_score(self.read(update.digest)), *self._tasks[update.task])
+        if measured.version >= self.by_device.get(update.device, measured).version:
+            self.by_device[update.device] = measured
 
     def merge(self, of_leaf: Part) -> None:
-        self.by_device |= _decoded(self.read(of_leaf.digest))
+        for device, score in _decoded(self.read(of_leaf.digest)).items():
+            self.by_device[device] = DeviceScore(held_out.decode_score(score), self.current.base_version)
 
     def to_bytes(self) -> bytes:
-        return _OF_LEAF.dump_json({name: score.hex() for name, score in self.by_device.items()})
+        """The root takes all scores of a leaf for those of the round's version."""
+        own = {name: each.score for name, each in self.by_device.items() if each.version == self.current.base_version}
+        return _OF_LEAF.dump_json({name: held_out.encode_score(score).hex() for name, score in own.items()})
 
 
 def _decoded(data: bytes) -> dict[str, bytes]:
@@ -88,7 +94,8 @@ class Score(RoundKind):
 
     def terms(self, context: JobContext, number: int, step: Step) -> RoundTerms:  # noqa: ARG002
         """Divide the sample of devices among the leaves."""
-        room = wanted_scores.room_for(step.model)
+        with context.store.reading() as session:
+            room = wanted_scores.room_for(session, context, step.model)
         able = max(1, room, sum(step.leaves.values()))
         shares = {name: ceil(count * room / able) for name, count in step.leaves.items()}
         return RoundTerms(leaves=shares, scored=step.model.backbone, ladder=True, rung=step.rung)
@@ -151,10 +158,9 @@ class Score(RoundKind):
 
     def finish(self, context: JobContext, current: Round, collect: Collect) -> None:
         collect(total := self.new_sum(context, current))
-        measured = {name: held_out.decode_score(score) for name, score in total.by_device.items()}
         with move(context, RoundState.VALIDATING) as (session, moved):
             base = session.get_one(Model, current.base_version)
-            base.scores = scores.with_new(base, measured, _validation_accuracies(session, total.parts))
+            scores.record(session, base.backbone, total.by_device)
             _drop_unrenewed(session, context, base)
             moved.candidate = base.digest
 
@@ -171,7 +177,7 @@ class Score(RoundKind):
                     schedule.note_outcome(session, base, outcome)
                     _log_result(session, base, outcome)
                     if found is Judgement.NO_BETTER and needs_training(parse_rung(base.rung)):
-                        committing.serve(session, context, current)  # devices may now run it untrained
+                        assignment.offer_rungs(session, context, current.number)  # devices may now run it untrained
             if found in {Judgement.NO_BETTER, Judgement.NOT_COMPARED}:
                 return candidates.drop(
                     context, current, _objection(rung.name, found, candidate.comparison), Ending.NO_BETTER
@@ -181,34 +187,26 @@ class Score(RoundKind):
                 made = candidates.successor(
                     current, base, backbone=base.backbone, held_out=base.held_out, **base.solved
                 )
-                made.scores = scores.as_own(base)
                 return committing.release(context, current, made, base)
         with move(context, RoundState.COMMITTED) as (session, moved):
             moved.closed_at = context.fleet.clock()
             if is_approved:
                 stages.approve(session.get_one(Model, base.version))
             if base.released:
-                committing.serve(session, context, current)
+                assignment.offer_rungs(session, context, current.number)
         return None
 
 
 SCORE: Final = Score()
 
 
-def _validation_accuracies(session: JobSession, parts: Sequence[Part]) -> dict[str, float]:
-    """Read them from the scores' manifests (BF-155), by device."""
-    rows = select(Update.device, Update.accuracy).where(Update.task.in_([part.task for part in parts]))
-    rows = rows.join(Device, Device.id == Update.device).where(columns.CODECS.contains(f'"{VALIDATION_ACCURACY}"'))
-    return {row.device: row.accuracy for row in session.execute(rows.order_by(Update.received_at))}
-
-
 def _log_result(session: JobSession, candidate: Model, outcome: Outcome) -> None:
     if not candidate.trained_in:
         return
     baseline = versions.released(session)[candidate.rung]
-    both = candidate.scores.keys() & baseline.scores.keys()
-    before, pictures_before = scores.on_validation(baseline, both)
-    after, pictures = scores.on_validation(candidate, both)
+    of_baseline, of_candidate = version_state.paired_scores(session, candidate, baseline)
+    before, pictures_before = scores.on_validation(of_baseline)
+    after, pictures = scores.on_validation(of_candidate)
     with training_log.changing(session, candidate.job, candidate.trained_in[-1]) as entry:
         entry.results[candidate.rung] = Validation(
             rung=candidate.rung,
@@ -221,14 +219,14 @@ def _log_result(session: JobSession, candidate: Model, outcome: Outcome) -> None
 
 
 def _drop_unrenewed(session: JobSession, context: JobContext, model: Model) -> None:
-    """Drop the inherited scores of devices that no longer measure a rung, or they would count for ever."""
-    inherited = model.scores.keys() - scores.fresh(model)
-    if inherited.isdisjoint(budgeted.members(session)):
+    """Drop the old scores of devices that no longer measure a rung, or they would count for ever."""
+    last = scores.of_backbone(session, model.backbone)
+    old = {device for device, measured in last.items() if measured.version != model.version}
+    if old.isdisjoint(budgeted.members(session)):
         return
-    spared = budgeted.spared_scores(session, context, model, version_state.able_to_score(session, model))
-    kept = model.scores.keys() - (inherited & spared)
-    if scores.total(model, kept).pictures:
-        model.scores = {name: score for name, score in model.scores.items() if name in kept}
+    dropped = old & budgeted.spared_scores(session, context, model, version_state.able_to_score(session, model))
+    if scores.total(scores.only(last, last.keys() - dropped)).pictures:
+        scores.remove_devices(session, model, dropped)
 
 
 def _objection(rung: str, found: Judgement, comparison: Comparison) -> str:

@@ -10,17 +10,20 @@ import random
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from functools import cached_property
+from functools import cached_property, reduce
+from itertools import zip_longest
+from operator import or_
 from typing import Final, NamedTuple
 
 from aggregator import classes, ladder
 from aggregator.context import JobContext
-from aggregator.ladder import candidates, version_state
-from aggregator.ladder.sums import budgeted, collected_sums, teaching, total_sums, wanted_sums, wanted_turns
+from aggregator.ladder import candidates, next_network, version_state
+from aggregator.ladder.sums import budgeted, collected_sums, inputs, teaching, total_sums, wanted_sums, wanted_turns
+from aggregator.ladder.sums.inputs import NO_SUMS
 from aggregator.ladder.sums.total_sums import Combine, Trusted
-from aggregator.ladder.sums.wanted_sums import NO_SUMS, WAIT_S
+from aggregator.ladder.sums.wanted_sums import WAIT_S
 from aggregator.leaves.messages import RoundTerms
-from aggregator.models import backbone, scores, version_files, versions
+from aggregator.models import backbone, version_files, versions
 from aggregator.models.base_models import BaseModel
 from aggregator.models.features import feature_scale, feature_shape
 from aggregator.policy.pretrained import can_release
@@ -60,7 +63,9 @@ class FeatureTotal(Sum):
         super().__init__(context, current)
         self._all = list[Part]()
         self._fingerprint = ""
-        self.shape = feature_shape(context.job.network)
+        self.shape = feature_shape(context.network_of(terms_of(current).backbone))
+        with context.store.reading() as session:
+            self.names = inputs.class_names(session)
 
     def add(self, update: Part) -> None:
         self._all.append(update)
@@ -79,13 +84,19 @@ class FeatureTotal(Sum):
     @cached_property
     def combined(self) -> Combine:
         with self.context.store.reading() as session:
-            self._fingerprint = collected_sums.fingerprint(session, self._all)
+            self._fingerprint = collected_sums.fingerprint(session, (part.digest for part in self._all))
             return classes.combining(session)
 
     @property
     def sums(self) -> FeatureSums:
         """The total, in which all aliases of a class share one label."""
         return self._trusted.sums
+
+    @property
+    def flips(self) -> bytes:
+        """The flips that any of the parts has, by label."""
+        by_label = zip_longest(*{part.flips for part in self.parts}, fillvalue=0)
+        return bytes(reduce(or_, flips) for flips in by_label)
 
     def at_new_site(self, before: float | None) -> float | None:
         """Estimate the accuracy on a new device, by leaving out some of the present ones in turn.
@@ -137,7 +148,7 @@ class Solve(RoundKind):
 
     def due(self, view: FleetView) -> Iterator[Due]:
         """For masked sums and on a leaf, and so only for the top rung."""
-        model = versions.current(view.session)
+        model = next_network.candidate(view.session) or versions.current(view.session)
         _, is_paced = wanted_sums.last_turn(view.session, view.context, model)
         if is_paced or not wanted_sums.has_files(view.session, view.context, model):
             return
@@ -187,6 +198,7 @@ class Solve(RoundKind):
         if sums.count != manifest.samples:
             raise Malformed(f"sums over {sums.count} pictures: the manifest says {manifest.samples}")
         turn_probe.found_in(data)
+        collected_sums.check_plain(context, data)
         teaching.check(context, offer.teachers, offer.backbone.hex(), data)
         return Checked(4 * (sums.products_II.size + sums.inputs * len(sums.labelled)))
 
@@ -225,7 +237,7 @@ class Solve(RoundKind):
             tally.must_yield
             or tally.gone
             or (tally.ready and terms_of(current).is_turning)
-            or (tally.ready and (base.on_trial or versions.is_move(view.session, base)))
+            or (tally.ready and base.on_trial)
             or was_put_off(view.session, [current.number])
         ):
             return Rejection("more sums are collected when their devices send them", ending=Ending.PAUSED)
@@ -241,7 +253,7 @@ class Solve(RoundKind):
         with context.store.reading() as session:
             base = session.get_one(Model, current.base_version)
             weights = backbone.weights_of(session, base, context.fleet.blobs.damaged)
-            of_turns = wanted_turns.facts(session, context, base)
+            of_turns = wanted_turns.facts(session, context, base, total.flips)
         if solved is None:
             return _without_classes(context, current, base, total)
         release_memory()
@@ -261,6 +273,7 @@ class Solve(RoundKind):
         with move(context, RoundState.VALIDATING) as (session, moved):
             total.record(session, moved)
             found.sums = terms_of(moved).sums
+            found.inputs = inputs.to_record(total.names, sums.labels, total.flips)
             found.coverage = collected_sums.coverage_of(session, sums)
             if taught:
                 moved.note = f"{base.rung} has also learned from {taught[model_labelled.COUNT]} model-labelled pictures"
@@ -294,7 +307,6 @@ class Solve(RoundKind):
         if context.fleet.root is not None:
             made.trained = terms.trained
             return committing.release(context, current, made, base)
-        made.scores = scores.inherited(base)
         with context.store.reading() as session:
             stays_candidate = base.on_trial and not can_release(*version_state.with_candidate(session, context, base))
             top = versions.current(session)
@@ -322,7 +334,13 @@ def with_features(context: JobContext, model: Model) -> Work:
     with context.store.reading() as session:
         file = backbone.features_file(session, model.backbone)
     assert file is not None, "a round waits for it"
-    fields = {"features": bytes.fromhex(file.digest), "backbone": bytes.fromhex(model.backbone)}
+    network = context.network_of(model.backbone)
+    fields = {
+        "features": bytes.fromhex(file.digest),
+        "backbone": bytes.fromhex(model.backbone),
+        "architecture": network.spec,
+        "table": network.digest,
+    }
     return Work(str(backbone.precision_at(model)), BaseModel(file.digest, file.model_bytes), str(FP32), fields=fields)
 
 
@@ -336,8 +354,6 @@ def _has_enough(view: FleetView, current: Round, base: Model) -> bool:
             return False
         if can_release(rung, candidate):
             return True
-    elif versions.is_move(view.session, base) and wanted_sums.gap(view.session, view.context, base).exceeds_tolerance:
-        return False
     return wanted_sums.has_changed(view.session, view.context, base)
 
 
@@ -383,7 +399,8 @@ def _must_pass(context: JobContext, current: Round, base: Model) -> bool:
     if not base.released:
         return False
     with context.store.reading() as session:
-        unchanged = [row for row in stored_sums.usable_sums(session, base.backbone) if row.received_at <= base.made_at]
+        stored = stored_sums.usable_sums(session, base.backbone)
+        unchanged = [row.digest for row in stored if row.received_at <= base.made_at]
         if not base.sums or collected_sums.fingerprint(session, unchanged) != base.sums:
             return True
     return bool(gate.new_labels(context, base, current))

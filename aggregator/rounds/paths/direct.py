@@ -4,6 +4,7 @@ from math import sqrt
 
 from sqlalchemy import ColumnElement, select
 
+from aggregator.ladder.sums import wanted_turns
 from aggregator.rounds import kinds
 from aggregator.settings.job import Job
 from aggregator.storage.job_state import stored_sums
@@ -15,6 +16,7 @@ from aggregator.tasks.view import Part
 def parts(session: JobSession, current: Round) -> list[Part]:
     """List what a closed round adds up, except for devices that were quarantined since."""
     if kinds.of_round(current).keeps_sums:
+        backbone = session.get_one(Model, current.base_version).backbone
         return [
             Part(
                 row.digest,
@@ -24,8 +26,9 @@ def parts(session: JobSession, current: Round) -> list[Part]:
                 doubt=row.doubt,
                 received_at=row.received_at,
                 checked_at=row.checked_at,
+                flips=wanted_turns.flips_in(row),
             )
-            for row in stored_sums.usable_sums(session, session.get_one(Model, current.base_version).backbone)
+            for row in stored_sums.usable_sums(session, backbone)
         ]
     columns = select(
         Update.digest, Update.samples, Update.device, Update.task, Task.precision, Update.norm, Round.base_version

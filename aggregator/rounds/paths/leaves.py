@@ -16,7 +16,7 @@ from aggregator.ladder.training import paused_training
 from aggregator.leaves.exchange import ExchangeError
 from aggregator.leaves.messages import JobState, ModelFile, RootRound, RoundTerms, SumNote, Version
 from aggregator.leaves.registry import SumRejected
-from aggregator.models import backbone, versions
+from aggregator.models import backbone, scores, versions
 from aggregator.models.exports import kept_of
 from aggregator.rounds import kinds
 from aggregator.rounds.kinds.base import RoundKind
@@ -204,7 +204,7 @@ def _version(session: JobSession, row: Model, files: list[ModelFile]) -> Version
         trained=row.trained,
         pictures=row.pictures,
         rung=row.lower_rung,
-        scores=row.scores,
+        scores=scores.stored_for(session, row.backbone),
         coverage=row.coverage,
         is_withdrawn=ladder.is_withdrawn(session, row),
         is_approved=row.is_approved,

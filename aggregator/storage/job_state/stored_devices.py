@@ -55,6 +55,18 @@ def offline_names() -> Select[str]:
 
 
 @as_set
+def quarantined_names() -> Select[str]:
+    return select(Device.id).where(Device.quarantined != "")
+
+
+@as_rows
+def evaluation_states(names: frozenset[str]) -> Select[str, str, str, str]:
+    """For each of the devices, return its `id`, its `precision`, and `source` and `rated` of its birth message."""
+    rows = select(Device.id, Device.precision, columns.SOURCE.label("source"), columns.RATED.label("rated"))
+    return rows.where(Device.id.in_(names))
+
+
+@as_set
 def in_other_jobs() -> Select[str]:
     return select(Device.id).where(Device.job != OWN_JOB)
 

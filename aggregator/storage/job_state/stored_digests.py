@@ -7,7 +7,7 @@ from sqlalchemy import Select, select
 
 from aggregator.storage import columns
 from aggregator.storage.job_state.stored_tasks import OPEN_TASKS
-from aggregator.storage.queries import as_list, as_set
+from aggregator.storage.queries import as_list, as_rows
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import MASKED, Bundle, Device, DeviceSums, Export, QuantizedBackbone, Round, Task, Update
 
@@ -15,9 +15,13 @@ _MOST_PARAMETERS: Final = 1000
 """Databases limit them, and a fleet may keep all of its versions."""
 
 
-@as_set
-def of_sums(*, only_intact: bool = False) -> Select[str]:
-    rows = select(DeviceSums.digest).where(~DeviceSums.digest.startswith(MASKED))
+def of_sums(session: JobSession, *, only_intact: bool = False) -> set[str]:
+    return {digest for row in _of_sums(session, only_intact=only_intact) for digest in row if digest}
+
+
+@as_rows
+def _of_sums(*, only_intact: bool) -> Select[str, str]:
+    rows = select(DeviceSums.digest, DeviceSums.plain_digest).where(~DeviceSums.digest.startswith(MASKED))
     return rows.where(~DeviceSums.is_damaged) if only_intact else rows
 
 

@@ -6,7 +6,7 @@ from sqlalchemy import Select, delete, func, select
 
 from aggregator.storage.queries import OWN_JOB, as_first, as_list, once_per_reading
 from aggregator.storage.store import JobSession
-from aggregator.storage.tables import DeviceSums, Export, Model, QuantizedBackbone
+from aggregator.storage.tables import BackboneScores, DeviceSums, Export, Model, QuantizedBackbone
 
 
 @as_list
@@ -28,6 +28,11 @@ def newest_with_files(count: int) -> Select[Model]:
 
 
 @as_first
+def newest_with_file(digest: str) -> Select[int]:
+    return select(func.max(Export.version)).where(Export.job == OWN_JOB, Export.digest == digest)
+
+
+@as_first
 def released_before(rung: str, version: int) -> Select[int]:
     """Return the version that a rung had in use when another was made."""
     released = select(func.max(Model.version)).where(Model.job == OWN_JOB, Model.released, Model.rung == rung)
@@ -39,6 +44,11 @@ def released_with(held_out: str) -> Select[Model]:
     """Return the newest released version that has these held-out classifiers."""
     rows = select(Model).where(Model.held_out == held_out, Model.released)
     return rows.order_by(Model.version.desc()).limit(1)
+
+
+@as_first
+def newest_without_classes(backbone: str) -> Select[Model]:
+    return select(Model).where(Model.backbone == backbone, Model.held_out == "").order_by(Model.version.desc()).limit(1)
 
 
 def was_released(session: JobSession, backbone: str) -> bool:
@@ -65,3 +75,7 @@ def delete_other_backbones(session: JobSession, kept: Collection[str]) -> None:
     """Delete the sums and quantized weights of all backbones but these."""
     for table in (DeviceSums, QuantizedBackbone):
         session.execute(delete(table).where(table.backbone.not_in(kept)))
+
+
+def delete_other_scores(session: JobSession, kept: Collection[str]) -> None:
+    session.execute(delete(BackboneScores).where(BackboneScores.backbone.not_in(kept)))

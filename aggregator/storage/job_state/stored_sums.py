@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from typing import Final
 
-from sqlalchemy import ColumnElement, Row, Select, bindparam, delete, exists, false, func, or_, select, update
+from sqlalchemy import ColumnElement, Row, Select, bindparam, case, delete, exists, false, func, or_, select, update
 from sqlalchemy.orm import aliased
 
 from aggregator.storage import columns
@@ -16,7 +16,7 @@ from protocol.wire.messages import Status
 
 Labels = dict[str, int]
 """As `DeviceSums.labels`."""
-Stored = Row[str, str, str, str, int, int, float, str, float]
+Stored = Row[str, str, str, str, int, int, float, str, float, str, int, Labels | None]
 """The columns of `DeviceSums` that `usable_sums` reads. Loading 10,000 as objects would take ten times as long."""
 _IS_ITS_DEVICE: Final = Device.id == DeviceSums.device
 _OTHER: Final = aliased(DeviceSums)
@@ -39,7 +39,7 @@ def _is_learned(backbone: str) -> ColumnElement[bool]:
 
 
 @as_rows
-def usable_sums(backbone: str) -> Select[str, str, str, str, int, int, float, str, float]:
+def usable_sums(backbone: str) -> Select[str, str, str, str, int, int, float, str, float, str, int, Labels | None]:
     sums = DeviceSums
     rows = select(
         sums.device,
@@ -51,8 +51,16 @@ def usable_sums(backbone: str) -> Select[str, str, str, str, int, int, float, st
         sums.received_at,
         sums.doubt,
         sums.checked_at,
+        sums.turns,
+        sums.turned,
+        case((sums.turned > 0, sums.labels)).label("labels"),  # only for their flips
     )
     return rows.where(_is_usable(backbone)).order_by(sums.leaf, sums.device)
+
+
+@as_list
+def usable_digests(backbone: str) -> Select[str]:
+    return select(DeviceSums.digest).where(_is_usable(backbone))
 
 
 def count_sums(session: JobSession, backbone: str) -> int:
@@ -98,6 +106,12 @@ def learned_sums(backbone: str, capability: str) -> Select[DeviceSums]:
 def flipped_sums(backbone: str) -> Select[DeviceSums]:
     """Load the usable sums that have flipped copies."""
     return select(DeviceSums).where(DeviceSums.turned > 0, _is_usable(backbone))
+
+
+@as_list
+def with_plain_sums() -> Select[DeviceSums]:
+    """Load the sums of all backbones that could do without their flipped copies."""
+    return select(DeviceSums).where(DeviceSums.plain_digest != "")
 
 
 @as_set
@@ -153,16 +167,18 @@ def present_labels_arrived_at(backbone: str | None = None) -> Select[str, float]
 
 
 @as_rows
-def possibly_behind(backbone: str, top: str) -> Select[str, str, Labels, Labels]:
+def possibly_behind(backbone: str, top: str) -> Select[str, str, Labels, Labels, bool]:
     """List the senders from which the `top` backbone may have learned more than another.
 
-    Each row has the device, the leaf, the labels that are learned, and those summed for the other backbone, or None.
+    Each row has the `device`, the `leaf`, the learned `labels`, those `summed` for the other backbone or None, and
+    whether the latter are of earlier pictures (`is_older`).
     """
     is_stored = _IS_SAME_SENDER & (_OTHER.backbone == backbone) & ~_OTHER.is_damaged
     newest_source = select(columns.SOURCE).where(Device.id == _OTHER.device).scalar_subquery()
     is_older = (_OTHER.source != DeviceSums.source) & (_OTHER.source != newest_source)
     may_lack = or_(_OTHER.source.is_(None), DeviceSums.leaf != "", _OTHER.classes < DeviceSums.classes, is_older)
-    rows = select(DeviceSums.device, DeviceSums.leaf, DeviceSums.labels, _OTHER.labels).outerjoin(_OTHER, is_stored)
+    of_other = _OTHER.labels.label("summed"), is_older.label("is_older")
+    rows = select(DeviceSums.device, DeviceSums.leaf, DeviceSums.labels, *of_other).outerjoin(_OTHER, is_stored)
     return rows.where(_is_learned(top), may_lack)
 
 

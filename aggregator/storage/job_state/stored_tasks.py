@@ -3,7 +3,7 @@
 from collections.abc import Collection, Sequence
 from typing import Final, NamedTuple
 
-from sqlalchemy import Row, Select, exists, func, select, update
+from sqlalchemy import Row, Select, case, exists, func, select, update
 
 from aggregator.storage import columns
 from aggregator.storage.job_state.stored_devices import has_capability
@@ -13,7 +13,7 @@ from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, LeafSum, Round, RoundCode, Task, TaskState, Update
 from protocol.errors import Refusal
 from protocol.wire.messages import EnergySource
-from protocol.wire.tasks import BACKGROUND
+from protocol.wire.tasks import BACKGROUND, VALIDATION_ACCURACY
 
 OPEN_TASKS: Final = frozenset({TaskState.OFFERED, TaskState.UPLOADING})
 _TUNING: Final = select(Round.number).where(IS_TUNING)
@@ -99,6 +99,23 @@ def late_scores() -> Select[str, str]:
 
 def is_score_for(backbone: str) -> columns.Condition:
     return exists().where(_IS_ITS_ROUND, columns.ROUND_SCORED == backbone)
+
+
+class ScoreTask(NamedTuple):
+    """What a score was measured on. Older agents do not report the `validation_accuracy` (BF-155)."""
+
+    version: int
+    source: str
+    validation_accuracy: float | None
+
+
+def merged_scores(session: JobSession, number: int) -> dict[str, ScoreTask]:
+    """Describe the scores that a round merges, by task."""
+    accuracy = case((has_capability(VALIDATION_ACCURACY), Update.accuracy))
+    rows = select(Update.task, Round.base_version, Task.source, accuracy).select_from(Update).join(Round, _IS_ITS_ROUND)
+    rows = rows.join(Task, Task.id == Update.task).join(Device, Device.id == Update.device)
+    rows = rows.where(Update.merged == number)
+    return {task: ScoreTask._make(rest) for task, *rest in session.execute(rows)}
 
 
 def merged_losses(session: JobSession, number: int) -> list[float]:

@@ -300,7 +300,7 @@ class _Trial:
     def _is_at_rest(self) -> bool:
         """Whether the newest version is measured, and the broker has all offers of it."""
         is_open = select(Round.number).where(Round.state.not_in(FINISHED), Round.kind != RoundCode.TUNE)
-        return bool(scores.fresh(self._newest())) and not any(each.read(is_open) for each in self.all)
+        return bool(scores.of_version(self._newest())) and not any(each.read(is_open) for each in self.all)
 
     def _until(self, condition: Callable[[], object], what: str) -> None:
         self._root.until(condition, what, WITHIN_S, every_s=0.5)

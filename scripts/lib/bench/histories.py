@@ -34,6 +34,7 @@ GUARANTEES: Final = (
     "limit",
     "spending",
     "all-is-well",
+    "current",
     "crash",
 )
 HISTORY: Final = "histories.history"

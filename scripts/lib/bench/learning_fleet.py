@@ -121,7 +121,8 @@ def _finish_first(run: Run, fleet: Aggregator, devices: Mapping[str, LoneDevice]
 def _held_back_losses(session: Session, rung: str) -> list[float]:
     """Return what each released training of a rung has lost on the validation pictures, in standard errors."""
     rows = session.scalars(select(tables.Model).filter_by(released=True).order_by(tables.Model.version))
-    by_backbone = {row.backbone: scores.total(row) for row in rows if rung in row.precisions}
+    measured = (row for row in rows if rung in row.precisions and row.scores)
+    by_backbone = {row.backbone: scores.total(scores.of_version(row)) for row in measured}
     return [
         (before.validation_score - after.validation_score) * sqrt(after.held_back) / SCORE_SPREAD
         for before, after in pairwise(each for each in by_backbone.values() if each.held_back)

@@ -10,7 +10,8 @@ import httpx
 import pytest
 from support.fleets.api_contexts import ADMIN, api_context_of, client_of, is_problem, run_command
 from support.fleets.fleet import Opener
-from support.fleets.ladder_fleet import Ladder
+from support.fleets.ladder_fleet import PICTURES, Ladder
+from support.fleets.solved_fleet import has
 from typer.testing import CliRunner
 
 from aggregator import cli
@@ -20,7 +21,7 @@ from aggregator.merge.global_model import base_payload
 from aggregator.models.export_order import Order
 from aggregator.policy.reasons import Why
 from aggregator.pretrained import credit, network
-from aggregator.storage.tables import KeyValue
+from aggregator.storage.tables import KeyValue, Model
 from export import cli as export_cli
 from protocol import networks
 from protocol.errors import ExpectedError
@@ -165,3 +166,58 @@ def test_building_from_a_fleets_weights_points_to_export(ladder: Ladder) -> None
     built = CliRunner().invoke(export_cli.app, ["model", "--weights", str(weights), "--out", "built.onnx"])
     assert built.exit_code == 0
     assert "bitfleet export --rung" in " ".join(built.stderr.split())
+
+
+def swap_folders(ladder: Ladder, name: str) -> None:
+    device = ladder.fleet.devices[name]
+    has(device, {"ant": "bee", "bee": "ant"}, device.birth["codecs"], **PICTURES)
+
+
+@pytest.mark.parametrize("rung", ["W8A8", "W4A4"])
+def test_an_export_has_corrected_labels_although_no_class_changed_its_size(ladder: Ladder, http, rung: str) -> None:
+    first = from_server(http, "--rung", rung)
+    swap_folders(ladder, "a")
+    swap_folders(ladder, "b")
+    second = from_server(http, "--rung", rung)
+    ladder.rest()
+    assert first["version"] < second["version"] == ladder.released(rung).version
+    assert second["warnings"] == []
+
+
+def test_a_model_that_cannot_catch_up_says_so_but_its_card_names_no_device(ladder: Ladder, http) -> None:
+    swap_folders(ladder, "b")
+    ladder.sleep("b")
+    exported = from_server(http, "--rung", "W8A8")
+    assert exported["warnings"] == ["W8A8 has not learned the latest changes to the pictures of b"]
+    assert "latest changes to the pictures of some devices" in Path(exported["card"]).read_text()
+    assert "pictures of b" in " ".join(CliRunner().invoke(cli.app, ["export"]).stderr.split())
+
+
+def test_an_export_ends_although_labels_never_stop(ladder: Ladder, http, monkeypatch) -> None:
+    counts = iter(range(51, 60))
+
+    def work_and_label(_: float) -> None:
+        ladder.rest()
+        ladder.label("a", ant=range(next(counts)))
+
+    work_and_label(0)
+    before = ladder.released().version
+    monkeypatch.setattr(export_rung.time, "sleep", work_and_label)
+    assert from_server(http, "--rung", "W8A8")["version"] > before
+
+
+def test_a_version_of_an_earlier_release_is_of_unknown_age_and_stays(ladder: Ladder, http) -> None:
+    version = ladder.released().version
+    with ladder.fleet.context.store.transaction() as session:
+        session.get_one(Model, version).inputs = {}
+    ladder.rest()
+    exported = from_server(http, "--rung", "W8A8")
+    assert exported["version"] == version
+    assert "of unknown age" in exported["warnings"][0]
+
+
+def test_the_list_of_devices_follows_a_file_that_a_rung_replaces(ladder: Ladder, http) -> None:
+    from_folder()
+    ladder.label("a", cat=range(9))
+    digest = from_server(http, "--rung", "W8A8")["sha256"]
+    assert {device["sha256"] for device in json.loads(Path("models/devices.json").read_text())["devices"]} == {digest}

@@ -23,3 +23,9 @@ def test_a_model_that_waits_for_a_device_needs_attention() -> None:
 
 def test_a_paused_job_does_not_wait() -> None:
     assert not reported(replace(JOB, paused=True))
+
+
+def test_a_root_warns_of_a_rung_that_its_leaves_cannot_get() -> None:
+    waits = Wait(Why.NO_TRAINER, "W1A4@96"), Wait(Why.NO_TRAINER, "W4A4")
+    (urgent,) = (problem for problem in reported(replace(JOB, waits=waits, at_leaves=2)) if problem.needs_attention)
+    assert "W1A4@96" in urgent.summary

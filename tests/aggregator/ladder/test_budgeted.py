@@ -8,6 +8,7 @@ from support.fleets.solved_fleet import has, problems
 from aggregator.api import fleet_commands
 from aggregator.health import Kind
 from aggregator.ladder.status import credited, of_rungs
+from aggregator.models import scores
 from aggregator.policy.reasons import Ending, Why
 from aggregator.storage.tables import Model, Round
 from protocol.costs.budget import MAINS_J_PER_DAY
@@ -123,7 +124,7 @@ def test_rungs_are_compared_on_the_devices_that_measured_both(ladder: Ladder) ->
     version = ladder.released("W4A4").version
     with ladder.fleet.context.store.transaction() as session:
         row = session.get_one(Model, version)
-        row.scores = row.scores | {"a": row.scores["a"] | {"right": 30}}
+        scores.store_for(session, row.backbone, row.scores | {"a": row.scores["a"] | {"right": 30}})
         found = of_rungs(session, ladder.fleet.job)
     assert (found["W4A4"].rating.accuracy, found["W4A4"].blocked_reason) == (0.59, None)
     assert credited(found) == {"W8A8": 0.9, "W4A4": 0.88}

@@ -17,7 +17,7 @@ from aggregator import config
 from aggregator.api import fleet_commands
 from aggregator.api.ladder import ladder_view
 from aggregator.ladder.sums import teaching
-from aggregator.models import backbone, versions
+from aggregator.models import backbone, scores, versions
 from aggregator.storage.tables import TOP_RUNG
 from edge.camera.model import fleet_classifiers
 from edge.classifier.feature_model import FeatureModel
@@ -92,7 +92,8 @@ def test_they_change_the_lower_classifier_but_neither_its_accuracy_nor_its_pictu
         plain = other.rest()
         assert other.model_labelled() == [0, 0]
     assert school.model_labelled() == [0, len(UNLABELLED)]
-    assert (taught.held_out, taught.scores, taught.coverage) == (plain.held_out, plain.scores, plain.coverage)
+    assert (taught.held_out, taught.coverage) == (plain.held_out, plain.coverage)
+    assert scores.of_version(taught)["a"].score == scores.of_version(plain)["a"].score
     assert taught.digest != plain.digest
 
     (tmp_path / "model.onnx").write_bytes(school.fleet.blobs.get(device.made(RUNG)[1].digest))

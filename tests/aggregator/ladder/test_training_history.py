@@ -12,6 +12,7 @@ from aggregator.dashboard.virtual_dom import drawn
 from aggregator.ladder.sums.wanted_sums import PACE_S
 from aggregator.ladder.training.history import TrainingView, recent
 from aggregator.models import scores
+from aggregator.models.scores import DeviceScore
 from aggregator.models.versions import released
 from aggregator.storage import training_log
 from aggregator.storage.tables import Round, Update
@@ -85,8 +86,8 @@ def test_mains_power_keeps_a_fine_tuned_rung_that_wins_on_the_same_pictures(open
     ladder.rest()
     with ladder.fleet.context.store.transaction() as session:
         top, lower = (released(session)[name] for name in ("W8A8", "W4A4"))
-        top.scores = scores.with_new(top, {"a": Score(100, 64, 25, 20.0)}, {"a": 0.48})
-        lower.scores = scores.with_new(lower, {"a": Score(25, 15, 25, 28.0)}, {"a": 0.6})
+        scores.record(session, top.backbone, {"a": DeviceScore(Score(100, 64, 25, 20.0), top.version, "", 0.48)})
+        scores.record(session, lower.backbone, {"a": DeviceScore(Score(25, 15, 25, 28.0), lower.version, "", 0.6)})
         lower.trained = 4
     ladder.budget("a", MAINS_J_PER_DAY)
     assert ladder.fleet.device("a").precision == "W4A4"

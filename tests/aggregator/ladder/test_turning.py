@@ -17,16 +17,24 @@ from support.inputs.foreign_networks import write_network
 from support.inputs.photographs import photographs
 
 from aggregator import config
+from aggregator.api import export_plan
+from aggregator.ladder import freshness, requests
+from aggregator.ladder.sums import collected_sums, inputs
 from aggregator.ladder.turns.decisions import Basis, plan_of
-from aggregator.models import versions
+from aggregator.models import scores, versions
+from aggregator.models.export_order import Order
 from aggregator.policy import turns as rule
-from aggregator.storage.tables import DeviceSums
+from aggregator.policy.freshness import Change
+from aggregator.storage.tables import Device, DeviceSums
 from edge.classifier import feature_tasks, turned_copies
 from edge.classifier.feature_cache import cache_in
 from edge.classifier.feature_model import FeatureModel
 from edge.training.augmentation import flipped
-from protocol.classifier import turns
+from protocol.classifier import feature_sums, turns
+from protocol.classifier.feature_sums import FeatureSums
 from protocol.classifier.turns import Turn
+from protocol.errors import Malformed
+from protocol.wire.messages import Status
 from protocol.wire.tasks import KEEPS_BUDGET, is_tuning
 
 KINDS = ("flower", "pagoda", "person")
@@ -163,6 +171,63 @@ def test_a_new_class_that_mirrors_another_devices_is_learned_without_turns(start
     (question,) = fleet.questions
     assert question.basis is Basis.MEASURED
     assert Turn.HORIZONTAL not in question.turns
+
+
+def add_mirror_image_while_away(fleet: Fleet, sides) -> None:
+    fleet.label("a", views(0, 12) | {"right": sides["right"]})
+    fleet.rest()
+    fleet.label("a", views(12, 13))
+    fleet.rest()
+    with fleet.context.store.transaction() as session:
+        session.get_one(Device, "a").status = Status.OFFLINE.value
+    fleet.label("b", {"left": sides["left"], "flower": photographs("flower")[13:15]})
+    fleet.rest()
+
+
+def test_forbidden_copies_leave_the_model_while_their_device_is_away(start, sides) -> None:
+    fleet = start()
+    plain = start(turns="none")
+    add_mirror_image_while_away(fleet, sides)
+    add_mirror_image_while_away(plain, sides)
+    assert fleet.top.digest == plain.top.digest
+    assert turns.IN_WORDS not in fleet.model().facts
+    assert fleet.read(lambda session: freshness.assess_version(session, fleet.top, fleet.context)).is_current
+
+
+def test_the_card_admits_the_copies_of_an_older_agent_that_is_away(start, sides, monkeypatch) -> None:
+    monkeypatch.setattr(collected_sums, "plain_source", lambda *_: b"")  # that agent ignores the field
+    fleet = start()
+    add_mirror_image_while_away(fleet, sides)
+    assert "still has mirrored" in fleet.model().facts[turns.IN_WORDS]
+    assessed = fleet.read(lambda session: freshness.assess_version(session, fleet.top, fleet.context))
+    assert assessed.changes == {Change.FLIPS}
+
+
+def test_plain_sums_of_other_pictures_are_rejected(start) -> None:
+    """BF-252."""
+    one, two = (FeatureSums.of(np.ones((count, 4), np.uint8), np.arange(count), np.arange(count)) for count in (1, 2))
+    data = feature_sums.encode(one, bytes(32), bytes(32), plain=feature_sums.encode(two, bytes(32), bytes(32)))
+    with pytest.raises(Malformed, match="the same pictures"):
+        collected_sums.check_plain(start().context, data)
+
+
+def test_an_export_waits_for_flips_and_their_scores(start) -> None:
+    fleet = start(precisions=["W8A8", "W8A8@24"])
+    fleet.label("a", views(0, 16))
+    fleet.round()
+    requests.request_rung(fleet.context, "W8A8@24", once=True)
+
+    def ready_version() -> int | None:
+        order = Order("W8A8@24")
+        return fleet.read(lambda session: export_plan.plan(session, fleet.context.job, order, fleet.context)).version
+
+    seen = set()
+    fleet.context.fleet.on_transition = lambda *_: seen.add(ready_version())
+    fleet.rest()
+    last = fleet.read(versions.released)["W8A8@24"]
+    assert seen == {None, last.version}
+    assert any(inputs.recorded_inputs(last).flips)
+    assert scores.of_version(last).keys() == {"a"}
 
 
 def test_each_question_has_its_own_decision(start, sides) -> None:

@@ -10,11 +10,14 @@ from support.fleets.solved_fleet import SOLVED, has, joined, layer, ready, right
 from aggregator.api import fleet_commands, queries
 from aggregator.health import breakdowns
 from aggregator.ladder.sums import wanted_sums
+from aggregator.merge.global_model import GlobalModel
+from aggregator.rounds import new_features
 from aggregator.rounds.kinds import solve
-from aggregator.storage.tables import DeviceSums, Model, Round, Update
+from aggregator.storage.tables import MAIN, DeviceSums, Model, Round, Update
 from protocol.classifier import feature_sums
+from protocol.model import rungs
 from protocol.privacy import masked_sums
-from protocol.wire.messages import MaskRequest, Offer, Status
+from protocol.wire.messages import MaskRequest, ModelOffer, Offer, Status
 
 HELPERS = ("hall", "library")
 MASKED = replace(SOLVED, helpers=HELPERS, min_devices=3)
@@ -75,6 +78,19 @@ def test_the_classifier_equals_the_unmasked_one_and_no_sums_are_kept(fleet: Flee
     fleet.clock.pass_(3600)
     fleet.run()
     assert fleet.states(2) == [], "there is nothing new to learn"
+
+
+def test_a_masked_fleet_moves_to_another_network(fleet: Fleet) -> None:
+    for device in map(fleet.devices.get, PICTURES):
+        device.say_birth(codecs=(*device.birth["codecs"], rungs.CAPABILITY))
+    masked_round(fleet)
+    other = "cnn4:width=0.25,input=1x16x16,classes=12"
+    fleet.context.job = fleet.jobs[MAIN] = replace(fleet.job, architecture=other)
+    new_features.begin_move(fleet.context, GlobalModel.fresh(other, 0), "the fleet moves")
+    fleet.run_and_quantize()
+    masked_round(fleet)
+    assert fleet.context.job.architecture == other
+    assert fleet.devices["a"].take(ModelOffer)[-1].architecture == other
 
 
 def test_a_restart_in_any_state_makes_the_same_layer(fleet: Fleet, open_fleet: Opener) -> None:

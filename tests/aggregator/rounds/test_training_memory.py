@@ -50,9 +50,7 @@ def test_the_smallest_board_trains_the_rungs_below_the_top() -> None:
     job = Job(architecture=PHOTOGRAPHS, classifier="solved", batch=8)
     for memory_bytes, able in ((ZERO_2_W, [False, True]), (PI_3, [True, True])):
         device = board(memory_bytes, ENGINE, TUNE, rungs.CAPABILITY)
-        assert [
-            not training_team.why_unable(job, device, rungs.parse_rung(name)) for name in ("W8A8", "W8A8@160")
-        ] == able
+        assert [not training_team.why_unable(job, device, name) for name in ("W8A8", "W8A8@160")] == able
 
 
 @pytest.mark.parametrize("method", ["oqfl", "qat", "mqat"])
@@ -60,7 +58,7 @@ def test_the_smallest_board_trains_every_rung_of_mobilenet(method: str) -> None:
     ladder = tuple(map(rungs.parse_rung, MOBILENET_V2.rungs))
     job = Job(architecture=MOBILENET_V2.imported, precisions=ladder, method=method, classifier="solved", batch=8)
     device = board(ZERO_2_W, ENGINE, TUNE, SHARED, rungs.CAPABILITY)
-    assert {training_team.why_unable(job, device, rung) for rung in ladder} == {""}
+    assert {training_team.why_unable(job, device, str(rung)) for rung in ladder} == {""}
 
 
 def test_a_small_board_with_the_engine_is_offered_the_whole_network(open_fleet: Opener) -> None:

@@ -18,6 +18,7 @@ LATER_TABLES = (
     "quantized_backbones",
     "device_sums",
     "pruned_updates",
+    "backbone_scores",
 )
 LATER_COLUMNS = (
     "devices.display_name",
@@ -52,6 +53,8 @@ LATER_COLUMNS = (
     "tasks.offered_at",
     "devices.train_retry_at",
     "devices.budget",
+    "models.inputs",
+    "tasks.source",
 )
 LATER_INDEXES = (
     "updates_device_received_at",

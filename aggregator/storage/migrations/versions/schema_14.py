@@ -1,5 +1,8 @@
-"""Schema 14: indexes for a long history."""
+"""Schema 14: what versions and scores were made from, and indexes for a long history."""
 
+from typing import Any
+
+import sqlalchemy as sa
 from alembic import op
 
 revision = "14"
@@ -25,3 +28,28 @@ _INDEXES = {
 def upgrade() -> None:
     for name, (table, columns) in _INDEXES.items():
         op.create_index(name, table, columns)
+
+    op.add_column("models", sa.Column("inputs", sa.JSON(), nullable=False, server_default="{}"))
+    op.add_column("tasks", sa.Column("source", sa.String(), nullable=False, server_default=""))
+    op.add_column("device_sums", sa.Column("plain_digest", sa.String(), nullable=False, server_default=""))
+    table_of_scores = op.create_table(
+        "backbone_scores",
+        sa.Column("job", sa.String(), primary_key=True),
+        sa.Column("backbone", sa.String(), primary_key=True),
+        sa.Column("scores", sa.JSON(), nullable=False),
+    )
+    op.bulk_insert(table_of_scores, _scores_in_use())
+
+
+def _scores_in_use() -> list[dict[str, Any]]:
+    """Until now, each version had the scores of the earlier ones on its backbone too."""
+    in_use = sa.text(
+        "SELECT job, backbone, version, scores FROM models WHERE on_trial"
+        " OR (job, version) IN (SELECT job, max(version) FROM models WHERE released GROUP BY job, rung)"
+    ).columns(scores=sa.JSON)
+    by_backbone = {
+        (job, backbone): {device: {"version": version, **score} for device, score in scores.items()}
+        for job, backbone, version, scores in op.get_bind().execute(in_use)
+        if scores
+    }
+    return [{"job": job, "backbone": backbone, "scores": scores} for (job, backbone), scores in by_backbone.items()]

@@ -10,15 +10,21 @@ from pydantic import Field
 from aggregator import ladder
 from aggregator.context import JobContext
 from aggregator.errors import CommandRefused, Fault
-from aggregator.ladder import activity, status
+from aggregator.ladder import activity, freshness, status, work
+from aggregator.ladder.activity import RungActivity
+from aggregator.ladder.sums import wanted_sums
+from aggregator.ladder.training import paused_training
 from aggregator.models import card_facts, handout, quantizing, versions
 from aggregator.models.export_order import BoardCost, Order
-from aggregator.policy.coverage import covers
-from aggregator.policy.reasons import LEAF, Why, some_of
+from aggregator.policy.freshness import Freshness
+from aggregator.policy.reasons import LEAF, Wait, Why, some_of
+from aggregator.rounds import eligibility
 from aggregator.settings.job import Job
 from aggregator.storage.job_state import stored_devices, stored_sums
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import TOP_RUNG, Model
+from aggregator.tasks import failed_in_a_row, newest_round
+from aggregator.tasks.view import FleetView
 from export.writer import PREFIX, attach_metadata
 from protocol.cli.spelling import spell
 from protocol.model.precision import Precision
@@ -26,7 +32,8 @@ from protocol.operators import onnx_file
 
 MOST_NAMED: Final = 100
 """Keeps the answer small in a large fleet."""
-_CAN_CATCH_UP: Final = frozenset({Why.UNUSED, Why.QUEUED, Why.SOLVING})
+_AT_WORK: Final = frozenset({Why.SOLVING, Why.MEASURING, Why.RECONNECTING})
+_HELD: Final = frozenset({Why.PAUSED, Why.ENDED, Why.DISK_FULL, Why.OFF_HOURS, Why.OLD_LEAF, Why.AFTER_FAILURE})
 
 
 class ExportState(StrEnum):
@@ -50,18 +57,27 @@ class ExportPlan:
     version: int | None = None
     cost: BoardCost | None = None
     warnings: tuple[str, ...] = ()
+    round: Annotated[int, Field(description="the newest; pass the first one back as `after`")] = 0
 
 
-def plan(session: JobSession, job: Job, order: Order, context: JobContext | None = None) -> ExportPlan:
-    """Plan an export. A stopped aggregator has no `context`. Raises CommandRefused if nothing fits the order."""
-    found = _of_ladder(session, job, order, context) if job.solves else _of_trained(session, job, order)
-    return replace(found, cost=order.cost(found.rung, job.network))
+def plan(
+    session: JobSession, job: Job, order: Order, context: JobContext | None = None, after: int | None = None
+) -> ExportPlan:
+    """Plan an export. A stopped aggregator has no `context`. Raises CommandRefused if nothing fits the order.
+
+    A version from `after` that round does not wait for further labels, since a busy fleet always has some.
+    """
+    last = newest_round(session)
+    number = last.number if last else 0
+    view = eligibility.fleet_view(session, context, number + 1) if context else None
+    chosen = _of_ladder(session, job, order, view, after) if job.solves else _of_trained(session, job, order)
+    return replace(chosen, cost=order.cost(chosen.rung, job.network), round=number)
 
 
 def with_card_facts(session: JobSession, row: Model, rung: str, model: bytes) -> bytes:
     """Append the metadata that a stored file lacks for its card."""
     present = onnx_file.metadata(model)
-    facts = card_facts.of_version(session, row, rung)
+    facts = card_facts.of_version(session, row, rung) | freshness.card_facts(session, row)
     return attach_metadata(model, {key: value for key, value in facts.items() if PREFIX + key not in present})
 
 
@@ -74,50 +90,75 @@ def _of_trained(session: JobSession, job: Job, order: Order) -> ExportPlan:
     return ExportPlan(order.select(list(map(str, trained)), job.network)[0], ExportState.READY, version=row.version)
 
 
-def _of_ladder(session: JobSession, job: Job, order: Order, context: JobContext | None) -> ExportPlan:
+def _of_ladder(session: JobSession, job: Job, order: Order, view: FleetView | None, after: int | None) -> ExportPlan:
     """The highest rung that fits is made first. A lower one is taken if it has measured better."""
     fitting = order.select(list(dict.fromkeys([*map(str, job.rungs), *job.top_precisions])), job.network)
     rows = versions.released(session)
     rows |= dict.fromkeys(job.top_precisions, rows[TOP_RUNG])
     usable = [name for name in fitting if name in rows and _is_usable(session, rows[name])]
     first = fitting[0]
-    if context is None:
+    if view is None:
         if not usable:
             return _stopped(session, first)
-    elif first not in usable or _is_behind(rows[first], rows[TOP_RUNG]):
-        name = rows[first].rung if first in rows else first
-        doing = next(each for each in activity.of_rungs(session, context) if each.rung == name)
-        if first not in usable or doing.code in _CAN_CATCH_UP:
-            return _under_way(session, context, doing, [each for each in usable if each != first])
-    found = _best(session, job, rows, usable)
+    elif doing := _awaited_work(view, first, rows.get(first), after):
+        return _under_way(session, view.context, doing, [name for name in usable if name != first])
+    found = _best(session, job, {name: rows[name] for name in usable}, view.context if view else None)
     if first in usable:
         return found
     return replace(found, warnings=(*found.warnings, f"{first} fits too, but only a running fleet can make it"))
 
 
 def _is_usable(session: JobSession, row: Model) -> bool:
-    """A lower rung loses its scores when it stops learning. It may then have classes that were deleted since."""
-    return bool(row.held_out and (row.is_top or row.scores)) and not ladder.is_withdrawn(session, row)
+    return bool(row.held_out) and ladder.is_in_use(session, row) and not ladder.is_withdrawn(session, row)
 
 
-def _is_behind(row: Model, top: Model) -> bool:
-    return not (covers(row.coverage, top.coverage) and covers(top.coverage, row.coverage))
+def _awaited_work(view: FleetView, rung: str, row: Model | None, after: int | None) -> RungActivity | None:
+    """Return what an export waits for. None if the rung is finished, or is usable and cannot get any further now."""
+    name = row.rung if row else rung
+    doing = next(each for each in activity.of_rungs(view.session, view.context) if each.rung == name)
+    if row is None or not _is_usable(view.session, row):
+        return doing
+    assessed = freshness.assess_progress(view, row)
+    has_later_labels = after is not None and row.version > after and wanted_sums.can_ask(view, row)
+    if assessed.is_finished or has_later_labels or doing.code in _HELD:
+        return None
+    if doing.code in {Why.UNUSED, *_AT_WORK}:
+        return doing
+    if not _can_advance(view, row, assessed):
+        return None
+    return doing if doing.is_busy else replace(doing, text=str(Wait(Why.QUEUED, name)), is_busy=True)
 
 
-def _best(session: JobSession, job: Job, rows: Mapping[str, Model], usable: Sequence[str]) -> ExportPlan:
+def _can_advance(view: FleetView, row: Model, assessed: Freshness) -> bool:
+    """Labels arrive during fine-tuning, and flips between its rounds. Scores are not worth that wait."""
+    session = view.session
+    context = view.context
+    is_failing = context.failure or failed_in_a_row(session) or not wanted_sums.has_files(session, context, row)
+    if is_failing or not work.has_ladder(context):
+        return False
+    if wanted_sums.has_changed(session, context, row) or wanted_sums.can_ask(view, row):
+        return True
+    if training := paused_training.under_way(session):
+        progress = paused_training.in_fleet(session, context, training)
+        return assessed.present.awaits_flips and bool(progress.working or progress.updates)
+    return assessed.present.awaits_flips or assessed.present.awaits_scores
+
+
+def _best(session: JobSession, job: Job, rows: Mapping[str, Model], context: JobContext | None) -> ExportPlan:
     statuses = status.of_rungs(session, job)
     accuracies = status.credited(statuses)
     objections = {name: each.blocked_reason for name, each in statuses.items() if each.blocked_reason}
-    behind = {name for name in usable if _is_behind(rows[name], rows[TOP_RUNG])}
-    best = max(
-        usable, key=lambda name: (name not in behind, name not in objections, accuracies.get(rows[name].rung, 1))
-    )
+    assessed = {name: freshness.assess_version(session, row, context) for name, row in rows.items()}
+
+    def merit(name: str) -> tuple[bool, bool, float]:
+        return not assessed[name].is_stale, name not in objections, accuracies.get(rows[name].rung, 1)
+
+    best = max(rows, key=merit)
     warnings = []
     if best in objections:
         advice = f". To fine-tune it: '{spell(f'model request {best} --train')}'"
         warnings.append(f"the fleet gives {best} to no device: {objections[best]}{advice * (not rows[best].trained)}")
-    if best in behind:
-        warnings.append(f"{best} has not learned the latest changes to the pictures of {some_of(_due(session, best))}")
+    warnings += assessed[best].describe(best)
     return ExportPlan(best, ExportState.READY, version=rows[best].version, warnings=tuple(warnings))
 
 
@@ -131,9 +172,7 @@ def _stopped(session: JobSession, rung: str) -> ExportPlan:
     return ExportPlan(rung, ExportState.BLOCKED, text, away=tuple(needed[:MOST_NAMED]))
 
 
-def _under_way(
-    session: JobSession, context: JobContext, doing: activity.RungActivity, others: Sequence[str]
-) -> ExportPlan:
+def _under_way(session: JobSession, context: JobContext, doing: RungActivity, others: Sequence[str]) -> ExportPlan:
     rung = doing.rung
     if doing.code is Why.UNUSED:
         return ExportPlan(rung, ExportState.NEEDS_REQUEST, doing.text)
@@ -153,8 +192,8 @@ def _under_way(
 
 def _due(session: JobSession, rung: str) -> list[str]:
     """Name the devices and leaves whose sums a rung lacks. If it has all sums, name those that could measure it."""
-    top = versions.current(session)
-    learned = {row[:3] for row in stored_sums.usable_sums(session, top.backbone) if not row.doubt}
     newest = versions.released(session) | {row.rung: row for row in versions.candidates(session) if row.backbone}
-    own = {row[:3] for row in stored_sums.usable_sums(session, newest[rung].backbone)} if rung in newest else set()
-    return sorted(device or f"{LEAF}{leaf}" for device, leaf, _ in (learned - own or learned))
+    if rung in newest and (outdated := freshness.assess_version(session, newest[rung]).present.outdated_senders):
+        return list(outdated)
+    learned = (row for row in stored_sums.usable_sums(session, versions.current(session).backbone) if not row.doubt)
+    return sorted(row.device or f"{LEAF}{row.leaf}" for row in learned)
