@@ -105,6 +105,8 @@ static const struct field BIRTH_FIELDS[] = {
     [BIRTH_FRAME_MJ] = {ENERGY, LATER},
     [BIRTH_METERED_MB_PER_MONTH] = {NUMBER_TO(1e9), LATER},
     [BIRTH_STAGES] = {LIST_TO(8, &STAGE), LATER},
+    [BIRTH_SCORE] = {BYTES_TO(64), LATER},
+    [BIRTH_VALIDATION_ACCURACY] = {NUMBER_TO(1), LATER},
     {0},
 };
 static const struct field SPENDING_FIELDS[] = {
@@ -162,6 +164,7 @@ static const struct field OFFER_FIELDS[] = {
     [OFFER_TURNS] = {BYTES_TO(10000), LATER},
     [OFFER_MOST_TURNED] = {COUNT, LATER},
     [OFFER_PROBES] = {A_FLAG, LATER},
+    [OFFER_PLAIN_SOURCE] = {DIGEST, LATER},
     {0},
 };
 static const struct field DECLINE_FIELDS[] = {

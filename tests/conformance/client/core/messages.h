@@ -2,7 +2,7 @@
 #pragma once
 #include "msgpack.h"
 
-enum { KEYS = 50 }; /* one more than the largest key */
+enum { KEYS = 52 }; /* one more than the largest key */
 
 /* A field's value. A list holds its packed items, with their number in `integer`. An enumeration holds its word, with
  * that word's index in `integer`. */
@@ -94,7 +94,9 @@ enum {
     BIRTH_LACKS_ENERGY,
     BIRTH_FRAME_MJ,
     BIRTH_METERED_MB_PER_MONTH,
-    BIRTH_STAGES
+    BIRTH_STAGES,
+    BIRTH_SCORE,
+    BIRTH_VALIDATION_ACCURACY
 };
 enum { SERVER_STATE_ONLINE = 1, SERVER_STATE_FLEET, SERVER_STATE_TELEMETRY_S };
 enum {
@@ -139,7 +141,8 @@ enum {
     OFFER_IS_SETUP,
     OFFER_TURNS,
     OFFER_MOST_TURNED,
-    OFFER_PROBES
+    OFFER_PROBES,
+    OFFER_PLAIN_SOURCE
 };
 enum { DECLINE_TASK = 1, DECLINE_REASON, DECLINE_DETAIL, DECLINE_RETRY_AFTER_S, DECLINE_DEVICES };
 enum {
