@@ -6,11 +6,20 @@ import signal
 import subprocess
 import sys
 from pathlib import Path
+from unittest.mock import patch
 
 import psutil
 import pytest
 
 pytestmark = [pytest.mark.processes, pytest.mark.skipif(sys.platform != "linux", reason="only Linux forks programs")]
+
+
+@pytest.fixture(autouse=True)
+def _original_environment():
+    """Libraries that earlier tests have used may have set variables that rule out a fork."""
+    launcher = sys.modules["fleets.launcher"].shared_launcher()  # the program cannot import it
+    with patch.dict(os.environ, launcher._environment, clear=True):
+        yield
 
 
 def command(code: str) -> list[str]:

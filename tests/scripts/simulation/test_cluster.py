@@ -11,6 +11,7 @@ from dataclasses import replace
 from hashlib import sha256
 from importlib import import_module
 from importlib.util import find_spec
+from unittest.mock import patch
 
 import psutil
 import pytest
@@ -48,6 +49,13 @@ SETUP = Setup(
 
 def digest(folder):
     return sha256(final_model(SETUP, folder).to_bytes()).hexdigest()
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _restored_environment():
+    """Dask sets its workers' variables in this process, which would keep later tests from forking their programs."""
+    with patch.dict(os.environ):
+        yield
 
 
 @pytest.fixture(scope="module")
