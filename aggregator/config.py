@@ -48,6 +48,7 @@ from protocol.cli.spelling import spell
 from protocol.cli.text_files import NotText, toml_of
 from protocol.cli.urls import without_secrets
 from protocol.errors import ProtocolError
+from protocol.model._rung_names import stored_name
 from protocol.model.precision import OF_AGENTS
 from protocol.model.rungs import precision_of
 from protocol.networks.pretrained import PretrainedNetwork
@@ -437,6 +438,8 @@ def _from_environment(environment: Mapping[str, str]) -> dict[str, Any]:
 def _job(given: dict[str, Any], start: Path | None, prefix: str, stored: StoredJob | None, *, has_leaves: bool) -> Job:
     preset = given.pop("preset", None)
     table = dict(given)
+    if "flips" in table and table.setdefault("turns", table["flips"]) != table.pop("flips"):
+        raise ConfigError(f"{prefix}flips: expected no `turns` beside it, which is the same setting")
     named = _new_network(table, prefix, stored)
     table.pop("network", None)
     if named:
@@ -454,7 +457,7 @@ def _job(given: dict[str, Any], start: Path | None, prefix: str, stored: StoredJ
     if moves and has_leaves:
         setting = f"network = {named.name!r}" if named else f"features = {LAYOUT!r}"
         raise ConfigError(f"{prefix}{setting}: a fleet with leaf aggregators keeps its network and features")
-    _require_known(Job, table, prefix, "network")
+    _require_known(Job, table, prefix, "network", "flips")
     job = _filled(table, start, prefix, stored, moves=moves)
     if preset and job.solves and stored is None and (why := PRESETS[preset].objection(job, given)):
         raise ConfigError(f"{prefix}preset = {preset!r}: {why}")
@@ -464,6 +467,11 @@ def _job(given: dict[str, Any], start: Path | None, prefix: str, stored: StoredJ
 def _filled(table: dict[str, Any], start: Path | None, prefix: str, stored: StoredJob | None, *, moves: bool) -> Job:
     """Add a job's stored defaults, or the current ones if it is new or moves."""
     try:
+        if table["classifier"] == SOLVED and isinstance(table.get("precisions"), list | tuple):
+            own = networks.parse(str(table["architecture"]))
+            table["precisions"] = [
+                stored_name(rung, own) if isinstance(rung, str) else rung for rung in table["precisions"]
+            ]
         if stored is not None and not (moves and stored.architecture != table["architecture"]):
             filling = defaults.of_stored(stored.defaults, table)
         else:

@@ -9,6 +9,7 @@ from concurrent.futures import Future
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import InitVar, dataclass, field
 from functools import cached_property
+from hashlib import sha256
 from pathlib import Path
 from threading import Lock, Thread
 from typing import Any, Final, TypeVar, cast
@@ -97,6 +98,13 @@ class HoldOut:
         labels_N = np.array([index.get(name, -1) for name in found.tolist()], np.int64)[which_N]
         known_N = labels_N >= 0
         return HoldOut(self.pictures_NCHW[known_N], labels_N[known_N]) if index else HoldOut(self.pictures_NCHW)
+
+    @cached_property
+    def fingerprint(self) -> str:
+        digest = sha256()
+        for values in (self.pictures_NCHW, self.labels_N, self.names_N):
+            digest.update(b"" if values is None else values.tobytes())
+        return f"{len(self.pictures_NCHW)} pictures ({digest.hexdigest()[:8]})"
 
 
 def noise(network: Architecture) -> HoldOut:

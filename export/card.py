@@ -13,7 +13,16 @@ from math import nan
 
 from onnx import ModelProto
 
-from export.card_facts import FLEET_ACCURACY, FLEET_AGE, FLEET_VALIDATION, PRETRAINED, PRETRAINED_LICENCE, SYNTHETIC
+from export.card_facts import (
+    FLEET_ACCURACY,
+    FLEET_AGE,
+    FLEET_RECORD,
+    FLEET_VALIDATION,
+    PRETRAINED,
+    PRETRAINED_LICENCE,
+    SYNTHETIC,
+    accuracy_text,
+)
 from export.describe import Description, describe, identify
 from export.errors import ExportError
 from export.usage import instructions, listed, read_class_names
@@ -124,7 +133,7 @@ def _data(architecture: Architecture, facts: Mapping[str, str]) -> list[str]:
     if turns.IN_WORDS in facts:
         text += f" {markdown(facts[turns.IN_WORDS][:2000])}"
     elif confidence.SCALE in facts:
-        text += " Its classifier was fitted without mirrored or turned copies of pictures."
+        text += " Its classifier was fitted without flipped copies of pictures."
     if FLEET_AGE in facts:
         text += f" {markdown(facts[FLEET_AGE][:2000])}"
     return ["## Data", "", f"{compared} {text}"]
@@ -141,8 +150,9 @@ def _accuracy(facts: Mapping[str, str]) -> list[str]:
         return ["## Accuracy at this precision", "", *_as_learned(facts["learned_accuracy"])]
     on_devices = []
     if FLEET_ACCURACY in facts:
-        on_devices = ["", f"{_ratio(facts[FLEET_ACCURACY]):.1%}. {_prose(facts.get(FLEET_VALIDATION, ''))}"]
-    if "accuracy" not in facts:
+        figure = _prose(accuracy_text(facts)) or f"{_ratio(facts[FLEET_ACCURACY]):.1%}"
+        on_devices = ["", f"{figure}. {_prose(facts.get(FLEET_VALIDATION, ''))}"]
+    if "accuracy" not in facts or (FLEET_RECORD in facts and _differs(facts)):
         if on_devices:
             return ["## Accuracy at this precision", *on_devices]
         if "backbone" in facts:
@@ -160,7 +170,13 @@ def _accuracy(facts: Mapping[str, str]) -> list[str]:
         for number, (right, shown) in enumerate(counts)
         if shown or names.get(number, "-")  # an output without a class has an empty name
     ]
-    return ["## Accuracy at this precision", *on_devices, "", overall, *head, *rows]
+    on_test_pictures = [] if FLEET_RECORD in facts else ["", overall]
+    return ["## Accuracy at this precision", *on_devices, *on_test_pictures, *head, *rows]
+
+
+def _differs(facts: Mapping[str, str]) -> bool:
+    """Whether the fleet's figure comes from other pictures than those that the file was checked on."""
+    return abs(_ratio(facts.get(FLEET_ACCURACY, "")) - _ratio(facts["accuracy"])) > 1e-4
 
 
 def _as_learned(text: str) -> list[str]:
@@ -242,7 +258,7 @@ def licence() -> str | None:
 def _prose(text: str) -> str:
     """Like `_plain`, but ordinary sentences stay as they are."""
     text = text[:1000]
-    return text if re.fullmatch(r"([A-Za-z0-9,' ]|[.:](?!\S))*", text) else markdown(text)
+    return text if re.fullmatch(r"([A-Za-z0-9,'%() ]|\b-|[.:](?!\S))*", text) else markdown(text)
 
 
 def _plain(text: str) -> str:

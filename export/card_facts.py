@@ -1,6 +1,7 @@
 """Metadata for model cards: where a file's weights come from, and how accurate a fleet has found it."""
 
 import json
+from collections.abc import Mapping
 from hashlib import sha256
 from pathlib import Path
 from typing import Final
@@ -10,6 +11,8 @@ PRETRAINED_LICENCE: Final = "pretrained_licence"
 FLEET_ACCURACY: Final = "fleet_accuracy"
 FLEET_VALIDATION: Final = "fleet_validation"
 """How that accuracy was measured, in words."""
+FLEET_RECORD: Final = "fleet_record"
+"""That accuracy with its range and basis, as the JSON of the HTTP API."""
 FLEET_AGE: Final = "fleet_age"
 """Why the model was not current when it was exported, in words."""
 SYNTHETIC: Final = "synthetic"
@@ -24,3 +27,11 @@ def from_index(folder: Path, model: bytes) -> dict[str, str]:
         return {key: value for key, value in facts.items() if isinstance(value, str)}
     except (OSError, ValueError, LookupError, TypeError, AttributeError, RecursionError):
         return {}
+
+
+def accuracy_text(facts: Mapping[str, str]) -> str:
+    """Return the accuracy as the fleet shows it. Empty if the metadata lacks it, or is malformed."""
+    try:
+        return str(json.loads(facts[FLEET_RECORD])["text"])
+    except (ValueError, LookupError, TypeError, RecursionError):
+        return ""

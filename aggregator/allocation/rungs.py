@@ -122,7 +122,7 @@ def with_passed_over(decision: Decision, member: Member, measured: Mapping[str, 
     own = str(decision.option.precision)
     if names[:1] != [own] or (best := max(names, key=measured.__getitem__)) == own:
         return decision
-    lead = f"{best} measures {measured[best]:.1%}, but is not clearly better on the same pictures"
+    lead = f"{best} measures higher, but is not clearly better on the same pictures"
     return replace(decision, reason=f"{decision.reason}; {lead}")
 
 

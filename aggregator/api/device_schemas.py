@@ -5,6 +5,8 @@ from typing import Annotated, Any, Final
 from pydantic import BaseModel, Field, computed_field
 
 from aggregator.api.gains import GainView
+from aggregator.api.running import RunningModel
+from aggregator.policy.accuracy import ModelAccuracy
 from aggregator.rounds.eligibility import Exclusion
 from aggregator.settings.mains import MAINS_J_PER_DAY
 from aggregator.tasks.quarantine import Cause
@@ -136,7 +138,11 @@ class DeviceDetail(DeviceView):
     )
     gain: GainView | None = Field(default=None, description="null without labelled pictures or a pretrained network")
     network_advice: str = Field(default="", description="what another network would do for it, and how to move")
-    turns: str = Field(default="", description="which mirrored and turned pictures the job learns from, in words")
+    turns: str = Field(default="", description="which flips the job learns from, in words")
+    model: RunningModel | None = Field(default=None, description="what it runs; null without a ladder")
+    architecture: str = Field(default="", description="of its job's network")
+    rung_accuracies: dict[str, ModelAccuracy] = Field(default={}, description="as in the ladder")
+    not_fine_tuning: str = Field(default="", description="why it was left out of fine-tuning; empty if it was not")
     receipts: list[Receipt]
     refusals: dict[str, int] = Field(description="number of rejections by stable code")
     quarantine: Quarantine
@@ -155,6 +161,7 @@ class Live(DeviceStatus):
     precision: str
     not_asked: Exclusion | None = Field(default=None, description="why rounds exclude it; null if they do not")
     gain: GainView | None = Field(default=None, description="as for one device; only for the first 200 devices")
+    not_fine_tuning: str = Field(default="", description="as for one device")
 
 
 class ForgottenView(BaseModel):

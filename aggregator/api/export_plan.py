@@ -74,10 +74,12 @@ def plan(
     return replace(chosen, cost=order.cost(chosen.rung, job.network), round=number)
 
 
-def with_card_facts(session: JobSession, row: Model, rung: str, model: bytes) -> bytes:
+def with_card_facts(
+    session: JobSession, row: Model, rung: str, model: bytes, context: JobContext | None = None
+) -> bytes:
     """Append the metadata that a stored file lacks for its card."""
     present = onnx_file.metadata(model)
-    facts = card_facts.of_version(session, row, rung) | freshness.card_facts(session, row)
+    facts = card_facts.of_version(session, row, rung, context) | freshness.card_facts(session, row)
     return attach_metadata(model, {key: value for key, value in facts.items() if PREFIX + key not in present})
 
 

@@ -75,4 +75,6 @@ def _newest(context: JobContext, rung: str, planned: int | None) -> tuple[Export
             model = context.fleet.blobs.get(file.digest)
         except BlobError as error:
             raise CommandRefused(Fault.CONFLICT, advice) from error
-        return file, export_plan.with_card_facts(session, session.get_one(Model, file.version), found.rung, model)
+        return file, export_plan.with_card_facts(
+            session, session.get_one(Model, file.version), found.rung, model, context
+        )

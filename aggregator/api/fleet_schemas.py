@@ -6,7 +6,9 @@ from aggregator.api.device_schemas import DEVICE, Live
 from aggregator.api.gains import GainView
 from aggregator.api.members import Label
 from aggregator.api.models import EvaluationView
+from aggregator.api.progress import Progress
 from aggregator.api.rounds import EnergyTotal
+from aggregator.api.running import RunningModel
 from aggregator.health import Headline, Problem
 from aggregator.ladder.activity import RungActivity
 from aggregator.models.deployed import Deployed
@@ -104,6 +106,8 @@ class StatusView(BaseModel):
         default=None, description="of the newest version that devices have evaluated; null if none"
     )
     gain: GainView | None = Field(default=None, description="of the whole fleet; null until devices have measured it")
+    models: list[RunningModel] = Field(default=[], description="one for each rung in use; empty without a ladder")
+    progress: Progress | None = Field(default=None, description="of the present work; null without a ladder")
 
 
 class FilesView(BaseModel):

@@ -1,4 +1,4 @@
-"""The accuracy alone, with the fleet and fine-tuned, as the API, the commands and the page show it."""
+"""What devices gain from the fleet. Screens show only the difference, because a model has one accuracy."""
 
 from collections.abc import Iterator
 from typing import Final
@@ -16,7 +16,8 @@ from protocol.cli.text import plural
 from protocol.wire.messages import ClassSource, Stage
 
 _VERDICTS: Final = {
-    Verdict.HELPS: "The fleet raises the accuracy.",
+    Verdict.HELPS: "The fleet adds {points} points to what a device reaches alone.",
+    Verdict.TOO_FEW: "Too few pictures to tell what the fleet adds. Add more days or objects.",
     Verdict.MAY_HELP: "The gain from the fleet is within the uncertainty.",
     Verdict.NO_HELP: "The fleet does not raise the accuracy.",
     Verdict.ONE_CLASS: "With only one class, a device could not classify anything alone.",
@@ -45,6 +46,7 @@ class GainView(BaseModel):
     classes_with_fleet: int | None = None
     devices: int = Field(default=0, description="how many devices the figures come from")
     proven: bool = Field(default=False, description="whether whole days or objects were used for validation")
+    points: int | None = Field(default=None, description="the last figure minus `alone`, in percentage points")
     verdict: Verdict
     summary: str = Field(description="the verdict in words")
     notes: list[str] = Field(default=[], description="how the figures were measured, and why any are missing")
@@ -79,7 +81,10 @@ def _masked(alone: int | None = None, with_fleet: int | None = None) -> GainView
 
 def _view(gain: Gain) -> GainView:
     claims = gain.claims
+    shared = claims.get("fine_tuned") or claims.get("fleet")
+    points = round(100 * (shared.accuracy - claims["alone"].accuracy)) if shared and "alone" in claims else None
     return GainView(
+        points=points,
         alone=_accuracy(claims.get("alone")),
         fleet=_accuracy(claims.get("fleet")),
         fine_tuned=_accuracy(claims.get("fine_tuned")),
@@ -88,7 +93,8 @@ def _view(gain: Gain) -> GainView:
         devices=gain.devices,
         proven=gain.is_proven,
         verdict=gain.verdict,
-        summary=_VERDICTS[gain.verdict] + _classes(gain.classes_alone, gain.classes_with_fleet, gain.devices),
+        summary=_VERDICTS[gain.verdict].format(points=points)
+        + _classes(gain.classes_alone, gain.classes_with_fleet, gain.devices),
         notes=list(_notes(gain)),
     )
 
@@ -100,7 +106,7 @@ def _accuracy(claim: Claim | None) -> AccuracyView | None:
 
 
 def _classes(alone: int | None, with_fleet: int | None, devices: int) -> str:
-    if alone is None or with_fleet is None:
+    if alone is None or with_fleet in {None, alone}:
         return ""
     return f" Classes known: {alone:,} alone{' on average' if devices > 1 else ''}, {with_fleet:,} with the fleet."
 
@@ -110,7 +116,7 @@ def _notes(gain: Gain) -> Iterator[str]:
     if claims:
         pictures = plural(max(each.pictures for each in claims.values()), "validation picture")
         applies_to = APPLIES_TO.get(gain.held_back, "on similar pictures")
-        yield f"Accuracy {applies_to}, from {pictures} on {plural(gain.devices, 'device')}."
+        yield f"Compared {applies_to}, with {pictures} on {plural(gain.devices, 'device')}."
     if gain.unhelped and gain.devices > 1:
         yield f"The fleet does not raise the accuracy of {gain.unhelped:,} of these devices."
     if gain.verdict is Verdict.NO_HELP and gain.classes_alone != gain.classes_with_fleet:
@@ -123,5 +129,3 @@ def _notes(gain: Gain) -> Iterator[str]:
         yield "The gain from fine-tuning is unproven: the validation pictures are near-copies of training pictures."
     if Stage.OWN_CLASSIFIER in gain.stages:
         yield "The figure alone already benefits from the fleet's fine-tuned backbone."
-    if "fleet" not in claims and gain.verdict is not Verdict.ONLY_DEVICE:
-        yield "The fleet's present pictures were not measured before fine-tuning."

@@ -20,6 +20,7 @@ from aggregator.ladder import activity, requests, status
 from aggregator.ladder.activity import RungActivity
 from aggregator.ladder.turns import words as turn_words
 from aggregator.models import evaluation, exports, versions
+from aggregator.policy.accuracy import ModelAccuracy
 from aggregator.settings.job import Job
 from aggregator.storage.blobs import BlobError
 from aggregator.storage.records import Alternative
@@ -28,6 +29,7 @@ from aggregator.storage.tables import Device, Export, Model
 from export.prediction import Source
 from protocol.classifier import model_labelled
 from protocol.costs.energy import MJ_PER_J
+from protocol.model._rung_names import network_title
 from protocol.model.rungs import network_of
 
 SAMPLE: Final = 50
@@ -43,7 +45,8 @@ class RungView(BaseModel):
     precision: str
     pixels: int = Field(description="width of the network's input")
     version: int | None = Field(description="null until devices have measured it")
-    accuracy: float | None = Field(description="on the devices' pictures, by classifiers that had not seen them")
+    accuracy: float | None = Field(description="the value of `accuracy_record`")
+    accuracy_record: ModelAccuracy | None = None
     pictures: int
     trained: bool
     model_labelled: int = Field(
@@ -59,6 +62,10 @@ class RungView(BaseModel):
     source: str = Field(description="of the energy: measured, modelled or predicted")
     devices: int = Field(description="number of devices that are assigned to it")
     activity: RungActivity | None = None
+
+    @property
+    def name(self) -> str:
+        return f"{self.precision.partition('@')[0]}@{self.pixels}"
 
 
 class RungRequest(BaseModel):
@@ -84,16 +91,14 @@ class LadderView(BaseModel):
 
     rungs: list[RungView]
     devices: list[PlaceView]
-    turns: str = Field(default="", description="which mirrored and turned pictures the job learns from, in words")
+    network: str = Field(default="", examples=["ResNet18"])
+    turns: str = Field(default="", description="which flips the job learns from, in words")
 
 
 def ladder_view(
     session: JobSession, job: Job, only: str | None = None, context: JobContext | None = None
 ) -> LadderView:
-    """Describe the ladder, with the energies of the fleet or of `only` one device.
-
-    With a `context`, a version that devices run has the accuracy that its evaluation gives everywhere else.
-    """
+    """Describe the ladder, with the energies of the fleet or of `only` one device."""
     if (newest := versions.newest(session)) is None or not newest.backbone:
         return LadderView(rungs=[], devices=[])
     members = devices.belongs(session) & (Device.precision != "")
@@ -107,7 +112,7 @@ def ladder_view(
                 places.append(_place(row, need))
     counts = Counter(session.scalars(select(Device.precision).where(members)))
     statuses = status.of_rungs(session, job)
-    evaluated = evaluation.by_version(session, context) if context else {}
+    accuracies = evaluation.of_rungs(session, context)
     activities = {each.rung: each for each in activity.of_rungs(session, context)} if context else {}
     rungs = []
     for rung in job.rungs:
@@ -117,16 +122,15 @@ def ladder_view(
         needs = [need for need in costs[name] if need.source != Source.PREDICTED] or costs[name]
         latencies_ms = [need.latency_ms for need in needs if need.latency_ms]
         file = session.get(Export, (rating.version, name)) if rating else None
-        accuracy = rating.accuracy if rating else None
-        if rating and rating.version in evaluated:
-            accuracy = evaluated[rating.version].overall
+        accuracy = accuracies.get(name)
         rungs.append(
             RungView(
                 precision=name,
                 pixels=network_of(rung, job.network).input_shape[2],
                 version=rating.version if rating else None,
-                accuracy=accuracy,
-                pictures=rating.pictures if rating else 0,
+                accuracy=accuracy.value if accuracy else None,
+                accuracy_record=accuracy,
+                pictures=accuracy.pictures if accuracy else 0,
                 trained=statuses[name].is_trained,
                 model_labelled=_model_labelled(session, context, rating.version) if context and rating else 0,
                 objection=str(blocked or ""),
@@ -139,7 +143,12 @@ def ladder_view(
                 activity=activities.get(name),
             )
         )
-    return LadderView(rungs=rungs, devices=places, turns=turn_words.of_job(session, context) if context else "")
+    return LadderView(
+        rungs=rungs,
+        devices=places,
+        network=network_title(job.network),
+        turns=turn_words.of_job(session, context) if context else "",
+    )
 
 
 def _model_labelled(session: JobSession, context: JobContext, version: int) -> int:

@@ -21,6 +21,7 @@ from aggregator.health import Kind, incidents
 from aggregator.health.incidents import Incident
 from aggregator.models import evaluation, ratings
 from aggregator.models.evaluation import Evaluation
+from aggregator.policy.accuracy import ModelAccuracy
 from aggregator.policy.reasons import Ending
 from aggregator.rounds import gate
 from aggregator.storage.store import JobSession
@@ -75,7 +76,7 @@ class ClassAccuracyView(BaseModel):
 class EvaluationView(BaseModel):
     """A version's accuracy on the devices' pictures, each tested with a classifier that had not seen it.
 
-    `right` of `pictures` is an upper bound unless `applies_to` is set.
+    `right` of `pictures` are the devices' raw counts. `accuracy` and `range` are those of its `accuracy_record`.
     """
 
     version: int
@@ -87,7 +88,7 @@ class EvaluationView(BaseModel):
     summary: str = Field(description="the accuracy as text")
     confusions: str = Field(description="the most common mistakes as text; empty if none")
     applies_to: str = Field(default="", description="such as `on other days`; empty if that is not known yet")
-    accuracy: float | None = Field(default=None, description="validated on whole days or objects")
+    accuracy: float | None = Field(default=None, description="on test pictures, or whole days or objects")
     range: tuple[float, float] | None = Field(default=None, description="holds that accuracy nine times out of ten")
     new_site: float | None = Field(default=None, description="estimated for a device that the fleet does not know")
     advice: str = Field(default="", description="which pictures it takes to know the accuracy; empty if none")
@@ -105,6 +106,9 @@ class ModelView(BaseModel):
     trained_in: list[int] = Field(default=[], description="the rounds that fine-tuned a pretrained network")
     exports: list[ExportView]
     evaluation: EvaluationView | None = Field(default=None, description="null if no device evaluated it")
+    accuracy_record: ModelAccuracy | None = Field(
+        default=None, description="null if not measured, or trained from scratch"
+    )
 
 
 class UndoAnswer(BaseModel):
@@ -207,18 +211,19 @@ def model_views(
     conditions: list[ColumnElement[bool]] = [*LISTED] if exported else [Model.released.is_(True)]
     rows = page_of(session, Model, conditions, [Model.version], window, newest_first=True)
     evaluated = evaluation.by_version(session, context)
-    return rows.map(lambda row: _model(session, row, evaluated.get(row.version)))
+    return rows.map(lambda row: _model(session, context, row, evaluated.get(row.version)))
 
 
 def model_view(session: JobSession, context: JobContext, version: int) -> ModelView | None:
     row = session.get(Model, version)
-    return _model(session, row, evaluation.by_version(session, context).get(version)) if row else None
+    return _model(session, context, row, evaluation.by_version(session, context).get(version)) if row else None
 
 
 def evaluation_view(found: Evaluation | None) -> EvaluationView | None:
     if found is None:
         return None
     classes = [view(ClassAccuracyView, each) for each in found.accuracy.classes]
+    record = found.record if found.record and found.record.range else None
     return view(
         EvaluationView,
         found,
@@ -227,13 +232,13 @@ def evaluation_view(found: Evaluation | None) -> EvaluationView | None:
         classes=classes,
         summary=str(found),
         confusions=found.accuracy.confusions,
-        applies_to=found.claim.applies_to if found.claim else "",
-        accuracy=found.claim and found.claim.accuracy,
-        range=found.claim and found.claim.range,
+        applies_to=record.applies_to if record else "",
+        accuracy=record and record.value,
+        range=record and record.range,
     )
 
 
-def _model(session: JobSession, row: Model, evaluated: Evaluation | None) -> ModelView:
+def _model(session: JobSession, context: JobContext, row: Model, evaluated: Evaluation | None) -> ModelView:
     exports = select(Export).where(Export.of_job(session), Export.version == row.version).order_by(Export.precision)
     files = [view(ExportView, export) for export in session.scalars(exports)]
     return view(
@@ -242,6 +247,7 @@ def _model(session: JobSession, row: Model, evaluated: Evaluation | None) -> Mod
         rung=row.lower_rung,
         exports=files if row.held_out or not row.backbone else [],
         evaluation=evaluation_view(evaluated),
+        accuracy_record=evaluation.accuracy_of(session, context, row),
     )
 
 

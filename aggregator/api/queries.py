@@ -15,6 +15,7 @@ from aggregator.api.members import device_agent_view
 from aggregator.api.models import ClassesView, ClassView, DoubtView
 from aggregator.api.paging import ALL, Page, Window, page_of, view
 from aggregator.api.rounds import update_bytes
+from aggregator.api.running import running_models
 from aggregator.budgets import balance, training_budget
 from aggregator.budgets.training_budget import DAY_S
 from aggregator.classes.lists import ClassList
@@ -25,12 +26,13 @@ from aggregator.ladder import other_network
 from aggregator.ladder.training import training_team
 from aggregator.ladder.turns import words as turn_words
 from aggregator.members import rollout
-from aggregator.models import deployed, versions
+from aggregator.models import deployed, evaluation, versions
+from aggregator.models.deployed import Deployed
 from aggregator.models.gains import MOST_DEVICES
 from aggregator.rounds import eligibility, kinds
 from aggregator.rounds.kinds import masked_solve, tune
 from aggregator.storage import columns
-from aggregator.storage.job_state import stored_sums
+from aggregator.storage.job_state import stored_models, stored_sums
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import (
     TOP_RUNG,
@@ -51,7 +53,9 @@ from protocol.wire.messages import Purpose, Status
 RECEIPTS_SHOWN = 50
 SUMS = "nothing: it sends feature sums, from which the classifier is fitted"
 """What a device trains if the classifier is solved and the device does not train the backbone."""
-LAYERS = "the quantized backbone of each rung in use; the classifier is fitted from its feature sums"
+LAYERS = (
+    "the quantized backbone of each rung in use, if its budget allows; the classifier is fitted from its feature sums"
+)
 """The same for a device that can train the backbone."""
 
 
@@ -124,6 +128,9 @@ def device_detail(session: JobSession, fleet: FleetContext, name: str) -> device
     payload_bytes, fp32_bytes = update_bytes(session, name)
     newest = select(Update).where(Update.device == name).order_by(Update.received_at.desc()).limit(RECEIPTS_SHOWN)
     counts = session.scalars(select(RefusalCount).where(RefusalCount.device == name))
+    context = fleet.jobs[row.job]
+    version = stored_models.newest_with_file(session, row.model_digest)
+    files = [] if version is None else [Deployed(version, standing[name]["model_precision"], 1, None)]
     return view(
         device_schemas.DeviceDetail,
         row,
@@ -140,9 +147,13 @@ def device_detail(session: JobSession, fleet: FleetContext, name: str) -> device
         training_budget_j_per_day=training_budget.set_by_operator(session, name),
         stated_training_j_per_day=training_budget.stated(row),
         trained_in_a_day_mj=spent_in_a_day_mj(session, name, now, training_budget.COUNTED),
-        gain=gains.of_device(session, fleet.jobs[row.job], row),
-        network_advice=other_network.advise(session, fleet.jobs[row.job], [row]),
-        turns=turn_words.of_job(session, fleet.jobs[row.job]),
+        gain=gains.of_device(session, context, row),
+        network_advice=other_network.advise(session, context, [row]),
+        turns=turn_words.of_job(session, context),
+        model=next(iter(running_models(session, context, files)), None),
+        architecture=context.job.architecture,
+        rung_accuracies=evaluation.of_rungs(session, context) if context.job.solves else {},
+        not_fine_tuning=training_team.why_left_out(session, row),
         receipts=[view(device_schemas.Receipt, update) for update in session.scalars(newest)],
         refusals={count.refusal: count.count for count in counts},
         quarantine=_quarantine(session, row),
@@ -253,6 +264,7 @@ def live(session: JobSession, context: JobContext) -> list[device_schemas.Live]:
             progress=row.report.progress,
             not_asked=excluded.get(row.id),
             gain=gains.of_device(session, context, row) if at < MOST_DEVICES else None,
+            not_fine_tuning=training_team.why_left_out(session, row),
         )
         for at, row in enumerate(rows)
     ]

@@ -4,6 +4,7 @@ from typing import Final
 
 from aggregator.api.words import Json, size
 from aggregator.policy.reasons import Ending
+from protocol.classifier._change import Change
 from protocol.cli.text import plural, span
 from protocol.costs.energy import MJ_PER_J
 
@@ -37,12 +38,12 @@ ROUTINE_ENDINGS: Final[dict[str, str]] = {
 }
 """These rounds are stored as aborted or rolled back, but nothing has gone wrong."""
 UNPROVEN: Final = "A gain is unproven without validation pictures of other days or objects"
-_OUTCOMES: Final = {
-    "gained": "better",
-    "level": "within chance",
-    "unproven": "too little gain",
-    "worse": "worse",
-    "ruined": "much worse",
+MORE_PICTURES: Final = "Add pictures of more days or objects, or test pictures"
+_CHANGES: Final = {
+    Change.GAIN: "better",
+    Change.LOSS: "worse",
+    Change.NO_CLEAR_CHANGE: "no clear change",
+    Change.TOO_FEW: "too few to tell",
 }
 
 
@@ -68,11 +69,14 @@ def training_state(training: Json) -> str:
 
 
 def accuracy_change(result: Json) -> str:
-    before = f"{result['before']:.1%}"
+    verdict = _CHANGES[result["change"]] if "change" in result else result["outcome"]  # from an older aggregator
+    if result.get("accuracy_after"):
+        before, after = (result[key] for key in ("accuracy_before", "accuracy_after"))
+        return f"{before['figure']} → {after['text']}: {verdict}"
     if result["pictures_before"] != result["pictures"]:
-        before += f" on {plural(result['pictures_before'], 'picture')}"
-    after = f"{result['after']:.1%} on {plural(result['pictures'], 'validation picture')}"
-    return f"{before} → {after} (validation score: {_OUTCOMES[result['outcome']]})"
+        return f"not measured on the same pictures; the validation score says: {result['outcome']}"
+    points = round(100 * (result["after"] - result["before"]))
+    return f"{points:+} points on {plural(result['pictures'], 'validation picture')}: {verdict}"
 
 
 def training_facts(training: Json) -> dict[str, str]:
@@ -83,6 +87,8 @@ def training_facts(training: Json) -> dict[str, str]:
         facts[label] = accuracy_change(result)
     if training["is_unproven"]:
         facts["Note"] = f"{UNPROVEN}."
+    elif any(result.get("change") == Change.TOO_FEW for result in training["results"]):
+        facts["Note"] = f"{MORE_PICTURES}."
     if losses := [f"{step['loss']:.2f}" for step in training["steps"] if step["loss"] is not None]:
         facts["Loss"] = ", ".join(losses)
     if training["ended_at"]:

@@ -10,10 +10,11 @@ from typing import Any
 from sqlalchemy import func, select
 
 from aggregator import health, rounds
-from aggregator.api import gains, queries
+from aggregator.api import gains, progress, queries
 from aggregator.api.fleet_schemas import FilesView, PrivacyView, StatusView, StorageView, SummaryView
 from aggregator.api.models import LearningPoint, evaluation_view
 from aggregator.api.rounds import EnergyTotal, energy_totals, pruned_update_bytes, update_bytes
+from aggregator.api.running import running_models
 from aggregator.context import FleetContext, JobContext
 from aggregator.health import headline
 from aggregator.ladder.activity import of_rungs
@@ -45,7 +46,13 @@ def status(session: JobSession, context: JobContext, broker: str) -> StatusView:
     devices = len(live) + at_leaves.total() - at_leaves["revoked"]
     online = sum(device.status == "online" for device in live) + at_leaves["online"]
     return StatusView(
-        headline=headline(problems, running, online=online, devices=devices, well_since=context.fleet.well_since),
+        headline=headline(
+            problems,
+            None if context.job.solves else running,
+            online=online,
+            devices=devices,
+            well_since=context.fleet.well_since,
+        ),
         problems=problems,
         running=running,
         fleet=context.fleet.topics.fleet,
@@ -71,6 +78,8 @@ def status(session: JobSession, context: JobContext, broker: str) -> StatusView:
         accuracy=accuracy(session, context, judged, running),
         evaluation=evaluation_view(judged),
         gain=gains.of_fleet(session, context),
+        models=running_models(session, context, running),
+        progress=progress.read(session, context) if context.job.solves else None,
     )
 
 
@@ -78,8 +87,14 @@ def accuracy(session: JobSession, context: JobContext, judged: Evaluation | None
     """Describe the accuracy of the devices' models, or why it is unknown; empty until there is a model."""
     if judged is not None:
         return f"Version {judged.version}: {judged}."
+    if measured := next((file for file in running if file.claim), None):
+        return f"Version {measured.version}: {measured.claim}."
     if rated := deployed.describe_accuracy(running):
         return f"Devices run {deployed.describe_versions(running)} with {rated}."
+    return _why_unmeasured(session, context)
+
+
+def _why_unmeasured(session: JobSession, context: JobContext) -> str:
     version = versions.exported(session)
     if not version:
         return ""

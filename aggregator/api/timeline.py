@@ -1,7 +1,7 @@
 """What changed in a job, from the audit log, rounds that were rolled back, and devices that are offline."""
 
-from collections.abc import Collection, Iterator, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Collection, Iterator
+from dataclasses import dataclass
 from typing import Final
 
 from sqlalchemy import ColumnElement, Integer, cast, func, select
@@ -13,12 +13,13 @@ from aggregator.api.audit import AuditFilter
 from aggregator.api.members import AuditView
 from aggregator.api.paging import view
 from aggregator.context import JobContext
-from aggregator.models import evaluation, release, scores, versions
+from aggregator.models import evaluation, scores, versions
 from aggregator.policy.reasons import Ending
 from aggregator.storage.audit import DONE
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import MAIN, Audit, Device, Model, Round, RoundState
 from protocol.cli.text import plural
+from protocol.model._rung_names import with_pixels
 from protocol.wire.messages import Status
 
 BUDGETS: Final = "budgets"
@@ -67,53 +68,21 @@ def revision(session: JobSession) -> object:
     return session.scalar(command), session.scalar(offline)
 
 
-@dataclass(frozen=True, slots=True)
-class Rated:
-    """A released version's accuracy on the devices' own pictures, and on their validation pictures, if known."""
+def accuracy_by_rung(session: JobSession, context: JobContext) -> tuple[dict[str, list[tuple[float, float]]], str]:
+    """Return the times and accuracies of each rung's latest versions, and the pictures that they apply to.
 
-    version: int
-    rung: str
-    at: float
-    accuracy: float | None
-    on_validation: float | None
-    is_trained: bool
-
-
-def stored_ratings(session: JobSession, context: JobContext) -> list[Rated]:
-    """List the latest versions of all rungs with a solved classifier, oldest first."""
-    if not release.of(context.job).devices_evaluate:
-        return []
+    Versions on another basis than the newest are left out, since a line to them would show a change that never was.
+    """
     most = min(MOST, MOST_SCORES // max(1, len(scores.stored_for(session, versions.current(session).backbone))))
     rows = select(Model).where(Model.released, Model.held_out != "").order_by(Model.version.desc()).limit(most)
-    found = []
-    for row in reversed(session.scalars(rows).all()):
-        own = scores.of_version(row)
-        accuracy = scores.accuracy(own) if row.rated_accuracy is None else row.rated_accuracy
-        on_validation = scores.on_validation(own)[0] if scores.has_validation(own) else None
-        found.append(Rated(row.version, row.rung, row.made_at, accuracy, on_validation, bool(row.trained)))
-    return found
-
-
-def rated_by_devices(session: JobSession, context: JobContext, stored: Sequence[Rated]) -> list[Rated]:
-    """Bring `stored_ratings` up to date for the versions that devices run."""
-    live = evaluation.by_version(session, context) if stored else {}
-    return [replace(each, accuracy=live[each.version].overall) if each.version in live else each for each in stored]
-
-
-def by_rung(rated: Sequence[Rated]) -> tuple[dict[str, list[tuple[float, float]]], bool]:
-    """Return each rung's times and accuracies, and whether all are of the validation pictures.
-
-    Fine-tuned versions are measured on those alone, and they may be much easier or harder than the others.
-    """
-    pretrained = [each for each in rated if not each.is_trained]
-    is_known = not pretrained or any(each.on_validation is not None for each in pretrained)
-    is_validation = is_known and len(pretrained) < len(rated)
-    found = dict[str, list[tuple[float, float]]]()
-    for each in rated:
-        accuracy = each.on_validation if is_validation and not each.is_trained else each.accuracy
-        if accuracy is not None:
-            found.setdefault(each.rung, []).append((each.at, accuracy))
-    return found, is_validation
+    points = dict[str, list[tuple[float, float]]]()
+    applies_to = ""
+    for row in session.scalars(rows).all():
+        accuracy = evaluation.accuracy_of(session, context, row)
+        if accuracy and applies_to in {"", accuracy.applies_to}:
+            applies_to = accuracy.applies_to
+            points.setdefault(with_pixels(row.rung, context.job.network), []).insert(0, (row.made_at, accuracy.value))
+    return points, applies_to
 
 
 def commands(session: JobSession, wanted: Collection[str], device: str = "") -> Iterator[Event]:

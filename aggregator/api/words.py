@@ -1,10 +1,12 @@
 """Text formatting shared by the command line and the web page."""
 
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from aggregator.storage.records import Alternative
+from aggregator.policy.reasons import Why
+from aggregator.storage.records import DeviceChoice
+from protocol.cli.spelling import spell
 from protocol.cli.text import span
 
 Json = dict[str, Any]
@@ -36,15 +38,49 @@ ACCURACY_SOURCES: Final = {"rated": "measured", "prior": "estimated"}
 """The basis of an expected accuracy, by its name in a decision."""
 
 
-def expected_accuracies(needs: Sequence[Alternative]) -> dict[str, str]:
-    """Format the expected accuracy by precision. Empty if no precision was measured, since estimates need one."""
+def expected_accuracies(choice: DeviceChoice, of_rungs: Mapping[str, Json]) -> dict[str, str]:
+    """Format the accuracy by precision. Empty if no precision was measured, since estimates need one."""
+    if choice.is_on_ladder:
+        return {rung: accuracy["text"] for rung, accuracy in of_rungs.items()}
+    needs = choice.alternatives
     if not any(need.accuracy_source == "rated" for need in needs):
         return {}
     return {
         need.precision: f"{need.accuracy:.1%} {ACCURACY_SOURCES[need.accuracy_source]}"
         for need in needs
-        if need.accuracy is not None and (not need.objection or need.accuracy_source == "rated")
+        if need.accuracy is not None
     }
+
+
+def model_title(model: Json) -> str:
+    return model["name"] + (", fine-tuned" if model["fine_tuned"] else "")
+
+
+def model_accuracy(model: Json) -> str:
+    record = model["accuracy_record"]
+    return f"accuracy {record['text']}" if record else "accuracy not measured yet"
+
+
+def is_unused(rung: Json) -> bool:
+    """Whether nobody needs a rung of the ladder, and there is nothing to show of it."""
+    return rung["version"] is None and (rung.get("activity") or {}).get("code") == Why.UNUSED
+
+
+def unused_rungs(names: Sequence[str]) -> str:
+    return f"No device needs {', '.join(names)}. To get one anyway: '{spell('model request NAME')}'."
+
+
+def not_offered(objections: Mapping[str, str]) -> list[str]:
+    """Return one sentence for all rungs with the same objection."""
+    rungs = dict[str, list[str]]()
+    for rung, objection in objections.items():
+        rungs.setdefault(objection, []).append(rung)
+    return [f"Not offered: {', '.join(names)} ({objection})." for objection, names in rungs.items() if objection]
+
+
+def not_fine_tuning(device: Json) -> str:
+    remedy = spell("training-budget", device["id"], "mains")
+    return f"{device['id']} was {device['not_fine_tuning']}. To change this: {remedy}"
 
 
 def not_asked(exclusion: Json, now: float | None = None) -> str:
@@ -121,3 +157,18 @@ def running(device: Json) -> str:
     if device.get("moving_to"):
         return f"{device['model_precision']}, moving to {device['moving_to']}"
     return device["precision"]
+
+
+def outlook(progress: Json) -> str:
+    """Return the step and the time left, if the work ends by itself."""
+    return f"{progress['step']} {_time_left(progress['left_s'])}".lstrip() if progress["is_timed"] else ""
+
+
+def _time_left(left_s: float | None) -> str:
+    if left_s is None:
+        return "The time left is not known yet."
+    if left_s < 60:
+        return "Less than a minute left."
+    if left_s < 120:
+        return "One or two minutes left."
+    return f"About {span(left_s)} left."

@@ -33,6 +33,7 @@ StateOption = Annotated[
     ),
 ]
 JsonOption = Annotated[bool, typer.Option("--json", help="Print JSON for scripts.")]
+VerboseOption = Annotated[bool, typer.Option("--verbose", "-v", help="Show all details.")]
 UrlOption = Annotated[str | None, typer.Option("--url", help="URL of an aggregator on another machine.")]
 DeviceArgument = Annotated[str, typer.Argument(help="Id of the device, or its name.")]
 DevicesArgument = Annotated[list[str] | None, typer.Argument(help="Ids or names of devices.", show_default=False)]

@@ -15,13 +15,27 @@ from aggregator.allocation.backends import described
 from aggregator.allocation.limits import ENERGY
 from aggregator.allocation.savings import credited
 from aggregator.api.columns import Columns
-from aggregator.api.words import Json, ago, expected_accuracies, not_asked, presence, running, size, used
+from aggregator.api.words import (
+    Json,
+    ago,
+    expected_accuracies,
+    model_accuracy,
+    model_title,
+    not_asked,
+    not_fine_tuning,
+    not_offered,
+    presence,
+    running,
+    size,
+    used,
+)
 from aggregator.commands.console import (
     Bulk,
     DeviceArgument,
     DevicesArgument,
     JsonOption,
     Server,
+    VerboseOption,
     bar,
     device_path,
     id_of,
@@ -33,9 +47,11 @@ from aggregator.commands.fleet import first_device
 from aggregator.commands.gains import gain_lines
 from aggregator.settings.mains import MAINS_J_PER_DAY
 from aggregator.storage.records import Alternative, DeviceChoice
+from protocol import networks
 from protocol.cli.spelling import spell
 from protocol.cli.terminal import Table, console, say, shown
 from protocol.cli.text import plural
+from protocol.model._rung_names import stored_name, with_pixels
 from protocol.model.rungs import parse_rung
 from protocol.wire.messages import NEEDS_OPERATOR
 
@@ -64,6 +80,9 @@ def devices(
     [bold]bitfleet device list --status offline --group lab[/bold]
     """
     precision = precision and str(parse_rung(precision))
+    if "@" in precision:
+        jobs = (networks.parse(row["architecture"]) for row in server.get("/jobs") if row["name"] == (job or "main"))
+        precision = next((stored_name(precision, network) for network in jobs), precision)
     found = server.every(query("/devices", name=name, status=status, precision=precision, group=group, job=job))
     if found or as_json:
         show(found, device_table, as_json=as_json)
@@ -123,16 +142,18 @@ def _standing(device: Json) -> str:
     return f"{presence(device)}, quarantined" if device["quarantined"] else presence(device)
 
 
-def explain(device: DeviceArgument, server: Server, as_json: JsonOption = False) -> None:
+def explain(
+    device: DeviceArgument, server: Server, as_json: JsonOption = False, *, verbose: VerboseOption = False
+) -> None:
     """Explain why a device runs its precision, and whether it is asked to train.
 
     [bold]bitfleet explain pi-kitchen[/bold]
     """
-    show(server.get(device_path(server, device)), explanation, as_json=as_json)
+    show(server.get(device_path(server, device)), partial(explanation, verbose=verbose), as_json=as_json)
 
 
-def explanation(device: Json) -> RenderableType:
-    """Explain a device's precision, with the cost and expected accuracy of each alternative."""
+def explanation(device: Json, *, verbose: bool = False) -> RenderableType:
+    """Say what a device runs, and why. `verbose` adds the cost and accuracy of each alternative."""
     called = device.get("display_name")
     name = Text(device["id"], "bold") + shown(f" ({called})" if called else "")
     excluded = device.get("not_asked")
@@ -146,12 +167,29 @@ def explanation(device: Json) -> RenderableType:
         why = device.get("reason") or "one is chosen when the next round starts"
         return Group(name + shown(f": no precision yet; {why}"), *lines)
     choice = DeviceChoice.view(device["decision"])
-    needs = choice.alternatives
-    accuracies = expected_accuracies(needs)
+    named = _rung_namer(device, choice)
+    answer = [name + shown(named(f" runs {running(device)}: {device['reason']}")), *_part(device, choice)]
+    if model := device.get("model"):
+        answer.append(shown(f"{model_title(model)}: {model_accuracy(model)}"))
+    if device.get("not_fine_tuning") and not excluded:
+        lines.append(shown(named(not_fine_tuning(device))))
+    lines += (shown(f"round {cause['round']}: {cause['reason']}") for cause in device["quarantine"]["causes"][-5:])
+    return Group(*answer, *lines, *(_details(device, choice) if verbose else ()))
+
+
+def _rung_namer(device: Json, choice: DeviceChoice) -> Callable[[str], str]:
+    if choice.is_on_ladder and device.get("architecture"):
+        return partial(with_pixels, network=networks.parse(device["architecture"]))
+    return str
+
+
+def _details(device: Json, choice: DeviceChoice) -> list[RenderableType]:
+    named = _rung_namer(device, choice)
+    accuracies = expected_accuracies(choice, device.get("rung_accuracies", {}))
     if choice.is_on_ladder:
         basis = (
-            "Devices measure each rung on their own pictures; a lower one is preferred only if it is better by more"
-            " than chance. The bars are a forecast of energy, and │ is what the budget leaves for the network."
+            "A lower rung is preferred only if it is better by more than chance. The bars are a forecast of energy,"
+            " and │ is what the budget leaves for the network."
         )
     elif accuracies:
         basis = (
@@ -160,26 +198,22 @@ def explanation(device: Json) -> RenderableType:
         )
     else:
         basis = "Accuracy has not been measured for each precision, so more bits are assumed to be better."
-    return Group(
-        name + shown(f" runs {running(device)}: {device['reason']}"),
-        *_part(device, choice),
-        shown(f"{'When asked, it' if excluded else 'It'} trains {device['trains']}."),
-        *lines,
-        *(shown(f"round {cause['round']}: {cause['reason']}") for cause in device["quarantine"]["causes"][-5:]),
+    objections = not_offered({need.precision: need.objection for need in choice.barred})
+    return [
+        shown(f"{'When asked, it' if device.get('not_asked') else 'It'} trains {device['trains']}."),
         *gain_lines(device.get("gain")),
         *([shown(device["turns"])] if device.get("turns") else []),
-        _table(choice, accuracies),
-        *map(shown, credited(choice)),
-        *(shown(f"{need.precision} is not offered: {need.objection}.") for need in choice.barred),
+        _table(choice, accuracies, named),
+        *(shown(named(line)) for line in (*credited(choice), *objections)),
         *map(shown, described(device["birth"], device["precision"])),
         shown(basis),
-    )
+    ]
 
 
-def _table(choice: DeviceChoice, accuracies: dict[str, str]) -> Table:
+def _table(choice: DeviceChoice, accuracies: dict[str, str], named: Callable[[str], str]) -> Table:
     needs = choice.alternatives
     columns: dict[str, Callable[[Alternative], str]] = {
-        "precision": lambda need: need.precision,
+        "precision": lambda need: named(need.precision),
         "mJ/inference": lambda need: f"{need.energy_mj:.3g}",
         "source": lambda need: need.source,
         "J/day": lambda need: _joules(need.j_per_day),
@@ -208,7 +242,7 @@ def _part(device: Json, choice: DeviceChoice) -> list[Text]:
     if share := used(device.get("budget_used")):
         lines.append(shown(f"Its budget is {device['budget']}, {share} used."))
     if awaited := choice.awaited(device["precision"]):
-        lines.append(shown(f"It changes to {awaited.precision} once that is ready."))
+        lines.append(shown(f"It changes to {_rung_namer(device, choice)(awaited.precision)} once that is ready."))
     elif not choice.feasible:
         least = device.get("smallest_budget")
         would = f"; the smallest budget that works is {least}" if least else ""

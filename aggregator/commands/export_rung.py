@@ -26,7 +26,7 @@ from aggregator.storage.store import StoreReader
 from aggregator.storage.tables import Model
 from export.cache import Cache
 from export.card import card
-from export.card_facts import FLEET_ACCURACY, FLEET_VALIDATION, INDEX
+from export.card_facts import FLEET_ACCURACY, FLEET_VALIDATION, INDEX, accuracy_text
 from export.commands.console import show
 from export.commands.target import write_for
 from export.errors import ExportError
@@ -133,7 +133,7 @@ def write(found: Fetched, out: Path, target: str | None, pictures: Path | None, 
     if as_json:
         print(json.dumps(facts | {"target": for_target, "warnings": plan.warnings}, indent=1, default=asdict))
     else:
-        show(facts, as_json=False)
+        show(facts | {"accuracy": accuracy_text(metadata) or facts["accuracy"]}, as_json=False)
         if for_target:
             show(for_target, as_json=False)
     for warning in plan.warnings:

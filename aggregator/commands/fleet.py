@@ -15,15 +15,31 @@ from aggregator.addresses.ports import LOOPBACK
 from aggregator.api.client import ClientError
 from aggregator.api.columns import Columns
 from aggregator.api.round_words import round_state
-from aggregator.api.words import Json, ago, at, not_asked, presence, running, used
-from aggregator.commands.console import JobOption, JsonOption, Server, query, show, table_of
+from aggregator.api.words import (
+    Json,
+    ago,
+    at,
+    model_accuracy,
+    model_title,
+    not_asked,
+    not_fine_tuning,
+    outlook,
+    presence,
+    running,
+    some_of,
+    unused_rungs,
+    used,
+)
+from aggregator.commands.console import JobOption, JsonOption, Server, VerboseOption, query, show, table_of
 from aggregator.commands.gains import gain_lines, gain_table
 from aggregator.commands.invitation import url_for_devices
 from aggregator.policy.reasons import Why
+from protocol import networks
 from protocol.classifier.class_names import quoted
 from protocol.cli.spelling import PROGRAM, spell
 from protocol.cli.terminal import Table, say, shown
 from protocol.cli.text import plural, span
+from protocol.model._rung_names import with_pixels
 from protocol.wire.messages import Status
 
 ON_A_DEVICE: Final = (spell("doctor"), spell("run"), "bitfleet-edge")
@@ -46,6 +62,8 @@ DEVICES: Final[Columns] = {
     "budget used": lambda row: used(row.get("budget_used")),
     "last update": lambda row: ago(row.get("last_update_at", 0.0)),
 }
+_FEW_COLUMNS: Final[Columns] = {title: cell for title, cell in DEVICES.items() if title != "last update"}
+_RUNG_KEYS: Final = ("precision", "model_precision", "moving_to")
 SEVERITIES: Final = {"critical": "red", "warning": "yellow", "info": "blue"}
 
 
@@ -75,30 +93,64 @@ def status(
     every: Annotated[
         bool, typer.Option("--all", help=f"List all devices, even if there are over {MOST_ROWS}.")
     ] = False,
+    verbose: VerboseOption = False,
 ) -> None:
-    """Show whether all is well, what needs attention, and what the devices are doing."""
-    show(server.get(query("/status", job=job)), partial(status_table, url=server.url, every=every), as_json=as_json)
+    """Show whether all is well, the model with its accuracy, and what the fleet and its devices are doing."""
+    show(
+        server.get(query("/status", job=job)),
+        partial(status_table, url=server.url, every=every, verbose=verbose),
+        as_json=as_json,
+    )
 
 
-def status_table(answer: Json, url: str = "", *, every: bool = False) -> RenderableType:
+def status_table(answer: Json, url: str = "", *, every: bool = False, verbose: bool = False) -> RenderableType:
     """Show problems, the fleet and its devices. If there are no devices, explain how to join at `url`."""
     found, others = answer.get("problems", []), answer.get("leaves", [])  # an older aggregator has no lists
     well = _all_is_well(answer.get("headline"))
-    parts: list[RenderableType] = [*well, *_problems(found, url), _fleet(answer)]
+    parts: list[RenderableType] = [*well, *_problems(found, url)]
+    has_ladder = bool(answer.get("progress"))
+    if verbose or not has_ladder or answer.get("next_round_at") or not answer["devices"]:
+        parts.append(_fleet(answer))
     if not (answer["live"] or others):
         has_applicants = any(problem["kind"] == "approval" for problem in found)
         return Group(*parts, *([] if has_applicants else first_device(url)))
-    in_headline = well and any(each["accuracy"] for each in answer["running"]) and not answer["evaluation"]
-    parts += [shown(line) for line in (answer.get("activity"), "" if in_headline else answer.get("accuracy")) if line]
-    if answer.get("evaluation"):
-        parts += findings(answer["evaluation"])
-    parts += gain_lines(answer.get("gain"))
-    if every or 1 < len(answer["live"]) <= MOST_ROWS:
-        parts += gain_table(answer["live"])
-    parts += map(shown, _rungs(answer))
+    live = answer["live"]
+    if has_ladder:
+        named = partial(with_pixels, network=networks.parse(answer["architecture"]))
+        live = [device | {key: named(device[key]) for key in _RUNG_KEYS} for device in live]
+        parts += (shown(named(line)) for line in _summary(answer, verbose=verbose))
+    else:
+        in_headline = well and any(file["accuracy"] for file in answer["running"])
+        parts += [
+            shown(line) for line in (answer.get("activity"), "" if in_headline else answer.get("accuracy")) if line
+        ]
+    if verbose:
+        parts += findings(answer["evaluation"]) if answer.get("evaluation") else []
+        parts += gain_lines(answer.get("gain"))
+        parts += gain_table(live) if every or 1 < len(live) <= MOST_ROWS else []
     if others:
         parts.append(_leaf_table(others))
-    return Group(*parts, *_devices(answer["live"], found, every=every))
+    parts += _devices(live, found, every=every, columns=DEVICES if verbose or not has_ladder else _FEW_COLUMNS)
+    return Group(*parts)
+
+
+def _summary(answer: Json, *, verbose: bool) -> list[str]:
+    """Describe a pretrained fleet's models and its work."""
+    models = answer["models"]
+    lines = [f"{model_title(model)}: {model_accuracy(model)}" for model in models] or ["No model yet."]
+    if not verbose and models and not any((model["accuracy_record"] or {}).get("range") for model in models):
+        evaluation = answer["evaluation"]
+        lines.append(evaluation["advice"] if evaluation else "")
+    progress = answer["progress"]
+    detail = "" if progress["is_idle"] else outlook(progress) or answer["activity"]
+    lines.append(f"{progress['title']}. {detail}".strip())
+    left_out = [device for device in answer["live"] if device["not_fine_tuning"]]
+    if verbose:
+        lines += [answer["activity"]] if answer["activity"] != detail else []
+        lines += [*_rungs(answer), *map(not_fine_tuning, left_out[:MOST_TOLD]), answer["accuracy"]]
+    elif left_out and progress["step"]:
+        lines.append(f"Left out for their budgets: {some_of([device['id'] for device in left_out])}.")
+    return list(filter(None, lines))
 
 
 def _rungs(answer: Json) -> list[str]:
@@ -106,7 +158,7 @@ def _rungs(answer: Json) -> list[str]:
     rungs = answer.get("rungs", [])
     unused = [each["rung"] for each in rungs if each["code"] == Why.UNUSED]
     lines = [each["text"] for each in rungs if each["rung"] not in unused and each["text"] != answer["activity"]]
-    return [*lines, f"No device needs {' or '.join(unused)}."] if unused else lines
+    return [*lines, unused_rungs(unused)] if unused else lines
 
 
 def _all_is_well(headline: Json | None) -> list[Text]:
@@ -132,13 +184,13 @@ def _fleet(answer: Json) -> Text:
     return Text.assemble((answer["fleet"], "bold"), shown(details))
 
 
-def _devices(live: list[Json], problems: list[Json], *, every: bool) -> list[RenderableType]:
+def _devices(live: list[Json], problems: list[Json], *, every: bool, columns: Columns) -> list[RenderableType]:
     """A table of all devices of a small fleet, and of those with problems in a large one."""
     named = {name for problem in problems for name in problem["devices"]}
     listed = (
         live if every or len(live) <= MOST_ROWS else [device for device in live if device["id"] in named][:MOST_ROWS]
     )
-    parts: list[RenderableType] = [table_of(listed, DEVICES)] if listed else []
+    parts: list[RenderableType] = [table_of(listed, columns)] if listed else []
     if len(listed) < len(live):
         parts.append(shown(f"To list all {len(live):,} devices: {spell('status --all')}"))
     unexplained = [

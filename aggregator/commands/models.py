@@ -10,7 +10,7 @@ from rich.console import Group, RenderableType
 
 from aggregator.api.client import Client, ClientError
 from aggregator.api.columns import Columns
-from aggregator.api.words import Json, size
+from aggregator.api.words import Json, is_unused, not_offered, size, unused_rungs
 from aggregator.commands.console import JobOption, JsonOption, Server, bar, query, show, table_of
 from aggregator.commands.fleet import findings
 from protocol.classifier.accuracy import ClassAccuracy
@@ -45,21 +45,31 @@ def models(
 
 
 def _ladder_table(ladder: Json) -> RenderableType:
-    rungs = ladder["rungs"]
+    unused = [rung["precision"] for rung in ladder["rungs"] if is_unused(rung)]
+    rungs = [rung for rung in ladder["rungs"] if rung["precision"] not in unused]
     most_mj = max(rung["energy_mj"] or 0.0 for rung in rungs)
     columns: Columns = {
-        "rung": "precision",
-        "pixels": "pixels",
+        f"{ladder.get('network', '')} rung".strip(): lambda rung: (
+            f"{rung['precision'].partition('@')[0]}@{rung['pixels']}"
+        ),
         "version": lambda rung: rung["version"] or "",
-        "accuracy": lambda rung: "" if rung["accuracy"] is None else f"{rung['accuracy']:.1%}",
+        "accuracy": _accuracy,
         "fine-tuned": lambda rung: "yes" if rung["trained"] else "no",
         "mJ/inference": lambda rung: f"{rung['energy_mj']:.3g} {rung['source']}" if rung["energy_mj"] else "",
         "energy": lambda rung: bar(rung["energy_mj"], most_mj) if rung["energy_mj"] else "",
         "devices": "devices",
     }
-    barred = (shown(f"{rung['precision']} is not offered: {rung['objection']}.") for rung in rungs if rung["objection"])
-    activities = (shown(rung["activity"]["text"]) for rung in rungs if rung.get("activity"))
-    return Group(table_of(rungs, columns), *activities, *barred)
+    lines = [rung["activity"]["text"] for rung in rungs if rung.get("activity")]
+    lines += not_offered({rung["precision"]: rung["objection"] for rung in rungs})
+    if unused:
+        lines.append(unused_rungs(unused))
+    return Group(table_of(rungs, columns), *map(shown, lines))
+
+
+def _accuracy(row: Json) -> str:
+    if row.get("accuracy_record"):
+        return row["accuracy_record"]["text"]
+    return "" if row["accuracy"] is None else f"{row['accuracy']:.1%}"
 
 
 def _model_table(answer: list[Json]) -> RenderableType:
@@ -67,7 +77,7 @@ def _model_table(answer: list[Json]) -> RenderableType:
         "version": "version",
         "precision": "precision",
         "size": lambda row: size(row["model_bytes"]),
-        "accuracy": lambda row: "" if row["accuracy"] is None else f"{row['accuracy']:.1%}",
+        "accuracy": _accuracy,
         "pictures checked": "pictures",
         "digest": lambda row: row["digest"][:16],
     }

@@ -1,7 +1,7 @@
 """The page of one device: its precision, energy, budget, updates and actions."""
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import partial
 from statistics import median
@@ -14,7 +14,7 @@ from aggregator.allocation.savings import credited
 from aggregator.api import queries, summaries
 from aggregator.api.device_schemas import DeviceAgentView, DeviceDetail, Receipt, limit_j
 from aggregator.api.ladder import LadderView, ladder_view
-from aggregator.api.words import expected_accuracies, used
+from aggregator.api.words import expected_accuracies, model_title, not_offered, used
 from aggregator.budgets import energy_ledger
 from aggregator.dashboard import ladder, questions, words
 from aggregator.dashboard.devices import budget, runs
@@ -29,6 +29,7 @@ from aggregator.dashboard.parts import (
     bar,
     box,
     card,
+    disclosure,
     download,
     facts,
     heading,
@@ -50,7 +51,9 @@ from aggregator.storage.records import Alternative, DeviceChoice, DeviceInfo, De
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Export, Round, Update
 from aggregator.tasks.quarantine import Cause
+from protocol import networks
 from protocol.cli.text import plural
+from protocol.model._rung_names import with_pixels
 
 PACE_ROUNDS: Final = 5
 PACE_SAMPLE: Final = 100
@@ -142,6 +145,9 @@ def show(context: PageContext, view: View) -> None:
     with box("grid"):
         if device.not_asked:
             _not_asked(context, device, device.not_asked)
+        elif device.not_fine_tuning:
+            with box("notice w12", key="not fine-tuning"):
+                say(with_pixels(f"It was {device.not_fine_tuning}.", networks.parse(device.architecture)), tag="p")
         if device.left_out:
             _left_out(device)
         if device.error:
@@ -150,12 +156,13 @@ def show(context: PageContext, view: View) -> None:
             _camera(device)
         _state(view)
         _energy(context, view)
-        if device.gain:
-            show_gain(device.gain)
         _precision(view)
         if device.quarantine.causes:
             _causes(device.quarantine.causes)
-        _receipts(device)
+        with disclosure("Gains and updates", "w12") if view.ladder.rungs else box("w12"), box("grid"):
+            if device.gain:
+                show_gain(device.gain)
+            _receipts(device)
 
 
 def _actions(context: PageContext, view: View) -> None:
@@ -222,20 +229,25 @@ def _state(view: View) -> None:
                 "Doing": doing(report) if presence.is_online else NOTHING,
                 "Message": report.note or NOTHING,
                 "Model": partial(_model, view),
+                **_accuracy(device),
                 "Latency": f"{report.latency_p50_ms:.3g} ms" if report.latency_p50_ms else NOTHING,
                 "Pictures": f"{device.samples:,}",
-                "Trains": device.trains,
-                "Group": device.group or NOTHING,
-                "Job": device.job,
-                "Processor": f"{info.processor}, {info.cores} cores" if device.birth else NOTHING,
-                "Memory": words.size(info.memory_bytes) if device.birth else NOTHING,
-                "Energy meters": ", ".join(info.meters) or "none: energy is estimated",
-                "Agent": partial(_agent, device.agent),
-                "Sent": words.size(device.sent_bytes),
-                "Received": words.size(device.received_bytes),
             },
-            two=True,
         )
+        with disclosure("More about this device"):
+            facts(
+                {
+                    "Trains": device.trains,
+                    "Group": device.group or NOTHING,
+                    "Job": device.job,
+                    "Processor": f"{info.processor}, {info.cores} cores" if device.birth else NOTHING,
+                    "Memory": words.size(info.memory_bytes) if device.birth else NOTHING,
+                    "Energy meters": ", ".join(info.meters) or "none: energy is estimated",
+                    "Agent": partial(_agent, device.agent),
+                    "Sent": words.size(device.sent_bytes),
+                    "Received": words.size(device.received_bytes),
+                },
+            )
         if view.pace:
             say(_pace(view.pace), "small gap" if view.pace.cause else "soft small gap", "p")
 
@@ -247,11 +259,18 @@ def _pace(pace: Pace) -> str:
     return f"In its last rounds it replied after {own}; the median of the others is {usual}.{cause}"
 
 
+def _accuracy(device: DeviceDetail) -> dict[str, str]:
+    record = device.model.accuracy_record if device.model else None
+    return {"Accuracy": record.text} if record else {}
+
+
 def _model(view: View) -> None:
     version = view.device.model_version
     if not version:
         say("none yet")
         return
+    if view.device.model:
+        say(f"{model_title(view.device.model.model_dump())}, ")
     link(f"version {version}", f"/models?version={version}&job={view.device.job}")
     if view.device.moving_to:
         say(f" at {view.device.model_precision}, moving to {view.device.moving_to}")
@@ -337,25 +356,28 @@ def _by(device: DeviceDetail) -> str:
 def _precision(view: View) -> None:
     device = view.device
     choice = DeviceChoice.view(device.decision)
-    needs = choice.alternatives
     title = f"Why {words.bits_and_pixels(device.precision)}?" if device.precision else "How many bits?"
     with card(title, device.precision, "w12 flush") as element:
         element.key = "precision"
         say(device.reason or "No precision yet. One is chosen when the next round starts.", "inset", "p")
         if device.network_advice:
             say(device.network_advice, "inset", "p")
-        ladder.chart(view.ladder)
-        if needs:
-            chosen = next((place for place, need in enumerate(needs) if need.precision == device.precision), None)
-            _options(needs, view.accuracies, chosen)
-        for need in choice.barred:
-            say(f"{need.precision} is not offered: {need.objection}.", "inset soft small", "p")
-        for note in (*credited(choice), *described(device.birth, device.precision), *device.doubts):
-            say(note, "inset soft small", "p")
+        with disclosure("Compare the rungs", "in-flush") if view.ladder.rungs else box():
+            ladder.chart(view.ladder)
+            if choice.alternatives:
+                _options(view, choice)
+            objections = not_offered({need.precision: need.objection for need in choice.barred})
+            for note in (*objections, *credited(choice), *described(device.birth, device.precision), *device.doubts):
+                say(note, "inset soft small", "p")
 
 
-def _options(needs: Sequence[Alternative], accuracies: Mapping[str, float], chosen: int | None) -> None:
-    expected = expected_accuracies(needs)
+def _options(view: View, choice: DeviceChoice) -> None:
+    needs = choice.alternatives
+    chosen = next((place for place, need in enumerate(needs) if need.precision == view.device.precision), None)
+    accuracies = view.accuracies
+    expected = expected_accuracies(
+        choice, {rung: record.model_dump() for rung, record in view.device.rung_accuracies.items()}
+    )
 
     def accuracy(need: Alternative) -> str:
         """Format the newest model's accuracy at this precision, or else the expected accuracy."""

@@ -23,7 +23,7 @@ from aggregator.models import card_facts
 from aggregator.models.export_order import Order
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Model
-from export.card_facts import FLEET_ACCURACY, FLEET_VALIDATION
+from export.card_facts import FLEET_VALIDATION, accuracy_text
 from protocol.cli.spelling import spell
 from protocol.costs.boards import SHORT_NAMES
 from protocol.costs.budget import USUAL_INFERENCES
@@ -112,7 +112,7 @@ def _watch(job: JobContext, session: JobSession, begun: tuple[Order, int]) -> Vi
     plan = export_plan.plan(session, job.job, order, job, after)
     if plan.version is None:
         return View(plan, {})
-    return View(plan, card_facts.of_version(session, session.get_one(Model, plan.version), plan.rung))
+    return View(plan, card_facts.of_version(session, session.get_one(Model, plan.version), plan.rung, job))
 
 
 def _show(job: str, view: View) -> None:
@@ -134,8 +134,8 @@ def _show(job: str, view: View) -> None:
 def _show_files(job: str, view: View) -> None:
     plan = view.plan
     rows = {"Version": str(plan.version)}
-    if accuracy := view.metadata.get(FLEET_ACCURACY):
-        rows["Accuracy"] = f"{words.percent(float(accuracy))}. {view.metadata[FLEET_VALIDATION]}"
+    if accuracy := accuracy_text(view.metadata):
+        rows["Accuracy"] = f"{accuracy}. {view.metadata[FLEET_VALIDATION]}"
     if plan.cost:
         rows["Cost"] = str(plan.cost)
     facts(rows)

@@ -7,12 +7,14 @@ from typing import Final
 
 from aggregator.allocation.objections import Blocked
 from aggregator.api.ladder import LadderView, RungView
+from aggregator.api.words import is_unused, unused_rungs
 from aggregator.context import JobContext
 from aggregator.dashboard import charts, words
-from aggregator.dashboard.parts import Column, box, card, choice, download, link, say, small, table
+from aggregator.dashboard.parts import Column, box, card, choice, disclosure, download, link, say, small, table
 from aggregator.models.deployed import Deployed
-from aggregator.models.evaluation import Evaluation
 from aggregator.models.versions import released
+from aggregator.policy.accuracy import ModelAccuracy
+from aggregator.policy.reasons import Why
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Export
 from protocol.cli.text import plural
@@ -20,8 +22,6 @@ from protocol.cli.text import plural
 BUDGETS: Final = 8
 """More lines would hide the rungs."""
 RUNG_MEANS: Final = "A rung is the model at one precision and input size: W4A4@96 has 4 bits, for 96 pixels."
-SIMILAR: Final = "on similar pictures"
-"""Qualifies an accuracy that may be too high, since no whole days or objects were held back."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,7 +30,6 @@ class Row:
 
     rung: RungView
     file: Export | None
-    evaluation: Evaluation | None
     devices: int
 
 
@@ -39,7 +38,6 @@ def rows_of(
     context: JobContext,
     found: LadderView,
     running: Sequence[Deployed],
-    evaluated: Mapping[int, Evaluation],
 ) -> list[Row]:
     models = {row.rung: row for row in released(session).values() if row.held_out}
     devices = Counter[str]()
@@ -50,47 +48,51 @@ def rows_of(
         name = rung.precision
         model = models.get(name)
         if model is None or (not model.is_top and rung.version is None and not devices[name]):
-            rows.append(Row(rung, None, None, devices[name]))
+            rows.append(Row(rung, None, devices[name]))
             continue
         file = session.get(Export, (model.version, name))
         is_kept = file is not None and file.digest in context.fleet.blobs
-        rows.append(Row(rung, file if is_kept else None, evaluated.get(model.version), devices[name]))
+        rows.append(Row(rung, file if is_kept else None, devices[name]))
     return rows
 
 
 def chart(found: LadderView) -> None:
-    """Draw the measured rungs, with each device on its rung and its budget as a line."""
+    """Draw the rungs that are measured on one basis, with each device on its rung and its budget as a line."""
+    records = {rung.name: rung.accuracy_record for rung in found.rungs if rung.accuracy_record}
+    basis = next((record.applies_to for record in records.values()), "")
+    values = {name: record.value for name, record in records.items() if record.applies_to == basis}
     rungs = {
-        rung.precision: (rung.energy_mj, rung.accuracy)
-        for rung in found.rungs
-        if rung.energy_mj and rung.accuracy is not None
+        rung.name: (rung.energy_mj, values[rung.name]) for rung in found.rungs if rung.energy_mj and rung.name in values
     }
     if not rungs:
         return
-    placed = [place for place in found.devices if place.precision in rungs]
+    heights = {rung.precision: values[rung.name] for rung in found.rungs if rung.name in rungs}
+    placed = [place for place in found.devices if place.precision in heights]
     owners = {place.budget_mj: place.device for place in reversed(found.devices) if place.budget_mj is not None}
     with box("inset"):
         charts.ladder(
             rungs,
-            [(place.device, (place.energy_mj, rungs[place.precision][1])) for place in placed],
+            [(place.device, (place.energy_mj, heights[place.precision])) for place in placed],
             {f"budget of {device}": budget_mj for budget_mj, device in sorted(owners.items())[:BUDGETS]},
         )
 
 
-def show(rows: Sequence[Row], query: Mapping[str, str], version: int, turns: str = "") -> None:
+def show(rows: Sequence[Row], query: Mapping[str, str], version: int, ladder: LadderView) -> None:
     """List the rungs. The row of `version` is highlighted, and a rung's name opens its details."""
+    unused = [row.rung.name for row in rows if is_unused(row.rung.model_dump()) and not row.devices]
+    rows = [row for row in rows if row.rung.name not in unused]
 
     def name(row: Row) -> None:
         rung = row.rung
         if row.file is None:
-            say(rung.precision)
+            say(rung.name)
         else:
-            choice(rung.precision, {**query, "version": str(row.file.version)})
-        _below(f"{words.weights(rung.precision)}, {rung.pixels} pixels")
+            choice(rung.name, {**query, "version": str(row.file.version)})
+        _below(f"{ladder.network}, {words.weights(rung.precision)}")
 
     columns: list[Column[Row]] = [
         Column("Rung", name, wide=True),
-        Column("Accuracy", _accuracy, number=True),
+        Column("Accuracy", lambda row: show_accuracy(row.rung.accuracy_record), number=True),
         Column("Per picture", _cost, number=True),
         Column("Devices", _devices, number=True),
         Column("File", _file, number=True),
@@ -100,35 +102,23 @@ def show(rows: Sequence[Row], query: Mapping[str, str], version: int, turns: str
     with card("Ladder", "each device runs the most accurate rung that fits its budget", "flush rungs"):
         table(rows, columns, chosen)
         with box("inset soft small gap"):
-            say(RUNG_MEANS, tag="div")
-            if turns:
-                say(turns, tag="div")
-            if len({row.rung.trained for row in rows if row.rung.accuracy is not None}) > 1:
-                say("A fine-tuned rung is measured and compared on the validation pictures only.", tag="div")
-            if any(_is_estimated(row.rung) for row in rows):
-                say("~ is estimated, not measured with a meter.", tag="div")
+            if unused:
+                say(unused_rungs(unused), tag="div")
+            with disclosure("How to read this"):
+                say(f"{RUNG_MEANS} ~ is estimated, not measured with a meter.", tag="div")
+                say(ladder.turns, tag="div")
 
 
 def _below(note: str) -> None:
     say(note, "soft small", "div")
 
 
-def show_accuracy(found: Evaluation | None, measured: float | None = None) -> object:
-    """Fill a cell with a version's accuracy and the pictures that it applies to. `measured` is the fallback."""
-    accuracy = found.overall if found else measured
-    if accuracy is None:
+def show_accuracy(record: ModelAccuracy | None) -> object:
+    if record is None:
         return words.NOTHING
-    say(words.percent(accuracy))
-    if found:
-        _below(found.claim.applies_to if found.claim else SIMILAR)
+    say(record.figure)
+    _below(record.applies_to)
     return None
-
-
-def _accuracy(row: Row) -> object:
-    shown = show_accuracy(row.evaluation, row.rung.accuracy)
-    if row.evaluation is None and row.rung.accuracy is not None:
-        _below("on validation pictures")
-    return shown
 
 
 def _is_estimated(rung: RungView) -> bool:
@@ -162,7 +152,7 @@ def _file(row: Row) -> object:
 def _state(row: Row) -> None:
     if description := _description(row):
         small(description)
-    if activity := row.rung.activity:
+    if (activity := row.rung.activity) and (activity.requested or activity.code is not Why.UP_TO_DATE):
         _below(f"Requested. {activity.text}" if activity.requested else activity.text)
 
 

@@ -2,7 +2,6 @@
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from functools import partial
 from typing import Final
 
 from sqlalchemy import func, select
@@ -31,6 +30,7 @@ from aggregator.dashboard.parts import (
     box,
     card,
     choice,
+    disclosure,
     download,
     empty,
     heading,
@@ -41,9 +41,8 @@ from aggregator.dashboard.parts import (
     when,
 )
 from aggregator.ladder.training.history import recent
-from aggregator.models import deployed, evaluation, versions
+from aggregator.models import deployed, versions
 from aggregator.models.versions import released
-from aggregator.settings.job import TOP
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Export, Model
 from protocol.classifier.class_names import quoted
@@ -53,7 +52,6 @@ from protocol.cli.text import plural
 STEP: Final = 10
 CHARTED: Final = 200
 """The number of versions in the chart; more points would not be distinguishable."""
-UNLIKE_PICTURES: Final = "Fine-tuned versions are measured on the validation pictures, and the others on all pictures."
 NO_RUNGS: Final = "The first model is made as soon as devices have pictures of two classes."
 NO_FILES: Final = "After each successful round, the model is exported at every precision that devices run."
 
@@ -70,8 +68,7 @@ class View:
         self.rows = model_views(session, job, Window(context.shown(STEP)), exported=True).rows
         self.whole = session.scalar(select(func.count()).select_from(Model).where(Model.of_job(session), *LISTED)) or 0
         running = deployed.in_fleet(session, job)
-        self.evaluated = evaluation.by_version(session, job)
-        self.rungs = ladder.rows_of(session, job, self.ladder, running, self.evaluated) if self.ladder.rungs else []
+        self.rungs = ladder.rows_of(session, job, self.ladder, running) if self.ladder.rungs else []
         if asked.isdecimal() and len(asked) < 10:
             version = int(asked)
         elif self.rungs:
@@ -81,7 +78,7 @@ class View:
         chosen = model_view(session, job, version)
         self.chosen = chosen if chosen and chosen.exports else None
         self.running = {(each.version, each.precision): each.devices for each in running}
-        self.accuracies = _accuracies(session, newest)
+        self.accuracies = {} if self.rungs else _accuracies(session, newest)
         models = [*self.rows, *([chosen] if chosen else [])]
         files = {model.digest for model in models} | {export.digest for model in models for export in model.exports}
         self.gone = {digest for digest in files if digest not in job.fleet.blobs}
@@ -126,13 +123,15 @@ def show(context: PageContext, view: View) -> None:
             if view.chosen.evaluation:
                 with card("Accuracy by class", classes="flush"):
                     _classes(view.chosen.evaluation)
-        series = {name if view.ladder.rungs else words.bits_of(name): each for name, each in view.accuracies.items()}
-        timeline.show(context, view.changes, series)
-        _versions(context, view)
+        with disclosure("Earlier versions and changes") if view.rungs else box(), box("stack"):
+            timeline.show(
+                context, view.changes, {words.bits_of(name): points for name, points in view.accuracies.items()}
+            )
+            _versions(context, view)
 
 
 def _ladder(context: PageContext, view: View) -> None:
-    ladder.show(view.rungs, context.query, view.chosen.version if view.chosen else 0, view.ladder.turns)
+    ladder.show(view.rungs, context.query, view.chosen.version if view.chosen else 0, view.ladder)
     if sum(bool(rung.energy_mj and rung.accuracy is not None) for rung in view.ladder.rungs) > 1:
         with card("Accuracy against energy per picture", classes="flush"):
             ladder.chart(view.ladder)
@@ -140,7 +139,7 @@ def _ladder(context: PageContext, view: View) -> None:
 
 def _of_rung(context: PageContext, view: View, model: ModelView) -> None:
     """Show the details of a version. Only an earlier one has its files here, since the ladder has the newest."""
-    with card(f"{_rung_of(model)}, version {model.version}", classes="flush") as element:
+    with card(f"{_rung_of(view, model)}, version {model.version}", classes="flush") as element:
         element.key = "files"
         with box("row inset"):
             with box("soft", "span"):
@@ -156,11 +155,12 @@ def _of_rung(context: PageContext, view: View, model: ModelView) -> None:
         if model.coverage:
             say(_made_from(model), "inset", "p")
         if model.evaluation:
-            _classes(model.evaluation)
+            with disclosure("Accuracy by class", "in-flush"):
+                _classes(model.evaluation)
 
 
-def _rung_of(model: ModelView) -> str:
-    return model.rung or str(TOP)
+def _rung_of(view: View, model: ModelView) -> str:
+    return model.rung or view.ladder.rungs[0].name
 
 
 def _files(context: PageContext, view: View, model: ModelView) -> None:
@@ -219,33 +219,29 @@ def _versions(context: PageContext, view: View) -> None:
         with box("named", "span"):
             choice(f"Version {model.version}", {**context.query, "version": str(model.version)})
             if view.rungs:
-                say(_rung_of(model) + (", fine-tuned" if model.trained_in else ""), "soft small")
+                say(_rung_of(view, model) + (", fine-tuned" if model.trained_in else ""), "soft small")
             elif model.version in view.current:
                 badge("accepted", "current")
 
     columns: list[Column[ModelView]] = [
         Column("Version", name),
         Column("Created", lambda model: when(model.made_at, "at"), number=True),
-        Column("Accuracy", partial(_accuracy, view), number=True),
+        Column("Accuracy", _accuracy, number=True),
         Column("Devices that run it", lambda model: str(counts[model.version] or words.NOTHING), number=True),
         Column("", lambda model: _offer_restore(context, view, model), number=True),
     ]
     with card("Released versions", classes="flush"):
-        if len({bool(model.trained_in) for model in view.rows}) > 1:
-            say(UNLIKE_PICTURES, "inset soft small", "p")
         chosen = next((place for place, model in enumerate(view.rows) if model == view.chosen), None)
         table(view.rows, columns, chosen)
         show_more(context.query, len(view.rows), STEP, view.whole)
 
 
-def _accuracy(view: View, model: ModelView) -> object:
-    """Format the range of held-out accuracy across a version's files, or else the accuracy that devices measured."""
+def _accuracy(model: ModelView) -> object:
+    """A version that was trained from scratch has a file, and an accuracy, for each precision."""
     rated = sorted(export.accuracy for export in model.exports if export.accuracy is not None)
-    if rated:
+    if rated and model.accuracy_record is None:
         return " to ".join(dict.fromkeys(map(words.percent, (rated[0], rated[-1]))))
-    earlier = next((each.accuracy for each in view.changes.rated if each.version == model.version), None)
-    measured = next((rung.accuracy for rung in view.ladder.rungs if rung.version == model.version), earlier)
-    return ladder.show_accuracy(view.evaluated.get(model.version), measured)
+    return ladder.show_accuracy(model.accuracy_record)
 
 
 def show_evaluation(found: EvaluationView) -> None:
@@ -270,12 +266,8 @@ def _classes(found: EvaluationView) -> None:
     ]
     with box("inset"):
         show_evaluation(found)
-        if (listed := sum(each.pictures for each in found.classes)) != found.pictures:
-            say(
-                f"The table covers the {plural(listed, 'picture')} of the devices that run this version.",
-                "soft small",
-                "p",
-            )
+        listed = plural(sum(row.pictures for row in found.classes), "validation picture")
+        say(f"The table covers {listed} of the devices that run this version.", "soft small", "p")
     table(found.classes[:CLASSES_SHOWN], columns)
     if len(found.classes) > CLASSES_SHOWN:
         say(f"{len(found.classes) - CLASSES_SHOWN:,} more classes have higher accuracy.", "inset soft small", "p")

@@ -2,7 +2,6 @@
 
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import replace
 from typing import Any, Final
 
 from sqlalchemy import select
@@ -12,7 +11,10 @@ from aggregator.api.fleet_schemas import PrivacyView
 from aggregator.api.ladder import ladder_view
 from aggregator.api.models import evaluation_view
 from aggregator.api.paging import Window
+from aggregator.api.progress import read as read_progress
 from aggregator.api.rounds import RoundView, round_views
+from aggregator.api.running import RunningModel, running_models
+from aggregator.api.words import model_title
 from aggregator.dashboard import attention, ladder, progress, questions, rounds
 from aggregator.dashboard.devices import offer_devices
 from aggregator.dashboard.dialogs import offer
@@ -21,7 +23,7 @@ from aggregator.dashboard.gain import show_gain
 from aggregator.dashboard.leaves import show_leaves
 from aggregator.dashboard.live import PageContext
 from aggregator.dashboard.models import show_evaluation
-from aggregator.dashboard.parts import Column, box, card, empty, heading, link, say, stat, table, when
+from aggregator.dashboard.parts import Column, box, card, disclosure, empty, heading, link, say, stat, table, when
 from aggregator.dashboard.presence import COLUMNS, doing, presence_of, show_device
 from aggregator.dashboard.rounds import answer_bar, show_state
 from aggregator.health import Kind, headline
@@ -50,10 +52,11 @@ class View:
         self.activity = activity(session, job)
         self.version = queries.newest_version(session)
         self.running = deployed.in_fleet(session, job)
+        self.models = running_models(session, job, self.running)
         self.evaluation = evaluation_view(evaluation.newest(session, job))
         self.gain = gains.of_fleet(session, job)
         self.ladder = ladder_view(session, job.job, context=job)
-        self.progress = progress.read(session, job) if self.ladder.rungs else None
+        self.progress = read_progress(session, job) if self.ladder.rungs else None
         self.how_to_rate = summaries.how_to_rate(job)
         self.privacy = summaries.privacy(session, job.job)
         self.groups = summaries.groups(session)
@@ -62,9 +65,8 @@ class View:
         at_leaves[""] = at_leaves.total() - at_leaves["revoked"]
         self.devices = Counter(summaries.device_counts(session)) + at_leaves
         counts = {"online": self.devices["online"], "devices": self.devices[""]}
-        self.headline = headline(self.attention.problems, self.running, **counts, well_since=fleet.well_since)
-        if self.progress and self.devices[""] and self.headline.severity is None:
-            self.headline = replace(self.headline, text="All is well")  # the rest would list the rungs' versions
+        in_headline = None if self.progress else self.running
+        self.headline = headline(self.attention.problems, in_headline, **counts, well_since=fleet.well_since)
 
 
 def _awaited(session: JobSession, number: int) -> Sequence[Any]:
@@ -85,27 +87,59 @@ def show(context: PageContext, view: View) -> None:
         attention.show_well(view.headline)
         attention.show(context, view.attention)
         if view.progress:
+            _models(view)
             progress.show(view.progress, view.activity, view.ladder.rungs)
-        _figures(view)
-        if view.gain:
-            show_gain(view.gain)
+        else:
+            _figures(view)
         if any(rung.devices and rung.accuracy is not None for rung in view.ladder.rungs[1:]):
             with card("Ladder", "accuracy against energy per picture", "w12 flush") as element:
                 element.key = "ladder"
                 ladder.chart(view.ladder)
-                say(ladder.RUNG_MEANS, "inset soft small", "p")
-        if view.evaluation:
-            with card("How good is the model?"):
-                show_evaluation(view.evaluation)
-                link("All classes", f"/models?version={view.evaluation.version}", "small")
         if view.leaves:
             show_leaves(view.leaves)
         if view.privacy.private:
             _privacy(view.privacy)
-        if view.rounds:
-            if not view.progress or view.awaited:
-                _current(view)
-            _latest(view.rounds)
+        if view.progress:
+            with disclosure("Mistakes, gains and rounds", "w12"), box("grid"):
+                _details(view)
+        else:
+            _details(view)
+
+
+def _details(view: View) -> None:
+    if view.evaluation:
+        with card("How good is the model?"):
+            show_evaluation(view.evaluation)
+            link("All classes", f"/models?version={view.evaluation.version}", "small")
+    if view.gain:
+        show_gain(view.gain)
+    if view.rounds:
+        if not view.progress or view.awaited:
+            _current(view)
+        _latest(view.rounds)
+
+
+def _models(view: View) -> None:
+    with card("Accuracy"):
+        with box("models"):
+            for model in view.models:
+                _model(model)
+        if not view.models:
+            say("No model yet", "stat-value", "div")
+        elif view.evaluation and not view.evaluation.range:
+            say(view.evaluation.advice, "soft small gap", "p")
+        elif view.how_to_rate:
+            say(view.how_to_rate, "soft small gap", "p")
+
+
+def _model(model: RunningModel) -> None:
+    record = model.accuracy_record
+    with box(key=model.rung):
+        link(model_title(model.model_dump()), f"/models?version={model.version}", "stat-label")
+        say(record.figure if record else "Not measured yet", "stat-value", "div")
+        if record:
+            say(record.text.removeprefix(record.figure).strip(), "soft small", "div")
+        link(plural(model.devices, "device"), f"/devices?precision={model.rung}", "small")
 
 
 def _offer_job(context: PageContext, view: View) -> None:
@@ -140,18 +174,9 @@ def _figures(view: View) -> None:
         return
     accuracy = deployed.describe_accuracy(view.running)
     notes = [f"{accuracy[0].upper()}{accuracy[1:]}."] if accuracy else ["Accuracy not measured yet.", view.how_to_rate]
-    if view.progress:
-        stat("Devices run", _rungs_in_use(view), " ".join(filter(None, notes)), "/models")
-        return
     if view.version > max(each.version for each in view.running):
         notes.append(f"The newest version is {view.version}.")
     stat("Devices run", deployed.describe_versions(view.running).capitalize(), " ".join(filter(None, notes)), "/models")
-
-
-def _rungs_in_use(view: View) -> str:
-    """Name the precisions that devices run, the most common first."""
-    *others, last = dict.fromkeys(each.precision for each in view.running)
-    return f"{', '.join(others)} and {last}" if others else last
 
 
 def _current(view: View) -> None:

@@ -126,6 +126,13 @@ def card(title: str = "", aside: str = "", classes: str = "w12") -> Node:
     return element
 
 
+def disclosure(title: str, classes: str = "") -> Node:
+    """Add a section that opens on a click. The browser keeps it open while its content changes."""
+    with box(classes, "details", title) as element:
+        say(title, tag="summary")
+    return element
+
+
 def stat(label: str, value: str, below: Cell = "", target: str = "") -> None:
     with card(classes="half"):
         (link(label, target, "stat-label") if target else say(label, "stat-label", "div"))

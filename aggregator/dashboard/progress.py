@@ -1,163 +1,29 @@
-"""The overview's "Now" card: what a pretrained fleet is working on, and how long that will take."""
+"""The overview's "Now" card."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass
-from statistics import median
-from typing import Final
-
-from sqlalchemy import select
+from dataclasses import asdict
 
 from aggregator.api.ladder import RungView
-from aggregator.context import JobContext
-from aggregator.dashboard import words
-from aggregator.dashboard.parts import bar, card, say
-from aggregator.ladder.training import paused_training, schedule
-from aggregator.models import quantizing, versions
+from aggregator.api.progress import Progress
+from aggregator.api.words import outlook
+from aggregator.dashboard.parts import bar, card, disclosure, say
 from aggregator.policy.reasons import Why
-from aggregator.storage import columns
-from aggregator.storage.job_state import stored_rounds
-from aggregator.storage.records import DeviceReport
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import FINISHED, Device, Model, Pause, Round, RoundCode, RoundState, Task
-from aggregator.tasks import OPEN_TASKS, newest_round
-from aggregator.tasks.planning import terms_of
-from protocol.wire.messages import Status
-
-_EARLIER_ROUNDS: Final = 3
-"""Older rounds had other devices or pictures."""
-_SAMPLE: Final = 200
-"""Devices whose progress is read. More would slow down the page of a large fleet."""
-_LEAST_PROGRESS: Final = 0.1
-"""Before that, a device's pace is mostly that of loading the model."""
-_OVERDUE: Final = 1.5
-_SLACK_S: Final = 30.0
-"""An estimate is dropped once a round has taken `_OVERDUE` times as long, plus this for sending and merging."""
 
 
-@dataclass(frozen=True, slots=True)
-class Progress:
-    """The fleet's work.
-
-    Attributes:
-        step: the round of a training, as in `Step 2 of 4.`; empty for other work.
-        done: the share of a training that is done, with its devices' progress in this round; None for other work.
-        is_timed: whether the work ends by itself.
-        left_s: the estimated time until it does; None if there is no estimate.
-    """
-
-    title: str
-    step: str = ""
-    done: float | None = None
-    is_timed: bool = False
-    left_s: float | None = None
-
-
-def read(session: JobSession, context: JobContext) -> Progress:
-    current = newest_round(session)
-    if current is not None and current.state is RoundState.STARVED:
-        return Progress("Waiting for devices")
-    if current is not None and current.state not in FINISHED:
-        return _of_round(session, context, current)
-    paused = paused_training.under_way(session)
-    if paused is not None and paused_training.in_fleet(session, context, paused).working:
-        return _of_round(session, context, paused)
-    return Progress(_between_rounds(session, context))
-
-
-def _between_rounds(session: JobSession, context: JobContext) -> str:
-    if session.get(Pause, ()):
-        return "Paused"
-    if quantizing.is_running(context):
-        return "Quantizing the network"
-    if context.waits_for or versions.candidates(session) or not versions.current(session).held_out:
-        return "Waiting"
-    return "Nothing to learn"
-
-
-def _of_round(session: JobSession, context: JobContext, current: Round) -> Progress:
-    base = session.get_one(Model, current.base_version)
-    rung = base.rung
-    working = _working(session, current)
-    began_at = _began_at(session, current)
-    own_s = max(((at - began_at) / share for at, share in working if share >= _LEAST_PROGRESS), default=None)
-    usual_s = _usual_s(session, current, rung)
-    round_s = usual_s if own_s is None else own_s
-    elapsed_s = context.fleet.clock() - began_at
-    left_s = None
-    if round_s is not None and elapsed_s <= _OVERDUE * round_s + _SLACK_S:
-        left_s = max(round_s - elapsed_s, 0.0)
-    if current.kind != RoundCode.TUNE:
-        return Progress(_title(current, base, rung), is_timed=True, left_s=left_s)
-    place = schedule.of_round(current, base)
-    rounds = place.rounds
-    over = place.done
-    if left_s is not None:
-        left_s += (rounds - over - 1) * (usual_s or own_s or 0.0)
-    done = (over + min((share for _, share in working), default=0.0)) / rounds
-    return Progress(f"Fine-tuning {rung}", f"Step {over + 1} of {rounds}.", done, is_timed=True, left_s=left_s)
-
-
-def _title(current: Round, base: Model, rung: str) -> str:
-    if current.kind == RoundCode.SCORE:
-        return f"Measuring the accuracy of {rung}"
-    if base.on_trial:
-        return f"Preparing {'the fine-tuned ' if base.trained else ''}{rung}"
-    return f"Updating {rung} with new labels" if base.held_out else "Making the first model"
-
-
-def _began_at(session: JobSession, row: Round) -> float:
-    """A round of training may continue one that was paused."""
-    first = session.get(Round, terms_of(row).first_round) if row.kind == RoundCode.TUNE else None
-    return (first or row).opened_at
-
-
-def _working(session: JobSession, current: Round) -> list[tuple[float, float]]:
-    """Return the time and progress of each working device's last report. The slowest sets the round's pace."""
-    rows = select(Task.id, Device.seen_at, Device.telemetry).join(Device, Task.device == Device.id)
-    is_working = Task.state.in_(OPEN_TASKS) & (Device.status == Status.ONLINE.value)
-    rounds = stored_rounds.select_with_pauses(current) if current.kind == RoundCode.TUNE else [current.number]
-    found = []
-    for task, seen_at, telemetry in session.execute(rows.where(Task.round.in_(rounds), is_working).limit(_SAMPLE)):
-        report = DeviceReport.view(telemetry)
-        if report.task == task:
-            found.append((seen_at, report.progress))
-    return found
-
-
-def _usual_s(session: JobSession, current: Round, rung: str) -> float | None:
-    """Return how long this rung's last rounds of the same kind took.
-
-    Sums have no usual time: a new backbone takes a pass over all pictures, and a new label takes a moment.
-    """
-    if current.kind == RoundCode.SOLVE:
-        return None
-    is_alike = (Round.kind == current.kind) & (columns.ROUND_RUNG == rung) & (Round.state == RoundState.ANNOUNCED)
-    earlier = session.scalars(select(Round).where(is_alike).order_by(Round.number.desc()).limit(_EARLIER_ROUNDS)).all()
-    durations_s = [row.closed_at - _began_at(session, row) for row in earlier if row.closed_at]
-    return median(durations_s) if durations_s else None
-
-
-def show(found: Progress, activity: str, rungs: Sequence[RungView]) -> None:
+def show(progress: Progress, activity: str, rungs: Sequence[RungView]) -> None:
+    details = [
+        activity,
+        *(rung.activity.text for rung in rungs if rung.activity and rung.activity.code is not Why.UNUSED),
+    ]
+    summary = outlook(asdict(progress)) or activity
     with card(classes="w12") as element:
         element.key = "now"
         say("Now", "stat-label", "div")
-        say(found.title, "stat-value", "div")
-        if found.is_timed:
-            say(f"{found.step} {_time_left(found.left_s)}".lstrip(), tag="p")
-        if found.done is not None:
-            bar([(found.done, "good")], label=found.step)
-        if activity:
-            say(activity, "soft small", "p")
-        for each in (rung.activity for rung in rungs):
-            if each and each.code is not Why.UNUSED and each.text != activity:
-                say(each.text, "soft small", "p")
-
-
-def _time_left(left_s: float | None) -> str:
-    if left_s is None:
-        return "The time left is not known yet."
-    if left_s < 60:
-        return "Less than a minute left."
-    if left_s < 120:
-        return "One or two minutes left."
-    return f"About {words.seconds(left_s)} left."
+        say(progress.title, "stat-value", "div")
+        say(summary, "soft", "p")
+        if progress.done is not None:
+            bar([(progress.done, "good")], label=progress.step)
+        with disclosure("Each rung"):
+            for text in dict.fromkeys(details):
+                if text not in {"", summary}:
+                    say(text, "soft small", "p")

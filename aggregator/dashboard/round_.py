@@ -184,7 +184,7 @@ def _offers(view: View) -> None:
     columns: list[Column[TaskView]] = [
         Column("Device", lambda task: show_device(task.device, view.devices.get(task.device))),
         Column("Update", _answer),
-        Column("Runs", lambda task: runs(task.precision)),
+        Column("Works on", lambda task: runs(task.precision)),
         Column("Sent", lambda task: words.size(task.payload_bytes) if task.received_at else NOTHING, number=True),
         Column("Worked for", lambda task: words.seconds(task.train_s) if task.received_at else NOTHING, number=True),
         Column("Note", lambda task: small(task.doubt or task.note or task.refusal.replace("-", " ")), wide=True),

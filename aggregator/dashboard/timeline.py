@@ -4,10 +4,17 @@ from bisect import bisect_left
 from collections.abc import Mapping
 from typing import Final
 
-from aggregator.api.timeline import ACTIONS, Event, by_rung, events, rated_by_devices, revision, stored_ratings
+from aggregator.api.timeline import (
+    ACTIONS,
+    Event,
+    accuracy_by_rung,
+    events,
+    revision,
+)
 from aggregator.dashboard import charts, words
 from aggregator.dashboard.live import PageContext
 from aggregator.dashboard.parts import Column, box, card, choice, table, tabs, when
+from aggregator.models import evaluation
 from aggregator.storage.store import JobSession
 from aggregator.tasks import newest_round
 
@@ -16,30 +23,28 @@ LATEST: Final = 5
 
 
 class View:
-    """The changes, and the accuracy to chart if the aggregator has no held-out pictures."""
+    """The changes, and the accuracy of a pretrained fleet's rungs over time."""
 
     def __init__(self, session: JobSession, context: PageContext) -> None:
         job = context.api.context
         last = newest_round(session) if job.job.solves else None
-        key = revision(session), last and (last.number, last.closed_at)
-        self.events, stored = context.cached(key, lambda: (events(session), stored_ratings(session, job)))
-        self.rated = rated_by_devices(session, job, stored)
-        self.by_devices, self.is_validation = by_rung(self.rated)
+        newest = evaluation.of_rungs(session, job) if last else {}
+        key = revision(session), last and (last.number, last.closed_at), newest
+        self.events, charted = context.cached(key, lambda: (events(session), accuracy_by_rung(session, job)))
+        self.by_rung, self.applies_to = charted
 
 
 def show(context: PageContext, view: View, held_out: Mapping[str, charts.Points]) -> None:
     """Draw the changes, and above them the accuracy over time if there is any."""
     found = view.events
-    series = held_out or view.by_devices
+    series = held_out or view.by_rung
     kind = context.query.get("changes", "")
     chosen = [event for event in found if kind in {"", event.kind}]
     if any(len(points) > 1 for points in series.values()):
         begin = min(at for points in series.values() for at, _ in points)
         marks = [charts.Mark(event.at, event.text) for event in chosen if event.at >= begin]
         with card("Does the model get better?", "by bits of the weights" if held_out else "by rung"):
-            of_devices = "validation pictures" if view.is_validation else "the devices' pictures"
-            pictures = "the hold-out set" if held_out else of_devices
-            charts.lines(series, y=f"accuracy on {pictures}", marks=marks)
+            charts.lines(series, y=f"accuracy {'on the hold-out set' if held_out else view.applies_to}", marks=marks)
     if not found:
         return
     with card("What changed?", classes="flush"):

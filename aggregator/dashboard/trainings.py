@@ -6,7 +6,7 @@ from typing import Final
 
 from aggregator.api.round_words import training_facts, training_state, training_title
 from aggregator.dashboard import charts
-from aggregator.dashboard.parts import badge, box, card, facts, tabs, when
+from aggregator.dashboard.parts import badge, box, card, disclosure, facts, tabs, when
 from aggregator.ladder.training.history import TrainingState, TrainingView
 
 _BADGES: Final = {
@@ -16,6 +16,7 @@ _BADGES: Final = {
     TrainingState.REJECTED: "rolled-back",
     TrainingState.DIVERGED: "rolled-back",
 }
+_COSTS: Final = frozenset({"Loss", "Time", "Cost", "Energy", "Traffic"})
 
 
 def show(found: Sequence[TrainingView], query: Mapping[str, str]) -> None:
@@ -30,7 +31,11 @@ def show(found: Sequence[TrainingView], query: Mapping[str, str]) -> None:
         if len(found) > 1:
             tabs("Fine-tuning runs", titles, query, "training")
         state = partial(badge, _BADGES.get(chosen.state, ""), training_state(plain))
-        facts({"State": state, **training_facts(plain), "Started": partial(when, chosen.began_at, "at")})
-        losses = {step.round: step.loss for step in chosen.steps if step.loss is not None}
-        if len(losses) > 1:
-            charts.by_round(losses, y="training loss")
+        details = training_facts(plain)
+        results = {label: details.pop(label) for label in list(details) if label not in _COSTS}
+        facts({"State": state, **results})
+        with disclosure("Loss and cost"):
+            facts({**details, "Started": partial(when, chosen.began_at, "at")})
+            losses = {step.round: step.loss for step in chosen.steps if step.loss is not None}
+            if len(losses) > 1:
+                charts.by_round(losses, y="training loss")

@@ -18,7 +18,6 @@ from aggregator.models import deployed
 from aggregator.models.deployed import Deployed
 from aggregator.storage.store import JobSession
 from aggregator.upkeep.repair import Scrubber
-from protocol.classifier.accuracy import NOT_KNOWN
 from protocol.cli.text import plural
 
 __all__ = ["Headline", "Kind", "Problem", "Severity", "current", "find", "headline", "verdict", "watching"]
@@ -72,18 +71,19 @@ class Headline:
 
 
 def headline(
-    problems: Sequence[Problem], running: Sequence[Deployed], *, online: int, devices: int, well_since: float
+    problems: Sequence[Problem], running: Sequence[Deployed] | None, *, online: int, devices: int, well_since: float
 ) -> Headline:
-    """Summarize the fleet's problems (sorted by urgency) and the devices of one job."""
+    """Summarize the fleet's problems (sorted by urgency) and the devices of one job, with any `running` models."""
     if serious := [problem for problem in problems if problem.needs_attention]:
         first = serious[0]
         return Headline(f"{first.leaf}: {first.summary}" if first.leaf else first.summary, first.severity, first.since)
     if not devices:
         return Headline("Waiting for a device to join")
-    model = f"running {deployed.describe_versions(running)}" if running else "no model yet"
-    quality = deployed.describe_accuracy(running)
-    joined = "," if quality == NOT_KNOWN else " with"
-    state = f"{online:,} of {plural(devices, 'device')} online, {model}{f'{joined} {quality}' if quality else ''}"
+    state = f"{online:,} of {plural(devices, 'device')} online"
+    if running is not None:
+        state += f", running {deployed.describe_versions(running)}" if running else ", no model yet"
+        if quality := deployed.describe_accuracy(running):
+            state += f" with {quality}"
     return Headline(f"All is well: {state}", since=well_since)
 
 

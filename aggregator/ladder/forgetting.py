@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from aggregator import ladder
 from aggregator.context import FleetContext, JobContext
 from aggregator.ladder import candidates, few_bits, next_network, stages
-from aggregator.models import scores, versions
+from aggregator.models import scores, stored_accuracy, versions
 from aggregator.storage import entries
 from aggregator.storage.job_state import (
     stored_devices,
@@ -69,6 +69,7 @@ def delete_sums(session: JobSession, context: JobContext, member: Device) -> int
 
 def _leave_out(session: JobSession, device: str) -> None:
     """Delete a device's scores, and stop counting its pictures as missing."""
+    stored_accuracy.forget_device(session, device)
     for row in (*versions.released(session).values(), *versions.candidates(session)):
         scores.remove_devices(session, row, [device])
         if device in row.missing:

@@ -57,7 +57,7 @@ def _is_level(session: JobSession, state: JobState) -> bool:
         return False
     for version in (state.versions[-1], *state.rungs, *state.trials):
         row = session.get(Model, version.number)
-        if row is None or _has_new_files(session, version):
+        if row is None or _has_new_files(session, version) or row.accuracies != version.accuracies:
             return False
         if not row.scores == version.scores == scores.stored_for(session, row.backbone):
             return False
@@ -85,6 +85,7 @@ def _copy(context: JobContext, state: JobState) -> None:
                 session.add(model_of(context, version))
             stored = session.get_one(Model, version.number)
             stored.scores = version.scores
+            stored.accuracies = version.accuracies
             scores.store_for(session, stored.backbone, version.scores)
             stored.trained_in = _trained_in(version)
             stages.follow_root(stored, is_candidate=version.number in unreleased, is_approved=version.is_approved)

@@ -8,6 +8,7 @@ from aggregator.errors import CommandRefused, Fault
 from aggregator.models import quantizing
 from aggregator.storage import entries
 from aggregator.storage.store import JobSession
+from protocol.model._rung_names import stored_name
 
 _Requests = entries.Entry[dict[str, bool]]
 log = logging.getLogger("bitfleet.aggregator")
@@ -87,7 +88,8 @@ def checked_name(context: JobContext, rung: str) -> str:
     if context.fleet.root is not None:
         raise CommandRefused(Fault.CONFLICT, "this is a leaf aggregator: ask its root for the rung")
     names = list(map(str, context.job.rungs))
-    if rung.upper() not in names:
+    name = stored_name(rung.upper(), context.job.network)
+    if name not in names:
         expected = f"expected one of {', '.join(names)}; the job's setting 'precisions' can add others"
         raise CommandRefused(Fault.NOT_FOUND, f"rung {rung!r} is not known: {expected}")
-    return rung.upper()
+    return name

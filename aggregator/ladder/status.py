@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 
 from aggregator.allocation.objections import BEHIND, UNMEASURED, UNTRAINED, WITHDRAWN, Blocked, Objection
 from aggregator.ladder import few_bits, is_withdrawn
-from aggregator.models import scores
+from aggregator.models import scores, stored_accuracy
 from aggregator.models.falls import FALL_POINTS, Drop, Rating
 from aggregator.models.scores import Scores
 from aggregator.models.versions import released
@@ -46,7 +46,7 @@ class _Measured(NamedTuple):
 
 def of_rungs(session: JobSession, job: Job) -> dict[str, RungStatus]:
     """Return the status of the top rung and of each lower one, by name."""
-    rungs = {name: _Measured(row, scores.of_backbone(session, row.backbone)) for name, row in released(session).items()}
+    rungs = {name: _Measured(row, scores.comparable(session, row.backbone)) for name, row in released(session).items()}
     listed = rungs.keys() & map(str, job.rungs)
     ranked = {name: rating for name in listed if (rating := _ranked(rungs[name], rungs[TOP_RUNG]))}
     best = max(ranked.values(), key=lambda rating: (rating.accuracy, rating.version), default=None)
@@ -54,13 +54,13 @@ def of_rungs(session: JobSession, job: Job) -> dict[str, RungStatus]:
     for name in map(str, job.rungs):
         rung = rungs.get(name)
         is_trained = rung is not None and bool(rung.row.trained)
-        drop = _compared(rungs[best.precision], rung) if best and rung else None
+        drop = _paired(rungs[best.precision], rung) if best and rung else None
         objection = None if name == TOP_RUNG else _objection(session, name, drop, is_trained=is_trained)
         if rung is None:
             statuses[name] = RungStatus(None, objection)
         else:
             statuses[name] = RungStatus(
-                _rating(rung),
+                _shown(session, rung),
                 objection,
                 is_trained,
                 rung.row.coverage,
@@ -76,6 +76,31 @@ def _rating(rung: _Measured) -> Rating | None:
     if not score.pictures:
         return None
     return Rating(rung.row.version, rung.row.rung, score.right / score.pictures, score.pictures)
+
+
+def _shown(session: JobSession, rung: _Measured) -> Rating | None:
+    """Return the figure that screens show, if devices have measured the rung."""
+    rating = _rating(rung)
+    if rating is None:
+        return None
+    row = stored_accuracy.last_measured(session, rung.row)
+    record = stored_accuracy.tested(row) or stored_accuracy.validated(row)
+    return replace(rating, accuracy=record.value, pictures=record.pictures) if record else rating
+
+
+def _tested(rung: _Measured) -> Rating | None:
+    """A rung without scores is not in use, whatever it got on the test pictures."""
+    record = stored_accuracy.tested(rung.row)
+    return Rating(record.version, rung.row.rung, record.value, record.pictures) if record and _rating(rung) else None
+
+
+def _paired(one: _Measured, other: _Measured) -> Drop | None:
+    """Rate two rungs on the best pictures that they have in common."""
+    before = _tested(one)
+    after = _tested(other)
+    if before and after and before.pictures == after.pictures:
+        return Drop(before, after)
+    return _on_validation(one, other) or _compared(one, other)
 
 
 def _on_same_devices(one: _Measured, other: _Measured) -> list[_Measured]:
@@ -102,8 +127,8 @@ def _on_validation(one: _Measured, other: _Measured) -> Drop | None:
 
 
 def _ranked(rung: _Measured, top: _Measured) -> Rating | None:
-    drop = _on_validation(top, rung) or _compared(top, rung)
-    overall = _rating(top)
+    drop = _paired(top, rung)
+    overall = _tested(top) or _rating(top)
     if drop is None or overall is None:
         return _rating(rung)
     accuracy = drop.after.accuracy + (overall.accuracy - drop.before.accuracy)
@@ -174,7 +199,8 @@ def _objection(session: JobSession, rung: str, drop: Drop | None, *, is_trained:
     if drop is None:
         return UNMEASURED
     if drop.exceeds(FALL_POINTS):
-        best = drop.before
-        own = f"{drop.after.accuracy:.0%} accuracy {'after' if is_trained else 'before'} fine-tuning"
-        return Objection(Blocked.INACCURATE, f"{own}, against {best.accuracy:.0%} at {best.precision}")
+        when = "after" if is_trained else "before"
+        return Objection(
+            Blocked.INACCURATE, f"{drop.points:.0f} points below {drop.before.precision} {when} fine-tuning"
+        )
     return UNTRAINED if not is_trained and few_bits.awaits_training(session, rung) else None

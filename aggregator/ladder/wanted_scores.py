@@ -7,13 +7,14 @@ from aggregator.context import JobContext
 from aggregator.ladder import version_state
 from aggregator.ladder.sums import budgeted, wanted_sums
 from aggregator.leaves.registry import AWAY_S
-from aggregator.models import scores, versions
+from aggregator.models import scores, stored_accuracy, versions
 from aggregator.models.scores import DeviceScore
 from aggregator.storage.job_state import stored_devices, stored_tasks
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, DeviceSums, Model
 from aggregator.tasks.view import FleetView
-from protocol.classifier import held_out
+from protocol.classifier import _grouping, held_out
+from protocol.classifier._grouping import Grouping
 from protocol.errors import RemoteProtocolError
 
 EVALUATION_S: Final = 60.0
@@ -105,10 +106,16 @@ def take_from_birth(session: JobSession, context: JobContext, device: Device) ->
     with suppress(RemoteProtocolError):  # a round asks for it instead
         score = held_out.decode_score(bytes.fromhex(info.score))
         sums = session.get(DeviceSums, (device.id, "", model.backbone))
-        if score.pictures <= info.samples and sums is not None and not sums.doubt:
-            measured = DeviceScore(score, model.version, info.source, info.validation_accuracy, is_unasked=True)
+        last = scores.stored_for(session, model.backbone)[device.id]
+        omits_folds = model.trained and score.pictures == score.held_back and last["pictures"] > last["held_back"]
+        if score.pictures <= info.samples and sums is not None and not (sums.doubt or omits_folds):
+            classes = _grouping.class_bits(answer.label for answer in info.answers)
+            grouping = Grouping(info.held_back, info.groups, classes) if classes or not score.pictures else None
+            measured = DeviceScore(
+                score, model.version, info.source, info.validation_accuracy, is_unasked=True, grouping=grouping
+            )
             before = model.scores.get(device.id)
-            scores.record(session, model.backbone, {device.id: measured})
+            stored_accuracy.record_scores(session, model.backbone, {device.id: measured})
             context.has_new_scores |= model.scores[device.id] != before
 
 
@@ -117,7 +124,8 @@ def _to_ask(view: FleetView, model: Model, able: set[str]) -> set[str]:
     due = able - _have_measured(view.session, model) - evaluating(view.session, view.context, model)
     if not due:
         return due
-    due -= budgeted.spared_scores(view.session, view.context, model, able)
+    if not model.on_trial:  # all devices measure a new backbone once, while they have its features
+        due -= budgeted.spared_scores(view.session, view.context, model, able)
     due -= budgeted.waiting_to_score(view.session, model, due)
     since = view.context.fleet.clock() - wanted_sums.WAIT_S
     asked = (task for task in stored_tasks.open_tasks(view.session) if task.scored_backbone == model.backbone)

@@ -130,8 +130,10 @@ def _carry_out(view: FleetView, action: Action) -> Due:
             return Step(RoundCode.SCORE, base, wanted_scores.scorers(view, base), leaves, rung)
         case actions.Train():
             paused = paused_training.under_way(view.session)
-            leaves = training_team.leaves_for(view, rung)
-            return Step(RoundCode.TUNE, base, training_team.trainers(view, rung), leaves, rung, paused)
+            team = training_team.team(view, training_team.eligible(view), rung)
+            return Step(
+                RoundCode.TUNE, base, view.select(team.devices), team.leaves, rung, paused, left_out=team.left_out
+            )
         case actions.Merge():
             paused = paused_training.under_way(view.session)
             assert paused is not None, "the snapshot has it"

@@ -41,6 +41,7 @@ class Version:
     rung: str = ""
     scores: dict[str, Any] = field(default_factory=dict)
     coverage: dict[str, int] = field(default_factory=dict)
+    accuracies: dict[str, Any] = field(default_factory=dict, kw_only=True)
     is_withdrawn: bool = False
     is_approved: bool = False
 

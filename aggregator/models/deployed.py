@@ -13,8 +13,7 @@ from aggregator.models import evaluation, release
 from aggregator.pretrained import credit
 from aggregator.storage.job_state import stored_models
 from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device, Export
-from protocol.classifier.accuracy import NOT_KNOWN
+from aggregator.storage.tables import Device, Export, Model
 from protocol.cli.text import plural
 
 LISTED: Final = 3
@@ -25,7 +24,7 @@ LISTED: Final = 3
 class Deployed:
     """A model file and how many devices run it. Accuracy ranges from 0 to 1, and is null if not evaluated.
 
-    If devices have evaluated it, `claim` says what may be expected on new pictures, or that this is not known yet.
+    In a pretrained fleet, `claim` is the accuracy in words, with its range and basis.
     """
 
     version: int
@@ -86,17 +85,21 @@ def in_fleet(session: JobSession, context: JobContext) -> list[Deployed]:
         if report := leaf.report.jobs.get(context.name):
             found += (Deployed(**each) for each in report.summary.get("running", ()))
     policy = release.of(context.job)
-    reported = evaluation.by_version(session, context) if policy.devices_evaluate else {}
-    by_devices = {version: (each.overall, str(each.claim or NOT_KNOWN)) for version, each in reported.items()}
     counts = Counter[tuple[int, str]]()
     for each in found:
         if each.version or policy.can_classify(session, 0):
             counts[each.version, each.precision] += each.devices
-    rated = {(each.version, each.precision): (each.accuracy, "") for each in found if each.accuracy is not None}
-    return [
-        Deployed(*file, count, *rated.get(file, by_devices.get(file[0], (None, ""))))
-        for file, count in counts.most_common()
-    ]
+    rated = {(each.version, each.precision): each.accuracy for each in found if each.accuracy is not None}
+    running = []
+    for (version, precision), count in counts.most_common():
+        row = session.get(Model, version) if context.job.solves else None
+        if row is None or row.rung != precision:
+            running.append(Deployed(version, precision, count, rated.get((version, precision))))
+        elif record := evaluation.accuracy_of(session, context, row):
+            running.append(Deployed(version, precision, count, record.value, record.text))
+        else:
+            running.append(Deployed(version, precision, count, None))
+    return running
 
 
 def mean_accuracy(running: Sequence[Deployed]) -> float | None:
@@ -112,13 +115,7 @@ def describe_versions(running: Sequence[Deployed]) -> str:
 
 
 def describe_accuracy(running: Sequence[Deployed]) -> str:
-    """Return `98.6% accuracy` or `98.6% accuracy on 34 devices, 11.7% on 6`. Empty if nothing was evaluated.
-
-    What devices have measured on their own pictures is given as its `claim`, for the file that most of them run.
-    """
-    if claims := [each for each in running if each.claim]:
-        has_others = len({each.precision for each in claims}) > 1
-        return f"{claims[0].claim}{f' at {claims[0].precision}' if has_others and claims[0].claim != NOT_KNOWN else ''}"
+    """Return `98.6% accuracy` or `98.6% accuracy on 34 devices, 11.7% on 6`. Empty if nothing was evaluated."""
     counts = Counter[float]()
     for each in running:
         if each.accuracy is not None:

@@ -1,4 +1,4 @@
-"""The accuracy of a solved classifier, summed over the devices' results on their own pictures.
+"""Look up a version's accuracy, and add up the mistakes that the devices which run it report.
 
 Each picture is evaluated by a classifier that has not seen it. That predicts the accuracy on new pictures only if whole
 days or objects were held back (`edge.data.groups`); otherwise it is an upper bound.
@@ -19,20 +19,20 @@ from sqlalchemy import ColumnElement, exists, select
 
 from aggregator import classes, devices
 from aggregator.context import JobContext
-from aggregator.models import scores
+from aggregator.models import scores, stored_accuracy, versions
+from aggregator.policy.accuracy import GROUPED_SHARE, Basis, ModelAccuracy, Result, best_of, estimate
 from aggregator.storage import columns
 from aggregator.storage.records import read_answers
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, DeviceSums, Model
-from protocol.classifier.accuracy import APPLIES_TO, CURE, NOT_KNOWN, Accuracy, Claim, ClassAccuracy, are_most
+from protocol.classifier import _grouping
+from protocol.classifier._grouping import Grouping
+from protocol.classifier.accuracy import APPLIES_TO, CURE, NOT_KNOWN, Accuracy, ClassAccuracy
 from protocol.classifier.class_names import listed
-from protocol.cli.text import plural
 from protocol.wire.messages import HeldBack
 
 MOST_DEVICES: Final = 1000
 """The results of more devices would not change the accuracy, and would slow down every page."""
-GROUPED_SHARE: Final = 0.25
-"""Whole days or objects must cover this share of the pictures to stand for the fleet."""
 MORE: Final = 10
 """How many photographs of a class a user might be willing to add."""
 WORTH: Final = 0.1
@@ -55,31 +55,26 @@ class Evaluation:
 
     Attributes:
         accuracy: its `classes` come from the devices that run the version, and its totals from all that measured it.
-        claim: the part of it that is of whole days or objects; None if that is too small, or lacks most classes.
+        validated: its figure on the devices' pictures; None if too few classes have any result.
+        record: the figure that is shown, which is that on the test pictures if there are any.
         new_site: the estimate for a device that the fleet has not learned from, if there is one.
         unjudged: the classes without a result, usually because all their pictures are in one fold.
         held_back: what the devices held back, as a `HeldBack`; empty if few did.
-        is_partial: too few classes have any result for an overall figure.
     """
 
     version: int
     devices: int
     accuracy: Accuracy
-    claim: Claim | None = None
+    validated: ModelAccuracy | None = None
+    record: ModelAccuracy | None = None
     new_site: float | None = None
     unjudged: tuple[str, ...] = ()
     held_back: str = ""
-    is_partial: bool = False
 
     @property
     def figure(self) -> float:
         """The accuracy on whole days or objects or, failing that, on similar pictures."""
-        return self.claim.accuracy if self.claim else self.accuracy.right / self.accuracy.pictures
-
-    @property
-    def overall(self) -> float | None:
-        """The one figure that is shown for this version, if there is any."""
-        return None if self.is_partial else self.figure
+        return self.validated.value if self.validated else self.accuracy.right / self.accuracy.pictures
 
     @property
     def reported(self) -> int:
@@ -93,26 +88,27 @@ class Evaluation:
         return best.name if _expected_gain(best) > WORTH else ""
 
     def __str__(self) -> str:
-        where = plural(self.devices, "device")
-        if self.is_partial:
+        record = self.record
+        if record is None:
             return f"{NOT_KNOWN}, as too few classes can be measured"
-        if self.claim is None:
+        text = record.text
+        if record.basis is Basis.SIMILAR:
             why = _WHY_NOT_KNOWN.get(self.held_back, "too few classes have pictures of several days or objects")
-            text = f"{NOT_KNOWN}, as {why}. On similar pictures: {self.accuracy}, on {where}"
-        else:
-            found = Accuracy(self.claim.pictures, self.claim.right)
-            text = f"{self.claim}. Validated on whole {self.claim.held_back}: {found}, on {where}"
+            text += f"; {NOT_KNOWN}, as {why}"
+        text += f". {record.method.removesuffix('.')}"
         by_picture = sum(each.right for each in self.accuracy.classes) / self.reported
         by_class = fmean(each.right / each.pictures for each in self.accuracy.classes)
         if by_class < by_picture - NOTICEABLE:
             text += f". Small classes do worse: the mean over the classes is {by_class:.0%}"
-        if self.new_site is not None:
+        if self.new_site is not None and self.new_site < self.figure and record.basis is not Basis.TEST:
             text += f". At a new site: about {self.new_site:.0%} or less, estimated by leaving out each device"
         return text
 
     @property
     def advice(self) -> str:
         """Say which pictures it takes to know the accuracy. Empty if it is known for all classes."""
+        if self.record and self.record.basis is Basis.TEST:
+            return ""
         if self.held_back == HeldBack.COPIES:
             return "To measure the accuracy, remove the copies. Training varies the pictures itself."
         if not self.held_back:
@@ -132,7 +128,7 @@ class _Total:
     """What devices have reported of some classifiers.
 
     Attributes:
-        grouped: the fields of a `Claim`, by what was held back.
+        grouped: the numbers `right`, `pictures`, `groups` and `devices`, by what was held back.
         grouped_labels: the classes of the pictures that were held back as days or objects.
     """
 
@@ -142,11 +138,11 @@ class _Total:
     grouped_labels: set[int] = field(default_factory=set)
 
     @classmethod
-    def of(cls, rows: Iterable[Model], found: Iterable[Mapping[str, Any]]) -> Self:
+    def of(cls, found: Iterable[Mapping[str, Any]], row: Model | None = None) -> Self:
+        """Add up the reports on one version, or on all."""
         total = cls()
-        wanted = {row.held_out for row in rows}
         for report in found:
-            if report["held_out"] in wanted:
+            if row is None or report["held_out"] == row.held_out:
                 total.add(report)
         return total
 
@@ -160,20 +156,67 @@ class _Total:
                 self.grouped_labels.update(report.get("grouped_labels", (label for label, _, _ in report["answers"])))
 
     @property
-    def claim(self) -> Claim | None:
-        """Days and objects are added up, and the claim is named after the more common of the two."""
-        known = {name: counts for name, counts in self.grouped.items() if name in APPLIES_TO}
-        total = sum(known.values(), Counter[str]())
-        if total["pictures"] < max(1, GROUPED_SHARE * self.answers.total()):
-            return None
-        held_back = max(sorted(known), key=lambda name: known[name]["pictures"])
-        return Claim(total["right"], total["pictures"], total["groups"], held_back)
-
-    @property
     def held_back(self) -> str:
-        if claim := self.claim:
-            return claim.held_back
+        """Days and objects are added up, and named after the more common of the two."""
+        pictures = {kind: self.grouped[kind]["pictures"] for kind in APPLIES_TO if kind in self.grouped}
+        if sum(pictures.values()) >= max(1, GROUPED_SHARE * self.answers.total()):
+            return max(pictures, key=pictures.__getitem__)
         return HeldBack.COPIES if HeldBack.COPIES in self.grouped else ""
+
+    def estimate(self, version: int, classes: int) -> ModelAccuracy | None:
+        right = sum(count for (label, answer), count in self.answers.items() if label == answer)
+        rest = Counter(right=right, pictures=self.answers.total(), devices=self.devices)
+        results = {}
+        for kind in APPLIES_TO.keys() & self.grouped.keys():
+            counts = self.grouped[kind]
+            grouping = Grouping(kind, counts["groups"], _grouping.class_bits(self.grouped_labels))
+            devices = counts["devices"] or self.devices  # a leaf of an earlier release does not count them
+            results[kind] = Result(counts["right"], counts["pictures"], grouping, devices=devices)
+            rest -= counts
+        grouping = Grouping("", 0, _grouping.class_bits(label for label, _ in self.answers))
+        results[""] = Result(rest["right"], rest["pictures"], grouping, devices=rest["devices"])
+        return estimate(version, classes, results)
+
+
+def accuracy_of(session: JobSession, context: JobContext | None, row: Model) -> ModelAccuracy | None:
+    """Return the figure that every screen and file shows for a version. A stopped aggregator has no `context`."""
+    if not row.held_out:
+        return None
+    return best_of(stored_accuracy.tested(row), _validated(session, context, row))
+
+
+def of_rungs(session: JobSession, context: JobContext | None) -> dict[str, ModelAccuracy]:
+    """Return the accuracy of each rung's newest measured version. A rung that has stopped learning has none."""
+    rows = (
+        row for row in versions.released(session).values() if row.is_top or scores.stored_for(session, row.backbone)
+    )
+    figures = {
+        row.rung: accuracy_of(session, context, row)
+        or accuracy_of(session, context, stored_accuracy.last_measured(session, row))
+        for row in rows
+    }
+    return {rung: figure for rung, figure in figures.items() if figure}
+
+
+def _validated(session: JobSession, context: JobContext | None, row: Model) -> ModelAccuracy | None:
+    """A version without scores has only the reports of the devices that run it.
+
+    Older agents and leaves do not say how a score was validated, but their reports on any version do.
+    """
+    stored = stored_accuracy.validated(row)
+    if stored is not None and stored.basis is not Basis.UNKNOWN:
+        return stored
+    found = _reports(session, context)
+    total = _Total.of(found, None if stored else row)
+    if not total.answers:
+        return stored
+    reported = total.estimate(row.version, len(row.coverage or _Names(session).all))
+    if stored is None:
+        return reported
+    if reported is None or reported.pictures < total.answers.total():
+        return stored
+    groups = round(reported.groups * stored.measured / reported.measured)
+    return stored.model_copy(update={"basis": reported.basis, "groups": groups})
 
 
 def by_version(session: JobSession, context: JobContext) -> dict[int, Evaluation]:
@@ -182,52 +225,42 @@ def by_version(session: JobSession, context: JobContext) -> dict[int, Evaluation
     rows = _evaluated(session, _held_out(found))
     if not rows:
         return {}
-    fleet = _Total.of(rows, found)
     names = _Names(session)
-    return {row.version: _evaluation(row, _Total.of([row], found), fleet, names) for row in rows}
+    return {row.version: _evaluation(row, found, _validated(session, context, row), names) for row in rows}
 
 
-def _reports(session: JobSession, context: JobContext) -> list[dict[str, Any]]:
-    leaves = context.fleet.leaves
-    return [*session.once(reports), *(leaves.judged(context.name) if leaves is not None else ())]
+def _reports(session: JobSession, context: JobContext | None) -> list[dict[str, Any]]:
+    if context is None or context.fleet.leaves is None:
+        return session.once(reports)
+    return [*session.once(reports), *context.fleet.leaves.judged(context.name)]
 
 
 def _held_out(found: Iterable[Mapping[str, Any]]) -> set[str]:
     return {report["held_out"] for report in found}
 
 
-def _evaluation(row: Model, own: _Total, fleet: _Total, names: "_Names") -> Evaluation:
-    """Combine the reports of the devices that run a version with the scores of all that have measured it.
-
-    Those scores are the version's accuracy if they cover more pictures than its `own` reports. They do not say which
-    classes were measured and how, but the `fleet`'s reports do.
-    """
-    accuracy = names.accuracy(own.answers)
-    devices = own.devices
-    claim = own.claim
-    source = own
+def _evaluation(
+    row: Model, found: Sequence[Mapping[str, Any]], validated: ModelAccuracy | None, names: "_Names"
+) -> Evaluation:
+    """If devices on other rungs have scored a version too, their reports tell which classes can be measured."""
+    total = _Total.of(found, row)
+    accuracy = names.accuracy(total.answers)
+    devices = total.devices
     measured = scores.of_version(row)
     score = scores.total(measured)
     if score.pictures > accuracy.pictures:
         accuracy = replace(accuracy, pictures=score.pictures, right=score.right)
-        devices = len(measured)
-        source = fleet
-        if (whole := fleet.claim) and whole.pictures == fleet.answers.total():
-            groups = round(whole.groups * min(1, score.pictures / whole.pictures))
-            claim = Claim(score.right, score.pictures, groups, whole.held_back)
-        elif claim:
-            source = own
-    judged = {names.of(label) for label, _ in source.answers}
-    is_partial = not are_most(len(judged), len(names.all))
-    if source.claim:
-        judged = set(map(names.of, source.grouped_labels))
-    if not are_most(len(judged), len(names.all)):
-        claim = None
+        devices = sum(bool(own.score.pictures) for own in measured.values())
+        total = _Total.of(found)
+    labels = total.grouped_labels if total.held_back in APPLIES_TO else {label for label, _ in total.answers}
+    judged = set(map(names.of, labels))
     unjudged = tuple(name for name in names.all if name not in judged)
-    found = Evaluation(row.version, devices, accuracy, claim, None, unjudged, source.held_back, is_partial)
-    if row.new_site is None or is_partial:
-        return found
-    return replace(found, new_site=min(row.new_site, found.figure))  # it is no easier than the sites that are known
+    new_site = None
+    if validated and row.new_site is not None:
+        new_site = min(row.new_site, validated.value)  # it is no easier than the sites that are known
+    held_back = validated.basis.value if validated and validated.range else total.held_back
+    record = best_of(stored_accuracy.tested(row), validated)
+    return Evaluation(row.version, devices, accuracy, validated, record, new_site, unjudged, held_back)
 
 
 def _evaluated(session: JobSession, held_out: Collection[str]) -> Sequence[Model]:
@@ -253,8 +286,9 @@ def reports(session: JobSession) -> list[dict[str, Any]]:
         answers = [(each.label, each.answer, each.pictures) for each in map(read_answers, found)]
         pictures = sum(each[2] for each in answers)
         right = sum(n for label, answer, n in answers if label == answer)
-        grouped = {held_back: {"right": right, "pictures": pictures, "groups": groups}} if held_back else {}
-        totals[judges].add({"devices": int(pictures > 0), "answers": answers, "grouped": grouped})
+        counts = {"right": right, "pictures": pictures, "groups": groups, "devices": int(pictures > 0)}
+        grouped = {held_back: counts} if held_back else {}
+        totals[judges].add({"devices": counts["devices"], "answers": answers, "grouped": grouped})
     return [
         {
             "held_out": judges,
@@ -274,14 +308,6 @@ def newest(session: JobSession, context: JobContext) -> Evaluation | None:
     for version, found in by_version(session, context).items():
         by_rung.setdefault(session.get_one(Model, version).rung, found)
     return max(by_rung.values(), key=lambda found: found.reported, default=None)
-
-
-def on_device(device: Device) -> float | None:
-    """Return a device's accuracy on its own pictures, or None if it has not evaluated them."""
-    answers = device.info_or_blank.answers
-    pictures = sum(each.pictures for each in answers)
-    right = sum(each.pictures for each in answers if each.label == each.answer)
-    return right / pictures if pictures else None
 
 
 class _Names:

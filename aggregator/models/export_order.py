@@ -9,6 +9,7 @@ from protocol.costs.boards import BOARDS, SHORT_NAMES
 from protocol.costs.budget import J_PER_WH, USUAL_INFERENCES, Budget, idle_j_per_day
 from protocol.costs.energy import MJ_PER_J
 from protocol.costs.speed import predicted_ms
+from protocol.model._rung_names import with_pixels
 from protocol.model.architecture import Architecture
 from protocol.model.rungs import parse_rung
 
@@ -55,7 +56,7 @@ class Order:
     def select(self, rungs: Sequence[str], network: Architecture) -> list[str]:
         """Return the rungs that fit, in their order. Raises CommandRefused if there is none."""
         self.check()
-        named = [rung for rung in rungs if self._names(rung)]
+        named = [rung for rung in rungs if self._names(rung) or self._names(with_pixels(rung, network))]
         if not named:
             what = f"precision {self.precision!r}" if self.rung is None else f"rung {self.rung!r}"
             expected = f"expected one of {', '.join(rungs)}; the job's setting 'precisions' can add others"

@@ -7,14 +7,13 @@ rollback, when an operator accepts a drop, and when devices begin to hold back w
 
 import logging
 from collections.abc import Iterable
-from hashlib import sha256
 from typing import Final
 
 from sqlalchemy import Subquery, func, literal, select
 
-from aggregator.context import HoldOut, JobContext
+from aggregator.context import JobContext
 from aggregator.leaves.messages import ModelFile
-from aggregator.models import evaluation, exports, release, versions
+from aggregator.models import evaluation, exports, release, stored_accuracy, versions
 from aggregator.models.evaluation import Evaluation
 from aggregator.models.falls import FALL_POINTS, Drop, Rating
 from aggregator.security.roles import Actor, Role
@@ -126,12 +125,12 @@ def _by_devices(session: JobSession, context: JobContext) -> Rating | None:
 
 
 def _rating(found: Evaluation) -> Rating:
-    pictures = max(1, round(found.claim.worth)) if found.claim else found.accuracy.pictures
+    pictures = max(1, round(found.validated.claim.worth)) if found.validated else found.accuracy.pictures
     return Rating(found.version, BY_DEVICES, found.figure, pictures)
 
 
 def _held_back(found: Evaluation) -> str:
-    return found.claim.held_back if found.claim else ""
+    return found.held_back if found.validated and found.validated.range else ""
 
 
 def _compared_on(session: JobSession) -> str:
@@ -144,7 +143,7 @@ def _reported(session: JobSession, context: JobContext) -> Evaluation | None:
         return None
     found = evaluation.by_version(session, context)
     models = {version: session.get_one(Model, version) for version in found}
-    found = {version: each for version, each in found.items() if models[version].is_top and not each.is_partial}
+    found = {version: each for version, each in found.items() if models[version].is_top and each.validated}
     pictures = sum({models[version].held_out: each.reported for version, each in found.items()}.values())
     for version, each in found.items():
         is_recent = context.fleet.clock() - models[version].made_at < REPORTING_S
@@ -164,11 +163,13 @@ def save_reports(session: JobSession, context: JobContext) -> None:
         model = session.get_one(Model, rating.version)
         model.rated_accuracy = rating.accuracy
         model.rated_pictures = rating.pictures
+        if context.fleet.root is None:
+            stored_accuracy.store_validated(model, found.validated)
 
 
 def record_settings(context: JobContext) -> None:
     """At startup, record changed settings, which may explain a later drop. New held-out pictures reset the baseline."""
-    settings = shared_job.to_plain(context.job) | {"holdout": _describe(context.hold_out)}
+    settings = shared_job.to_plain(context.job) | {"holdout": context.hold_out.fingerprint if context.hold_out else ""}
     now = {key: str(value) for key, value in settings.items()}
     with context.store.transaction() as session:
         stored = entries.LAST_SETTINGS.get(session)
@@ -185,12 +186,3 @@ def record_settings(context: JobContext) -> None:
         elif "holdout" in changed:
             set_baseline(session, versions.current(session).version + 1)
         entries.LAST_SETTINGS.put(session, now)
-
-
-def _describe(hold_out: HoldOut | None) -> str:
-    if hold_out is None:
-        return ""
-    digest = sha256()
-    for values in (hold_out.pictures_NCHW, hold_out.labels_N, hold_out.names_N):
-        digest.update(b"" if values is None else values.tobytes())
-    return f"{len(hold_out.pictures_NCHW)} pictures ({digest.hexdigest()[:8]})"

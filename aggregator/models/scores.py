@@ -4,17 +4,22 @@ A version has only its own scores. Rungs are ranked by each device's last score 
 needs no measurement before it is released, and devices that are never online together can still measure one rung.
 """
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import asdict, dataclass, fields, replace
 from typing import Any, Final
 
+from aggregator.models import versions
 from aggregator.storage.queries import once_per_reading
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import BackboneScores, Model
+from protocol.classifier._grouping import Grouping
 from protocol.classifier.held_out import Score
 
 MOST_DEVICES: Final = 100
 """More devices would not make the accuracy more certain."""
+
+_EARLIER: Final = "earlier"
+"""The key of the score that `comparable` takes in place of an entry."""
 
 Stored = dict[str, dict[str, Any]]
 
@@ -34,6 +39,7 @@ class DeviceScore:
     source: str = ""
     validation_accuracy: float | None = None
     is_unasked: bool = False
+    grouping: Grouping | None = None
 
     def may_be_of(self, source: str) -> bool:
         """Whether it was measured on these pictures, as far as that is known."""
@@ -44,7 +50,7 @@ Scores = Mapping[str, DeviceScore]
 """By device."""
 
 
-def _decode(stored: Stored, version: int) -> dict[str, DeviceScore]:
+def decode(stored: Stored, version: int) -> dict[str, DeviceScore]:
     return {
         device: DeviceScore(
             Score(entry["pictures"], entry["right"], entry["held_back"], entry["merit"]),
@@ -52,28 +58,46 @@ def _decode(stored: Stored, version: int) -> dict[str, DeviceScore]:
             entry.get("source", ""),
             entry.get("validation_accuracy"),
             entry.get("is_unasked", False),
+            _grouping_in(entry),
         )
         for device, entry in stored.items()
     }
+
+
+def _grouping_in(entry: Mapping[str, Any]) -> Grouping | None:
+    if "grouping" not in entry:
+        return None
+    held_back, groups, class_bits = entry["grouping"]
+    return Grouping(held_back, groups, int(class_bits, 16))
 
 
 def _encode(measured: DeviceScore) -> dict[str, Any]:
     """Leaves of earlier releases read this form too."""
     entry = asdict(measured)
     entry |= entry.pop("score")
+    if grouping := measured.grouping:
+        entry["grouping"] = [grouping.held_back, grouping.groups, hex(grouping.class_bits)]
     return {key: value for key, value in entry.items() if value is not None}
 
 
 def of_version(row: Model) -> Scores:
     """Return a version's own scores. Earlier releases stored those of its predecessors with them."""
-    stored = _decode(row.scores, row.version)
+    stored = decode(row.scores, row.version)
     return {device: measured for device, measured in stored.items() if measured.version == row.version}
 
 
 @once_per_reading
 def of_backbone(session: JobSession, backbone: str) -> Scores:
     """Return each device's last score. A rung that nobody needs any more has none."""
-    return _decode(stored_for(session, backbone), 0)
+    return decode(stored_for(session, backbone), 0)
+
+
+def comparable(session: JobSession, backbone: str) -> Scores:
+    """Like `of_backbone`, but a device's new score counts only once it has renewed those of the other rungs.
+
+    New labels may lower all rungs alike, and the first to be measured would seem to fall behind.
+    """
+    return decode({device: entry.get(_EARLIER, entry) for device, entry in stored_for(session, backbone).items()}, 0)
 
 
 def stored_for(session: JobSession, backbone: str) -> Stored:
@@ -88,11 +112,6 @@ def only(scores: Scores, devices: Collection[str]) -> Scores:
 def total(scores: Scores) -> Score:
     parts = [measured.score for measured in scores.values()]
     return Score(*(sum(getattr(part, column.name) for part in parts) for column in fields(Score)))
-
-
-def accuracy(scores: Scores) -> float | None:
-    score = total(scores)
-    return score.right / score.pictures if score.pictures else None
 
 
 def has_validation(scores: Scores) -> bool:
@@ -124,22 +143,47 @@ def store_for(session: JobSession, backbone: str, stored: Stored) -> None:
 def record(session: JobSession, backbone: str, new: Scores) -> None:
     """Store scores with their versions and with the backbone, where the oldest make room for them."""
     last = dict(stored_for(session, backbone))
+    others = _other_rungs(session, backbone)
     for device, measured in new.items():
         entry = _encode(measured)
         before = last.get(device, entry)
         if before["version"] == measured.version and before.get("is_unasked"):
             entry["is_unasked"] = True  # a round has asked for it too
         if before["version"] <= measured.version:
-            last[device] = entry
+            is_ahead = any(_lags(stored.get(device), rung, measured) for rung, stored in others.items())
+            last[device] = entry | {_EARLIER: before.get(_EARLIER, before)} if is_ahead else entry
+            if not is_ahead:
+                _drop_earlier(others.values(), device)
         if row := session.get(Model, measured.version):
             row.scores = row.scores | {device: entry}
+    for rung, stored in others.items():
+        store_for(session, rung.backbone, stored)
     oldest = sorted(last, key=lambda device: -last[device]["version"])[MOST_DEVICES:]
     dropped = set(oldest) - new.keys()
     store_for(session, backbone, {device: entry for device, entry in last.items() if device not in dropped})
 
 
+def _other_rungs(session: JobSession, backbone: str) -> dict[Model, Stored]:
+    """Return a copy of the scores that a backbone is ranked against. A candidate is not ranked."""
+    rows = {row.backbone: row for row in versions.released(session).values()}
+    if rows.pop(backbone, None) is None:
+        return {}
+    return {row: dict(stored_for(session, key)) for key, row in rows.items()}
+
+
+def _lags(entry: Mapping[str, Any] | None, row: Model, newer: DeviceScore) -> bool:
+    return entry is not None and not (entry["version"] == row.version and newer.may_be_of(entry.get("source", "")))
+
+
+def _drop_earlier(rungs: Iterable[Stored], device: str) -> None:
+    for stored in (stored for stored in rungs if device in stored):
+        stored[device] = {key: value for key, value in stored[device].items() if key != _EARLIER}
+
+
 def renumber(session: JobSession, old: Model, version: int) -> None:
     """Record the scores of a classifier for the version under which it has been released again."""
+    new = session.get_one(Model, version)
+    new.accuracies = old.accuracies | new.accuracies
     own = only(of_version(old), of_backbone(session, old.backbone))
     record(session, old.backbone, {device: replace(measured, version=version) for device, measured in own.items()})
 

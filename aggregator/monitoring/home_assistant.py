@@ -34,7 +34,7 @@ from aggregator.models import deployed, evaluation
 from aggregator.security.secret_files import write_whole
 from aggregator.storage.feed import Change
 from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device, Energy, Export
+from aggregator.storage.tables import Device, Energy, Export, Model
 from protocol.costs.budget import J_PER_WH
 from protocol.wire.envelope import AGGREGATOR
 from protocol.wire.messages import TELEMETRY_S
@@ -330,7 +330,9 @@ def state_of(session: JobSession, device: Device, now: float) -> dict[str, Any]:
     version = device.report.model_version
     precision = deployed.precisions(session, [device])[device.id] or device.precision
     export = session.get(Export, (version, precision))
-    accuracy = evaluation.on_device(device) if export is None or export.accuracy is None else export.accuracy
+    accuracy = export.accuracy if export else None
+    if (model := session.get(Model, version)) and (record := evaluation.accuracy_of(session, None, model)):
+        accuracy = record.value
     spent_mj = session.scalar(select(func.sum(Energy.energy_mj)).where(Energy.device == device.id)) or 0.0
     return {
         "state": device.status,

@@ -183,7 +183,7 @@ def _jobs(contexts: Mapping[str, JobContext]) -> Iterator[Metric]:
     number = Gauge("bitfleet_round_number", "The current or most recent round", labels=["job"])
     paused = Gauge("bitfleet_paused", "1 while rounds are paused", labels=["job"])
     version = Gauge("bitfleet_model_version", "The current version of the global model", labels=["job"])
-    rated = "Accuracy of the newest exported version's integer models, on the hold-out set"
+    rated = "Accuracy of the newest model of each rung or precision"
     accuracy = Gauge("bitfleet_model_accuracy", rated, labels=["job", "precision"])
     size = Gauge("bitfleet_model_bytes", "Size of the newest exported ONNX files", labels=["job", "precision"])
     judged = "Pictures on devices, by whether the newest evaluated version classifies them correctly"
@@ -197,6 +197,9 @@ def _jobs(contexts: Mapping[str, JobContext]) -> Iterator[Metric]:
             paused.add_metric([name], queries.is_paused(session))
             evaluated = evaluation.newest(session, context)
             mean = deployed.mean_accuracy(deployed.in_fleet(session, context))
+            of_rungs = evaluation.of_rungs(session, context) if context.job.solves else {}
+        for rung, record in of_rungs.items():
+            accuracy.add_metric([name, rung], record.value)
         running.add_metric([name], nan if mean is None else mean)
         number.add_metric([name], newest.number if newest else 0)
         version.add_metric([name], made)
@@ -205,7 +208,7 @@ def _jobs(contexts: Mapping[str, JobContext]) -> Iterator[Metric]:
         pictures.add_metric([name, "wrong"], found.pictures - found.right)
         for export in model.exports if model else []:
             size.add_metric([name, export.precision], export.model_bytes)
-            if export.accuracy is not None:
+            if export.accuracy is not None and export.precision not in of_rungs:
                 accuracy.add_metric([name, export.precision], export.accuracy)
     yield from (number, paused, version, accuracy, size, pictures, running)
 

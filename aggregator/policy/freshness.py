@@ -92,7 +92,7 @@ _CLAUSES: Final[Mapping[Change, str]] = {
     Change.PICTURES: "{rung} has not learned the latest changes to the pictures of {senders}",
     Change.SUMS: "{rung} has not been fitted to the latest pictures or classes",
     Change.NAMES: "{rung} has class names that have changed since",
-    Change.FLIPS: "{rung} has learned from mirrored or flipped copies that are no longer allowed",
+    Change.FLIPS: "{rung} has learned from flipped copies that are no longer allowed",
     Change.BACKBONE: "{rung} was fine-tuned before a reset, or with a device that is forgotten",
     Change.UNKNOWN: "{rung} is of unknown age: what it was made from was not recorded",
 }

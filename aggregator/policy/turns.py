@@ -1,4 +1,4 @@
-"""Which turns keep the classes of a question, and when to find that out.
+"""Which flips keep the classes of a question, which of those help, and when to find that out.
 
 Each fold of a probe is scored by a classifier that was fitted to the plain means of the other folds. The margin of two
 classes is by how much each outscores the other on its own pictures. A turn that keeps all classes leaves the margins as
@@ -38,6 +38,8 @@ class Decision:
 
     turns: Turn | None
     pictures: Mapping[int, int]
+    unhelpful: Turn = Turn.NONE
+    """The flips that keep the classes, but have lost on validation pictures."""
 
     def applies_to(self, pictures: Mapping[int, int]) -> bool:
         """Any new class may be the mirror image of an old one."""
@@ -74,6 +76,15 @@ def allowed(cells: Sequence[Cell], roots: int, before: Turn = Turn.NONE) -> Turn
         if kept >= (STILL_KEPT if turn in before else KEPT) and not is_confused_P.any():
             found |= turn
     return found if found == Turn.ALL else found & Turn.BOTH  # the diagonal and either of the others make the third
+
+
+def helpful(cells: Sequence[Cell], keeping: Turn) -> Turn:
+    """Return the most of the flips `keeping` that do not raise the validation error. Without evidence, that is all.
+
+    A traffic sign keeps its class upside down, but never appears so, and such copies blur what tells signs apart.
+    """
+    choices = (flips for flips in (Turn.ALL, Turn.BOTH, Turn.HORIZONTAL, Turn.VERTICAL) if flips in keeping)
+    return next((flips for flips in choices if sum(cell.gains.get(flips, 0.0) for cell in cells) >= 0), Turn.NONE)
 
 
 def _held_out_scores(cells: Sequence[Cell], hot_RK: Float64, roots: int) -> Float64:

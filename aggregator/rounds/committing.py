@@ -9,7 +9,7 @@ from aggregator.ladder import assignment, candidates, freshness, next_network, r
 from aggregator.ladder.stages import Stage
 from aggregator.ladder.sums import collected_sums, wanted_sums
 from aggregator.leaves.messages import ModelFile
-from aggregator.models import exports, ratings, scores, versions
+from aggregator.models import exports, ratings, scores, stored_accuracy, versions
 from aggregator.policy.reasons import Ending
 from aggregator.rounds import gate
 from aggregator.rounds.moves import move, releasing
@@ -59,6 +59,9 @@ def release(
         if is_move:
             next_network.complete(session, context, made.version)
         _take_scores(session, context, made, base)
+        if stored_accuracy.needs_test(context, made):
+            own = next((file for file in kept if file.precision == made.rung), None)
+            stored_accuracy.record_test(session, context, made, own)
         if made.is_top and context.fleet.root is None:
             _outdate_unused(session, context, made)
             if goes_back:

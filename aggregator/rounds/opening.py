@@ -7,6 +7,7 @@ from typing import Final
 from aggregator import classes, devices
 from aggregator.context import JobContext
 from aggregator.ladder import work
+from aggregator.ladder.training import training_team
 from aggregator.leaves.messages import RootRound
 from aggregator.models import versions
 from aggregator.rates.base import BudgetError
@@ -110,6 +111,8 @@ def _open(context: JobContext, current: Round, step: Step) -> bool:
     tasks = planning.make_tasks(context, current, kind.work_for(context, current, step.model, step.devices))
     Masking.of(current.masks).add_to(tasks)
     with context.store.transaction() as session:
+        if step.left_out is not None:
+            training_team.record_left_out(session, step.rung, step.left_out)
         current.opened_at = context.fleet.clock()
         session.add(current)
         if kind.name == RoundCode.TUNE or (step.model.on_trial and step.model.trained):

@@ -34,7 +34,7 @@ def _work(row: Round, rung: str) -> str:
             pictures = terms_of(row).solved.get("pictures")
             source = f" from {plural(pictures, 'picture')}" if pictures else ""
             if terms_of(row).is_turning:
-                source += ", trying mirrored copies"
+                source += ", trying flips"
             work = f"{'fitted' if is_over else 'fitting'} the classifier of {rung}{source}"
             return f"{work}; {row.note}" if row.note else work
         case RoundCode.CALIBRATE:

@@ -34,7 +34,7 @@ def objection(job: Job) -> str:
         ("gate", not (job.gate_points and job.gate == DEVICES), "holdout: the votes of devices stay with their leaf"),
         ("private", job.private is None, "none: the budget counts the votes of one aggregator"),
         ("helpers", not job.helpers, "none: they add up the masks of one aggregator's devices"),
-        ("turns", not job.requires_turns, "auto or none: leaves do not ask for turned copies"),
+        ("turns", not job.requires_turns, "auto or none: leaves do not ask for flipped copies"),
         ("buffer", not job.buffer, "0: a leaf submits whole rounds"),
     ):
         if not good:

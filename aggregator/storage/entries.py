@@ -113,6 +113,10 @@ REQUESTED_ONCE: Final = Entry[dict[str, bool]]("requested-once:")
 FLIP_DECISIONS: Final = _validated("turns:", TypeAdapter(list[Decision]))
 SUMS_DELETED_AT: Final = Entry[float]("sums-deleted:")
 """When all sums of one of its devices were last deleted."""
+REFERENCE_SCORES: Final = Entry[dict[str, JsonObject]]("reference-scores:")
+"""By rung: the scores of its last pretrained version that all devices have measured."""
+LEFT_OUT: Final = Entry[dict[str, dict[str, str]]]("left-out:")
+"""By rung and device: why its budget kept it out of the last fine-tuning round."""
 BASELINE_VERSION: Final = Entry[int]("baseline:")
 BASELINE_HELD_BACK: Final = Entry[str]("held-back:", str, str)
 """What devices have held back for the accuracies since that version: days, objects, or nothing."""

@@ -27,6 +27,8 @@ class Validation(BaseModel):
     after: float
     pictures_before: int = Field(description="more than `pictures` if the figure for those alone is not known")
     pictures: int
+    baseline: int | None = Field(default=None, description="the version before; null if not recorded")
+    candidate: int | None = Field(default=None, description="the version after, which is released under a new number")
 
 
 class Entry(BaseModel):

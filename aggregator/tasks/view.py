@@ -71,7 +71,7 @@ class Step:
     """A round to open: its kind, the version that it starts from, its devices and its leaves.
 
     It may go on with a `paused` round of training, or only merge that round's updates. A round of sums that
-    `is_turning` brings no labels, only turned copies or probes.
+    `is_turning` brings no labels, only flipped copies or probes. `left_out` is as in a fine-tuning `Team`.
     """
 
     kind: RoundCode
@@ -82,6 +82,7 @@ class Step:
     paused: Round | None = None
     only_merges: bool = False
     is_turning: bool = False
+    left_out: Mapping[str, str] | None = None
 
 
 Due = Step | Callable[[], None]

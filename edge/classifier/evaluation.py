@@ -16,6 +16,8 @@ from edge.classifier.personal import adapt
 from edge.classifier.stages import Comparison, questions_of
 from edge.data.dataset import Labels, Numbers
 from edge.storage.arrays import Arrays
+from protocol.classifier import _grouping
+from protocol.classifier._grouping import Grouping
 from protocol.classifier.estimates import without_own
 from protocol.classifier.feature_sums import FOLDS, HELD_OUT_FOLDS
 from protocol.classifier.held_out import HeldOut, Score, encode_score
@@ -83,13 +85,25 @@ def _stages(request: dict[str, Any], model: FeatureModel, features: Features, he
     return Comparison(known, model, held_out, request["fleet"], fleet_pictures, folder, lacks_energy).counts()
 
 
+def _grouping_of(features: Features, questions: Sequence[Sequence[int]]) -> Grouping:
+    asked = [label for labels in questions for label in labels]
+    counted = features.take(np.flatnonzero(np.isin(features.labels_N, asked)))
+    classes = _grouping.class_bits(counted.labels_N.tolist())
+    if counted.groups is None or not counted.groups.held_back:
+        return Grouping("", 0, classes)
+    return Grouping(counted.groups.held_back, len(np.unique(counted.groups.groups_N)), classes)
+
+
 def evaluate(
     request: dict[str, Any], model: FeatureModel, features: Features, held_out: HeldOut
 ) -> dict[str, npt.NDArray[Any]]:
     """Return the results of a `FeaturesRequest` that has classifiers to evaluate."""
     unseen = _unseen(features, model, held_out, request.get("fleet_pictures", 0))
-    score = score_of(features, model.scale, unseen, model.folds, request["fleet"])
-    encoded = np.frombuffer(encode_score(score), np.uint8)
+    folds = request.get("folds") or model.folds
+    score = encode_score(score_of(features, model.scale, unseen, folds, request["fleet"]))
+    if request.get("folds"):
+        score += _grouping.encode(_grouping_of(judged(features, unseen, folds), questions_of(unseen, request["fleet"])))
+    encoded = np.frombuffer(score, np.uint8)
     validation = score_of(features, model.scale, unseen, HELD_OUT_FOLDS, request["fleet"])
     accuracy = np.array(validation.right / max(1, validation.pictures))
     if request["backbone"]:

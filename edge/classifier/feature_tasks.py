@@ -72,7 +72,7 @@ def _results(
     if sums.turned and turning.plain_source not in {"", found.state.hex()}:
         without_copies = replace(features, copies_NT=None, turns_N=None)
         plain = encode(total_sums(without_copies).with_scale(scale), backbone, found.state)
-    probe = probe_of(features, model) if turning.probes and not found.unturned else b""
+    probe = probe_of(features, model, request["fleet"]) if turning.probes and not found.unturned else b""
     payload = encode(
         sums.with_scale(scale), backbone, found.state, guessed, probe=probe, unturned=found.unturned, plain=plain
     )

@@ -1,11 +1,12 @@
 """The features of turned copies of a device's pictures. They are in the same cache as the pictures' own."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Final
 
 import numpy as np
 
+from edge.classifier._flip_gains import flip_gains
 from edge.classifier.feature_cache import FeatureCache, Features, stamp_of_copy
 from edge.classifier.feature_model import BATCH, FeatureModel
 from edge.data.dataset import Numbers
@@ -78,15 +79,18 @@ def _compute(pictures: Stored, wanted: dict[int, tuple[bytes, Turn]], model: Fea
         file.add(list(copies), np.stack(list(copies.values())), model)
 
 
-def probe_of(features: Features, model: FeatureModel) -> bytes:
-    """Encode the probe of the pictures that have all their copies."""
-    copies_NT = features.copies_NT
-    assert copies_NT is not None, "they come from `with_copies`"
+def probe_of(features: Features, model: FeatureModel, names: Sequence[str] = ()) -> bytes:
+    """Encode the probe of the pictures that have all their copies. `names` are the fleet's classes."""
+    assert features.copies_NT is not None, "they come from `with_copies`"
+    complete_M = np.flatnonzero(_present(features.copies_NT) == turns.possible(model.network.input_shape))
+    rows_MV = np.column_stack([features.rows_N, features.copies_NT])[complete_M]
+    complete = features.take(complete_M)
+    gains = flip_gains(complete, model, names)
 
     def cell_of(at: int) -> turn_probe.Cell:
-        rows_V = np.array([features.rows_N[at], *copies_NT[at]])
+        rows_V = rows_MV[at]
         codes_VI = features.records["values"][rows_V] * (rows_V >= 0)[:, None]
-        return turn_probe.of_picture(codes_VI, int(features.labels_N[at]), int(features.records["fold"][rows_V[0]]))
+        cell = turn_probe.of_picture(codes_VI, int(complete.labels_N[at]), int(features.records["fold"][rows_V[0]]))
+        return replace(cell, gains=gains.get(at, {}))
 
-    complete = np.flatnonzero(_present(copies_NT) == turns.possible(model.network.input_shape)).tolist()
-    return turn_probe.encode(turn_probe.total(map(cell_of, complete)))
+    return turn_probe.encode(turn_probe.total(map(cell_of, range(len(complete)))))

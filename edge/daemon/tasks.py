@@ -166,6 +166,7 @@ def _fetch_features(site: Site, offer: Offer) -> FeaturesRequest:
         fleet_pictures=offer.pictures,
         teaching=_teaching(site, offer),
         turning=Turning(tuple(offer.turns), offer.most_turned, offer.probes, offer.plain_source.hex()),
+        folds=offer.folds,
     )
 
 

@@ -127,7 +127,8 @@ class FeaturesRequest:
     `backbone` identifies the layers that compute the features. If `held_out` names a file of classifiers, the model is
     evaluated instead: with `backbone` as a score, and otherwise as a confusion matrix. An adapted classifier is then
     written to `personal` if it does better. `fleet_pictures` is how many pictures those classifiers were solved from,
-    or 0 if that is unknown. Features are cached in the result's folder. `lacks_energy` is as in `Birth`.
+    or 0 if that is unknown. Features are cached in the result's folder. `lacks_energy` is as in `Birth`, and
+    `folds` as in `Offer`.
     """
 
     model: Path
@@ -142,6 +143,7 @@ class FeaturesRequest:
     teaching: Teaching | None = None
     lacks_energy: bool = False
     turning: Turning | None = None
+    folds: int = 0
 
     @property
     def module(self) -> str:
@@ -156,6 +158,7 @@ class FeaturesRequest:
             "fleet_pictures": self.fleet_pictures,
             "teaching": self.teaching and asdict(self.teaching),
         }
+        others["folds"] = self.folds
         others["lacks_energy"] = self.lacks_energy
         others["turning"] = self.turning and asdict(self.turning)
         return json.dumps({"backbone": self.backbone.hex(), **others, **names, **paths})

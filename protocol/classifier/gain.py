@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Any, Final, Self
 
+from protocol.classifier._change import Change, judge_change
 from protocol.classifier.accuracy import APPLIES_TO, Claim
 from protocol.wire.messages import Stage, StageResult
 
@@ -23,6 +24,7 @@ class Verdict(StrEnum):
     ONLY_DEVICE = "only-device"
     MASKED = "masked"
     UNKNOWN = "unknown"
+    TOO_FEW = "too-few-to-tell"
 
 
 def stages_in(tensors: Mapping[str, Any]) -> tuple[StageResult, ...]:
@@ -94,9 +96,12 @@ class Gain:
         shared = claims.get("fine_tuned") or claims.get("fleet")
         if alone is None or shared is None:
             return Verdict.UNKNOWN
+        change = judge_change(shared.accuracy - alone.accuracy, shared.worth)
+        if change is Change.TOO_FEW:
+            return Verdict.TOO_FEW
         if shared.accuracy <= alone.accuracy:
             return Verdict.NO_HELP
-        return Verdict.HELPS if shared.range[0] > alone.accuracy else Verdict.MAY_HELP
+        return Verdict.HELPS if change is Change.GAIN else Verdict.MAY_HELP
 
     def _first(self, *stages: Stage) -> StageResult | None:
         return next((self.stages[stage] for stage in stages if stage in self.stages), None)

@@ -423,6 +423,7 @@ class Offer:
         most_turned: for how many pictures the device may compute turned copies that it does not have yet.
         probes: whether feature sums are followed by a probe (`classifier.turn_probe`).
         plain_source: if given, sums with flipped copies are followed by those without, unless they have this `source`.
+        folds: if set, a score is of the pictures in this many folds, and is followed by their grouping.
     """
 
     task: str = key(1, TASK)
@@ -468,6 +469,7 @@ class Offer:
     most_turned: int = key(41, COUNT, default=0)
     probes: bool = key(42, Flag(), default=False)
     plain_source: bytes = key(43, DIGEST, default=b"")
+    folds: int = key(44, Int(0, 8), default=0)
 
     @property
     def newest(self) -> Step:

@@ -80,17 +80,22 @@ class Fleet:
     def model(self, device: str) -> "Model":
         """Download the model that a device runs. This also needs the extra `edge`."""
         from bitfleet import Model  # noqa: PLC0415 (says which extra is missing)
+        from bitfleet.model import _from_record  # noqa: PLC0415
 
         with as_error():
             row = self._server.get(device_path(self._server, device))
             if not row["model_version"]:
                 raise Error(f"device {device} runs no model yet")
-            files = self._server.get(query(f"/models/{row['model_version']}", job=row["job"]))["exports"]
+            version = self._server.get(query(f"/models/{row['model_version']}", job=row["job"]))
+            files = version["exports"]
             if not files:
                 raise Error(f"device {device} runs version {row['model_version']}, whose files are no longer kept")
             runs = row.get("model_precision") or row["precision"]
             file = next((each for each in files if each["precision"] == runs), files[0])
-            return Model(self._server.blob(file["digest"]))
+            model = Model(self._server.blob(file["digest"]))
+        if version.get("accuracy_record"):
+            model.accuracy = _from_record(version["accuracy_record"])
+        return model
 
 
 def connect(url: str | None = None, *, token: str | None = None, ca: str | os.PathLike[str] | None = None) -> Fleet:

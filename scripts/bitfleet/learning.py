@@ -52,6 +52,7 @@ def learn(
     train: bool = False,
     network: str | None = None,
     start: StrPath | None = None,
+    flips: str | None = None,
     turns: str = "auto",
     progress: OnProgress | None = None,
 ) -> Model:
@@ -70,8 +71,9 @@ def learn(
         network: "resnet18" or "mobilenetv2". By default the first; with a board or a limit, both are tried, and the
             more accurate one is taken.
         start: other pretrained weights, by their name on huggingface.co or their folder.
-        turns: which mirrored copies of the pictures to learn from: "none", "horizontal", "vertical", "both" or "all".
-            By default, those that are measured to keep the classes.
+        flips: which flipped copies of the pictures to learn from: "none", "horizontal", "vertical", "both" or "all".
+            By default, those that are measured to keep the classes and to help.
+        turns: another name for `flips`.
         progress: called as the work goes on.
 
     Raises:
@@ -85,6 +87,8 @@ def learn(
         raise Error(f"board = {board!r}: expected one of {', '.join(SHORT_NAMES)}")
     if rung is not None and (budget or max_ms):
         raise Error("a rung and a limit both choose the model: give only one of them")
+    if flips is not None and turns not in ("auto", flips):
+        raise Error("flips and turns are the same setting: give only one of them")
     if train and not can_train():
         raise Error(NO_TRAINER)
     data = path_of(pictures).absolute()
@@ -100,7 +104,9 @@ def learn(
             steps.begin("loading the pretrained network")
             own = folder / (name or "fleet")
             own.mkdir()
-            fleet = Aggregator(_settings(own, start, train=train, turns=turns, network=name))
+            fleet = Aggregator(
+                _settings(own, start, train=train, turns=turns if flips is None else flips, network=name)
+            )
             return attempt(fleets.enter_context(closing(fleet)), own, request, steps)
 
         if named or start or rung or not (board or max_ms or budget):

@@ -195,12 +195,12 @@ class Model:
     """An image classifier. Get one from `learn`, `load` or `Fleet.model`. Several threads may use it at once.
 
     Attributes:
-        accuracy: what `learn` has found, which the file keeps; None for other models.
+        accuracy: what `learn` or the fleet has measured; None if neither the file nor its `devices.json` has that.
         networks: the pretrained networks that `learn` has compared; empty unless it had the choice.
         others: the models of the other rungs by name, if `learn` made them all.
         rungs, evaluation: the choices of `learn`, and its results on the test folder; empty and None for other models.
         trainings: each fine-tuning that `learn` ran, in order.
-        turns: which mirrored and turned pictures `learn` has used, and why, in words.
+        turns: which flips `learn` has used, and why, in words.
     """
 
     accuracy: Accuracy | None = None
@@ -336,9 +336,14 @@ def load(path: StrPath, *, threads: int = 1) -> Model:
     with as_error():
         _, onnx = next(read_models(path_of(path)))
     try:
-        return Model(onnx, threads=threads)
+        model = Model(onnx, threads=threads)
     except Error as error:
         raise Error(f"model {path}: {error}") from error
+    if model.accuracy is None and not hiding_file("export"):
+        from export.card_facts import from_index  # noqa: PLC0415 (a user's export.py may hide the package)
+
+        model.accuracy = _stated_accuracy(from_index(path_of(path).parent, onnx))
+    return model
 
 
 def evaluate(model: Model, splits: Splits, progress: OnProgress) -> Evaluation:
@@ -382,12 +387,23 @@ def require_onnx_name(file: Path) -> None:
 
 
 def _stated_accuracy(facts: Mapping[str, str]) -> Accuracy | None:
-    """Read what `learn` has noted in a file. None if that is missing or malformed."""
+    """Read what `learn` or a fleet has noted in a file. None if that is missing or malformed."""
     with suppress(KeyError, TypeError, ValueError):
         stated = json.loads(facts[LEARNED_ACCURACY])
         limits = stated["range"] and tuple(stated["range"])
         return Accuracy(stated["value"], limits, stated["summary"], stated["advice"], stated.get("on_similar"))
+    with suppress(KeyError, TypeError, ValueError, RecursionError):
+        return _from_record(json.loads(facts["fleet_record"]))
     return None
+
+
+def _from_record(record: Mapping[str, Any]) -> Accuracy:
+    """Convert the JSON of a fleet's `ModelAccuracy`."""
+    value = float(record["value"])
+    if record["range"] is None:
+        return Accuracy(None, None, str(record["text"]), "", on_similar=value)
+    low, high = record["range"]
+    return Accuracy(value, (low, high), str(record["text"]), "")
 
 
 def _for_target(onnx: bytes, path: Path, target: str, pictures: StrPath | None) -> Exported:

@@ -3,12 +3,15 @@
     scripts/screenshots --data SETS/meters
 
 The fleet's pages show figures and class names of that set, but none of its photographs.
+The fleet's accuracy on the set's test pictures goes into the README's table.
 It needs Chromium, and takes several minutes. Afterwards, compare the pictures with the text around them.
 """
 
+import re
 import shutil
 import sys
 from argparse import ArgumentParser, RawDescriptionHelpFormatter
+from collections.abc import Sequence
 from io import BytesIO
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -19,7 +22,7 @@ from bitfleet.demo.cli import deal_pictures
 from bitfleet.demo.ladder_fleet import LadderFleet
 from bitfleet.demo.launch import INFERENCES_PER_DAY
 from bitfleet.demo.photo_demo import FOR_PHOTOGRAPHS
-from bitfleet.local.photo_fleet import PATIENCE_S
+from bitfleet.local.photo_fleet import PATIENCE_S, Json
 from bitfleet.local.processes import Child, Children, ProcessFleet, configure
 from bitfleet.machine import installed
 from bitfleet.package.source import ROOT
@@ -35,6 +38,7 @@ MARGIN_PX: Final = 12
 DRAWING_MS: Final = 3_000
 """Charts and thumbnails are drawn after the page has loaded."""
 DEVICES: Final = ("attic", "cellar", "porch")
+TABLE_TITLE: Final = "accuracy of that fleet"
 
 
 def fleet_pages(page: Page, data: Path, folder: Path) -> None:
@@ -42,19 +46,32 @@ def fleet_pages(page: Page, data: Path, folder: Path) -> None:
     folder.mkdir()
     pictures = deal_pictures(str(data), folder, len(DEVICES), alpha=None, seed=1)
     fleet = LadderFleet(folder, lambda *_: None, FOR_PHOTOGRAPHS, len(DEVICES), "auto")
-    fleet.settings = {**fleet.settings, "page": True}
+    fleet.settings = {**fleet.settings, "page": True, "holdout": str(data.absolute() / "test")}
     with fleet:
         for name, share in zip(DEVICES, pictures.shares, strict=True):
             fleet.join(name, share, inferences_per_day=INFERENCES_PER_DAY)
         fleet.first_model()
         fleet.set_budgets()
         fleet.untrained_files()
+        before = fleet.rungs()
         fleet.fine_tuned()
         fleet.settled()
         _sign_in(page, fleet, "/")
         _save("overview", _down_to(_card(page, "Ladder")))
+        _write_table(before, fleet.rungs())
         page.goto(f"{fleet.api.url}/devices/cellar")
-        _save("device", _down_to(_card(page, "What does the fleet add?")))
+        _save("device", _down_to(_card(page, "Why")))
+
+
+def _write_table(before: Sequence[Json], after: Sequence[Json]) -> None:
+    """Replace the README's table beside the screenshot."""
+    names = (f"{rung['precision'].partition('@')[0]}@{rung['pixels']}" for rung in after)
+    rows = [[TABLE_TITLE, *names], ["---", *["--:"] * len(after)]]
+    for title, rungs in (("before fine-tuning", before), ("fine-tuned", after)):
+        rows.append([title, *(f"{100 * rung['accuracy']:.0f} %" for rung in rungs)])
+    table = "".join(f"| {' | '.join(row)} |\n" for row in rows)
+    readme = ROOT / "README.md"
+    readme.write_text(re.sub(rf"\| {TABLE_TITLE}.*\n(\|.*\n)+", table, readme.read_text()))
 
 
 class _FleetWithCards(ProcessFleet):

@@ -112,7 +112,7 @@ def test_two_commands_give_the_answer_beside_a_users_own_modules(home: Path, mod
     assert re.search(r"W8A8 +32 .* chosen", shown)
     assert len(re.findall(r"(?m)^W\dA\d", shown)) == len(model.rungs) > 2
     assert "not known yet" in shown
-    assert "turns: Pictures are " in shown
+    assert "flips: Pictures are " in shown
     assert (tmp_path / "model.onnx").read_bytes() == model.export(tmp_path / "api.onnx").read_bytes()
     shown = typed(tmp_path, "classify", file := photographs("flower")[0], "--json", BITFLEET_EDGE_STATE="agent")
     assert "model: model.onnx" in shown

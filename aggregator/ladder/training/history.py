@@ -1,8 +1,9 @@
 """A pretrained fleet's recent trainings: the loss by round, the accuracy before and after, and the cost."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
+from functools import partial
 from typing import Final
 
 from pydantic import BaseModel, Field
@@ -11,14 +12,16 @@ from aggregator import ladder
 from aggregator.context import JobContext
 from aggregator.ladder.training import paused_training
 from aggregator.models import evaluation, versions
+from aggregator.policy.accuracy import Basis, ModelAccuracy
 from aggregator.policy.candidates import Outcome
 from aggregator.policy.reasons import Ending
 from aggregator.storage import training_log
-from aggregator.storage.job_state import stored_rounds, stored_tasks
+from aggregator.storage.job_state import stored_models, stored_rounds, stored_tasks
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import TOP_RUNG, LeafSum, Model, Round, RoundCode, RoundState
 from aggregator.storage.training_log import Entry, Validation
 from aggregator.tasks.planning import terms_of
+from protocol.classifier._change import Change, judge_change
 
 MOST: Final = 10
 """A few trainings of each rung."""
@@ -54,6 +57,14 @@ class TrainingCost(BaseModel):
     received_bytes: int = Field(description="by devices: broadcasts, and downloads since their previous updates")
 
 
+class TrainingResult(Validation):
+    """What a fine-tuning has done to a rung."""
+
+    accuracy_before: ModelAccuracy | None = Field(description="null unless both versions have a figure on one basis")
+    accuracy_after: ModelAccuracy | None
+    change: Change
+
+
 class TrainingView(BaseModel):
     """The fine-tuning of one rung, or of several that share it."""
 
@@ -64,7 +75,7 @@ class TrainingView(BaseModel):
     steps_planned: int = Field(description="0 if not recorded")
     began_at: float
     ended_at: float | None
-    results: list[Validation] = Field(description="also of the rungs that were made from it")
+    results: list[TrainingResult] = Field(description="also of the rungs that were made from it")
     cost: TrainingCost | None = Field(description="null if not recorded, or if devices behind leaves took part")
     is_unproven: bool = Field(default=False, description="whether the validation pictures resemble those of training")
 
@@ -101,10 +112,13 @@ def recent(session: JobSession, context: JobContext) -> list[TrainingView]:
     log = training_log.read(session, context.name, numbers)
     of_leaves = stored_tasks.merged_leaf_sums(session, numbers)
     models = [*versions.released(session).values(), *_active_candidates(session, context)]
-    views = [_view(each, _state(each, current, models), log, of_leaves) for each in reversed(found)]
-    evaluated = evaluation.newest(session, context)
-    for each in views:
-        each.is_unproven = bool(each.results) and evaluated is not None and evaluated.claim is None
+    views = [
+        _view(each, _state(each, current, models), log, of_leaves, partial(_result, session, context))
+        for each in reversed(found)
+    ]
+    for view in views:
+        figures = (result.accuracy_after for result in view.results)
+        view.is_unproven = any(figure and figure.basis is Basis.SIMILAR for figure in figures)
     return views
 
 
@@ -167,7 +181,11 @@ def _state(training: _Rounds, current: Round | None, models: Sequence[Model]) ->
 
 
 def _view(
-    training: _Rounds, state: TrainingState, log: Mapping[int, Entry], of_leaves: Sequence[LeafSum]
+    training: _Rounds,
+    state: TrainingState,
+    log: Mapping[int, Entry],
+    of_leaves: Sequence[LeafSum],
+    complete: Callable[[Validation], TrainingResult],
 ) -> TrainingView:
     rows = [*training.tuning, *training.validating]
     numbers = [row.number for row in rows]
@@ -182,9 +200,29 @@ def _view(
         steps_planned=terms_of(training.tuning[-1]).rounds,
         began_at=rows[0].opened_at,
         ended_at=max(row.closed_at or row.opened_at for row in rows) if is_over else None,
-        results=[result for entry in entries for result in entry.results.values()],
+        results=[complete(result) for entry in entries for result in entry.results.values()],
         cost=_cost(entries) if is_complete else None,
     )
+
+
+def _result(session: JobSession, context: JobContext, logged: Validation) -> TrainingResult:
+    """Add the figures that both versions have everywhere else. A rejected one was not run on the test pictures."""
+    before = after = None
+    baseline, candidate = (
+        session.get(Model, version) if version else None for version in (logged.baseline, logged.candidate)
+    )
+    if baseline and candidate:
+        before = evaluation.accuracy_of(session, context, baseline)
+        after = evaluation.accuracy_of(
+            session, context, stored_models.first_released(session, candidate.backbone) or candidate
+        )
+    worth = after.claim.worth if after and after.basis is not Basis.TEST else logged.pictures
+    if before and after and before.basis is after.basis and before.pictures == after.pictures:
+        change = judge_change(after.value - before.value, after.claim.worth)
+    else:
+        before = after = None
+        change = judge_change(logged.after - logged.before, worth)
+    return TrainingResult(**logged.model_dump(), accuracy_before=before, accuracy_after=after, change=change)
 
 
 def _loss(training: _Rounds, merging: Round, log: Mapping[int, Entry], of_leaves: Sequence[LeafSum]) -> float | None:

@@ -1,9 +1,12 @@
 """Choose the devices and leaves for a round of training, and estimate what it costs the fleet."""
 
+import logging
 import random
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
+from enum import StrEnum
 from functools import partial
+from typing import Final
 
 from aggregator import devices
 from aggregator.budgets import training_cost
@@ -13,6 +16,7 @@ from aggregator.ladder.training import schedule
 from aggregator.leaves.messages import LeafLadder
 from aggregator.merge import MAX_UPDATES
 from aggregator.settings.job import Job
+from aggregator.storage import entries
 from aggregator.storage.job_state import stored_sums
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import TOP_RUNG, Device
@@ -23,6 +27,23 @@ from protocol.model.precision import Precision
 from protocol.model.rungs import network_of, parse_rung, precision_of
 from protocol.wire.tasks import SHARED
 
+log = logging.getLogger("bitfleet.aggregator")
+
+
+class LeftOut(StrEnum):
+    """Why its budget keeps a device out of a team. The values are stored: only add."""
+
+    OTHER_RUNG = "other-rung"
+    TOO_COSTLY = "too-costly"
+    TOO_SLOW = "too-slow"
+
+
+_WHY_LEFT_OUT: Final = {
+    LeftOut.OTHER_RUNG: "it would pay from its budget for a rung that it does not run",
+    LeftOut.TOO_COSTLY: "its budget did not cover a round",
+    LeftOut.TOO_SLOW: "saving up the energy would keep the others waiting",
+}
+
 
 @dataclass(frozen=True, slots=True)
 class Team:
@@ -32,6 +53,7 @@ class Team:
     devices: Sequence[Device]
     leaves: Mapping[str, int]
     is_last_resort: bool = False
+    left_out: Mapping[str, LeftOut] = field(default_factory=dict)
 
     @property
     def count(self) -> int:
@@ -60,9 +82,36 @@ def choose(view: FleetView, able: Sequence[Device], rung: str) -> Team:
     best = Team(rung, affording([row for row in concerned if row.id not in slow]), willing)
     for team in (best, Team(rung, concerned, willing, is_last_resort=True)):
         if team.count >= job.least:
-            return team
+            reasons = dict.fromkeys(slow, LeftOut.TOO_SLOW) | dict.fromkeys(bystanders, LeftOut.OTHER_RUNG)
+            return _with_reasons(team, able, reasons)
     anyone = affording(able)
-    return Team(rung, anyone, leaves, is_last_resort=len(anyone) > len(best.devices))
+    return _with_reasons(Team(rung, anyone, leaves, is_last_resort=len(anyone) > len(best.devices)), able, {})
+
+
+def _with_reasons(team: Team, able: Sequence[Device], reasons: Mapping[str, LeftOut]) -> Team:
+    others = {row.id for row in able} - {row.id for row in team.devices}
+    return replace(team, left_out={name: reasons.get(name, LeftOut.TOO_COSTLY) for name in sorted(others)})
+
+
+def record_left_out(session: JobSession, rung: str, left_out: Mapping[str, str]) -> None:
+    """Store whom a new round leaves out, and log those that the last one did not."""
+    stored = entries.LEFT_OUT.get(session) or {}
+    before = stored.get(rung, {})
+    for name in sorted(left_out.keys() - before.keys()):
+        log.info("device %s: %s", name, _describe(rung, left_out[name]))
+    if left_out != before:
+        entries.LEFT_OUT.put(session, stored | {rung: dict(left_out)})
+
+
+def why_left_out(session: JobSession, device: Device) -> str:
+    """Say why a device took no part in the last round for its own rung, or else for another. Empty if it did."""
+    stored = session.once(entries.LEFT_OUT.get) or {}
+    rungs = (rung for rung in (device.precision, *stored) if device.id in stored.get(rung, ()))
+    return next((_describe(rung, stored[rung][device.id]) for rung in rungs), "")
+
+
+def _describe(rung: str, why: str) -> str:
+    return f"left out of the last fine-tuning of {rung}, because {_WHY_LEFT_OUT[LeftOut(why)]}"
 
 
 def _bystanders(view: FleetView, rung: str) -> set[str]:
@@ -86,11 +135,6 @@ def round_j(session: JobSession, context: JobContext, team: Team) -> float:
         if name in team.leaves
     )
     return training_cost.total_j(session, context, invited, team.rung, passes) + at_leaves_j
-
-
-def leaves_for(view: FleetView, rung: str) -> dict[str, int]:
-    """Return the online leaves that should train a rung, with their number of devices."""
-    return dict(team(view, eligible(view), rung).leaves) if view.context.fleet.leaves else {}
 
 
 def method_of(job: Job, *, is_shared: bool = False) -> str:

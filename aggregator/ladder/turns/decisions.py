@@ -24,6 +24,7 @@ class Basis(Enum):
     """Why a question has the turns that it has."""
 
     MEASURED = auto()
+    UNHELPFUL = auto()
     SETTING = auto()
     PENDING = auto()
     INCONCLUSIVE = auto()
@@ -98,6 +99,8 @@ def _question(
         obstacle = Basis.TOO_FEW if pays else Basis.TOO_MANY
         return Question(name, pictures, Basis.PENDING if can_probe else obstacle, needs_probe=can_probe)
     basis = Basis.INCONCLUSIVE if decision.turns is None else Basis.MEASURED
+    if decision.unhelpful and not decision.turns:
+        basis = Basis.UNHELPFUL
     return Question(name, pictures, basis, decision.turns or Turn.NONE, can_probe and decision.is_outdated(pictures))
 
 
@@ -120,4 +123,8 @@ def decide(context: JobContext, questions: Sequence[Question], digests: Sequence
 
 def _decision(context: JobContext, question: Question, cells: Sequence[Cell]) -> Decision:
     own = [cell for cell in cells if cell.label in question.pictures]
-    return Decision(rule.allowed(own, roots_of(context.job.network), question.turns), question.pictures)
+    keeping = rule.allowed(own, roots_of(context.job.network), question.turns)
+    if keeping is None:
+        return Decision(None, question.pictures)
+    helpful = rule.helpful(own, keeping)
+    return Decision(helpful, question.pictures, unhelpful=keeping ^ helpful)

@@ -1,4 +1,4 @@
-"""A job's turns in plain words."""
+"""A job's flips in plain words."""
 
 from typing import Final
 
@@ -15,17 +15,16 @@ _WAYS: Final = {
     Turn.ALL: "mirrored, upside down and on their side",
 }
 _WHY_NOT: Final = {
-    Basis.MEASURED: "mirroring or turning them makes their classes harder to tell apart",
-    Basis.SETTING: "the setting 'turns' says so",
-    Basis.PENDING: "devices have yet to measure whether mirroring or turning keeps their classes",
-    Basis.INCONCLUSIVE: "they do not show whether mirroring or turning keeps their classes",
-    Basis.TOO_FEW: f"it takes {LEAST_PICTURES} of each class to measure whether mirroring or turning keeps the classes",
-    Basis.TOO_MANY: f"mirrored copies add little to more than {MOST_PICTURES:,} pictures",
-    Basis.UNSUPPORTED: "mirrored copies do not work with secure aggregation or leaf aggregators",
+    Basis.MEASURED: "flips make their classes harder to tell apart",
+    Basis.UNHELPFUL: "flips did not help on validation pictures",
+    Basis.SETTING: "the setting 'flips' says so",
+    Basis.PENDING: "devices have yet to measure whether flips keep their classes",
+    Basis.INCONCLUSIVE: "they do not show whether flips keep their classes",
+    Basis.TOO_FEW: f"it takes {LEAST_PICTURES} of each class to measure whether flips keep the classes",
+    Basis.TOO_MANY: f"flips add little to more than {MOST_PICTURES:,} pictures",
+    Basis.UNSUPPORTED: "flips do not work with secure aggregation or leaf aggregators",
 }
-LEFT_OVER: Final = (
-    "Its classifier still has mirrored or flipped copies of some pictures, which the fleet no longer uses."
-)
+LEFT_OVER: Final = "Its classifier still has flipped copies of some pictures, which the fleet no longer uses."
 
 
 def describe(plan: Plan) -> str:
@@ -42,5 +41,9 @@ def _sentence(question: Question, *, in_sums: bool) -> str:
     if not question.turns:
         return f"{subject} are learned only as they are: {_WHY_NOT[question.basis]}."
     where = "" if in_sums else " in fine-tuning"
-    why = _WHY_NOT[Basis.SETTING] if question.basis is Basis.SETTING else "that was measured to keep their classes"
+    why = (
+        _WHY_NOT[Basis.SETTING]
+        if question.basis is Basis.SETTING
+        else "these flips were measured to keep their classes"
+    )
     return f"{subject} are also learned {_WAYS[question.turns]}{where}: {why}."

@@ -18,7 +18,7 @@ from aggregator.ladder.sums import budgeted, wanted_sums
 from aggregator.ladder.training import schedule
 from aggregator.ladder.turns.decisions import plan_of
 from aggregator.leaves.messages import RoundTerms
-from aggregator.models import scores, versions
+from aggregator.models import backbone, scores, stored_accuracy, versions
 from aggregator.models.scores import DeviceScore
 from aggregator.policy.candidates import Judgement, Outcome, outcome_of
 from aggregator.policy.pretrained import can_release, judgement
@@ -31,14 +31,15 @@ from aggregator.rounds.kinds.solve import SOLVE
 from aggregator.rounds.moves import move
 from aggregator.settings.job import Job
 from aggregator.storage import columns, training_log
-from aggregator.storage.job_state import stored_tasks
+from aggregator.storage.job_state import stored_devices, stored_tasks
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Model, Round, RoundCode, RoundState, Task
 from aggregator.storage.training_log import Validation
 from aggregator.tasks import mark_missed, tasks_of, was_put_off
 from aggregator.tasks.planning import Work, terms_of
 from aggregator.tasks.view import FleetView, Part, Rejection, Step
-from protocol.classifier import held_out
+from protocol.classifier import _grouping, held_out
+from protocol.classifier.feature_sums import FOLDS, HELD_OUT_FOLDS
 from protocol.errors import Malformed
 from protocol.model.rungs import needs_training, parse_rung
 from protocol.wire.messages import Manifest, Offer
@@ -57,7 +58,8 @@ class Scores(Sum):
 
     def add(self, update: Part) -> None:
         self.parts.append(update)
-        measured = DeviceScore(held_out.decode_score(self.read(update.digest)), *self._tasks[update.task])
+        score, grouping = _grouping.decode_with_score(self.read(update.digest))
+        measured = DeviceScore(score, *self._tasks[update.task], grouping=grouping)
         if measured.version >= self.by_device.get(update.device, measured).version:
             self.by_device[update.device] = measured
 
@@ -115,7 +117,10 @@ class Score(RoundKind):
         with context.store.reading() as session:
             urgencies = budgeted.urgency_of_scores(session, base, [row.id for row in rows])
             fields["turns"] = plan_of(session, context).in_sums
-        return budgeted.with_flags(dict.fromkeys(rows, replace(work, fields=fields)), urgencies)
+            trainers = _possible_trainers(session, context, base, rows)
+        by_folds = {folds: replace(work, fields=fields | {"folds": folds}) for folds in (HELD_OUT_FOLDS, FOLDS)}
+        offers = {row: by_folds[HELD_OUT_FOLDS if row.id in trainers else FOLDS] for row in rows}
+        return budgeted.with_flags(offers, urgencies)
 
     def deadline(self, job: Job) -> tuple[float, float]:
         return SOLVE.deadline(job)
@@ -135,7 +140,7 @@ class Score(RoundKind):
         return stored_tasks.is_score_for(terms_of(current).scored)
 
     def check(self, context: JobContext, offer: Offer, manifest: Manifest, data: bytes) -> Checked:  # noqa: ARG002
-        if (pictures := held_out.decode_score(data).pictures) > manifest.samples:
+        if (pictures := _grouping.decode_with_score(data)[0].pictures) > manifest.samples:
             raise Malformed(f"score of {pictures} pictures: the manifest says {manifest.samples}")
         return Checked(len(data))
 
@@ -160,7 +165,7 @@ class Score(RoundKind):
         collect(total := self.new_sum(context, current))
         with move(context, RoundState.VALIDATING) as (session, moved):
             base = session.get_one(Model, current.base_version)
-            scores.record(session, base.backbone, total.by_device)
+            stored_accuracy.record_scores(session, base.backbone, total.by_device)
             _drop_unrenewed(session, context, base)
             moved.candidate = base.digest
 
@@ -215,6 +220,8 @@ def _log_result(session: JobSession, candidate: Model, outcome: Outcome) -> None
             after=after,
             pictures_before=pictures_before,
             pictures=pictures,
+            baseline=baseline.version,
+            candidate=candidate.version,
         )
 
 
@@ -227,6 +234,21 @@ def _drop_unrenewed(session: JobSession, context: JobContext, model: Model) -> N
     dropped = old & budgeted.spared_scores(session, context, model, version_state.able_to_score(session, model))
     if scores.total(scores.only(last, last.keys() - dropped)).pictures:
         scores.remove_devices(session, model, dropped)
+
+
+def _possible_trainers(session: JobSession, context: JobContext, base: Model, rows: Sequence[Device]) -> set[str]:
+    """Name the devices whose pictures a backbone may have been fine-tuned on.
+
+    Leaves and their root do not know each other's rounds. And a device that has joined since may have the pictures of
+    a trainer that has left.
+    """
+    if not backbone.is_trained(session, base):
+        return set()
+    trainers = stored_tasks.devices_merged_in(session, tuple(base.trained_in))
+    is_known = trainers and context.fleet.root is None and context.fleet.leaves is None
+    if is_known and stored_devices.trusted_among(session, frozenset(trainers)) == trainers:
+        return trainers
+    return {row.id for row in rows}
 
 
 def _objection(rung: str, found: Judgement, comparison: Comparison) -> str:

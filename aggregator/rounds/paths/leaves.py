@@ -206,6 +206,7 @@ def _version(session: JobSession, row: Model, files: list[ModelFile]) -> Version
         rung=row.lower_rung,
         scores=scores.stored_for(session, row.backbone),
         coverage=row.coverage,
+        accuracies=row.accuracies,
         is_withdrawn=ladder.is_withdrawn(session, row),
         is_approved=row.is_approved,
     )

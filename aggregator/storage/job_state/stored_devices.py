@@ -9,7 +9,7 @@ from aggregator.policy.urgency import BudgetedDevice
 from aggregator.storage import columns
 from aggregator.storage.queries import OWN_JOB, as_dict, as_first, as_rows, as_set
 from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device
+from aggregator.storage.tables import Device, DeviceSums
 from protocol.wire.messages import Status
 
 _IS_ONLINE: Final = Device.status == Status.ONLINE.value
@@ -64,6 +64,13 @@ def evaluation_states(names: frozenset[str]) -> Select[str, str, str, str]:
     """For each of the devices, return its `id`, its `precision`, and `source` and `rated` of its birth message."""
     rows = select(Device.id, Device.precision, columns.SOURCE.label("source"), columns.RATED.label("rated"))
     return rows.where(Device.id.in_(names))
+
+
+@as_set
+def trusted_among(names: frozenset[str]) -> Select[str]:
+    """Name those of the devices that are members, and whose labels the fleet learns from."""
+    has_sums = Device.id.in_(select(DeviceSums.device).where(DeviceSums.device.in_(names), DeviceSums.doubt == ""))
+    return select(Device.id).where(has_sums, IS_MEMBER, Device.quarantined == "")
 
 
 @as_set

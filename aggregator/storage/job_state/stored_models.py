@@ -55,6 +55,11 @@ def was_released(session: JobSession, backbone: str) -> bool:
     return session.scalar(select(Model.version).where(Model.released, Model.backbone == backbone).limit(1)) is not None
 
 
+@as_first
+def first_released(backbone: str) -> Select[Model]:
+    return select(Model).where(Model.backbone == backbone, Model.released).order_by(Model.version).limit(1)
+
+
 @once_per_reading
 def backbone_made_at(session: JobSession, backbone: str) -> float:
     first = select(Model.made_at).where(Model.backbone == backbone).order_by(Model.version).limit(1)

@@ -150,6 +150,11 @@ def rounds_that_merged(device: str, *kinds: RoundCode) -> Select[int]:
     return rounds.order_by(Round.number)
 
 
+@as_set
+def devices_merged_in(numbers: tuple[int, ...]) -> Select[str]:
+    return select(Update.device).where(Update.merged.in_(numbers))
+
+
 def reject_unmerged(session: JobSession, device: str, reason: str) -> None:
     """Reject a device's fine-tuned layers and scores that a later round would merge."""
     may_merge = Update.round.in_(select(Round.number).where(Round.kind.in_([RoundCode.TUNE, RoundCode.SCORE])))

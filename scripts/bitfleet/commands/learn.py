@@ -54,8 +54,11 @@ def learn(
     start: Annotated[
         Path | None, typer.Option(help="Other pretrained weights: their name on huggingface.co, or a folder.")
     ] = None,
-    turns: Annotated[
-        str, typer.Option(help="Mirrored copies to learn from: auto, none, horizontal, vertical, both or all.")
+    flips: Annotated[
+        str,
+        typer.Option(
+            "--flips", "--turns", help="Flipped copies to learn from: auto, none, horizontal, vertical, both or all."
+        ),
     ] = "auto",
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
 ) -> None:
@@ -90,7 +93,7 @@ def learn(
             train=train,
             network=network,
             start=start,
-            turns=turns,
+            flips=flips,
             progress=progress,
         )
     model.export(file)
@@ -112,7 +115,7 @@ def learn(
         say(f"time and energy on {board} are predicted from published figures, not measured", label="note")
     for training in model.trainings:
         say(str(training), label="fine-tuning")
-    say(model.turns, label="turns")
+    say(model.turns, label="flips")
     if others:
         say(", ".join(others.values()), label="other rungs")
     if report:

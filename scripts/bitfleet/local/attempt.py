@@ -16,6 +16,7 @@ from bitfleet.local.steps import Steps
 from bitfleet.model import Measurement, Model, Rung
 from bitfleet.selection import Splits
 from protocol.costs.energy import MJ_PER_J
+from protocol.model._rung_names import stored_name
 from protocol.wire.messages import Birth, Cost, EnergySource
 
 
@@ -64,6 +65,8 @@ class Attempt:
 
 def attempt(fleet: Aggregator, folder: Path, request: Request, steps: Steps) -> Attempt:
     """Run a new fleet until it has the rung to take. Raises NoFit, or Error for what no network would change."""
+    if isinstance(request.rung, str):
+        request = replace(request, rung=stored_name(request.rung, fleet.context.job.network))
     birth = request.birth
     classes = len(birth.classes)
     _require_possible(fleet.context.job, classes, request.rung)

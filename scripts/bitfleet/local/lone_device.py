@@ -141,4 +141,4 @@ class LoneDevice:
         )
         self._fleet.announce(self.name, birth)
         with context.store.reading() as session:
-            return evaluation.newest(session, context)
+            return evaluation.by_version(session, context).get(version.version)

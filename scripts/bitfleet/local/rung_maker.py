@@ -97,7 +97,7 @@ class RungMaker:
 
 
 def _describe(offer: Offer) -> str:
-    doing = "trying mirrored pictures" if offer.probes else DOING.get(kind_of(offer), "training")
+    doing = "trying flips" if offer.probes else DOING.get(kind_of(offer), "training")
     return f"{doing} at {offer.precision}, round {offer.round}"
 
 
@@ -131,9 +131,9 @@ def _with_test(accuracy: Accuracy, tested: Evaluation) -> Accuracy:
 def _accuracy(found: held_back.Evaluation | None) -> Accuracy:
     if found is None:
         return Accuracy(None, None, NOT_KNOWN, "To measure it, add more pictures of each class.")
-    claim = found.claim
+    record = found.record
     mistakes = found.accuracy.confusions
-    summary = str(found).removesuffix(", on 1 device") + (f". {mistakes}" if mistakes else "")
-    if claim is None:
+    summary = str(found).replace(" on 1 device", "") + (f". {mistakes}" if mistakes else "")
+    if record is None or record.range is None:
         return Accuracy(None, None, summary, found.advice, found.figure)
-    return Accuracy(claim.accuracy, claim.range, summary, found.advice)
+    return Accuracy(record.value, record.range, summary, found.advice)

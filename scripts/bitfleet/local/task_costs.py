@@ -4,11 +4,12 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from aggregator.api.round_words import UNPROVEN, accuracy_change, training_state
+from aggregator.api.round_words import MORE_PICTURES, UNPROVEN, accuracy_change, training_state
 from aggregator.context import JobContext
 from aggregator.ladder.training.history import TrainingView, recent
 from bitfleet.model import Training
 from edge.machine.board import work_mj
+from protocol.classifier._change import Change
 from protocol.wire.messages import Offer
 
 
@@ -46,6 +47,8 @@ class TaskCosts:
         sentences[0] += f"; {training_state(found.model_dump())}"
         if found.is_unproven:
             sentences.append(UNPROVEN)
+        elif own and own.change is Change.TOO_FEW:
+            sentences.append(MORE_PICTURES)
         return Training(
             rung=rung,
             state=found.state.value,

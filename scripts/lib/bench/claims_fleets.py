@@ -1,31 +1,36 @@
-"""The young fleets of `scripts/bench/claims --groups`: three devices with a few days or objects each."""
+"""The fleets of `scripts/bench/claims --groups`: three devices with a few days or objects each.
+
+Another checkout plays a fleet by running this file, so it uses only what release 9ae72210 has too.
+"""
 
 import random
-from collections.abc import Iterator, Mapping, Sequence
+import subprocess
+import sys
+from collections.abc import Mapping, Sequence
 from contextlib import closing
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from shutil import copyfile
-from statistics import fmean
 from tempfile import TemporaryDirectory
-from typing import Final
+from typing import Any, Final
 
 import numpy as np
 from bitfleet.learning import birth_of
 from bitfleet.local.in_process import Aggregator
 from bitfleet.local.lone_device import LoneDevice
 from bitfleet.local.photo_fleet import found_in
-from bitfleet.machine.evidence import Figure, at_least, at_most, measured
 from bitfleet.model import Model
 from pydantic import TypeAdapter
 
 from aggregator import config
+from aggregator.api.models import evaluation_view
+from aggregator.ladder.training import history
+from aggregator.models import exports, versions
 from aggregator.settings.job import TOP
 from edge.data.groups import groups_of
 from edge.data.load import open_source
 from edge.storage.files import write_atomic
 from export.blas import one_thread
-from protocol.classifier.accuracy import Claim
 from protocol.wire.messages import Cost, EnergySource, HeldBack
 from protocol.wire.tasks import is_tuning
 
@@ -33,8 +38,9 @@ DEVICES: Final = 3
 RUNG: Final = "W4A4@96"
 MOST_PICTURES: Final = 50
 """Of one day or object."""
-MOST_ERROR: Final = at_most(8)
-LEAST_WITHIN: Final = at_least(80)
+ALL_GROUPS: Final = 0
+SAMPLES: Final = 960
+"""One fine-tuning run of a third of the default length, so that twenty fleets take less than an hour."""
 
 Share = dict[str, Path]
 """A device's pictures, by their paths in its folder."""
@@ -42,7 +48,7 @@ Share = dict[str, Path]
 
 @dataclass(frozen=True)
 class Run:
-    """A fleet whose devices have `groups` days or objects each."""
+    """A fleet whose devices have `groups` days or objects each, or share `ALL_GROUPS`."""
 
     data: Path
     groups: int
@@ -57,36 +63,49 @@ class Run:
 class Check:
     """What a fleet says about a model, if anything, and its accuracy on the test pictures of its classes."""
 
-    claim: Claim | None
+    accuracy: float | None
+    range: tuple[float, float] | None
     tested: float
 
-    def __str__(self) -> str:
-        says = f"{self.claim.accuracy:.0%}, {self.claim}" if self.claim else "not known yet"
-        return f"says {says}; gets {self.tested:.0%}"
+
+@dataclass
+class Outcome:
+    """One fleet's results.
+
+    Attributes:
+        checks: `before` fine-tuning, and `after` it if the fleet has released a fine-tuned model.
+        validation: what the API says about the fine-tuning.
+        candidate_tested: the fine-tuned model's accuracy on the test pictures, whether or not it was released.
+    """
+
+    checks: dict[str, Check] = field(default_factory=dict)
+    validation: dict[str, Any] = field(default_factory=dict)
+    candidate_tested: float | None = None
 
 
-Checks = dict[str, Check]
-"""`before` fine-tuning, and `after` it if the fleet has released a fine-tuned model."""
-_CHECKS: Final = TypeAdapter(Checks)
+_RUN: Final = TypeAdapter(Run)
+_OUTCOME: Final = TypeAdapter(Outcome)
 
 
-def checks_of(run: Run, kept: Path) -> Checks:
+def outcome_of(run: Run, kept: Path, checkout: Path | None = None) -> Outcome:
     """Play a fleet, unless its result is in the folder `kept`. Empty if the set has too few days or objects."""
     file = kept / f"{run}.json"
+    if not file.exists() and checkout is not None:
+        subprocess.run([checkout / ".venv/bin/python", "-P", __file__, _RUN.dump_json(run), kept], check=True)
     if not file.exists():
         shares = deal(run)
         with one_thread(), TemporaryDirectory(prefix="bitfleet-bench-") as folder:
-            found = play(run, shares, Path(folder)) if shares else {}
+            outcome = play(run, shares, Path(folder)) if shares else Outcome()
         kept.mkdir(parents=True, exist_ok=True)
-        write_atomic(file, _CHECKS.dump_json(found))
-    return _CHECKS.validate_json(file.read_bytes())
+        write_atomic(file, _OUTCOME.dump_json(outcome))
+    return _OUTCOME.validate_json(file.read_bytes())
 
 
 def deal(run: Run) -> list[Share]:
     """Draw from the largest groups, twice as many as are needed. Many days have only a picture or two."""
     paths = [path for files in found_in(run.data / "train").values() for path in files]
     found = groups_of(paths, np.unique([path.parent.name for path in paths], return_inverse=True)[1])
-    needed = DEVICES * run.groups
+    needed = DEVICES * run.groups or max(DEVICES, int(found.groups_N.max()) + 1)
     largest = np.argsort(-np.bincount(found.groups_N), kind="stable")[: 2 * needed].tolist()
     if not found.held_back or len(largest) < needed:
         return []
@@ -101,19 +120,29 @@ def deal(run: Run) -> list[Share]:
     return shares
 
 
-def play(run: Run, shares: Sequence[Share], folder: Path) -> Checks:
+def play(run: Run, shares: Sequence[Share], folder: Path) -> Outcome:
     job = {"gather_s": 0.0, "training_share": float(run.trains), "seed": run.seed, "precisions": [str(TOP), RUNG]}
+    if run.trains:
+        job["training_passes"] = SAMPLES
     settings = config.load(environment={}, overrides={"state_dir": folder / "state", "job": job})
-    checks = Checks()
+    outcome = Outcome()
     with closing(Aggregator(settings)) as fleet:
         joined = (_joined(run, fleet, folder / f"device-{at}", share) for at, share in enumerate(shares))
         devices = {device.name: device for device in joined}
-        for offers in fleet.rounds(devices):
+        while offers := fleet.next_offers():
             if tuning := next(filter(is_tuning, offers.values()), None):
                 if tuning.precision == str(TOP):
                     break
-                checks = checks or _check(run, fleet, devices)
-        return checks | _check(run, fleet, devices)
+                outcome.checks = outcome.checks or _check(run, fleet, devices)
+            elif outcome.checks and outcome.candidate_tested is None:
+                outcome.candidate_tested = _test_candidate(run, fleet)
+            for name, offer in offers.items():
+                devices[name].work(offer, threads=1)
+        outcome.checks |= _check(run, fleet, devices)
+        with fleet.context.store.reading() as session:
+            results = (result for training in history.recent(session, fleet.context) for result in training.results)
+            outcome.validation = next((result.model_dump(mode="json") for result in results), {})
+    return outcome
 
 
 def _joined(run: Run, fleet: Aggregator, folder: Path, share: Share) -> LoneDevice:
@@ -135,34 +164,30 @@ def _joined(run: Run, fleet: Aggregator, folder: Path, share: Share) -> LoneDevi
     return device
 
 
-def _check(run: Run, fleet: Aggregator, devices: Mapping[str, LoneDevice]) -> Checks:
+def _check(run: Run, fleet: Aggregator, devices: Mapping[str, LoneDevice]) -> dict[str, Check]:
     made = next(iter(devices.values())).made(RUNG)
     if made is None:
         return {}
     version, file = made
     *_, evaluation = (device.evaluate(version, file) for device in devices.values())
-    tested = Model(fleet.blobs.get(file.digest)).evaluate(run.data / "test").accuracy
-    return {"after" if version.trained else "before": Check(evaluation.claim if evaluation else None, tested)}
+    shown = evaluation_view(evaluation)
+    tested = _test(run, fleet, file.digest)
+    check = Check(shown.accuracy, shown.range, tested) if shown else Check(None, None, tested)
+    return {"after" if version.trained else "before": check}
 
 
-def figures(outcomes: Mapping[Run, Checks]) -> Iterator[Figure]:
-    for groups in sorted({run.groups for run in outcomes}):
-        for when in ("before", "after"):
-            checks = [each[when] for run, each in outcomes.items() if run.groups == groups and when in each]
-            if checks:
-                yield from _summary(f"{groups}.{when}.", checks)
-    yield from _summary("", [check for each in outcomes.values() for check in each.values()])
+def _test_candidate(run: Run, fleet: Aggregator) -> float | None:
+    with fleet.context.store.reading() as session:
+        solved = next((row for row in versions.candidates(session) if row.trained and row.held_out), None)
+    if solved is None:
+        return None
+    (file,) = exports.keep_all(fleet.context, solved, [RUNG])
+    return _test(run, fleet, file.digest)
 
 
-def _summary(prefix: str, checks: Sequence[Check]) -> Iterator[Figure]:
-    """Only the figures of all runs, which have no `prefix`, have limits."""
-    stated = [(each.claim, each.tested) for each in checks if each.claim]
-    yield measured(f"{prefix}stated", len(stated), "models", note="have a stated range", of=len(checks))
-    if stated:
-        within = 100 * fmean(claim.range[0] <= tested <= claim.range[1] for claim, tested in stated)
-        note = "of the ranges hold the result on the test pictures"
-        yield measured(f"{prefix}within", within, "%", None if prefix else LEAST_WITHIN, note, digits=1)
-        errors = [100 * (claim.accuracy - tested) for claim, tested in stated]
-        error = fmean(map(abs, errors))
-        yield measured(f"{prefix}error", error, "points", None if prefix else MOST_ERROR, "mean absolute", digits=1)
-        yield measured(f"{prefix}bias", fmean(errors), "points", note="mean of estimate minus test", digits=1)
+def _test(run: Run, fleet: Aggregator, digest: str) -> float:
+    return Model(fleet.blobs.get(digest)).evaluate(run.data / "test").accuracy
+
+
+if __name__ == "__main__":
+    outcome_of(_RUN.validate_json(sys.argv[1]), Path(sys.argv[2]))

@@ -28,7 +28,8 @@ from fuzzing.compare import (
     require_same,
     whole,
 )
-from protocol.classifier import feature_sums, held_out, turn_probe
+from protocol.classifier import _grouping, feature_sums, held_out, turn_probe
+from protocol.classifier._grouping import Grouping
 from protocol.codec.base import Coder
 from protocol.codec.bitpack import Bitpack
 from protocol.codec.golomb import Golomb
@@ -346,10 +347,12 @@ def run_held_out(data: bytes) -> None:
 def run_score(data: bytes) -> None:
     if (score := outcome(lambda: held_out.decode_score(data))) is not None:
         require_same(held_out.encode_score(score), data, "score round trip")
+    outcome(lambda: _grouping.decode_with_score(data))
 
 
 def score_seeds() -> Iterator[bytes]:
     yield from (held_out.encode_score(held_out.Score(8**at, 7**at, 2**at, 1.5**at)) for at in range(8))
+    yield held_out.encode_score(held_out.Score(8, 7)) + _grouping.encode(Grouping("days", 2, 5))
 
 
 def held_out_seeds() -> Iterator[bytes]:

@@ -9,10 +9,10 @@ from support.fleets.fleet import TOPICS, Opener
 from support.fleets.ladder_fleet import Ladder
 
 from aggregator.allocation.objections import UNMEASURED, Blocked, Objection
-from aggregator.api import queries
+from aggregator.api import progress, queries
 from aggregator.api.ladder import ladder_view
 from aggregator.commands.devices import explanation
-from aggregator.dashboard import charts, progress
+from aggregator.dashboard import charts
 from aggregator.dashboard import device as device_page
 from aggregator.dashboard.ladder import chart
 from aggregator.dashboard.virtual_dom import drawn
@@ -40,7 +40,7 @@ def explained(ladder: Ladder, name: str) -> str:
     with ladder.fleet.context.store.reading() as session:
         device = queries.device_detail(session, ladder.fleet.shared, name)
     printed = Console(file=StringIO(), width=200)
-    printed.print(explanation(device.model_dump(mode="json")))
+    printed.print(explanation(device.model_dump(mode="json"), verbose=True))
     return printed.file.getvalue()
 
 
@@ -67,9 +67,9 @@ def test_a_rung_far_below_the_best_is_not_offered_and_explain_names_the_precisio
     assert ladder.runs("a") == "W4A4"
     assert "W1A4" not in {offer.precision for offer in ladder.models["a"]}
     told = explained(ladder, "a")
-    assert "W1A4 is not offered: its precision is too low for these pictures: 50% accuracy" in told
+    assert "Not offered: W1A4@8 (its precision is too low for these pictures: 40 points below W8A8@8" in told
     assert "███│" in told
-    assert "W4A4 takes 2.5× less energy than W8A8 (measured), all from fewer bits." in told
+    assert "W4A4@8 takes 2.5× less energy than W8A8@8 (measured), all from fewer bits." in told
     assert "downloads" not in told
 
 
@@ -79,8 +79,23 @@ def test_a_device_on_mains_runs_the_rung_that_measures_best(ladder: Ladder, righ
     ladder.budget("a", 60)
     ladder.rest()
     assert ladder.runs("b") == winner
-    assert f"{right}.0% measured" in explained(ladder, "b")
+    assert f"{right}% on validation pictures" in explained(ladder, "b")
     assert ("but is not clearly better" in ladder.fleet.device("b").reason) == (winner == "W8A8")
+
+
+def test_no_device_moves_while_harder_pictures_lower_one_rung_after_another(ladder: Ladder) -> None:
+    ladder.budget("a", 60)
+    ladder.rest()
+    ladder.models.clear()
+    ladder.right |= {"W8A8": (60,), "W4A4": (56,)}
+    ladder.label("a", cat=range(50))
+    ladder.rest()
+    assert ladder.rung("W4A4").accuracy == 0.56
+    assert [{offer.precision for offer in ladder.models[name]} for name in "ab"] == [{"W4A4"}, {"W8A8"}]
+    ladder.right["W8A8"] = (90,)
+    ladder.label("a", cat=range(60))
+    ladder.rest()
+    assert ladder.runs("a") == "W8A8"
 
 
 @pytest.mark.parametrize(("validation_lead", "ranked"), [(0.1, 0.7), (-0.1, 0.64)])
@@ -143,7 +158,7 @@ def test_an_accelerator_tries_the_top_rung_once(ladder: Ladder, top_mj: float, p
     device.say_birth(backends=lower, backend="cpu:1")
     ladder.rest()
     assert ladder.runs("a") == "W8A8"
-    assert "it tries W8A8 on cuda" in explained(ladder, "a")
+    assert "it tries W8A8@8 on cuda" in explained(ladder, "a")
     gpu = Backend("W8A8", "cuda", 1, 2.0, top_mj, EnergySource.MEASURED, problem=problem)
     device.say_birth(backends=(*lower, Backend("W8A8", "cpu", 1, 100.0, 100.0, EnergySource.MEASURED), gpu), backend="")
     ladder.rest()
@@ -190,7 +205,7 @@ def test_the_chart_has_each_device_on_its_rung_and_its_budget_as_a_line(ladder: 
     with ladder.fleet.context.store.reading() as session:
         (box,) = drawn(lambda: chart(ladder_view(session, ladder.fleet.job)))
     rungs, devices, budgets = box.children[0].props["options"]["series"]
-    assert [(each["name"], each["value"]) for each in rungs["data"]] == [("W4A4", (40, 0.86)), ("W8A8", (100, 0.9))]
+    assert [(each["name"], each["value"]) for each in rungs["data"]] == [("W4A4@8", (40, 0.86)), ("W8A8@8", (100, 0.9))]
     assert [(each["name"], each["value"]) for each in devices["data"]] == [("a", (40, 0.86)), ("b", (100, 0.9))]
     assert budgets["markLine"]["data"] == [{"name": "budget of a", "xAxis": 60}]
 
@@ -223,7 +238,7 @@ def test_the_overview_knows_the_step_of_a_training_and_the_time_left(open_fleet:
     while not now().step:
         ladder.answer(device)
         ladder.fleet.run()
-    assert now() == progress.Progress("Fine-tuning W8A8", "Step 1 of 4.", 0.0, is_timed=True, left_s=None)
+    assert now() == progress.Progress("Fine-tuning W8A8@8", "Step 1 of 4.", 0.0, is_timed=True, left_s=None)
 
     ladder.fleet.clock.pass_(20)
     (offer,) = device.take(Offer)
@@ -237,7 +252,7 @@ def test_the_overview_knows_the_step_of_a_training_and_the_time_left(open_fleet:
     ladder.fleet.run()
     assert (now().step, now().left_s) == ("Step 2 of 4.", pytest.approx(3 * 20, abs=1))
     ladder.rest()
-    assert now() == progress.Progress("Nothing to learn")
+    assert now() == progress.Progress("Nothing to learn", is_idle=True)
 
 
 def test_the_ladder_shows_the_accuracy_of_a_versions_evaluation(ladder: Ladder) -> None:
@@ -245,14 +260,14 @@ def test_the_ladder_shows_the_accuracy_of_a_versions_evaluation(ladder: Ladder) 
         device.say_birth(rated=bytes.fromhex(ladder.released().held_out), answers=answers)
         with context.store.reading() as session:
             top = ladder_view(session, context.job, context=context).rungs[0]
-            return top.accuracy, evaluation.by_version(session, context)[top.version].overall
+            return top.accuracy, evaluation.by_version(session, context)[top.version].record.value
 
     ladder.budget("a", 60)
     ladder.rest()
     context = ladder.fleet.context
     device = ladder.fleet.devices["b"]
     assert shown(Answers(0, 0, 50), Answers(1, 0, 50)) == (0.9, 0.9), "both devices have scored it"
-    assert shown(Answers(0, 0, 50)) == (None, None)
+    assert shown(Answers(0, 0, 50)) == (0.9, 0.9), "a report of fewer pictures changes nothing"
 
 
 def test_export_writes_the_rung_of_each_device(ladder: Ladder) -> None:

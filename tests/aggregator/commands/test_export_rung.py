@@ -66,7 +66,7 @@ def test_a_rung_is_made_for_an_export_and_then_rests(ladder: Ladder, http: httpx
     found = from_server(http, "--rung", "w4a4", "--target", "tensorrt")
     assert (found["file"], found["classes"], found["accuracy"]) == ("models/W4A4.onnx", 2, 0.88)
     assert Path("models/W4A4-tensorrt.onnx").is_file()
-    assert "88.0%. Validated on 2 devices: 176 of 200 pictures" in Path(found["card"]).read_text()
+    assert "88% on validation pictures. Cross-validated on 200 pictures on 2 devices" in Path(found["card"]).read_text()
     assert from_folder("--precision", "W4A4", "--out", "own.onnx")["sha256"] == found["sha256"]
 
     for count in (20, 40):
@@ -95,7 +95,7 @@ def test_absent_devices_are_named_and_the_work_goes_on_later(ladder: Ladder, htt
 
 
 def test_a_poor_rung_comes_with_a_warning_and_a_better_one_is_preferred(ladder: Ladder, http: httpx.Client) -> None:
-    assert "40% accuracy before fine-tuning" in from_server(http, "--rung", "W1A4")["warnings"][0]
+    assert "points below W8A8 before fine-tuning" in from_server(http, "--rung", "W1A4")["warnings"][0]
     assert from_server(http, "--board", "pi4")["rung"] == "W8A8"
     ladder.right["W4A4"] = (100,)
     from_server(http, "--rung", "W4A4")

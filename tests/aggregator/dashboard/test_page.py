@@ -191,7 +191,7 @@ def test_it_shows_what_the_api_says(window: Window, fleet: Served) -> None:
 
 def test_it_says_how_good_the_model_is(window: Window) -> None:
     window.open("/")
-    window.sees("On similar pictures: 418 of 440 pictures correct (95 %), on 22 devices.")
+    window.sees("95% on similar pictures")
     window.sees("To measure the accuracy, add pictures of another day")
     window.sees("22 of 220 '0' are mistaken for '1'")
     window.follow("All classes")

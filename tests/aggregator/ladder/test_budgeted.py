@@ -69,7 +69,7 @@ def test_a_rung_waits_for_the_energy_of_a_device_whose_pictures_it_needs(ladder:
     assert (problem.devices, problem.needs_attention) == (("a",), False)
     assert "W4A4 waits for a to save up energy" in ladder.says()
     device.say_birth(lacks_energy=False)
-    assert work(ladder, "a") == {"sums W4A4 later", "score W8A8 later"}
+    assert work(ladder, "a") == {"sums W4A4 later", "score W4A4 later", "score W8A8 later"}
     assert ladder.runs("b") == "W4A4"
 
 
@@ -126,5 +126,5 @@ def test_rungs_are_compared_on_the_devices_that_measured_both(ladder: Ladder) ->
         row = session.get_one(Model, version)
         scores.store_for(session, row.backbone, row.scores | {"a": row.scores["a"] | {"right": 30}})
         found = of_rungs(session, ladder.fleet.job)
-    assert (found["W4A4"].rating.accuracy, found["W4A4"].blocked_reason) == (0.59, None)
+    assert found["W4A4"].blocked_reason is None
     assert credited(found) == {"W8A8": 0.9, "W4A4": 0.88}

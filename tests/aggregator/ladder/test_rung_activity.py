@@ -39,7 +39,7 @@ def test_routine_reasons_and_those_of_the_job_reach_the_api_and_the_status(open_
         assert code() == "no-model"
         ladder.join("a")
         assert code() == "no-errors"
-        assert "so it needs no fine-tuning.\nNo device needs W4A4 or W1A4." in run_command(http, "status")
+        assert "so it needs no fine-tuning.\nNo device needs W4A4@8, W1A4@8." in run_command(http, "status", "-v")
         context.job = replace(context.job, training_share=0.0)
         assert code() == "training-off"
         context.fleet.space = Space(ladder.fleet.folder, keep_free_mb=10**12)
@@ -83,7 +83,7 @@ def test_a_device_shows_the_rung_that_it_runs_beside_the_one_that_it_moves_to(op
     with client_of(api_context_of(ladder.fleet)) as http:
         found = http.get("/api/v1/devices/a").json()
         assert (found["model_precision"], found["moving_to"], found["precision"]) == ("W8A8", "W4A4", "W4A4")
-        assert "W8A8, moving to W4A4" in run_command(http, "status")
+        assert "W8A8@8, moving to W4A4@8" in run_command(http, "status")
         report(device, model_version=ladder.released("W4A4").version)
         found = http.get("/api/v1/devices/a").json()
         assert (found["model_precision"], found["moving_to"]) == ("W4A4", "")

@@ -6,7 +6,7 @@ from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import Ladder
 
 from aggregator.api.round_words import training_facts
-from aggregator.api.timeline import by_rung, stored_ratings
+from aggregator.api.timeline import accuracy_by_rung
 from aggregator.dashboard import trainings as card
 from aggregator.dashboard.virtual_dom import drawn
 from aggregator.ladder.sums.wanted_sums import PACE_S
@@ -55,7 +55,7 @@ def test_a_paused_training_has_one_story(open_fleet: Opener) -> None:
         assert words in told
     assert [words for words in ("aborted", "is being", "goes on") if words in told] == []
     for text in (told, str(drawn(lambda: card.show([found], {})))):
-        assert "80.0% → 84.0%" in text
+        assert "80% → 84% on validation pictures: no clear change" in text
         assert "0.40, 0.20, 0.13, 0.10" in text
 
     with ladder.fleet.context.store.transaction() as session:  # as an earlier release has stored it
@@ -73,10 +73,9 @@ def test_a_lower_rung_is_charted_and_compared_on_the_same_pictures(open_fleet: O
     (result,) = trainings(ladder)[0].results
     assert (result.rung, result.before, result.after, result.pictures_before) == ("W4A4", 0.0, 0.96, 25)
     with ladder.fleet.context.store.reading() as session:
-        rated = stored_ratings(session, ladder.fleet.context)
-    assert [(each.rung, each.accuracy) for each in rated] == [("W8A8", 1.0), ("W4A4", 0.92), ("W4A4", 0.96)]
-    series, is_validation = by_rung(rated)
-    assert ([accuracy for _, accuracy in series["W4A4"]], is_validation) == ([0.0, 0.96], True)
+        series, applies_to = accuracy_by_rung(session, ladder.fleet.context)
+    assert [accuracy for _, accuracy in series["W4A4@8"]] == [result.accuracy_before.value, 0.96] == [0.92, 0.96]
+    assert applies_to == "on validation pictures"
 
 
 def test_mains_power_keeps_a_fine_tuned_rung_that_wins_on_the_same_pictures(open_fleet: Opener) -> None:

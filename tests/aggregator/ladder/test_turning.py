@@ -30,7 +30,7 @@ from edge.classifier import feature_tasks, turned_copies
 from edge.classifier.feature_cache import cache_in
 from edge.classifier.feature_model import FeatureModel
 from edge.training.augmentation import flipped
-from protocol.classifier import feature_sums, turns
+from protocol.classifier import feature_sums, turn_probe, turns
 from protocol.classifier.feature_sums import FeatureSums
 from protocol.classifier.turns import Turn
 from protocol.errors import Malformed
@@ -198,7 +198,7 @@ def test_the_card_admits_the_copies_of_an_older_agent_that_is_away(start, sides,
     monkeypatch.setattr(collected_sums, "plain_source", lambda *_: b"")  # that agent ignores the field
     fleet = start()
     add_mirror_image_while_away(fleet, sides)
-    assert "still has mirrored" in fleet.model().facts[turns.IN_WORDS]
+    assert "still has flipped" in fleet.model().facts[turns.IN_WORDS]
     assessed = fleet.read(lambda session: freshness.assess_version(session, fleet.top, fleet.context))
     assert assessed.changes == {Change.FLIPS}
 
@@ -295,3 +295,19 @@ def test_training_begins_after_the_turns_and_uses_them(start) -> None:
     for allowed, orientations in {Turn.NONE: 1, Turn.HORIZONTAL: 2, Turn.ALL: 8}.items():
         shown_NCHW = flipped(pictures_NCHW, np.full(80, allowed), np.random.default_rng(0))
         assert len(np.unique(shown_NCHW, axis=0)) == orientations
+
+
+def test_devices_report_what_flips_gain_on_validation_pictures(start, sides) -> None:
+    """BF-253."""
+    fleet = start()
+    fleet.label("a", sides)
+    fleet.rest()
+    digest = fleet.read(lambda session: session.scalar(select(DeviceSums.digest)))
+    cells = turn_probe.found_in(fleet.aggregator.blobs.get(digest))
+    assert rule.helpful(cells, Turn.HORIZONTAL) == Turn.NONE
+
+
+def test_flips_is_the_same_setting_as_turns(start) -> None:
+    assert start(flips="vertical").context.job.turns == "vertical"
+    with pytest.raises(config.ConfigError, match="same setting"):
+        start(flips="vertical", turns="none")

@@ -8,7 +8,7 @@ from pathlib import Path
 import httpx
 import pytest
 from support.fleets.api_contexts import TOKEN, api_context_of, served
-from support.fleets.fleet import JOB, SERVER_KEY, Fleet, Opener, ScriptedDevice
+from support.fleets.fleet import JOB, SERVER_KEY, TOPICS, Fleet, Opener, ScriptedDevice
 from typer.testing import CliRunner
 
 from aggregator.api import fleet_commands, gains
@@ -23,7 +23,7 @@ from aggregator.monitoring.metrics import Metrics
 from aggregator.storage.tables import DeviceSums, Export, Model
 from protocol.classifier.accuracy import Accuracy
 from protocol.classifier.held_out import Score
-from protocol.wire.messages import Answers, StageResult
+from protocol.wire.messages import Answers, StageResult, Telemetry
 
 SOLVED = replace(
     JOB, architecture="resnet18:width=0.0625,stem=3x3,input=1x8x8,classes=12", classifier="solved", rounds=0
@@ -81,16 +81,18 @@ def test_only_whole_days_or_objects_make_a_claim(fleet: Fleet, tmp_path: Path) -
     """BF-160. A class without a result gets advice, and lowers nothing."""
     a, b = fleet.join("a", "b")
     judges(a, 2, {("cup", "cup"): 50, ("bowl", "bowl"): 50})
-    assert "accuracy on other days not known yet" in typed(fleet, tmp_path, "status")
+    assert "accuracy on other days not known yet" in typed(fleet, tmp_path, "status", "-v")
     judges(b, 2, {("cup", "cup"): 30, ("cup", "bowl"): 20, ("bowl", "bowl"): 50}, held_back="days", groups=10)
-    told = " ".join(typed(fleet, tmp_path, "status").split())
-    assert "63 to 90% accuracy on other days. Validated on whole days: 80 of 100 pictures correct" in told
+    told = " ".join(typed(fleet, tmp_path, "status", "-v").split())
+    assert "80% (63 to 90) on other days. Cross-validated on 100 pictures on 1 device." in told
     assert "Not measured yet: 'plate'. Add pictures of another day." in told
 
 
 def test_the_evaluations_of_devices_are_added_up(fleet: Fleet, tmp_path: Path) -> None:
     a, b, c = fleet.join("a", "b", "c")
-    assert "Version 2: not evaluated yet. Devices evaluate it once they run it" in typed(fleet, tmp_path, "status")
+    assert "Version 2: not evaluated yet. Devices evaluate it once they run it" in typed(
+        fleet, tmp_path, "status", "-v"
+    )
     judges(a, 1, {("cup", "cup"): 18, ("cup", "bowl"): 12, ("bowl", "bowl"): 60})
     judges(b, 1, {("bowl", "bowl"): 39, ("bowl", "plate"): 1, ("plate", "plate"): 67, ("plate", "cup"): 3})
     judges(c, 2, {("cup", "cup"): 5})
@@ -98,14 +100,14 @@ def test_the_evaluations_of_devices_are_added_up(fleet: Fleet, tmp_path: Path) -
     fleet_commands.revoke(fleet.shared, "c")
     found = newest(fleet)
     assert str(found) == (
-        "accuracy on other days not known yet, as the pictures are of one day or have no date."
-        " On similar pictures: 184 of 200 pictures correct (92 %), on 2 devices"
+        "92% on similar pictures; accuracy on other days not known yet, as the pictures are of one day or have no date."
+        " Cross-validated on 200 pictures on 2 devices"
     )
     assert found.accuracy.confusions == (
         "12 of 30 'cup' are mistaken for 'bowl'; 3 of 70 'plate' are mistaken for 'cup';"
         " 1 of 100 'bowl' is mistaken for 'plate'"
     )
-    told = typed(fleet, tmp_path, "status")
+    told = typed(fleet, tmp_path, "status", "-v")
     assert f"Version 1: {found}." in told
     assert "12 of 30 'cup' are mistaken for 'bowl'" in told
     table = [line.split() for line in typed(fleet, tmp_path, "models").splitlines()]
@@ -117,11 +119,11 @@ def test_accuracy_is_only_claimed_on_whole_days(fleet: Fleet, tmp_path: Path) ->
     a, b = fleet.join("a", "b")
     fleet.shared.well_since = 1.0
     judges(a, 2, {("cup", "cup"): 60, ("bowl", "bowl"): 40})
-    assert newest(fleet).claim is None
-    assert "add pictures of another day" in typed(fleet, tmp_path, "status")
+    assert newest(fleet).record.range is None
+    assert "add pictures of another day" in typed(fleet, tmp_path, "status", "-v")
     judges(b, 2, {("cup", "cup"): 70, ("cup", "bowl"): 20, ("bowl", "bowl"): 10}, held_back="days", groups=10)
-    told = typed(fleet, tmp_path, "status")
-    assert "Version 2: 63 to 90% accuracy on other days. Validated on whole days: 80 of 100 pictures" in told
+    told = typed(fleet, tmp_path, "status", "-v")
+    assert "Version 2: 80% (63 to 90) on other days" in told
     assert "Not measured yet: 'plate'. Add pictures of another day." in told
 
 
@@ -142,13 +144,13 @@ def test_a_second_day_that_lowers_the_figure_is_no_fall(fleet: Fleet) -> None:
 def test_there_is_no_figure_while_most_classes_are_unmeasured(fleet: Fleet, tmp_path: Path) -> None:
     a, b = fleet.join("a", "b")
     judges(a, 2, {("cup", "cup"): 95, ("cup", "bowl"): 5}, held_back="days", groups=20)
-    assert (newest(fleet).claim, newest(fleet).overall) == (None, None)
-    told = typed(fleet, tmp_path, "status")
+    assert newest(fleet).record is None
+    told = typed(fleet, tmp_path, "status", "-v")
     assert "%" not in told
     assert "Not measured yet: 'bowl', 'plate'. Add pictures of another day." in told
     judges(b, 2, {("bowl", "bowl"): 10, ("plate", "plate"): 10})
-    assert newest(fleet).claim is None
-    assert "too few classes have pictures of several days or objects. On similar pictures: 115" in str(newest(fleet))
+    assert newest(fleet).record.range is None
+    assert "too few classes have pictures of several days or objects. Cross-validated on 120" in str(newest(fleet))
 
 
 def test_a_large_class_does_not_hide_the_mistakes_of_small_ones(fleet: Fleet) -> None:
@@ -161,7 +163,7 @@ def test_copies_make_no_claim(fleet: Fleet) -> None:
     """BF-160."""
     (a,) = fleet.join("a")
     judges(a, 2, {("cup", "cup"): 50, ("bowl", "bowl"): 50}, held_back="copies", groups=4)
-    assert newest(fleet).claim is None
+    assert newest(fleet).record.range is None
     assert "not known yet, as many pictures are altered copies of others" in str(newest(fleet))
     assert "remove the copies" in newest(fleet).advice
 
@@ -231,7 +233,8 @@ def test_more_photographs_are_suggested_if_they_would_help(right: dict[str, tupl
 
 def test_prometheus_and_home_assistant_get_the_accuracy(fleet: Fleet) -> None:
     (a,) = fleet.join("a")
-    judges(a, 1, {("cup", "cup"): 9, ("cup", "bowl"): 1})
+    judges(a, 1, {("cup", "cup"): 9, ("bowl", "cup"): 1})
+    a.send(TOPICS.device("a", "tele"), replace(Telemetry("idle", "", 0.0, 0, 0, 0, 0.0), model_version=1))
     metrics = Metrics(fleet.shared, connected=lambda: True, waiting=lambda: 0, lag_s=lambda: 0.0)
     for answer, count in {"right": 9, "wrong": 1}.items():
         assert metrics.registry.get_sample_value("bitfleet_judged_pictures", {"job": "main", "answer": answer}) == count
@@ -243,12 +246,12 @@ def test_no_figure_is_shown_that_nobody_measured(open_fleet: Opener, tmp_path: P
     fleet = open_fleet(replace(JOB, rounds=3))
     fleet.connected("a")
     fleet.complete()
-    explained = typed(fleet, tmp_path, "explain", "a")
+    explained = typed(fleet, tmp_path, "explain", "a", "-v")
     assert "W8A8" in explained
     assert "estimated" not in explained
     assert "Accuracy has not been measured for each precision" in explained
     assert "accuracy not measured yet. To measure the accuracy: serve --holdout FOLDER." in typed(
-        fleet, tmp_path, "status"
+        fleet, tmp_path, "status", "-v"
     )
 
 
@@ -263,25 +266,25 @@ def reports_gain(device: ScriptedDevice, right: Mapping[str, int], classes: int 
 def test_status_and_explain_show_what_each_device_gains(fleet: Fleet, tmp_path: Path) -> None:
     """BF-241."""
     a, b, c = fleet.join("a", "b", "c")
-    reports_gain(a, {"alone": 40, "fleet": 60, "fine-tuned": 70})
-    reports_gain(b, {"alone": 90, "fleet": 80, "fine-tuned": 84})
+    reports_gain(a, {"alone": 40, "fleet": 60, "fine-tuned": 84})
+    reports_gain(b, {"alone": 90, "fleet": 80, "fine-tuned": 80})
     reports_gain(c, {"alone": 100, "fleet": 50}, classes=1)
-    status = " ".join(typed(fleet, tmp_path, "status").split())
-    assert "Accuracy alone 65% (53 to 76), with the fleet 70% (58 to 80), fine-tuned 77% (65 to 86)." in status
+    status = " ".join(typed(fleet, tmp_path, "status", "-v").split())
+    assert "The fleet adds 17 points to what a device reaches alone." in status
     assert "does not raise the accuracy of 1 of these devices" in status
-    assert "c 50% (33 to 67) 1 of 3 yes" in status
+    assert "c 1 of 3 yes" in status
     assert "2 of 3 only adds classes" in status
     assert "does not raise the accuracy. Classes known: 2 alone, 3 with the fleet" in typed(
-        fleet, tmp_path, "explain", "b"
+        fleet, tmp_path, "explain", "b", "-v"
     )
     reports_gain(b, {"alone": 90, "fleet": 80}, classes=3)
-    assert "3 of 3 no " in " ".join(typed(fleet, tmp_path, "status").split())
+    assert "3 of 3 no " in " ".join(typed(fleet, tmp_path, "status", "-v").split())
 
 
 @pytest.mark.parametrize(
     ("right", "verdict", "note"),
     [
-        ({"alone": 60, "fleet": 62}, "may-help", "on similar pictures"),
+        ({"alone": 60, "fleet": 62}, "too-few-to-tell", "on similar pictures"),
         ({"only-device": 60, "fine-tuned": 90}, "only-device", "fine-tuning is unproven"),
         ({"own-classifier": 60, "fine-tuned": 90}, "helps", "already benefits"),
         ({"alone": 101, "fleet": 60, "new": 5}, "unknown", "100 validation pictures"),

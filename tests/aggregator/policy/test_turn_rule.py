@@ -1,9 +1,11 @@
 """The rule for turns, on features whose behaviour under each turn is known."""
 
+from dataclasses import replace
+
 import numpy as np
 import pytest
 
-from aggregator.policy.turns import Decision, allowed
+from aggregator.policy.turns import Decision, allowed, helpful
 from protocol.classifier import turn_probe
 from protocol.classifier.turns import Turn
 
@@ -58,3 +60,18 @@ def test_a_turn_near_the_limit_stays_as_it_was() -> None:
 def test_only_a_new_class_suspends_a_decision(pictures, applies, is_outdated) -> None:
     decision = Decision(Turn.ALL, {0: 10, 1: 10, 2: 0})
     assert (decision.applies_to(pictures), decision.is_outdated(pictures)) == (applies, is_outdated)
+
+
+@pytest.mark.parametrize(
+    ("keeping", "gains", "chosen"),
+    [
+        (Turn.ALL, {}, Turn.ALL),
+        (Turn.ALL, {Turn.VERTICAL: -1, Turn.ALL: 1}, Turn.ALL),
+        (Turn.BOTH, {Turn.BOTH: -1, Turn.HORIZONTAL: 1}, Turn.HORIZONTAL),
+        (Turn.VERTICAL, {Turn.VERTICAL: -1, Turn.ALL: 1}, Turn.NONE),
+    ],
+    ids=["older agents", "they help together", "one helps", "upside-down signs"],
+)
+def test_flips_that_lose_on_validation_pictures_are_dropped(keeping, gains, chosen) -> None:
+    silent = turn_probe.Cell(0, 0, 1, np.zeros((4, 1), np.int64))
+    assert helpful(turn_probe.total([silent, replace(silent, gains=gains)]), keeping) == chosen

@@ -210,7 +210,7 @@ def test_status_explain_log_and_list_say_the_same(open_fleet: Opener, caplog: py
     fleet_commands.set_training_budget(fleet.shared, "a", None)
     play(fleet, 1)
     assert caplog.records[-1].getMessage() == "device a can be asked to train again"
-    assert "It trains everything." in printed(explanation(detail(fleet, "a").model_dump()))
+    assert "It trains everything." in printed(explanation(detail(fleet, "a").model_dump(), verbose=True))
 
 
 def test_the_duration_is_given_in_words() -> None:

@@ -54,6 +54,7 @@ LATER_COLUMNS = (
     "devices.train_retry_at",
     "devices.budget",
     "models.inputs",
+    "models.accuracies",
     "tasks.source",
 )
 LATER_INDEXES = (

@@ -30,6 +30,7 @@ def upgrade() -> None:
         op.create_index(name, table, columns)
 
     op.add_column("models", sa.Column("inputs", sa.JSON(), nullable=False, server_default="{}"))
+    op.add_column("models", sa.Column("accuracies", sa.JSON(), nullable=False, server_default="{}"))
     op.add_column("tasks", sa.Column("source", sa.String(), nullable=False, server_default=""))
     op.add_column("device_sums", sa.Column("plain_digest", sa.String(), nullable=False, server_default=""))
     table_of_scores = op.create_table(

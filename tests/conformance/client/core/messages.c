@@ -165,6 +165,7 @@ static const struct field OFFER_FIELDS[] = {
     [OFFER_MOST_TURNED] = {COUNT, LATER},
     [OFFER_PROBES] = {A_FLAG, LATER},
     [OFFER_PLAIN_SOURCE] = {DIGEST, LATER},
+    [OFFER_FOLDS] = {INTEGER_IN(0, 8), LATER},
     {0},
 };
 static const struct field DECLINE_FIELDS[] = {

@@ -1,0 +1,47 @@
+"""The models that a pretrained fleet's devices run, each with its full name and its accuracy."""
+
+from collections.abc import Sequence
+
+from pydantic import BaseModel, Field
+
+from aggregator.context import JobContext
+from aggregator.models import evaluation
+from aggregator.models.deployed import Deployed
+from aggregator.policy.accuracy import ModelAccuracy
+from aggregator.pretrained import credit
+from aggregator.storage.store import JobSession
+from aggregator.storage.tables import Model
+from protocol.model._rung_names import model_name
+
+
+class RunningModel(BaseModel):
+    """A version that devices run."""
+
+    name: str = Field(examples=["ResNet18 W8A8@224"])
+    rung: str
+    version: int
+    fine_tuned: bool
+    devices: int = Field(description="number of devices that run this rung")
+    accuracy_record: ModelAccuracy | None = Field(description="null until it is measured")
+
+
+def running_models(session: JobSession, context: JobContext, running: Sequence[Deployed]) -> list[RunningModel]:
+    """Describe the most common version of each rung. Empty if the job trains from scratch."""
+    by_rung = dict[str, RunningModel]()
+    for file in running if context.job.solves else ():
+        row = session.get(Model, file.version)
+        if file.precision in by_rung:
+            by_rung[file.precision].devices += file.devices
+        elif row is not None and row.held_out:
+            is_current = row.version >= credit.last_move(session)
+            by_rung[file.precision] = RunningModel(
+                name=model_name(file.precision, context.job.network)
+                if is_current
+                else f"{file.precision} of the old network",
+                rung=file.precision,
+                version=row.version,
+                fine_tuned=bool(row.trained),
+                devices=file.devices,
+                accuracy_record=evaluation.accuracy_of(session, context, row),
+            )
+    return list(by_rung.values())
