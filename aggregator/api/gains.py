@@ -125,7 +125,5 @@ def _notes(gain: Gain) -> Iterator[str]:
         if Stage.FINE_TUNED in gain.stages:
             yield "Fine-tuning has left no validation pictures here. Add pictures of another day or object."
         return
-    if not gain.is_proven:
-        yield "The gain from fine-tuning is unproven: the validation pictures are near-copies of training pictures."
     if Stage.OWN_CLASSIFIER in gain.stages:
         yield "The figure alone already benefits from the fleet's fine-tuned backbone."

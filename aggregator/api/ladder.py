@@ -15,6 +15,7 @@ from aggregator.allocation import allowance
 from aggregator.allocation.objections import Blocked
 from aggregator.api.auth import JobApiDep
 from aggregator.api.routing import MISSING, reading_router, writing_router
+from aggregator.api.words import rung_namer
 from aggregator.context import JobContext
 from aggregator.ladder import activity, requests, status
 from aggregator.ladder.activity import RungActivity
@@ -92,7 +93,11 @@ class LadderView(BaseModel):
     rungs: list[RungView]
     devices: list[PlaceView]
     network: str = Field(default="", examples=["ResNet18"])
+    architecture: str = ""
     turns: str = Field(default="", description="which flips the job learns from, in words")
+
+    def named(self, text: str) -> str:
+        return rung_namer(self.architecture)(text)
 
 
 def ladder_view(
@@ -147,6 +152,7 @@ def ladder_view(
         rungs=rungs,
         devices=places,
         network=network_title(job.network),
+        architecture=job.architecture,
         turns=turn_words.of_job(session, context) if context else "",
     )
 

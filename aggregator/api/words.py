@@ -1,13 +1,16 @@
 """Text formatting shared by the command line and the web page."""
 
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any, Final
 
 from aggregator.policy.reasons import Why
 from aggregator.storage.records import DeviceChoice
+from protocol import networks
 from protocol.cli.spelling import spell
 from protocol.cli.text import span
+from protocol.model._rung_names import with_pixels
 
 Json = dict[str, Any]
 PURPOSES: Final = {
@@ -54,6 +57,11 @@ def expected_accuracies(choice: DeviceChoice, of_rungs: Mapping[str, Json]) -> d
 
 def model_title(model: Json) -> str:
     return model["name"] + (", fine-tuned" if model["fine_tuned"] else "")
+
+
+def rung_namer(architecture: str | None) -> Callable[[str], str]:
+    """Return a function that adds the pixels to the rungs in a text, if the network is known."""
+    return partial(with_pixels, network=networks.parse(architecture)) if architecture else str
 
 
 def model_accuracy(model: Json) -> str:

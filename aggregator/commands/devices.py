@@ -25,6 +25,7 @@ from aggregator.api.words import (
     not_fine_tuning,
     not_offered,
     presence,
+    rung_namer,
     running,
     size,
     used,
@@ -51,7 +52,7 @@ from protocol import networks
 from protocol.cli.spelling import spell
 from protocol.cli.terminal import Table, console, say, shown
 from protocol.cli.text import plural
-from protocol.model._rung_names import stored_name, with_pixels
+from protocol.model._rung_names import stored_name
 from protocol.model.rungs import parse_rung
 from protocol.wire.messages import NEEDS_OPERATOR
 
@@ -178,9 +179,7 @@ def explanation(device: Json, *, verbose: bool = False) -> RenderableType:
 
 
 def _rung_namer(device: Json, choice: DeviceChoice) -> Callable[[str], str]:
-    if choice.is_on_ladder and device.get("architecture"):
-        return partial(with_pixels, network=networks.parse(device["architecture"]))
-    return str
+    return rung_namer(device.get("architecture") if choice.is_on_ladder else None)
 
 
 def _details(device: Json, choice: DeviceChoice) -> list[RenderableType]:
@@ -245,7 +244,7 @@ def _part(device: Json, choice: DeviceChoice) -> list[Text]:
         lines.append(shown(f"It changes to {_rung_namer(device, choice)(awaited.precision)} once that is ready."))
     elif not choice.feasible:
         least = device.get("smallest_budget")
-        would = f"; the smallest budget that works is {least}" if least else ""
+        would = f"; the smallest budget that works is {least}" if least and least not in device["reason"] else ""
         lines.append(Text("its limits cannot be met", "red") + shown(would))
     return lines
 

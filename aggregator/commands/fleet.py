@@ -25,6 +25,7 @@ from aggregator.api.words import (
     not_fine_tuning,
     outlook,
     presence,
+    rung_namer,
     running,
     some_of,
     unused_rungs,
@@ -34,12 +35,10 @@ from aggregator.commands.console import JobOption, JsonOption, Server, VerboseOp
 from aggregator.commands.gains import gain_lines, gain_table
 from aggregator.commands.invitation import url_for_devices
 from aggregator.policy.reasons import Why
-from protocol import networks
 from protocol.classifier.class_names import quoted
 from protocol.cli.spelling import PROGRAM, spell
 from protocol.cli.terminal import Table, say, shown
 from protocol.cli.text import plural, span
-from protocol.model._rung_names import with_pixels
 from protocol.wire.messages import Status
 
 ON_A_DEVICE: Final = (spell("doctor"), spell("run"), "bitfleet-edge")
@@ -116,7 +115,7 @@ def status_table(answer: Json, url: str = "", *, every: bool = False, verbose: b
         return Group(*parts, *([] if has_applicants else first_device(url)))
     live = answer["live"]
     if has_ladder:
-        named = partial(with_pixels, network=networks.parse(answer["architecture"]))
+        named = rung_namer(answer["architecture"])
         live = [device | {key: named(device[key]) for key in _RUNG_KEYS} for device in live]
         parts += (shown(named(line)) for line in _summary(answer, verbose=verbose))
     else:

@@ -10,7 +10,7 @@ from rich.console import Group, RenderableType
 
 from aggregator.api.client import Client, ClientError
 from aggregator.api.columns import Columns
-from aggregator.api.words import Json, is_unused, not_offered, size, unused_rungs
+from aggregator.api.words import Json, is_unused, not_offered, rung_namer, size, unused_rungs
 from aggregator.commands.console import JobOption, JsonOption, Server, bar, query, show, table_of
 from aggregator.commands.fleet import findings
 from protocol.classifier.accuracy import ClassAccuracy
@@ -45,13 +45,12 @@ def models(
 
 
 def _ladder_table(ladder: Json) -> RenderableType:
+    named = rung_namer(ladder.get("architecture"))
     unused = [rung["precision"] for rung in ladder["rungs"] if is_unused(rung)]
     rungs = [rung for rung in ladder["rungs"] if rung["precision"] not in unused]
     most_mj = max(rung["energy_mj"] or 0.0 for rung in rungs)
     columns: Columns = {
-        f"{ladder.get('network', '')} rung".strip(): lambda rung: (
-            f"{rung['precision'].partition('@')[0]}@{rung['pixels']}"
-        ),
+        f"{ladder.get('network', '')} rung".strip(): lambda rung: named(rung["precision"]),
         "version": lambda rung: rung["version"] or "",
         "accuracy": _accuracy,
         "fine-tuned": lambda rung: "yes" if rung["trained"] else "no",
@@ -63,7 +62,7 @@ def _ladder_table(ladder: Json) -> RenderableType:
     lines += not_offered({rung["precision"]: rung["objection"] for rung in rungs})
     if unused:
         lines.append(unused_rungs(unused))
-    return Group(table_of(rungs, columns), *map(shown, lines))
+    return Group(table_of(rungs, columns), *(shown(named(line)) for line in lines))
 
 
 def _accuracy(row: Json) -> str:
@@ -83,15 +82,13 @@ def _model_table(answer: list[Json]) -> RenderableType:
     }
     table = table_of((model | export for model in answer for export in model["exports"]), columns)
     evaluated = [model["evaluation"] for model in answer if model.get("evaluation")]
-    lines = [shown(f"Version {each['version']}: {each['summary']}.") for each in evaluated]
-    return Group(table, *lines, *(_by_class(evaluated[0]) if evaluated else []))
+    return Group(table, *(_by_class(evaluated[0]) if evaluated else []))
 
 
 def _by_class(evaluation: Json) -> list[RenderableType]:
     rows = [ClassAccuracy(*(each[field.name] for field in fields(ClassAccuracy))) for each in evaluation["classes"]]
-    is_part = sum(row.pictures for row in rows) != evaluation["pictures"]
-    where = ", on the devices that run it" if is_part else ""
-    return [shown(f"Version {evaluation['version']} by class{where}:"), *findings(evaluation), class_table(rows)]
+    title = f"Version {evaluation['version']} by class, on the validation pictures of the devices that run it:"
+    return [shown(title), *findings(evaluation), class_table(rows)]
 
 
 def download_newest(client: Client, model: dict[str, Any], folder: Path) -> None:

@@ -51,9 +51,7 @@ from aggregator.storage.records import Alternative, DeviceChoice, DeviceInfo, De
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Export, Round, Update
 from aggregator.tasks.quarantine import Cause
-from protocol import networks
 from protocol.cli.text import plural
-from protocol.model._rung_names import with_pixels
 
 PACE_ROUNDS: Final = 5
 PACE_SAMPLE: Final = 100
@@ -147,7 +145,7 @@ def show(context: PageContext, view: View) -> None:
             _not_asked(context, device, device.not_asked)
         elif device.not_fine_tuning:
             with box("notice w12", key="not fine-tuning"):
-                say(with_pixels(f"It was {device.not_fine_tuning}.", networks.parse(device.architecture)), tag="p")
+                say(view.ladder.named(f"It was {device.not_fine_tuning}."), tag="p")
         if device.left_out:
             _left_out(device)
         if device.error:
@@ -357,9 +355,13 @@ def _precision(view: View) -> None:
     device = view.device
     choice = DeviceChoice.view(device.decision)
     title = f"Why {words.bits_and_pixels(device.precision)}?" if device.precision else "How many bits?"
-    with card(title, device.precision, "w12 flush") as element:
+    with card(title, view.ladder.named(device.precision), "w12 flush") as element:
         element.key = "precision"
-        say(device.reason or "No precision yet. One is chosen when the next round starts.", "inset", "p")
+        say(
+            view.ladder.named(device.reason) or "No precision yet. One is chosen when the next round starts.",
+            "inset",
+            "p",
+        )
         if device.network_advice:
             say(device.network_advice, "inset", "p")
         with disclosure("Compare the rungs", "in-flush") if view.ladder.rungs else box():
@@ -368,7 +370,7 @@ def _precision(view: View) -> None:
                 _options(view, choice)
             objections = not_offered({need.precision: need.objection for need in choice.barred})
             for note in (*objections, *credited(choice), *described(device.birth, device.precision), *device.doubts):
-                say(note, "inset soft small", "p")
+                say(view.ladder.named(note), "inset soft small", "p")
 
 
 def _options(view: View, choice: DeviceChoice) -> None:
@@ -386,7 +388,7 @@ def _options(view: View, choice: DeviceChoice) -> None:
         return expected.get(need.precision, NOTHING)
 
     columns: list[Column[Alternative]] = [
-        Column("Weights", lambda need: runs(need.precision)),
+        Column("Weights", lambda need: runs(view.ladder.named(need.precision))),
         Column("Accuracy", accuracy, number=True),
         Column("Forecast per day", _j_per_day, number=True),
         Column("Latency", lambda need: f"{need.latency_ms:.3g} ms" if need.latency_ms else NOTHING, number=True),

@@ -139,7 +139,7 @@ def _budgets(context: PageContext, accounts: Sequence[AccountView]) -> None:
     shown = context.shown(STEP)
     cells: list[Column[AccountView]] = [
         Column("Device", lambda row: choice(row.device, {**context.query, "device": row.device})),
-        Column("Last 24 hours", lambda row: words.joules(1e3 * row.total_j), number=True),
+        Column("Last 24 hours, with idle", lambda row: words.joules(1e3 * row.total_j), number=True),
         Column("Budget", _budget),
         Column("Charge", lambda row: charge(row.charge_percent, is_charging=row.is_charging) or words.NOTHING),
         Column("Battery lasts", lambda row: battery_life(row.days_left, row.battery_days) or words.NOTHING),

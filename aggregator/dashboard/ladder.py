@@ -3,6 +3,7 @@
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 from aggregator.allocation.objections import Blocked
@@ -96,7 +97,7 @@ def show(rows: Sequence[Row], query: Mapping[str, str], version: int, ladder: La
         Column("Per picture", _cost, number=True),
         Column("Devices", _devices, number=True),
         Column("File", _file, number=True),
-        Column("State", _state, wide=True),
+        Column("State", partial(_state, ladder), wide=True),
     ]
     chosen = next((at for at, row in enumerate(rows) if row.file and row.file.version == version), None)
     with card("Ladder", "each device runs the most accurate rung that fits its budget", "flush rungs"):
@@ -149,11 +150,11 @@ def _file(row: Row) -> object:
     return None
 
 
-def _state(row: Row) -> None:
+def _state(ladder: LadderView, row: Row) -> None:
     if description := _description(row):
-        small(description)
+        small(ladder.named(description))
     if (activity := row.rung.activity) and (activity.requested or activity.code is not Why.UP_TO_DATE):
-        _below(f"Requested. {activity.text}" if activity.requested else activity.text)
+        _below(ladder.named(f"Requested. {activity.text}" if activity.requested else activity.text))
 
 
 def _description(row: Row) -> str:

@@ -113,7 +113,7 @@ def show(context: PageContext, view: View) -> None:
     with box("stack"):
         if view.rungs:
             _ladder(context, view)
-            trainings.show(view.trainings, context.query)
+            trainings.show(view.trainings, context.query, view.ladder.named)
         if view.chosen is None:
             empty("This version has no files", "Choose one of the versions below.")
         elif view.rungs:

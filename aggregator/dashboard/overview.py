@@ -88,7 +88,7 @@ def show(context: PageContext, view: View) -> None:
         attention.show(context, view.attention)
         if view.progress:
             _models(view)
-            progress.show(view.progress, view.activity, view.ladder.rungs)
+            progress.show(view.progress, view.activity, view.ladder)
         else:
             _figures(view)
         if any(rung.devices and rung.accuracy is not None for rung in view.ladder.rungs[1:]):

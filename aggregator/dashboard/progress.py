@@ -1,29 +1,28 @@
 """The overview's "Now" card."""
 
-from collections.abc import Sequence
 from dataclasses import asdict
 
-from aggregator.api.ladder import RungView
+from aggregator.api.ladder import LadderView
 from aggregator.api.progress import Progress
 from aggregator.api.words import outlook
 from aggregator.dashboard.parts import bar, card, disclosure, say
 from aggregator.policy.reasons import Why
 
 
-def show(progress: Progress, activity: str, rungs: Sequence[RungView]) -> None:
+def show(progress: Progress, activity: str, ladder: LadderView) -> None:
     details = [
         activity,
-        *(rung.activity.text for rung in rungs if rung.activity and rung.activity.code is not Why.UNUSED),
+        *(rung.activity.text for rung in ladder.rungs if rung.activity and rung.activity.code is not Why.UNUSED),
     ]
     summary = outlook(asdict(progress)) or activity
     with card(classes="w12") as element:
         element.key = "now"
         say("Now", "stat-label", "div")
         say(progress.title, "stat-value", "div")
-        say(summary, "soft", "p")
+        say(ladder.named(summary), "soft", "p")
         if progress.done is not None:
             bar([(progress.done, "good")], label=progress.step)
         with disclosure("Each rung"):
             for text in dict.fromkeys(details):
                 if text not in {"", summary}:
-                    say(text, "soft small", "p")
+                    say(ladder.named(text), "soft small", "p")

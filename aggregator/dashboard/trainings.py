@@ -1,6 +1,6 @@
 """A training on the page: its result, its cost and its loss curve."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Final
 
@@ -19,12 +19,12 @@ _BADGES: Final = {
 _COSTS: Final = frozenset({"Loss", "Time", "Cost", "Energy", "Traffic"})
 
 
-def show(found: Sequence[TrainingView], query: Mapping[str, str]) -> None:
+def show(found: Sequence[TrainingView], query: Mapping[str, str], named: Callable[[str], str] = str) -> None:
     """Show the first training, or the one that its tab has chosen."""
     if not found:
         return
     by_key = {"": found[0]} | {str(each.rounds[0]): each for each in found[1:]}
-    titles = {key: training_title(each.model_dump()) for key, each in by_key.items()}
+    titles = {key: named(training_title(each.model_dump())) for key, each in by_key.items()}
     chosen = by_key.get(query.get("training", ""), found[0])
     plain = chosen.model_dump()
     with card("What did fine-tuning gain?", titles[""] if len(found) == 1 else ""), box("stack"):
@@ -32,7 +32,7 @@ def show(found: Sequence[TrainingView], query: Mapping[str, str]) -> None:
             tabs("Fine-tuning runs", titles, query, "training")
         state = partial(badge, _BADGES.get(chosen.state, ""), training_state(plain))
         details = training_facts(plain)
-        results = {label: details.pop(label) for label in list(details) if label not in _COSTS}
+        results = {named(label): details.pop(label) for label in list(details) if label not in _COSTS}
         facts({"State": state, **results})
         with disclosure("Loss and cost"):
             facts({**details, "Started": partial(when, chosen.began_at, "at")})

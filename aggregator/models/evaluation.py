@@ -85,7 +85,7 @@ class Evaluation:
     def wanted(self) -> str:
         """The class that would benefit most from more photographs. Empty if it makes no difference."""
         best = max(self.accuracy.classes, key=_expected_gain)
-        return best.name if _expected_gain(best) > WORTH else ""
+        return best.name if best.right < best.pictures and _expected_gain(best) > WORTH else ""
 
     def __str__(self) -> str:
         record = self.record
@@ -187,14 +187,11 @@ def accuracy_of(session: JobSession, context: JobContext | None, row: Model) -> 
 
 def of_rungs(session: JobSession, context: JobContext | None) -> dict[str, ModelAccuracy]:
     """Return the accuracy of each rung's newest measured version. A rung that has stopped learning has none."""
-    rows = (
-        row for row in versions.released(session).values() if row.is_top or scores.stored_for(session, row.backbone)
-    )
-    figures = {
-        row.rung: accuracy_of(session, context, row)
-        or accuracy_of(session, context, stored_accuracy.last_measured(session, row))
-        for row in rows
-    }
+    figures = {}
+    for rung, row in versions.released(session).items():
+        if row.is_top or scores.stored_for(session, row.backbone):
+            earlier = stored_accuracy.last_measured(session, row)
+            figures[rung] = accuracy_of(session, context, row) or accuracy_of(session, context, earlier)
     return {rung: figure for rung, figure in figures.items() if figure}
 
 

@@ -23,6 +23,8 @@ GROUPED_SHARE: Final = 0.25
 """Whole days or objects must cover this share of the pictures to stand for the fleet."""
 MOST_CHANGE: Final = 0.25
 """A reference no longer applies to a device whose number of pictures has changed by this share."""
+LEARNED_BY_HEART: Final = 0.95
+"""A model classifies at least this share of its training pictures correctly."""
 COPIES_WARNING: Final = "That is far more than the devices measure: check that they have no copies of test pictures"
 
 
@@ -155,7 +157,8 @@ def best_of(tested: ModelAccuracy | None, validated: ModelAccuracy | None) -> Mo
     """Test pictures come first. The aggregator cannot see whether devices have them, only that they are too easy."""
     if tested is None or validated is None:
         return tested or validated
-    return tested.model_copy(update={"may_be_copies": tested.claim.range[0] > validated.claim.range[1]})
+    is_far_above = tested.claim.range[0] > validated.claim.range[1]
+    return tested.model_copy(update={"may_be_copies": is_far_above and tested.value >= LEARNED_BY_HEART})
 
 
 def paired_with(own: Results, reference: Results) -> Results:

@@ -19,9 +19,8 @@ from typing import Final
 
 import bitfleet
 from bitfleet.demo.cli import deal_pictures
-from bitfleet.demo.ladder_fleet import LadderFleet
+from bitfleet.demo.ladder_fleet import Ladder, LadderFleet
 from bitfleet.demo.launch import INFERENCES_PER_DAY
-from bitfleet.demo.photo_demo import FOR_PHOTOGRAPHS
 from bitfleet.local.photo_fleet import PATIENCE_S, Json
 from bitfleet.local.processes import Child, Children, ProcessFleet, configure
 from bitfleet.machine import installed
@@ -38,6 +37,8 @@ MARGIN_PX: Final = 12
 DRAWING_MS: Final = 3_000
 """Charts and thumbnails are drawn after the page has loaded."""
 DEVICES: Final = ("attic", "cellar", "porch")
+LADDER: Final = Ladder(160, {"W4A4@128": 0.95})
+"""On test pictures, the demo's one-bit rung is too far below the others to be offered."""
 TABLE_TITLE: Final = "accuracy of that fleet"
 
 
@@ -45,7 +46,7 @@ def fleet_pages(page: Page, data: Path, folder: Path) -> None:
     """Run the demo's fleet until it has fine-tuned its rungs."""
     folder.mkdir()
     pictures = deal_pictures(str(data), folder, len(DEVICES), alpha=None, seed=1)
-    fleet = LadderFleet(folder, lambda *_: None, FOR_PHOTOGRAPHS, len(DEVICES), "auto")
+    fleet = LadderFleet(folder, lambda *_: None, LADDER, len(DEVICES), "auto")
     fleet.settings = {**fleet.settings, "page": True, "holdout": str(data.absolute() / "test")}
     with fleet:
         for name, share in zip(DEVICES, pictures.shares, strict=True):

@@ -51,8 +51,8 @@ def test_a_solved_fleet_charts_what_its_devices_report(open_fleet: Opener) -> No
         judges = bytes.fromhex(fleet.rows(Model)[-1].held_out)
         first.say_birth(rated=judges, answers=(Answers(0, 0, right), Answers(1, 0, 10 - right)))
     with fleet.context.store.reading() as session:
-        stored = timeline.stored_ratings(session, fleet.context)
-        assert [each.accuracy for each in timeline.rated_by_devices(session, fleet.context, stored)] == [0.8, 0.9]
+        series, _ = timeline.accuracy_by_rung(session, fleet.context)
+    assert [accuracy for _, accuracy in series["W8A8@8"]] == [0.8, 0.9]
 
 
 def test_a_slow_device_is_slow_in_training_or_in_transfers(open_fleet: Opener) -> None:

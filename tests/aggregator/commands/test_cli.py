@@ -202,7 +202,7 @@ def test_the_weights_that_are_fetched_are_those_of_the_model(state: Path, tmp_pa
 
 
 def test_a_precision_is_explained_in_a_sentence_and_in_figures(state: Path) -> None:
-    text = said(state, "explain", "pi-1")
+    text = said(state, "explain", "pi-1", "--verbose")
     assert "pi-1 runs W8A8: W8A8 is the best it can run" in text
     assert "modelled" in text
     assert told(state, "explain", "pi-1")["decision"]["needs"][0]["precision"] == "W8A8"

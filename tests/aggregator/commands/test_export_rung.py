@@ -146,7 +146,7 @@ def test_a_devices_file_keeps_its_bytes_and_has_a_full_card(ladder: Ladder, http
     from_server(http, "--rung", "W4A4")
     from_folder()
     assert sha256(Path("models/W8A8.onnx").read_bytes()).digest() == ladder.models["a"][-1].digest
-    for rung, accuracy in {"W8A8": "90.0%", "W4A4": "88.0%"}.items():
+    for rung, accuracy in {"W8A8": "90% on", "W4A4": "88% on"}.items():
         text = CliRunner().invoke(export_cli.app, ["card", f"models/{rung}.onnx"]).stdout
         for expected in (accuracy, "timm/resnet18.tv_in1k", "bsd-3-clause", "on synthetic pictures"):
             assert expected in text

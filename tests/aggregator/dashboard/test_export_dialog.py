@@ -48,5 +48,5 @@ def test_only_an_operator_has_a_rung_made_and_gets_it_with_its_card(tmp_path: Pa
         choose(page, api, "olga", "operator")
         expect(dialog.get_by_role("progressbar")).to_be_visible()
         server.tell("learn")
-        expect(dialog).to_contain_text("92 of 100 pictures")
+        expect(dialog).to_contain_text("92% on validation pictures")
         assert sha256(download(page, "Download model")).hexdigest() in download(page, "Model card").decode()

@@ -59,19 +59,22 @@ def test_the_models_page_has_a_row_for_each_rung_and_resets_their_training(open_
         page.goto(f"{server.url}/login")
         page.get_by_label("Token").fill(TOKEN)
         page.keyboard.press("Enter")
-        expect(page.locator(".stat-value").last).to_have_text("W8A8 and W4A4")
+        expect(page.locator(".models .stat-value")).to_have_text(["90%", "86%"])
+        expect(page.get_by_text("Latest rounds")).to_be_hidden()
+        page.get_by_text("Mistakes, gains and rounds").click()
+        expect(page.get_by_text("Latest rounds")).to_be_visible()
         page.get_by_role("link", name="Models").click()
         rungs = page.locator(".rungs tbody tr")
         expect(rungs).to_contain_text(
-            [re.compile(each) for each in ("W8A8.*90.0%.*100 mJ.*2 devices", "W4A4.*86.0%.*1 device", "W1A4.*none")]
+            [re.compile(each) for each in ("W8A8.*90%.*100 mJ.*2 devices", "W4A4.*86%.*1 device")]
         )
-        expect(rungs.last).to_contain_text("No device needs W1A4")
+        expect(page.locator(".rungs")).to_contain_text("No device needs W1A4")
         expect(rungs.get_by_role("link", name="Download")).to_have_count(2)
-        expect(page.get_by_role("heading", name=f"W8A8, version {top}")).to_be_visible()
+        expect(page.get_by_role("heading", name=f"W8A8@8, version {top}")).to_be_visible()
         expect(page.get_by_text("current")).to_have_count(0)
         expect(page.get_by_text(f"300 pictures in 2 classes, with {ROUNDS} rounds of fine-tuning")).to_be_visible()
         assert page.evaluate("document.documentElement.scrollWidth") == 390
-        rungs.get_by_role("link", name="W4A4", exact=True).click()
+        rungs.get_by_role("link", name="W4A4@8", exact=True).click()
         expect(page.get_by_text("with pretrained layers")).to_be_visible()
         page.get_by_role("button", name="Reset fine-tuning").click()
         page.get_by_role("dialog").get_by_role("button", name="Reset", exact=True).click()

@@ -285,7 +285,7 @@ def test_status_and_explain_show_what_each_device_gains(fleet: Fleet, tmp_path: 
     ("right", "verdict", "note"),
     [
         ({"alone": 60, "fleet": 62}, "too-few-to-tell", "on similar pictures"),
-        ({"only-device": 60, "fine-tuned": 90}, "only-device", "fine-tuning is unproven"),
+        ({"only-device": 60, "fine-tuned": 90}, "only-device", "on similar pictures"),
         ({"own-classifier": 60, "fine-tuned": 90}, "helps", "already benefits"),
         ({"alone": 101, "fleet": 60, "new": 5}, "unknown", "100 validation pictures"),
     ],
