@@ -81,6 +81,7 @@ class DeviceView(DeviceStatus):
     model_version: int
     not_asked: Exclusion | None = Field(default=None, description="why rounds exclude it; null if they do not")
     leaf: str = Field(default="", description="its leaf aggregator, if a root lists it")
+    architecture: str = Field(default="", description="of its job's top rung; empty without a ladder")
 
     @computed_field(description="the budget that applies, the operator's or the device's own; null for no limit")  # type: ignore[prop-decorator]
     @property
@@ -140,7 +141,6 @@ class DeviceDetail(DeviceView):
     network_advice: str = Field(default="", description="what another network would do for it, and how to move")
     turns: str = Field(default="", description="which flips the job learns from, in words")
     model: RunningModel | None = Field(default=None, description="what it runs; null without a ladder")
-    architecture: str = Field(default="", description="of its job's network")
     rung_accuracies: dict[str, ModelAccuracy] = Field(default={}, description="as in the ladder")
     not_fine_tuning: str = Field(default="", description="why it was left out of fine-tuning; empty if it was not")
     receipts: list[Receipt]

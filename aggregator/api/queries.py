@@ -15,7 +15,7 @@ from aggregator.api.members import device_agent_view
 from aggregator.api.models import ClassesView, ClassView, DoubtView
 from aggregator.api.paging import ALL, Page, Window, page_of, view
 from aggregator.api.rounds import update_bytes
-from aggregator.api.running import running_models
+from aggregator.api.running import model_on
 from aggregator.budgets import balance, training_budget
 from aggregator.budgets.training_budget import DAY_S
 from aggregator.classes.lists import ClassList
@@ -27,12 +27,11 @@ from aggregator.ladder.training import training_team
 from aggregator.ladder.turns import words as turn_words
 from aggregator.members import rollout
 from aggregator.models import deployed, evaluation, versions
-from aggregator.models.deployed import Deployed
 from aggregator.models.gains import MOST_DEVICES
 from aggregator.rounds import eligibility, kinds
 from aggregator.rounds.kinds import masked_solve, tune
 from aggregator.storage import columns
-from aggregator.storage.job_state import stored_models, stored_sums
+from aggregator.storage.job_state import stored_sums
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import (
     TOP_RUNG,
@@ -129,8 +128,6 @@ def device_detail(session: JobSession, fleet: FleetContext, name: str) -> device
     newest = select(Update).where(Update.device == name).order_by(Update.received_at.desc()).limit(RECEIPTS_SHOWN)
     counts = session.scalars(select(RefusalCount).where(RefusalCount.device == name))
     context = fleet.jobs[row.job]
-    version = stored_models.newest_with_file(session, row.model_digest)
-    files = [] if version is None else [Deployed(version, standing[name]["model_precision"], 1, None)]
     return view(
         device_schemas.DeviceDetail,
         row,
@@ -150,8 +147,7 @@ def device_detail(session: JobSession, fleet: FleetContext, name: str) -> device
         gain=gains.of_device(session, context, row),
         network_advice=other_network.advise(session, context, [row]),
         turns=turn_words.of_job(session, context),
-        model=next(iter(running_models(session, context, files)), None),
-        architecture=context.job.architecture,
+        model=model_on(session, context, row),
         rung_accuracies=evaluation.of_rungs(session, context) if context.job.solves else {},
         not_fine_tuning=training_team.why_left_out(session, row),
         receipts=[view(device_schemas.Receipt, update) for update in session.scalars(newest)],
@@ -317,7 +313,9 @@ def _device(fleet: FleetContext, row: Device, excluded: eligibility.Exclusions) 
     """Return the fields of `DeviceView` that are not columns of the row."""
     report = row.report
     budget = allowance.budget_of(row)
+    job = fleet.jobs[row.job].job
     return {
+        "architecture": job.architecture if job.solves else "",
         "budget": str(budget),
         "above_idle_j_per_day": allowance.above_idle_j(row) if budget.includes_idle else None,
         "stated_j_per_day": row.info_or_blank.budget_j_per_day,

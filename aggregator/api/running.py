@@ -5,12 +5,13 @@ from collections.abc import Sequence
 from pydantic import BaseModel, Field
 
 from aggregator.context import JobContext
-from aggregator.models import evaluation
+from aggregator.models import evaluation, exports
 from aggregator.models.deployed import Deployed
 from aggregator.policy.accuracy import ModelAccuracy
 from aggregator.pretrained import credit
+from aggregator.storage.job_state import stored_models
 from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Model
+from aggregator.storage.tables import Device, Model
 from protocol.model._rung_names import model_name
 
 
@@ -45,3 +46,11 @@ def running_models(session: JobSession, context: JobContext, running: Sequence[D
                 accuracy_record=evaluation.accuracy_of(session, context, row),
             )
     return list(by_rung.values())
+
+
+def model_on(session: JobSession, context: JobContext, device: Device) -> RunningModel | None:
+    """Describe the file that a device has announced. The version in its telemetry may lag behind."""
+    version = stored_models.newest_with_file(session, device.model_digest)
+    files = () if version is None else exports.of_version(session, version)
+    running = [Deployed(file.version, file.precision, 1, None) for file in files if file.digest == device.model_digest]
+    return next(iter(running_models(session, context, running)), None)

@@ -103,7 +103,7 @@ def device_table(answer: list[Json], url: str = "") -> RenderableType:
         "device": "id",
         "name": "display_name",
         "status": _standing,
-        "precision": running,
+        "precision": lambda row: rung_namer(row.get("architecture"))(running(row)),
         "model": _version,
         "pictures": "samples",
         "budget J/day": _budget,
@@ -168,7 +168,7 @@ def explanation(device: Json, *, verbose: bool = False) -> RenderableType:
         why = device.get("reason") or "one is chosen when the next round starts"
         return Group(name + shown(f": no precision yet; {why}"), *lines)
     choice = DeviceChoice.view(device["decision"])
-    named = _rung_namer(device, choice)
+    named = rung_namer(device.get("architecture"))
     answer = [name + shown(named(f" runs {running(device)}: {device['reason']}")), *_part(device, choice)]
     if model := device.get("model"):
         answer.append(shown(f"{model_title(model)}: {model_accuracy(model)}"))
@@ -178,12 +178,8 @@ def explanation(device: Json, *, verbose: bool = False) -> RenderableType:
     return Group(*answer, *lines, *(_details(device, choice) if verbose else ()))
 
 
-def _rung_namer(device: Json, choice: DeviceChoice) -> Callable[[str], str]:
-    return rung_namer(device.get("architecture") if choice.is_on_ladder else None)
-
-
 def _details(device: Json, choice: DeviceChoice) -> list[RenderableType]:
-    named = _rung_namer(device, choice)
+    named = rung_namer(device.get("architecture"))
     accuracies = expected_accuracies(choice, device.get("rung_accuracies", {}))
     if choice.is_on_ladder:
         basis = (
@@ -241,7 +237,9 @@ def _part(device: Json, choice: DeviceChoice) -> list[Text]:
     if share := used(device.get("budget_used")):
         lines.append(shown(f"Its budget is {device['budget']}, {share} used."))
     if awaited := choice.awaited(device["precision"]):
-        lines.append(shown(f"It changes to {_rung_namer(device, choice)(awaited.precision)} once that is ready."))
+        lines.append(
+            shown(f"It changes to {rung_namer(device.get('architecture'))(awaited.precision)} once that is ready.")
+        )
     elif not choice.feasible:
         least = device.get("smallest_budget")
         would = f"; the smallest budget that works is {least}" if least and least not in device["reason"] else ""

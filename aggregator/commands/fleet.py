@@ -141,11 +141,12 @@ def _summary(answer: Json, *, verbose: bool) -> list[str]:
         evaluation = answer["evaluation"]
         lines.append(evaluation["advice"] if evaluation else "")
     progress = answer["progress"]
-    detail = "" if progress["is_idle"] else outlook(progress) or answer["activity"]
-    lines.append(f"{progress['title']}. {detail}".strip())
+    is_waiting = not (progress["is_idle"] or progress["is_timed"])
+    now = answer["activity"] if is_waiting else ""
+    lines.append(now or f"{progress['title']}. {outlook(progress)}".strip())
     left_out = [device for device in answer["live"] if device["not_fine_tuning"]]
     if verbose:
-        lines += [answer["activity"]] if answer["activity"] != detail else []
+        lines += [] if is_waiting else [answer["activity"]]
         lines += [*_rungs(answer), *map(not_fine_tuning, left_out[:MOST_TOLD]), answer["accuracy"]]
     elif left_out and progress["step"]:
         lines.append(f"Left out for their budgets: {some_of([device['id'] for device in left_out])}.")

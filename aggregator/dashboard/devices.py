@@ -16,6 +16,7 @@ from aggregator.api.device_schemas import DeviceView
 from aggregator.api.members import ApplicantView, TokenView, applicant_views, token_views
 from aggregator.api.paging import Window
 from aggregator.api.queries import DeviceFilter
+from aggregator.api.words import rung_namer
 from aggregator.dashboard import card_dialog, questions, words
 from aggregator.dashboard.dialogs import Question, offer
 from aggregator.dashboard.frame import ROOT_PAGE, Page
@@ -185,7 +186,7 @@ def _why_not(row: DeviceView) -> str:
 
 
 def _runs(row: DeviceView) -> None:
-    runs(row.model_precision or row.precision)
+    runs(rung_namer(row.architecture)(row.model_precision or row.precision))
     if row.moving_to:
         say(f"moving to {row.moving_to}", "soft small", "div")
 

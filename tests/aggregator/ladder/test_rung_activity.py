@@ -83,6 +83,7 @@ def test_a_device_shows_the_rung_that_it_runs_beside_the_one_that_it_moves_to(op
     with client_of(api_context_of(ladder.fleet)) as http:
         found = http.get("/api/v1/devices/a").json()
         assert (found["model_precision"], found["moving_to"], found["precision"]) == ("W8A8", "W4A4", "W4A4")
+        assert found["model"]["version"] == ladder.released(found["model"]["rung"]).version
         assert "W8A8@8, moving to W4A4@8" in run_command(http, "status")
         report(device, model_version=ladder.released("W4A4").version)
         found = http.get("/api/v1/devices/a").json()
