@@ -51,7 +51,7 @@ MOST_TOLD: Final = 10
 """Number of devices for which `status` adds a line below the table."""
 MOST_ROWS: Final = 10
 """The row limit of the `status` table, which keeps the problems above it on the screen."""
-DEVICES: Final[Columns] = {
+_FEW_COLUMNS: Final[Columns] = {
     "device": "id",
     "name": "display_name",
     "status": presence,
@@ -59,9 +59,8 @@ DEVICES: Final[Columns] = {
     "progress": lambda row: f"{row['progress']:.0%}" if row["task"] and row["status"] != Status.OFFLINE else "",
     "precision": running,
     "budget used": lambda row: used(row.get("budget_used")),
-    "last update": lambda row: ago(row.get("last_update_at", 0.0)),
 }
-_FEW_COLUMNS: Final[Columns] = {title: cell for title, cell in DEVICES.items() if title != "last update"}
+DEVICES: Final[Columns] = {**_FEW_COLUMNS, "last update": lambda row: ago(row.get("last_update_at", 0.0))}
 _RUNG_KEYS: Final = ("precision", "model_precision", "moving_to")
 SEVERITIES: Final = {"critical": "red", "warning": "yellow", "info": "blue"}
 
