@@ -34,11 +34,11 @@ def running_models(session: JobSession, context: JobContext, running: Sequence[D
         if file.precision in by_rung:
             by_rung[file.precision].devices += file.devices
         elif row is not None and row.held_out:
-            is_current = row.version >= credit.last_move(session)
+            name = model_name(file.precision, context.job.network)
+            if row.version < credit.last_move(session):
+                name = "The previous network"
             by_rung[file.precision] = RunningModel(
-                name=model_name(file.precision, context.job.network)
-                if is_current
-                else f"{file.precision} of the old network",
+                name=name,
                 rung=file.precision,
                 version=row.version,
                 fine_tuned=bool(row.trained),

@@ -136,9 +136,9 @@ def _summary(answer: Json, *, verbose: bool) -> list[str]:
     """Describe a pretrained fleet's models and its work."""
     models = answer["models"]
     lines = [f"{model_title(model)}: {model_accuracy(model)}" for model in models] or ["No model yet."]
-    if not verbose and models and not any((model["accuracy_record"] or {}).get("range") for model in models):
-        evaluation = answer["evaluation"]
-        lines.append(evaluation["advice"] if evaluation else "")
+    evaluation = answer["evaluation"]
+    if evaluation and not (verbose or evaluation["range"]):
+        lines.append(evaluation["advice"])
     progress = answer["progress"]
     is_waiting = not (progress["is_idle"] or progress["is_timed"])
     now = answer["activity"] if is_waiting else ""

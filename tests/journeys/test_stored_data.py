@@ -62,6 +62,11 @@ SNAPSHOTS = sorted(COMPATIBILITY.glob("*/stored.tar.xz"))
 LADDERS = ("b8b41eab/ladder.tar.xz", "b9be3ea8/ladder.tar.xz", "9ae72210/ladder.tar.xz")
 WITH_ACCOUNTS = LADDERS[1:]
 WITH_FLIPS = LADDERS[2]
+REWORDED = {
+    "that was measured": "these flips were measured",
+    "mirroring or turning them makes": "flips make",
+    "mirroring or turning keeps": "flips keep",
+}
 LIFETIME_ACCOUNTS = {
     WITH_FLIPS: {
         "barn": {"pictures": 6, "answers_j": 3.038, "learning_j": 34.434, "training_j": 148.722},
@@ -291,7 +296,10 @@ def test_a_fleet_keeps_its_flips_requests_gains_and_trainings(tmp_path: Path) ->
     overrides = {"state_dir": tmp_path / "fleet", "http_port": 0, "broker_port": 0}
     with running(load(environment={}, overrides=overrides)) as (service, http):
         for job in expected["jobs"]:
-            assert http.get("/api/v1/ladder", params={"job": job}).json()["turns"] == expected["turns"][job]
+            flips = expected["turns"][job]
+            for old, new in REWORDED.items():
+                flips = flips.replace(old, new)
+            assert http.get("/api/v1/ladder", params={"job": job}).json()["turns"] == flips
             with service.api.fleet.jobs[job].store.reading() as session:
                 assert requests.stored(session) == expected["requested rungs"][job]
             trainings = http.get("/api/v1/trainings", params={"job": job}).json()

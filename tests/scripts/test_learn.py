@@ -137,7 +137,7 @@ def test_a_fleet_of_one_has_the_same_bits_and_gets_a_second_job(home: Path, mode
         served = fleet.model(device.id).export(tmp_path / "served.onnx")
         assert model.export(tmp_path / "learned.onnx").read_bytes().startswith(served.read_bytes())
         until(lambda: "similar pictures" in fleet.status().accuracy)
-        until(lambda: re.search(r"\d+ of \d+ pictures correct", model.accuracy.summary)[0] in fleet.status().accuracy)
+        until(lambda: getattr(fleet.model(device.id).accuracy, "on_similar", None) == model.accuracy.on_similar)
         assert "version 3" in typed(tmp_path, "classify", photographs("flower")[0])
         assert "W8A8.onnx" in typed(tmp_path, "export")
 
@@ -233,7 +233,7 @@ def test_timings_are_cached_unless_a_limit_depends_on_them(home: Path, monkeypat
 def test_a_limit_picks_a_lower_rung(home: Path, limit) -> None:
     model = bitfleet.learn(home / "pictures", start=home / "small", **limit)  # a limit ignores cached timings
     assert (model.precision, model.pixels) == ("W8A8", 24)
-    assert "pictures correct" in model.accuracy.summary
+    assert "Cross-validated on 78 pictures" in model.accuracy.summary
 
 
 @pytest.mark.usefixtures("steady")
@@ -259,7 +259,7 @@ def test_training_runs_and_is_reported(home: Path, model, tmp_path: Path, caplog
     assert training.before > 0
     trained.report(tmp_path / "report.html")
     report = (tmp_path / "report.html").read_text()
-    assert f"{training.before:.1%} → {training.after:.1%}" in report
+    assert f"{training.before:.0%} → {training.after:.0%}" in report
     assert "training loss" in report
     assert "A gain is unproven" in report
 

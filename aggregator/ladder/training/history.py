@@ -207,22 +207,27 @@ def _view(
 
 def _result(session: JobSession, context: JobContext, logged: Validation) -> TrainingResult:
     """Add the figures that both versions have everywhere else. A rejected one was not run on the test pictures."""
-    before = after = None
-    baseline, candidate = (
-        session.get(Model, version) if version else None for version in (logged.baseline, logged.candidate)
-    )
-    if baseline and candidate:
-        before = evaluation.accuracy_of(session, context, baseline)
-        after = evaluation.accuracy_of(
-            session, context, stored_models.first_released(session, candidate.backbone) or candidate
-        )
-    worth = after.claim.worth if after and after.basis is not Basis.TEST else logged.pictures
-    if before and after and before.basis is after.basis and before.pictures == after.pictures:
+    before, after = _accuracies(session, context, logged)
+    if before and after and (before.basis, before.pictures) == (after.basis, after.pictures):
         change = judge_change(after.value - before.value, after.claim.worth)
     else:
-        before = after = None
+        worth = after.claim.worth if after and after.basis is not Basis.TEST else logged.pictures
         change = judge_change(logged.after - logged.before, worth)
+        before = after = None
+    if change is Change.NO_CLEAR_CHANGE and not (after and after.range):
+        change = Change.TOO_FEW  # they may all show one day or object
     return TrainingResult(**logged.model_dump(), accuracy_before=before, accuracy_after=after, change=change)
+
+
+def _accuracies(
+    session: JobSession, context: JobContext, logged: Validation
+) -> tuple[ModelAccuracy | None, ModelAccuracy | None]:
+    baseline = session.get(Model, logged.baseline) if logged.baseline else None
+    candidate = session.get(Model, logged.candidate) if logged.candidate else None
+    if baseline is None or candidate is None:
+        return None, None
+    result = stored_models.first_released(session, candidate.backbone) or candidate
+    return evaluation.accuracy_of(session, context, baseline), evaluation.accuracy_of(session, context, result)
 
 
 def _loss(training: _Rounds, merging: Round, log: Mapping[int, Entry], of_leaves: Sequence[LeafSum]) -> float | None:

@@ -49,12 +49,16 @@ class TaskCosts:
             sentences.append(UNPROVEN)
         elif own and own.change is Change.TOO_FEW:
             sentences.append(MORE_PICTURES)
+        before, after = (own.before, own.after) if own else (None, None)
+        if own and own.accuracy_before and own.accuracy_after:
+            before = own.accuracy_before.value
+            after = own.accuracy_after.value
         return Training(
             rung=rung,
             state=found.state.value,
             losses=tuple(step.loss for step in found.steps if step.loss is not None),
-            before=own.before if own else None,
-            after=own.after if own else None,
+            before=before,
+            after=after,
             seconds=sum(each.wall_s for each in tasks),
             energy_mj=work_mj(sum(each.cpu_s for each in tasks)),
             sent_bytes=sum(each.sent_bytes for each in tasks),

@@ -212,7 +212,8 @@ def test_a_budget_of_zero_is_shown_as_such_and_mains_removes_it(state: Path) -> 
     said(state, "budget", "pi-1", "0")
     text = said(state, "explain", "pi-1")
     assert "nothing fits 0 J/day" in text
-    assert "its limits cannot be met; the smallest budget that works is " in text
+    assert "its limits cannot be met" in text
+    assert text.count("the smallest budget that works is ") == 1
     said(state, "budget", "pi-1", "mains")
     assert "mains" in said(state, "devices")
     assert told(state, "explain", "pi-1")["feasible"] is True

@@ -55,7 +55,7 @@ def test_a_paused_training_has_one_story(open_fleet: Opener) -> None:
         assert words in told
     assert [words for words in ("aborted", "is being", "goes on") if words in told] == []
     for text in (told, str(drawn(lambda: card.show([found], {})))):
-        assert "80% → 84% on validation pictures: no clear change" in text
+        assert "80% → 84% on validation pictures: too few to tell" in text
         assert "0.40, 0.20, 0.13, 0.10" in text
 
     with ladder.fleet.context.store.transaction() as session:  # as an earlier release has stored it
