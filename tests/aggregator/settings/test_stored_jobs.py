@@ -60,7 +60,7 @@ def test_secondary_jobs_continue_too(tmp_path: Path, start: Start) -> None:
     with closing(sqlite3.connect(tmp_path / DATABASE)) as database, database:
         copied = "digest, made_at, precisions, backbone, held_out, released, rated_accuracy, rated_pictures"
         copied += ", rung, on_trial, trained, scores, pictures, confidence"
-        copied += ", sums, coverage, missing, trained_in, is_approved, inputs"
+        copied += ", sums, coverage, missing, trained_in, is_approved, inputs, accuracies"
         database.execute(f"INSERT INTO models (job, version, {copied}) SELECT 'night', 7, {copied} FROM models")
     assert start(night).jobs["night"].job.architecture == SHALLOW.spec
     assert stored_jobs(tmp_path)["night"].version == 7
