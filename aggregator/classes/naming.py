@@ -366,7 +366,8 @@ def _outdate_sums(session: JobSession, before: GrowingList, after: GrowingList) 
     """After a merge, all labels are checked again. After a removal or its undoing, its devices send new sums."""
     if before.same != after.same[: len(before.same)]:
         session.execute(update(DeviceSums).values(checked_at=0.0))
-    if not (changed := tuple(before.names[at] for at in set(before.removed) ^ set(after.removed))):
+    positions = set(before.removed) ^ set(after.removed)  # a leaf may first hear of a class after its removal
+    if not (changed := tuple(name for at, name in enumerate(before.names) if at in positions)):
         return
     for name, stored in session.execute(_listeners(session).add_columns(columns.CLASSES)).all():
         own = json.loads(stored)

@@ -36,6 +36,7 @@ from aggregator.cli import app as aggregator_commands
 from aggregator.config import load
 from aggregator.context import JobContext
 from aggregator.ladder import requests
+from aggregator.models import scores
 from aggregator.settings.stored_jobs import stored_jobs
 from aggregator.storage.backup import tarfile
 from aggregator.storage.tables import CALIBRATION, MAIN, Device, Round, Task
@@ -89,6 +90,16 @@ def stored(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
     with tarfile.open(request.param) as archive:
         archive.extractall(tmp_path, filter="data")
     return tmp_path
+
+
+@pytest.fixture
+def stored_ranking(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Rank rungs by their stored scores. With owls, any of these tiny networks may win, and devices move to it."""
+    comparable = scores.comparable
+    first = {}
+    monkeypatch.setattr(
+        scores, "comparable", lambda session, key: first.setdefault((session.job, key), comparable(session, key))
+    )
 
 
 def test_a_fleet_continues_with_the_settings_that_it_had(stored: Path) -> None:
@@ -162,6 +173,7 @@ def test_a_pretrained_fleet_and_its_camera_go_on_learning(
 
 
 @pytest.mark.parametrize("archive", LADDERS)
+@pytest.mark.usefixtures("stored_ranking")
 def test_a_fleet_with_two_trained_rungs_learns_a_new_class_on_both(tmp_path: Path, archive: str) -> None:
     expected = unpack(archive, tmp_path)
     probe = tmp_path / "probe"
