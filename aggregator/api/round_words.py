@@ -81,6 +81,10 @@ def accuracy_change(result: Json) -> str:
 
 def training_facts(training: Json) -> dict[str, str]:
     """Return what is known of a training, by label."""
+    return training_results(training) | training_costs(training)
+
+
+def training_results(training: Json) -> dict[str, str]:
     facts = {}
     for result in training["results"]:
         label = "Accuracy" if [result["rung"]] == training["rungs"] else result["rung"]
@@ -89,6 +93,11 @@ def training_facts(training: Json) -> dict[str, str]:
         facts["Note"] = f"{UNPROVEN}."
     elif any(result.get("change") == Change.TOO_FEW for result in training["results"]):
         facts["Note"] = f"{MORE_PICTURES}."
+    return facts
+
+
+def training_costs(training: Json) -> dict[str, str]:
+    facts = {}
     if losses := [f"{step['loss']:.2f}" for step in training["steps"] if step["loss"] is not None]:
         facts["Loss"] = ", ".join(losses)
     if training["ended_at"]:

@@ -4,7 +4,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Final
 
-from aggregator.api.round_words import training_facts, training_state, training_title
+from aggregator.api.round_words import training_costs, training_results, training_state, training_title
 from aggregator.dashboard import charts
 from aggregator.dashboard.parts import badge, box, card, disclosure, facts, tabs, when
 from aggregator.ladder.training.history import TrainingState, TrainingView
@@ -16,7 +16,6 @@ _BADGES: Final = {
     TrainingState.REJECTED: "rolled-back",
     TrainingState.DIVERGED: "rolled-back",
 }
-_COSTS: Final = frozenset({"Loss", "Time", "Cost", "Energy", "Traffic"})
 
 
 def show(found: Sequence[TrainingView], query: Mapping[str, str], named: Callable[[str], str] = str) -> None:
@@ -31,11 +30,10 @@ def show(found: Sequence[TrainingView], query: Mapping[str, str], named: Callabl
         if len(found) > 1:
             tabs("Fine-tuning runs", titles, query, "training")
         state = partial(badge, _BADGES.get(chosen.state, ""), training_state(plain))
-        details = training_facts(plain)
-        results = {named(label): details.pop(label) for label in list(details) if label not in _COSTS}
+        results = {named(label): text for label, text in training_results(plain).items()}
         facts({"State": state, **results})
         with disclosure("Loss and cost"):
-            facts({**details, "Started": partial(when, chosen.began_at, "at")})
+            facts({**training_costs(plain), "Started": partial(when, chosen.began_at, "at")})
             losses = {step.round: step.loss for step in chosen.steps if step.loss is not None}
             if len(losses) > 1:
                 charts.by_round(losses, y="training loss")

@@ -51,10 +51,10 @@ def _errors(features: Features, flips: Turn, roots: int) -> Float64:
     for fold in np.unique(plain.folds_R):
         seen = rows.take(rows.folds_R != fold)
         labels_K = np.unique(seen.labels_R)
-        if len(labels_K) < LEAST_CLASSES or not seen.penalty(roots).all():
+        if len(labels_K) < LEAST_CLASSES or not (penalty_I := seen.penalty(roots)).all():
             continue
         y_RK = (seen.labels_R[:, None] == labels_K) * seen.x_RJ[:, -1:]
-        w_JK = regress(seen.x_RJ, y_RK, seen.penalty(roots))
+        w_JK = regress(seen.x_RJ, y_RK, penalty_I)
         counts_N = (plain.folds_R == fold) & np.isin(plain.labels_R, labels_K)
         unseen = plain.take(counts_N)
         errors_N[counts_N] = np.square(unseen.x_RJ @ w_JK - (unseen.labels_R[:, None] == labels_K)).sum(axis=1)

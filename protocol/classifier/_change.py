@@ -4,9 +4,11 @@ from enum import StrEnum
 from math import sqrt
 from typing import Final
 
+from protocol.classifier.accuracy import _Z
+
 LARGE_GAIN: Final = 0.1
 """Pictures that cannot rule out this gain are too few to report none."""
-_MARGIN: Final = 1.645 * sqrt(0.25)
+_MARGIN: Final = _Z * sqrt(0.25)
 """Half of the 90 % interval for one picture, if two models disagree on a quarter of the pictures."""
 _LEAST_WORTH: Final = 10
 """Below this, the normal approximation does not hold."""
