@@ -15,6 +15,7 @@ import numpy as np
 import numpy.typing as npt
 from PIL import Image
 
+from bitfleet._own_packages import is_agent_only
 from bitfleet.errors import Error, as_error, hiding_file
 from bitfleet.evaluation import Evaluation, Prediction
 from bitfleet.selection import Splits, open_splits, select
@@ -339,7 +340,7 @@ def load(path: StrPath, *, threads: int = 1) -> Model:
         model = Model(onnx, threads=threads)
     except Error as error:
         raise Error(f"model {path}: {error}") from error
-    if model.accuracy is None and not hiding_file("export"):
+    if model.accuracy is None and not (is_agent_only() or hiding_file("export")):
         from export.card_facts import from_index  # noqa: PLC0415 (a user's export.py may hide the package)
 
         model.accuracy = _stated_accuracy(from_index(path_of(path).parent, onnx))
