@@ -11,10 +11,10 @@ from pathlib import Path
 from typing import Any, Final
 
 from edge.data import camera_traps
-from edge.data.class_folders import BINARY_TABLES, EDGE_IMPULSE, EXPORTS, LISTS
+from edge.data.class_folders import BINARY_TABLES, EDGE_IMPULSE, EXPORTS, LISTS, PICTURES, part_of
 from edge.data.csv_text import numbered_rows
 from edge.data.dataset import DataError, OtherContent, UnusableLabels
-from edge.data.label_columns import IN_NAMES, LABEL_WORDS, PICTURE_WORDS, words_of
+from edge.data.label_columns import IN_NAMES, LABEL_WORDS, PICTURE_WORDS, has_label_word, words_of
 from edge.data.memory_limit import usable_memory_bytes
 from edge.data.picture_names import PictureIndex
 from edge.data.sheet import GUESSES, Sheet, check_padding, sheet_of
@@ -30,6 +30,7 @@ _CODE_PAGES: Final = ("cp1252", "cp1250", "cp1251", "cp1253", "cp1254", "cp1257"
 _SAMPLE_NAMES: Final = 20
 _NUMBERED_COLUMNS: Final = 16
 """Empty columns among the first ones stay, so that messages give the others their true numbers."""
+_CLASS_LISTS: Final = ("synsets.txt", "classes.txt")
 _VALUE: Final = re.compile(r"\S")
 EXPECTED_ROWS: Final = "expected a row with file name and class for each picture"
 _AS_CSV: Final = "save it as CSV, with a file name and a label in each row"
@@ -38,6 +39,8 @@ _AS_CSV: Final = "save it as CSV, with a file name and a label in each row"
 def read_sheet(path: Path, pictures: PictureIndex) -> Sheet:
     """Raise DataError if the file is unreadable, or of an unknown kind."""
     name = path.name.lower()
+    if is_label_list(path) and (listed := _of_list(path, pictures)):
+        return listed
     if name.endswith((*BINARY_TABLES, *LISTS)):
         raise DataError(f"{path}: {path.suffix} files are not read: if it has labels, {_AS_CSV}")
     if name.endswith((EDGE_IMPULSE, ".xml")) or (name.endswith(".json") and is_export(path)):
@@ -54,6 +57,29 @@ def read_sheet(path: Path, pictures: PictureIndex) -> Sheet:
     if is_of_label_studio(sheet.header):
         return replace(sheet, rows=annotated_rows(sheet.header, sheet.rows))
     return sheet
+
+
+def is_label_list(path: Path) -> bool:
+    """Whether a file has a name such as `train.txt` or `labels.txt`."""
+    return path.suffix.lower() == ".txt" and bool(part_of(path.name) or has_label_word(path.stem))
+
+
+def _of_list(path: Path, pictures: PictureIndex) -> Sheet | None:
+    """Read lines such as `a.jpg 3`, as Caffe and Datumaro write them. None if most lines have another form."""
+
+    def lines_of(file: Path) -> list[str]:
+        return [line.strip() for line in _read_text(file, pictures).splitlines() if line.strip()]
+
+    lines = [line.rsplit(maxsplit=1) for line in lines_of(path)]
+    rows = [row for row in lines if row[1:] and row[0].lower().endswith(PICTURES) and re.fullmatch(r"[\w-]+", row[1])]
+    if 2 * len(rows) <= len(lines):
+        return None
+    names = {}
+    if class_list := next(filter(Path.is_file, map(path.with_name, _CLASS_LISTS)), None):
+        names = {str(number): name for number, name in enumerate(lines_of(class_list))}
+    if all(names.get(label) for _, label in rows):
+        rows = [[picture, names[label]] for picture, label in rows]
+    return Sheet(["file", "label"], rows)
 
 
 def _of_package(path: Path, pictures: PictureIndex) -> Sheet:

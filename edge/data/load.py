@@ -4,6 +4,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
 from edge.data.dataset import Classes, DataError, Dataset
+from edge.data.label_formats import is_label_list
 from protocol.model.architecture import Shape
 
 if TYPE_CHECKING:
@@ -50,7 +51,9 @@ def open_source(source: Path, *, held_out: bool = False) -> "LabelledPictures":
     from edge.data.source import open_folder  # noqa: PLC0415
 
     file, _ = split_column(source)
-    is_label_file = file.is_file() and file.name.lower().endswith((*TABLES, *EXPORTS, *BINARY_TABLES))
+    is_label_file = file.is_file() and (
+        file.name.lower().endswith((*TABLES, *EXPORTS, *BINARY_TABLES)) or is_label_list(file)
+    )
     if not is_label_file and is_archive(source):
         source = unpacked(source)
     if source.is_dir():

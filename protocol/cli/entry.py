@@ -1,6 +1,7 @@
 """Start one of the programs. Imports no library, so that it can report a missing one."""
 
 import gc
+import os
 import signal
 import sys
 from collections.abc import Iterator
@@ -38,6 +39,7 @@ def importing() -> Iterator[None]:
 def starting(command: str, extra: str) -> Iterator[None]:
     """Prepare the terminal, and exit without a traceback if an extra is missing, or on Ctrl-C."""
     replace_unprintable()
+    os.environ.pop("MPLBACKEND", None)  # plots go into files, and a notebook's backend may not be installed here
     try:
         yield
     except KeyboardInterrupt:

@@ -244,3 +244,16 @@ def test_an_archive_is_not_unpacked_past_the_limit(tmp_path: Path, monkeypatch: 
     with pytest.raises(DataError, match="damaged"):
         open_source(path)
     assert not list(tmp_path.rglob("*.jpg"))
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_a_list_of_labels_is_read_and_cameras_are_not_classes(tmp_path: Path, encoding: str) -> None:
+    labels = {f"cam{number % 2}/img {number}.jpg": number // 2 for number in range(4)}
+    for name in labels:
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).touch()
+    (tmp_path / "train.txt").write_text("".join(f"{name} {label}\r\n" for name, label in labels.items()), encoding)
+    (tmp_path / "synsets.txt").write_text("red fox\nbadger\n", encoding)
+    with pytest.raises(DataError, match=r"do not match the classes in train\.txt"):
+        open_source(tmp_path)
+    assert list(open_source(tmp_path / "train.txt").class_names) == ["badger", "red fox"]
