@@ -478,6 +478,8 @@ def _filled(table: dict[str, Any], start: Path | None, prefix: str, stored: Stor
             solves = table["classifier"] == SOLVED
             network = networks.parse(str(table["architecture"])) if solves else None
             filling = defaults.of_new(solves=solves, starts=start is not None, network=network)
+        if table["classifier"] == SOLVED:
+            table = defaults.required_by(networks.parse(str(table["architecture"]))) | table
         job = defaults.fill(table, filling, lambda every: Job(**every), (ValueError, ProtocolError))
     except (ValueError, ProtocolError) as error:
         raise ConfigError(f"[{prefix.rstrip('.')}]: {error}") from error

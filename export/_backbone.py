@@ -56,7 +56,7 @@ class CheckedBackbone:
 
 
 class _FeatureReference(IntegerNetwork):
-    """The reference, divided at the classifier's input."""
+    """A reference that keeps the features of each picture."""
 
     def __init__(self, graph: Graph[FoldedInteger]) -> None:
         super().__init__(graph)
@@ -67,9 +67,6 @@ class _FeatureReference(IntegerNetwork):
         (name,) = self.architecture.layers[-1].inputs
         self.features.update(zip(_picture_keys(pictures_NCHW), values[name], strict=True))
         return values
-
-    def classify(self, features_NI: UInt8) -> Float32:
-        return self._linear(self.architecture.layers[-1], features_NI).astype(np.float32)
 
 
 def _picture_keys(pictures_NCHW: UInt8) -> list[bytes]:
@@ -87,7 +84,9 @@ def export_backbone(job: ExportJob) -> tuple[Export, CheckedBackbone]:
     bare = integer_model(graph)
     reference = _FeatureReference(graph)
     export = _finish(job, bare, reference, compare(bare, reference, job.pictures_NCHW))
-    return export, CheckedBackbone(export.digest, len(bare), replace(graph, nodes={}), reference.features)
+    if export.report.features_NI is not None:
+        reference.features = dict(zip(_picture_keys(job.pictures_NCHW), export.report.features_NI, strict=True))
+    return export, CheckedBackbone(export.digest, len(bare), replace(graph, nodes={}, frozen={}), reference.features)
 
 
 def replace_classifier(backbone: CheckedBackbone, file: bytes, job: ExportJob) -> tuple[Export, CheckedBackbone]:
@@ -100,7 +99,7 @@ def replace_classifier(backbone: CheckedBackbone, file: bytes, job: ExportJob) -
             constant.CopyFrom(numpy_helper.from_array(constants[constant.name], constant.name))
     model.graph.output[0].type.tensor_type.shape.dim[1].dim_value = job.architecture.classes
     bare = serialize(model)
-    reference = _FeatureReference(graph)
+    reference = IntegerNetwork(graph)
     features_NI = np.stack([backbone.features[key] for key in _picture_keys(job.pictures_NCHW)])
     export = _finish(job, bare, reference, _run_and_compare(job, bare, reference.classify(features_NI)))
     return export, replace(backbone, digest=export.digest, graph_bytes=len(bare))
@@ -132,7 +131,12 @@ def _run_and_compare(job: ExportJob, model: bytes, expected_NL: Float32) -> Repo
     picture = _first_difference(logits_NL, expected_NL, exact=True)
     if picture is not None:
         raise CheckFailed(f"{job.precision} model with a new classifier, picture {picture}: logits differ")
-    return Report(len(logits_NL), bit_equal=True, largest_difference=0.0, predictions_N=logits_NL.argmax(axis=1))
+    return Report(
+        len(logits_NL),
+        bit_equal=not job.architecture.is_frozen,
+        largest_difference=0.0,
+        predictions_N=logits_NL.argmax(axis=1),
+    )
 
 
 def _finish(job: ExportJob, bare: bytes, reference: IntegerNetwork, report: Report) -> Export:

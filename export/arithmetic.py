@@ -94,12 +94,15 @@ def binary_coding(step: np.float32) -> Coding:
     return Coding(step, zero=1, low=0, high=2, pad=0)
 
 
-def require_supported(precision: Precision, *, nested: bool = False) -> None:
+def require_supported(precision: Precision, *, nested: bool = False, frozen: bool = False) -> None:
     """Check that the exporter writes this precision.
 
     Raises:
-        ExportError: it is neither fp32 nor W1 to W8 with A1, A2, A3, A4 or A8, or nested codes have no such width.
+        ExportError: it is neither fp32 nor W1 to W8 with A1, A2, A3, A4 or A8, or nested codes have no such width,
+            or it is not W8A8 for a frozen backbone.
     """
+    if frozen and (precision.weight_bits, precision.activation_bits) != (8, 8):
+        raise ExportError(f"precision {precision}: this network is frozen, and runs only at W8A8")
     if precision.is_float:
         return
     if precision.weight_bits > 8 or precision.activation_bits not in ACTIVATION_BITS:

@@ -81,7 +81,7 @@ def _details(
         "precision": _bits(precision),
         "file": f"{found.file_bytes:,} bytes, SHA-256 `{digest}`",
         "round": _round(facts),
-        "calibration": _calibration(precision, facts),
+        "calibration": "ranges are measured at run time" if architecture.is_frozen else _calibration(precision, facts),
         "cost per picture": f"{found.multiply_adds:,} multiply-adds, {found.bops:,} bit operations",
         "exported by": f"bitfleet {_plain(facts.get('version', '(version unknown)'))}",
     }
@@ -123,6 +123,8 @@ def _data(architecture: Architecture, facts: Mapping[str, str]) -> list[str]:
     count = facts.get("pictures_checked", "")
     if not count:
         compared = "The file does not record how many pictures it was checked on."
+    elif architecture.is_frozen:
+        compared = "Its backbone computes partly in floats, so its logits differ a little between processors."
     else:
         kind = f" {_plain(facts['checked_on'])}" if "checked_on" in facts else ""
         how = "equal in every bit" if facts.get("bit_equal") == "true" else "equal, up to floating-point rounding,"
@@ -215,6 +217,7 @@ def _share(right: int, shown: int) -> str:
 
 def _operators(model: ModelProto) -> list[str]:
     nodes = [*model.graph.node, *(node for function in model.functions for node in function.node)]
+    nodes += [inner for node in nodes for attribute in node.attribute for inner in attribute.g.node]
     standard = sorted({_plain(node.op_type) for node in nodes if not node.domain})
     own = sorted({_plain(f"{each.domain}.{each.name}") for each in model.functions})
     text = f"Standard ONNX: {', '.join(standard)}."

@@ -32,7 +32,7 @@ of activations.
 """
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any, Final, Generic, TypeVar
 
 import numpy as np
@@ -164,6 +164,7 @@ class Graph(Generic[N]):
         codings: how every layer but the last stores its output, by layer name, `INPUT` included; empty at fp32.
         prelus: by layer name.
         thresholds_C: thresholds of the layers that narrow a signed stream to 1 bit, float32[C] by layer name.
+        frozen: the weight of a frozen backbone, by its name. It has no node.
     """
 
     architecture: Architecture
@@ -172,12 +173,15 @@ class Graph(Generic[N]):
     codings: Mapping[str, Coding]
     prelus: Mapping[str, Prelu]
     thresholds_C: Mapping[str, Float32]
+    frozen: Mapping[str, Float32] = field(default_factory=dict)
 
     def map(self, change: Callable[[Layer, N], M]) -> "Graph[M]":
         """Return a graph with `change` applied to every node."""
         table = self.architecture.by_name
         nodes = {name: change(table[name], node) for name, node in self.nodes.items()}
-        return Graph(self.architecture, self.precision, nodes, self.codings, self.prelus, self.thresholds_C)
+        return Graph(
+            self.architecture, self.precision, nodes, self.codings, self.prelus, self.thresholds_C, self.frozen
+        )
 
     def coding_in(self, layer: Layer) -> Coding:
         """How a layer's first input is stored."""
@@ -209,7 +213,7 @@ def build(architecture: Architecture, precision: Precision, tensors: Tensors) ->
         ExportError: the exporter does not write this precision, or a tensor is missing, misshapen, not
             finite or out of range.
     """
-    require_supported(precision, nested=architecture.nested)
+    require_supported(precision, nested=architecture.nested, frozen=architecture.is_frozen)
     for spec in architecture.tensors(precision):
         _check_tensor(tensors, spec)
     rows = architecture.at(precision)
@@ -229,10 +233,12 @@ def build(architecture: Architecture, precision: Precision, tensors: Tensors) ->
     def prelu(layer: Layer) -> Prelu:
         return Prelu(*(tensor(layer, role) for role in (Role.SLOPE, Role.SHIFT_IN, Role.SHIFT_OUT)))
 
+    frozen = {layer.name: tensor(layer, Role.WEIGHT) for layer in rows.layers if layer.kind is Kind.TRANSFORMER}
     return Graph(
         rows,
         precision,
-        nodes={layer.name: after(layer) for layer in rows.layers if layer.weight_shape is not None},
+        nodes={layer.name: after(layer) for layer in rows.layers if layer.weight_shape and layer.name not in frozen},
+        frozen=frozen,
         codings={} if precision.is_float else codings_of(rows, precision, tensors),
         prelus={layer.name: prelu(layer) for layer in rows.layers if layer.kind is Kind.PRELU},
         thresholds_C={

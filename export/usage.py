@@ -29,11 +29,13 @@ logits are equal in every bit. OpenVINO reads the scales of a QLinearConv's weig
 one scale per output channel.
 """
 
+_FOR_ONNX_RUNTIME: Final = f"Written for ONNX opset {OPSET}, and ONNX Runtime {RUNTIME} or later."
 _NONE: Final = MappingProxyType[str, str]({})
 _CHANNELS: Final = {1: "grayscale", 3: "RGB"}
 _VALUES: Final = "0 to 255, not normalized"
-_SQUEEZED: Final = "bicubic, aspect ratio not kept"
-_CROPPED: Final = "bicubic, after cutting out the middle: {crop}% of the largest part with this aspect ratio"
+_FILTER: Final = "bicubic with antialiasing, or INTER_AREA in OpenCV"
+_SQUEEZED: Final = _FILTER + ", aspect ratio not kept"
+_CROPPED: Final = _FILTER + ", after cutting out the middle: {crop}% of the largest part with this aspect ratio"
 _NEARLY: Final = "; if at most 4 pixels are missing, repeat edge pixels instead"
 """This describes what `edge.data.fit` does."""
 
@@ -117,7 +119,7 @@ def instructions(
     width, height = facts["picture_size"].split("x")
     pixels = f"{facts['picture_channels']}, {width} pixels wide and {height} high, values {_VALUES}"
     return [
-        runtimes(precision),
+        _FOR_ONNX_RUNTIME if architecture.is_frozen else runtimes(precision),
         f"Input {PICTURES}: uint8[N, {shape}], {pixels}. Resize pictures to this size ({facts['picture_resizing']}).",
         f"Output {LOGITS}: float32[N, {architecture.classes}]{spare}. The index of the largest value is the class.",
         *_confidence(architecture, precision, metadata),

@@ -36,7 +36,7 @@ class Weights:
         Raises:
             ExportError: the exporter does not write this precision, or no profile is suitable.
         """
-        require_supported(precision, nested=self.architecture.nested)
+        require_supported(precision, nested=self.architecture.nested, frozen=self.architecture.is_frozen)
         lender = self.lender(precision)
         specs = self.architecture.tensors(*self.precisions)
         known = {spec.plain_name: self.tensors[spec.name] for spec in specs if spec.profile in {"", str(lender)}}

@@ -27,7 +27,7 @@ from protocol.costs.training_time import inferences_per_sample, training_work
 from protocol.model.rungs import network_of, parse_rung
 from protocol.wire.tasks import KEEPS_BUDGET
 
-PASS_COST: Final = networks.DEFAULT_NETWORK.training_cost.inferences
+PASS_COST: Final = inferences_per_sample(networks.parse(networks.DEFAULT_NETWORK.imported))
 """`inferences_per_sample` of the default network."""
 GOOD_PART: Final = 0.5
 """A device that cannot pay this share of a round before the deadline would mostly keep the others waiting."""

@@ -91,7 +91,7 @@ class ServiceOptions:
     start: Annotated[
         Path | None,
         typer.Option(
-            help="What a new fleet starts from: pretrained weights (their name on huggingface.co, or a folder), or"
+            help="A new fleet's weights: a .pth, .pt or .safetensors file, a folder, a name on huggingface.co, or"
             f" weights written by '{spell('adopt')}'.",
             show_default="the weights of --network",
         ),

@@ -123,7 +123,7 @@ def add_job(groups: Sequence[str]) -> Question:
         return routes.add_job(api, request)
 
     networks = {"": "Default"} | {name: each.title for name, each in PRETRAINED.items()}
-    hint = "By default, the main job's. MobileNetV2 suits the smallest boards and metered links."
+    hint = "By default, the main job's. MobileNetV2 suits the smallest boards, and DINOv2 the fastest."
     return Question(
         "Add a job",
         "A job is a second purpose, with its own classes and model. The devices of its group work for it.",

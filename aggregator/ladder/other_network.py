@@ -70,7 +70,7 @@ def _fits(job: Job, other: PretrainedNetwork, rows: Sequence[Device]) -> Iterato
 def _trains(session: JobSession, job: Job, other: PretrainedNetwork, rows: Sequence[Device]) -> Iterator[str]:
     has_trainers = cache(partial(_has_trainers, session, job))
     names = []
-    for row in rows if job.training_share and not job.helpers else ():
+    for row in rows if job.training_share and not (job.helpers or other.is_frozen) else ():
         is_trainer = row.info.trains and TUNE in row.info.codecs
         if is_trainer and _lacks_memory(job, row, job.architecture, row.precision) and not has_trainers(row.precision):
             fit = _highest_fit(job, other, row)

@@ -8,7 +8,7 @@ from aggregator.errors import CommandRefused, Fault
 from aggregator.models import quantizing
 from aggregator.storage import entries
 from aggregator.storage.store import JobSession
-from protocol.model._rung_names import stored_name
+from protocol.model._rung_names import network_title, stored_name
 
 _Requests = entries.Entry[dict[str, bool]]
 log = logging.getLogger("bitfleet.aggregator")
@@ -31,6 +31,8 @@ def request_rung(context: JobContext, rung: str, *, train: bool = False, once: b
     name = checked_name(context, rung)
     if train and once:
         raise CommandRefused(Fault.CONFLICT, "fine-tuning needs a lasting request: give either train or once")
+    if train and context.job.network.is_frozen:
+        raise CommandRefused(Fault.CONFLICT, f"{network_title(context.job.network)} cannot be fine-tuned")
     if train and not context.job.training_share:
         raise CommandRefused(
             Fault.CONFLICT, f"{name} cannot be fine-tuned: fine-tuning is turned off (training_share = 0)"

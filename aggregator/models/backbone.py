@@ -151,9 +151,9 @@ def with_classifier(
     return GlobalModel(network.spec, shared, profiles)
 
 
-def without_classes(model: GlobalModel) -> GlobalModel:
+def without_classes(model: GlobalModel, outputs: int = 0) -> GlobalModel:
     """Return a model whose last layer is empty, for a file that only computes features."""
-    return with_classifier(model, np.arange(0), classifier_of(model)[:0], model.network.classes)
+    return with_classifier(model, np.arange(0), classifier_of(model)[:0], outputs or model.network.classes)
 
 
 def without_weights(model: GlobalModel) -> GlobalModel:

@@ -35,9 +35,12 @@ def quantize(task: Task, progress: Progress = ignore) -> bytes:
         ExportError: the network cannot be calibrated at this precision.
     """
     folder, digest, name = task
-    blobs = BlobReader(folder)
+    stored = GlobalModel.from_bytes(BlobReader(folder).get(digest))
+    rung = parse_rung(name)
+    if stored.network.is_frozen:  # it has no steps to find
+        return _encoded(network_of(rung, stored.network), precision_of(rung), stored.tensors(precision_of(rung)))
     key = cache.key_of("quantized", digest, name, str(synthetic.ENOUGH))
-    return cache.cached(key, lambda: _quantized(GlobalModel.from_bytes(blobs.get(digest)), parse_rung(name), progress))
+    return cache.cached(key, lambda: _quantized(stored, rung, progress))
 
 
 def derive(task: Task, progress: Progress = ignore) -> bytes:

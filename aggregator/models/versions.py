@@ -135,6 +135,8 @@ def _first(job: Job, start: Path | None, trained: Sequence[Precision]) -> Global
     if start is None:
         return GlobalModel.fresh(job.architecture, job.seed)
     model = starting_model(start, job.architecture)
+    if job.solves and model.network.classes < job.network.classes:
+        model = backbone.without_classes(model, job.network.classes)
     if model.architecture != job.architecture:
         raise JobMismatch(
             f"job architecture {job.architecture!r}: {start} holds {model.architecture!r}; leave the"

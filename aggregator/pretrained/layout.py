@@ -18,7 +18,7 @@ from export.reference import FloatNetwork
 from export.weights import Weights
 from protocol import networks
 from protocol.model.architecture import Architecture, Role, Tensors
-from protocol.model.pooling import cell_weights
+from protocol.model.pooling import cell_weights, roots_of
 from protocol.model.precision import FP32
 from protocol.networks.builder import LAYOUT
 
@@ -30,7 +30,7 @@ _BIAS: Final = f"{LAYOUT}.{Role.BIAS}"
 
 
 def has_layout(network: Architecture) -> bool:
-    return LAYOUT in network.by_name
+    return bool(roots_of(network))
 
 
 def layout_spec(spec: str) -> str:

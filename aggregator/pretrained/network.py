@@ -24,19 +24,24 @@ import numpy as np
 from aggregator.errors import StartError, of_file
 from aggregator.pretrained.layout import with_layout
 from export.errors import ExportError
+from export.foreign._dinov2 import adopt_dinov2
+from export.foreign._mobilenet_names import find_mobilenet
 from export.foreign.adopt import adopt
 from export.foreign.checkpoint import read_checkpoint
 from export.foreign.cut import adopt_cut
+from export.foreign.found import Checkpoint
 from export.foreign.preprocess import Preprocessing
 from export.weights import Weights
 from protocol.model.architecture import Role, Shape
 from protocol.networks import DEFAULT_NETWORK, PRETRAINED
 from protocol.networks.builder import CLASSIFIER
+from protocol.networks.mobilenet import MOBILENET_V2
 from protocol.networks.pretrained import Source
 
 MAIN: Final = "main"
 _PART: Final = r"[A-Za-z0-9][\w.-]*"
 _NAME: Final = re.compile(rf"({_PART}/{_PART})(?:@([\w./-]+))?", re.ASCII)
+_CHECKPOINTS: Final = (".pth", ".pt", ".safetensors", ".ckpt", ".pth.tar")
 _SHA256: Final = re.compile("[0-9a-f]{64}")
 _NOT_PUBLIC: Final = frozenset({401, 403, 404})
 """These status codes are treated alike, because the hub does not distinguish private from missing repositories."""
@@ -56,7 +61,7 @@ class Repository:
     @classmethod
     def parse(cls, text: str) -> Self | None:
         """Parse `OWNER/NAME[@REVISION]`. Return None for anything else, including the path of a weights file."""
-        match = None if text.endswith(".bf") else _NAME.fullmatch(text)
+        match = None if text.lower().endswith((".bf", *_CHECKPOINTS)) else _NAME.fullmatch(text)
         return cls(match[1], match[2] or MAIN) if match else None
 
     @property
@@ -163,7 +168,7 @@ CARD: Final = "README.md"
 
 SOURCES: Final = {source.repository: source for network in PRETRAINED.values() for source in network.sources}
 """The weights whose digests and licences are known, by their names on the hub."""
-_BY_TIMM_NAME: Final = {network.source.config["architecture"]: network for network in PRETRAINED.values()}
+_BY_MODEL_TYPE: Final = {network.source.config["architecture"]: network for network in PRETRAINED.values()}
 DEFAULT: Final = Repository(DEFAULT_NETWORK.source.repository, DEFAULT_NETWORK.source.commit)
 DEFAULT_SHA256: Final = DEFAULT_NETWORK.source.sha256
 DEFAULT_LICENCE: Final = DEFAULT_NETWORK.source.licence
@@ -194,17 +199,21 @@ def repository_of(start: Path) -> Repository | None:
     return None if start.exists() else Repository.parse(str(start))
 
 
+def is_checkpoint(start: Path) -> bool:
+    return start.name.lower().endswith(_CHECKPOINTS) and not start.is_dir()
+
+
 def load(start: Path) -> Pretrained:
-    """Load a network from a folder with `config.json` and `model.safetensors`, or by its name on the hub.
+    """Load a network from a checkpoint, a folder with `config.json` and `model.safetensors`, or the hub.
 
     Raises:
         StartError: the network is unavailable or unsupported.
     """
     repository = repository_of(start)
     if repository is None:
-        return _of_folder(start)
+        return _of_checkpoint(start) if is_checkpoint(start) else _of_folder(start)
     if repository.revision == MAIN and (known := SOURCES.get(repository.name)):
-        return _adopted(known.config, pinned_weights(known), repository.page, known.licence)
+        return _adopted(known.config, _read(pinned_weights(known)), repository.page, known.licence)
     try:
         config = _configuration(repository.fetch(CONFIG), repository.page)  # check before the large download
         weights = repository.fetch(WEIGHTS)
@@ -216,7 +225,7 @@ def load(start: Path) -> Pretrained:
     licence = ""
     with suppress(StartError):
         licence = licence_in(repository.fetch(CARD))
-    return _adopted(config, weights, repository.page, licence)
+    return _adopted(config, _read(weights), repository.page, licence)
 
 
 def pinned_weights(source: Source) -> Path:
@@ -241,7 +250,31 @@ def _of_folder(folder: Path) -> Pretrained:
                 f"start = {str(folder)!r}: the folder has no {name}: copy it from the same source as the other files"
             )
     licence = licence_in(folder / CARD) if (folder / CARD).is_file() else ""
-    return _adopted(_configuration(folder / CONFIG, str(folder)), folder / WEIGHTS, str(folder), licence)
+    return _adopted(_configuration(folder / CONFIG, str(folder)), _read(folder / WEIGHTS), str(folder), licence)
+
+
+def _of_checkpoint(file: Path) -> Pretrained:
+    """Without timm's `config.json` beside it, a network is assumed to have been trained on ImageNet's normalisation."""
+    checkpoint = _read(file)
+    network = DEFAULT_NETWORK
+    if arrays := find_mobilenet(checkpoint.arrays):
+        network = MOBILENET_V2
+        checkpoint = replace(checkpoint, arrays=arrays)
+    config = network.source.config
+    with suppress(StartError, OSError):  # training scripts have other files of that name
+        beside = _configuration(file.with_name(CONFIG), str(file))
+        if file.name == WEIGHTS or beside["architecture"] == config["architecture"]:
+            config = {**config, **beside}
+    return _adopted(config, checkpoint, str(file), "")
+
+
+def _read(file: Path) -> Checkpoint:
+    try:
+        return read_checkpoint(file)
+    except ExportError as error:
+        raise StartError(str(error)) from error
+    except OSError as error:
+        raise StartError(f"{file}: {error.strerror}") from error
 
 
 def _configuration(path: Path, source: str) -> Mapping[str, Any]:
@@ -252,13 +285,15 @@ def _configuration(path: Path, source: str) -> Mapping[str, Any]:
     except (ValueError, TypeError, AttributeError, RecursionError) as error:
         raise StartError(f"{path} is damaged, or describes no network: download it again") from error
     family = config.get("architecture") or config.get("model_type") or "of an unknown kind"
-    if str(family) not in _BY_TIMM_NAME:
-        expected = " or ".join(_BY_TIMM_NAME)
-        raise StartError(f"{source} is {family}: expected a {expected} of timm, for example {DEFAULT.name}")
+    if str(family) not in _BY_MODEL_TYPE:
+        expected = ", ".join(_BY_MODEL_TYPE)
+        raise StartError(f"{source} is {family}: expected one of {expected}, for example {DEFAULT.name}")
+    if "architecture" not in config:  # only timm's file says how to prepare pictures
+        return _BY_MODEL_TYPE[family].source.config
     return {**config, "architecture": family}
 
 
-def _adopted(config: Mapping[str, Any], weights: Path, source: str, licence: str) -> Pretrained:
+def _adopted(config: Mapping[str, Any], checkpoint: Checkpoint, source: str, licence: str) -> Pretrained:
     try:
         shape, crop, preprocessing = _pictures(config)
     except (KeyError, TypeError, ValueError, OverflowError, ExportError) as error:
@@ -266,13 +301,16 @@ def _adopted(config: Mapping[str, Any], weights: Path, source: str, licence: str
             f"{source}: {CONFIG} does not say how to prepare pictures: expected input_size, crop_pct, mean and std as"
             " timm writes them"
         ) from error
-    network = _BY_TIMM_NAME[config["architecture"]]
+    network = _BY_MODEL_TYPE[config["architecture"]]
     try:
-        found = read_checkpoint(weights)
-        if network.whole_families:
-            made = adopt(found, preprocessing, input_shape=shape, classes=SPARE, crop=crop).weights
+        if network.is_frozen:
+            made = adopt_dinov2(checkpoint.arrays, preprocessing, shape, SPARE)
+        elif network.whole_families:
+            made = adopt(checkpoint, preprocessing, input_shape=shape, classes=SPARE, crop=crop).weights
         else:
-            made = with_layout(adopt_cut(network, found.arrays, preprocessing, _at_most(network.pixels, shape), SPARE))
+            made = with_layout(
+                adopt_cut(network, checkpoint.arrays, preprocessing, _at_most(network.pixels, shape), SPARE)
+            )
     except ExportError as error:
         raise StartError(f"{source}: {error}") from error
     name = f"{CLASSIFIER}.{Role.WEIGHT}"

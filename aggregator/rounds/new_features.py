@@ -7,6 +7,7 @@ move begins with one transaction, after the network is stored, so a kill or a fa
 
 import logging
 from dataclasses import replace
+from typing import Any
 
 from aggregator import devices
 from aggregator.context import JobContext, Move
@@ -35,7 +36,7 @@ from export.card_facts import PRETRAINED
 from export.weights import Weights
 from protocol.model.precision import FP32
 from protocol.model.rungs import parse_rung
-from protocol.networks import pretrained_of
+from protocol.networks import parse, pretrained_of
 
 NOTE = "the fleet moves to new features"
 
@@ -127,7 +128,8 @@ def _note_network(session: JobSession, context: JobContext) -> None:
 def _keep_old_settings(context: JobContext, move: NextNetwork) -> None:
     context.move = Move(context.job, move.backbone)
     precisions = tuple(map(parse_rung, move.old_precisions))
-    context.job = replace(context.job, architecture=move.old_architecture, precisions=precisions)
+    settings: dict[str, Any] = defaults.required_by(parse(move.old_architecture)) | {"precisions": precisions}
+    context.job = replace(context.job, architecture=move.old_architecture, **settings)
 
 
 def _give_up(context: JobContext) -> None:

@@ -61,9 +61,17 @@ Made = TypeVar("Made")
 
 def of_new(*, solves: bool, starts: bool, network: Architecture | None = None) -> dict[str, Any]:
     """Return the defaults for a new job. `starts` means that it starts from a trained network."""
+    if solves and network and network.is_frozen:
+        # Each flip would take as long as the pictures themselves.
+        return {**NEW_FLEET, **SOLVED, **required_by(network), "turns": "none"}
     if solves:
         return {"precisions": _ladder(network), **NEW_FLEET, **SOLVED}
     return {**NEW_FLEET, **(STARTED if starts else {})}
+
+
+def required_by(network: Architecture | None) -> dict[str, Any]:
+    """Return the defaults that must not be dropped, because those of `Job` are impossible with this network."""
+    return {"precisions": _ladder(network), "training_share": 0.0} if network and network.is_frozen else {}
 
 
 def _ladder(network: Architecture | None) -> list[str]:

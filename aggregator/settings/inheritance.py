@@ -4,6 +4,7 @@ from contextlib import suppress
 from dataclasses import fields, replace
 from typing import Final
 
+from aggregator.settings.defaults import required_by
 from aggregator.settings.job import Job
 
 OWN: Final = frozenset(
@@ -21,8 +22,9 @@ OF_THE_SITE: Final = frozenset(
 def inherit(job: Job, main: Job) -> Job:
     """Return an added job with the main job's settings, except those that conflict with its own."""
     is_alike = (job.architecture, job.classifier) == (main.architecture, main.classifier)
+    of_the_site = OF_THE_SITE - required_by(main.network).keys()
     for name in (each.name for each in fields(Job)):
-        applies = name in OF_THE_SITE or (is_alike and name not in OWN)
+        applies = name in of_the_site or (is_alike and name not in OWN)
         value = getattr(main, name)
         if applies and value != getattr(job, name):
             with suppress(ValueError):

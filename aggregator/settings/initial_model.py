@@ -65,8 +65,8 @@ def model_of(weights: Weights) -> GlobalModel:
 
 
 def is_pretrained(path: Path) -> bool:
-    """Whether the path is a folder or a name on the hub, rather than a weights file."""
-    return path.is_dir() or pretrained.repository_of(path) is not None
+    """Whether the path is a folder, a checkpoint or a name on the hub, rather than one of our weights files."""
+    return path.is_dir() or pretrained.is_checkpoint(path) or pretrained.repository_of(path) is not None
 
 
 def architecture_of(path: Path) -> str:

@@ -26,6 +26,7 @@ from protocol.classifier.feature_sums import MAX_INPUTS
 from protocol.codec.recipe import DEFAULT_RECIPE, Recipe
 from protocol.costs.channel import USUAL_KM
 from protocol.costs.link_energy import CELL, Link, link_of
+from protocol.model._rung_names import network_title
 from protocol.model.architecture import Architecture, Norm
 from protocol.model.method import DEFAULT_METHOD, Method
 from protocol.model.precision import FP32, MAX_PROFILES, Precision
@@ -184,11 +185,18 @@ class Job:
         self._check_private()
         named = len(set(self.helpers)) == len(self.helpers) <= MAX_HELPERS
         _require("helpers", list(self.helpers), named, f"at most {MAX_HELPERS} devices, each once")
+        if self.network.is_frozen:
+            self._check_frozen()
         self._check_training()
         (self._check_solved if self.solves else self._check_trained)()
         self._check_rounds()
         self._check_recipes()
         self._check_merging()
+
+    def _check_frozen(self) -> None:
+        why = f"{network_title(self.network)} cannot be trained or fine-tuned"
+        _require("classifier", self.classifier, self.solves, f"{SOLVED}, with pretrained weights: {why}")
+        _require("training_share", self.training_share, not self.training_share, f"0: {why}")
 
     def _check_training(self) -> None:
         method = Method.parse(self.method)
@@ -201,7 +209,7 @@ class Job:
         _require("precisions", precisions, len(self.precisions) <= MAX_PROFILES, f"at most {MAX_PROFILES}")
         for precision in self.precisions:
             try:
-                require_supported(precision, nested=self.network.nested)
+                require_supported(precision, nested=self.network.nested, frozen=self.network.is_frozen)
             except ExportError as error:
                 raise ValueError(f"job precisions: {error}") from error
         _require("allocate", self.allocate, self.allocate in POLICIES, f"one of {', '.join(POLICIES)}")

@@ -28,6 +28,7 @@ from export.foreign.torch_file import read_torch
 
 MAX_HEADER_BYTES: Final = 8 << 20
 """The safetensors header of a ResNet18 has 15 kB."""
+_LFS_POINTER: Final = b"version https://git-lfs"
 METADATA: Final = "__metadata__"
 DTYPES: Final[dict[str, np.dtype[Any]]] = {
     "F64": np.dtype("<f8"),
@@ -116,8 +117,9 @@ def read_checkpoint(path: Path) -> Checkpoint:
     reader = READERS.get(path.suffix.lower())
     if reader is None:
         raise ExportError(f"{path} ends in {path.suffix!r}: expected one of {', '.join(READERS)}")
-    with path.open("rb"):  # raise the same OSError for a missing file in every format
-        pass
+    with path.open("rb") as file:  # also raises the same OSError for a missing file in every format
+        if file.read(len(_LFS_POINTER)) == _LFS_POINTER:
+            raise ExportError(f"{path} is only a pointer of Git LFS: run 'git lfs pull', or download the file itself")
     try:
         return reader(path)
     except ExportError as error:

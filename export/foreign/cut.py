@@ -63,7 +63,7 @@ def _width(network: PretrainedNetwork, arrays: Arrays) -> float:
 
 
 def _tensor(network: PretrainedNetwork, arrays: Arrays, name: str, shape: Shape) -> Float32:
-    expected = f"a {network.title} as timm names its layers"
+    expected = f"a {network.title} with the layers of {network.source.repository}"
     if name not in arrays:
         raise ExportError(f"no {name}: expected {expected}")
     if arrays[name].shape != shape:

@@ -27,9 +27,11 @@ from onnx import ModelProto, TensorProto
 from export.arithmetic import Coding, cell_multipliers, multiplier, pixels, pool_multiplier, root_table
 from export.graph import FoldedInteger, Graph, GroupNorm
 from export.passes import binary
+from export.passes._transformer import write_transformer
 from export.passes.binary import BINARY_CONV, BINARY_RESIDUAL
 from export.passes.pieces import by_cell, exact_sums, flat, group_norm, grouped_window, prelu, window
 from export.writer import Writer, check_valid, pack_weights, serialize, valid_file, value_name
+from protocol.model._transformer import Transformer
 from protocol.model.architecture import Kind, Layer
 from protocol.model.grids import grid_of
 from protocol.model.pooling import cells
@@ -93,6 +95,10 @@ class _Emitter:
                 self._avgpool(layer, inputs[0], output)
             case Kind.LINEAR:
                 self._linear(layer, inputs[0], output)
+            case Kind.TRANSFORMER:
+                assert isinstance(layer, Transformer)
+                features = write_transformer(self.writer, layer, self.graph.frozen[layer.name], inputs[0])
+                self._store(layer, "QuantizeLinear", [features, *self._coding(layer.name)], output)
             case Kind.FEATURES:
                 self.writer.node(
                     "Concat", [self._roots(layer, inputs[0]), self._grid(layer, inputs[1])], output, axis=1

@@ -15,6 +15,11 @@ def stored_name(typed: str, network: Architecture) -> str:
     return typed.removesuffix(f"@{network.input_shape[-1]}")
 
 
+def network_name(network: Architecture) -> str:
+    pretrained = networks.pretrained_of(network.spec)
+    return pretrained.name if pretrained else network.spec.partition(":")[0]
+
+
 def network_title(network: Architecture) -> str:
     pretrained = networks.pretrained_of(network.spec)
     return pretrained.title if pretrained else network.spec.partition(":")[0]

@@ -52,6 +52,7 @@ class Kind(StrEnum):
     AVGPOOL = "avgpool"
     LINEAR = "linear"
     FEATURES = "features"
+    TRANSFORMER = "transformer"
 
 
 class Role(StrEnum):
@@ -139,7 +140,8 @@ class Layer:
     PRELU is y = max(v, 0) + slope·min(v, 0) + shift_out with v = x − shift_in, each learned per channel (Z. Liu et
     al., "ReActNet", ECCV 2020, arXiv 2003.03488). LINEAR reads its input as one row, channel by channel. FEATURES
     joins the square root of each channel's mean of its first input with the means of its second input over a grid
-    (`protocol.model.pooling`), channel by channel, and applies a ReLU.
+    (`protocol.model.pooling`), channel by channel, and applies a ReLU. TRANSFORMER is a whole backbone
+    (`protocol.model._transformer`).
 
     Attributes:
         name: unique, dotted as in PyTorch.
@@ -272,6 +274,11 @@ class Architecture:
         layers = (replace(layer, inputs=tuple(source.get(name, name) for name in layer.inputs)) for layer in kept)
         return replace(self, layers=tuple(layers))
 
+    @property
+    def is_frozen(self) -> bool:
+        """Whether the backbone is one row, which cannot be trained and runs only at W8A8, partly in floats."""
+        return self.layers[0].kind is Kind.TRANSFORMER
+
     @cached_property
     def by_name(self) -> dict[str, Layer]:
         return {layer.name: layer for layer in self.layers}
@@ -368,6 +375,8 @@ class Architecture:
         if layer.weight_shape is None:
             return
         yield TensorSpec(f"{layer.name}.weight", layer.weight_shape, Role.WEIGHT, layer.name)
+        if layer.kind is Kind.TRANSFORMER:
+            return
         for role in self._per_channel_roles(layer, precision):
             yield TensorSpec(f"{layer.name}.{role}", channels, role, layer.name)
 

@@ -8,6 +8,7 @@ from typing import Final
 
 import numpy as np
 
+from protocol.model._transformer import Transformer
 from protocol.model.architecture import Architecture, Kind, Shape
 from protocol.model.precision import Float32
 
@@ -18,6 +19,8 @@ GRID: Final = 4
 def roots_of(network: Architecture) -> int:
     """Count the classifier's inputs that are roots. They come before the layout. 0 for a network without a layout."""
     pool = network.by_name[network.layers[-1].inputs[0]]
+    if isinstance(pool, Transformer):
+        return 2 * pool.channels
     return pool.in_shape[0] if pool.kind is Kind.FEATURES else 0
 
 

@@ -2,6 +2,7 @@
 
 from typing import Final
 
+from protocol.model._transformer import FEATURES_PER_CHANNEL, Transformer
 from protocol.model.architecture import INPUT, Kind, Layer, Shape
 from protocol.model.pooling import GRID
 
@@ -114,6 +115,12 @@ class Builder:
         return self._append(
             Layer(POOL, Kind.FEATURES, (what, where), shape, (count,), relu=True, scale=POOL, wide=True)
         )
+
+    def transformer(self, channels: int, patch: int) -> str:
+        """Append a whole frozen backbone."""
+        shapes = self._input_shape, (FEATURES_PER_CHANNEL * channels,)
+        row = Transformer(POOL, Kind.TRANSFORMER, (INPUT,), *shapes, patch, patch, relu=True, scale=POOL, wide=True)
+        return self._append(row)
 
     def linear(self, name: str, x: str, channels: int, *, wide: bool = False) -> str:
         """A hidden linear layer with bias and ReLU."""

@@ -66,6 +66,7 @@ _WEIGHTS: Final = Source(
         "mean": (0.485, 0.456, 0.406),
         "std": (0.229, 0.224, 0.225),
     },
+    megabytes=14,
 )
 """Trained on ImageNet by R. Wightman."""
 

@@ -17,6 +17,7 @@ class Source:
         sha256: the digest of `model.safetensors`.
         licence: as its authors state it.
         config: the relevant part of `config.json`, so that a machine without internet needs only the weights.
+        megabytes: the size of the download; 0 if it is not known.
     """
 
     repository: str
@@ -24,6 +25,7 @@ class Source:
     sha256: str
     licence: str
     config: Mapping[str, Any]
+    megabytes: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,7 +90,7 @@ class PretrainedNetwork:
         ladder: the default rungs, as precisions with their input widths.
         likeness: the camera's thresholds.
         inference_cost: its speed on each board.
-        training_cost: its speed in fine-tuning.
+        training_cost: its speed in fine-tuning; None if it is frozen.
     """
 
     name: str
@@ -101,7 +103,11 @@ class PretrainedNetwork:
     ladder: tuple[tuple[str, int], ...]
     likeness: Likeness
     inference_cost: InferenceCost
-    training_cost: TrainingCost
+    training_cost: TrainingCost | None
+
+    @property
+    def is_frozen(self) -> bool:
+        return self.training_cost is None
 
     @property
     def source(self) -> Source:

@@ -92,6 +92,7 @@ _WEIGHTS: Final = Source(
         "mean": (0.485, 0.456, 0.406),
         "std": (0.229, 0.224, 0.225),
     },
+    megabytes=47,
 )
 """torchvision's, trained on ImageNet."""
 _FORMER_WEIGHTS: Final = Source(

@@ -70,6 +70,8 @@ def rewritten(model: bytes, form: Form, *, as_exact: bool = False) -> bytes:
 def _require_expressible(exact: ExactFile, form: Form) -> None:
     if PREFIX + FORM in exact.metadata:
         raise Inexpressible("the file was already written for a target: use the model that it was made from")
+    if exact.network.is_frozen:
+        raise Inexpressible("a transformer runs only on the CPU, in ONNX Runtime: use another network")
     if exact.precision.activation_bits == 1:
         raise Inexpressible(f"{exact.precision} has 1-bit activations, which accelerators lack: use W8A8")
     if exact.network.norm is Norm.GROUP:

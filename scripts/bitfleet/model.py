@@ -34,7 +34,8 @@ from edge.storage.files import write_atomic
 from protocol.classifier.class_names import listed
 from protocol.cli.entry import lacking
 from protocol.cli.os_errors import naming
-from protocol.networks import PRETRAINED, pretrained_of
+from protocol.model._rung_names import network_name
+from protocol.networks import PRETRAINED
 
 StrPath: TypeAlias = str | PathLike[str]
 Picture: TypeAlias = StrPath | Image.Image | npt.NDArray[Any]
@@ -151,11 +152,19 @@ class NetworkResult:
     rung: str
     validation: float | None
     cost: Measurement
+    size_bytes: int = 0
+    fine_tuned: bool = False
+    chosen: bool = False
 
     def __str__(self) -> str:
         accuracy = "not measured" if self.validation is None else f"{self.validation:.1%}"
         time = f"{self.cost.latency_ms:,.1f} ms" + (" (predicted)" if self.cost.energy_source == "predicted" else "")
-        return f"{PRETRAINED[self.network].title} at {self.rung}: validation accuracy {accuracy}, {time}"
+        return f"{self.title} at {self.rung}: validation accuracy {accuracy}, {time}"
+
+    @property
+    def title(self) -> str:
+        title = PRETRAINED[self.network].title if self.network in PRETRAINED else self.network
+        return f"fine-tuned {title}" if self.fine_tuned else title
 
 
 @dataclass(frozen=True)
@@ -234,9 +243,7 @@ class Model:
     @property
     def network(self) -> str:
         """The name of its network, such as "mobilenetv2"."""
-        spec = self._serving.slot.architecture
-        known = pretrained_of(spec)
-        return known.name if known else spec.partition(":")[0]
+        return network_name(self._serving.slot.network)
 
     @property
     def precision(self) -> str:

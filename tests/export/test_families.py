@@ -6,7 +6,7 @@ import numpy as np
 import numpy.typing as npt
 import pytest
 from onnx import helper
-from support.inputs.strategies import usual_stem
+from support.inputs.strategies import TRAINABLE_FAMILIES, usual_stem
 
 from export import writer
 from export.check import check
@@ -22,11 +22,14 @@ Digits = tuple[npt.NDArray[np.uint8], npt.NDArray[np.int64]]
 
 PRECISIONS = ("fp32", "W8A8", "W6A4", "W4A8", "W4A4", "W3A3", "W2A2", "W1A8", "W1A1", "W8A1")
 NETWORKS = [
-    (family, norm) for family in FAMILIES for norm in ("", ",norm=group") if FAMILIES[family].normalised or not norm
+    (family, norm)
+    for family in TRAINABLE_FAMILIES
+    for norm in ("", ",norm=group")
+    if FAMILIES[family].normalised or not norm
 ]
 CASES = [
     (family, norm + (",codes=nested" if (number // 2 + place) % 2 else ""), name)
-    for place, family in enumerate(FAMILIES)
+    for place, family in enumerate(TRAINABLE_FAMILIES)
     for number, name in enumerate(PRECISIONS)
     for norm in ("", ",norm=group")
     if (family, norm) in NETWORKS and ((place + number) % 2 == bool(norm) or not FAMILIES[family].normalised)
@@ -69,7 +72,7 @@ def test_a_pictures_zero_may_be_any_grey(
 
 
 @pytest.mark.parametrize("name", ["W8A8", "W2A2", "W1A1"])
-@pytest.mark.parametrize("family", FAMILIES)
+@pytest.mark.parametrize("family", TRAINABLE_FAMILIES)
 def test_the_pictures_reach_the_logits(
     family: str, name: str, make_tensors: MakeTensors, pictures: npt.NDArray[np.uint8]
 ) -> None:

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.contracts.hostile import MULTIPLE, SLACK_BYTES, peak_bytes
-from support.inputs.strategies import usual_stem
+from support.inputs.strategies import TRAINABLE_FAMILIES, usual_stem
 
 from export.errors import ExportError
 from export.nested import write_nested
@@ -18,7 +18,7 @@ from protocol.errors import ProtocolError, RemoteProtocolError
 from protocol.model.architecture import Architecture, Tensors
 from protocol.model.nested import Nested
 from protocol.model.precision import Precision, parse_several
-from protocol.networks import FAMILIES, cnn4, parse, resnet18
+from protocol.networks import cnn4, parse, resnet18
 
 MakeTensors = Callable[[Architecture, Precision], Tensors]
 Write = Callable[[Architecture, str], bytes]
@@ -45,7 +45,7 @@ def write(make_tensors: MakeTensors) -> Write:
     ("family", "variant", "names"),
     [  # every network, with both normalisations and both lists of precisions
         (name, norm if family.normalised else "", names)
-        for number, (name, family) in enumerate(FAMILIES.items())
+        for number, (name, family) in enumerate(TRAINABLE_FAMILIES.items())
         for norm, names in zip(("", ",norm=group"), (WIDTHS, MIXED) if number % 2 else (MIXED, WIDTHS), strict=True)
     ],
 )

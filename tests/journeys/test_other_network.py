@@ -12,7 +12,7 @@ import bitfleet
 import pytest
 from bitfleet.local.photo_fleet import link
 from support.fleets.real_fleet import agent, running, token_of
-from support.inputs.foreign_networks import write_both, write_network
+from support.inputs.foreign_networks import write_all_networks, write_network
 from support.inputs.photographs import photographs
 from support.servers.mqtt_client import eventually
 
@@ -36,7 +36,7 @@ run(None, {"state_dir": "fleet", "job": {"network": "mobilenetv2"}})
 @pytest.fixture(autouse=True)
 def _with_small_networks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The folder `offline` has only the default network, and the hub is out of reach."""
-    monkeypatch.chdir(write_both(tmp_path))
+    monkeypatch.chdir(write_all_networks(tmp_path))
     Path("offline", "timm").mkdir(parents=True)
     write_network(Path("offline", DEFAULT_NETWORK.source.repository))
     for name, kinds in PICTURES.items():

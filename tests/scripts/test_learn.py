@@ -20,8 +20,8 @@ import numpy as np
 import onnx
 import psutil
 import pytest
-from bitfleet import learning
 from bitfleet.local import rung_costs
+from bitfleet.local._fleets import fleet_settings
 from bitfleet.local.in_process import Aggregator
 from bitfleet.local.photo_fleet import link
 from PIL import Image
@@ -220,7 +220,7 @@ def steady(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_timings_are_cached_unless_a_limit_depends_on_them(home: Path, monkeypatch) -> None:
     monkeypatch.setattr(rung_costs, "_conditions", lambda: "the same day")
     steps = []
-    with closing(Aggregator(learning._settings(home / "timed", home / "small"))) as fleet:
+    with closing(Aggregator(fleet_settings(home / "timed", home / "small"))) as fleet:
         measure = partial(rung_costs.measured, fleet.context, home / "pictures", 3)
         first = measure(lambda _: None, refresh=False)
         assert measure(steps.append, refresh=False) == first

@@ -11,12 +11,13 @@ from bitfleet.learning import birth_of
 from bitfleet.local.in_process import Aggregator
 from bitfleet.local.lone_device import LoneDevice
 from bitfleet.local.photo_fleet import link
-from support.inputs.foreign_networks import write_both
+from support.inputs.foreign_networks import write_all_networks
 from support.inputs.photographs import photographs
 
 from aggregator import config, health
 from aggregator.api import added_jobs
 from aggregator.errors import CommandRefused
+from aggregator.ladder.requests import request_rung
 from aggregator.models import card_facts, versions
 from aggregator.rounds import roll_back
 from aggregator.storage import outbox
@@ -26,13 +27,13 @@ from protocol.model.rungs import LISTED_FAMILIES
 from protocol.networks import PRETRAINED
 from protocol.wire.messages import Cost, EnergySource, ModelOffer
 
-RESNET, MOBILENET = (Path(each.source.repository) for each in PRETRAINED.values())
+RESNET, MOBILENET, _ = (Path(each.source.repository) for each in PRETRAINED.values())
 PICTURES = {"a": ("flower", "pagoda"), "b": ("flower", "person")}
 
 
 @pytest.fixture(scope="module")
 def home(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    home = write_both(tmp_path_factory.mktemp("home"))
+    home = write_all_networks(tmp_path_factory.mktemp("home"))
     for name, kinds in PICTURES.items():
         link(home / name, {kind: photographs(kind)[:12] for kind in kinds})
     return home
@@ -107,6 +108,10 @@ def pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Pair]:
         ({"network": "resnet18", "start": MOBILENET}, "holds a MobileNetV2"),
         ({"network": "resnet18", "architecture": "resnet18-small"}, "not both"),
         ({"network": "mobilenetv2", "features": "pooled"}, "expected 'layout'"),
+        ({"network": "dinov2", "training_share": 0.5}, "training_share = 0.5: expected 0: DINOv2 cannot be"),
+        ({"network": "dinov2", "precisions": ["W8A8", "W4A8"]}, "runs only at W8A8"),
+        ({"network": "dinov2", "precisions": ["W8A8@160"]}, "multiples of 14"),
+        ({"architecture": PRETRAINED["dinov2"].imported}, "DINOv2 cannot be trained"),
     ],
 )
 def test_settings_that_cannot_hold_are_rejected(tmp_path: Path, given, message) -> None:
@@ -123,7 +128,7 @@ def test_a_name_stands_for_its_usual_weights(tmp_path: Path) -> None:
 def test_a_fleet_moves_there_and_back_without_a_model_that_knows_less(pair: Pair) -> None:
     first = pair.read(versions.current)
     credited = pair.read(lambda session: card_facts.of_version(session, first, "W8A8"))["pretrained"]
-    for network in ("mobilenetv2", "resnet18"):
+    for network in ("mobilenetv2", "dinov2", "resnet18"):
         pair.move(network)
         pair.rest()
         assert sorted(name for name, _ in pair.models) == ["a", "b"]
@@ -139,12 +144,13 @@ def test_a_fleet_moves_there_and_back_without_a_model_that_knows_less(pair: Pair
             roll_back(pair.fleet.context, first.version, "asked")
 
 
-def test_an_earlier_agent_is_named_and_gets_nothing_until_it_is_updated(pair: Pair) -> None:
+@pytest.mark.parametrize("network", ["mobilenetv2", "dinov2"])
+def test_an_earlier_agent_is_named_and_gets_nothing_until_it_is_updated(pair: Pair, network: str) -> None:
     """BF-154."""
     codecs = pair.births["b"].codecs
     pair.announce("b", codecs=tuple(each for each in codecs if each not in LISTED_FAMILIES))
     earlier = pair.devices.pop("b")  # a task for it would fail the test
-    pair.move("mobilenetv2")
+    pair.move(network)
     pair.rest()
     assert pair.models == []
     assert "waits for b, with pictures of" in pair.fleet.context.waits_for
@@ -198,7 +204,7 @@ def test_an_added_job_has_its_own_network_and_moves_by_a_setting(pair: Pair, tmp
 
 def test_learn_compares_the_networks_only_under_a_limit() -> None:
     model = bitfleet.learn("a", board="pi4", turns="none")
-    assert [each.network for each in model.networks] == list(PRETRAINED)
+    assert [each.network for each in model.networks] == ["resnet18", "mobilenetv2"]
     assert model.network == max(model.networks, key=lambda each: (each.validation, -each.cost.latency_ms)).network
     for given, network in [({"network": "mobilenetv2"}, "mobilenetv2"), ({"rung": "W8A8"}, "resnet18")]:
         alone = bitfleet.learn("a", board="pi4", turns="none", **given)
@@ -207,3 +213,18 @@ def test_learn_compares_the_networks_only_under_a_limit() -> None:
         bitfleet.learn("a", board="pi4", max_ms=1e-6)
     with pytest.raises(bitfleet.Error, match="expected resnet18 or mobilenetv2"):
         bitfleet.learn("a", network="vgg")
+
+
+def test_fine_tuning_is_off_only_while_a_job_has_the_frozen_network(pair: Pair) -> None:
+    pair.move("dinov2")
+    pair.rest()
+    fleet = pair.fleet.context.fleet
+    with pytest.raises(CommandRefused, match="DINOv2 cannot be fine-tuned"):
+        request_rung(pair.fleet.context, "W8A8@168", train=True)
+    added_jobs.add_job(fleet, "door", added_jobs.prepare(fleet, "door", [], "mobilenetv2"))
+    assert fleet.jobs["door"].job.training_share
+    back = settings(pair.folder, network="resnet18", training_share=None)
+    pair.fleet.close()
+    pair.fleet.open(back)
+    assert not pair.fleet.context.job.training_share
+    assert pair.fleet.context.configured_job.training_share

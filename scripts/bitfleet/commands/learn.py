@@ -2,18 +2,21 @@
 
 import json
 import logging
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import asdict
+from functools import partial
 from pathlib import Path
 from shlex import quote
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
 from bitfleet import learning
+from bitfleet.commands import _best_model
 from bitfleet.commands.evaluate import require_writable
 from bitfleet.errors import Error, as_error
+from bitfleet.local._search import USUAL_MINUTES
 from bitfleet.local.rung_costs import PREDICTED
 from bitfleet.local.status_line import status_line
 from bitfleet.model import Model, OnProgress, path_of, require_onnx_name
@@ -30,6 +33,12 @@ def learn(
     pictures: Annotated[Path, typer.Argument(help="A folder with a folder of pictures for each class.")],
     *,
     out: Annotated[Path | None, typer.Option(help="The ONNX file to write.", show_default=str(LEARNED))] = None,
+    best: Annotated[
+        bool, typer.Option("--best", help="Compare the networks and fine-tune, for the most accurate model.")
+    ] = False,
+    minutes: Annotated[
+        float | None, typer.Option(help="Stop that search after this time.", show_default=f"{USUAL_MINUTES:g}")
+    ] = None,
     budget: Annotated[float | None, typer.Option(help="Joules per day that the model may use.")] = None,
     inferences: Annotated[int, typer.Option(help="Pictures per day that the budget must cover.")] = 1000,
     max_ms: Annotated[float | None, typer.Option(help="Milliseconds that one picture may take.")] = None,
@@ -48,18 +57,22 @@ def learn(
         str | None,
         typer.Option(
             help=f"The pretrained network: {NETWORKS}.",
-            show_default="resnet18; with a board or a limit, the better one",
+            show_default="resnet18; with a board or a limit, mobilenetv2 is tried too",
         ),
     ] = None,
     start: Annotated[
-        Path | None, typer.Option(help="Other pretrained weights: their name on huggingface.co, or a folder.")
+        Path | None,
+        typer.Option(help="Other weights: a .pth, .pt or .safetensors file, a folder, or a name on huggingface.co."),
     ] = None,
     flips: Annotated[
-        str,
+        str | None,
         typer.Option(
-            "--flips", "--turns", help="Flipped copies to learn from: auto, none, horizontal, vertical, both or all."
+            "--flips",
+            "--turns",
+            help="Flipped copies to learn from: auto, none, horizontal, vertical, both or all.",
+            show_default="auto; none with dinov2",
         ),
-    ] = "auto",
+    ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
 ) -> None:
     """Learn to tell your classes apart, and write the model as an ONNX file.
@@ -68,7 +81,7 @@ def learn(
     limits is chosen. The first run downloads the pretrained network.
 
     Examples:
-        bitfleet learn ~/pictures
+        bitfleet learn ~/pictures --best
 
         bitfleet learn ~/pictures --board pi4 --max-ms 50
 
@@ -79,38 +92,62 @@ def learn(
     file = _checked(out)
     require_writable("--report", report, ".html")
     with as_error():
-        for line in open_source(path_of(pictures)).overview():
+        source = open_source(path_of(pictures))
+        for line in source.overview():
             say(line, stderr=as_json)
-    with _reporting() as progress:
-        model = learning.learn(
-            pictures,
-            budget=budget,
-            inferences=inferences,
-            max_ms=max_ms,
-            board=board,
-            rung=rung,
-            all_rungs=all_rungs,
-            train=train,
-            network=network,
-            start=start,
-            flips=flips,
-            progress=progress,
-        )
+    limits = {"budget": budget, "inferences": inferences, "max_ms": max_ms, "board": board}
+    options: dict[str, Any] = {**limits, "network": network, "start": start, "flips": flips}
+
+    def make_model(*, best: bool, **more: Any) -> Model:
+        with _reporting() as progress:
+            write = partial(Model.export, path=file)
+            model = learning.learn(pictures, best=best, progress=progress, on_model=write, **options, **more)
+        others = _write(model, file, report)
+        if as_json:
+            _print_json(model, file, others)
+            return model
+        if best:
+            console().print(_best_model.table_of_tried(model))
+        else:
+            _print_rungs(model, inferences)
+        _print_result(model, file, others, report, board)
+        if best:
+            say(_best_model.serve_line(model, start), label="for a fleet")
+        return model
+
+    model = make_model(best=best, minutes=minutes, rung=rung, all_rungs=all_rungs, train=train)
+    if not (best or rung or all_rungs or train or as_json):
+        typed = options | {"inferences": budget and inferences, "out": out, "report": report}
+        if _best_model.offer_search(model, pictures, len(source.pictures), typed):
+            make_model(best=True)
+
+
+def _write(model: Model, file: Path, report: Path | None) -> dict[str, str]:
+    """Return the files of the other rungs."""
     model.export(file)
     others = {name: str(each.export(file.with_stem(f"{file.stem}-{name}"))) for name, each in model.others.items()}
     if report:
         model.report(report)
+    return others
+
+
+def _print_json(model: Model, file: Path, others: Mapping[str, str]) -> None:
     assert model.accuracy is not None
-    if as_json:
-        facts = {"file": str(file), "precision": model.precision, "pixels": model.pixels, "classes": model.classes}
-        results = {"accuracy": asdict(model.accuracy), "evaluation": model.evaluation and model.evaluation.as_dict()}
-        lists = {"rungs": list(map(asdict, model.rungs)), "trainings": list(map(asdict, model.trainings))}
-        networks = {"network": model.network, "networks": list(map(asdict, model.networks))}
-        print(json.dumps(facts | results | lists | networks | {"others": others}))
-        return
+    facts = {"file": str(file), "precision": model.precision, "pixels": model.pixels, "classes": model.classes}
+    results = {"accuracy": asdict(model.accuracy), "evaluation": model.evaluation and model.evaluation.as_dict()}
+    lists = {"rungs": list(map(asdict, model.rungs)), "trainings": list(map(asdict, model.trainings))}
+    networks = {"network": model.network, "networks": list(map(asdict, model.networks))}
+    print(json.dumps(facts | results | lists | networks | {"others": others}))
+
+
+def _print_rungs(model: Model, inferences: int) -> None:
     for each in model.networks:
-        say(str(each), label="chosen" if each.network == model.network else "also tried")
+        say(str(each), label="chosen" if each.chosen else "also tried")
     console().print(_table(model, inferences))
+
+
+def _print_result(model: Model, file: Path, others: Mapping[str, str], report: Path | None, board: str | None) -> None:
+    assert model.accuracy is not None
     if board:
         say(f"time and energy on {board} are predicted from published figures, not measured", label="note")
     for training in model.trainings:

@@ -13,22 +13,27 @@ from bitfleet.local.lone_device import LoneDevice
 from bitfleet.local.rung_costs import PREDICTED, measured, predicted
 from bitfleet.local.rung_maker import NoFit, RungMaker
 from bitfleet.local.steps import Steps
-from bitfleet.model import Measurement, Model, Rung
+from bitfleet.model import Measurement, Model, NetworkResult, Rung
 from bitfleet.selection import Splits
 from protocol.costs.energy import MJ_PER_J
-from protocol.model._rung_names import stored_name
+from protocol.model._rung_names import network_name, stored_name
+from protocol.model.architecture import Architecture
 from protocol.wire.messages import Birth, Cost, EnergySource
 
 
 @dataclass(frozen=True)
 class Request:
-    """The pictures, and what chooses the rung: the limits in `birth`, here or on `board`, unless `rung` is named."""
+    """The pictures, and what chooses the rung: the limits in `birth`, here or on `board`, unless `rung` is named.
+
+    With `most_pixels`, the highest rung within the limits is taken however accurate it is, if possible one that small.
+    """
 
     data: Path
     splits: Splits | None
     birth: Birth
     board: str | None
     rung: str | None
+    most_pixels: float = 0
 
 
 @dataclass(frozen=True)
@@ -48,6 +53,21 @@ class Attempt:
     @property
     def cost(self) -> Measurement:
         return self.rungs[self.chosen].cost
+
+    @property
+    def network(self) -> Architecture:
+        return self.maker.fleet.context.job.network
+
+    @cached_property
+    def result(self) -> NetworkResult:
+        made = self.maker.device.made(self.chosen)
+        assert made is not None
+        version, file = made
+        name = network_name(self.network)
+        return NetworkResult(name, self.chosen, self.validation, self.cost, file.model_bytes, bool(version.trained))
+
+    def untested_model(self) -> Model:
+        return replace(self, maker=replace(self.maker, splits=None)).model(all_rungs=False)
 
     def model(self, *, all_rungs: bool) -> Model:
         maker = self.maker
@@ -80,7 +100,11 @@ def attempt(fleet: Aggregator, folder: Path, request: Request, steps: Steps) -> 
     maker = RungMaker(fleet, LoneDevice(fleet, request.data, folder, birth, steps.on_event), steps, request.splits)
     if request.rung:
         return Attempt(maker, rungs, maker.insist_on(request.rung))
-    return Attempt(maker, rungs, maker.choose([name for name, each in rungs.items() if _fits(each, birth)]))
+    fitting = [name for name, each in rungs.items() if _fits(each, birth)]
+    if request.most_pixels:
+        highest = next((name for name in fitting if rungs[name].pixels <= request.most_pixels), fitting[0])
+        return Attempt(maker, rungs, maker.insist_on(highest))
+    return Attempt(maker, rungs, maker.choose(fitting))
 
 
 def best_of(attempts: Sequence[Attempt]) -> Attempt:
@@ -88,6 +112,10 @@ def best_of(attempts: Sequence[Attempt]) -> Attempt:
     if len(attempts) == 1 or any(each.validation is None for each in attempts):
         return attempts[0]
     return max(attempts, key=lambda each: (each.validation, -each.cost.latency_ms))
+
+
+def results_of(attempts: Sequence[Attempt], chosen: Attempt) -> tuple[NetworkResult, ...]:
+    return tuple(replace(tried.result, chosen=tried is chosen) for tried in attempts)
 
 
 def _cost(rung: str, cost: Measurement) -> Cost:

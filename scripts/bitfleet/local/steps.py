@@ -2,6 +2,9 @@
 
 import logging
 import sys
+from collections.abc import Callable
+from concurrent.futures import Future, wait
+from threading import Thread
 from typing import Any
 
 from bitfleet.model import OnProgress
@@ -21,6 +24,21 @@ class Steps:
     def begin(self, step: str) -> None:
         self._step = self.prefix + step
         self.progress(self._step, None)
+
+    def wait_for(self, step: str, work: Callable[[], object]) -> None:
+        """Report progress during work that has none of its own. If `progress` raises, the work is abandoned."""
+        result = Future[object]()
+
+        def run() -> None:
+            try:
+                result.set_result(work())
+            except Exception as error:  # noqa: BLE001 (raised below)
+                result.set_exception(error)
+
+        Thread(target=run, name=step, daemon=True).start()
+        while not wait([result], timeout=1).done:
+            self.begin(step)
+        result.result()
 
     def on_quantizing(self, rung: str, fraction: float) -> None:
         self.progress(f"{self.prefix}quantizing the network at {rung}", fraction)

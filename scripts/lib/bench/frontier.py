@@ -21,6 +21,7 @@ from typing import Final
 
 import numpy as np
 from bitfleet.local.photo_fleet import found_in
+from bitfleet.machine import evidence
 from bitfleet.machine.evidence import Figure, at_least, measured
 from bitfleet.report import plots
 from matplotlib.figure import Figure as Chart
@@ -30,7 +31,7 @@ from bench import frontier_probes, learning_runs
 from bench.frontier_peers import PEERS, Peer, onnx_of
 from bench.frontier_probes import Pictures, Probe
 from bench.harness import finish, inference_ms, limited, options, progress, scratch
-from bench.learning_figures import note_with
+from bench.learning_figures import by_set_in, note_with
 from bench.learning_fleet import outcome_of
 from bench.learning_runs import Run, start_of
 from edge.data.fit import fit_picture
@@ -46,6 +47,10 @@ FASTEST_SHARE: Final = 1 / 8
 LEAST_LEAD: Final = at_least(4.5)
 DIGITS: Final = "meters"
 """The set on which a layout gains most."""
+
+
+Accuracies = Mapping[str, Mapping[str, float]]
+"""By `SERIES.VARIANT`, and then by set."""
 
 
 class Kind(Enum):
@@ -83,7 +88,8 @@ def main() -> None:
     sets = [each.resolve() for each in arguments.data]
     folder = arguments.keep or scratch()
     folder.mkdir(parents=True, exist_ok=True)
-    points = _timed([*_ours(sets, folder, arguments), *_peers(sets, folder, arguments)], sets[0])
+    known = _recorded_accuracies(arguments.accuracies, sets) if arguments.accuracies else {}
+    points = _timed([*_ours(sets, folder, arguments, known), *_peers(sets, folder, arguments, known)], sets[0])
     omissions = ["", DIGITS] if {DIGITS} < {each.name for each in sets} else [""]
     if arguments.plot:
         arguments.plot.write_text(plots.svg(chart(points, omissions)), encoding="utf-8")
@@ -92,32 +98,36 @@ def main() -> None:
 
 def _parser() -> ArgumentParser:
     parser = options(__doc__, quick="only top rungs, and the others at one size")
-    rungs = [f"{name}:{rung}" for name, network in PRETRAINED.items() for rung in network.rungs]
+    trainable = {name: network for name, network in PRETRAINED.items() if not network.is_frozen}
+    rungs = [f"{name}:{rung}" for name, network in trainable.items() for rung in network.rungs]
     parser.add_argument("--data", type=Path, nargs="+", required=True, metavar="FOLDER", help="sets of pictures")
     parser.add_argument(
         "--fine-tune",
         nargs="+",
         default=[],
-        choices=[*PRETRAINED, *rungs],
+        choices=[*trainable, *rungs],
         metavar="NETWORK[:RUNG]",
         help="also fine-tune these, which takes minutes for each rung and set",
     )
     parser.add_argument("--keep", type=Path, metavar="FOLDER", help="keep each outcome here, and reuse those found")
+    parser.add_argument("--accuracies", type=Path, metavar="FILE", help="reuse those of this record; only time them")
     parser.add_argument("--plot", type=Path, metavar="FILE", help="write the chart, as SVG")
     return parser
 
 
-def _ours(sets: Sequence[Path], folder: Path, arguments: Namespace) -> Iterator[Point]:
+def _ours(sets: Sequence[Path], folder: Path, arguments: Namespace, known: Accuracies) -> Iterator[Point]:
     for name, network in PRETRAINED.items():
         rungs = list(network.rungs.items())
         for rung, pixels in progress(rungs[:1] if arguments.quick else rungs, network.title):
             runs = [Run(data, (rung,), start=start_of(network), trains=False) for data in sets]
-            accuracies = _of_fleets(runs, folder)
+            accuracies = known.get(f"our {network.title}.{rung}") or _of_fleets(runs, folder)
+            outcome_of(folder, runs[0])
             onnx = learning_runs.model_file(folder, runs[0]).read_bytes()
             point = Point(Kind.RUNG, f"our {network.title}", rung, accuracies, pixels, onnx)
             yield point
             if {name, f"{name}:{rung}"} & set(arguments.fine_tune):
-                accuracies = _of_fleets([replace(run, trains=True) for run in runs], folder)
+                recorded = known.get(f"{point.network}, fine-tuned.{rung}")
+                accuracies = recorded or _of_fleets([replace(run, trains=True) for run in runs], folder)
                 yield replace(point, kind=Kind.FINE_TUNED, accuracies=accuracies)
 
 
@@ -125,14 +135,25 @@ def _of_fleets(runs: Sequence[Run], folder: Path) -> dict[str, float]:
     return {run.data.name: outcome_of(folder, run).after[run.rungs[0]].accuracy for run in runs}
 
 
-def _peers(sets: Sequence[Path], folder: Path, arguments: Namespace) -> Iterator[Point]:
+def _peers(sets: Sequence[Path], folder: Path, arguments: Namespace, known: Accuracies) -> Iterator[Point]:
     for pixels in progress(PIXELS[:1] if arguments.quick else PIXELS, "other networks"):
-        found = {(peer, data): _probed(peer, pixels, data, folder) for data in sets for peer in PEERS}
-        for peer in PEERS:
-            best = np.mean([found[peer, data] for data in sets], axis=0).argmax()
-            accuracies = {data.name: found[peer, data][best] for data in sets}
+        recorded = {peer: known.get(f"{peer.title}.fp32@{pixels}") for peer in PEERS}
+        missing = [peer for peer in PEERS if not recorded[peer]]
+        found = {(peer, data): _probed(peer, pixels, data, folder) for data in sets for peer in missing}
+        for peer, known_accuracies in recorded.items():
+            accuracies = known_accuracies or _at_best_penalty({data.name: found[peer, data] for data in sets})
             kind = Kind.CUT if peer.is_cut else Kind.WHOLE
             yield Point(kind, peer.title, f"fp32@{pixels}", accuracies, pixels, onnx_of(peer, pixels))
+
+
+def _at_best_penalty(by_set: Mapping[str, Sequence[float]]) -> dict[str, float]:
+    best = np.mean(list(by_set.values()), axis=0).argmax()
+    return {name: accuracies[best] for name, accuracies in by_set.items()}
+
+
+def _recorded_accuracies(record: Path, sets: Sequence[Path]) -> Accuracies:
+    by_point = {figure.name.removesuffix(".accuracy"): by_set_in(figure) for figure in evidence.read(record)}
+    return {point: by_set for point, by_set in by_point.items() if by_set.keys() == {data.name for data in sets}}
 
 
 def _probed(peer: Peer, pixels: int, data: Path, folder: Path) -> list[float]:

@@ -67,9 +67,9 @@ def of_devices_alone(name: str, alone: Values, together: Values) -> Iterator[Fig
 
 def against(figures: Iterable[Figure], baseline: Iterable[Figure]) -> Iterator[Figure]:
     """Compare the accuracies with a baseline's for the same rung, or for its only rung, on the sets that both have."""
-    others = {each.name: _noted(each) for each in baseline}
+    others = {each.name: by_set_in(each) for each in baseline}
     for figure in figures:
-        ours = _noted(figure)
+        ours = by_set_in(figure)
         stage = figure.name.rpartition(".")[2]
         of_stage = [values for name, values in others.items() if name.endswith(f".{stage}")]
         theirs = others.get(figure.name, of_stage[0] if len(of_stage) == 1 else {})
@@ -171,6 +171,6 @@ def note_with(text: str, by_set: Mapping[str, float]) -> str:
     return f"{text}; " + ", ".join(f"{name} {round(value, 6):.4g}" for name, value in by_set.items())
 
 
-def _noted(figure: Figure) -> dict[str, float]:
+def by_set_in(figure: Figure) -> dict[str, float]:
     """Read what `note_with` has written. Earlier records have the values of the sets nowhere else."""
     return {name: float(value) for name, value in re.findall(r"[;,] ([^;,]+) (-?[\d.]+)(?=,|$)", figure.note)}

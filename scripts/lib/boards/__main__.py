@@ -16,26 +16,20 @@ The time that emulation takes says nothing about speed.
 
 import json
 import math
-import os
 import shutil
-import subprocess
-import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator
 from itertools import product
 from pathlib import Path
 from typing import Any, Final
 
 import numpy as np
-from bench.harness import console, finish, options, progress, scratch
-from bitfleet.machine.debian_archive import RELEASE, Archive, mirror
+from bench.harness import finish, options, progress, scratch
 from bitfleet.machine.evidence import Bound, Figure, measured
-from bitfleet.package import slot
-from bitfleet.package.source import ROOT
-from bitfleet.package.wheels import PYTHON, TARGETS
 from rich.table import Table
 from samples.narrow import CALIBRATION, SPECS, quantized, real_pictures
 
 from boards import count, speed, training_speed
+from boards.emulator import BOARDS, output_of, prepare_emulator, run_emulated
 from edge.inference.session import identify, metadata, session_of
 from edge.measure.pictures import pictures_for
 from export.passes import to_onnx
@@ -43,21 +37,14 @@ from export.reference import IntegerNetwork
 from protocol import networks
 from protocol.model.precision import Precision
 
-BOARDS: Final = ROOT / ".boards"
 PROCESSORS: Final = {
     "cortex-a53": "Raspberry Pi 3",
     "cortex-a57": "Jetson Nano, TX2",
     "cortex-a72": "Raspberry Pi 4",
     "cortex-a76": "Raspberry Pi 5",
 }
-PROGRAMS: Final = ("apt-get", "dpkg-deb", "unshare", "qemu-aarch64")
-DEBS: Final = ("python3", "python3-torch")
-LIBRARIES: Final = "usr/lib/aarch64-linux-gnu"
-SITE: Final = BOARDS / "slot" / "site"
 PRECISIONS: Final = ("W8A8", "W6A8", "W4A8", "W4A4", "W2A2", "W1A8", "W1A1")
 PICTURES: Final = 12
-HIDDEN: Final = 'mount -t tmpfs none /sys && exec "$@"'
-"""Hides /sys. Otherwise ONNX Runtime would detect the host's processor there and crash."""
 
 
 def main() -> None:
@@ -71,14 +58,7 @@ def main() -> None:
         parser.error("--count and --data belong together")
     if arguments.speed:
         finish(arguments, [*speed.figures(), *training_speed.figures()], ())
-    missing = [program for program in PROGRAMS if shutil.which(program) is None]
-    if missing:
-        sys.exit(f"scripts/boards needs {', '.join(missing)}: on Debian, apt-get install qemu-user")
-    if not (BOARDS / "ready").exists():
-        with console.status("fetching and unpacking Python and PyTorch for arm64"):
-            _unpack()
-    with console.status("building the agent for arm64"):
-        slot.build(SITE.parent, TARGETS["arm64"])
+    prepare_emulator()
     if arguments.count:
         runs = product(arguments.count, arguments.only or ["cortex-a76"])
         counted = [figure for model, processor in runs for figure in _counted(model, arguments.data, processor)]
@@ -90,18 +70,6 @@ def main() -> None:
     processors = arguments.only or (list(PROCESSORS)[-1:] if arguments.quick else list(PROCESSORS))
     found = {name: _run(name, cases) for name in progress(processors, "running on each processor")}
     finish(arguments, list(_figures(found)), ("numpy", "onnx", "onnxruntime"), _table(found))
-
-
-def _unpack() -> None:
-    """Unpack Debian's Python and PyTorch under `BOARDS`, without installing them."""
-    shutil.rmtree(BOARDS, ignore_errors=True)
-    (BOARDS / "root" / "usr" / "lib").mkdir(parents=True)
-    (BOARDS / "root" / "lib").symlink_to("usr/lib")
-    archive = Archive(BOARDS / "apt", "arm64", [f"deb {mirror()} {RELEASE} main"])
-    archive.update()
-    for package in archive.fetch(*DEBS):
-        _output("dpkg-deb", "-x", str(archive.packages / package), str(BOARDS / "root"))
-    (BOARDS / "ready").touch()
 
 
 def _export(folder: Path, family: str, name: str) -> None:
@@ -118,46 +86,21 @@ def _export(folder: Path, family: str, name: str) -> None:
 
 def _run(processor: str, cases: Path) -> dict[str, Any]:
     emulator = ["qemu-aarch64", "-cpu", processor]
-    report: dict[str, Any] = json.loads(_emulated(emulator, "on_board.py", str(cases)))
-    report |= json.loads(_emulated(emulator, "train_on_board.py"))
+    report: dict[str, Any] = json.loads(run_emulated(emulator, "on_board.py", str(cases)))
+    report |= json.loads(run_emulated(emulator, "train_on_board.py"))
     return report
 
 
 def _counted(model: Path, data: Path, processor: str) -> Iterator[Figure]:
     plugin = scratch() / "count.so"
     pictures = scratch() / "pictures.npy"
-    _output("cc", "-O2", "-shared", "-fPIC", "-o", str(plugin), str(count.PLUGIN))
+    output_of("cc", "-O2", "-shared", "-fPIC", "-o", str(plugin), str(count.PLUGIN))
     network, precision = identify(metadata(session_of(model.read_bytes())))
     pictures_NCHW = pictures_for(network.input_shape, data)[: count.PICTURES]
     np.save(pictures, pictures_NCHW)
     emulator = ["qemu-aarch64", "-cpu", processor, "-plugin", str(plugin)]
-    output = _emulated(emulator, "count_on_board.py", str(model), str(pictures))
+    output = run_emulated(emulator, "count_on_board.py", str(model), str(pictures))
     return count.figures(output, f"{precision}@{network.input_shape[-1]}", len(pictures_NCHW), processor)
-
-
-def _emulated(emulator: Sequence[str], script: str, *arguments: str) -> str:
-    root = BOARDS / "root"
-    packages = root / "usr/lib/python3/dist-packages"
-    libraries = root / LIBRARIES
-    environment = {
-        "PYTHONPATH": f"{SITE}:{packages}:{Path(__file__).parents[1]}",
-        "PYTHONDONTWRITEBYTECODE": "1",
-        "PATH": os.environ["PATH"],
-    }
-    # Debian's alternatives would link these when it is installed.
-    linked = f"LD_LIBRARY_PATH={libraries / 'blas'}:{libraries / 'lapack'}"
-    program = [str(root / f"usr/bin/python{PYTHON}"), str(Path(__file__).with_name(script)), *arguments]
-    emulated = [*emulator, "-E", linked, "-L", str(root), *program]
-    return _output(
-        "unshare", "--map-root-user", "--mount", "sh", "-c", HIDDEN, "sh", *emulated, environment=environment
-    )
-
-
-def _output(*command: str, environment: Mapping[str, str] | None = None) -> str:
-    ran = subprocess.run(command, capture_output=True, text=True, check=False, env=environment)
-    if ran.returncode != 0:
-        sys.exit(f"{' '.join(command[:3])} … ended with {ran.returncode}:\n{ran.stderr.strip()[-2000:]}")
-    return ran.stdout
 
 
 def _table(found: dict[str, dict[str, Any]]) -> Table:

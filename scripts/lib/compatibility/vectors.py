@@ -156,6 +156,8 @@ def table(spec: str) -> Vector:
 def family(name: str) -> Vector:
     """A family of networks with every combination of options."""
     made = FAMILIES[name]
+    if made().is_frozen:
+        return {"requirement": "BF-060, BF-061, BF-068", "vectors": [network_table(made(), [Precision(8, 8)])]}
     specs = [
         made(width=0.25, stem=stem, input_shape=(3, 32, 32), norm=norm, nested=nested).spec
         for stem, norm, nested in product(made.stems or (None,), Norm, (False, True))

@@ -4,6 +4,7 @@ import pickle
 from itertools import product
 
 import pytest
+from support.inputs.strategies import TRAINABLE_FAMILIES
 
 from protocol.errors import Malformed, RemoteProtocolError, Unsupported
 from protocol.model.architecture import INPUT, Architecture, Kind, Norm, Role, crop_of
@@ -26,7 +27,7 @@ W4A4, W1A1 = Precision(4, 4), Precision(1, 1)
 
 def every_network() -> list[Architecture]:
     made = []
-    for family, norm, nested in product(FAMILIES.values(), Norm, (False, True)):
+    for family, norm, nested in product(TRAINABLE_FAMILIES.values(), Norm, (False, True)):
         if family.normalised or norm is Norm.BATCH:
             made.append(family(width=0.25, input_shape=(1, 28, 28), norm=norm, nested=nested))
     return made

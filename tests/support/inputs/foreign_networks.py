@@ -1,6 +1,8 @@
 """Third-party networks other than the plain `foreign_resnet.ResNet`."""
 
 import json
+from functools import partial
+from math import prod
 from pathlib import Path
 
 import torch
@@ -12,6 +14,7 @@ from export.foreign.cut import timm_names
 from export.foreign.preprocess import IMAGENET
 from protocol.model.precision import FP32
 from protocol.networks import DEFAULT_NETWORK
+from protocol.networks._dinov2 import DINOV2
 from protocol.networks.mobilenet import MOBILENET_V2
 
 
@@ -81,8 +84,30 @@ def write_mobilenet(folder: Path) -> Path:
     return folder
 
 
-def write_both(folder: Path) -> Path:
-    """Write both small networks under their names on the hub. They replace the real ones for commands run there."""
+def write_dinov2(folder: Path, channels: int = 24) -> Path:
+    """Write a narrow DINOv2 with random weights, in the hub's format."""
+    folder.mkdir(parents=True)
+    layers = {"embeddings.patch_embeddings.projection": (channels, 3, 14, 14), "layernorm": (channels,)}
+    shapes = {"embeddings.cls_token": (1, 1, channels), "embeddings.position_embeddings": (1, 1370, channels)}
+    for block in (f"encoder.layer.{number}" for number in range(12)):
+        for name in ("attention.query", "attention.key", "attention.value", "output.dense"):
+            layers[f"{block}.attention.{name}"] = (channels, channels)
+        layers |= {f"{block}.mlp.fc1": (4 * channels, channels), f"{block}.mlp.fc2": (channels, 4 * channels)}
+        layers |= {f"{block}.norm{number}": (channels,) for number in (1, 2)}
+        shapes |= {f"{block}.layer_scale{number}.lambda1": (channels,) for number in (1, 2)}
+    noise = partial(torch.randn, generator=torch.Generator().manual_seed(0))
+    tensors = {name: 0.4 * noise(shape) for name, shape in shapes.items()}
+    for name, shape in layers.items():
+        tensors[f"{name}.weight"] = noise(shape) / prod(shape[1:]) ** 0.5 if shape[1:] else 1 + 0.1 * noise(shape)
+        tensors[f"{name}.bias"] = 0.1 * noise(shape[0])
+    save_file(tensors, folder / "model.safetensors")
+    (folder / "config.json").write_text(json.dumps({"model_type": "dinov2"}))
+    return folder
+
+
+def write_all_networks(folder: Path) -> Path:
+    """Write all small networks under their names on the hub. They replace the real ones for commands run there."""
+    write_dinov2(folder / DINOV2.source.repository)
     write_mobilenet(folder / MOBILENET_V2.source.repository)
     write_network(folder / DEFAULT_NETWORK.source.repository)
     return folder

@@ -63,3 +63,6 @@ def _instances(cls: type[Any]) -> st.SearchStrategy[Any]:
 
 messages = st.sampled_from(list(TYPES.values())).flatmap(_instances)
 """Any message with any legal values."""
+
+
+TRAINABLE_FAMILIES = {name: family for name, family in FAMILIES.items() if not family().is_frozen}

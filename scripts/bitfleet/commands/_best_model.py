@@ -1,0 +1,68 @@
+"""What `bitfleet learn` says about its search for the best model, before and after."""
+
+import os
+import shlex
+import sys
+from collections.abc import Mapping
+from contextlib import suppress
+from math import ceil
+from pathlib import Path
+from shlex import quote
+
+import typer
+
+from bitfleet.local._search import USUAL_MINUTES, networks_to_try
+from bitfleet.local._search_costs import SearchCosts, download_mb
+from bitfleet.local._search_rules import is_frozen
+from bitfleet.local.rung_costs import PREDICTED
+from bitfleet.model import Model
+from protocol.cli.spelling import spell
+from protocol.cli.terminal import Table, say
+
+
+def offer_search(model: Model, source: Path, pictures: int, options: Mapping[str, object]) -> bool:
+    """Return whether a user at a terminal wants the search now. Otherwise print its command, with these options."""
+    if is_frozen(model.network):
+        return False
+    names = networks_to_try(None, options["network"] or options["start"])
+    minutes = min(USUAL_MINUTES, ceil(SearchCosts(model, pictures).remaining_s(names, names) / 60))
+    cost = f"about {minutes:g} min"
+    if megabytes := sum(map(download_mb, names)):
+        cost += f", and a download of {megabytes} MB"
+    with suppress(typer.Abort):
+        if _has_user() and typer.confirm(f"Look for a more accurate model? It takes {cost}."):
+            return True
+    words = [str(source), "--best"]
+    for name, value in options.items():
+        if value is not None:
+            words += [f"--{name.replace('_', '-')}", str(value)]
+    say(f"{spell('learn')} {shlex.join(words)}", label=f"for a better model ({cost}; includes --train)")
+    return False
+
+
+def _has_user() -> bool:
+    """A job in the background would be stopped by a question."""
+    try:
+        return sys.stdout.isatty() and os.tcgetpgrp(0) == os.getpgrp()
+    except OSError:
+        return False
+
+
+def table_of_tried(model: Model) -> Table:
+    is_predicted = model.networks[0].cost.energy_source == PREDICTED
+    table = Table("network", "rung", "validation", "ms, predicted" if is_predicted else "ms", "MB", "")
+    for result in model.networks:
+        table.add_row(
+            result.title,
+            result.rung,
+            "" if result.validation is None else f"{result.validation:.0%}",
+            f"{result.cost.latency_ms:,.1f}",
+            f"{result.size_bytes / 1e6:,.1f}",
+            "chosen" * result.chosen,
+        )
+    return table
+
+
+def serve_line(model: Model, start: Path | None) -> str:
+    option = f"--start {quote(str(start))}" if start else f"--network {model.network}"
+    return f"{spell('serve')} {option}"
