@@ -89,6 +89,8 @@ Uplink = Callable[[int], float]
 """Payload bytes → millijoules of the device's radio."""
 UNPACKED_BYTES: Final = 1
 """Bytes per weight in the runtime, which unpacks weights to int8 when it loads a model."""
+_FROZEN_COPIES: Final = 12
+"""What the agent and its worker take while they load a transformer, in sizes of its file (`scripts/bench/dinov2`)."""
 FLOAT_BYTES: Final = 4
 
 
@@ -331,6 +333,8 @@ def _latency_ms(common: Common, member: Member, name: str) -> float | None:
 
 def memory_bytes(network: Architecture, precision: Precision) -> int:
     """Memory of the runtime: the file, the unpacked weights, and the two largest activations."""
+    if network.is_frozen:
+        return _FROZEN_COPIES * model_bytes(network, precision)
     integer = precision.activation_bits <= 8
     network = network_of(precision, network)
     weights = sum(prod(layer.weight_shape) for layer in network.layers if layer.weight_shape is not None)

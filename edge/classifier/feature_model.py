@@ -22,6 +22,7 @@ from edge.inference.session import (
     Pictures,
     identify,
     metadata,
+    release_file,
     session_of,
 )
 from edge.machine.binaries import installed_version
@@ -46,8 +47,7 @@ class Extractor:
         self._name = network.at(precision).layers[-1].inputs[0]
         self._session: Any = opener(onnx_file.with_activations(model, self._name, precision), threads)
         self._exact = getattr(self._session, "exact", self._session)
-        self._exact.disable_fallback()
-        vars(self._exact).pop("_model_bytes", None)  # 11 MB that only a fallback to another provider needs
+        release_file(self._session)
         self._scale = Scale.parse(metadata(self._session), self._name)
 
     def features(self, pictures_NCHW: Pictures, progress: Callable[[float], None] = lambda _: None) -> Float32:
@@ -144,6 +144,6 @@ class FeatureModel:
     @cached_property
     def extractor(self) -> Extractor:
         """The extractor, loaded on first use because that takes seconds on a slow board."""
-        made = Extractor(self._data[:], self.network, self.precision, self._threads, self._opener)
+        made = Extractor(self._data, self.network, self.precision, self._threads, self._opener)
         cast("mmap", self._data).madvise(MADV_DONTNEED)
         return made

@@ -27,6 +27,7 @@ from edge.inference.session import (
     verified_session,
     with_features,
 )
+from edge.machine.memory import release_memory
 from edge.storage.files import has_digest, write_atomic, write_over
 from protocol import networks
 from protocol.cli.spelling import spell
@@ -165,6 +166,7 @@ class Runtime:
         # A model offered again under a new version is the same model: keep the older one to roll back to.
         previous = self._previous if self.current and self.current.digest == slot.digest else self.current
         self._switch(serving, previous)
+        release_memory()
 
     def _write(self, path: Path, data: bytes) -> None:
         spare = self._folder / SPARE_FILE

@@ -179,8 +179,16 @@ def verified_session(
     found = Session(network, session, class_names_in(facts, network), personal, centres)
     for pictures in () if batch == UNTESTED else dict.fromkeys((SELF_TEST_PICTURES, batch)):
         _self_test(found, pictures)
-    release_memory()
+    release_file(session)
     return found
+
+
+def release_file(session: Any) -> None:
+    """Free a session's copy of its file, which only a fallback to another provider needs."""
+    exact = getattr(session, "exact", session)
+    exact.disable_fallback()
+    vars(exact).pop("_model_bytes", None)
+    release_memory()
 
 
 def session_options(threads: int) -> Any:

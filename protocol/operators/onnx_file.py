@@ -178,7 +178,7 @@ def with_suffix(attribute: Bytes, suffix: str) -> bytes:
 def with_output(model: bytes, name: str, kind: int) -> bytes:
     """Expose the intermediate value `name`, with element type `kind`, as an additional output."""
     value = _field(1, name.encode()) + _field(2, _field(1, _number(1, kind)))
-    return model + _field(_GRAPH, _field(_OUTPUT, value))
+    return b"".join([model, _field(_GRAPH, _field(_OUTPUT, value))])  # the model may be a mapped file
 
 
 def with_activations(model: bytes, layer: str, precision: Precision) -> bytes:

@@ -15,16 +15,19 @@ from support.inputs.foreign_networks import write_all_networks
 from support.inputs.photographs import photographs
 
 from aggregator import config, health
+from aggregator.allocation.options import memory_bytes
 from aggregator.api import added_jobs
+from aggregator.devices import MODEL_MEMORY
 from aggregator.errors import CommandRefused
 from aggregator.ladder.requests import request_rung
 from aggregator.models import card_facts, versions
 from aggregator.rounds import roll_back
+from aggregator.settings.job import TOP
 from aggregator.storage import outbox
 from aggregator.storage.tables import Device
 from protocol.cli.spelling import NETWORKS
 from protocol.model.rungs import LISTED_FAMILIES
-from protocol.networks import PRETRAINED
+from protocol.networks import PRETRAINED, parse
 from protocol.wire.messages import Cost, EnergySource, ModelOffer
 
 RESNET, MOBILENET, _ = (Path(each.source.repository) for each in PRETRAINED.values())
@@ -228,3 +231,14 @@ def test_fine_tuning_is_off_only_while_a_job_has_the_frozen_network(pair: Pair) 
     pair.fleet.open(back)
     assert not pair.fleet.context.job.training_share
     assert pair.fleet.context.configured_job.training_share
+
+
+def test_a_board_with_too_little_memory_for_the_frozen_network_is_named(pair: Pair) -> None:
+    pair.move("dinov2")
+    pair.rest()
+    pair.announce("b", memory_bytes=3_000_000)
+    pair.rest()
+    problems = pair.read(lambda session: health.current(session, pair.fleet.context.fleet))
+    assert any("memory" in each.summary and list(each.devices) == ["b"] for each in problems), problems
+    real = memory_bytes(parse(PRETRAINED["dinov2"].imported), TOP) / MODEL_MEMORY
+    assert 512e6 < real < 900e6

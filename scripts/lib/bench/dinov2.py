@@ -66,8 +66,16 @@ def _fleets(sets: Sequence[Path]) -> Iterator[Figure]:
 
 
 def _run_fleet(data: Path) -> tuple[Path, float]:
-    """Return the fleet's file, and the first device's peak memory."""
+    """Return the fleet's file, and the first device's peak memory. One picture comes late, for a second version."""
     photographs = found_in(data / "train")
+    pictures = sum(map(len, photographs.values()))
+    late = {min(photographs): [photographs[min(photographs)].pop()]}
+
+    def learn_twice() -> int:
+        fleet.learned(pictures - 1)
+        fleet.add("device-0", late)
+        return int(fleet.learned(pictures)["version"])
+
     with PhotoFleet(scratch() / data.name, lambda _: None, {"network": DINOV2.name}) as fleet:
         agents = []
         for number in range(DEVICES):
@@ -75,12 +83,12 @@ def _run_fleet(data: Path) -> tuple[Path, float]:
             agents.append(psutil.Process(fleet.join(f"device-{number}", share, torch=False).pid))
         peak_mb = 0.0
         with ThreadPoolExecutor(1) as pool:
-            version = pool.submit(fleet.learned, sum(map(len, photographs.values())))
+            version = pool.submit(learn_twice)
             while not version.done():
                 with suppress(psutil.Error):  # a child has just ended
                     peak_mb = max(peak_mb, _resident_mb(agents[0]))
                 time.sleep(SAMPLE_S)
-        return fleet.file(version.result()["version"], "W8A8"), peak_mb
+        return fleet.file(version.result(), "W8A8"), peak_mb
 
 
 def _resident_mb(agent: psutil.Process) -> float:
