@@ -160,6 +160,7 @@ class Runtime:
         found = sha256(data).hexdigest()
         if found != slot.digest:
             raise ModelRefused(f"model version {slot.version}: SHA-256 {found}, expected {slot.digest}")
+        release_memory()  # loading takes several times the file's size
         serving = self._proven(data, slot)
         self._folder.mkdir(parents=True, exist_ok=True)
         self._write(self._path(slot), data)

@@ -24,6 +24,7 @@ import numpy as np
 
 from edge.data import DataError, Dataset
 from edge.data.load import open_source
+from edge.machine.memory import release_memory
 from edge.storage.arrays import Arrays, DamagedArrays, read_arrays, write_arrays
 from edge.training.stored_tensors import StoredTensors
 from protocol import networks
@@ -295,6 +296,7 @@ def serve(answer: Answer) -> None:
 
     while True:
         send(_answered(requests.get(), threads, answer, send))
+        release_memory()  # the agent loads its next model while this process waits
 
 
 class _Pause:
