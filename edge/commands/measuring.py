@@ -100,6 +100,8 @@ def subjects_of(
         if any(is_foreign(data) for _, data in found):
             subjects += [ForeignFile(path, size, plan.threads, settings.data) for size in batches]
         else:
+            if any(other != path and other.name == path.name for other in models):
+                found = [(str(path.parent / name), data) for name, data in found]
             files += found
             subjects += _inferences(found, precisions, batches, plan.threads, settings.data, opener)
     if train is not None:
@@ -180,6 +182,8 @@ def _installed(state_dir: Path) -> Iterator[tuple[str, bytes]]:
     slots = [] if runtime is None else [slot for slot in (runtime.current, runtime.previous) if slot is not None]
     if not slots:
         raise NoModel(f"no model in {folder}: name ONNX files to measure, or --train SPEC")
+    if slots[-1].precision == slots[0].precision:  # versions of one rung take the same time
+        del slots[1:]
     for slot in slots:
         yield from ((f"version {slot.version}", data) for _, data in models_in(folder / f"{slot.digest}.onnx"))
 

@@ -158,7 +158,7 @@ def with_features(model: bytes, personal: PersonalClassifier | None = None) -> b
     """Make the features an output of a model file, if a personal classifier or the test for `unknown` reads them."""
     with suppress(ValueError, LookupError, ModelRefused):  # ONNX Runtime gives the better message
         facts = {name.removeprefix(_PREFIX): value for name, value in onnx_file.metadata(model).items()}
-        if personal is not None or Centres.parse(facts) is not None:
+        if "target" not in facts and (personal is not None or Centres.parse(facts) is not None):
             network, precision = identify(facts)
             name = personal.reads if personal else network.at(precision).layers[-1].inputs[0]
             return onnx_file.with_activations(model, name, precision)
@@ -177,10 +177,19 @@ def verified_session(
     facts = metadata(session)
     centres = Centres.parse(facts) if len(session.get_outputs()) > 1 else None
     found = Session(network, session, class_names_in(facts, network), personal, centres)
-    for pictures in () if batch == UNTESTED else dict.fromkeys((SELF_TEST_PICTURES, batch)):
+    fixed = fixed_batch(session)
+    if fixed and batch not in {UNTESTED, fixed}:
+        raise ModelRefused(f"it takes only batches of {fixed}, not of {batch}")
+    for pictures in () if batch == UNTESTED else dict.fromkeys((fixed or SELF_TEST_PICTURES, batch)):
         _self_test(found, pictures)
     release_file(session)
     return found
+
+
+def fixed_batch(session: Any) -> int | None:
+    """Return the only batch size that a model takes, if a tool such as onnxslim has fixed it."""
+    size = session.get_inputs()[0].shape[0]
+    return size if isinstance(size, int) and size > 0 else None
 
 
 def release_file(session: Any) -> None:
@@ -272,6 +281,8 @@ def class_names_in(said: dict[str, str], network: Architecture) -> tuple[str, ..
 
 
 def _check_signature(session: Any, network: Architecture) -> None:
+    if target := metadata(session).get("target"):
+        raise ModelRefused(f"this file is for {target[:32]}: expected the exact model that it was made from")
     wanted = (INPUT_NAME, INPUT_TYPE, list(network.input_shape))
     inputs = [(one.name, one.type, list(one.shape[1:])) for one in session.get_inputs()]
     if inputs != [wanted]:

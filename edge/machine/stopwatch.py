@@ -34,6 +34,11 @@ class Calls:
     def cpu_p50_ms(self) -> float:
         return float(np.median(self.cpu_ns)) / NS_PER_MS
 
+    @property
+    def waited(self) -> float:
+        """The share of the time in which no thread had a core. Medians would hide it: most short calls miss a pause."""
+        return max(0.0, 1 - int(self.cpu_ns.sum()) / max(1, int(self.wall_ns.sum())))
+
     def to_plain(self) -> dict[str, Any]:
         return {"wall_ns": self.wall_ns.tolist(), "cpu_ns": self.cpu_ns.tolist(), "window_s": self.window_s}
 

@@ -11,7 +11,7 @@ is the largest of:
 - Between runs, the range of either run's windows. A shared CPU has been seen to switch between two speeds a factor of 2
   apart, and a run that saw both cannot be compared with a run that saw one.
 - Between runs, twice the change in `yardstick`, a reference workload timed between windows. It reveals noise that
-  outlasts a run, though not everything that affects a model.
+  outlasts a run, though not everything that affects a model. It is left out if the machine is known to have changed.
 - Between runs, the ratio of waiting time to CPU time, because a program that takes the core also evicts the caches. On
   two busy cores, one model's CPU time differed by 76 % between a run that hardly waited and one that waited 2.6 times
   as long as it worked. Two copies of a model within one run differed by 4 %.
@@ -22,14 +22,16 @@ Ratios are compared as logarithms. The intervals use Student's t (1908), with We
 with ten, while Student's covers 95 %. `tests/edge/measure/test_intervals.py` measures both.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
+from itertools import product
 from math import exp, inf, log, sqrt
 from statistics import fmean, median, variance
 from typing import Final, Self
 
 from edge.measure.document import Document, DocumentError, Measured, Window
+from edge.measure.subject import Facts
 from protocol.costs.backends import CPU
 
 SAME_PROGRAM: Final = 0.03
@@ -40,6 +42,13 @@ TICK_MS: Final = 1e-6
 """A lower bound on times, which avoids dividing by zero if the clock did not tick."""
 MIN_WINDOWS: Final = 3
 """The minimum per series. The spread of two windows means almost nothing."""
+
+_IDENTITIES: Final[tuple[Callable[[Facts], tuple[str, ...]], ...]] = (
+    lambda facts: (facts.digest, facts.file),
+    lambda facts: (facts.digest,),
+    lambda facts: (facts.file,),
+    lambda facts: (facts.architecture.partition(":")[0], facts.precision, facts.pixels),
+)
 
 _T_975: Final = {
     **dict(enumerate((12.706, 4.303, 3.182, 2.776, 2.571, 2.447, 2.365, 2.306, 2.262, 2.228), start=1)),
@@ -125,11 +134,27 @@ def within(document: Document) -> list[Comparison]:
 def between(first: Document, second: Document) -> list[Comparison]:
     """Compare the subjects common to both documents, or their only subjects. Raises DocumentError if none match."""
     drift = 0.0
-    if first.yardstick_ms and second.yardstick_ms and first.conditions.board == second.conditions.board:
+    if first.yardstick_ms and second.yardstick_ms and not _has_machine_changed(first, second):
         then_ms, now_ms = (median(_nonzero(one.yardstick_ms)) for one in (first, second))
         drift = YARDSTICK_FACTOR * shift(then_ms, now_ms)
     single = first.plan.threads == second.plan.threads == 1
     return [_between(a, b, drift, single=single and _on_cpu(a, b)) for a, b in _pairs(first, second)]
+
+
+def _has_machine_changed(first: Document, second: Document) -> bool:
+    """Whether the board, its governor, its clock or its throttling explains a change of the yardstick."""
+    settings = {
+        (run.conditions.board, run.conditions.governor, any(subject.throttled for subject in run.subjects))
+        for run in (first, second)
+    }
+    one_mhz, other_mhz = map(_steady_mhz, (first, second))
+    return len(settings) > 1 or bool(one_mhz and other_mhz and shift(one_mhz, other_mhz) > SAME_PROGRAM)
+
+
+def _steady_mhz(document: Document) -> float | None:
+    """A clock that moves during a run says nothing about the run."""
+    before_mhz = document.conditions.before.frequency_mhz
+    return before_mhz if before_mhz == document.conditions.after.frequency_mhz else None
 
 
 def _on_cpu(*subjects: Measured) -> bool:
@@ -140,6 +165,9 @@ def caveats(first: Document, second: Document) -> Iterator[str]:
     """Differences between the two runs other than their models' precision. Raises DocumentError like `between`."""
     a = first.conditions
     b = second.conditions
+    if a.board == b.board and first.yardstick_ms and second.yardstick_ms and _has_machine_changed(first, second):
+        speed = median(_nonzero(first.yardstick_ms)) / median(_nonzero(second.yardstick_ms))
+        yield f"the whole machine has changed its governor, clock or throttling: it is {speed:.2f}× as fast"
     for name in ("board", "kernel", "governor", "threads", "nice"):
         if getattr(a, name) != getattr(b, name):
             yield f"{name}: {getattr(a, name)} against {getattr(b, name)}"
@@ -157,8 +185,15 @@ def caveats(first: Document, second: Document) -> Iterator[str]:
 
 
 def _pairs(first: Document, second: Document) -> list[tuple[Measured, Measured]]:
-    by_label = {subject.label: subject for subject in second.subjects}
-    pairs = [(subject, by_label[subject.label]) for subject in first.subjects if subject.label in by_label]
+    """Pair subjects that do the same work, by the closest likeness. Labels depend on what else was measured."""
+    partners = dict[int, int]()
+    for identity in _IDENTITIES:
+        for (left, one), (right, other) in product(enumerate(first.subjects), enumerate(second.subjects)):
+            is_free = left not in partners and right not in partners.values()
+            is_same_work = (_workload(one), one.facts.provider) == (_workload(other), other.facts.provider)
+            if is_free and is_same_work and all(identity(one.facts)) and identity(one.facts) == identity(other.facts):
+                partners[left] = right
+    pairs = [(first.subjects[left], second.subjects[right]) for left, right in sorted(partners.items())]
     if not pairs and len(first.subjects) == len(second.subjects) == 1:
         pairs = [(first.subjects[0], second.subjects[0])]
     if not pairs:

@@ -59,6 +59,7 @@ class Window:
     gross_mj: float
     source: EnergySource
     rejected: str
+    waited: float = field(default=0.0, metadata=ADDED_LATER)
 
     def __post_init__(self) -> None:
         for name in ("p50_ms", "cpu_p50_ms"):

@@ -32,7 +32,8 @@ TYPES: Final[dict[str, type[np.generic]]] = {
 
 
 def is_foreign(model: bytes) -> bool:
-    return b"bitfleet.architecture" not in model
+    """A file for an accelerator counts as foreign, because it has another input than the exact one."""
+    return b"bitfleet.architecture" not in model or b"bitfleet.target" in model
 
 
 class ForeignFile(InProcess):
@@ -51,7 +52,8 @@ class ForeignFile(InProcess):
         self._batches = cycle([_converted(each, kind, channels_last=has_channels_last) for each in batches])
         architecture = f"{FOREIGN}input={'x'.join(map(str, shape))}"
         name = re.sub(r"[^\w.-]", "-", path.name)  # it goes into Markdown
-        self.facts = Facts(Kind.INFERENCE, architecture, name, batch, sha256(path.read_bytes()).hexdigest(), None, 0.0)
+        digest = sha256(path.read_bytes()).hexdigest()
+        self.facts = Facts(Kind.INFERENCE, architecture, name, batch, digest, None, 0.0, file=path.name)
         self.load_ms = self.first_call_ms = 0.0
 
     def __enter__(self) -> Self:

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import repeat
-from statistics import median
+from statistics import fmean, median
 from typing import Final
 
 from rich.console import Group, RenderableType
@@ -11,7 +11,7 @@ from rich.console import Group, RenderableType
 from edge.measure.compare import Comparison, Verdict, within
 from edge.measure.conditions import Moment
 from edge.measure.document import Document, Measured
-from edge.measure.per_call import CallEnergy, Latency
+from edge.measure.per_call import CallEnergy
 from edge.meters.power import ROUGH
 from protocol.cli.terminal import Table, shown
 from protocol.cli.text import markdown, markdown_table, plural
@@ -20,13 +20,14 @@ from protocol.wire.messages import EnergySource
 COLOURS = {Verdict.FASTER: "green", Verdict.SLOWER: "red", Verdict.UNKNOWN: "yellow"}
 MUCH_WAITING: Final = 0.1
 """Warn if a call spends more than this fraction waiting. Interrupts on an idle machine take far less."""
+_WHY_WAITING: Final = "other programs were running, or a CPU quota applies"
 _TIMES = ("p50", "p90", "p99", "max", "CPU p50")
 _ABOVE_IDLE: Final = "above idle and in total"
 
 
 def table(document: Document) -> RenderableType:
     """Return a table of milliseconds and millijoules per call."""
-    figures = Table("what", "pixels", *_TIMES, *_energy_columns(document))
+    figures = Table("what", "pixels", *_TIMES, *_energy_columns(document), "model")
     for row in _rows(document):
         figures.add_row(*row)
     title = f"{document.conditions.board}, {_title(document)}"
@@ -37,8 +38,8 @@ def summary(document: Document) -> str:
     """Markdown with conditions, figures and problems."""
     lines = [f"**{markdown(document.conditions.board)}, {_title(document)}**", ""]
     lines += [f"- {line}" for line in _conditions(document)]
-    columns = ("what", "pixels", *_TIMES, *_energy_columns(document))
-    lines += ["", markdown_table(columns, _rows(document))]
+    columns = ("what", "pixels", *_TIMES, *_energy_columns(document), "model")
+    lines += ["", markdown_table(columns, _rows(document, markdown))]
     compared = [f"- {one.second} against {one.first}: {one.sentence}" for one in within(document)]
     lines += ["", *compared] if compared else []
     notes = list(notes_on(document))
@@ -67,9 +68,8 @@ def notes_on(document: Document) -> Iterator[str]:
             yield f"{subject.label}: agrees with the CPU on {subject.facts.agreement:.0%} of the pictures"
             if subject.energy is not None and subject.energy.source is EnergySource.MODELLED:
                 yield f"{subject.label}: modelled energy covers only the CPU"
-        elif subject.latency is not None and _waited(document, subject.latency) > MUCH_WAITING:
-            share = _waited(document, subject.latency)
-            yield f"{subject.label}: {share:.0%} of its time was spent waiting for a core: other programs were running"
+        elif (share := _waited(subject)) > MUCH_WAITING:
+            yield f"{subject.label}: {share:.0%} of its time was spent waiting for a core: {_WHY_WAITING}"
         if subject.energy is not None and subject.energy.note:
             yield f"{subject.label}: {subject.energy.note}"
 
@@ -83,9 +83,12 @@ def _throttling(subject: Measured) -> Iterator[str]:
         yield f"{subject.label}: {share} do not count: {rejected[0].rejected}; their p50 is {_number(p50_ms)} ms"
 
 
-def _waited(document: Document, latency: Latency) -> float:
-    """Return the fraction of the median call spent waiting for a core, or 0 (unknown) with several threads."""
-    return 0.0 if document.plan.threads > 1 else 1 - latency.cpu_p50_ms / max(latency.p50_ms, latency.cpu_p50_ms, 1e-6)
+def _waited(subject: Measured) -> float:
+    """Measurements of earlier releases have only medians."""
+    if subject.latency is None or not subject.latency.p50_ms:
+        return 0.0
+    of_medians = 1 - subject.latency.cpu_p50_ms / subject.latency.p50_ms
+    return max(of_medians, fmean([window.waited for window in subject.counted] or [0.0]))
 
 
 def _title(document: Document) -> str:
@@ -93,11 +96,12 @@ def _title(document: Document) -> str:
     return f"{plural(threads, 'thread')}, {document.when[:16]}Z"
 
 
-def _rows(document: Document) -> Iterator[tuple[str, ...]]:
+def _rows(document: Document, escape: Callable[[str], str] = str) -> Iterator[tuple[str, ...]]:
     columns = _energy_columns(document).values()
     for subject in document.subjects:
         energies = (_number(None) if subject.energy is None else cell(subject.energy) for cell in columns)
-        yield (subject.marked_label, subject.facts.pixels, *_times(subject), *energies)
+        model = ", ".join(filter(None, (subject.facts.file, subject.facts.network)))
+        yield (subject.marked_label, subject.facts.pixels, *_times(subject), *energies, escape(model))
 
 
 def _times(subject: Measured) -> Iterator[str]:

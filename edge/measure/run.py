@@ -127,6 +127,7 @@ def _window(subject: Subject, meter: Meter, plan: Plan, turn: int) -> tuple[Call
         source=energy.source,
         # Clock rates are recorded, but do not reject a window: they change all the time under most governors.
         rejected=throttled_between(before.throttling, moment().throttling),
+        waited=calls.waited,
     )
     return calls, window, energy
 

@@ -13,7 +13,16 @@ from queue import Empty
 from typing import Any, Final, Protocol, Self
 
 from edge.inference.models import read_models
-from edge.inference.session import INPUT_NAME, OUTPUT_NAME, ModelRefused, Opener, identify, metadata, session_of
+from edge.inference.session import (
+    INPUT_NAME,
+    OUTPUT_NAME,
+    ModelRefused,
+    Opener,
+    fixed_batch,
+    identify,
+    metadata,
+    session_of,
+)
 from edge.machine.stopwatch import NS_PER_MS, Calls, repeat
 from edge.measure.pictures import batches_of, pictures_or_noise
 from edge.training.process import TRAINABLE, TrainerChild
@@ -62,6 +71,14 @@ class Facts:
     modelled_mj: float
     provider: str = field(default=CPU, metadata=ADDED_LATER)
     agreement: float | None = field(default=None, metadata=ADDED_LATER)
+    file: str = field(default="", metadata=ADDED_LATER)
+
+    @property
+    def network(self) -> str:
+        """The network's title or family; nothing for another program's model."""
+        if pretrained := networks.pretrained_of(self.architecture):
+            return pretrained.title
+        return "" if self.architecture.startswith(FOREIGN) else self.architecture.partition(":")[0]
 
     @property
     def label(self) -> str:
@@ -133,10 +150,15 @@ class ModelFile(InProcess):
         self._name = name
         self._threads = threads
         self._opener = opener
-        network, precision, accuracy = _identify(self._session(), name)
+        session = self._session()
+        network, precision, accuracy = _identify(session, name)
+        if (fixed := fixed_batch(session)) not in {None, batch}:
+            raise MeasureError(f"model {name}: it takes only batches of {fixed}: give --batch {fixed}")
         modelled_mj = batch * inference_energy(network, precision).total_mj
         digest = sha256(data).hexdigest()
-        self.facts = Facts(Kind.INFERENCE, network.spec, str(precision), batch, digest, accuracy, modelled_mj)
+        self.facts = Facts(
+            Kind.INFERENCE, network.spec, str(precision), batch, digest, accuracy, modelled_mj, file=name
+        )
         self.load_ms = self.first_call_ms = 0.0
         self._batches = cycle(batches_of(pictures_or_noise(network.input_shape, pictures), batch))
 

@@ -161,8 +161,8 @@ def test_a_clock_that_did_not_tick_causes_no_crash() -> None:
         measured([-1.0])
 
 
-def test_pairs_have_the_same_label_or_are_the_only_ones() -> None:
-    one, other = measured([5.0] * 3, "a"), measured([4.0] * 3, "b")
+def test_pairs_have_the_same_model_or_are_the_only_ones() -> None:
+    one, other = measured([5.0] * 3, "a", digest="a", precision="fp32"), measured([4.0] * 3, "b")
     assert [(pair.first, pair.second) for pair in between(document(one), document(other))] == [("a", "b")]
     assert [pair.first for pair in between(document(one, other), document(other))] == ["b"]
     with pytest.raises(DocumentError, match="nothing to compare: the first has a; b, the second c"):
@@ -172,3 +172,26 @@ def test_pairs_have_the_same_label_or_are_the_only_ones() -> None:
 def test_subjects_with_different_names_are_not_compared_within_a_run() -> None:
     eight = measured([9.0] * 3, "W8A8, batch 8", batch=8)
     assert within(document(measured([5.0] * 3), eight)) == []
+
+
+@pytest.mark.parametrize("change", ["governor", "clock"])
+def test_a_change_of_the_whole_machine_is_reported_as_such(change: str) -> None:
+    def run(slower: int) -> Document:
+        moment = replace(CONDITIONS.before, frequency_mhz=1800 / slower)
+        changes = {"governor": f"governor {slower}"} if change == "governor" else {"before": moment, "after": moment}
+        times = document(measured([slower * ms for ms in (5.0, 5.01, 5.0)]), yardstick_ms=[slower] * 3)
+        return replace(times, conditions=replace(CONDITIONS, **changes))
+
+    assert between(run(3), run(1))[0].verdict is Verdict.FASTER
+    assert "3.00× as fast" in next(caveats(run(3), run(1)))
+
+
+def test_files_are_paired_by_digest_then_by_name_whatever_their_labels() -> None:
+    def run(*files: tuple[str, str]) -> Document:
+        rows = [(measured([5.0] * 3, f"#{number}"), *file) for number, file in enumerate(files)]
+        return document(
+            *(replace(row, facts=replace(row.facts, file=name, digest=digest)) for row, name, digest in rows)
+        )
+
+    pairs = between(run(("door", "1"), ("yard", "2")), run(("new", "3"), ("yard", "4"), ("renamed", "1")))
+    assert [(pair.first, pair.second) for pair in pairs] == [("#0", "#2"), ("#1", "#1")]

@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+import bitfleet
 import numpy as np
 import onnx
 import pytest
@@ -13,8 +14,9 @@ from edge.config import read_config
 from edge.measure.document import Plan
 from edge.measure.foreign import ForeignFile
 from edge.measure.history import entries_of
+from edge.measure.report import summary
 from edge.measure.run import measure
-from edge.measure.subject import MeasureError
+from edge.measure.subject import MeasureError, ModelFile
 from edge.meters.base import ModelledMeter
 
 PLAN = Plan(1, 0.01, 0.01)
@@ -43,6 +45,8 @@ def test_theirs_is_compared_with_ours_but_not_reported_to_the_fleet(tmp_path: Pa
     subjects = subjects_of(read_config(None, {"state_dir": tmp_path}), PLAN, files, None, "1", None, "1")
     found = measure(subjects, ModelledMeter(), PLAN)
     assert found.subjects[0].label == "their-s.onnx@224, batch 1"
+    assert "ours.onnx, ResNet18" in summary(found).replace("\\", "")
+    assert "their|s" not in summary(found)
     assert all(each.energy.net_mj > 0 for each in found.subjects)
     assert [entry.precision for entry in entries_of(found)] == ["W8A8"]
 
@@ -75,3 +79,19 @@ def test_what_is_no_image_classifier_is_explained(shapes: list, message: str, tm
     file = write_model(tmp_path / "a.onnx", *shapes, values=5 if "H" in shapes[0] else 1)
     with pytest.raises(MeasureError, match=f"model a.onnx: .*{message}"), ForeignFile(file, 1):
         pass
+
+
+def test_a_file_for_an_accelerator_is_measured_and_rejected_for_a_true_reason(tmp_path: Path) -> None:
+    file = bitfleet.Model(export()).export(tmp_path / "model.onnx", target="openvino").path
+    subjects = subjects_of(read_config(None, {"state_dir": tmp_path}), PLAN, [file], None, "1", None, "1")
+    assert measure(subjects, ModelledMeter(), PLAN).subjects[0].latency.p50_ms > 0
+    with pytest.raises(bitfleet.Error, match="this file is for openvino"):
+        bitfleet.load(file)
+
+
+def test_our_file_with_a_fixed_batch_size_runs_at_that_size() -> None:
+    model = onnx.load_from_string(export())
+    model.graph.input[0].type.tensor_type.shape.dim[0].dim_value = 1
+    assert bitfleet.Model(model.SerializeToString()).classify(np.zeros((8, 8), np.uint8)).probabilities
+    with pytest.raises(MeasureError, match="give --batch 1"):
+        ModelFile(model.SerializeToString(), "one.onnx", 8)

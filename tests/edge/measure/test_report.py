@@ -4,11 +4,13 @@ from dataclasses import replace
 from pathlib import Path
 from xml.etree import ElementTree as ET
 
+import numpy as np
 import pytest
 from PIL import Image
 from rich.console import Console
 from support.inputs.measure_support import document, measured
 
+from edge.machine.stopwatch import Calls
 from edge.measure.per_call import Baseline, CallEnergy, WarmUp
 from edge.measure.plot import write_plot
 from edge.measure.report import notes_on, summary, table
@@ -61,7 +63,7 @@ def test_caveats_are_noted() -> None:
         "idle power moved",
         "one: the median still moved by more than 2 % after 20 s of warm-up",
         "one: 1 of 3 windows do not count: throttled: under-voltage; their p50 is 5 ms",
-        "two: 60% of its time was spent waiting for a core: other programs were running",
+        "two: 60% of its time was spent waiting for a core: other programs were running, or a CPU quota applies",
     ]
 
 
@@ -94,3 +96,10 @@ def test_a_plot_can_be_a_picture(tmp_path: Path, suffix: str) -> None:
             assert len(set(picture.convert("L").tobytes())) > 10
     else:
         assert path.read_bytes().startswith(b"%PDF")
+
+
+def test_pauses_that_most_calls_miss_are_noted() -> None:
+    calls = Calls(np.array([1] * 9 + [31]), np.ones(10, np.int64), 1.0)
+    subject = measured([1.0] * 3)
+    paused = replace(subject, windows=tuple(replace(window, waited=calls.waited) for window in subject.windows))
+    assert any("75% of its time" in note for note in notes_on(document(paused)))

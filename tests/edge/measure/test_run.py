@@ -90,7 +90,7 @@ def test_the_schema_knows_every_key_and_no_other(tmp_path: Path) -> None:
     jsonschema.validate(json.loads(json.dumps(plain)), schema)
     window = plain["subjects"][0]["windows"][0]
     for holder in (plain, plain["conditions"], plain["subjects"][0]["facts"], window):
-        for key in holder.keys() - {"provider", "agreement"}:  # older documents lack these
+        for key in holder.keys() - {"provider", "agreement", "file", "waited"}:  # older documents lack these
             value = holder.pop(key)
             with pytest.raises(jsonschema.ValidationError):
                 jsonschema.validate(json.loads(json.dumps(plain)), schema)
