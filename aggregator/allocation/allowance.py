@@ -24,6 +24,11 @@ def set_budget(device: Device, budget: Budget | None) -> None:
     device.budget = "" if budget is None else str(budget)
 
 
+def offered_text(operators: str, operators_j: float | None) -> str:
+    """Return the operator's budget for an offer, or nothing. Before schema 12, only its joules were stored."""
+    return "" if operators_j is None else operators or str(Budget(joules=operators_j))
+
+
 def budget_of(device: Device) -> Budget:
     """Return the operator's budget, or else the device's own. Only from an operator does 0 mean zero."""
     info = device.info_or_blank

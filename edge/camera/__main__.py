@@ -56,14 +56,16 @@ def start(given: Mapping[str, Any]) -> bool:
     model = Path(given["model"]) if given["model"] else None
     config = CameraConfig.parse(given["camera"])
     sleep_s = given.get("sleep_s", 0.0)
+    lock = state_dir / CAMERA_FOLDER / "lock"
     try:
-        with exclusive_lock(state_dir / CAMERA_FOLDER / "lock"), ExitStack() as stack:
+        has_run = lock.exists()
+        with exclusive_lock(lock), ExitStack() as stack:
             library = Library(Path(given["data"]), config.keep_bytes)
             folder = state_dir / CAMERA_FOLDER
             is_alone = partial(_is_alone, state_dir) if given["may_fetch"] else bool
             learner = Learner(library, state_dir, model, given["threads"], is_alone, config.network)
             account = stack.enter_context(ProcessAccount(Account(state_dir), Timesheet()))
-            account.set_setting_up(active=not (sleep_s and learner.has_model_file))
+            account.set_setting_up(active=not ((sleep_s or has_run) and learner.has_model_file))
             limit = OwnLimit(state_dir, Budget.parse(given.get("budget", MAINS)), given.get("battery"), sleep_s)
             choices = Choices(folder / "choices.json", with_view(config, folder, library.folder))
             with closing(Camera(given["device"], given["fleet"], folder, learner, choices, sleep_s)) as camera:

@@ -6,7 +6,8 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from os import sysconf
+from functools import cache
+from os import getpid, sysconf
 from pathlib import Path
 from typing import Final
 
@@ -16,10 +17,44 @@ _TIMES: Final = slice(11, 15)
 """In /proc/PID/stat, after the program's name: user and system time, of the process and of its ended children."""
 
 
+class _Killed:
+    cpu_s = 0.0
+    lock = threading.Lock()
+
+
 def total_cpu_s() -> float:
     """Return the processor time of this process and all its descendants, whether they run or have ended."""
     ended = resource.getrusage(resource.RUSAGE_CHILDREN)  # first: a child that ends meanwhile must not count twice
-    return time.process_time() + ended.ru_utime + ended.ru_stime + _children_cpu_s("self")
+    return time.process_time() + ended.ru_utime + ended.ru_stime + _Killed.cpu_s + _descendants_cpu_s(getpid())
+
+
+@contextmanager
+def keeping_descendants_time(child: int) -> Iterator[None]:
+    """Kill a child's whole tree in this block. The kernel forgets a process's time unless its parent waits for it."""
+    cpu_s = _descendants_cpu_s(child)
+    yield
+    with _Killed.lock:
+        _Killed.cpu_s += cpu_s
+
+
+def _descendants_cpu_s(pid: int) -> float:
+    if _lists_children():
+        return _children_cpu_s(str(pid))
+    import psutil  # noqa: PLC0415 (a camera does not need it otherwise)
+
+    total_s = 0.0
+    with suppress(psutil.Error):
+        for process in psutil.Process(pid).children(recursive=True):
+            with suppress(psutil.Error):
+                times = process.cpu_times()
+                total_s += times.user + times.system + times.children_user + times.children_system
+    return total_s
+
+
+@cache
+def _lists_children() -> bool:
+    """The kernels of JetPack 6 and macOS do not."""
+    return Path("/proc/thread-self/children").exists()
 
 
 def _children_cpu_s(pid: str) -> float:

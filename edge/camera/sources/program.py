@@ -15,6 +15,7 @@ from typing import IO, Final
 from edge.camera.reasons import CameraError, error_for, reason_for
 from edge.camera.sources.frames import STALL_S, Frames, Patience
 from edge.inference.sources import FrameFormat
+from edge.machine.processor_time import keeping_descendants_time
 from edge.settings.camera import program_name
 
 BOARD_FORMAT: Final = FrameFormat(640, 480, "yuv420p")
@@ -84,7 +85,7 @@ def _start(command: Sequence[str], writing: int) -> "subprocess.Popen[bytes]":
 def _end(child: "subprocess.Popen[bytes]", name: str) -> None:
     assert child.stderr is not None
     child.stderr.close()
-    with suppress(ProcessLookupError, PermissionError):
+    with suppress(ProcessLookupError, PermissionError), keeping_descendants_time(child.pid):
         os.killpg(child.pid, signal.SIGKILL)
     try:
         child.wait(EXIT_S)

@@ -10,8 +10,8 @@ from aggregator.health import Kind
 from aggregator.ladder.status import credited, of_rungs
 from aggregator.models import scores
 from aggregator.policy.reasons import Ending, Why
-from aggregator.storage.tables import Model, Round
-from protocol.costs.budget import MAINS_J_PER_DAY
+from aggregator.storage.tables import Device, Model, Round
+from protocol.costs.budget import MAINS_J_PER_DAY, Budget
 from protocol.wire.messages import DeclineReason, ModelOffer
 
 RIGHT = {"W8A8": (90, 95), "W4A4": (88, 93), "W1A4": (50, 90)}
@@ -128,3 +128,14 @@ def test_rungs_are_compared_on_the_devices_that_measured_both(ladder: Ladder) ->
         found = of_rungs(session, ladder.fleet.job)
     assert found["W4A4"].blocked_reason is None
     assert credited(found) == {"W8A8": 0.9, "W4A4": 0.88}
+
+
+def test_a_budget_that_an_earlier_release_stored_is_offered(ladder: Ladder) -> None:
+    ladder.join_on_budget("a", AT_TOP_J)
+    with ladder.fleet.shared.store.transaction() as session:
+        row = session.get_one(Device, "a")
+        row.budget = ""
+        row.budget_j_per_day = 1e6
+    ladder.label("a", cat=range(20))
+    ladder.rest()
+    assert Budget.parse(ladder.models["a"][-1].budget).j_per_day == 1e6

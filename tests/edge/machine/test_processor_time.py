@@ -1,0 +1,29 @@
+"""The time of descendants counts while they run and after they are killed, on any kernel."""
+
+import sys
+import time
+from contextlib import closing
+
+import pytest
+
+from edge.camera.sources import program
+from edge.inference.sources import FrameFormat
+from edge.machine import processor_time
+
+WORK = "import sys, time\nwhile time.process_time() < 0.5: pass\nprint(192 * 'x', flush=True); time.sleep(60)"
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("hides_list", [False, True])
+def test_a_camera_program_behind_a_shell_is_counted(hides_list, monkeypatch) -> None:
+    def children_s():
+        return processor_time.total_cpu_s() - time.process_time()
+
+    if hides_list:
+        monkeypatch.setattr(processor_time, "_lists_children", lambda: False)
+    before_s = children_s()
+    command = ["sh", "-c", '"$0" -c "$1" | cat', sys.executable, WORK]
+    with closing(program.frames(command, FrameFormat(8, 8, "rgb24"))) as frames:
+        next(frames)
+        assert children_s() - before_s > 0.4
+    assert children_s() - before_s > 0.4
