@@ -4,6 +4,7 @@ Sources: `rpi-eeprom-config`, `rpi-eeprom-update` and `firmware-2712/release-not
 https://github.com/raspberrypi/rpi-eeprom.
 """
 
+import os
 import re
 import subprocess
 from dataclasses import dataclass
@@ -23,6 +24,8 @@ _DEFAULTS: Final = {"Raspberry Pi 5 ": "0", "Raspberry Pi 500": "1", "Raspberry 
 _CONFLICTING: Final = ("FREEZE_VERSION", "SIGNED_BOOT", "WAIT_FOR_POWER_BUTTON")
 """With the last one, the setting would keep the board off after a power cut."""
 _SD_CARD: Final = 1
+_AT_NEXT_BOOT: Final = {"RPI_EEPROM_IMMEDIATE_UPDATE": "0", "RPI_EEPROM_USE_FLASHROM": "0"}
+"""Otherwise the chip is overwritten immediately, and a power cut needs a rescue card. The second is the older name."""
 
 
 class BootloaderError(Exception):
@@ -99,7 +102,14 @@ def _packaged_timestamp() -> int:
 
 def _run(*command: str, timeout_s: float | None = READ_S) -> str:
     try:
-        ran = subprocess.run(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, timeout=timeout_s, check=False)
+        ran = subprocess.run(
+            command,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            timeout=timeout_s,
+            check=False,
+            env=os.environ | _AT_NEXT_BOOT,
+        )
     except subprocess.TimeoutExpired:
         raise BootloaderError(f"{command[0]} did not finish") from None
     except OSError as error:

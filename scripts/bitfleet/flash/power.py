@@ -42,3 +42,5 @@ def warn(settings: Mapping[str, Any], family: Family = RASPBERRY_PI) -> None:
     if config.depends_on_bootloader:
         note = f"a Pi 5 will set {SETTING}=1 in its bootloader if that is safe; other boards need sleep_command"
         say(note, label="note", stderr=True)
+    if config.sleep_s:
+        say("use an always-on supply: most power banks switch off under a sleeping board", label="note", stderr=True)

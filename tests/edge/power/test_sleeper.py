@@ -173,7 +173,8 @@ def pi_5(board: ScriptedBoard, monkeypatch: pytest.MonkeyPatch) -> ScriptedBoard
     board.touch("eeprom").write_text(FACTORY)
     board.touch("image").write_text(f"\0BUILD_TIMESTAMP={WAKES_SINCE}\0")
     programs = {
-        "rpi-eeprom-config": 'if [ "$1" = --apply ]; then [ ! -e locked ] && cp "$2" pending; else cat eeprom; fi',
+        "rpi-eeprom-config": 'if [ "$1" = --apply ]; then [ "$RPI_EEPROM_IMMEDIATE_UPDATE" = 0 ] &&'
+        ' [ ! -e locked ] && cp "$2" pending; else cat eeprom; fi',
         "rpi-eeprom-update": "echo $PWD/image",
     }
     for name, script in programs.items():
