@@ -78,7 +78,7 @@ def _details(
 ) -> list[str]:
     rows = {
         "architecture": f"`{architecture.spec}`",
-        "precision": _bits(precision),
+        "precision": _bits(architecture, precision),
         "file": f"{found.file_bytes:,} bytes, SHA-256 `{digest}`",
         "round": _round(facts),
         "calibration": "ranges are measured at run time" if architecture.is_frozen else _calibration(precision, facts),
@@ -91,10 +91,11 @@ def _details(
     return [f"# An image classifier at {precision}", "", "| | |", "|---|---|", *table]
 
 
-def _bits(precision: Precision) -> str:
+def _bits(architecture: Architecture, precision: Precision) -> str:
     if precision.is_float:
         return "fp32: floating point throughout"
-    return f"{precision}: {precision.weight_bits}-bit weights, {precision.activation_bits}-bit activations"
+    activation_bits = min(architecture.activation_bits(scale, precision) for scale in architecture.scales)
+    return f"{precision}: {precision.weight_bits}-bit weights, {activation_bits}-bit activations"
 
 
 def _round(facts: Mapping[str, str]) -> str:
