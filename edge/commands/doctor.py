@@ -37,7 +37,7 @@ from edge.inference.runtime import Runtime
 from edge.joining.join import JoinError, OtherFleet, TokenRefused, confirmed, join_command
 from edge.joining.membership import KEY_FILE, MembershipError, device_key, load_membership
 from edge.machine import kernels
-from edge.machine.binaries import installed_version, processor
+from edge.machine.binaries import installed_version, onnxruntime_builds, processor
 from edge.machine.board import clock_is_unset, local_time
 from edge.machine.gpu import has_nvidia_gpu
 from edge.machine.memory import MEGABYTE, MEMORY_LIMIT_ADVICE, limits_memory, memory
@@ -47,7 +47,7 @@ from edge.meters.choose import open_meter, watts_now
 from edge.power import halt
 from edge.power.battery import off_watts
 from edge.power.shortfall import own_shortfall
-from edge.storage.files import JOURNAL_FILE, MODELS_FOLDER, NEW_PICTURES
+from edge.storage.files import JOURNAL_FILE, MEMBERSHIP_FILE, MODELS_FOLDER, NEW_PICTURES
 from edge.storage.journal import read_record
 from edge.training.process import can_train, has_engine
 from edge.updating.slots import Launch, Slots
@@ -128,6 +128,10 @@ def examine(config: Config) -> list[Finding]:
         "meter": check_meter(config),
         "clock": check_clock(config),
     }
+    if not _is_device(config):
+        for check in ("key", "aggregator", "broker", *(() if config.data else ("data",))):
+            findings[check] = passed("not needed without a fleet")
+        findings["membership"] = passed(f"not a device of a fleet; '{spell('join')}' makes it one")
     if budget_in_force(config.state_dir, config.own_budget).includes_idle:
         findings["budget"] = check_budget(config)
     if config.sleep_s:
@@ -142,6 +146,12 @@ def examine(config: Config) -> list[Finding]:
     return [
         replace(finding, check=check, advice=finding.advice.replace(JOIN, join)) for check, finding in findings.items()
     ]
+
+
+def _is_device(config: Config) -> bool:
+    """Whether this machine has joined a fleet, or is meant to."""
+    has_state = any((config.state_dir / name).exists() for name in (KEY_FILE, MEMBERSHIP_FILE, JOURNAL_FILE))
+    return has_state or bool(config.aggregator) or Launch.read() is not None
 
 
 def check_boot_file(folders: tuple[Path, ...] = BOOT_FOLDERS) -> Finding:
@@ -324,6 +334,9 @@ def check_runtime() -> Finding:
     """Does this version of ONNX Runtime run on this processor, and without telemetry?"""
     found = installed_version("onnxruntime")
     wanted = processor().onnxruntime
+    if len(builds := onnxruntime_builds()) > 1:
+        repair = f"uninstall {' and '.join(builds)}, then install only {builds[0]}"
+        return warning(f"{' and '.join(builds)} are installed, and overwrite each other's files", repair)
     if found not in wanted:
         return failure(f"onnxruntime {found}: {wanted.why}", f"pip install 'onnxruntime{wanted}'")
     if cost := kernels.cost_of_missing_kernels():

@@ -9,7 +9,7 @@ import re
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
-from importlib.metadata import PackageNotFoundError, version
+from importlib.metadata import PackageNotFoundError, distributions, version
 from pathlib import Path
 from typing import Final
 
@@ -74,10 +74,15 @@ def processor(cpuinfo: Path = CPUINFO) -> Processor:
     return PROCESSORS.get((int(values.get("implementer", "0"), 16), int(values.get("part", "0"), 16)), OTHER)
 
 
+def onnxruntime_builds() -> list[str]:
+    """List the installed packages of ONNX Runtime. Its builds for accelerators have names of their own."""
+    names = "onnxruntime-gpu", "onnxruntime-openvino", "onnxruntime"
+    return [name for name in names if any(distributions(name=name))]
+
+
 @cache
 def installed_version(package: str) -> str:
-    """Return a package's version. ONNX Runtime's builds for accelerators have names of their own."""
-    for suffix in ("-gpu", "-openvino", "") if package == "onnxruntime" else ("",):
+    for name in onnxruntime_builds() if package == "onnxruntime" else [package]:
         with suppress(PackageNotFoundError):
-            return version(package + suffix)
+            return version(name)
     return "not installed"

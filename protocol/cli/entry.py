@@ -63,8 +63,14 @@ def how_to_install(extra: str) -> str:
     """Name the command that adds an extra from where bitfleet came. The name alone could fetch a stranger's package."""
     import json  # noqa: PLC0415 (only for errors)
     from importlib.metadata import distributions  # noqa: PLC0415
+    from pathlib import Path  # noqa: PLC0415
     from shlex import quote  # noqa: PLC0415
 
+    install = "pip install"
+    if Path(sys.prefix, "uv-receipt.toml").exists():  # `uv tool install` would drop the other extras
+        install = f"uv pip install --python {quote(sys.executable)}"
+    elif Path(sys.prefix, "pipx_metadata.json").exists():
+        install = f"pipx runpip {quote(Path(sys.prefix).name)} install"
     recorded = next((found.read_text("direct_url.json") for found in distributions(name="bitfleet")), None)
     origin = json.loads(recorded or "{}")
     if "vcs_info" in origin:
@@ -72,5 +78,5 @@ def how_to_install(extra: str) -> str:
     elif "archive_info" in origin:
         url = origin["url"]
     else:
-        return f"in a clone of bitfleet, run: pip install '.[{extra}]'"
-    return f"run: pip install {quote(f'bitfleet[{extra}] @ {url}')}"
+        return f"in a clone of bitfleet, run: {install} '.[{extra}]'"
+    return f"run: {install} {quote(f'bitfleet[{extra}] @ {url}')}"

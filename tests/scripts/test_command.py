@@ -206,3 +206,10 @@ def test_a_bug_keeps_its_type() -> None:
     for report in (reporting, edge_main):
         with pytest.raises(ZeroDivisionError):
             report(lambda: 1 / 0)
+
+
+@pytest.mark.parametrize(("file", "command"), [("uv-receipt.toml", "uv pip install"), ("pipx_metadata.json", "pipx")])
+def test_advice_names_the_installer_that_was_used(file, command, tmp_path, monkeypatch) -> None:
+    (tmp_path / file).touch()
+    monkeypatch.setattr("sys.prefix", str(tmp_path))
+    assert f"run: {command} " in how_to_install("all")

@@ -137,6 +137,8 @@ def test_run_rejects_a_data_folder_that_is_not_there(tmp_path: Path) -> None:
 
 @pytest.mark.processes
 def test_doctor_fails_with_advice_and_prints_json(tmp_path: Path) -> None:
+    edge("doctor", "--state", tmp_path)
+    device_key(tmp_path)
     assert "bitfleet agent join" in edge("doctor", "--state", tmp_path, expect=1).stdout
     findings = json.loads(edge("doctor", "--state", tmp_path, "--json", expect=1).stdout)
     assert {"check", "verdict", "detail", "advice"} == set(findings[0])

@@ -13,7 +13,7 @@ from support.commands.edge_support import HOST, broker, export, reply, serving, 
 
 from aggregator.addresses import ports
 from edge.commands import doctor
-from edge.commands.doctor import Finding, Verdict, examine
+from edge.commands.doctor import Finding, Verdict, check_runtime, examine
 from edge.config import Config
 from edge.inference import providers
 from edge.inference.runtime import Runtime
@@ -91,8 +91,10 @@ def test_an_unused_gpu_is_named(
     assert (finding.verdict, detail in finding.detail) == (verdict, True)
 
 
-def test_a_fresh_device_is_told_to_join(tmp_path: Path) -> None:
-    findings = found(Config(state_dir=tmp_path / "new", device="pi-1"))
+def test_a_fresh_machine_is_told_to_join_only_if_it_has_an_aggregator(tmp_path: Path) -> None:
+    alone = Config(state_dir=tmp_path / "new", device="pi-1")
+    assert Verdict.FAIL not in {finding.verdict for finding in examine(alone)}
+    findings = found(replace(alone, aggregator=f"http://{HOST}:{ports.free_port(HOST)}"))
     assert findings["key"].verdict is Verdict.WARN
     assert findings["membership"].verdict is Verdict.FAIL
     assert "--token" in findings["membership"].advice
@@ -266,3 +268,11 @@ def test_a_camera_that_has_not_stored_a_picture_yet_is_not_a_failure(member: Con
     assert doctor.check_data(config).verdict is Verdict.FAIL
     finding = doctor.check_data(replace(config, camera=CameraConfig()))
     assert (finding.verdict, finding.advice) == (Verdict.WARN, "label some on its page: bitfleet agent open")
+
+
+def test_two_builds_of_onnxruntime_are_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert "overwrite" not in check_runtime().detail
+    (record := tmp_path / "onnxruntime_openvino-1.24.1.dist-info").mkdir()
+    (record / "METADATA").write_text("Name: onnxruntime-openvino\nVersion: 1.24.1\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    assert check_runtime().advice.endswith("install only onnxruntime-openvino")
