@@ -5,7 +5,7 @@ from typing import Final
 PROGRAM: Final = "bitfleet"
 MODEL_FILE: Final = "model.onnx"
 """The file that `bitfleet learn` writes, and that other commands read, unless another is named."""
-NETWORKS: Final = "resnet18, mobilenetv2 for the smallest boards and metered links, or dinov2 for the fastest boards"
+NETWORKS: Final = "resnet18, mobilenetv2 (the smallest) or dinov2 (the largest)"
 """For the help of `--network`, which must not wait for `protocol.networks` to load."""
 
 _VERBS: Final = {

@@ -112,9 +112,8 @@ def learn(
             flips = turns
         fleets = LocalFleets(request, path_of(start) if start else None, flips, steps, stack)
         if best:
-            return Search(fleets, minutes or USUAL_MINUTES, on_model or (lambda _: None)).run(
-                networks_to_try(named, start)
-            )
+            search = Search(fleets, minutes or USUAL_MINUTES, on_model or (lambda _: None))
+            return search.run(networks_to_try(named, start))
         if train and named and PRETRAINED[named].is_frozen:
             raise Error(f"{PRETRAINED[named].title} cannot be fine-tuned: leave out train, or choose another network")
         attempt_with = partial(fleets.attempt, training_share=float(train))

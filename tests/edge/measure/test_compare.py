@@ -166,7 +166,7 @@ def test_pairs_have_the_same_model_or_are_the_only_ones() -> None:
     assert [(pair.first, pair.second) for pair in between(document(one), document(other))] == [("a", "b")]
     assert [pair.first for pair in between(document(one, other), document(other))] == ["b"]
     with pytest.raises(DocumentError, match="nothing to compare: the first has a; b, the second c"):
-        between(document(one, other), document(measured([4.0] * 3, "c")))
+        between(document(one, other), document(measured([4.0] * 3, "c", digest="c", precision="W4A4")))
 
 
 def test_subjects_with_different_names_are_not_compared_within_a_run() -> None:
