@@ -48,8 +48,11 @@ class Weights:
 
     def has_steps(self, precision: Precision) -> bool:
         """Whether the file has activation steps for this precision. If not, calibration pictures are required."""
-        bits = precision.activation_bits
-        return precision.is_float or any(item.activation_bits == bits for item in self.precisions)
+        return bool(self._lenders(precision))
+
+    def _lenders(self, precision: Precision) -> list[Precision]:
+        needs_no_steps = precision.is_float or self.architecture.is_frozen
+        return [item for item in self.precisions if needs_no_steps or item.activation_bits == precision.activation_bits]
 
     def lender(self, precision: Precision) -> Precision:
         """Choose a profile for `precision`: its own, or the nearest weight width with the same activation bits.
@@ -60,7 +63,7 @@ class Weights:
             ExportError: the file holds no steps for activations of that many bits.
         """
         bits = precision.activation_bits
-        lenders = [item for item in self.precisions if precision.is_float or item.activation_bits == bits]
+        lenders = self._lenders(precision)
         if not lenders:
             held = join(self.precisions)
             raise ExportError(

@@ -89,7 +89,7 @@ def stored_job(state: Path, name: str) -> Job:
     if found.defaults.get("classifier") != SOLVED:
         return Job(architecture)
     rungs = found.last_precisions or found.defaults["precisions"]
-    return Job(architecture, classifier=SOLVED, precisions=tuple(map(parse_rung, rungs)))
+    return Job(architecture, classifier=SOLVED, training_share=0.0, precisions=tuple(map(parse_rung, rungs)))
 
 
 def from_folder(state: Path, job: str, order: Order, fleet: str | None, cache: Path | None) -> Fetched:

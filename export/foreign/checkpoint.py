@@ -119,7 +119,7 @@ def read_checkpoint(path: Path) -> Checkpoint:
         raise ExportError(f"{path} ends in {path.suffix!r}: expected one of {', '.join(READERS)}")
     with path.open("rb") as file:  # also raises the same OSError for a missing file in every format
         if file.read(len(_LFS_POINTER)) == _LFS_POINTER:
-            raise ExportError(f"{path} is only a pointer of Git LFS: run 'git lfs pull', or download the file itself")
+            raise ExportError(f"{path} is a Git LFS pointer: fetch the weights with git lfs pull, or download them")
     try:
         return reader(path)
     except ExportError as error:

@@ -63,14 +63,14 @@ def how_to_install(extra: str) -> str:
     """Name the command that adds an extra from where bitfleet came. The name alone could fetch a stranger's package."""
     import json  # noqa: PLC0415 (only for errors)
     from importlib.metadata import distributions  # noqa: PLC0415
-    from pathlib import Path  # noqa: PLC0415
     from shlex import quote  # noqa: PLC0415
 
     install = "pip install"
-    if Path(sys.prefix, "uv-receipt.toml").exists():  # `uv tool install` would drop the other extras
+    folder, _, environment = sys.prefix.rpartition("/")
+    if folder.endswith("/uv/tools"):  # `uv tool install` would drop the other extras
         install = f"uv pip install --python {quote(sys.executable)}"
-    elif Path(sys.prefix, "pipx_metadata.json").exists():
-        install = f"pipx runpip {quote(Path(sys.prefix).name)} install"
+    elif folder.endswith("/pipx/venvs"):
+        install = f"pipx runpip {quote(environment)} install"
     recorded = next((found.read_text("direct_url.json") for found in distributions(name="bitfleet")), None)
     origin = json.loads(recorded or "{}")
     if "vcs_info" in origin:

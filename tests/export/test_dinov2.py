@@ -10,7 +10,7 @@ from samples.foreign_dinov2 import Dinov2
 from support.inputs.foreign_networks import write_dinov2
 from support.inputs.photographs import photographs
 
-from aggregator.settings.initial_model import starting_model
+from aggregator.pretrained.network import load
 from edge.classifier.feature_model import Extractor
 from edge.data.picture_file import read_picture
 from export._backbone import export_backbone, replace_classifier
@@ -33,10 +33,10 @@ def folder(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def job(folder):
-    model = starting_model(folder)
-    network = variant(model.network, input_shape=(3, 84, 84))
+    weights = load(folder).weights
+    network = variant(weights.architecture, input_shape=(3, 84, 84))
     pictures = np.stack([read_picture(photographs(kind)[0], network.input_shape) for kind in ("flower", "pagoda")])
-    return ExportJob(network, W8A8, model.tensors(W8A8), pictures, None, {}, None)
+    return ExportJob(network, W8A8, weights.at(W8A8), pictures, None, {}, None)
 
 
 @pytest.fixture(scope="module")

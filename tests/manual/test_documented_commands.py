@@ -72,7 +72,6 @@ INSTEAD: dict[str, Callable[[Reader], str]] = {
     "bitfleet learn ~/pictures": lambda _: "bitfleet learn ~/pictures --start small",
     "bitfleet learn digits": lambda _: "bitfleet learn digits --start small",
     "--best": lambda _: "--best --minutes 0.01",  # tests/scripts/test_best.py searches
-    "--rung W4A4@96": lambda _: "--rung W4A4@16",  # the small network takes 32 pixels
     'learn("pictures"': lambda _: 'learn("pictures", start="small"',
     "bitfleet measure": lambda _: f"bitfleet measure {SHORT}",
     "http://127.0.0.1:8700": lambda reader: reader.address(),

@@ -208,8 +208,9 @@ def test_a_bug_keeps_its_type() -> None:
             report(lambda: 1 / 0)
 
 
-@pytest.mark.parametrize(("file", "command"), [("uv-receipt.toml", "uv pip install"), ("pipx_metadata.json", "pipx")])
-def test_advice_names_the_installer_that_was_used(file, command, tmp_path, monkeypatch) -> None:
-    (tmp_path / file).touch()
-    monkeypatch.setattr("sys.prefix", str(tmp_path))
+@pytest.mark.parametrize(
+    ("folder", "command"), [("uv/tools", "uv pip install"), ("pipx/venvs", "pipx runpip bitfleet")]
+)
+def test_advice_names_the_installer_that_was_used(folder, command, monkeypatch) -> None:
+    monkeypatch.setattr("sys.prefix", f"/home/ada/.local/share/{folder}/bitfleet")
     assert f"run: {command} " in how_to_install("all")

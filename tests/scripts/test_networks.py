@@ -17,6 +17,7 @@ from support.inputs.photographs import photographs
 from aggregator import config, health
 from aggregator.allocation.options import memory_bytes
 from aggregator.api import added_jobs
+from aggregator.commands.export_rung import stored_job
 from aggregator.devices import MODEL_MEMORY
 from aggregator.errors import CommandRefused
 from aggregator.ladder.requests import request_rung
@@ -222,6 +223,7 @@ def test_fine_tuning_is_off_only_while_a_job_has_the_frozen_network(pair: Pair) 
     pair.move("dinov2")
     pair.rest()
     fleet = pair.fleet.context.fleet
+    assert list(map(str, stored_job(pair.folder, "main").rungs)) == ["W8A8", "W8A8@168"]
     with pytest.raises(CommandRefused, match="DINOv2 cannot be fine-tuned"):
         request_rung(pair.fleet.context, "W8A8@168", train=True)
     added_jobs.add_job(fleet, "door", added_jobs.prepare(fleet, "door", [], "mobilenetv2"))
