@@ -35,12 +35,9 @@ def quantize(task: Task, progress: Progress = ignore) -> bytes:
         ExportError: the network cannot be calibrated at this precision.
     """
     folder, digest, name = task
-    stored = GlobalModel.from_bytes(BlobReader(folder).get(digest))
-    rung = parse_rung(name)
-    if stored.network.is_frozen:  # it has no steps to find
-        return _encoded(network_of(rung, stored.network), precision_of(rung), stored.tensors(precision_of(rung)))
+    blobs = BlobReader(folder)
     key = cache.key_of("quantized", digest, name, str(synthetic.ENOUGH))
-    return cache.cached(key, lambda: _quantized(stored, rung, progress))
+    return cache.cached(key, lambda: _quantized(GlobalModel.from_bytes(blobs.get(digest)), parse_rung(name), progress))
 
 
 def derive(task: Task, progress: Progress = ignore) -> bytes:
@@ -67,7 +64,9 @@ def _quantized(model: GlobalModel, rung: Precision, progress: Progress) -> bytes
     network = network_of(rung, model.network)
     precision = precision_of(rung)
     weights = Weights(network, (FP32,), model.tensors(FP32))
-    if min(precision.weight_bits, precision.activation_bits) == 8:
+    if network.is_frozen:  # it has no steps to find
+        found = weights.at(precision)
+    elif min(precision.weight_bits, precision.activation_bits) == 8:
         found = stepped(weights, precision, synthetic.pictures(STEP_PICTURES, network.input_shape), progress)
     elif needs_training(rung) and refit.can_refit(network):
         found = _refitted(weights, precision, progress)

@@ -26,6 +26,8 @@ VARIABLE: Final = "BITFLEET_CACHE"
 OFF: Final = "off"
 MAX_BYTES: Final = 400_000_000
 """Enough for the five rungs of the default network, of 30 MB each, in two versions."""
+_MAX_ENTRY_BYTES: Final = 80_000_000
+"""A transformer's rungs are larger. They take no time to make, and would displace those that do."""
 _SUBFOLDER: Final = "networks"
 """Old files are deleted, so they must not be in the very folder that a user names."""
 
@@ -48,6 +50,8 @@ def cached(key: str, compute: Callable[[], bytes], *, refresh: bool = False) -> 
             os.utime(folder / key)
         return found
     result = compute()
+    if len(result) > _MAX_ENTRY_BYTES:
+        return result
     with suppress(OSError):
         _make_room(folder.iterdir(), len(result))
         write_entry(folder, key, result)

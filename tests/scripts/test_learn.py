@@ -337,7 +337,7 @@ def test_an_interruption_leaves_nothing_behind(home: Path, number: int, tmp_path
     with subprocess.Popen(
         command, cwd=tmp_path, env=os.environ | {"TMPDIR": str(tmp_path)}, stderr=subprocess.PIPE
     ) as run:
-        until(lambda: list(tmp_path.glob("bitfleet-*/fleet/*.onnx")))
+        until(lambda: list(tmp_path.glob("bitfleet-*/*.onnx")))
         run.send_signal(number)
         assert (run.stderr.read(), run.wait()) == (b"", 128 + number)
     assert list(tmp_path.iterdir()) == []

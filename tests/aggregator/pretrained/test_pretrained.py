@@ -144,7 +144,7 @@ def test_a_fleet_knows_the_folder_that_it_began_with(folder: Path, tmp_path: Pat
         ("config.json", b"[1", r"config\.json is damaged, or describes no network: download it again"),
         ("config.json", b"[1]", r"config\.json is damaged, or describes no network"),
         ("config.json", b'{"architecture": "resnet50"}', "is resnet50: expected one of resnet18, mobilenetv2_100"),
-        ("config.json", b'{"model_type": "vit"}', "is vit: expected a resnet18"),
+        ("config.json", b'{"model_type": "vit"}', "is vit: expected one of resnet18"),
         ("config.json", b'{"architecture": "resnet18"}', "config.json does not say how to prepare pictures: expected"),
         ("config.json", json.dumps(CONFIG).replace("0.875", "1e999").encode(), "does not say how to prepare pictures"),
         ("config.json", json.dumps(CONFIG).replace("0.875", "12").encode(), "crop 1200: expected 1 to 100 percent"),

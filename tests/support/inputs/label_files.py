@@ -123,7 +123,7 @@ UNUSABLE: dict[str, Callable[[Labels], Files]] = {
     "several labels": lambda labels: {"a.csv": table([{"file": name, "hat": 1, "vest": 1} for name in labels])},
     "unknown JSON": lambda labels: {"a.json": json.dumps({"set": {"items": list(labels.items())}})},
     "unknown XML": lambda labels: {"a.xml": "".join(["<a>", *(f'<p f="{name}"/>' for name in labels), "</a>"])},
-    "text": lambda labels: {"labels.txt": "\n".join(map(" ".join, labels.items()))},
+    "text": lambda labels: {"labels.txt": "\n".join(map(" is ".join, labels.items()))},
     "workbook": workbook,
     "Parquet": lambda _: {"metadata.parquet": b"PAR1"},
 }
