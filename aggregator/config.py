@@ -467,19 +467,17 @@ def _job(given: dict[str, Any], start: Path | None, prefix: str, stored: StoredJ
 def _filled(table: dict[str, Any], start: Path | None, prefix: str, stored: StoredJob | None, *, moves: bool) -> Job:
     """Add a job's stored defaults, or the current ones if it is new or moves."""
     try:
-        if table["classifier"] == SOLVED and isinstance(table.get("precisions"), list | tuple):
-            own = networks.parse(str(table["architecture"]))
+        solves = table["classifier"] == SOLVED
+        network = networks.parse(str(table["architecture"])) if solves else None
+        if network and isinstance(table.get("precisions"), list | tuple):
             table["precisions"] = [
-                stored_name(rung, own) if isinstance(rung, str) else rung for rung in table["precisions"]
+                stored_name(rung, network) if isinstance(rung, str) else rung for rung in table["precisions"]
             ]
         if stored is not None and not (moves and stored.architecture != table["architecture"]):
             filling = defaults.of_stored(stored.defaults, table)
         else:
-            solves = table["classifier"] == SOLVED
-            network = networks.parse(str(table["architecture"])) if solves else None
             filling = defaults.of_new(solves=solves, starts=start is not None, network=network)
-        if table["classifier"] == SOLVED:
-            table = defaults.required_by(networks.parse(str(table["architecture"]))) | table
+        table = defaults.required_by(network) | table
         job = defaults.fill(table, filling, lambda every: Job(**every), (ValueError, ProtocolError))
     except (ValueError, ProtocolError) as error:
         raise ConfigError(f"[{prefix.rstrip('.')}]: {error}") from error

@@ -213,7 +213,7 @@ def load(start: Path) -> Pretrained:
     if repository is None:
         return _of_checkpoint(start) if is_checkpoint(start) else _of_folder(start)
     if repository.revision == MAIN and (known := SOURCES.get(repository.name)):
-        return _adopted(known.config, _read(pinned_weights(known)), repository.page, known.licence)
+        return _adopted(known.config, _load_checkpoint(pinned_weights(known)), repository.page, known.licence)
     try:
         config = _configuration(repository.fetch(CONFIG), repository.page)  # check before the large download
         weights = repository.fetch(WEIGHTS)
@@ -225,7 +225,7 @@ def load(start: Path) -> Pretrained:
     licence = ""
     with suppress(StartError):
         licence = licence_in(repository.fetch(CARD))
-    return _adopted(config, _read(weights), repository.page, licence)
+    return _adopted(config, _load_checkpoint(weights), repository.page, licence)
 
 
 def pinned_weights(source: Source) -> Path:
@@ -250,12 +250,14 @@ def _of_folder(folder: Path) -> Pretrained:
                 f"start = {str(folder)!r}: the folder has no {name}: copy it from the same source as the other files"
             )
     licence = licence_in(folder / CARD) if (folder / CARD).is_file() else ""
-    return _adopted(_configuration(folder / CONFIG, str(folder)), _read(folder / WEIGHTS), str(folder), licence)
+    return _adopted(
+        _configuration(folder / CONFIG, str(folder)), _load_checkpoint(folder / WEIGHTS), str(folder), licence
+    )
 
 
 def _of_checkpoint(file: Path) -> Pretrained:
     """Without timm's `config.json` beside it, a network is assumed to have been trained on ImageNet's normalisation."""
-    checkpoint = _read(file)
+    checkpoint = _load_checkpoint(file)
     network = DEFAULT_NETWORK
     if arrays := find_mobilenet(checkpoint.arrays):
         network = MOBILENET_V2
@@ -268,7 +270,7 @@ def _of_checkpoint(file: Path) -> Pretrained:
     return _adopted(config, checkpoint, str(file), "")
 
 
-def _read(file: Path) -> Checkpoint:
+def _load_checkpoint(file: Path) -> Checkpoint:
     try:
         return read_checkpoint(file)
     except ExportError as error:

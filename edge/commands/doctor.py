@@ -334,11 +334,11 @@ def check_runtime() -> Finding:
     """Does this version of ONNX Runtime run on this processor, and without telemetry?"""
     found = installed_version("onnxruntime")
     wanted = processor().onnxruntime
+    if found not in wanted:
+        return failure(f"onnxruntime {found}: {wanted.why}", f"pip install 'onnxruntime{wanted}'")
     if len(builds := onnxruntime_builds()) > 1:
         repair = f"uninstall {' and '.join(builds)}, then install only {builds[0]}"
         return warning(f"{' and '.join(builds)} are installed, and overwrite each other's files", repair)
-    if found not in wanted:
-        return failure(f"onnxruntime {found}: {wanted.why}", f"pip install 'onnxruntime{wanted}'")
     if cost := kernels.cost_of_missing_kernels():
         return warning(f"bitfleet was installed without compiled kernels: {cost}", kernels.REMEDY)
     return passed(f"onnxruntime {found}, telemetry off; binary convolutions {operators(found).note}")

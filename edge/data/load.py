@@ -4,7 +4,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
 from edge.data.dataset import Classes, DataError, Dataset
-from edge.data.label_formats import is_label_list
 from protocol.model.architecture import Shape
 
 if TYPE_CHECKING:
@@ -47,6 +46,7 @@ def open_source(source: Path, *, held_out: bool = False) -> "LabelledPictures":
     from edge.data.archive import is_archive, unpacked  # noqa: PLC0415
     from edge.data.class_folders import BINARY_TABLES, EXPORTS, TABLES, split_column  # noqa: PLC0415
     from edge.data.idx import has_idx, open_idx  # noqa: PLC0415
+    from edge.data.label_formats import is_label_list  # noqa: PLC0415
     from edge.data.npz import is_npz, open_npz  # noqa: PLC0415
     from edge.data.source import open_folder  # noqa: PLC0415
 

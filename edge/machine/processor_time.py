@@ -18,6 +18,8 @@ _TIMES: Final = slice(11, 15)
 
 
 class _Killed:
+    """The processor time of killed descendants, which the kernel has forgotten."""
+
     cpu_s = 0.0
     lock = threading.Lock()
 

@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple, Self
 import numpy as np
 import numpy.typing as npt
 
-from edge.inference.session import ModelRefused, Pictures, session_at
+from edge.inference.session import ModelRefused, Pictures, fixed_batch, session_at
 from edge.machine.stopwatch import NS_PER_MS
 from edge.measure.pictures import batches_of, pictures_or_noise
 from edge.measure.subject import FOREIGN, Facts, InProcess, Kind, MeasureError
@@ -75,11 +75,12 @@ class ForeignFile(InProcess):
             raise self._error(str(error)) from error
 
     def _only_input(self, batch: int) -> "_Input":
-        inputs = [_Input(each.name, each.type, tuple(each.shape)) for each in self._session().get_inputs()]
+        session = self._session()
+        inputs = [_Input(each.name, each.type, tuple(each.shape)) for each in session.get_inputs()]
         if len(inputs) != 1 or inputs[0].type not in TYPES or len(inputs[0].shape) != 4:
             found = ", ".join(map(str, inputs)) or "nothing"
             raise self._error(f"it takes {found}: expected one input, of pictures [N, C, H, W] or [N, H, W, C]")
-        fixed = _size(inputs[0].shape[0], batch)
+        fixed = fixed_batch(session) or batch
         if fixed != batch:
             raise self._error(f"it takes only batches of {fixed}: give --batch {fixed}")
         return inputs[0]

@@ -102,7 +102,7 @@ def learn(
         with _reporting() as progress:
             write = partial(Model.export, path=file)
             model = learning.learn(pictures, best=best, progress=progress, on_model=write, **options, **more)
-        others = _write(model, file, report)
+        others = _write_files(model, file, report)
         if as_json:
             _print_json(model, file, others)
             return model
@@ -122,7 +122,7 @@ def learn(
             make_model(best=True)
 
 
-def _write(model: Model, file: Path, report: Path | None) -> dict[str, str]:
+def _write_files(model: Model, file: Path, report: Path | None) -> dict[str, str]:
     """Return the files of the other rungs."""
     model.export(file)
     others = {name: str(each.export(file.with_stem(f"{file.stem}-{name}"))) for name, each in model.others.items()}

@@ -82,8 +82,10 @@ class Search:
         try:
             for number, name in enumerate(untried):
                 needed_s = costs.classifier_s(name)
-                if self._has_time(_title(name), needed_s):
-                    self._begin(f"trying {_title(name)}", needed_s, costs.remaining_s(untried[number + 1 :], names))
+                if self._has_time(_network_title(name), needed_s):
+                    self._begin(
+                        f"trying {_network_title(name)}", needed_s, costs.remaining_s(untried[number + 1 :], names)
+                    )
                     for problem in self._try_network(name):
                         self._steps.warn(problem)
             if result := worth_fine_tuning([tried.result for tried in self._attempts], self._pictures):
@@ -97,10 +99,12 @@ class Search:
         """Return why the network is left out, if it is."""
         try:
             if name and not self._fleets.start and download_mb(name):
-                self._steps.wait_for(f"downloading {_title(name)}", partial(pinned_weights, PRETRAINED[name].source))
+                self._steps.wait_for(
+                    f"downloading {_network_title(name)}", partial(pinned_weights, PRETRAINED[name].source)
+                )
             self._compare(self._fleets.attempt(name, most_pixels=inf))
         except (NoFit, StartError) as error:
-            return [f"{_title(name)} is left out: {error}"]
+            return [f"{_network_title(name)} is left out: {error}"]
         return []
 
     def _fine_tune(self, name: str | None, costs: SearchCosts) -> None:
@@ -112,7 +116,7 @@ class Search:
         if not self._has_time("fine-tuning", setup_s + LEAST_SAMPLES * sample_s / PLANNED_SHARE):
             return
         samples = min(costs.samples, ceil(PLANNED_SHARE * (self._left_s - setup_s) / sample_s))
-        self._begin(f"fine-tuning {_title(name)}", setup_s + samples * sample_s, later_s=0)
+        self._begin(f"fine-tuning {_network_title(name)}", setup_s + samples * sample_s, later_s=0)
         try:
             tuned = self._fleets.attempt(name, FINE_TUNING_PIXELS, training_share=1.0, training_passes=samples)
         except NoFit as error:  # its rungs have been timed again
@@ -159,5 +163,5 @@ class Search:
         self._steps.progress = report
 
 
-def _title(name: str | None) -> str:
+def _network_title(name: str | None) -> str:
     return PRETRAINED[name].title if name else "the network"

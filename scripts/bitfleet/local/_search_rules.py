@@ -20,7 +20,7 @@ def choose_result(results: Sequence[NetworkResult], pictures: int) -> NetworkRes
     tuned = {(result.network, result.rung) for result in results if result.fine_tuned}
     candidates = [result for result in results if result.fine_tuned or (result.network, result.rung) not in tuned]
     least = min(map(_error_rate, candidates))
-    smoothed = (least * pictures + 2) / (pictures + 4)  # so that no mistake in a few pictures is no certainty
+    smoothed = (least * pictures + 2) / (pictures + 4)  # a perfect score on few pictures is still uncertain
     limit = least + sqrt(smoothed * (1 - smoothed) / pictures)
     equals = (result for result in candidates if _error_rate(result) <= limit)
     return min(equals, key=lambda result: result.cost.latency_ms)
