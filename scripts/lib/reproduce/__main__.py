@@ -2,11 +2,11 @@
 
 import sys
 
-from reproduce import fbq, fedaq, fedzip, oqfl, precisions, privacy, qrfl
+from reproduce import fbq, fedaq, fedzip, oqfl, privacy, qrfl
 from reproduce.cli import main
 from reproduce.published import cli as published
 
-STUDIES = {each.STUDY.name: each.STUDY for each in (fbq, qrfl, oqfl, fedzip, fedaq, precisions)}
+STUDIES = {each.STUDY.name: each.STUDY for each in (fbq, qrfl, oqfl, fedzip, fedaq)}
 
 if __name__ == "__main__":
     # Remove the study's name, so that the command recorded in the JSON document does not repeat it.
