@@ -98,11 +98,10 @@ def _sections(commands: Mapping[str, Any], common: Mapping[Row, str]) -> Iterato
         if first_name != name:
             yield f"The same as {_link(first_name)}."
             continue
-        yield from _help(command.help or "")
+        yield from _help(name, command.help or "")
         yield from _parameters(parameters, described)
         for each in parameters:
-            if not each.required:
-                described.setdefault(_row(each), _anchor(name))
+            described.setdefault(_row(each), _anchor(name))
 
 
 def _parameters(parameters: list[Any], described: Mapping[Row, str]) -> Iterator[str]:
@@ -127,7 +126,7 @@ def _is_argument(parameter: Any) -> bool:
     return bool(parameter.param_type_name == "argument")
 
 
-def _help(text: str) -> Iterator[str]:
+def _help(name: str, text: str) -> Iterator[str]:
     """Yield the paragraphs of a help text, with consecutive examples in one block."""
     plain = Text.from_markup(inspect.cleandoc(text), emoji=False).plain
     paragraphs = []
@@ -136,9 +135,16 @@ def _help(text: str) -> Iterator[str]:
         paragraphs.append(rest if first in _BEFORE_EXAMPLES else paragraph)
     for is_example, group in groupby(filter(None, paragraphs), lambda each: bool(_EXAMPLE.match(each))):
         if is_example:
-            yield "\n".join(["```text", *map(dedent, group), "```"])
+            lines = "\n".join(map(dedent, group)).splitlines()
+            yield "\n".join(["```text", *_without_variations(name, lines), "```"])
         else:
             yield from map(prose, group)
+
+
+def _without_variations(name: str, examples: list[str]) -> list[str]:
+    """Keep the first example, and those that involve another command. `--help` shows the others too."""
+    first, *others = examples
+    return [first, *(line for line in others if not line.startswith(name))]
 
 
 def _row_of(command: Any, option: str) -> Row:
