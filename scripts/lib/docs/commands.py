@@ -25,7 +25,8 @@ COMMON: Final[Mapping[str, Mapping[str, tuple[str, ...]]]] = {
     "output": {"status": ("--json",), "doctor": ("--json",), "model check": ("--json",)},
 }
 """The anchor of each table of common options, and the commands that its rows are taken from."""
-_HEAD: Final = ("argument or option", "default", "meaning")
+_SUMMARIES: Final = frozenset(entry.summary for entry in COMMANDS.values())
+"""Help that the overview already shows."""
 _EXAMPLE: Final = re.compile(r"( +\S|bitfleet )")
 """The start of a line of help that is to be typed."""
 _BEFORE_EXAMPLES: Final = frozenset({"Example:", "Examples:", "For example:"})
@@ -41,6 +42,9 @@ class Row(NamedTuple):
     meaning: str
 
 
+_HEAD: Final = Row("argument or option", "default", "meaning")
+
+
 def parts(_page: str) -> dict[str, str]:
     commands = every_command()
     tables = {}
@@ -48,7 +52,7 @@ def parts(_page: str) -> dict[str, str]:
     for anchor, sources in COMMON.items():
         rows = [_row_of(commands[spell(name)], option) for name, options in sources.items() for option in options]
         described |= dict.fromkeys(rows, f"#{anchor}")
-        tables[anchor] = table(_HEAD, (next(alike) for _, alike in groupby(rows, lambda row: row.written)))
+        tables[anchor] = _table_of([next(alike) for _, alike in groupby(rows, lambda row: row.written)])
     return {"overview": _overview(), **tables, "commands": "\n\n".join(_sections(commands, described))}
 
 
@@ -98,7 +102,8 @@ def _sections(commands: Mapping[str, Any], common: Mapping[Row, str]) -> Iterato
         if first_name != name:
             yield f"The same as {_link(first_name)}."
             continue
-        yield from _help(name, command.help or "")
+        if command.help not in _SUMMARIES:
+            yield from _help(name, command.help or "")
         yield from _parameters(parameters, described)
         for each in parameters:
             described.setdefault(_row(each), _anchor(name))
@@ -116,10 +121,16 @@ def _parameters(parameters: list[Any], described: Mapping[Row, str]) -> Iterator
         else:
             linked[described[row]].append(row.written if _is_argument(each) else f"`{each.opts[0]}`")
     if rows:
-        yield table(_HEAD, rows)
+        yield _table_of(rows)
     if linked:
         links = ", ".join(f"[{', '.join(names)}]({target})" for target, names in linked.items())
         yield f"Also takes {links}." if rows else f"Takes {links}."
+
+
+def _table_of(rows: list[Row]) -> str:
+    if any(row.default for row in rows):
+        return table(_HEAD, rows)
+    return table((_HEAD.written, _HEAD.meaning), ((row.written, row.meaning) for row in rows))
 
 
 def _is_argument(parameter: Any) -> bool:
@@ -136,15 +147,16 @@ def _help(name: str, text: str) -> Iterator[str]:
     for is_example, group in groupby(filter(None, paragraphs), lambda each: bool(_EXAMPLE.match(each))):
         if is_example:
             lines = "\n".join(map(dedent, group)).splitlines()
-            yield "\n".join(["```text", *_without_variations(name, lines), "```"])
+            if examples := _without_variations(name, lines):
+                yield "\n".join(["```text", *examples, "```"])
         else:
             yield from map(prose, group)
 
 
 def _without_variations(name: str, examples: list[str]) -> list[str]:
-    """Keep the first example, and those that involve another command. `--help` shows the others too."""
-    first, *others = examples
-    return [first, *(line for line in others if not line.startswith(name))]
+    """Keep the command's first example that has arguments, and those of other commands. `--help` shows all."""
+    variations = [line for line in examples if line.startswith(f"{name} ")][1:]
+    return [line for line in examples if line != name and line not in variations]
 
 
 def _row_of(command: Any, option: str) -> Row:
