@@ -61,7 +61,7 @@ def choices(job: Job) -> list[Bits]:
     down = Downlink.parse(job.downlink)
     if job.rates != FIXED:
         return [Bits(HIGHEST, HIGHEST)]  # the policy decides after the devices are selected
-    if job.recipes or not (up.is_seeded and down.by_steps and down.recipe.is_seeded):
+    if job.recipes or not (up.quantizer == "eden" and down.by_steps and down.recipe.is_seeded):
         return [USUAL]
     own = Bits(up.rate, down.recipe.rate)
     fewest = Bits(min(own.up, FEWEST.up), min(own.down, FEWEST.down))

@@ -8,8 +8,9 @@
     fedaq:60%           the same, within 60 % of the energy of 8 bits each way
     fedaq-layers:0.1    `fedaq:0.1` with a separate width for each layer
     best:0.1            steps and error feedback in both directions, within the same kind of budget
+    plugin:NAME         a user's policy for updates
 
-All but `fixed` accept the suffix `+rc`, which adds lossless range coding. Without it, `best` uses rotation instead.
+Those with a number accept the suffix `+rc` for lossless range coding. Without it, `best` uses rotation instead.
 """
 
 import re
@@ -17,9 +18,11 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
+from aggregator.rates._plugin import PluginPolicy
 from aggregator.rates.base import HIGHEST, LOWEST, Policy
 from aggregator.rates.budget import Best, FedAq, FedAqLayers, FedAqShare
 from aggregator.rates.uplink import FIRST_LEVELS, LEVELS, RESOLUTION, AdaQuantFl, DAdaQuant, FedDq, Fixed
+from protocol import _plugins
 from protocol.errors import Unsupported
 
 FIXED: Final = "fixed"
@@ -42,6 +45,8 @@ def policy(spec: str, recipe: str, downlink: str) -> Policy:
     made = _MAKERS[match["name"]](number, coder, downlink) if match and match["name"] in _MAKERS else None
     if spec == FIXED:
         made = Fixed(recipe, downlink)
+    elif _plugins.SETTING.fullmatch(spec):
+        made = PluginPolicy(spec, downlink)
     elif found := _SHARE_FORM.fullmatch(spec):
         share = float(found["percent"]) / 100
         made = FedAqShare(share, found["coder"] or "") if LOWEST / HIGHEST <= share <= 1 else None
@@ -49,7 +54,7 @@ def policy(spec: str, recipe: str, downlink: str) -> Policy:
         raise Unsupported(
             f"rates {spec[:48]!r}: expected fixed, feddq:STEP, adaquantfl:LEVELS, dadaquant:LEVELS,"
             " fedaq:JOULES, fedaq:PERCENT%, fedaq-layers:JOULES or best:JOULES, all but the first with +rc if needed;"
-            " steps up to 10, levels 1 to 255, joules above 0, percent 12.5 to 100"
+            " steps up to 10, levels 1 to 255, joules above 0, percent 12.5 to 100; or plugin:NAME"
         )
     return made
 

@@ -43,6 +43,8 @@ class Downlink:
         """
         by_steps = text.startswith(_BY_STEPS)
         recipe = Recipe.parse(text.removeprefix(_BY_STEPS))
+        if recipe.is_plugin:
+            raise Unsupported(f"downlink {text!r}: expected a built-in recipe, which all devices can decode")
         if recipe.feedback or not (by_steps or (recipe.quantizer in WHOLE and not recipe.is_sparse)):
             raise Unsupported(
                 f"downlink {text!r}: expected fp32, half, uniform:b, step:s, or delta: and a recipe without ef or dgc"

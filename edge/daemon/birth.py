@@ -21,6 +21,7 @@ from edge.measure.history import costs_for_birth
 from edge.meters.base import Accuracy
 from edge.storage.opened_rounds import OpenedRounds
 from edge.training.process import TRAINABLE, can_train, has_engine
+from protocol._plugins import codec_stages
 from protocol.classifier import feature_sums, model_labelled, turns
 from protocol.codec.recipe import STAGES
 from protocol.costs.backends import CPU
@@ -121,7 +122,7 @@ def abilities() -> dict[str, Any]:
     """Return the birth fields that depend only on this machine and its software."""
     engine = (ENGINE, TUNE, BACKGROUND, SHARED) if has_engine() else ()
     tasks = votes.CAPABILITY, feature_sums.CAPABILITY, masked_sums.CAPABILITY, rungs.CAPABILITY, STORED
-    known = *STAGES, *rungs.LISTED_FAMILIES
+    known = *STAGES, *codec_stages(), *rungs.LISTED_FAMILIES
     return {
         "version": installed_version("bitfleet"),
         "processor": processor()[:128],

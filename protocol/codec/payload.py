@@ -33,6 +33,7 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
+from protocol.codec._plugin import PluginCodec
 from protocol.codec.base import RowCodec, RunCodec, StepCodec, TensorCodec
 from protocol.codec.coded import Coded, Dense
 from protocol.codec.layout import (
@@ -159,14 +160,15 @@ def encode_with_feedback(
     """Add the previous residual to the tensors and encode them. Tensors missing from `residual` count as zero.
 
     Returns:
-        The payload, and the next residual, empty unless the recipe has feedback.
+        The payload, and the next residual, empty unless the recipe or its plug-in has feedback.
     """
-    feedback = Recipe.parse(header.recipe).feedback
-    if not feedback:
+    recipe = Recipe.parse(header.recipe)
+    codec = recipe.weights
+    if not (recipe.feedback or (isinstance(codec, PluginCodec) and codec.wants_feedback)):
         return encode(header, tensors, rng, steps), {}
     weights = [spec.name for spec in header.specs if spec.role is Role.WEIGHT]
     zero = np.float32(0)
-    factor = np.float32(MOMENTUM if feedback == "dgc" else 0)
+    factor = np.float32(MOMENTUM if recipe.feedback == "dgc" else 0)
     speed = {name: tensors[name] + factor * residual.get(_MOMENTUM_PREFIX + name, zero) for name in weights}
     corrected = tensors | {name: speed[name] + residual.get(name, zero) for name in weights}
     payload = encode(header, corrected, rng, steps)
@@ -316,6 +318,8 @@ def _planned(header: Header) -> _Plan:
     own: list[TensorCodec] = [codec] * len(counts)
     if isinstance(codec, RowCodec):  # outside the loop: this check is as slow as reading a tensor
         own = [codec.with_columns(spec.size // spec.shape[0]) for spec in layout.weights]
+    elif isinstance(codec, PluginCodec):
+        own = [replace(codec, shape=spec.shape) for spec in layout.weights]
     names = [spec.name for spec in layout.weights]
     return _Plan(recipe, layout, tuple(map(_Weight, names, counts, seeds, own)))
 

@@ -12,12 +12,16 @@ A recipe lists its stages in encoding order, joined by `+`:
 
 `stc:p` is `topk:p+sign`. Examples: `fp32`, `uniform:4+rc`, `step:0.002+rc`, `ef+sign`, `eden:1`, `ef+stc:0.0025`,
 `ef+global+stc:0.0025+context`, `ef+klt:0.02`, `fedzip:z=0.2,k=3`.
+
+`plugin:NAME` is a user's codec (`protocol._plugins`), alone or after `ef`. It is parsed even where it is not installed.
 """
 
 import re
 from dataclasses import dataclass, replace
 from typing import Final, Self
 
+from protocol import _plugins
+from protocol.codec._plugin import PluginCodec
 from protocol.codec.base import Coder, TensorCodec
 from protocol.codec.bitpack import Bitpack
 from protocol.codec.eden import Eden
@@ -66,6 +70,7 @@ _LONG_FORM: Final = re.compile(
     rf"(:(?P<rate>{_NUMBER})|:z=(?P<share>{_NUMBER}),k=(?P<clusters>\d{{1,2}}))?"
     r"(\+(?P<coder>huffman|rc|context))?"
 )
+_PLUGIN_FORM: Final = re.compile(rf"((?P<feedback>ef)\+)?(?P<plugin>{_plugins.SETTING.pattern})")
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,6 +102,8 @@ class Recipe:
         Raises:
             Unsupported: a stage is unknown, or the stages cannot be combined.
         """
+        if named := _PLUGIN_FORM.fullmatch(text):
+            return cls(named["plugin"], feedback=named["feedback"] or "")
         match = _LONG_FORM.fullmatch(_expanded(text))
         if match is None or (match["topk"] and (match["share"] or float(match["topk"]) >= 1)):
             raise _unsupported(text)
@@ -123,6 +130,11 @@ class Recipe:
         return frozenset(filter(None, (self.feedback, self._scope, sparse, self.quantizer, self.coder)))
 
     @property
+    def is_plugin(self) -> bool:
+        """Whether `quantizer` names a user's codec."""
+        return self.quantizer.startswith(_plugins.PREFIX)
+
+    @property
     def is_sparse(self) -> bool:
         """Whether most values may be sent as zero, by `topk` or `stc`."""
         return self.share < 1 and self.quantizer != "fedzip"
@@ -130,7 +142,7 @@ class Recipe:
     @property
     def is_seeded(self) -> bool:
         """Whether the encoder and decoder need a shared seed."""
-        return self.quantizer == "eden"
+        return self.quantizer == "eden" or self.is_plugin
 
     @property
     def takes_steps(self) -> bool:
@@ -160,6 +172,8 @@ class Recipe:
     @property
     def weights(self) -> TensorCodec:
         """The codec of a weight tensor."""
+        if self.is_plugin:
+            return PluginCodec(self.quantizer)
         if not self.is_sparse:
             return self._quantizer()
         share = 1.0 if self.together else self.share  # with `global`, dropped values are already zero
@@ -248,5 +262,5 @@ def _decimal(number: float) -> str:
 def _unsupported(text: str) -> Unsupported:
     return Unsupported(
         f"recipe {text[:48]!r}: expected [ef|dgc+][[global+]topk:p+]quantizer[+huffman|rc|context], one of fp32,"
-        " half, uniform:b, step:Δ, sign, stosign, eden:r, fedzip:z=z,k=k, klt:Δ, or stc:p"
+        " half, uniform:b, step:Δ, sign, stosign, eden:r, fedzip:z=z,k=k, klt:Δ, or stc:p; or plugin:NAME"
     )

@@ -19,12 +19,15 @@ if TYPE_CHECKING:
     from bitfleet.evaluation import ClassResult, Evaluation, Prediction
     from bitfleet.installed import DeviceModel, device
     from bitfleet.learning import learn
+    from bitfleet.methods import BitPolicy, Codec, MergeRule, RoundInfo, check_codec
     from bitfleet.model import Accuracy, Answer, Exported, Measurement, Model, NetworkResult, Rung, Training, load
 
 __all__ = [
     "Accuracy",
     "Answer",
+    "BitPolicy",
     "ClassResult",
+    "Codec",
     "Device",
     "DeviceModel",
     "Error",
@@ -32,12 +35,15 @@ __all__ = [
     "Exported",
     "Fleet",
     "Measurement",
+    "MergeRule",
     "Model",
     "NetworkResult",
     "Prediction",
+    "RoundInfo",
     "Rung",
     "Status",
     "Training",
+    "check_codec",
     "connect",
     "device",
     "learn",
@@ -49,6 +55,7 @@ _MODULES: Final = {
     "evaluation": ("edge", {"ClassResult", "Evaluation", "Prediction"}),
     "installed": ("edge", {"DeviceModel", "device"}),
     "learning": ("local-fleet", {"learn"}),
+    "methods": ("edge", {"BitPolicy", "Codec", "MergeRule", "RoundInfo", "check_codec"}),
     "model": (
         "edge",
         {"Accuracy", "Answer", "Exported", "Measurement", "Model", "NetworkResult", "Rung", "Training", "load"},

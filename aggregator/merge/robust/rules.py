@@ -25,6 +25,7 @@ import numpy as np
 
 from aggregator.merge import MergeError
 from aggregator.merge.fixed_point import Float64
+from protocol import _plugins
 from protocol.codec.recipe import Recipe
 from protocol.model.precision import Float32
 
@@ -124,7 +125,8 @@ def count_of(share: float, count: int) -> int:
 MEAN: Final = "mean"
 OF_THE_ROUND: Final = "median"
 EXPECTED: Final = (
-    "mean, clip:NORM or clip:median, median, trimmed:SHARE, krum:F or multi-krum:F, or clip:… + one of the last four"
+    "mean, clip:NORM or clip:median, median, trimmed:SHARE, krum:F, multi-krum:F or plugin:NAME, or clip:… + one of"
+    " the last five"
 )
 MOST_ATTACKERS: Final = 510
 """2f + 3 updates have to fit in a round."""
@@ -144,7 +146,8 @@ class Merging:
         mean                     weighted by the number of pictures that devices report (`aggregator.merge`)
         clip:NORM, clip:median   the mean after clipping updates to a norm, or to the round's median norm
         median, trimmed:β, krum:f, multi-krum:f         f is a number of devices or, if below 1, a fraction
-        clip:…+RULE              one of these four rules, applied to clipped updates
+        plugin:NAME              a user's rule, which gets whole updates
+        clip:…+RULE              one of these five rules, applied to clipped updates
 
     Only `mean`, including votes, can be computed from partial sums. The others need every individual update.
 
@@ -187,6 +190,10 @@ class Merging:
         return self.rule == MEAN and self.clip is None
 
     @property
+    def is_plugin(self) -> bool:
+        return self.rule.startswith(_plugins.PREFIX)
+
+    @property
     def why_single(self) -> str:
         """The reason why individual updates are needed; empty if partial sums are enough."""
         if self.is_plain:
@@ -226,6 +233,8 @@ class Merging:
 
 
 def _rule(text: str) -> tuple[str, float]:
+    if _plugins.SETTING.fullmatch(text):
+        return text, 0.0
     name, colon, number = text.partition(":")
     amount = _number(number)
     if name not in _AMOUNTS or bool(colon) != (name != "median") or not _AMOUNTS[name](amount):

@@ -4,9 +4,9 @@ Updates are read once into a `Spool` on disk and then processed in slices, so me
 and one slice. They are sorted by digest, so their order of arrival does not affect the result.
 
 The rule combines the shared tensors (weights, gains, offsets, biases). It either works coordinate by coordinate, or
-selects updates that are then averaged exactly, with equal weights. Steps and moments belong to a precision and are
-always combined coordinate by coordinate, with equal weights. Steps are logarithms, which preserves their order. For
-moments μ_k, σ_k² and a rule R,
+selects updates that are then averaged exactly, with equal weights. A user's rule gets whole updates, in a mapped file.
+Steps and moments belong to a precision and are always combined coordinate by coordinate, with equal weights. Steps are
+logarithms, which preserves their order. For moments μ_k, σ_k² and a rule R,
 
     μ = R(μ_k)        σ² = R(σ_k² + (μ_k − μ)²)
 
@@ -31,6 +31,8 @@ from aggregator.merge.global_model import GlobalModel
 from aggregator.merge.partial_sum import split_tensors
 from aggregator.merge.robust import clipping
 from aggregator.merge.robust.rules import MEAN, Coordinates, Merging, Selection
+from protocol import _plugins
+from protocol._plugins import Kind, PluginError
 from protocol.codec.bitpack import choose
 from protocol.codec.coded import Coded, Dense, Raw, Signs
 from protocol.codec.layout import Segment, layout_of, layout_of_head
@@ -66,6 +68,7 @@ class Spool:
 
     def __init__(self, folder: Path) -> None:
         self._file = tempfile.TemporaryFile(dir=folder)  # noqa: SIM115 (closed by `__exit__`)
+        self._folder = folder
         self._end = 0
         self._places: dict[Column, dict[int, _Place]] = {}
         self._sizes: dict[Column, int] = {}
@@ -116,6 +119,18 @@ class Spool:
             for row_B, place in zip(values_KB, places, strict=True):
                 self._read(row_B, place, start)
             yield here, values_KB
+
+    def matrix(self, columns: Sequence[Column], factors_K: Float64) -> Float32:
+        """Return the columns side by side, read-only float32[K, N], with each row multiplied by its factor."""
+        self._file.flush()
+        with tempfile.TemporaryFile(dir=self._folder) as file:  # written first: a full disk would crash a mapping
+            for update, factor in zip(self.updates(columns[0]), factors_K, strict=True):
+                for column in columns:
+                    row_B = np.empty(self._sizes[column], dtype=np.float32)
+                    self._read(row_B, self._places[column][update], 0)
+                    file.write(np.multiply(row_B, factor, out=row_B, casting="same_kind").data)
+            file.flush()
+            return np.asarray(np.memmap(file, dtype=np.float32, mode="r")).reshape(len(factors_K), -1)
 
     def _read(self, row_B: Float32, place: _Place, start: int) -> None:
         if place.scale is None:
@@ -188,7 +203,7 @@ def merge_robustly(
         seen: called once with every update.
 
     Raises:
-        MergeError: there are too few updates for the rule, or one has the wrong architecture.
+        MergeError: there are too few updates for the rule, one has the wrong architecture, or a plug-in fails.
         OSError: the disk is full or failing; nothing is left on it.
     """
     ordered = sorted(entries, key=lambda entry: (entry.digest, entry.samples, entry.name))
@@ -308,6 +323,8 @@ class _Work:
             return *self._by_coordinates(coordinates), everyone
         if selection is not None:
             return self._by_selection(selection)
+        if self._merging.is_plugin:
+            return *self._by_plugin(), everyone
         samples = clipping.weights([self._entries[index].samples for index in self.sharing])
         return self._added(everyone, samples), np.array(self._norms), everyone
 
@@ -334,6 +351,21 @@ class _Work:
         scores_K = rule.scores(squares_of(gram_KK * np.outer(self._factors_K, self._factors_K)))
         chosen = rule.chosen(scores_K)
         return self._added(chosen, [1] * len(chosen)), np.sqrt(scores_K), chosen
+
+    def _by_plugin(self) -> tuple[Tensors, Float64]:
+        bases = dict(self._columns())
+        updates_KN = self._spool.matrix(list(bases), self._factors_K)
+        pictures_K = np.array([self._entries[index].samples for index in self.sharing], dtype=np.int64)
+        try:
+            rule = _plugins.find(Kind.MERGE_RULE, self._merging.rule)
+            delta_N = rule.array("merge", updates_KN.shape[1:], updates_KN, pictures_K).astype(np.float64)
+        except PluginError as error:
+            raise MergeError(str(error)) from error
+        deltas = np.split(delta_N, np.cumsum([base_N.size for base_N in bases.values()])[:-1])
+        moved = {
+            column: (bases[column] + delta).astype(np.float32) for column, delta in zip(bases, deltas, strict=True)
+        }
+        return self._named(moved), np.sqrt([np.square(update_N - delta_N).sum() for update_N in updates_KN])
 
     def _added(self, chosen: Sequence[int], weights: Sequence[int]) -> Tensors:
         """The weighted mean of some updates, which are read again and clipped."""

@@ -1,13 +1,15 @@
-"""The tests that every tensor codec must pass. A new codec gets them by subclassing the contract."""
-
-import tracemalloc
+"""The tests that every built-in codec must pass: `bitfleet.check_codec`, and the errors that the protocol requires."""
 
 import numpy as np
 import pytest
+from bitfleet import check_codec
+from bitfleet._codec_checks import SEED, check_round_trip
+from bitfleet.methods import _BuiltinCodec
 from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.extra.numpy import arrays
 
+from protocol._plugins import Kind, Plugin
 from protocol.codec.base import TensorCodec
 from protocol.errors import Incomplete, RemoteProtocolError
 from protocol.model.precision import Float32
@@ -15,18 +17,6 @@ from protocol.wire.reader import Reader
 
 finite = st.floats(-(2.0**99), 2.0**99, width=32)
 tensors = st.integers(1, 70).flatmap(lambda n: arrays(np.float32, n, elements=finite))
-SEED = 0x123456789ABCDEF0
-"""The seed for random values that encoder and decoder share."""
-
-AWKWARD = {
-    "one": np.array([3.5], dtype=np.float32),
-    "zeros": np.zeros(17, dtype=np.float32),
-    "equal": np.full(9, -2.25, dtype=np.float32),
-    "tiny": np.full(5, 1e-40, dtype=np.float32),
-    "mixed": np.array([1e-30, -1e30, 0.0, -0.0, 7.0], dtype=np.float32),
-    "one of many": np.eye(1, 5000, 4999, dtype=np.float32)[0],
-    "two blocks": np.sin(np.arange(8193, dtype=np.float32)),
-}
 
 
 class CodecContract:
@@ -43,23 +33,16 @@ class CodecContract:
         reader.finish()
         return decoded_N
 
+    def test_it_passes_the_public_check(self) -> None:
+        """BF-042: this also catches a decoder that trusts a length field."""
+        check_codec(_BuiltinCodec("", self.codec))
+
     @given(tensors)
-    def test_encoding_is_repeatable_and_decodes_to_finite_values_of_the_same_shape(self, values_N: Float32) -> None:
-        assert self.encode(values_N, 4) == self.encode(values_N, 4)
+    def test_any_tensor_makes_the_round_trip(self, values_N: Float32) -> None:
+        check_round_trip(Plugin(Kind.CODEC, "under test", _BuiltinCodec("", self.codec)), values_N[:, None])
         decoded_N = self.round_trip(values_N)
         assert decoded_N.shape == values_N.shape
         assert decoded_N.dtype == np.float32
-        assert np.isfinite(decoded_N).all()
-
-    @pytest.mark.parametrize("name", AWKWARD)
-    def test_awkward_tensors_decode(self, name: str) -> None:
-        assert np.isfinite(self.round_trip(AWKWARD[name])).all()
-
-    def test_encoding_does_not_change_the_tensor(self) -> None:
-        values_N = np.random.default_rng(2).normal(size=300).astype(np.float32)
-        before_N = values_N.copy()
-        self.encode(values_N)
-        np.testing.assert_array_equal(values_N, before_N)
 
     @pytest.mark.parametrize("count", [1, 8, 9, 70])
     def test_every_strict_prefix_is_incomplete(self, count: int) -> None:
@@ -88,13 +71,3 @@ class CodecContract:
             assert np.isfinite(self.codec.read(Reader(bytes(data)), 400, SEED).values()).all()
         except RemoteProtocolError:
             return
-
-    def test_neither_direction_needs_more_than_a_few_times_the_tensors_memory(self) -> None:
-        """BF-042: this catches a decoder that trusts a length field."""
-        values_N = np.random.default_rng(5).normal(size=1 << 18).astype(np.float32)
-        tracemalloc.start()
-        try:
-            self.round_trip(values_N)
-            assert tracemalloc.get_traced_memory()[1] < 8 * values_N.nbytes
-        finally:
-            tracemalloc.stop()
