@@ -7,7 +7,7 @@ errors too, because a misspelled limit would otherwise be silently ignored.
 import re
 import socket
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, fields, replace
 from datetime import time
 from pathlib import Path
@@ -29,6 +29,9 @@ from protocol.wire.topics import check_name
 
 GIGABYTE: Final = 1 << 30
 AUTO: Final = "auto"
+ENGINE: Final = "engine"
+TORCH_DEVICES: Final = {"pytorch": "cpu", "cuda": "cuda"}
+"""The other values of `trainer`, and where PyTorch then trains."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,6 +112,7 @@ class Config:
     metered_mb_per_month: float = 0.0
     budget: Budget | None = None
     off_w: float = 0.0
+    trainer: str = ENGINE
 
     @property
     def own_budget(self) -> Budget:
@@ -221,10 +225,13 @@ def _url(value: Any) -> str:
     return str(value).rstrip("/")
 
 
-def _provider(value: Any) -> str:
-    if value not in (AUTO, *PROVIDERS):
-        raise ValueError(f"expected one of {', '.join((AUTO, *PROVIDERS))}")
-    return str(value)
+def _one_of(*names: str) -> Callable[[Any], str]:
+    def check(value: Any) -> str:
+        if value not in names:
+            raise ValueError(f"expected one of {', '.join(names)}")
+        return str(value)
+
+    return check
 
 
 def _battery(value: Any) -> str:
@@ -256,6 +263,7 @@ _CHECKS: Final[Checks] = {
     "quiet_hours": lambda value: QuietHours.parse(str(value)),
     "max_temperature_c": real(20, 150, "°C"),
     "min_battery_percent": real(0, 100, "%"),
+    "trainer": _one_of(ENGINE, *TORCH_DEVICES),
     "trainer_memory_bytes": integer(0, 1 << 50, "bytes"),
     "trainer_threads": integer(0, 256, "threads"),
     "trainer_linger_s": real(0, 86_400, "s"),
@@ -268,7 +276,7 @@ _CHECKS: Final[Checks] = {
     "helper_roster": _path,
     "personal": flag,
     "camera": CameraConfig.parse,
-    "provider": _provider,
+    "provider": _one_of(AUTO, *PROVIDERS),
     "sleep_s": lambda value: real(0 if value == 0 else 30, 86_400, "s, or 0 to stay on")(value),
     "sync_s": real(0, 7 * 86_400, "s"),
     "sleep_command": words,

@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
 from enum import StrEnum
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
 
@@ -18,7 +19,7 @@ import urllib3
 
 from edge.budget import budget_in_force
 from edge.camera import status
-from edge.config import AUTO, Config, ConfigError
+from edge.config import AUTO, ENGINE, TORCH_DEVICES, Config, ConfigError
 from edge.connection.connection_errors import CLOCK, JOIN, UNKNOWN_AUTHORITY, explain
 from edge.connection.mqtt import V5, V311, VERSION_NAMES, Address, Connection, LinkError, VersionRefused
 from edge.connection.trust import AUTHORITY, CERTIFICATE, FLEET, KEY, Trust, TrustError
@@ -49,6 +50,7 @@ from edge.power.battery import off_watts
 from edge.power.shortfall import own_shortfall
 from edge.storage.files import JOURNAL_FILE, MEMBERSHIP_FILE, MODELS_FOLDER, NEW_PICTURES
 from edge.storage.journal import read_record
+from edge.training._preference import Outcome, last_choice
 from edge.training.process import can_train, has_engine
 from edge.updating.slots import Launch, Slots
 from edge.updating.updater import agent_info
@@ -311,6 +313,8 @@ def check_roster(config: Config) -> Finding:
 
 def check_trainer(config: Config) -> Finding:
     """What trains here, and does it use the processor's vector instructions?"""
+    if config.trainer != ENGINE:
+        return _check_chosen_trainer(config)
     if has_engine():
         from edge.training.engine.probe import probe  # noqa: PLC0415 (not built everywhere)
 
@@ -328,6 +332,24 @@ def check_trainer(config: Config) -> Finding:
         detail = f"torch {found} on a {core.name}: {core.torch.why}"
         return (warning if config.data is None else failure)(detail, f"pip install 'torch{core.torch}'")
     return warning(f"torch {found}, which takes twice the time and more memory than the engine", kernels.REMEDY)
+
+
+def _check_chosen_trainer(config: Config) -> Finding:
+    """Does PyTorch train, as the settings ask? Only the agent tries it, because that may crash."""
+    found = installed_version("torch")
+    wanted = processor().torch
+    unused = f'trainer = "{config.trainer}" is not used'
+    if find_spec("torch") is None:
+        return warning(f"{unused}: PyTorch is not installed", f"install torch{wanted}, and restart the agent")
+    last = last_choice(config)
+    if last is None:
+        return passed(f"torch {found}: the agent tries it at its next training, unless it has a budget")
+    if last.outcome is Outcome.FAILED:
+        advice = "repair PyTorch" if found in wanted else f"install torch{wanted}"
+        return warning(f"{unused}, because it failed: {last.problem}", f"{advice}, and restart the agent")
+    if last.outcome is Outcome.ON_BUDGET:
+        return warning(f"{unused} while the device has a budget", "remove the budget, or the setting")
+    return passed(f"torch {found} did the last training, on {TORCH_DEVICES[config.trainer]}")
 
 
 def check_runtime() -> Finding:
@@ -388,7 +410,7 @@ def check_gpu(config: Config) -> Finding:
 def check_memory(config: Config) -> Finding:
     available = min(psutil.virtual_memory().available, usable_memory_bytes())
     trains = config.data is not None
-    needs_torch = can_train() and not has_engine()
+    needs_torch = config.trainer != ENGINE or (can_train() and not has_engine())
     training = MIN_TRAINING_MEMORY_BYTES if needs_torch else MIN_CLASSIFIER_MEMORY_BYTES
     needed = training if trains else MIN_INFERENCE_MEMORY_BYTES
     detail = f"{available // MEGABYTE} MB available, {needed // MEGABYTE} needed to {'train' if trains else 'infer'}"

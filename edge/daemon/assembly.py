@@ -10,7 +10,7 @@ from pathlib import Path
 
 from urllib3 import PoolManager
 
-from edge.config import Config
+from edge.config import ENGINE, Config
 from edge.connection.downloads import Broadcasts, Downloads
 from edge.connection.mqtt import Address
 from edge.connection.trust import Trust
@@ -46,6 +46,7 @@ from edge.storage.lifecycle import Lifecycle
 from edge.storage.opened_rounds import OpenedRounds
 from edge.storage.outbox import Outbox, Residuals
 from edge.storage.weight_sources import weight_sources
+from edge.training._preference import Preference, PreferringTrainer
 from edge.training.process import Trainer
 from edge.updating.slots import Launch, Slots
 from edge.updating.updater import Updater
@@ -125,8 +126,13 @@ def assembled(
         meter = AboveIdle(opened.meter)
         backends = Backends(config, journal, runtime, meter, faults)
 
+        power = Power(config, faults, once=once)
+        budgeting = Budgeting(config, journal, account, power)
+        preference = Preference(config, lambda: budgeting.energy.has_budget)
+
         def new_trainer() -> Trainer:
-            trainer = Trainer(config.trainer_limits, partial(_warn, device), backends.task_threads, account.timesheet)
+            kind = Trainer if config.trainer == ENGINE else partial(PreferringTrainer, preference)
+            trainer = kind(config.trainer_limits, partial(_warn, device), backends.task_threads, account.timesheet)
             return stack.enter_context(trainer)
 
         def new_outbox(parent: Path) -> Outbox:
@@ -152,13 +158,9 @@ def assembled(
             outbox=new_outbox(folder / BACKGROUND_FOLDER),
             meter=PausableMeter(meter),
         )
-        server_key = VerifyKey(bytes.fromhex(membership.server_key))
-        broker = Address.parse(membership.broker)
-        renewal = Renewal(config, membership, trust, key, http)
-        power = Power(config, faults, once=once)
         yield AgentParts(
             Device(device, config, journal, key, Topics(membership.fleet)),
-            Fleet(server_key, broker, lambda: trust.broker(membership.broker_trust), renewal, locator),
+            _fleet(membership, trust, Renewal(config, membership, trust, key, http), locator),
             work,
             background_work,
             Models(folder / MODELS_FOLDER, runtime, model_downloads),
@@ -168,7 +170,7 @@ def assembled(
                 recent_log,
                 faults,
                 power,
-                Budgeting(config, journal, account, power),
+                budgeting,
             ),
             pictures,
             Updater(slots, downloads, config.release_key, folder / MODELS_FOLDER),
@@ -176,6 +178,12 @@ def assembled(
             backends,
             account,
         )
+
+
+def _fleet(membership: Membership, trust: Trust, renewal: Renewal, locator: Locator) -> Fleet:
+    server_key = VerifyKey(bytes.fromhex(membership.server_key))
+    broker = Address.parse(membership.broker)
+    return Fleet(server_key, broker, lambda: trust.broker(membership.broker_trust), renewal, locator)
 
 
 def _opened_rounds(config: Config) -> OpenedRounds:

@@ -29,6 +29,11 @@ class Energy:
         return replace(self, credit=credit, is_lacking=not may_learn(credit, has_begun=not self.is_lacking))
 
     @property
+    def has_budget(self) -> bool:
+        """Whether the device or its training has a limit."""
+        return self.credit is not None or self.training_j_per_day < MAINS_J_PER_DAY
+
+    @property
     def training_j_per_day(self) -> float:
         """The budget that training is paid from."""
         if self.training_budget_j is not None:

@@ -1,6 +1,7 @@
 """The constants of training, which the engine and the PyTorch trainer share."""
 
 from collections.abc import Iterable
+from math import sqrt
 from typing import Final
 
 from protocol.model.architecture import LOG_STEPS, PROFILE, Architecture, Role, TensorSpec
@@ -9,6 +10,7 @@ from protocol.model.precision import Precision
 MOMENTUM: Final = 0.9
 SQUARES_MOMENTUM: Final = 0.99
 WARM_UP_STEPS: Final = 5
+ADAM_EPSILON: Final = 1e-10
 SIDE_RATE: Final = 0.5
 """Adam's learning rate for gains, offsets and steps, relative to that for weights."""
 FEW_BITS_RATES: Final = {1: 7.0, 2: 3.5, 3: 1.75}
@@ -29,6 +31,12 @@ ROOT_EPSILON: Final = 1e-3
 """Added under a square root for its gradient, which would be infinite at 0."""
 GROUPS: Final = ((1.0, WEIGHT_DECAY), (1.0, 0.0), (STEP_RATE, 0.0))
 """The relative learning rate and the weight decay of weights, of other parameters, and of quantization steps."""
+
+
+def adam_rate(learning_rate: float, step: int) -> float:
+    """Return Adam's rate in a step, counted from 1, with the warm-up and the correction of both averages' bias."""
+    warm_up = min(1, step / WARM_UP_STEPS)
+    return learning_rate * warm_up * sqrt(1 - SQUARES_MOMENTUM**step) / (1 - MOMENTUM**step)
 
 
 def relative_rate(bits: int, learning_rate: float) -> float:

@@ -67,6 +67,8 @@ _STOP_S: Final = 5.0
 _QUIET_S: Final = 10.0
 _QUIET_PERIODS: Final = 3
 """A child that neither answers nor computes for this many periods hangs. A sleeping disk wakes up sooner."""
+_SILENT_PERIODS: Final = 60
+"""Waiting for a GPU that hangs looks like computing. So PyTorch must also answer within this many unpaused periods."""
 _COMPUTING_S: Final = 0.02
 """The least processor time in such a period that counts as computing."""
 _TAIL_LINES: Final = 12
@@ -97,6 +99,7 @@ class TrainingRequest:
 
     If `model` is set, only its classifier is trained. `fleet` lists the fleet's class names. `classes` lists those
     in the device's settings, or is the class count for an aggregator that does not name its classes.
+    With a `torch_device`, PyTorch trains there, and `compares` has it checked against the engine first.
     """
 
     task: TrainingTask
@@ -106,18 +109,23 @@ class TrainingRequest:
     classes: int | tuple[str, ...] | None = None
     model: Path | None = None
     fleet: tuple[str, ...] = ()
+    torch_device: str = ""
+    compares: bool = False
 
     @property
     def module(self) -> str:
         if self.model is not None:
             return "edge.classifier.trainer"
+        if self.torch_device:
+            return "edge.training._torch_trainer"
         return "edge.training.engine.trainer" if uses_engine(self.task.method) else "edge.training.reference.trainer"
 
     def to_json(self) -> str:
         paths = {name: str(getattr(self, name).absolute()) for name in ("base", "data", "result")}
         model = "" if self.model is None else str(self.model.absolute())
         names = {"classes": self.classes, "fleet": self.fleet}
-        return json.dumps({"task": asdict(self.task), "model": model, **names, **paths})
+        torch = {"torch_device": self.torch_device, "compares": self.compares}
+        return json.dumps({"task": asdict(self.task), "model": model, **names, **paths, **torch})
 
 
 @dataclass(frozen=True, slots=True)
@@ -165,7 +173,7 @@ class FeaturesRequest:
 
 
 def threads_for(request: TrainingRequest | FeaturesRequest, available: int) -> int:
-    """PyTorch gets one thread, because more would change the last bits of its results."""
+    """Unless it was asked for, PyTorch gets one thread, because more would change the last bits of its results."""
     return 1 if ".reference." in request.module else available
 
 
@@ -232,10 +240,10 @@ class Trainer:
                     self._told.add(answer["message"])
                     self._tell(answer["message"])
         except queue.Empty:
-            self.stop()
+            self._end_child()
             raise TrainerError(f"training took longer than {timeout_s:g} s and was stopped") from None
         except BaseException:
-            self.stop()  # it may still answer this task; the next one gets a new child
+            self._end_child()  # it may still answer this task; the next one gets a new child
             raise
         finally:
             self._idle_since_s = time.monotonic()
@@ -248,6 +256,7 @@ class Trainer:
     ) -> dict[str, Any]:
         """Raise queue.Empty at the deadline, and TrainerError if the child hangs, as on a dead network share."""
         quiet_periods = 0
+        silent_periods = 0
         while quiet_periods < _QUIET_PERIODS:
             cpu_s = child.cpu_s
             paused_s = self.paused_s
@@ -261,6 +270,9 @@ class Trainer:
                 self.timesheet.add(use, child.take_cpu_s())
             has_reason = child.cpu_s - cpu_s >= _COMPUTING_S or child.is_runnable or self.paused_s > paused_s
             quiet_periods = 0 if has_reason else quiet_periods + 1
+            silent_periods += self.paused_s == paused_s
+            if silent_periods >= _SILENT_PERIODS and isinstance(request, TrainingRequest) and request.torch_device:
+                raise TrainerError(f"no step ended within {_SILENT_PERIODS * _QUIET_S:g} s")
         waited_s = _QUIET_PERIODS * _QUIET_S
         raise TrainerError(f"the trainer did nothing for {waited_s:g} s; check that {request.data} can be read")
 
@@ -299,6 +311,9 @@ class Trainer:
 
     def stop(self) -> None:
         """End the child if there is one; a `run` in another thread then raises."""
+        self._end_child()
+
+    def _end_child(self) -> None:
         child = self._child
         self._child = None
         if child is not None:
@@ -306,7 +321,7 @@ class Trainer:
 
     def _running_child(self, module: str) -> "TrainerChild":
         if self._child is not None and (self._child.has_ended or module != self._module):
-            self.stop()
+            self._end_child()
         if self._child is None:
             limits = self._limits
             nice = 0 if os.environ.get(_NORMAL_PRIORITY) else limits.nice

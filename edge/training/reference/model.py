@@ -9,6 +9,7 @@ from torch import Tensor
 from edge.training.reference.network import Network, trained
 from protocol.model.architecture import Architecture, Tensors
 from protocol.model.precision import Float32, Precision
+from protocol.model.rungs import network_of, precision_of
 
 
 class Model:
@@ -34,7 +35,7 @@ class Model:
         self.device = device
         self.specs = architecture.tensors(*precisions)
         self.values: dict[str, Tensor] = {spec.name: trained(spec, tensors, device) for spec in self.specs}
-        self.networks = {precision: self._network(precision) for precision in precisions}
+        self.networks = {precision: self.network_for(precision) for precision in precisions}
 
     @property
     def own(self) -> Network:
@@ -62,6 +63,9 @@ class Model:
         for network in self.networks.values():
             network.check_steps()
 
-    def _network(self, precision: Precision) -> Network:
+    def network_for(self, rung: Precision) -> Network:
+        """Return a network over the model's tensors, at one of its precisions and perhaps a smaller input size."""
+        precision = precision_of(rung)
         mine = (spec for spec in self.specs if spec.profile in {"", str(precision)})
-        return Network.over(self.architecture, precision, {spec.plain_name: self.values[spec.name] for spec in mine})
+        values = {spec.plain_name: self.values[spec.name] for spec in mine}
+        return Network.over(network_of(rung, self.architecture), precision, values)

@@ -43,7 +43,7 @@ from protocol.model.architecture import (
     TensorSpec,
 )
 from protocol.model.pooling import GRID
-from protocol.model.precision import Float32, Precision
+from protocol.model.precision import Float32, Precision, max_code
 from protocol.model.weights import require_nested
 
 Normalise = Callable[[Layer, Tensor], Tensor]
@@ -155,6 +155,15 @@ class Network:
             assert log_step_O is not None
             return nested_weight(latent, log_step_O, log_scale_O, bits)
         return quantize_weight(latent, log_step_O, bits)
+
+    @torch.no_grad()
+    def weight_range(self, layer: Layer) -> float:
+        """Return how far the levels of a layer's typical output reach from 0."""
+        bits = self.weight_bits(layer.name)
+        if bits > 16:
+            return float(self.latent(layer).abs().flatten(1).amax(1).quantile(0.5))
+        unit_O = unit_of(self.latent(layer), *self._weight_steps(layer), bits)
+        return float(unit_O.quantile(0.5)) * (max_code(bits) + 1)
 
     def latent(self, layer: Layer) -> Tensor:
         """Return a layer's weight before quantization, standardized if the architecture requires it."""

@@ -1,4 +1,4 @@
-"""SGD with Nesterov momentum, and the groups of tensors that it treats differently.
+"""SGD with Nesterov momentum and the groups of tensors that it treats differently, and Adam for fine-tuning.
 
 Momentum restarts from zero in every round. The aggregator averages weights, and momentum from before the merge would
 pull the model back towards the device's own past. SGD also needs only one buffer per tensor, while Adam needs two.
@@ -16,10 +16,22 @@ from torch import Tensor
 from torch.nn.utils.clip_grad import clip_grad_norm_
 from torch.optim.sgd import sgd
 
-from edge.training.hyperparameters import GROUPS, MOMENTUM, STEP_RATE, WEIGHT_DECAY, group_of
+from edge.training.hyperparameters import (
+    ADAM_EPSILON,
+    GROUPS,
+    MOMENTUM,
+    SIDE_RATE,
+    SQUARES_MOMENTUM,
+    STEP_RATE,
+    WEIGHT_DECAY,
+    adam_rate,
+    group_of,
+    relative_rate,
+)
 from edge.training.reference.model import Model
+from protocol.model.architecture import Role
 
-__all__ = ["MOMENTUM", "STEP_RATE", "WEIGHT_DECAY", "Group", "Optimizer", "optimizer_for"]
+__all__ = ["MOMENTUM", "STEP_RATE", "WEIGHT_DECAY", "Adam", "Group", "Optimizer", "optimizer_for"]
 
 
 @dataclass
@@ -85,3 +97,51 @@ def optimizer_for(model: Model, learning_rate: float, longest: float = math.inf)
             groups[group_of(spec, model.architecture, model.precisions)].add(value)
     limits = model.architecture.largest_log_steps(*model.precisions)
     return Optimizer(groups, longest, [(model.values[name], limit) for name, limit in limits.items()])
+
+
+class Adam:
+    """The plain version of `edge.training.engine.optimizer.Adam`, which has the papers and the reasons (BF-157)."""
+
+    def __init__(self, model: Model, learning_rate: float) -> None:
+        self._learning_rate = learning_rate
+        self._values = {name: value for name, value in model.values.items() if value.requires_grad}
+        self._speeds = {name: torch.zeros_like(value) for name, value in self._values.items()}
+        self._squares = {name: torch.zeros_like(value) for name, value in self._values.items()}
+        self._limits = model.architecture.largest_log_steps(*model.precisions)
+        self._ranges = dict[str, float]()
+        for layer in model.architecture.layers:
+            if layer.weight_shape:
+                factor = relative_rate(model.own.weight_bits(layer.name), learning_rate)
+                self._ranges[f"{layer.name}.{Role.WEIGHT}"] = factor * model.own.weight_range(layer)
+        self._steps = 0
+
+    def zero_grad(self) -> None:
+        for value in self._values.values():
+            value.grad = None
+
+    @torch.no_grad()
+    def step(self) -> None:
+        """Update all tensors that have a gradient. The steps of a rung that was not drawn have none."""
+        self._steps += 1
+        rate = adam_rate(self._learning_rate, self._steps)
+        for name, value in self._values.items():
+            if value.grad is None:
+                continue
+            if name in self._ranges:
+                direction = _centred_(self._direction(name, _centred_(value.grad)))
+                value.sub_(direction, alpha=rate * self._ranges[name])
+            else:
+                value.sub_(self._direction(name, value.grad), alpha=rate * SIDE_RATE)
+            if name in self._limits:
+                value.clamp_max_(self._limits[name])
+
+    def _direction(self, name: str, gradient: Tensor) -> Tensor:
+        """Add a gradient to both averages, and return their quotient."""
+        speed = self._speeds[name].lerp_(gradient, 1 - MOMENTUM)
+        square = self._squares[name].lerp_(gradient.square(), 1 - SQUARES_MOMENTUM)
+        return speed / square.sqrt().add_(ADAM_EPSILON)
+
+
+def _centred_(x_OX: Tensor) -> Tensor:
+    """Subtract each filter's mean, in place."""
+    return x_OX.sub_(x_OX.mean(tuple(range(1, x_OX.dim())), keepdim=True))

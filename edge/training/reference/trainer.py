@@ -17,15 +17,17 @@ from torch.nn import functional
 
 from edge.data import Dataset, Pictures
 from edge.data.dataset import Labels
-from edge.training.augmentation import MAX_SHIFT, SMALLEST_CROP, cropped, shifted
+from edge.training._rungs import outputs_of, rungs_of
+from edge.training.augmentation import MAX_SHIFT, SMALLEST_CROP, cropped, resized, shifted
 from edge.training.reference.blas import prefer_openblas
 from edge.training.reference.calibration import StepSearch
 from edge.training.reference.methods import method_for
+from edge.training.reference.methods.algorithms import Term
 from edge.training.reference.model import Model
 from edge.training.reference.network import Network
-from edge.training.reference.optimizer import Optimizer, optimizer_for
+from edge.training.reference.optimizer import Adam, Optimizer, optimizer_for
 from edge.training.session import LONGEST_GRADIENT, LONGEST_TUNING_GRADIENT, Score, longest_gradient, train_with
-from edge.training.task import Progress, TrainingResult, TrainingTask, Work, serve_tasks
+from edge.training.task import Progress, TrainingResult, TrainingTask, Work, answer_with, serve
 from protocol import networks
 from protocol.costs.training_memory import MEASURE_BATCH
 from protocol.model.architecture import Layer, Role, Tensors
@@ -70,12 +72,17 @@ class TorchLearner:
         method = Method.parse(task.method)
         self.model = Model(networks.parse(task.architecture), parse_several(task.precision), base, device)
         self.method = method_for(method, self.model, task.seed)
+        self._rungs = list(map(self.model.network_for, rungs_of(task, self.model.architecture, self.model.precisions)))
+        self._rng = np.random.default_rng([task.seed, 1])  # draws the same rungs as the engine
+        self._tunes = method.tune
         self._learning_rate = task.learning_rate
         self._longest = longest_gradient(method)
 
     @cached_property
-    def _optimizer(self) -> Optimizer:
+    def _optimizer(self) -> Optimizer | Adam:
         """Made by the first step, because a task that only measures needs no momentum."""
+        if self._tunes:
+            return Adam(self.model, self._learning_rate)
         return optimizer_for(self.model, self._learning_rate, self._longest)
 
     @torch.no_grad()
@@ -88,7 +95,7 @@ class TorchLearner:
         labels = self._tensor(labels_N)
         score = Score()
         self._optimizer.zero_grad()
-        for term in self.method.terms(self._tensor(pictures_NCHW), labels):
+        for term in self._terms(pictures_NCHW, labels):
             if not math.isfinite(loss := float(term.loss.detach())):
                 return Score(loss, 0, 1)
             if term.logits is not None:
@@ -112,12 +119,28 @@ class TorchLearner:
 
     @torch.no_grad()
     def evaluate(self, pictures_NCHW: Pictures, labels_N: Labels) -> Score:
-        logits = self.method.logits(self.model.own, self._tensor(pictures_NCHW))
+        network = self._rungs[0] if self._rungs else self.model.own
+        logits = self.method.logits(network, self._tensor(pictures_NCHW))[:, self._outputs(0)]
         labels = self._tensor(labels_N)
         return _score(float(functional.cross_entropy(logits, labels)), logits, labels)
 
     def tensors(self) -> Tensors:
         return self.model.tensors()
+
+    def _terms(self, pictures_NCHW: Pictures, labels_N: Tensor) -> Iterator[Term]:
+        """If rungs share the training, each step trains one of them, at its own size and on its own outputs."""
+        if not self._rungs:
+            yield from self.method.terms(self._tensor(pictures_NCHW), labels_N)
+            return
+        drawn = int(self._rng.integers(len(self._rungs)))
+        network = self._rungs[drawn]
+        pictures = self._tensor(resized(pictures_NCHW, network.architecture.input_shape))
+        logits = self.method.trained_logits(network, pictures)[:, self._outputs(drawn)]
+        yield Term(functional.cross_entropy(logits, labels_N), logits)
+        yield from self.method.penalties()
+
+    def _outputs(self, rung: int) -> slice:
+        return outputs_of(rung, len(self._rungs) or 1, self.model.architecture)
 
     def _tensor(self, array: Pictures | Labels) -> Tensor:
         return torch.from_numpy(array).to(self.model.device)
@@ -176,5 +199,7 @@ def _train_work(work: Work, progress: Callable[[Progress], None]) -> TrainingRes
     return train(work.task, work.base, work.dataset, progress)
 
 
+answer = answer_with(_train_work)
+
 if __name__ == "__main__":
-    serve_tasks(_train_work)
+    serve(answer)

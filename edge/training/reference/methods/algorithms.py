@@ -41,6 +41,10 @@ class TrainingMethod:
         logits = self.trained_logits(self.model.own, pictures_NCHW)
         yield Term(functional.cross_entropy(logits, labels_N), logits)
 
+    def penalties(self) -> Iterator[Term]:
+        """Those of the terms that depend only on the weights."""
+        yield from ()
+
     def trained_logits(self, network: Network, pictures_NCHW: Tensor) -> Tensor:
         """Return the logits used for training."""
         return self.logits(network, pictures_NCHW, self.normaliser(network))
@@ -256,6 +260,9 @@ class Kurtosis(TrainingMethod):
 
     def terms(self, pictures_NCHW: Tensor, labels_N: Tensor) -> Iterator[Term]:
         yield from self._inner.terms(pictures_NCHW, labels_N)
+        yield from self.penalties()
+
+    def penalties(self) -> Iterator[Term]:
         excess = torch.stack([kurtosis(latent) for latent in self._latents]) - UNIFORM_KURTOSIS
         yield Term(STRENGTH * excess.square().mean())
 

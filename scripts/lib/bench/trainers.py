@@ -1,0 +1,124 @@
+"""Compare a real fleet in which one of three agents trains with PyTorch with one in which all use the engine.
+
+    scripts/bench/trainers --data SETS/meters --seeds 3    about five minutes a seed
+    scripts/bench/trainers --data SETS/meters --trainer cuda
+
+Both fleets of a seed have the same pictures, and talk over MQTT. One training serves eight and four bits at 96 pixels.
+The spread of an accuracy is the range of the seeds, and that of a difference is its 95 % confidence interval.
+"""
+
+import json
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Final
+
+from bitfleet.demo.ladder_fleet import resized_network
+from bitfleet.local.photo_fleet import TRAINING_S, Json, PhotoFleet
+from bitfleet.machine.evidence import Figure, averaged
+from bitfleet.model import Model
+
+from aggregator.storage.tables import RoundCode
+from bench.harness import console, finish, options, scratch
+from bench.learning_figures import paired
+from bench.learning_pictures import photographs_of, score
+from bench.learning_runs import Run
+from edge.config import ENGINE, TORCH_DEVICES, read_config
+from edge.training._preference import Outcome, last_choice
+
+PIXELS: Final = 96
+RUNGS: Final = ("W8A8", "W4A4")
+DEVICES: Final = ("first", "second", "third")
+QUICK_PASSES: Final = 96
+POLL_S: Final = 3.0
+
+
+@dataclass(frozen=True)
+class Accuracies:
+    """A fleet's accuracy on the test pictures, in percent and by rung."""
+
+    before: dict[str, float]
+    after: dict[str, float]
+
+
+def main() -> None:
+    parser = options(__doc__, quick="the shortest training")
+    parser.add_argument("--data", type=Path, required=True, metavar="FOLDER", help="a set of pictures")
+    parser.add_argument("--seeds", type=int, default=1, metavar="N", help="pairs of fleets (1)")
+    parser.add_argument("--trainer", choices=TORCH_DEVICES, default="pytorch", help="of the first agent (pytorch)")
+    parser.add_argument("--keep", type=Path, metavar="FOLDER", help="keep each outcome here, and reuse those found")
+    arguments = parser.parse_args()
+    job = {"training_passes": QUICK_PASSES} if arguments.quick else {}
+    runs = [Run(arguments.data.resolve(), RUNGS, seed=seed, job=job) for seed in range(arguments.seeds)]
+    folder = arguments.keep or scratch()
+    engine = [_outcome_of(run, ENGINE, folder) for run in runs]
+    mixed = [_outcome_of(run, arguments.trainer, folder) for run in runs]
+    details = [{"engine": asdict(ours), "mixed": asdict(theirs)} for ours, theirs in zip(engine, mixed, strict=True)]
+    finish(arguments, _figures(engine, mixed), ("numpy", "onnxruntime", "torch"), runs=details)
+
+
+def _outcome_of(run: Run, trainer: str, folder: Path) -> Accuracies:
+    file = folder / f"{run.data.name}-{trainer}-{run.seed}{'-quick' if run.job else ''}.json"
+    if not file.exists():
+        folder.mkdir(parents=True, exist_ok=True)
+        with TemporaryDirectory(prefix="bitfleet-bench-") as name:
+            file.write_text(json.dumps(asdict(_play(run, trainer, Path(name)))))
+    outcome = Accuracies(**json.loads(file.read_text()))
+    rungs = (f"{rung} {outcome.before[rung]:.1f} to {outcome.after[rung]:.1f} %" for rung in RUNGS)
+    console.print(f"seed {run.seed}, {trainer}: {', '.join(rungs)}")
+    return outcome
+
+
+def _play(run: Run, trainer: str, folder: Path) -> Accuracies:
+    everyone = {"min_devices": len(DEVICES), "quorum": 1.0}
+    job = {"seed": run.seed, "precisions": RUNGS, "method": "mqat", **everyone, **run.job}
+    start = resized_network(folder / "start", PIXELS)
+    photographs = photographs_of(run)
+    with PhotoFleet(folder, lambda _: None, job, {"start": str(start)}) as fleet:
+        fleet.api.put(f"/api/v1/ladder/{RUNGS[1]}/request", {"train": True})
+        for index, name in enumerate(DEVICES):
+            share = {label: files[index :: len(DEVICES)] for label, files in photographs.items()}
+            fleet.join(name, share, trainer=ENGINE if index else trainer, trainer_threads=1)
+        fleet.until(lambda: _trainings(fleet), "fine-tuning begins", TRAINING_S, POLL_S)
+        before = _accuracies(run, fleet)
+        fleet.until(lambda: _is_finished(fleet), "the rungs are fine-tuned", TRAINING_S, POLL_S)
+        after = _accuracies(run, fleet)
+        _require_everyone(fleet, trainer)
+    return Accuracies(before, after)
+
+
+def _accuracies(run: Run, fleet: PhotoFleet) -> dict[str, float]:
+    return {rung: score(run, Model(file.read_bytes())).accuracy for rung, file in fleet.rung_files().items()}
+
+
+def _is_finished(fleet: PhotoFleet) -> bool:
+    if not all(row["closed_at"] for row in fleet.api.every("/api/v1/rounds")):
+        return False
+    return not any(each["activity"]["is_busy"] for each in fleet.api.get("/api/v1/ladder")["rungs"])
+
+
+def _trainings(fleet: PhotoFleet) -> list[Json]:
+    return [row for row in fleet.api.every("/api/v1/rounds") if row["kind"] == RoundCode.TUNE]
+
+
+def _require_everyone(fleet: PhotoFleet, trainer: str) -> None:
+    """The comparison means nothing if an agent missed a round, or if the engine did PyTorch's work."""
+    updates = [row["tasks"].get("accepted", 0) for row in _trainings(fleet)]
+    if set(updates) != {len(DEVICES)}:
+        raise SystemExit(f"the rounds of fine-tuning had {updates} updates: expected {len(DEVICES)} each")
+    choice = last_choice(read_config(fleet.folder / DEVICES[0] / "edge.toml"))
+    if trainer != ENGINE and (choice is None or choice.outcome is not Outcome.USED):
+        raise SystemExit(f"PyTorch did not train: {choice}")
+
+
+def _figures(engine: Sequence[Accuracies], mixed: Sequence[Accuracies]) -> Iterator[Figure]:
+    def by_seed(outcomes: Sequence[Accuracies], rung: str) -> Mapping[str, float]:
+        return {f"seed {seed}:": each.after[rung] for seed, each in enumerate(outcomes)}
+
+    for rung in RUNGS:
+        name = f"{rung}@{PIXELS}"
+        yield averaged(f"{name}.before", [each.before[rung] for each in engine], "%", note="before fine-tuning")
+        yield averaged(f"{name}.engine", [each.after[rung] for each in engine], "%", note="three engines")
+        yield averaged(f"{name}.mixed", [each.after[rung] for each in mixed], "%", note="PyTorch and two engines")
+        yield paired(f"{name}.difference", by_seed(mixed, rung), by_seed(engine, rung), "mixed minus engine")
