@@ -1,6 +1,6 @@
 """Compare a real fleet in which one of three agents trains with PyTorch with one in which all use the engine.
 
-    scripts/bench/trainers --data SETS/meters --seeds 3    about five minutes a seed
+    scripts/bench/trainers --data SETS/meters --seeds 3    about six minutes a seed
     scripts/bench/trainers --data SETS/meters --trainer cuda
 
 Both fleets of a seed have the same pictures, and talk over MQTT. One training serves eight and four bits at 96 pixels.
@@ -80,7 +80,7 @@ def _play(run: Run, trainer: str, folder: Path) -> Accuracies:
         for index, name in enumerate(DEVICES):
             share = {label: files[index :: len(DEVICES)] for label, files in photographs.items()}
             fleet.join(name, share, trainer=ENGINE if index else trainer, trainer_threads=1)
-        fleet.until(lambda: _trainings(fleet), "fine-tuning begins", TRAINING_S, POLL_S)
+        fleet.until(lambda: _has_begun(fleet), "fine-tuning begins", TRAINING_S, POLL_S)
         before = _accuracies(run, fleet)
         fleet.until(lambda: _is_finished(fleet), "the rungs are fine-tuned", TRAINING_S, POLL_S)
         after = _accuracies(run, fleet)
@@ -90,6 +90,10 @@ def _play(run: Run, trainer: str, folder: Path) -> Accuracies:
 
 def _accuracies(run: Run, fleet: PhotoFleet) -> dict[str, float]:
     return {rung: score(run, Model(file.read_bytes())).accuracy for rung, file in fleet.rung_files().items()}
+
+
+def _has_begun(fleet: PhotoFleet) -> bool:
+    return bool(_trainings(fleet)) and all(each["version"] for each in fleet.api.get("/api/v1/ladder")["rungs"])
 
 
 def _is_finished(fleet: PhotoFleet) -> bool:
@@ -105,7 +109,7 @@ def _trainings(fleet: PhotoFleet) -> list[Json]:
 def _require_everyone(fleet: PhotoFleet, trainer: str) -> None:
     """The comparison means nothing if an agent missed a round, or if the engine did PyTorch's work."""
     updates = [row["tasks"].get("accepted", 0) for row in _trainings(fleet)]
-    if set(updates) != {len(DEVICES)}:
+    if set(updates) - {0} != {len(DEVICES)}:  # a round that made way for other work has none
         raise SystemExit(f"the rounds of fine-tuning had {updates} updates: expected {len(DEVICES)} each")
     choice = last_choice(read_config(fleet.folder / DEVICES[0] / "edge.toml"))
     if trainer != ENGINE and (choice is None or choice.outcome is not Outcome.USED):
