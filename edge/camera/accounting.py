@@ -1,4 +1,4 @@
-"""Books the camera's processor time by its use, and tells the camera what the device's credit allows."""
+"""Books the camera's processor time by its use and its sensors' energy, and tells it what the credit allows."""
 
 import time
 from math import inf
@@ -9,6 +9,7 @@ from edge.camera.limits import OwnLimit
 from edge.machine.process_account import ProcessAccount
 from edge.machine.processor_time import total_cpu_s
 from edge.policy.credit import may_learn
+from protocol.costs.energy import MJ_PER_J
 from protocol.wire.spending import Use
 
 READ_EVERY_S: Final = 2.0
@@ -21,7 +22,8 @@ class Accountant:
     """Call `tick` after each pass of the camera's loop.
 
     Learning, the network and the page time themselves. The rest of a pass, in all threads, counts as answers if a
-    camera was looking, and otherwise as waiting. Child processes read frames or act on answers.
+    camera was looking, and otherwise as waiting. Child processes read frames or act on answers, and sensors count as
+    answers too.
 
     A device saves energy if it `sleeps` on a schedule, and whenever it has a budget.
     """
@@ -74,7 +76,10 @@ class Accountant:
         if frame_s:
             timesheet.add(Use.ANSWERS, frame_s)
         network_s = sum(cpu_s for use, cpu_s, _ in timed if use is Use.ANSWERS)
-        camera.pace.spend(frame_s, network_s, has_failed=camera.was_looking and bool(camera.fault))
+        sensor_j = sum(view.take_sensor_j() for view in camera.views.values())
+        if sensor_j:
+            self._account.add(Use.ANSWERS, MJ_PER_J * sensor_j)
+        camera.pace.spend(frame_s, network_s, sensor_j, has_failed=camera.was_looking and bool(camera.fault))
         return any(use is Use.LEARNING for use, _, _ in timed)
 
     def _new_children_cpu_s(self) -> float:

@@ -17,7 +17,7 @@ PAGE_PAUSES_S: Final = (1.0, 60.0)
 
 
 class Cost(NamedTuple):
-    """The energy of a look: for opening the source, fetching, decoding and comparing, and for the network."""
+    """The energy of a look: for the sensor, opening the source, fetching, decoding and comparing, and the network."""
 
     frame_j: float = 0.0
     network_j: float = 0.0
@@ -58,11 +58,13 @@ class Pace:
     def is_stopped(self) -> bool:
         return self.pause_s == inf
 
-    def spend(self, frame_cpu_s: float, network_cpu_s: float, *, has_failed: bool = False) -> None:
-        """Add processor time. That of a source which `has_failed` is paid for, but says nothing about a look."""
-        frame_j = self._unfinished.frame_j + self._core_w * frame_cpu_s
+    def spend(
+        self, frame_cpu_s: float, network_cpu_s: float, sensor_j: float = 0.0, *, has_failed: bool = False
+    ) -> None:
+        """Add work. That of a source which `has_failed` is paid for, but says nothing about a look."""
+        frame_j = self._unfinished.frame_j + self._core_w * frame_cpu_s + sensor_j
         network_j = self._unfinished.network_j + self._core_w * network_cpu_s
-        self._turn_j += self._core_w * (frame_cpu_s + network_cpu_s)
+        self._turn_j += self._core_w * (frame_cpu_s + network_cpu_s) + sensor_j
         self._unfinished = Cost() if has_failed or self.has_new_looks else Cost(frame_j, network_j)
         if new := self.looks - self._measured_looks:
             if self._measured_looks == 1:

@@ -6,7 +6,6 @@ from typing import Final
 
 from edge.camera import status
 from edge.camera.camera import Camera
-from edge.camera.pace import Pace
 from protocol.costs.budget import HOUR_S
 from protocol.costs.energy import MJ_PER_J
 
@@ -46,7 +45,7 @@ class StatusReporter:
         if library.label_changes != self._label_changes:
             self._label_changes = library.label_changes
             self._due_s = now_s + QUIET_S if self._due_s else 0.0
-        frame_mj = self._frame_mj(camera.pace, now_s)
+        frame_mj = self._frame_mj(camera, now_s)
         if now_s >= self._due_s or camera.fault != self._status.problem or frame_mj != self._status.frame_mj:
             self._status = status.Status(
                 page=self._status.page,
@@ -59,13 +58,15 @@ class StatusReporter:
             self._due_s = now_s + status.REFRESH_S
             status.write(self._state_dir, self._status)
 
-    def _frame_mj(self, pace: Pace, now_s: float) -> float:
+    def _frame_mj(self, camera: Camera, now_s: float) -> float:
+        """A sensor that streams costs less for each frame than it will once a budget opens it for each look."""
         reported_mj = self._status.frame_mj
         if self._frame_due_s is None:
             self._frame_due_s = now_s + FRAME_KNOWN_S
-        if now_s < self._frame_due_s or not pace.looks:
+        if now_s < self._frame_due_s or not camera.pace.looks:
             return reported_mj
         self._frame_pause_s = min(2 * self._frame_pause_s, HOUR_S)
         self._frame_due_s = now_s + self._frame_pause_s
-        found_mj = float(f"{pace.cost.frame_j * MJ_PER_J:.2g}")
+        frame_j = max(camera.pace.cost.frame_j, *(view.warm_up_j for view in camera.views.values()))
+        found_mj = float(f"{frame_j * MJ_PER_J:.2g}")
         return found_mj if abs(found_mj - reported_mj) > FRAME_CHANGE * reported_mj else reported_mj

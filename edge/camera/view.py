@@ -14,7 +14,7 @@ from edge.camera.pace import Pace
 from edge.camera.smoothing import Answer
 from edge.camera.sources.choose import source_of
 from edge.camera.sources.feed import Feed
-from edge.camera.sources.frames import IS_OLD, WARM_UP_S
+from edge.camera.sources.frames import IS_OLD
 from edge.camera.watching import Watcher, cut
 from edge.settings.camera import CameraConfig
 
@@ -78,6 +78,15 @@ class View:
 
     def close(self) -> None:
         self._running.close()
+
+    def take_sensor_j(self) -> float:
+        """Return what the sensor has drawn since the last call."""
+        return self._feed.sensor.take_j()
+
+    @property
+    def warm_up_j(self) -> float:
+        """What the sensor draws for a look, if it is closed between looks."""
+        return self._feed.sensor.watts * self._feed.warm_up_s
 
     def step(self, within_s: float) -> bool:
         """Handle the next frame, if it is due and arrives in time. Returns whether it did more than wait."""
@@ -163,7 +172,7 @@ class View:
         if self.saves_energy and is_still:
             pause_s = max(pause_s, REST_S)
         if pause_s >= REST_S and (self.saves_energy or self._feed.is_sensor):
-            self._due_s = now_s + pause_s - self._feed.is_sensor * WARM_UP_S
+            self._due_s = now_s + pause_s - self._feed.warm_up_s
             self._is_open = False
             self._feed.rest()
 

@@ -1,5 +1,6 @@
 """The processor time of this process and its children, and what it was used for."""
 
+import os
 import resource
 import threading
 import time
@@ -7,7 +8,6 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import cache
-from os import getpid, sysconf
 from pathlib import Path
 from typing import Final
 
@@ -27,7 +27,19 @@ class _Killed:
 def total_cpu_s() -> float:
     """Return the processor time of this process and all its descendants, whether they run or have ended."""
     ended = resource.getrusage(resource.RUSAGE_CHILDREN)  # first: a child that ends meanwhile must not count twice
-    return time.process_time() + ended.ru_utime + ended.ru_stime + _Killed.cpu_s + _descendants_cpu_s(getpid())
+    running_s = _descendants_cpu_s(os.getpid()) if _may_have_children() else 0.0
+    return time.process_time() + ended.ru_utime + ended.ru_stime + _Killed.cpu_s + running_s
+
+
+def _may_have_children() -> bool:
+    """One system call, where looking for them may mean reading every process of the machine."""
+    try:
+        os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+    except ChildProcessError:
+        return False
+    except AttributeError:  # macOS, before Python 3.13
+        pass
+    return True
 
 
 @contextmanager
@@ -71,7 +83,7 @@ def _children_cpu_s(pid: str) -> float:
 
 def _tree_cpu_s(pid: str) -> float:
     fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
-    return sum(map(int, fields[_TIMES])) / sysconf("SC_CLK_TCK") + _children_cpu_s(pid)
+    return sum(map(int, fields[_TIMES])) / os.sysconf("SC_CLK_TCK") + _children_cpu_s(pid)
 
 
 class Timesheet:

@@ -30,6 +30,10 @@ MQTT: Final = ("mqtt", "mqtts")
 HTTP: Final = ("http", "https")
 SCHEMES: Final = (*MQTT, *HTTP, "rtsp", "rtsps")
 NAMED: Final = ("auto", "pi", "jetson")
+SENSOR_W: Final = 1.25
+"""Raspberry Pi rates its Camera Module at 250 mA."""
+WARM_UP_S: Final = 2.0
+"""A camera's first frames are too dark or too bright, so they are dropped."""
 _WITHOUT_SCHEME: Final = r"[^/]*:[^/]*@|\d+(\.\d+){3}(:\d+)?(/|$)|[\w.-]+:\d+(/|$)"
 """An address like `admin:secret@camera` or `10.0.0.5:554/stream`, which would be taken for a folder."""
 
@@ -88,6 +92,8 @@ class CameraConfig:
     page_names: tuple[str, ...] = ()
     page_key_sha256: str = ""
     network: str = ""
+    sensor_w: float = SENSOR_W
+    warm_up_s: float = WARM_UP_S
 
     @classmethod
     def parse(cls, table: Any) -> Self:
@@ -295,6 +301,8 @@ _SOURCE_CHECKS: Final[Checks] = {
     "flip": _matching("none|horizontal|vertical", "none, horizontal or vertical"),
     "view": _matching("auto|whole|middle", "auto, whole or middle"),
     "decode_all": flag,
+    "sensor_w": real(0, 100, "W"),
+    "warm_up_s": real(0, 30, "s"),
 }
 _CHECKS: Final[Checks] = {
     **_SOURCE_CHECKS,

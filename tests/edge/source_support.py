@@ -19,13 +19,12 @@ from edge.settings.camera import CameraConfig
 def be_impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (program, snapshot, stream):
         monkeypatch.setattr(module, "STALL_S", 1.5)
-    monkeypatch.setattr(choose, "WARM_UP_S", 0.1)
     monkeypatch.setattr(feed, "RETRY_S", (0.2,))
     monkeypatch.setattr(folder, "PAUSE_S", 0.05)
 
 
 def reading(source: object = "auto", **settings: object):
-    config = CameraConfig.parse({"source": str(source), "every_s": 0.05, **settings})
+    config = CameraConfig.parse({"source": str(source), "every_s": 0.05, "warm_up_s": 0.1, **settings})
     return Feed(choose.source_of(config), config.every_s).running()
 
 

@@ -12,7 +12,7 @@ from PIL.Image import Transpose
 from edge.camera.reasons import CameraError
 from edge.camera.sources import pi, program, snapshot, stream, topic, usb
 from edge.camera.sources.folder import Folder
-from edge.camera.sources.frames import WARM_UP_S, Frames, Source
+from edge.camera.sources.frames import Frames, Source
 from edge.inference.sources import FrameFormat
 from edge.settings.camera import HTTP, MQTT, NAMED, CameraConfig
 
@@ -34,10 +34,12 @@ def source_of(config: CameraConfig) -> Source:
 def _source(config: CameraConfig) -> Source:  # noqa: PLR0911 (one for each kind)
     name = config.source
     scheme = urlsplit(config.source).scheme
+    warm_up_s = config.warm_up_s
+    powered = partial(Source, sensor_w=config.sensor_w, warm_up_s=warm_up_s)
     if config.command:
-        return Source(partial(program.frames, config.command, FrameFormat.parse(config.frames)))
+        return powered(partial(program.frames, config.command, FrameFormat.parse(config.frames), warm_up_s))
     if name in NAMED:
-        return Source(partial(_attached, name, config.view), is_sensor=True)
+        return powered(partial(_attached, name, config.view, warm_up_s), is_sensor=True)
     if scheme in MQTT:
         return Source(partial(topic.frames, name, {}), is_continuous=False)
     if scheme in HTTP:
@@ -45,29 +47,29 @@ def _source(config: CameraConfig) -> Source:  # noqa: PLR0911 (one for each kind
     if "://" in name:
         return Source(partial(stream.frames, name, decode_all=config.decode_all))
     if name.startswith(("/dev/video", "/dev/v4l/")):
-        return Source(partial(_usb, Path(name)), is_sensor=True)
+        return powered(partial(_usb, Path(name), warm_up_s), is_sensor=True)
     return Source(Folder(Path(name).expanduser()).frames, is_continuous=False, is_polled=True)
 
 
-def _usb(device: Path) -> Frames:
+def _usb(device: Path, warm_up_s: float) -> Frames:
     """Read a USB camera. If it is gone and there is exactly one other, it has probably been renamed."""
     if not device.exists() and len(found := _usb_cameras()) == 1:
         (device,) = found
     stream.require_pyav(str(device))
     command = sys.executable, "-P", usb.__file__, str(device), str(USB_FORMAT.width), str(USB_FORMAT.height)
-    return program.frames(command, USB_FORMAT, WARM_UP_S, f"the reader of {device}")
+    return program.frames(command, USB_FORMAT, warm_up_s, f"the reader of {device}")
 
 
 def _usb_cameras() -> list[Path]:
     return sorted(USB.glob("*-video-index0"))
 
 
-def _attached(name: str, view: str) -> Frames:
+def _attached(name: str, view: str, warm_up_s: float) -> Frames:
     listing = "" if name == "jetson" else pi.first_camera()
     if name == "pi" or listing:
-        return program.frames(*pi.command(listing, view), WARM_UP_S, pi.PROGRAM)
+        return program.frames(*pi.command(listing, view), warm_up_s, pi.PROGRAM)
     if name == "auto" and (cameras := _usb_cameras()):
-        return _usb(cameras[0])
+        return _usb(cameras[0], warm_up_s)
     if name == "jetson" or ARGUS.exists():
-        return program.frames(program.JETSON, program.BOARD_FORMAT, WARM_UP_S)
+        return program.frames(program.JETSON, program.BOARD_FORMAT, warm_up_s)
     raise CameraError("no camera is attached: check its cable, or name a source such as rtsp://10.0.0.5/stream")

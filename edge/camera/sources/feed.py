@@ -32,12 +32,51 @@ DAMAGED_IN_A_ROW: Final = 3
 NO_INTACT: Final = "the camera sends no intact pictures"
 
 
+class SensorEnergy:
+    """Counts what a sensor draws while it is on, which processor time does not show. Thread-safe."""
+
+    def __init__(self, watts: float) -> None:
+        self.watts = watts
+        self._lock = threading.Lock()
+        self._is_on = False
+        self._counted_at_s = 0.0
+        self._joules = 0.0
+
+    @contextmanager
+    def switched_on(self) -> Iterator[None]:
+        self._switch(is_on=True)
+        try:
+            yield
+        finally:
+            self._switch(is_on=False)
+
+    def take_j(self) -> float:
+        """Return the energy since the last call."""
+        with self._lock:
+            self._count()
+            joules = self._joules
+            self._joules = 0.0
+            return joules
+
+    def _switch(self, *, is_on: bool) -> None:
+        with self._lock:
+            self._count()
+            self._is_on = is_on
+
+    def _count(self) -> None:
+        now_s = time.monotonic()
+        if self._is_on:
+            self._joules += self.watts * (now_s - self._counted_at_s)
+        self._counted_at_s = now_s
+
+
 class Feed:
     """The frames of a source. From a continuous source, only the newest is kept.
 
     Attributes:
         is_paced: whether only the newest picture of any source is kept, and a continuous one is closed after a frame.
         arrivals: how many frames the source has sent.
+        sensor: the energy that the source has drawn while it was open.
 
     Args:
         wake: called when a picture waits that is not part of a running stream, or the source has been closed.
@@ -63,6 +102,8 @@ class Feed:
         self._every_s = every_s
         self._frames: Queue[Frame] = Queue(1 if source.is_continuous else QUEUED)
         self.is_sensor = source.is_sensor
+        self.warm_up_s = source.warm_up_s
+        self.sensor = SensorEnergy(source.sensor_w)
         self._stopping = threading.Event()
         self._resumed_s = float("-inf")
         self._failure = ""
@@ -179,7 +220,7 @@ class Feed:
         opened_s = time.monotonic()
         longest_s = FIRST_FRAME_S + self._every_s
         self._patience.start()
-        with closing(self._source.frames()) as frames:
+        with self.sensor.switched_on(), closing(self._source.frames()) as frames:
             for frame in frames:
                 if self._stopping.is_set() or self.is_resting:
                     return

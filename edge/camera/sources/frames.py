@@ -15,8 +15,6 @@ STALL_S: Final = 5.0
 """How long a fast source may be silent before it is closed and opened again."""
 FIRST_FRAME_S: Final = 60.0
 """Some network cameras take 40 s to send their first frame."""
-WARM_UP_S: Final = 2.0
-"""A camera's first frames are too dark or too bright, so they are dropped."""
 MAX_BYTES: Final = 32 << 20
 """The limit for one encoded picture. A JPEG of 50 megapixels takes about 20 MB."""
 MAX_SIDE: Final = 960
@@ -47,8 +45,10 @@ class Source:
         frames: opens the source. The iterator raises CameraError.
         is_continuous: False if pictures arrive only when something happens. Then each one counts by itself.
         turns: what makes its pictures upright.
-        is_sensor: whether this board powers it while it is open.
+        is_sensor: whether it is a camera on this board, which is closed during long pauses.
         is_polled: whether it searches for pictures, and loses none if it is held up.
+        sensor_w: what it draws from this board while it is open.
+        warm_up_s: how long it is open before its first usable frame.
     """
 
     frames: Callable[[], Frames]
@@ -56,6 +56,8 @@ class Source:
     turns: tuple[Image.Transpose, ...] = ()
     is_sensor: bool = False
     is_polled: bool = False
+    sensor_w: float = 0.0
+    warm_up_s: float = 0.0
 
 
 class Patience:

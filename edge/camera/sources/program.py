@@ -32,7 +32,10 @@ _ERROR_BYTES: Final = 300
 
 
 def frames(command: Sequence[str], frame_format: FrameFormat, warm_up_s: float = 0.0, name: str = "") -> Frames:
-    """Run a program and yield its frames. It writes them to standard output, or to the descriptor `{fd}`."""
+    """Run a program and yield its frames. It writes them to standard output, or to the descriptor `{fd}`.
+
+    The owner's command may take one picture and exit. Its last frame is then used, even if the warm-up is not over.
+    """
     is_ours = bool(name) or command == JETSON
     name = name or program_name(command)
     reading, writing = os.pipe()
@@ -43,10 +46,15 @@ def frames(command: Sequence[str], frame_format: FrameFormat, warm_up_s: float =
         try:
             patience = Patience()
             ready_at_s = 0.0
-            while (frame := reader.frame(patience.timeout_s(STALL_S))) is not None:
+            early = None
+            while (data := reader.frame(patience.timeout_s(STALL_S))) is not None:
                 patience.stop()
                 ready_at_s = ready_at_s or time.monotonic() + warm_up_s
-                yield partial(frame_format.picture, frame) if time.monotonic() >= ready_at_s else None
+                frame = partial(frame_format.picture, data)
+                early = frame if time.monotonic() < ready_at_s else None
+                yield None if early else frame
+            if early and not is_ours:
+                yield early
         finally:
             _end(child, name)
     why = reader.last_line if is_ours else reason_for(reader.last_line)  # the owner's command may hold a password

@@ -173,7 +173,7 @@ def _waiting(fleet: Sleepers, seconds: int) -> Iterator[Figure]:
     environment = {"PATH": f"{_stand_in(fleet.folder)}{os.pathsep}{os.environ['PATH']}"}
     children = dict[tuple[str, str], Child]()
     for name, settings in {"mains": {}, "battery": {"budget_j_per_day": AMPLE_J}}.items():
-        fleet.prepare(name, CLASSES["day"], camera={"page_port": 0}, **settings)
+        fleet.prepare(name, CLASSES["day"], camera={"page_port": 0, "sensor_w": 0}, **settings)
         for word in ("run", "camera"):
             log = fleet.folder / "logs" / f"{name}-{word}.log"
             children[name, word] = fleet.children.add(Child(word, fleet.command(name, word), log, environment))

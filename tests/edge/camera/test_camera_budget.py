@@ -106,7 +106,7 @@ def test_a_running_camera_pays_for_its_child_and_follows_the_limit(
     (tmp_path / MEMBERSHIP_FILE).touch()
     log = tmp_path / "starts"
     table = {"command": [sys.executable, "-Sc", COSTLY_SENSOR, str(log)], "frames": "32x32:rgb24", "every_s": 0.01}
-    choices = Choices(tmp_path / "choices.json", CameraConfig.parse(table))
+    choices = Choices(tmp_path / "choices.json", CameraConfig.parse(table | {"sensor_w": 0, "warm_up_s": 0}))
     agent = Account(tmp_path)
     agent.keep(Limit(Budget(0), 0))
     process = ProcessAccount(Account(tmp_path), Timesheet())
@@ -132,6 +132,52 @@ def test_a_running_camera_pays_for_its_child_and_follows_the_limit(
         finally:
             stopping.set()
             thread.join()
+
+
+@pytest.mark.processes
+def test_a_sensor_is_paid_for_while_it_is_on(tmp_path: Path) -> None:
+    """Its power is far above a core's, so that processor time explains none of the figures."""
+    command = [sys.executable, "-Sc", COSTLY_SENSOR, str(tmp_path / "starts")]
+    table = {"command": command, "frames": "32x32:rgb24", "every_s": 0.01, "sensor_w": 100, "warm_up_s": 0.5}
+    choices = Choices(tmp_path / "choices.json", CameraConfig.parse(table))
+    process = ProcessAccount(Account(tmp_path), Timesheet())
+    stopping = threading.Event()
+    with closing(Camera("door", "", tmp_path, taught(tmp_path), choices)) as camera:
+        accountant = Accountant(camera, process, OwnLimit(tmp_path, Budget(1200)))
+        thread = threading.Thread(target=camera.run, args=(stopping, bool, accountant.tick))
+        thread.start()
+        try:
+            eventually(lambda: camera.pace.looks and camera.do(lambda: not camera.was_looking), "a pause", 60)
+        finally:
+            stopping.set()
+            thread.join()
+        reporter = StatusReporter(tmp_path, "")
+        reporter.report(camera, 0)
+        reporter.report(camera, FRAME_KNOWN_S)
+        assert camera.views[""].take_sensor_j() == 0, "it is off"
+    assert camera.pace.pause_s > 3000, "an hour earns the 50 J of one warm-up"
+    assert process.account.totals().answers_mj > 50_000
+    assert process.account.credit().left_j < 0
+    assert status.read(tmp_path).frame_mj >= 50_000
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(
+    ("script", "warm_up_s", "seen"),
+    [
+        ("cat red; while sleep 0.02; do cat blue; done", 0.3, "blue"),
+        ("cat red; sleep 60", 0, "red"),
+        ("cat red blue", 30, "blue"),
+    ],
+)
+def test_a_command_warms_up_for_each_look_unless_it_exits(
+    tmp_path: Path, script: str, warm_up_s: float, seen: str
+) -> None:
+    for colour in ("red", "blue"):
+        (tmp_path / colour).write_bytes(picture(colour).resize((32, 32)).tobytes())
+    command = ["sh", "-c", f'cd "$0"; {script}', str(tmp_path)]
+    with paced(tmp_path, command=command, frames="32x32:rgb24", warm_up_s=warm_up_s) as view:
+        assert look(view) == seen
 
 
 @pytest.mark.parametrize(("colours", "per_day"), [(["red", "blue"], 86_400), (["red"], 1440)])

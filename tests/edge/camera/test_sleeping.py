@@ -18,6 +18,7 @@ from edge.camera import status, view
 from edge.camera.pace import Pace
 from edge.camera.view import View
 from edge.first_boot.boot_file import to_toml
+from edge.machine.account import Account
 from edge.settings.camera import WHOLE, CameraConfig
 
 pytestmark = pytest.mark.processes
@@ -74,7 +75,7 @@ def test_to_save_energy_the_source_is_closed_while_the_scene_is_still(
     monkeypatch.setattr(view, "REST_S", 0.5)
     (log := tmp_path / "starts").touch()
     table = {"command": [sys.executable, "-Sc", SENSOR, str(log)], "frames": "32x32:rgb24", "every_s": 0.01}
-    with closing(View("", CameraConfig.parse(table), learner_in(tmp_path), Pace())) as watched:
+    with closing(View("", CameraConfig.parse(table | {"warm_up_s": 0}), learner_in(tmp_path), Pace())) as watched:
         watched.watcher.set_regions(WHOLE)
         watched.saves_energy = True
 
@@ -85,3 +86,24 @@ def test_to_save_energy_the_source_is_closed_while_the_scene_is_still(
         eventually(has_started_three_times, "the third start", within_s=60, pause_s=0.01)
         assert not Path("/proc", log.read_text().split()[0]).exists()
         assert (watched.frame is not None, watched.fault) == (True, "")
+
+
+def test_only_the_first_start_of_a_camera_is_free(tmp_path: Path) -> None:
+    learner_in(tmp_path)
+    table = {"source": str(tmp_path / "frames"), "page_port": 0}
+    (tmp_path / "frames").mkdir()
+    settings = {"state_dir": tmp_path, "data": tmp_path / "pictures", "device": "door", "budget": 1000, "camera": table}
+    (tmp_path / "edge.toml").write_text(to_toml(settings))
+    account = Account(tmp_path)
+
+    def share_of_a_start() -> float:
+        """Return how much of a run's energy is charged to the budget."""
+        spent_mj = account.totals().above_idle_mj
+        used_j = account.credit().use.used_j if account.credit() else 0.0
+        with subprocess.Popen([*command_of("bitfleet-edge"), "camera", "--config", tmp_path / "edge.toml"]) as camera:
+            eventually(lambda: status.read(tmp_path), "the camera runs", within_s=60)
+            camera.terminate()
+        return 1000 * (account.credit().use.used_j - used_j) / (account.totals().above_idle_mj - spent_mj)
+
+    assert share_of_a_start() < 0.5
+    assert share_of_a_start() == pytest.approx(1, abs=0.02)

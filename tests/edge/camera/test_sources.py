@@ -247,10 +247,9 @@ def test_a_password_in_the_path_of_a_url_is_not_reported(caplog: pytest.LogCaptu
 def test_a_usb_camera_is_found_under_another_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A video stands in for the camera. /dev/null is opened as the device, and rejected."""
     monkeypatch.setattr(choose, "USB", tmp_path)
-    monkeypatch.setattr(choose, "WARM_UP_S", 0.0)
     (device := tmp_path / "usb-Logitech-video-index0").symlink_to("/dev/null")
     (tmp_path / "usb-Logitech-video-index1").touch()
-    with reading("/dev/v4l/by-id/usb-gone-video-index0") as running:
+    with reading("/dev/v4l/by-id/usb-gone-video-index0", warm_up_s=0) as running:
         says(running, f"the reader of {device} exited (Inappropriate ioctl for device)")
         (tmp_path / "film").write_bytes(jpeg(picture("green")) * 9)
         (tmp_path / "film").replace(device)
