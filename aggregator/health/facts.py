@@ -20,6 +20,7 @@ class GroupFacts:
     Attributes:
         connected: whether they have ever connected.
         since: the earliest time at which one was last seen, or joined if they never connected.
+        sleeps: whether they left on a schedule, and are overdue.
     """
 
     names: tuple[str, ...]
@@ -30,6 +31,7 @@ class GroupFacts:
     version: str = ""
     since: float = 0.0
     has_cameras: bool = False
+    sleeps: bool = False
 
 
 @dataclass(frozen=True, slots=True)

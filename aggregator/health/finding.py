@@ -13,7 +13,7 @@ from aggregator.health.facts import CLOCK_OFF_S, DeviceFacts, FleetFacts, GroupF
 from aggregator.health.pretrained import waiting_work
 from aggregator.health.problem import Kind, Problem, Severity
 from aggregator.health.unmet_limits import has_unmet_limit
-from aggregator.health.wordings import CAMERA_REMEDY, FLEET_LIMIT, LIMIT_REMEDIES, WORDINGS, subject
+from aggregator.health.wordings import CAMERA_REMEDY, FLEET_LIMIT, LIMIT_REMEDIES, MISSED_WAKE, WORDINGS, subject
 from aggregator.members.rollout import version_order
 from aggregator.rounds.moves import ACCEPTING
 from aggregator.storage.tables import MAIN, RoundState
@@ -25,6 +25,8 @@ from protocol.wire.release import release_of
 ABSENCES: Final = frozenset({Kind.OFFLINE, Kind.TOO_FEW, Kind.STARVED, Kind.HELPER})
 """These problems are not reported until devices have had time to reconnect."""
 ORDER: Final = {each: place for place, each in enumerate([*Severity, *Kind])}
+_UNTIL_FIXED: Final = "not training until this is fixed"
+"""An agent's error that begins like this repeats one of its faults, and ends with that fault."""
 
 Rule = Callable[[FleetFacts], Iterator[Problem]]
 
@@ -373,7 +375,8 @@ def _troubles(device: DeviceFacts, known: FleetFacts) -> Iterator[_Trouble]:
 
 def _troubles_of_group(group: GroupFacts, newest: str) -> Iterator[_Trouble]:
     if group.is_offline:
-        yield _Trouble(Kind.OFFLINE if group.connected else Kind.NEVER_CONNECTED, group.names, since=group.since)
+        kind = Kind.OFFLINE if group.connected else Kind.NEVER_CONNECTED
+        yield _Trouble(kind, group.names, MISSED_WAKE if group.sleeps else "", group.since)
     elif () < version_order(group.version) < version_order(release_of(newest)):
         yield _Trouble(Kind.OLD_AGENT, group.names, f"{group.version}, not {newest}")
 
@@ -381,7 +384,7 @@ def _troubles_of_group(group: GroupFacts, newest: str) -> Iterator[_Trouble]:
 def _troubles_of_work(device: DeviceFacts, now: float) -> Iterator[_Trouble]:
     """Yield the main reason why a device does not take part in rounds."""
     declined = "" if decline_reason(device.declined) in _HARMLESS else device.declined
-    faults = [fault.reason for fault in device.faults]
+    faults = [_UNTIL_FIXED, *(fault.reason for fault in device.faults)]
     is_over = device.error_at < max(device.delivered_at, now - DAY_S)
     if device.status == Status.THROTTLED:
         yield _Trouble(Kind.THROTTLED, (device.name,), device.note)

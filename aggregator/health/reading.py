@@ -113,13 +113,13 @@ def _offline(session: JobSession, now: float) -> Iterator[GroupFacts]:
     """Group offline devices by job, by whether they ever connected, by quarantine, and by having a camera."""
     connected = Device.session >= 0
     since = case((connected, Device.seen_at), else_=Device.joined_at)
-    kind = (Device.job, connected, Device.quarantined != "", columns.HAS_CAMERA)
+    kind = (Device.job, connected, Device.quarantined != "", columns.HAS_CAMERA, columns.SYNC_S > 0)
     offline = select(func.aggregate_strings(Device.id, ","), *kind, func.min(since)).where(
         ~Device.revoked, Device.status == Status.OFFLINE.value, ~liveness.are_asleep(now)
     )
-    for names, job, was_connected, quarantined, camera, first in session.execute(offline.group_by(*kind)):
+    for names, job, was_connected, quarantined, camera, sleeps, first in session.execute(offline.group_by(*kind)):
         group = GroupFacts(tuple(names.split(",")), job, connected=was_connected, quarantined=quarantined, since=first)
-        yield replace(group, has_cameras=bool(camera))
+        yield replace(group, has_cameras=bool(camera), sleeps=bool(sleeps))
 
 
 def _by_version(found: Iterable[DeviceFacts]) -> Iterator[GroupFacts]:

@@ -10,6 +10,7 @@ from protocol.cli.spelling import spell
 
 NAMED: Final = 3
 """The maximum number of devices named in a sentence."""
+MISSED_WAKE: Final = "a scheduled wake was missed, which happens if a power bank switches off under a sleeping board"
 CAMERA_REMEDY: Final = "Check the camera, its power and its connection. Its page shows the current problem."
 
 

@@ -76,6 +76,16 @@ class Board:
     def systemctl(self, *words: str) -> bool:
         return subprocess.run(["systemctl", "--quiet", *words], check=False).returncode == 0  # noqa: S607
 
+    def shut_down(self, verb: str) -> str:
+        """Begin a `poweroff` or `reboot`. Returns why that has not happened, or an empty string.
+
+        systemctl's own check for inhibitors would also object to a login that has ended, but has left a process.
+        """
+        for inhibitor in map(_values, self.path("/run/systemd/inhibit").glob("*")):
+            if "shutdown" in inhibitor.get("WHAT", "").split(":") and inhibitor.get("MODE") == "block":
+                return f"{inhibitor.get('WHO', 'another program')} inhibits the shutdown"
+        return "" if self.systemctl(verb, "--check-inhibitors=no") else "systemd rejected the shutdown"
+
     def why_awake(self) -> str:
         """Say what keeps the board on, or return an empty string."""
         if any(any(self.path(boot).glob(f"{AWAKE_FILE}*")) for boot in ("/boot/firmware", "/boot")):
@@ -87,10 +97,14 @@ class Board:
 
 def _is_login(session: Path) -> bool:
     """A session is `closing` after its logout, for as long as one of its processes remains."""
-    if not session.is_file():
-        return False
-    values = dict(line.split("=", 1) for line in read_optional(session).splitlines() if "=" in line)
-    return values.get("CLASS", "user") in LOGIN_CLASSES and values.get("STATE") != "closing"
+    values = _values(session)
+    return session.is_file() and values.get("CLASS", "user") in LOGIN_CLASSES and values.get("STATE") != "closing"
+
+
+def _values(file: Path) -> dict[str, str]:
+    """Read one of logind's files. The pipes beside them would block."""
+    lines = read_optional(file).splitlines() if file.is_file() else []
+    return dict(line.split("=", 1) for line in lines if "=" in line)
 
 
 def _is_locked(path: Path) -> bool:
@@ -150,7 +164,7 @@ class Sleeper:
         """Return whether the board is shutting down."""
         self._battery.look()
         if self._to_change is not None and self._change_bootloader(self._to_change):
-            if self._board.systemctl("reboot", "--check-inhibitors=yes"):
+            if not self._board.shut_down("reboot"):
                 return True
         elif self._will_wake and self._sleep():
             return True
@@ -167,10 +181,9 @@ class Sleeper:
             return False
         stored.save(self._sleep_file, Sleep(time.time(), alarm_at))
         log.info("sleeps for %.0f s", alarm_at - time.time())
-        if self._board.systemctl("poweroff", "--check-inhibitors=yes"):
-            return True
-        self._report_staying_on("systemd rejected the shutdown, which another program may be inhibiting")
-        return False
+        if why := self._board.shut_down("poweroff"):
+            self._report_staying_on(why)
+        return not why
 
     def _inspect(self, *, is_attended: bool) -> None:
         """Publish what switching off will achieve, before the agent starts."""

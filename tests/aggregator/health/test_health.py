@@ -52,6 +52,16 @@ def test_a_sleeping_camera_is_healthy_until_it_is_overdue(open_fleet: Opener) ->
         assert queries.live(session, fleet.context)[0].back_at == pytest.approx(fleet.shared.clock() - 3600, abs=60)
     fleet.clock.pass_(liveness.LATE_S + 60)
     assert {Kind.OFFLINE, Kind.ERROR} <= listed(fleet).keys()
+    assert "power bank" in listed(fleet)[Kind.OFFLINE].summary
+
+
+def test_the_error_about_a_fault_ends_with_the_fault() -> None:
+    def kinds(error: str) -> list[Kind]:
+        device = DeviceFacts("a", "main", error=error, error_at=990.0)
+        return [each.kind for each in health.find(FleetFacts(1000.0, (device,), jobs=(JobFacts("main", 1, 1),)))]
+
+    assert kinds("the download failed") == [Kind.ERROR]
+    assert not kinds("not training until this is fixed: pictures: no such folder")
 
 
 def test_the_faults_of_a_sleeping_device_are_shown(open_fleet: Opener) -> None:

@@ -6,6 +6,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
+from contextlib import nullcontext
 from datetime import datetime
 from pathlib import Path
 
@@ -55,6 +56,8 @@ class ScriptedBoard(Board):
         return "once" if (self.root / "run/bitfleet-sleep/once").exists() else "awake"
 
     def systemctl(self, *words: str) -> bool:
+        if "--check-inhibitors=yes" in words and any(self.path("/run/systemd/sessions").glob("*")):
+            return False
         if words[0] == "restart":
             self.started_s = self.now_s
             self.modes.append(self.mode)
@@ -156,6 +159,22 @@ def test_not_every_session_is_a_login(board: ScriptedBoard, session: str) -> Non
     assert not board.why_awake()
     board.touch("run/systemd/sessions/2").write_text("STATE=active\nCLASS=user\n")
     assert board.why_awake() == "somebody is logged in"
+
+
+@pytest.mark.parametrize(
+    ("inhibitor", "stays_on"),
+    [("WHAT=shutdown:sleep\nMODE=block", True), ("WHAT=shutdown\nMODE=delay", False), ("WHAT=idle\nMODE=block", False)],
+)
+def test_an_inhibitor_prevents_sleep_but_a_leftover_login_does_not(
+    board: ScriptedBoard, inhibitor: str, *, stays_on: bool
+) -> None:
+    board.touch("run/systemd/sessions/1").write_text("CLASS=user\nSTATE=closing")
+    board.touch("run/systemd/inhibit/4").write_text(f"{inhibitor}\nWHO=backup")
+    os.mkfifo(board.root / "run/systemd/inhibit/4.ref")
+    with pytest.raises(StillOn) if stays_on else nullcontext():
+        board.boot()
+    assert ("off" not in board.modes) == stays_on
+    assert ("backup inhibits the shutdown" in board.published.problem) == stays_on
 
 
 BUILT_AT = "proc/device-tree/chosen/bootloader/build-timestamp"
