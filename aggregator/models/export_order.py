@@ -5,10 +5,10 @@ from dataclasses import dataclass
 from math import inf
 
 from aggregator.errors import CommandRefused, Fault
+from protocol.costs._ranges import as_range, predicted_range_ms
 from protocol.costs.boards import BOARDS, SHORT_NAMES
 from protocol.costs.budget import J_PER_WH, USUAL_INFERENCES, Budget, idle_j_per_day
 from protocol.costs.energy import MJ_PER_J
-from protocol.costs.speed import predicted_ms
 from protocol.model._rung_names import with_pixels
 from protocol.model.architecture import Architecture
 from protocol.model.rungs import parse_rung
@@ -16,16 +16,21 @@ from protocol.model.rungs import parse_rung
 
 @dataclass(frozen=True, slots=True)
 class BoardCost:
-    """What a rung is predicted to take on a board, from published figures. The energy is above idle power."""
+    """What a rung is predicted to take on a board, from published figures. The energy is above idle power.
+
+    Time and energy are the best case, and may be `up_to` times as much.
+    """
 
     board: str
     latency_ms: float
     j_per_day: float
     inferences: int
+    up_to: float = 1.0
 
     def __str__(self) -> str:
-        daily = f"{self.j_per_day:,.1f} J for {self.inferences:,} a day"
-        return f"{self.latency_ms:.3g} ms per inference, and {daily}, on {self.board} (predicted)"
+        daily = f"{as_range(self.j_per_day, self.up_to)} J for {self.inferences:,} a day"
+        time = f"{as_range(self.latency_ms, self.up_to)} ms per inference"
+        return f"{time}, and {daily}, on {self.board} (predicted)"
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,9 +77,10 @@ class Order:
         if self.board is None:
             return None
         name, kernels = SHORT_NAMES[self.board]
-        latency_ms = predicted_ms(BOARDS[name], network, parse_rung(rung), kernels)
+        span = predicted_range_ms(BOARDS[name], network, parse_rung(rung), kernels)
         inferences = self.inferences or USUAL_INFERENCES
-        return BoardCost(self.board, latency_ms, BOARDS[name].core_w * latency_ms * inferences / MJ_PER_J, inferences)
+        j_per_day = BOARDS[name].core_w * span.low * inferences / MJ_PER_J
+        return BoardCost(self.board, span.low, j_per_day, inferences, span.ratio)
 
     def _names(self, rung: str) -> bool:
         name = rung.upper()

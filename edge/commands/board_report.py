@@ -27,8 +27,8 @@ from edge.measure.report import MUCH_WAITING
 from protocol import networks
 from protocol.cli.spelling import spell
 from protocol.cli.text import markdown, markdown_table, plural
+from protocol.costs._ranges import Span, predicted_range_ms
 from protocol.costs.boards import board_of
-from protocol.costs.speed import predicted_ms
 from protocol.model.rungs import parse_rung
 from protocol.wire.messages import EnergySource
 
@@ -193,7 +193,7 @@ def _throttling(conditions: Conditions) -> Finding:
 
 def _rungs(results: Results) -> Iterator[tuple[str, ...]]:
     for name, timing in results.timings.items():
-        predicted = f"{_figure(_predicted_ms(name, results.kernels))} ms" if name in RUNGS else NOTHING
+        predicted = f"{_predicted_ms(name, results.kernels)} ms" if name in RUNGS else NOTHING
         exactness = results.exactness.get(name)
         speed_up = f"{exactness.speed_up:.2f}" if isinstance(exactness, Exactness) and exactness.speed_up else NOTHING
         if isinstance(timing, Failure):
@@ -203,8 +203,8 @@ def _rungs(results: Results) -> Iterator[tuple[str, ...]]:
         yield name, one, predicted, every, speed_up, _energy(timing.cost), f"{timing.peak_bytes // MEGABYTE} MB"
 
 
-def _predicted_ms(rung: str, kernels: str) -> float:
-    return predicted_ms(board_of(processor()), networks.parse(NETWORK), parse_rung(rung), kernels)
+def _predicted_ms(rung: str, kernels: str) -> Span:
+    return predicted_range_ms(board_of(processor()), networks.parse(NETWORK), parse_rung(rung), kernels)
 
 
 def _system(conditions: Conditions) -> Iterator[tuple[str, str]]:

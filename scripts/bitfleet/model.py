@@ -34,6 +34,7 @@ from edge.storage.files import write_atomic
 from protocol.classifier.class_names import listed
 from protocol.cli.entry import lacking
 from protocol.cli.os_errors import naming
+from protocol.costs._ranges import as_range
 from protocol.model._rung_names import network_name
 from protocol.networks import PRETRAINED
 
@@ -129,6 +130,8 @@ class Measurement:
     """The energy of the whole board during that time."""
     note: str = ""
     """Says if a measured figure is rough, or why a meter gave none."""
+    up_to: float = 1.0
+    """Predicted figures are a best case, and may be this many times as much."""
 
 
 @dataclass(frozen=True)
@@ -158,8 +161,9 @@ class NetworkResult:
 
     def __str__(self) -> str:
         accuracy = "not measured" if self.validation is None else f"{self.validation:.1%}"
-        time = f"{self.cost.latency_ms:,.1f} ms" + (" (predicted)" if self.cost.energy_source == "predicted" else "")
-        return f"{self.title} at {self.rung}: validation accuracy {accuracy}, {time}"
+        time = f"{as_range(self.cost.latency_ms, self.cost.up_to)} ms"
+        source = " (predicted)" if self.cost.energy_source == "predicted" else ""
+        return f"{self.title} at {self.rung}: validation accuracy {accuracy}, {time}{source}"
 
     @property
     def title(self) -> str:

@@ -21,7 +21,7 @@ from export.writer import attach_metadata
 from protocol.cli.text import printable
 from protocol.model.architecture import Architecture, Tensors
 from protocol.model.precision import Precision
-from protocol.networks import binary18
+from protocol.networks import binary18, parse
 
 MakeTensors = Callable[[Architecture, Precision], Tensors]
 Digits = tuple[npt.NDArray[np.uint8], npt.NDArray[np.int64]]
@@ -33,6 +33,15 @@ TOLD = {"architecture": SMALL.spec, "precision": "W4A8"}
 @pytest.fixture(scope="module")
 def bare() -> bytes:
     return to_onnx(SMALL, W4A8, random_tensors(SMALL, W4A8))
+
+
+@pytest.mark.parametrize(("family", "bits"), [("mobilenetv2-layout", 8), ("cnn4", 4)])
+def test_a_card_states_the_bits_that_the_layers_read(family: str, bits: int) -> None:
+    network = parse(f"{family}:width=0.25,input=3x32x32,classes=3")
+    precision = Precision(4, 4)
+    onnx = to_onnx(network, precision, random_tensors(network, precision))
+    text = card(attach_metadata(onnx, {"architecture": network.spec, "precision": "W4A4"}))
+    assert f"W4A4: 4-bit weights, {bits}-bit activations" in text
 
 
 def test_a_card_describes_the_model(small: Architecture, make_tensors: MakeTensors, digits: Digits) -> None:

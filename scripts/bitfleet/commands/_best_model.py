@@ -18,6 +18,7 @@ from bitfleet.local.rung_costs import PREDICTED
 from bitfleet.model import Model
 from protocol.cli.spelling import spell
 from protocol.cli.terminal import Table, say
+from protocol.costs._ranges import as_range
 
 
 def offer_search(model: Model, source: Path, pictures: int, options: Mapping[str, object]) -> bool:
@@ -56,7 +57,7 @@ def table_of_tried(model: Model) -> Table:
             result.title,
             result.rung,
             "" if result.validation is None else f"{result.validation:.0%}",
-            f"{result.cost.latency_ms:,.1f}",
+            as_range(result.cost.latency_ms, result.cost.up_to),
             f"{result.size_bytes / 1e6:,.1f}",
             "chosen" * result.chosen,
         )

@@ -25,6 +25,7 @@ from export.files import LEARNED
 from export.writer import PREFIX
 from protocol.cli.spelling import NETWORKS, spell
 from protocol.cli.terminal import Table, console, say
+from protocol.costs._ranges import as_range
 from protocol.costs.boards import SHORT_NAMES
 from protocol.costs.energy import MJ_PER_J
 
@@ -200,12 +201,13 @@ def _table(model: Model, inferences: int) -> Table:
         cost = rung.cost
         is_chosen = (rung.precision, rung.pixels) == (model.precision, model.pixels)
         daily_j = cost.energy_mj * inferences / MJ_PER_J
-        figures = rung.size_bytes / 1e6, cost.latency_ms, cost.energy_mj, cost.total_mj, daily_j
+        figures = cost.latency_ms, cost.energy_mj, cost.total_mj, daily_j
         table.add_row(
             rung.name,
             str(rung.pixels),
             rung.accuracy.figure if rung.accuracy else "",
-            *(f"{each:,.1f}" for each in figures),
+            f"{rung.size_bytes / 1e6:,.1f}",
+            *(as_range(each, cost.up_to) for each in figures),
             "chosen" * is_chosen,
         )
     return table

@@ -144,7 +144,7 @@ def _require_possible(job: Job, classes: int, rung: str | None) -> None:
 def _require_a_fit(rungs: Sequence[Rung], birth: Birth, board: str | None) -> None:
     if not any(_fits(rung, birth) for rung in rungs):
         least = min(rungs, key=lambda rung: rung.cost.latency_ms)
-        where = f"on {board} (predicted)" if board else "here"
+        where = f"on {board} (predicted best case)" if board else "here"
         raise NoFit(
             f"no rung fits: the cheapest, {least.precision} at {least.pixels} pixels, takes"
             f" {least.cost.latency_ms:.3g} ms {where}, and {_j_per_day(least, birth):.3g} J for"

@@ -25,8 +25,8 @@ from edge.measure.pictures import pictures_or_noise
 from edge.meters.choose import AUTO, open_meter
 from export.passes import to_onnx
 from export.writer import attach_metadata
+from protocol.costs._ranges import predicted_range_ms
 from protocol.costs.boards import BOARDS, SHORT_NAMES
-from protocol.costs.speed import predicted_ms
 from protocol.model.initial import derive_profile
 from protocol.model.precision import FP32, Precision
 from protocol.model.rungs import network_of, precision_of
@@ -62,8 +62,9 @@ def predicted(context: JobContext, board: str, classes: int, begin: OnStep) -> d
     network = context.job.network
     found = {}
     for rung, onnx in _files(context, _at_top(context, begin), classes):
-        latency_ms = predicted_ms(core, network, rung, kernels)
-        cost = Measurement(latency_ms, core.core_w * latency_ms, PREDICTED, (core.core_w + core.idle_w) * latency_ms)
+        span_ms = predicted_range_ms(core, network, rung, kernels)
+        total_mj = (core.core_w + core.idle_w) * span_ms.low
+        cost = Measurement(span_ms.low, core.core_w * span_ms.low, PREDICTED, total_mj, up_to=span_ms.ratio)
         pixels = network_of(rung, network).input_shape[-1]
         found[str(rung)] = Rung(str(precision_of(rung)), pixels, len(onnx), cost, str(rung))
     return found

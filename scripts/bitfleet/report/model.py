@@ -15,6 +15,7 @@ from bitfleet.report.plots import COLOURS, INK, inline, page
 from edge.data.dataset import DataError
 from edge.data.picture_file import read_picture
 from protocol.cli.text import span
+from protocol.costs._ranges import as_range
 
 SUSPECT_CONFIDENCE: Final = 0.9
 """A model that disagrees with a label this confidently is often right."""
@@ -37,6 +38,7 @@ def render(model: Model, evaluation: Evaluation | None, template: str = "report/
         plots=_plots(model.rungs),
         loss_plot=_loss_plot,
         span=span,
+        as_range=as_range,
         percent=percent,
         thumbnail=_thumbnail,
         most_thumbnails=MOST_THUMBNAILS,
@@ -62,10 +64,11 @@ def _plots(rungs: Sequence[Rung]) -> dict[str, str]:
     if len(rated) < 2:
         return {}
     source = " or ".join(sorted({rung.cost.energy_source for rung in rated}))
-    time = "ms, predicted" if source == "predicted" else "ms"
+    best_case = ", best case" if source == "predicted" else ""
+    time = f"ms, predicted{best_case}" if best_case else "ms"
     return {
         "Accuracy against latency": _plot(rated, time, lambda rung: rung.cost.latency_ms),
-        "Accuracy against energy": _plot(rated, f"mJ, {source}", lambda rung: rung.cost.energy_mj),
+        "Accuracy against energy": _plot(rated, f"mJ, {source}{best_case}", lambda rung: rung.cost.energy_mj),
     }
 
 

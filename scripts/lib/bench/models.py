@@ -108,5 +108,5 @@ def _predicted(rung: str) -> Iterator[Figure]:
     for board in PREDICTED_BOARDS:
         name, kernels = SHORT_NAMES[board]
         time_ms = predicted_ms(BOARDS[name], networks.parse(NETWORK), parse_rung(rung), kernels)
-        yield measured(f"{rung}.{board}.time", time_ms, "ms", note="predicted")
-        yield measured(f"{rung}.{board}.energy", time_ms * BOARDS[name].core_w, "mJ", note="predicted, above idle")
+        yield measured(f"{rung}.{board}.time", time_ms, "ms", note="predicted, best case")
+        yield measured(f"{rung}.{board}.energy", time_ms * BOARDS[name].core_w, "mJ", note="best case, above idle")

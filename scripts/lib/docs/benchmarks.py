@@ -18,6 +18,11 @@ from bitfleet.package.source import ROOT
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
 
 from docs.markdown import MANUAL, filled
+from edge.board_check.synthetic import NETWORK
+from protocol import networks
+from protocol.costs._ranges import predicted_range_ms
+from protocol.costs.boards import BOARDS, SHORT_NAMES
+from protocol.model.rungs import parse_rung
 
 TEMPLATES: Final = Path(__file__).with_name("benchmark_pages")
 RECORDS: Final = MANUAL / "results" / "bench"
@@ -109,7 +114,15 @@ def _environment(records: Path) -> Environment:
     jinja.filters["number"] = number
     jinja.globals["record"] = lambda name: _record(records / f"{name}.json")
     jinja.globals["comparison"] = lambda name: _comparison(records / f"{name}.json")
+    jinja.globals["predicted"] = _predicted
     return jinja
+
+
+def _predicted(rung: str, board: str, unit: str) -> str:
+    """Format what a rung of the default network is predicted to take on a board, in `ms` or `mJ`."""
+    name, kernels = SHORT_NAMES[board]
+    span = predicted_range_ms(BOARDS[name], networks.parse(NETWORK), parse_rung(rung), kernels)
+    return f"{span.times({'ms': 1.0, 'mJ': BOARDS[name].core_w}[unit])} {unit}"
 
 
 def _record(file: Path) -> Record:

@@ -3,6 +3,7 @@
 import pytest
 
 from protocol import networks
+from protocol.costs._ranges import predicted_range_ms
 from protocol.costs.boards import OTHER_ARM, board_of, idle_watts
 from protocol.costs.speed import predicted_ms
 from protocol.model.precision import FP32, Precision
@@ -76,3 +77,13 @@ def test_idle_power_follows_the_name_in_the_device_tree() -> None:
     assert idle_watts("Raspberry Pi 3 Model B Plus Rev 1.3") == 1.9
     assert idle_watts("NVIDIA Jetson Orin NX Engineering Reference Developer Kit") == 4.6
     assert idle_watts("aarch64") == OTHER_ARM.idle_w
+
+
+@pytest.mark.parametrize("name", ["W8A8", "W4A4", "W1A4"])
+def test_the_slow_end_of_a_range_is_the_published_time(name: str) -> None:
+    board = board_of("Raspberry Pi 4")
+    span = predicted_range_ms(board, RESNET18, parse_rung(name), "neon")
+    assert span.low == predicted_ms(board, RESNET18, parse_rung(name), "neon")
+    assert span.high == pytest.approx(board.time_ms(RESNET18.multiply_adds))
+    assert span.ratio > 1.4
+    assert predicted_range_ms(board, RESNET18, FP32, "neon").ratio == 1
