@@ -50,7 +50,7 @@ def figures(*, quick: bool, data: Path | None = None) -> Iterator[Figure]:
         console.status("") as status,
         PhotoFleet(scratch() / "account", status.update, {"training_share": 0.0} if quick else {}) as fleet,
     ):
-        before_s = _ended_cpu_s()
+        before_s = ended_cpu_s()
         agent = fleet.join(DEVICE, labelled)
         fleet.wait(lambda: fleet.running(1), "the device has a model")
         answers = _classify(fleet, data / "test")
@@ -59,7 +59,7 @@ def figures(*, quick: bool, data: Path | None = None) -> Iterator[Figure]:
         fleet.wait(lambda: _account(fleet)["pictures"] >= answers, "the inferences are reported")
         fleet.wait(lambda: quick or _has_trained(fleet), "the device has trained", TRAINING_S)
         agent.stop()
-        kernel_s = _ended_cpu_s() - before_s
+        kernel_s = ended_cpu_s() - before_s
         fleet.aggregator.until(lambda: not fleet.api.is_online(DEVICE), "the device is offline", TRAINING_S)
         account = _account(fleet)
     counted_s = {use: account[f"{use}_j"] / board_of(processor()).core_w for use in USES}
@@ -109,7 +109,7 @@ def _has_trained(fleet: PhotoFleet) -> bool:
     return bool(_account(fleet)["training_j"] >= TRAINED_S * board_of(processor()).core_w)
 
 
-def _ended_cpu_s() -> float:
+def ended_cpu_s() -> float:
     usage = resource.getrusage(resource.RUSAGE_CHILDREN)
     return usage.ru_utime + usage.ru_stime
 

@@ -3,34 +3,43 @@
     snapshots   a camera and its agent, which fetch JPEG snapshots of a moving 720p scene
     rtsp        the same, with H.264 over RTSP
     smallest    like snapshots, with the smallest budget that the aggregator advises
+    script      a camera whose frames come from a pipeline in a shell, which is killed after each look
     folder      an agent with class folders
     trainer     the only device of a second fleet, which fine-tunes the network
+    restarted   a camera without a fleet that is restarted every two minutes; only its account is checked
 
-Both fleets start from the pretrained ResNet18. The first does not train. Its four devices run the lower of two rungs,
+No device sees the kernel's list of child processes, which JetPack 6 and macOS lack.
+
+Both fleets start from the pretrained ResNet18. The first does not train. Its devices join at the lower of two rungs,
 while a device on mains power runs the top one and labels a picture every minute.
 
 Once all run their rungs, each gets a new budget with a full burst, and the window begins. A device may spend the budget
 of the window and the burst. It has spent the processor time of its processes and their children, times the power of a
-busy core. The kernel cannot see a radio, so the fleets use Ethernet. In a window of a few minutes, devices have too
-little work to use up their burst.
+busy core. The kernel cannot see a radio or a sensor, so the fleets use Ethernet and the cameras have none. In a window
+of a few minutes, devices have too little work to use up their burst.
 """
 
+import json
+import os
+import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
+from functools import cache, partial
 from itertools import cycle
 from pathlib import Path
 from typing import Any, Final
 
 import psutil
-from bitfleet.local.photo_fleet import PhotoFleet, Photographs, found_in
-from bitfleet.local.processes import Child
+from bitfleet.local.photo_fleet import Json, PhotoFleet, Photographs, found_in
+from bitfleet.local.processes import Child, command_of
 from bitfleet.machine.evidence import Figure, at_least, at_most, measured
+from cameras import supervisor
 from cameras.moving_scene import MovingCamera, write_film
 from cameras.network_camera import rtsp_camera
 
-from bench.budget_account import write_digits
+from bench.budget_account import ended_cpu_s, write_digits
 from bench.harness import console, progress, scratch
 from edge.inference.runtime import SLOTS_FILE, read_slots
 from edge.machine.account import Account
@@ -61,6 +70,27 @@ SHOTS: Final = 7
 LABELLER: Final = "mains"
 TICK_S: Final = 5
 TICKS_PER_MINUTE: Final = 60 // TICK_S
+RESTART_S: Final = 120
+MAX_ERROR: Final = 0.1
+WITHOUT_CHILDREN: Final = """
+import io, os
+def hiding(function):
+    def hidden(path, *arguments, **options):
+        if str(path).startswith("/proc/") and str(path).endswith("/children"):
+            raise FileNotFoundError(2, "No such file or directory", path)
+        return function(path, *arguments, **options)
+    return hidden
+os.stat = hiding(os.stat)
+io.open = hiding(io.open)
+"""
+DECODER: Final = """
+import sys, time
+from PIL import Image
+while True:
+    file = sys.argv[1 + int(time.monotonic()) % len(sys.argv[1:])]
+    sys.stdout.buffer.write(Image.open(file).convert("RGB").resize((640, 480)).tobytes())
+    time.sleep(0.2)
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,7 +155,9 @@ def figures(*, quick: bool, minutes: int, data: Path | None = None) -> Iterator[
             fleet = stack.enter_context(PhotoFleet(scratch() / "kept", status.update, JOB | {"training_share": 0.0}))
             devices = _populate(fleet, labelled, sources)
             devices.append(_start_trainer(stack, status.update, labelled, minutes))
+            restarted = _start_restarted(fleet, sources["snapshots"], min(RESTART_S, 20 * minutes))
         _run_window(fleet, devices, unseen, minutes)
+        restarts = list(restarted())
         for device in reversed(devices):
             for process in device.processes:
                 process.stop()  # which saves its account
@@ -133,16 +165,23 @@ def figures(*, quick: bool, minutes: int, data: Path | None = None) -> Iterator[
         for device in devices:
             yield from _spending(device)
             yield from _work(device)
+        yield from restarts
 
 
-def _serve(stack: ExitStack, pictures: Sequence[Path]) -> dict[str, str]:
-    """Start the network cameras, and return a URL for each device that watches one."""
+def _serve(stack: ExitStack, pictures: Sequence[Path]) -> dict[str, Json]:
+    """Start the network cameras, and return the table `[camera]` of each device that has one."""
     snapshots = stack.enter_context(MovingCamera(pictures)).snapshot
     _, stream = stack.enter_context(rtsp_camera(film=write_film(scratch() / "film", pictures)))
-    return {"snapshots": snapshots, "rtsp": stream, "smallest": snapshots}
+    pipeline = ["sh", "-c", '"$@" | cat', "sh", sys.executable, "-c", DECODER, *map(str, pictures)]
+    return {
+        "snapshots": {"source": snapshots},
+        "rtsp": {"source": stream},
+        "smallest": {"source": snapshots},
+        "script": {"command": pipeline, "sensor_w": 0},
+    }
 
 
-def _populate(fleet: PhotoFleet, labelled: Photographs, sources: dict[str, str]) -> list[Device]:
+def _populate(fleet: PhotoFleet, labelled: Photographs, sources: dict[str, Json]) -> list[Device]:
     fleet.join(LABELLER, _some(labelled, LABELLED, first=0), meter="none")
     devices = {
         name: _join(fleet, name, _some(labelled, CAMERA_LABELLED, first), CAMERA_S, inferences_per_day=ANSWERS)
@@ -151,12 +190,56 @@ def _populate(fleet: PhotoFleet, labelled: Photographs, sources: dict[str, str])
     devices["folder"] = _join(fleet, "folder", _some(labelled, LABELLED, first=1), FOLDER_S, inferences_per_day=ANSWERS)
     fleet.wait(lambda: all(each.read().rung == LOWER for each in devices.values()), f"the devices run {LOWER}")
     for name, source in sources.items():
-        options = "--config", str(devices[name].state / "edge.toml"), "--port", "0"
-        camera = fleet.children.start(f"{name}-camera", "bitfleet-edge", "camera", source, *options)
-        devices[name].processes.append(camera)
+        settings = (devices[name].state / "edge.toml").read_text()
+        devices[name].processes.append(_start_camera(fleet, name, source, settings=settings))
     fleet.wait(lambda: all(devices[name].read().answers for name in sources), "the cameras answer")
     devices["smallest"].j_per_day = _advised_j(fleet, "smallest")
     return list(devices.values())
+
+
+def _start_camera(
+    fleet: PhotoFleet, name: str, table: Json, *options: str, settings: str = "", restart_s: int = 0
+) -> Child:
+    config = fleet.folder / f"{name}-camera.toml"
+    config.write_text(settings + "".join(f"camera.{key} = {json.dumps(value)}\n" for key, value in table.items()))
+    camera = *command_of("bitfleet-edge"), "camera", "--config", str(config), "--port", "0", *options
+    command = sys.executable, "-IS", supervisor.__file__, str(restart_s), *camera
+    log = fleet.folder / "logs" / f"{name}-camera.log"
+    return fleet.children.add(Child(f"{name}-camera", command, log, _without_children()))
+
+
+def _start_restarted(fleet: PhotoFleet, source: Json, restart_s: int) -> Callable[[], Iterator[Figure]]:
+    """Start the camera, and return a function that stops it and judges its account. Its first start is not counted."""
+    name = "restarted"
+    device = Device(name, fleet, round(_joules(CAMERA_S)), [])
+    model = fleet.file_of(fleet.api.get("/api/v1/devices/folder"))
+    options = "--device", name, "--state", str(device.state), "--data", str(fleet.folder / "pictures" / name)
+    start = partial(_start_camera, fleet, name, source, *options, f"--model={model}", f"--budget={device.j_per_day}")
+    first = start()
+    fleet.wait(lambda: device.use().used_j, "the camera without a fleet answers")
+    first.stop()
+    before_j = device.use().used_j
+    camera = start(restart_s=restart_s)
+
+    def judge() -> Iterator[Figure]:
+        camera.check()
+        before_s = ended_cpu_s()
+        camera.stop()
+        kernel_j = _joules(ended_cpu_s() - before_s)
+        account_j = device.use().used_j - before_j
+        yield measured(f"kept.{name}.error", abs(account_j / kernel_j - 1), "of the kernel's count", at_most(MAX_ERROR))
+        yield measured(f"kept.{name}.kernel", kernel_j, "J", note=f"restarted every {restart_s} s")
+        yield measured(f"kept.{name}.account", account_j, "J", note="what the device shows as used")
+
+    return judge
+
+
+@cache
+def _without_children() -> dict[str, str]:
+    """Return the environment in which a program does not find /proc/PID/task/TID/children."""
+    folder = scratch()
+    (folder / "sitecustomize.py").write_text(WITHOUT_CHILDREN)
+    return {"PYTHONPATH": os.pathsep.join(filter(None, (str(folder), os.environ.get("PYTHONPATH"))))}
 
 
 def _start_trainer(stack: ExitStack, tell: Callable[[str], object], labelled: Photographs, minutes: int) -> Device:
@@ -169,7 +252,9 @@ def _start_trainer(stack: ExitStack, tell: Callable[[str], object], labelled: Ph
 
 def _join(fleet: PhotoFleet, name: str, pictures: Photographs, core_s: float, **settings: Any) -> Device:
     j_per_day = round(_joules(core_s))
-    agent = fleet.join(name, pictures, meter="none", budget_j_per_day=j_per_day - RAISE_J, **settings)
+    fleet.add(name, pictures)
+    settings |= {"data": str(fleet.folder / "pictures" / name), "budget_j_per_day": j_per_day - RAISE_J}
+    agent = fleet.start_agent(name, _without_children(), meter="none", **settings)
     return Device(name, fleet, j_per_day, [agent])
 
 
