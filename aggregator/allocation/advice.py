@@ -7,17 +7,9 @@ from aggregator.allocation.explain import at_least, figure
 from aggregator.allocation.limits import ENERGY
 from aggregator.storage.records import DeviceChoice
 from aggregator.storage.tables import Device
-from protocol.costs.budget import J_PER_WH, LEAST_LOOKS, predicted_waiting_j, smallest_budget_j
+from protocol.costs.budget import J_PER_WH, LEAST_LOOKS, smallest_budget_j
 from protocol.costs.energy import MJ_PER_J
 from protocol.model.rungs import needs_training, parse_rung
-
-
-def expected_waiting_j(device: Device) -> float:
-    """Return what its processes take in a day, measured or else predicted; 0 for an agent that keeps no budget."""
-    if not allowance.keeps_budget(device):
-        return 0.0
-    info = device.info
-    return allowance.measured_waiting_j(device) or predicted_waiting_j(info.processor, has_camera=bool(info.camera))
 
 
 def with_upkeep(device: Device, precision: str, choice: DeviceChoice) -> DeviceChoice:
@@ -25,14 +17,18 @@ def with_upkeep(device: Device, precision: str, choice: DeviceChoice) -> DeviceC
     answers_j = choice.smallest_j_per_day
     if answers_j is None or not allowance.keeps_budget(device):
         return choice
+    chosen = choice.alternative(precision)
+    lacks_only_energy = chosen is not None and list(chosen.exceeds) == [ENERGY]
+    is_predicted = not allowance.measured_waiting_j(device) and answers_j <= (allowance.above_idle_j(device) or 0.0)
+    is_settled = not choice.awaited(precision)
+    if lacks_only_energy and (device.info.camera or (is_predicted and is_settled)):
+        choice |= DeviceChoice(feasible=True)  # a camera looks less often, and a prediction alone is no alarm
     if device.info.camera:
         wanted = max(1, choice.inferences_per_day)
         looks = min(wanted, LEAST_LOOKS) if allowance.sleeps(device) else LEAST_LOOKS
         answers_j = looks * (answers_j / wanted + device.info.frame_mj / MJ_PER_J)
-        chosen = choice.alternative(precision)
-        if chosen and list(chosen.exceeds) == [ENERGY]:
-            choice |= DeviceChoice(feasible=True)  # it looks less often
-    return choice | DeviceChoice(smallest_j_per_day=smallest_budget_j(expected_waiting_j(device), answers_j))
+    smallest_j = smallest_budget_j(allowance.expected_waiting_j(device), answers_j)
+    return choice | DeviceChoice(smallest_j_per_day=smallest_j)
 
 
 def fits_no_precision(device: Device) -> bool:
@@ -80,10 +76,9 @@ def clauses(device: Device) -> list[str]:
         return []
     found = []
     advised = smallest(device) if allowance.keeps_budget(device) and is_too_small(device) else ""
-    if waiting_j := allowance.measured_waiting_j(device):
-        found.append(f"waiting takes another {figure(waiting_j)} J/day")
-    elif advised:
-        found.append(f"waiting is predicted to take another {figure(expected_waiting_j(device))} J/day")
+    if waiting_j := allowance.expected_waiting_j(device):
+        takes = "takes" if allowance.measured_waiting_j(device) else "is predicted to take"
+        found.append(f"waiting {takes} another {figure(waiting_j)} J/day")
     if device.info.frame_mj:
         found.append(f"each frame takes {figure(device.info.frame_mj)} mJ")
     if advised:

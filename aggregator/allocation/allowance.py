@@ -5,7 +5,14 @@ from typing import Final
 
 from aggregator.storage.tables import Device
 from protocol.costs.boards import idle_watts
-from protocol.costs.budget import LEAST_SHARE, MAINS_J_PER_DAY, USUAL_INFERENCES, Budget, idle_j_per_day
+from protocol.costs.budget import (
+    LEAST_SHARE,
+    MAINS_J_PER_DAY,
+    USUAL_INFERENCES,
+    Budget,
+    idle_j_per_day,
+    predicted_waiting_j,
+)
 from protocol.costs.energy import MJ_PER_J
 from protocol.wire.tasks import KEEPS_BUDGET
 
@@ -14,32 +21,17 @@ AWAKE_SHARE: Final = 0.9
 """A board whose account has this share of its idle power does not sleep, whatever it announces."""
 
 
-def set_by_operator(device: Device) -> Budget | None:
-    return None if device.budget_j_per_day is None else budget_of(device)
-
-
-def set_budget(device: Device, budget: Budget | None) -> None:
-    """Override the device's own budget. None restores it."""
-    device.budget_j_per_day = None if budget is None else budget.j_per_day
-    device.budget = "" if budget is None else str(budget)
-
-
-def offered_text(operators: str, operators_j: float | None) -> str:
-    """Return the operator's budget for an offer, or nothing. Before schema 12, only its joules were stored."""
-    return "" if operators_j is None else operators or str(Budget(joules=operators_j))
-
-
 def budget_of(device: Device) -> Budget:
     """Return the operator's budget, or else the device's own. Only from an operator does 0 mean zero."""
     info = device.info_or_blank
-    return budget_from(device.budget, device.budget_j_per_day, info.budget, info.budget_j_per_day)
+    return budget_from(device.budget, info.budget, info.budget_j_per_day)
 
 
 @lru_cache(maxsize=1024)
-def budget_from(operators: str, operators_j: float | None, own: str, own_j: float) -> Budget:
+def budget_from(operators: str, own: str, own_j: float) -> Budget:
     """Like `budget_of`, from the stored texts and joules."""
-    if operators_j is not None:
-        return Budget.parse(operators) if operators else Budget(joules=operators_j)
+    if operators:
+        return Budget.parse(operators)
     try:
         stated = Budget.parse(own)
     except ValueError:  # an older agent states only joules, and a newer one may know more forms
@@ -94,9 +86,20 @@ def measured_waiting_j(device: Device) -> float:
     return device.report.waiting_j_per_day if keeps_budget(device) else 0.0
 
 
+def expected_waiting_j(device: Device) -> float:
+    """Return what its processes take in a day, measured or else predicted; 0 for an agent that keeps no budget.
+
+    The prediction is for a board that stays on, so one that sleeps has none.
+    """
+    if not keeps_budget(device) or sleeps(device):
+        return measured_waiting_j(device)
+    info = device.info
+    return measured_waiting_j(device) or predicted_waiting_j(info.processor, has_camera=bool(info.camera))
+
+
 def waiting_j(device: Device) -> float:
     """Return what the whole board spends in a day without any work."""
-    return idle_j(device) + measured_waiting_j(device)
+    return idle_j(device) + expected_waiting_j(device)
 
 
 def above_idle_j(device: Device) -> float | None:
@@ -112,13 +115,24 @@ def for_answers_j(device: Device) -> float | None:
     limit_j = above_idle_j(device)
     if limit_j is None:
         return None
-    return max(limit_j - measured_waiting_j(device), LEAST_SHARE * limit_j if paces_itself(device) else 0.0)
+    return max(limit_j - expected_waiting_j(device), LEAST_SHARE * limit_j if paces_itself(device) else 0.0)
 
 
 def for_model_j(device: Device) -> float | None:
     """Return what waiting and a camera's frames leave for the network. It decides the rung."""
     limit_j = for_answers_j(device)
     return None if limit_j is None else max(0.0, limit_j - frames_j(device))
+
+
+def overdrawn_j(device: Device) -> float:
+    """Return what would be missing in a day even if the network took nothing.
+
+    Of waiting, at most one more budget counts. Otherwise no saving would ever matter to a very small budget.
+    """
+    limit_j = above_idle_j(device) or 0.0
+    if paces_itself(device):
+        return max(0.0, frames_j(device) - (for_answers_j(device) or 0.0))
+    return min(max(0.0, expected_waiting_j(device) - limit_j), limit_j)
 
 
 def frames_j(device: Device) -> float:
@@ -164,6 +178,6 @@ def left_j(device: Device) -> float | None:
     budget = budget_of(device)
     if budget.is_mains:
         return None
-    overhead_j = measured_waiting_j(device) if keeps_budget(device) else device.report.overhead_j_per_day
+    overhead_j = expected_waiting_j(device) if keeps_budget(device) else device.report.overhead_j_per_day
     fixed_j = waiting_j(device) if budget.includes_idle else overhead_j
     return max(0.0, device.info_or_blank.budget_share * budget.j_per_day - fixed_j - answers_j(device))

@@ -96,6 +96,9 @@ def infeasible(member: Member, options: Sequence[Option], option: Option) -> str
         limit = f"{figure(limits.j_per_day or 0.0)} J/day"
         closest = f"{name} comes closest: {_sum(member, option)}"
         if member.has_upkeep:
+            saved_j = option.j_per_day - min(each.j_per_day for each in options)
+            if saved_j > 0:
+                closest = f"{name} takes {_sum(member, option)}, and a lower one would save only {figure(saved_j)}"
             return f"nothing fits the {limit} that its budget leaves for the network; {closest}"
         return (
             f"nothing fits {limit}; {closest}, so the smallest budget that works is {at_least(option.j_per_day)} J/day"

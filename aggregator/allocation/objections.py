@@ -19,7 +19,7 @@ class Blocked(StrEnum):
 
 _SENTENCES: Final[Mapping[Blocked, str]] = {
     Blocked.UNMEASURED: "devices have not measured its accuracy yet",
-    Blocked.UNTRAINED: "a rung with so few bits must be fine-tuned first",
+    Blocked.UNTRAINED: "a rung with so few bits must be fine-tuned first{detail}",
     Blocked.BEHIND: "it has yet to learn the newest labels",
     Blocked.WITHDRAWN: "its fine-tuned layers were withdrawn, and are being replaced",
     Blocked.INACCURATE: "its precision is too low for these pictures: {detail}",
@@ -40,6 +40,7 @@ class Objection:
 
 UNMEASURED: Final = Objection(Blocked.UNMEASURED)
 UNTRAINED: Final = Objection(Blocked.UNTRAINED)
+NEVER_TRAINED: Final = Objection(Blocked.UNTRAINED, ", and fine-tuning is turned off")
 BEHIND: Final = Objection(Blocked.BEHIND)
 WITHDRAWN: Final = Objection(Blocked.WITHDRAWN)
 SAVES_NOTHING: Final = Objection(Blocked.SAVES_NOTHING)

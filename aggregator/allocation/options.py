@@ -4,7 +4,7 @@ Latency limits apply to measured latencies, and to precisions that should be slo
 The energy of updates counts only if the job sets the rounds per day.
 """
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache, cached_property, partial
 from math import prod
@@ -129,6 +129,7 @@ class Member:
         backends: the provider and threads that these figures are for, by precision.
         has_upkeep: whether its budget pays for more than its options, so that only `advice` knows one that works.
         download_bytes: on a metered link, the monthly downloads that keep each rung up to date.
+        overdrawn_j: what its upkeep alone takes beyond its budget in a day.
     """
 
     name: str
@@ -150,6 +151,7 @@ class Member:
     backends: Mapping[str, str] = field(default_factory=dict)
     has_upkeep: bool = False
     download_bytes: Mapping[str, int] = field(default_factory=dict)
+    overdrawn_j: float = 0.0
 
 
 @dataclass(frozen=True)
@@ -430,3 +432,24 @@ def has_room(option: Option, now: Option | None, limits: Limits) -> bool:
     if now is None or budget is None or option.j_per_day <= now.j_per_day:
         return True
     return option.j_per_day <= (1 - ROOM) * budget
+
+
+REAL_PART: Final = 0.1
+"""If nothing fits, a device gives up a better option only to save this share of the energy that is missing."""
+
+
+def worth_settling_for(member: Member, options: Sequence[Option], closest: Option) -> Option:
+    """Return the first of the options from which a move to the `closest` would not save a real part of what is missing.
+
+    For an option that it does not run now, half that share applies, so that noise does not move it back and forth.
+    """
+    limits = member.limits
+    if not member.has_upkeep or limits.broken(closest.needs) != (ENERGY,):
+        return closest
+    for option in options[: options.index(closest)]:
+        is_change = member.previous is not None and member.previous.precision != str(option.precision)
+        share = REAL_PART / 2 if is_change else REAL_PART
+        missing_j = member.overdrawn_j + option.j_per_day - (limits.j_per_day or 0.0)
+        if limits.broken(option.needs) == (ENERGY,) and option.j_per_day - closest.j_per_day < share * missing_j:
+            return option
+    return closest

@@ -13,7 +13,17 @@ from typing import Any, Final, Protocol
 from aggregator.allocation import explain
 from aggregator.allocation.accuracy import UNIT
 from aggregator.allocation.limits import EQUAL, nearest
-from aggregator.allocation.options import Common, Member, Option, bonus, has_room, options_of, same, standing
+from aggregator.allocation.options import (
+    Common,
+    Member,
+    Option,
+    bonus,
+    has_room,
+    options_of,
+    same,
+    standing,
+    worth_settling_for,
+)
 from aggregator.allocation.program import Choice, Infeasible, Solution, solve
 from aggregator.storage.records import Alternative, DeviceChoice, TrainingPlan
 
@@ -60,8 +70,9 @@ class _Case:
 
     @property
     def nearest(self) -> Option:
-        """The option that exceeds the limits least."""
-        return self.options[nearest(self.member.limits, [option.needs for option in self.options])]
+        """The option that exceeds the limits least, or a better one that hardly exceeds them more."""
+        closest = self.options[nearest(self.member.limits, [option.needs for option in self.options])]
+        return worth_settling_for(self.member, self.options, closest)
 
     def better(self, option: Option) -> Option | None:
         """The cheapest option of the next better precision."""

@@ -8,8 +8,16 @@ from typing import Final
 from aggregator.allocation.accuracy import PRIOR_FP32, Expected
 from aggregator.allocation.explain import at_least, figure
 from aggregator.allocation.limits import DOWNLOADS, ENERGY, EQUAL, MEMORY, nearest
-from aggregator.allocation.objections import BEHIND, SAVES_NOTHING, UNMEASURED, UNTRAINED, WITHDRAWN, Objection
-from aggregator.allocation.options import STAY, Common, Member, Option, has_room, options_of
+from aggregator.allocation.objections import (
+    BEHIND,
+    NEVER_TRAINED,
+    SAVES_NOTHING,
+    UNMEASURED,
+    UNTRAINED,
+    WITHDRAWN,
+    Objection,
+)
+from aggregator.allocation.options import STAY, Common, Member, Option, has_room, options_of, worth_settling_for
 from aggregator.allocation.rules import Decision, alternative_of
 from aggregator.allocation.savings import savings
 from aggregator.storage.records import Alternative, DeviceChoice
@@ -50,7 +58,7 @@ def with_others(
     useless = _saving_nothing(common, member, options, objections)
     objections = {**objections, **dict.fromkeys(useless, SAVES_NOTHING)}
     barred = [each for each in options if objections.get(str(each.precision))]
-    useful = [each for each in options if str(each.precision) not in useless]
+    useful = [each for each in options if objections.get(str(each.precision)) not in {SAVES_NOTHING, NEVER_TRAINED}]
     is_shared = common.j_per_day is not None or common.least
     wanted = options if is_shared else _wanted(member, useful, barred, str(decision.option.precision))
     choice = _choice(decision) | DeviceChoice(
@@ -135,7 +143,7 @@ def _why(objection: Objection) -> Alternative:
 
 
 def _wanted(member: Member, options: Sequence[Option], barred: Sequence[Option], runs: str) -> list[Option]:
-    """Return the highest rung that fits, or else the cheapest; and the next higher ones until one may be run.
+    """Return the highest rung that fits, or else the closest; and the next higher ones until one may be run.
 
     If it fits so narrowly that the device would not change to it, the next lower one is wanted too.
     A device that has not run any model yet waits, because its costs are only a guess.
@@ -144,6 +152,7 @@ def _wanted(member: Member, options: Sequence[Option], barred: Sequence[Option],
         return []
     cheapest = min(range(len(options)), key=lambda at: options[at].energy_mj)
     closest = nearest(member.limits, [each.needs for each in options]) if member.download_bytes else cheapest
+    closest = options.index(worth_settling_for(member, options, options[closest]))
     place = next((at for at, each in enumerate(options) if not member.limits.broken(each.needs)), closest)
     wanted = [options[place]]
     if not has_room(wanted[0], options[cheapest], member.limits) and str(wanted[0].precision) != runs:

@@ -205,7 +205,7 @@ def _set_budget(
     session: JobSession, fleet: FleetContext, rows: Sequence[Device], budget: Budget | None
 ) -> list[Device]:
     for row in rows:
-        allowance.set_budget(row, budget)
+        row.override = budget
     usage.renew(session, rows, fleet.clock())
     return _choose(session, fleet, rows)
 
@@ -280,7 +280,7 @@ def effect_on(session: JobSession, device: Device, before: Choice | None) -> Eff
         better=_choice(session, device, min(better, key=lambda need: need.j_per_day)) if better else None,
         needs_j_per_day=allowance.needed_j(device) if advice.is_too_small(device) else None,
         fits_answers=not advice.fits_no_precision(device),
-        waiting_j_per_day=advice.expected_waiting_j(device),
+        waiting_j_per_day=allowance.expected_waiting_j(device),
         is_waiting_measured=bool(allowance.measured_waiting_j(device)),
         awaited=_awaited(device, awaited) if awaited else None,
         pictures_per_day=device.choice.inferences_per_day if awaited else allowance.answers_per_day(device),

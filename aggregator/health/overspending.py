@@ -73,7 +73,6 @@ def _budgeted(session: JobSession) -> Iterator[_Budgeted]:
     rows = select(
         Device.id,
         Device.budget,
-        Device.budget_j_per_day,
         columns.OWN_BUDGET,
         columns.OWN_BUDGET_J_PER_DAY,
         columns.PROCESSOR,
@@ -87,8 +86,8 @@ def _budgeted(session: JobSession) -> Iterator[_Budgeted]:
         columns.TRAINING_BUDGET_J_PER_DAY,
     ).where(devices.belongs(session), columns.HAS_BUDGET, columns.CODECS.is_not(None))
     found: Iterable[Any] = session.execute(rows.order_by(Device.id))
-    for name, operators, operators_j, own, own_j, processor, idle_j, waiting_j, *use in found:
-        reading = Reading(name, allowance.budget_from(operators, operators_j, own, own_j), *use)
+    for name, operators, own, own_j, processor, idle_j, waiting_j, *use in found:
+        reading = Reading(name, allowance.budget_from(operators, own, own_j), *use)
         yield _Budgeted(reading, allowance.awake_j(processor, reading.sync_s, idle_j), waiting_j)
 
 

@@ -10,6 +10,7 @@ from aggregator import devices
 from aggregator.allocation import advice, allowance, backends, rungs
 from aggregator.allocation.accuracy import Expected, expected
 from aggregator.allocation.limits import Limits
+from aggregator.allocation.objections import NEVER_TRAINED, UNMEASURED, UNTRAINED, Objection
 from aggregator.allocation.options import Common, Member, Previous, filter_measurements, latencies, modelled
 from aggregator.allocation.rules import FLEET_ENERGY, FLEET_UPLINK, POLICIES, Decision
 from aggregator.allocation.ways import TrainingOption, trial
@@ -31,6 +32,7 @@ from protocol.costs.boards import board_of
 from protocol.costs.energy import MJ_PER_J, passes_of
 from protocol.costs.training_memory import ENGINE
 from protocol.model.precision import FP32, Precision
+from protocol.model.rungs import needs_training, parse_rung
 from protocol.wire.messages import EnergySource
 from protocol.wire.tasks import is_private
 
@@ -176,7 +178,7 @@ def _on_ladder(
 ) -> Choices:
     """Choose among the rungs that devices may run. One that has none of the job's runs the top rung."""
     statuses = status.of_rungs(session, job)
-    objections = {runs: status.objections_for(statuses, runs) for runs in {row.precision for row in rows}}
+    objections = {runs: _objections(job, statuses, runs) for runs in {row.precision for row in rows}}
     measured = {name: each.rating.accuracy for name, each in statuses.items() if each.rating}
     listed = [each for each in job.precisions if str(each) in statuses or each == FP32]
     accuracy = rungs.expected(listed if TOP in listed else [TOP, *listed], status.credited(statuses))
@@ -201,6 +203,16 @@ def _on_ladder(
         if row.info.camera and devices.knows_rungs(row):
             decided[row.id] = rungs.with_pace(decided[row.id], member, allowance.for_answers_j(row), row.info.frame_mj)
     return [(row, decided.get(row.id) or _describe_none(job, row, [TOP])) for row in rows]
+
+
+def _objections(job: Job, statuses: Mapping[str, status.RungStatus], runs: str) -> dict[str, Objection]:
+    """If fine-tuning is turned off, no device waits for a rung that needs it."""
+    found = status.objections_for(statuses, runs)
+    for name, objection in found.items():
+        is_raw = needs_training(parse_rung(name)) and not statuses[name].is_trained
+        if is_raw and objection in {UNMEASURED, UNTRAINED} and not job.training_share:
+            found[name] = NEVER_TRAINED
+    return found
 
 
 def why_none(session: JobSession, job: Job, row: Device) -> NoPrecision:
@@ -299,6 +311,7 @@ def _member(session: JobSession, job: Job, row: Device, precisions: Sequence[Pre
         kernels=info.kernels,
         backends=names,
         has_upkeep=allowance.keeps_budget(row),
+        overdrawn_j=allowance.overdrawn_j(row),
         has_engine=ENGINE in row.info.codecs,
         modelled_mj=modelled(costs) if devices.knows_rungs(row) else {},  # others count time spent waiting for a core
     )

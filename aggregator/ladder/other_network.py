@@ -117,7 +117,7 @@ def _covers_upkeep(row: Device, network_j: float) -> bool:
     budget_j = allowance.above_idle_j(row)
     if budget_j is None or not allowance.keeps_budget(row):
         return True
-    return smallest_budget_j(advice.expected_waiting_j(row), network_j + allowance.frames_j(row)) <= budget_j
+    return smallest_budget_j(allowance.expected_waiting_j(row), network_j + allowance.frames_j(row)) <= budget_j
 
 
 def _untrained_rungs(network: PretrainedNetwork) -> list[str]:

@@ -9,7 +9,7 @@ from typing import Any, Final
 from sqlalchemy import BigInteger, ColumnElement, cast, func
 
 from aggregator.storage.tables import Device, Round
-from protocol.costs.budget import MAINS_J_PER_DAY
+from protocol.costs.budget import MAINS, MAINS_J_PER_DAY
 from protocol.wire.tasks import KEEPS_BUDGET
 
 Text = ColumnElement[str]
@@ -64,11 +64,9 @@ OWN_BUDGET_J_PER_DAY: Final = _amount(Device.birth["budget_j_per_day"])
 KEEPS_ITS_BUDGET: Final[Condition] = CODECS.contains(f'"{KEEPS_BUDGET}"')
 LACKS_ENERGY: Final[Condition] = Device.birth["lacks_energy"].as_boolean()
 GROUPS: Final = _count(Device.birth["groups"])
-BUDGET_J_PER_DAY: Final[ColumnElement[float | None]] = func.coalesce(
-    Device.budget_j_per_day, func.nullif(Device.birth["budget_j_per_day"].as_float(), 0.0)
-)
+_HAS_OWN_BUDGET: Final = (OWN_BUDGET_J_PER_DAY > 0) & (OWN_BUDGET_J_PER_DAY < MAINS_J_PER_DAY)
+HAS_BUDGET: Final[Condition] = (Device.budget != MAINS) & ((Device.budget != "") | _HAS_OWN_BUDGET)
 """The operator's budget, or else the device's own."""
-HAS_BUDGET: Final[Condition] = BUDGET_J_PER_DAY < MAINS_J_PER_DAY
 
 # Device.telemetry
 HAS_BATTERY: Final[Condition] = Device.telemetry["has_battery"].as_boolean()

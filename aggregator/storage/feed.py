@@ -30,7 +30,6 @@ _OF_DEVICE: Final = (
     "revoked",
     "quarantined",
     "precision",
-    "budget_j_per_day",
     "budget",
     "display_name",
     "group",

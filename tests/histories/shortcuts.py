@@ -17,6 +17,7 @@ from aggregator.models import calibrating, quantizing
 from aggregator.storage.blobs import BlobReader
 from aggregator.storage.databases import sqlite
 from export.calibration import synthetic
+from protocol.costs import budget
 
 ids = random.Random()
 """Stands in for the system's randomness. Each history seeds it."""
@@ -63,4 +64,5 @@ def installed() -> Iterator[None]:
         patch.setattr(quantizing, "Thread", _InlineThread)
         patch.setattr(calibrating, "quantize", _remembering_quantize())
         patch.setattr(sqlite, "_writer", cache(sqlite._writer))  # the ORM compiles its writes for each engine
+        patch.setattr(budget, "AGENT_WAITING_S", 0.0)  # these devices wait for nothing, and send no telemetry to say so
         yield

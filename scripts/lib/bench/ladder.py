@@ -23,7 +23,9 @@ from aggregator.allocation import options as allocation
 from aggregator.models.falls import Drop, Rating
 from aggregator.storage.records import DeviceChoice
 from bench.harness import console, finish, limited, options, resident_peak_mb, scratch
+from edge.machine.board import processor
 from protocol.cli.terminal import shown
+from protocol.costs.budget import predicted_waiting_j
 
 DEVICES: Final = ("a", "b", "c")
 SHARES: Final = (1.0, 0.6, 0.3)
@@ -75,8 +77,9 @@ def _budgets(fleet: PhotoFleet, data: Path, results: Results) -> None:
     with _watched(fleet.aggregator.pid) as together_mb:
         devices = fleet.settled()
         results.add("aggregator.idle", data, psutil.Process(fleet.aggregator.pid).memory_info().rss / 1e6)
+        waiting_j = predicted_waiting_j(processor(), has_camera=False)
         for name, share in zip(DEVICES, SHARES, strict=True):
-            fleet.set_budget(name, ROOM * share * need_of(devices[name]).j_per_day)
+            fleet.set_budget(name, waiting_j + ROOM * share * need_of(devices[name]).j_per_day)
         placed = fleet.settled().values()
     console.print(shown(f"{data.name}: devices run {', '.join(each['precision'] for each in placed)}"))
     results.add("budgets.used", data, max(need_of(each).j_per_day / each["limit_j_per_day"] for each in placed))
@@ -87,7 +90,7 @@ def _budgets(fleet: PhotoFleet, data: Path, results: Results) -> None:
 
 def _is_on_best(device: Json, ladder: Json) -> bool:
     """Whether no higher rung that fits is as accurate as the device's own, and no lower one is better beyond chance."""
-    most_j = max(need_of(device).j_per_day, (1 - allocation.ROOM) * device["limit_j_per_day"])
+    most_j = max(need_of(device).j_per_day, (1 - allocation.ROOM) * device["decision"]["limits"]["budget"])
     fits = {each.precision for each in DeviceChoice.view(device["decision"]).needs if each.j_per_day <= most_j}
     rungs = [each for each in ladder["rungs"] if each["precision"] in fits]
     rated = {each["precision"]: Rating(0, "", each["accuracy"], each["pictures"]) for each in rungs}

@@ -84,8 +84,9 @@ def test_the_smallest_budget_covers_waiting_even_if_a_rung_fits_the_answers(ladd
 
 
 def test_measured_waiting_lowers_the_rung_and_its_noise_does_not_raise_it_again(ladder: Ladder) -> None:
+    report(ladder, waiting_j=100)
     set_budget(ladder, 600)
-    assert allowance.left_j(ladder.fleet.device("a")) == 500
+    assert allowance.left_j(ladder.fleet.device("a")) == 400
     for waiting_j in (480, 520, 470, 530, 0, 480):
         report(ladder, waiting_j=waiting_j)
         ladder.rest()
@@ -94,6 +95,47 @@ def test_measured_waiting_lowers_the_rung_and_its_noise_does_not_raise_it_again(
     assert allowance.left_j(ladder.fleet.device("a")) == 600 - 520 - 40
     report(ladder, waiting_j=400)
     assert ladder.fleet.device("a").precision == "W8A8"
+
+
+def test_the_forecast_counts_the_idle_agent_and_so_names_the_rung_that_comes(ladder: Ladder) -> None:
+    change = SetBudget(action="set_budget", joules_per_day=860)
+    (effect,) = device_changes.preview(ladder.fleet.shared, ["a"], change).effects
+    assert (effect.waiting_j_per_day, effect.awaited.precision) == (800, "W4A4")
+    set_budget(ladder, 860)
+    ladder.rest()
+    assert ladder.runs("a") == "W4A4"
+    report(ladder, waiting_j=800)
+    ladder.rest()
+    assert ladder.runs("a") == "W4A4"
+
+
+@pytest.mark.parametrize(
+    ("birth", "waiting_j", "rung"),
+    [
+        ({"inferences_per_day": 10}, 1760, "W8A8"),
+        ({}, 1760, "W4A4"),
+        (CAMERA | {"frame_mj": 2500.0}, 1000, "W8A8"),
+        (CAMERA, 1000, "W4A4"),
+    ],
+)
+def test_a_device_moves_down_only_to_save_a_real_part_of_what_is_missing(
+    ladder: Ladder, birth: dict[str, Any], waiting_j: float, rung: str
+) -> None:
+    announce(ladder, **birth)
+    report(ladder, waiting_j=waiting_j)
+    assert set_budget(ladder, 1600).warnings or rung == "W4A4"
+    ladder.rest()
+    assert ladder.runs("a") == rung
+    assert (ladder.rung("W4A4").version is None) == (rung == "W8A8"), "a rung is not made for nothing"
+
+
+def test_a_device_returns_to_its_rung_only_if_the_saving_has_become_clearly_small(ladder: Ladder) -> None:
+    set_budget(ladder, 1600)
+    for waiting_j, rung in [(2300, "W8A8"), (1700, "W4A4"), (2300, "W4A4"), (3000, "W8A8")]:
+        report(ladder, waiting_j=waiting_j)
+        ladder.rest()
+        assert ladder.runs("a") == rung
+    assert "a lower one would save only 60" in ladder.fleet.device("a").reason
 
 
 def test_a_camera_needs_one_look_a_minute_and_pays_for_its_frames(ladder: Ladder) -> None:
@@ -174,14 +216,14 @@ def test_an_older_agent_is_a_problem_only_with_a_budget(ladder: Ladder) -> None:
 
 
 def test_a_rung_that_is_being_prepared_is_no_alarm(ladder: Ladder) -> None:
-    set_budget(ladder, 60)
+    set_budget(ladder, 860)
     while ladder.runs("a") != "W4A4":
         assert not alarms(ladder)
         ladder.step()
 
 
 def test_a_rung_that_nobody_can_measure_is_an_alarm(ladder: Ladder) -> None:
-    set_budget(ladder, 60)
+    set_budget(ladder, 860)
     ladder.fleet.context.waits = (Wait(Why.NO_SCORER, "W4A4"),)
     assert [each.kind for each in alarms(ladder)] == [Kind.BUDGET]
 

@@ -10,8 +10,8 @@ from aggregator.health import Kind
 from aggregator.ladder.status import credited, of_rungs
 from aggregator.models import scores
 from aggregator.policy.reasons import Ending, Why
-from aggregator.storage.tables import Device, Model, Round
-from protocol.costs.budget import MAINS_J_PER_DAY, Budget
+from aggregator.storage.tables import Model, Round
+from protocol.costs.budget import MAINS_J_PER_DAY
 from protocol.wire.messages import DeclineReason, ModelOffer
 
 RIGHT = {"W8A8": (90, 95), "W4A4": (88, 93), "W1A4": (50, 90)}
@@ -130,12 +130,9 @@ def test_rungs_are_compared_on_the_devices_that_measured_both(ladder: Ladder) ->
     assert credited(found) == {"W8A8": 0.9, "W4A4": 0.88}
 
 
-def test_a_budget_that_an_earlier_release_stored_is_offered(ladder: Ladder) -> None:
-    ladder.join_on_budget("a", AT_TOP_J)
-    with ladder.fleet.shared.store.transaction() as session:
-        row = session.get_one(Device, "a")
-        row.budget = ""
-        row.budget_j_per_day = 1e6
-    ladder.label("a", cat=range(20))
+def test_without_fine_tuning_nobody_waits_for_a_rung_that_needs_it(ladder: Ladder) -> None:
+    ladder.join_on_budget("a", 1.0)
     ladder.rest()
-    assert Budget.parse(ladder.models["a"][-1].budget).j_per_day == 1e6
+    assert ladder.runs("a") == "W4A4"
+    assert ladder.rung("W1A4").version is None
+    assert "turned off" in ladder.fleet.device("a").choice.alternative("W1A4").objection

@@ -43,7 +43,7 @@ def test_a_budget_that_only_the_other_network_fits(ladder: Ladder) -> None:
 
 def test_a_time_limit_counts_but_not_a_budget_that_waiting_exceeds(ladder: Ladder) -> None:
     ladder.join("a", max_latency_ms=50.0)
-    ladder.join_on_budget("b", 20.0)
+    ladder.join_on_budget("b", 20.0, waiting_j=800)
     assert "MobileNetV2 is predicted to fit a" in advice(ladder)
     assert advice(ladder, "b") == ""
 

@@ -53,6 +53,15 @@ def test_all_data_of_an_older_database_is_kept(old: Path) -> None:
     store.close()
 
 
+@pytest.mark.parametrize(("joules", "text"), [(12.5, "12.5 J a day"), (0.0, "0 J a day"), (1e12, "mains")])
+def test_a_budget_in_joules_becomes_the_text_that_is_offered(old: Path, joules: float, text: str) -> None:
+    with closing(sqlite3.connect(old)) as connection, connection:
+        connection.execute("UPDATE devices SET budget_j_per_day = CASE id WHEN 'pi-1' THEN ? END", [joules])
+    with closing(Store(old)) as store, store.reading() as session:
+        rows = session.scalars(select(Device).order_by(Device.id))
+        assert [(row.budget, row.budget_j_per_day) for row in rows] == [(text, joules), ("", None)]
+
+
 def test_the_old_database_is_kept_unchanged_beside_the_new_one(old: Path) -> None:
     before = old.read_bytes()
     Store(old).close()

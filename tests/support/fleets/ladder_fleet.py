@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
-from support.fleets.fleet import ONE_CHUNK, Fleet, Opener, ScriptedDevice
+from support.fleets.fleet import ONE_CHUNK, TOPICS, Fleet, Opener, ScriptedDevice
 from support.fleets.solved_fleet import SOLVED, has, joined, ready
 
 from aggregator.api import fleet_commands
@@ -19,7 +19,8 @@ from protocol.costs.budget import MAINS_J_PER_DAY
 from protocol.model import rungs
 from protocol.model.method import STORED, TUNE
 from protocol.model.rungs import parse_rung
-from protocol.wire.messages import Cost, EnergySource, ModelOffer, Offer, Status
+from protocol.wire.messages import Cost, EnergySource, ModelOffer, Offer, Status, Telemetry
+from protocol.wire.spending import BudgetUse
 from protocol.wire.tasks import BACKGROUND, KEEPS_BUDGET, SHARED
 
 ENERGY_MJ = {"W8A8": 100.0, "W4A4": 40.0, "W1A4": 20.0}
@@ -64,9 +65,11 @@ class Ladder:
         device.say_birth(**usual | birth)
         return device
 
-    def join_on_budget(self, name: str, j_per_day: float, pictures=PICTURES, **birth) -> ScriptedDevice:
-        """Add a device whose agent keeps its budget."""
+    def join_on_budget(self, name: str, j_per_day: float, pictures=PICTURES, waiting_j=1e-9, **birth) -> ScriptedDevice:
+        """Add a device whose agent keeps its budget, and has measured what waiting takes in a day."""
         device = self.join(name, pictures, budget_j_per_day=j_per_day, **birth)
+        use = BudgetUse(waiting_j_per_day=waiting_j)
+        device.send(TOPICS.device(name, "tele"), Telemetry("idle", "", 0.0, 0, 0, 0, 0.0, budget_use=use))
         device.say_birth(codecs=(*device.birth["codecs"], KEEPS_BUDGET))
         return device
 

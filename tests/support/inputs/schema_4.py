@@ -96,5 +96,6 @@ def downgrade(connection: Connection) -> None:
     for column in LATER_COLUMNS:
         table, _, name = column.partition(".")
         connection.execute(text(f"ALTER TABLE {table} DROP COLUMN {name}"))
+    connection.execute(text("ALTER TABLE devices ADD COLUMN budget_j_per_day FLOAT"))
     connection.execute(text("CREATE INDEX ix_updates_device ON updates (device)"))
     connection.execute(text("UPDATE alembic_version SET version_num = '4'"))

@@ -1,5 +1,6 @@
-"""Schema 14: what versions and scores were made from, and indexes for a long history."""
+"""Schema 14: what versions and scores were made from, indexes for a long history, and one form of a budget."""
 
+from sqlite3 import sqlite_version_info
 from typing import Any
 
 import sqlalchemy as sa
@@ -8,6 +9,7 @@ from alembic import op
 revision = "14"
 down_revision = "13"
 
+_MAINS_J_PER_DAY = 1e12
 _INDEXES = {
     "ix_rounds_number": ("rounds", ["number"]),
     "ix_rounds_kind": ("rounds", ["kind", "number"]),
@@ -40,6 +42,19 @@ def upgrade() -> None:
         sa.Column("scores", sa.JSON(), nullable=False),
     )
     op.bulk_insert(table_of_scores, _scores_in_use())
+    _keep_budgets_as_text()
+
+
+def _keep_budgets_as_text() -> None:
+    """Budgets from before schema 12 have only their joules."""
+    without_text = sa.text("SELECT id, budget_j_per_day FROM devices WHERE budget = '' AND budget_j_per_day >= 0")
+    set_text = sa.text("UPDATE devices SET budget = :budget WHERE id = :id")
+    connection = op.get_bind()
+    for device, joules in connection.execute(without_text).all():
+        budget = "mains" if joules >= _MAINS_J_PER_DAY else f"{joules:.10g} J a day"
+        connection.execute(set_text, {"id": device, "budget": budget})
+    if connection.dialect.name != "sqlite" or sqlite_version_info >= (3, 35):  # an older one keeps the unused column
+        op.drop_column("devices", "budget_j_per_day")
 
 
 def _scores_in_use() -> list[dict[str, Any]]:
