@@ -16,6 +16,7 @@ from aggregator.dashboard import charts
 from aggregator.dashboard import device as device_page
 from aggregator.dashboard.ladder import chart
 from aggregator.dashboard.virtual_dom import drawn
+from aggregator.ladder.requests import request_rung
 from aggregator.ladder.status import RungStatus, credited, objections_for
 from aggregator.models import evaluation
 from aggregator.models.falls import Rating
@@ -62,6 +63,7 @@ def test_a_device_moves_down_only_after_the_rung_was_measured(ladder: Ladder) ->
 
 
 def test_a_rung_far_below_the_best_is_not_offered_and_explain_names_the_precision(ladder: Ladder) -> None:
+    request_rung(ladder.fleet.context, "W1A4")
     ladder.budget("a", 25)
     ladder.rest()
     assert ladder.runs("a") == "W4A4"
