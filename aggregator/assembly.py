@@ -12,7 +12,7 @@ from typing import Any
 from sqlalchemy import select
 
 from aggregator import classes
-from aggregator.config import Config, SecondaryJob
+from aggregator.config import Config, ConfigError, SecondaryJob
 from aggregator.context import Clock, FleetContext, HoldOut, JobContext, ignore
 from aggregator.ladder.sums import collected_sums
 from aggregator.leaves.client import RootClient
@@ -25,12 +25,15 @@ from aggregator.rounds import kinds, leaf, new_features
 from aggregator.rounds.paths import leaves
 from aggregator.security import secret_files
 from aggregator.settings import defaults
-from aggregator.storage import state_dir
+from aggregator.settings._plugin_settings import missing_plugins
+from aggregator.storage import entries, state_dir
 from aggregator.storage.blobs import BlobError, Blobs
 from aggregator.storage.disk_space import Keep
 from aggregator.storage.state_dir import StateDirError
 from aggregator.storage.store import Store
 from aggregator.storage.tables import MAIN, Device, Model, RoundState
+from protocol import _plugins
+from protocol.cli._entry_points import load_installed
 from protocol.wire.signing import SigningKey, VerifyKey
 from protocol.wire.topics import Topics
 
@@ -55,6 +58,8 @@ def assemble_fleet(
     `open_service` lists the errors.
     """
     jobs = configured_jobs(config)
+    for kind in _plugins.Kind:
+        load_installed(kind)
     config.state_dir.mkdir(parents=True, exist_ok=True)
     database = state_dir.database_of(config.state_dir, config.database)
     store = Store(database)
@@ -76,7 +81,10 @@ def assemble_fleet(
         )
         _require_own(store, fleet.blobs, len(jobs))
         for name, settings in jobs.items():
-            _prepare(JobContext(fleet, settings.job, name, hold_outs.get(name), settings.start))
+            context = JobContext(fleet, settings.job, name, hold_outs.get(name), settings.start)
+            if not config.root:  # a leaf has no settings to correct
+                _require_new_plugins(context)
+            _prepare(context)
         placing.place_all(fleet)
         on_failure.pop_all()
     return fleet
@@ -111,6 +119,16 @@ def connect_to_leaves(fleet: FleetContext, exchange: Exchange, submit: Submit, k
     states = {name: partial(leaves.state, context) for name, context in fleet.jobs.items()}
     fleet.leaves = Leaves(exchange, fleet.blobs, states, partial(leaves.take, fleet, submit), key)
     return fleet.leaves
+
+
+def _require_new_plugins(context: JobContext) -> None:
+    """Reject a new setting whose plug-in is missing. A fleet that has lost one starts, and reports it."""
+    with context.store.reading() as session:
+        last_settings = entries.LAST_SETTINGS.get(session) or {}
+    used_before = _plugins.SETTING.findall(" ".join(last_settings.values()))
+    for kind, name in missing_plugins(context.job):
+        if name not in used_before:
+            raise ConfigError(f"job {context.name}: {_plugins.why_missing(kind, name)}")
 
 
 def _prepare(context: JobContext) -> None:

@@ -105,7 +105,7 @@ def open_service(  # noqa: PLR0915
         card_maker: makes the files for a Raspberry Pi's card, which the web page then offers.
 
     Raises:
-        ConfigError: the hold-out file is not usable.
+        ConfigError: the hold-out file is not usable, or a new setting names a plug-in that is missing.
         StateDirError: another aggregator runs on the folder, it cannot be made, or its files are from another database.
         StoreError: the database is damaged, unreachable, in use, or from another version.
         SecretError: a key file is damaged.

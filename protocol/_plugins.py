@@ -132,14 +132,10 @@ def names(kind: Kind) -> list[str]:
     return sorted(name for its_kind, name in list(_REGISTERED) if its_kind is kind)
 
 
-def problems() -> list[str]:
-    """Say why installed plug-ins cannot be used."""
-    return list(filter(None, list(_UNUSABLE.values())))
-
-
 def codec_stages() -> tuple[str, ...]:
-    """Return the codecs to list in a birth."""
-    return tuple(names(Kind.CODEC)[:MAX_CODECS])
+    """Return the codecs to list in a birth. One that has failed is left out, so that the device gets the default."""
+    working = [name for name in names(Kind.CODEC) if not find(Kind.CODEC, name).failure]
+    return tuple(working[:MAX_CODECS])
 
 
 def why_missing(kind: Kind, name: str) -> str:

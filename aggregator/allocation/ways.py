@@ -17,8 +17,10 @@ from typing import Final
 import numpy as np
 
 from protocol import networks
+from protocol.codec._plugin import FALLBACK_RECIPE
 from protocol.codec.payload import Content, Header, decode, encode
 from protocol.codec.recipe import Recipe
+from protocol.errors import ProtocolError
 from protocol.model.architecture import Role
 from protocol.model.precision import FP32
 
@@ -75,7 +77,12 @@ def trial(architecture: str, recipe: str) -> Trial:
     for name in weights:
         tensors[name] *= rng.choice(np.array([-1, 1], dtype=np.float32), size=tensors[name].shape)
     header = Header(architecture, str(Recipe.parse(recipe).without_feedback), str(FP32), Content.DELTA, 1)
-    data = encode(header, tensors, rng)
-    read = decode(data).tensors
+    try:
+        data = encode(header, tensors, rng)
+        read = decode(data).tensors
+    except ProtocolError:
+        if not Recipe.parse(recipe).is_plugin:
+            raise
+        return trial(architecture, FALLBACK_RECIPE)  # devices use that if the plug-in is missing or fails
     lost = sum(float(((read[name] - tensors[name]) ** 2).sum()) for name in weights)
     return Trial(len(data), lost / sum(float((tensors[name] ** 2).sum()) for name in weights))

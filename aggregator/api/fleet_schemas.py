@@ -1,6 +1,6 @@
 """Response models for the fleet and its jobs."""
 
-from pydantic import BaseModel, Field
+from pydantic import BaseModel, Field, model_validator
 
 from aggregator.api.device_schemas import DEVICE, Live
 from aggregator.api.gains import GainView
@@ -41,6 +41,14 @@ class JobRequest(BaseModel):
     network: str = Field(
         default="", max_length=64, description="default: the main job's", json_schema_extra={"enum": ["", *PRETRAINED]}
     )
+
+    @model_validator(mode="before")
+    @classmethod
+    def _reject_methods(cls, body: object) -> object:
+        """Other unknown fields are ignored, but a client must not believe that it has chosen a method."""
+        if isinstance(body, dict) and (keys := sorted(body.keys() & {"recipe", "merge", "rates"})):
+            raise ValueError(f"{keys[0]}: expected none, since only the aggregator's settings choose it")
+        return body
 
 
 class JobView(BaseModel):

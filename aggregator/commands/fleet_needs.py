@@ -19,6 +19,8 @@ from aggregator.settings.defaults import NEW_FLEET
 from aggregator.settings.downlink import Downlink
 from aggregator.settings.job import Job
 from protocol import networks
+from protocol._plugins import Kind
+from protocol.cli._entry_points import load_installed
 from protocol.cli.terminal import shown
 from protocol.cli.text import plural, span
 from protocol.costs.boards import OTHER
@@ -143,6 +145,7 @@ class PlannedFleet:
             cycle = 1
             version_bytes = min(version_bytes, round(1e3 * PATCH.value * classes / MEASURED_CLASSES))
         else:
+            load_installed(Kind.CODEC)
             usual_bytes, base_bytes = (trial(job.architecture, each).payload_bytes for each in (job.recipe, down))
             epochs = job.epochs
             cycle = cycle * ceil(job.export_every / cycle)

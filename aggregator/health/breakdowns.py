@@ -7,6 +7,7 @@ from sqlalchemy import select
 
 from aggregator import classes, devices, ladder, tasks
 from aggregator.context import JobContext
+from aggregator.health._plugins import plugin_problems
 from aggregator.health.problem import Kind, Problem, Severity
 from aggregator.health.wordings import subject
 from aggregator.models import quantizing, versions
@@ -29,6 +30,7 @@ def problems(session: JobSession, context: JobContext) -> Iterator[Problem]:
     yield from _lost_files(session, context)
     yield from _lost_sums(session, context)
     yield from _missing_pictures(session, context)
+    yield from plugin_problems(session, context)
     if context.job.helpers:
         yield from _missing_under_masks(session, context)
     if not (context.lost or session.get(Pause, ())):

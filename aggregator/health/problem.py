@@ -68,6 +68,7 @@ class Kind(StrEnum):
     THROTTLED = "throttled"
     ONE_CLASS = "one-class"
     UNKNOWN_NETWORK = "unknown-network"
+    PLUGIN = "missing-plugin"
     OLD_AGENT = "old-agent"
     NO_KERNELS = "no-kernels"
 

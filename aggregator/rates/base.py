@@ -25,7 +25,7 @@ COARSEST: Final = 10.0
 
 
 class BudgetError(ValueError):
-    """The budget is too small. The message states the smallest budget that would work."""
+    """No round can open: the budget is too small, or a plug-in is missing or fails. The message says what is needed."""
 
 
 @dataclass(frozen=True, slots=True)

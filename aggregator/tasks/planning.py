@@ -12,6 +12,7 @@ from aggregator import classes
 from aggregator.context import JobContext
 from aggregator.leaves.messages import RoundTerms
 from aggregator.models.base_models import BaseModel
+from aggregator.settings._plugin_settings import usable_recipe
 from aggregator.settings.downlink import Downlink
 from aggregator.settings.job import Hours, Job
 from aggregator.storage import outbox
@@ -43,9 +44,11 @@ class Coding:
 
     def recipe(self, device: Device) -> str:
         """Return the recipe for a device's update. A device that was added later uses the first device's recipe."""
-        if not self.recipes:
-            return self.job.recipe_for(self.number, device.choice.recipe)
-        return self.recipes.get(device.id, next(iter(self.recipes.values())))
+        if self.recipes:
+            wanted = self.recipes.get(device.id, next(iter(self.recipes.values())))
+        else:
+            wanted = self.job.recipe_for(self.number, device.choice.recipe)
+        return usable_recipe(wanted, device.info.codecs)
 
 
 @dataclass(frozen=True, slots=True)

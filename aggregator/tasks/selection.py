@@ -20,6 +20,7 @@ from sqlalchemy import func, select
 from aggregator.allocation.rules import FLEET_UPLINK
 from aggregator.context import JobContext
 from aggregator.merge import MAX_UPDATES
+from aggregator.settings._plugin_settings import usable_recipe
 from aggregator.settings.job import Job
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Round, Task, TaskState, Update
@@ -105,7 +106,8 @@ def _within_uplink(session: JobSession, job: Job, number: int, turns: Sequence[D
 
     def update_bytes(device: Device) -> float:
         whole = trains_everything(job, device)
-        recipe = job.recipe_for(number, device.choice.recipe) if whole else classifier_only.RECIPE
+        own = usable_recipe(job.recipe_for(number, device.choice.recipe), device.info.codecs)
+        recipe = own if whole else classifier_only.RECIPE
         return measured.get(recipe) or float(device.choice.uses.get(FLEET_UPLINK, 0))
 
     return sum(total <= job.fleet_uplink_bytes - int(sent) for total in accumulate(map(update_bytes, turns)))

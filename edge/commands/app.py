@@ -42,6 +42,8 @@ from edge.inference.runtime import Runtime
 from edge.joining.membership import device_key, load_membership
 from edge.meters.choose import Look, probe_meters
 from edge.storage.files import MEMBERSHIP_FILE, MODELS_FOLDER, WORK_FOLDER, act_as_owner, exclusive_lock
+from protocol._plugins import Kind, codec_stages
+from protocol.cli._entry_points import load_installed
 from protocol.cli.spelling import spell
 from protocol.cli.terminal import Cell, Table, console, say, shown
 from protocol.wire.identity import Identity
@@ -299,7 +301,8 @@ def codecs(
     """
     settings = settings_of(config, state)
     update = last_update(settings.state_dir / WORK_FOLDER)
-    chosen = track(recipes or SHOWN, "measuring", console=Console(stderr=True), transient=True)
+    load_installed(Kind.CODEC)
+    chosen = track(recipes or (*SHOWN, *codec_stages()), "measuring", console=Console(stderr=True), transient=True)
     rows = [measure_codec(update, recipe) for recipe in chosen]
     if as_json:
         print(json.dumps([asdict(row) for row in rows]))

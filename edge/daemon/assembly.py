@@ -50,6 +50,8 @@ from edge.training._preference import Preference, PreferringTrainer
 from edge.training.process import Trainer
 from edge.updating.slots import Launch, Slots
 from edge.updating.updater import Updater
+from protocol._plugins import Kind
+from protocol.cli._entry_points import load_installed
 from protocol.wire.signing import VerifyKey
 from protocol.wire.topics import Topics
 
@@ -87,6 +89,7 @@ def assembled(
     config: Config, membership: Membership, journal: Journal, http: PoolManager, *, once: bool = False
 ) -> Iterator[AgentParts]:
     """Build an agent's components, and stop its trainers and meter on exit. Raises MembershipError or TrustError."""
+    load_installed(Kind.CODEC)
     device = membership.device
     folder = config.state_dir
     fallbacks = config.aggregator, journal.record.leaf, journal.record.aggregator

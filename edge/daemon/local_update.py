@@ -22,7 +22,8 @@ from edge.storage.lifecycle import Lifecycle
 from edge.storage.outbox import Entry
 from edge.training.process import FeaturesRequest, TrainingRequest
 from edge.training.task import Progress, TrainingResult, read_result
-from protocol.errors import LocalProtocolError
+from protocol._plugins import PluginError
+from protocol.errors import LocalProtocolError, RemoteProtocolError
 from protocol.model.method import Method
 from protocol.model.precision import Precision
 from protocol.model.rungs import parse_rung, precision_of
@@ -77,6 +78,8 @@ def make_update(
     try:
         with work.trainer.timesheet.timing(use, clock=time.thread_time):
             encoded = steps.encode(site, offer, trained.result)
+    except (PluginError, RemoteProtocolError) as error:  # error feedback decodes the device's own update
+        raise TaskDeclined(DeclineReason.TRAINING_FAILED, str(error)) from error
     except LocalProtocolError as error:
         raise TaskDeclined(DeclineReason.TRAINING_FAILED, f"training diverged: {error}") from error
     return _store(work, offer, trained, encoded)

@@ -16,7 +16,7 @@ from edge.storage.journal import Task
 from edge.storage.outbox import OutboxFull
 from edge.training.process import NO_TRAINER, TRAINABLE, can_train
 from edge.training.task import TrainerError
-from protocol import networks
+from protocol import _plugins, networks
 from protocol.codec.recipe import Recipe
 from protocol.errors import LocalProtocolError, RemoteProtocolError
 from protocol.model.method import Method
@@ -48,11 +48,13 @@ def check_offer(device: Device, work_folder: Path, offer: Offer) -> None:
     """Raise TaskDeclined if this device cannot do the task."""
     try:
         table = networks.parse(offer.architecture).digest
-        Recipe.parse(offer.recipe)
+        recipe = Recipe.parse(offer.recipe)
         Method.parse(offer.method)
         unknown = {str(precision) for precision in parse_several(offer.precision)}.difference(TRAINABLE)
     except RemoteProtocolError as error:
         raise TaskDeclined(DeclineReason.UNSUPPORTED, str(error)) from error
+    if recipe.is_plugin and (detail := _plugins.why_missing(_plugins.Kind.CODEC, recipe.quantizer)):
+        raise TaskDeclined(DeclineReason.UNSUPPORTED, detail)
     if offer.table not in {b"", table}:
         detail = (
             f"the layers of {offer.architecture} differ on this device: table {table.hex()[:12]}, expected"
@@ -113,7 +115,12 @@ def decline(
     level = logging.WARNING if reason in NO_FAULT else logging.ERROR
     log.log(level, "device %s, round %d: declined (%s): %s", context.device.name, offer.round, reason, detail)
     after_s = RETRY_AFTER_S[reason] if retry_after_s is None else retry_after_s
+    lacks_codec = not set(_plugins.SETTING.findall(offer.recipe)) <= set(_plugins.codec_stages())
+    if lacks_codec and reason not in NO_FAULT:
+        after_s = min(after_s, RETRY_AFTER_S[DeclineReason.BUSY])
     context.decline(offer.round, Decline(offer.task, reason, detail[: REASON.limit], after_s))
+    if lacks_codec:
+        context.announce()  # a birth without the codec makes the next offer use the default
 
 
 def decline_for_energy(context: AgentContext, offer: Offer, energy: Energy) -> None:

@@ -4,6 +4,7 @@ Layout: the length as a varint, then that many bytes, which only the plug-in und
 """
 
 from dataclasses import dataclass
+from typing import Final
 
 import numpy as np
 
@@ -15,7 +16,9 @@ from protocol.errors import Malformed, Unsupported
 from protocol.model.precision import Float32
 from protocol.wire.reader import Reader
 
-MAX_BYTES = (1 << 32) - 1
+MAX_BYTES: Final = (1 << 32) - 1
+FALLBACK_RECIPE: Final = "eden:1"
+"""The default of new fleets, which replaces a plug-in where it is missing."""
 
 
 @dataclass(frozen=True, slots=True)

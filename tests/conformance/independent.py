@@ -527,8 +527,28 @@ RECIPE = re.compile(
 )
 
 
+PLUGIN = re.compile(r"(?:ef\+)?(plugin:[a-z][a-z0-9_-]{0,31})")
+PLUGINS: dict[str, Callable[[bytes], list[float]]] = {
+    "plugin:int8": lambda data: [float(byte - 256 * (byte > 127)) for byte in data]
+}
+"""The plug-in that the vectors assume."""
+
+
+def plugin(name: str, source: Bytes, count: int, _seed: int) -> list[float]:
+    """BF-270."""
+    data = bytes(source.take(varint(source, 2**32 - 1)))
+    if name not in PLUGINS:
+        raise Refused("unsupported", name)
+    values = PLUGINS[name](data)
+    if len(values) != count:
+        raise Refused("malformed", f"{name} returned {len(values)} values")
+    return values
+
+
 def codec_of(recipe: str, columns: int = 1) -> Codec:
     """Return a decoder (source, count, seed) → values, for weights with this many values per output (BF-056)."""
+    if named := PLUGIN.fullmatch(recipe):
+        return partial(plugin, named[1])
     found = RECIPE.fullmatch(recipe)
     if found is None or not fits(found):
         raise Refused("unsupported", f"recipe {recipe!r}")

@@ -28,6 +28,7 @@ from aggregator.rounds.kinds.base import Collect, Sum, Tally
 from aggregator.rounds.kinds.weights import WeightKind, WeightSum, base_of
 from aggregator.rounds.moves import ACCEPTING, releasing
 from aggregator.rounds.steps import announced
+from aggregator.settings._plugin_settings import usable_recipe
 from aggregator.settings.downlink import Downlink
 from aggregator.settings.job import SETTLE, Job
 from aggregator.storage.store import JobSession
@@ -71,6 +72,7 @@ class Train(WeightKind):
         """Choose the codecs. Devices that train only the classifier are ignored: they send very little."""
         job = context.job
         number = current.number
+        weights.require_merge_rule(job)
         if job.rates != FIXED:
             whole = [device for device in step.devices if devices.trains_everything(job, device)]
             names = max((_profiles_of(job, number, device, step.model) for device in whole), key=len, default="")
@@ -119,7 +121,8 @@ class Train(WeightKind):
         if not devices.trains_everything(job, device):
             return ""
         codecs = set(device.info.codecs)
-        of_recipe = min((Recipe.parse(recipe).stages - codecs for recipe in job.all_recipes), key=len)
+        recipes = (Recipe.parse(usable_recipe(recipe, codecs)) for recipe in job.all_recipes)
+        of_recipe = min((recipe.stages - codecs for recipe in recipes), key=len)
         if Method.parse(job.method).stored and STORED not in codecs:
             return f"its agent does not know the job's method {job.method}"
         if lacking := of_recipe or Downlink.parse(job.downlink).stages - codecs:

@@ -97,6 +97,7 @@ class Tune(WeightKind):
         return place.into(terms)
 
     def prepare(self, context: JobContext, current: Round, step: Step) -> None:
+        weights.require_merge_rule(context.job)
         place = schedule.of_round(current, step.model)
         current.coding = _coding(context, current, step, place)
         current.note = f"{step.rung} is being fine-tuned, step {place.done + 1} of {place.rounds}"

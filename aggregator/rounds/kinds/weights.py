@@ -14,15 +14,17 @@ from aggregator.merge.robust import Entry, Merging, merge_robustly
 from aggregator.merge.robust.clipping import whole_norm
 from aggregator.merge.serialization import from_bytes, to_bytes
 from aggregator.models.falls import Drop
-from aggregator.rates.base import Reach
+from aggregator.rates.base import BudgetError, Reach
 from aggregator.rounds import adaptive_rates, gate
 from aggregator.rounds.kinds.base import Checked, RoundKind, Sum
 from aggregator.rounds.moves import move
+from aggregator.settings.job import Job
 from aggregator.storage.blobs import BlobError
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Model, Round, RoundState, Update
 from aggregator.tasks import classifier_only, quarantine
 from aggregator.tasks.view import Part
+from protocol import _plugins
 from protocol.codec.payload import CodedPayload, Content, Header, fp32_bytes, read, read_header
 from protocol.codec.recipe import Recipe
 from protocol.errors import Malformed, Refusal, RemoteProtocolError
@@ -137,6 +139,13 @@ class WeightKind(RoundKind):
             raise Malformed(f"sum of network {total.architecture}: expected {architecture}")
         if total.vote != context.job.vote:
             raise Malformed(f"sum with vote = {total.vote}: expected {context.job.vote}")
+
+
+def require_merge_rule(job: Job) -> None:
+    """Raise BudgetError, which pauses the job, if its rule is a missing plug-in. The mean might be unsafe instead."""
+    merging = Merging.parse(job.merge)
+    if merging.is_plugin and (problem := _plugins.why_missing(_plugins.Kind.MERGE_RULE, merging.rule)):
+        raise BudgetError(problem)
 
 
 def checked_header(offer: Offer, data: bytes) -> Header:

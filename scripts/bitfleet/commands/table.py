@@ -107,9 +107,11 @@ OF_THE_AGENT: Final = frozenset({"classify", "measure", "run", "camera", "doctor
 AGENT_FILES: Final = (
     "__init__.py",
     "__main__.py",
+    "_codec_checks.py",
     "_own_packages.py",
     "cli.py",
     "errors.py",
+    "methods.py",
     "commands/__init__.py",
     "commands/table.py",
     "commands/with_model.py",

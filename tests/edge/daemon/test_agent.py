@@ -587,6 +587,8 @@ def test_offers_it_cannot_do_are_declined_with_their_reasons(device: Device, agg
         "architecture": ({"architecture": "vgg:width=1"}, DeclineReason.UNSUPPORTED),
         "precision": ({"precision": "W8A4"}, DeclineReason.UNSUPPORTED),
         "recipe": ({"recipe": "zip"}, DeclineReason.UNSUPPORTED),
+        "file": ({"recipe": "ternary.py:Ternary"}, DeclineReason.UNSUPPORTED),
+        "plugin": ({"recipe": "plugin:absent"}, DeclineReason.UNSUPPORTED),
         "no-base": ({"base": bytes(32)}, DeclineReason.DOWNLOAD_FAILED),
         "base-size": ({"base_bytes": 1 << 30}, DeclineReason.DOWNLOAD_FAILED),
         "other-base": ({"architecture": SPEC.replace("0.0625", "0.125")}, DeclineReason.UNSUPPORTED),
