@@ -162,7 +162,7 @@ def _load(kind: Kind, path: Path, attribute: str | None) -> object:
 
 def _pickled(plugin: Plugin) -> bytes:
     """Pickle an object with the code of the user's modules, which the machines of a cluster may lack."""
-    by_value = [module for module in list(sys.modules.values()) if _is_users(module)]
+    by_value = {module for module in list(sys.modules.values()) if _is_users(module)}  # some have two names
     for module in by_value:
         cloudpickle.register_pickle_by_value(module)
     try:

@@ -2,10 +2,12 @@
 
 # ruff: noqa: ARG002 (the interfaces fix the arguments)
 
+import sys
 import threading
 from concurrent.futures import Future
 from dataclasses import replace
 from functools import partial
+from importlib import import_module
 from pathlib import Path
 
 import bitfleet
@@ -18,6 +20,9 @@ from bitfleet.simulation.checkpoint import ResidualFolder
 from bitfleet.simulation.pool import WorkerPool
 from support.inputs import own_methods
 from support.inputs.own_methods import EqualMean, Rising, Ternary
+from support.inputs.plugins import on_path
+
+from protocol._plugins import codec_stages
 
 FILE = Path(own_methods.__file__)
 SETUP = Setup(
@@ -173,6 +178,19 @@ def test_a_name_that_is_taken_gets_a_number_until_the_simulation_ends():
             first = Ternary()
             names = [own.setting("recipe", codec) for codec in (first, Ternary(), first, f"ef+{FILE}:Ternary")]
         assert names == ["plugin:ternary", "plugin:ternary-2", "plugin:ternary", "ef+plugin:ternary-3"]
+
+
+def test_a_codec_travels_with_the_code_of_a_module_that_workers_lack(tmp_path, monkeypatch):
+    (tmp_path / "beside_my_script.py").write_text(FILE.read_text())
+    with monkeypatch.context() as patch, OwnMethods() as own:
+        patch.syspath_prepend(tmp_path)
+        module = import_module("beside_my_script")
+        patch.setitem(sys.modules, "its_second_name", module)
+        own.setting("recipe", module.Ternary())
+        carried = own.carried(codec_stages)
+    del sys.modules["beside_my_script"]
+    with on_path(tmp_path / "nothing"):
+        assert carried() == ("plugin:ternary",)
 
 
 def test_the_fingerprint_follows_the_code_and_the_state(tmp_path):
