@@ -7,6 +7,7 @@ from sqlalchemy import select
 from aggregator.context import JobContext
 from aggregator.health.problem import Kind, Problem, Severity
 from aggregator.health.wordings import subject
+from aggregator.rates import FIXED
 from aggregator.settings._plugin_settings import missing_plugins
 from aggregator.storage import columns
 from aggregator.storage.job_state import stored_devices
@@ -32,7 +33,7 @@ def plugin_problems(session: JobSession, context: JobContext) -> Iterator[Proble
 
 def _devices_without_codec(session: JobSession, context: JobContext) -> Iterator[Problem]:
     recipes = [Recipe.parse(recipe) for recipe in context.job.all_recipes]
-    if not all(recipe.is_plugin for recipe in recipes):
+    if context.job.rates != FIXED or not all(recipe.is_plugin for recipe in recipes):
         return
     lacks_all = (~stored_devices.has_capability(recipe.quantizer) for recipe in recipes)
     lacking = select(Device.id).where(Device.job == context.name, ~Device.revoked, columns.HAS_SAMPLES, *lacks_all)

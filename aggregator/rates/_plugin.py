@@ -54,6 +54,9 @@ def _recipe(plugin: Plugin, choice: object) -> str:
     if not isinstance(choice, str):
         raise plugin.error(f"bits returned {choice!r:.48}: expected {LOWEST} to {HIGHEST}, or a recipe")
     try:
-        return str(Recipe.parse(choice))
+        recipe = Recipe.parse(choice)
     except Unsupported as error:
         raise plugin.error(f"bits returned {error}") from error
+    if recipe.is_plugin and (problem := _plugins.why_missing(Kind.CODEC, recipe.quantizer)):
+        raise plugin.error(f"bits returned {recipe}, but {problem}")
+    return str(recipe)

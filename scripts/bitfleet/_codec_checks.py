@@ -18,7 +18,7 @@ SEED: Final = 0x123456789ABCDEF0
 """Seeds have 64 bits, which is more than some generators accept."""
 MEMORY_FACTOR: Final = 8
 """A device encodes beside its trainer, and the aggregator decodes whatever a device sends."""
-LARGE: Final = (1 << 18, 1)
+LARGE: Final = (512, 512)
 """Large enough that a codec's tables do not count."""
 DAMAGED_BYTES: Final = 16
 """Lengths and counts come first."""

@@ -42,6 +42,8 @@ from protocol.model.precision import FP32, Float32, Precision, UInt8
 
 SLICE_BYTES: Final = 1 << 23
 """Size of a float32 slice across all devices. A rule needs several times as much memory."""
+_LARGEST_CHANGE: Final = 1e6
+"""Far above any weight. A plug-in must not make a model that cannot be encoded for the next round."""
 _ONES: Final = np.array([-1, 1], dtype=np.float32)
 
 Column = tuple[str, str]
@@ -359,6 +361,8 @@ class _Work:
         try:
             rule = _plugins.find(Kind.MERGE_RULE, self._merging.rule)
             delta_N = rule.array("merge", updates_KN.shape[1:], updates_KN, pictures_K).astype(np.float64)
+            if (peak := np.abs(delta_N).max()) > _LARGEST_CHANGE:
+                raise rule.error(f"merge returned a change of {peak:g}: expected at most {_LARGEST_CHANGE:g}")
         except PluginError as error:
             raise MergeError(str(error)) from error
         deltas = np.split(delta_N, np.cumsum([base_N.size for base_N in bases.values()])[:-1])

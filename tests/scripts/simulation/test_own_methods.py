@@ -161,6 +161,8 @@ def fail(*_):
         ("merge", broken(EqualMean, merge=fail), "merge rule plugin:broken: merge raised KeyError"),
         ("merge", broken(EqualMean, merge=lambda _, rows, __: rows), r"plugin:broken: merge returned shape \(5, "),
         ("merge", broken(EqualMean, merge=lambda _, rows, __: rows[0] + np.nan), "broken: merge returned NaN"),
+        ("merge", broken(EqualMean, merge=lambda _, rows, __: rows[0] + 1e35), "broken: merge returned a change of"),
+        ("rates", broken(Rising, bits=lambda *_: "plugin:absent"), "broken: bits .* codec plugin:absent is not inst"),
         ("rates", broken(Rising, bits=fail), "bit policy plugin:broken: bits raised KeyError"),
         ("rates", broken(Rising, bits=lambda *_: [2, 2]), "plugin:broken: bits returned 2 values"),
         ("rates", broken(Rising, bits=lambda *_: np.nan), "plugin:broken: bits returned nan: expected 1 to 8"),
