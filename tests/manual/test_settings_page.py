@@ -10,6 +10,7 @@ from support.commands.documents import PAGES, Block, blocks, rows, section
 from aggregator import config as aggregator
 from edge import config as edge
 from edge.settings.camera import CameraConfig
+from protocol.cli._entry_points import GROUPS
 
 PAGE = "docs/reference/settings.md"
 NETWORK = 'architecture = "cnn4:width=0.5,input=1x28x28,classes=10"\n'
@@ -61,5 +62,7 @@ def test_an_example_of_settings_is_accepted(block: Block, tmp_path: Path) -> Non
         edge.read_config(path)
     elif block.file == "bitfleet.toml":
         edge.read_config(None, tomllib.loads(block.text)["settings"])
+    elif block.file == "pyproject.toml":
+        assert tomllib.loads(block.text)["project"]["entry-points"].keys() <= set(GROUPS.values())
     else:
         aggregator.load(path, environment={})
