@@ -12,6 +12,8 @@ from sqlalchemy import func, select
 
 from aggregator import rounds as rounds_of_jobs
 from aggregator.api import fleet_commands
+from aggregator.api._round_figures import result_of
+from aggregator.api._round_results import RoundResult
 from aggregator.api.auth import ApiDep, JobApiDep
 from aggregator.api.paging import ALL, PAGED, NewestFirst, Page, PagerDep, Window, page_of, view
 from aggregator.api.routing import (
@@ -69,6 +71,7 @@ class RoundView(BaseModel):
     tasks: dict[str, int] = Field(description="how many offers are in each state")
     update_bytes: int
     update_fp32_bytes: int
+    result: RoundResult | None = Field(default=None, description="loss, accuracy, bits, bytes and energy, on request")
 
 
 class LeafPart(BaseModel):
@@ -300,10 +303,20 @@ def update_views(
 
 
 @reading.get("/rounds", responses=PAGED | MISSING)
-def rounds(api: JobApiDep, pager: PagerDep, *, newest_first: NewestFirst = False) -> list[RoundView]:
+def rounds(
+    api: JobApiDep,
+    pager: PagerDep,
+    *,
+    newest_first: NewestFirst = False,
+    results: Annotated[bool, Query(description="whether to add each round's result, which takes longer")] = False,
+) -> list[RoundView]:
     """Rounds, in pages."""
     with api.context.store.reading() as session:
-        return pager.show(round_views(session, pager.window, newest_first=newest_first))
+        page = round_views(session, pager.window, newest_first=newest_first)
+        if results:
+            for each in page.rows:
+                each.result = result_of(session, api.context, session.get_one(Round, each.number))
+        return pager.show(page)
 
 
 @reading.get("/rounds/{number}", responses=MISSING)

@@ -1,8 +1,14 @@
 """Commands that list and control rounds, and show their privacy cost."""
 
+import sys
+from typing import Annotated
+
+import typer
 from rich.console import Group, RenderableType
 from rich.text import Text
 
+from aggregator.api._round_results import COLUMNS, RoundResult, rounds_as_csv
+from aggregator.api.client import ClientError
 from aggregator.api.round_words import round_kind, round_state, training_facts, training_state, training_title
 from aggregator.api.words import Json, at, size
 from aggregator.commands.console import JobOption, JsonOption, Server, query, show
@@ -10,13 +16,29 @@ from protocol.cli.spelling import spell
 from protocol.cli.terminal import Table, say, shown
 
 
-def rounds(server: Server, as_json: JsonOption = False, job: JobOption = "main") -> None:
+def rounds(
+    server: Server,
+    as_json: JsonOption = False,
+    job: JobOption = "main",
+    csv: Annotated[bool, typer.Option("--csv", help="Print each round's loss, accuracy and costs as CSV.")] = False,
+) -> None:
     """List rounds with their updates and bytes, and what recent fine-tuning has gained and cost."""
-    found = server.every(query("/rounds", job=job))
+    if csv and as_json:
+        raise typer.BadParameter("give either --csv or --json")
+    found = server.every(query("/rounds", job=job, results=csv or as_json or None))
+    if csv:
+        sys.stdout.buffer.write(rounds_as_csv(map(_result, found)).encode())
+        return
     show(found, round_table, as_json=as_json)
     if not as_json and found and "summary" in found[0]:  # an older aggregator has neither
         for training in reversed(server.get(query("/trainings", job=job))):
             show(training, _training, as_json=False)
+
+
+def _result(row: Json) -> RoundResult:
+    if "result" not in row:
+        raise ClientError("--csv needs a newer aggregator: upgrade it, or use --json")
+    return RoundResult(**{column: row["result"][column] for column in COLUMNS})
 
 
 def round_table(answer: list[Json]) -> RenderableType:

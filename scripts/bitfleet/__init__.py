@@ -14,6 +14,9 @@ from typing import TYPE_CHECKING, Final
 from bitfleet._own_packages import hiding_file as _hiding_file
 
 if TYPE_CHECKING:
+    from bitfleet._comparing import compare
+    from bitfleet._results import Results, RoundResult, SystemResult
+    from bitfleet._simulating import simulate
     from bitfleet.client import Device, Fleet, Status, connect
     from bitfleet.errors import Error
     from bitfleet.evaluation import ClassResult, Evaluation, Prediction
@@ -39,17 +42,25 @@ __all__ = [
     "Model",
     "NetworkResult",
     "Prediction",
+    "Results",
     "RoundInfo",
+    "RoundResult",
     "Rung",
     "Status",
+    "SystemResult",
     "Training",
     "check_codec",
+    "compare",
     "connect",
     "device",
     "learn",
     "load",
+    "simulate",
 ]
 _MODULES: Final = {
+    "_comparing": ("local-fleet", {"compare"}),
+    "_results": ("local-fleet", {"Results", "RoundResult", "SystemResult"}),
+    "_simulating": ("local-fleet", {"simulate"}),
     "client": ("aggregator", {"Device", "Fleet", "Status", "connect"}),
     "errors": ("edge", {"Error"}),
     "evaluation": ("edge", {"ClassResult", "Evaluation", "Prediction"}),

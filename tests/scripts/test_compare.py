@@ -12,7 +12,9 @@ import pytest
 from bitfleet.commands.compare import compare
 from bitfleet.samples import handwritten
 from bitfleet.simulation import Setup, SimulationError
-from bitfleet.simulation.comparison import Row, chance_note, chart, network_for, setups_for
+from bitfleet.simulation._chart import chart
+from bitfleet.simulation._summary import SystemResult
+from bitfleet.simulation.comparison import chance_note, network_for, setups_for
 from bitfleet.simulation.partition import load_both
 from bitfleet.simulation.pretrained_comparison import systems_for
 from PIL import Image
@@ -51,11 +53,11 @@ def test_precisions_replace_those_of_the_systems_that_quantize() -> None:
 
 
 def test_the_chart_names_its_chip_and_results_at_chance_get_a_note() -> None:
-    poor, good = (Row("fbq", "W1A8", share, (share, share), 1, 1, 1, 1, 1, 1) for share in (0.55, 0.7))
+    poor, good = (SystemResult("fbq", "W1A8", share, (share, share), 1, 1, 1, 1, 1, 1) for share in (0.55, 0.7))
     labels_N = np.arange(100) % 2
     assert "guessing (50%)" in chance_note([poor], labels_N)
     assert chance_note([poor, good], labels_N) == ""
-    assert b"45 nm chip" in chart([poor], "title", "svg")
+    assert b"45 nm chip" in chart([poor], [], "title", "svg")
 
 
 def test_pretrained_rungs_below_four_bits_train_alone() -> None:
@@ -66,7 +68,7 @@ def test_pretrained_rungs_below_four_bits_train_alone() -> None:
 @pytest.mark.parametrize(
     ("options", "why"),
     [
-        ({"rounds": 3}, "--start sets the network"),
+        ({"rounds": 3}, "start sets the network"),
         ({"precisions": "W4A32"}, "W4A32: expected some of W8A8"),
         ({"devices": 500}, "a picture for each of 500 devices"),
     ],

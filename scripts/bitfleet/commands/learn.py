@@ -1,7 +1,6 @@
 """`bitfleet learn`: make a model from a folder, without a server."""
 
 import json
-import logging
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import asdict
@@ -14,6 +13,7 @@ import typer
 
 from bitfleet import learning
 from bitfleet.commands import _best_model
+from bitfleet.commands._warnings import warnings_shown
 from bitfleet.commands.evaluate import require_writable
 from bitfleet.errors import Error, as_error
 from bitfleet.local._search import USUAL_MINUTES
@@ -176,20 +176,10 @@ def _checked(out: Path | None) -> Path:
     return file
 
 
-class _Warnings(logging.Handler):
-    def emit(self, record: logging.LogRecord) -> None:
-        say(record.getMessage(), label="warning", style="yellow", stderr=True)
-
-
 @contextmanager
 def _reporting() -> Iterator[OnProgress]:
-    handler = _Warnings(logging.WARNING)
-    learning.log.addHandler(handler)
-    try:
-        with status_line(console(stderr=True), "looking at the pictures") as progress:
-            yield progress
-    finally:
-        learning.log.removeHandler(handler)
+    with warnings_shown(), status_line(console(stderr=True), "looking at the pictures") as progress:
+        yield progress
 
 
 def _table(model: Model, inferences: int) -> Table:

@@ -12,8 +12,8 @@ from aggregator.config import Config
 from aggregator.context import ignore
 from aggregator.ladder.sums.wanted_sums import PACE_S
 from aggregator.members import joining
-from aggregator.models import quantizing
-from aggregator.storage.tables import MAIN
+from aggregator.models import quantizing, versions
+from aggregator.storage.tables import MAIN, TOP_RUNG, Export, Model
 from aggregator.uplink import handlers
 from bitfleet.local.stand_in import key_of, manifest_of
 from bitfleet.local.stepper import Clock, QuantizingProgress, Stepper
@@ -94,6 +94,14 @@ class Aggregator:
             if not (has_moved or has_quantized or quantizing.is_running(self.context)):
                 break
         return self._offers
+
+    def made(self, rung: str) -> tuple[Model, Export] | None:
+        """Return a rung's version and file, even if it is too inaccurate for the fleet. None if it was not made."""
+        with self.context.store.reading() as session:
+            released = versions.released(session)
+            version = released.get(rung, released[TOP_RUNG])
+            file = session.get(Export, (version.version, rung))
+        return (version, file) if file and version.held_out else None
 
     def rounds(self, devices: Mapping[str, Worker]) -> Iterator[dict[str, Offer]]:
         """Yield each round's offers, and then let the devices work on them, until the fleet is at rest."""

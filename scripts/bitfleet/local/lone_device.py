@@ -95,12 +95,7 @@ class LoneDevice:
             return next(each for each in of_rungs(session, context) if each.rung == rung)
 
     def made(self, rung: str) -> tuple[Model, Export] | None:
-        """Return a rung's version and file, even if it is too inaccurate for the fleet. None if it was not made."""
-        with self._fleet.context.store.reading() as session:
-            released = versions.released(session)
-            version = released.get(rung, released[TOP_RUNG])
-            file = session.get(Export, (version.version, rung))
-        return (version, file) if file and version.held_out else None
+        return self._fleet.made(rung)
 
     def objection(self, rung: str) -> str:
         """Say why a fleet would not give this rung to a device. Empty if it would."""

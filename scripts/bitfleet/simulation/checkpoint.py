@@ -3,6 +3,7 @@
     <digest>.checkpoint   everything that round n + 1 needs; removed when the run is finished
     <digest>.residuals    a folder with the devices' residuals; also removed at the end
     <digest>.model        the final calibrated model, a `GlobalModel` file
+    <digest>.fleet        of a pretrained fleet: its rounds and ONNX files, a `FleetResult`
     <digest>.json         the outcome; a run that has one is finished
 
 A checkpoint is an uncompressed `.npz` archive, whose checksums detect damage.
@@ -24,8 +25,10 @@ from pathlib import Path
 from typing import Any, Final, Self
 
 import numpy as np
+from pydantic import TypeAdapter
 
 from aggregator.merge.global_model import GlobalModel, ModelError
+from bitfleet.simulation._fleet_log import FleetResult
 from bitfleet.simulation.downlink import Chain
 from bitfleet.simulation.rates import Past
 from bitfleet.simulation.setup import Outcome, Setup, SimulationError
@@ -182,6 +185,10 @@ class CheckpointFolder:
         return self.folder / f"{self.setup.digest}.model"
 
     @property
+    def fleet(self) -> Path:
+        return self.folder / f"{self.setup.digest}.fleet"
+
+    @property
     def residuals(self) -> ResidualFolder:
         return ResidualFolder(self.folder.absolute() / f"{self.setup.digest}.residuals")
 
@@ -223,7 +230,16 @@ class CheckpointFolder:
             raise SimulationError(f"{self.outcome}: cannot be read as an outcome: {error}") from error
         if outcome.setup != self.setup:
             raise SimulationError(f"{self.outcome}: outcome of another setup, {outcome.setup.digest}")
-        return outcome
+        return None if self.setup.start and not self.fleet.exists() else outcome  # earlier releases kept no rounds
+
+    def keep_fleet_result(self, result: FleetResult) -> None:
+        self._write(self.fleet, TypeAdapter(FleetResult).dump_json(result))
+
+    def fleet_result(self) -> FleetResult:
+        try:
+            return TypeAdapter(FleetResult).validate_json(self.fleet.read_bytes())
+        except ValueError as error:
+            raise SimulationError(f"{self.fleet} is damaged: delete it, and the run starts over") from error
 
     def finish(self, outcome: Outcome, model: GlobalModel) -> None:
         """Store the outcome and the model, then remove the checkpoint. A crash in between repeats the last round."""
@@ -234,7 +250,7 @@ class CheckpointFolder:
         self.lock.unlink(missing_ok=True)
 
     def clear(self) -> None:
-        for path in (self.outcome, self.model, self.checkpoint):
+        for path in (self.outcome, self.model, self.fleet, self.checkpoint):
             path.unlink(missing_ok=True)
         self.residuals.clear()
 

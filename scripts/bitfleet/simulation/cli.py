@@ -12,31 +12,27 @@
 To resume after an interruption, run the same command again.
 """
 
-import json
 import os
-import re
 import sys
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, Any, ClassVar, Final
+from typing import Annotated, ClassVar, Final
 
 import typer
 from rich.console import Console
 
+import bitfleet
 from aggregator.settings.presets import PRESETS
 from bitfleet.cli import as_script
+from bitfleet.commands._warnings import warnings_shown
 from bitfleet.machine.extension import in_checkout
-from bitfleet.samples import PACKAGED
-from bitfleet.simulation import Interrupted, Setup, SimulationError, default_fleet, forget, run
+from bitfleet.simulation import Interrupted, SimulationError
 from bitfleet.simulation.report import plot, table
-from bitfleet.simulation.setup import TIERS, Tier
+from bitfleet.simulation.setup import Tier
 from edge.storage.files import write_atomic
-from protocol import networks
-from protocol.cli.spelling import spell
-from protocol.model.precision import join, parse_several
-from protocol.privacy import votes
 
 FOLDER: Final = in_checkout("simulations")
+CsvOption = Annotated[Path | None, typer.Option("--csv", help="Write a row for each round to this file.")]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -90,7 +86,9 @@ class Changes:
     ] = None
     recipe: Annotated[
         str | None,
-        typer.Option(help="Encoding of updates: fp32, sign, eden:1, stc:0.01, …; ef+ adds error feedback."),
+        typer.Option(
+            help="Encoding of updates: fp32, sign, eden:1, stc:0.01, …, or FILE.py:CLASS; ef+ adds error feedback."
+        ),
     ] = None
     vote: Annotated[
         bool | None,
@@ -104,14 +102,14 @@ class Changes:
         str | None,
         typer.Option(
             help="Policy that picks each round's recipe and downlink: fixed, feddq:STEP, adaquantfl:LEVELS,"
-            " dadaquant:LEVELS, fedaq:JOULES or best:JOULES per round; +rc adds an entropy coder."
+            " dadaquant:LEVELS, fedaq:JOULES or best:JOULES per round, or FILE.py:CLASS; +rc adds an entropy coder."
         ),
     ] = None
     merge: Annotated[
         str | None,
         typer.Option(
             help="How updates are merged: mean, clip:NORM or clip:median, median, trimmed:SHARE, krum:F or"
-            " multi-krum:F, or clip:… + one of these."
+            " multi-krum:F, or clip:… + one of these, or FILE.py:CLASS."
         ),
     ] = None
     attack: Annotated[
@@ -177,6 +175,7 @@ def simulate(
     plot_file: Annotated[
         Path | None, typer.Option("--plot", help="Draw accuracy over rounds into this .svg or .png file.")
     ] = None,
+    csv_file: CsvOption = None,
 ) -> None:
     """Simulate fleets on this machine, without a network, and print the results.
 
@@ -188,51 +187,34 @@ def simulate(
     is a pretrained fleet of 3 devices.
     """
     given = {name: value for name, value in vars(changes).items() if value not in {None, ""}}
-    if changes.evaluate:
-        given["evaluate"] = tuple(changes.evaluate.split(","))
-    if tier is Tier.DEFAULT:
-        if plot_file:
-            raise SimulationError("--plot: expected none for a pretrained fleet, whose rounds are of several kinds")
-        usual = {"start": TIERS[tier].start, "devices": TIERS[tier].devices} | ({"pictures": 0} if changes.data else {})
-        given = default_fleet.completed(usual | given, preset)
-    elif changes.start:
-        raise SimulationError(f"--start {changes.start}: expected --tier default with it")
-    else:
-        given = _preset(preset) | ({"pictures": 0} if changes.data not in PACKAGED | {None} else {}) | given
-    setups = setups_of(TIERS[tier], seeds, given)
-    if fresh:
-        forget(setups, folder)
     try:
-        outcomes = run(setups, folder, workers, device, show=True, cluster=cluster)
+        with warnings_shown():
+            results = bitfleet.simulate(
+                tier=tier,
+                preset=preset,
+                seeds=seeds_of(seeds),
+                workers=workers,
+                cluster=cluster,
+                device=device,
+                folder=folder,
+                fresh=fresh,
+                progress=True,
+                **given,
+            )
     except Interrupted as interrupted:
         print(f"simulate: {interrupted}", file=sys.stderr)
         raise typer.Exit(130) from None
+    outcomes = results._outcomes  # noqa: SLF001 (this table is older than `Results`, and says more about one system)
     label = "smoke run, not tier r" if tier is Tier.SMOKE else f"tier {tier}"
     Console().print(table(outcomes, label))
     if json_file:
-        _write(json_file, (json.dumps([outcome.to_json() for outcome in outcomes], indent=1) + "\n").encode())
-    if plot_file:
-        _write(plot_file, plot(outcomes, label, plot_file.suffix.removeprefix(".")))
-
-
-def setups_of(base: Setup, seeds: str, given: dict[str, Any]) -> list[Setup]:
-    """Make a setup for each seed: apply the given values (unless None) to the tier, and adjust dependent fields."""
-    fields = asdict(base) | {name: value for name, value in given.items() if value is not None}
-    if given.get("evaluate") is None:
-        fields["evaluate"] = tuple(str(precision) for precision in parse_several(fields["precision"]))
-    if fields["private"]:
-        network = networks.parse(fields["network"]).spec
-        fields["network"] = (
-            network if "norm=group" in network else re.sub(r"(,codes=|$)", r",norm=group\1", network, count=1)
-        )
-        fields["recipe"] = votes.RECIPE
-    for name, bound in (("last", "rounds"), ("judged", "rounds"), ("sampled", "devices")):
-        if given.get(name) is None:
-            fields[name] = min(fields[name], fields[bound])
-    try:
-        return [replace(Setup(**fields), seed=seed) for seed in seeds_of(seeds)]
-    except ValueError as error:
-        raise SimulationError(str(error)) from error
+        write_file(json_file, results.as_json().encode())
+    if csv_file:
+        write_file(csv_file, results.as_csv().encode())
+    if plot_file and tier is Tier.DEFAULT:
+        results.plot(plot_file)
+    elif plot_file:
+        write_file(plot_file, plot(outcomes, label, plot_file.suffix.removeprefix(".")))
 
 
 def seeds_of(seeds: str) -> list[int]:
@@ -241,19 +223,7 @@ def seeds_of(seeds: str) -> list[int]:
     return list(map(int, seeds.split(",")))
 
 
-def _preset(name: str | None) -> dict[str, Any]:
-    """Return the setup fields that a preset defines."""
-    if name is None:
-        return {}
-    if "," in name:
-        raise SimulationError(f"preset {name!r}: expected one; '{spell('compare')}' takes several")
-    if name not in PRESETS:
-        raise SimulationError(f"preset {name!r}: expected one of {', '.join(PRESETS)}")
-    preset = PRESETS[name]
-    return preset.ways | ({"precision": join(preset.precisions)} if preset.learns_steps else {})
-
-
-def _write(path: Path, data: bytes) -> None:
+def write_file(path: Path, data: bytes) -> None:
     try:
         write_atomic(path, data, mode=0o644)
     except OSError as error:

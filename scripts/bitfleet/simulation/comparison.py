@@ -1,52 +1,45 @@
-"""Compares presets with plain averaging on one data set: their setups, one table and one chart."""
+"""Compares presets with plain averaging on one data set: their setups, and one table."""
 
-import io
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from math import sqrt
 from pathlib import Path
-from statistics import mean
 from typing import Final
 
 import numpy as np
 from PIL import Image
 
 from aggregator.settings.presets import PRESETS, Preset
-from bitfleet.simulation.report import bits_per_parameter
-from bitfleet.simulation.setup import Outcome, Setup, SimulationError
+from bitfleet.simulation._summary import SystemResult
+from bitfleet.simulation.setup import Setup, SimulationError
 from edge.data.dataset import Labels
 from edge.data.fit import is_grey
 from edge.data.load import open_source
 from edge.data.source import StoredArray, StoredFiles
 from protocol import networks
 from protocol.cli.terminal import Table
-from protocol.costs.energy import MJ_PER_J, inference_energy, model_bytes
 from protocol.model.precision import Precision, join
 
 PLAIN: Final = "plain averaging"
+DEFAULT: Final = "default"
 SIDES: Final = (16, 128)
 """Larger pictures are scaled down: a network from scratch gains nothing by them, and takes far longer."""
 SMALL_STEM: Final = 48
 """Up to this side, the first layer keeps the resolution, as is usual on CIFAR-10."""
 SAMPLED: Final = 32
-
-
-@dataclass(frozen=True)
-class Row:
-    """A system at one precision, as means over the seeds. Energy is modelled; traffic is of all rounds and devices."""
-
-    system: str
-    precision: str
-    accuracy: float
-    accuracy_range: tuple[float, float]
-    bits_up: float
-    up_bytes: float
-    down_bytes: float
-    radio_j: float
-    model_bytes: int
-    inference_mj: float
-    why_untrained: str = ""
+COLUMNS: Final = (
+    "system",
+    "runs",
+    "accuracy",
+    "range",
+    "bits up",
+    "MB up",
+    "MB down",
+    "radio J",
+    "model kB",
+    "µJ a picture",
+)
 
 
 def network_for(data: Path, width: float, side: int | None) -> str:
@@ -94,75 +87,36 @@ def setups_for(plain: Setup, presets: Sequence[str], precisions: Sequence[Precis
     return found
 
 
-def rows_of(system: str, outcomes: Sequence[Outcome]) -> Iterator[Row]:
-    """Summarize the seeds of one setup."""
-    setup = outcomes[0].setup
-    network = networks.parse(setup.network)
-    for name in setup.evaluate:
-        accuracies = [each.mean(name) for each in outcomes]
-        precision = Precision.parse(name)
-        yield Row(
-            system=system,
-            precision=name,
-            accuracy=mean(accuracies),
-            accuracy_range=(min(accuracies), max(accuracies)),
-            bits_up=mean(bits_per_parameter(setup, each.up_bytes) for each in outcomes),
-            up_bytes=mean(sum(each.up_bytes) for each in outcomes),
-            down_bytes=mean(sum(each.down_bytes) for each in outcomes),
-            radio_j=mean(sum(each.up_mj) + sum(each.down_mj) for each in outcomes) / MJ_PER_J,
-            model_bytes=model_bytes(network, precision),
-            inference_mj=inference_energy(network, precision).total_mj,
-        )
+def name_of(settings: Iterable[str]) -> str:
+    """Name a system after the settings that make it differ."""
+    return " ".join(each.removeprefix("plugin:") for each in settings if each)
 
 
-def chance_note(rows: Sequence[Row], labels_N: Labels) -> str:
+def chance_note(rows: Sequence[SystemResult], labels_N: Labels) -> str:
     """Warn if no system beats the most common class of the test pictures by two standard errors. Otherwise empty."""
     chance = float(np.bincount(labels_N).max() / len(labels_N))
     if max(row.accuracy for row in rows) > chance + 2 * sqrt(chance * (1 - chance) / len(labels_N)):
         return ""
-    return f"no system is clearly better than guessing ({chance:.0%}): use more pictures, or more --rounds from scratch"
+    return f"no system is clearly better than guessing ({chance:.0%}): use more pictures, or more rounds from scratch"
 
 
-def table(rows: Sequence[Row]) -> Table:
-    shown = Table(
-        "system", "runs", "accuracy", "range", "bits up", "MB up", "MB down", "radio J", "model kB", "µJ a picture"
-    )
+def table(rows: Sequence[SystemResult]) -> Table:
+    shown = Table(*COLUMNS)
     for row in rows:
-        low, high = row.accuracy_range
-        shown.add_row(
-            row.system,
-            row.precision,
-            f"{100 * row.accuracy:.1f} %",
-            f"{100 * low:.1f}–{100 * high:.1f}" if low < high else "",
-            f"{row.bits_up:.2f}",
-            *(f"{count / 1e6:,.1f}" for count in (row.up_bytes, row.down_bytes)),
-            f"{row.radio_j:,.1f}",
-            f"{row.model_bytes / 1e3:,.0f}",
-            f"{1e3 * row.inference_mj:,.1f}",
-        )
+        shown.add_row(*cells_of(row))
     return shown
 
 
-def chart(rows: Sequence[Row], title: str, form: str) -> bytes:
-    """Draw a bar for each row in each of four panels, as `svg` or `png`."""
-    import matplotlib as mpl  # noqa: PLC0415 (workers import this module too)
-    from matplotlib.figure import Figure  # noqa: PLC0415
-
-    panels: Mapping[str, Sequence[float]] = {
-        "accuracy, %": [100 * row.accuracy for row in rows],
-        "sent in training, MB": [row.up_bytes / 1e6 for row in rows],
-        "received in training, MB": [row.down_bytes / 1e6 for row in rows],
-        "µJ a picture, modelled\nfor a hypothetical 45 nm chip": [1e3 * row.inference_mj for row in rows],
-    }
-    figure = Figure(figsize=(11, 1.2 + 0.32 * len(rows)), layout="constrained")
-    names = [f"{row.system} {row.precision}{', not fine-tuned' * bool(row.why_untrained)}" for row in rows]
-    colours = ["#14968f" if row.system in PRESETS else "#8c959f" for row in rows]
-    for axes, (label, values) in zip(figure.subplots(1, len(panels), sharey=True), panels.items(), strict=True):
-        axes.bar_label(axes.barh(names, values, color=colours), fmt="{:,.1f}", padding=2, fontsize=8)
-        axes.set_title(label, fontsize=9)
-        axes.set(xticks=[], xlim=(0, 1.25 * max(values) or 1), ylim=(len(rows) - 0.4, -0.6))
-        axes.spines[["top", "right", "bottom"]].set_visible(False)
-    figure.suptitle(title, parse_math=False, fontsize=10)
-    with mpl.rc_context({"svg.hashsalt": title}):
-        figure.savefig(drawn := io.BytesIO(), format=form, metadata={"Date": None} if form == "svg" else {})
-    return drawn.getvalue()
+def cells_of(row: SystemResult) -> list[str]:
+    low, high = row.accuracy_range
+    return [
+        row.system,
+        row.precision,
+        f"{100 * row.accuracy:.1f} %",
+        f"{100 * low:.1f}–{100 * high:.1f}" if low < high else "",
+        f"{row.bits_up:.2f}",
+        *(f"{count / 1e6:,.1f}" for count in (row.up_bytes, row.down_bytes)),
+        f"{row.radio_j:,.1f}",
+        f"{row.model_bytes / 1e3:,.0f}",
+        f"{1e3 * row.inference_mj:,.1f}",
+    ]

@@ -5,7 +5,6 @@ when the fleet has nothing left to do. It has no checkpoints, so an interrupted 
 """
 
 import time
-from collections import defaultdict
 from collections.abc import Callable, Mapping
 from contextlib import closing
 from dataclasses import replace
@@ -13,16 +12,15 @@ from pathlib import Path
 from typing import Any, Final
 
 import numpy as np
-from sqlalchemy import select
 
 from aggregator import classes, config
 from aggregator.errors import AggregatorError
 from aggregator.models import versions
 from aggregator.settings.job import Job
-from aggregator.storage.tables import Export, Model
 from bitfleet.local.in_process import Aggregator, answer
 from bitfleet.local.stand_in import BIRTH, key_of
 from bitfleet.simulation import checkpoint
+from bitfleet.simulation._fleet_log import FleetLog, FleetResult
 from bitfleet.simulation.partition import gather
 from bitfleet.simulation.pool import Workers
 from bitfleet.simulation.setup import Setup, SimulationError
@@ -34,6 +32,7 @@ from export import ort
 from export.compare import logits
 from export.pictures import resized
 from protocol import networks
+from protocol._plugins import codec_stages
 from protocol.classifier import feature_sums
 from protocol.costs.budget import MAINS_J_PER_DAY
 from protocol.costs.training_memory import ENGINE
@@ -41,7 +40,7 @@ from protocol.model import rungs
 from protocol.model.architecture import Tensors
 from protocol.model.method import STORED, TUNE
 from protocol.wire.messages import Birth, Cost, EnergySource, Offer
-from protocol.wire.tasks import TaskKind, kind_of
+from protocol.wire.tasks import TaskKind, is_tuning, kind_of
 
 FLEET: Final = "simulation"
 SOURCE: Final = bytes(32)
@@ -63,7 +62,7 @@ def settings_of(start: str, given: Mapping[str, Any], folder: Path) -> config.Co
 def completed(given: Mapping[str, Any], preset: str | None) -> dict[str, Any]:
     """Add the defaults of a new fleet to the given fields of a `Setup`."""
     if others := sorted(given.keys() - OPTIONS):
-        raise SimulationError(f"--{others[0].replace('_', '-')}: expected none for a pretrained fleet")
+        raise SimulationError(f"{others[0]} is not for a pretrained fleet: expected a tier from scratch, such as f1")
     of_job = {name: given.get(name) for name in OF_JOB} | {"preset": preset, "min_devices": given["devices"]}
     with temporary_folder() as folder:
         job = settings_of(given["start"], of_job, folder).job
@@ -88,7 +87,16 @@ def _birth(job: Job, rung: str, samples: int, names: tuple[str, ...]) -> Birth:
     energies_mj = {str(each): 64 / 2**at for at, each in enumerate(job.precisions)}
     return replace(
         BIRTH,
-        codecs=(*BIRTH.codecs, feature_sums.CAPABILITY, rungs.CAPABILITY, *rungs.LISTED_FAMILIES, STORED, TUNE, ENGINE),
+        codecs=(
+            *BIRTH.codecs,
+            *codec_stages(),
+            feature_sums.CAPABILITY,
+            rungs.CAPABILITY,
+            *rungs.LISTED_FAMILIES,
+            STORED,
+            TUNE,
+            ENGINE,
+        ),
         precisions=TRAINABLE,
         costs=tuple(Cost(each, mj, mj, EnergySource.MEASURED) for each, mj in energies_mj.items()),
         budget_j_per_day=1.5 * energies_mj[rung] * BIRTH.inferences_per_day / 1000,
@@ -100,28 +108,35 @@ def _birth(job: Job, rung: str, samples: int, names: tuple[str, ...]) -> Birth:
     )
 
 
-def run(setup: Setup, pool: Workers, on_round: Callable[[str], None]) -> checkpoint.State:
-    """Run a fleet until it is at rest. The accuracy of each rung has a value for each released version."""
+def run(
+    setup: Setup, pool: Workers, on_round: Callable[[str], None], check: Callable[[], None]
+) -> tuple[checkpoint.State, FleetResult]:
+    """Run a fleet until it is at rest. The accuracy of each rung has a value for each released version.
+
+    `check` raises if one of the caller's methods has failed, which the aggregator itself survives.
+    """
     began_s = time.monotonic()
     residuals = dict[tuple[str, str], Tensors]()
     loss = list[float]()
     up_bytes = list[int]()
     down_bytes = list[int]()
-    accuracy = defaultdict[str, dict[int, float]](dict)
     with temporary_folder() as folder, closing(_aggregator(setup, folder)) as fleet:
         context = fleet.context
         blobs = fleet.blobs
+        log = FleetLog(fleet)
+
+        def test(file: bytes, rung: str) -> float:
+            return pool.submit(_accuracy, pool.share(file), setup, rung, titles).result()
+
         for index, (samples, names) in enumerate(pool.submit(_shares, setup).result()):
             fleet.join(str(index), _birth(context.job, setup.evaluate[index % len(setup.evaluate)], samples, names))
         while True:
             offers = fleet.next_offers()
+            check()
             with context.store.reading() as session:
-                files = session.scalars(select(Export).join(Model).where(Model.released, Model.held_out != "")).all()
                 titles = classes.for_models(session) or ()
                 model = context.models.read(versions.current(session).digest)
-            for file in (file for file in files if file.version not in accuracy[file.precision]):
-                found = pool.submit(_accuracy, pool.share(blobs.get(file.digest)), setup, file.precision, titles)
-                accuracy[file.precision][file.version] = found.result()
+            log.test_new_versions(test)
             if not offers:
                 break
             first = next(iter(offers.values()))
@@ -139,12 +154,11 @@ def run(setup: Setup, pool: Workers, on_round: Callable[[str], None]) -> checkpo
                 fleet.upload(name, offers[name], encoded.payload, report)
             loss.append(float(np.mean([report.loss for _, report in results.values()])))
             up_bytes.append(sum(len(encoded.payload) for encoded, _ in results.values()))
-            down_bytes.append(sum(offer.newest.payload_bytes * bool(offer.epochs) for offer in offers.values()))
-    if lacking := [name for name in setup.evaluate if not accuracy[name]]:
-        raise SimulationError(f"the fleet made no model at {lacking[0]}. {context.waits_for}".strip())
-    seen = {name: tuple(accuracy[name].values()) for name in setup.evaluate}
+            down_bytes.append(log.add_tuning(offers, up_bytes[-1]).down_bytes if is_tuning(first) else 0)
+        result = log.result(setup.evaluate, len(list(filter(None, titles))))
+    seen = {name: tuple(log.accuracy[name].values()) for name in setup.evaluate}
     state = checkpoint.State(model, loss=tuple(loss), up_bytes=tuple(up_bytes), down_bytes=tuple(down_bytes))
-    return replace(state, accuracy=seen, wall_s=time.monotonic() - began_s)
+    return replace(state, accuracy=seen, wall_s=time.monotonic() - began_s), result
 
 
 # --- in the workers ---

@@ -9,13 +9,15 @@ from typing import Final
 
 from aggregator.merge.global_model import GlobalModel
 from bitfleet.simulation.partition import gather
-from bitfleet.simulation.setup import Setup
+from bitfleet.simulation.setup import Setup, SimulationError
 from edge.data import Pictures
 from export import ort
 from export.arithmetic import require_supported
+from export.check import export_model
 from export.compare import BATCH, logits
 from export.errors import ExportError
 from export.passes import to_onnx
+from export.pictures import synthetic
 from protocol.model.method import Method
 from protocol.model.precision import Float32, Precision
 
@@ -50,6 +52,20 @@ def count_correct(setup: Setup, model: bytes, precision: Precision, test_slice: 
     else:
         logits_NL = _of_trainer(network, precision, method, pictures_NCHW, processor)
     return int((logits_NL.argmax(axis=1) == test.labels_N[test_slice]).sum())
+
+
+def model_file(model: GlobalModel, method: str, classes: tuple[str, ...], name: str) -> bytes:
+    """Export a final model at one of the precisions that it was evaluated at."""
+    precision = Precision.parse(name)
+    if not _is_exported(Method.parse(method), precision):
+        raise SimulationError(f"there is no ONNX file of {name} with the method {method}: only PyTorch runs it")
+    network = model.network
+    tensors = model.tensors(precision)
+    unused = [f"unused output {at}" for at in range(len(classes), network.classes)]
+    names = (*classes, *unused) if classes else None
+    return export_model(
+        network, precision, tensors, pictures_NCHW=synthetic(network).pictures_NCHW, metadata={}, class_names=names
+    ).model
 
 
 def _is_exported(method: Method, precision: Precision) -> bool:

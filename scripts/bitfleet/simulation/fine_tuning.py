@@ -1,18 +1,16 @@
 """A pretrained fleet that fine-tunes once: the real aggregator and the agent's tasks, within this process."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
 import numpy as np
 import numpy.typing as npt
-from sqlalchemy import select
 
+from aggregator.context import ignore
 from aggregator.ladder import requests
-from aggregator.models.weight_prediction import Source
-from aggregator.rounds.adaptive_rates import CHANNEL, air_mj
 from aggregator.storage import tables
 from aggregator.tasks.planning import terms_of
 from bitfleet.learning import birth_of
@@ -20,13 +18,11 @@ from bitfleet.local.in_process import Aggregator
 from bitfleet.local.lone_device import LoneDevice
 from bitfleet.local.steps import Steps
 from bitfleet.model import Model
+from bitfleet.simulation._fleet_log import FleetLog
 from bitfleet.simulation.default_fleet import settings_of
-from bitfleet.simulation.setup import SimulationError
 from edge.data import Dataset
 from edge.storage.temporary import temporary_folder
 from export.blas import one_thread
-from protocol import networks
-from protocol.costs.energy import MJ_PER_J
 from protocol.wire.messages import Cost, EnergySource, Offer
 from protocol.wire.tasks import is_tuning
 
@@ -35,68 +31,32 @@ PIXELS: Final = 96
 """Fine-tuning takes about a quarter of the time that it does at 224 pixels."""
 
 
-@dataclass(frozen=True)
-class Traffic:
-    """A round of fine-tuning: the bytes of all devices' updates and base models, and their modelled radio energy."""
-
-    devices: int
-    parameters: int
-    up_bytes: int
-    down_bytes: int
-    radio_j: float
-
-    @property
-    def bits_up(self) -> float:
-        return 8 * self.up_bytes / (self.devices * self.parameters)
-
-    @property
-    def bits_down(self) -> float:
-        return 8 * self.down_bytes / (self.devices * self.parameters)
-
-
 class Fleet:
     """Makes rungs on request. A training is not repeated, so that all systems see the same number of pictures."""
 
     def __init__(self, aggregator: Aggregator, devices: Sequence[LoneDevice], steps: Steps, threads: int) -> None:
         self.aggregator = aggregator
         self.devices = devices
-        self.rounds = list[Traffic]()
+        self.log = FleetLog(aggregator)
         self._steps = steps
         self._threads = threads
 
-    def train(self, rungs: Sequence[str]) -> None:
+    def train(self, rungs: Sequence[str], check: Callable[[], None] = ignore) -> None:
         """Fine-tune one rung, or several that share their training."""
         for device in self.devices:
             for rung in rungs:
                 device.want(rung)
-        self.settle()
+        self.settle(check)
 
-    def settle(self) -> None:
-        """Go on until the fleet has nothing left to do."""
+    def settle(self, check: Callable[[], None] = ignore) -> None:
+        """Go on until the fleet has nothing left to do, or `check` raises."""
         while offers := self.aggregator.next_offers(self._steps.on_quantizing):
+            check()
             if any(map(is_tuning, offers.values())):
                 self._tune(offers)
             else:
                 self._work(offers, "computing features")
-
-    def made(self, rung: str) -> tuple[tables.Model, bytes]:
-        """Return a rung's released version and its file."""
-        made = self.devices[0].made(rung)
-        if made is None:
-            raise SimulationError(f"the fleet made no model at {rung}. {self.aggregator.context.waits_for}".strip())
-        version, file = made
-        return version, self.aggregator.blobs.get(file.digest)
-
-    def why_untrained(self, rung: str) -> str:
-        """Say why a rung still has its pretrained layers. Empty if it has not."""
-        if self.made(rung)[0].trained:
-            return ""
-        context = self.aggregator.context
-        if not self.rounds:
-            return str(context.reasons[rung])
-        with context.store.reading() as session:
-            rows = session.scalars(select(tables.Round).order_by(tables.Round.number.desc()))
-            return next((row.note for row in rows if row.ending), "its fine-tuning did not finish")
+        check()
 
     def _tune(self, offers: Mapping[str, Offer]) -> None:
         context = self.aggregator.context
@@ -104,19 +64,10 @@ class Fleet:
         with context.store.reading() as session:
             terms = terms_of(session.get_one(tables.Round, first.round))
         up_bytes = self._work(offers, f"round {terms.rounds_done + 1} of {terms.rounds}")
-        with context.store.reading() as session:
-            up_mj, down_mj = air_mj(session, context.job, first.round)
-            requested = requests.stored(session)
-        down_bytes = sum(offer.newest.payload_bytes for offer in offers.values())
-        if first.steps and not first.newest.before and not first.broadcast:  # each device fetches a weight patch
-            _, file = self.made(terms.rung)
-            patch = Source(file).patch_for(self.aggregator.blobs.get(first.newest.digest.hex()))
-            down_bytes = min(down_bytes, len(offers) * len(patch))
-            down_mj = CHANNEL.down_mj(down_bytes, [context.job.distance_km])
-        radio_j = (up_mj + down_mj) / MJ_PER_J
-        parameters = networks.parse(first.architecture).parameters
-        self.rounds.append(Traffic(len(offers), parameters, up_bytes, down_bytes, radio_j))
+        self.log.add_tuning(offers, up_bytes)
         if terms.rounds_done + 1 == terms.rounds:
+            with context.store.reading() as session:
+                requested = requests.stored(session)
             for rung in requested:
                 requests.request_rung(context, rung, train=False)
 

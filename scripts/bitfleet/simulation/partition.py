@@ -71,9 +71,10 @@ def gather(setup: Setup) -> DataSplit:
     return DataSplit(train, tuple(chosen_N[part] for part in parts), test)
 
 
-def test_pictures(setup: Setup) -> int:
-    """Count the test pictures. This runs in a worker, so that data errors appear before the first round."""
-    return len(gather(setup).test)
+def describe_test(setup: Setup) -> tuple[int, tuple[str, ...]]:
+    """Return the number of test pictures, and the classes. A worker does this before the first round, to fail early."""
+    test = gather(setup).test
+    return len(test), test.class_names
 
 
 def parts_of(partition: str, labels_N: Indices, devices: int, rng: np.random.Generator) -> tuple[Indices, ...]:
@@ -126,10 +127,12 @@ def load_both(source: str, input_shape: Shape) -> tuple[Dataset, Dataset]:
 
 
 def _published_test(folder: Path, train: Dataset) -> Dataset | None:
-    """The held-out split of class folders, or the t10k part of IDX files; `load` reads the train part."""
+    """The held-out split of class folders or arrays, or the t10k part of IDX files; `load` reads the train part."""
+    shape = train.pictures_NCHW.shape[1:]
+    if folder.suffix == ".npz" and _has_test_arrays(folder):
+        return in_fleet(open_source(folder, held_out=True), None, train.class_names).dataset(shape, None)
     if folder.is_dir() and not has_idx(folder):
         held_out = open_source(folder, held_out=True)
-        shape = train.pictures_NCHW.shape[1:]
         is_split = held_out.pictures != open_source(folder).pictures
         return in_fleet(held_out, None, train.class_names).dataset(shape, None) if is_split else None
     if not list(folder.glob("train-images-idx3-ubyte*")):
@@ -138,10 +141,15 @@ def _published_test(folder: Path, train: Dataset) -> Dataset | None:
     if pictures is None or labels is None:
         return None
     labels_N = read_idx(labels, 1).astype(np.int64)
-    pictures_NCHW = fit_array(read_idx(pictures, 3)[:, None], train.pictures_NCHW.shape[1:])
+    pictures_NCHW = fit_array(read_idx(pictures, 3)[:, None], shape)
     if len(pictures_NCHW) != len(labels_N) or labels_N.max() >= len(train.class_names):
         raise DataError(f"{labels}: expected {len(pictures_NCHW)} labels below {len(train.class_names)}")
     return Dataset(pictures_NCHW, labels_N, train.class_names)
+
+
+def _has_test_arrays(file: Path) -> bool:
+    with np.load(file) as archive:
+        return any("test" in name.lower() for name in archive.files) and len(archive.files) >= 4
 
 
 def _one(folder: Path, name: str) -> Path | None:

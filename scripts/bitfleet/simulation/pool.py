@@ -1,16 +1,19 @@
 """A pool of worker processes that all runs share. Each computes with one thread, and exits with this process."""
 
-from collections.abc import Callable
+import sys
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from concurrent.futures.process import BrokenProcessPool
-from contextlib import AbstractContextManager, ExitStack
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
 from multiprocessing import set_forkserver_preload
 from multiprocessing.connection import Connection
 from operator import call
 from queue import SimpleQueue
+from types import ModuleType
 from typing import Final, ParamSpec, Protocol, TypeVar, cast
 
+from export.blas import one_thread
 from export.workers import worker
 
 PRELOADED: Final = ["aggregator.context", "export.passes"]
@@ -44,6 +47,17 @@ class Workers(Protocol):
         ...
 
 
+@contextmanager
+def _without_main() -> Iterator[None]:
+    """Keep workers that start in this block from running the caller's script, which may lack a main guard."""
+    main = sys.modules["__main__"]
+    sys.modules["__main__"] = ModuleType("__main__")
+    try:
+        yield
+    finally:
+        sys.modules["__main__"] = main
+
+
 class WorkerPool(AbstractContextManager["WorkerPool"]):
     """A process pool that does not wait for its tasks on exit. A task whose worker has died raises BrokenProcessPool.
 
@@ -55,7 +69,7 @@ class WorkerPool(AbstractContextManager["WorkerPool"]):
         self.workers = workers
         self.processor = processor
         self._idle = SimpleQueue[Connection]()
-        with ExitStack() as running:
+        with ExitStack() as running, _without_main():
             self._threads = running.enter_context(ThreadPoolExecutor(workers))
             for _ in range(workers):
                 self._idle.put(running.enter_context(worker(call, from_fork_server=True)))
@@ -79,6 +93,28 @@ class WorkerPool(AbstractContextManager["WorkerPool"]):
         if error is not None:
             raise error
         return cast("R", result)
+
+    def __exit__(self, *_: object) -> None:
+        self._running.close()
+
+
+class NoWorkers(AbstractContextManager["NoWorkers"]):
+    """Does each task in this process, where a debugger sees it. On exit, the current task is finished first."""
+
+    workers = 1
+
+    def __init__(self, processor: str) -> None:
+        self.processor = processor
+        self._running = ExitStack()
+        self._running.enter_context(one_thread())
+        self._thread = ThreadPoolExecutor(1)
+        self._running.callback(self._thread.shutdown, cancel_futures=True)
+
+    def share(self, data: bytes) -> bytes:
+        return data
+
+    def submit(self, function: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> Future[R]:
+        return self._thread.submit(function, *args, **kwargs)
 
     def __exit__(self, *_: object) -> None:
         self._running.close()

@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from concurrent.futures.process import BrokenProcessPool
-from contextlib import ExitStack, suppress
+from contextlib import AbstractContextManager, ExitStack, suppress
 from dataclasses import replace
 from functools import partial
 from importlib import import_module
@@ -20,14 +20,17 @@ from typing import TYPE_CHECKING, Final, TypeVar
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
 
+from aggregator.context import ignore
 from aggregator.merge.global_model import GlobalModel, ModelError
+from bitfleet.local.steps import Steps
 from bitfleet.machine.evidence import machine, versions
+from bitfleet.model import OnProgress
 from bitfleet.package.source import commit
 from bitfleet.simulation import default_fleet, rounds
 from bitfleet.simulation.checkpoint import CheckpointFolder, State
 from bitfleet.simulation.evaluation import arithmetic_of
-from bitfleet.simulation.partition import test_pictures
-from bitfleet.simulation.pool import WorkerPool, Workers
+from bitfleet.simulation.partition import describe_test
+from bitfleet.simulation.pool import NoWorkers, WorkerPool, Workers
 from bitfleet.simulation.setup import Interrupted, Outcome, Setup, SimulationError
 from edge.storage.files import AlreadyRunning, exclusive_lock, set_aside
 from protocol.cli.terminal import shown
@@ -35,11 +38,12 @@ from protocol.model.method import Method
 from protocol.model.rungs import parse_rung, precision_of
 
 if TYPE_CHECKING:
-    from bitfleet.simulation.cluster import ClusterPool
+    from bitfleet._own_methods import OwnMethods
 
 PACKAGES: Final = ("bitfleet", "numpy", "onnxruntime", "torch")
 T = TypeVar("T")
 
+PROGRESS_S: Final = 0.25
 SPEED_WINDOW_S: Final = 600.0
 """The window for estimating the time left. It must cover at least one round, which can take minutes."""
 
@@ -70,17 +74,24 @@ def _status(setup: Setup, state: State) -> str:
 
 
 def run(
-    setups: Sequence[Setup], folder: Path, workers: int, device: str, show: bool, cluster: str = ""
+    setups: Sequence[Setup],
+    folder: Path,
+    workers: int,
+    device: str,
+    show: OnProgress | bool | None,
+    cluster: str = "",
+    own: "OwnMethods | None" = None,
 ) -> list[Outcome]:
     """Run all setups to completion, each from its last checkpoint. Finished runs are not repeated.
 
     Args:
         setups: what to run.
         folder: for checkpoints, outcomes and models; created if missing.
-        workers: the number of processes, and of concurrent runs.
+        workers: the number of processes, and of concurrent runs. With 0, this process does the work.
         device: `cpu`, `cuda`, or `auto` for an accelerator if PyTorch finds one.
-        show: whether to draw a bar for every run in progress.
+        show: whether to draw a bar for every run in progress, or a function to call with the progress.
         cluster: address of a Dask scheduler to use instead of local processes.
+        own: the methods of the caller that the setups name.
 
     Raises:
         SimulationError: a run failed; the others were completed first.
@@ -91,13 +102,14 @@ def run(
         folder.mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise SimulationError(f"folder {folder}: cannot be created: {error.strerror}") from error
+    progress = ignore if isinstance(show, bool) else Steps(show).progress
     folders = [CheckpointFolder(folder, setup) for setup in dict.fromkeys(setups)]
-    with _bars(show) as bars:
+    with _bars(show is True) as bars:
         waiting = [
             checkpoints for checkpoints in folders if _readable(checkpoints.finished, checkpoints.outcome, bars) is None
         ]
         if waiting:
-            _run_all(waiting, partial(_pool, workers, processor, cluster), bars)
+            _run_all(waiting, partial(_pool, workers, processor, cluster), own, bars, progress)
     return [outcome for setup in setups if (outcome := CheckpointFolder(folder, setup).finished())]
 
 
@@ -134,9 +146,9 @@ def _has_accelerator() -> bool:
     return "+cpu" not in versions(["torch"]).get("torch", "+cpu") and bool(import_module("torch").cuda.is_available())
 
 
-def _pool(workers: int, processor: str, cluster: str) -> "WorkerPool | ClusterPool":
+def _pool(workers: int, processor: str, cluster: str) -> AbstractContextManager[Workers]:
     if not cluster:
-        return WorkerPool(workers, processor)
+        return WorkerPool(workers, processor) if workers else NoWorkers(processor)
     try:
         from bitfleet.simulation.cluster import ClusterPool  # noqa: PLC0415 (Dask is an extra)
     except ImportError as error:
@@ -145,21 +157,26 @@ def _pool(workers: int, processor: str, cluster: str) -> "WorkerPool | ClusterPo
 
 
 def _run_all(
-    folders: Sequence[CheckpointFolder], start: "Callable[[], WorkerPool | ClusterPool]", bars: Progress
+    folders: Sequence[CheckpointFolder],
+    start: Callable[[], AbstractContextManager[Workers]],
+    own: "OwnMethods | None",
+    bars: Progress,
+    progress: OnProgress,
 ) -> None:
     """Run as many setups concurrently as there are workers. The workers stop first, which ends the threads."""
     try:
-        with ExitStack() as stack:
-            pool = start()
-            threads = stack.enter_context(ThreadPoolExecutor(min(pool.workers, len(folders))))
-            stack.enter_context(pool)
-            futures = [threads.submit(_run_locked, checkpoints, pool, bars) for checkpoints in folders]
+        with ExitStack() as outer, start() as pool:
+            threads = outer.enter_context(ThreadPoolExecutor(min(pool.workers, len(folders))))
+            workers = own.carrying(pool) if own and not isinstance(pool, NoWorkers) else pool
+            check = own.raise_failure if own else ignore
+            futures = [threads.submit(_run_locked, checkpoints, workers, bars, check) for checkpoints in folders]
             try:
-                wait(futures)
-            except KeyboardInterrupt:
+                while wait(futures, PROGRESS_S).not_done:
+                    for bar in bars.tasks:
+                        progress(f"{bar.description}: {bar.fields['status']}", bar.total and bar.completed / bar.total)
+            finally:
                 for future in futures:
                     future.cancel()
-                raise
     except KeyboardInterrupt:
         raise Interrupted(_saved_progress(folders)) from None
     errors = [error for future in futures if (error := future.exception())]
@@ -183,12 +200,15 @@ def _saved_rounds(checkpoints: CheckpointFolder) -> int:
     return 0
 
 
-def _run_locked(checkpoints: CheckpointFolder, pool: Workers, bars: Progress) -> None:
+def _run_locked(checkpoints: CheckpointFolder, pool: Workers, bars: Progress, check: Callable[[], None]) -> None:
     """Run one setup, unless another process is already running it."""
     name = f"run {checkpoints.setup.digest}"
     try:
         with exclusive_lock(checkpoints.lock):
-            (_run_fleet if checkpoints.setup.start else _run_rounds)(checkpoints, pool, bars)
+            if checkpoints.setup.start:
+                _run_fleet(checkpoints, pool, bars, check)
+            else:
+                _run_rounds(checkpoints, pool, bars)
     except AlreadyRunning as error:
         raise SimulationError(
             f"{name}: another process is running it in {checkpoints.folder}; expected one at a time"
@@ -202,18 +222,21 @@ def _run_locked(checkpoints: CheckpointFolder, pool: Workers, bars: Progress) ->
         ) from error
 
 
-def _run_fleet(checkpoints: CheckpointFolder, pool: Workers, bars: Progress) -> None:
+def _run_fleet(checkpoints: CheckpointFolder, pool: Workers, bars: Progress, check: Callable[[], None]) -> None:
     bar = bars.add_task(f"default fleet, seed {checkpoints.setup.seed}", total=None, status="")
     try:
-        state = default_fleet.run(checkpoints.setup, pool, lambda status: bars.update(bar, status=status))
+        state, result = default_fleet.run(
+            checkpoints.setup, pool, lambda status: bars.update(bar, status=status), check
+        )
     finally:
         bars.remove_task(bar)
+    checkpoints.keep_fleet_result(result)
     checkpoints.finish(_outcome(checkpoints.setup, state, pool), state.model)
 
 
 def _run_rounds(checkpoints: CheckpointFolder, pool: Workers, bars: Progress) -> None:
     setup = checkpoints.setup
-    pictures = pool.submit(test_pictures, setup).result()
+    pictures, classes = pool.submit(describe_test, setup).result()
     checkpoints.residuals.make()
     state = _readable(checkpoints.load, checkpoints.checkpoint, bars) or rounds.start(setup)
     title = f"{setup.network.partition(':')[0]} {setup.method} {setup.precision} {setup.recipe} seed {setup.seed}"
@@ -236,7 +259,7 @@ def _run_rounds(checkpoints: CheckpointFolder, pool: Workers, bars: Progress) ->
             if not (bars.disable or bars.console.is_interactive):  # a file gets no bars
                 _say(bars, f"{title}: {_status(setup, state)}")
             if model is not None and state.number == setup.rounds:
-                checkpoints.finish(_outcome(setup, state, pool), model)
+                checkpoints.finish(replace(_outcome(setup, state, pool), classes=list(classes)), model)
                 return
             checkpoints.keep(state, before)
     finally:

@@ -46,6 +46,7 @@ class Setup:
     `pictures` = 0 uses all pictures, `judged` = 0 evaluates only the `last` rounds, an empty `attack` means none, and
     `private` = 0 turns differential privacy off. Round n has the learning rate learning_rate ·
     decay^(n−1). With a pretrained network as `start`, the fleet decides on its own rounds (`default_fleet`).
+    `own_methods` changes with the code of the caller's methods, so that their old results are not used.
     """
 
     network: str
@@ -76,6 +77,7 @@ class Setup:
     private: float = 0.0
     clip: float = 1.0
     start: str = ""
+    own_methods: str = ""
 
     def __post_init__(self) -> None:
         networks.parse(self.network)
@@ -108,7 +110,7 @@ class Setup:
     @property
     def digest(self) -> str:
         """Twelve hex digits that name the run's files. Fields that were added later count only if they are set."""
-        later = {"merge": MEAN, "attack": "", "private": 0.0, "clip": 1.0, "start": ""}
+        later = {"merge": MEAN, "attack": "", "private": 0.0, "clip": 1.0, "start": "", "own_methods": ""}
         fields = {name: value for name, value in asdict(self).items() if value != later.get(name)}
         return hashlib.sha256(json.dumps(fields, sort_keys=True).encode()).hexdigest()[:12]
 
@@ -158,6 +160,7 @@ class Outcome:
         up_mj: modelled radio energy of the updates. Like the next two, it is empty in older files.
         down_mj: the same for the base models.
         rates: recipe of the first device's update, and of the downlink.
+        classes: the names of the classes, from scratch.
         calibration_bytes: the bytes sent in one calibration round.
         wall_s: elapsed time without interruptions.
     """
@@ -174,6 +177,7 @@ class Outcome:
     up_mj: Sequence[float] = field(default_factory=list)
     down_mj: Sequence[float] = field(default_factory=list)
     rates: Sequence[Sequence[str]] = field(default_factory=list)
+    classes: Sequence[str] = field(default_factory=list)
 
     def mean(self, precision: str) -> float:
         """Mean accuracy over the last rounds."""

@@ -1,5 +1,6 @@
 """The command line against a real HTTP API: its text and JSON output, and its errors."""
 
+import csv
 import io
 import json
 import os
@@ -152,6 +153,17 @@ def test_rounds_are_listed_with_what_was_saved(state: Path) -> None:
     assert "2 accepted" in said(state, "rounds")
     (row,) = told(state, "rounds")
     assert row["update_fp32_bytes"] > 20 * row["update_bytes"]
+
+
+def test_rounds_are_written_as_csv(state: Path) -> None:
+    (listed,) = told(state, "rounds")
+    (row,) = csv.DictReader(said(state, "rounds", "--csv").splitlines())
+    assert row == {name: "" if value is None else str(value) for name, value in listed["result"].items()}
+    assert (row["system"], row["kind"], row["devices"], row["loss"]) == ("main", "train", "2", "1.0")
+    assert int(row["up_bytes"]) == listed["update_bytes"]
+    assert float(row["bits_up"]) < 2 < 32 <= float(row["bits_down"])
+    assert (row["compute_mj"], row["compute_source"]) == ("4.0", "modelled")
+    assert float(row["modelled_radio_mj"]) > 0
 
 
 def test_energy_is_shown_by_device_and_purpose(state: Path) -> None:

@@ -13,10 +13,12 @@ from importlib import import_module
 from importlib.util import find_spec
 from unittest.mock import patch
 
+import bitfleet
+import numpy as np
 import psutil
 import pytest
+from bitfleet._simulating import setups_of
 from bitfleet.simulation import Setup, SimulationError, default_fleet, final_model, run
-from bitfleet.simulation.cli import setups_of
 from bitfleet.simulation.setup import TIERS, Tier
 
 from aggregator.ladder.training.rungs import ROUNDS
@@ -106,13 +108,28 @@ def test_the_default_fleet_learns_the_same_on_a_cluster(cluster, tmp_path):
     network = networks.parse("resnet18-layout:width=0.125,stem=3x3,input=1x16x16,classes=10")
     (tmp_path / "start.bf").write_bytes(weights_file(Weights(network, (FP32,), initial_tensors(network, FP32, seed=0))))
     given = {"start": str(tmp_path / "start.bf"), "data": "digits", "pictures": 100, "devices": 2, "epochs": 1}
-    (setup,) = setups_of(TIERS[Tier.DEFAULT], "0", default_fleet.completed(given, None))
+    (setup,) = setups_of(TIERS[Tier.DEFAULT], [0], default_fleet.completed(given, None))
     (local,) = run([setup], tmp_path / "local", 2, "cpu", show=False)
     (remote,) = run([setup], tmp_path / "remote", 1, "cpu", show=False, cluster=cluster.scheduler_address)
     assert (remote.accuracy, remote.up_bytes) == (local.accuracy, local.up_bytes)
     assert final_model(setup, tmp_path / "remote").to_bytes() == final_model(setup, tmp_path / "local").to_bytes()
     assert local.accuracy["W8A8"][0] > 0.7
     assert sum(map(bool, local.down_bytes)) == ROUNDS
+
+
+@pytest.mark.processes
+def test_an_own_codec_reaches_the_workers(cluster):
+    class Half(bitfleet.Codec):
+        def encode(self, values, *_):
+            return values.astype("f2").tobytes()
+
+        def decode(self, data, shape, _):
+            return np.frombuffer(data, "f2").reshape(shape)
+
+    options = {"tier": "f1", "network": SETUP.network, "pictures": 60, "devices": 2, "rounds": 2, "last": 1}
+    remote = bitfleet.simulate("digits", recipe=Half(), cluster=cluster.scheduler_address, **options)
+    assert remote.rounds == bitfleet.simulate("digits", recipe=Half(), workers=0, **options).rounds
+    assert remote.rounds[0].bits_up < 20
 
 
 @pytest.mark.processes

@@ -19,6 +19,7 @@ from pathlib import Path
 import numpy as np
 import psutil
 import pytest
+from bitfleet._simulating import setups_of
 from bitfleet.samples import handwritten, load_digits
 from bitfleet.simulation import Outcome, Setup, SimulationError, final_model, forget, rounds, run
 from bitfleet.simulation import cli as simulate
@@ -240,7 +241,7 @@ def example_state() -> State:
 @pytest.mark.processes
 def test_a_private_run_sends_votes_and_calibrates_nothing(pool: WorkerPool, tmp_path: Path) -> None:
     given = {"network": SPEC, "data": "digits", "pictures": 60, "devices": 3, "rounds": 1, "private": 8.0, "clip": 2.0}
-    (setup,) = simulate.setups_of(TIERS[Tier.F1], "0", given)
+    (setup,) = setups_of(TIERS[Tier.F1], [0], given)
     assert (setup.network, setup.recipe) == (f"{SPEC},norm=group", "stosign")
     state = rounds.learn(setup, rounds.start(setup), pool, lambda _: None, ResidualFolder(tmp_path))
     noise = setup.noise(1)
@@ -431,7 +432,7 @@ def test_a_round_stops_waiting_when_the_pool_cancels_a_task() -> None:
 
 def command_of(setup: Setup, folder: Path) -> list[str]:
     program = Path(simulate.__file__)
-    options = [option(name, getattr(setup, name)) for name in Setup.__dataclass_fields__ if name != "seed"]
+    options = [option(name, value) for name, value in vars(setup).items() if name not in {"seed", "own_methods"}]
     options += [f"--seeds={setup.seed}", f"--folder={folder}", "--workers=1", "--device=cpu"]
     return [sys.executable, str(program), *options]
 
@@ -500,7 +501,7 @@ def test_every_tier_is_a_setup() -> None:
 def test_options_replace_the_tier_and_what_follows_from_it() -> None:
     none = dict.fromkeys(Setup.__dataclass_fields__)
     given = {**none, "precision": "W8A8+W4A8", "method": "mqat", "rounds": 3, "devices": 4}
-    first, second = simulate.setups_of(TIERS[Tier.F1], "0,7", given)
+    first, second = setups_of(TIERS[Tier.F1], [0, 7], given)
     assert (first.evaluate, first.last, first.sampled) == (("W8A8", "W4A8"), 3, 4)
     assert (first.network, first.pictures) == (TIERS[Tier.F1].network, 20_000)
     assert second == replace(first, seed=7)

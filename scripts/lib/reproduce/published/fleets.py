@@ -9,7 +9,8 @@ from typing import Any, Final
 
 from bitfleet.local.steps import Steps
 from bitfleet.package import source
-from bitfleet.simulation.fine_tuning import Fleet, Traffic, correct, open_fleet
+from bitfleet.simulation._fleet_log import Traffic
+from bitfleet.simulation.fine_tuning import Fleet, correct, open_fleet
 
 from aggregator.ladder import candidates, requests
 from aggregator.merge.global_model import GlobalModel
@@ -87,8 +88,8 @@ def play(variant: Variant, start: Path, splits: Mapping[str, Dataset], devices: 
     kind = NoisyDevice if variant.has_noise else encodings.KeepingDevice
     with open_fleet(start, job, splits[TRAIN], steps, devices=devices, kind=kind) as fleet:
         fleet.train([variant.rung])
-        why_untrained = fleet.why_untrained(variant.rung)
-        version, file = fleet.made(variant.rung)
+        why_untrained = fleet.log.why_untrained(variant.rung)
+        version, file = fleet.log.made(variant.rung)
         context = fleet.aggregator.context
         with context.store.reading() as session:
             model = context.models.read(backbone.integers_of(session, version))
@@ -100,7 +101,7 @@ def play(variant: Variant, start: Path, splits: Mapping[str, Dataset], devices: 
     hidden = [layer.name for layer in latents.hidden(model.network)]
     return Outcome(
         commit=source.commit(),
-        rounds=fleet.rounds,
+        rounds=list(fleet.log.traffic.values()),
         correct={
             VALIDATION: {variant.rung: _marks(file, splits[VALIDATION])},
             TEST: {rung: _marks(each, splits[TEST]) for rung, each in files.items()},
@@ -138,6 +139,6 @@ def _rounded(fleet: Fleet, trained: Model, model: GlobalModel, rung: str) -> byt
             session.add(QuantizedBackbone(backbone=row.backbone, precision=rung, digest=row.digest))
     requests.request_rung(context, rung)
     fleet.settle()
-    version, file = fleet.made(rung)
+    version, file = fleet.log.made(rung)
     assert version.backbone == row.backbone
     return file

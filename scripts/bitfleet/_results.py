@@ -1,0 +1,135 @@
+"""What `simulate` and `compare` return."""
+
+import io
+import json
+from base64 import b64encode
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from dataclasses import astuple
+from html import escape
+from pathlib import Path
+from typing import Final
+
+from rich.console import Console
+
+from aggregator.api._round_results import COLUMNS, RoundResult, rounds_as_csv
+from bitfleet.errors import Error, as_error
+from bitfleet.model import Model, StrPath, path_of
+from bitfleet.simulation import comparison
+from bitfleet.simulation._runs import Run
+from bitfleet.simulation._summary import SystemResult, mean_of
+from bitfleet.simulation.setup import Outcome
+from edge.storage.files import write_atomic
+from protocol.cli.os_errors import naming
+from protocol.cli.text import printable
+
+__all__ = ["Results", "RoundResult", "SystemResult"]
+
+UNITS: Final = (
+    "bits are per parameter and update; traffic is all devices' updates and base models, without model files",
+    "energy is modelled, for a cellular radio and a hypothetical 45 nm chip",
+)
+
+
+class Results:
+    """The results of simulated fleets. `print` shows their table, and a notebook adds the plot.
+
+    Attributes:
+        rounds: a row for each system, seed and round. `pandas.DataFrame` accepts it.
+        summary: a row for each system and precision.
+        notes: what to keep in mind when reading them.
+    """
+
+    rounds: list[RoundResult]
+    summary: list[SystemResult]
+    notes: list[str]
+
+    def __init__(
+        self, title: str, runs: Sequence[Run], document: object, warning: str = "", outcomes: Sequence[Outcome] = ()
+    ) -> None:
+        self._title = f"{printable(title)}\n{warning}".strip()
+        self._runs = runs
+        self._document = document
+        self._outcomes = outcomes
+        self.rounds = [each for run in runs for each in run.rounds]
+        self.summary = summary_of(runs)
+        untrained = [row for row in self.summary if row.why_untrained]
+        self.notes = [f"{row.system} {row.precision} is not fine-tuned: {row.why_untrained}" for row in untrained]
+        if warning:
+            self.notes.append(warning)
+
+    def model(self, system: str | None = None, *, precision: str | None = None, seed: int | None = None) -> Model:
+        """Return a final model: the first one that matches the arguments."""
+        for run in self._runs:
+            for row in run.summary:
+                if system in (None, run.system) and precision in (None, row.precision) and seed in (None, run.seed):
+                    with as_error():
+                        return Model(run.file_at(row.precision))
+        names = ", ".join(f"{row.system} {row.precision}" for row in self.summary)
+        seeds = sorted({run.seed for run in self._runs})
+        raise Error(f"there is no model of {system=}, {precision=}, {seed=}: expected one of {names}, and of {seeds=}")
+
+    def as_csv(self) -> str:
+        """Return `rounds` as `--csv` writes them. A name that looks like a formula is prefixed with `'`."""
+        return rounds_as_csv(self.rounds)
+
+    def as_json(self) -> str:
+        """Return what the command's `--json` writes."""
+        return json.dumps(self._document, indent=1) + "\n"
+
+    def plot(self, path: StrPath) -> Path:
+        """Draw the summary and the rounds into an .svg or .png file, and return its path."""
+        file = path_of(path)
+        require_chart_name(file)
+        with as_error(), naming(file):
+            write_atomic(file, self._chart(file.suffix.removeprefix(".")), mode=0o644)
+        return file
+
+    def _chart(self, form: str) -> bytes:
+        from bitfleet.simulation._chart import chart  # noqa: PLC0415 (matplotlib takes half a second)
+
+        return chart(self.summary, [run.rounds for run in self._runs], self._title, form)
+
+    def __str__(self) -> str:
+        text = io.StringIO()
+        Console(file=text, width=160, force_jupyter=False, force_terminal=False).print(comparison.table(self.summary))
+        return text.getvalue() + "\n".join([*UNITS, *(f"note: {printable(note)}" for note in self.notes)])
+
+    def __repr__(self) -> str:
+        systems = ", ".join(dict.fromkeys(printable(row.system) for row in self.summary))
+        return f"<bitfleet.Results of {systems}; {len(self.rounds)} rounds>"
+
+    def _repr_html_(self) -> str:
+        """Show the summary and the plot in a notebook, and the rounds on request."""
+        summary = _html_table(comparison.COLUMNS, map(comparison.cells_of, self.summary))
+        notes = "<br>".join(escape(printable(note)) for note in (*UNITS, *self.notes))
+        picture = b64encode(self._chart("png")).decode()
+        plot = f'<img alt="The summary as bars, and the rounds as curves" src="data:image/png;base64,{picture}">'
+        rounds = _html_table(COLUMNS, (map(_cell, astuple(each)) for each in self.rounds))
+        return f"{summary}<p>{notes}</p>{plot}<details><summary>rounds</summary>{rounds}</details>"
+
+
+def summary_of(runs: Sequence[Run]) -> list[SystemResult]:
+    """Average each system's results over its seeds."""
+    by_system = defaultdict[tuple[str, str], list[SystemResult]](list)
+    for run in runs:
+        for row in run.summary:
+            by_system[row.system, row.precision].append(row)
+    return [mean_of(seeds) for seeds in by_system.values()]
+
+
+def require_chart_name(file: Path) -> None:
+    if file.suffix not in {".svg", ".png"}:
+        raise Error(f"plot {file}: expected a file named .svg or .png")
+
+
+def _cell(value: object) -> str:
+    if isinstance(value, float):
+        return f"{value:,.3f}"
+    return "" if value is None else str(value)
+
+
+def _html_table(columns: Sequence[str], rows: Iterable[Iterable[str]]) -> str:
+    head = "".join(f"<th>{column}" for column in columns)
+    body = "".join("<tr>" + "".join(f"<td>{escape(printable(cell))}" for cell in row) for row in rows)
+    return f"<table><tr>{head}{body}</table>"
