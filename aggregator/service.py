@@ -50,6 +50,7 @@ from export.pictures import load_pictures
 from protocol.cli.entry import importing
 from protocol.cli.urls import BROKER_PORTS
 from protocol.model.architecture import Architecture
+from protocol.wire._ladder import encode_listing
 from protocol.wire.envelope import AGGREGATOR
 from protocol.wire.locating import prove_identity
 from protocol.wire.signing import SigningKey
@@ -191,6 +192,7 @@ def open_service(  # noqa: PLR0915
             feed=feed,
             registry=metrics.registry,
             prove_identity=partial(prove_identity, key),
+            sign_listing=partial(encode_listing, key),
             cards=Cards(card_maker, config.advertise_http) if card_maker else None,
         )
         if home:

@@ -2,6 +2,7 @@
 
 import os
 from contextlib import suppress
+from math import inf
 from pathlib import Path
 from typing import Final
 
@@ -18,15 +19,26 @@ WARM_C: Final = 5.0
 
 def usable_cores(root: Path = Path("/")) -> int:
     """Count the cores that affinity, control groups, memory and OMP_NUM_THREADS leave to this process."""
-    limits = [len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1]
+    limits = [int(min(_allowed_cores(), _quota_cores(root)))]
+    if (asked := os.environ.get("OMP_NUM_THREADS", "").partition(",")[0]).isdecimal() and int(asked):
+        limits.append(int(asked))
+    return max(1, min(*limits, MOST_THREADS, usable_memory_bytes(root) // THREAD_BYTES))
+
+
+def _allowed_cores() -> int:
+    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+
+
+def _quota_cores(root: Path = Path("/")) -> float:
+    """Return the processor time that control groups allow, in cores. It is infinite without a quota."""
+    cores = inf
     for folder in control_groups("cpu", root):
         for names in (["cpu.max"], ["cpu.cfs_quota_us", "cpu.cfs_period_us"]):
             with suppress(OSError, ValueError):  # "max" means no limit, and so does -1
                 quota, period = map(int, b" ".join((folder / name).read_bytes() for name in names).split())
-                limits += [quota // period] if quota > 0 else []
-    if (asked := os.environ.get("OMP_NUM_THREADS", "").partition(",")[0]).isdecimal() and int(asked):
-        limits.append(int(asked))
-    return max(1, min(*limits, MOST_THREADS, usable_memory_bytes(root) // THREAD_BYTES))
+                if quota > 0:
+                    cores = min(cores, quota / period)
+    return cores
 
 
 def when_warm(threads: int, max_temperature_c: float) -> int:

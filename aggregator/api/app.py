@@ -34,6 +34,7 @@ from aggregator.api import (
     rounds,
     routes,
 )
+from aggregator.api._timing_routes import timing
 from aggregator.api.agent_routes import PATH as AGENTS
 from aggregator.api.auth import AdmitFromRoot
 from aggregator.api.client import API
@@ -56,6 +57,7 @@ MAX_HEADERS_BYTES: Final = 64 * 1024
 """The limit per request. Browsers send a few kilobytes, including the cookies of other services on this host."""
 ROUTERS: Final = (
     open_to_all,
+    timing,
     blob_routes.blobs,
     routes.figures,
     routes.reading,

@@ -21,6 +21,7 @@ from aggregator.api.context import ApiContext
 from aggregator.api.problems import documented
 from aggregator.api.routing import MISSING
 from aggregator.models import weight_patches
+from aggregator.models._timing_store import find_timing_file
 from aggregator.security.roles import ANONYMOUS
 from aggregator.storage.blobs import PATCH_SHARE, BlobError, BlobReader
 from aggregator.storage.store import Store
@@ -86,6 +87,8 @@ def blob(api: ApiDep, request: Request, digest: str, if_none_match: Annotated[st
         path = api.fleet.blobs.file(digest)
     except BlobError as error:
         raise HTTPException(HTTPStatus.NOT_FOUND, str(error)) from error
+    if not path.is_file():
+        path = find_timing_file(api.fleet, digest) or path
     if not path.is_file() or _is_private(path):
         raise HTTPException(HTTPStatus.NOT_FOUND, f"blob {digest} is not known")
     etag = f'"{digest}"'

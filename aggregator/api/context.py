@@ -19,6 +19,7 @@ from aggregator.members.cards import Cards
 from aggregator.security.roles import ANONYMOUS, Actor, Role
 from aggregator.storage import audit
 from aggregator.storage.feed import Feed
+from protocol.wire._ladder import LadderListing
 
 PROXY_HEADERS: Final = frozenset({"forwarded", "via", "x-real-ip"})
 P = ParamSpec("P")
@@ -60,6 +61,7 @@ class ApiContext:
         broker_trust: the authority that certifies the broker, `fleet` or `system`.
         prove_identity: signs a device's challenge with the aggregator's key.
         cards: what the web page prepares cards with; None if the program that serves has nothing for that.
+        sign_listing: encodes a device's ladder, with the aggregator's signature.
     """
 
     context: JobContext
@@ -76,6 +78,7 @@ class ApiContext:
     registry: CollectorRegistry = field(default_factory=CollectorRegistry)
     prove_identity: Callable[[bytes], bytes] = field(default=lambda _: b"")
     cards: Cards | None = None
+    sign_listing: Callable[[LadderListing], bytes] = field(default=lambda _: b"")
 
     def allows(self, actor: Actor, least: Role, connection: HTTPConnection) -> bool:
         """Whether `actor` has at least this role. With open reads, local requests may read without one."""

@@ -21,7 +21,7 @@ from aggregator.policy.reasons import Wait, Why
 from aggregator.storage.tables import QuantizedBackbone
 from export.blas import one_thread
 from export.workers import run_one
-from protocol.cli.progress import ProgressLog
+from protocol.cli.progress import Progress, ProgressLog
 
 LARGE: Final = 1_000_000
 """Networks with fewer parameters are quantized in less time than a process takes to start."""
@@ -75,14 +75,8 @@ def _work(
         lines.update(f"quantizing the network at {rung}", state.fraction)
 
     try:
-        if context.job.network.parameters < LARGE or not context.fleet.has_background:
-            with one_thread():
-                made: bytes | None = make(task, report)
-        else:
-            made = run_one(partial(calibrating.in_child, make), task, report)
-        if not made:
-            result.set_exception(AggregatorError("its process was killed, probably for lack of memory"))
-        elif expected not in {"", sha256(made).hexdigest()}:
+        made = _run_task(context, make, task, report)
+        if expected not in {"", sha256(made).hexdigest()}:
             result.set_exception(AggregatorError("the result differs from the damaged file"))
         else:
             result.set_result(made)
@@ -90,6 +84,16 @@ def _work(
         result.set_exception(AggregatorError("there is not enough memory"))
     except Exception as error:  # noqa: BLE001 (`collect` reports it)
         result.set_exception(error)
+
+
+def _run_task(context: JobContext, make: calibrating.Make, task: calibrating.Task, report: Progress) -> bytes:
+    """Do a task, in a child if the network is large. Raises AggregatorError if the child is killed."""
+    if context.job.network.parameters < LARGE or not context.fleet.has_background:
+        with one_thread():
+            return make(task, report)
+    if not (made := run_one(partial(calibrating.in_child, make), task, report)):
+        raise AggregatorError("its process was killed, probably for lack of memory")
+    return made
 
 
 def collect(context: JobContext) -> bool:

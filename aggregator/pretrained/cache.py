@@ -21,9 +21,8 @@ import export
 import protocol
 from export.cache_folder import read_entry, source_digest, write_entry
 from export.version import installed_version
+from protocol.cli._user_cache import OFF, VARIABLE, cache_location  # noqa: F401 (released names)
 
-VARIABLE: Final = "BITFLEET_CACHE"
-OFF: Final = "off"
 MAX_BYTES: Final = 400_000_000
 """Enough for the five rungs of the default network, of 30 MB each, in two versions."""
 _MAX_ENTRY_BYTES: Final = 80_000_000
@@ -40,8 +39,10 @@ def key_of(*inputs: str | bytes | memoryview) -> str:
     return whole.hexdigest()
 
 
-def cached(key: str, compute: Callable[[], bytes], *, refresh: bool = False) -> bytes:
-    """Return a stored result, or else compute and store it. `refresh` ignores what is stored."""
+def cached(
+    key: str, compute: Callable[[], bytes], *, refresh: bool = False, is_lasting: Callable[[bytes], bool] = bool
+) -> bytes:
+    """Return a stored result, or else compute it, and store it if it `is_lasting`. `refresh` ignores a stored one."""
     folder = _folder()
     if folder is None:
         return compute()
@@ -50,7 +51,7 @@ def cached(key: str, compute: Callable[[], bytes], *, refresh: bool = False) -> 
             os.utime(folder / key)
         return found
     result = compute()
-    if len(result) > _MAX_ENTRY_BYTES:
+    if len(result) > _MAX_ENTRY_BYTES or not is_lasting(result):
         return result
     with suppress(OSError):
         _make_room(folder.iterdir(), len(result))
@@ -60,12 +61,10 @@ def cached(key: str, compute: Callable[[], bytes], *, refresh: bool = False) -> 
 
 def _folder() -> Path | None:
     """Return the cache's folder. None if it is off, cannot be created, or other users could put networks there."""
-    given = os.environ.get(VARIABLE)
-    if given == OFF:
+    if not (location := cache_location()):
         return None
-    usual = Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache", "bitfleet")
     try:
-        folder = Path(given or usual, _SUBFOLDER).expanduser()
+        folder = Path(location, _SUBFOLDER).expanduser()
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         status = folder.stat()
     except (OSError, RuntimeError):  # the latter if the user has no home folder

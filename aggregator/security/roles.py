@@ -35,6 +35,7 @@ LEAST: Final[Mapping[str, Role]] = {
     "blob_patch": Role.DEVICE,
     "blob_weight_patch": Role.DEVICE,
     "network": Role.DEVICE,
+    "timing_files": Role.DEVICE,
     "metrics": Role.VIEWER,
     "jobs": Role.VIEWER,
     "status": Role.VIEWER,

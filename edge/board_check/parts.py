@@ -154,7 +154,7 @@ def timing(path: str, meter: str, threads: int) -> Timing:
     run = _inference(Path(path), 1)
     calls = run(WINDOW_S, CALLS)
     cost = _cost(run, calls, meter)
-    waiting = 1 - float(calls.cpu_ns.sum() / calls.wall_ns.sum())
+    waiting = calls.waited
     peak_bytes = memory().peak_bytes
     if threads > 1:
         calls = _inference(Path(path), threads)(WINDOW_S, CALLS)

@@ -21,9 +21,9 @@ from edge.commands.doctor import METER_ADVICE, Finding, Verdict, failure, passed
 from edge.machine.binaries import CPUINFO, installed_version
 from edge.machine.board import processor
 from edge.machine.memory import MEGABYTE, MEMORY_LIMIT_ADVICE, limits_memory
+from edge.measure._disturbance import is_disturbed
 from edge.measure.conditions import Conditions, Moment, throttled_between
 from edge.measure.quick import PictureCost
-from edge.measure.report import MUCH_WAITING
 from protocol import networks
 from protocol.cli.spelling import spell
 from protocol.cli.text import markdown, markdown_table, plural
@@ -128,7 +128,7 @@ def _inference(timings: Mapping[str, Timing | Failure]) -> Finding:
         return found
     timed = {name: each for name, each in timings.items() if isinstance(each, Timing)}
     detail = "on one thread: " + ", ".join(f"{name} {_figure(each.cost.latency_ms)} ms" for name, each in timed.items())
-    if (waiting := max(each.waiting for each in timed.values())) > MUCH_WAITING:
+    if is_disturbed(waiting := max(each.waiting for each in timed.values())):
         return warning(f"{detail}; other programs took up to {waiting:.0%} of the time", "stop them, and try again")
     return passed(detail)
 

@@ -1,5 +1,7 @@
 """`bitfleet measure`: latency and energy of models and training steps, and whether two runs differ."""
 
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, Final
 
@@ -30,7 +32,7 @@ class MeasureCommand(TyperCommand):
 def measure(
     models: Annotated[
         list[Path] | None,
-        typer.Argument(help="ONNX image classifiers from any program, or nested files; default: those installed here."),
+        typer.Argument(help="ONNX image classifiers from any program, or nested files; default: the ladder."),
     ] = None,
     batch: Annotated[str, typer.Option("--batch", help="Pictures per inference, as a comma-separated list.")] = "1",
     precision: Annotated[
@@ -39,10 +41,11 @@ def measure(
     train: Annotated[str | None, typer.Option("--train", help="Measure a training step of this network.")] = None,
     train_batch: Annotated[str, typer.Option("--train-batch", help="Pictures per training step.")] = "32",
     seconds: Annotated[
-        float | None, typer.Option("--seconds", help="Length of a window; default 3, or as long as the meter needs.")
+        float | None,
+        typer.Option("--seconds", help="Length of a window; default 3, for the ladder 0.5, or what the meter needs."),
     ] = None,
     windows: Annotated[
-        int | None, typer.Option("--windows", help="Number of windows for each model; default 10.")
+        int | None, typer.Option("--windows", help="Number of windows for each model; default 10, for the ladder 8.")
     ] = None,
     threads: Threads = None,
     quick: Annotated[bool, typer.Option("--quick", help="Use 5 short windows for a rough estimate.")] = False,
@@ -64,7 +67,7 @@ def measure(
         bool, typer.Option("--markdown", help="Print Markdown with the conditions, to paste into a report.")
     ] = False,
     believe: Annotated[
-        bool, typer.Option("--believe", help="Accept results that are throttled or contradict this device's history.")
+        bool, typer.Option("--believe", help="Accept results that are throttled, disturbed or unlike earlier ones.")
     ] = False,
     data: Annotated[
         Path | None, typer.Option("--data", help="Pictures to time the models with; default: the agent's, or noise.")
@@ -73,13 +76,13 @@ def measure(
     config: ConfigFile = None,
     state: StateDir = None,
     provider: Provider = None,
+    context: typer.Context = None,  # type: ignore[assignment]
 ) -> None:
     """Measure latency and energy per inference and per training step, or compare two measurements.
 
-    After a warm-up, all models and steps take turns in random order, one window at a time. Ratios have a 95 % interval,
-    and differences within the noise are not reported. Ctrl-C keeps the finished windows. Results for batch size 1 are
-    reported when the agent next connects, and the aggregator uses them for planning. Models also run on each
-    execution provider that is installed.
+    Without arguments, it times each rung and fp32, and marks the rung in use and those that fit the budget. Ratios have
+    a 95 % interval. Ctrl-C keeps the finished windows. The agent reports results for batch size 1 when it next
+    connects.
 
     Examples:
         bitfleet measure
@@ -94,7 +97,7 @@ def measure(
 
         bitfleet measure w8.onnx --json | jq .subjects
     """
-    from edge.commands import measuring  # noqa: PLC0415 (`bitfleet classify` loads this module too)
+    from edge.commands import _measuring_ladder, measuring  # noqa: PLC0415 (`bitfleet classify` loads this module too)
 
     if compare is not None:
         measuring.compare(*compare, json_file)
@@ -103,12 +106,21 @@ def measure(
     measuring.check_pictures(data)
     settings = read_config(config, {"state_dir": state, "data": data, "meter": meter, "provider": provider})
     usual = InUse.read(settings.state_dir, settings.threads).threads
-    plan = measuring.plan_of(seconds, windows, usual if threads is None else threads, quick=quick)
-    subjects = measuring.subjects_of(settings, plan, models or [], precision, batch, train, train_batch)
+    stderr = json_file == STDOUT
+    plan_of = partial(measuring.plan_of, seconds, windows, usual if threads is None else threads, quick=quick)
+    plan = plan_of()  # wrong options are rejected before any download
+    unnamed = None
+    limits = None
+    if not models and train is None:
+        alone = getattr(context, "obj", None)
+        unnamed, limits = _measuring_ladder.ladder_rows(settings, alone, stderr=stderr)
+        plan = plan_of(is_ladder=limits is not None)
+    subjects = measuring.subjects_of(settings, plan, models or [], precision, batch, train, train_batch, unnamed)
     document = measuring.measured(
-        subjects, settings, plan, quick=quick, keeps_windows=seconds is not None, stderr=json_file == STDOUT
+        subjects, settings, plan, quick=quick, keeps_windows=seconds is not None, stderr=stderr
     )
+    document = replace(document, limits=limits)
     measuring.report(document, json_file, plot, as_markdown=markdown)
     if not document.complete:
         raise typer.Exit(130)
-    measuring.keep(document, settings.state_dir, usual, believe=believe, stderr=json_file == STDOUT)
+    measuring.keep(document, settings.state_dir, usual, believe=believe, stderr=stderr)

@@ -2,7 +2,7 @@
 
 import json
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import asdict, replace
 from functools import partial
@@ -15,11 +15,11 @@ from rich.console import Console
 from rich.markup import escape
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
+from edge.commands._measuring_ladder import Row, installed_rows
 from edge.commands.options import STDOUT
 from edge.config import Config
 from edge.inference.kernel_choice import chosen_session
 from edge.inference.providers import ProviderFailed, selected
-from edge.inference.runtime import NoModel, Runtime
 from edge.inference.session import Opener, session_of
 from edge.measure.compare import between, caveats, within
 from edge.measure.document import Document, Plan, read_document, write_document
@@ -43,6 +43,8 @@ from protocol.model.precision import Precision
 
 USUAL: Final = Plan(baseline_s=15.0)
 QUICK: Final = Plan(windows=5, window_s=0.5, warm_up_s=3.0, baseline_s=3.0)
+_FOR_LADDER: Final = Plan(windows=8, window_s=0.5, warm_up_s=1.5, baseline_s=5.0)
+"""Six rows take under a minute, even with a sensor's rests."""
 MAX_BATCH: Final = 4096
 """The same limit as in training. No board has enough memory for a batch this large."""
 
@@ -60,8 +62,10 @@ def check_pictures(source: Path | None) -> None:
     pictures_for((3, 8, 8), source)
 
 
-def plan_of(seconds: float | None, windows: int | None, threads: int, *, quick: bool) -> Plan:
+def plan_of(seconds: float | None, windows: int | None, threads: int, *, quick: bool, is_ladder: bool = False) -> Plan:
     usual = QUICK if quick else USUAL
+    if is_ladder:
+        usual = replace(_FOR_LADDER, windows=QUICK.windows, baseline_s=QUICK.baseline_s) if quick else _FOR_LADDER
     window_s = usual.window_s if seconds is None else seconds
     return Plan(
         windows=usual.windows if windows is None else windows,
@@ -87,23 +91,24 @@ def subjects_of(
     batch: str,
     train: str | None,
     train_batch: str,
+    unnamed: Sequence[Row] | None = None,
 ) -> list[Subject]:
-    state_dir = settings.state_dir
+    """Return what to time. Without `models` and `train`, that is `unnamed`, or by default the installed models."""
     precisions = _precisions(precision)
     batches = _batches("batch", batch)
     train_batches = _batches("train-batch", train_batch)
-    files = [] if models or train is not None else list(_installed(state_dir))
-    opener = partial(chosen_session, state_dir)
+    files = [] if models or train is not None else list(unnamed or installed_rows(settings.state_dir / MODELS_FOLDER))
+    opener = partial(chosen_session, settings.state_dir)
     subjects = _inferences(files, precisions, batches, plan.threads, settings.data, opener)
     for path in models:
         found = models_in(path, precisions)
         if any(is_foreign(data) for _, data in found):
             subjects += [ForeignFile(path, size, plan.threads, settings.data) for size in batches]
         else:
-            if any(other != path and other.name == path.name for other in models):
-                found = [(str(path.parent / name), data) for name, data in found]
-            files += found
-            subjects += _inferences(found, precisions, batches, plan.threads, settings.data, opener)
+            has_namesake = any(other != path and other.name == path.name for other in models)
+            rows = [Row(str(path.parent / name) if has_namesake else name, data) for name, data in found]
+            files += rows
+            subjects += _inferences(rows, precisions, batches, plan.threads, settings.data, opener)
     if train is not None:
         steps = product(precisions or ("fp32",), train_batches)
         subjects += [TrainingStep(train, name, size, plan.threads) for name, size in steps]
@@ -125,8 +130,9 @@ def measured(
 
 
 def _on_providers(subjects: list[Subject], settings: Config, threads: int, stack: ExitStack) -> Iterator[Subject]:
-    """Yield each model on each provider that passes its trial."""
-    for model, name in product((one for one in subjects if isinstance(one, ModelFile)), selected(settings.provider)):
+    """Yield each model on each provider that passes its trial. Files that are only for timing could not pass it."""
+    models = [one for one in subjects if isinstance(one, ModelFile) and (one.facts.in_use or not one.facts.rung)]
+    for model, name in product(models, selected(settings.provider)):
         began_s = time.monotonic()
         trial = stack.enter_context(closing(Trial(name, threads)))
         try:
@@ -139,7 +145,7 @@ def _on_providers(subjects: list[Subject], settings: Config, threads: int, stack
                 raise MeasureError(f"provider {name}: {error}") from error
             say(f"{model.facts.precision} on {name}: {error}", label="skipped", style="yellow", stderr=True)
         else:
-            yield OnProvider(trial, replace(model.facts, provider=name, agreement=agreement), began_s)
+            yield OnProvider(trial, replace(model.facts, provider=name, agreement=agreement, in_use=False), began_s)
 
 
 def report(document: Document, json_file: Path | None, plot: Path | None, *, as_markdown: bool) -> None:
@@ -156,36 +162,28 @@ def report(document: Document, json_file: Path | None, plot: Path | None, *, as_
 def keep(document: Document, state_dir: Path, threads: int, *, believe: bool, stderr: bool) -> None:
     """Add the results to the history of this device's agent, if it has one."""
     if (state_dir / JOURNAL_FILE).exists():
-        subjects = tuple(each for each in document.subjects if believe or not each.throttled)
+        subjects = tuple(each for each in document.subjects if believe or not (each.throttled or each.is_disturbed))
         if len(subjects) < len(document.subjects):  # the measurement itself may have heated the board
-            say("throttled figures are reported to the aggregator only with --believe", stderr=stderr)
+            say("throttled or disturbed figures are reported to the aggregator only with --believe", stderr=stderr)
         entries = entries_of(replace(document, subjects=subjects), threads)
         _print_entries(remember(state_dir, entries, believe=believe), stderr=stderr)
 
 
 def _inferences(
-    files: list[tuple[str, bytes]],
+    rows: Sequence[Row],
     precisions: tuple[str, ...],
     batches: tuple[int, ...],
     threads: int,
     pictures: Path | None = None,
     opener: Opener = session_of,
 ) -> list[Subject]:
-    """Return a subject for each file and batch size, limited to `precisions` if any are given."""
-    found = [ModelFile(data, name, size, threads, pictures, opener) for name, data in files for size in batches]
+    """Return a subject for each model and batch size, limited to `precisions` if any are given."""
+    found = list[Subject]()
+    for row, size in product(rows, batches):
+        subject = ModelFile(row.data, row.name, size, threads, pictures, opener)
+        subject.facts = replace(subject.facts, rung=row.rung, in_use=row.in_use)
+        found.append(subject)
     return [one for one in found if not precisions or one.facts.precision in precisions]
-
-
-def _installed(state_dir: Path) -> Iterator[tuple[str, bytes]]:
-    folder = state_dir / MODELS_FOLDER
-    runtime, _ = Runtime.restore(folder) if folder.exists() else (None, [])
-    slots = [] if runtime is None else [slot for slot in (runtime.current, runtime.previous) if slot is not None]
-    if not slots:
-        raise NoModel(f"no model in {folder}: name ONNX files to measure, or --train SPEC")
-    if slots[-1].precision == slots[0].precision:  # versions of one rung take the same time
-        del slots[1:]
-    for slot in slots:
-        yield from ((f"version {slot.version}", data) for _, data in models_in(folder / f"{slot.digest}.onnx"))
 
 
 def _with_progress(subjects: list[Subject], meter: Meter, plan: Plan) -> Document:
@@ -208,7 +206,7 @@ def _show(document: Document, *, as_markdown: bool) -> None:
         print(summary(document))
         return
     console().print(table(document))
-    if comparisons := within(document):
+    if document.limits is None and (comparisons := within(document)):  # a ladder's table has the ratios
         console().print(comparison_table(comparisons))
     for note in notes_on(document):
         say(note, label="note", style="yellow")
@@ -223,10 +221,10 @@ def _print_entries(entries: list[Entry], *, stderr: bool) -> None:
     for entry in entries:
         if entry.flag:
             again = "Measure again to confirm the result, or use --believe"
-            say(f"{entry.precision}: {entry.flag}. {again}", label="not believed", style="red", stderr=stderr)
+            say(f"{entry.cost.precision}: {entry.flag}. {again}", label="not believed", style="red", stderr=stderr)
         else:
             cost = f"{entry.latency_ms:.3g} ms, {entry.energy_mj:.3g} mJ ({entry.source})"
-            say(f"to be reported to the aggregator: {entry.precision} {cost}", stderr=stderr)
+            say(f"to be reported to the aggregator: {entry.cost.precision} {cost}", stderr=stderr)
 
 
 def compare(first: Path, second: Path, json_file: Path | None) -> None:

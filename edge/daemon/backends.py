@@ -15,6 +15,7 @@ from typing import Final
 
 from edge.config import AUTO, Config
 from edge.cores import usable_cores, when_warm
+from edge.daemon._retiming import Retiming
 from edge.inference import providers
 from edge.inference.backend import ENGINES_FOLDER, InUse
 from edge.inference.kernel_choice import chosen_session
@@ -23,9 +24,10 @@ from edge.inference.runtime import ModelSlot, Runtime, model_path
 from edge.inference.session import INPUT_NAME, metadata
 from edge.machine.memory import release_memory
 from edge.machine.stopwatch import Calls, repeat
+from edge.measure._disturbance import disturbance, is_disturbed
 from edge.measure.on_provider import Trial
 from edge.measure.pictures import pictures_for
-from edge.measure.quick import with_energy
+from edge.measure.quick import _cost_of_calls, _log_remarks
 from edge.meters.base import Meter
 from edge.storage.files import MODELS_FOLDER, write_atomic
 from edge.storage.journal import Journal
@@ -61,6 +63,8 @@ class Backends:
         self._measured_at_s = dict[str, float]()
         self._due_s = -inf
         self._pause_s = AGAIN_S
+        self._retiming = Retiming()
+        self._waited = 0.0
         self._in_use = InUse.read(config.state_dir)
         if self._in_use.engine:
             self._engines[self._in_use.provider] = self._in_use.engine
@@ -87,8 +91,8 @@ class Backends:
 
     @property
     def is_due(self) -> bool:
-        """Whether to `measure` without a new model: after a start, and some time after a provider has failed."""
-        return time.monotonic() >= self._due_s and self._has_options
+        """Whether to `measure` without a new model: after a start, and some time after a failure or a disturbance."""
+        return (time.monotonic() >= self._due_s or self._retiming.is_due) and self._has_options
 
     def forget(self) -> None:
         """Drop all measurements and costs, because the device changes to another network."""
@@ -104,6 +108,7 @@ class Backends:
             self._measure(slot, model_path(self._config.state_dir / MODELS_FOLDER, slot.digest), stop)
         except Exception as error:  # noqa: BLE001 (library errors too; the model runs without this)
             self._due_s = time.monotonic() + AGAIN_S
+            self._retiming.cancel()
             log.warning("device %s: cannot compare threads and providers: %s", self._config.device, error)
             self._fail_untried(slot, f"its test run could not start: {error}")
         release_memory()
@@ -116,7 +121,7 @@ class Backends:
                 self._engines[name] = Engine(path.read_bytes(), name).name
         network = re.sub(r"classes=\d+", "", slot.architecture) + slot.precision
         again_s = self._measured_at_s.get(network, -inf) + AGAIN_S
-        if time.monotonic() < min(again_s, self._due_s):
+        if time.monotonic() < min(again_s, self._due_s, self._retiming.due_s):
             if self._engines == before:
                 return
             if "backbone" not in metadata(self._runtime.serving.session.native):
@@ -124,7 +129,7 @@ class Backends:
                 self._keep([each for each in self._journal.record.backends if each.provider == CPU or each.problem])
                 return
         self._measured_at_s[network], self._due_s = time.monotonic(), inf
-        found = [self._on_cpu(slot, path, threads) for threads in self._counts if not stop.is_set()]
+        found = self._on_all_counts(slot, path, stop)
         found += [self._on_provider(slot, path, name, stop) for name in self._providers()]
         if stop.is_set():
             return
@@ -153,6 +158,18 @@ class Backends:
             with suppress(OSError):
                 self._journal.change()
 
+    def _on_all_counts(self, slot: ModelSlot, path: Path, stop: Event) -> list[Backend]:
+        """Time the CPU. A disturbed timing is an upper bound, so it never replaces a lower one."""
+        self._retiming.postpone()
+        self._waited = 0.0
+        found = [self._on_cpu(slot, path, threads) for threads in self._counts if not stop.is_set()]
+        if not is_disturbed(self._waited):
+            self._retiming.cancel()
+            return found
+        known = self._journal.record.backends
+        earlier = {each.threads: each for each in known if (each.precision, each.provider) == (slot.precision, CPU)}
+        return [min(earlier.get(each.threads, each), each, key=lambda one: one.latency_ms) for each in found]
+
     def _on_cpu(self, slot: ModelSlot, path: Path, threads: int) -> Backend:
         picture_1CHW = pictures_for(slot.network.input_shape)
         session = chosen_session(self._config.state_dir, path.read_bytes(), threads)
@@ -180,10 +197,12 @@ class Backends:
     def _timed(self, backend: Backend, run: Callable[[float, int], Calls]) -> Backend:
         run(0, 2)
         calls = run(WINDOW_S, CALLS)
-        cost = with_energy(run, calls.p50_ms, calls.cpu_p50_ms, self._meter)
-        if cost.note:
-            where = Choice(backend.provider, backend.threads)
-            log.warning("the energy of %s on %s is %s", backend.precision, where, cost.note)
+        why_disturbed = ""
+        if backend.provider == CPU:  # waiting for an accelerator is its work
+            self._waited = max(self._waited, calls.waited)  # one thread comes first, and shows it best
+            why_disturbed = disturbance(self._waited)
+        cost = _cost_of_calls(run, calls, self._meter, why_disturbed)
+        _log_remarks(f"{backend.precision} on {Choice(backend.provider, backend.threads)}", cost)
         return replace(backend, latency_ms=cost.latency_ms, energy_mj=cost.energy_mj, source=cost.source)
 
     def apply(self) -> bool:

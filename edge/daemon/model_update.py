@@ -12,11 +12,13 @@ from pathlib import Path
 from typing import Final
 
 from edge.camera import status
+from edge.daemon._retiming import Retiming
 from edge.daemon.backends import Backends
 from edge.daemon.context import AgentContext, Models
 from edge.inference.runtime import ModelSlot, model_path
 from edge.inference.session import ModelRefused
-from edge.measure.quick import measure_cost
+from edge.measure.pictures import pictures_for
+from edge.measure.quick import _log_remarks, measure_pictures
 from edge.meters.base import Meter
 from edge.policy import payment
 from edge.policy.credit import has_surplus
@@ -53,6 +55,7 @@ class ModelUpdate:
         """That of the newest download, which also pays for the model's installation and evaluation."""
         self.is_fetching = False
         self._measured: dict[tuple[str, str], tuple[float, Cost]] = {}
+        self._retiming = Retiming()
         self._due_s = 0.0
         self._pause_s = RETRY_S
         self._verify_at_s = time.monotonic() + VERIFY_S
@@ -130,16 +133,29 @@ class ModelUpdate:
 
     @property
     def is_comparison_due(self) -> bool:
-        return self._backends.is_due
+        return self._backends.is_due or self._is_retiming_due
+
+    @property
+    def _is_retiming_due(self) -> bool:
+        return self._retiming.is_due and self._models.runtime.current is not None
 
     def compare(self) -> None:
-        """Measure the backends again. The worker must be free."""
+        """Repeat the timings that are due. The worker must be free."""
         self.is_measuring = True
-        self._context.worker.run(partial(self._backends.measure, self._models.downloads.stop), self._on_compared)
+        self._context.worker.run(self._measure_again, self._on_compared)
 
-    def _on_compared(self, future: Future[None]) -> None:
+    def _measure_again(self) -> Cost | None:
+        self._backends.measure(self._models.downloads.stop)
+        try:
+            return self._measure(self._models.runtime.require_current()) if self._is_retiming_due else None
+        except Exception as error:  # noqa: BLE001 (library errors too; the provisional cost stays)
+            log.warning("device %s: cannot time its model again: %s", self._context.device.name, error)
+            return None
+
+    def _on_compared(self, future: Future[Cost | None]) -> None:
         self.is_measuring = False
-        future.result()
+        if (cost := future.result()) is not None:
+            self._context.journal.note(costs=self._costs_with(cost))
         self._backends.apply()
         self._context.announce()
 
@@ -178,12 +194,28 @@ class ModelUpdate:
             file.unlink()
         if known is not None:
             return known
-        network = (re.sub(r"classes=\d+", "", slot.architecture), slot.precision)
-        now_s = time.monotonic()
-        measured = self._measured.get(network)
-        if measured is None or now_s - measured[0] >= REMEASURE_S:
-            measured = self._measured[network] = now_s, measure_cost(self._models.runtime, self._meter)
+        measured = self._measured.get(_kind_of(slot))
+        if measured is None or time.monotonic() - measured[0] >= REMEASURE_S:
+            return self._measure(slot)
         return measured[1]
+
+    def _measure(self, slot: ModelSlot) -> Cost:
+        """Time the installed model. A disturbed timing is an upper bound, so it never replaces a lower one."""
+        self._retiming.postpone()
+        timed = measure_pictures(self._models.runtime.infer, pictures_for(slot.network.input_shape), self._meter)
+        _log_remarks(slot.precision, timed)
+        cost = timed.of(slot.precision)
+        if timed.disturbance:
+            earlier = (each for each in self._context.journal.record.costs if each.precision == cost.precision)
+            cost = min([*earlier, cost], key=lambda each: each.latency_ms)
+        else:
+            self._retiming.cancel()
+        self._measured[_kind_of(slot)] = time.monotonic(), cost
+        return cost
+
+    def _costs_with(self, cost: Cost) -> tuple[Cost, ...]:
+        others = (known for known in self._context.journal.record.costs if known.precision != cost.precision)
+        return (*others, cost)
 
     def _on_fetched(self, offer: ModelOffer, future: Future[Path | bytes]) -> None:
         self.is_fetching = False
@@ -212,13 +244,18 @@ class ModelUpdate:
             return
         device = self._context.device.name
         log.info("device %s: runs model version %d at %s: %s", device, offer.version, offer.precision, offer.reason)
-        others = (known for known in self._context.journal.record.costs if known.precision != cost.precision)
         held_out = offer.held_out.hex()
         judgement = Evaluation(offer.digest.hex(), held_out, offer.held_out_bytes) if held_out else None
-        self._context.move(Lifecycle.IDLE, costs=(*others, cost), judgement=judgement, fleet_pictures=offer.pictures)
+        costs = self._costs_with(cost)
+        self._context.move(Lifecycle.IDLE, costs=costs, judgement=judgement, fleet_pictures=offer.pictures)
         self._backends.apply()
         self._context.announce()
 
     def _report_failure(self, offer: ModelOffer, error: Exception) -> None:
         log.error("device %s: model version %d not installed: %s", self._context.device.name, offer.version, error)
         self._context.reporter.note = str(error)
+
+
+def _kind_of(slot: ModelSlot) -> tuple[str, str]:
+    """Return what the time of a model depends on."""
+    return re.sub(r"classes=\d+", "", slot.architecture), slot.precision

@@ -20,7 +20,7 @@ import numpy as np
 from edge.inference.session import INPUT_NAME, ModelRefused, Pictures, runtime, runtime_errors, session_of
 from edge.machine.binaries import CPUINFO
 from edge.machine.memory import release_memory
-from edge.machine.stopwatch import NS_PER_MS, repeat
+from edge.machine.stopwatch import repeat
 from edge.storage.files import WORK_FOLDER, write_atomic
 from protocol import networks, operators
 from protocol.errors import ProtocolError
@@ -80,7 +80,7 @@ def _cpu_ms(model: bytes, picture_1CHW: Pictures, *, fuse: bool) -> float:
     """Time a session of its own on one thread. A small board has no memory for both kinds at once."""
     calls = repeat(partial(session_of(model, fuse=fuse).run, None, {INPUT_NAME: picture_1CHW}), 0, _CALLS)
     release_memory()
-    return int(calls.cpu_ns.min()) / NS_PER_MS
+    return calls.least_cpu_ms
 
 
 def _scene(shape: Shape) -> Pictures:

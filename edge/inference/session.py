@@ -24,6 +24,7 @@ from protocol.errors import ExpectedError, ProtocolError
 from protocol.model.architecture import Architecture
 from protocol.model.precision import Float32, Precision
 from protocol.operators import onnx_file
+from protocol.wire._ladder import TIMING_ONLY
 
 PERSONAL_SUFFIX: Final = ".personal"
 os.environ["ORT_DISABLE_TELEMETRY"] = "1"  # read when the library loads: a privacy product must not send telemetry
@@ -283,6 +284,8 @@ def class_names_in(said: dict[str, str], network: Architecture) -> tuple[str, ..
 def _check_signature(session: Any, network: Architecture) -> None:
     if target := metadata(session).get("target"):
         raise ModelRefused(f"this file is for {target[:32]}: expected the exact model that it was made from")
+    if TIMING_ONLY in metadata(session):
+        raise ModelRefused("this file is only for timing: it has learned no classes")
     wanted = (INPUT_NAME, INPUT_TYPE, list(network.input_shape))
     inputs = [(one.name, one.type, list(one.shape[1:])) for one in session.get_inputs()]
     if inputs != [wanted]:

@@ -3,6 +3,7 @@
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
+from math import inf
 from typing import Any, Final, Self
 
 import numpy as np
@@ -39,6 +40,11 @@ class Calls:
         """The share of the time in which no thread had a core. Medians would hide it: most short calls miss a pause."""
         return max(0.0, 1 - int(self.cpu_ns.sum()) / max(1, int(self.wall_ns.sum())))
 
+    @property
+    def least_cpu_ms(self) -> float:
+        """The processor time of the call that other programs have slowed least, through shared cores and caches."""
+        return int(self.cpu_ns.min()) / NS_PER_MS
+
     def to_plain(self) -> dict[str, Any]:
         return {"wall_ns": self.wall_ns.tolist(), "cpu_ns": self.cpu_ns.tolist(), "window_s": self.window_s}
 
@@ -48,8 +54,8 @@ class Calls:
         return cls(wall_ns, cpu_ns, plain["window_s"])
 
 
-def repeat(call: Callable[[], object], for_s: float, at_least: int, threads: int = 1) -> Calls:
-    """Call until `for_s` have passed and `at_least` calls were made.
+def repeat(call: Callable[[], object], for_s: float, at_least: int, threads: int = 1, at_most: float = inf) -> Calls:
+    """Call until `for_s` have passed and `at_least` calls were made, or until `at_most` were made.
 
     With one thread, the calling thread's clock is used, which excludes a progress bar drawn by another thread. Several
     `threads`, or 0 for an unknown number, require the process clock.
@@ -59,7 +65,7 @@ def repeat(call: Callable[[], object], for_s: float, at_least: int, threads: int
     cpu_ns: list[int] = []
     began_ns = now_ns = time.perf_counter_ns()
     end_ns = began_ns + int(for_s * NS_PER_S)
-    while now_ns < end_ns or len(wall_ns) < at_least:
+    while len(wall_ns) < at_least or (now_ns < end_ns and len(wall_ns) < at_most):
         cpu_before_ns = cpu_clock()
         before_ns = time.perf_counter_ns()
         call()

@@ -168,9 +168,9 @@ def caveats(first: Document, second: Document) -> Iterator[str]:
     if a.board == b.board and first.yardstick_ms and second.yardstick_ms and _has_machine_changed(first, second):
         speed = median(_nonzero(first.yardstick_ms)) / median(_nonzero(second.yardstick_ms))
         yield f"the whole machine has changed its governor, clock or throttling: it is {speed:.2f}× as fast"
-    for name in ("board", "kernel", "governor", "threads", "nice"):
+    for name in ("board", "kernel", "governor", "threads", "nice", "cpu_limit"):
         if getattr(a, name) != getattr(b, name):
-            yield f"{name}: {getattr(a, name)} against {getattr(b, name)}"
+            yield f"{name}: {_or_none(getattr(a, name))} against {_or_none(getattr(b, name))}"
     for package in sorted(a.versions.keys() | b.versions.keys()):
         old = a.versions.get(package)
         new = b.versions.get(package)
@@ -182,6 +182,10 @@ def caveats(first: Document, second: Document) -> Iterator[str]:
     for name, document in (("first", first), ("second", second)):
         if not document.complete:
             yield f"the {name} run was interrupted"
+
+
+def _or_none(value: object) -> object:
+    return "none" if value == "" else value
 
 
 def _pairs(first: Document, second: Document) -> list[tuple[Measured, Measured]]:

@@ -16,12 +16,15 @@ import shutil
 import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import Final
 
+from edge.cores import _allowed_cores
 from edge.machine.board import board_name, read_optional, read_temperature_c
+from edge.measure._disturbance import cpu_limit
+from edge.measure.subject import ADDED_LATER
 
 _PI_FLAGS: Final = ("under-voltage", "frequency capped", "throttled", "soft temperature limit")
 _STICKY_SHIFT: Final = 16
@@ -121,6 +124,7 @@ class Conditions:
     versions: dict[str, str]
     before: Moment
     after: Moment
+    cpu_limit: str = field(default="", metadata=ADDED_LATER)
 
 
 def moment(root: Path = Path("/"), throttling: Callable[[Path], Throttling | None] = read_throttling) -> Moment:
@@ -139,13 +143,14 @@ def conditions(threads: int, before: Moment, after: Moment, root: Path = Path("/
         board=board(root),
         machine=platform.machine(),
         kernel=f"{platform.system()} {platform.release()}",
-        cores=os.cpu_count() or 1,
+        cores=_allowed_cores(),
         threads=threads,
         governor=",".join(governors) or None,
         nice=os.nice(0),
         versions={"python": platform.python_version()} | _versions(),
         before=before,
         after=after,
+        cpu_limit=cpu_limit(),
     )
 
 

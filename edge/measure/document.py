@@ -5,14 +5,17 @@ from dataclasses import asdict, dataclass, field, fields, is_dataclass
 from enum import StrEnum
 from math import isfinite
 from pathlib import Path
+from statistics import fmean
 from types import NoneType, UnionType
 from typing import Any, Final, TypeVar, get_args, get_origin, get_type_hints
 
+from edge.measure._disturbance import is_disturbed
 from edge.measure.conditions import Conditions
 from edge.measure.per_call import Baseline, CallEnergy, Latency, WarmUp
 from edge.measure.subject import ADDED_LATER, Facts
 from edge.meters.base import Description
 from edge.storage.files import write_atomic
+from protocol.costs.backends import CPU
 from protocol.errors import ExpectedError
 from protocol.wire.messages import EnergySource
 
@@ -92,10 +95,31 @@ class Measured:
     def counted(self) -> tuple[Window, ...]:
         return tuple(window for window in self.windows if not window.rejected)
 
+    @property
+    def waited(self) -> float:
+        """The share of the time spent waiting for a core. Measurements of earlier releases have only medians."""
+        if self.latency is None or not self.latency.p50_ms or self.facts.provider != CPU:
+            return 0.0
+        of_medians = 1 - self.latency.cpu_p50_ms / self.latency.p50_ms
+        return max(of_medians, fmean([window.waited for window in self.counted] or [0.0]))
+
+    @property
+    def is_disturbed(self) -> bool:
+        return is_disturbed(self.waited)
+
+
+@dataclass(frozen=True, slots=True)
+class Limits:
+    """What chooses a rung. `j_per_day` is what the budget leaves for `pictures_per_day` inferences."""
+
+    pictures_per_day: int
+    j_per_day: float | None
+    max_latency_ms: float | None
+
 
 @dataclass(frozen=True, slots=True)
 class Document:
-    """A measurement. The first subject is what the others are compared with."""
+    """A measurement. The first subject is what the others are compared with. Only a ladder has `limits`."""
 
     schema: str
     when: str
@@ -106,6 +130,7 @@ class Document:
     baseline: Baseline | None
     yardstick_ms: tuple[float, ...]
     subjects: tuple[Measured, ...]
+    limits: Limits | None = field(default=None, metadata=ADDED_LATER)
 
 
 def write_document(path: Path, document: Document) -> None:

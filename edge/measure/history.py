@@ -10,6 +10,7 @@ the agent only reads it.
 
 import fcntl
 import json
+import re
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field, replace
@@ -22,6 +23,7 @@ from edge.measure.per_call import Latency
 from edge.measure.subject import ADDED_LATER, FOREIGN, Kind
 from edge.storage.files import set_aside, write_atomic
 from protocol.costs.backends import CPU
+from protocol.model.precision import FP32
 from protocol.wire.messages import Cost, EnergySource
 
 HISTORY_FILE: Final = "measured.json"
@@ -46,10 +48,11 @@ class Entry:
     source: EnergySource
     flag: str = ""
     threads: int = field(default=1, metadata=ADDED_LATER)
+    rung: str = field(default="", metadata=ADDED_LATER)
 
     @property
     def cost(self) -> Cost:
-        return Cost(self.precision, self.latency_ms, self.energy_mj, self.source)
+        return Cost(self.rung or self.precision, self.latency_ms, self.energy_mj, self.source)
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,11 +74,12 @@ def entries_of(document: Document, threads: int = 1) -> Iterator[Entry]:
             continue
         if (facts.architecture, facts.precision) in seen or facts.provider != CPU:
             continue
-        if facts.architecture.startswith(FOREIGN):
+        if facts.architecture.startswith(FOREIGN) or (facts.rung == str(FP32) and not facts.in_use):
             continue
         seen.add((facts.architecture, facts.precision))
         energy_mj, source = _energy(subject, latency)
-        yield Entry(document.when, facts.architecture, facts.precision, latency.p50_ms, energy_mj, source, "", threads)
+        entry = Entry(document.when, facts.architecture, facts.precision, latency.p50_ms, energy_mj, source)
+        yield replace(entry, threads=threads, rung=facts.rung)
 
 
 def why_implausible(entry: Entry, past: Sequence[Entry]) -> str:
@@ -129,15 +133,24 @@ def costs_for_birth(
     """The device's costs for the birth message.
 
     Each precision uses the newest measurement of this network on `threads` threads, or else the agent's own. If the
-    network is that of a `rung` with its own input size, its precisions are named like that rung.
+    network is that of a `rung` with its own input size, its precisions are named like that rung. Measurements of its
+    ladder have their names already.
     """
     size = "".join(rung.partition("@")[1:])
-    measured = {
-        entry.precision + size: replace(entry.cost, precision=entry.precision + size)
-        for entry in read_history(state)
-        if entry.architecture == architecture and entry.threads == threads and not entry.flag
-    }
-    return tuple(({cost.precision: cost for cost in installed} | measured).values())
+    costs = {cost.precision: cost for cost in installed}
+    for entry in read_history(state):
+        if entry.threads != threads or entry.flag:
+            continue
+        if entry.architecture == architecture:
+            costs[entry.precision + size] = replace(entry.cost, precision=entry.precision + size)
+        elif entry.rung and _at_any_size(entry.architecture) == _at_any_size(architecture):
+            costs[entry.rung] = entry.cost
+    return tuple(costs.values())
+
+
+def _at_any_size(architecture: str) -> str:
+    """Return what all rungs of a ladder have in common, whatever they have learned."""
+    return re.sub(r"\b(input|classes)=[\dx]+", "", architecture)
 
 
 def _energy(subject: Measured, latency: Latency) -> tuple[float, EnergySource]:

@@ -12,7 +12,8 @@ from pathlib import Path
 from typing import Final
 from xml.sax.saxutils import escape
 
-from edge.measure.document import Document
+from edge.measure._marks import described_limits, marks_of, model_of
+from edge.measure.document import Document, Limits, Measured
 from edge.measure.subject import MeasureError
 from protocol.cli.text import printable
 
@@ -22,8 +23,9 @@ INK: Final = "#222222"
 AXIS: Final = "milliseconds of one call: windows' medians, bar p50 to p90, line to p99 (or the slowest)"
 
 WIDTH: Final = 800
-TOP: Final = 34
-ROW: Final = 48
+TOP: Final = 48
+LINE: Final = 14
+ROW: Final = 56
 """Height of one subject."""
 BOTTOM: Final = 48
 EDGE: Final = 16
@@ -75,7 +77,8 @@ def write_plot(path: Path, document: Document) -> None:
 
 def _shapes(document: Document) -> Iterator[Shape]:
     """A row for each subject above an axis that begins at 0, so that lengths can be compared."""
-    left = EDGE + LETTER * max(len(printable(subject.marked_label)) for subject in document.subjects) + 8
+    captions = [_caption(subject, document.limits) for subject in document.subjects]
+    left = EDGE + LETTER * max(len(printable(line)) for lines in captions for line in lines) + 8
     left = min(left, WIDTH / 2)
     latencies = [subject.latency for subject in document.subjects if subject.latency is not None]
     medians = [window.p50_ms for subject in document.subjects for window in subject.counted]
@@ -83,7 +86,9 @@ def _shapes(document: Document) -> Iterator[Shape]:
     ticks = _ticks(slowest)
     scale = (WIDTH - EDGE - left) / max(slowest, ticks[-1])
     bottom = TOP + ROW * len(document.subjects)
-    yield Word(left, TOP - 14, document.conditions.board)
+    yield Word(EDGE, TOP - 14 - LINE, document.conditions.board)
+    if document.limits is not None:
+        yield Word(EDGE, TOP - 14, described_limits(document.limits))
     yield Bar(left, TOP, 1, bottom - TOP, INK)
     yield Bar(left, bottom, WIDTH - EDGE - left, 1, INK)
     for tick in ticks:
@@ -92,7 +97,8 @@ def _shapes(document: Document) -> Iterator[Shape]:
     yield Word(WIDTH - EDGE, bottom + 36, AXIS, "end")
     for number, (subject, colour) in enumerate(zip(document.subjects, cycle(COLOURS), strict=False)):
         middle = TOP + ROW * (number + 0.5)
-        yield Word(left - 8, middle + 4, subject.marked_label, "end")
+        for place, line in enumerate(captions[number]):
+            yield Word(left - 8, middle + 4 + LINE * (place - 1), line, "end")
         if (latency := subject.latency) is None:
             continue
         p50, p90, end = (left + scale * ms for ms in (latency.p50_ms, latency.p90_ms, latency.p99_ms or latency.max_ms))
@@ -101,6 +107,13 @@ def _shapes(document: Document) -> Iterator[Shape]:
         for window in subject.counted:
             yield Bar(left + scale * window.p50_ms, middle + 11, 1, 7, colour)
         yield Word(p50, middle - 12, f"{latency.p50_ms:.3g}", "middle")
+
+
+def _caption(subject: Measured, limits: Limits | None) -> tuple[str, str, str]:
+    """Return the cells of the table that the axis does not show."""
+    energy = subject.energy
+    facts = [] if energy is None or energy.net_mj is None else [f"{energy.net_mj:.3g} mJ {energy.source}"]
+    return subject.marked_label, model_of(subject), ", ".join([*facts, *marks_of(subject, limits)])
 
 
 def _ticks(most: float) -> list[float]:

@@ -1,7 +1,6 @@
 """A quick measurement of one picture, for the agent and the Python API. `run` is more thorough."""
 
 import logging
-import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
@@ -14,6 +13,7 @@ from edge.inference.runtime import Runtime
 from edge.inference.session import Pictures
 from edge.machine.board import processor, work_mj
 from edge.machine.stopwatch import MS_PER_S, NS_PER_MS, Calls, repeat
+from edge.measure._disturbance import disturbance
 from edge.measure.pictures import batches_of, pictures_for
 from edge.meters.above_idle import AboveIdle
 from edge.meters.base import Accuracy, Meter
@@ -50,36 +50,33 @@ class Latency:
 
 @dataclass(frozen=True, slots=True)
 class PictureCost:
-    """The time of one picture, and its energy above idle and in total. `note` says if a meter did not resolve it."""
+    """The time of one picture, and its energy above idle and in total. `note` says if a meter did not resolve it.
+
+    If there is a `disturbance`, the time is the least processor time of a call, which leaves out the waiting.
+    """
 
     latency_ms: float
     energy_mj: float
     total_mj: float
     source: EnergySource
     note: str = ""
+    disturbance: str = ""
+
+    def of(self, precision: str) -> Cost:
+        return Cost(precision, self.latency_ms, self.energy_mj, self.source)
 
 
 def measure_latency(infer: Callable[[Pictures], Float32], input_shape: Shape) -> Latency:
     """Time `infer`, which takes uint8[1, C, H, W], on a random picture."""
-    return _latency(partial(infer, pictures_for(input_shape)))
+    calls = _calls(partial(infer, pictures_for(input_shape)))
+    p50, p90, p99 = np.percentile(calls.wall_ns / NS_PER_MS, (50, 90, 99)).tolist()
+    return Latency(p50, p90, p99, len(calls), calls.cpu_p50_ms)
 
 
-def _latency(call: Callable[[], object]) -> Latency:
+def _calls(call: Callable[[], object]) -> Calls:
     for _ in range(WARM_UP_RUNS):
         call()
-    durations_ns = list[int]()
-    processor_ns = list[int]()
-    give_up_at_ns = time.perf_counter_ns() + int(PATIENCE_S * 1e9)
-    while len(durations_ns) < RUNS:
-        started_ns = time.perf_counter_ns()
-        if started_ns > give_up_at_ns and len(durations_ns) >= MIN_RUNS:
-            break
-        spent_ns = time.process_time_ns()
-        call()
-        processor_ns.append(time.process_time_ns() - spent_ns)
-        durations_ns.append(time.perf_counter_ns() - started_ns)
-    p50, p90, p99 = np.percentile(np.array(durations_ns) / NS_PER_MS, (50, 90, 99)).tolist()
-    return Latency(p50, p90, p99, len(durations_ns), float(np.median(processor_ns)) / NS_PER_MS)
+    return repeat(call, PATIENCE_S, MIN_RUNS, threads=0, at_most=RUNS)
 
 
 def measure_cost(runtime: Runtime, meter: Meter) -> Cost:
@@ -90,9 +87,15 @@ def measure_cost(runtime: Runtime, meter: Meter) -> Cost:
 
 def cost_of(infer: Callable[[Pictures], Float32], input_shape: Shape, precision: str, meter: Meter) -> Cost:
     cost = measure_pictures(infer, pictures_for(input_shape), meter)
+    _log_remarks(precision, cost)
+    return cost.of(precision)
+
+
+def _log_remarks(what: str, cost: PictureCost) -> None:
+    if cost.disturbance:
+        log.info("the timing of %s is provisional: %s", what, cost.disturbance)
     if cost.note:
-        log.warning("the energy of %s is %s", precision, cost.note)
-    return Cost(precision, cost.latency_ms, cost.energy_mj, cost.source)
+        log.warning("the energy of %s is %s", what, cost.note)
 
 
 def measure_pictures(infer: Callable[[Pictures], Float32], pictures_NCHW: Pictures, meter: Meter) -> PictureCost:
@@ -102,8 +105,15 @@ def measure_pictures(infer: Callable[[Pictures], Float32], pictures_NCHW: Pictur
     def call() -> None:
         infer(next(singles))
 
-    latency = _latency(call)
-    return with_energy(partial(repeat, call), latency.p50_ms, latency.processor_ms, meter)
+    calls = _calls(call)
+    return _cost_of_calls(partial(repeat, call), calls, meter, disturbance(calls.waited))
+
+
+def _cost_of_calls(run: Callable[[float, int], Calls], calls: Calls, meter: Meter, why_disturbed: str) -> PictureCost:
+    if not why_disturbed:
+        return with_energy(run, calls.p50_ms, calls.cpu_p50_ms, meter)
+    latency_ms = min(calls.p50_ms, calls.least_cpu_ms)  # several threads may need less than their processor time
+    return replace(with_energy(run, latency_ms, calls.least_cpu_ms, meter), disturbance=why_disturbed)
 
 
 def with_energy(

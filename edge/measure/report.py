@@ -2,12 +2,14 @@
 
 from collections.abc import Callable, Iterator
 from functools import partial
-from itertools import repeat
+from itertools import islice, repeat
 from statistics import fmean, median
 from typing import Final
 
 from rich.console import Group, RenderableType
 
+from edge.measure._disturbance import MUCH_WAITING, disturbance  # noqa: F401 (a released name)
+from edge.measure._marks import daily_j, described_limits, marks_of, model_of
 from edge.measure.compare import Comparison, Verdict, within
 from edge.measure.conditions import Moment
 from edge.measure.document import Document, Measured
@@ -18,28 +20,26 @@ from protocol.cli.text import markdown, markdown_table, plural
 from protocol.wire.messages import EnergySource
 
 COLOURS = {Verdict.FASTER: "green", Verdict.SLOWER: "red", Verdict.UNKNOWN: "yellow"}
-MUCH_WAITING: Final = 0.1
-"""Warn if a call spends more than this fraction waiting. Interrupts on an idle machine take far less."""
-_WHY_WAITING: Final = "other programs were running, or a CPU quota applies"
 _TIMES = ("p50", "p90", "p99", "max", "CPU p50")
 _ABOVE_IDLE: Final = "above idle and in total"
 
 
 def table(document: Document) -> RenderableType:
     """Return a table of milliseconds and millijoules per call."""
-    figures = Table("what", "pixels", *_TIMES, *_energy_columns(document), "model")
-    for row in _rows(document):
+    columns, rows = _columns_and_rows(document)
+    figures = Table(*columns)
+    for row in rows:
         figures.add_row(*row)
     title = f"{document.conditions.board}, {_title(document)}"
-    return Group(shown(f"{title}; milliseconds and millijoules of one call, {_ABOVE_IDLE}"), figures)
+    limits = [] if document.limits is None else [shown(described_limits(document.limits))]
+    return Group(shown(f"{title}; milliseconds and millijoules of one call, {_ABOVE_IDLE}"), figures, *limits)
 
 
 def summary(document: Document) -> str:
     """Markdown with conditions, figures and problems."""
     lines = [f"**{markdown(document.conditions.board)}, {_title(document)}**", ""]
     lines += [f"- {line}" for line in _conditions(document)]
-    columns = ("what", "pixels", *_TIMES, *_energy_columns(document), "model")
-    lines += ["", markdown_table(columns, _rows(document, markdown))]
+    lines += ["", markdown_table(*_columns_and_rows(document, markdown))]
     compared = [f"- {one.second} against {one.first}: {one.sentence}" for one in within(document)]
     lines += ["", *compared] if compared else []
     notes = list(notes_on(document))
@@ -59,17 +59,16 @@ def notes_on(document: Document) -> Iterator[str]:
         yield "interrupted: the results cover only the finished windows"
     if document.baseline is not None and document.baseline.note:
         yield document.baseline.note
+    yield from _waiting(document)
+    if unsteady := [each for each in document.subjects if each.warm_up.calls and not each.warm_up.steady]:
+        labels = "; ".join(each.label for each in unsteady)
+        yield f"{labels}: the median still moved by more than 2 % after {unsteady[0].warm_up.seconds:.0f} s of warm-up"
     for subject in document.subjects:
-        if subject.warm_up.calls and not subject.warm_up.steady:
-            seconds = subject.warm_up.seconds
-            yield f"{subject.label}: the median still moved by more than 2 % after {seconds:.0f} s of warm-up"
         yield from _throttling(subject)
         if subject.facts.agreement is not None:
             yield f"{subject.label}: agrees with the CPU on {subject.facts.agreement:.0%} of the pictures"
             if subject.energy is not None and subject.energy.source is EnergySource.MODELLED:
                 yield f"{subject.label}: modelled energy covers only the CPU"
-        elif (share := _waited(subject)) > MUCH_WAITING:
-            yield f"{subject.label}: {share:.0%} of its time was spent waiting for a core: {_WHY_WAITING}"
         if subject.energy is not None and subject.energy.note:
             yield f"{subject.label}: {subject.energy.note}"
 
@@ -83,12 +82,12 @@ def _throttling(subject: Measured) -> Iterator[str]:
         yield f"{subject.label}: {share} do not count: {rejected[0].rejected}; their p50 is {_number(p50_ms)} ms"
 
 
-def _waited(subject: Measured) -> float:
-    """Measurements of earlier releases have only medians."""
-    if subject.latency is None or not subject.latency.p50_ms:
-        return 0.0
-    of_medians = 1 - subject.latency.cpu_p50_ms / subject.latency.p50_ms
-    return max(of_medians, fmean([window.waited for window in subject.counted] or [0.0]))
+def _waiting(document: Document) -> Iterator[str]:
+    limit = document.conditions.cpu_limit
+    if shares := [subject.waited for subject in document.subjects if subject.is_disturbed]:
+        yield f"in the disturbed rows, {disturbance(fmean(shares), limit)}"
+    elif limit and document.plan.threads > 1:
+        yield f"{plural(document.plan.threads, 'thread')} ran under {limit}"
 
 
 def _title(document: Document) -> str:
@@ -96,12 +95,34 @@ def _title(document: Document) -> str:
     return f"{plural(threads, 'thread')}, {document.when[:16]}Z"
 
 
-def _rows(document: Document, escape: Callable[[str], str] = str) -> Iterator[tuple[str, ...]]:
-    columns = _energy_columns(document).values()
+def _columns_and_rows(
+    document: Document, escape: Callable[[str], str] = str
+) -> tuple[tuple[str, ...], list[tuple[str, ...]]]:
+    """A ladder has the energy of a day and the speed-up in place of the slowest calls, which `--json` has too."""
+    energy_columns = _energy_columns(document)
+    limits = document.limits
+    times = _TIMES if limits is None else _TIMES[:2]
+    of_ladder = () if limits is None else ("J a day", "speed-up")
+    rows = []
     for subject in document.subjects:
-        energies = (_number(None) if subject.energy is None else cell(subject.energy) for cell in columns)
-        model = ", ".join(filter(None, (subject.facts.file, subject.facts.network)))
-        yield (subject.marked_label, subject.facts.pixels, *_times(subject), *energies, escape(model))
+        row = [subject.marked_label, subject.facts.pixels, *islice(_times(subject), len(times))]
+        row += [_number(None) if subject.energy is None else cell(subject.energy) for cell in energy_columns.values()]
+        if limits is not None:
+            row += [_joules(daily_j(subject, limits)), _speed_up(document, subject)]
+        rows.append((*row, ", ".join(marks_of(subject, limits)), escape(model_of(subject))))
+    return ("what", "pixels", *times, *energy_columns, *of_ladder, "remarks", "model"), rows
+
+
+def _joules(value: float | None) -> str:
+    return _number(None) if value is None else f"{float(f'{value:.3g}'):,.10g}"
+
+
+def _speed_up(document: Document, subject: Measured) -> str:
+    """Compare with the first row of the same batch size."""
+    first = next(each for each in document.subjects if each.facts.batch == subject.facts.batch)
+    if first.latency is None or subject.latency is None or not subject.latency.p50_ms:
+        return _number(None)
+    return f"{first.latency.p50_ms / subject.latency.p50_ms:.1f}"
 
 
 def _times(subject: Measured) -> Iterator[str]:
@@ -146,6 +167,10 @@ def _conditions(document: Document) -> Iterator[str]:
         f"{conditions.machine}, {conditions.cores} cores, {conditions.kernel},"
         f" governor {conditions.governor or 'unknown'}, nice {conditions.nice}"
     )
+    if conditions.cpu_limit:
+        yield f"limited by {conditions.cpu_limit}"
+    if document.limits is not None:
+        yield described_limits(document.limits)
     yield ", ".join(f"{name} {value}" for name, value in conditions.versions.items())
     yield f"before: {_moment(conditions.before)}; after: {_moment(conditions.after)}"
     if document.baseline is not None and document.baseline.idle_mw is not None:

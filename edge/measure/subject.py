@@ -60,6 +60,7 @@ class Facts:
     """The description of a subject.
 
     `modelled_mj` is the energy per call on a 45 nm reference chip (`protocol.costs.energy`), not on this device.
+    `rung` is the name in the ladder, if one was measured.
     """
 
     kind: Kind
@@ -72,6 +73,8 @@ class Facts:
     provider: str = field(default=CPU, metadata=ADDED_LATER)
     agreement: float | None = field(default=None, metadata=ADDED_LATER)
     file: str = field(default="", metadata=ADDED_LATER)
+    rung: str = field(default="", metadata=ADDED_LATER)
+    in_use: bool = field(default=False, metadata=ADDED_LATER)
 
     @property
     def network(self) -> str:

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from aggregator.errors import StartError
 from aggregator.models import backbone, versions
+from aggregator.models._timing_files import FITTED_INPUTS  # noqa: F401 (a released name)
 from bitfleet.errors import Error, as_error
 from bitfleet.local._fleets import (
     FULL_BYTES,  # noqa: F401 (a released name)
@@ -20,7 +21,7 @@ from bitfleet.local._fleets import (
 from bitfleet.local._search import USUAL_MINUTES, Search, networks_to_try
 from bitfleet.local.attempt import Attempt, Request, best_of, results_of
 from bitfleet.local.in_process import Aggregator
-from bitfleet.local.rung_costs import FITTED_INPUTS, PREDICTED  # noqa: F401 (a released name)
+from bitfleet.local.rung_costs import PREDICTED  # noqa: F401 (a released name)
 from bitfleet.local.rung_maker import DOING, NoFit  # noqa: F401 (a released name)
 from bitfleet.local.stand_in import BIRTH
 from bitfleet.local.steps import Steps

@@ -132,6 +132,8 @@ class Measurement:
     """Says if a measured figure is rough, or why a meter gave none."""
     up_to: float = 1.0
     """Predicted figures are a best case, and may be this many times as much."""
+    disturbance: str = ""
+    """Says if the timing had to wait for a core. The time is then the least processor time of a picture."""
 
 
 @dataclass(frozen=True)
@@ -305,7 +307,9 @@ class Model:
             if opened.notes and meter != AUTO:
                 raise Error(opened.notes[0])
             cost = measure_pictures(session.infer, pictures_for(session.network.input_shape, source), opened.meter)
-        return Measurement(cost.latency_ms, cost.energy_mj, cost.source.value, cost.total_mj, cost.note)
+        return Measurement(
+            cost.latency_ms, cost.energy_mj, cost.source.value, cost.total_mj, cost.note, disturbance=cost.disturbance
+        )
 
     @overload
     def export(self, path: StrPath) -> Path: ...

@@ -29,13 +29,13 @@ import sys
 
 if "run" in sys.orig_argv:
     from edge.measure import quick
-    from protocol.wire.messages import Cost, EnergySource
+    from protocol.wire.messages import EnergySource
 
-    def cost_of(infer, input_shape, precision, meter):
-        energy_mj = {96: 20.0, 64: 9.0, 32: 3.0}[input_shape[-1]]
-        return Cost(precision, energy_mj / 8, energy_mj, EnergySource.MODELLED)
+    def measure_pictures(infer, pictures_NCHW, meter):
+        energy_mj = {96: 20.0, 64: 9.0, 32: 3.0}[pictures_NCHW.shape[-1]]
+        return quick.PictureCost(energy_mj / 8, energy_mj, energy_mj, EnergySource.MODELLED)
 
-    quick.cost_of = cost_of
+    quick.measure_pictures = measure_pictures
 """
 """A sitecustomize.py with which agents report the same costs however busy the machine is."""
 

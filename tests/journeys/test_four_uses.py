@@ -2,8 +2,10 @@
 
 import json
 import os
+import re
 import subprocess
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import bitfleet
@@ -14,7 +16,10 @@ from support.inputs.cards import PI_OS, card, listing, package
 from support.inputs.foreign_networks import write_network
 from support.inputs.photographs import photographs
 
+from edge.config import Config
 from edge.first_boot.boot_file import BootFile
+from edge.joining.membership import load_membership
+from edge.measure._ladder import NoLadder, ladder_of_fleet
 from edge.measure.document import read_document
 
 pytestmark = [pytest.mark.processes, pytest.mark.journey, pytest.mark.fresh_interpreter, pytest.mark.timeout(600)]
@@ -74,11 +79,32 @@ def test_an_exported_model_classifies_new_photographs(fleet: PhotoFleet, tmp_pat
     assert [model.classify(photographs(subject)[-1]).label for subject in subjects] == subjects
 
 
-def test_a_device_measures_the_model_that_it_runs(fleet: PhotoFleet, tmp_path: Path) -> None:
+def test_a_device_measures_its_ladder(fleet: PhotoFleet, tmp_path: Path) -> None:
     short = ("--quick", "--windows", "4", "--seconds", "0.05")
     shown = run(fleet, "measure", "--state", "door", *short, "--json", tmp_path / "run.json")
-    assert read_document(tmp_path / "run.json").subjects[0].label.startswith("W8A8")
+    found = read_document(tmp_path / "run.json")
+    assert [(each.facts.rung, each.facts.in_use) for each in found.subjects] == [("fp32", False), ("W8A8", True)]
+    assert (found.limits.pictures_per_day, found.limits.j_per_day) == (1000, None)
     assert "mJ" in shown
+    folder = Path(re.search("only for timing, are in (.*)", shown)[1])
+    with pytest.raises(bitfleet.Error, match="only for timing"):
+        bitfleet.load(folder / "W8A8.onnx")
+
+
+def test_only_a_member_gets_the_ladder_and_its_own_limits(fleet: PhotoFleet, tmp_path: Path) -> None:
+    state = fleet.folder / "yard"
+    settings = Config(state_dir=state, device="yard")
+    membership = load_membership(state)
+    fleet.set_budget("yard", 90_000)
+    ladder = ladder_of_fleet(settings, membership, tmp_path)
+    assert 0 < ladder.limits.j_per_day <= 90_000
+    whole = ladder.files["fp32"].read_bytes()
+    ladder.files["fp32"].write_bytes(whole[:100])
+    assert ladder_of_fleet(settings, membership, tmp_path).files["fp32"].read_bytes() == whole
+    with pytest.raises(NoLadder, match="not signed by a member"):
+        ladder_of_fleet(settings, replace(membership, device="door"), tmp_path)
+    with pytest.raises(NoLadder, match="metered"):
+        ladder_of_fleet(replace(settings, metered_mb_per_month=100), membership, tmp_path)
 
 
 def test_a_flashed_card_has_what_a_device_needs_to_join(fleet: PhotoFleet, tmp_path: Path) -> None:

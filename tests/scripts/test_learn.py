@@ -31,6 +31,8 @@ from support.inputs.photographs import photographs
 from support.servers.chromium import chromium
 from support.servers.programs import needs, needs_mosquitto
 
+from edge.measure import _disturbance
+
 pytestmark = pytest.mark.timeout(400)
 BITFLEET = Path(sys.executable).with_name("bitfleet")
 KINDS = ("flower", "pagoda", "person")
@@ -217,12 +219,17 @@ def steady(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bitfleet.Model, "measure", measure)
 
 
-def test_timings_are_cached_unless_a_limit_depends_on_them(home: Path, monkeypatch) -> None:
+def test_timings_are_cached_unless_disturbed_or_a_limit_depends_on_them(home: Path, monkeypatch, caplog) -> None:
     monkeypatch.setattr(rung_costs, "_conditions", lambda: "the same day")
     steps = []
     with closing(Aggregator(fleet_settings(home / "timed", home / "small"))) as fleet:
         measure = partial(rung_costs.measured, fleet.context, home / "pictures", 3)
+        monkeypatch.setattr(_disturbance, "MUCH_WAITING", -1)
+        assert all(rung.cost.disturbance for rung in measure(lambda _: None, refresh=False).values())
+        assert "the times are estimated from processor time" in caplog.text
+        monkeypatch.setattr(_disturbance, "MUCH_WAITING", 1)
         first = measure(lambda _: None, refresh=False)
+        assert not any(rung.cost.disturbance for rung in first.values())
         assert measure(steps.append, refresh=False) == first
         assert steps == ["quantizing the network"]
         assert measure(lambda _: None, refresh=True) != first

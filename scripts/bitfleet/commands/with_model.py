@@ -2,6 +2,8 @@
 
 import os
 import sys
+from collections.abc import Mapping
+from contextlib import suppress
 from functools import wraps
 from pathlib import Path
 from typing import Any, Final
@@ -12,6 +14,7 @@ from edge.commands import measure as of_measure
 from edge.config import default_state_dir, read_config
 from edge.inference.runtime import NoModel
 from edge.storage.files import MODELS_FOLDER
+from protocol.cli.entry import lacking
 from protocol.cli.spelling import MODEL_FILE, spell
 from protocol.cli.text import printable
 
@@ -32,14 +35,37 @@ def classify(**options: Any) -> None:
 @wraps(of_measure.measure)
 def measure(**options: Any) -> None:
     if not any(options[name] for name in ("models", "train", "compare")):
-        if LEARNED.is_file() and not _names_an_agent(options):
-            options |= {"models": [LEARNED]}
-        elif not (options["state"] or options["config"]):
-            options |= {"state": agent_state()}
+        options |= _what_to_measure(options)
     of_measure.measure(**options)
 
 
 measure.command_class = of_measure.MeasureCommand  # type: ignore[attr-defined]
+
+
+def _what_to_measure(options: dict[str, Any]) -> dict[str, Any]:
+    """Return the options that lead to the model in use, and let a whole installation make its ladder."""
+    from edge.commands._measuring_ladder import WithoutFleet, is_exact_model
+
+    learned = LEARNED if LEARNED.is_file() and not _names_an_agent(options) else None
+    if learned and (is_agent_only() or not is_exact_model(learned)):
+        return {"models": [learned]}
+    if not is_agent_only():
+        options["context"].obj = WithoutFleet(_ladder_files, learned)
+    if not (learned or options["state"] or options["config"]):
+        with suppress(NoModel):
+            return {"state": agent_state()}
+    return {}
+
+
+def _ladder_files(architecture: str, parent: Path) -> Mapping[str, Path]:
+    from edge.measure._ladder import NoLadder
+
+    try:
+        from bitfleet.local._ladder_files import ladder_files
+
+        return ladder_files(architecture, parent)
+    except ModuleNotFoundError as error:
+        raise NoLadder(lacking(error, "making its files", "local-fleet") or str(error)) from error
 
 
 def _names_an_agent(options: dict[str, Any]) -> bool:

@@ -23,6 +23,7 @@ from bitfleet.errors import Error
 from bitfleet.local.photo_fleet import Json, Photographs, infer, link, need_of
 from bitfleet.local.status_line import status_line
 from bitfleet.model import Model, load
+from edge.measure._disturbance import present_disturbance
 from protocol.classifier.class_names import same_names
 
 FOR_DIGITS: Final = Ladder(96, {"W4A4@64": 0.75, "W1A4@32": 0.25})
@@ -40,6 +41,8 @@ def photo_demo(pictures: Dealt, ladder: Ladder, folder: Path, *, output: Path, b
     link(test, pictures.test)
     for sentence in pictures.sentences():
         say(sentence)
+    if why := present_disturbance():
+        say(f"this machine is busy: {why}. Budgets follow from the least processor time of a picture")
     tested = cache(lambda file: load(file).evaluate(test))
 
     @cache

@@ -13,8 +13,8 @@ from typing import Final
 import numpy as np
 
 from aggregator.context import JobContext
-from aggregator.merge.global_model import GlobalModel
 from aggregator.models import backbone, quantizing
+from aggregator.models._timing_files import FITTED_INPUTS, roughly_quantized, with_classes  # noqa: F401 (a released name)
 from aggregator.pretrained import cache
 from aggregator.settings.job import TOP
 from bitfleet.errors import Error
@@ -23,16 +23,12 @@ from edge.inference.session import runtime
 from edge.machine.board import processor
 from edge.measure.pictures import pictures_or_noise
 from edge.meters.choose import AUTO, open_meter
-from export.passes import to_onnx
-from export.writer import attach_metadata
 from protocol.costs._ranges import predicted_range_ms
 from protocol.costs.boards import BOARDS, SHORT_NAMES
-from protocol.model.initial import derive_profile
-from protocol.model.precision import FP32, Precision
+from protocol.model.precision import Precision
 from protocol.model.rungs import network_of, precision_of
 
 OnStep = Callable[[str], object]
-FITTED_INPUTS: Final = 4
 PREDICTED: Final = "predicted"
 
 log = logging.getLogger("bitfleet")
@@ -47,12 +43,21 @@ def measured(context: JobContext, data: Path, classes: int, begin: OnStep, *, re
         return json.dumps({name: asdict(rung) for name, rung in found.items()}).encode()
 
     key = cache.key_of("timings", top, str(classes), *map(str, context.job.lower_rungs), _conditions())
-    stored = json.loads(cache.cached(key, measure, refresh=refresh))
-    rungs = {name: Rung(**fields | {"cost": Measurement(**fields["cost"])}) for name, fields in stored.items()}
+    rungs = _parsed(cache.cached(key, measure, refresh=refresh, is_lasting=lambda new: not _disturbance(_parsed(new))))
+    if why := _disturbance(rungs):
+        log.warning("the times are estimated from processor time: %s", why)
     for name, rung in rungs.items():
         if rung.cost.note:
             log.warning("the energy of %s is %s", name, rung.cost.note)
     return rungs
+
+
+def _parsed(stored: bytes) -> dict[str, Rung]:
+    return {name: Rung(**each | {"cost": Measurement(**each["cost"])}) for name, each in json.loads(stored).items()}
+
+
+def _disturbance(rungs: dict[str, Rung]) -> str:
+    return next((rung.cost.disturbance for rung in rungs.values() if rung.cost.disturbance), "")
 
 
 def predicted(context: JobContext, board: str, classes: int, begin: OnStep) -> dict[str, Rung]:
@@ -71,7 +76,7 @@ def predicted(context: JobContext, board: str, classes: int, begin: OnStep) -> d
 
 
 def _conditions() -> str:
-    """Describe what timings depend on. With the date, those of a busy moment do not stay for long."""
+    """Describe what timings depend on. The date stands for the rest, such as the temperature."""
     with open_meter(AUTO) as opened:
         meter = opened.meter.description
     return f"{platform.node()} {processor()} {runtime().__version__} {meter} {datetime.now(UTC):%F}"
@@ -97,11 +102,9 @@ def _timed(context: JobContext, top: str, pictures: Path, classes: int, begin: O
 
 def _files(context: JobContext, top: str, classes: int) -> Iterator[tuple[Precision, bytes]]:
     """Yield each rung with a file of its size and speed."""
-    pretrained = context.models.read(top)
-    layer_KJ = np.ones((classes, backbone.classifier_of(pretrained).shape[1]), np.float32)
-    model = backbone.with_classifier(pretrained, np.arange(classes), layer_KJ, classes)
-    for rung in (TOP, *context.job.lower_rungs):
-        yield rung, _roughly_quantized(model, rung)
+    model = with_classes(context.models.read(top), classes)
+    for rung in context.job.rungs:
+        yield rung, roughly_quantized(model, rung)
 
 
 def _at_top(context: JobContext, begin: OnStep) -> str:
@@ -117,16 +120,3 @@ def _at_top(context: JobContext, begin: OnStep) -> str:
         raise Error(quantizing.progress(context, str(TOP)))
     with context.store.reading() as session:
         return backbone.integers_of(session, origin)
-
-
-def _roughly_quantized(model: GlobalModel, rung: Precision) -> bytes:
-    """Return a file that is as fast as the rung's. Calibrating it would take half a minute, and only adds accuracy."""
-    network = network_of(rung, model.network)
-    precision = precision_of(rung)
-    tensors = model.tensors(TOP)
-    if precision != TOP:
-        floats = {spec.name: tensors[spec.name] for spec in network.tensors(FP32)}
-        few = {name: values[:, :FITTED_INPUTS] if values.ndim > 1 else values for name, values in floats.items()}
-        tensors |= derive_profile(network, precision, few, floats)
-    onnx = to_onnx(network, precision, {spec.name: tensors[spec.name] for spec in network.tensors(precision)})
-    return attach_metadata(onnx, {"architecture": network.spec, "precision": str(precision)})

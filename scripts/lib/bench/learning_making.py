@@ -16,8 +16,8 @@ from bitfleet.machine.evidence import Figure, at_most, measured
 
 from aggregator import config
 from aggregator.models import backbone, calibrating
-from aggregator.pretrained import cache
 from export.workers import run_one
+from protocol.cli._user_cache import OFF, VARIABLE
 from protocol.cli.progress import Progress, ignore
 from protocol.model.rungs import at_four_bits, needs_training, parse_rung
 
@@ -56,7 +56,7 @@ def _measured(prefix: str, make: calibrating.Make, task: calibrating.Task) -> It
 
 
 def _cost(make: calibrating.Make, task: calibrating.Task, progress: Progress) -> _Cost:
-    os.environ[cache.VARIABLE] = cache.OFF
+    os.environ[VARIABLE] = OFF
     calibrating.in_child(make, task, progress)
     (peak_kib,) = re.findall(r"VmHWM:\s*(\d+)", Path("/proc/self/status").read_text(encoding="utf-8"))
     return _Cost(time.process_time(), int(peak_kib) * 1024 / 1e6)

@@ -219,7 +219,7 @@ def test_no_failing_call_ends_the_agent(
                 aggregator.say(TOPICS.device(DEVICE, "offer"), classes)
                 eventually(failed.is_set, f"the failure of {call}")
                 classes = Classes(classes.names[::-1])
-        for call in ("onnxruntime.InferenceSession", "edge.daemon.model_update.measure_cost"):
+        for call in ("onnxruntime.InferenceSession", "edge.daemon.model_update.measure_pictures"):
             with failing_once(call) as failed:
                 aggregator.offer_model(model, 1)
                 eventually(failed.is_set, f"the failure of {call}")

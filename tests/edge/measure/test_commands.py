@@ -11,6 +11,7 @@ from pathlib import Path
 
 import jsonschema
 import pytest
+from support.commands import edge_command
 from support.commands.edge_command import COMMAND, ENVIRONMENT, ROOT, edge
 from support.commands.edge_support import SPEC, export, slot_of
 from support.inputs.measure_support import document, measured
@@ -33,6 +34,13 @@ def models(tmp_path: Path) -> list[Path]:
     for path in paths:
         path.write_bytes(export(precision=path.stem))
     return paths
+
+
+@pytest.fixture
+def undisturbed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let the command keep its results although other tests take its core."""
+    code = "from edge import cli; from edge.measure import _disturbance; _disturbance.MUCH_WAITING = 1; cli.main()"
+    monkeypatch.setattr(edge_command, "COMMAND", [sys.executable, "-c", code])
 
 
 @pytest.mark.processes
@@ -63,6 +71,7 @@ def test_json_without_a_file_is_printed_alone(tmp_path: Path, models: list[Path]
 
 
 @pytest.mark.processes
+@pytest.mark.usefixtures("undisturbed")
 def test_the_installed_models_are_measured_and_the_next_birth_carries_them(tmp_path: Path) -> None:
     runtime = Runtime(tmp_path / "models")
     for version, precision in ((1, "fp32"), (2, "W8A8")):
@@ -83,6 +92,7 @@ def test_the_installed_models_are_measured_and_the_next_birth_carries_them(tmp_p
 
 
 @pytest.mark.processes
+@pytest.mark.usefixtures("undisturbed")
 def test_a_figure_that_contradicts_its_history_is_ignored_until_it_repeats(tmp_path: Path, models: list[Path]) -> None:
     Journal.open(tmp_path / "journal")
     measure = ("measure", models[1], *SHORT, "--state", tmp_path)
@@ -208,6 +218,7 @@ def test_every_error_is_one_line(
 
 
 @pytest.mark.processes
+@pytest.mark.usefixtures("undisturbed")
 @pytest.mark.parametrize(("calm_windows", "counted", "is_throttled"), [(0, 4, True), (1, 3, True), (2, 2, False)])
 def test_a_throttled_board_has_figures_that_are_marked(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, calm_windows: int, counted: int, *, is_throttled: bool

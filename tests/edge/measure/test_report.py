@@ -61,9 +61,9 @@ def test_caveats_are_noted() -> None:
     assert list(notes_on(run)) == [
         "interrupted: the results cover only the finished windows",
         "idle power moved",
+        "in the disturbed rows, 60% of the time was spent waiting for a core, because of other programs",
         "one: the median still moved by more than 2 % after 20 s of warm-up",
         "one: 1 of 3 windows do not count: throttled: under-voltage; their p50 is 5 ms",
-        "two: 60% of its time was spent waiting for a core: other programs were running, or a CPU quota applies",
     ]
 
 
@@ -102,4 +102,4 @@ def test_pauses_that_most_calls_miss_are_noted() -> None:
     calls = Calls(np.array([1] * 9 + [31]), np.ones(10, np.int64), 1.0)
     subject = measured([1.0] * 3)
     paused = replace(subject, windows=tuple(replace(window, waited=calls.waited) for window in subject.windows))
-    assert any("75% of its time" in note for note in notes_on(document(paused)))
+    assert any("75% of the time" in note for note in notes_on(document(paused)))

@@ -1,0 +1,56 @@
+"""The route from which `bitfleet measure` on a device gets its ladder and its limits."""
+
+from contextlib import suppress
+from http import HTTPStatus
+from typing import Annotated, Final
+
+from fastapi import APIRouter, Header, HTTPException, Response
+
+from aggregator.allocation import allowance
+from aggregator.api.auth import ApiDep
+from aggregator.api.blob_routes import _CONTENT, BINARY
+from aggregator.api.problems import documented
+from aggregator.api.routing import DeviceName
+from aggregator.context import FleetContext
+from aggregator.errors import AggregatorError
+from aggregator.models import _timing_store
+from aggregator.storage.blobs import BlobError
+from aggregator.storage.tables import Device
+from protocol.errors import Forged
+from protocol.wire._ladder import PATH, SIGNATURE_HEADER, LadderListing, request_bytes
+from protocol.wire.signing import VerifyKey
+
+timing: Final = APIRouter()
+_PROBLEMS: Final = documented(HTTPStatus.FORBIDDEN, HTTPStatus.UNPROCESSABLE_ENTITY, HTTPStatus.SERVICE_UNAVAILABLE)
+_Signature = Annotated[str, Header(alias=SIGNATURE_HEADER, pattern=r"^[0-9a-f]{128}$", description="Ed25519, in hex")]
+
+
+@timing.get(f"{PATH}/{{name}}", response_class=Response, responses={200: _CONTENT, **_PROBLEMS})
+def timing_files(api: ApiDep, name: DeviceName, signature: _Signature) -> Response:
+    """List a file to time for each rung, and the device's limits."""
+    job = _member(api.fleet, name, signature).job
+    try:
+        files = _timing_store.timing_files(api.fleet.jobs[job])
+    except (AggregatorError, BlobError, OSError) as error:
+        raise HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, getattr(error, "strerror", str(error))) from error
+    device = _member(api.fleet, name, signature)  # it may have been revoked while the files were made
+    limit_j = allowance.for_model_j(device)
+    listing = LadderListing(
+        files=files,
+        pictures_per_day=allowance.pictures_per_day(device),
+        has_budget=limit_j is not None,
+        j_per_day=limit_j or 0.0,
+        max_latency_ms=device.info_or_blank.max_latency_ms,
+    )
+    return Response(api.sign_listing(listing), media_type=BINARY, headers={"Cache-Control": "no-store"})
+
+
+def _member(fleet: FleetContext, name: str, signature: str) -> Device:
+    with fleet.store.of(None).reading() as session:
+        device = session.get(Device, name)
+    if device is not None and not device.revoked and device.job in fleet.jobs:
+        with suppress(Forged):
+            signed = request_bytes(fleet.server_key, name)
+            VerifyKey(device.public_key).verify(bytes.fromhex(signature), signed)
+            return device
+    raise HTTPException(HTTPStatus.FORBIDDEN, "the request is not signed by a member of this fleet")

@@ -1,0 +1,47 @@
+"""Files that are as fast as the rungs of a ladder. Calibrating a rung would take half a minute, and only adds accuracy.
+
+They have the network's weights, because the kernels skip zeros. A child process imports this module.
+"""
+
+from typing import Final
+
+import numpy as np
+
+from aggregator.merge.global_model import GlobalModel
+from aggregator.models import backbone, calibrating
+from aggregator.settings.job import TOP
+from aggregator.storage.blobs import BlobReader
+from export.passes import to_onnx
+from export.writer import attach_metadata
+from protocol.cli.progress import Progress, ignore
+from protocol.model.initial import derive_profile
+from protocol.model.precision import FP32, Precision
+from protocol.model.rungs import network_of, parse_rung, precision_of
+from protocol.wire._ladder import TIMING_ONLY
+
+FITTED_INPUTS: Final = 4
+USUAL_CLASSES: Final = 10
+
+
+def timing_file(task: calibrating.Task, _: Progress = ignore) -> bytes:
+    """Make the file of a rung or of fp32, from a stored model that is quantized for the top rung."""
+    folder, digest, name = task
+    model = with_classes(GlobalModel.from_bytes(BlobReader(folder).get(digest)), USUAL_CLASSES)
+    return roughly_quantized(model, parse_rung(name), **{TIMING_ONLY: "true"})
+
+
+def with_classes(pretrained: GlobalModel, classes: int) -> GlobalModel:
+    layer_KJ = np.ones((classes, backbone.classifier_of(pretrained).shape[1]), np.float32)
+    return backbone.with_classifier(pretrained, np.arange(classes), layer_KJ, classes)
+
+
+def roughly_quantized(model: GlobalModel, rung: Precision, **metadata: str) -> bytes:
+    network = network_of(rung, model.network)
+    precision = precision_of(rung)
+    tensors = model.tensors(TOP)
+    if precision != TOP:
+        floats = {spec.name: tensors[spec.name] for spec in network.tensors(FP32)}
+        few = {name: values[:, :FITTED_INPUTS] if values.ndim > 1 else values for name, values in floats.items()}
+        tensors |= derive_profile(network, precision, few, floats)
+    onnx = to_onnx(network, precision, {spec.name: tensors[spec.name] for spec in network.tensors(precision)})
+    return attach_metadata(onnx, {"architecture": network.spec, "precision": str(precision), **metadata})

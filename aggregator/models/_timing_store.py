@@ -1,0 +1,61 @@
+"""Keeps the files with which devices time a job's ladder. They are made when the first device asks.
+
+They are not among the blobs, of which those that no row refers to are removed after each round.
+"""
+
+import shutil
+from hashlib import sha256
+from pathlib import Path
+from threading import Lock
+from typing import Final
+from weakref import WeakKeyDictionary
+
+from aggregator.context import FleetContext, JobContext
+from aggregator.errors import AggregatorError
+from aggregator.models import backbone
+from aggregator.models._timing_files import timing_file
+from aggregator.models.quantizing import _run_task
+from aggregator.storage.tables import TOP_RUNG
+from protocol.cli.progress import ignore
+from protocol.model.precision import FP32
+from protocol.wire._ladder import TimingFile
+
+_MAKING: Final = Lock()
+_LISTED: Final = WeakKeyDictionary[JobContext, tuple[tuple[str, ...], tuple[TimingFile, ...]]]()
+"""By job, the model and rungs that its files were made from, and those files."""
+
+
+def timing_files(context: JobContext) -> tuple[TimingFile, ...]:
+    """List the files of fp32 and of each rung, or none without a ladder. Raises AggregatorError or OSError."""
+    if not context.job.solves:
+        return ()
+    with context.store.reading() as session:
+        top = backbone.quantized(session, backbone.origin(session).backbone).get(TOP_RUNG)
+    if top is None:
+        raise AggregatorError("the network is still being quantized")
+    rungs = tuple(map(str, (FP32, *context.job.rungs)))
+    folder = _folder(context.fleet) / context.name
+    with _MAKING:
+        inputs, files = _LISTED.get(context, ((), ()))
+        if inputs != (top, *rungs) or not all((folder / each.digest.hex()).exists() for each in files):
+            shutil.rmtree(folder, ignore_errors=True)
+            folder.mkdir(parents=True)
+            files = tuple(_stored(context, top, rung, folder) for rung in rungs)
+            _LISTED[context] = (top, *rungs), files
+    return files
+
+
+def find_timing_file(fleet: FleetContext, digest: str) -> Path | None:
+    paths = (_folder(fleet) / job / digest for job in list(fleet.jobs))
+    return next(filter(Path.is_file, paths), None)
+
+
+def _stored(context: JobContext, top: str, rung: str, folder: Path) -> TimingFile:
+    onnx = _run_task(context, timing_file, (context.fleet.blobs.folder, top, rung), ignore)
+    digest = sha256(onnx).digest()
+    (folder / digest.hex()).write_bytes(onnx)
+    return TimingFile(rung, digest, len(onnx))
+
+
+def _folder(fleet: FleetContext) -> Path:
+    return fleet.blobs.folder.with_name("timing")

@@ -1,0 +1,119 @@
+"""The ladder that `bitfleet measure` times when no file is named, and how a device gets it from its aggregator."""
+
+import json
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import closing, contextmanager, suppress
+from dataclasses import dataclass
+from http import HTTPStatus
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Final
+
+import urllib3
+
+from edge.config import Config
+from edge.connection.downloads import CONNECT_TIMEOUT_S, DownloadError, Downloads
+from edge.connection.trust import Trust
+from edge.joining.join import unreachable
+from edge.joining.membership import Membership, device_key
+from edge.measure.document import Limits
+from edge.measure.subject import MeasureError
+from edge.storage.files import JOURNAL_FILE, has_digest
+from edge.storage.journal import read_record
+from edge.storage.temporary import temporary_folder
+from protocol.cli._user_cache import cache_location
+from protocol.errors import ProtocolError
+from protocol.model.rungs import parse_rung
+from protocol.wire._ladder import PATH, SIGNATURE_HEADER, LadderListing, TimingFile, decode_listing, request_bytes
+from protocol.wire.schema import MAX_MAP_BYTES
+from protocol.wire.signing import VerifyKey
+
+MAKING_S: Final = 600.0
+"""The aggregator makes the files when it is first asked, which takes minutes on a small board."""
+
+
+class NoLadder(MeasureError):
+    """The ladder's files cannot be had. The message says why."""
+
+
+@dataclass(frozen=True, slots=True)
+class Ladder:
+    """A file for fp32 and for each rung, from the top, and the limits that choose among them."""
+
+    files: Mapping[str, Path]
+    limits: Limits
+
+
+LadderSource = Callable[[Path], Ladder]
+"""Puts the files into a subfolder of the given one, unless they are there already. Raises NoLadder or OSError."""
+
+
+@contextmanager
+def ladder_folder() -> Iterator[Path]:
+    """Yield a folder in the user's cache, or a temporary one if the cache is off or read-only."""
+    folder = None
+    if location := cache_location():
+        with suppress(OSError, RuntimeError):  # the latter if the user has no home folder
+            usable = Path(location, "ladders").expanduser()
+            usable.mkdir(mode=0o700, parents=True, exist_ok=True)
+            TemporaryDirectory(dir=usable).cleanup()
+            folder = usable
+    if folder is not None:
+        yield folder
+        return
+    with temporary_folder() as temporary:
+        yield temporary
+
+
+def file_of(folder: Path, rung: str) -> Path:
+    """Raises ProtocolError unless `rung` names one."""
+    return folder / f"{parse_rung(rung)}.onnx"
+
+
+def ladder_of_fleet(settings: Config, membership: Membership, parent: Path) -> Ladder:
+    """A `LadderSource` for a device that has joined a fleet."""
+    if settings.metered_mb_per_month:
+        raise NoLadder("its files are not downloaded over a metered link")
+    record = read_record(settings.state_dir / JOURNAL_FILE)
+    url = record.home(settings.aggregator or record.aggregator).rstrip("/")
+    folder = parent / membership.fleet
+    with urllib3.PoolManager() as plain, Trust(settings.state_dir).connections(plain) as http:
+        try:
+            listing = _listing(http, url, settings.state_dir, membership)
+            files = {each.rung: _downloaded(Downloads(folder, url, http), folder, each) for each in listing.files}
+        except urllib3.exceptions.HTTPError as error:
+            raise NoLadder(str(unreachable(url, error))) from error
+        except (DownloadError, ProtocolError) as error:
+            raise NoLadder(f"aggregator {url}: {error}") from error
+    j_per_day = listing.j_per_day if listing.has_budget else None
+    return Ladder(files, Limits(listing.pictures_per_day, j_per_day, listing.max_latency_ms or None))
+
+
+def _listing(http: urllib3.PoolManager, url: str, state_dir: Path, membership: Membership) -> LadderListing:
+    aggregator = VerifyKey(bytes.fromhex(membership.server_key))
+    signature = device_key(state_dir).sign(request_bytes(aggregator, membership.device))
+    answer = http.request(
+        "GET",
+        f"{url}{PATH}/{membership.device}",
+        headers={SIGNATURE_HEADER: signature.hex()},
+        timeout=urllib3.Timeout(connect=CONNECT_TIMEOUT_S, read=MAKING_S),
+        retries=False,
+        preload_content=False,
+    )
+    with closing(answer):
+        data = answer.read(MAX_MAP_BYTES)
+    if answer.status == HTTPStatus.OK:
+        return decode_listing(aggregator, data)
+    if answer.status == HTTPStatus.NOT_FOUND:
+        raise NoLadder(f"aggregator {url} does not offer its files: upgrade it")
+    reason = f"status {answer.status}"
+    with suppress(ValueError, LookupError, TypeError):
+        reason = str(json.loads(data)["detail"])
+    raise NoLadder(f"aggregator {url}: {reason}")
+
+
+def _downloaded(downloads: Downloads, folder: Path, file: TimingFile) -> Path:
+    path = file_of(folder, file.rung)
+    if not has_digest(path, file.digest.hex()):
+        downloads.fetch(file.digest, file.size_bytes).replace(path)
+    return path

@@ -1,0 +1,56 @@
+"""What the table and the plot say about a row besides its figures: its model, and whether the device can afford it."""
+
+from enum import StrEnum
+
+from edge.measure.document import Limits, Measured
+from edge.measure.subject import Kind
+from protocol.costs.energy import MJ_PER_J
+
+
+class Mark(StrEnum):
+    """A remark on a row."""
+
+    IN_USE = "in use"
+    DISTURBED = "disturbed"
+    FITS = "fits"
+    OVER_BUDGET = "over budget"
+    TOO_SLOW = "too slow"
+
+
+def model_of(subject: Measured) -> str:
+    return ", ".join(filter(None, (subject.facts.file, subject.facts.network)))
+
+
+def daily_j(subject: Measured, limits: Limits) -> float | None:
+    if subject.energy is None or subject.energy.net_mj is None or subject.facts.kind is not Kind.INFERENCE:
+        return None
+    return subject.energy.net_mj / subject.facts.batch * limits.pictures_per_day / MJ_PER_J
+
+
+def marks_of(subject: Measured, limits: Limits | None) -> list[Mark]:
+    """A disturbed timing cannot tell whether a rung fits."""
+    marks = [Mark.IN_USE] if subject.facts.in_use else []
+    if subject.is_disturbed:
+        return [*marks, Mark.DISTURBED]
+    return marks if limits is None else [*marks, *_verdicts(subject, limits)]
+
+
+def _verdicts(subject: Measured, limits: Limits) -> list[Mark]:
+    needed_j = daily_j(subject, limits)
+    if subject.latency is None or needed_j is None or (limits.j_per_day is None and limits.max_latency_ms is None):
+        return []
+    exceeded = []
+    if limits.j_per_day is not None and needed_j > limits.j_per_day:
+        exceeded.append(Mark.OVER_BUDGET)
+    if limits.max_latency_ms is not None and subject.latency.p50_ms > limits.max_latency_ms:
+        exceeded.append(Mark.TOO_SLOW)
+    return exceeded or [Mark.FITS]
+
+
+def described_limits(limits: Limits) -> str:
+    day = f"A day has {limits.pictures_per_day:,} pictures"
+    budget = "and there is no budget"
+    if limits.j_per_day is not None:
+        budget = f"for which the budget leaves {limits.j_per_day:,.0f} J"
+    latency = "" if limits.max_latency_ms is None else f" A picture may take {limits.max_latency_ms:g} ms."
+    return f"{day}, {budget}.{latency}"

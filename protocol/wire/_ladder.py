@@ -1,0 +1,62 @@
+"""What `bitfleet measure` on a device asks its aggregator for: a file to time for each rung, and the device's limits.
+
+The device signs its request, and the aggregator its answer, because the answer names files that the device will run.
+"""
+
+from dataclasses import dataclass
+from typing import Final
+
+import msgpack
+
+from protocol.wire.messages import DIGEST, MAX_PAYLOAD_BYTES
+from protocol.wire.schema import Flag, Int, Real, Record, Sequence, Text, from_map, key, to_map, unpack_map
+from protocol.wire.signing import SIGNATURE_BYTES, SigningKey, VerifyKey
+
+PATH: Final = "/api/v1/timing-files"
+SIGNATURE_HEADER: Final = "X-Bitfleet-Signature"
+TIMING_ONLY: Final = "timing_only"
+"""The key in the metadata of a file that is as fast as a rung, but has learned no classes."""
+_REQUEST: Final = b"bitfleet/1 timing files"
+_ANSWER: Final = b"bitfleet/1 ladder"
+
+
+@dataclass(frozen=True, slots=True)
+class TimingFile:
+    """A file for a rung, or for `fp32`."""
+
+    rung: str = key(1, Text(16))
+    digest: bytes = key(2, DIGEST)
+    size_bytes: int = key(3, Int(1, MAX_PAYLOAD_BYTES))
+
+
+@dataclass(frozen=True, slots=True)
+class LadderListing:
+    """The files, of which a fleet without a ladder has none, and the limits that choose the device's rung.
+
+    Attributes:
+        j_per_day: what the budget leaves for `pictures_per_day` inferences, if it `has_budget`.
+        max_latency_ms: 0 for no limit.
+    """
+
+    files: tuple[TimingFile, ...] = key(1, Sequence(Record(TimingFile), 64))
+    pictures_per_day: int = key(2, Int(0, 1 << 62))
+    has_budget: bool = key(3, Flag())
+    j_per_day: float = key(4, Real(0, 1e15))
+    max_latency_ms: float = key(5, Real(0, 1e9))
+
+
+def request_bytes(aggregator: VerifyKey, device: str) -> bytes:
+    """Return what a device signs. It names the aggregator, so that no other one accepts it."""
+    return _REQUEST + aggregator.raw + device.encode()
+
+
+def encode_listing(aggregator: SigningKey, listing: LadderListing) -> bytes:
+    body: bytes = msgpack.packb(to_map(listing))
+    return aggregator.sign(_ANSWER + body) + body
+
+
+def decode_listing(aggregator: VerifyKey, data: bytes) -> LadderListing:
+    """Raises RemoteProtocolError unless `aggregator` signed a valid listing."""
+    body = data[SIGNATURE_BYTES:]
+    aggregator.verify(data[:SIGNATURE_BYTES], _ANSWER + body)
+    return from_map(LadderListing, unpack_map(body))

@@ -1,0 +1,96 @@
+"""Timings that had to wait for a core are marked, leave the waiting out, and are repeated."""
+
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+from threading import Event
+
+import numpy as np
+import pytest
+from support.commands.edge_support import DEVICE, export, slot_of
+from support.inputs.measure_support import CONDITIONS, document, measured
+
+from edge.commands.measuring import keep
+from edge.config import Config
+from edge.daemon import _retiming, backends
+from edge.inference.runtime import Runtime
+from edge.machine.stopwatch import Calls
+from edge.measure import _disturbance
+from edge.measure.history import read_history
+from edge.measure.quick import measure_pictures
+from edge.measure.report import notes_on
+from edge.meters.base import ModelledMeter
+from edge.storage.files import JOURNAL_FILE, MODELS_FOLDER
+from edge.storage.journal import Journal
+
+
+@pytest.fixture
+def shared_core() -> Iterator[None]:
+    if not hasattr(os, "sched_setaffinity"):
+        pytest.skip("pinning needs Linux")
+    cores = os.sched_getaffinity(0)
+    os.sched_setaffinity(0, {min(cores)})
+    with subprocess.Popen([sys.executable, "-c", "while True: pass"]) as loop:
+        yield
+        loop.kill()
+    os.sched_setaffinity(0, cores)
+
+
+@pytest.mark.processes
+@pytest.mark.usefixtures("shared_core")
+def test_a_busy_loop_on_the_same_core_is_noticed() -> None:
+    why = _disturbance.present_disturbance()
+    assert "waiting for a core" in why
+    assert ("pinning to 1 of" in why) is (os.cpu_count() > 1)
+
+
+def test_a_quota_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_disturbance, "_quota_cores", lambda: 0.1)
+    assert "because of a CPU quota of 10% of a core" in _disturbance.disturbance(0.9)
+    assert _disturbance.disturbance(0.05) == ""
+
+
+def test_a_disturbed_cost_leaves_out_the_waiting() -> None:
+    cost = measure_pictures(lambda _: time.sleep(0.005), np.zeros((1, 1, 8, 8), np.uint8), ModelledMeter())
+    assert "waiting for a core" in cost.disturbance
+    assert cost.latency_ms < 2
+
+
+def test_the_note_names_the_limit_of_that_run() -> None:
+    subject = measured([5.0] * 3)
+    slowed = replace(subject, latency=replace(subject.latency, cpu_p50_ms=1.0))
+    (note,) = notes_on(document(slowed, conditions=replace(CONDITIONS, cpu_limit="pinning to 1 of 4 cores")))
+    assert "80% of the time was spent waiting for a core, because of pinning to 1 of 4 cores" in note
+
+
+@pytest.mark.parametrize("believe", [False, True])
+def test_a_disturbed_row_reaches_the_aggregator_only_if_believed(tmp_path: Path, *, believe: bool) -> None:
+    (tmp_path / JOURNAL_FILE).touch()
+    subject = measured([5.0] * 3)
+    slowed = replace(subject, windows=tuple(replace(window, waited=0.5) for window in subject.windows))
+    keep(document(slowed), tmp_path, 1, believe=believe, stderr=False)
+    assert len(read_history(tmp_path)) == believe
+
+
+def test_the_agent_times_its_threads_again_until_it_is_left_alone(tmp_path: Path, monkeypatch) -> None:
+    runtime = Runtime(tmp_path / MODELS_FOLDER)
+    runtime.install(export(), slot_of(export()))
+    journal, _ = Journal.open(tmp_path / JOURNAL_FILE)
+    monkeypatch.setattr(backends, "usable_cores", lambda: 2)
+    monkeypatch.setattr(_retiming, "FIRST_PAUSE_S", 0.0)
+    timed = backends.Backends(Config(state_dir=tmp_path, device=DEVICE), journal, runtime, ModelledMeter(), {})
+    timed._retiming.cancel()
+
+    def after(wall_ms: int, cpu_ms: int) -> tuple[set[float], bool]:
+        calls = Calls(np.full(5, wall_ms * 10**6), np.full(5, cpu_ms * 10**6), 1.0)
+        monkeypatch.setattr(backends, "repeat", lambda *_, **__: calls)
+        timed.measure(Event())
+        return {each.latency_ms for each in journal.record.backends}, timed.is_due
+
+    assert after(30, 6) == ({6}, True)
+    assert after(30, 9) == ({6}, True), "a second disturbed timing does not raise it"
+    assert after(7, 7) == ({7}, False)
