@@ -11,10 +11,11 @@ from rich.console import Console
 from rich.progress import track
 from rich.text import Text
 
+from edge.commands._findings import Finding, Verdict
 from edge.commands.camera import camera, open_page
 from edge.commands.codecs import SHOWN, last_update
 from edge.commands.codecs import measure as measure_codec
-from edge.commands.doctor import Finding, Verdict, examine
+from edge.commands.doctor import examine
 from edge.commands.infer import infer
 from edge.commands.measure import MeasureCommand, measure
 from edge.commands.options import (

@@ -17,7 +17,8 @@ import psutil
 from edge.board_check.parts import STEPS, TRAINING, Capture, Exactness, Failure, Metering, Timing, Training
 from edge.board_check.run import Results, Skipped
 from edge.board_check.synthetic import NETWORK, RUNGS
-from edge.commands.doctor import METER_ADVICE, Finding, Verdict, failure, passed, warning
+from edge.commands._findings import Finding, Verdict, failure, passed, warning
+from edge.commands.doctor import METER_ADVICE
 from edge.machine.binaries import CPUINFO, installed_version
 from edge.machine.board import processor
 from edge.machine.memory import MEGABYTE, MEMORY_LIMIT_ADVICE, limits_memory

@@ -2,27 +2,21 @@
 
 import os
 import shutil
-import socket
-import ssl
-import time
-from contextlib import suppress
-from dataclasses import dataclass, replace
-from datetime import UTC, datetime
-from email.utils import parsedate_to_datetime
-from enum import StrEnum
+from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
 
 import psutil
-import urllib3
 
 from edge.budget import budget_in_force
 from edge.camera import status
+from edge.commands._findings import Finding, failure, passed, warning
+from edge.commands._findings import Verdict as Verdict  # noqa: PLC0414 (callers import it from here)
+from edge.commands._fleet_checks import check_aggregator, check_broker, check_certificate, check_clock, check_membership
 from edge.config import AUTO, ENGINE, TORCH_DEVICES, Config, ConfigError
-from edge.connection.connection_errors import CLOCK, JOIN, UNKNOWN_AUTHORITY, explain
-from edge.connection.mqtt import V5, V311, VERSION_NAMES, Address, Connection, LinkError, VersionRefused
-from edge.connection.trust import AUTHORITY, CERTIFICATE, FLEET, KEY, Trust, TrustError
+from edge.connection.connection_errors import JOIN
+from edge.connection.trust import Trust
 from edge.daemon.backends import fault_of
 from edge.daemon.classes import open_question
 from edge.daemon.pictures import awaits_labels
@@ -35,11 +29,10 @@ from edge.first_boot.takeover import BOOT_FOLDERS, find
 from edge.inference import providers
 from edge.inference.backend import InUse
 from edge.inference.runtime import Runtime
-from edge.joining.join import JoinError, OtherFleet, TokenRefused, confirmed, join_command
-from edge.joining.membership import KEY_FILE, MembershipError, device_key, load_membership
+from edge.joining.join import join_command
+from edge.joining.membership import KEY_FILE, MembershipError, device_key
 from edge.machine import kernels
 from edge.machine.binaries import installed_version, onnxruntime_builds, processor
-from edge.machine.board import clock_is_unset, local_time
 from edge.machine.gpu import has_nvidia_gpu
 from edge.machine.memory import MEGABYTE, MEMORY_LIMIT_ADVICE, limits_memory, memory
 from edge.machine.waiting import waiting_file
@@ -69,45 +62,10 @@ MIN_TRAINING_MEMORY_BYTES: Final = 512 * MEGABYTE
 MIN_CLASSIFIER_MEMORY_BYTES: Final = 192 * MEGABYTE
 """Agent and trainer together (`scripts/bench/light`), with a margin. The engine trains small networks in as little."""
 MIN_DISK_BYTES: Final = 256 * MEGABYTE
-MAX_CLOCK_ERROR_S: Final = 300.0
-"""The agent does not rely on the clock, but TLS certificates do."""
-TIMEOUT_S: Final = 10.0
-LISTEN_S: Final = 1.0
-"""A broker rejects a certificate immediately. If it accepts the certificate, it waits for our first packet."""
 METER_ADVICE: Final = (
     f"check its wiring, power and permissions (groups i2c, video); {spell('meters')} lists the available"
     ' meters; meter = "auto" uses the built-in one'
 )
-
-
-class Verdict(StrEnum):
-    """The outcome of a check."""
-
-    PASS = "pass"  # noqa: S105 (not a password)
-    WARN = "warn"
-    FAIL = "fail"
-
-
-@dataclass(frozen=True, slots=True)
-class Finding:
-    """What a check found and, unless it passed, what to do. `examine` fills in the check's name."""
-
-    check: str
-    verdict: Verdict
-    detail: str
-    advice: str = ""
-
-
-def passed(detail: str) -> Finding:
-    return Finding("", Verdict.PASS, detail)
-
-
-def warning(detail: str, advice: str) -> Finding:
-    return Finding("", Verdict.WARN, detail, advice)
-
-
-def failure(detail: str, advice: str) -> Finding:
-    return Finding("", Verdict.FAIL, detail, advice)
 
 
 def examine(config: Config) -> list[Finding]:
@@ -192,64 +150,6 @@ def check_key(config: Config) -> Finding:
     if mode & 0o077:
         return failure(f"{path} has mode {mode:o}", f"chmod 600 {path}")
     return passed(f"public key {key.public.raw.hex()[:16]}…")
-
-
-def check_membership(config: Config) -> Finding:
-    """Has the device joined, and does its aggregator still know it?"""
-    try:
-        membership = load_membership(config.state_dir)
-    except MembershipError as error:
-        return failure(str(error), JOIN)
-    if membership is None:
-        return failure("not joined", JOIN)
-    try:
-        if config.aggregator:
-            with urllib3.PoolManager() as http:
-                found = confirmed(config, membership, device_key(config.state_dir), http)
-            if found != membership:
-                detail = f"the broker or its login has changed: it is now {Address.parse(found.broker)}"
-                return warning(detail, f"a running agent switches by itself; so does {spell('join')}, without a token")
-    except (OtherFleet, TokenRefused) as error:
-        return failure(str(error), JOIN)
-    except (JoinError, MembershipError, TrustError, OSError):
-        pass  # other checks report problems of connection, key and certificates
-    return passed(f"device {membership.device} of fleet {membership.fleet}")
-
-
-def check_aggregator(config: Config) -> Finding:
-    url = config.aggregator
-    if not url:
-        return failure("no URL", "set aggregator, for example http://10.0.0.2:8700")
-    try:
-        code = _health(config).status
-    except (urllib3.exceptions.HTTPError, TrustError, OSError) as error:
-        usual = str(error), "check that it is running, its address, and any firewall"
-        meaning, advice = explain(error) or usual
-        if meaning == UNKNOWN_AUTHORITY and not Trust(config.state_dir).pinned:
-            return warning(f"{url} uses a certificate authority that this device will trust after joining", JOIN)
-        return failure(f"{url}: {meaning}", advice)
-    if code != 200:
-        return failure(f"{url}/healthz returned {code}", "look at its log")
-    return passed(f"{url} responds")
-
-
-def check_broker(config: Config) -> Finding:
-    """Does the broker accept a connection? Uses a separate client id, so that a running agent stays connected."""
-    membership = None
-    with suppress(MembershipError):
-        membership = load_membership(config.state_dir)
-    if membership is None:
-        return warning("unknown before joining", JOIN)
-    address = Address.parse(membership.broker)
-    if address.tls:
-        return check_tls(address, Trust(config.state_dir), membership.broker_trust)
-    try:
-        connection = _connect(address, f"{membership.device[:57]}-doctor")
-    except LinkError as error:
-        return failure(str(error), "check that the broker is running and allows this device, and any firewall")
-    connection.close()
-    packets = f"packets up to {connection.packet_bytes} bytes"
-    return passed(f"{address} speaks MQTT {VERSION_NAMES[connection.version]}, {packets}")
 
 
 def _without_data(config: Config) -> Finding:
@@ -468,24 +368,6 @@ def check_sleeping(config: Config) -> Finding:
     return passed(f"it plans with {off_watts(config):g} W while asleep")
 
 
-def check_clock(config: Config) -> Finding:
-    """Does the clock agree with the aggregator's?"""
-    now = time.time()
-    if clock_is_unset(now):
-        return warning(f"{local_time(now)}: not set", CLOCK)
-    try:
-        date = _health(config).headers.get("Date", "") if config.aggregator else ""
-    except (urllib3.exceptions.HTTPError, TrustError, OSError):
-        date = ""
-    if not date:
-        return passed(f"{local_time(now)}, nothing to compare it with")
-    error_s = now - parsedate_to_datetime(date).timestamp()
-    detail = f"{abs(error_s):.0f} s {'ahead of' if error_s > 0 else 'behind'} the aggregator"
-    if abs(error_s) > MAX_CLOCK_ERROR_S:
-        return warning(detail, CLOCK)
-    return passed(detail)
-
-
 def check_agent(launch: Launch, release_key: Path) -> Finding:
     """Does the device accept agent updates, and did the last one work? The current agent runs either way."""
     found = agent_info(Slots(launch), release_key)
@@ -495,76 +377,3 @@ def check_agent(launch: Launch, release_key: Path) -> Finding:
         advice = f"the previous agent is running; retry with '{spell('agents resume VERSION')}'"
         return warning(f"a newer one failed here: {found.failure}", advice)
     return passed(f"{launch.slot}, accepts bundles for {found.build}")
-
-
-def check_tls(address: Address, trust: Trust, kind: str) -> Finding:
-    """Do the broker and the device accept each other's certificates?
-
-    No CONNECT is sent, because connecting under the device's name would disconnect a running agent.
-    """
-    try:
-        version = _handshake(address, trust.broker(kind), named=kind != FLEET)
-    except TrustError as error:
-        return failure(str(error), JOIN)
-    except OSError as error:
-        meaning, advice = explain(error) or (str(error), "is the broker running? is a firewall blocking it?")
-        return failure(f"{address}: {meaning}", advice)
-    return passed(f"{address} accepts this device's certificate, {version}")
-
-
-def _handshake(address: Address, context: ssl.SSLContext, *, named: bool) -> str:
-    """Return the TLS version, after giving the broker time to reject the device's certificate."""
-    with (
-        socket.create_connection((address.host, address.port), TIMEOUT_S) as plain,
-        context.wrap_socket(plain, server_hostname=address.host if named else None) as stream,
-    ):
-        stream.settimeout(LISTEN_S)
-        try:
-            if not stream.recv(1):
-                raise OSError("closed the connection")
-        except TimeoutError:
-            pass
-        return stream.version() or "TLS"
-
-
-def check_certificate(trust: Trust) -> Finding:
-    """Is the device's certificate valid, and are its TLS files readable by their owner only?"""
-    if not trust.pinned:
-        return passed("none needed: this fleet does not use TLS")
-    try:
-        certificate = trust.certificate
-        trust.broker(FLEET)
-    except TrustError as error:
-        return failure(str(error), JOIN)
-    if certificate is None:
-        return failure("none", JOIN)
-    for name in (KEY, CERTIFICATE, AUTHORITY):
-        path = trust.folder / name
-        if path.stat().st_mode & 0o077:
-            return failure(f"{path} can be read by others", f"chmod 600 {path}")
-    return _within(*certificate.life)
-
-
-def _within(begin: datetime, end: datetime) -> Finding:
-    now = datetime.fromtimestamp(time.time(), UTC)
-    if now < begin:
-        return warning(f"valid from {begin:%Y-%m-%d}, but this device's clock says {now:%Y-%m-%d}", CLOCK)
-    if now > end:
-        return failure(f"expired on {end:%Y-%m-%d}", f"the running agent renews it; if not, {CLOCK}")
-    return passed(f"valid until {end:%Y-%m-%d}; renewed halfway through its lifetime")
-
-
-def _connect(address: Address, client_id: str) -> Connection:
-    try:
-        connection = Connection(address, client_id, V5)
-        connection.open()
-    except VersionRefused:
-        connection = Connection(address, client_id, V311)
-        connection.open()
-    return connection
-
-
-def _health(config: Config) -> urllib3.BaseHTTPResponse:
-    with urllib3.PoolManager() as plain:
-        http = Trust(config.state_dir).connections(plain)
-        return http.request("GET", f"{config.aggregator}/healthz", timeout=TIMEOUT_S, retries=False)

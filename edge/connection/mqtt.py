@@ -115,7 +115,8 @@ class Connection:
     """A connection with a persistent session, which the broker keeps for a day. Thread-safe.
 
     `in_flight` limits unacknowledged publishes and must not exceed the broker's `receive_maximum`. `on_message` is
-    called from paho's thread. Without a `context`, TLS trusts the system's certificate authorities.
+    called from paho's thread. Without a `context`, TLS trusts the system's certificate authorities. Unless it
+    `acknowledges` what it receives, the broker keeps that for the session's next connection.
     """
 
     def __init__(
@@ -128,6 +129,7 @@ class Connection:
         on_message: Callable[[str, bytes], None] = lambda _topic, _payload: None,
         in_flight: int = IN_FLIGHT,
         context: ssl.SSLContext | None = None,
+        acknowledges: bool = True,
     ) -> None:
         self.address = address
         self.version = version
@@ -147,6 +149,7 @@ class Connection:
             clean_session=None if version == V5 else False,  # MQTT 5 sets this in CONNECT, and paho rejects it here
             protocol=version,
             reconnect_on_failure=False,
+            manual_ack=not acknowledges,
         )
         client.on_connect = self._connected
         client.on_disconnect = self._disconnected

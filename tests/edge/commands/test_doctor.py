@@ -10,11 +10,15 @@ from pathlib import Path
 import pytest
 from pi5 import install
 from support.commands.edge_support import HOST, broker, export, reply, serving, slot_of, write_digits
+from support.servers.programs import needs_mosquitto
 
 from aggregator.addresses import ports
+from aggregator.mqtt import broker as brokers
 from edge.commands import doctor
 from edge.commands.doctor import Finding, Verdict, check_runtime, examine
 from edge.config import Config
+from edge.connection import _size_probe
+from edge.connection.mqtt import V5, V311
 from edge.inference import providers
 from edge.inference.runtime import Runtime
 from edge.joining.membership import MEMBERSHIP_FILE, Membership, device_key, save_membership
@@ -59,6 +63,30 @@ def test_a_healthy_device_passes_every_check(member: Config, tmp_path: Path, kin
     assert "60 pictures" in findings["data"].detail
     assert "modelled" in findings["meter"].detail
     assert "aggregator" in findings["clock"].detail
+
+
+@pytest.mark.processes
+@needs_mosquitto
+@pytest.mark.parametrize(
+    ("limit", "version", "verdict", "detail"),
+    [
+        ("message_size_limit 4096", V5, Verdict.FAIL, "65536 bytes is too large"),
+        ("message_size_limit 4096", V311, Verdict.FAIL, "65536 bytes is too large"),
+        ("max_packet_size 4096", V311, Verdict.FAIL, "65536 bytes is too large"),
+        ("max_packet_size 4096", V5, Verdict.PASS, "passes on a message of 39"),
+        ("message_size_limit 262144", V311, Verdict.PASS, "passes on a message of 65536"),
+    ],
+)
+def test_a_limit_that_the_broker_does_not_announce_is_a_failure(
+    member: Config, monkeypatch: pytest.MonkeyPatch, limit: str, version: int, verdict: Verdict, detail: str
+) -> None:
+    usual = brokers.mosquitto_configuration
+    monkeypatch.setattr(brokers, "mosquitto_configuration", lambda *arguments: f"{usual(*arguments)}{limit}\n")
+    monkeypatch.setattr(_size_probe, "V5", version)
+    with broker("mosquitto", member.state_dir / "broker") as url:
+        save_membership(member.state_dir, Membership("pi-1", "test", SERVER, str(url)))
+        finding = doctor.check_broker(member)
+    assert (finding.verdict, detail in finding.detail) == (verdict, True), finding
 
 
 @pytest.mark.parametrize(

@@ -8,6 +8,7 @@ import json
 import threading
 import time
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from dataclasses import dataclass
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
@@ -23,14 +24,17 @@ from aggregator.addresses import ports
 from aggregator.mqtt.broker import BrokerUrl, Guard, open_broker
 from aggregator.security.authority import Authority
 from aggregator.security.keyring import Keyring
-from edge.commands.doctor import Finding, Verdict, check_aggregator, check_certificate, check_tls
+from edge.commands._findings import Finding, Verdict
+from edge.commands._fleet_checks import check_aggregator, check_broker, check_certificate, check_tls
 from edge.config import Config
-from edge.connection.mqtt import V311, Address, CertificateRejected, Connection
+from edge.connection.mqtt import V5, V311, Address, CertificateRejected, Connection
 from edge.connection.trust import Trust, TrustError
-from edge.joining.membership import Membership
+from edge.joining.membership import Membership, save_membership
 from edge.joining.renewal import Renewal
+from edge.storage.files import exclusive_lock
 from protocol.wire.enrolment import join_token, split_token
 from protocol.wire.signing import SigningKey
+from protocol.wire.topics import Topics
 
 DAY_S = 86_400.0
 KEY = SigningKey(bytes(32))
@@ -105,6 +109,39 @@ def test_the_doctor_distinguishes_valid_expired_revoked_and_foreign_certificates
     eventually(lambda: "was revoked" in looked_at(member, url).detail, "the broker to know")
     member.trust.keep_authority(Authority.open(tmp_path / "other", "test").pem)
     assert "another authority" in looked_at(member, url).detail
+
+
+@pytest.mark.processes
+@needs_mosquitto
+def test_the_doctors_large_message_costs_the_agent_neither_its_connection_nor_its_offer(
+    member: Member, url: BrokerUrl
+) -> None:
+    member.certify()
+    folder = member.trust.folder
+    save_membership(folder, Membership("pi-1", "test", SERVER, str(url), broker_trust="fleet"))
+    config = Config(state_dir=folder, device="pi-1")
+    address = Address.parse(str(url))
+    topic = Topics("test").device("pi-1", "offer")
+    received = list[bytes]()
+
+    def connected_agent() -> Connection:
+        context = member.trust.broker("fleet")
+        agent = Connection(address, "pi-1", V5, context=context, on_message=lambda _, data: received.append(data))
+        agent.open()
+        return agent
+
+    with exclusive_lock(folder / "lock"), closing(connected_agent()) as agent:
+        agent.subscribe([topic])
+        assert "only while the agent is stopped" in check_broker(config).detail
+        assert not agent.lost.is_set()
+
+    with closing(Connection(address, "aggregator", V5, context=member.keyring.client_context())) as aggregator:
+        aggregator.open()
+        aggregator.confirm(aggregator.send(topic, b"an offer"), 60)
+    finding = check_broker(config)
+    assert (finding.verdict, "acknowledges a message of 65536 bytes" in finding.detail) == (Verdict.PASS, True)
+    with closing(connected_agent()):
+        eventually(lambda: received == [b"an offer"], "the offer that was queued")
 
 
 @pytest.mark.processes
