@@ -18,7 +18,7 @@ from aggregator.storage.records import DeviceInfo, DeviceReport
 from aggregator.storage.store import JobSession, per_job
 from aggregator.storage.tables import Device
 from protocol import networks
-from protocol.costs.training_memory import ENGINE, peak_bytes
+from protocol.costs.training_memory import ENGINE, TORCH_MEMORY_BYTES, peak_bytes
 from protocol.model import rungs
 from protocol.model.architecture import Architecture
 from protocol.model.method import Method
@@ -27,8 +27,6 @@ from protocol.wire.messages import TELEMETRY_S, Birth, Cost, State, Status, Tele
 
 MODEL_MEMORY: Final = 0.5
 """The fraction of a device's memory that a model may use. The system, agent, trainer and pictures need the rest."""
-TORCH_MEMORY_BYTES: Final = 1 << 30
-"""The minimum memory for training with PyTorch. It needs half with its activations, and the system the rest."""
 SYSTEM_BYTES: Final = 128 << 20
 """What the operating system and the agent take while the engine trains."""
 PICTURE_SHARE: Final = 4

@@ -25,7 +25,7 @@ from protocol._plugins import codec_stages
 from protocol.classifier import feature_sums, model_labelled, turns
 from protocol.codec.recipe import STAGES
 from protocol.costs.backends import CPU
-from protocol.costs.training_memory import ENGINE
+from protocol.costs.training_memory import ENGINE, TORCH_MEMORY_BYTES
 from protocol.model import rungs, weight_patch
 from protocol.model.method import STORED, TUNE
 from protocol.operators import kernels
@@ -120,7 +120,11 @@ def _room_bytes(birth: Birth, packet_bytes: int) -> int:
 
 def abilities() -> dict[str, Any]:
     """Return the birth fields that depend only on this machine and its software."""
-    engine = (ENGINE, TUNE, BACKGROUND, SHARED) if has_engine() else ()
+    training: tuple[str, ...] = ()
+    if has_engine():
+        training = ENGINE, TUNE, BACKGROUND, SHARED
+    elif can_train() and usable_memory_bytes() >= TORCH_MEMORY_BYTES:
+        training = TUNE, BACKGROUND, SHARED
     tasks = votes.CAPABILITY, feature_sums.CAPABILITY, masked_sums.CAPABILITY, rungs.CAPABILITY, STORED
     known = *STAGES, *codec_stages(), *rungs.LISTED_FAMILIES
     return {
@@ -128,7 +132,7 @@ def abilities() -> dict[str, Any]:
         "processor": processor()[:128],
         "cores": os.cpu_count() or 1,
         "memory_bytes": usable_memory_bytes(),
-        "codecs": (*known, *tasks, model_labelled.CAPABILITY, turns.CAPABILITY, VALIDATION_ACCURACY, *engine),
+        "codecs": (*known, *tasks, model_labelled.CAPABILITY, turns.CAPABILITY, VALIDATION_ACCURACY, *training),
         "precisions": TRAINABLE,
         "kernels": kernels(installed_version("onnxruntime")),
     }

@@ -111,7 +111,7 @@ class PreferringTrainer(Trainer):
             if self._was_stopped.is_set():
                 raise
             self._preference.note_failure(str(error))
-            self._tell(f"PyTorch failed on {preferred.torch_device}, so the task is repeated without it: {error}")
+            self._tell(f"PyTorch failed on {preferred.torch_device}, so the usual trainer repeats the task: {error}")
         else:
             self._preference.note_success(preferred.task)
             return result

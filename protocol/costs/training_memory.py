@@ -20,6 +20,8 @@ from protocol.model.precision import Precision
 
 ENGINE: Final = "engine"
 """A device that trains with the engine lists this among its codecs."""
+TORCH_MEMORY_BYTES: Final = 1 << 30
+"""The minimum memory for training with PyTorch. It needs half with its activations, and the system the rest."""
 MEASURE_BATCH: Final = 64
 """The batch size outside training: large enough for batch statistics, small enough for a 1 GB board."""
 MEASURE_PIXELS: Final = MEASURE_BATCH * 32 * 32

@@ -1,4 +1,4 @@
-"""Local training with PyTorch: the engine's reference, for methods that it lacks, and for devices without it.
+"""Local training with PyTorch: the engine's reference, and its substitute for other methods, devices and GPUs.
 
 Results are reproducible with one thread. `python -m edge.training.reference.trainer` is a trainer process
 (`edge.training.process`).

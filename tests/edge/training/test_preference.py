@@ -10,6 +10,7 @@ import torch
 
 from edge.commands.doctor import Verdict, check_trainer
 from edge.config import TORCH_DEVICES, ConfigError, parse_config
+from edge.daemon import birth
 from edge.data import Dataset
 from edge.policy.snapshot import Energy
 from edge.training import process
@@ -105,7 +106,10 @@ def test_only_a_fault_of_pytorch_ends_its_use(device_with) -> None:
 
     def crash(_: Progress) -> None:
         child = device.trainer._child
-        child._process.kill() if "torch" in device.trainer._module else child.finish_early()
+        if "torch" in device.trainer._module:
+            child._process.kill()
+        else:
+            child.finish_early()
 
     assert read_result(device.trainer.run(endless, crash, timeout_s=120)).report.samples
     assert "SIGKILL" in last_choice(device.config).problem
@@ -137,6 +141,14 @@ def test_a_device_keeps_the_engine_while_it_has_a_budget(device_with) -> None:
 @pytest.mark.parametrize(("joules", "has_budget"), [(None, False), (MAINS_J_PER_DAY, False), (500, True)])
 def test_a_budget_for_training_alone_counts(joules: float | None, has_budget: bool) -> None:
     assert Energy(training_budget_j=joules).has_budget == has_budget
+
+
+@pytest.mark.parametrize(("memory_bytes", "tunes"), [(4 << 30, True), (512 << 20, False)])
+def test_without_the_engine_pytorch_fine_tunes_if_it_fits(monkeypatch, memory_bytes: int, tunes: bool) -> None:
+    monkeypatch.setenv("BITFLEET_KERNEL", "plain")
+    monkeypatch.setattr(birth, "usable_memory_bytes", lambda: memory_bytes)
+    announced = birth.abilities()["codecs"]
+    assert ("engine" in announced, "tune" in announced) == (False, tunes)
 
 
 def test_an_unknown_trainer_is_rejected() -> None:
