@@ -20,7 +20,7 @@ STEPS: Final = 6
 MOST_LOSS_ERROR: Final = 0.1
 MOST_LENGTH_ERROR: Final = 0.1
 LEAST_COSINE: Final = 0.5
-"""Correct updates of pretrained networks reach 0.65 to 0.9. The engine agrees no better with itself if a few weights
+"""Correct updates of pretrained networks reach 0.69 to 0.9. The engine agrees no better with itself if a few weights
 differ in their last bit."""
 
 
