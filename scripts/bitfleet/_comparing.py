@@ -5,6 +5,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
+from shutil import copytree
 from typing import Annotated, Any, Final
 
 import numpy as np
@@ -115,8 +116,8 @@ def compare(
         raise SimulationError("start sets the network and its size: expected no size, and no options from scratch")
     with as_error(), OwnMethods() as methods, working_folder(folder) as place, temporary_folder() as temporary:
         if data is None:
-            data = temporary / "digits"
-            write_samples(data)
+            write_samples(temporary / "digits")
+            data = copytree(temporary / "digits", place / "samples" / "digits", dirs_exist_ok=True)  # to resume
             size = size or DIGIT_PIXELS
         request = _Request(
             data=Path(source_of(data, place)).absolute(),

@@ -129,8 +129,9 @@ def load_both(source: str, input_shape: Shape) -> tuple[Dataset, Dataset]:
 def _published_test(folder: Path, train: Dataset) -> Dataset | None:
     """The held-out split of class folders or arrays, or the t10k part of IDX files; `load` reads the train part."""
     shape = train.pictures_NCHW.shape[1:]
-    if folder.suffix == ".npz" and _has_test_arrays(folder):
-        return in_fleet(open_source(folder, held_out=True), None, train.class_names).dataset(shape, None)
+    if folder.suffix == ".npz":
+        test = in_fleet(open_source(folder, held_out=True), None, train.class_names).dataset(shape, None)
+        return None if np.array_equal(test.pictures_NCHW, train.pictures_NCHW) else test
     if folder.is_dir() and not has_idx(folder):
         held_out = open_source(folder, held_out=True)
         is_split = held_out.pictures != open_source(folder).pictures
@@ -145,11 +146,6 @@ def _published_test(folder: Path, train: Dataset) -> Dataset | None:
     if len(pictures_NCHW) != len(labels_N) or labels_N.max() >= len(train.class_names):
         raise DataError(f"{labels}: expected {len(pictures_NCHW)} labels below {len(train.class_names)}")
     return Dataset(pictures_NCHW, labels_N, train.class_names)
-
-
-def _has_test_arrays(file: Path) -> bool:
-    with np.load(file) as archive:
-        return any("test" in name.lower() for name in archive.files) and len(archive.files) >= 4
 
 
 def _one(folder: Path, name: str) -> Path | None:

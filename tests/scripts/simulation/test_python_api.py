@@ -226,6 +226,12 @@ def test_wrong_systems_are_named(own, complaint):
         bitfleet.compare(TRAIN, own=own, rounds=1)
 
 
+def test_compare_needs_no_pictures_and_resumes(tmp_path):
+    options = {"presets": [], "size": 8, "width": 0.0625, "rounds": 1, "epochs": 1, "workers": 0, "folder": tmp_path}
+    assert bitfleet.compare(**options).rounds == bitfleet.compare(**options).rounds
+    assert len(list(tmp_path.glob("*.json"))) == 1
+
+
 def test_names_stay_text_in_spreadsheets_notebooks_and_plots(tmp_path):
     name = "=1+1<b>$^$"
     found = bitfleet.compare(

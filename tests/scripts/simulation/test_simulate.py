@@ -145,6 +145,16 @@ def test_published_test_pictures_are_used(tmp_path: Path) -> None:
         load_both(str(tmp_path), (1, 5, 5))
 
 
+def test_arrays_are_never_tested_on_their_training_pictures(tmp_path: Path) -> None:
+    pictures = np.random.default_rng(0).integers(0, 256, (30, 5, 5), np.uint8)
+    labels = np.arange(30) % 2
+    training = {"x_train": pictures[:20], "y_train": labels[:20], "x_test": pictures[20:]}
+    np.savez(tmp_path / "split.npz", **training, y_test=labels[20:])
+    np.savez(tmp_path / "unlabelled.npz", **training)
+    assert list(map(len, load_both(str(tmp_path / "split.npz"), (1, 5, 5)))) == [20, 10]
+    assert list(map(len, load_both(str(tmp_path / "unlabelled.npz"), (1, 5, 5)))) == [16, 4]
+
+
 def write_idx(folder: Path, part: str, pictures_NHW: np.ndarray, labels: list[int]) -> None:
     shape = b"".join(size.to_bytes(4, "big") for size in pictures_NHW.shape)
     (folder / f"{part}-images-idx3-ubyte").write_bytes(bytes((0, 0, 8, 3)) + shape + pictures_NHW.tobytes())
