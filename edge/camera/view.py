@@ -185,6 +185,8 @@ class View:
 
     @property
     def next_step_s(self) -> float:
+        if self._feed.is_paced != self._pace.is_paced:  # or a stream would stay open while the loop dozes
+            return -inf
         if self._feed.is_continuous:
             has_work = not self._is_open
         else:

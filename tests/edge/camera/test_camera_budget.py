@@ -76,6 +76,16 @@ def test_one_frame_of_a_stream_decides_until_it_is_too_old(tmp_path: Path) -> No
         assert view._feed.arrivals == 2
 
 
+def test_an_open_stream_is_closed_as_soon_as_the_credit_runs_low(tmp_path: Path) -> None:
+    with NetworkCamera(picture("red")) as server, paced(tmp_path, source=server.stream) as view:
+        view._pace.is_paced = False
+        look(view)
+        view._pace.is_paced = True
+        assert view.next_step_s < 0, "the loop must not doze first"
+        view.step(0.0)
+        eventually(lambda: view._feed.is_resting, "the stream is closed", 60)
+
+
 @pytest.mark.processes
 def test_a_failure_uses_up_the_turn(tmp_path: Path) -> None:
     with paced(tmp_path, command=["false"], frames="32x32:rgb24") as view:
