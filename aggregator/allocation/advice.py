@@ -17,18 +17,25 @@ def with_upkeep(device: Device, precision: str, choice: DeviceChoice) -> DeviceC
     answers_j = choice.smallest_j_per_day
     if answers_j is None or not allowance.keeps_budget(device):
         return choice
-    chosen = choice.alternative(precision)
-    lacks_only_energy = chosen is not None and list(chosen.exceeds) == [ENERGY]
-    is_predicted = not allowance.measured_waiting_j(device) and answers_j <= (allowance.above_idle_j(device) or 0.0)
-    is_settled = not choice.awaited(precision)
-    if lacks_only_energy and (device.info.camera or (is_predicted and is_settled)):
-        choice |= DeviceChoice(feasible=True)  # a camera looks less often, and a prediction alone is no alarm
+    if _is_excused(device, precision, choice):
+        choice |= DeviceChoice(feasible=True)
     if device.info.camera:
         wanted = max(1, choice.inferences_per_day)
         looks = min(wanted, LEAST_LOOKS) if allowance.sleeps(device) else LEAST_LOOKS
         answers_j = looks * (answers_j / wanted + device.info.frame_mj / MJ_PER_J)
     smallest_j = smallest_budget_j(allowance.expected_waiting_j(device), answers_j)
     return choice | DeviceChoice(smallest_j_per_day=smallest_j)
+
+
+def _is_excused(device: Device, precision: str, choice: DeviceChoice) -> bool:
+    """Whether exceeding the budget is no alarm: a camera looks less often, or only predicted waiting is the cause."""
+    chosen = choice.alternative(precision)
+    if chosen is None or list(chosen.exceeds) != [ENERGY]:
+        return False
+    if device.info.camera:
+        return True
+    fits_without_waiting = (choice.smallest_j_per_day or 0.0) <= (allowance.above_idle_j(device) or 0.0)
+    return fits_without_waiting and not (allowance.measured_waiting_j(device) or choice.awaited(precision))
 
 
 def fits_no_precision(device: Device) -> bool:
