@@ -23,6 +23,8 @@ MOMENT_PICTURES: Final = 256
 
 MJ_PER_J: Final = 1000.0
 _MJ_PER_PJ: Final = 1e-9
+_CHANNEL_BYTES: Final = 13
+"""A channel's scale and bias, and its share of the graph. Files of ResNet18 and MobileNetV2 have 11 to 13."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,8 +88,10 @@ def model_bytes(network: Architecture, precision: Precision) -> int:
 
 
 def backbone_bytes(network: Architecture, precision: Precision) -> int:
-    """Like `model_bytes`, without the classifier."""
-    return model_bytes(network, precision) - _weight_bits(network.layers[-1], precision) // 8
+    """Estimate the size of a file without its classifier: `model_bytes`, and what every channel adds to that."""
+    *backbone, classifier = network.layers
+    channels = sum(layer.weight_shape[0] for layer in backbone if layer.weight_shape is not None)
+    return model_bytes(network, precision) - _weight_bits(classifier, precision) // 8 + _CHANNEL_BYTES * channels
 
 
 def _multiply_add_pj(rows: Architecture, layer: Layer, precision: Precision) -> float:

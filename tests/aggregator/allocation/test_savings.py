@@ -1,6 +1,7 @@
 """A saving is credited to bits or to pixels, whichever made it."""
 
 import pytest
+from support.inputs.strategies import random_tensors
 
 from aggregator.allocation.options import Common, Member
 from aggregator.allocation.rungs import expected
@@ -10,6 +11,7 @@ from aggregator.settings.defaults import of_new
 from aggregator.settings.job import TOP
 from aggregator.storage.records import DeviceChoice
 from edge.board_check.synthetic import NETWORK
+from export.passes import to_onnx
 from protocol import networks
 from protocol.costs.boards import BOARDS, SHORT_NAMES
 from protocol.costs.speed import predicted_ms
@@ -31,6 +33,15 @@ def test_a_saving_is_split_between_pixels_and_bits() -> None:
         "7.0× less energy than W8A8 (predicted), about 5.4× from fewer pixels, and 1.3× from fewer bits."
         " Fewer bits make its file 1.9× smaller."
     )
+
+
+def test_the_saving_of_a_file_is_that_of_real_files() -> None:
+    """At one bit, half of MobileNetV2's file is not weights."""
+    network = networks.parse("mobilenetv2-layout:width=1,input=3x32x32,classes=4")
+    rungs = TOP, parse_rung("W1A8")
+    top, low = (len(to_onnx(network, rung, random_tensors(network, rung))) for rung in rungs)
+    (saving,) = savings(Common(network, expected(rungs, {})), Member("a", rungs, 1000), TOP, rungs)
+    assert saving.of_file == pytest.approx(top / low, rel=0.05)
 
 
 def test_without_our_kernels_bits_save_only_bytes() -> None:
