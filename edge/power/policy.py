@@ -8,6 +8,7 @@ from enum import Enum, auto
 from typing import Final
 
 from edge.power.gauges import Reading
+from edge.settings.camera import SENSOR_W, WARM_UP_S
 from protocol.costs.boards import Board
 from protocol.costs.budget import DAY_S, J_PER_WH, Budget
 
@@ -34,8 +35,7 @@ MARGIN: Final = 1.2
 WAKE_S: Final = 35.0
 SYNC_S: Final = 20.0
 """Assumed: how long a board and one core are on to boot, answer and halt, and how much longer to synchronize."""
-SENSOR_J: Final = 2.5
-"""Two seconds of a Raspberry Pi camera, at the 1.25 W of its documentation."""
+SENSOR_J: Final = SENSOR_W * WARM_UP_S
 OFF_W: Final = 0.015
 """The 3 mA of a Raspberry Pi 5 that waits for its alarm, with `POWER_OFF_ON_HALT=1`."""
 
