@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 
 from aggregator.allocation import allowance
+from aggregator.allocation.allowance import expected_waiting_j
 from aggregator.allocation.explain import at_least, figure
 from aggregator.allocation.limits import ENERGY
 from aggregator.storage.records import DeviceChoice
@@ -23,8 +24,7 @@ def with_upkeep(device: Device, precision: str, choice: DeviceChoice) -> DeviceC
         wanted = max(1, choice.inferences_per_day)
         looks = min(wanted, LEAST_LOOKS) if allowance.sleeps(device) else LEAST_LOOKS
         answers_j = looks * (answers_j / wanted + device.info.frame_mj / MJ_PER_J)
-    smallest_j = smallest_budget_j(allowance.expected_waiting_j(device), answers_j)
-    return choice | DeviceChoice(smallest_j_per_day=smallest_j)
+    return choice | DeviceChoice(smallest_j_per_day=smallest_budget_j(expected_waiting_j(device), answers_j))
 
 
 def _is_excused(device: Device, precision: str, choice: DeviceChoice) -> bool:
@@ -83,7 +83,7 @@ def clauses(device: Device) -> list[str]:
         return []
     found = []
     advised = smallest(device) if allowance.keeps_budget(device) and is_too_small(device) else ""
-    if waiting_j := allowance.expected_waiting_j(device):
+    if waiting_j := expected_waiting_j(device):
         takes = "takes" if allowance.measured_waiting_j(device) else "is predicted to take"
         found.append(f"waiting {takes} another {figure(waiting_j)} J/day")
     if device.info.frame_mj:

@@ -21,14 +21,23 @@ AWAKE_SHARE: Final = 0.9
 """A board whose account has this share of its idle power does not sleep, whatever it announces."""
 
 
+def set_by_operator(device: Device) -> Budget | None:
+    return device.override
+
+
+def set_budget(device: Device, budget: Budget | None) -> None:
+    """Override the device's own budget. None restores it."""
+    device.override = budget
+
+
 def budget_of(device: Device) -> Budget:
     """Return the operator's budget, or else the device's own. Only from an operator does 0 mean zero."""
     info = device.info_or_blank
-    return budget_from(device.budget, info.budget, info.budget_j_per_day)
+    return budget_in_force(device.budget, info.budget, info.budget_j_per_day)
 
 
 @lru_cache(maxsize=1024)
-def budget_from(operators: str, own: str, own_j: float) -> Budget:
+def budget_in_force(operators: str, own: str, own_j: float) -> Budget:
     """Like `budget_of`, from the stored texts and joules."""
     if operators:
         return Budget.parse(operators)
@@ -37,6 +46,11 @@ def budget_from(operators: str, own: str, own_j: float) -> Budget:
     except ValueError:  # an older agent states only joules, and a newer one may know more forms
         stated = Budget(joules=own_j)
     return stated if stated.j_per_day else NO_LIMIT
+
+
+def budget_from(operators: str, operators_j: float | None, own: str, own_j: float) -> Budget:
+    """`budget_in_force`, for programs from when an operator's budget was also stored in joules."""
+    return budget_in_force("" if operators_j is None else operators or str(operators_j), own, own_j)
 
 
 def keeps_budget(device: Device) -> bool:

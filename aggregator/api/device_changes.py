@@ -205,7 +205,7 @@ def _set_budget(
     session: JobSession, fleet: FleetContext, rows: Sequence[Device], budget: Budget | None
 ) -> list[Device]:
     for row in rows:
-        row.override = budget
+        allowance.set_budget(row, budget)
     usage.renew(session, rows, fleet.clock())
     return _choose(session, fleet, rows)
 

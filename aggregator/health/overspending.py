@@ -87,7 +87,7 @@ def _budgeted(session: JobSession) -> Iterator[_Budgeted]:
     ).where(devices.belongs(session), columns.HAS_BUDGET, columns.CODECS.is_not(None))
     found: Iterable[Any] = session.execute(rows.order_by(Device.id))
     for name, operators, own, own_j, processor, idle_j, waiting_j, *use in found:
-        reading = Reading(name, allowance.budget_from(operators, own, own_j), *use)
+        reading = Reading(name, allowance.budget_in_force(operators, own, own_j), *use)
         yield _Budgeted(reading, allowance.awake_j(processor, reading.sync_s, idle_j), waiting_j)
 
 
