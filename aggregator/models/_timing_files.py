@@ -9,7 +9,7 @@ import numpy as np
 
 from aggregator.merge.global_model import GlobalModel
 from aggregator.models import backbone, calibrating
-from aggregator.settings.job import TOP
+from aggregator.settings.job import TOP, Job
 from aggregator.storage.blobs import BlobReader
 from export.passes import to_onnx
 from export.writer import attach_metadata
@@ -21,6 +21,12 @@ from protocol.wire._ladder import TIMING_ONLY
 
 FITTED_INPUTS: Final = 4
 USUAL_CLASSES: Final = 10
+
+
+def timed_rungs(job: Job) -> tuple[str, ...]:
+    """Name a ladder's rungs, after fp32 to compare with. A frozen network has no file at fp32."""
+    floats = () if job.network.is_frozen else (FP32,)
+    return tuple(map(str, (*floats, *job.rungs)))
 
 
 def timing_file(task: calibrating.Task, _: Progress = ignore) -> bytes:

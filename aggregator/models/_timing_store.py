@@ -13,11 +13,10 @@ from weakref import WeakKeyDictionary
 from aggregator.context import FleetContext, JobContext
 from aggregator.errors import AggregatorError
 from aggregator.models import backbone
-from aggregator.models._timing_files import timing_file
+from aggregator.models._timing_files import timed_rungs, timing_file
 from aggregator.models.quantizing import _run_task
 from aggregator.storage.tables import TOP_RUNG
 from protocol.cli.progress import ignore
-from protocol.model.precision import FP32
 from protocol.wire._ladder import TimingFile
 
 _MAKING: Final = Lock()
@@ -26,14 +25,14 @@ _LISTED: Final = WeakKeyDictionary[JobContext, tuple[tuple[str, ...], tuple[Timi
 
 
 def timing_files(context: JobContext) -> tuple[TimingFile, ...]:
-    """List the files of fp32 and of each rung, or none without a ladder. Raises AggregatorError or OSError."""
+    """List the files of the `timed_rungs`, or none without a ladder. Raises AggregatorError or OSError."""
     if not context.job.solves:
         return ()
     with context.store.reading() as session:
         top = backbone.quantized(session, backbone.origin(session).backbone).get(TOP_RUNG)
     if top is None:
         raise AggregatorError("the network is still being quantized")
-    rungs = tuple(map(str, (FP32, *context.job.rungs)))
+    rungs = timed_rungs(context.job)
     folder = _folder(context.fleet) / context.name
     with _MAKING:
         inputs, files = _LISTED.get(context, ((), ()))

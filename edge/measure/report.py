@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterator
 from functools import partial
-from itertools import islice, repeat
+from itertools import repeat
 from statistics import fmean, median
 from typing import Final
 
@@ -62,7 +62,7 @@ def notes_on(document: Document) -> Iterator[str]:
     yield from _waiting(document)
     if unsteady := [each for each in document.subjects if each.warm_up.calls and not each.warm_up.steady]:
         labels = "; ".join(each.label for each in unsteady)
-        yield f"{labels}: the median still moved by more than 2 % after {unsteady[0].warm_up.seconds:.0f} s of warm-up"
+        yield f"{labels}: the median still moved by more than 2 % after {unsteady[0].warm_up.seconds:.2g} s of warm-up"
     for subject in document.subjects:
         yield from _throttling(subject)
         if subject.facts.agreement is not None:
@@ -98,19 +98,22 @@ def _title(document: Document) -> str:
 def _columns_and_rows(
     document: Document, escape: Callable[[str], str] = str
 ) -> tuple[tuple[str, ...], list[tuple[str, ...]]]:
-    """A ladder has the energy of a day and the speed-up in place of the slowest calls, which `--json` has too."""
+    """A ladder has the energy of a day and the speed-up in place of the slower calls, which `--json` has too."""
     energy_columns = _energy_columns(document)
     limits = document.limits
-    times = _TIMES if limits is None else _TIMES[:2]
-    of_ladder = () if limits is None else ("J a day", "speed-up")
     rows = []
     for subject in document.subjects:
-        row = [subject.marked_label, subject.facts.pixels, *islice(_times(subject), len(times))]
-        row += [_number(None) if subject.energy is None else cell(subject.energy) for cell in energy_columns.values()]
-        if limits is not None:
-            row += [_joules(daily_j(subject, limits)), _speed_up(document, subject)]
-        rows.append((*row, ", ".join(marks_of(subject, limits)), escape(model_of(subject))))
-    return ("what", "pixels", *times, *energy_columns, *of_ladder, "remarks", "model"), rows
+        times = list(_times(subject))
+        energies = [_number(None) if subject.energy is None else of(subject.energy) for of in energy_columns.values()]
+        remarks = ", ".join(marks_of(subject, limits))
+        if limits is None:
+            cells = [*times, *energies, remarks]
+        else:
+            cells = [times[0], *energies, _joules(daily_j(subject, limits)), remarks, _speed_up(document, subject)]
+        rows.append((subject.marked_label, subject.facts.pixels, *cells, escape(model_of(subject))))
+    if limits is None:
+        return ("what", "pixels", *_TIMES, *energy_columns, "remarks", "model"), rows
+    return ("what", "pixels", _TIMES[0], *energy_columns, "J/day", "remarks", "speed-up", "model"), rows
 
 
 def _joules(value: float | None) -> str:

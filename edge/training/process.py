@@ -61,7 +61,7 @@ NO_TRAINER: Final = (
     " bitfleet with a C compiler"
 )
 _NORMAL_PRIORITY: Final = "_BITFLEET_NORMAL_PRIORITY"
-"""The test suite sets this variable. It keeps all cores busy, so a trainer of low priority would starve."""
+"""The test suite and the demo set this variable. On a busy machine, a trainer of low priority would starve."""
 _STOP_S: Final = 5.0
 """The child exits when its input closes. If it has not done so after this long, it is killed."""
 _QUIET_S: Final = 10.0

@@ -4,7 +4,7 @@ import json
 from collections.abc import Callable, Mapping, Sequence
 from itertools import cycle
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from aggregator.api.words import size
 from aggregator.pretrained import network as pretrained
@@ -12,6 +12,8 @@ from aggregator.storage.records import DeviceChoice
 from aggregator.storage.tables import TOP_RUNG, RoundCode
 from bitfleet.demo.launch import say
 from bitfleet.local.photo_fleet import PATIENCE_S, POLL_S, TRAINING_S, Json, PhotoFleet
+from bitfleet.local.processes import NOTHING, Child
+from edge.training.process import _NORMAL_PRIORITY
 from export.prediction import Source
 from protocol.cli.text import plural
 
@@ -53,6 +55,10 @@ class LadderFleet(PhotoFleet):
         self._shares = ladder.budget_shares
         self._progress = progress
         self._printed = set[int]()
+
+    def start_agent(self, name: str, environment: Mapping[str, str] = NOTHING, **settings: Any) -> Child:
+        """Someone waits for the demo, so its trainers do not make way for other programs, as a device's do."""
+        return super().start_agent(name, {**environment, _NORMAL_PRIORITY: "1"}, **settings)
 
     def first_model(self) -> Path:
         """Request the lower rungs, wait until the devices have timed the first classifier, and return its file."""

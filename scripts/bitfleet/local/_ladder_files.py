@@ -37,7 +37,7 @@ def ladder_files(architecture: str, parent: Path) -> dict[str, Path]:
 def _written(network: str, folder: Path) -> bytes:
     """Write the files, and return their digests by rung, as JSON."""
     # These take seconds to import.
-    from aggregator.models._timing_files import timing_file  # noqa: PLC0415
+    from aggregator.models._timing_files import timed_rungs, timing_file  # noqa: PLC0415
     from bitfleet.local._fleets import fleet_folder, fleet_settings  # noqa: PLC0415
     from bitfleet.local.in_process import Aggregator  # noqa: PLC0415
     from bitfleet.local.rung_costs import _at_top  # noqa: PLC0415
@@ -47,7 +47,7 @@ def _written(network: str, folder: Path) -> bytes:
     try:
         with fleet_folder() as state, closing(Aggregator(fleet_settings(state, network=network))) as fleet:
             top = _at_top(fleet.context, lambda _: None)
-            for rung in ("fp32", *map(str, fleet.context.job.rungs)):
+            for rung in timed_rungs(fleet.context.job):
                 onnx = timing_file((fleet.blobs.folder, top, rung))
                 write_atomic(file_of(folder, rung), onnx, mode=0o644, lasting=False)
                 digests[rung] = sha256(onnx).hexdigest()

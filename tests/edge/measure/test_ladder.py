@@ -100,7 +100,7 @@ def test_the_table_the_plot_and_the_document_have_the_marks(tmp_path: Path) -> N
     run = document(
         floats, measured([5.0] * 3, rung="W8A8", file="version 7", in_use=True), limits=Limits(2000, 3, None)
     )
-    assert "| 1 | 4.0 | in use, fits | version 7, ResNet18 |" in summary(run)
+    assert "| 1 | in use, fits | 4.0 | version 7, ResNet18 |" in summary(run)
     write_plot(tmp_path / "ladder.svg", run)
     for text in ("0.5 mJ modelled, in use, fits", "version 7, ResNet18", "for which the budget leaves 3 J"):
         assert text in (tmp_path / "ladder.svg").read_text()
