@@ -9,7 +9,7 @@ from packaging.requirements import Requirement
 from support.commands.documents import ROOT, commands
 
 
-@pytest.mark.parametrize("page", ["docs/guides/install.md"])
+@pytest.mark.parametrize("page", ["README.md", "docs/guides/install.md"])
 def test_the_first_installation_line_suffices_for_the_readmes_commands(page: str) -> None:
     extras = re.findall(r"pip install '\.\[(.+?)\]'", (ROOT / page).read_text())[0]
     installed = set(requirements(extras.split(",")))
