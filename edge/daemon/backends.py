@@ -199,7 +199,7 @@ class Backends:
         calls = run(WINDOW_S, CALLS)
         why_disturbed = ""
         if backend.provider == CPU:  # waiting for an accelerator is its work
-            self._waited = max(self._waited, calls.waited)  # one thread comes first, and shows it best
+            self._waited = max(self._waited, calls.waited)
             why_disturbed = disturbance(self._waited)
         cost = _cost_of_calls(run, calls, self._meter, why_disturbed)
         _log_remarks(f"{backend.precision} on {Choice(backend.provider, backend.threads)}", cost)

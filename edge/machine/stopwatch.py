@@ -2,8 +2,10 @@
 
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from math import inf
+from pathlib import Path
 from typing import Any, Final, Self
 
 import numpy as np
@@ -18,11 +20,15 @@ MS_PER_S: Final = 1e3
 
 @dataclass(frozen=True, slots=True)
 class Calls:
-    """The elapsed time and CPU time of each call in a window. CPU time excludes waiting for a core."""
+    """The elapsed time and CPU time of each call in a window. CPU time excludes waiting for a core.
+
+    With several threads, their CPU time hides that waiting. `queued_ns` is then its total, if the kernel reports it.
+    """
 
     wall_ns: Nanoseconds
     cpu_ns: Nanoseconds
     window_s: float
+    queued_ns: int = 0
 
     def __len__(self) -> int:
         return len(self.wall_ns)
@@ -37,8 +43,9 @@ class Calls:
 
     @property
     def waited(self) -> float:
-        """The share of the time in which no thread had a core. Medians would hide it: most short calls miss a pause."""
-        return max(0.0, 1 - int(self.cpu_ns.sum()) / max(1, int(self.wall_ns.sum())))
+        """The share of the time spent waiting for a core. Medians would hide it: most short calls miss a pause."""
+        cpu_ns = int(self.cpu_ns.sum())
+        return max(1 - cpu_ns / max(1, int(self.wall_ns.sum())), self.queued_ns / max(1, cpu_ns + self.queued_ns))
 
     @property
     def least_cpu_ms(self) -> float:
@@ -46,12 +53,13 @@ class Calls:
         return int(self.cpu_ns.min()) / NS_PER_MS
 
     def to_plain(self) -> dict[str, Any]:
-        return {"wall_ns": self.wall_ns.tolist(), "cpu_ns": self.cpu_ns.tolist(), "window_s": self.window_s}
+        times = {"wall_ns": self.wall_ns.tolist(), "cpu_ns": self.cpu_ns.tolist()}
+        return times | {"window_s": self.window_s, "queued_ns": self.queued_ns}
 
     @classmethod
     def from_plain(cls, plain: dict[str, Any]) -> Self:
         wall_ns, cpu_ns = (np.array(plain[name], dtype=np.int64) for name in ("wall_ns", "cpu_ns"))
-        return cls(wall_ns, cpu_ns, plain["window_s"])
+        return cls(wall_ns, cpu_ns, plain["window_s"], plain.get("queued_ns", 0))
 
 
 def repeat(call: Callable[[], object], for_s: float, at_least: int, threads: int = 1, at_most: float = inf) -> Calls:
@@ -63,6 +71,8 @@ def repeat(call: Callable[[], object], for_s: float, at_least: int, threads: int
     cpu_clock = time.thread_time_ns if threads == 1 else time.process_time_ns
     wall_ns: list[int] = []
     cpu_ns: list[int] = []
+    queue_clock = (lambda: 0) if threads == 1 else _queued_ns
+    queued_before_ns = queue_clock()
     began_ns = now_ns = time.perf_counter_ns()
     end_ns = began_ns + int(for_s * NS_PER_S)
     while len(wall_ns) < at_least or (now_ns < end_ns and len(wall_ns) < at_most):
@@ -72,4 +82,14 @@ def repeat(call: Callable[[], object], for_s: float, at_least: int, threads: int
         now_ns = time.perf_counter_ns()
         cpu_ns.append(cpu_clock() - cpu_before_ns)
         wall_ns.append(now_ns - before_ns)
-    return Calls(np.array(wall_ns, np.int64), np.array(cpu_ns, np.int64), (now_ns - began_ns) / NS_PER_S)
+    queued_ns = max(0, queue_clock() - queued_before_ns)  # a thread may have ended
+    return Calls(np.array(wall_ns, np.int64), np.array(cpu_ns, np.int64), (now_ns - began_ns) / NS_PER_S, queued_ns)
+
+
+def _queued_ns() -> int:
+    """Return how long the threads of this process have waited for a core. Only Linux tells, and psutil does not."""
+    total_ns = 0
+    for path in Path("/proc/self/task").glob("*/schedstat"):
+        with suppress(OSError):
+            total_ns += int(path.read_bytes().split()[1])
+    return total_ns

@@ -1,7 +1,4 @@
-"""Notices that a timing had to wait for a core, and says why. `measure`, `learn`, the demo and the agent all ask here.
-
-Waiting shows only with one thread, as elapsed time beyond processor time. Several threads also wait for each other.
-"""
+"""Notices that a timing had to wait for a core, and says why. `measure`, `learn`, the demo and the agent all ask here."""
 
 import os
 from typing import Final

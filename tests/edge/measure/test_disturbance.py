@@ -2,10 +2,11 @@
 
 import os
 import subprocess
-import sys
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from hashlib import sha256
 from pathlib import Path
 from threading import Event
 
@@ -18,7 +19,7 @@ from edge.commands.measuring import keep
 from edge.config import Config
 from edge.daemon import _retiming, backends
 from edge.inference.runtime import Runtime
-from edge.machine.stopwatch import Calls
+from edge.machine.stopwatch import Calls, repeat
 from edge.measure import _disturbance
 from edge.measure.history import read_history
 from edge.measure.quick import measure_pictures
@@ -34,7 +35,8 @@ def shared_core() -> Iterator[None]:
         pytest.skip("pinning needs Linux")
     cores = os.sched_getaffinity(0)
     os.sched_setaffinity(0, {min(cores)})
-    with subprocess.Popen([sys.executable, "-c", "while True: pass"]) as loop:
+    with subprocess.Popen(["sh", "-c", "echo; while :; do :; done"], stdout=subprocess.PIPE) as loop:
+        loop.stdout.readline()
         yield
         loop.kill()
     os.sched_setaffinity(0, cores)
@@ -46,6 +48,20 @@ def test_a_busy_loop_on_the_same_core_is_noticed() -> None:
     why = _disturbance.present_disturbance()
     assert "waiting for a core" in why
     assert ("pinning to 1 of" in why) is (os.cpu_count() > 1)
+
+
+@pytest.mark.skipif(not Path("/proc/self/schedstat").exists(), reason="the kernel does not report waiting")
+def test_threads_that_share_a_core_are_noticed() -> None:
+    """Their processor time equals the elapsed time, as that of one thread without any waiting would."""
+    cores = os.sched_getaffinity(0)
+    data = bytes(20_000_000)
+    os.sched_setaffinity(0, {min(cores)})
+    try:
+        with ThreadPoolExecutor(2) as pool:
+            calls = repeat(lambda: list(pool.map(sha256, [data, data])), 0, 3, threads=2)
+    finally:
+        os.sched_setaffinity(0, cores)
+    assert _disturbance.is_disturbed(replace(calls, wall_ns=calls.cpu_ns).waited)
 
 
 def test_a_quota_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
