@@ -3,6 +3,7 @@
 They have the network's weights, because the kernels skip zeros. A child process imports this module.
 """
 
+from math import log
 from typing import Final
 
 import numpy as np
@@ -14,6 +15,7 @@ from aggregator.storage.blobs import BlobReader
 from export.passes import to_onnx
 from export.writer import attach_metadata
 from protocol.cli.progress import Progress, ignore
+from protocol.model.architecture import Architecture, Role, Tensors
 from protocol.model.initial import derive_profile
 from protocol.model.precision import FP32, Precision
 from protocol.model.rungs import network_of, parse_rung, precision_of
@@ -21,6 +23,8 @@ from protocol.wire._ladder import TIMING_ONLY
 
 FITTED_INPUTS: Final = 4
 USUAL_CLASSES: Final = 10
+STEP_PER_BIT: Final = 1.6
+"""A calibration makes up for each missing bit mostly by a larger step, and for the rest by clipping."""
 
 
 def timed_rungs(job: Job) -> tuple[str, ...]:
@@ -41,6 +45,16 @@ def with_classes(pretrained: GlobalModel, classes: int) -> GlobalModel:
     return backbone.with_classifier(pretrained, np.arange(classes), layer_KJ, classes)
 
 
+def _activation_steps(network: Architecture, precision: Precision, top: Tensors) -> Tensors:
+    """Adapt the top rung's steps to fewer bits, so that about as many activations are zero as after a calibration."""
+    steps = {}
+    for spec in network.tensors(precision):
+        if spec.role is Role.ACTIVATION_LOG_STEP and spec.name in top:
+            fewer = network.activation_bits(spec.owner, TOP) - network.activation_bits(spec.owner, precision)
+            steps[spec.name] = top[spec.name] + np.float32(fewer * log(STEP_PER_BIT))
+    return steps
+
+
 def roughly_quantized(model: GlobalModel, rung: Precision, **metadata: str) -> bytes:
     network = network_of(rung, model.network)
     precision = precision_of(rung)
@@ -49,5 +63,6 @@ def roughly_quantized(model: GlobalModel, rung: Precision, **metadata: str) -> b
         floats = {spec.name: tensors[spec.name] for spec in network.tensors(FP32)}
         few = {name: values[:, :FITTED_INPUTS] if values.ndim > 1 else values for name, values in floats.items()}
         tensors |= derive_profile(network, precision, few, floats)
+        tensors |= _activation_steps(network, precision, model.tensors(TOP))
     onnx = to_onnx(network, precision, {spec.name: tensors[spec.name] for spec in network.tensors(precision)})
     return attach_metadata(onnx, {"architecture": network.spec, "precision": str(precision), **metadata})

@@ -1,4 +1,4 @@
-"""Notices that a timing had to wait for a core, and says why. `measure`, `learn`, the demo and the agent all ask here."""
+"""Notices that a timing had to wait for a core, and says why, for `measure`, `learn`, the demo and the agent."""
 
 import os
 from typing import Final
