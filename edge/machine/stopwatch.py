@@ -71,8 +71,7 @@ def repeat(call: Callable[[], object], for_s: float, at_least: int, threads: int
     cpu_clock = time.thread_time_ns if threads == 1 else time.process_time_ns
     wall_ns: list[int] = []
     cpu_ns: list[int] = []
-    queue_clock = (lambda: 0) if threads == 1 else _queued_ns
-    queued_before_ns = queue_clock()
+    queued_before_ns = 0 if threads == 1 else _queued_ns()
     began_ns = now_ns = time.perf_counter_ns()
     end_ns = began_ns + int(for_s * NS_PER_S)
     while len(wall_ns) < at_least or (now_ns < end_ns and len(wall_ns) < at_most):
@@ -82,7 +81,7 @@ def repeat(call: Callable[[], object], for_s: float, at_least: int, threads: int
         now_ns = time.perf_counter_ns()
         cpu_ns.append(cpu_clock() - cpu_before_ns)
         wall_ns.append(now_ns - before_ns)
-    queued_ns = max(0, queue_clock() - queued_before_ns)  # a thread may have ended
+    queued_ns = 0 if threads == 1 else max(0, _queued_ns() - queued_before_ns)  # a thread may have ended
     return Calls(np.array(wall_ns, np.int64), np.array(cpu_ns, np.int64), (now_ns - began_ns) / NS_PER_S, queued_ns)
 
 
