@@ -49,7 +49,7 @@ class User:
         assert f"{self.folder}/venv" in self.types("python -c 'import bitfleet; print(bitfleet.__file__)'")
         assert "chosen" in self.types("bitfleet learn pictures")
         assert "\tflower " in self.types("bitfleet classify photo.jpg")
-        ladder = self.types("bitfleet measure --quick --windows 2 --seconds 0.02")
+        ladder = self.types("COLUMNS=200 bitfleet measure --quick --windows 2 --seconds 0.02")
         assert re.search(r"(?s)fp32@224, batch 1.*W8A8@224, batch 1[^\n]* in use[^\n]* model\.onnx.*W1A4@96", ladder)
         demo = "bitfleet demo --data digits --width 0.0625 --devices 1 --rounds 1 --precisions W8A8 --keep kept"
         assert "Results by device" in self.types(demo)

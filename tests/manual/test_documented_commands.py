@@ -118,7 +118,7 @@ def fleet(tmp_path_factory: pytest.TempPathFactory) -> Path:
         reader.type("bitfleet token --uses 2")
         for options in ("--device kitchen", "--device cellar --state cellar"):
             reader.type(f"bitfleet run --aggregator URL --token TOKEN --data ~/pictures {options}")
-        reader.type("bitfleet budget cellar 20")
+        reader.type("bitfleet budget cellar 5000")  # covers the idle agent, so that no lower rung is made
         for device in ("kitchen", "cellar"):
             reader.until("runs model version", of=f"--device {device}")
         reader.type("bitfleet model list --download out")
