@@ -22,7 +22,8 @@ MS_PER_S: Final = 1e3
 class Calls:
     """The elapsed time and CPU time of each call in a window. CPU time excludes waiting for a core.
 
-    With several threads, their CPU time hides that waiting. `queued_ns` is then its total, if the kernel reports it.
+    `queued_ns` is the total of that waiting, if the kernel reports it. The times alone can hide it: several threads add
+    up their CPU time, and short calls lose the core between two calls, when the CPU clock is read.
     """
 
     wall_ns: Nanoseconds
@@ -71,7 +72,7 @@ def repeat(call: Callable[[], object], for_s: float, at_least: int, threads: int
     cpu_clock = time.thread_time_ns if threads == 1 else time.process_time_ns
     wall_ns: list[int] = []
     cpu_ns: list[int] = []
-    queued_before_ns = 0 if threads == 1 else _queued_ns()
+    queued_before_ns = _queued_ns(threads)
     began_ns = now_ns = time.perf_counter_ns()
     end_ns = began_ns + int(for_s * NS_PER_S)
     while len(wall_ns) < at_least or (now_ns < end_ns and len(wall_ns) < at_most):
@@ -81,14 +82,15 @@ def repeat(call: Callable[[], object], for_s: float, at_least: int, threads: int
         now_ns = time.perf_counter_ns()
         cpu_ns.append(cpu_clock() - cpu_before_ns)
         wall_ns.append(now_ns - before_ns)
-    queued_ns = 0 if threads == 1 else max(0, _queued_ns() - queued_before_ns)  # a thread may have ended
+    queued_ns = max(0, _queued_ns(threads) - queued_before_ns)  # a thread may have ended
     return Calls(np.array(wall_ns, np.int64), np.array(cpu_ns, np.int64), (now_ns - began_ns) / NS_PER_S, queued_ns)
 
 
-def _queued_ns() -> int:
-    """Return how long the threads of this process have waited for a core. Only Linux tells, and psutil does not."""
+def _queued_ns(threads: int) -> int:
+    """Return how long this thread, or else all threads, have waited for a core. Only Linux tells, and not psutil."""
+    paths = [Path("/proc/thread-self/schedstat")] if threads == 1 else Path("/proc/self/task").glob("*/schedstat")
     total_ns = 0
-    for path in Path("/proc/self/task").glob("*/schedstat"):
+    for path in paths:
         with suppress(OSError):
             total_ns += int(path.read_bytes().split()[1])
     return total_ns
