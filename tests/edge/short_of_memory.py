@@ -23,6 +23,7 @@ from edge.inference.runtime import Runtime
 from edge.inference.session import ModelRefused
 from edge.measure import quick
 from edge.meters.base import ModelledMeter
+from edge.storage.journal import Journal
 from protocol import networks
 from protocol.wire.messages import ModelOffer
 
@@ -41,7 +42,9 @@ def install(megabytes: int, folder: Path, spec: str) -> None:
     quick.RUNS = quick.MIN_RUNS  # latency is not the subject here, and the large model is slow
     downloads = Downloads(folder / "downloads", "http://127.0.0.1:9", urllib3.PoolManager())
     runtime = Runtime(folder / "models")
-    update = ModelUpdate(SimpleNamespace(), Models(folder / "models", runtime, downloads), ModelledMeter(), None)
+    journal, _ = Journal.open(folder / "journal")  # read if the timing is disturbed
+    models = Models(folder / "models", runtime, downloads)
+    update = ModelUpdate(SimpleNamespace(journal=journal), models, ModelledMeter(), None)
     offers = []
     for version, name in enumerate(("small.onnx", "large.onnx"), 1):
         data = (folder / name).read_bytes()
