@@ -27,7 +27,10 @@ MEASURE_BATCH: Final = 64
 MEASURE_PIXELS: Final = MEASURE_BATCH * 32 * 32
 """Larger pictures give the same statistics in smaller batches, down to the size of those that train."""
 PIECE_BYTES: Final = 80 << 20
-"""If pictures do not influence each other, a batch is trained in pieces whose buffers take at most this much."""
+"""If pictures do not influence each other, a batch is trained in pieces whose buffers take at most this much.
+
+A batch in one piece may also use the memory that gradients would take between pieces.
+"""
 PIECE_PIXELS: Final = 8 * 224 * 224
 """And a piece has at most this many pixels. Larger pieces are no faster."""
 FROZEN_PIECE_BYTES: Final = 16 << 20
@@ -212,17 +215,25 @@ def plan(network: Architecture, precisions: tuple[Precision, ...], method: Metho
         frozen = next(number for number, row in enumerate(network.at(precisions[0]).layers) if row.name in backward)
     training = max(layout(network, precision, trained, frozen, stored=method.stored).size for precision in precisions)
     measuring = max(layout(network, precision).size for precision in precisions)
+    is_clipped = method.stored and not method.tune
+    needs_gradients = is_clipped or (method.base == "mqat" and len(precisions) > 1)
     piece = batch
     pixels = prod(network.input_shape[1:])
     measured_piece = min(MEASURE_BATCH, max(batch, MEASURE_PIXELS // pixels, 2))
     if independent:
         most = max(1, PIECE_PIXELS // pixels)
         if method.base != "qat":  # its steps follow the extremes of whole batches
-            piece = min(batch, most, max(1, PIECE_BYTES // training))
+            saved_bytes = _weight_bytes(network, trained) if method.tune and not needs_gradients else 0
+            is_one_piece = batch * training <= PIECE_BYTES + saved_bytes
+            piece = min(batch, most, batch if is_one_piece else max(1, PIECE_BYTES // training))
         measured_piece = max(1, min(MEASURE_BATCH, most, (FROZEN_PIECE_BYTES if frozen else PIECE_BYTES) // measuring))
-    keeps_gradients = method.stored or piece < batch or (method.base == "mqat" and len(precisions) > 1)
+    keeps_gradients = needs_gradients or piece < batch
     buffer_bytes = max(piece * training, measured_piece * measuring)
     return Plan(trained, frozen, piece, measured_piece, buffer_bytes, keeps_gradients)
+
+
+def _weight_bytes(network: Architecture, owners: frozenset[str]) -> int:
+    return sum(4 * prod(layer.weight_shape) for layer in network.layers if layer.weight_shape and layer.name in owners)
 
 
 @lru_cache(maxsize=64)
@@ -231,7 +242,7 @@ def peak_bytes(network: Architecture, precisions: tuple[Precision, ...], method:
     planned = plan(network, precisions, method, batch)
     weights = {layer.name: 4 * prod(layer.weight_shape) for layer in network.layers if layer.weight_shape}
     whole = sum(weights.values())
-    trained = sum(size for name, size in weights.items() if name in planned.trained)
+    trained = _weight_bytes(network, planned.trained)
     scratch = max(weights.values()) * (2 if network.norm is Norm.GROUP else 1)
     # NumPy computes PReLU and signs, and shows float activations to the search for steps, outside the layout.
     largest = 4 * max(prod(layer.out_shape) for layer in network.layers)

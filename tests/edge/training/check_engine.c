@@ -142,23 +142,27 @@ static void check_convolution(Window w)
 }
 
 /* Sums of codes are exact, also with the largest activations and weights. */
-static void check_codes(Window w)
+static void check_codes(Window w, int limit, unsigned largest)
 {
     size_t pixels = w.pictures * w.out_height * w.out_width, size = w.rows * w.columns * w.channels;
     size_t panels = parts_of(w.outputs, PANEL), count = panels * PANEL * size;
-    Values x = {0};
-    while (!x.coded)
-        x = any_values(w.pictures * w.height * w.width * w.channels);
+    size_t inputs = w.pictures * w.height * w.width * w.channels;
+    uint8_t *activations = bytes(inputs);
+    for (size_t i = 0; i < inputs; i++)
+        activations[i] = (uint8_t)(i < inputs / 2 ? largest : next() & largest);
+    Values x = {activations, true, 1, next() & largest, next() & largest};
     float *weight = noise(count), *step = noise(panels * PANEL), *factor = noise(panels * PANEL);
     for (size_t o = 0; o < panels * PANEL; o++)
-        step[o] = (1.01f + step[o]) / LARGEST_CODE;
-    Rounding grid = {panels, size, weight, step, factor, TREAD, LARGEST_CODE, .out = bytes(4 * count)};
+        step[o] = (1.01f + step[o]) / limit;
+    for (size_t k = 0; k < size; k++) /* the first output has the largest sums */
+        weight[k * PANEL] = 4;
+    Rounding grid = {panels, size, weight, step, factor, TREAD, limit, .out = bytes(4 * count)};
     float *found[2] = {bytes(4 * pixels * w.outputs), bytes(4 * pixels * w.outputs)};
     KERNELS.convolve_codes(one, &w, x, &grid, found[0], NULL);
     KERNELS.convolve_codes(three, &w, x, &grid, found[1], NULL);
     float *codes = bytes(4 * count);
     for (size_t k = 0; k < count; k++)
-        codes[k] = fminf(fmaxf(rintf(weight[k] / step[k / size / PANEL * PANEL + k % PANEL]), -64), 64);
+        codes[k] = fminf(fmaxf(rintf(weight[k] / step[k / size / PANEL * PANEL + k % PANEL]), -limit), limit);
     for (size_t i = 0; i < pixels * w.outputs; i++) {
         size_t o = i % w.outputs;
         long sum = 0;
@@ -341,7 +345,7 @@ int main(int count, char **arguments)
         if (w.depthwise)
             check_pooling(w);
         else
-            check_codes(w);
+            check_codes(w, number / 7 % 3 ? 7 : LARGEST_CODE, number / 7 % 3 == 1 ? 15 : 255);
         w = fusable_window(number);
         check_convolution(w);
         check_fused(w);

@@ -11,12 +11,14 @@
 enum {
     TOGETHER = 4,     /* output pixels whose sums stay in registers */
     MOST_PIXELS = 96, /* at a time */
+    FEWEST_STEPS = 8, /* for which narrow sums pay */
 };
 
 typedef struct {
     Convolution convolution;
     Rounding rounding; /* `out` receives the codes, as bytes [panels][rows][steps][16][4] */
     float *totals;     /* of each output's codes */
+    size_t narrow;     /* how many steps a narrow sum can take, or 0 */
 } Coding;
 
 static size_t run_of(const Window *w)
@@ -100,7 +102,40 @@ static void copy_windows(const Convolution *job, size_t first, size_t pixels, ui
         windows[i] = windows[0];
 }
 
-static void multiply_codes(const Coding *job, const uint8_t *const *windows, size_t pixels, size_t panel, float *out)
+INLINED Ints four_bytes(const uint8_t *from)
+{
+    int32_t four;
+    memcpy(&four, from, sizeof four);
+    return four + (Ints){0};
+}
+
+/* Add the products of `steps` times four bytes of each window, from byte `at` on. */
+INLINED void add_products(Ints sums[TOGETHER][WIDE], const uint8_t *const *windows, size_t at, const float *codes,
+                          size_t steps)
+{
+    for (size_t end = at + 4 * steps; at < end; at += 4, codes += PANEL)
+        UNROLL for (size_t p = 0; p < TOGETHER; p++)
+            UNROLL for (size_t v = 0; v < WIDE; v++)
+                sums[p][v] = dotted(sums[p][v], four_bytes(windows[p] + at), (Ints)load(codes + v * LANES));
+}
+
+/* The same for small codes, in narrow sums of at most `most` steps. That takes half as many multiplications. */
+__attribute__((noinline)) static void add_small_products(Ints sums[TOGETHER][WIDE], const uint8_t *const *windows,
+                                                         size_t at, const float *codes, size_t steps, size_t most)
+{
+    for (const size_t last = at + 4 * steps; at < last;) {
+        Narrow narrow[TOGETHER][WIDE] = {0};
+        for (size_t end = least(last, at + 4 * most); at < end; at += 4, codes += PANEL)
+            UNROLL for (size_t p = 0; p < TOGETHER; p++)
+                UNROLL for (size_t v = 0; v < WIDE; v++)
+                    narrow[p][v] = dotted_narrow(narrow[p][v], four_bytes(windows[p] + at), (Ints)load(codes + v * LANES));
+        UNROLL for (size_t p = 0; p < TOGETHER; p++)
+            UNROLL for (size_t v = 0; v < WIDE; v++) sums[p][v] += widened(narrow[p][v]);
+    }
+}
+
+INLINED void multiply_codes(const Coding *job, const uint8_t *const *windows, size_t pixels, size_t panel, float *out,
+                            const bool is_narrow)
 {
     const Window *w = &job->convolution.window;
     const size_t rows = w->rows, steps = steps_of(w), apart = copies_apart(w, job->convolution.block);
@@ -117,14 +152,11 @@ static void multiply_codes(const Coding *job, const uint8_t *const *windows, siz
         Ints sums[TOGETHER][WIDE];
         UNROLL for (size_t p = 0; p < TOGETHER; p++)
             UNROLL for (size_t v = 0; v < WIDE; v++) sums[p][v] = start[v];
-        for (size_t row = 0; row < rows; row++)
-            for (size_t at = row * apart, end = at + 4 * steps; at < end; at += 4, codes += PANEL)
-                UNROLL for (size_t p = 0; p < TOGETHER; p++) {
-                    int32_t four;
-                    memcpy(&four, windows[p] + at, sizeof four);
-                    UNROLL for (size_t v = 0; v < WIDE; v++)
-                        sums[p][v] = dotted(sums[p][v], four + (Ints){0}, (Ints)load(codes + v * LANES));
-                }
+        for (size_t row = 0; row < rows; row++, codes += steps * PANEL)
+            if (is_narrow)
+                add_small_products(sums, windows, row * apart, codes, steps, job->narrow);
+            else
+                add_products(sums, windows, row * apart, codes, steps);
         UNROLL for (size_t p = 0; p < TOGETHER; p++)
             UNROLL for (size_t v = 0; v < WIDE; v++)
                 if (first + p < pixels && v * LANES < rest)
@@ -142,15 +174,36 @@ static void codes_task(const void *of, size_t number, float *scratch)
     float *sums = sums_at(c, first, scratch + MOST_PIXELS * MOST_FUSED_CHANNELS);
     copy_windows(c, first, pixels, (uint8_t *)scratch, windows);
     for (size_t panel = first_of(group, c->groups, job->rounding.panels); panel < end; panel++)
-        multiply_codes(job, windows, pixels, panel, sums + panel * PANEL);
+        if (HAS_NARROW_SUMS && job->narrow)
+            multiply_codes(job, windows, pixels, panel, sums + panel * PANEL, true);
+        else
+            multiply_codes(job, windows, pixels, panel, sums + panel * PANEL, false);
     if (c->activation)
         activate_sums(c->activation, sums, first, pixels);
+}
+
+/* How many steps of two products fit into 16 bits with these activations, or 0 if too few. */
+static size_t narrow_steps(const Window *w, Values x, const Rounding *grid)
+{
+    if (!HAS_NARROW_SUMS || steps_of(w) < FEWEST_STEPS)
+        return 0;
+    const uint8_t *codes = x.at;
+    const size_t count = w->pictures * w->height * w->width * w->channels, whole = count - count % sizeof(Bytes);
+    Bytes lanes = {0};
+    for (size_t i = 0; i < whole; i += sizeof(Bytes))
+        lanes |= *(const Bytes *)(codes + i);
+    size_t largest = (size_t)x.border | 1; /* at least that of any code, since it has all their bits */
+    for (size_t i = 0; i < sizeof(Bytes); i++)
+        largest |= lanes[i] | (whole + i < count ? codes[whole + i] : 0);
+    const size_t steps = INT16_MAX / (2 * largest * (size_t)grid->limit);
+    return steps >= FEWEST_STEPS ? steps : 0;
 }
 
 static void convolve_codes(Team team, const Window *w, Values x, const Rounding *rounding, float *out,
                            const Activation *activation)
 {
-    Coding job = {{.window = *w, .x = x, .out = out, .activation = activation}, *rounding, team.scratch};
+    Coding job = {{.window = *w, .x = x, .out = out, .activation = activation}, *rounding, team.scratch,
+                  narrow_steps(w, x, rounding)};
     size_t fitting = SCRATCH * sizeof(float) / (w->rows * copies_apart(w, 1));
     size_t blocks = divide(&job.convolution, output_pixels(w), least(MOST_PIXELS, fitting));
     job.convolution.groups = activation ? 1 : groups_for(team, blocks, rounding->panels);

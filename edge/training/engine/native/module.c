@@ -289,7 +289,8 @@ FUNCTION(convolve_codes)
     take_rounding(&call, &job, weight, step, factor, codes);
     require(job.panels == parts_of(w.outputs, PANEL) && job.panels * PANEL * job.size == weights_in(&w),
             "the window's weights");
-    require(inputs.coded && !w.depthwise && job.limit <= LARGEST_CODE, "codes, and a window over all channels");
+    require(inputs.coded && !w.depthwise && job.limit >= 1 && job.limit <= LARGEST_CODE,
+            "codes, and a window over all channels");
     require(job.size <= LARGEST_WINDOW && w.stride <= MOST_STRIDE && w.outputs <= MOST_CHANNELS, "a smaller window");
     float *to = floats_of(&call, out, outputs_in(&w), WRITE);
     const Activation *activation = take_epilogue(&call, &(Activation){0}, epilogue, &w);

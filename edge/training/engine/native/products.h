@@ -17,6 +17,7 @@ typedef struct {
     const float *gradient, *weight;
     float *out;
     size_t count, block;   /* pixels or tiles: all of them, and how many are worked on at a time */
+    size_t tile;           /* the side of a tile of outputs, for Winograd's method */
     size_t groups, slices; /* into how many tasks the weight and the blocks are divided */
     float *partial;        /* the weight's gradients from the slices after the first */
     bool transposed;           /* whether the weight is applied backwards, from outputs to inputs */

@@ -36,7 +36,7 @@ INLINED V floats(Ints v) { return __builtin_convertvector(v, V); }
  *
  * `dotted` adds the four products of each lane's bytes to `sum`. The bytes of `x` are activations minus ORIGIN, and those
  * of `codes` are at most LARGEST_CODE in magnitude. HAS_FAST_BYTES says whether that keeps up with Winograd's method in
- * floats. */
+ * floats. `dotted_narrow` may keep two sums of 16 bits in each lane, if HAS_NARROW_SUMS; `widened` adds those. */
 #if defined(WITH_AVX2)
 
 #include <immintrin.h>
@@ -47,9 +47,19 @@ INLINED V above(V v, V low) { return _mm256_max_ps(low, v); }
 INLINED V below(V v, V high) { return _mm256_min_ps(high, v); }
 INLINED V rounded(V v) { return _mm256_round_ps(v, _MM_FROUND_TO_NEAREST_INT | _MM_FROUND_NO_EXC); }
 INLINED V floored(V v) { return _mm256_floor_ps(v); }
+INLINED V root(V v) { return _mm256_sqrt_ps(v); }
 INLINED Ints truncated(V v) { return (Ints)_mm256_cvttps_epi32(v); }
 
-enum { ORIGIN = 0, HAS_FAST_BYTES = true };
+enum { ORIGIN = 0, HAS_FAST_BYTES = true, HAS_NARROW_SUMS = true };
+
+typedef int16_t Narrow __attribute__((vector_size(4 * LANES)));
+
+INLINED Narrow dotted_narrow(Narrow sum, Ints x, Ints codes)
+{
+    return sum + (Narrow)_mm256_maddubs_epi16((__m256i)x, (__m256i)codes);
+}
+
+INLINED Ints widened(Narrow sum) { return (Ints)_mm256_madd_epi16((__m256i)sum, _mm256_set1_epi16(1)); }
 
 INLINED Ints dotted(Ints sum, Ints x, Ints codes)
 {
@@ -118,6 +128,7 @@ INLINED V above(V v, V low) { return vmaxq_f32(v, low); }
 INLINED V below(V v, V high) { return vminq_f32(v, high); }
 INLINED V rounded(V v) { return vrndnq_f32(v); }
 INLINED V floored(V v) { return vrndmq_f32(v); }
+INLINED V root(V v) { return vsqrtq_f32(v); }
 INLINED Ints truncated(V v) { return vcvtq_s32_f32(v); }
 
 INLINED Ints load_bytes(const uint8_t *from)
@@ -162,6 +173,11 @@ INLINED V floored(V v) { return rounded(v) - only(rounded(v) > v, all(1)); }
 INLINED Ints truncated(V v) { return __builtin_convertvector(only(v == v, v), Ints); }
 INLINED Ints load_bytes(const uint8_t *from) { return (Ints){from[0], from[1], from[2], from[3]}; }
 
+INLINED V root(V v)
+{
+    return (V){__builtin_sqrtf(v[0]), __builtin_sqrtf(v[1]), __builtin_sqrtf(v[2]), __builtin_sqrtf(v[3])};
+}
+
 enum { ORIGIN = 0, HAS_FAST_BYTES = false };
 
 INLINED Ints dotted(Ints sum, Ints x, Ints codes)
@@ -188,6 +204,14 @@ INLINED void transpose(V v[LANES])
     UNROLL for (int i = 0; i < LANES; i++) v[i] = (V){was[0][i], was[1][i], was[2][i], was[3][i]};
 }
 
+#endif
+
+#ifndef WITH_AVX2
+enum { HAS_NARROW_SUMS = false };
+typedef Ints Narrow;
+
+INLINED Narrow dotted_narrow(Narrow sum, Ints x, Ints codes) { return dotted(sum, x, codes); }
+INLINED Ints widened(Narrow sum) { return sum; }
 #endif
 
 /* The same loads and stores for the first n lanes, at the end of a row. The other lanes are read as 0. */

@@ -108,42 +108,39 @@ static void descend(Team team, const Descent *job)
     in_parallel(team, descend_task, job, parts_of(job->count, PIECE), job->count);
 }
 
-static void means_of(const float *restrict x, size_t size, float *restrict means)
+/* Update the averages of the gradient, and return how far the values move. */
+INLINED V adam_change(const Adam *job, size_t at, size_t n, V slope)
 {
-    for (size_t i = 0; i < size; i++)
-        for (size_t o = 0; o < PANEL; o++)
-            means[o] += x[i * PANEL + o];
-    for (size_t o = 0; o < PANEL; o++)
-        means[o] /= (float)size;
+    V speed = load_some(job->speed + at, n), square = load_some(job->square + at, n);
+    speed += job->speed_share * (slope - speed);
+    square += job->square_share * (slope * slope - square);
+    store_some(job->speed + at, speed, n);
+    store_some(job->square + at, square, n);
+    return job->rate * speed / (root(square) + job->tiny);
 }
 
-INLINED void adam_value(const Adam *job, size_t i, float slope)
-{
-    job->speed[i] += job->speed_share * (slope - job->speed[i]);
-    job->square[i] += job->square_share * (slope * slope - job->square[i]);
-    job->weight[i] -= job->rate * job->speed[i] / (__builtin_sqrtf(job->square[i]) + job->tiny);
-}
-
+/* Only the second pass over a panel waits for memory. */
 static void adam_task(const void *of, size_t panel, float *scratch)
 {
     (void)scratch;
     const Adam job = *(const Adam *)of;
     const size_t first = panel * job.size * PANEL, end = first + job.size * PANEL;
-    float before[PANEL] = {0}, after[PANEL] = {0}, centre[PANEL] = {0};
-    means_of(job.weight + first, job.size, before), means_of(job.gradient + first, job.size, centre);
-    for (size_t i = first; i < end; i += PANEL) {
-#ifdef __clang__
-#pragma clang loop vectorize(assume_safety)
-#else
-#pragma GCC ivdep
-#endif
-        for (size_t o = 0; o < PANEL; o++)
-            adam_value(&job, i + o, job.gradient[i + o] - centre[o]);
+    V centre[WIDE] = {0}, drift[WIDE] = {0};
+    for (size_t at = first; at < end; at += PANEL)
+        UNROLL for (size_t v = 0; v < WIDE; v++) centre[v] += load(job.gradient + at + v * LANES);
+    UNROLL for (size_t v = 0; v < WIDE; v++) centre[v] /= (float)job.size;
+    for (size_t at = first; at < end; at += PANEL) {
+        prefetch_after(job.speed + at), prefetch_after(job.square + at), prefetch_after(job.weight + at);
+        UNROLL for (size_t v = 0; v < WIDE; v++) {
+            const size_t i = at + v * LANES;
+            V change = adam_change(&job, i, LANES, load(job.gradient + i) - centre[v]);
+            store(job.weight + i, load(job.weight + i) - change);
+            drift[v] += change;
+        }
     }
-    means_of(job.weight + first, job.size, after);
+    UNROLL for (size_t v = 0; v < WIDE; v++) drift[v] /= (float)job.size;
     for (float *weight = job.weight + first; weight < job.weight + end; weight += PANEL)
-        for (size_t o = 0; o < PANEL; o++)
-            weight[o] -= after[o] - before[o];
+        UNROLL for (size_t v = 0; v < WIDE; v++) store(weight + v * LANES, load(weight + v * LANES) + drift[v]);
 }
 
 static void adam(Team team, const Adam *job)
@@ -151,8 +148,10 @@ static void adam(Team team, const Adam *job)
     if (job->panels)
         in_parallel(team, adam_task, job, job->panels, 4 * job->panels * job->size * PANEL);
     else
-        for (size_t i = 0; i < job->size; i++)
-            adam_value(job, i, job->gradient[i]);
+        ACROSS(job->size, i, n, {
+            V change = adam_change(job, i, n, load_some(job->gradient + i, n));
+            store_some(job->weight + i, load_some(job->weight + i, n) - change, n);
+        });
 }
 
 static void powers(size_t count, const float *x, double sums[4])
