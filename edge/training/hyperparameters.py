@@ -13,8 +13,11 @@ WARM_UP_STEPS: Final = 5
 ADAM_EPSILON: Final = 1e-10
 SIDE_RATE: Final = 0.5
 """Adam's learning rate for gains, offsets and steps, relative to that for weights."""
-FEW_BITS_RATES: Final = {1: 7.0, 2: 3.5, 3: 1.75}
-"""Adam's relative rate for weights of so few bits, which have further to go until their code changes."""
+FEW_BITS_RATES: Final = {1: 7.0, 2: 3.5, 3: 1.75, 4: 2.5}
+"""Adam's relative rate for weights of so few bits, which have further to go until their code changes.
+
+At four bits, twice this rate helps on digits, but spoils the features for everyday objects.
+"""
 MOST_RAISED_RATE: Final = 0.015
 """Signs diverge at 0.04. Aggregators of earlier releases offer a rate that they have raised already."""
 WEIGHT_DECAY: Final = 5e-4
