@@ -30,7 +30,7 @@ from protocol.model.rungs import parse_rung, precision_of
 from protocol.wire.chunks import DEFAULT_CHUNK_BYTES
 from protocol.wire.messages import DeclineReason, Manifest, Offer
 from protocol.wire.spending import Use
-from protocol.wire.tasks import TaskKind, is_background, is_private, kind_of, trains_classifier_alone
+from protocol.wire.tasks import TaskKind, is_background, is_private, is_tuning, kind_of, trains_classifier_alone
 
 log = logging.getLogger(__name__)
 
@@ -162,7 +162,7 @@ def _store(work: Work, offer: Offer, trained: Trained, encoded: Encoded) -> Entr
     )
     entry = Entry(offer.shard, manifest, payload)
     if residual:  # store this first, because an update in the outbox is never trained or encoded again
-        work.residuals.propose(offer.task, _trained(offer), offer.round, residual)
+        work.residuals.propose(offer.task, _trained(offer), offer.round, residual, in_bytes=is_tuning(offer))
     work.outbox.put(entry, lasting=is_hidden or kind_of(offer) is not TaskKind.SUM)
     return entry
 

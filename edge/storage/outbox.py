@@ -16,6 +16,7 @@ from typing import Final
 
 import msgpack
 
+from edge.storage import _residual_bytes
 from edge.storage.arrays import DamagedArrays, read_arrays, write_arrays
 from edge.storage.files import remove, set_aside, sync_folder, write_atomic
 from protocol.codec.payload import aged
@@ -152,15 +153,16 @@ class Residuals:
         some accuracy for a few rounds, but never correctness.
         """
         try:
-            tensors, of = read_arrays(self._committed)
-        except (FileNotFoundError, DamagedArrays):
+            arrays, of = read_arrays(self._committed)
+            tensors = _residual_bytes.decode(arrays)
+        except (FileNotFoundError, DamagedArrays, KeyError):
             return {}
         return aged(tensors, round_ - of["round"]) if of["architecture"] == architecture else {}
 
-    def propose(self, task: str, architecture: str, round_: int, residual: Tensors) -> None:
-        """Store the residual to use if the update of `task` is accepted."""
+    def propose(self, task: str, architecture: str, round_: int, residual: Tensors, *, in_bytes: bool = False) -> None:
+        """Store the residual to use if the update of `task` is accepted. `in_bytes` rounds it to a byte per weight."""
         of = {"architecture": architecture, "round": round_}
-        write_arrays(self._pending(task), residual, of, lasting=True)
+        write_arrays(self._pending(task), _residual_bytes.encode(residual) if in_bytes else residual, of, lasting=True)
 
     def promote(self, task: str) -> None:
         """Commit the residual of an accepted update. Idempotent."""

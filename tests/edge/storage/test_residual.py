@@ -5,6 +5,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from edge.storage.arrays import read_arrays
 from edge.storage.outbox import Residuals
 from protocol.codec.payload import MAX_AGE_ROUNDS
 
@@ -61,3 +62,18 @@ def test_a_damaged_residual_is_ignored(tmp_path: Path) -> None:
     for length in range(0, len(data), 11):
         path.write_bytes(data[:length])
         assert residuals.load("net", 2) == {}
+
+
+def test_a_residual_of_fine_tuning_takes_a_byte_per_weight(tmp_path: Path) -> None:
+    weight = np.random.default_rng(0).normal(size=(32, 128, 3, 3)).astype(np.float32)
+    weight[1] *= 1e-6
+    weight[2] = 0
+    residuals = Residuals(tmp_path)
+    residuals.propose("t", "net", 1, {"layer.weight": weight}, in_bytes=True)
+    residuals.promote("t")
+    path = tmp_path / "committed.msgpack"
+    assert path.stat().st_size < 1.02 * weight.size
+    found = Residuals(tmp_path).load("net", 2)["layer.weight"]
+    assert found.dtype == np.float32
+    assert (np.abs(found - weight) <= np.abs(weight).max(axis=(1, 2, 3), keepdims=True) / 250).all()
+    assert "layer.weight" not in read_arrays(path)[0], "an older agent would take the codes for a residual"
