@@ -28,23 +28,29 @@ from protocol.wire.tasks import TaskKind, kind_of
 
 @dataclass(frozen=True)
 class Coding:
-    """A round's recipes and downlink, from the job's settings or from `adaptive_rates`."""
+    """A round's recipes and downlink, from the job's settings or from `adaptive_rates`.
+
+    `metered_recipe`, if set, is that of devices on metered links.
+    """
 
     job: Job
     number: int
     recipes: Mapping[str, str]
     downlink: Downlink
+    metered_recipe: str = ""
 
     @classmethod
     def of(cls, job: Job, number: int, decided: Mapping[str, Any]) -> Self:
         """Use the decision made for the round, or the job's settings if there is none."""
         if not decided:
             return cls(job, number, {}, job.downlink_for(number))
-        return cls(job, number, decided["up"], Downlink.parse(decided["down"]))
+        return cls(job, number, decided["up"], Downlink.parse(decided["down"]), decided.get("metered", ""))
 
     def recipe(self, device: Device) -> str:
         """Return the recipe for a device's update. A device that was added later uses the first device's recipe."""
-        if self.recipes:
+        if self.metered_recipe and device.info.metered_mb_per_month:
+            wanted = self.metered_recipe
+        elif self.recipes:
             wanted = self.recipes.get(device.id, next(iter(self.recipes.values())))
         else:
             wanted = self.job.recipe_for(self.number, device.choice.recipe)

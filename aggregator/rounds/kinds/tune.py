@@ -14,7 +14,7 @@ from statistics import median_low
 from typing import Any, Final
 
 from aggregator import classes
-from aggregator.budgets import round_bits, training_cost, training_limit
+from aggregator.budgets import _sparse_coding, round_bits, training_cost, training_limit
 from aggregator.context import JobContext
 from aggregator.ladder import candidates
 from aggregator.ladder.training import paused_training, schedule, training_base, training_start, training_team
@@ -192,7 +192,7 @@ TUNE: Final = Tune()
 
 
 def _coding(context: JobContext, current: Round, step: Step, place: Schedule) -> dict[str, Any]:
-    """Choose a round's bits by the job's `rates`, or else by its devices' budgets."""
+    """Choose a round's bits by the job's `rates`, or else by its devices' budgets and links."""
     job = context.job
     terms = terms_of(current)
     if step.paused is not None and step.only_merges:
@@ -205,7 +205,10 @@ def _coding(context: JobContext, current: Round, step: Step, place: Schedule) ->
         accounts = training_cost.accounts(session, context, step.devices)
     rounds_left = place.rounds - place.done
     chosen = training_cost.bits_of(job, step.devices, step.rung, accounts, terms.most_steps * job.batch, rounds_left)
-    return round_bits.coding(job, chosen)
+    coding = round_bits.coding(job, chosen)
+    if _sparse_coding.applies(job, step.devices):
+        return _sparse_coding.added_to(coding, job, step.rung, context.models.read(terms.start))
+    return coding
 
 
 def _pause(current: Round, until: str) -> Rejection:

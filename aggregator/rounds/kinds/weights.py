@@ -6,6 +6,7 @@ from typing import Final
 
 import numpy as np
 
+from aggregator.budgets import _sparse_coding
 from aggregator.context import JobContext
 from aggregator.leaves.messages import RoundTerms
 from aggregator.merge import MergeError, PartialSum, check_headroom, optimizers
@@ -52,6 +53,7 @@ class WeightSum(Sum):
         self._rule = Merging.parse(context.job.merge)
         self._total = PartialSum(base.architecture, vote=context.job.vote)
         self._alone = set[str]()
+        self._sparse = set[str]()
         self._distances = dict[str, float]()
 
     def add(self, update: Part) -> None:
@@ -62,6 +64,8 @@ class WeightSum(Sum):
             payload = read(self.read(update.digest))
             self._total.add(payload, update.samples)
             self._measure(payload)
+            if Recipe.parse(payload.header.recipe).quantizer == _sparse_coding.QUANTIZER:
+                self._sparse.add(update.task)
             if payload.header.content is Content.HEAD:
                 self._alone.add(update.task)
                 self.classifier_alone = True
@@ -95,14 +99,17 @@ class WeightSum(Sum):
 
     @property
     def doubts(self) -> Mapping[str, str]:
-        """The reason for each outlier, by task."""
+        """The reason for each outlier, by task. Sparse updates leave much out, so others are not compared with them."""
         sizes = {
             part.task: gate.Size(
                 part.norm, part.samples, gate.HEAD_KIND if part.task in self._alone else part.precision
             )
             for part in self.parts
         }
-        return gate.outliers(sizes, self._distances)
+        among_all = gate.outliers(sizes, self._distances)
+        dense = {task: size for task, size in sizes.items() if task not in self._sparse}
+        of_sparse = {task: doubt for task, doubt in among_all.items() if task in self._sparse}
+        return gate.outliers(dense, self._distances) | of_sparse
 
     def record(self, session: JobSession, current: Round) -> None:
         """Record the outliers, and quarantine devices that sent too many."""

@@ -1,0 +1,61 @@
+"""Sparse updates and steps for fine-tuning over metered links: a few directions of each layer (`protocol.codec.klt`).
+
+Updates have no error feedback. It made them half as large again and no better, and devices would have to store it.
+"""
+
+from collections.abc import Mapping, Sequence
+from math import sqrt
+from typing import Any, Final
+
+import numpy as np
+
+from aggregator.merge.global_model import GlobalModel
+from aggregator.merge.robust import Merging
+from aggregator.settings.defaults import NEW_FLEET
+from aggregator.settings.job import Job
+from aggregator.storage.tables import Device
+from protocol.codec.recipe import Recipe
+from protocol.model.architecture import Role
+from protocol.model.rungs import parse_rung, precision_of
+
+QUANTIZER: Final = "klt"
+UPDATE_STEP: Final = 6.0
+"""The codec's step for a `learning_rate` of 1, in units of the weights' root mean square, which updates grow with."""
+FEW_BITS_FACTOR: Final = 1.5
+"""Weights of fewer than eight bits are trained at a higher rate."""
+DOWNLINK_SHARE: Final = 0.5
+"""The mean of several updates is smaller than each, so it needs a finer step."""
+
+
+def applies(job: Job, devices: Sequence[Device]) -> bool:
+    """Whether a round has a metered device, and the owner has left the coding to bitfleet.
+
+    Robust merge rules compare updates with each other, so they need all in one coding.
+    """
+    is_default = not job.recipes and all(getattr(job, key) == NEW_FLEET[key] for key in ("recipe", "downlink"))
+    return is_default and Merging.parse(job.merge).is_plain and any(row.info.metered_mb_per_month for row in devices)
+
+
+def added_to(coding: Mapping[str, Any], job: Job, rung: str, start: GlobalModel) -> dict[str, Any]:
+    """Return a round's stored coding with a recipe for metered devices. All devices follow one chain of steps."""
+    step = UPDATE_STEP * job.learning_rate * _root_mean_square(start)
+    if precision_of(parse_rung(rung)).weight_bits < 8:
+        step *= FEW_BITS_FACTOR
+    return {
+        "up": coding.get("up", {}),
+        "metered": _recipe(step),
+        "down": f"delta:{_recipe(DOWNLINK_SHARE * step)}",
+        "reason": "sparse updates from devices on metered links, and sparse steps to all",
+    }
+
+
+def _recipe(step: float) -> str:
+    """Two digits suffice, within the range that a recipe can have."""
+    rounded = float(f"{step:.2g}")
+    return str(Recipe(QUANTIZER, rate=min(max(rounded, 1e-8), 1.0)))
+
+
+def _root_mean_square(model: GlobalModel) -> float:
+    """Return that of a typical layer's weights. The mean would follow a few layers, such as the classifier."""
+    weights = (values for name, values in model.shared.items() if name.endswith(f".{Role.WEIGHT}"))
+    return sqrt(np.median([np.square(values).mean() for values in weights]))
