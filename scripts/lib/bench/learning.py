@@ -9,12 +9,9 @@
 A fleet has the real aggregator and the agents' tasks, without a broker. Choose settings with `--split val`.
 A gain or change is the mean of the sets' differences, and its spread is the 95 % confidence interval.
 
-    even          each device has an equal part of every class
-    sites         each has its own sites, days or objects; `even` if the files' names show too few of those
-    disjoint      the devices have no class in common
-    wrong-labels  a tenth of the labels are wrong
-    unbalanced    every second class has only ten pictures
-    unlabelled    the devices also have the pictures of `more`, without their labels
+    even      each device has an equal part of every class
+    sites     each has its own sites, days or objects; `even` if the files' names show too few of those
+    disjoint  the devices have no class in common
 """
 
 import json
@@ -99,7 +96,7 @@ def _runs(arguments: Namespace) -> list[Run]:
             arguments.start,
             arguments.pixels,
             job,
-            arguments.first,
+            arguments.metered,
             trains=not arguments.untrained,
         )
         for per_class in arguments.per_class
@@ -121,7 +118,7 @@ def _baseline(parser: ArgumentParser, words: Sequence[str], runs: Sequence[Run])
 
 
 def _alone(run: Run, rung: str) -> list[Run]:
-    return [replace(run, rungs=(rung,), first="", trains=False, alone=index) for index in range(run.devices)]
+    return [replace(run, rungs=(rung,), trains=False, alone=index) for index in range(run.devices)]
 
 
 def _outcomes(pool: ProcessPoolExecutor, runs: Sequence[Run], folder: Path) -> dict[Run, Outcome]:
@@ -138,7 +135,7 @@ def _parser() -> ArgumentParser:
     parser = options(__doc__, quick="the shortest training, no limits")
     parser.add_argument("--data", type=Path, nargs="+", required=True, metavar="FOLDER", help="sets of pictures")
     parser.add_argument("--rung", nargs="+", default=["W4A4@96"], help="what the devices want, in turn (W4A4@96)")
-    parser.add_argument("--first", default="", metavar="RUNG", help="a rung that the fleet has trained before those")
+    parser.add_argument("--metered", type=int, default=0, metavar="N", help="devices on a metered link (0)")
     parser.add_argument("--case", choices=CASES, default=CASES[0], help="how the pictures are divided (even)")
     parser.add_argument("--seeds", type=int, default=1, metavar="N", help="fleets for each set (1)")
     parser.add_argument("--devices", type=int, default=3, metavar="N", help="devices in a fleet (3)")

@@ -1,7 +1,6 @@
 """One fleet of `scripts/bench/learning`: the real aggregator and the agents' tasks, in this process."""
 
 import time
-from collections.abc import Mapping
 from contextlib import closing
 from dataclasses import replace
 from itertools import pairwise
@@ -40,6 +39,8 @@ from protocol.classifier import turns
 from protocol.wire.messages import Cost, EnergySource, Offer
 from protocol.wire.tasks import is_tuning
 
+METERED_MB: Final = 10_000.0
+"""A month's limit that is too high to affect the choice of rungs."""
 _HEAD_BYTES: Final = len(feature_cache.MAGIC) + 32
 
 
@@ -67,8 +68,6 @@ def play(run: Run, shared: Path) -> Outcome:
             for each in devices:
                 (folder / each / CAMERA_FOLDER).symlink_to(features)
             first = next(iter(devices.values()))
-            if run.first:
-                _finish_first(run, fleet, devices)
             while offers := fleet.next_offers():
                 if any(map(is_tuning, offers.values())):
                     if not _is_for(run, fleet):
@@ -76,7 +75,7 @@ def play(run: Run, shared: Path) -> Outcome:
                     if not outcome.passes:
                         _share_features(folder, features)
                     outcome.before = _tested(run, fleet, first, outcome.before)
-                    if all((made := first.made(rung)) and made[0].trained for rung in run.rungs) and not run.first:
+                    if all((made := first.made(rung)) and made[0].trained for rung in run.rungs):
                         outcome.after_first = _tested(run, fleet, first, outcome.after_first)
                 for each, offer in offers.items():
                     _work(devices[each], offer, outcome)
@@ -111,13 +110,6 @@ def _share_features(folder: Path, features: Path) -> None:
             write_together({file: joined})
 
 
-def _finish_first(run: Run, fleet: Aggregator, devices: Mapping[str, LoneDevice]) -> None:
-    """Train the rung that comes first, which is not counted, and then ask for the others."""
-    fleet.settle(devices)
-    for device, rung in zip(devices.values(), run.rungs, strict=False):
-        device.want(rung)
-
-
 def _held_back_losses(session: Session, rung: str) -> list[float]:
     """Return what each released training of a rung has lost on the validation pictures, in standard errors."""
     rows = session.scalars(select(tables.Model).filter_by(released=True).order_by(tables.Model.version))
@@ -131,7 +123,7 @@ def _held_back_losses(session: Session, rung: str) -> list[float]:
 
 def _settings(run: Run, folder: Path) -> config.Config:
     job = {"gather_s": 0.0, "training_share": float(run.trains), "classifier": "solved", "seed": run.seed}
-    rungs = {"precisions": list(dict.fromkeys([str(TOP), run.first or str(TOP), *run.rungs]))}
+    rungs = {"precisions": list(dict.fromkeys([str(TOP), *run.rungs]))}
     start = resized_network(folder / "start", run.pixels) if run.pixels else run.start
     given = {"state_dir": folder / "state", "start": start, "job": job | rungs | dict(run.job)}
     return config.load(environment={}, overrides=given)
@@ -146,8 +138,9 @@ def _joined(run: Run, fleet: Aggregator, folder: Path) -> dict[str, LoneDevice]:
         data = folder / name / "pictures"
         deal(run, index, data)
         (work := folder / name / "work").mkdir()
-        devices[name] = LoneDevice(fleet, data, work, replace(birth_of(data), costs=costs), lambda _: None, name)
-        devices[name].want(run.first or run.rungs[index % len(run.rungs)])
+        birth = replace(birth_of(data), costs=costs, metered_mb_per_month=METERED_MB if index < run.metered else 0.0)
+        devices[name] = LoneDevice(fleet, data, work, birth, lambda _: None, name)
+        devices[name].want(run.rungs[index % len(run.rungs)])
     return devices
 
 
@@ -165,6 +158,7 @@ def _work(device: LoneDevice, offer: Offer, outcome: Outcome) -> None:
         outcome.cpu_s += time.process_time() - began_s
         outcome.passes += offer.most_steps * offer.batch
         outcome.payload_bytes += payload_bytes
+        outcome.step_bytes += offer.newest.payload_bytes if offer.newest.before else 0
         bits = 8 * payload_bytes / networks.parse(offer.architecture).parameters
         outcome.bits_per_weight = max(outcome.bits_per_weight, bits)
 

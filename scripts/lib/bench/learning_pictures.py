@@ -15,10 +15,7 @@ from bitfleet.model import Answer, Model
 from bench.learning_runs import Run, Score
 from bench.sets import SOURCES
 
-CASES: Final = ("even", "sites", "disjoint", "wrong-labels", "unbalanced", "unlabelled")
-WRONG_SHARE: Final = 0.1
-FEW: Final = 10
-"""The pictures that every second class keeps in the case `unbalanced`."""
+CASES: Final = ("even", "sites", "disjoint")
 NOISE_PICTURES: Final = 8
 OTHER_PICTURES: Final = 4
 """Of each other set."""
@@ -30,17 +27,7 @@ def photographs_of(run: Run) -> dict[str, list[Path]]:
     """Return the labelled pictures of a run by class, in an order that follows from its seed."""
     rng = random.Random(run.seed)
     found = found_in(run.data / "train")
-    for at, (name, files) in enumerate(found.items()):
-        most = FEW if run.case == "unbalanced" and at % 2 else run.per_class or len(files)
-        found[name] = rng.sample(files, min(most, len(files)))
-    if run.case != "wrong-labels":
-        return found
-    relabelled = {name: list[Path]() for name in found}
-    for name, files in found.items():
-        others = [each for each in found if each != name]
-        for file in files:
-            relabelled[rng.choice(others) if rng.random() < WRONG_SHARE else name].append(file)
-    return relabelled
+    return {name: rng.sample(files, min(run.per_class or len(files), len(files))) for name, files in found.items()}
 
 
 def disjoint(photographs: Photographs, index: int, devices: int) -> Photographs:
@@ -68,8 +55,6 @@ def deal(run: Run, index: int, folder: Path) -> None:
         link(folder, disjoint(photographs, index, run.devices))
     else:
         link(folder, {label: files[index :: run.devices] for label, files in photographs.items()})
-    if run.case == "unlabelled" and (unlabelled := sorted((run.data / "more").glob("*/*"))):
-        link(folder, {"unlabelled": unlabelled[index :: run.devices]})
 
 
 def _site_of(file: Path) -> str:

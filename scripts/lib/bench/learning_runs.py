@@ -32,7 +32,7 @@ class Run:
     start: Path | None = None
     pixels: int = 0
     job: Mapping[str, Any] = field(default_factory=dict, hash=False)
-    first: str = ""
+    metered: int = 0
     trains: bool = True
     alone: int | None = None
     """The only device that joins."""
@@ -44,7 +44,7 @@ class Run:
 
     @property
     def is_default(self) -> bool:
-        plain = Run(self.data, self.rungs, seed=self.seed, start=self.start, first=self.first, trains=self.trains)
+        plain = Run(self.data, self.rungs, seed=self.seed, start=self.start, trains=self.trains)
         return self == plain and bool(self.network)
 
     @property
@@ -77,6 +77,7 @@ class Outcome:
     passes: int = 0
     cpu_s: float = 0.0
     payload_bytes: int = 0
+    step_bytes: int = 0
     bits_per_weight: float = 0.0
     notes: list[str] = field(default_factory=list)
     turns: dict[str, int] = field(default_factory=dict)

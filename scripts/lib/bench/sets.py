@@ -8,9 +8,7 @@ Each set is FOLDER/NAME/PART/CLASS, with the labels of its authors. NAME/SOURCE.
     train  30 pictures a class
     val    for choosing settings, if the source has spare pictures
     test   for reporting: other days, cameras or objects than in train
-    more   further pictures like those in train. NAME-large trains on them too; NAME uses them without labels
-
-`cifar-full` has all 60,000 pictures of CIFAR-10.
+    more   further pictures like those in train. NAME-large trains on them too
 """
 
 import csv
@@ -31,7 +29,6 @@ from bench.harness import console
 LISTS: Final = Path(__file__).with_name("picture_lists")
 CIFAR_CLASSES: Final = ("airplane", "automobile", "bird", "cat", "deer", "dog", "frog", "horse", "ship", "truck")
 CIFAR: Final = {"train": range(30), "more": range(30, 300), "val": range(300, 400), "test": range(200)}
-CIFAR_FULL: Final = {"train": range(5000), "test": range(1000)}
 """The numbers of each class's pictures. CIFAR-10 needs no list."""
 
 
@@ -172,12 +169,10 @@ def main() -> None:
 
 def forms_of(name: str) -> dict[str, list[Picture]]:
     """Return the pictures of a set and of its larger forms, by name."""
-    pictures = list(_numbered(CIFAR) if name == "cifar" else _listed(name))
+    pictures = list(_numbered() if name == "cifar" else _listed(name))
     forms = {name: pictures}
     if name in LARGE:
         forms[f"{name}-large"] = [replace(each, part="train") if each.part == "more" else each for each in pictures]
-    if name == "cifar":
-        forms["cifar-full"] = list(_numbered(CIFAR_FULL))
     return forms
 
 
@@ -189,8 +184,8 @@ def _listed(name: str) -> Iterator[Picture]:
             yield Picture(row["part"], row["class"], file_name, row["path"], box)
 
 
-def _numbered(parts: Mapping[str, range]) -> Iterator[Picture]:
-    for part, numbers in parts.items():
+def _numbered() -> Iterator[Picture]:
+    for part, numbers in CIFAR.items():
         folder = "test" if part == "test" else "train"
         for label in CIFAR_CLASSES:
             names = (f"{number:04}.jpg" for number in numbers)

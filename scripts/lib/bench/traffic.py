@@ -2,6 +2,7 @@
 
     scripts/bench/traffic SETS/meters                        about five minutes
     scripts/bench/traffic SETS/meters --quick                small inputs and a short training
+    scripts/bench/traffic SETS/meters --metered              all devices are on metered links
     scripts/bench/traffic SETS/meters --release OLD --json old.json
     scripts/bench/traffic SETS/meters --against old.json     fails unless a device receives at most 40 % as much
 
@@ -28,6 +29,7 @@ from bitfleet.model import load
 
 from aggregator.storage.tables import TOP_RUNG
 from bench.harness import console, finish, limited, options, scratch
+from bench.learning_fleet import METERED_MB
 from bench.traffic_fleet import CountedFleet
 
 DEVICES: Final = ("first", "second", "third")
@@ -50,6 +52,7 @@ def main() -> None:
     parser.add_argument("data", type=Path, metavar="SET", help="a folder with train and test")
     parser.add_argument("--pixels", type=int, help="the top rung's input size, which changes no file's size")
     parser.add_argument("--downlink", help="the job's downlink, instead of the default")
+    parser.add_argument("--metered", action="store_true", help="put the devices on metered links")
     parser.add_argument("--release", type=Path, metavar="OLD", help="run the release that is installed in this folder")
     parser.add_argument("--only", nargs="+", choices=DEVICES, help="run that release only on these devices")
     parser.add_argument("--against", type=Path, metavar="FILE", help="compare with this record")
@@ -72,10 +75,11 @@ def _least(record: Path) -> dict[str, float]:
 
 def _measured(arguments: Namespace, earlier: Mapping[str, float]) -> Iterator[Figure]:
     photographs = found_in(arguments.data / "train")
+    settings = {"trainer_threads": 1, "metered_mb_per_month": METERED_MB if arguments.metered else 0}
     with _fleet(arguments) as fleet:
         for at, name in enumerate(DEVICES):
             share = {label: files[at :: len(DEVICES)] for label, files in photographs.items()}
-            fleet.join(name, share, max_latency_ms=UNREACHABLE_MS if name == DEVICES[-1] else 0, trainer_threads=1)
+            fleet.join(name, share, max_latency_ms=UNREACHABLE_MS if name == DEVICES[-1] else 0, **settings)
         for _ in range(RESTS):
             devices = fleet.settled()
             trainings = fleet.trainings(DEVICES[0])
