@@ -19,6 +19,8 @@ from protocol.model.architecture import Role
 from protocol.model.rungs import parse_rung, precision_of
 
 QUANTIZER: Final = "klt"
+LEAST_PARAMETERS: Final = 3_000_000
+"""Half of a MobileNetV2's update are values per channel, which stay. A step that saves bytes there costs accuracy."""
 UPDATE_STEP: Final = 6.0
 """The codec's step for a `learning_rate` of 1, in units of the weights' root mean square, which updates grow with."""
 FEW_BITS_FACTOR: Final = 1.5
@@ -32,8 +34,9 @@ def applies(job: Job, devices: Sequence[Device]) -> bool:
 
     Robust merge rules compare updates with each other, so they need all in one coding.
     """
-    is_default = not job.recipes and all(getattr(job, key) == NEW_FLEET[key] for key in ("recipe", "downlink"))
-    return is_default and Merging.parse(job.merge).is_plain and any(row.info.metered_mb_per_month for row in devices)
+    is_default = not job.recipes and (job.recipe, job.downlink) == (NEW_FLEET["recipe"], NEW_FLEET["downlink"])
+    is_suitable = job.network.parameters >= LEAST_PARAMETERS and Merging.parse(job.merge).is_plain
+    return is_default and is_suitable and any(row.info.metered_mb_per_month for row in devices)
 
 
 def added_to(coding: Mapping[str, Any], job: Job, rung: str, start: GlobalModel) -> dict[str, Any]:
