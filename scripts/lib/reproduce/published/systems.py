@@ -10,7 +10,7 @@ from bitfleet.machine.evidence import Figure, averaged, measured
 from aggregator.settings.presets import PRESETS
 from reproduce import plots
 from reproduce.published import intervals
-from reproduce.published.fleets import TEST, VALIDATION, Outcome, Variant
+from reproduce.published.fleets import Outcome, Variant
 from reproduce.published.runs import Played, Runs
 
 BITS: Final = (8, 4, 2, 1)
@@ -39,14 +39,6 @@ ROBUST: Final = {
     "QAT": QAT,
     "MQAT": replace(_preset("qrfl"), rounded=NARROWER),
 }
-LEARNED: Final = replace(_preset("oqfl"), rung="W4A4")
-REMEDIES: Final = {
-    "W8A8": DEFAULT,
-    "usual": LEARNED,
-    "faster": Variant({"learning_rate": 0.02}, "W4A4"),
-    "longer": Variant({"passes_per_picture": 9}, "W4A4"),
-}
-"""Two baselines, and what might let four bits catch up with eight."""
 
 
 @dataclass(frozen=True)
@@ -86,15 +78,11 @@ def qrfl(runs: Runs) -> Report:
 
 def oqfl(runs: Runs) -> Report:
     played = {
-        "W8A8": runs.of(DEFAULT),
-        "learned": runs.of(LEARNED),
+        "W8A8": runs.of(Variant()),
+        "learned": runs.of(replace(_preset("oqfl"), rung="W4A4")),
         "fixed": runs.of(Variant({"method": "qat"}, "W4A4")),
     }
     figures = [*_rows(played, "W8A8"), _difference("learned.over_fixed", played["learned"], played["fixed"])]
-    for name, variant in REMEDIES.items():
-        outcome = runs.once(variant)
-        percents = {split: outcome.percents(split)[variant.rung] for split in (VALIDATION, TEST)}
-        figures += [measured(f"once.{name}.{split}", percent, "%") for split, percent in percents.items()]
     lines = [_line(each.name, played, each.name) for each in runs.sets]
     return Report(figures, {"accuracy": plots.curves(lines, list(played), "W8A8, and W4A4 by its steps", ACCURACY)})
 
