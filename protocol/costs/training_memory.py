@@ -247,9 +247,7 @@ def peak_bytes(network: Architecture, precisions: tuple[Precision, ...], method:
     # NumPy computes PReLU and signs, and shows float activations to the search for steps, outside the layout.
     largest = 4 * max(prod(layer.out_shape) for layer in network.layers)
     copies = 3 if any(layer.kind is Kind.PRELU for layer in network.layers) else 0
-    training = (
-        trained * (1 + method.tune + planned.keeps_gradients)
-        + max(copies, method.base == "qat") * largest * planned.piece
-    )
+    has_gradients = planned.keeps_gradients or method.tune  # the aggregator must allow for earlier releases' agents
+    training = trained * (1 + method.tune + has_gradients) + max(copies, method.base == "qat") * largest * planned.piece
     measuring = max(copies, not precisions[0].is_float) * largest * planned.measured_piece
     return PROCESS_BYTES + whole + scratch + planned.buffer_bytes + max(training, trained + measuring)
