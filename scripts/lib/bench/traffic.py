@@ -75,11 +75,12 @@ def _least(record: Path) -> dict[str, float]:
 
 def _measured(arguments: Namespace, earlier: Mapping[str, float]) -> Iterator[Figure]:
     photographs = found_in(arguments.data / "train")
-    settings = {"trainer_threads": 1, "metered_mb_per_month": METERED_MB if arguments.metered else 0}
+    limit_mb = METERED_MB if arguments.metered else 0
     with _fleet(arguments) as fleet:
         for at, name in enumerate(DEVICES):
             share = {label: files[at :: len(DEVICES)] for label, files in photographs.items()}
-            fleet.join(name, share, max_latency_ms=UNREACHABLE_MS if name == DEVICES[-1] else 0, **settings)
+            latency_ms = UNREACHABLE_MS if name == DEVICES[-1] else 0
+            fleet.join(name, share, max_latency_ms=latency_ms, trainer_threads=1, metered_mb_per_month=limit_mb)
         for _ in range(RESTS):
             devices = fleet.settled()
             trainings = fleet.trainings(DEVICES[0])

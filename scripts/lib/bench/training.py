@@ -10,21 +10,23 @@ step each. The result is the median over turns of the ratio to the fp32 step of 
 `brevitas` are plain `torch.nn`, and `torch` is our reference trainer in PyTorch.
 All rows have the same layers, batch norm over batches, and SGD with Nesterov momentum.
 
+`tuning` times the fine-tuning of ResNet18. `scripts/bench/traffic --help` shows how to install a release for --release.
 `mobilenet` times the fine-tuning of MobileNetV2. `mobilenet-memory` runs a real fleet, which downloads its weights.
 """
 
 from collections.abc import Iterator, Sequence
 from itertools import product
+from pathlib import Path
 from statistics import median
 from typing import Final
 
 from bitfleet.machine.evidence import Figure, at_most, measured
 
-from bench import training_accuracy, training_mobilenet, training_tasks
+from bench import training_accuracy, training_mobilenet, training_tasks, training_tuning
 from bench.harness import finish, limited, options, ratios
 from bench.training_steps import BASELINE, Row, measure
 
-PARTS: Final = ("steps", "memory", "update", "accuracy", "mobilenet", "mobilenet-memory")
+PARTS: Final = ("steps", "tuning", "memory", "update", "accuracy", "mobilenet", "mobilenet-memory")
 WIDTHS: Final = (0.25, 0.5, 1.0)
 BATCHES: Final = (16, 32)
 MAX_TIME: Final = at_most(0.5)
@@ -39,9 +41,13 @@ def main() -> None:
     parser = options(__doc__, quick="narrow networks and short runs, no limits")
     parser.add_argument("--part", nargs="+", choices=PARTS, default=PARTS, help="what to measure (default: all)")
     parser.add_argument("--repeats", type=int, default=REPEATS, help=f"timed steps of each (default {REPEATS})")
+    parser.add_argument("--release", type=Path, metavar="OLD", help="in `tuning`, also time the engine in this folder")
     arguments = parser.parse_args()
+    if arguments.release and not (arguments.release / "edge").is_dir():
+        parser.error(f"{arguments.release} holds no release: see --help")
     parts = {
         "steps": _step_figures(WIDTHS[:1] if arguments.quick else WIDTHS, arguments.repeats),
+        "tuning": iter(()) if arguments.quick else training_tuning.figures(arguments.repeats, arguments.release),
         "memory": iter(()) if arguments.quick else training_tasks.memory_figures(),
         "update": training_tasks.update_figures(quick=arguments.quick),
         "accuracy": training_accuracy.figures(quick=arguments.quick),

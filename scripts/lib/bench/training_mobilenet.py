@@ -21,7 +21,7 @@ from protocol.model.precision import Precision
 from protocol.networks.mobilenet import MOBILENET_V2
 
 SPEC: Final = f"mobilenetv2-layout:width=1,input=3x{{0}}x{{0}},classes={CLASSES},zero=114"
-RESNET: Final = f"resnet18-layout:width=1,stem=7x7,input=3x224x224,classes={CLASSES},zero=114"
+RESNET: Final = f"resnet18-layout:width=1,stem=7x7,input=3x{{0}}x{{0}},classes={CLASSES},zero=114"
 SIZES: Final = (96, 128)
 ROWS: Final = (BASELINE, "engine W8A8", "engine W4A8", "torch W8A8", "inference W8A8")
 METHOD: Final = "oqfl+stored+tune"
@@ -34,14 +34,14 @@ SAMPLE_S: Final = 0.02
 
 def step_figures(repeats: int) -> Iterator[Figure]:
     rows = {(pixels, name): Row(name, SPEC.format(pixels), METHOD) for pixels in SIZES for name in ROWS}
-    resnet = Row("engine W8A8", RESNET, METHOD)
+    resnet = Row("engine W8A8", RESNET.format(224), METHOD)
     measure([*rows.values(), resnet], BATCH, repeats)
     for (pixels, name), row in rows.items():
         times = ratios(row.step_ms, rows[pixels, BASELINE].step_ms)
         note = f"{median(row.step_ms):.1f} ms of CPU time for {BATCH} pictures"
         yield typical(f"mobilenet.{pixels}.{name.replace(' ', '.')}.time", times, "ratio", note=note)
     top = rows[SIZES[-1], resnet.name]
-    share = networks.parse(top.spec).multiply_adds / networks.parse(RESNET).multiply_adds
+    share = networks.parse(top.spec).multiply_adds / networks.parse(resnet.spec).multiply_adds
     factors = [each / share for each in ratios(top.step_ms, resnet.step_ms)]
     note = f"relative to ResNet18 at 224 pixels, whose step takes {median(resnet.step_ms):.0f} ms"
     yield typical("mobilenet.per_multiply_add", factors, "ratio", note=note)

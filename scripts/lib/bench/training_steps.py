@@ -5,9 +5,12 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
-from multiprocessing import get_context
+from multiprocessing import Pipe, get_context
 from multiprocessing.connection import Connection
+from multiprocessing.process import BaseProcess
+from pathlib import Path
 from typing import Any, Final
+from unittest.mock import patch
 
 import numpy as np
 import torch
@@ -39,25 +42,24 @@ Step = Callable[[Tensor, Tensor], object]
 
 @dataclass
 class Row:
-    """One way to train a network, and the CPU milliseconds of each turn."""
+    """One way to train a network, and the CPU milliseconds of each turn. `release` is the folder of other code."""
 
     name: str
     spec: str
     method: str = "oqfl"
     step_ms: list[float] = field(default_factory=list)
+    release: Path | None = None
 
 
 def measure(rows: Sequence[Row], batch: int, repeats: int) -> Sequence[Row]:
     """Start a process for each row, and time their steps in turns."""
-    context = get_context("forkserver")
-    context.set_forkserver_preload([__name__])
+    get_context("forkserver").set_forkserver_preload([__name__])
     with ExitStack() as stack:
         pipes = []
         for row in rows:
-            pipe, far = context.Pipe()
+            pipe, far = Pipe()
             stack.enter_context(pipe)
-            process = context.Process(target=_take_turns, args=(far, row, batch), daemon=True)
-            process.start()
+            process = _started(far, row, batch)
             stack.callback(process.join)
             stack.callback(process.terminate)
             far.close()
@@ -68,6 +70,15 @@ def measure(rows: Sequence[Row], batch: int, repeats: int) -> Sequence[Row]:
                 if turn >= WARM_UP:
                     row.step_ms.append(step_ms)
     return rows
+
+
+def _started(pipe: Connection, row: Row, batch: int) -> BaseProcess:
+    """Another release needs a new interpreter, which inherits the search path."""
+    process_type = get_context("spawn").Process if row.release else get_context("forkserver").Process
+    process = process_type(target=_take_turns, args=(pipe, row, batch), daemon=True)
+    with patch.object(sys, "path", [str(row.release), *sys.path] if row.release else sys.path):
+        process.start()
+    return process
 
 
 def _asked(row: Row, pipe: Connection) -> float:
