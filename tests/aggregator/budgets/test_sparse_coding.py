@@ -36,8 +36,7 @@ def downlinks(ladder: Ladder) -> set[str]:
 
 
 def shrink(tensors: Tensors) -> None:
-    for values in tensors.values():
-        values *= 1e-3
+    tensors.update({name: values / 1000 for name, values in tensors.items()})
 
 
 def test_only_metered_devices_send_sparse_updates(open_fleet: Opener) -> None:

@@ -127,8 +127,10 @@ __attribute__((noinline)) static void add_small_products(Ints sums[TOGETHER][WID
         Narrow narrow[TOGETHER][WIDE] = {0};
         for (size_t end = least(last, at + 4 * most); at < end; at += 4, codes += PANEL)
             UNROLL for (size_t p = 0; p < TOGETHER; p++)
-                UNROLL for (size_t v = 0; v < WIDE; v++)
-                    narrow[p][v] = dotted_narrow(narrow[p][v], four_bytes(windows[p] + at), (Ints)load(codes + v * LANES));
+                UNROLL for (size_t v = 0; v < WIDE; v++) {
+                    Ints code = (Ints)load(codes + v * LANES);
+                    narrow[p][v] = dotted_narrow(narrow[p][v], four_bytes(windows[p] + at), code);
+                }
         UNROLL for (size_t p = 0; p < TOGETHER; p++)
             UNROLL for (size_t v = 0; v < WIDE; v++) sums[p][v] += widened(narrow[p][v]);
     }

@@ -1,6 +1,6 @@
 /* The transforms of F(4×4, 3×3) and F(3×3, 3×3): A. Lavin, S. Gray, "Fast Algorithms for Convolutional Neural
- * Networks", CVPR 2016, arXiv 1509.09308. With a 3×3 filter g, a tile y of the output, its gradient e, and the tile d of
- * the input, whose side is longer by two:
+ * Networks", CVPR 2016, arXiv 1509.09308. With a 3×3 filter g, a tile y of the output, its gradient e, and the tile d
+ * of the input, whose side is longer by two:
  *
  *   y = Aᵀ [(G g Gᵀ) ⊙ (Bᵀ d B)] A            ∂L/∂g = Gᵀ [(A e Aᵀ) ⊙ (Bᵀ d B)] G
  *

@@ -101,7 +101,8 @@ static void transform_inputs(const Convolution *job, size_t first, size_t tiles,
             float *to = inputs_of(job, scratch, c) + tile * span_of(job);
             if (x.coded)
                 TRANSFORM(job->tile, by_b_transposed, SIDE, SIDE,
-                          floats(load_bytes((const uint8_t *)pixel[i][j] + c) - x.zero), (store(to, value), to += apart));
+                          floats(load_bytes((const uint8_t *)pixel[i][j] + c) - x.zero),
+                          (store(to, value), to += apart));
             else
                 TRANSFORM(job->tile, by_b_transposed, SIDE, SIDE, load((const float *)pixel[i][j] + c),
                           (store(to, value), to += apart));
@@ -143,8 +144,10 @@ static void transform_outputs(const Convolution *job, size_t first, size_t tiles
         float *to = job->out + ((corner.picture * w.out_height + corner.top) * w.out_width + corner.left) * w.outputs;
         for (size_t o = 0; o < least(PANEL, w.outputs - output); o += LANES)
             TRANSFORM(job->tile, by_a_transposed, SIDE, TILE,
-                      load(scratch->sums + (SIDE * i + j) * SUMS + tile * PANEL + o),
-                      if (i < rows && j < columns) store(to + (i * w.out_width + j) * w.outputs + output + o, value * step));
+                      load(scratch->sums + (SIDE * i + j) * SUMS + tile * PANEL + o), {
+                          if (i < rows && j < columns)
+                              store(to + (i * w.out_width + j) * w.outputs + output + o, value * step);
+                      });
     }
 }
 

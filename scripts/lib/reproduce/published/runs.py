@@ -76,10 +76,6 @@ class Runs:
         by_set = {each.name: [self._one(variant, each, seed) for seed in range(each.seeds)] for each in self.sets}
         return Played(by_set, variant.rung)
 
-    def once(self, variant: Variant) -> Outcome:
-        """Play only the first seed of the first set."""
-        return self._one(variant, self.sets[0], 0)
-
     def choose(self, candidates: Mapping[float, Variant], baseline: Variant) -> float:
         """Return the first candidate that loses at most a point in every set's validation, or else the last."""
         *others, last = candidates
