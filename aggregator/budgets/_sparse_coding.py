@@ -39,14 +39,17 @@ def applies(job: Job, devices: Sequence[Device]) -> bool:
     return is_default and is_suitable and any(row.info.metered_mb_per_month for row in devices)
 
 
-def added_to(coding: Mapping[str, Any], job: Job, rung: str, start: GlobalModel) -> dict[str, Any]:
-    """Return a round's stored coding with a recipe for metered devices. All devices follow one chain of steps."""
+def added_to(coding: Mapping[str, Any], job: Job, rung: str, start: GlobalModel, rate: float) -> dict[str, Any]:
+    """Return a round's stored coding with a recipe for metered devices. All devices follow one chain of steps.
+
+    `rate` is the round's share of the usual learning rate. With a constant step, late rounds would send nothing.
+    """
     step = UPDATE_STEP * job.learning_rate * _root_mean_square(start)
     if precision_of(parse_rung(rung)).weight_bits < 8:
         step *= FEW_BITS_FACTOR
     return {
         "up": coding.get("up", {}),
-        "metered": _recipe(step),
+        "metered": _recipe(sqrt(rate) * step),
         "down": f"delta:{_recipe(DOWNLINK_SHARE * step)}",
         "reason": "sparse updates from devices on metered links, and sparse steps to all",
     }

@@ -42,7 +42,9 @@ def shrink(tensors: Tensors) -> None:
 def test_only_metered_devices_send_sparse_updates(open_fleet: Opener) -> None:
     ladder = fleet_of(open_fleet, "a", "bc")
     ladder.rest()
-    assert {(each.quantizer, each.feedback) for each in map(Recipe.parse, recipes(ladder, "a"))} == {("klt", "")}
+    sparse = [Recipe.parse(offer.recipe) for offer in ladder.trainings("a")]
+    assert {(each.quantizer, each.feedback) for each in sparse} == {("klt", "")}
+    assert sparse[0].rate > sparse[1].rate > sparse[2].rate, "the step falls with the learning rate"
     assert recipes(ladder, "b") == recipes(ladder, "c") == {"eden:1"}
     assert downlinks(ladder) == {"delta:klt"}
     assert ladder.released().trained
