@@ -78,7 +78,7 @@ def qrfl(runs: Runs) -> Report:
 
 def oqfl(runs: Runs) -> Report:
     played = {
-        "W8A8": runs.of(Variant()),
+        "W8A8": runs.of(DEFAULT),
         "learned": runs.of(replace(_preset("oqfl"), rung="W4A4")),
         "fixed": runs.of(Variant({"method": "qat"}, "W4A4")),
     }
