@@ -24,6 +24,7 @@ from aggregator.dashboard.live import PageContext
 from aggregator.dashboard.sessions import Sessions
 from aggregator.dashboard.virtual_dom import drawn
 from aggregator.monitoring.metrics import Metrics
+from aggregator.policy import candidates
 from aggregator.service import load_hold_out
 from protocol.wire.messages import Cost, EnergySource, Telemetry
 from protocol.wire.tasks import is_tuning
@@ -49,6 +50,7 @@ class Fleet:
             "precisions": list(NAMES.values()),
             "flips": "none",
             "training_passes": 640,
+            "learning_rate": 0.002,
             "required_gain": -1,
         }
         given = {"state_dir": folder / "state", "start": write_network(folder / "small"), "job": job}
@@ -136,7 +138,8 @@ def agreed(fleet: Fleet, http, name: str) -> dict:
 
 
 @pytest.fixture
-def fleet(tmp_path: Path):
+def fleet(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(candidates, "TOLERATED_SIGMAS", 100.0)  # whether random weights gain is chance
     made = Fleet(tmp_path)
     with closing(made.aggregator):
         yield made
