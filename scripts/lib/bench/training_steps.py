@@ -221,6 +221,8 @@ class _Plain(nn.Module):
                 y = y[:, :, :: row.stride, :: row.stride].contiguous(memory_format=torch.channels_last)
             if row.kind is Kind.ADD:
                 y = y + outputs[row.inputs[1]]
+            elif row.kind is Kind.MAXPOOL:
+                y = functional.max_pool2d(y, row.kernel, row.stride, row.padding)
             elif row.kind is Kind.AVGPOOL:
                 y = y.mean((2, 3))
             elif row.kind is Kind.FEATURES:
