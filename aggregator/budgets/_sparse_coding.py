@@ -1,6 +1,6 @@
 """Sparse updates and steps for fine-tuning over metered links: a few directions of each layer (`protocol.codec.klt`).
 
-Updates have no error feedback. It made them half as large again and no better, and devices would have to store it.
+Updates have error feedback. Without it they are a third smaller, but fleets that read digits lost about five points.
 """
 
 from collections.abc import Mapping, Sequence
@@ -39,17 +39,14 @@ def applies(job: Job, devices: Sequence[Device]) -> bool:
     return is_default and is_suitable and any(row.info.metered_mb_per_month for row in devices)
 
 
-def added_to(coding: Mapping[str, Any], job: Job, rung: str, start: GlobalModel, rate: float) -> dict[str, Any]:
-    """Return a round's stored coding with a recipe for metered devices. All devices follow one chain of steps.
-
-    `rate` is the round's share of the usual learning rate. With a constant step, late rounds would send nothing.
-    """
+def added_to(coding: Mapping[str, Any], job: Job, rung: str, start: GlobalModel) -> dict[str, Any]:
+    """Return a round's stored coding with a recipe for metered devices. All devices follow one chain of steps."""
     step = UPDATE_STEP * job.learning_rate * _root_mean_square(start)
     if precision_of(parse_rung(rung)).weight_bits < 8:
         step *= FEW_BITS_FACTOR
     return {
         "up": coding.get("up", {}),
-        "metered": _recipe(sqrt(rate) * step),
+        "metered": f"ef+{_recipe(step)}",
         "down": f"delta:{_recipe(DOWNLINK_SHARE * step)}",
         "reason": "sparse updates from devices on metered links, and sparse steps to all",
     }

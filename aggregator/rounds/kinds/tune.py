@@ -207,7 +207,7 @@ def _coding(context: JobContext, current: Round, step: Step, place: Schedule) ->
     chosen = training_cost.bits_of(job, step.devices, step.rung, accounts, terms.most_steps * job.batch, rounds_left)
     coding = round_bits.coding(job, chosen)
     if _sparse_coding.applies(job, step.devices):
-        return _sparse_coding.added_to(coding, job, step.rung, context.models.read(terms.start), place.rate)
+        return _sparse_coding.added_to(coding, job, step.rung, context.models.read(terms.start))
     return coding
 
 
