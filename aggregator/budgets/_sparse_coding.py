@@ -1,6 +1,6 @@
 """Sparse updates and steps for fine-tuning over metered links: a few directions of each layer (`protocol.codec.klt`).
 
-Updates have error feedback. Without it they are a third smaller, but fleets that read digits lost about five points.
+Updates have error feedback. Without it they are smaller, but a fleet that reads digits loses about five points.
 """
 
 from collections.abc import Mapping, Sequence
