@@ -24,7 +24,6 @@ from aggregator.dashboard.live import PageContext
 from aggregator.dashboard.sessions import Sessions
 from aggregator.dashboard.virtual_dom import drawn
 from aggregator.monitoring.metrics import Metrics
-from aggregator.policy import candidates
 from aggregator.service import load_hold_out
 from protocol.wire.messages import Cost, EnergySource, Telemetry
 from protocol.wire.tasks import is_tuning
@@ -50,7 +49,7 @@ class Fleet:
             "precisions": list(NAMES.values()),
             "flips": "none",
             "training_passes": 640,
-            "learning_rate": 0.002,
+            "seed": 1,  # the test needs a fine-tuning that is released and leads, which is chance with random weights
             "required_gain": -1,
         }
         given = {"state_dir": folder / "state", "start": write_network(folder / "small"), "job": job}
@@ -138,8 +137,7 @@ def agreed(fleet: Fleet, http, name: str) -> dict:
 
 
 @pytest.fixture
-def fleet(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(candidates, "TOLERATED_SIGMAS", 100.0)  # whether random weights gain is chance
+def fleet(tmp_path: Path):
     made = Fleet(tmp_path)
     with closing(made.aggregator):
         yield made
@@ -174,8 +172,7 @@ def test_all_surfaces_agree_through_fine_tuning_a_move_and_test_pictures(fleet: 
     fleet_commands.set_budget(fleet.context.fleet, "cellar", 60)
     fleet.settle()
     assert agreed(fleet, http, "cellar")["version"] > after["version"]
-    agreed(fleet, http, "attic")  # it runs whichever rung is more accurate
-    assert http.get(f"/api/v1/models/{after['version']}").json()["accuracy_record"] == after
+    assert agreed(fleet, http, "attic") == after
 
     fleet.test_on(fleet.folder / "digits" / "test")
     tested = agreed(fleet, http, "cellar")
