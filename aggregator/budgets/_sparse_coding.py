@@ -29,7 +29,7 @@ DOWNLINK_SHARE: Final = 0.5
 """The mean of several updates is smaller than each, so it needs a finer step."""
 
 
-def applies(job: Job, devices: Sequence[Device]) -> bool:
+def should_send_sparse(job: Job, devices: Sequence[Device]) -> bool:
     """Whether a round has a metered device, and the owner has left the coding to bitfleet.
 
     Robust merge rules compare updates with each other, so they need all in one coding.
@@ -39,26 +39,26 @@ def applies(job: Job, devices: Sequence[Device]) -> bool:
     return is_default and is_suitable and any(row.info.metered_mb_per_month for row in devices)
 
 
-def added_to(coding: Mapping[str, Any], job: Job, rung: str, start: GlobalModel) -> dict[str, Any]:
+def with_sparse_recipes(coding: Mapping[str, Any], job: Job, rung: str, start: GlobalModel) -> dict[str, Any]:
     """Return a round's stored coding with a recipe for metered devices. All devices follow one chain of steps."""
-    step = UPDATE_STEP * job.learning_rate * _root_mean_square(start)
+    step = UPDATE_STEP * job.learning_rate * _typical_weight_size(start)
     if precision_of(parse_rung(rung)).weight_bits < 8:
         step *= FEW_BITS_FACTOR
     return {
         "up": coding.get("up", {}),
-        "metered": f"ef+{_recipe(step)}",
-        "down": f"delta:{_recipe(DOWNLINK_SHARE * step)}",
+        "metered": f"ef+{_recipe_with_step(step)}",
+        "down": f"delta:{_recipe_with_step(DOWNLINK_SHARE * step)}",
         "reason": "sparse updates from devices on metered links, and sparse steps to all",
     }
 
 
-def _recipe(step: float) -> str:
+def _recipe_with_step(step: float) -> str:
     """Two digits suffice, within the range that a recipe can have."""
     rounded = float(f"{step:.2g}")
     return str(Recipe(QUANTIZER, rate=min(max(rounded, 1e-8), 1.0)))
 
 
-def _root_mean_square(model: GlobalModel) -> float:
-    """Return that of a typical layer's weights. The mean would follow a few layers, such as the classifier."""
+def _typical_weight_size(model: GlobalModel) -> float:
+    """Return the root mean square of the median layer. A mean would follow a few layers, such as the classifier."""
     weights = (values for name, values in model.shared.items() if name.endswith(f".{Role.WEIGHT}"))
     return sqrt(np.median([np.square(values).mean() for values in weights]))

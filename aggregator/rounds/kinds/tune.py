@@ -206,8 +206,8 @@ def _coding(context: JobContext, current: Round, step: Step, place: Schedule) ->
     rounds_left = place.rounds - place.done
     chosen = training_cost.bits_of(job, step.devices, step.rung, accounts, terms.most_steps * job.batch, rounds_left)
     coding = round_bits.coding(job, chosen)
-    if _sparse_coding.applies(job, step.devices):
-        return _sparse_coding.added_to(coding, job, step.rung, context.models.read(terms.start))
+    if _sparse_coding.should_send_sparse(job, step.devices):
+        return _sparse_coding.with_sparse_recipes(coding, job, step.rung, context.models.read(terms.start))
     return coding
 
 

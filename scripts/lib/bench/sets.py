@@ -169,7 +169,7 @@ def main() -> None:
 
 def forms_of(name: str) -> dict[str, list[Picture]]:
     """Return the pictures of a set and of its larger forms, by name."""
-    pictures = list(_numbered() if name == "cifar" else _listed(name))
+    pictures = list(_cifar_pictures() if name == "cifar" else _listed(name))
     forms = {name: pictures}
     if name in LARGE:
         forms[f"{name}-large"] = [replace(each, part="train") if each.part == "more" else each for each in pictures]
@@ -184,7 +184,7 @@ def _listed(name: str) -> Iterator[Picture]:
             yield Picture(row["part"], row["class"], file_name, row["path"], box)
 
 
-def _numbered() -> Iterator[Picture]:
+def _cifar_pictures() -> Iterator[Picture]:
     for part, numbers in CIFAR.items():
         folder = "test" if part == "test" else "train"
         for label in CIFAR_CLASSES:

@@ -47,7 +47,7 @@ def main() -> None:
         parser.error(f"{arguments.release} holds no release: see --help")
     parts = {
         "steps": _step_figures(WIDTHS[:1] if arguments.quick else WIDTHS, arguments.repeats),
-        "tuning": iter(()) if arguments.quick else training_tuning.figures(arguments.repeats, arguments.release),
+        "tuning": iter(()) if arguments.quick else training_tuning.step_figures(arguments.repeats, arguments.release),
         "memory": iter(()) if arguments.quick else training_tasks.memory_figures(),
         "update": training_tasks.update_figures(quick=arguments.quick),
         "accuracy": training_accuracy.figures(quick=arguments.quick),

@@ -59,7 +59,7 @@ def measure(rows: Sequence[Row], batch: int, repeats: int) -> Sequence[Row]:
         for row in rows:
             pipe, far = Pipe()
             stack.enter_context(pipe)
-            process = _started(far, row, batch)
+            process = _start_process(far, row, batch)
             stack.callback(process.join)
             stack.callback(process.terminate)
             far.close()
@@ -72,7 +72,7 @@ def measure(rows: Sequence[Row], batch: int, repeats: int) -> Sequence[Row]:
     return rows
 
 
-def _started(pipe: Connection, row: Row, batch: int) -> BaseProcess:
+def _start_process(pipe: Connection, row: Row, batch: int) -> BaseProcess:
     """Another release needs a new interpreter, which inherits the search path."""
     process_type = get_context("spawn").Process if row.release else get_context("forkserver").Process
     process = process_type(target=_take_turns, args=(pipe, row, batch), daemon=True)

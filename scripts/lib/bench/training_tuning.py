@@ -15,7 +15,7 @@ RUNGS: Final = {"W8A8": ("W8A8", 224), "W4A4@96": ("W4A4", 96)}
 """The precision and the pixels of the top rung, and of the one that most benchmarks use."""
 
 
-def figures(repeats: int, release: Path | None) -> Iterator[Figure]:
+def step_figures(repeats: int, release: Path | None) -> Iterator[Figure]:
     for rung, (precision, pixels) in RUNGS.items():
         spec = RESNET.format(pixels)
         engine = Row(f"engine {precision}", spec, METHOD)
