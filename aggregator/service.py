@@ -252,7 +252,8 @@ def _free_ports(config: Config, last: Endpoint | None) -> tuple[int, int]:
     broker_port = usual_port if config.broker_port is None else config.broker_port
     wanted = {ports.HTTP: (config.http_host, http_port)}
     if config.own_broker:
-        broker_port = state_dir.lasting_port(config.broker_host, broker_port, last.broker if last else "")
+        last_url = last.broker if last else ""
+        broker_port = state_dir.lasting_port(config.broker_host, broker_port, last_url, other_than=http_port)
         wanted[ports.BROKER] = config.broker_host, broker_port
     ports.claim_all(wanted)
     return http_port, broker_port

@@ -42,23 +42,29 @@ def free_port(host: str) -> int:
         return int(listener.getsockname()[1])
 
 
-def quiet_port(host: str) -> int:
+def quiet_port(host: str, *, other_than: int = 0) -> int:
     """Return a free port that the system will not hand out while its service restarts.
+
+    Args:
+        host: where it will be bound.
+        other_than: a port that the caller has chosen, but not bound yet.
 
     Raises:
         OSError: `host` is not an address of this machine.
     """
-    return next(port for port in random.sample(QUIET, len(QUIET)) if is_free(host, port))
+    shuffled = random.sample(QUIET, len(QUIET))
+    # A port with recently closed connections may belong to a service that is restarting.
+    return next(port for port in shuffled if port != other_than and is_free(host, port, reuse=False))
 
 
-def is_free(host: str, port: int) -> bool:
-    """Whether `port` can be bound on `host` now.
+def is_free(host: str, port: int, *, reuse: bool = True) -> bool:
+    """Whether `port` can be bound on `host` now, as by `bound`.
 
     Raises:
         OSError: for any reason other than the port being in use.
     """
     try:
-        bound(host, port).close()
+        bound(host, port, reuse=reuse).close()
     except OSError as error:
         if error.errno == errno.EADDRINUSE:
             return False
@@ -110,8 +116,8 @@ def held(host: str, port: int, *, what: str, change: str) -> socket.socket:
     return listener
 
 
-def bound(host: str, port: int) -> socket.socket:
-    """Create a socket bound to this address.
+def bound(host: str, port: int, *, reuse: bool = True) -> socket.socket:
+    """Create a socket bound to this address. With `reuse`, closed connections in TIME_WAIT do not block the port.
 
     Raises:
         OSError: the port is in use, or `host` is not an address of this machine.
@@ -119,8 +125,7 @@ def bound(host: str, port: int) -> socket.socket:
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     listener = socket.socket(family, socket.SOCK_STREAM)
     try:
-        # Only another listener should block the port, not old connections in TIME_WAIT.
-        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, reuse)
         listener.bind((host, port))
     except OSError:
         listener.close()

@@ -159,18 +159,19 @@ def read_endpoint(folder: Path) -> Endpoint | None:
         return None
 
 
-def lasting_port(host: str, wanted: int, last_url: str) -> int:
-    """Return `wanted` or, if it is 0, the last run's port, which devices remember. Fall back to any free port."""
+def lasting_port(host: str, wanted: int, last_url: str, *, other_than: int = 0) -> int:
+    """Return `wanted` or, if it is 0, the last run's port, which devices remember.
+
+    If that is in use, or is the port `other_than` that another listener will get, return any free port.
+    """
     if wanted:
         return wanted
-    last = urlsplit(last_url).port or 0
-    if last:
-        try:
+    last = urlsplit(last_url).port
+    if last and last != other_than:
+        with suppress(ports.PortError):
             ports.claim(host, last, what="this aggregator", change="")
-        except ports.PortError:
-            return ports.quiet_port(host)
-        return last
-    return ports.quiet_port(host)
+            return last
+    return ports.quiet_port(host, other_than=other_than)
 
 
 _NO_HOME: Final = (OSError, StateDirError)

@@ -28,7 +28,7 @@ from aggregator.config import Config, ConfigError, load
 from aggregator.models.versions import JobMismatch
 from aggregator.mqtt.broker import BrokerUrl
 from aggregator.security.secret_files import admin_token
-from aggregator.service import Service, load_hold_out, next_boot, open_service
+from aggregator.service import Service, _free_ports, load_hold_out, next_boot, open_service
 from aggregator.storage import state_dir
 from aggregator.storage.databases import StoreError
 from aggregator.storage.state_dir import StateDirError, locked
@@ -318,6 +318,14 @@ def test_a_port_in_use_is_reported_before_anything_is_started(tmp_path: Path) ->
             pass
     with locked(tmp_path / "state"):
         pass  # the folder's lock was released
+
+
+def test_http_and_the_broker_never_choose_the_same_port(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    first = ports.quiet_port("127.0.0.1")
+    only_two = {first, ports.quiet_port("127.0.0.1", other_than=first)}
+    monkeypatch.setattr(ports, "QUIET", tuple(only_two))
+    for _ in range(20):
+        assert set(_free_ports(config_of(tmp_path), None)) == only_two
 
 
 def test_a_damaged_database_is_reported(tmp_path: Path) -> None:

@@ -449,7 +449,9 @@ def use_free_ports(folder: Path, state: str = "aggregator") -> None:
     """Move the fleet to free ports, since another program may be using its old ones."""
     endpoint = folder / state / "endpoint.json"
     known = json.loads(endpoint.read_text())
-    moves = {urlsplit(known[name]).port: ports.quiet_port("127.0.0.1") for name in ("http", "broker")}
+    http_port = ports.quiet_port("127.0.0.1")
+    broker_port = ports.quiet_port("127.0.0.1", other_than=http_port)
+    moves = {urlsplit(known["http"]).port: http_port, urlsplit(known["broker"]).port: broker_port}
     for file in (endpoint, *folder.glob("*/membership.json")):
         text = file.read_text()
         for old, new in moves.items():

@@ -295,6 +295,16 @@ def test_a_quiet_port_is_free_and_outside_the_ephemeral_range() -> None:
         assert not ports.is_free(HOST, port)
 
 
+def test_the_port_of_a_restarting_service_is_not_handed_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    restarting = ports.quiet_port(HOST)
+    with socket.create_server((HOST, restarting)) as server, socket.create_connection((HOST, restarting)):
+        server.accept()[0].close()
+    spare = ports.quiet_port(HOST, other_than=restarting)
+    monkeypatch.setattr(ports, "QUIET", (restarting, spare))
+    assert {ports.quiet_port(HOST) for _ in range(20)} == {spare}
+    assert ports.is_free(HOST, restarting)
+
+
 @pytest.mark.processes
 def test_a_child_that_does_not_start_is_reported_with_its_last_output(tmp_path: Path) -> None:
     child = Child(
