@@ -20,7 +20,7 @@ def one_thread() -> None:
     torch.set_num_threads(1)
 
 
-@pytest.fixture(params=["", "portable"] if _kernels.use() == "avx2" else [""])
+@pytest.fixture(params=["", "portable"] if _kernels.use().startswith("avx") else [""])
 def instructions(request: pytest.FixtureRequest) -> Iterator[None]:
     _kernels.use(request.param)
     yield

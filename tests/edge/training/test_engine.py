@@ -10,7 +10,7 @@ import pytest
 
 from aggregator.settings.job import EXPORTABLE
 from edge.data import Dataset
-from edge.training.engine import frozen
+from edge.training.engine import _kernels, frozen
 from edge.training.engine.network import Pass
 from edge.training.engine.trainer import train
 from edge.training.hyperparameters import FEW_BITS_RATES
@@ -166,6 +166,23 @@ def test_any_number_of_threads_gives_the_same_bits(digits: Dataset, spec: str, m
     task, base = task_for(spec, "W4A8", method=method, calibrate_steps=False, held_out=0)
     first, *others = (train(task, base, digits.take(np.arange(29)), ignore, threads).tensors for threads in (1, 2, 5))
     assert all(np.array_equal(other[name], value) for other in others for name, value in first.items())
+
+
+@pytest.mark.skipif(_kernels.use() != "avx512", reason="this processor has no AVX-512")
+@pytest.mark.parametrize("precision", ["W8A8", "W4A4"])
+@pytest.mark.parametrize(
+    ("spec", "method"), [(RESNET.replace("0.125", "0.375"), "oqfl"), (MOBILENET, "oqfl+stored+tune")]
+)
+def test_avx512_gives_the_same_bits_as_avx2(digits: Dataset, spec: str, method: str, precision: str) -> None:
+    task, base = task_for(spec, precision, method=method, calibrate_steps=False, held_out=0)
+    pictures = digits.take(np.arange(29))
+    wide = train(task, base, pictures, ignore).tensors
+    _kernels.use("avx2")
+    try:
+        narrow = train(task, base, pictures, ignore).tensors
+    finally:
+        _kernels.use()
+    assert all(np.array_equal(narrow[name], value) for name, value in wide.items())
 
 
 @pytest.mark.parametrize("count", [1, 2, 17])

@@ -14,6 +14,8 @@ from edge.training.engine.workspace import Values, Workspace, room_for
 
 SANITIZED = ["-O0", "-g", "-fsanitize=address,undefined", "-fno-sanitize-recover=all"]
 """With optimization, the sanitizers take gcc six times as long."""
+FASTEST = _kernels.use()
+HAS_AVX = FASTEST.startswith("avx")
 
 
 def built(folder: Path, compiler: str, kernels: str, *more: str) -> Path:
@@ -34,9 +36,10 @@ def output_of(*command: str | Path) -> str:
 
 @pytest.mark.processes
 @pytest.mark.slow
-def test_no_kernel_reads_or_writes_beyond_its_memory(tmp_path: Path) -> None:
-    program = built(tmp_path, "gcc", "avx2" if _kernels.use() == "avx2" else "baseline", *SANITIZED)
-    assert output_of(program, "21", "1") == f"{_kernels.use()}: 21 cases as defined\n"
+@pytest.mark.parametrize("name", sorted({"avx2", FASTEST} if HAS_AVX else {FASTEST}))
+def test_no_kernel_reads_or_writes_beyond_its_memory(tmp_path: Path, name: str) -> None:
+    program = built(tmp_path, "gcc", name if HAS_AVX else "baseline", *SANITIZED)
+    assert output_of(program, "21", "1") == f"{name}: 21 cases as defined\n"
 
 
 @pytest.mark.processes

@@ -152,7 +152,7 @@ typedef struct {
 
 #ifdef __x86_64__
 #define HAS_AVX2_KERNELS
-extern const Kernels avx2_kernels;
+extern const Kernels avx2_kernels, avx512_kernels;
 #endif
 /* Older versions of Clang declare the dot products only for a whole program that may use them. */
 #if defined(__aarch64__) && defined(__linux__) && (!defined(__clang__) || __clang_major__ >= 16)

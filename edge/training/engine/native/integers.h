@@ -9,10 +9,12 @@
 #include "weights.h"
 
 enum {
-    TOGETHER = 4,     /* output pixels whose sums stay in registers */
-    MOST_PIXELS = 96, /* at a time */
-    FEWEST_STEPS = 8, /* for which narrow sums pay */
+    TOGETHER = BROAD == 1 ? 8 : 4, /* output pixels whose sums stay in registers */
+    MOST_PIXELS = 96,              /* at a time */
+    FEWEST_STEPS = 8,              /* for which narrow sums pay */
 };
+
+typedef BroadInts Sums[TOGETHER][BROAD];
 
 typedef struct {
     Convolution convolution;
@@ -102,37 +104,39 @@ static void copy_windows(const Convolution *job, size_t first, size_t pixels, ui
         windows[i] = windows[0];
 }
 
-INLINED Ints four_bytes(const uint8_t *from)
+INLINED BroadInts four_bytes(const uint8_t *from)
 {
     int32_t four;
     memcpy(&four, from, sizeof four);
-    return four + (Ints){0};
+    return four + (BroadInts){0};
+}
+
+INLINED BroadInts load_integers(const float *panel, size_t vector)
+{
+    return (BroadInts)load_broad(panel + vector * BROAD_LANES);
 }
 
 /* Add the products of `steps` times four bytes of each window, from byte `at` on. */
-INLINED void add_products(Ints sums[TOGETHER][WIDE], const uint8_t *const *windows, size_t at, const float *codes,
-                          size_t steps)
+INLINED void add_products(Sums sums, const uint8_t *const *windows, size_t at, const float *codes, size_t steps)
 {
     for (size_t end = at + 4 * steps; at < end; at += 4, codes += PANEL)
         UNROLL for (size_t p = 0; p < TOGETHER; p++)
-            UNROLL for (size_t v = 0; v < WIDE; v++)
-                sums[p][v] = dotted(sums[p][v], four_bytes(windows[p] + at), (Ints)load(codes + v * LANES));
+            UNROLL for (size_t v = 0; v < BROAD; v++)
+                sums[p][v] = dotted(sums[p][v], four_bytes(windows[p] + at), load_integers(codes, v));
 }
 
 /* The same for small codes, in narrow sums of at most `most` steps. That takes half as many multiplications. */
-__attribute__((noinline)) static void add_small_products(Ints sums[TOGETHER][WIDE], const uint8_t *const *windows,
-                                                         size_t at, const float *codes, size_t steps, size_t most)
+__attribute__((noinline)) static void add_small_products(Sums sums, const uint8_t *const *windows, size_t at,
+                                                         const float *codes, size_t steps, size_t most)
 {
     for (const size_t last = at + 4 * steps; at < last;) {
-        Narrow narrow[TOGETHER][WIDE] = {0};
+        Narrow narrow[TOGETHER][BROAD] = {0};
         for (size_t end = least(last, at + 4 * most); at < end; at += 4, codes += PANEL)
             UNROLL for (size_t p = 0; p < TOGETHER; p++)
-                UNROLL for (size_t v = 0; v < WIDE; v++) {
-                    Ints code = (Ints)load(codes + v * LANES);
-                    narrow[p][v] = dotted_narrow(narrow[p][v], four_bytes(windows[p] + at), code);
-                }
+                UNROLL for (size_t v = 0; v < BROAD; v++)
+                    narrow[p][v] = dotted_narrow(narrow[p][v], four_bytes(windows[p] + at), load_integers(codes, v));
         UNROLL for (size_t p = 0; p < TOGETHER; p++)
-            UNROLL for (size_t v = 0; v < WIDE; v++) sums[p][v] += widened(narrow[p][v]);
+            UNROLL for (size_t v = 0; v < BROAD; v++) sums[p][v] += widened(narrow[p][v]);
     }
 }
 
@@ -142,27 +146,28 @@ INLINED void multiply_codes(const Coding *job, const uint8_t *const *windows, si
     const Window *w = &job->convolution.window;
     const size_t rows = w->rows, steps = steps_of(w), apart = copies_apart(w, job->convolution.block);
     const size_t outputs = w->outputs, rest = outputs - panel * PANEL;
-    Ints start[WIDE];
-    V factor[WIDE];
-    UNROLL for (size_t v = 0; v < WIDE; v++) {
-        V total = load(job->totals + panel * PANEL + v * LANES);
-        start[v] = truncated(only(total == total, total)) * (ORIGIN - job->convolution.x.zero);
-        factor[v] = fused(total, all(0), load(job->rounding.factor + panel * PANEL + v * LANES)); /* keeps a NaN */
+    float start[PANEL], factor[PANEL]; /* `start` holds integers */
+    UNROLL for (size_t o = 0; o < PANEL; o += LANES) {
+        V total = load(job->totals + panel * PANEL + o);
+        store(start + o, (V)(truncated(only(total == total, total)) * (ORIGIN - job->convolution.x.zero)));
+        store(factor + o, fused(total, all(0), load(job->rounding.factor + panel * PANEL + o))); /* keeps a NaN */
     }
     for (size_t first = 0; first < pixels; first += TOGETHER, windows += TOGETHER) {
         const float *codes = codes_of(job, panel);
-        Ints sums[TOGETHER][WIDE];
+        Sums sums;
         UNROLL for (size_t p = 0; p < TOGETHER; p++)
-            UNROLL for (size_t v = 0; v < WIDE; v++) sums[p][v] = start[v];
+            UNROLL for (size_t v = 0; v < BROAD; v++) sums[p][v] = load_integers(start, v);
         for (size_t row = 0; row < rows; row++, codes += steps * PANEL)
             if (is_narrow)
                 add_small_products(sums, windows, row * apart, codes, steps, job->narrow);
             else
                 add_products(sums, windows, row * apart, codes, steps);
         UNROLL for (size_t p = 0; p < TOGETHER; p++)
-            UNROLL for (size_t v = 0; v < WIDE; v++)
-                if (first + p < pixels && v * LANES < rest)
-                    store_some(out + (first + p) * outputs + v * LANES, floats(sums[p][v]) * factor[v], rest - v * LANES);
+            UNROLL for (size_t o = 0; o < PANEL; o += BROAD_LANES)
+                if (first + p < pixels && o < rest) {
+                    Broad sum = __builtin_convertvector(sums[p][o / BROAD_LANES], Broad);
+                    store_some_broad(out + (first + p) * outputs + o, sum * load_broad(factor + o), rest - o);
+                }
     }
 }
 

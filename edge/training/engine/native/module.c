@@ -8,6 +8,7 @@
 
 static const Kernels *const compiled[] = {
 #ifdef HAS_AVX2_KERNELS
+    &avx512_kernels,
     &avx2_kernels,
 #endif
 #ifdef HAS_DOT_KERNELS

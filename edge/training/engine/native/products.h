@@ -8,6 +8,8 @@
 enum {
     TALL = 6,   /* rows whose sums stay in registers: 12 of the 16 of AVX2, 24 of the 32 of NEON */
     SLICES = 4, /* partial gradients of a small weight, which threads compute independently */
+
+    TALLEST = BROAD == 1 ? 8 : TALL, /* with one vector a row, it takes eight to keep the multipliers busy */
 };
 
 /* A convolution or one of its two gradients. */
@@ -33,19 +35,20 @@ typedef struct {
 INLINED void multiply_rows(Matrix a, const float *b, size_t b_down, size_t depth, float *to, size_t to_down, bool add,
                            const int rows)
 {
-    V sums[TALL][WIDE];
+    Broad sums[TALLEST][BROAD];
     UNROLL for (int r = 0; r < rows; r++)
-        UNROLL for (int v = 0; v < WIDE; v++) sums[r][v] = add ? load(to + r * to_down + v * LANES) : all(0);
+        UNROLL for (int v = 0; v < BROAD; v++)
+            sums[r][v] = add ? load_broad(to + r * to_down + v * BROAD_LANES) : (Broad){0};
     _Pragma("GCC unroll 2") for (size_t k = 0; k < depth; k++) {
-        V across[WIDE];
-        UNROLL for (int v = 0; v < WIDE; v++) across[v] = load(b + k * b_down + v * LANES);
+        Broad across[BROAD];
+        UNROLL for (int v = 0; v < BROAD; v++) across[v] = load_broad(b + k * b_down + v * BROAD_LANES);
         UNROLL for (int r = 0; r < rows; r++) {
-            V one = all(a.at[r * a.down + k * a.along]);
-            UNROLL for (int v = 0; v < WIDE; v++) sums[r][v] = fused(across[v], one, sums[r][v]);
+            Broad one = a.at[r * a.down + k * a.along] - (Broad){0};
+            UNROLL for (int v = 0; v < BROAD; v++) sums[r][v] = fused_broad(across[v], one, sums[r][v]);
         }
     }
     UNROLL for (int r = 0; r < rows; r++)
-        UNROLL for (int v = 0; v < WIDE; v++) store(to + r * to_down + v * LANES, sums[r][v]);
+        UNROLL for (int v = 0; v < BROAD; v++) store_broad(to + r * to_down + v * BROAD_LANES, sums[r][v]);
 }
 
 /* to[rows][16] = a[rows][depth] · b[depth][16], added to what is there if `add`. */
@@ -55,7 +58,11 @@ INLINED void multiply_strided(Matrix a, size_t rows, const float *b, size_t b_do
     while (rows > 0) {
         /* Two rows alone would wait for their own additions, so eight are done as four and four. */
         size_t some = rows >= TALL && rows != 8 ? TALL : rows >= 4 ? 4 : rows >= 2 ? 2 : 1;
-        if (some == TALL)
+        if (TALLEST > TALL && rows >= TALLEST)
+            some = TALLEST;
+        if (some == TALLEST)
+            multiply_rows(a, b, b_down, depth, to, to_down, add, TALLEST);
+        else if (some == TALL)
             multiply_rows(a, b, b_down, depth, to, to_down, add, TALL);
         else if (some == 4)
             multiply_rows(a, b, b_down, depth, to, to_down, add, 4);

@@ -23,6 +23,21 @@ typedef uint32_t Unsigned __attribute__((vector_size(4 * LANES)));
 typedef uint8_t Bytes __attribute__((vector_size(4 * LANES), aligned(1), may_alias));
 typedef float Unaligned __attribute__((vector_size(4 * LANES), aligned(4), may_alias));
 
+/* The vectors of the inner loops of products. Only these are wider with AVX-512, so its sums equal those of AVX2. */
+#ifdef WITH_AVX512
+enum { BROAD_LANES = PANEL };
+#else
+enum { BROAD_LANES = LANES };
+#endif
+enum { BROAD = PANEL / BROAD_LANES }; /* of them across a panel */
+
+typedef float Broad __attribute__((vector_size(4 * BROAD_LANES)));
+typedef int32_t BroadInts __attribute__((vector_size(4 * BROAD_LANES)));
+typedef float UnalignedBroad __attribute__((vector_size(4 * BROAD_LANES), aligned(4), may_alias));
+
+INLINED Broad load_broad(const float *from) { return *(const UnalignedBroad *)from; }
+INLINED void store_broad(float *to, Broad v) { *(UnalignedBroad *)to = v; }
+
 INLINED V load(const float *from) { return *(const Unaligned *)from; }
 INLINED void store(float *to, V v) { *(Unaligned *)to = v; }
 INLINED V all(float x) { return x - (V){0}; }
@@ -40,7 +55,6 @@ INLINED V floats(Ints v) { return __builtin_convertvector(v, V); }
 #if defined(WITH_AVX2)
 
 #include <immintrin.h>
-#define INSTRUCTIONS "avx2"
 
 INLINED V fused(V a, V b, V c) { return _mm256_fmadd_ps(a, b, c); }
 INLINED V above(V v, V low) { return _mm256_max_ps(low, v); }
@@ -52,19 +66,23 @@ INLINED Ints truncated(V v) { return (Ints)_mm256_cvttps_epi32(v); }
 
 enum { ORIGIN = 0, HAS_FAST_BYTES = true, HAS_NARROW_SUMS = true };
 
-typedef int16_t Narrow __attribute__((vector_size(4 * LANES)));
+typedef int16_t Narrow __attribute__((vector_size(4 * BROAD_LANES)));
 
-INLINED Narrow dotted_narrow(Narrow sum, Ints x, Ints codes)
-{
-    return sum + (Narrow)_mm256_maddubs_epi16((__m256i)x, (__m256i)codes);
-}
+#ifdef WITH_AVX512
+#define INSTRUCTIONS "avx512"
 
+INLINED Broad fused_broad(Broad a, Broad b, Broad c) { return _mm512_fmadd_ps(a, b, c); }
+INLINED Narrow paired(BroadInts x, BroadInts codes) { return (Narrow)_mm512_maddubs_epi16((__m512i)x, (__m512i)codes); }
+INLINED BroadInts widened(Narrow sum) { return (BroadInts)_mm512_madd_epi16((__m512i)sum, _mm512_set1_epi16(1)); }
+#else
+#define INSTRUCTIONS "avx2"
+
+INLINED Narrow paired(Ints x, Ints codes) { return (Narrow)_mm256_maddubs_epi16((__m256i)x, (__m256i)codes); }
 INLINED Ints widened(Narrow sum) { return (Ints)_mm256_madd_epi16((__m256i)sum, _mm256_set1_epi16(1)); }
+#endif
 
-INLINED Ints dotted(Ints sum, Ints x, Ints codes)
-{
-    return sum + (Ints)_mm256_madd_epi16(_mm256_maddubs_epi16((__m256i)x, (__m256i)codes), _mm256_set1_epi16(1));
-}
+INLINED Narrow dotted_narrow(Narrow sum, BroadInts x, BroadInts codes) { return sum + paired(x, codes); }
+INLINED BroadInts dotted(BroadInts sum, BroadInts x, BroadInts codes) { return sum + widened(paired(x, codes)); }
 
 INLINED Ints load_bytes(const uint8_t *from)
 {
@@ -214,6 +232,10 @@ INLINED Narrow dotted_narrow(Narrow sum, Ints x, Ints codes) { return dotted(sum
 INLINED Ints widened(Narrow sum) { return sum; }
 #endif
 
+#ifndef WITH_AVX512
+INLINED Broad fused_broad(Broad a, Broad b, Broad c) { return fused(a, b, c); }
+#endif
+
 /* The same loads and stores for the first n lanes, at the end of a row. The other lanes are read as 0. */
 
 static V load_few(const float *from, size_t n)
@@ -250,6 +272,16 @@ INLINED Ints load_some_bytes(const uint8_t *from, size_t n)
 }
 
 INLINED void store_some(float *to, V v, size_t n) { n >= LANES ? store(to, v) : store_few(to, v, n); }
+
+static void store_few_broad(float *to, Broad v, size_t n)
+{
+    memcpy(to, &v, n * sizeof *to);
+}
+
+INLINED void store_some_broad(float *to, Broad v, size_t n)
+{
+    n >= BROAD_LANES ? store_broad(to, v) : store_few_broad(to, v, n);
+}
 
 INLINED void store_some_bytes(uint8_t *to, Ints v, size_t n)
 {
