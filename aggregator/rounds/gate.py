@@ -165,10 +165,20 @@ class Size(NamedTuple):
     norm: float
     samples: int
     kind: str
+    is_sparse: bool = False
 
 
 def outliers(sizes: Mapping[str, Size], distances: Mapping[str, float]) -> dict[str, str]:
-    """Return the reason for each outlier, by task. `distances` are measured from the result of a robust merge."""
+    """Return the reason for each outlier, by task. `distances` are measured from the result of a robust merge.
+
+    Sparse updates leave much out, so the others are not compared with them.
+    """
+    dense = {task: size for task, size in sizes.items() if not size.is_sparse}
+    of_sparse = {task: doubt for task, doubt in _outliers_among(sizes, distances).items() if task not in dense}
+    return _outliers_among(dense, distances) | of_sparse
+
+
+def _outliers_among(sizes: Mapping[str, Size], distances: Mapping[str, float]) -> dict[str, str]:
     kinds = {task: size.kind for task, size in sizes.items()}
     large = find_outliers({task: size.norm for task, size in sizes.items()}, kinds)
     found = dict.fromkeys(find_outliers(distances, kinds), "its update is unusually far from the others")

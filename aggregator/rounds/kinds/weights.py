@@ -99,17 +99,17 @@ class WeightSum(Sum):
 
     @property
     def doubts(self) -> Mapping[str, str]:
-        """The reason for each outlier, by task. Sparse updates leave much out, so others are not compared with them."""
+        """The reason for each outlier, by task."""
         sizes = {
             part.task: gate.Size(
-                part.norm, part.samples, gate.HEAD_KIND if part.task in self._alone else part.precision
+                part.norm,
+                part.samples,
+                gate.HEAD_KIND if part.task in self._alone else part.precision,
+                is_sparse=part.task in self._sparse,
             )
             for part in self.parts
         }
-        among_all = gate.outliers(sizes, self._distances)
-        dense = {task: size for task, size in sizes.items() if task not in self._sparse}
-        of_sparse = {task: doubt for task, doubt in among_all.items() if task in self._sparse}
-        return gate.outliers(dense, self._distances) | of_sparse
+        return gate.outliers(sizes, self._distances)
 
     def record(self, session: JobSession, current: Round) -> None:
         """Record the outliers, and quarantine devices that sent too many."""
