@@ -2,6 +2,9 @@
 
     scripts/bench/frontier --data SETS/{goods,fruit,trail,waste,bees,meters,parking} --keep RUNS --plot frontier.svg
     scripts/bench/frontier --data SETS/{meters,waste} --fine-tune mobilenetv2 resnet18:W4A4@96
+    scripts/bench/frontier --data SETS/{meters,waste} --accuracies frontier.json rung-W8A8.json
+
+--accuracies reads records of this benchmark or of scripts/bench/learning. If several have a model, the last one counts.
 
 Our rungs are the exported files of fleets of three, as in scripts/bench/learning. The other networks run at fp32 in
 plain ONNX Runtime, and learn from the turned pictures that the default fleet chose. Three things favour them: they are
@@ -88,7 +91,7 @@ def main() -> None:
     sets = [each.resolve() for each in arguments.data]
     folder = arguments.keep or scratch()
     folder.mkdir(parents=True, exist_ok=True)
-    known = _recorded_accuracies(arguments.accuracies, sets) if arguments.accuracies else {}
+    known = recorded_accuracies(arguments.accuracies, [data.name for data in sets])
     points = _timed([*_ours(sets, folder, arguments, known), *_peers(sets, folder, arguments, known)], sets[0])
     omissions = ["", DIGITS] if {DIGITS} < {each.name for each in sets} else [""]
     if arguments.plot:
@@ -110,7 +113,7 @@ def _parser() -> ArgumentParser:
         help="also fine-tune these, which takes minutes for each rung and set",
     )
     parser.add_argument("--keep", type=Path, metavar="FOLDER", help="keep each outcome here, and reuse those found")
-    parser.add_argument("--accuracies", type=Path, metavar="FILE", help="reuse those of this record; only time them")
+    parser.add_argument("--accuracies", type=Path, nargs="+", default=[], metavar="FILE", help="reuse recorded ones")
     parser.add_argument("--plot", type=Path, metavar="FILE", help="write the chart, as SVG")
     return parser
 
@@ -151,9 +154,30 @@ def _at_best_penalty(by_set: Mapping[str, Sequence[float]]) -> dict[str, float]:
     return {name: accuracies[best] for name, accuracies in by_set.items()}
 
 
-def _recorded_accuracies(record: Path, sets: Sequence[Path]) -> Accuracies:
-    by_point = {figure.name.removesuffix(".accuracy"): by_set_in(figure) for figure in evidence.read(record)}
-    return {point: by_set for point, by_set in by_point.items() if by_set.keys() == {data.name for data in sets}}
+def recorded_accuracies(records: Sequence[Path], sets: Sequence[str]) -> Accuracies:
+    """Read the accuracies on these sets, of each model that was measured on all of them."""
+    return {
+        point: {name: by_set[name] for name in sets}
+        for record in records
+        for point, by_set in _accuracies_in(record).items()
+        if by_set.keys() >= set(sets)
+    }
+
+
+def _accuracies_in(record: Path) -> Accuracies:
+    document = json.loads(record.read_bytes())
+    by_figure = {figure.name: by_set_in(figure) for figure in evidence.read(record)}
+    if document["name"] != "bench/learning":
+        return {name.removesuffix(".accuracy"): by_set for name, by_set in by_figure.items()}
+    titles = {(start := start_of(each)) and start.name: each.title for each in PRETRAINED.values()}
+    first = document["runs"][0]
+    network = f"our {titles[first['start']]}"
+    stages = {"before": network, "after": f"{network}, fine-tuned"}
+    return {
+        f"{series}.{rung}": by_figure.get(f"{rung}.{stage}", {})
+        for rung in first["rungs"]
+        for stage, series in stages.items()
+    }
 
 
 def _probed(peer: Peer, pixels: int, data: Path, folder: Path) -> list[float]:
